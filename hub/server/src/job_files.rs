@@ -162,12 +162,10 @@ impl FinishedJob {
     }
 
     fn check_complete(&self, row_count: u64) -> Result<(), Fault> {
-        match row_count == self.job.task_counts().succeeded {
-            true => Ok(()),
-            false => Err(Fault::new(
-                FailureCode::JobUnreadable,
-                format!("job {} was deleted while it was being read", self.id),
-            )),
+        if row_count != self.job.task_counts().succeeded {
+            let detail = format!("job {} was deleted while it was being read", self.id);
+            return Err(Fault::new(FailureCode::JobUnreadable, detail));
         }
+        Ok(())
     }
 }

@@ -59,7 +59,7 @@ async fn delete_expired(hub: &Hub) -> io::Result<usize> {
         }
         let cutoff = Timestamp(now.0.checked_sub(world.retention_of(project)?.0)?);
         // After a restore or recovery, nothing expires until a full retention period has passed.
-        world.has_expired(project, cutoff, now).then_some((project, cutoff))
+        if world.has_expired(project, cutoff, now) { Some((project, cutoff)) } else { None }
     };
     let cutoffs: BTreeMap<ProjectId, Timestamp> = world.tenants.project_ids().filter_map(cutoff).collect();
     let unclaimed = world.tenants.blobs().unclaimed().take_while(|(since, _)| since.after(UNCLAIMED_TIME_MAX) <= now);

@@ -20,7 +20,7 @@ pub fn agent(id: AgentId, agent: &AgentRecord, world: &World) -> Agent {
         text: Explainer(world).trust_level(id).unwrap_or_default(),
         since: change.at.to_string(),
         index: change.index.0,
-        proven_wrong_index: change.evidence.filter(|_| !change.reason.is_dispute()).map(|(index, _)| index.0),
+        proven_wrong_index: if change.reason.is_dispute() { None } else { change.evidence.map(|(index, _)| index.0) },
     });
     Agent {
         id: id.to_string(),

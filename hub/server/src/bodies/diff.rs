@@ -104,18 +104,22 @@ impl Subject {
     pub fn changes(self, before: &World, after: &World, adapters: &dyn Adapters) -> Vec<Change> {
         let Some((name, values)) = self.snapshot(after, adapters) else { return Vec::new() };
         let (_, old) = self.snapshot(before, adapters).unwrap_or_default();
-        let changed = values.into_iter().filter_map(|(field, value)| {
-            let then = old.iter().find(|(known, _)| *known == field).map(|(_, value)| value);
-            let is_new_zero = then.is_none() && matches!(value, Value::Count(0) | Value::Credits(0));
-            (then != Some(&value) && !is_new_zero).then(|| Change {
+        let mut changes = Vec::new();
+        for (field, value) in values {
+            let old_value = old.iter().find(|(known, _)| *known == field).map(|(_, value)| value);
+            let is_new_zero = old_value.is_none() && matches!(value, Value::Count(0) | Value::Credits(0));
+            if old_value == Some(&value) || is_new_zero {
+                continue;
+            }
+            changes.push(Change {
                 subject: self.id(),
                 name: name.clone(),
                 field,
-                before: then.map(Value::show),
+                before: old_value.map(Value::show),
                 after: Some(value.show()),
-                difference: value.minus(then),
-            })
-        });
-        changed.collect()
+                difference: value.minus(old_value),
+            });
+        }
+        changes
     }
 }

@@ -129,8 +129,12 @@ fn shard_progress(job: &JobRecord) -> TaskProgress {
 
 /// Suggests resource reservations for the next run, or returns `None` if the measurements are not representative.
 fn reservation_advice(job: &JobRecord) -> Option<Vec<Suggestion>> {
-    let tasks = job.tasks().filter(|_| job.ended.is_some())?;
+    let tasks = job.tasks()?;
     let usage = tasks.usage;
+    // A peak memory of 0 means that the agents could not measure the tasks, so there is no basis for advice.
+    if job.ended.is_none() || usage.memory_bytes_max == 0 {
+        return None;
+    }
     let cpus_permille = usage.cpus_permille_max?;
     let is_partial = usage.count < job.shard_count;
     // Commands that are added to an open job each have their own resource requirements. No single suggestion would fit
@@ -150,13 +154,17 @@ fn reservation_advice(job: &JobRecord) -> Option<Vec<Suggestion>> {
     }
     // Skip any resource that the job sets separately for each task, in a column of its parameters. One suggested value
     // could not replace that column.
-    let all = [
-        advice::cpus(cpus_permille, reserved.cpus).filter(|_| stage.needs.cpus.is_none()),
-        advice::memory(usage.memory_bytes_max, reserved.memory_bytes).filter(|_| stage.needs.memory_mib.is_none()),
-        advice::time(usage.duration_max, time_limit).filter(|_| stage.needs.time_limit_s.is_none()),
-    ];
-    // A peak memory of 0 means that the agents could not measure the tasks, so there is no basis for advice.
-    (usage.memory_bytes_max > 0).then(|| all.into_iter().flatten().collect())
+    let mut suggestions = Vec::new();
+    if stage.needs.cpus.is_none() {
+        suggestions.extend(advice::cpus(cpus_permille, reserved.cpus));
+    }
+    if stage.needs.memory_mib.is_none() {
+        suggestions.extend(advice::memory(usage.memory_bytes_max, reserved.memory_bytes));
+    }
+    if stage.needs.time_limit_s.is_none() {
+        suggestions.extend(advice::time(usage.duration_max, time_limit));
+    }
+    Some(suggestions)
 }
 
 /// Returns the suggested fixes for a failed job, or an empty list if the job has not failed.
@@ -211,6 +219,7 @@ fn remaining_ms(job: &JobRecord, running: &RunningShards) -> Option<u64> {
     running::remaining_ms(running, job.running_count(), left, turnaround_ms)
 }
 
+/// Returns a job's progress, in which all stages weigh the same. It stays below 100 until the job is complete.
 fn percent(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters, running: &RunningShards) -> u64 {
     if job.state == JobState::Succeeded || (job.state.is_final() && job.has_tasks() && job.is_complete()) {
         return 100;
@@ -219,34 +228,45 @@ fn percent(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters, r
         let skipped = job.skipped_count();
         return ((job.folded_count - skipped) * 100 / (job.shard_count - skipped).max(1)).min(99);
     }
-    let Some((done, (_, last))) = (0u64..).zip(world.jobs[id].valid_stages()).last() else { return 0 };
-    let adapter = adapters.adapter(&job.submitted.kind, job.submitted.adapter_version);
-    let expected = adapter
-        .and_then(|adapter| adapter.reducer())
-        .filter(|_| !last.last)
-        .map_or(1, |adapter| adapter.stage_count(&job.submitted.spec, &job.stages[0].plan_body));
-    let planned = done + 1;
-    // A stage that is not the last is followed by at least one more, whatever the adapter predicted.
-    let stages = if last.last { planned } else { u64::from(expected).max(planned + 1) };
-    let before: u64 = job.shard_count - last.shards.count();
-    let now = job.accepted_count.saturating_sub(before).min(last.shards.count());
-    let permille: u128 = running.range(last.shards.first..).map(|(_, shard)| u128::from(shard.permille())).sum();
-    let share = (u128::from(now) * 1000 + permille) / 10 / u128::from(last.shards.count().max(1));
-    let percent = (u128::from(done) * 100 + share) / u128::from(stages);
+
+    let Some((stages_done, (_, stage))) = (0u64..).zip(world.jobs[id].valid_stages()).last() else { return 0 };
+    let mut stage_count = stages_done + 1;
+    if !stage.last {
+        let adapter = adapters.adapter(&job.submitted.kind, job.submitted.adapter_version);
+        let reducer = adapter.and_then(|adapter| adapter.reducer());
+        let predicted = reducer.map_or(1, |reducer| reducer.stage_count(&job.submitted.spec, &job.stages[0].plan_body));
+        // A stage that is not the last is followed by at least one more, whatever the adapter predicted.
+        stage_count = u64::from(predicted).max(stage_count + 1);
+    }
+
+    let earlier_shards = job.shard_count - stage.shards.count();
+    let accepted = job.accepted_count.saturating_sub(earlier_shards).min(stage.shards.count());
+    let running_permille: u128 =
+        running.range(stage.shards.first..).map(|(_, shard)| u128::from(shard.permille())).sum();
+    let stage_percent = (u128::from(accepted) * 1000 + running_permille) / 10 / u128::from(stage.shards.count().max(1));
+    let percent = (u128::from(stages_done) * 100 + stage_percent) / u128::from(stage_count);
     u64::try_from(percent).unwrap_or(99).min(99)
 }
 
 fn result(id: JobId, job: &JobRecord, world: &World) -> Option<JobResult> {
-    let result = job.result.as_ref().filter(|_| job.state == JobState::Succeeded)?;
+    if job.state != JobState::Succeeded {
+        return None;
+    }
+    let result = job.result.as_ref()?;
     let spot_checks = world.verification.of_job(id);
     let spot_checked = spot_checks.confirmed_count;
     let structural = job.shard_count.saturating_sub(spot_checked + job.skipped_count());
     let verification = Verification { spot_checked, structural };
     let recalled = world.verification.recalled_at(job);
     let (assurance, error_bound) = if recalled.is_some() { ("none", "1".into()) } else { spot_checks.assurance(job) };
-    let summary = forge_adapters::result_format(&job.submitted.kind).zip(result.document.as_deref());
-    let summary = summary.and_then(|(format, document)| (format.summary)(document).ok());
-    let summary = summary.or_else(|| forge_adapters::encoding::decode(result.summary.as_deref()?));
+    let summary = if let Some(format) = forge_adapters::result_format(&job.submitted.kind)
+        && let Some(document) = result.document.as_deref()
+        && let Ok(summary) = (format.summary)(document)
+    {
+        Some(summary)
+    } else {
+        result.summary.as_deref().and_then(forge_adapters::encoding::decode)
+    };
     Some(JobResult {
         digest: result.digest.to_string(),
         summary: summary.as_ref().map(ToString::to_string),
@@ -277,9 +297,10 @@ fn waiting_reason(id: JobId, job: &JobRecord, world: &World) -> Option<WaitingRe
         return Some(reason(Reason::WaitingForDependencies, &text));
     }
     if world.jobs.is_unfunded(id) {
-        let text = match world.is_unlimited(job.project()) {
-            true => "The job or its project has reached a limit",
-            false => "Waiting for credits or accumulator memory",
+        let text = if world.is_unlimited(job.project()) {
+            "The job or its project has reached a limit"
+        } else {
+            "Waiting for credits or accumulator memory"
         };
         return Some(reason(Reason::WaitingForCredits, text));
     }

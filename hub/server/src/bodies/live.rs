@@ -21,15 +21,16 @@ pub fn live_usage(
     let job = world.jobs.get(lease.job)?;
     let work = world.scheduler.work(lease.job)?;
     let is_running = world.scheduler.attempts().phase(lease) == Phase::Running;
-    let sample = sample.filter(|_| is_running);
+    let sample = if is_running { sample } else { None };
     let sampled_ms = sample.map_or(0, |(sample, age)| sample.ran.0.saturating_add(age.as_millis() as u64));
     let ran_ms = sampled_ms.max(logged.0);
     let sample = sample.map(|(sample, _)| sample);
     let saved = work.history(lease.shard).saved_usage;
     let elapsed_ms = saved.duration.0.saturating_add(ran_ms);
     // A task that resumes from another job's checkpoint gets no estimate, because its earlier progress is unknown.
-    let estimate_ms =
-        job.tasks()?.usage.remaining_ms(elapsed_ms).filter(|_| job.reused.checkpoint(lease.shard).is_none());
+    let estimate_ms = job.tasks()?.usage.remaining_ms(elapsed_ms);
+    let is_resumed = job.reused.checkpoint(lease.shard).is_some();
+    let estimate_ms = if is_resumed { None } else { estimate_ms };
     Some(LiveUsage {
         elapsed_ms,
         time_limit_ms: job.time_limit(lease.shard)?.0,

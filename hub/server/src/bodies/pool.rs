@@ -20,7 +20,7 @@ pub fn pool(id: EventIndex, world: &World, now: Timestamp) -> Pool {
         max: pool.spec.machines_max,
         pending: pool.pending_count + agents().filter(|agent| agent.epoch == 0).count() as u32,
         running: agents().filter(|agent| agent.session.is_some()).count() as u32,
-        note: pool.note.clone().filter(|_| pool.pending_count > 0),
+        note: if pool.pending_count > 0 { pool.note.clone() } else { None },
         error: pool.error().map(String::from),
         retry_at: pool.retry_at(clocks.elapsed_at(now)).map(|at| clocks.date_of(at).to_string()),
     }

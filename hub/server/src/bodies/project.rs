@@ -80,11 +80,14 @@ fn quota_body(set: &forge_event::Quota) -> QuotaRequest {
 
 /// Describes an API key at time `at`, without its secret.
 pub fn key(id: KeyId, key: &KeyRecord, world: &World, at: Timestamp) -> Key {
-    let state = match () {
-        () if key.revoked.is_some() => KeyState::Revoked,
-        () if !key.is_live(at) => KeyState::Expired,
-        () if key.is_invitation => KeyState::Invited,
-        () => KeyState::Active,
+    let state = if key.revoked.is_some() {
+        KeyState::Revoked
+    } else if !key.is_live(at) {
+        KeyState::Expired
+    } else if key.is_invitation {
+        KeyState::Invited
+    } else {
+        KeyState::Active
     };
     Key {
         id: id.to_string(),
@@ -110,7 +113,7 @@ pub fn blob(project: ProjectId, digest: &Digest, world: &World) -> Option<Blob> 
     let blobs = world.tenants.blobs();
     let blob = blobs.visible(project, digest)?;
     let jobs: Vec<String> = blobs.holders(project, digest).take(JOBS_MAX).map(|job| job.to_string()).collect();
-    let expiry = world.expiry_of_blob(project, blob).filter(|_| jobs.is_empty());
+    let expiry = if jobs.is_empty() { world.expiry_of_blob(project, blob) } else { None };
     Some(Blob {
         digest: digest.to_string(),
         bytes: blob.bytes,

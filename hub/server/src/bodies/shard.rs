@@ -39,22 +39,29 @@ pub fn shard(
     };
     let live = own().find(|a| a.outcome.is_none());
     let is_verifying = sees_spot_checks && world.verification.spot_checks().get(id.job, id.shard).is_some();
-    let state = match () {
-        () if job.submitted.skips(id.shard) => ShardState::Closed,
-        () if job.stage_of(id.shard).is_some_and(|stage| stage.discarded) => ShardState::Closed,
-        () if done && job.has_tasks() && accepted.is_none() && !attempts.is_empty() => ShardState::Closed,
-        () if done && is_verifying => ShardState::Verifying,
-        () if done || job.state == JobState::Succeeded => ShardState::Completed,
-        () if job.state.is_final() => ShardState::Closed,
+    let is_dropped = job.submitted.skips(id.shard) || job.stage_of(id.shard).is_some_and(|stage| stage.discarded);
+    let ended_without_result = done && job.has_tasks() && accepted.is_none() && !attempts.is_empty();
+    let state = if is_dropped || ended_without_result {
+        ShardState::Closed
+    } else if done && is_verifying {
+        ShardState::Verifying
+    } else if done || job.state == JobState::Succeeded {
+        ShardState::Completed
+    } else if job.state.is_final() {
+        ShardState::Closed
+    } else if live.is_some() || accepted.is_some() {
         // An accepted result counts only once the agent has signed it.
-        () if live.is_some() || accepted.is_some() => ShardState::Running,
-        () if retry.is_some_and(|r| r.ready_at > world.elapsed()) => ShardState::Backoff,
-        () => ShardState::Queued,
+        ShardState::Running
+    } else if retry.is_some_and(|retry| retry.ready_at > world.elapsed()) {
+        ShardState::Backoff
+    } else {
+        ShardState::Queued
     };
-    let last = own().next().filter(|_| done);
+    let last = if done { own().next() } else { None };
     let agent = accepted.or(live).or(last).map(|a| a.agent.clone());
-    let named = agent.as_ref().filter(|_| sees_spot_checks || job.has_tasks() || job.ended.is_some());
-    let host = named.and_then(|id| Some(world.agents.get(id.parse().ok()?)?.capabilities.host.clone()));
+    let shows_host = sees_spot_checks || job.has_tasks() || job.ended.is_some();
+    let record = agent.as_ref().and_then(|id| world.agents.get(id.parse().ok()?));
+    let host = if shows_host { record.map(|record| record.capabilities.host.clone()) } else { None };
     let failed_attempts = attempts.iter().filter(|a| a.failed).count() as u16;
     Some(Shard {
         id: id.to_string(),

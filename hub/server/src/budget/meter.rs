@@ -79,14 +79,17 @@ impl Meter {
     fn reserve(&self, bytes: u64, cause: MemoryCause) -> Result<(), Fault> {
         self.ensure_wanted()?;
         let total = self.held_bytes.get().saturating_add(bytes);
-        self.shortfall.set((total > self.granted_bytes).then_some((total, cause)));
+        if total > self.granted_bytes {
+            self.shortfall.set(Some((total, cause)));
+        }
         self.ensure_wanted()
     }
 
     fn ensure_wanted(&self) -> Result<(), Fault> {
-        match self.stop.is_cancelled() || self.shortfall.get().is_some() || self.interruption.get().is_some() {
-            true => Err(Fault::new(FailureCode::Stopped, "the hub stopped this work")),
-            false => Ok(()),
+        if self.stop.is_cancelled() || self.shortfall.get().is_some() || self.interruption.get().is_some() {
+            Err(Fault::new(FailureCode::Stopped, "the hub stopped this work"))
+        } else {
+            Ok(())
         }
     }
 }

@@ -58,7 +58,7 @@ impl TryFrom<u64> for WorkMemory {
 
     fn try_from(bytes: u64) -> Result<WorkMemory, &'static str> {
         let is_valid = (512 * MIB..=1 << 40).contains(&bytes);
-        is_valid.then_some(WorkMemory(bytes)).ok_or("the work memory must be between 512 MiB and 1 TiB")
+        if is_valid { Ok(WorkMemory(bytes)) } else { Err("the work memory must be between 512 MiB and 1 TiB") }
     }
 }
 

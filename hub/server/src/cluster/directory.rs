@@ -59,7 +59,8 @@ impl NodeDirectory {
     fn find<R>(&self, node: NodeId, known: impl Fn(&Node) -> R, from_seed: impl Fn(&SeedNode) -> R) -> Option<R> {
         let state = self.committed.read(|w| w.cluster.node(node).map(|n| (n.removed, known(n))));
         match state {
-            Some((removed, response)) => (!removed || self.is_raft_member(node)).then_some(response),
+            Some((is_removed, _)) if is_removed && !self.is_raft_member(node) => None,
+            Some((_, response)) => Some(response),
             None => self.seeds.iter().find(|seed| seed.node == node).map(from_seed),
         }
     }

@@ -36,7 +36,9 @@ pub(super) async fn run(peers: &Peers) {
             let unchanged = earlier.get(&id).filter(|silence| silence.task_count == job.shard_count);
             let lasted = DurationMs(unchanged.map_or(0, |silence| silence.lasted.0 + INTERVAL.0));
             silences.insert(id, Silence { task_count: job.shard_count, lasted });
-            due.extend((lasted >= timeout).then_some((job.project(), id)));
+            if lasted >= timeout {
+                due.push((job.project(), id));
+            }
         }
         drop(world);
         for (project, job) in due {

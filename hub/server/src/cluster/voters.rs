@@ -31,11 +31,14 @@ fn priority(member: &PeerStatus, status: &Status) -> Option<Priority> {
         && member.stalled_ms <= HEARD_MS_MAX
         && member.matched.is_some()
         && member.lag.is_some_and(|lag| lag <= LAG_MAX);
-    match member.voter {
-        true if member.node == status.node => Some(Priority::Leader),
-        true if silent_ms.max(member.stalled_ms) > LOST_MS => Some(Priority::LostVoter),
-        true => Some(Priority::Voter),
-        false => is_ready.then_some(Priority::Ready),
+    if !member.voter {
+        is_ready.then_some(Priority::Ready)
+    } else if member.node == status.node {
+        Some(Priority::Leader)
+    } else if silent_ms.max(member.stalled_ms) > LOST_MS {
+        Some(Priority::LostVoter)
+    } else {
+        Some(Priority::Voter)
     }
 }
 

@@ -80,7 +80,9 @@ impl JobCache {
         let demand = |world: &World| {
             Some(world.scheduler.work(lease.job)?.demand(world.jobs.get(lease.job)?, lease.shard).into_owned())
         };
-        if let Some(demand) = (lease.attempt > 1).then(|| hub.read(demand)).flatten() {
+        if lease.attempt > 1
+            && let Some(demand) = hub.read(demand)
+        {
             resources = demand.resources();
             if demand.sharing == forge_projections::demand::Sharing::Exclusive {
                 resources.cpus = u32::MAX;
@@ -94,19 +96,23 @@ impl JobCache {
             adapter_version: job.submitted.adapter_version,
             resources,
             task,
-            hand_back_after: job.has_tasks.then(|| hub.read(patience)).flatten(),
+            hand_back_after: if job.has_tasks { hub.read(patience) } else { None },
             payload: job.adapter.payload(&job.spec, &plan, shard),
-            blobs: job
-                .uses_blobs()
-                .then(|| blob_access(dispatcher, job, &plan, shard, (agent, lease), is_first))
-                .flatten(),
+            blobs: if job.uses_blobs() {
+                blob_access(dispatcher, job, &plan, shard, agent, lease, is_first)
+            } else {
+                None
+            },
         })
     }
 
     /// Returns the checks that read blobs, if the job uses any. They are slow, so they run outside the session task.
     pub fn blob_checks(&mut self, hub: &Hub, lease: LeaseId) -> Option<BlobChecks> {
         let (job, plan, shard) = self.job(hub, lease)?;
-        job.uses_blobs().then(|| BlobChecks { job: job.clone(), id: lease.job, plan: (&*plan).into(), shard })
+        if !job.uses_blobs() {
+            return None;
+        }
+        Some(BlobChecks { job: job.clone(), id: lease.job, plan: (&*plan).into(), shard })
     }
 
     /// Runs the blob checks on a task's result synchronously. Returns `None` if the result is large, or if the checks
@@ -179,7 +185,8 @@ fn blob_access(
     job: &Job,
     plan: &[u8],
     shard: ShardIndex,
-    (agent, lease): (AgentId, LeaseId),
+    agent: AgentId,
+    lease: LeaseId,
     is_first: bool,
 ) -> Option<BlobAccess> {
     let Dispatcher { hub, blobs, rest, .. } = dispatcher;
@@ -196,23 +203,24 @@ fn blob_access(
     let uploads = job.adapter.shard_uploads(&job.spec, plan, shard);
     let operation = if job.has_tasks { Operation::Task } else { Operation::Keep };
     let write_query = blobs.sign(&grant(operation, uploads.bytes), &Digest::default());
-    let inputs = job
-        .submitted
-        .inputs
-        .iter()
-        .take_while(|_| job.has_tasks && is_first && job.submitted.inputs.len() <= LISTED_BLOBS_MAX);
-    let read = wanted.iter().chain(inputs).filter_map(|&digest| {
-        if job.has_tasks {
-            let bytes = Owner::TasksOf(project, lease.job).bytes_of(hub, &digest).ok()??;
-            return (bytes <= LISTED_BYTES_MAX).then(|| BlobGrant { digest, bytes, query: write_query.clone() });
+
+    let lists_inputs = job.has_tasks && is_first && job.submitted.inputs.len() <= LISTED_BLOBS_MAX;
+    let inputs = if lists_inputs { &job.submitted.inputs[..] } else { &[] };
+    let mut read = Vec::new();
+    for &digest in wanted.iter().chain(inputs) {
+        if !job.has_tasks {
+            let bytes = hub.read(|w| w.tenants.blobs().get(project, &digest).map_or(0, |blob| blob.bytes));
+            read.push(BlobGrant { digest, bytes, query: blobs.sign(&grant(Operation::Get, bytes), &digest) });
+        } else if let Ok(Some(bytes)) = Owner::TasksOf(project, lease.job).bytes_of(hub, &digest)
+            && bytes <= LISTED_BYTES_MAX
+        {
+            read.push(BlobGrant { digest, bytes, query: write_query.clone() });
         }
-        let bytes = hub.read(|w| w.tenants.blobs().get(project, &digest).map_or(0, |blob| blob.bytes));
-        Some(BlobGrant { digest, bytes, query: blobs.sign(&grant(Operation::Get, bytes), &digest) })
-    });
+    }
     Some(BlobAccess {
         bases: nodes.into_iter().map(|(_, base)| base).collect(),
         ca,
-        read: read.collect(),
+        read,
         read_query: job.has_tasks.then(|| write_query.clone()),
         write_query,
     })

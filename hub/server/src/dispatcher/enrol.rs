@@ -82,14 +82,14 @@ async fn read_request(connection: &Connection) -> Option<(Request, quinn::SendSt
         AgentToHub::ReplaceKey { agent, signature } => Request::ReplaceKey(agent, signature),
         _ => return None,
     };
-    (length == bytes.len()).then_some((request, send))
+    if length == bytes.len() { Some((request, send)) } else { None }
 }
 
 async fn replace_key(hub: &Hub, agent: AgentId, public_key: [u8; 32], signature: [[u8; 32]; 2]) -> HubToAgent {
     let message = signing::key_message(agent, &public_key);
     let signer = || {
         let key = hub.read(|w| w.agents.get(agent).map(|known| known.public_key))?;
-        forge_network::verify(&key, &message, &signature).then_some(key)
+        if forge_network::verify(&key, &message, &signature) { Some(key) } else { None }
     };
     let is_known = || hub.read(|w| super::agent_of(w, &public_key)) == Some(agent);
     if !is_known() && signer().is_none() && hub.barrier_for_unknown_key().await.is_err() {

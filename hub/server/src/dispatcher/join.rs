@@ -106,21 +106,16 @@ async fn commit_join(hub: &Hub, hello: &Hello) -> Result<EventIndex, CloseCode> 
     let cpus = hello.cpus;
     let capabilities = capabilities(hello.capabilities.clone());
     let is_same_incarnation = hello.incarnation == hub.read(|world| world.cluster.incarnation());
+    let mut crashed = Vec::new();
+    let mut held = Vec::new();
     if is_same_incarnation {
         check_for_copies(hub, hello)?;
+        crashed = hello.crashed.clone();
+        held = hello.held.clone();
+        held.extend(hello.unacknowledged.iter().map(|(lease, _)| *lease));
+        hub.read(|world| held.retain(|lease| world.jobs.unfinished(lease.job).is_some_and(|job| job.has_tasks())));
+        held.truncate(LISTED_ATTEMPTS_MAX);
     }
-    let crashed = if is_same_incarnation { hello.crashed.clone() } else { Vec::new() };
-    let held = hello
-        .held
-        .iter()
-        .copied()
-        .chain(hello.unacknowledged.iter().map(|(lease, _)| *lease))
-        .filter(|_| is_same_incarnation);
-    let held = hub.read(|world| {
-        held.filter(|lease| world.jobs.unfinished(lease.job).is_some_and(|job| job.has_tasks()))
-            .take(LISTED_ATTEMPTS_MAX)
-            .collect()
-    });
     let committed = hub.command(Command::Join { agent, node: hub.node(), cpus, capabilities, crashed, held }).await;
     match committed {
         Ok(committed) => Ok(committed.index),

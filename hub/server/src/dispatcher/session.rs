@@ -190,8 +190,9 @@ impl<'a, C: Connection> Session<'a, C> {
                 Input::Timer => self.release_memory(),
                 Input::Flush => {
                     self.flush().await;
-                    self.release_at =
-                        (!self.is_idle()).then(|| Instant::now() + IDLE_RELEASE_AFTER).or(self.release_at);
+                    if !self.is_idle() {
+                        self.release_at = Some(Instant::now() + IDLE_RELEASE_AFTER);
+                    }
                 }
             }
         }

@@ -43,8 +43,10 @@ pub enum DiskState {
 impl BlobHealth {
     /// Returns why the node cannot store or serve files, whatever the cause.
     pub fn problem(&self) -> Option<String> {
-        let full = (self.disk == DiskState::Full).then(|| "its disk is full".into());
-        full.or(self.error.clone()).or(self.store_error.clone())
+        if self.disk == DiskState::Full {
+            return Some("its disk is full".into());
+        }
+        self.error.clone().or(self.store_error.clone())
     }
 
     /// Returns whether the node had every blob when it last checked.
@@ -60,5 +62,8 @@ impl BlobHealth {
 
 /// Returns the voters, or `None` while they are changing.
 pub fn settled_voters(status: &Status) -> Option<Vec<NodeId>> {
-    (!status.changing).then(|| status.members.iter().filter(|member| member.voter).map(|member| member.node).collect())
+    if status.changing {
+        return None;
+    }
+    Some(status.members.iter().filter(|member| member.voter).map(|member| member.node).collect())
 }

@@ -172,9 +172,12 @@ impl CommittedWorld {
     /// # Errors
     /// If a retired job cannot be read from disk.
     pub fn read_jobs<R>(&self, ids: &[JobId], query: impl FnOnce(&World) -> R) -> io::Result<R> {
-        let answered = self.read(|world| match ids.iter().any(|id| world.jobs.may_be_retired(*id)) {
-            true => Err((Box::new(world.clone()), query)),
-            false => Ok(query(world)),
+        let answered = self.read(|world| {
+            if ids.iter().any(|id| world.jobs.may_be_retired(*id)) {
+                Err((Box::new(world.clone()), query))
+            } else {
+                Ok(query(world))
+            }
         });
         // The disk is read outside the lock, or it would hold up the fold.
         answered.or_else(|(mut world, query)| self.retired.reinstate(&mut world, ids).map(|()| query(&world)))

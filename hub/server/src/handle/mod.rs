@@ -299,7 +299,7 @@ impl Hub {
 
     /// Returns the leader if it has recently confirmed its quorum. [`Hub::leader`] may name one that is down.
     pub fn working_leader(&self) -> Option<NodeId> {
-        self.leader().filter(|_| self.0.leader_health.is_healthy())
+        if self.0.leader_health.is_healthy() { self.leader() } else { None }
     }
 
     /// Returns how long this node takes to hear from a quorum, or zero if the nodes are close together.

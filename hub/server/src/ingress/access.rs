@@ -45,25 +45,27 @@ impl Access {
 
     /// Returns whether the key sees an enrolled agent. A member sees those that may run the project's tasks.
     pub fn sees_agent(self, world: &World, id: AgentId) -> bool {
-        match self.inspects_agents {
-            true => self.sees_provider(world.agents[id].provider),
-            false => self.project.is_some_and(|project| world.is_agent_of(id, project)),
+        if self.inspects_agents {
+            self.sees_provider(world.agents[id].provider)
+        } else {
+            self.project.is_some_and(|project| world.is_agent_of(id, project))
         }
     }
 
     /// Returns whether the key sees a pool, which it does if it would see the pool's agents.
     pub fn sees_pool(self, world: &World, pool: &Pool) -> bool {
-        match self.inspects_agents {
-            true => self.sees_provider(pool.provider),
-            false => self.project.is_some_and(|project| world.is_pool_of(pool, project)),
+        if self.inspects_agents {
+            self.sees_provider(pool.provider)
+        } else {
+            self.project.is_some_and(|project| world.is_pool_of(pool, project))
         }
     }
 
     /// Describes an agent that the key sees, with as much detail as it may know.
     pub fn describe_agent(self, world: &World, id: AgentId) -> forge_api::agent::Agent {
-        match self.project.filter(|_| !self.inspects_agents) {
-            Some(project) => bodies::agent_for_member(id, project, world),
-            None => bodies::agent(id, &world.agents[id], world),
+        match self.project {
+            Some(project) if !self.inspects_agents => bodies::agent_for_member(id, project, world),
+            _ => bodies::agent(id, &world.agents[id], world),
         }
     }
 

@@ -60,7 +60,10 @@ impl Stream for DrainedBody {
 
 impl Drop for DrainedBody {
     fn drop(&mut self) {
-        let Some(mut body) = self.body.take().filter(|_| self.may_send) else { return };
+        let Some(mut body) = self.body.take() else { return };
+        if !self.may_send {
+            return;
+        }
         let permit = self.drains.clone().try_acquire_owned();
         let (Ok(permit), Ok(runtime)) = (permit, Handle::try_current()) else { return };
         let is_authenticated = self.caller.is_authenticated();

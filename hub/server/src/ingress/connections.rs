@@ -100,11 +100,15 @@ impl Connection {
     }
 
     fn waiting_since(&self) -> Option<Instant> {
+        if self.close.is_cancelled() {
+            return None;
+        }
         let activity = self.activity();
-        let idle_since = (activity.busy_count == 0).then_some(activity.idle_since);
         // An unread response counts even if the client keeps sending other requests.
-        let since = activity.unsent.values().next().copied().or(idle_since);
-        since.filter(|_| !self.close.is_cancelled())
+        if let Some(since) = activity.unsent.values().next() {
+            return Some(*since);
+        }
+        if activity.busy_count == 0 { Some(activity.idle_since) } else { None }
     }
 }
 
@@ -238,10 +242,11 @@ impl Connections {
         let RestLimits { connections: all, connections_per_address: per_address, .. } = self.0.limits;
         let mut open = self.open();
         let from_address = open.per_address.get(&address).copied().unwrap_or(0);
-        let only = (from_address >= per_address).then_some(address);
-        let is_full = open.connections.len() >= all || only.is_some();
-        let limit = if only.is_some() { per_address } else { all };
-        let is_surplus = is_full && !open.close_one(only, limit);
+        let is_surplus = if from_address >= per_address {
+            !open.close_one(Some(address), per_address)
+        } else {
+            open.connections.len() >= all && !open.close_one(None, all)
+        };
         if open.connections.len() >= all + all.min(SURPLUS_MAX) {
             return None;
         }
@@ -273,9 +278,10 @@ impl Connections {
             let now = Instant::now();
             let open = self.open();
             for connection in open.connections.values() {
-                let timeout = match connection.is_authenticated.load(Ordering::Relaxed) {
-                    true => AUTHENTICATED_TIMEOUT,
-                    false => UNAUTHENTICATED_TIMEOUT,
+                let timeout = if connection.is_authenticated.load(Ordering::Relaxed) {
+                    AUTHENTICATED_TIMEOUT
+                } else {
+                    UNAUTHENTICATED_TIMEOUT
                 };
                 if connection.waiting_time(now).is_some_and(|time| time >= timeout) {
                     connection.close.cancel();

@@ -38,14 +38,13 @@ impl LongPoll {
         let preferred = preferences.flat_map(|v| v.split([',', ';'])).find_map(|p| p.trim().strip_prefix("wait="));
         let preferred = preferred.and_then(seconds);
         let since = request.parse_parameter("since", str::parse::<u64>)?;
-        match request.parameter("until") {
-            None | Some("terminal") => {}
+        let since = match request.parameter("until") {
+            None => since,
+            Some("terminal") => None,
             Some(_) => return Err(Problem::bad_parameter("until", "expected `terminal`").into()),
-        }
-        let until_terminal = request.parameter("until").is_some();
-        let timeout = wait.or(preferred);
-        Ok(timeout
-            .map(|timeout| LongPoll { timeout: timeout.min(TIMEOUT_MAX), since: since.filter(|_| !until_terminal) }))
+        };
+        let Some(timeout) = wait.or(preferred) else { return Ok(None) };
+        Ok(Some(LongPoll { timeout: timeout.min(TIMEOUT_MAX), since }))
     }
 
     /// Returns the value of the `Preference-Applied` header.

@@ -110,7 +110,9 @@ impl Caller {
     fn set(&self, set: impl FnOnce(&mut CallerState)) {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         set(&mut state);
-        if let Some(connection) = state.connection.as_ref().filter(|_| state.is_authenticated) {
+        if state.is_authenticated
+            && let Some(connection) = &state.connection
+        {
             connection.set_authenticated();
         }
     }
@@ -171,7 +173,7 @@ pub async fn handle(State(rest): State<RestState>, mut request: Request, next: N
     let kind = RequestKind::of(request.uri(), request.headers());
     let deadline = started + kind.timeout();
     request.extensions_mut().insert(Deadline(deadline));
-    let browser = is_from_browser(&request).then(|| request.headers().clone());
+    let browser = if is_from_browser(&request) { Some(request.headers().clone()) } else { None };
     let wants_nodes = request.headers().contains_key(response::NODES);
     let (client, admitted) = match client_version::check(request.headers(), &rest) {
         Ok(client) => (client, admit(&rest, request.uri(), kind, is_surplus)),
@@ -373,7 +375,8 @@ fn record(rest: &RestState, record: AuditRecord<'_>, response: &Response) {
     let has_waited = record.kind != RequestKind::Short
         || record.code == Some(Code::RateLimited)
         || content_type.starts_with(b"text/event-stream");
-    rest.count_response(record.route, record.method, status, (!has_waited).then_some(took));
+    let latency = if has_waited { None } else { Some(took) };
+    rest.count_response(record.route, record.method, status, latency);
     if record.code == Some(Code::Unauthenticated) {
         rest.metrics.auth_failed.inc();
     }

@@ -55,7 +55,7 @@ mod tests {
             headers.insert(*name, HeaderValue::from_static(value));
         }
         let origin = Origin::of(&Uri::from_static(uri), &headers, true)?;
-        (!origin.is_node("https://10.0.0.5:7400")).then(|| origin.to_string())
+        if origin.is_node("https://10.0.0.5:7400") { None } else { Some(origin.to_string()) }
     }
 
     #[test]

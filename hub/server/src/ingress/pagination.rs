@@ -56,7 +56,10 @@ impl PageRequest {
             last = Some(key);
             data.push(item);
         }
-        let next_page_token = last.filter(|_| items.next().is_some()).map(|key| self.token(key));
+        let next_page_token = match last {
+            Some(key) if items.next().is_some() => Some(self.token(key)),
+            _ => None,
+        };
         page::Page { data, next_page_token, as_of_index }
     }
 

@@ -88,7 +88,7 @@ impl FromRequestParts<RestState> for ApiRequest {
         }
         counted?;
         let is_long_poll = RequestKind::of(&parts.uri, &parts.headers) == RequestKind::LongPoll;
-        let long_poll = is_long_poll.then(|| rest.concurrency.acquire_for(tenant, key.user)).transpose()?;
+        let long_poll = if is_long_poll { Some(rest.concurrency.acquire_for(tenant, key.user)?) } else { None };
         if rest.is_export && !matches!(parts.method, Method::GET | Method::HEAD) {
             return Err(Problem::new(Code::MethodNotAllowed, "this is an exported log, which is read-only").into());
         }
@@ -144,9 +144,12 @@ async fn read_body(body: Body, timeout: Duration) -> Result<Vec<u8>, ApiError> {
         let detail = format!("timed out after {} s waiting for the request body", timeout.as_secs());
         Problem { status: StatusCode::REQUEST_TIMEOUT.as_u16(), ..Problem::new(Code::InvalidRequest, detail) }
     })?;
-    let problem = |error: axum::BoxError| match error.is::<LengthLimitError>() {
-        true => Problem::new(Code::PayloadTooLarge, format!("request body exceeds {} MiB", BODY_BYTES_MAX >> 20)),
-        false => Problem::new(Code::InvalidRequest, format!("request body was truncated: {error}")),
+    let problem = |error: axum::BoxError| {
+        if error.is::<LengthLimitError>() {
+            Problem::new(Code::PayloadTooLarge, format!("request body exceeds {} MiB", BODY_BYTES_MAX >> 20))
+        } else {
+            Problem::new(Code::InvalidRequest, format!("request body was truncated: {error}"))
+        }
     };
     Ok(read.map_err(problem)?)
 }
@@ -219,7 +222,7 @@ impl ApiRequest {
             return Ok(());
         }
         let has_scope = permission.scopes().any(|scope| credential.has(scope));
-        let missing = permission.scopes().next().filter(|_| !has_scope).map(Scope::name);
+        let missing = if has_scope { None } else { permission.scopes().next().map(Scope::name) };
         Err(Problem::from(Rejection::forbidden(credential, permission)).with("missing_scope", missing).into())
     }
 
@@ -337,10 +340,8 @@ impl ApiRequest {
         // Waiting requests must not crowd out other requests.
         let busy =
             |_| Problem::new(Code::Overloaded, "too many requests are waiting for this node to catch up; try again");
-        let _waiting = match *self.hub().applied().borrow() >= index {
-            true => None,
-            false => Some(INDEX_WAITS.try_acquire().map_err(busy)?),
-        };
+        let _waiting =
+            if *self.hub().applied().borrow() >= index { None } else { Some(INDEX_WAITS.try_acquire().map_err(busy)?) };
         if self.hub().wait_applied(index, self.at_most(MIN_INDEX_TIMEOUT)).await {
             return Ok(());
         }

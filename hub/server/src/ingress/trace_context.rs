@@ -28,10 +28,13 @@ pub fn copy(from: &[(String, String)], to: &mut Vec<(String, String)>) {
 
 fn set(labels: &mut Vec<(String, String)>, value: Option<&str>) {
     labels.retain(|(name, _)| name != TRACEPARENT);
-    let Some(value) = value.filter(|_| labels.len() < LABELS_MAX) else { return };
-    // Labels are sorted by name.
-    let at = labels.partition_point(|(name, _)| name.as_str() < TRACEPARENT);
-    labels.insert(at, (TRACEPARENT.into(), value.into()));
+    if let Some(value) = value
+        && labels.len() < LABELS_MAX
+    {
+        // Labels are sorted by name.
+        let at = labels.partition_point(|(name, _)| name.as_str() < TRACEPARENT);
+        labels.insert(at, (TRACEPARENT.into(), value.into()));
+    }
 }
 
 #[cfg(test)]

@@ -80,9 +80,10 @@ impl View {
     /// # Errors
     /// 500 if it cannot be read from disk.
     pub fn retired_job(&self, id: JobId) -> Result<Option<RetiredJob>, Problem> {
-        match self.read(|world| world.jobs.may_be_retired(id)) {
-            true => self.hub.retired().get(id).map_err(retired_problem),
-            false => Ok(None),
+        if self.read(|world| world.jobs.may_be_retired(id)) {
+            self.hub.retired().get(id).map_err(retired_problem)
+        } else {
+            Ok(None)
         }
     }
 

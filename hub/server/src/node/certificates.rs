@@ -75,9 +75,10 @@ pub(super) fn load(file: &NodeFile, ca: &RestCa) -> Result<ServerCertificate, Ce
         return Err(CertificateError::Plain);
     }
     let own = file.listen.rest.ip();
-    let own = (!own.is_unspecified()).then(|| own.to_string());
+    let own = if own.is_unspecified() { None } else { Some(own.to_string()) };
     // Agents use the advertised host, so the certificate must cover it.
-    let names = file.advertise.iter().chain(own.iter().filter(|_| file.advertise.is_none())).chain(&file.tls.names);
+    let advertised = file.advertise.as_ref().or(own.as_ref());
+    let names = advertised.into_iter().chain(&file.tls.names);
     let hosts = names.map(|name| name.parse::<HostPort>().map(|parsed| parsed.host));
     let mut hosts = hosts.collect::<Result<Vec<_>, _>>()?;
     let now = Clock::system().now();
@@ -87,8 +88,11 @@ pub(super) fn load(file: &NodeFile, ca: &RestCa) -> Result<ServerCertificate, Ce
             adopted.map_err(|source| CertificateError::Supplied { path: path.clone(), source })
         }
         (None, None) => {
-            let own = own.filter(|own| !hosts.contains(own));
-            hosts.extend(own);
+            if let Some(own) = own
+                && !hosts.contains(&own)
+            {
+                hosts.push(own);
+            }
             Ok(ca.issue(&hosts, now)?)
         }
         _ => Err(CertificateError::Unpaired),

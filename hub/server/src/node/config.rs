@@ -199,9 +199,10 @@ impl NodeFile {
         let scheme = if self.plain_rest { "http" } else { "https" };
         // Use the advertised address if the node listens on a wildcard address, or if it serves the operator's own
         // certificate, which may not be valid for the listen address.
-        match self.listen.rest.ip().is_unspecified() || self.tls.certificate.is_some() {
-            true => Ok(format!("{scheme}://{}", self.addresses()?.rest)),
-            false => Ok(format!("{scheme}://{}", self.listen.rest)),
+        if self.listen.rest.ip().is_unspecified() || self.tls.certificate.is_some() {
+            Ok(format!("{scheme}://{}", self.addresses()?.rest))
+        } else {
+            Ok(format!("{scheme}://{}", self.listen.rest))
         }
     }
 

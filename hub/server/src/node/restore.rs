@@ -162,10 +162,10 @@ fn check_objects(backup: &Backup, allow_incomplete: bool) -> Result<BTreeSet<Dig
             missing.insert(object.digest);
         }
     }
-    match missing.first().filter(|_| !allow_incomplete) {
-        Some(first) => Err(RestoreError::Incomplete { count: missing.len(), first: backup.object_path(first) }),
-        None => Ok(missing),
+    if !allow_incomplete && let Some(first) = missing.first() {
+        return Err(RestoreError::Incomplete { count: missing.len(), first: backup.object_path(first) });
     }
+    Ok(missing)
 }
 
 fn copy_blob(from: &Path, to: &BlobDir) -> io::Result<()> {

@@ -84,11 +84,13 @@ pub(super) fn with_adapter<R>(
         // A recall may have reopened a stage while the effect was queued. That ends the effect, so the leader rejects
         // the failure that is returned here.
         let state = w.jobs.get(job).filter(|state| state.running.is_some_and(|running| running.effect == effect))?;
-        let stages = state
-            .valid_stages()
-            .filter(|_| !state.has_tasks())
-            .map(|(number, stage)| (stage.clone(), w.aggregation.accumulators().of_stage(job, number)));
-        Some((state.submitted.clone(), stages.collect::<Vec<_>>()))
+        let mut stages = Vec::new();
+        if !state.has_tasks() {
+            for (number, stage) in state.valid_stages() {
+                stages.push((stage.clone(), w.aggregation.accumulators().of_stage(job, number)));
+            }
+        }
+        Some((state.submitted.clone(), stages))
     });
     let (submitted, stages) = known.ok_or(EffectFailure::JobUnreadable)?;
     let adapter = hub.adapters().adapter(&submitted.kind, submitted.adapter_version);

@@ -135,7 +135,9 @@ fn provided_files(hub: &Hub, after: &[Dependency], blobs: &dyn Blobs) -> Result<
             Ok(blobs.reserve(bytes.next_power_of_two(), PROVIDED)?)
         };
         dependency.visit_files(hub, blobs, &mut add)?;
-        if let Some(result) = dependency.job.result.as_ref().filter(|_| !dependency.job.has_tasks()) {
+        if !dependency.job.has_tasks()
+            && let Some(result) = &dependency.job.result
+        {
             let (digest, bytes) = match result.document {
                 Some(_) => blobs.put(&mut std::iter::once(job_files::document(result, blobs)))?,
                 None => (result.digest, result.bytes),

@@ -54,8 +54,10 @@ fn named_blobs(document: &[u8]) -> Vec<Digest> {
         match value {
             Value::Array(items) => items.iter().for_each(|item| collect(item, found)),
             Value::Object(fields) => {
-                let digest = fields.get("digest").and_then(Value::as_str).and_then(|text| text.parse().ok());
-                if let Some(digest) = digest.filter(|_| fields.contains_key("bytes")) {
+                if fields.contains_key("bytes")
+                    && let Some(Value::String(text)) = fields.get("digest")
+                    && let Ok(digest) = text.parse()
+                {
                     found.insert(digest);
                 }
                 fields.values().for_each(|item| collect(item, found));

@@ -83,7 +83,7 @@ impl<T> Guard<T> {
 
     /// Returns the message of a panic once it is time to [recover](Guard::recover) from it.
     pub fn due_panic(&self) -> Option<String> {
-        self.panic.clone().filter(|_| self.machine.in_flight() == 0)
+        if self.machine.in_flight() == 0 { self.panic.clone() } else { None }
     }
 
     /// Returns whether the open batch can accept another command.
@@ -93,7 +93,7 @@ impl<T> Guard<T> {
 
     /// Returns the speculative state if the next command would begin a new batch.
     pub fn between_batches(&self) -> Option<&World> {
-        (self.panic.is_none() && !self.machine.is_open()).then(|| self.machine.head())
+        if self.panic.is_none() && !self.machine.is_open() { Some(self.machine.head()) } else { None }
     }
 
     /// See [`Machine::wake_at`].

@@ -74,7 +74,8 @@ impl LogClock {
             return Some(Notice::Stalled);
         }
         let tick = self.written.since(self.working_since).clamp(TICK_MIN, TICK_MAX);
-        (has_jumped || elapsed.since(self.written) >= tick && has_timers()).then_some(Notice::TimeChanged)
+        let is_tick_due = elapsed.since(self.written) >= tick;
+        if has_jumped || (is_tick_due && has_timers()) { Some(Notice::TimeChanged) } else { None }
     }
 
     /// Records that the leader is still running, for stall detection, without advancing the clocks.

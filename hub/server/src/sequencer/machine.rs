@@ -215,7 +215,9 @@ impl<T> Machine<T> {
         let index = EventIndex(open.expected.events + open.facts.len() as u64 + 1);
         // Record the job that this fact concerns, so that a panic in the rules can be blamed on it. Skip this for a
         // client's request, which has not been authorised yet and could get someone else's job failed.
-        if let Some(job) = job_of(index, &fact.event).filter(|_| fact.origin.is_none()) {
+        if fact.origin.is_none()
+            && let Some(job) = job_of(index, &fact.event)
+        {
             self.head.working_on(job);
         }
         self.head.admit(&fact, at, adapters)?;
@@ -426,9 +428,11 @@ impl<T> Machine<T> {
 /// Returns the separate fact that records the error output of a failure report.
 fn attempt_log_of(command: &Command) -> Option<AttemptLogged> {
     let Command::ReportFailed { agent, epoch, lease, log, .. } = command else { return None };
+    if log.is_empty() {
+        return None;
+    }
     let LeaseId { job, shard, attempt } = *lease;
-    let text = log.clone();
-    (!log.is_empty()).then_some(AttemptLogged { job, agent: *agent, epoch: *epoch, attempt, shard, text })
+    Some(AttemptLogged { job, agent: *agent, epoch: *epoch, attempt, shard, text: log.clone() })
 }
 
 /// Converts a command to a fact.

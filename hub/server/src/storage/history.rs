@@ -88,8 +88,9 @@ impl History {
         stream::unfold(Some(reader), |reader| async move {
             let mut reader = reader?;
             let read = reader.next().await?;
-            let proceed = read.is_ok();
-            Some((read, proceed.then_some(reader)))
+            // The stream ends after its first error.
+            let reader = if read.is_ok() { Some(reader) } else { None };
+            Some((read, reader))
         })
         .boxed()
     }
@@ -118,13 +119,17 @@ pub struct EventRanges {
 }
 
 impl EventRanges {
+    /// Returns the segment's events that have to be read, or `None` if the index rules out a match.
     fn range_in(&self, segment: &SealedSegment) -> Option<RangeInclusive<u64>> {
-        let mentions = self.kv.as_ref().map_or(Ok(true), |kv| kv.may_contain(segment, &self.search.0));
-        let mentions = mentions.unwrap_or_else(|error| {
-            warn!(%error, "failed to read the history index");
-            true
-        });
-        mentions.then_some(segment.first().0.max(self.after.0.saturating_add(1))..=segment.last().0)
+        if let Some(kv) = &self.kv {
+            match kv.may_contain(segment, &self.search.0) {
+                Ok(true) => {}
+                Ok(false) => return None,
+                Err(error) => warn!(%error, "failed to read the history index"),
+            }
+        }
+        let first = segment.first().0.max(self.after.0.saturating_add(1));
+        Some(first..=segment.last().0)
     }
 
     fn tail(&mut self) -> Option<RangeInclusive<u64>> {

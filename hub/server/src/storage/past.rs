@@ -265,7 +265,7 @@ impl PastStates {
     /// Returns the current state, or `None` if `moment` is earlier.
     fn latest_state(&self, moment: Moment) -> Option<Result<Arc<World>, PastError>> {
         // Compare and clone under one lock, or a batch later than `moment` could be applied in between.
-        let world = self.hub.read(|world| moment.is_at_or_after(world).then(|| world.clone()))?;
+        let world = self.hub.read(|world| if moment.is_at_or_after(world) { Some(world.clone()) } else { None })?;
         let last = EventIndex(world.head.events);
         Some(match moment {
             Moment::Event(index) if index > last => Err(PastError::NotReached { last }),
@@ -301,8 +301,10 @@ async fn replay(past: &PastStates, moment: Moment, stop: &CancellationToken) -> 
     };
     // Load the latest snapshot up to the requested point. If that fails and the replay cannot start without one, fall
     // back to the snapshot at the horizon.
-    let saved =
-        load_snapshot(hub, after, upto).or_else(|| load_snapshot(hub, after, needs_snapshot.then_some(earliest)?));
+    let mut saved = load_snapshot(hub, after, upto);
+    if saved.is_none() && needs_snapshot {
+        saved = load_snapshot(hub, after, earliest);
+    }
     let (mut world, origin) = match (saved, start) {
         (Some((world, origin)), _) => {
             past.cache().add_checkpoint(world.clone(), origin);

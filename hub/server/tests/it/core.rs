@@ -142,7 +142,7 @@ async fn compute(hub: &Hub, agent: AgentId, epoch: Epoch, count: usize) {
     while done < count {
         let leases: Vec<LeaseId> = until(hub, |w| {
             let held: Vec<LeaseId> = w.scheduler.leases().iter().flat_map(|(_, grant)| grant.leases()).collect();
-            (!held.is_empty()).then_some(held)
+            if held.is_empty() { None } else { Some(held) }
         })
         .await;
         let deliveries = leases
@@ -206,7 +206,7 @@ async fn job_runs_from_submission_to_result() {
     compute(hub, agent, epoch, 20).await;
     let (state, result) = until(hub, |w| {
         let job = w.jobs.get(id)?;
-        job.state.is_final().then(|| (job.state, job.result.clone()))
+        if job.state.is_final() { Some((job.state, job.result.clone())) } else { None }
     })
     .await;
     assert_eq!(state, JobState::Succeeded);

@@ -135,7 +135,7 @@ impl AttemptHistory {
                 agent: e.agent,
                 batch_size: e.batch_size,
                 assigned: index,
-                queued_at: queued_at.copied().filter(|_| e.role == Role::Work),
+                queued_at: if e.role == Role::Work { queued_at.copied() } else { None },
                 started_at: at,
                 ended_at: None,
                 reason: None,

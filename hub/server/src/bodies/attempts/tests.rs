@@ -92,6 +92,7 @@ fn last_attempt_of_a_failed_task_says_why() {
 #[test]
 fn outcomes_have_the_names_that_the_manual_lists() {
     for reason in RequeueReason::ALL {
-        assert_eq!(outcome_of(reason).map(AttemptOutcome::name), reason.is_attempt().then(|| reason.name()));
+        let expected = if reason.is_attempt() { Some(reason.name()) } else { None };
+        assert_eq!(outcome_of(reason).map(AttemptOutcome::name), expected);
     }
 }

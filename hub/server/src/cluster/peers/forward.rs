@@ -117,8 +117,8 @@ async fn exchange(
                 Err(_) => drop(forward.response.send(Err(CommandError::Internal))),
             }
             count += 1;
-            let room = count < FRAME_COMMANDS_MAX && frame.len() < FRAME_BYTES && waiting.len() < FORWARDED_MAX;
-            pending = room.then(|| forwards.try_recv().ok()).flatten();
+            let has_room = count < FRAME_COMMANDS_MAX && frame.len() < FRAME_BYTES && waiting.len() < FORWARDED_MAX;
+            pending = if has_room { forwards.try_recv().ok() } else { None };
         }
         if !frame.is_empty() && send(&mut *sender, frame).await.is_err() {
             // Dropping the senders fails all pending commands with `Unknown`.

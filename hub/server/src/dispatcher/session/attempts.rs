@@ -136,12 +136,13 @@ impl<C: Connection> Session<'_, C> {
         };
         let settled = if checks.bits == 0 { self.jobs.check_task_blobs(self.hub, lease, &bytes) } else { Some(checks) };
         let checks = settled.unwrap_or(checks);
-        match settled.is_none().then(|| self.jobs.blob_checks(self.hub, lease)).flatten() {
-            Some(blob_checks) => {
-                let checked = blob_checks.run_for(self.dispatcher.clone(), (self.agent, lease), bytes, checks);
-                self.push(checked.map(move |outcome| StreamResult::Checked { lease, outcome }));
-            }
-            None => drop(self.machine.handle_result(Delivery { lease, digest, bytes, checks })),
+        if settled.is_none()
+            && let Some(blob_checks) = self.jobs.blob_checks(self.hub, lease)
+        {
+            let checked = blob_checks.run_for(self.dispatcher.clone(), (self.agent, lease), bytes, checks);
+            self.push(checked.map(move |outcome| StreamResult::Checked { lease, outcome }));
+        } else {
+            self.machine.handle_result(Delivery { lease, digest, bytes, checks });
         }
     }
 

@@ -218,12 +218,15 @@ impl Reader {
     /// If `jobs.redb` is unreadable or corrupt.
     pub fn ids(&self, classes: &[Class], ids: Range<u64>, descending: bool) -> io::Result<Vec<Ids<'static>>> {
         let table = self.transaction.open_table(BY_CLASS).map_err(failure)?;
+        if ids.is_empty() {
+            return Ok(Vec::new());
+        }
         let of_class = |class: &Class| -> io::Result<Ids<'static>> {
             let entries = table.range(class.key(ids.start)..class.key(ids.end)).map_err(failure)?;
             let found = entries.map(|entry| entry.map(|(key, _)| JobId(key.value().3)).map_err(failure));
             Ok(if descending { Box::new(found.rev()) } else { Box::new(found) })
         };
-        classes.iter().filter(|_| !ids.is_empty()).map(of_class).collect()
+        classes.iter().map(of_class).collect()
     }
 
     /// Returns the id from which all jobs were created at or after `time`. Earlier ones were created before it.

@@ -129,7 +129,7 @@ pub async fn enrol(request: ApiRequest, body: Body) -> ApiResult {
     // If this node has not applied the committed event yet, build the response from the fact instead of the state.
     let mut enrolment =
         known.unwrap_or_else(|| hub.read(|w| bodies::enrolment(id, &EnrolmentRecord::new(fact), w, now)));
-    enrolment.token = (!committed.replayed).then(|| token.encode());
+    enrolment.token = if committed.replayed { None } else { Some(token.encode()) };
     Ok(request.created(&committed, None, &enrolment))
 }
 

@@ -132,9 +132,10 @@ pub async fn block_hashes(request: BlobRequest, Path(digest): Path<String>) -> A
         return Err(Problem::new(Code::BadSignature, "the URL was not signed for downloading the whole blob").into());
     }
     let blob = request.blob(&digest)?.ok_or_else(|| Problem::not_found(format!("blob {digest}")))?;
-    let hashes = match blob.bytes > BLOCK_BYTES {
-        true => request.blobs.block_hashes(digest, blob.bytes).await.map_err(blob_error)?,
-        false => Vec::new(),
+    let hashes = if blob.bytes > BLOCK_BYTES {
+        request.blobs.block_hashes(digest, blob.bytes).await.map_err(blob_error)?
+    } else {
+        Vec::new()
     };
     Ok(response::with_type(StatusCode::OK, "application/octet-stream", Body::from(hashes)))
 }
@@ -160,7 +161,10 @@ pub async fn redirect_to_store(
 ) -> Option<Response> {
     let is_accepted =
         method == Method::GET && headers.get(forge_api::blob::DIRECT_HEADER).is_some_and(|value| value == "1");
-    let bucket = blobs.bucket().filter(|_| is_accepted)?;
+    if !is_accepted {
+        return None;
+    }
+    let bucket = blobs.bucket()?;
     let url = match bucket.signed_url(digest, DIRECT_TTL).await {
         Ok(url) => url,
         Err(error) => {

@@ -128,7 +128,10 @@ pub async fn create(State(rest): State<RestState>, request: BlobRequest, body: B
 fn record_of(request: &BlobRequest, digest: Digest, bytes: u64) -> BlobRecorded {
     let uploader = request.lease();
     let value = |name: HeaderName| {
-        let value = request.headers.get(name).filter(|_| uploader.is_none())?;
+        if uploader.is_some() {
+            return None;
+        }
+        let value = request.headers.get(name)?;
         Some(String::from_utf8_lossy(value.as_bytes()))
     };
     let name = value(header::CONTENT_DISPOSITION).and_then(|value| file::name_in(&value));

@@ -101,9 +101,12 @@ fn warnings(rest: &RestState, world: &World) -> Vec<String> {
 fn damage(rest: &RestState, world: &World, status: &Status) -> Option<Damage> {
     let events: Vec<[u64; 2]> = status.damaged.iter().map(|(first, last)| [first.0, last.0]).collect();
     let blobs = rest.blobs.dir().map_or(0, |dir| dir.lost_count() as u64);
+    if events.is_empty() && blobs == 0 {
+        return None;
+    }
     let lost = rest.blobs.dir().map_or(Vec::new(), |dir| dir.lost_blobs(None, LISTED_MAX));
     let lost = lost.iter().map(|digest| lost_blob(&rest.hub, world, digest)).collect();
-    (!events.is_empty() || blobs > 0).then_some(Damage { events, blobs, lost })
+    Some(Damage { events, blobs, lost })
 }
 
 fn lost_blob(hub: &Hub, world: &World, digest: &Digest) -> LostBlob {
@@ -157,7 +160,7 @@ impl View<'_> {
             Some(seen) if seen.in_reserve => MemberRole::Follower,
             _ => MemberRole::Learner,
         };
-        let peer = self.rest.peers.statuses().of(id).filter(|_| !here);
+        let peer = if here { None } else { self.rest.peers.statuses().of(id) };
         let info = self.rest.peers.info_of(id);
         let state = self.rest.peers.state_of(id, self.seen, self.status);
         let info = info.as_ref();
@@ -202,7 +205,7 @@ pub async fn invite(request: ApiRequest, body: Body) -> ApiResult {
     let committed = request.commit(&body, NodeInvited { token_digest: token.digest(), expires_at }).await?;
     let first = hub.read(|w| w.cluster.invites().find(|(_, i)| i.index == committed.index).map(|(_, i)| i.expires_at));
     let invite = NodeInvite {
-        token: (!committed.replayed).then(|| token.encode()),
+        token: if committed.replayed { None } else { Some(token.encode()) },
         expires_at: first.unwrap_or(expires_at).to_string(),
     };
     Ok(request.created(&committed, None, &invite))
@@ -264,37 +267,36 @@ async fn check_quorum(request: &ApiRequest, node: NodeId) -> Result<(), (Problem
     let seen = peers.current_member_statuses().await.unwrap_or_default();
     // The leader takes a moment to notice that a node is down, so ask each node as well.
     let asked = others.iter().map(async |other| {
-        let info = match *other == hub.node() {
-            true => peers.node_info(),
-            false => request_node_info(peers.transport(), hub.clock(), *other).await.ok()?.info,
+        let info = if *other == hub.node() {
+            peers.node_info()
+        } else {
+            request_node_info(peers.transport(), hub.clock(), *other).await.ok()?.info
         };
         let health = seen.iter().find(|member| member.node == *other).map_or(Health::Unknown, |member| member.health);
         Some((member_state(health, Some(&info), &status), info.blobs.blocked_count))
     });
     let states: Vec<(MemberState, u64)> = join_all(asked).await.into_iter().flatten().collect();
-    let [healthy, syncing] = [MemberState::Healthy, MemberState::Syncing]
-        .map(|state| states.iter().filter(|found| **found == (state, 0)).count());
+    let count_unblocked = |wanted| states.iter().filter(|(state, blocked)| *state == wanted && *blocked == 0).count();
+    let healthy = count_unblocked(MemberState::Healthy);
+    let syncing = count_unblocked(MemberState::Syncing);
+    if healthy >= needed && !awaits_standby {
+        return Ok(());
+    }
+
     let blocked =
         states.iter().filter(|(state, _)| *state == MemberState::Syncing).map(|(_, count)| *count).max().unwrap_or(0);
-    let (detail, fix) = match () {
-        () if healthy >= needed && !awaits_standby => return Ok(()),
-        () if healthy + syncing >= needed => {
-            (format!("{node} is needed until the other nodes have copied all files"), "try again once they are healthy")
-        }
-        () if blocked > 0 => (
-            format!("{} may exist only on an unreachable node", counted(blocked, "file")),
-            "start that node again, or force the removal to give up its files",
-        ),
-        () if !others.iter().any(votes) => {
-            (format!("{node} is the only voter, and no other node is running and caught up"), "add another node first")
-        }
-        () => (
-            format!(
-                "without {node}, only {healthy} of {} voters would be healthy; {needed} are required",
-                others.len()
-            ),
-            "restore or add another node first",
-        ),
+    let (detail, fix) = if healthy + syncing >= needed {
+        (format!("{node} is needed until the other nodes have copied all files"), "try again once they are healthy")
+    } else if blocked > 0 {
+        let detail = format!("{} may exist only on an unreachable node", counted(blocked, "file"));
+        (detail, "start that node again, or force the removal to give up its files")
+    } else if !others.iter().any(votes) {
+        (format!("{node} is the only voter, and no other node is running and caught up"), "add another node first")
+    } else {
+        let voters = others.len();
+        let detail =
+            format!("without {node}, only {healthy} of {voters} voters would be healthy; {needed} are required");
+        (detail, "restore or add another node first")
     };
     Err((Problem::new(Code::QuorumAtRisk, detail).with_fix(fix), healthy + syncing >= needed))
 }

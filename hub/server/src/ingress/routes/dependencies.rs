@@ -91,7 +91,7 @@ pub async fn read_submission(request: &ApiRequest, project: ProjectId, body: &Va
     request.barrier().await?;
     let hub = request.hub().clone();
     let store = request.rest.blobs.clone();
-    let uploader = request.may(Permission::UseBlobs).then_some(request.key);
+    let uploader = if request.may(Permission::UseBlobs) { Some(request.key) } else { None };
     let runtime = tokio::runtime::Handle::current();
     let resolve_all = move |meter: &Meter| -> Result<Vec<(String, Digest)>, Problem> {
         let view = View::new(&store, runtime.clone(), meter, project, None);
@@ -157,7 +157,9 @@ impl Resolver<'_> {
                 return Ok(());
             }
             count += 1;
-            listed.extend((count <= LISTED_FILES_MAX).then(|| file.path.clone()));
+            if count <= LISTED_FILES_MAX {
+                listed.push(file.path.clone());
+            }
             if references.contains_key(&file.path)
                 && let Some(other) = files.insert(file.path.clone(), file)
             {

@@ -36,9 +36,10 @@ pub async fn show(request: ApiRequest) -> ApiResult {
     let to = request.parse_parameter("to", moment)?;
     // Later pages use the end point in their page token, because the log may have grown since the first page.
     let to = paging.moment.map(|index| past::Moment::Event(EventIndex(index))).or(to);
-    let project = match request.may(Permission::ReadLog) && request.parameter("project").is_none() {
-        true => None,
-        false => Some(request.project()?),
+    let project = if request.may(Permission::ReadLog) && request.parameter("project").is_none() {
+        None
+    } else {
+        Some(request.project()?)
     };
     let view = request.view().await?.fixed();
     let before = state_at(&request.rest.past, request.key_project, request.user, from).await?;
@@ -73,7 +74,9 @@ pub async fn show(request: ApiRequest) -> ApiResult {
                 for change in states.changes(one, hub.adapters())? {
                     // Both states are fixed across pages, so a change's position in the list is a stable key.
                     position += 1;
-                    changes.extend(paging.includes(position).then_some((position, change)));
+                    if paging.includes(position) {
+                        changes.push((position, change));
+                    }
                 }
             }
             Ok(paging.page_of(changes, to.head.events))
@@ -124,7 +127,7 @@ fn subjects<'w>(
     retired: &Reader,
     project: Option<ProjectId>,
     sees_agents: bool,
-) -> io::Result<impl Iterator<Item = io::Result<Subject>> + use<'w>> {
+) -> io::Result<Box<dyn Iterator<Item = io::Result<Subject>> + 'w>> {
     let is_own = move |id: ProjectId| project.is_none_or(|own| own == id);
     let projects = after.tenants.projects().map(|(id, _)| id).filter(move |id| is_own(*id));
     // List the jobs that are in either state, and those that were submitted and retired in between. Skip jobs that had
@@ -135,8 +138,12 @@ fn subjects<'w>(
         let own = world.jobs.iter().rev().filter(move |(_, job)| is_own(job.project()));
         jobs.push(Box::new(own.map(|(id, _)| Ok(id))));
     }
-    let providers = after.agents.providers().map(|(id, _)| id).filter(move |_| sees_agents);
-    let agents = after.agents.iter().map(|(id, _)| id).filter(move |_| sees_agents);
-    let projects = projects.map(Subject::Project).map(Ok).chain(merge(jobs, true).map(|id| id.map(Subject::Job)));
-    Ok(projects.chain(providers.map(Subject::Provider).chain(agents.map(Subject::Agent)).map(Ok)))
+    let jobs = merge(jobs, true).map(|id| id.map(Subject::Job));
+    let projects_and_jobs = projects.map(Subject::Project).map(Ok).chain(jobs);
+    if !sees_agents {
+        return Ok(Box::new(projects_and_jobs));
+    }
+    let providers = after.agents.providers().map(|(id, _)| Ok(Subject::Provider(id)));
+    let agents = after.agents.iter().map(|(id, _)| Ok(Subject::Agent(id)));
+    Ok(Box::new(projects_and_jobs.chain(providers).chain(agents)))
 }

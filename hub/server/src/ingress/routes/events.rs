@@ -95,21 +95,22 @@ async fn respond(request: ApiRequest, view: View, filter: EventFilter, start: Ev
         Some(_) => Some(request.rest.permit_long_read(request.tenant, request.user).await),
         None => None,
     };
-    let (data, last) = match paging.descending {
-        false => {
-            let after = paging.after.map_or(after, EventIndex);
-            stream::page(&request.rest, &view, &filter, after, paging.limit).await?
-        }
-        true => {
-            let upto = paging.after.map_or(as_of_index, |before| EventIndex(before.saturating_sub(1)).min(as_of_index));
-            stream::page_back(&request.rest, &view, &filter, after, upto, paging.limit).await?
-        }
+    let (data, last) = if paging.descending {
+        let upto = paging.after.map_or(as_of_index, |before| EventIndex(before.saturating_sub(1)).min(as_of_index));
+        stream::page_back(&request.rest, &view, &filter, after, upto, paging.limit).await?
+    } else {
+        let after = paging.after.map_or(after, EventIndex);
+        stream::page(&request.rest, &view, &filter, after, paging.limit).await?
     };
     let log = request.hub().log().as_ref();
-    let pruned = skipped.filter(|_| filter.job.is_some() && horizon::upgrade(log).is_none());
+    let pruned = if filter.job.is_some() && horizon::upgrade(log).is_none() { skipped } else { None };
     let is_first_page = !paging.descending && paging.after.is_none();
-    if let Some(last) = skipped.filter(|_| data.is_empty() && is_first_page) {
-        let ended = filter.job.map(|job| end_of(&view, job)).transpose()?.flatten();
+    if data.is_empty()
+        && is_first_page
+        && let Some(last) = skipped
+        && let Some(job) = filter.job
+    {
+        let ended = end_of(&view, job)?;
         // An empty list would wrongly say that the job had no events.
         if pruned.is_some() || ended.is_some_and(|ended| ended <= last) {
             return Err(history_problem(&horizon::error_at(log, last)).into());

@@ -109,9 +109,10 @@ fn table(
 
 /// Returns the result document of a job of a built-in kind that has succeeded.
 fn document(id: JobId, job: &Job, blobs: &dyn Blobs) -> Result<Option<Vec<u8>>, Problem> {
-    let Some(result) = job.result.as_ref().filter(|_| job.state == JobState::Succeeded && !job.has_tasks()) else {
+    if job.state != JobState::Succeeded || job.has_tasks() {
         return Ok(None);
-    };
+    }
+    let Some(result) = &job.result else { return Ok(None) };
     let document = blobs.ensure_wanted().and_then(|()| job_files::document(result, blobs)).map_err(|fault| {
         Problem::new(Code::BlobStoreUnavailable, format!("failed to read the result of {id}: {}", fault.detail))
     })?;

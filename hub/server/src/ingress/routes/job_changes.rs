@@ -60,7 +60,7 @@ pub async fn resume(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
 pub async fn close(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     let body = request.json_body_or_empty(body).await?;
     apply(&request, &id, &body, requests::reason(&body)?, |job| {
-        Ok(Vec::from_iter(job.accepts_tasks().then_some(JobChange::Closed)))
+        Ok(if job.accepts_tasks() { vec![JobChange::Closed] } else { Vec::new() })
     })
     .await
 }
@@ -156,10 +156,12 @@ pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
             return Err(Rejection::InvalidTransition { asked: "retry".into(), reason }.into());
         }
         let submitted = bodies::current_submission(&known);
+        let succeeded = if known.has_tasks() { Some(known.task_counts().succeeded) } else { None };
         let Retry { request: mut again, reused, resumes } =
-            change::retry(&body, job, &submitted, known.has_tasks().then_some(known.task_counts().succeeded))
-                .map_err(Problem::fields)?;
-        if let Some(env) = env.as_ref().filter(|_| body["spec"].get("env").is_none()) {
+            change::retry(&body, job, &submitted, succeeded).map_err(Problem::fields)?;
+        if let Some(env) = &env
+            && body["spec"].get("env").is_none()
+        {
             again["spec"]["env"] = env.clone();
         }
         let mut submission = submit::read(&again, known.project(), adapters).map_err(Problem::fields)?;
@@ -170,7 +172,7 @@ pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
         // A retry that ended before it was planned has no checkpoints, so use the checkpoints of the job that it
         // retried.
         let resumed = if known.shard_count > 0 { Some(job) } else { known.resumed_dependency() };
-        if let Some(earlier) = resumed.filter(|_| resumes) {
+        if resumes && let Some(earlier) = resumed {
             depend_on(&mut submission.fact, earlier).resumes = true;
         }
         Ok(submission)

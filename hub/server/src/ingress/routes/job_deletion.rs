@@ -46,9 +46,11 @@ pub async fn delete(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 /// Returns the deletion of a job that holds files but has no record, as after a recovery that lost its first deletion.
 /// The job's owner is unknown, so the caller must be allowed to delete any job of the project.
 fn without_record(request: &ApiRequest, world: &World, id: &str) -> Option<JobDeleted> {
+    if request.credential().reach(Permission::ChangeJobs) < Reach::Everything {
+        return None;
+    }
     let job = id.parse().ok().filter(|job| world.jobs.may_be_retired(*job))?;
     let mut projects = world.tenants.project_ids().filter(|project| request.access.sees_project(*project));
     let project = projects.find(|project| world.tenants.blobs().is_holder(*project, job))?;
-    let is_allowed = request.credential().reach(Permission::ChangeJobs) >= Reach::Everything;
-    is_allowed.then_some(JobDeleted { project, job, ended_at: Timestamp(0) })
+    Some(JobDeleted { project, job, ended_at: Timestamp(0) })
 }

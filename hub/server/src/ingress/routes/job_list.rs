@@ -154,8 +154,9 @@ impl JobFilter {
         ids: Range<u64>,
         descending: bool,
     ) -> io::Result<Vec<Ids<'static>>> {
-        let Some(groups) = self.groups.as_ref().filter(|_| !classes.is_empty()) else {
-            return retired.ids(classes, ids, descending);
+        let groups = match &self.groups {
+            Some(groups) if !classes.is_empty() => groups,
+            _ => return retired.ids(classes, ids, descending),
         };
         let of_group = |group: &GroupId| -> io::Result<Ids<'static>> {
             let found =
@@ -291,15 +292,16 @@ impl<'a> Scan<'a> {
     fn state_with_match(&mut self, id: JobId) -> io::Result<Option<Cow<'a, World>>> {
         let world = self.world;
         if let Some(job) = world.jobs.get(id) {
-            return Ok(self.filter.matches(world, id, job).then_some(Cow::Borrowed(world)));
+            return Ok(if self.filter.matches(world, id, job) { Some(Cow::Borrowed(world)) } else { None });
         }
         let Some(record) = self.retired.get(id)? else { return Ok(None) };
         self.scanned_count += scan_weight(&record.job);
-        Ok(self.filter.matches(world, id, &record.job).then(|| {
-            let mut shown = world.clone();
-            shown.reinstate(record);
-            Cow::Owned(shown)
-        }))
+        if !self.filter.matches(world, id, &record.job) {
+            return Ok(None);
+        }
+        let mut shown = world.clone();
+        shown.reinstate(record);
+        Ok(Some(Cow::Owned(shown)))
     }
 
     /// Returns whether an earlier page has listed a group. Returns `false` if finding out would exceed the scan limit.
@@ -350,7 +352,11 @@ fn summarize(filter: &JobFilter, world: &World, retired: &Reader) -> io::Result<
         let mut scanned_count = 0;
         for id in merge(filter.retired_ids(retired, &classes, ids, true)?, true) {
             let id = id?;
-            let Some(record) = retired.get(id)?.filter(|_| world.jobs.get(id).is_none()) else { continue };
+            let Some(record) = retired.get(id)? else { continue };
+            // A job that is still in the state has been counted above.
+            if world.jobs.get(id).is_some() {
+                continue;
+            }
             if scanned_count >= SCANNED_JOBS_MAX {
                 summary.complete_after = Some(record.job.created_at.to_string());
                 break;

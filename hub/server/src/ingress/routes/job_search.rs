@@ -12,7 +12,10 @@ use serde::Deserialize;
 /// # Errors
 /// If the manifest cannot be read.
 pub fn input_paths(adapter: &dyn Adapter, spec: &[u8], blobs: &dyn Blobs) -> Result<Vec<String>, Fault> {
-    let Some(digest) = adapter.manifest(spec).filter(|_| adapter.tasks().is_some()) else { return Ok(Vec::new()) };
+    if adapter.tasks().is_none() {
+        return Ok(Vec::new());
+    }
+    let Some(digest) = adapter.manifest(spec) else { return Ok(Vec::new()) };
     Ok(shallowest(manifest::load(&digest, blobs)?.into_iter().map(|file| file.entry.path).collect()))
 }
 

@@ -73,7 +73,7 @@ async fn issue(request: &ApiRequest, body: &Value, mut fact: KeyCreated) -> ApiR
     let id = KeyId::from_event(committed.index);
     let created = NewKey {
         id: id.to_string(),
-        key: (!committed.replayed).then(|| key::compose(&fact.label, id, &secret)),
+        key: if committed.replayed { None } else { Some(key::compose(&fact.label, id, &secret)) },
         label: fact.label,
         scopes: fact.scopes,
         project: fact.project.map(|p| p.to_string()),

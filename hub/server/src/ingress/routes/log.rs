@@ -43,8 +43,8 @@ pub async fn read(request: ApiRequest) -> ApiResult {
     if first <= last && data.len() as u64 <= last - first {
         shown_to = across_gap(&request, shown_to, paging.descending).await?;
     }
-    let more = first <= last && if paging.descending { shown_to > from } else { shown_to < to };
-    let next_page_token = more.then(|| paging.token(shown_to));
+    let is_at_end = if paging.descending { shown_to <= from } else { shown_to >= to };
+    let next_page_token = if first > last || is_at_end { None } else { Some(paging.token(shown_to)) };
     let page = Page { data, next_page_token, as_of_index: end.0 };
     let mut response = response::json(StatusCode::OK, &page);
     if requested.is_none() && first == from {
@@ -174,7 +174,10 @@ fn chunks(file: SnapshotBytes) -> impl Stream<Item = io::Result<Bytes>> + Send {
         let read = tokio::task::spawn_blocking(move || {
             let mut chunk = vec![0; CHUNK_BYTES];
             let length = file.read(&mut chunk)?;
-            io::Result::Ok((length > 0).then(|| (Bytes::from(chunk).slice(..length), file)))
+            if length == 0 {
+                return Ok(None);
+            }
+            io::Result::Ok(Some((Bytes::from(chunk).slice(..length), file)))
         });
         read.await.map_err(io::Error::other)?
     })

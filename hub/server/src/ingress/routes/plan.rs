@@ -148,8 +148,10 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
         per_second: of_task(DurationMs(1000)).to_string(),
         per_attempt_max: of_task(DurationMs(metering.time_limit.0 + metering.grace_period.0)).to_string(),
     });
-    let fixed_price = price.filter(|_| metering.is_none());
-    let results = fixed_price.map_or(0, |price| price.of_stage(&adapter.shard_costs(&fact.spec, plan)));
+    let results = match price {
+        Some(price) if metering.is_none() => price.of_stage(&adapter.shard_costs(&fact.spec, plan)),
+        _ => 0,
+    };
     let quoted_percent = quoted_checks_percent(fact.verify, Reliance::of(adapter, &fact.spec, plan));
     // The credits that the job has to reserve before it can start.
     let cost = match metering {
@@ -194,7 +196,7 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
             metered,
             unlimited: world.is_unlimited(fact.project),
         },
-        eta: eta(plan.shard_count + checks, concurrency, shard_ns).filter(|_| metering.is_none()),
+        eta: if metering.is_none() { eta(plan.shard_count + checks, concurrency, shard_ns) } else { None },
         capacity: Capacity {
             matching_agents: matching.len() as u64,
             concurrency,
@@ -212,9 +214,10 @@ fn no_agent_warnings(world: &World, demand: &Demand, has_tasks: bool) -> Vec<Str
         return vec!["a pool has to start a machine first".to_string()];
     }
     let mut warnings = vec!["no connected agent matches the requirements".to_string()];
-    let obstacle = Obstacle::find(world, demand, world.agents.connected()).filter(|_| has_tasks);
-    if let Some(Obstacle { detail, remedies, .. }) = obstacle {
-        warnings.push(remedies.into_iter().fold(detail, |text, step| text + "; " + &Suggestion::from(step).change));
+    if has_tasks && let Some(obstacle) = Obstacle::find(world, demand, world.agents.connected()) {
+        let mut parts = vec![obstacle.detail];
+        parts.extend(obstacle.remedies.into_iter().map(|step| Suggestion::from(step).change));
+        warnings.push(parts.join("; "));
     }
     warnings
 }
@@ -248,9 +251,9 @@ fn eta(shards: u64, concurrency: u32, shard_ns: u64) -> Option<DurationEstimate>
     Some(DurationEstimate { p50: span(median), p95: span(median * P95_FACTOR) })
 }
 
-fn rejected(world: &World, demand: &Demand, names: bool) -> Vec<RejectedAgent> {
+fn rejected(world: &World, demand: &Demand, shows_ids: bool) -> Vec<RejectedAgent> {
     let rejected = world.agents.iter().filter_map(|(id, _)| Some((id, mismatch(world, id, demand)?)));
-    let named = |(id, code): (AgentId, Mismatch)| RejectedAgent { agent: names.then(|| id.to_string()), code };
+    let named = |(id, code): (AgentId, Mismatch)| RejectedAgent { agent: shows_ids.then(|| id.to_string()), code };
     rejected.take(REJECTED_MAX).map(named).collect()
 }
 

@@ -128,7 +128,7 @@ pub async fn set_quota(request: ApiRequest, Path(id): Path<String>, body: Body) 
         request.check_if_match(&api::Quota::etag(number, set))?;
     }
     // The leader repeats the comparison at commit time, which makes the update atomic.
-    let replaces = request.headers.contains_key(header::IF_MATCH).then_some(set);
+    let replaces = if request.headers.contains_key(header::IF_MATCH) { Some(set) } else { None };
     let committed = request.commit(&body, QuotaSet { replaces, ..quota }).await?;
     let (set, quota) = request.hub().read(|world| quota_of(world, number))?;
     let mut response = response::with_log_index(response::json(StatusCode::OK, &quota), committed.index);

@@ -44,8 +44,9 @@ pub async fn list(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         let shards = paging.in_order(first..=last).filter_map(|key| {
             let shard = ShardId { job, shard: number(key) };
             let shard = bodies::shard(shard, known, world, &running, &history, request.may_see_agents())?;
-            let fits = states.as_ref().is_none_or(|s| s.contains(&shard.state.name()));
-            (fits && (!begun || !shard.attempts.is_empty())).then_some((key, shard))
+            let matches_state = states.as_ref().is_none_or(|states| states.contains(&shard.state.name()));
+            let matches_begun = !begun || !shard.attempts.is_empty();
+            if matches_state && matches_begun { Some((key, shard)) } else { None }
         });
         let mut page = paging.page_of(shards, upto.0);
         let (end, more) = if paging.descending { (first, first > 1) } else { (last, last < count) };

@@ -96,9 +96,10 @@ pub async fn statement(request: ApiRequest) -> ApiResult {
     };
     let accepts = request.headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let is_csv = format.map_or(accepts.starts_with("text/csv"), |format| format == ["csv"]);
-    let response = match is_csv {
-        true => response::with_type(StatusCode::OK, "text/csv; charset=utf-8", statement.csv()),
-        false => response::json(StatusCode::OK, &statement),
+    let response = if is_csv {
+        response::with_type(StatusCode::OK, "text/csv; charset=utf-8", statement.csv())
+    } else {
+        response::json(StatusCode::OK, &statement)
     };
     let response = match from {
         Some(_) => response,
@@ -171,11 +172,12 @@ impl Change {
     fn of(event: &Exported, account: &str) -> Option<Change> {
         let entries = event.data.entries().iter().filter(|entry| entry.account == account);
         let amount = entries.filter_map(|entry| text::read_signed_credits(&entry.amount)).sum();
+        if amount == 0 {
+            return None;
+        }
         let job = event.subject.clone().filter(|subject| subject.parse::<JobId>().is_ok());
         let reference = event.data.reference().map(String::from);
-        let index = event.place.index;
-        let at = event.place.at;
-        (amount != 0).then_some(Change { index, at, event: event.name, amount, job, reference })
+        Some(Change { index: event.place.index, at: event.place.at, event: event.name, amount, job, reference })
     }
 
     fn entry(&self, balance: Option<i128>) -> LedgerEntry {

@@ -240,9 +240,9 @@ pub async fn page_back(
             break;
         }
     }
-    let more = events.len() > limit;
+    let has_more = events.len() > limit;
     events.truncate(limit);
-    let last = events.last().map(|e| e.place.index).filter(|_| more);
+    let last = if has_more { events.last().map(|event| event.place.index) } else { None };
     Ok((events, last))
 }
 

@@ -53,11 +53,14 @@ fn body_of(world: &World, id: UserId, now: Timestamp) -> User {
     let users = world.tenants.users();
     let user = users.get(id).expect("users are never forgotten");
     let keys = Vec::from_iter(users.keys_of(id).filter(|(_, key)| key.is_live(now)));
-    let state = match () {
-        () if user.removed.is_some() => UserState::Removed,
-        () if users.is_active(id, now) => UserState::Active,
-        () if keys.is_empty() => UserState::Inactive,
-        () => UserState::Invited,
+    let state = if user.removed.is_some() {
+        UserState::Removed
+    } else if users.is_active(id, now) {
+        UserState::Active
+    } else if keys.is_empty() {
+        UserState::Inactive
+    } else {
+        UserState::Invited
     };
     User {
         id: id.to_string(),

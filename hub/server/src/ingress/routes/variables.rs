@@ -25,8 +25,10 @@ struct Environment {
 
 impl Environment {
     fn of(fact: &JobSubmitted) -> Environment {
-        let spec = forge_adapters::has_tasks(&fact.kind).then_some(&fact.spec);
-        spec.and_then(|spec| serde_json::from_slice(spec).ok()).unwrap_or_default()
+        if !forge_adapters::has_tasks(&fact.kind) {
+            return Environment::default();
+        }
+        serde_json::from_slice(&fact.spec).unwrap_or_default()
     }
 }
 

@@ -59,8 +59,12 @@ impl ExportedLog {
     }
 
     fn new(snapshot: Bytes, file: Bytes, batches: Vec<(u64, usize)>) -> io::Result<ExportedLog> {
-        let reader = (!snapshot.is_empty()).then(|| SnapshotReader::open(&snapshot[..])).transpose()?;
-        let start = reader.map(|reader| Handover { head: reader.head(), version: reader.version() });
+        let start = if snapshot.is_empty() {
+            None
+        } else {
+            let reader = SnapshotReader::open(&snapshot[..])?;
+            Some(Handover { head: reader.head(), version: reader.version() })
+        };
         let snapshot = start.map(|start| (snapshot, start.last()));
         let handover = start.filter(|start| start.version.format != CLUSTER_FORMAT);
         let count = batches.len() as u64;

@@ -126,10 +126,10 @@ impl Backup {
         }
         let path = self.dir.join(name);
         let found = digest_of(&path).map_err(at(&path))?.to_string();
-        match self.manifest.files.get(name) == Some(&found) {
-            true => Ok(()),
-            false => Err(BackupError::Corrupt { path, reason: "checksum mismatch".into() }),
+        if self.manifest.files.get(name) != Some(&found) {
+            return Err(BackupError::Corrupt { path, reason: "checksum mismatch".into() });
         }
+        Ok(())
     }
 
     /// Lists the objects that the backup refers to.

@@ -144,7 +144,8 @@ impl BackupSource {
         let damaged_records = super::job_records::check_before_backup(self.hub.retired());
         let mut world = World::default();
         let segments = self.hub.log().backup(out, &mut |head| {
-            let Some(state) = self.hub.read(|now| (now.head == head).then(|| now.clone())) else { return Ok(None) };
+            let state = self.hub.read(|now| if now.head == head { Some(now.clone()) } else { None });
+            let Some(state) = state else { return Ok(None) };
             let Some(projection) = self.hub.retired().freeze_at(head)? else { return Ok(None) };
             world = state.clone();
             Ok(Some(Captured { state: Box::new(move |out| committed::encode(&state, out)), projection }))
@@ -177,6 +178,7 @@ impl BackupSource {
         out.flush()?;
         // Set the metric before sending the last record, so that it is up to date once the client has the backup.
         self.metrics.backup_sent.set((self.hub.clock().now().0 / 1000).cast_signed());
-        out.finish().map(|()| last_index)
+        out.finish()?;
+        Ok(last_index)
     }
 }

@@ -105,7 +105,9 @@ impl Claims {
     pub fn set_interrupted(&mut self, upload: Partial, bytes: u64) {
         let uploads = self.interrupted.entry(upload.project).or_default();
         uploads.retain(|(known, _)| *known != upload);
-        uploads.extend((bytes > 0).then_some((upload, bytes)));
+        if bytes > 0 {
+            uploads.push_back((upload, bytes));
+        }
     }
 
     /// Returns the interrupted uploads of all projects.

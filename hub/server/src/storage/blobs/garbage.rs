@@ -52,7 +52,7 @@ impl Bucket {
         let later = (blob.last_modified - mark.last_modified).to_std().unwrap_or_default();
         let early = DELETE_GRACE.saturating_sub(later);
         // The margin covers timestamp rounding.
-        Ok((!early.is_zero()).then_some(early + TIMESTAMP_RESOLUTION))
+        Ok(if early.is_zero() { None } else { Some(early + TIMESTAMP_RESOLUTION) })
     }
 
     /// Lists up to [`REMOVED_MAX`] blobs that are not `is_known`, and deletes old marks.

@@ -42,7 +42,10 @@ fn leavers(hub: &Hub) -> BTreeSet<NodeId> {
 
 async fn verify(store: &BlobStore) -> io::Result<()> {
     // With an object store, local files are only a cache.
-    let Some(dir) = store.dir.clone().filter(|_| store.bucket.is_none()) else { return Ok(()) };
+    if store.bucket.is_some() {
+        return Ok(());
+    }
+    let Some(dir) = store.dir.clone() else { return Ok(()) };
     let clock = store.hub.clock().clone();
     let stop = CancellationToken::new();
     let _stop_on_drop = stop.clone().drop_guard();

@@ -228,7 +228,7 @@ impl BlobStore {
         let (grant, signature) = Grant::read(query)?;
         let key = self.hub.read(|world| Some(world.cluster.node(grant.node)?.public_key))?;
         let is_own = matches!(grant.holder, Holder::Agent { agent, .. } if agent == to);
-        (is_own && verify(&key, &grant.message(&Digest::default()), &signature)).then_some(grant.project)
+        if is_own && verify(&key, &grant.message(&Digest::default()), &signature) { Some(grant.project) } else { None }
     }
 
     /// Verifies a signed query string and returns the access it grants to this blob.
@@ -241,8 +241,10 @@ impl BlobStore {
         let (grant, signature) = Grant::read(query).ok_or("the query string is not a valid signed URL")?;
         let signer = self.hub.read(|w| w.cluster.node(grant.node).map(|n| (n.public_key, n.removed)));
         let is_leaving = || self.hub.log().status().members.iter().any(|member| member.node == grant.node);
-        let key = signer.filter(|(_, is_removed)| !is_removed || is_leaving()).map(|(key, _)| key);
-        let key = key.ok_or("the URL was signed by a node that is not in this cluster")?;
+        let key = match signer {
+            Some((key, is_removed)) if !is_removed || is_leaving() => key,
+            _ => return Err("the URL was signed by a node that is not in this cluster"),
+        };
         if !verify(&key, &grant.message(digest), &signature) {
             return Err("invalid URL signature");
         }
@@ -252,17 +254,17 @@ impl BlobStore {
         // Deny access only on what this node knows. The signature is valid, so a key, agent or job that this node has
         // not seen must be too new for it, and is treated as live.
         let now = self.hub.clock().now();
-        let denial = self.hub.read(|w| match grant.holder {
-            Holder::Client { expires, .. } if now > expires => Some("the URL has expired"),
+        self.hub.read(|w| match grant.holder {
+            Holder::Client { expires, .. } if now > expires => Err("the URL has expired"),
             Holder::Client { key, .. } => {
                 let is_live = w.tenants.key(key).is_none_or(|key| key.is_live(now.max(w.at)));
-                (!is_live).then_some("the URL's API key is no longer valid")
+                if is_live { Ok(()) } else { Err("the URL's API key is no longer valid") }
             }
             Holder::Agent { agent, lease } => {
                 let is_over = w.jobs.has_ended(lease.job) && w.upload_grant(agent, lease).is_none();
-                (is_over || w.verification.trust().is_removed(agent)).then_some(LEASE_ENDED)
+                if is_over || w.verification.trust().is_removed(agent) { Err(LEASE_ENDED) } else { Ok(()) }
             }
-        });
-        denial.map_or(Ok(grant), Err)
+        })?;
+        Ok(grant)
     }
 }

@@ -46,13 +46,15 @@ async fn watch_bucket(hub: &Hub, bucket: &Bucket) {
         let is_suspect = bucket.is_suspect.load(Ordering::Relaxed);
         let was_failing = hub.blob_health().store_error.is_some();
         let is_busy = hub.read(|world| world.jobs.count() > world.jobs.settled_count());
-        if !is_suspect && !was_failing && waited < if is_busy { PROBE_INTERVALS_BUSY } else { PROBE_INTERVALS_IDLE } {
+        let probe_intervals = if is_busy { PROBE_INTERVALS_BUSY } else { PROBE_INTERVALS_IDLE };
+        if !is_suspect && !was_failing && waited < probe_intervals {
             continue;
         }
         waited = 0;
-        let probed = match is_suspect {
-            true => bucket.within(&hub.cluster()).check_blobs(hub.clock().random()).await,
-            false => bucket.probe(&hub.node().to_string()).await,
+        let probed = if is_suspect {
+            bucket.within(&hub.cluster()).check_blobs(hub.clock().random()).await
+        } else {
+            bucket.probe(&hub.node().to_string()).await
         };
         match &probed {
             Err(error) if !was_failing => {

@@ -87,7 +87,8 @@ impl Repair<'_> {
         let dir = self.dir.clone();
         let is_routine =
             before.is_synced() && before.voters == found.voters && before.verified_for == found.verified_for;
-        if let Some(bucket) = store.bucket().filter(|_| before.voters.is_none())
+        if before.voters.is_none()
+            && let Some(bucket) = store.bucket()
             && let Err(error) = super::bucket_upkeep::upload_local_blobs(hub, self.dir, &bucket).await
         {
             tracing::warn!(%error, "failed to check that the object store has this node's files");
@@ -128,11 +129,13 @@ impl Repair<'_> {
         // proportion to the time that this took, to bound the traffic.
         let pause = if store.bucket().is_some() { pause + asked_at.elapsed() * PAUSE_FACTOR } else { pause };
         hub.update_blob_health(|health| health.lost_count = self.dir.lost_count() as u64);
-        Ok(match hub.blob_health().is_synced() {
-            true => pause.max(PAUSE_MIN),
-            false if has_more && copied > 0 => Duration::ZERO,
-            false => pause.max(RETRY_PAUSE),
-        })
+        if hub.blob_health().is_synced() {
+            Ok(pause.max(PAUSE_MIN))
+        } else if has_more && copied > 0 {
+            Ok(Duration::ZERO)
+        } else {
+            Ok(pause.max(RETRY_PAUSE))
+        }
     }
 
     /// Fetches the `missing` blobs, and returns how many were copied.
@@ -184,12 +187,16 @@ fn compare(hub: &Hub, dir: &BlobDir, is_routine: bool, health: &mut BlobHealth) 
         if stored != Some(bytes) && !is_arriving && !dir.is_lost(&digest) {
             health.missing_count += 1;
             health.missing_bytes += bytes;
-            missing.extend((missing.len() < MISSING_MAX).then_some((digest, bytes)));
+            if missing.len() < MISSING_MAX {
+                missing.push((digest, bytes));
+            }
         }
         Ok(())
     })?;
     // If `jobs.redb` is damaged, the comparison has skipped some blobs. Clear `voters`, so that the node does not count
     // as having checked its files until the database has been repaired.
-    health.voters.take_if(|_| matches!(hub.retired().condition(), Condition::Damaged(_)));
+    if matches!(hub.retired().condition(), Condition::Damaged(_)) {
+        health.voters = None;
+    }
     Ok(missing)
 }

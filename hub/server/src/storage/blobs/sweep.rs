@@ -112,7 +112,7 @@ async fn sweep_bucket(store: &BlobStore, dir: &BlobDir) {
         match remove_objects(hub, &bucket).await {
             Ok((listing, was_clean)) => {
                 pause = PAUSE_MIN.max(listing * PAUSE_FACTOR);
-                swept = was_clean.then_some((count, started));
+                swept = if was_clean { Some((count, started)) } else { None };
             }
             Err(error) => warn!(%error, "failed to delete unreferenced blobs from the object store"),
         }

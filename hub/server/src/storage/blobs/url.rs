@@ -112,7 +112,7 @@ impl Grant {
         // in any other form has been tampered with, and is rejected.
         let (r, s) = signature.split_at_checked(64)?;
         let signature = [forge_event::digest::unhex(r)?, forge_event::digest::unhex(s)?];
-        (grant.to_string() == signed).then_some((grant, signature))
+        if grant.to_string() == signed { Some((grant, signature)) } else { None }
     }
 }
 

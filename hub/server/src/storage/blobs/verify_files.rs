@@ -66,7 +66,7 @@ pub fn verify_files(
             // A bad sector counts as corruption. No read error may prevent the remaining files from being verified.
             Err(error) => {
                 warn!(%digest, %error, "failed to read blob");
-                (error.raw_os_error() == Some(Errno::IO.raw_os_error())).then_some(false)
+                if error.raw_os_error() == Some(Errno::IO.raw_os_error()) { Some(false) } else { None }
             }
             Ok(intact) => intact,
         };

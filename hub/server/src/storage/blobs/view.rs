@@ -263,7 +263,10 @@ impl Blobs for View<'_> {
         let project = self.project;
         let job = self.job.ok_or_else(missing)?;
         let is_held = self.store.hub.read(|w| w.tenants.blobs().is_held_by(project, digest, job));
-        let bytes = self.recorded_bytes(digest).filter(|_| is_held).ok_or_else(missing)?;
+        if !is_held {
+            return Err(missing());
+        }
+        let bytes = self.recorded_bytes(digest).ok_or_else(missing)?;
         let name = forge_api::file::sanitize(name).ok_or_else(missing)?;
         let media_type = forge_api::file::media_type(None, Some(&name));
         let blob = BlobRecorded {

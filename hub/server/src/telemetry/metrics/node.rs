@@ -87,8 +87,10 @@ impl<'a> NodeState<'a> {
         let silent = others().filter_map(|m| Some(([m.node.to_string()], m.silent_ms(&status.role)? as f64 / 1000.0)));
         let help = "Time since a peer last responded. Leader only";
         all.add_by("forge_raft_peer_silent_seconds", help, ["peer"], silent);
-        let stalled = others().filter(|_| status.role.leads().is_some());
-        let stalled = stalled.map(|m| ([m.node.to_string()], m.stalled_ms as f64 / 1000.0));
+        let mut stalled = Vec::new();
+        if status.role.leads().is_some() {
+            stalled.extend(others().map(|peer| ([peer.node.to_string()], peer.stalled_ms as f64 / 1000.0)));
+        }
         let help = "Time for which a peer has responded without storing the entries that it lacks. Leader only";
         all.add_by("forge_raft_peer_stalled_seconds", help, ["peer"], stalled);
         if let Some(voters) = status.failure_tolerance() {

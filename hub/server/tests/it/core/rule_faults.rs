@@ -209,7 +209,7 @@ async fn unavoidable_panic_rejects_writes_at_once() {
 
     IS_BROKEN.store(false, Ordering::Relaxed);
     let halted_at = node.hub().read(|world| world.head);
-    until(node.hub(), |world| (world.head != halted_at).then_some(())).await;
+    until(node.hub(), |world| if world.head == halted_at { None } else { Some(()) }).await;
     node.submit(job(1)).await;
     assert!(!node.hub().is_halted(), "the node is still halted");
 }

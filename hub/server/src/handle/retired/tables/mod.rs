@@ -154,10 +154,11 @@ fn position_in(table: &impl ReadableTable<(), &'static [u8]>) -> io::Result<Posi
 
 fn begin(database: &Database, is_durable: bool) -> io::Result<(WriteTransaction, Position)> {
     let mut transaction = database.begin_write().map_err(failure)?;
-    match is_durable {
+    if is_durable {
         // Enable redb's quick repair. Without it, opening the database after a crash would read the whole file.
-        true => transaction.set_quick_repair(true),
-        false => transaction.set_durability(Durability::None).map_err(failure)?,
+        transaction.set_quick_repair(true);
+    } else {
+        transaction.set_durability(Durability::None).map_err(failure)?;
     }
     let stored = position_in(&transaction.open_table(POSITION).map_err(failure)?)?;
     Ok((transaction, stored))
@@ -350,11 +351,11 @@ impl<'t> Tables<'t> {
 
     /// Searches the indexes for a job whose record is corrupt.
     fn remove_from_indexes(&mut self, id: u64) -> io::Result<()> {
-        self.by_end.retain(|key, ()| key.2 != id).map_err(failure)?;
-        self.by_group.retain(|key, _| key.3 != id).map_err(failure)?;
+        self.by_end.retain(|(_, _, job), ()| job != id).map_err(failure)?;
+        self.by_group.retain(|(_, _, _, job), _| job != id).map_err(failure)?;
         let found = self.by_class.iter().map_err(failure)?.map_while(Result::ok).find_map(|(key, sums)| {
             let (project, kind, state, job) = key.value();
-            (job == id).then(|| (project, kind.to_owned(), state, sums.value().1))
+            if job == id { Some((project, kind.to_owned(), state, sums.value().1)) } else { None }
         });
         let Some((project, kind, state, own)) = found else { return Ok(()) };
         self.adjust_sums((project, &kind, state, id), |(count, charged)| (count - 1, charged - own))

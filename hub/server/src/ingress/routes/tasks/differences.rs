@@ -188,7 +188,8 @@ mod tests {
         for length in 0..=bytes.len() {
             let found =
                 returned_digest(&TaskValue::Inline(bytes[..length].into()), 1, &NoBlobs).expect("no blob is read");
-            assert_eq!(found, (length == bytes.len()).then(|| Digest::of(b"bc")));
+            let expected = if length == bytes.len() { Some(Digest::of(b"bc")) } else { None };
+            assert_eq!(found, expected);
         }
     }
 }

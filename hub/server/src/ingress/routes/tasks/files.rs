@@ -150,7 +150,8 @@ impl Download {
             return Ok(redirect);
         }
         let wanted = range.map_or(0..bytes, |(first, last)| first..last + 1);
-        let expected = (self.path.is_some() && wanted == (0..bytes)).then_some((self.digest, bytes));
+        let is_whole_file = self.path.is_some() && wanted == (0..bytes);
+        let expected = if is_whole_file { Some((self.digest, bytes)) } else { None };
         let status = if range.is_some() { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
         let mut response = response::with_type(
             status,
@@ -204,9 +205,12 @@ async fn body(
     slices: Vec<Slice>,
     expected: Option<(Digest, u64)>,
 ) -> Result<Body, ApiError> {
+    if request.method == Method::HEAD {
+        return Ok(Body::empty());
+    }
     let mut slices = slices.into_iter();
     let rest = request.rest.clone();
-    let Some(first) = slices.next().filter(|_| request.method != Method::HEAD) else { return Ok(Body::empty()) };
+    let Some(first) = slices.next() else { return Ok(Body::empty()) };
     let first = read_slice(&rest, project, first).await?;
     let broken = |error: ApiError| io::Error::other(error.0.detail);
     let others = stream::iter(slices).then(move |slice| {
@@ -220,11 +224,11 @@ async fn body(
         }
         _ => Ok(chunk),
     };
-    Ok(Body::from_stream(
-        first
-            .chain(others.try_flatten())
-            .map(move |chunk| request.recheck_key().map_err(broken).and(chunk).and_then(&mut verify)),
-    ))
+    let chunks = first.chain(others.try_flatten()).map(move |chunk| {
+        request.recheck_key().map_err(broken)?;
+        verify(chunk?)
+    });
+    Ok(Body::from_stream(chunks))
 }
 
 #[cfg(test)]

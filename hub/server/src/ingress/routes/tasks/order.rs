@@ -100,7 +100,11 @@ impl Column {
         Ok(match self {
             Column::Parameter(at) => {
                 let value = rows.values(entry.task)?.swap_remove(*at);
-                number(&value).map(Key::number).or_else(|| (!value.is_empty()).then(|| Key::text(&value)))
+                match number(&value) {
+                    Some(number) => Some(Key::number(number)),
+                    None if value.is_empty() => None,
+                    None => Some(Key::text(&value)),
+                }
             }
             Column::Field(name) => entry.result().and_then(|result| match result.parsed_fields().get(name)? {
                 Value::Null => None,
@@ -210,7 +214,7 @@ impl Listing {
                 self.fill(rows, entries, |entry| entry.task.into())?
             }
         };
-        let next_page_token = filled.last.filter(|_| filled.has_more).map(|key| self.paging.token(key));
+        let next_page_token = if filled.has_more { filled.last.map(|key| self.paging.token(key)) } else { None };
         Ok(Page { data: filled.tasks, next_page_token, as_of_index: rows.table.index.0 })
     }
 

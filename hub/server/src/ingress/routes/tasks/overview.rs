@@ -42,10 +42,10 @@ pub fn summarize(rows: Rows<'_>) -> Result<TaskSummary, Problem> {
         let row = row?;
         if let Some(failure @ TaskFailure { cause, exit_code, signal, .. }) = &bodies::task_failure(&row) {
             // The detail of a Python exception has the form `Type: message`. Group such failures by their type.
-            let exception = failure.detail.split(':').next().filter(|_| *cause == Cause::Exception);
+            let exception = if *cause == Cause::Exception { failure.detail.split(':').next() } else { None };
             let mut key = (*cause, *exit_code, *signal, exception.map(String::from));
             if groups.len() >= EXCEPTION_GROUPS_MAX && !groups.contains_key(&key) {
-                key.3 = None;
+                key = (*cause, *exit_code, *signal, None);
             }
             let group = groups.entry(key).or_insert_with(|| FailureGroup {
                 cause: *cause,
@@ -57,7 +57,9 @@ pub fn summarize(rows: Rows<'_>) -> Result<TaskSummary, Problem> {
                 tasks: Vec::new(),
             });
             group.count += 1;
-            group.tasks.extend((group.tasks.len() < EXAMPLES_MAX).then_some(row.task));
+            if group.tasks.len() < EXAMPLES_MAX {
+                group.tasks.push(row.task);
+            }
         }
         let has_succeeded = row.has_succeeded;
         let entry = Entry::from(row);
@@ -120,7 +122,10 @@ impl Discards {
 
     fn summarize(self, rows: Rows<'_>, succeeded_count: u64) -> Result<Option<DiscardedSummary>, Problem> {
         // A job can have reused results before it is planned, and they cannot be described without the plan.
-        let Some((task, files)) = self.example.filter(|_| rows.table.count() > 0) else { return Ok(None) };
+        if rows.table.count() == 0 {
+            return Ok(None);
+        }
+        let Some((task, files)) = self.example else { return Ok(None) };
         let is_typical = self.alike_count > 0 && self.alike_count == succeeded_count;
         Ok(Some(DiscardedSummary::new(self.task_count, task, files, &rows.values(task)?, is_typical)))
     }

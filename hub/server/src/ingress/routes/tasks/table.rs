@@ -288,7 +288,7 @@ impl<'a> Rows<'a> {
 
     /// Returns what a task is using, if its program is under way.
     pub fn live(self, entry: &Entry) -> Option<LiveUsage> {
-        self.table.live.get(&entry.task).copied().filter(|_| self.state(entry) == TaskState::Running)
+        if self.state(entry) == TaskState::Running { self.table.live.get(&entry.task).copied() } else { None }
     }
 
     /// Returns the agent and the number of a task's current or last attempt.
@@ -373,7 +373,7 @@ impl<'a> Rows<'a> {
     /// If the task rows or the blobs that they refer to cannot be read.
     pub fn whole_task(self, entry: &Entry, lists_checkpoint: bool) -> Result<Task, Problem> {
         let mut task = self.task(entry, usize::MAX)?;
-        if let Some(checkpoint) = task.checkpoint.as_mut().filter(|_| lists_checkpoint) {
+        if lists_checkpoint && let Some(checkpoint) = &mut task.checkpoint {
             let tasks = self.plan_of(entry.task)?;
             checkpoint.files =
                 TaskOutput::list(&tasks, entry.task, &self.values(entry.task)?, self.files(entry, true)?);
@@ -403,8 +403,10 @@ impl<'a> Rows<'a> {
         });
         let (agent, attempt) = self.attempt(entry)?.unzip();
         let state = self.state(entry);
-        let phase =
-            self.table.leases.get(&entry.task).filter(|_| state == TaskState::Running).map(|(.., phase)| *phase);
+        let phase = match self.table.leases.get(&entry.task) {
+            Some((.., phase)) if state == TaskState::Running => Some(*phase),
+            _ => None,
+        };
         let host = agent.and_then(|agent| Some(self.table.agents.get(agent)?.capabilities.host.clone()));
         let agent = agent.map(|agent| agent.to_string());
         Ok(Task { state, phase, agent, host: host.filter(|host| !host.is_empty()), attempt, ..task })

@@ -108,6 +108,7 @@ impl ValuePage {
         // End the list once every task's value has been sent, without waiting for the commits that finish the job.
         let has_all =
             !rows.table.job.accepts_tasks() && rows.table.count() > 0 && cursor.task_count >= rows.table.count();
-        Ok(ValuePage { frames, streamed, next: (can_continue && !has_all).then_some(cursor) })
+        let next = if can_continue && !has_all { Some(cursor) } else { None };
+        Ok(ValuePage { frames, streamed, next })
     }
 }

@@ -391,9 +391,10 @@ impl Bucket {
         range: Range<u64>,
         bytes: u64,
     ) -> Result<Option<Parts>, StoreError> {
-        let Some(hashes) = self.block_hashes(digest, bytes).await?.filter(|_| !dir.is_lost(&digest)) else {
+        let Some(hashes) = self.block_hashes(digest, bytes).await? else { return Ok(None) };
+        if dir.is_lost(&digest) {
             return Ok(None);
-        };
+        }
         let blocks = aligned(&range, bytes);
         let reader = match self.get(&digest, Some(blocks.clone())).await {
             Ok((found, parts)) if found == bytes => tokio_util::io::StreamReader::new(parts),

@@ -120,7 +120,10 @@ impl IndexFile {
         let checksums_at = HASH_BYTES * (1 + blob_bytes.div_ceil(BLOCK_BYTES));
         let index = IndexFile { file: File::open(path).ok()?, digest, checksums_at };
         let bytes = checksums_at + CHECKSUM_BYTES * blob_bytes.div_ceil(PAGE_BYTES);
-        (index.file.metadata().ok()?.len() == bytes && index.read(0, HASH_BYTES)? == digest.0).then_some(index)
+        if index.file.metadata().ok()?.len() != bytes || index.read(0, HASH_BYTES)? != digest.0 {
+            return None;
+        }
+        Some(index)
     }
 
     fn read(&self, offset: u64, bytes: u64) -> Option<Vec<u8>> {
@@ -131,7 +134,7 @@ impl IndexFile {
     /// Returns the block hashes, if they combine to the digest.
     pub fn hashes(&self) -> Option<Vec<BlockHash>> {
         let hashes: Vec<BlockHash> = self.read(HASH_BYTES, self.checksums_at - HASH_BYTES)?.as_chunks().0.to_vec();
-        (digest_of(&hashes) == Some(self.digest)).then_some(hashes)
+        if digest_of(&hashes) == Some(self.digest) { Some(hashes) } else { None }
     }
 
     /// Returns whether `contents` are whole pages of the blob, starting at the page boundary `offset`.

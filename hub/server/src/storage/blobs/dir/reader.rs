@@ -113,7 +113,7 @@ impl BlobFile {
         let start = range.start.min(self.bytes) / PAGE_BYTES * PAGE_BYTES;
         let end = range.end.min(self.bytes).next_multiple_of(PAGE_BYTES).min(self.bytes);
         let contents = self.read_raw(start..end).ok()?;
-        index.matches(start, &contents).then_some((start, contents))
+        if index.matches(start, &contents) { Some((start, contents)) } else { None }
     }
 
     /// Returns the offset and the contents of the blocks around `range`, which are verified against the digest.
