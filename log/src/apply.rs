@@ -303,8 +303,8 @@ fn load(file: &SnapshotFile, files: &Arc<dyn Files>, machine: &dyn Machine) -> R
     let mut reader = open()?;
     reader.check_readable(machine.format()).map_err(LoadError::Machine)?;
     let mut head = reader.header.clone();
-    let import =
-        (head.version.format < machine.format()).then_some(Handover { head: head.head, version: head.version });
+    let is_older_format = head.version.format < machine.format();
+    let import = if is_older_format { Some(Handover { head: head.head, version: head.version }) } else { None };
     if let Some(handover) = &import {
         // A failure must not poison the store, because the previous build can still run it.
         keep_handover(file, handover, files).map_err(LoadError::Machine)?;

@@ -313,17 +313,23 @@ pub trait Log: Send + Sync + 'static {
         let parts = self.read_frames(from).map_ok(move |read| {
             let is_first = before.is_none();
             let before = *before.get_or_insert(read.header.expected);
-            let header = is_first.then(|| encode_header(&Header { magic: MAGIC, cluster, before }).into());
+            let mut chunks: Vec<Bytes> = Vec::new();
+            if is_first {
+                chunks.push(encode_header(&Header { magic: MAGIC, cluster, before }).into());
+            }
+            chunks.push(read.frame);
             let is_last = read.head.events >= to.0;
-            let trailer = is_last.then(|| encode_trailer(&Trailer::between(&before, read.head)).into());
-            (header.into_iter().chain([read.frame]).chain(trailer), is_last)
+            if is_last {
+                chunks.push(encode_trailer(&Trailer::between(&before, read.head)).into());
+            }
+            (chunks, is_last)
         });
         let parts = parts.take_while(move |part| {
             let is_wanted = !is_over;
             is_over = matches!(part, Ok((_, true)));
             ready(is_wanted)
         });
-        parts.map_ok(|(parts, _)| stream::iter(parts.map(Ok))).try_flatten().boxed()
+        parts.map_ok(|(chunks, _)| stream::iter(chunks).map(Ok)).try_flatten().boxed()
     }
 
     /// Resolves if the log fails irrecoverably.

@@ -28,7 +28,10 @@ impl Amount {
             (_, "") => whole.parse::<u32>().ok()?.checked_mul(WHOLE_PERMILLE)?,
             ("" | "0", digits) if digits.len() <= 3 => {
                 let permille = digits.parse::<u32>().ok()? * 10u32.pow(3 - digits.len() as u32);
-                SHARES_PERMILLE.contains(&permille).then_some(permille)?
+                if !SHARES_PERMILLE.contains(&permille) {
+                    return None;
+                }
+                permille
             }
             _ => return None,
         };
@@ -68,10 +71,16 @@ impl<'a> Gpus<'a> {
         };
         let mut parts = text.split(':').peekable();
         let model = parts.next_if(is_model).unwrap_or(Gpus::ANY);
-        let Amount(permille) = parts.next().map_or(Some(Amount(WHOLE_PERMILLE)), Amount::parse)?;
-        let memory_gib = parts.next().map_or(Some(0), |memory| memory.strip_suffix(GIB)?.parse().ok())?;
+        let Amount(permille) = match parts.next() {
+            Some(amount) => Amount::parse(amount)?,
+            None => Amount(WHOLE_PERMILLE),
+        };
+        let memory_gib = match parts.next() {
+            Some(memory) => memory.strip_suffix(GIB)?.parse().ok()?,
+            None => 0,
+        };
         let is_name = !model.contains(char::is_control) && text.len() <= NAME_BYTES_MAX;
-        (is_name && parts.next().is_none()).then_some(Gpus { model, permille, memory_gib })
+        if is_name && parts.next().is_none() { Some(Gpus { model, permille, memory_gib }) } else { None }
     }
 
     /// Parses leniently, since agents may report any string: a malformed one is taken as the model of a single GPU.

@@ -116,15 +116,13 @@ impl FromStr for LeaseId {
     type Err = IdError;
 
     fn from_str(text: &str) -> Result<Self, IdError> {
-        let mut parts = text.split('.');
-        let mut next = || parts.next().filter(|p| !p.is_empty());
-        let lease = (|| {
-            let job = next()?.parse().ok()?;
-            let shard = plain(next()?)?;
-            let attempt = plain(next()?)?;
-            Some(LeaseId { job, shard, attempt })
-        })();
-        lease.filter(|_| parts.next().is_none()).ok_or(IdError { expected: "j1842.17.2" })
+        if let Some((shard_id, attempt)) = text.rsplit_once('.')
+            && let Ok(ShardId { job, shard }) = shard_id.parse()
+            && let Some(attempt) = plain(attempt)
+        {
+            return Ok(LeaseId { job, shard, attempt });
+        }
+        Err(IdError { expected: "j1842.17.2" })
     }
 }
 
@@ -145,9 +143,13 @@ impl FromStr for ShardId {
     type Err = IdError;
 
     fn from_str(text: &str) -> Result<Self, IdError> {
-        let parts =
-            text.split_once('.').and_then(|(j, s)| Some((j.parse().ok()?, plain(s).filter(|_| !s.is_empty())?)));
-        parts.map(|(job, shard)| ShardId { job, shard }).ok_or(IdError { expected: "j1842.17" })
+        if let Some((job, shard)) = text.split_once('.')
+            && let Ok(job) = job.parse()
+            && let Some(shard) = plain(shard)
+        {
+            return Ok(ShardId { job, shard });
+        }
+        Err(IdError { expected: "j1842.17" })
     }
 }
 

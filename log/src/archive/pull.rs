@@ -99,7 +99,9 @@ impl ArchiveTask {
             };
             if let Some(base) = listing.base {
                 self.pull_base(&mut link, base).await?;
-            } else if let Some(metadata) = listing.segments.into_iter().find(fits).filter(|_| !lost.is_base()) {
+            } else if !lost.is_base()
+                && let Some(metadata) = listing.segments.into_iter().find(fits)
+            {
                 let intact = fetch(&mut link, archive, metadata).await?;
                 intact.write_sidecar(&archive.files)?;
                 archive.replace_damaged(intact);

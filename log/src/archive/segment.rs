@@ -121,7 +121,7 @@ pub fn list(files: &Arc<dyn Files>) -> io::Result<HeldSegments> {
     }
     for partial in partials.into_iter().filter(|partial| partial.sealed.before == end) {
         // A damaged partial segment is fetched again.
-        held.partial = has_expected_size(files, &partial)?.then_some(partial);
+        held.partial = if has_expected_size(files, &partial)? { Some(partial) } else { None };
     }
     Ok(held)
 }

@@ -196,7 +196,7 @@ impl Log for RaftLog {
         // The stream ends after its first error.
         let until_error = batches.scan(false, |has_failed, read| {
             let is_over = std::mem::replace(has_failed, read.is_err());
-            ready((!is_over).then_some(read))
+            ready(if is_over { None } else { Some(read) })
         });
         until_error.boxed()
     }

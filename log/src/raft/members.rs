@@ -103,8 +103,10 @@ fn member(metrics: &Metrics, node: NodeId) -> Option<(String, bool)> {
 fn not_leading(raft: &Raft<Types, Applier>) -> Option<MembershipError> {
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
-    let leads = metrics.state == ServerState::Leader;
-    (!leads).then(|| MembershipError::NotLeader { leader: metrics.current_leader.map(NodeId) })
+    if metrics.state == ServerState::Leader {
+        return None;
+    }
+    Some(MembershipError::NotLeader { leader: metrics.current_leader.map(NodeId) })
 }
 
 type Changed = Result<ClientWriteResponse<Types>, RaftError<Types, ClientWriteError<Types>>>;
@@ -155,9 +157,11 @@ impl Core {
 
 fn peer(metrics: &RaftMetrics<Types>, advances: &Advances, id: u64, node: &BasicNode) -> PeerStatus {
     let voter = metrics.membership_config.membership().voter_ids().any(|voter| voter == id);
-    let matched = metrics.replication.as_ref().and_then(|peers| peers.get(&id)).cloned().flatten().map(|id| id.index());
-    let matched =
-        if metrics.state == ServerState::Leader && id == metrics.id { metrics.last_log_index } else { matched };
+    let matched = if metrics.state == ServerState::Leader && id == metrics.id {
+        metrics.last_log_index
+    } else {
+        metrics.replication.as_ref().and_then(|peers| *peers.get(&id)?).map(|log_id| log_id.index())
+    };
     let end = |index: Option<u64>| index.map_or(0, |index| index + 1);
     let leads = metrics.replication.is_some();
     let heard = metrics.heartbeat.as_ref().and_then(|peers| peers.get(&id)).cloned().flatten();
@@ -166,7 +170,7 @@ fn peer(metrics: &RaftMetrics<Types>, advances: &Advances, id: u64, node: &Basic
         address: node.addr.clone(),
         voter,
         matched,
-        lag: leads.then(|| end(metrics.last_log_index).saturating_sub(end(matched))),
+        lag: if leads { Some(end(metrics.last_log_index).saturating_sub(end(matched))) } else { None },
         heard_ms: heard.map(|at| u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX)),
         stalled_ms: advances.stalled_ms(id),
     }

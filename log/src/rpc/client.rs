@@ -209,7 +209,7 @@ impl RaftNetworkV2<Types> for PeerClient {
                 let mut input = input?;
                 let request = input.next().await?;
                 let result = client.append_one(&request, deadline).await;
-                let input = matches!(result, Ok(Ok(_))).then_some(input);
+                let input = if matches!(result, Ok(Ok(_))) { Some(input) } else { None };
                 Some((result.map_err(unreachable), (client, input)))
             });
             return Box::pin(async move { Ok(one_by_one.boxed()) });
@@ -335,7 +335,7 @@ where
             response.body.into_result()
         }
         .await;
-        let state = matches!(result, Ok(Ok(_))).then_some((receiver, requests, sending));
+        let state = if matches!(result, Ok(Ok(_))) { Some((receiver, requests, sending)) } else { None };
         Some((result, state))
     })
 }

@@ -181,9 +181,11 @@ impl Server {
         let vote = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow_watched();
-            metrics.state.is_leader().then_some(metrics.vote)
+            if !metrics.state.is_leader() {
+                return Err(io::Error::other("this node is not the leader"));
+            }
+            metrics.vote
         };
-        let vote = vote.ok_or_else(|| io::Error::other("this node is not the leader"))?;
         let file = snapshot::newest(&self.files)?.ok_or(io::ErrorKind::NotFound)?;
         self.network.snapshot_client(to).send_snapshot(vote, file, MESSAGE_DEADLINE).await.map(drop)
     }

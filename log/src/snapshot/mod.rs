@@ -226,7 +226,7 @@ pub fn between(files: &Arc<dyn Files>, after: EventIndex, upto: EventIndex) -> i
     for file in list(files)?.into_iter().rev() {
         let events = file.open()?.head().events;
         if events <= upto.0 {
-            return Ok((events > after.0).then_some(file));
+            return Ok(if events > after.0 { Some(file) } else { None });
         }
     }
     Ok(None)

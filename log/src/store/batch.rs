@@ -72,7 +72,7 @@ impl Batch {
     /// The batch's sequence number in the journal, or `None` if it was not journaled.
     pub fn number(&self) -> Option<u64> {
         let number = u64::from_le_bytes(self.0[8..16].try_into().expect("the slice is 8 bytes long"));
-        (number > 0).then_some(number)
+        if number > 0 { Some(number) } else { None }
     }
 
     /// Returns the batch's bytes, including the space for its header.

@@ -97,7 +97,8 @@ impl LogStore {
         // Opening the database writes to it, which fails on a full disk. If there is a file of reserved space, start
         // the space monitor first, because it releases part of that reserve when necessary.
         let open_space = || Arc::new(Space::new(options.files.clone(), options.reserve_bytes));
-        let space = options.files.length(RESERVE_FILE).is_ok_and(|bytes| bytes > 0).then(open_space);
+        let has_reserve = options.files.length(RESERVE_FILE).is_ok_and(|bytes| bytes > 0);
+        let space = if has_reserve { Some(open_space()) } else { None };
         let (table, journal, recovered) =
             catch_panic(|| Table::open(&options.disk, options.node.0, options.public_key))?;
         let mut log = LogCache::default();

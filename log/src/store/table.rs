@@ -140,7 +140,9 @@ impl Table {
                 match get_meta(&meta, PUBLIC_KEY)? {
                     Some(stored) => owners_key = Some(stored),
                     None => {
-                        if let Some(public_key) = public_key.filter(|_| owner.node == node) {
+                        if owner.node == node
+                            && let Some(public_key) = public_key
+                        {
                             write_meta(&mut meta, PUBLIC_KEY, &public_key)?;
                         }
                     }
