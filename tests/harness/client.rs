@@ -85,7 +85,7 @@ impl Client {
         until(&format!("{path} returns a final response"), async || {
             let response = self.post_once(path, idempotency, body.clone()).await;
             let should_retry = matches!(response.status, 500 | 503 | 504) || response.header("retry-after").is_some();
-            (!should_retry).then_some(response)
+            if should_retry { None } else { Some(response) }
         })
         .await
     }
@@ -194,7 +194,7 @@ impl Client {
         headers: &[(&str, &str)],
     ) -> Option<impl Stream<Item = reqwest::Result<Bytes>> + use<>> {
         let response = self.request(Method::GET, path, headers, None).send().await.ok()?;
-        response.status().is_success().then(|| Box::pin(response.bytes_stream()))
+        if response.status().is_success() { Some(Box::pin(response.bytes_stream())) } else { None }
     }
 
     /// Writes a raw HTTP/1.1 request and returns the response status. Blocks the thread.

@@ -162,7 +162,11 @@ impl LocalCluster {
         // Recover in a child process. In the test's own, a background thread could keep the node's files locked
         // afterwards.
         let mut command = tokio::process::Command::new(&self.cluster.program.path);
-        command.args(["hub", "recover"]).args(force.then_some("--force")).args(["--data", self.data_dir(node)]);
+        command.args(["hub", "recover"]);
+        if force {
+            command.arg("--force");
+        }
+        command.args(["--data", self.data_dir(node)]);
         let output = command.kill_on_drop(true).output().await.expect("start the recovery");
         serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", String::from_utf8_lossy(&output.stderr)))
     }

@@ -28,7 +28,10 @@ impl<S: Subscriber> Layer<S> for PauseLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let mut effect = Effect(None);
         event.record(&mut effect);
-        let Some(effect) = effect.0.filter(|_| self.paused.exists()) else { return };
+        let Effect(Some(effect)) = effect else { return };
+        if !self.paused.exists() {
+            return;
+        }
         std::fs::write(self.paused.join(effect), []).expect("write the marker file");
         loop {
             std::thread::park();

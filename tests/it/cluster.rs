@@ -26,7 +26,10 @@ async fn assert_replicas_agree(cluster: &LocalCluster) {
             seen.push(digest(cluster, &node, index).await);
         }
         let is_same_index = seen.iter().all(|(i, _)| *i == seen[0].0);
-        is_same_index.then(|| assert!(seen.iter().all(|(_, d)| *d == seen[0].1), "{seen:?}"))
+        if is_same_index {
+            assert!(seen.iter().all(|(_, d)| *d == seen[0].1), "{seen:?}");
+        }
+        is_same_index.then_some(())
     })
     .await;
     let to = cluster.client().get("/v1/jobs").await.index();
@@ -281,7 +284,7 @@ async fn cluster_tolerates_another_failure_after_replacing_a_node() {
     assert_ne!(new, lost, "node IDs must not be reused");
     until("the lost node is no longer a member", async || {
         let members = cluster.client().get("/v1/cluster").await.json()["members"].clone();
-        members.as_array()?.iter().all(|m| m["id"] != lost.as_str()).then_some(())
+        members.as_array().is_some_and(|members| members.iter().all(|m| m["id"] != lost.as_str())).then_some(())
     })
     .await;
     assert_replicas_agree(&cluster).await;
@@ -412,7 +415,7 @@ async fn submit_with_retry(clients: Vec<Client>, at: usize) {
         let headers = [("idempotency-key", &*key)];
         let response = client.try_send(reqwest::Method::POST, "/v1/jobs", &headers, Some(body.clone())).await.ok()?;
         assert!(matches!(response.status, 201 | 409 | 429 | 500 | 503 | 504), "{response:?}");
-        (response.status == 201).then_some(())
+        if response.status == 201 { Some(()) } else { None }
     })
     .await;
 }

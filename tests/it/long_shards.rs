@@ -17,7 +17,7 @@ const LONG_US: u64 = 60_000_000;
 async fn progress_from(client: &Client, job: &Job, percent_min: u64) -> Value {
     until("the job makes progress", async || {
         let progress = client.get(&format!("/v1/jobs/{}", job.id)).await.is(200).json()["progress"].take();
-        (progress["percent"].as_u64() >= Some(percent_min)).then_some(progress)
+        if progress["percent"].as_u64() >= Some(percent_min) { Some(progress) } else { None }
     })
     .await
 }

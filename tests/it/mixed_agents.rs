@@ -53,7 +53,7 @@ async fn job_waits_for_an_agent_with_its_adapter_version() {
     let job = Job::submit(&client, request).await;
     let explanation = until("the explanation names the adapter", async || {
         let text = client.get(&format!("/v1/jobs/{}/explain", job.id)).await.is(200).json().to_string();
-        text.contains("feature=null/").then_some(text)
+        if text.contains("feature=null/") { Some(text) } else { None }
     })
     .await;
     assert!(explanation.contains("upgrade an agent"), "{explanation}");

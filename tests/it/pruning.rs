@@ -36,7 +36,7 @@ async fn pruned_history_is_gone_from_every_node_and_the_rest_is_intact() {
     let prunable = until("the job's events are archived", async || {
         cluster.provider().await;
         let status = client.get("/v1/log/pruning?before=2999-01-01").await.is(200).json();
-        (status["prunable"]["last"].as_u64() > Some(finished)).then(|| status["prunable"].clone())
+        if status["prunable"]["last"].as_u64() > Some(finished) { Some(status["prunable"].clone()) } else { None }
     })
     .await;
     let last = prunable["last"].as_u64().expect("an index");

@@ -61,7 +61,7 @@ async fn record_log() -> (Vec<u8>, String) {
         let before = client.get("/v1/state/digest").await.is(200).json();
         let log = cluster.export(&client).await;
         let after = client.get("/v1/state/digest").await.is(200).json();
-        (before == after).then(|| (log, after["digest"].as_str().expect("a digest").to_owned()))
+        if before == after { Some((log, after["digest"].as_str().expect("a digest").to_owned())) } else { None }
     })
     .await
 }

@@ -26,7 +26,7 @@ async fn protected_routes(cluster: &LocalCluster) -> Vec<(Method, String, Vec<St
 }
 
 fn body(method: &Method) -> Option<Value> {
-    (*method == Method::POST).then(|| json!({}))
+    if *method == Method::POST { Some(json!({})) } else { None }
 }
 
 #[tokio::test]

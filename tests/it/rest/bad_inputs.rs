@@ -31,8 +31,11 @@ fn mismatch(response: &Response, case: &Rejected) -> Option<String> {
         && errors[0]["code"] == case.code
         && is_non_empty(&errors[0]["detail"])
         && body["suggestions"].as_array().is_some_and(|steps| steps.len() == 1 && is_non_empty(&steps[0]["change"]));
+    if is_expected {
+        return None;
+    }
     let Rejected { what, kind, pointer, code, .. } = case;
-    (!is_expected).then(|| format!("{kind}, {what}: expected {pointer} {code}, got {} {body}", response.status))
+    Some(format!("{kind}, {what}: expected {pointer} {code}, got {} {body}", response.status))
 }
 
 /// Counts the blob files in a node's data directory.

@@ -106,7 +106,7 @@ async fn interrupted_upload_resumes_and_corrupt_bytes_are_discarded() {
         let rest = client.try_send(PUT, &path, &[("upload-offset", "100000")], Some(blob[100_000..].to_vec())).await;
         let rest = rest.expect("a response");
         // The hub may not have noticed yet that the connection was closed.
-        (rest.status != 429).then(|| rest.is(201))
+        if rest.status != 429 { Some(rest.is(201)) } else { None }
     })
     .await;
     assert_eq!(client.get(&path).await.is(200).bytes, blob);
@@ -162,7 +162,7 @@ async fn signed_url_allows_one_operation_and_rejects_tampering() {
     let expired = sign(json!({"digest": digest, "op": "get", "ttl": "1ms"})).await;
     let expired = until("the URL expires", async || {
         let response = send_signed(&client, Method::GET, expired["url"].as_str().expect("a URL"), &[], None).await;
-        (response.status != 200).then_some(response)
+        if response.status != 200 { Some(response) } else { None }
     })
     .await;
     assert_eq!(expired.is(403).problem(), "bad_signature");
@@ -323,7 +323,7 @@ async fn resume_upload(client: &Client, path: &str, blob: &Bytes) {
         let from: usize = head.header("upload-offset")?.parse().ok()?;
         let offset = from.to_string();
         let rest = client.try_send(PUT, path, &[("upload-offset", &offset)], Some(blob[from..].to_vec())).await.ok()?;
-        matches!(rest.status, 200 | 201).then_some(())
+        if matches!(rest.status, 200 | 201) { Some(()) } else { None }
     })
     .await;
 }
@@ -358,7 +358,7 @@ async fn large_blob_transfers_survive_node_failures() {
             while let Some(Ok(part)) = parts.next().await {
                 got.extend_from_slice(&part);
             }
-            (got.len() == size).then_some(())
+            if got.len() == size { Some(()) } else { None }
         })
         .await;
         got

@@ -115,7 +115,7 @@ async fn uploads_resume_and_corrupt_bytes_are_discarded(store: &S3Server, client
         let rest = client.try_send(Method::PUT, &path, &headers, Some(blob[100_000..].to_vec())).await;
         let rest = rest.expect("a response");
         // The hub may not have noticed yet that the connection was closed.
-        (rest.status != 429).then(|| rest.is(201))
+        if rest.status != 429 { Some(rest.is(201)) } else { None }
     })
     .await;
     assert_eq!(blobs().await.len(), before.len() + 1);

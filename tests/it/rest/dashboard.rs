@@ -90,7 +90,9 @@ async fn all_links_are_local_and_resolve() {
     let browser = Browser::log_in(&client).await;
     let mut known = BTreeSet::new();
     let mut open = VecDeque::from(["/".to_owned()]);
-    while let Some(path) = open.pop_front().filter(|_| known.len() < PAGES_MAX) {
+    while let Some(path) = open.pop_front()
+        && known.len() < PAGES_MAX
+    {
         let page = browser.get(&path).await;
         assert_eq!(page.status, 200, "{path}: {}", page.text);
         let links = values(&page.text, "href").into_iter().chain(values(&page.text, "src"));

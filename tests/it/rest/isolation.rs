@@ -54,7 +54,7 @@ async fn foreign_objects_and_missing_ones_look_the_same_on_every_route() {
     // The log index at which the job was created.
     let index = &job.id[1..];
     for ((method, foreign_path), (_, missing_path)) in foreign.iter().zip(&missing) {
-        let body = (*method == Method::POST).then(|| json!({}));
+        let body = if *method == Method::POST { Some(json!({})) } else { None };
         let seen = outsider.send(method.clone(), foreign_path, &[], body.clone()).await;
         let unseen = outsider.send(method.clone(), missing_path, &[], body).await;
         // A key without the scope gets 403 for every ID; a key with it gets 404.

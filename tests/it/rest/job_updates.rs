@@ -23,7 +23,11 @@ async fn a_paused_job_starts_no_shard_until_it_is_resumed() {
     assert_eq!(paused.text("state"), "paused");
     let done = until("the running shards are done", async || {
         let job = client.get(&path).await.json();
-        (job["progress"]["running"] == 0).then(|| job["progress"]["succeeded"].as_u64().expect("a number"))
+        if job["progress"]["running"] == 0 {
+            Some(job["progress"]["succeeded"].as_u64().expect("a number"))
+        } else {
+            None
+        }
     })
     .await;
     assert!(done < 200, "the job finished before it was paused");

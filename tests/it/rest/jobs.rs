@@ -163,7 +163,7 @@ async fn project_quotas_are_enforced() {
     let reason = until("two shards are running", async || {
         let used = client.get(&path).await.is(200).json()["used"]["shards"].as_u64();
         let explanation = client.get(&format!("/v1/shards/{}.5/explain", job.id)).await;
-        (used == Some(2) && explanation.status == 200).then(|| explanation.json()["reason"].clone())
+        if used == Some(2) && explanation.status == 200 { Some(explanation.json()["reason"].clone()) } else { None }
     });
     assert_eq!(reason.await, "project_limit");
     job.result(&client).await;
@@ -192,7 +192,7 @@ async fn explain_reports_why_a_job_is_queued() {
     let path = format!("/v1/jobs/{}/explain", job.id);
     let explanation = until("the job is queued", async || {
         let explanation = client.get(&path).await.is(200).json();
-        (explanation["state"] == "queued").then_some(explanation)
+        if explanation["state"] == "queued" { Some(explanation) } else { None }
     })
     .await;
     assert!(
@@ -237,7 +237,7 @@ async fn cancellation_honours_if_match() {
     // Without agents, the job does not change once it is queued.
     let etag = until("the job is queued", async || {
         let job = client.get(&format!("/v1/jobs/{id}")).await;
-        (job.json()["state"] == "queued").then(|| job.header("etag").expect("an ETag").to_owned())
+        if job.json()["state"] == "queued" { Some(job.header("etag").expect("an ETag").to_owned()) } else { None }
     })
     .await;
     client.send(reqwest::Method::POST, &path, &[("if-match", &etag)], Some(json!({}))).await.is(200);

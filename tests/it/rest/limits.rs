@@ -32,7 +32,7 @@ async fn idle_unauthenticated_connections_are_evicted() {
         held.push(stream);
     }
     until("the excess connections are closed", async || {
-        (held.iter_mut().filter_map(|stream| is_closed(stream).then_some(())).count() >= 36).then_some(())
+        (held.iter_mut().map(is_closed).filter(|is_closed| *is_closed).count() >= 36).then_some(())
     })
     .await;
     // Each client opens a new connection, for which the node closes an idle one.

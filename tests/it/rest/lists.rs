@@ -74,7 +74,7 @@ async fn jobs_are_filtered_by_state_kind_name_and_label() {
     assert_eq!(client.get(&begun).await.is(200).json()["data"], json!([]), "no shard can start without an agent");
     let summary = until("both jobs wait for an agent", async || {
         let summary = client.get("/v1/jobs/summary").await.is(200).json();
-        (summary["waiting"]["no_agents"]["jobs"] == 2).then_some(summary)
+        if summary["waiting"]["no_agents"]["jobs"] == 2 { Some(summary) } else { None }
     })
     .await;
     assert!(summary["waiting"]["no_agents"]["shards"].as_u64() > Some(1), "{summary}");

@@ -29,7 +29,7 @@ async fn every_documented_metric_is_exported() {
     leader.get("/v1/jobs/j1").await.is(404);
     let served = until("the computed shards are counted", async || {
         let text = String::from_utf8(leader.get("/metrics").await.is(200).bytes.to_vec()).expect("metrics are text");
-        text.contains("forge_shards_computed_total{kind=\"null\"} 20\n").then_some(text)
+        if text.contains("forge_shards_computed_total{kind=\"null\"} 20\n") { Some(text) } else { None }
     })
     .await;
     let expected = [

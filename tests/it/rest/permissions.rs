@@ -177,12 +177,14 @@ impl Team {
     async fn send(&self, caller: char, method: &Method, path: &str, body: &str) -> (u16, String) {
         let client = &self.callers[&caller];
         if method == Method::GET || path.starts_with("/v1/") {
-            let body = (!body.is_empty()).then(|| serde_json::from_str(body).expect(body));
+            let body = if body.is_empty() { None } else { Some(serde_json::from_str(body).expect(body)) };
             let response = client.send(method.clone(), path, &[], body).await;
             return (response.status, String::from_utf8_lossy(&response.bytes).into());
         }
         let mut headers = vec![("sec-fetch-site", "same-origin")];
-        headers.extend((caller != 'n').then_some(("forge-dashboard-key", &*client.key)));
+        if caller != 'n' {
+            headers.push(("forge-dashboard-key", &client.key));
+        }
         let body = body.replace("$key", &client.key);
         let response = client.send_as_browser(method.clone(), &format!("{}{path}", client.url), &headers, &body).await;
         let asks_to_log_in = response.headers().get("location").is_some_and(|to| to.as_bytes().starts_with(b"/login"));
@@ -205,17 +207,17 @@ impl Team {
                 None => (self.fill(&row.path).await, self.fill(&row.body).await),
             };
             let (status, text) = self.send(caller, &row.method, &path, &body).await;
-            let is_expected = match is_allowed(caller) {
-                true => status == row.status,
-                false if AUTHENTICATED.contains(caller) => {
-                    matches!(status, 403 | 404) || (status == 422 && text.contains("not found"))
-                }
-                false => status == 401,
+            let is_expected = if is_allowed(caller) {
+                status == row.status
+            } else if AUTHENTICATED.contains(caller) {
+                matches!(status, 403 | 404) || (status == 422 && text.contains("not found"))
+            } else {
+                status == 401
             };
             if !is_expected {
                 wrong.push(format!("{} {} as {caller}: {status} {text:.400}", row.method, row.path));
             }
-            request = (!is_allowed(caller)).then_some((path, body));
+            request = if is_allowed(caller) { None } else { Some((path, body)) };
         }
         wrong
     }

@@ -99,7 +99,7 @@ async fn provider_key_sees_nothing_of_projects() {
         let id = if path.starts_with("/v1/projects") { PROJECT } else { &job };
         for method in item.as_object().expect("operations").keys() {
             let method: Method = method.to_uppercase().parse().expect("a method");
-            let body = (method != Method::GET).then(|| json!({}));
+            let body = if method != Method::GET { Some(json!({})) } else { None };
             let response = own.client.send(method.clone(), &path.replace("{id}", id), &[], body).await;
             if response.status < 300 {
                 allowed.insert(format!("{method} {path}"));

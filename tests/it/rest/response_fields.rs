@@ -68,7 +68,7 @@ async fn completed_shard_retains_its_attempts() {
     let job = Job::submit(&client, null_job(60, 20_000)).await;
     let queued = until("the job is planned", async || {
         let response = client.get(&format!("/v1/shards/{}.7", job.id)).await;
-        (response.status == 200).then(|| response.json())
+        if response.status == 200 { Some(response.json()) } else { None }
     })
     .await;
     assert_eq!((queued["state"].as_str(), &queued["attempts"]), (Some("queued"), &json!([])));
@@ -113,7 +113,7 @@ async fn members_report_rtt_version_and_free_disk_space() {
         let members = until("every member reported its version", async || {
             let members = client.get("/v1/cluster").await.is(200).json()["members"].clone();
             let all = members.as_array()?.iter().all(|m| m["version"].is_string());
-            all.then_some(members)
+            if all { Some(members) } else { None }
         })
         .await;
         for member in members.as_array().expect("members") {

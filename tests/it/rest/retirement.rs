@@ -14,7 +14,7 @@ pub async fn retire_at_once(client: &Client) {
 pub async fn wait_until_retired(client: &Client, count: usize) {
     until("the jobs have retired", async || {
         let events = client.get("/v1/events?type=job.retired").await.is(200).json();
-        (events["data"].as_array()?.len() == count).then_some(())
+        events["data"].as_array().is_some_and(|events| events.len() == count).then_some(())
     })
     .await;
 }
