@@ -138,10 +138,13 @@ impl Api {
         let body = serde_json::to_string(body).expect("request bodies serialize to JSON");
         let path = path.to_string();
         let started = Instant::now();
-        let generated = || format!("page-{}-{}", self.now().0, Digest::of(format!("{path} {body}").as_bytes()).hex());
+        let idempotency_key = match idempotency_key {
+            Some(key) => key.to_owned(),
+            None => format!("page-{}-{}", self.now().0, Digest::of(format!("{path} {body}").as_bytes()).hex()),
+        };
         let mut headers = HeaderMap::new();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-        if let Ok(key) = HeaderValue::from_str(&idempotency_key.map_or_else(generated, str::to_owned)) {
+        if let Ok(key) = HeaderValue::from_str(&idempotency_key) {
             headers.insert("idempotency-key", key);
         }
         loop {

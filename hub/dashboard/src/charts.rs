@@ -42,8 +42,12 @@ fn data_table(data: &Table, is_open: bool) -> Markup {
 
 /// A bar chart of one value per minute, the most recent last.
 pub fn time_series(title: &str, note: String, values: &[f64], data: &Table) -> Markup {
-    let padded = values.iter().rev().chain(std::iter::repeat(&0.0)).take(values.len().max(MINUTES_MIN));
-    let bars = padded.zip(0..).map(|(value, ago)| [-f64::from(ago + 1), -f64::from(ago), *value]).collect();
+    let mut bars = Vec::new();
+    let mut newest_first = values.iter().rev();
+    for minutes_ago in 0..values.len().max(MINUTES_MIN) {
+        let end = -(minutes_ago as f64);
+        bars.push([end - 1.0, end, *newest_first.next().unwrap_or(&0.0)]);
+    }
     let x_label = "Minutes relative to now".into();
     chart(title, &Chart { x_label, bars, notes: vec![note], ..Chart::default() }, data, false)
 }

@@ -57,17 +57,28 @@ impl Clock {
         if text::time(given).is_ok() {
             return given.into();
         }
-        let today = self.local(self.now).map(|now| now.date());
-        let time = || Some(today?.to_datetime(given.parse::<Time>().ok()?));
-        let local = given.parse::<DateTime>().ok().or_else(time);
-        let then = local.and_then(|local| local.to_zoned(self.zone.clone()).ok());
-        let then = then.and_then(|then| u64::try_from(then.timestamp().as_millisecond()).ok());
-        then.map_or_else(|| given.into(), |then| Timestamp(then).to_string())
+        match self.parse_local(given) {
+            Some(time) => time.to_string(),
+            None => given.into(),
+        }
+    }
+
+    /// Parses a date and time, or a time of today, in the viewer's time zone.
+    fn parse_local(&self, text: &str) -> Option<Timestamp> {
+        let local = match text.parse::<DateTime>() {
+            Ok(local) => local,
+            Err(_) => self.local(self.now)?.date().to_datetime(text.parse::<Time>().ok()?),
+        };
+        let zoned = local.to_zoned(self.zone.clone()).ok()?;
+        u64::try_from(zoned.timestamp().as_millisecond()).ok().map(Timestamp)
     }
 
     /// Formats a timestamp with its full date and seconds.
     pub fn full(&self, time: Timestamp) -> String {
-        self.local(time).map_or_else(|| time.to_string(), |time| time.strftime("%-d %b %Y %H:%M:%S").to_string())
+        match self.local(time) {
+            Some(local) => local.strftime("%-d %b %Y %H:%M:%S").to_string(),
+            None => time.to_string(),
+        }
     }
 
     fn render(&self, time: &str, time_format: &str) -> Markup {

@@ -43,7 +43,9 @@ pub fn fields(kind: &'static Kind, spec: &Value) -> Vec<FormField> {
     let example = variants.first().map_or(&kind.example, |variant| &variant.example);
     let mut fields = Vec::new();
     collect(&variants, "", &kind.fields, true, &mut fields);
-    fields.iter_mut().for_each(|field| field.is_prominent |= example.pointer(&field.pointer).is_some());
+    for field in &mut fields {
+        field.is_prominent |= example.pointer(&field.pointer).is_some();
+    }
     // Variants are selected with the tabs above the form.
     fields.retain(|field| kind.variants.iter().all(|variant| variant.selector != field.pointer));
     fields
@@ -126,7 +128,7 @@ fn is_plain(item: &Value) -> bool {
     let is_special = |c: char| c == ',' || c.is_control();
     match item {
         Value::String(text) => {
-            !(text.is_empty() || text.trim() != text || text.starts_with('[') || text.contains(is_special))
+            !text.is_empty() && text.trim() == text && !text.starts_with('[') && !text.contains(is_special)
         }
         other => !other.is_array() && !other.is_object(),
     }

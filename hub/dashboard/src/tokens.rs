@@ -50,8 +50,10 @@ pub fn spell(secret: [u8; 16]) -> String {
 impl Tokens {
     /// Loads the tokens in `dir`, and saves further ones there if they expire. The caller has to encrypt their keys.
     pub fn open(dir: PathBuf) -> Tokens {
-        let files = fs::read_dir(&dir).into_iter().flatten().flatten();
-        let mut entries: Vec<Entry> = files.filter_map(|file| Entry::read(&file.path())).collect();
+        let mut entries = Vec::new();
+        if let Ok(files) = fs::read_dir(&dir) {
+            entries.extend(files.flatten().filter_map(|file| Entry::read(&file.path())));
+        }
         entries.sort_by_key(|entry| entry.expires_at);
         Tokens { entries: Mutex::new(entries), dir: Some(dir) }
     }

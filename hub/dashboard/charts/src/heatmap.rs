@@ -146,8 +146,11 @@ impl Statistics {
         for &value in values {
             let [min, max] = self.range.unwrap_or([value; 2]);
             self.range = Some([min.min(value), max.max(value)]);
-            self.nan_count += u64::from(value.is_nan());
-            self.infinite_count += u64::from(value.is_infinite());
+            if value.is_nan() {
+                self.nan_count += 1;
+            } else if value.is_infinite() {
+                self.infinite_count += 1;
+            }
         }
     }
 }

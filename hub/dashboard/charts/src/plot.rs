@@ -71,12 +71,14 @@ struct Axes {
 
 impl Axes {
     fn of(chart: &Chart, baseline: f64) -> Axes {
-        let corners = finite(&chart.bars).flat_map(|[from, to, height]| [[from, height], [to, height]]);
-        let lines = chart
-            .series
-            .iter()
-            .flat_map(|series| finite(&series.points).chain(finite(&series.band).map(|[at, _, high]| [at, high])));
-        let points: Vec<[f64; 2]> = corners.chain(lines).collect();
+        let mut points = Vec::new();
+        for [from, to, height] in finite(&chart.bars) {
+            points.extend([[from, height], [to, height]]);
+        }
+        for series in &chart.series {
+            points.extend(finite(&series.points));
+            points.extend(finite(&series.band).map(|[at, _, high]| [at, high]));
+        }
         let highest = points.iter().map(|[_, y]| *y).fold(0.0, f64::max);
         let [first, last] = chart.y_range.unwrap_or([0.0, if highest > 0.0 { highest * 1.05 } else { 1.0 }]);
         let x = Scale::spanning(points.iter().map(|[x, _]| *x), chart.is_x_log);

@@ -152,13 +152,13 @@ fn reservations(agent: &Agent) -> Markup {
 }
 
 fn machine(agent: &Agent) -> Markup {
-    let software = Some(agent.software.join(", ")).filter(|names| !names.is_empty());
+    let software = agent.software.join(", ");
     Properties::new()
-        .add_if_some("Host", Some(&agent.host).filter(|host| !host.is_empty()))
-        .add_if_some("Release", Some(&agent.release).filter(|release| !release.is_empty()))
+        .add_if(!agent.host.is_empty(), "Host", &agent.host)
+        .add_if(!agent.release.is_empty(), "Release", &agent.release)
         .add("CPU class", &agent.class)
         .add_if_some("GPU", agent.gpu.as_ref())
-        .add_if_some("Software", software)
+        .add_if(!software.is_empty(), "Software", software)
         .add("Job kinds", agent.accepted_kinds())
         .add("Commands", agent.accepted_commands())
         .add_if_some("Load", agent.load())

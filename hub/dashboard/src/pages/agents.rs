@@ -198,8 +198,9 @@ fn verification(session: &Session, settings: &Settings) -> Markup {
 fn groups(groups: &[AgentGroup]) -> Markup {
     let classes: BTreeSet<&str> = groups.iter().map(|group| &*group.class).collect();
     let regions: BTreeSet<&str> = groups.iter().map(|group| &*group.region).collect();
-    let class_columns = classes.iter().map(|class| (*class, "num"));
-    let columns: Vec<_> = [("Region", "")].into_iter().chain(class_columns).chain([("Idle", "num")]).collect();
+    let mut columns = vec![("Region", "")];
+    columns.extend(classes.iter().map(|class| (*class, "num")));
+    columns.push(("Idle", "num"));
     let row = |region: &str| {
         let in_region = || groups.iter().filter(|group| group.region == region);
         html! {

@@ -20,8 +20,11 @@ pub fn table(session: &Session, events: &[LogEntry]) -> Markup {
 
 /// Renders an event's index, time and type. The index links to its job, or the overview, as of that event.
 pub fn leading_cells(session: &Session, event: &LogEntry) -> Markup {
-    let job = event.subject.as_deref().filter(|subject| subject.starts_with('j')).and_then(|id| id.split('.').next());
-    let page = job.map_or_else(|| "/".into(), |job| format!("/jobs/{job}"));
+    // The subject of a shard's event is `JOB.SHARD`.
+    let page = match event.subject.as_deref().and_then(|subject| subject.split('.').next()) {
+        Some(job) if job.starts_with('j') => format!("/jobs/{job}"),
+        _ => "/".into(),
+    };
     html! {
         td class="id hide-sm" {
             a class="muted" href={ (page) "?at=" (event.index) } title="View the state at this event" {

@@ -263,15 +263,19 @@ fn parameters(job: &Job, request: &JobRequest, command: Option<&Command<'_>>) ->
 }
 
 /// Adds a row for each non-empty field of an object, and flattens nested objects up to `depth` levels.
-fn add_fields(rows: Properties, prefix: &str, object: &Value, depth: u8) -> Properties {
-    object.as_object().into_iter().flatten().fold(rows, |rows, (name, value)| match value {
-        Value::Null => rows,
-        Value::Array(items) if items.is_empty() => rows,
-        Value::Object(fields) if fields.is_empty() => rows,
-        Value::Object(_) if name == "params" => add_fields(rows, prefix, value, 0),
-        Value::Object(_) if depth > 0 => add_fields(rows, &format!("{prefix}{name}."), value, depth - 1),
-        _ => rows.add(format!("{prefix}{name}"), readable::value(value)),
-    })
+fn add_fields(mut rows: Properties, prefix: &str, object: &Value, depth: u8) -> Properties {
+    let Value::Object(object) = object else { return rows };
+    for (name, value) in object {
+        rows = match value {
+            Value::Null => rows,
+            Value::Array(items) if items.is_empty() => rows,
+            Value::Object(fields) if fields.is_empty() => rows,
+            Value::Object(_) if name == "params" => add_fields(rows, prefix, value, 0),
+            Value::Object(_) if depth > 0 => add_fields(rows, &format!("{prefix}{name}."), value, depth - 1),
+            _ => rows.add(format!("{prefix}{name}"), readable::value(value)),
+        };
+    }
+    rows
 }
 
 fn shard_resources(job: &Job, Resources { cpus, memory_bytes, gpus, disk_bytes }: Resources) -> Markup {

@@ -128,8 +128,10 @@ fn parse(form: &Form) -> JobRequest {
     limits.retain(|limit, _| !LIMITS.contains(limit));
     limits.extend(form.limits());
     let after = form.get("after").split(',').filter(|entry| !entry.trim().is_empty()).map(|entry| {
-        let (job, folder) =
-            entry.split_once('=').map_or((entry, None), |(job, folder)| (job, Some(folder.trim().into())));
+        let (job, folder) = match entry.split_once('=') {
+            Some((job, folder)) => (job, Some(folder.trim().into())),
+            None => (entry, None),
+        };
         let known = base.after.iter().flatten().find(|known| known.job == job.trim());
         DependencyRequest {
             job: job.trim().into(),
@@ -139,6 +141,7 @@ fn parse(form: &Form) -> JobRequest {
             assume_unchanged: known.and_then(|known| known.assume_unchanged),
         }
     });
+    let after: Vec<_> = after.collect();
     JobRequest {
         requirements: Some(RequirementsRequest {
             cpus: form.get("cpus").parse().ok(),
@@ -149,7 +152,7 @@ fn parse(form: &Form) -> JobRequest {
         spec: spec_form::parse(spec_form::kind(&base.kind), form),
         name: form.non_empty("name"),
         labels: Some(labels.collect()),
-        after: Some(after.collect::<Vec<_>>()).filter(|after| !after.is_empty()),
+        after: if after.is_empty() { None } else { Some(after) },
         priority: form.get("priority").parse().ok(),
         verify: parse_verify(form.get("verify")),
         limits: Some(limits),
@@ -323,7 +326,8 @@ fn job_options(session: &Session, draft: &Draft) -> Markup {
         ),
     ];
     let priority = priority.unwrap_or(PRIORITY_DEFAULT);
-    let is_open = verify.is_some() || priority != PRIORITY_DEFAULT || inputs.iter().any(|input| input.2.is_some());
+    let is_open =
+        verify.is_some() || priority != PRIORITY_DEFAULT || inputs.iter().any(|(_, _, value, _)| value.is_some());
     let inputs = inputs.into_iter().filter(|(pointer, _, value, _)| {
         *pointer != "/limits/max_credits" || value.is_some() || session.shows_credits()
     });

@@ -165,6 +165,7 @@ pub struct Table<'t> {
 
 impl Table<'_> {
     pub fn render(&self, view: &View) -> Markup {
+        // Show only the first few columns of each role. A column's rank is its position among those of its role.
         let rank = |at: usize| self.columns[..at].iter().filter(|other| other.role == self.columns[at].role).count();
         let shown: Vec<usize> = (0..self.columns.len()).filter(|at| rank(*at) < COLUMNS_MAX).collect();
         let class = |at: usize| if self.columns[at].is_numeric { "num" } else { "text" };

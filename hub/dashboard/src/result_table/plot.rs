@@ -76,6 +76,7 @@ impl<'s> Sample<'s> {
         (0..self.columns.len()).filter(|at| self.columns[*at].role == Role::Parameter).collect()
     }
 
+    /// Returns the columns that can be plotted on the y axis.
     fn outcomes(&self) -> Vec<usize> {
         let is_outcome = |at: &usize| self.columns[*at].is_numeric && self.columns[*at].role != Role::Parameter;
         (0..self.columns.len()).filter(is_outcome).collect()

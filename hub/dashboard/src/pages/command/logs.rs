@@ -78,7 +78,10 @@ pub async fn end_of_stderr(session: &Session, job: &str, task: u32) -> Option<St
     let Tail { text, .. } =
         tail(&session.api, &api_path(job, task), LogStream::Stderr, EXCERPT_BYTES_MAX).await.ok()?;
     let lines: Vec<&str> = text.lines().filter(|line| !line.trim().is_empty()).collect();
-    Some(lines[lines.len().saturating_sub(EXCERPT_LINES_MAX)..].join("\n")).filter(|text| !text.is_empty())
+    if lines.is_empty() {
+        return None;
+    }
+    Some(lines[lines.len().saturating_sub(EXCERPT_LINES_MAX)..].join("\n"))
 }
 
 /// Renders the end of one of a task's streams.

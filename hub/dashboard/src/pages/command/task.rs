@@ -226,8 +226,14 @@ fn clean(written: &str) -> String {
 
 /// Renders parameters or fields at full precision, or nothing if there are none.
 fn values(id: &str, heading: &str, values: &Map<String, Value>) -> Markup {
-    let shown = |value: &Value| value.as_str().map_or_else(|| clean(&value.to_string()), clean);
-    let rows = values.iter().fold(Properties::new(), |rows, (name, value)| rows.add(clean(name), shown(value)));
+    let mut rows = Properties::new();
+    for (name, value) in values {
+        let text = match value {
+            Value::String(text) => clean(text),
+            other => clean(&other.to_string()),
+        };
+        rows = rows.add(clean(name), text);
+    }
     html! { @if !rows.is_empty() { (rows.section(id, heading)) } }
 }
 
@@ -248,7 +254,10 @@ pub struct Params {
 
 /// Redirects to the task whose number was typed into a form.
 pub async fn find(Path(id): Path<String>, Query(params): Query<Params>) -> PageResult {
-    let page = params.task.trim().parse::<u32>().map_or_else(|_| "#table".into(), |task| format!("/tasks/{task}"));
+    let page = match params.task.trim().parse::<u32>() {
+        Ok(task) => format!("/tasks/{task}"),
+        Err(_) => "#table".into(),
+    };
     let id: forge_event::JobId = id.parse().map_err(|_| Problem::not_found(format!("job {id}")))?;
     Ok(Redirect::to(&format!("/jobs/{id}{page}")).into_response())
 }
