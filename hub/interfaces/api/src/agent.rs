@@ -303,7 +303,10 @@ pub struct Enrolment {
 impl Enrolment {
     /// Formats how often the token has been used, such as `3 of 100`.
     pub fn usage(&self) -> String {
-        self.max_uses.map_or_else(|| self.uses.to_string(), |max| format!("{} of {max}", self.uses))
+        match self.max_uses {
+            Some(max) => format!("{} of {max}", self.uses),
+            None => self.uses.to_string(),
+        }
     }
 }
 

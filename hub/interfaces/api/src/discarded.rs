@@ -71,8 +71,10 @@ fn generalize(name: &str, parameters: &[String]) -> String {
         text.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty())
     }
     let is_plain = |text: &str| text.chars().all(|c| c.is_alphanumeric() || " +,-._".contains(c));
-    let has_letters = |dot: &usize| name[*dot..].contains(char::is_alphabetic);
-    let (stem, extension) = name.split_at(name.rfind('.').filter(has_letters).unwrap_or(name.len()));
+    let (stem, extension) = match name.rfind('.') {
+        Some(dot) if name[dot..].contains(char::is_alphabetic) => name.split_at(dot),
+        _ => (name, ""),
+    };
     let has_parameter = words(stem).any(|word| parameters.iter().any(|value| words(value).any(|other| other == word)));
     let may_vary = has_parameter || stem.contains(|c: char| c.is_ascii_digit());
     if !may_vary && is_plain(name) && !name.starts_with('-') {

@@ -86,6 +86,7 @@ impl LogEntry {
 
     /// Returns an event with all the fields of an export.
     pub fn for_auditor(event: &Exported) -> LogEntry {
+        // Consecutive indices are listed as one `[first, last]` range.
         let causes = event.causes.chunk_by(|a, b| a.0 + 1 == b.0).map(|run| [run[0].0, run[run.len() - 1].0]);
         LogEntry {
             batch: Some(event.place.batch),

@@ -211,7 +211,10 @@ fn trust_reason(reason: TrustReason) -> &'static str {
 }
 
 fn with_reason(text: &str, reason: Option<String>) -> String {
-    reason.filter(|reason| !reason.is_empty()).map_or_else(|| text.into(), |reason| format!("{text}: “{reason}”"))
+    match reason {
+        Some(reason) if !reason.is_empty() => format!("{text}: “{reason}”"),
+        _ => text.into(),
+    }
 }
 
 /// Describes one changed field of a job.

@@ -110,18 +110,21 @@ fn is_windows_device(name: &str) -> bool {
 pub fn media_type(declared: Option<&str>, name: Option<&str>) -> Option<String> {
     const IGNORED: [&str; 7] =
         [OCTET_STREAM, "x-www-form-urlencoded", "javascript", "ecmascript", "jscript", "livescript", "text/css"];
-    let is_valid = |declared: &&str| {
+    if let Some(declared) = declared {
         let lower = declared.to_ascii_lowercase();
-        declared.len() <= NAME_BYTES_MAX
+        if declared.len() <= NAME_BYTES_MAX
             && declared.contains('/')
             && declared.bytes().all(|byte| (b' '..=b'~').contains(&byte))
             && !IGNORED.iter().any(|ignored| lower.contains(ignored))
-    };
-    let of_extension = || {
-        let extension = split_extension(name?).1.strip_prefix('.')?;
-        MEDIA_TYPES.iter().find(|(known, _)| known.eq_ignore_ascii_case(extension)).map(|(_, media_type)| *media_type)
-    };
-    declared.filter(is_valid).or_else(of_extension).map(String::from)
+        {
+            return Some(declared.into());
+        }
+    }
+
+    let (_, extension) = split_extension(name?);
+    let extension = extension.strip_prefix('.')?;
+    let (_, media_type) = MEDIA_TYPES.iter().find(|(known, _)| known.eq_ignore_ascii_case(extension))?;
+    Some(media_type.to_string())
 }
 
 /// Returns the `Content-Disposition` header (RFC 6266) of a file, in ASCII.
@@ -147,9 +150,13 @@ pub fn name_in(content_disposition: &str) -> Option<String> {
         let found = parameters.iter().find(|(name, _)| name.trim().eq_ignore_ascii_case(wanted));
         found.map(|(_, value)| value.trim().trim_matches('"'))
     };
-    let extended = parameter("filename*").and_then(|value| value.splitn(3, '\'').nth(2));
-    let extended = extended.map(|encoded| percent_decode_str(encoded).decode_utf8_lossy());
-    sanitize(extended.as_deref().or(parameter("filename"))?)
+    // The extended form takes precedence. Its value is `CHARSET'LANGUAGE'NAME`, with a percent-encoded name.
+    if let Some(extended) = parameter("filename*")
+        && let Some(encoded) = extended.splitn(3, '\'').nth(2)
+    {
+        return sanitize(&percent_decode_str(encoded).decode_utf8_lossy());
+    }
+    sanitize(parameter("filename")?)
 }
 
 #[cfg(test)]

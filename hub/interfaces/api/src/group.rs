@@ -210,7 +210,10 @@ impl GroupRow {
 
     fn of(job: Job, numbers: Vec<(String, f64)>) -> GroupRow {
         let parameter = |(name, value): (String, String)| Some((name.strip_prefix(PARAMETER_PREFIX)?.into(), value));
-        let [created_at, ended_at] = [Some(&job.created_at), job.ended_at.as_ref()].map(|at| text::time(at?).ok());
+        let elapsed_ms = match (text::time(&job.created_at), job.ended_at.as_deref().map(text::time)) {
+            (Ok(start), Some(Ok(end))) => Some(end.since(start).0),
+            _ => None,
+        };
         GroupRow {
             job: job.id,
             name: job.name,
@@ -223,7 +226,7 @@ impl GroupRow {
             warnings: Vec::new(),
             error: job.error,
             credits_spent: job.credits.spent,
-            elapsed_ms: ended_at.zip(created_at).map(|(end, start)| end.since(start).0),
+            elapsed_ms,
             replaces: Vec::new(),
         }
     }

@@ -10,6 +10,7 @@ impl Histogram {
         let start = format!("{metric}_bucket{{");
         let mut buckets: Vec<(f64, f64)> = Vec::new();
         for line in text.lines().filter_map(|line| line.strip_prefix(&start)) {
+            // The rest of the line has the form `…le="BOUND"…} COUNT …`.
             let bound = line.split("le=\"").nth(1).and_then(|rest| rest.split('"').next()?.parse::<f64>().ok());
             let count = line.rsplit("} ").next().and_then(|rest| rest.split(' ').next()?.parse::<f64>().ok());
             let (Some(bound), Some(count)) = (bound, count) else { continue };
@@ -24,11 +25,20 @@ impl Histogram {
 
     /// Estimates a quantile by linear interpolation within a bucket, like Prometheus. Returns `None` if empty.
     pub fn quantile(&self, quantile: f64) -> Option<f64> {
-        let rank = self.0.last().map(|(_, count)| count * quantile).filter(|rank| *rank > 0.0)?;
-        let at = self.0.iter().position(|(_, count)| *count >= rank)?;
-        let (from, below) = at.checked_sub(1).map_or((0.0, 0.0), |before| self.0[before]);
-        let (to, upto) = self.0[at];
-        Some(if to.is_finite() { from + (to - from) * (rank - below) / (upto - below) } else { from })
+        let Histogram(buckets) = self;
+        let (_, total) = buckets.last()?;
+        let rank = total * quantile;
+        if rank <= 0.0 {
+            return None;
+        }
+
+        let at = buckets.iter().position(|(_, count)| *count >= rank)?;
+        let (lower, lower_count) = if at == 0 { (0.0, 0.0) } else { buckets[at - 1] };
+        let (upper, upper_count) = buckets[at];
+        if !upper.is_finite() {
+            return Some(lower);
+        }
+        Some(lower + (upper - lower) * (rank - lower_count) / (upper_count - lower_count))
     }
 }
 

@@ -114,18 +114,28 @@ impl PoolReport {
 
     /// Converts a validated report to its event, which has no tokens yet.
     pub fn to_event(&self, tag: &str, is_pending: impl Fn(EventIndex) -> bool) -> PoolPolled {
-        let number = |name: &str| name.strip_prefix(tag)?.strip_prefix('-')?.parse().ok().map(EventIndex);
-        let machines = Vec::from_iter(self.machines.iter().flatten().filter_map(|one| Some((number(&one.name)?, one))));
-        let failed = BTreeMap::from_iter(machines.iter().copied().filter(|(_, one)| one.failed));
-        let pending = BTreeMap::from_iter(machines.iter().copied().filter(|(id, one)| !one.failed && is_pending(*id)));
+        // The pool's machines are named `TAG-ID`.
+        let id_in = |name: &str| name.strip_prefix(tag)?.strip_prefix('-')?.parse().ok().map(EventIndex);
+        let mut listed = Vec::new();
+        let mut failed = BTreeMap::new();
+        let mut pending = BTreeMap::new();
+        for machine in self.machines.iter().flatten() {
+            let Some(id) = id_in(&machine.name) else { continue };
+            listed.push(id);
+            if machine.failed {
+                failed.insert(id, machine);
+            } else if is_pending(id) {
+                pending.insert(id, machine);
+            }
+        }
         PoolPolled {
             provider: valid(&self.provider),
             name: self.name.clone(),
             spec: self.spec(),
-            listed: self.machines.as_ref().map(|_| sorted(machines.iter().map(|(id, _)| *id))),
+            listed: if self.machines.is_some() { Some(sorted(listed)) } else { None },
             failed: failed.keys().copied().collect(),
-            failure: failed.values().rev().find_map(|one| one_line(one.note.as_deref()?)),
-            note: pending.values().find_map(|one| one_line(one.note.as_deref()?)),
+            failure: failed.values().rev().find_map(|machine| one_line(machine.note.as_deref()?)),
+            note: pending.values().find_map(|machine| one_line(machine.note.as_deref()?)),
             error: self.error.as_deref().and_then(one_line),
             token_digests: Vec::new(),
         }
@@ -231,10 +241,20 @@ impl Pool {
 
     /// Says what holds the pool up, if anything does.
     pub fn detail(&self) -> Option<String> {
-        let unused = self.retry_at.as_ref().map(|_| "a machine got no work".to_owned());
-        let note = self.note.as_ref().map(|note| format!("pending: {note}"));
-        let time = self.retry_at.as_ref().and_then(|at| at.split(['T', '.', 'Z']).nth(1));
-        let retry = time.map(|time| format!("backing off until {time} UTC"));
-        [self.error.clone().or(unused), note, retry].into_iter().flatten().reduce(|all, part| all + "; " + &part)
+        let mut parts = Vec::new();
+        if let Some(error) = &self.error {
+            parts.push(error.clone());
+        } else if self.retry_at.is_some() {
+            parts.push("a machine got no work".into());
+        }
+        if let Some(note) = &self.note {
+            parts.push(format!("pending: {note}"));
+        }
+        if let Some(retry_at) = &self.retry_at
+            && let Some(time) = retry_at.split(['T', '.', 'Z']).nth(1)
+        {
+            parts.push(format!("backing off until {time} UTC"));
+        }
+        if parts.is_empty() { None } else { Some(parts.join("; ")) }
     }
 }

@@ -169,16 +169,17 @@ impl Problem {
     pub fn from_value(body: &Value) -> Option<Problem> {
         let status = u16::try_from(body.get("status")?.as_u64()?).ok()?;
         let code = Code::named(body.get("code")?.as_str()?).or_else(|| general_code(body, status))?;
-        let text = |field: &str| body.get(field).and_then(Value::as_str).map(String::from);
-        let mut problem = Problem::new(code, text("detail").unwrap_or_default());
+        let mut problem = Problem::new(code, body["detail"].as_str().unwrap_or_default());
         problem.status = status;
-        problem.errors = body.get("errors").and_then(|e| serde_json::from_value(e.clone()).ok()).unwrap_or_default();
-        problem.suggestions =
-            body.get("suggestions").and_then(|e| serde_json::from_value(e.clone()).ok()).unwrap_or_default();
-        if let Some(body) = body.as_object() {
-            let own = problem.to_value();
-            let more = body.iter().filter(|(k, v)| !v.is_null() && own.get(k.as_str()).is_none_or(Value::is_null));
-            *problem.more = more.map(|(k, v)| (k.clone(), v.clone())).collect();
+        problem.errors = serde_json::from_value(body["errors"].clone()).unwrap_or_default();
+        problem.suggestions = serde_json::from_value(body["suggestions"].clone()).unwrap_or_default();
+
+        // Keep the extension members, which are those that the fields above do not cover.
+        let covered = problem.to_value();
+        for (name, value) in body.as_object()? {
+            if !value.is_null() && covered[name].is_null() {
+                problem.more.insert(name.clone(), value.clone());
+            }
         }
         Some(problem)
     }

@@ -32,9 +32,12 @@ pub fn about(ms: u64) -> String {
 
 /// Formats an age using its largest unit: `2 min`.
 pub fn ago(ms: u64) -> String {
-    let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "min")];
-    let largest = units.into_iter().find(|(length, _)| ms >= *length);
-    largest.map_or_else(|| format!("{} s", ms / 1_000), |(length, unit)| format!("{} {unit}", ms / length))
+    for (unit_ms, unit) in [(86_400_000, "d"), (3_600_000, "h"), (60_000, "min")] {
+        if ms >= unit_ms {
+            return format!("{} {unit}", ms / unit_ms);
+        }
+    }
+    format!("{} s", ms / 1_000)
 }
 
 /// Formats a credit amount with two decimal places, or with two significant digits below 0.1.
@@ -86,8 +89,9 @@ pub fn value(value: &Value) -> String {
         },
         Value::String(text) => digest(text).unwrap_or_else(|| text.clone()),
         Value::Array(items) if items.len() > 6 => {
-            let ends = [items.first(), items.last()].map(|item| item.map_or_else(String::new, self::value));
-            format!("{} … {} ({})", ends[0], ends[1], grouped(items.len() as u64))
+            let first = self::value(&items[0]);
+            let last = self::value(&items[items.len() - 1]);
+            format!("{first} … {last} ({})", grouped(items.len() as u64))
         }
         Value::Array(items) => items.iter().map(self::value).collect::<Vec<_>>().join(", "),
         Value::Object(fields) => {

@@ -108,7 +108,7 @@ impl TaskOutput {
 
     /// Returns the path by which later jobs refer to this output of a task.
     pub fn provided_path(&self, task: u32) -> String {
-        self.folder().map_or_else(|| self.entry.path.clone(), |_| format!("{task}/{}", self.entry.path))
+        if self.folder().is_some() { format!("{task}/{}", self.entry.path) } else { self.entry.path.clone() }
     }
 }
 
@@ -192,7 +192,10 @@ impl Task {
 
     /// Returns the phase of a task that is fetching, building or delivering, and otherwise its state.
     pub fn status(&self) -> &'static str {
-        self.phase.filter(|phase| *phase != Phase::Assigned).map_or(self.state.name(), Phase::name)
+        match self.phase {
+            None | Some(Phase::Assigned) => self.state.name(),
+            Some(phase) => phase.name(),
+        }
     }
 
     /// Lists the task's outputs, given its [`TaskList::values`].

@@ -32,7 +32,10 @@ pub use forge_event::unit::signed as signed_credits;
 
 /// Parses the output of [`signed_credits`] into micro-credits.
 pub fn read_signed_credits(text: &str) -> Option<i128> {
-    let (sign, amount) = text.strip_prefix('-').map_or((1, text), |amount| (-1, amount));
+    let (sign, amount) = match text.strip_prefix('-') {
+        Some(amount) => (-1, amount),
+        None => (1, text),
+    };
     let amount = amount.parse::<Credits>().ok()?;
     Some(sign * i128::try_from(amount.0).ok()?)
 }

@@ -52,15 +52,17 @@ fn open_partial(unused: PathBuf, file: &Path, digest: &Digest) -> std::io::Resul
     let name = Digest::of(&[file.file_name().unwrap_or_default().as_encoded_bytes(), &digest.0].concat());
     let kept = file.with_file_name(format!(".forge-{:.16}.part", name.hex()));
     let open = |path: &Path, is_new| File::options().read(true).append(true).create_new(is_new).open(path);
-    let lock = |is_new| open(&kept, is_new).ok().filter(|out| out.try_lock().is_ok());
     let fresh = open(&unused, true)?;
     // Resume only from this user's own regular file, because another user can predict the name.
     let user = fresh.metadata()?.uid();
     let is_own = kept.symlink_metadata().is_ok_and(|found| found.is_file() && found.uid() == user);
-    match lock(!is_own) {
-        Some(out) => std::fs::remove_file(unused).map(|()| (kept, out)),
-        None => Ok((unused, fresh)),
+    if let Ok(out) = open(&kept, !is_own)
+        && out.try_lock().is_ok()
+    {
+        std::fs::remove_file(unused)?;
+        return Ok((kept, out));
     }
+    Ok((unused, fresh))
 }
 
 impl Client {
@@ -145,7 +147,10 @@ impl Client {
         let mut hasher = blake3::Hasher::new();
         let failed = Error::file(file);
         let start = hasher.update_reader(out).map_err(failed)?.count();
-        let mut write = |chunk: &[u8]| hasher.write_all(chunk).and(out.write_all(chunk)).map_err(failed);
+        let mut write = |chunk: &[u8]| {
+            hasher.update(chunk);
+            out.write_all(chunk).map_err(failed)
+        };
         self.receive(path, start..WHOLE.end, &mut write).await?;
         if hasher.finalize() == digest.0 { Ok(hasher.count()) } else { Err(Error::DigestMismatch(*digest)) }
     }

@@ -307,7 +307,9 @@ impl Client {
             http = http.json(body);
         }
         for (name, value) in [("if-match", &request.if_match), ("idempotency-key", &request.idempotency_key)] {
-            http = value.iter().fold(http, |http, value| http.header(name, value));
+            if let Some(value) = value {
+                http = http.header(name, value);
+            }
         }
         let started = Instant::now();
         let patience = self.config.timeouts.attempt;

@@ -94,7 +94,9 @@ impl Client {
         let mut last: Option<String> = None;
         loop {
             let mut headers = vec![("accept", "text/event-stream")];
-            headers.extend(last.as_deref().map(|id| ("last-event-id", id)));
+            if let Some(id) = &last {
+                headers.push(("last-event-id", id));
+            }
             let mut frames = EventStream::new(self.stream(path, &headers, IDLE_TIMEOUT).await?);
             loop {
                 let frame = match frames.next().await {
@@ -102,7 +104,9 @@ impl Client {
                     Ok(Some(frame)) if frame.event == "bye" => {
                         // The hub says how far it has read, which may be well past the last matching event.
                         let bye: serde_json::Value = serde_json::from_str(&frame.data).unwrap_or_default();
-                        last = bye["index"].as_u64().map(|index| index.to_string()).or(last);
+                        if let Some(index) = bye["index"].as_u64() {
+                            last = Some(index.to_string());
+                        }
                         break;
                     }
                     Ok(Some(frame)) => frame,
@@ -110,7 +114,9 @@ impl Client {
                     Err(error) => return Err(error),
                 };
                 if let Ok(event) = frame.json() {
-                    last = frame.id.map(|id| id.to_string()).or(last);
+                    if let Some(id) = frame.id {
+                        last = Some(id.to_string());
+                    }
                     handle(&event);
                 }
             }

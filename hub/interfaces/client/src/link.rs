@@ -157,11 +157,15 @@ impl Link {
 
     /// Records bytes that arrived during `wait`. Waits that overlap count once.
     pub fn record_download(&self, bytes: u64, wait: std::ops::Range<Instant>) {
-        let Seen { sample: (sum, time, until), bandwidth, .. } = &mut *self.seen();
-        *time += wait.end - until.replace(wait.end).map_or(wait.start, |until| until.max(wait.start));
+        let Seen { sample: (sum, time, counted_until), bandwidth, .. } = &mut *self.seen();
+        let start = counted_until.unwrap_or(wait.start).max(wait.start);
+        *counted_until = Some(wait.end);
+        *time += wait.end - start;
         *sum += bytes;
         if *time >= SAMPLE_TIME || *sum >= SAMPLE_BYTES {
-            let rate = (std::mem::take(sum) as f64 / std::mem::take(time).as_secs_f64()) as u64;
+            let rate = (*sum as f64 / time.as_secs_f64()) as u64;
+            *sum = 0;
+            *time = Duration::ZERO;
             *bandwidth = Some(bandwidth.map_or(rate, |known| known.midpoint(rate)));
         }
     }

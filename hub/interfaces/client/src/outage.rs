@@ -90,6 +90,8 @@ impl<'a> Wait<'a> {
 
 impl Drop for Wait<'_> {
     fn drop(&mut self) {
-        self.client.outage.state().waiting_count -= usize::from(self.is_counted);
+        if self.is_counted {
+            self.client.outage.state().waiting_count -= 1;
+        }
     }
 }

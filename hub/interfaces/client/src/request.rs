@@ -120,14 +120,13 @@ pub fn encode(text: &str) -> String {
 
 /// Appends the parameters that are set to the query of `path`.
 pub fn path(path: &str, parameters: &[(impl AsRef<str>, Option<String>)]) -> String {
-    let given =
-        parameters.iter().filter_map(|(name, value)| Some(format!("{}={}", name.as_ref(), encode(value.as_ref()?))));
-    let query = given.collect::<Vec<_>>().join("&");
-    match (query.is_empty(), path.contains('?')) {
-        (true, _) => path.into(),
-        (false, true) => format!("{path}&{query}"),
-        (false, false) => format!("{path}?{query}"),
+    let mut url = path.to_owned();
+    for (name, value) in parameters {
+        let Some(value) = value else { continue };
+        let separator = if url.contains('?') { '&' } else { '?' };
+        url += &format!("{separator}{}={}", name.as_ref(), encode(value));
     }
+    url
 }
 
 #[cfg(test)]

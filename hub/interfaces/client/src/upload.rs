@@ -152,9 +152,11 @@ impl Uploading<'_> {
 
     /// Builds the request for a range of the blob or of one of its parts.
     fn request(&self, http: &reqwest::Client, part: Option<u64>, range: Range<u64>) -> RequestBuilder {
-        let request = self.transfer.request_on(http, Method::PUT);
-        part.into_iter()
-            .fold(request, |request, part| request.header(PART_HEADER, part))
+        let mut request = self.transfer.request_on(http, Method::PUT);
+        if let Some(part) = part {
+            request = request.header(PART_HEADER, part);
+        }
+        request
             .header("content-type", OCTET_STREAM)
             .header("content-disposition", content_disposition(self.options.name))
             .header(IMPLICIT_HEADER, u16::from(self.options.keep == Keep::WithJobs))
@@ -169,7 +171,8 @@ impl Uploading<'_> {
             Err(Error::Problem(problem)) if problem.code == Code::OffsetMismatch => {
                 Some(problem.to_value()["upload_offset"].as_u64().filter(|offset| *offset < bytes).unwrap_or(0))
             }
-            response => response.map(|_| None)?,
+            Err(error) => return Err(error),
+            Ok(_) => None,
         };
         self.options.sent.fetch_add(offset.unwrap_or(bytes), Relaxed);
         Ok(offset)
