@@ -138,7 +138,8 @@ impl FinishedJob {
             }
             Ok(Ok(count))
         });
-        Ok(self.check_complete(scanned.map_err(|error| unreadable(self.id, &error))??)?)
+        let count = scanned.map_err(|error| unreadable(self.id, &error))??;
+        Ok(self.check_complete(count)?)
     }
 
     /// Copies the records of a Python job's calls into one file, in the order of its items.
@@ -150,15 +151,16 @@ impl FinishedJob {
         let stored = hub.retired().scan(|reader| {
             let mut parts = reader.rows(self.id, 0..u64::MAX, false)?.flat_map(|row| {
                 count += 1;
-                row.map_or_else(
-                    |error| Box::new([Err(unreadable(self.id, &error))].into_iter()) as _,
-                    |row| value_parts(&row, blobs),
-                )
+                match row {
+                    Ok(row) => value_parts(&row, blobs),
+                    Err(error) => Box::new(std::iter::once(Err(unreadable(self.id, &error)))),
+                }
             });
             Ok(blobs.put(&mut parts))
         });
         let (digest, bytes) = stored.map_err(|error| unreadable(self.id, &error))??;
-        self.check_complete(count).map(|()| TreeEntry::of_blob(self.id.to_string(), digest, bytes))
+        self.check_complete(count)?;
+        Ok(TreeEntry::of_blob(self.id.to_string(), digest, bytes))
     }
 
     fn check_complete(&self, row_count: u64) -> Result<(), Fault> {

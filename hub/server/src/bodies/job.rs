@@ -69,11 +69,16 @@ pub fn with_details(mut body: Job, id: JobId, job: &JobRecord, world: &World, ad
     let adapter = adapters.adapter(&job.submitted.kind, job.submitted.adapter_version);
     let plans: Vec<&[u8]> = world.jobs[id].valid_stages().map(|(_, stage)| &*stage.plan_body).collect();
     body.metadata = adapter.map(|adapter| adapter.metadata(&job.submitted.spec, &plans));
-    if let (Some(metadata), Some(_)) = (&mut body.metadata, job.additions()) {
+    if job.additions().is_some()
+        && let Some(metadata) = &mut body.metadata
+    {
         // The adapter counts tasks from the job's plans, but the plans of tasks that were added to an open job leave
         // the state once those tasks finish. Replace its counts with the job's own total.
-        let counts = metadata.iter_mut().filter(|(name, _)| matches!(name.as_str(), "tasks" | "items"));
-        counts.for_each(|(_, count)| *count = job.shard_count.into());
+        for (name, count) in metadata.iter_mut() {
+            if matches!(name.as_str(), "tasks" | "items") {
+                *count = job.shard_count.into();
+            }
+        }
     }
     body.inputs = input_files(job, world);
     body.request = Some(submit::request_of(&current_submission(job)));
@@ -358,11 +363,17 @@ pub fn input_files(job: &JobRecord, world: &World) -> Vec<InputFile> {
 fn find_digests(value: &Value, path: &str, found: &mut Vec<(String, Digest)>) {
     let below = |key: &str| if path.is_empty() { key.to_owned() } else { format!("{path}.{key}") };
     match value {
-        Value::String(text) => found.extend(text.parse().ok().map(|digest| (path.to_owned(), digest))),
+        Value::String(text) if let Ok(digest) = text.parse() => found.push((path.to_owned(), digest)),
         Value::Array(items) => {
-            items.iter().enumerate().for_each(|(at, item)| find_digests(item, &below(&at.to_string()), found));
+            for (at, item) in items.iter().enumerate() {
+                find_digests(item, &below(&at.to_string()), found);
+            }
         }
-        Value::Object(fields) => fields.iter().for_each(|(key, item)| find_digests(item, &below(key), found)),
+        Value::Object(fields) => {
+            for (key, item) in fields {
+                find_digests(item, &below(key), found);
+            }
+        }
         _ => {}
     }
 }

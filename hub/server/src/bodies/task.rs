@@ -13,16 +13,20 @@ use serde_json::Value;
 /// and `attempt`, which depend on the scheduler until then.
 pub fn task(tasks: &TaskList, number: u32, values: Vec<String>, row: Option<&TaskRow>) -> Task {
     let mut task = Task { task: number, finished_at: row.map(|row| row.at.to_string()), ..Task::default() };
-    if let Some((row, TaskFailure { cause, signal, detail, .. })) = row.zip(row.and_then(task_failure)) {
+    if let Some(row) = row
+        && let Some(TaskFailure { cause, signal, detail, .. }) = task_failure(row)
+    {
         task.suggestions = task_remedies(row, cause);
         task.cause = Some(cause);
         task.signal = signal;
         task.detail = Some(detail);
     }
-    if let Some(result) = row.and_then(task_result) {
+    if let Some(row) = row
+        && let Some(result) = task_result(row)
+    {
         let written = |log: Option<Log>| Some(log.map_or(0, |log| log.written_bytes()));
-
-        let mean = |total: u64| total / row.map_or(1, |row| row.batch.count());
+        // The calls of a batch share one result, so each gets an equal part of its totals.
+        let mean = |total: u64| total / row.batch.count();
         task.value_bytes = result.value.as_ref().map(TaskValue::bytes).map(mean);
         task.exit_code = result.exit_code();
         task.fields = result.parsed_fields();

@@ -146,6 +146,7 @@ impl Survey<'_> {
         self.body.other_work = total.other_work.into();
     }
 
+    /// Adds the unfinished jobs to their owners' totals, and groups those that wait by owner, reason and demand.
     fn add_jobs(&mut self) {
         let world = self.world;
         let mut reasons = Explainer(world).waiting_reasons();
@@ -158,8 +159,11 @@ impl Survey<'_> {
             let is_running = job.running_count() > 0;
             let running_ms = world.running_cpu_ms(id) as f64;
             let user = self.user(owner);
-            user.running_jobs += u64::from(is_running);
-            user.waiting_jobs += u64::from(reason.is_some() && !is_running);
+            if is_running {
+                user.running_jobs += 1;
+            } else if reason.is_some() {
+                user.waiting_jobs += 1;
+            }
             user.cpu_ms += running_ms;
             user.recent_cpu_ms += running_ms;
             if let Some(reason) = reason {
@@ -168,6 +172,8 @@ impl Survey<'_> {
                 self.body.waiting_job_count += 1;
             }
         }
+
+        // List the caller's own jobs first, and then the oldest.
         let mut sets = Vec::from_iter(sets);
         sets.sort_by_key(|((owner, ..), jobs)| (*owner != self.caller, jobs[0].0));
         for ((owner, reason, _), jobs) in sets.into_iter().take(WAITING_MAX) {

@@ -231,6 +231,8 @@ async fn run_out_of_time(is_waiting: &AtomicBool) {
     let mut seconds = 0;
     while seconds < RUN_TIMEOUT.as_secs() {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        seconds += u64::from(!is_waiting.load(Ordering::Relaxed));
+        if !is_waiting.load(Ordering::Relaxed) {
+            seconds += 1;
+        }
     }
 }

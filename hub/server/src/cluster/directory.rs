@@ -82,14 +82,16 @@ impl Directory for NodeDirectory {
 
     fn node_of(&self, public_key: &[u8; 32]) -> Option<NodeId> {
         let state = self.committed.read(|w| {
-            let found = w.cluster.nodes().find(|(_, n)| n.public_key == *public_key);
-            found.map(|(id, n)| (id, n.removed))
+            let (id, node) = w.cluster.nodes().find(|(_, node)| node.public_key == *public_key)?;
+            Some((id, node.removed))
         });
-        let state = state.filter(|(node, removed)| !removed || self.is_raft_member(*node)).map(|(node, _)| node);
-        state.or_else(|| {
-            let seed = self.seeds.iter().find(|seed| seed.public_key == *public_key)?;
-            // A stale seed list must not readmit a node that has since been removed.
-            self.public_key(seed.node).map(|_| seed.node)
-        })
+        if let Some((node, is_removed)) = state
+            && (!is_removed || self.is_raft_member(node))
+        {
+            return Some(node);
+        }
+        let seed = self.seeds.iter().find(|seed| seed.public_key == *public_key)?;
+        // A stale seed list must not readmit a node that has since been removed.
+        if self.public_key(seed.node).is_some() { Some(seed.node) } else { None }
     }
 }

@@ -48,9 +48,9 @@ impl Peers {
     pub fn quorum(&self, seen: &[MemberStatus], status: &Status) -> Quorum {
         let voters = || status.members.iter().filter(|member| member.voter).map(|member| member.node);
         let stays = |node: &NodeId| self.hub.read(|world| world.cluster.node(*node).is_some_and(|node| !node.removed));
-        let healthy = voters().filter(stays).filter(|node| self.state_of(*node, seen, status) == MemberState::Healthy);
+        let is_healthy = |node: &NodeId| self.state_of(*node, seen, status) == MemberState::Healthy;
+        let healthy = voters().filter(stays).filter(is_healthy).count() as u64;
         let size = voters().count() as u64 / 2 + 1;
-        let healthy = healthy.count() as u64;
         Quorum { size, healthy, failure_tolerance: healthy.saturating_sub(size) }
     }
 }

@@ -37,6 +37,7 @@ fn fault_of_quorum(peers: &Peers, status: &Status) -> Option<StorageFault> {
     let voters = || status.members.iter().filter(|member| member.voter);
     let mut faults: Vec<_> =
         voters().filter_map(|voter| peers.info_of(voter.node)).map(|node| fault_of(&node)).collect();
+    // Nodes without a fault sort first, and those with the worst fault last.
     faults.sort_unstable();
     faults.truncate(voters().count() / 2 + 1);
     faults.pop().flatten()

@@ -145,8 +145,9 @@ fn may_leave(peers: &Peers, status: &Status, leaver: &PeerStatus) -> bool {
     // moves its files to the object store, if there is one.
     let is_starting = status.health(leaver) == Health::Healthy
         && peers.blob_health(leaver.node).is_some_and(|health| health.voters.is_none() && health.error.is_none());
-    (complete.count() > voters().count() / 2 && !is_starting)
-        || leaver.silent_ms(&status.role).is_some_and(|ms| ms > LEAVER_LOST_MS)
+    let is_handed_over = complete.count() > voters().count() / 2;
+    let is_lost = leaver.silent_ms(&status.role).is_some_and(|ms| ms > LEAVER_LOST_MS);
+    (is_handed_over && !is_starting) || is_lost
 }
 
 fn names(nodes: &BTreeSet<NodeId>) -> String {

@@ -71,10 +71,14 @@ pub fn successor(status: &Status, can_lead: impl Fn(NodeId) -> bool) -> Option<N
 
 /// Returns the node that should lead after this one shuts down: a voter or a caught-up learner, healthy if possible.
 pub fn handover_target(status: &Status, can_lead: impl Fn(NodeId) -> bool) -> Option<NodeId> {
-    let responds = |m: &&PeerStatus| m.silent_ms(&status.role).unwrap_or(0).max(m.stalled_ms) <= LOST_MS;
-    let others = status.members.iter().filter(|m| m.node != status.node && can_lead(m.node)).filter(responds);
-    let others = others.filter(|m| m.voter || (m.matched.is_some() && m.lag <= Some(LAG_MAX)));
-    others.max_by_key(|m| (status.health(m) == Health::Healthy, m.voter, m.matched)).map(|m| m.node)
+    let candidates = status.members.iter().filter(|member| {
+        let responds = member.silent_ms(&status.role).unwrap_or(0).max(member.stalled_ms) <= LOST_MS;
+        let is_caught_up = member.matched.is_some() && member.lag <= Some(LAG_MAX);
+        member.node != status.node && can_lead(member.node) && responds && (member.voter || is_caught_up)
+    });
+    let best =
+        candidates.max_by_key(|member| (status.health(member) == Health::Healthy, member.voter, member.matched))?;
+    Some(best.node)
 }
 
 #[cfg(test)]

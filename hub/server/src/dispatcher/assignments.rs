@@ -163,8 +163,11 @@ struct Sizes<'h>(&'h Hub, Owner);
 
 impl Blobs for Sizes<'_> {
     fn bytes(&self, digest: &Digest) -> Result<u64, Fault> {
-        let bytes = self.1.bytes_of(self.0, digest).unwrap_or_default();
-        bytes.map_or_else(|| NoBlobs.bytes(digest), Ok)
+        let Self(hub, owner) = self;
+        match owner.bytes_of(hub, digest) {
+            Ok(Some(bytes)) => Ok(bytes),
+            _ => NoBlobs.bytes(digest),
+        }
     }
 
     fn read(&self, digest: &Digest, first: u64, buffer: &mut [u8]) -> Result<(), Fault> {

@@ -150,21 +150,18 @@ fn check_for_copies(hub: &Hub, hello: &Hello) -> Result<(), CloseCode> {
 
 /// Strips control characters from agent-supplied strings, which end up in users' terminals.
 fn capabilities(mut reported: Capabilities) -> Capabilities {
+    let commands = &mut reported.commands;
+    let grants = commands.secrets.iter_mut().chain(&mut commands.volumes);
     let texts = [&mut reported.host, &mut reported.cpu_class, &mut reported.region, &mut reported.release]
         .into_iter()
         .chain(&mut reported.gpu)
         .chain(&mut reported.software)
         .chain(&mut reported.kinds)
-        .chain(&mut reported.commands.projects)
-        .chain(
-            reported
-                .commands
-                .secrets
-                .iter_mut()
-                .chain(&mut reported.commands.volumes)
-                .flat_map(|(project, name)| [project, name]),
-        );
-    texts.for_each(|text| *text = text::clean(text, usize::MAX).replace(['\n', '\t'], " "));
+        .chain(&mut commands.projects)
+        .chain(grants.flat_map(|(project, name)| [project, name]));
+    for text in texts {
+        *text = text::clean(text, usize::MAX).replace(['\n', '\t'], " ");
+    }
     // Video results are only compared between agents with the same ffmpeg build, so an agent that reports no build
     // could never be spot-checked.
     if !reported.software.iter().any(|name| name.starts_with("ffmpeg/")) {

@@ -169,7 +169,8 @@ impl Sessions {
         is_news: impl Fn(Option<Observation>, Observation) -> bool,
     ) -> Vec<Observation> {
         let micros = |time: Duration| u32::try_from(time.as_micros()).unwrap_or(u32::MAX);
-        let observe = |(agent, entry): (&AgentId, &Entry)| {
+        let mut observations = Vec::new();
+        for (agent, entry) in &self.lock().entries {
             let link = forge_event::AgentLink {
                 latency_us: micros((entry.rtt)()),
                 quorum_us: micros(quorum_delay),
@@ -177,9 +178,12 @@ impl Sessions {
                 is_tunnelled: entry.is_tunnelled,
             };
             let load_permille = super::observe::quantise(entry.shared.load_permille.load(Ordering::Relaxed));
-            Some(Observation { agent: *agent, link, load_permille }).filter(|seen| is_news(entry.observed, *seen))
-        };
-        self.lock().entries.iter().filter_map(observe).collect()
+            let current = Observation { agent: *agent, link, load_permille };
+            if is_news(entry.observed, current) {
+                observations.push(current);
+            }
+        }
+        observations
     }
 
     /// Marks these observations as recorded in the log.

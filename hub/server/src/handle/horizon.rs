@@ -7,7 +7,10 @@ use forge_log::{Handover, Log, ReadError};
 
 /// Returns the horizon, or 0 if the whole log can be read.
 pub fn of(log: &dyn Log) -> EventIndex {
-    upgrade(log).map_or_else(|| log.pruned(), |handover| handover.last())
+    match upgrade(log) {
+        Some(handover) => handover.last(),
+        None => log.pruned(),
+    }
 }
 
 /// Returns the upgrade at the horizon, unless the log has been pruned beyond it.

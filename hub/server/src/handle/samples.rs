@@ -38,7 +38,11 @@ impl Samples {
     pub fn merge(&mut self, samples: Vec<TaskSample>, source: SampleSource, now: Instant) -> bool {
         let mut has_changed = false;
         for sample in samples {
-            if self.0.get(&sample.lease).map_or(self.0.len() < SAMPLES_MAX, |known| known.sample.ran < sample.ran) {
+            let is_wanted = match self.0.get(&sample.lease) {
+                Some(known) => known.sample.ran < sample.ran,
+                None => self.0.len() < SAMPLES_MAX,
+            };
+            if is_wanted {
                 self.0.insert(sample.lease, Entry { sample, source, arrived: now });
                 has_changed = true;
             }

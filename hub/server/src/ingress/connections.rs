@@ -324,7 +324,10 @@ impl Open {
         let anonymous = all.clone().filter(|c| !c.is_authenticated.load(Ordering::Relaxed));
         let is_flooded = anonymous.clone().count() > limit / UNAUTHENTICATED_DIVISOR;
         let candidate = |c: &Arc<Connection>| Some((c.waiting_since()?, c.number));
-        let mut candidates = Vec::from_iter(anonymous.take_while(|_| is_flooded).filter_map(candidate));
+        let mut candidates = Vec::new();
+        if is_flooded {
+            candidates.extend(anonymous.filter_map(candidate));
+        }
         if candidates.is_empty() {
             candidates.extend(all.filter_map(candidate));
         }

@@ -23,8 +23,10 @@ impl<'b> DryRun<'b> {
 
 impl Blobs for DryRun<'_> {
     fn bytes(&self, digest: &Digest) -> Result<u64, Fault> {
-        let written = self.written.borrow().get(digest).map(|(bytes, _)| *bytes);
-        written.map_or_else(|| self.blobs.bytes(digest), Ok)
+        if let Some((bytes, _)) = self.written.borrow().get(digest) {
+            return Ok(*bytes);
+        }
+        self.blobs.bytes(digest)
     }
 
     fn read(&self, digest: &Digest, first: u64, buffer: &mut [u8]) -> Result<(), Fault> {

@@ -41,8 +41,8 @@ impl RestLimits {
     /// By default, connections use at most half the file descriptors, leaving the rest for the log, blobs and peer
     /// links.
     pub fn of(set: &LimitsConfig, descriptors: u64) -> RestLimits {
-        let own = u32::try_from(descriptors / 2).unwrap_or(u32::MAX).clamp(1, CONNECTIONS_MAX);
-        let connections = set.connections.map_or(own, NonZeroU32::get);
+        let default = u32::try_from(descriptors / 2).unwrap_or(u32::MAX).clamp(1, CONNECTIONS_MAX);
+        let connections = set.connections.map_or(default, NonZeroU32::get);
         let per_address = set.connections_per_address.map_or(connections.div_ceil(2), NonZeroU32::get);
         RestLimits {
             connections: connections as usize,

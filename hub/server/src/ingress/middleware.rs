@@ -267,9 +267,9 @@ async fn with_deadline(work: impl Future<Output = Response>, end: Instant, metho
 
 /// Returns the caller's request id or trace id, or generates a random one.
 fn request_id(headers: &HeaderMap, rest: &RestState) -> String {
-    let text = |name: &str| headers.get(name).and_then(|v| v.to_str().ok());
-    let fits = |id: &&str| (1..=REQUEST_ID_BYTES_MAX).contains(&id.len()) && id.bytes().all(|b| b.is_ascii_graphic());
-    let given = text("x-request-id").filter(fits);
+    let is_valid =
+        |id: &&str| (1..=REQUEST_ID_BYTES_MAX).contains(&id.len()) && id.bytes().all(|b| b.is_ascii_graphic());
+    let given = headers.get("x-request-id").and_then(|value| value.to_str().ok()).filter(is_valid);
     let traced = traceparent(headers).and_then(trace_id);
     match given.or(traced) {
         Some(id) => id.to_string(),

@@ -128,23 +128,22 @@ async fn serve_router(
 }
 
 fn router(routes: Router<RestState>, description: &Value, state: RestState) -> Router {
+    let may_compress = |_: StatusCode, _: Version, headers: &HeaderMap, extensions: &Extensions| {
+        // Blobs are sent as they are, so that their length, ranges and digest apply.
+        extensions.get::<middleware::Authenticated>().is_some() && !headers.contains_key("repr-digest")
+    };
+    let compressible = SizeAbove::new(COMPRESS_BYTES_MIN)
+        .and(may_compress)
+        .and(NotForContentType::SSE)
+        .and(NotForContentType::const_new("application/octet-stream"));
+
     let api = routes.merge(routes::docs::serve_description(description));
     let api = api.route(forge_protocol::TUNNEL_PATH, axum::routing::get(tunnel::open)).with_state(state.clone());
     api.clone()
         .merge(forge_dashboard::routes(dashboard_node(api, &state)))
         .fallback(middleware::unknown_path)
         .layer(axum::middleware::from_fn_with_state(state, middleware::handle))
-        .layer(
-            CompressionLayer::new().compress_when(
-                SizeAbove::new(COMPRESS_BYTES_MIN)
-                    .and(|_: StatusCode, _: Version, headers: &HeaderMap, extensions: &Extensions| {
-                        // Blobs are sent as they are, so that their length, ranges and digest apply.
-                        extensions.get::<middleware::Authenticated>().is_some() && !headers.contains_key("repr-digest")
-                    })
-                    .and(NotForContentType::SSE)
-                    .and(NotForContentType::const_new("application/octet-stream")),
-            ),
-        )
+        .layer(CompressionLayer::new().compress_when(compressible))
 }
 
 /// Builds the dashboard's interface to this node.

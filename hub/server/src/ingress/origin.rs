@@ -19,8 +19,11 @@ impl Origin {
         // In a chain of proxies, the first value is the client's.
         let header = |name: &str| Some(headers.get(name)?.to_str().ok()?.split(',').next()?.trim());
         // HTTP/2 has no `Host` header.
-        let host = header("x-forwarded-host").or(header("host")).or(uri.authority().map(Authority::as_str));
-        let authority = host.filter(|host| host.len() <= NAME_BYTES_MAX)?.parse().ok()?;
+        let host = header("x-forwarded-host").or(header("host")).or(uri.authority().map(Authority::as_str))?;
+        if host.len() > NAME_BYTES_MAX {
+            return None;
+        }
+        let authority = host.parse().ok()?;
         let is_tls = header("x-forwarded-proto").map_or(serves_tls, |scheme| scheme == "https");
         Some(Origin { is_tls, authority })
     }

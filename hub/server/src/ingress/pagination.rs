@@ -42,9 +42,12 @@ impl PageRequest {
         for (label, value) in request.parameters_with_prefix("label.") {
             list.push_str(&format!("&label.{label}={value:?}"));
         }
-        let (after, moment) = request.parse_parameter("page_token", |token| read_token(&list, token))?.unzip();
+        let (after, moment) = match request.parse_parameter("page_token", |token| read_token(&list, token))? {
+            Some((after, moment)) => (Some(after), moment),
+            None => (None, None),
+        };
         let limit = limit.unwrap_or(page::LIMIT_DEFAULT);
-        Ok(PageRequest { limit, after, descending, moment: moment.flatten(), list })
+        Ok(PageRequest { limit, after, descending, moment, list })
     }
 
     /// Builds a page from keyed `items`, which must be in list order and start after the cursor.
@@ -78,13 +81,19 @@ impl PageRequest {
     }
 
     /// Returns the inclusive bounds of up to `length` keys in `first..=last` that follow the previous page.
-    pub fn window(&self, first: u64, last: u64, length: u64) -> (u64, u64) {
+    pub fn window(&self, mut first: u64, mut last: u64, length: u64) -> (u64, u64) {
         if self.descending {
-            let last = self.after.map_or(last, |after| after.saturating_sub(1).min(last));
-            return (first.max(last.saturating_sub(length - 1)), last);
+            if let Some(after) = self.after {
+                last = last.min(after.saturating_sub(1));
+            }
+            first = first.max(last.saturating_sub(length - 1));
+        } else {
+            if let Some(after) = self.after {
+                first = first.max(after.saturating_add(1));
+            }
+            last = last.min(first.saturating_add(length - 1));
         }
-        let first = self.after.map_or(first, |after| after.saturating_add(1).max(first));
-        (first, last.min(first.saturating_add(length - 1)))
+        (first, last)
     }
 
     /// Returns the token for the page that starts after `key`.

@@ -49,9 +49,10 @@ impl Operations {
     }
 }
 
+/// Extracts the query parameters and the permission from an operation's OpenAPI description.
 fn operation(described: &Value) -> Operation {
-    let list = |field: &str| described[field].as_array().into_iter().flatten();
-    let parameters = list("parameters").filter(|p| p["in"] == "query").filter_map(|parameter| {
+    let all_parameters = described["parameters"].as_array().into_iter().flatten();
+    let parameters = all_parameters.filter(|parameter| parameter["in"] == "query").filter_map(|parameter| {
         let schema = parameter["schema"].as_object()?;
         let is_text = schema.get("type").is_some_and(|kind| kind == "string") && schema.len() == 1;
         Some(Parameter { name: parameter["name"].as_str()?.into(), is_text })

@@ -370,8 +370,11 @@ impl ApiRequest {
     /// Returns when the key expires, capped at one year from now.
     pub fn expires_at(&self) -> Instant {
         let now = self.hub().clock().now();
-        let end = self.hub().read(|w| w.tenants.key(self.key).and_then(|k| k.expires_at));
-        Instant::now() + end.map_or(YEAR, |end| Duration::from_millis(end.since(now).0).min(YEAR))
+        let time_left = match self.hub().read(|world| world.tenants.key(self.key)?.expires_at) {
+            Some(expiry) => Duration::from_millis(expiry.since(now).0).min(YEAR),
+            None => YEAR,
+        };
+        Instant::now() + time_left
     }
 
     /// Runs `read` on the request's view of the state and responds with the result.

@@ -126,7 +126,10 @@ impl View {
     /// Any error from `query`.
     pub fn find<T>(&self, query: impl Fn(&World) -> Result<T, Problem>) -> Result<T, Problem> {
         let now = || self.hub.read_jobs(self.job.as_slice(), &query).map_err(retired_problem)?;
-        let found = self.copy.as_deref().map_or_else(now, &query);
+        let found = match &self.copy {
+            Some(copy) => query(copy),
+            None => now(),
+        };
         match found {
             Err(problem) if self.is_past() && problem.code == Code::NotFound && now().is_ok() => {
                 let detail = format!("{} as of event {}; it was created later", problem.detail, self.index());

@@ -89,8 +89,10 @@ pub(super) fn published(listen: Listen, advertised: [Option<&str>; 3]) -> Result
     let address = |own: Option<HostPort>, at: SocketAddr, offset: u16| match (own, &rest) {
         (Some(own), _) => Ok(own.with_default_port(at.port())),
         (None, Some(rest)) => {
-            let port = rest.port.map_or(Some(at.port()), |port| port.checked_add(offset));
-            let port = port.ok_or_else(|| AddressError::NoRoom(rest.to_string()))?;
+            let port = match rest.port {
+                Some(port) => port.checked_add(offset).ok_or_else(|| AddressError::NoRoom(rest.to_string()))?,
+                None => at.port(),
+            };
             Ok(HostPort { host: rest.host.clone(), port: Some(port) }.to_string())
         }
         (None, None) if at.ip().is_unspecified() => Err(AddressError::NotAdvertised(at)),

@@ -121,8 +121,8 @@ fn fact(world: &World, secret: &Secret) -> Fact {
     let scopes = Scope::ALL.to_vec();
     let project = world.tenants.project(PROJECT).map(|_| PROJECT);
     let users = world.tenants.users();
-    let first = users.get(ADMIN).filter(|user| user.removed.is_none() && user.project == project);
-    let user = first.map(|_| ADMIN).or(users.named(project, LABEL));
+    let has_first_admin = users.get(ADMIN).is_some_and(|user| user.removed.is_none() && user.project == project);
+    let user = if has_first_admin { Some(ADMIN) } else { users.named(project, LABEL) };
     let digest = key::digest(secret);
     KeyCreated { label: LABEL.into(), user, role: UserRole::Admin, scopes, project, digest, ..KeyCreated::default() }
         .into()

@@ -188,7 +188,8 @@ pub(super) async fn new_incarnation(
     let incarnation = EventIndex(world.head.events + SKIPPED_MIN + wall.since(world.at).0 * SKIPPED_PER_MS);
     let removed = world.cluster.members().map(|(id, _)| id).filter(|id| *id != node).collect();
     facts.insert(0, ClusterRecovered { node, wall, incarnation }.into());
-    offline.commit(world, facts).await.map(|_| (incarnation, removed))
+    offline.commit(world, facts).await?;
+    Ok((incarnation, removed))
 }
 
 /// Returns whether a recovery of this directory was interrupted.
@@ -215,12 +216,18 @@ async fn reachable(
     Ok(live)
 }
 
+/// Counts the cluster's blobs that are not in this node's data directory.
 fn missing_blobs(dir: &Path, committed: &CommittedWorld) -> Result<u64, RecoverError> {
     let path = dir.join(blobs::DIR);
     let bad = |source| RecoverError::File { path: path.clone(), source };
     let kept = BlobDir::open(path.clone()).map_err(bad)?;
     let mut missing = 0;
-    let count = |digest, _| kept.bytes(&digest).map(|bytes| missing += u64::from(bytes.is_none()));
+    let count = |digest, _| {
+        if kept.bytes(&digest)?.is_none() {
+            missing += 1;
+        }
+        Ok(())
+    };
     blobs::visit_all(&committed.read(Clone::clone), committed.retired(), count).map_err(bad)?;
     Ok(missing)
 }

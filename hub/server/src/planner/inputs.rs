@@ -45,17 +45,19 @@ pub async fn hold_listed(planner: &Planner, project: ProjectId, job: JobId) -> R
     let list = move |meter: &Meter| -> Result<BTreeSet<Digest>, EffectFailure> {
         let view = View::new(&store, runtime.clone(), meter, project, Some(job));
         let blobs = meter.watch(&view);
-        let listed = manifest.map(|manifest| adapter.listed_inputs(&manifest, &blobs)).transpose()?;
+        let mut digests = BTreeSet::new();
+        if let Some(manifest) = &manifest {
+            digests.extend(adapter.listed_inputs(manifest, &blobs)?);
+        }
         // The outputs of a dependency's tasks need no hold, because the dependency cannot be deleted before this job
         // has ended.
         let is_held = |digest: &Digest| {
             reader.read(|world| after.iter().any(|after| world.tenants.blobs().is_held_by(project, digest, after.job)))
         };
-        let provided = provided_files(&reader, &after, &blobs)?
-            .into_iter()
-            .flatten()
-            .filter_map(|file| Some(file.stored()?.digest));
-        Ok(provided.filter(is_held).chain(listed.into_iter().flatten()).collect())
+        for files in provided_files(&reader, &after, &blobs)? {
+            digests.extend(files.iter().filter_map(|file| Some(file.stored()?.digest)).filter(is_held));
+        }
+        Ok(digests)
     };
     let id = (job, Digest::of(b"list"));
     let listed =

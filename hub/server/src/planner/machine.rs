@@ -56,9 +56,11 @@ impl Machine {
         let project_from =
             |from: ProjectId| world.jobs.with_effects_from((from, JobId(0))).next().map(|(project, _)| project);
         let next_after = |project: &ProjectId| project_from(ProjectId(project.0 + 1));
-        let rest = std::iter::successors(next_after(&self.last), next_after);
-        let again = std::iter::successors(project_from(ProjectId(0)), next_after).take_while(|p| *p <= self.last);
-        rest.chain(again).find_map(|project| self.first_of(world, project, now))
+        // Start after the project that was served last, and wrap around to end with it.
+        let later = std::iter::successors(next_after(&self.last), next_after);
+        let all = std::iter::successors(project_from(ProjectId(0)), next_after);
+        let earlier = all.take_while(|project| *project <= self.last);
+        later.chain(earlier).find_map(|project| self.first_of(world, project, now))
     }
 
     fn first_of(&self, world: &World, project: ProjectId, now: Timestamp) -> Option<Start> {

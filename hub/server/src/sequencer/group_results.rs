@@ -11,19 +11,19 @@ pub fn group_results(agent: AgentId, epoch: Epoch, position: u64, deliveries: &[
     let mut facts: Vec<ResultReceived> = Vec::new();
     for (next, delivery) in (position + 1..).zip(deliveries) {
         let LeaseId { job, shard, attempt } = delivery.lease;
-        let fits = |fact: &ResultReceived| {
-            let last = fact.shards.0.last().map(|r| r.last);
-            (fact.job, fact.attempt, fact.checks) == (job, attempt, delivery.checks) && last.is_some_and(|l| l < shard)
+        let can_extend = |fact: &ResultReceived| {
+            let is_ascending = fact.shards.0.last().is_some_and(|run| run.last < shard);
+            fact.job == job && fact.attempt == attempt && fact.checks == delivery.checks && is_ascending
         };
-        match facts.last_mut().filter(|f| fits(f)) {
-            Some(fact) => {
+        match facts.last_mut() {
+            Some(fact) if can_extend(fact) => {
                 fact.shards.push(shard);
-                match fact.results.last_mut().filter(|r| r.digest == delivery.digest) {
-                    Some(run) => run.count += 1,
-                    None => fact.results.push(run_of(delivery)),
+                match fact.results.last_mut() {
+                    Some(run) if run.digest == delivery.digest => run.count += 1,
+                    _ => fact.results.push(run_of(delivery)),
                 }
             }
-            None => facts.push(ResultReceived {
+            _ => facts.push(ResultReceived {
                 job,
                 agent,
                 epoch,

@@ -76,9 +76,9 @@ impl Kv {
     pub fn verified(&self, digest: &Digest) -> io::Result<Option<Verified>> {
         let view = self.0.begin_read().map_err(io::Error::other)?;
         let blobs = view.open_table(BLOBS).map_err(io::Error::other)?;
-        let known = blobs.get(&digest.0).map_err(io::Error::other)?.map(|found| found.value());
-        let times = |(bytes, changed, at)| Verified { bytes, changed: Timestamp(changed), at: Timestamp(at) };
-        Ok(known.map(times))
+        let Some(found) = blobs.get(&digest.0).map_err(io::Error::other)? else { return Ok(None) };
+        let (bytes, changed, at) = found.value();
+        Ok(Some(Verified { bytes, changed: Timestamp(changed), at: Timestamp(at) }))
     }
 
     /// Inserts verifications, or removes those that are `None`, with a single fsync.

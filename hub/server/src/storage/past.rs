@@ -182,10 +182,11 @@ impl Cache {
             // Evict the checkpoint whose neighbours are closest together.
             let keys: Vec<u64> = self.checkpoints.keys().copied().collect();
             let inner = keys.windows(3).filter(|near| Some(near[1]) != new).min_by_key(|near| near[2] - near[0]);
-            match inner.map(|near| near[1]).or_else(|| keys.iter().copied().find(|key| Some(*key) != new)) {
-                Some(key) => drop(self.checkpoints.remove(&key)),
-                None if self.recent.pop_front().is_some() => {}
-                None => return,
+            let oldest = keys.iter().copied().find(|key| Some(*key) != new);
+            if let Some(key) = inner.map(|near| near[1]).or(oldest) {
+                self.checkpoints.remove(&key);
+            } else if self.recent.pop_front().is_none() {
+                return;
             }
         }
     }

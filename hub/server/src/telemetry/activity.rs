@@ -36,12 +36,15 @@ impl Activity {
         self.advance(now);
         let minutes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let sum = |minute: &Minute| {
-            let own = minute.projects.iter().filter(|(id, _)| project.is_none_or(|project| project == **id));
-            own.fold(Counts::default(), |sum, (_, one)| Counts {
-                shards: sum.shards + one.shards,
-                jobs_succeeded: sum.jobs_succeeded + one.jobs_succeeded,
-                jobs_failed: sum.jobs_failed + one.jobs_failed,
-            })
+            let mut total = Counts::default();
+            for (id, counts) in &minute.projects {
+                if project.is_none_or(|project| project == *id) {
+                    total.shards += counts.shards;
+                    total.jobs_succeeded += counts.jobs_succeeded;
+                    total.jobs_failed += counts.jobs_failed;
+                }
+            }
+            total
         };
         minutes.iter().map(|minute| (minute.start, sum(minute))).collect()
     }

@@ -237,7 +237,10 @@ impl Lease {
 
     /// Returns the lease as users see it, or `None` if it does not count as an attempt.
     fn attempt(&self, shard: ShardId) -> Option<Attempt> {
-        let outcome = self.reason.map_or(Some(AttemptOutcome::Accepted), outcome_of)?;
+        let outcome = match self.reason {
+            Some(reason) => outcome_of(reason)?,
+            None => AttemptOutcome::Accepted,
+        };
         Some(Attempt {
             id: format!("{shard}.{}", self.number),
             n: self.number,
@@ -246,7 +249,7 @@ impl Lease {
             queued_at: self.queued_at.map(|at| at.to_string()),
             started_at: self.started_at.to_string(),
             finished_at: self.ended_at.map(|at| at.to_string()),
-            outcome: self.ended_at.and(Some(outcome)),
+            outcome: if self.ended_at.is_some() { Some(outcome) } else { None },
             failed: self.reason.is_some_and(|reason| reason.is_failure() || reason.ending().blame == Blame::Program),
             detail: self.reason.map(|reason| self.detail(reason.ending())),
             code: self.code.map(|code| code.to_string()),

@@ -25,7 +25,8 @@ impl Alarm {
     /// Marks an intact database as damaged if `error` indicates corruption.
     pub fn note(&self, error: &io::Error) {
         let is_damage = matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::UnexpectedEof);
-        if let (true, condition @ Condition::Intact) = (is_damage, &mut *lock(&self.0)) {
+        let mut condition = lock(&self.0);
+        if is_damage && matches!(*condition, Condition::Intact) {
             *condition = Condition::Damaged(error.to_string());
         }
     }
@@ -80,7 +81,7 @@ impl RetiredJobs {
     /// # Errors
     /// If the replacement lacks changes that are no longer queued, or on I/O errors.
     pub(crate) fn replace(&self, new: &RetiredJobs) -> io::Result<()> {
-        let (from, to) = new.0.path.as_ref().zip(self.0.path.as_ref()).ok_or(ErrorKind::Unsupported)?;
+        let (Some(from), Some(to)) = (&new.0.path, &self.0.path) else { return Err(ErrorKind::Unsupported.into()) };
         new.write(true)?;
         let _writing = lock(&self.0.writing);
         let position = lock(&new.0.queue).position;

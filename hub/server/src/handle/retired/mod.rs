@@ -200,11 +200,13 @@ impl RetiredJobs {
     /// See [`RetiredJobs`].
     pub fn after_crash(&self) -> io::Result<RetiredJobs> {
         let database = lock(&self.0.database).clone();
-        let position = database.as_deref().map(tables::position).transpose()?.unwrap_or_default();
+        let position = match &database {
+            Some(database) => tables::position(database)?,
+            None => Position::default(),
+        };
         Ok(RetiredJobs(Arc::new(Shared {
             path: self.0.path.clone(),
             database: Mutex::new(database),
-
             queue: Mutex::new(Queue::at(position)),
             ..Shared::default()
         })))
@@ -239,12 +241,15 @@ impl RetiredJobs {
         // certain to be found in one of the two.
         let queued: Vec<_> =
             lock(&self.0.queue).changes.iter().map(|(_, change)| change).filter(concerns).cloned().collect();
-        let stored = self.watched(|| self.reader()?.get(id))?;
-        Ok(queued.into_iter().fold(stored, |known, change| match change {
-            RetiredChange::Add(record) => Some(Arc::unwrap_or_clone(record)),
-            RetiredChange::Relabel(change) => known.map(|record| record.relabelled(&change)),
-            _ => None,
-        }))
+        let mut known = self.watched(|| self.reader()?.get(id))?;
+        for change in queued {
+            known = match change {
+                RetiredChange::Add(record) => Some(Arc::unwrap_or_clone(record)),
+                RetiredChange::Relabel(change) => known.map(|record| record.relabelled(&change)),
+                _ => None,
+            };
+        }
+        Ok(known)
     }
 
     fn reader(&self) -> io::Result<Reader> {
@@ -265,11 +270,17 @@ impl RetiredJobs {
             _ => None,
         };
         let queued: Vec<TaskBlob> = lock(&self.0.queue).changes.iter().filter_map(queued).collect();
-        if let found @ Some(_) = queued.into_iter().find(&mut is_wanted) {
-            return Ok(found);
+        if let Some(blob) = queued.into_iter().find(&mut is_wanted) {
+            return Ok(Some(blob));
         }
         self.watched(|| {
-            self.reader()?.blobs(digest)?.find(|blob| blob.as_ref().map_or(true, &mut is_wanted)).transpose()
+            for blob in self.reader()?.blobs(digest)? {
+                let blob = blob?;
+                if is_wanted(&blob) {
+                    return Ok(Some(blob));
+                }
+            }
+            Ok(None)
         })
     }
 

@@ -82,7 +82,8 @@ impl Reader {
             if records.is_empty() {
                 let last = table.range((digest, 0, 0)..(digest, job, 0)).map_err(failure)?.next_back();
                 let Some(last) = last else { return Ok(None) };
-                job = last.map_err(failure)?.0.value().1;
+                let (key, _) = last.map_err(failure)?;
+                (_, job, _) = key.value();
                 // Read at most two records per job, because a million tasks may upload the same blob. The first two
                 // include the record of its use as an added task's input, if any, and the oldest upload by an agent.
                 for entry in table.range((digest, job, 0)..(digest, job + 1, 0)).map_err(failure)?.take(2) {
@@ -191,7 +192,13 @@ impl Reader {
         let table = self.transaction.open_table(ATTEMPTS).map_err(failure)?;
         let entries = table.range((job.0, task, 0)..=(job.0, task, AttemptNumber::MAX)).map_err(failure)?;
         let attempts = entries.rev().map(|entry| decode(entry.map_err(failure)?.1.value()));
-        attempts.inspect(self.alarm.watcher()).find(|attempt| attempt.as_ref().map_or(true, &is_wanted)).transpose()
+        for attempt in attempts.inspect(self.alarm.watcher()) {
+            let attempt = attempt?;
+            if is_wanted(&attempt) {
+                return Ok(Some(attempt));
+            }
+        }
+        Ok(None)
     }
 
     /// Returns the classes that have jobs, of one project or of all.
@@ -256,13 +263,12 @@ impl Reader {
         let ids = ids.start..ids.end.min(world.head.events + 1);
         let mut totals = BTreeMap::new();
         for class in classes {
-            let (count, charged) = match ids.start {
-                0 => {
-                    let all = self.sum(CLASSES, &class, 0..1)?;
-                    let later = self.sum_ids(&class, ids.end..u64::MAX)?;
-                    (all.0 - later.0, all.1 - later.1)
-                }
-                _ => self.sum_ids(&class, ids.clone())?,
+            let (count, charged) = if ids.start == 0 {
+                let (all_count, all_charged) = self.sum(CLASSES, &class, 0..1)?;
+                let (later_count, later_charged) = self.sum_ids(&class, ids.end..u64::MAX)?;
+                (all_count - later_count, all_charged - later_charged)
+            } else {
+                self.sum_ids(&class, ids.clone())?
             };
             totals.insert(class, Totals { count, charged: Credits(charged) });
         }
@@ -286,10 +292,10 @@ impl Reader {
         if buckets.is_empty() {
             return self.sum(BY_CLASS, class, ids);
         }
-        let before = self.sum(BY_CLASS, class, ids.start..buckets.start * BUCKET_IDS)?;
-        let after = self.sum(BY_CLASS, class, buckets.end * BUCKET_IDS..ids.end)?;
-        let whole = self.sum(BUCKETS, class, buckets)?;
-        Ok((before.0 + whole.0 + after.0, before.1 + whole.1 + after.1))
+        let (count_before, charged_before) = self.sum(BY_CLASS, class, ids.start..buckets.start * BUCKET_IDS)?;
+        let (count_after, charged_after) = self.sum(BY_CLASS, class, buckets.end * BUCKET_IDS..ids.end)?;
+        let (count, charged) = self.sum(BUCKETS, class, buckets)?;
+        Ok((count_before + count + count_after, charged_before + charged + charged_after))
     }
 
     fn sum(&self, table: TableDefinition<ClassKey, Sums>, class: &Class, numbers: Range<u64>) -> io::Result<Sums> {
@@ -297,11 +303,15 @@ impl Reader {
             return Ok((0, 0));
         }
         let table = self.transaction.open_table(table).map_err(failure)?;
-        let mut entries = table.range(class.key(numbers.start)..class.key(numbers.end)).map_err(failure)?;
-        entries.try_fold((0, 0), |total: Sums, entry| {
-            let (count, charged) = entry.map_err(failure)?.1.value();
-            Ok((total.0 + count, total.1 + charged))
-        })
+        let mut total_count = 0;
+        let mut total_charged = 0;
+        for entry in table.range(class.key(numbers.start)..class.key(numbers.end)).map_err(failure)? {
+            let (_, sums) = entry.map_err(failure)?;
+            let (count, charged) = sums.value();
+            total_count += count;
+            total_charged += charged;
+        }
+        Ok((total_count, total_charged))
     }
 
     /// Returns the jobs of a project's group within `ids`, oldest first.
@@ -327,16 +337,24 @@ impl Reader {
     pub fn ended_by(&self, project: ProjectId, time: Timestamp, limit: usize) -> io::Result<Vec<(Timestamp, JobId)>> {
         let table = self.transaction.open_table(BY_END).map_err(failure)?;
         let entries = table.range((project.0, 0, 0)..=(project.0, time.0, u64::MAX)).map_err(failure)?;
-        let keys = entries.take(limit).map(|entry| entry.map(|(key, _)| key.value()).map_err(failure));
-        keys.map(|key| key.map(|(_, ended_at, id)| (Timestamp(ended_at), JobId(id)))).collect()
+        let mut jobs = Vec::new();
+        for entry in entries.take(limit) {
+            let (key, _) = entry.map_err(failure)?;
+            let (_, ended_at, id) = key.value();
+            jobs.push((Timestamp(ended_at), JobId(id)));
+        }
+        Ok(jobs)
     }
 }
 
 /// Returns the job's greatest key that is at most `number`. A row can cover a range of tasks, so a scan for `number`
 /// has to start there.
 fn floor<V: redb::Value>(table: &ReadOnlyTable<(u64, u64), V>, job: u64, number: u64) -> io::Result<(u64, u64)> {
-    let last = table.range((job, 0)..=(job, number)).map_err(failure)?.next_back();
-    Ok(last.transpose().map_err(failure)?.map_or((job, number), |(key, _)| key.value()))
+    let Some(last) = table.range((job, 0)..=(job, number)).map_err(failure)?.next_back() else {
+        return Ok((job, number));
+    };
+    let (key, _) = last.map_err(failure)?;
+    Ok(key.value())
 }
 
 /// Turns stored rows into one for each task whose `key` is `wanted`.
@@ -346,11 +364,16 @@ fn each_task(
     key: fn(&TaskRow) -> u64,
     descending: bool,
 ) -> Rows {
-    let rows = stored.flat_map(|row| {
-        let (row, error) = row.map_or_else(|error| (None, Some(Err(error))), |row| (Some(row), None));
-        row.into_iter().flat_map(TaskRow::each_task).map(Ok).chain(error)
+    let rows = stored.flat_map(|row| -> StoredRows {
+        match row {
+            Ok(row) => Box::new(row.each_task().map(Ok)),
+            Err(error) => Box::new(std::iter::once(Err(error))),
+        }
     });
-    let rows = rows.filter(move |row| !matches!(row, Ok(row) if !wanted.contains(&key(row))));
+    let rows = rows.filter(move |row| match row {
+        Ok(row) => wanted.contains(&key(row)),
+        Err(_) => true,
+    });
     if descending { Box::new(rows.rev()) } else { Box::new(rows) }
 }
 

@@ -48,19 +48,21 @@ pub async fn list(request: ApiRequest) -> ApiResult {
     let slow = request.parse_parameter("slow", |text| text.parse::<bool>().map_err(|_| "expected true or false"))?;
     request
         .respond(|world| {
-            let agents = paging.in_order(world.agents.iter()).filter(|(id, _)| paging.includes(id.0));
-            let agents = agents.filter(|(id, _)| request.access.sees_agent(world, *id));
-            let agents = agents.filter(|(_, a)| provider.is_none_or(|p| a.provider == p));
-            let agents = agents.filter(|(_, a)| class.is_none_or(|c| a.capabilities.cpu_class == c));
-            let agents = agents.filter(|(_, a)| region.is_none_or(|r| a.capabilities.region == r));
-            let agents = agents.filter(|(_, a)| host.is_none_or(|h| a.capabilities.host == h));
-            let agents = agents.filter(|(_, a)| enrolment.is_none_or(|e| a.enrolment.0 == e));
-            let agents =
-                agents.filter(|(id, _)| slow.is_none_or(|slow| world.scheduler.workers()[*id].is_slow() == slow));
+            let agents = paging.in_order(world.agents.iter()).filter(|(id, agent)| {
+                paging.includes(id.0)
+                    && request.access.sees_agent(world, *id)
+                    && provider.is_none_or(|provider| agent.provider == provider)
+                    && class.is_none_or(|class| agent.capabilities.cpu_class == class)
+                    && region.is_none_or(|region| agent.capabilities.region == region)
+                    && host.is_none_or(|host| agent.capabilities.host == host)
+                    && enrolment.is_none_or(|enrolment| agent.enrolment.0 == enrolment)
+                    && slow.is_none_or(|slow| world.scheduler.workers()[*id].is_slow() == slow)
+            });
             let agents = agents.map(|(id, _)| (id.0, request.access.describe_agent(world, id)));
-            let agents = agents.filter(|(_, a)| states.as_ref().is_none_or(|s| s.contains(&a.state.name())));
-            let agents =
-                agents.filter(|(_, a)| trust_levels.as_ref().is_none_or(|s| s.contains(&a.trust_level.name())));
+            let agents = agents.filter(|(_, agent)| {
+                states.as_ref().is_none_or(|states| states.contains(&agent.state.name()))
+                    && trust_levels.as_ref().is_none_or(|levels| levels.contains(&agent.trust_level.name()))
+            });
             Ok(paging.page_of(agents, world.head.events))
         })
         .await
@@ -81,23 +83,27 @@ pub async fn summary(request: ApiRequest) -> ApiResult {
                 *trust_levels.entry(world.verification.trust()[id].trust_level).or_insert(0u64) += 1;
                 let capabilities = &agent.capabilities;
                 if agent.session.is_some() {
-                    let group = groups.entry((&*capabilities.region, &*capabilities.cpu_class)).or_insert((0, 0));
-                    *group = (group.0 + 1, group.1 + u64::from(world.scheduler.workers()[id].leases > 0));
+                    let region = &capabilities.region;
+                    let class = &capabilities.cpu_class;
+                    let group = groups.entry((region, class)).or_insert_with(|| AgentGroup {
+                        region: region.clone(),
+                        class: class.clone(),
+                        connected: 0,
+                        busy: 0,
+                    });
+                    group.connected += 1;
+                    if world.scheduler.workers()[id].leases > 0 {
+                        group.busy += 1;
+                    }
                 }
             }
 
-            let group = |((region, class), (connected, busy)): ((&str, &str), (u64, u64))| AgentGroup {
-                region: region.into(),
-                class: class.into(),
-                connected,
-                busy,
-            };
             Ok(AgentSummary {
                 total: agents().count() as u64,
                 by_state: states,
                 by_trust_level: trust_levels,
                 slow: agents().filter(|(id, _)| world.scheduler.workers()[*id].is_slow()).count() as u64,
-                groups: groups.into_iter().map(group).collect(),
+                groups: groups.into_values().collect(),
                 as_of_index: world.head.events,
             })
         })
@@ -137,9 +143,13 @@ pub async fn enrol(request: ApiRequest, body: Body) -> ApiResult {
 /// time.
 pub fn new_agent_token(request: &ApiRequest) -> (Token, Timestamp) {
     let (mut token, now) = new_token(request.hub(), TokenKind::Agent, DurationMs(0));
-    let proxy = request.reached_at.as_ref().filter(|origin| !token.hubs.iter().any(|hub| origin.is_node(&hub.url)));
-    if let Some(url) = proxy.map(ToString::to_string).or_else(|| request.rest.alias_url.clone()) {
-        token.add_fallback_url(url);
+    if let Some(origin) = &request.reached_at
+        && !token.hubs.iter().any(|hub| origin.is_node(&hub.url))
+    {
+        // The caller came through a proxy.
+        token.add_fallback_url(origin.to_string());
+    } else if let Some(url) = &request.rest.alias_url {
+        token.add_fallback_url(url.clone());
     }
     (token, now)
 }
@@ -189,9 +199,10 @@ pub async fn undrain(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 
 /// Responds with the agent's state after a change.
 fn changed(request: &ApiRequest, agent: AgentId, replayed: bool) -> ApiResult {
-    let read = request.hub().read(|w| (w.head.events, w.agents.get(agent).map(|a| bodies::agent(agent, a, w))));
-    let body = read.1.ok_or_else(|| Problem::not_found(format!("agent {agent}")))?;
-    let response = response::with_log_index(response::json(StatusCode::OK, &body), EventIndex(read.0));
+    let (index, body) =
+        request.hub().read(|w| (w.head.events, w.agents.get(agent).map(|a| bodies::agent(agent, a, w))));
+    let body = body.ok_or_else(|| Problem::not_found(format!("agent {agent}")))?;
+    let response = response::with_log_index(response::json(StatusCode::OK, &body), EventIndex(index));
     Ok(response::mark_replayed(response, replayed))
 }
 

@@ -52,10 +52,11 @@ fn first_event(rest: &RestState, job: JobId, end: u64) -> u64 {
     for range in rest.history.event_ranges(EventIndex(job.0 - 1), Search::default().and([IndexKey::Job(job)])).rev() {
         let first = *range.start();
         let last = end.min(*range.end());
-        match left.checked_sub((last + 1).saturating_sub(first)) {
-            Some(rest) => left = rest,
-            None => return last + 1 - left,
+        let count = (last + 1).saturating_sub(first);
+        if count > left {
+            return last + 1 - left;
         }
+        left -= count;
     }
     job.0
 }

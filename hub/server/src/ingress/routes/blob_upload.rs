@@ -103,10 +103,13 @@ pub async fn put(
 
 fn part_number(request: &BlobRequest, name: &str, range: std::ops::Range<u64>) -> Result<Option<u64>, Problem> {
     let Some(value) = request.headers.get(name) else { return Ok(None) };
-    let number = value.to_str().ok().and_then(|text| text.parse().ok()).filter(|number| range.contains(number));
-    number.map(Some).ok_or_else(|| {
-        Problem::bad_parameter(name, format!("expected a number from {} to {}", range.start, range.end - 1))
-    })
+    if let Ok(text) = value.to_str()
+        && let Ok(number) = text.parse()
+        && range.contains(&number)
+    {
+        return Ok(Some(number));
+    }
+    Err(Problem::bad_parameter(name, format!("expected a number from {} to {}", range.start, range.end - 1)))
 }
 
 /// Uploads a blob and returns its digest.

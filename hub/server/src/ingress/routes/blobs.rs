@@ -29,11 +29,10 @@ pub async fn list(request: ApiRequest) -> ApiResult {
     // Search a fixed view so that a long scan does not block the log.
     request.view().await?.fixed().respond(|world| {
         let blobs = world.tenants.blobs();
-        let digests: Box<dyn Iterator<Item = Digest>> = match (paging.descending, paging.after) {
-            (true, after) => Box::new(blobs.of_project_before(project, EventIndex(after.unwrap_or(u64::MAX)))),
-            (false, after) => {
-                Box::new(blobs.of_project_from(project, EventIndex(after.unwrap_or(0).saturating_add(1))))
-            }
+        let digests: Box<dyn Iterator<Item = Digest>> = if paging.descending {
+            Box::new(blobs.of_project_before(project, EventIndex(paging.after.unwrap_or(u64::MAX))))
+        } else {
+            Box::new(blobs.of_project_from(project, EventIndex(paging.after.unwrap_or(0).saturating_add(1))))
         };
         let found = digests
             .filter(|digest| job.is_none_or(|job| blobs.is_held_by(project, digest, job)))

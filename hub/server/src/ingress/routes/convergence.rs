@@ -25,8 +25,10 @@ const EVENTS_MAX: u64 = 200_000;
     params(("id" = String, Path)), responses((status = 200, body = Convergence)), security(("key" = ["read-jobs"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let view = request.view().await?.with_job(&id)?;
-    let read = |known: (JobId, &Job), upto| (known.0, known.1.clone(), EventIndex(upto));
-    let (job, known, upto) = view.find(|w| request.job(w, &id).map(|known| read(known, w.head.events)))?;
+    let (job, known, upto) = view.find(|world| {
+        let (job, known) = request.job(world, &id)?;
+        Ok((job, known.clone(), EventIndex(world.head.events)))
+    })?;
     let data = estimates(&request.rest, request.user, job, &known, upto).await?;
     let body = Convergence { data, as_of_index: upto.0 };
     Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &body), upto)))
@@ -51,6 +53,7 @@ struct Folded {
     estimates: Vec<Estimate>,
 }
 
+/// Replays a single-stage job's results from the log, and returns its running estimates.
 async fn estimates(
     rest: &RestState,
     user: Option<UserId>,
@@ -59,13 +62,12 @@ async fn estimates(
     upto: EventIndex,
 ) -> Result<Vec<Estimate>, ApiError> {
     let adapter = rest.hub.adapters().adapter(&known.submitted.kind, known.submitted.adapter_version);
-    let (Some(adapter), [stage]) = (adapter.and_then(|adapter| adapter.reducer()), &known.stages[..]) else {
-        return Ok(Vec::new());
-    };
+    let Some(adapter) = adapter.and_then(|adapter| adapter.reducer()) else { return Ok(Vec::new()) };
+    let [stage] = &known.stages[..] else { return Ok(Vec::new()) };
     if job.0 <= rest.hub.horizon().0 {
         return Ok(Vec::new());
     }
-    let new = |known_withdrawn| Folded {
+    let new_fold = |known_withdrawn| Folded {
         accumulator: adapter.new_accumulator(&known.submitted.spec, &stage.plan_body),
         shard_count: 0,
         accepted: HashMap::new(),
@@ -76,8 +78,11 @@ async fn estimates(
     };
     let _permit = rest.permit_long_read(Some(known.submitted.project), user).await;
     let end = known.ended.unwrap_or(upto).0.min(job.0 + EVENTS_MAX);
-    let folded = new(HashSet::new()).read(rest, job, end).await?;
-    let folded = if folded.withdrawn.is_empty() { folded } else { new(folded.withdrawn).read(rest, job, end).await? };
+    let mut folded = new_fold(HashSet::new()).read(rest, job, end).await?;
+    if !folded.withdrawn.is_empty() {
+        // Fold again, without the results that turned out to be withdrawn later.
+        folded = new_fold(folded.withdrawn).read(rest, job, end).await?;
+    }
     Ok(folded.estimates)
 }
 

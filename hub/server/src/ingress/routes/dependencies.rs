@@ -121,11 +121,14 @@ fn find_references(value: &Value, pointer: &str, found: &mut BTreeMap<JobId, Ref
         // Skip overlong JSON pointers: no valid spec has them, and each reference would store a copy.
         _ if pointer.len() > limits::NAME_BYTES_MAX => {}
         Value::Array(items) => {
-            items.iter().enumerate().for_each(|(at, item)| find_references(item, &below(&at.to_string()), found));
+            for (at, item) in items.iter().enumerate() {
+                find_references(item, &below(&at.to_string()), found);
+            }
         }
         Value::Object(fields) => {
-            let fields = fields.iter().filter(|(key, _)| key.len() <= limits::NAME_BYTES_MAX);
-            fields.for_each(|(key, item)| find_references(item, &below(key), found));
+            for (key, item) in fields.iter().filter(|(key, _)| key.len() <= limits::NAME_BYTES_MAX) {
+                find_references(item, &below(key), found);
+            }
         }
         _ => {}
     }
@@ -187,10 +190,13 @@ impl Resolver<'_> {
         Ok(())
     }
 
+    /// Reads the job that the field at `pointer` refers to, and rejects the field unless that job has succeeded.
     fn succeeded_job(&self, id: JobId, pointer: &str) -> Result<FinishedJob, Problem> {
-        let state = |world: &World| {
-            let job = world.jobs.get(id).filter(|job| job.project() == self.project);
-            job.map(|job| rules::require_ordinary(id, job, "use the job's files").map(|()| job.state)).transpose()
+        let state = |world: &World| match world.jobs.get(id) {
+            Some(job) if job.project() == self.project => {
+                rules::require_ordinary(id, job, "use the job's files").map(|()| Some(job.state))
+            }
+            _ => Ok(None),
         };
         let reject = |code, detail, remedy: Remedy| Err(invalid(pointer, code, detail, None).with_remedies([remedy]));
         match self.hub.read_jobs(&[id], state).map_err(retired_problem)?? {

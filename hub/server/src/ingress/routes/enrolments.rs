@@ -26,11 +26,14 @@ pub async fn list(request: ApiRequest) -> ApiResult {
     let view = request.view().await?;
     let now = view.now();
     view.respond(|world| {
-        let tokens = paging.in_order(world.agents.enrolments().iter()).filter(|(id, _)| paging.includes(id.0));
-        let tokens = tokens.filter(|(_, e)| request.access.sees_provider(e.provider));
-        let tokens = tokens.filter(|(_, e)| provider.is_none_or(|p| e.provider == p));
-        let tokens = tokens.filter(|(_, e)| states.as_ref().is_none_or(|s| s.contains(&e.state(now).name())));
-        Ok(paging.page_of(tokens.map(|(id, e)| (id.0, bodies::enrolment(id, e, world, now))), world.head.events))
+        let tokens = paging.in_order(world.agents.enrolments().iter()).filter(|(id, token)| {
+            paging.includes(id.0)
+                && request.access.sees_provider(token.provider)
+                && provider.is_none_or(|provider| token.provider == provider)
+                && states.as_ref().is_none_or(|states| states.contains(&token.state(now).name()))
+        });
+        let tokens = tokens.map(|(id, token)| (id.0, bodies::enrolment(id, token, world, now)));
+        Ok(paging.page_of(tokens, world.head.events))
     })
 }
 

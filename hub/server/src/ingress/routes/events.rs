@@ -37,13 +37,14 @@ pub async fn all(request: ApiRequest) -> ApiResult {
     let is_auditor = request.may(Permission::ReadLog) && request.parameter("project").is_none();
     let mut job = None;
     let mut subject = None;
-    match request.parameter("subject").map(|s| (s, s.parse::<JobId>())) {
-        Some((_, Ok(id))) => job = Some(id),
-        Some((other, Err(_))) => subject = Some(other.to_string()),
-        None => {}
+    if let Some(text) = request.parameter("subject") {
+        match text.parse::<JobId>() {
+            Ok(id) => job = Some(id),
+            Err(_) => subject = Some(text.to_string()),
+        }
     }
     let project = if is_auditor || provider.is_some() || job.is_some() { None } else { Some(request.project()?) };
-    if let (Some(id), false) = (job, is_auditor) {
+    if !is_auditor && let Some(id) = job {
         view.find(|w| request.job(w, &id.to_string()).map(drop))?;
     }
     let types = types(&request)?;

@@ -63,7 +63,9 @@ async fn explained(
             |_| Problem::not_found(shard.map_or(format!("job {job}"), |shard| format!("shard {job}.{shard}")));
         let failed = failed.map_err(missing)?;
         let mut explanation = explain(world)?;
-        explanation.cost.take_if(|_| world.is_unlimited(world.jobs[job].project()));
+        if world.is_unlimited(world.jobs[job].project()) {
+            explanation.cost = None;
+        }
         explanation.reuse = forge_projections::explain::reuse::describe(&world.jobs[job], shard);
         for (id, excluded_by) in Explainer(world).pools(job, shard, |pool| request.access.sees_pool(world, pool)) {
             explanation.pools.push(PoolVerdict { pool: bodies::pool(id, world, now), excluded_by });

@@ -71,6 +71,7 @@ pub fn summary(members: &[Member]) -> GroupSummary {
     for state in states.into_values() {
         *by_state.entry(state).or_default() += 1;
     }
+    // The group has ended only if all of its jobs have.
     let ends: Option<Vec<_>> = members.iter().map(|member| member.ended_at).collect();
     GroupSummary {
         by_state,

@@ -117,17 +117,13 @@ impl JobFilter {
 
     fn matches(&self, world: &World, id: JobId, job: &JobRecord) -> bool {
         let fact = &job.submitted;
+        let name_starts_with = |prefix: &str| fact.name.as_ref().is_some_and(|name| name.starts_with(prefix));
+        let owner = world.tenants.user_of(job.by.key);
         self.matches_class(&fact.kind, job.reported_state())
             && (self.name.is_none() || fact.name == self.name)
-            && self
-                .name_prefix
-                .as_ref()
-                .is_none_or(|start| fact.name.as_ref().is_some_and(|name| name.starts_with(start)))
+            && self.name_prefix.as_deref().is_none_or(name_starts_with)
             && self.key.is_none_or(|key| job.by.key == Some(key))
-            && self
-                .owner
-                .as_deref()
-                .is_none_or(|owners| world.tenants.user_of(job.by.key).is_some_and(|owner| owners.contains(&owner)))
+            && self.owner.as_deref().is_none_or(|owners| owner.is_some_and(|owner| owners.contains(&owner)))
             && self.groups.as_ref().is_none_or(|groups| GroupId::of(fact).is_some_and(|id| groups.contains(&id)))
             && self.labels.iter().all(|label| fact.labels.contains(label))
             && self.created_after.is_none_or(|time| job.created_at > time)
@@ -141,9 +137,14 @@ impl JobFilter {
     fn narrow(&self, world: &World, retired: &Reader) -> io::Result<(Vec<Class>, Range<u64>)> {
         let mut classes = retired.classes(Some(self.project))?;
         classes.retain(|class| self.matches_class(&class.kind, class.state));
-        let first = self.created_after.map_or(Ok(0), |time| retired.first_id_since(time.after(DurationMs(1))))?;
-        let end = self.created_before.map_or(Ok(u64::MAX), |time| retired.first_id_since(time))?;
-        Ok((classes, first..end.min(world.head.events + 1)))
+        let mut ids = 0..world.head.events + 1;
+        if let Some(time) = self.created_after {
+            ids.start = retired.first_id_since(time.after(DurationMs(1)))?;
+        }
+        if let Some(time) = self.created_before {
+            ids.end = ids.end.min(retired.first_id_since(time)?);
+        }
+        Ok((classes, ids))
     }
 
     /// Returns the retired jobs that may match, from the narrowest index that applies.
@@ -259,9 +260,10 @@ impl<'a> Scan<'a> {
             }
             if let Some(shown) = self.state_with_match(id)? {
                 let mut job = view.job(id, &shown.jobs[id], &shown);
-                match groups.zip(GroupId::of(&shown.jobs[id].submitted)) {
-                    None => found.push((id.0, job)),
-                    Some((groups, group)) if seen_groups.insert(group) => {
+                if let Some(groups) = groups
+                    && let Some(group) = GroupId::of(&shown.jobs[id].submitted)
+                {
+                    if seen_groups.insert(group) {
                         let members = groups.members(group, retired)?;
                         collapsed.extend(members.iter().map(|member| member.id.0));
                         if let Some(membership) = &mut job.group
@@ -271,7 +273,8 @@ impl<'a> Scan<'a> {
                             found.push((id.0, job));
                         }
                     }
-                    Some(_) => {}
+                } else {
+                    found.push((id.0, job));
                 }
             }
             if found.len() > paging.limit || self.is_exhausted() || collapsed.len() >= COLLAPSED_JOBS_MAX {
@@ -280,7 +283,9 @@ impl<'a> Scan<'a> {
             }
         }
         let mut page = paging.page_of(found, world.head.events);
-        page.next_page_token = page.next_page_token.or_else(|| stopped_at.map(|id| paging.token(id.0)));
+        if page.next_page_token.is_none() {
+            page.next_page_token = stopped_at.map(|id| paging.token(id.0));
+        }
         Ok(page)
     }
 

@@ -122,15 +122,16 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         request.recheck_key()?;
     }
     let adapters = request.hub().adapters();
-    let shown = |n: JobId, j: &JobRecord, w: &World| bodies::with_details(explained(n, j, w, &view), n, j, w, adapters);
-    let read = |w: &World| {
-        request.job(w, &id).map(|(n, j)| (w.head.events, bodies::job_etag(n, j, w), shown(n, j, w), (n, j.clone())))
-    };
-    let (index, etag, mut job, (number, known)) = view.find(read)?;
+    let (index, etag, mut job, number, known) = view.find(|world| {
+        let (number, known) = request.job(world, &id)?;
+        let etag = bodies::job_etag(number, known, world);
+        let job = bodies::with_details(explained(number, known, world, &view), number, known, world, adapters);
+        Ok((world.head.events, etag, job, number, known.clone()))
+    })?;
     // Omit the variables' values if their blob is unreadable, so that the job can still be watched during a storage
     // outage.
-    if let (Some(submitted), Ok(Some(env))) =
-        (&mut job.request, super::variables::reveal(&request, number, &known).await)
+    if let Ok(Some(env)) = super::variables::reveal(&request, number, &known).await
+        && let Some(submitted) = &mut job.request
     {
         submitted["spec"]["env"] = env;
     }

@@ -129,11 +129,14 @@ pub async fn list(request: ApiRequest) -> ApiResult {
     let view = request.view().await?;
     let now = view.now();
     view.respond(|world| {
-        let keys = paging.in_order(world.tenants.keys()).filter(|(id, _)| paging.includes(id.0));
-        let keys = keys.filter(|(_, k)| manages(&request, k) && (project.is_none() || k.project == project));
-        let keys = keys.filter(|(_, k)| label.is_none_or(|l| k.label == l));
-        let keys = keys.map(|(id, k)| (id.0, bodies::key(id, k, world, now)));
-        let keys = keys.filter(|(_, k)| states.as_ref().is_none_or(|s| s.contains(&k.state.name())));
+        let keys = paging.in_order(world.tenants.keys()).filter(|(id, key)| {
+            paging.includes(id.0)
+                && manages(&request, key)
+                && (project.is_none() || key.project == project)
+                && label.is_none_or(|label| key.label == label)
+        });
+        let keys = keys.map(|(id, key)| (id.0, bodies::key(id, key, world, now)));
+        let keys = keys.filter(|(_, key)| states.as_ref().is_none_or(|states| states.contains(&key.state.name())));
         Ok(paging.page_of(keys, world.head.events))
     })
 }
@@ -175,9 +178,10 @@ pub async fn revoke(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         }
     }
     let now = request.hub().clock().now();
-    let read = request
-        .hub()
-        .read(|w| (w.head.events, w.tenants.key(number).map(|k| bodies::key(number, k, w, now.max(w.at)))));
-    let key = read.1.ok_or_else(|| missing(&id))?;
-    Ok(response::with_log_index(response::json(StatusCode::OK, &key), EventIndex(read.0)))
+    let (index, key) = request.hub().read(|world| {
+        let key = world.tenants.key(number).map(|key| bodies::key(number, key, world, now.max(world.at)));
+        (EventIndex(world.head.events), key)
+    });
+    let key = key.ok_or_else(|| missing(&id))?;
+    Ok(response::with_log_index(response::json(StatusCode::OK, &key), index))
 }

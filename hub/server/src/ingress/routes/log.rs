@@ -55,12 +55,12 @@ pub async fn read(request: ApiRequest) -> ApiResult {
 
 /// Returns the far end of the indices that a recovery skipped, if `index` is one of them, and otherwise `index`.
 async fn across_gap(request: &ApiRequest, index: u64, is_descending: bool) -> Result<u64, ApiError> {
-    let read = request.hub().log().read(EventIndex(index)).next().await.transpose().map_err(|e| history_problem(&e))?;
-    Ok(match read.map(|read| read.batch).filter(|batch| batch.last_event().0 < index) {
-        Some(batch) if is_descending => batch.last_event().0 + 1,
-        Some(batch) => batch.last().0,
-        None => index,
-    })
+    let Some(read) = request.hub().log().read(EventIndex(index)).next().await else { return Ok(index) };
+    let batch = read.map_err(|error| history_problem(&error))?.batch;
+    if index <= batch.last_event().0 {
+        return Ok(index);
+    }
+    Ok(if is_descending { batch.last_event().0 + 1 } else { batch.last().0 })
 }
 
 /// Replays the events `from..=to`.

@@ -37,11 +37,14 @@ pub async fn list(request: ApiRequest) -> ApiResult {
     let states = request.parameter_list_of("state", &PayoutState::ALL.map(PayoutState::name))?;
     request
         .respond(|world| {
-            let payouts = paging.in_order(world.ledger.payouts()).filter(|(id, _)| paging.includes(id.0));
-            let payouts = payouts.filter(|(_, p)| request.access.sees_provider(p.provider));
-            let payouts = payouts.filter(|(_, p)| provider.is_none_or(|provider| p.provider == provider));
-            let payouts = payouts.map(|(id, p)| (id.0, bodies::payout(id, p)));
-            let payouts = payouts.filter(|(_, p)| states.as_ref().is_none_or(|s| s.contains(&p.state.name())));
+            let payouts = paging.in_order(world.ledger.payouts()).filter(|(id, payout)| {
+                paging.includes(id.0)
+                    && request.access.sees_provider(payout.provider)
+                    && provider.is_none_or(|provider| payout.provider == provider)
+            });
+            let payouts = payouts.map(|(id, payout)| (id.0, bodies::payout(id, payout)));
+            let payouts = payouts
+                .filter(|(_, payout)| states.as_ref().is_none_or(|states| states.contains(&payout.state.name())));
             Ok(paging.page_of(payouts, world.head.events))
         })
         .await

@@ -244,7 +244,10 @@ fn shard_duration(ns: u64, p95_factor: u64) -> ShardDuration {
 
 /// Estimates the time from submission to result, assuming `concurrency` shards at a time. `shards` includes spot checks.
 fn eta(shards: u64, concurrency: u32, shard_ns: u64) -> Option<DurationEstimate> {
-    let rounds = shards.div_ceil(u64::from(Some(concurrency).filter(|concurrency| *concurrency > 0)?));
+    if concurrency == 0 {
+        return None;
+    }
+    let rounds = shards.div_ceil(u64::from(concurrency));
     let median = (u128::from(rounds) * u128::from(shard_ns)).div_ceil(1_000_000);
     let median = u64::try_from(median).unwrap_or(u64::MAX / 4).min(u64::MAX / 4);
     let span = |ms: u64| text::show_duration(DurationMs(ms + OVERHEAD_MS));

@@ -42,13 +42,15 @@ pub async fn list(request: ApiRequest) -> ApiResult {
     let name = request.parameter("name");
     request
         .respond(|world| {
-            let projects = paging.in_order(world.tenants.projects()).filter(|(id, _)| paging.includes(id.0));
-            let projects = projects.filter(|(_, p)| name.is_none_or(|n| p.name == n));
-            let projects = projects.filter(|(id, _)| request.access.sees_project(*id));
+            let projects = paging.in_order(world.tenants.projects()).filter(|(id, project)| {
+                paging.includes(id.0)
+                    && request.access.sees_project(*id)
+                    && name.is_none_or(|name| project.name == name)
+            });
             let used = world.accumulator_bytes_by_project();
             let used = |id: ProjectId| used.get(&id).copied().unwrap_or(0);
-            Ok(paging
-                .page_of(projects.map(|(id, p)| (id.0, bodies::project(id, p, world, used(id)))), world.head.events))
+            let projects = projects.map(|(id, project)| (id.0, bodies::project(id, project, world, used(id))));
+            Ok(paging.page_of(projects, world.head.events))
         })
         .await
 }

@@ -42,10 +42,13 @@ pub async fn list(request: ApiRequest) -> ApiResult {
     let name = request.parameter("name");
     request
         .respond(|world| {
-            let providers = paging.in_order(world.agents.providers()).filter(|(id, _)| paging.includes(id.0));
-            let providers =
-                providers.filter(|(id, p)| request.access.sees_provider(*id) && name.is_none_or(|n| p.name == n));
-            Ok(paging.page_of(providers.map(|(id, p)| (id.0, bodies::provider(id, &p.name, world))), world.head.events))
+            let providers = paging.in_order(world.agents.providers()).filter(|(id, provider)| {
+                paging.includes(id.0)
+                    && request.access.sees_provider(*id)
+                    && name.is_none_or(|name| provider.name == name)
+            });
+            let providers = providers.map(|(id, provider)| (id.0, bodies::provider(id, &provider.name, world)));
+            Ok(paging.page_of(providers, world.head.events))
         })
         .await
 }

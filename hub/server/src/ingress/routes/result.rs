@@ -36,13 +36,13 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 /// Returns the log index of the read, and the result.
 fn result(world: &World, request: &ApiRequest, id: &str) -> Result<(u64, JobResult), Problem> {
     let (number, job) = request.job(world, id)?;
-    let cause = job.error.as_ref().map(|failure| message::of_job(number, failure)).filter(|text| !text.is_empty());
-    let cause = cause.map_or_else(String::new, |text| format!(": {text}"));
-    let verb = if job.state == JobState::Cancelled { "was cancelled" } else { "failed" };
     match job.state {
         JobState::Succeeded => {}
         JobState::Failed | JobState::Cancelled => {
-            return Err(Problem::new(Code::NoResult, format!("job {number} {verb}{cause}")));
+            let verb = if job.state == JobState::Cancelled { "was cancelled" } else { "failed" };
+            let cause = job.error.as_ref().map(|failure| message::of_job(number, failure)).unwrap_or_default();
+            let separator = if cause.is_empty() { "" } else { ": " };
+            return Err(Problem::new(Code::NoResult, format!("job {number} {verb}{separator}{cause}")));
         }
         state => return Err(Problem::new(Code::NotFinished, format!("job {number} is {}", state.name()))),
     }

@@ -57,18 +57,19 @@ pub struct EventFilter {
 impl EventFilter {
     /// Renders a batch's matching events after `after`, omitting the fields that require a replay.
     fn without_replay(&self, view: &View, batch: &EventBatch, after: EventIndex) -> Result<Vec<Exported>, ApiError> {
-        let takes = |index: EventIndex, event: &Event| {
-            let fits = index > after && self.types.as_ref().is_none_or(|t| type_fits(t, event.name()));
-            fits && self.job.is_none_or(|job| job_of(index, event) == Some(job))
+        let is_wanted = |index: EventIndex, event: &Event| {
+            index > after
+                && self.types.as_ref().is_none_or(|types| type_fits(types, event.name()))
+                && self.job.is_none_or(|job| job_of(index, event) == Some(job))
         };
-        if !batch.events().any(|(index, event)| takes(index, event)) {
+        if !batch.events().any(|(index, event)| is_wanted(index, event)) {
             return Ok(Vec::new());
         }
         let origin = |index: EventIndex| batch.facts.get((index.0 - batch.first().0) as usize)?.origin.as_ref();
         let mut of_retired_jobs: BTreeMap<JobId, Vec<(EventIndex, &Event)>> = BTreeMap::new();
         let mut shown = Vec::new();
         view.read(|world| {
-            for (index, event) in batch.events().filter(|(index, event)| takes(*index, event)) {
+            for (index, event) in batch.events().filter(|(index, event)| is_wanted(*index, event)) {
                 if self.provider.is_some_and(|p| world.provider_of(index, event) != Some(p)) {
                     continue;
                 }
@@ -98,7 +99,9 @@ impl EventFilter {
                 }
             });
         }
-        shown.retain(|e| self.subject.as_ref().is_none_or(|s| e.subject.as_ref() == Some(s)));
+        if self.subject.is_some() {
+            shown.retain(|event| event.subject == self.subject);
+        }
         shown.sort_by_key(|e| e.place.index);
         Ok(shown)
     }
@@ -141,14 +144,15 @@ impl EventFilter {
             self.provider.map(IndexKey::Provider),
             subject,
         ];
-        let search = terms.into_iter().flatten().fold(Search::default(), |search, term| search.and([term]));
-        match &self.types {
-            Some(types) => {
-                let named = Event::TYPES.iter().filter(|(name, _)| type_fits(types, name));
-                search.and(named.map(|(name, _)| IndexKey::Type(name)))
-            }
-            None => search,
+        let mut search = Search::default();
+        for term in terms.into_iter().flatten() {
+            search = search.and([term]);
         }
+        if let Some(types) = &self.types {
+            let named = Event::TYPES.iter().filter(|(name, _)| type_fits(types, name));
+            search = search.and(named.map(|(name, _)| IndexKey::Type(name)));
+        }
+        search
     }
 
     /// Whether the filter selects a single job and that job finishes in this batch.
@@ -309,8 +313,10 @@ impl EventStream {
 
     /// Moves the cursor past the last upgrade, so that a client can resume across it, and tells the client of the gap.
     fn skip_earlier_formats(&mut self) {
-        let upgrade = horizon::upgrade(self.rest.hub.log().as_ref());
-        let Some(handover) = upgrade.filter(|handover| self.cursor < handover.last()) else { return };
+        let Some(handover) = horizon::upgrade(self.rest.hub.log().as_ref()) else { return };
+        if self.cursor >= handover.last() {
+            return;
+        }
         let release = handover.version.release.to_string();
         let gap = json!({"first_index": self.cursor.0 + 1, "last_index": handover.last().0, "release": release});
         self.ready.push_back(Frame::default().event("gap").data(gap.to_string()));
@@ -334,9 +340,10 @@ impl EventStream {
     }
 
     fn job_has_ended(&self) -> bool {
+        let Some(job) = self.filter.job else { return false };
         // A read error is ignored here, because reading the job's events fails too and reports it.
-        let ended = |job: JobId| self.rest.hub.read_jobs(&[job], |w| w.jobs.get(job)?.ended).ok()?;
-        self.filter.job.and_then(ended).is_some_and(|ended| ended <= self.cursor)
+        let ended = self.rest.hub.read_jobs(&[job], |world| world.jobs.get(job)?.ended);
+        matches!(ended, Ok(Some(index)) if index <= self.cursor)
     }
 
     /// Converts the stream to server-sent events.

@@ -72,14 +72,19 @@ pub async fn show(request: ApiRequest, Path((id, n)): Path<(String, String)>) ->
     };
     let view = request.view().await?.with_job(&id)?;
     let only = request.parse_parameter("of_attempt", str::parse)?;
-    let found = view.find(|world| find(&request, world, (&id, &n), only.or(cursor.attempt)))?;
+    let found = view.find(|world| find(&request, world, &id, &n, only.or(cursor.attempt)))?;
     let chunk = match found.running.filter(|running| only.is_none_or(|only| only == running.number)) {
         Some(Running { lease, number, agent, node }) => {
             let cursor = cursor.of_attempt(number);
             let stream = if cursor.stream == LogStream::Stdout { Stream::Stdout } else { Stream::Stderr };
             let wanted = LogRequest { lease, stream, offset: cursor.offset };
-            let part = async { request.rest.peers.read_log(node?, agent, wanted).await }.await;
-            part.map_or_else(|| cursor.nothing(LogSource::Unreachable), |part| cursor.chunk(LogSource::Live, part))
+            if let Some(node) = node
+                && let Some(part) = request.rest.peers.read_log(node, agent, wanted).await
+            {
+                cursor.chunk(LogSource::Live, part)
+            } else {
+                cursor.nothing(LogSource::Unreachable)
+            }
         }
         None => {
             let hub = request.hub().clone();
@@ -100,7 +105,8 @@ pub async fn show(request: ApiRequest, Path((id, n)): Path<(String, String)>) ->
 fn find(
     request: &ApiRequest,
     world: &World,
-    (id, n): (&str, &str),
+    id: &str,
+    n: &str,
     following: Option<AttemptNumber>,
 ) -> Result<Found, Problem> {
     let (job, known) = request.job(world, id)?;
@@ -143,11 +149,15 @@ fn recorded(reader: &Reader, found: &Found, only: Option<AttemptNumber>) -> io::
             return Ok(Recorded::Result(attempt, result));
         }
         None if !found.is_closed && only.is_none() => return Ok(Recorded::Nothing { is_final: false }),
-        row => row.map_or((found.job, found.task), |row| row.ran_as()),
+        None => (found.job, found.task),
+        Some(row) => row.ran_as(),
     };
-    let last = reader.last_attempt(job, task, |ended| is_wanted(ended.number))?;
-    let result = last.and_then(|last| Some(Recorded::Result(last.number, last.result?)));
-    Ok(result.unwrap_or(Recorded::Nothing { is_final: true }))
+    if let Some(last) = reader.last_attempt(job, task, |ended| is_wanted(ended.number))?
+        && let Some(result) = last.result
+    {
+        return Ok(Recorded::Result(last.number, result));
+    }
+    Ok(Recorded::Nothing { is_final: true })
 }
 
 async fn stored(request: &ApiRequest, project: ProjectId, result: &[u8], cursor: Cursor) -> Result<LogChunk, ApiError> {

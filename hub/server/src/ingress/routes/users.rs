@@ -25,15 +25,17 @@ pub(super) fn find(
 ) -> Result<UserId, Problem> {
     let users = world.tenants.users();
     let id = if name == "self" { request.user } else { name.parse().ok().or(users.named(project, name)) };
-    let is_visible = |id: &UserId| {
-        users.get(*id).is_some_and(|user| Some(*id) == request.user || request.key_record.sees(user.project))
-    };
-    id.filter(is_visible).ok_or_else(|| {
-        let known = project.into_iter().flat_map(|project| users.of_project(project));
-        let known: Vec<&str> = known.filter(|(_, user)| user.removed.is_none()).map(|(_, user)| &*user.name).collect();
-        let fix = text::near_miss(name, &known).unwrap_or_else(|| "list the project's users to see their names".into());
-        Problem::not_found(format!("user `{name}`")).with_fix(fix)
-    })
+    if let Some(id) = id
+        && let Some(user) = users.get(id)
+        && (Some(id) == request.user || request.key_record.sees(user.project))
+    {
+        return Ok(id);
+    }
+
+    let known = project.into_iter().flat_map(|project| users.of_project(project));
+    let known: Vec<&str> = known.filter(|(_, user)| user.removed.is_none()).map(|(_, user)| &*user.name).collect();
+    let fix = text::near_miss(name, &known).unwrap_or_else(|| "list the project's users to see their names".into());
+    Err(Problem::not_found(format!("user `{name}`")).with_fix(fix))
 }
 
 /// Resolves the owner in a filter. Unlike [`find`], it includes removed users, whose results are kept.

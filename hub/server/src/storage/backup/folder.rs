@@ -245,14 +245,18 @@ impl BackupFolder {
     /// # Errors
     /// On I/O errors.
     pub fn publish(&self, backup: Backup) -> Result<Backup, BackupError> {
-        let previous = backups(&self.root)?.pop().map_or(Ok(0), |dir| read_sequence(&dir))?;
+        let previous = match backups(&self.root)?.last() {
+            Some(dir) => read_sequence(dir)?,
+            None => 0,
+        };
         write_sequence(&backup.dir, previous.saturating_add(1)).map_err(at(&backup.dir))?;
         let objects = self.root.join(OBJECTS_DIR);
         for dir in list(&objects)?.iter().chain([&objects, &backup.dir]) {
             sync_folder(dir).map_err(at(dir))?;
         }
         let dir = self.root.join(backup.manifest.time.replace([':', '/'], "-"));
-        fs::rename(&backup.dir, &dir).and_then(|()| sync_folder(&self.root)).map_err(at(&dir))?;
+        fs::rename(&backup.dir, &dir).map_err(at(&dir))?;
+        sync_folder(&self.root).map_err(at(&dir))?;
         Ok(Backup { dir, ..backup })
     }
 

@@ -33,7 +33,10 @@ impl Partial {
     /// The inverse of [`Partial::owner`].
     pub(super) fn parse(owner: &str, digest: Digest) -> Option<Partial> {
         let fields = Vec::from_iter(owner.split('-'));
-        let uploader = fields.get(1..3).and_then(|pair| pair[0].parse().ok().zip(pair[1].parse().ok()));
+        let uploader = match fields[..] {
+            [_, agent, lease, ..] => agent.parse().ok().zip(lease.parse().ok()),
+            _ => None,
+        };
         let user = fields.get(1).and_then(|field| field.parse().ok());
         Some(Partial { project: fields[0].parse().ok()?, user, uploader, digest, part: fields.last()?.parse().ok() })
     }

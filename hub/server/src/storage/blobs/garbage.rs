@@ -73,7 +73,11 @@ impl Bucket {
             && let Some(meta) = within(REQUEST_TIMEOUT, async { listing.next().await.transpose() }).await?
         {
             let digest = meta.location.filename().and_then(forge_event::digest::unhex::<32>).map(Digest);
-            found.extend(digest.filter(|digest| !is_known(digest)).map(|digest| (digest, meta)));
+            if let Some(digest) = digest
+                && !is_known(&digest)
+            {
+                found.push((digest, meta));
+            }
         }
         Ok(found)
     }

@@ -217,7 +217,7 @@ pub(super) async fn replicate(store: &BlobStore, digest: Digest, bytes: u64) -> 
     let node = hub.node();
     let voters: Vec<NodeId> = hub.log().status().members.into_iter().filter(|m| m.voter).map(|m| m.node).collect();
     let needed = voters.len() / 2 + 1;
-    let own = usize::from(voters.contains(&node));
+    let own_copies = if voters.contains(&node) { 1 } else { 0 };
     let mut possible = voters.len();
     let (sender, mut outcomes) = mpsc::channel(needed);
     for voter in voters.iter().copied().filter(|voter| *voter != node) {
@@ -229,11 +229,16 @@ pub(super) async fn replicate(store: &BlobStore, digest: Digest, bytes: u64) -> 
     for standby in members.into_iter().filter(|member| *member != node && !voters.contains(member)) {
         tokio::spawn(push(store.clone(), standby, digest, bytes, false));
     }
-    let mut confirmed: BTreeMap<NodeId, Option<Instant>> = BTreeMap::new();
-    while own + confirmed.values().flatten().filter(|at| at.elapsed() < CONFIRMATION_AGE_MAX).count() < needed {
-        let (voter, at) = outcomes.recv().await.ok_or(BlobError::NoMajority)?;
-        confirmed.insert(voter, at);
-        possible -= usize::from(at.is_none());
+
+    let mut confirmed: BTreeMap<NodeId, Instant> = BTreeMap::new();
+    while own_copies + confirmed.values().filter(|at| at.elapsed() < CONFIRMATION_AGE_MAX).count() < needed {
+        let (voter, confirmed_at) = outcomes.recv().await.ok_or(BlobError::NoMajority)?;
+        if let Some(at) = confirmed_at {
+            confirmed.insert(voter, at);
+        } else {
+            confirmed.remove(&voter);
+            possible -= 1;
+        }
         if possible < needed {
             return Err(BlobError::NoMajority);
         }
@@ -260,7 +265,9 @@ pub(super) async fn fetch(store: &BlobStore, digest: Digest) -> Result<u64, Blob
         let mut answers: FuturesUnordered<_> =
             tries.keys().map(|&node| async move { (node, ask(store, node, digest).await) }).collect();
         while let Some((node, answer)) = answers.next().await {
-            unreachable += usize::from(answer.is_err());
+            if answer.is_err() {
+                unreachable += 1;
+            }
             let Ok(Some((mut link, bytes))) = answer else {
                 tries.remove(&node);
                 continue;

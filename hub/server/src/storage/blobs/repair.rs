@@ -33,7 +33,8 @@ const LOST_MAX: usize = 256;
 
 /// Fetches missing blobs periodically, until the future is dropped.
 pub(super) async fn run(store: &BlobStore, metrics: &Metrics, verified: watch::Receiver<BTreeSet<NodeId>>) {
-    let (hub, Ok(dir)) = (&store.hub, store.dir()) else { return };
+    let hub = &store.hub;
+    let Ok(dir) = store.dir() else { return };
     let mut repair = Repair { store, dir, lost_cursor: None };
     loop {
         // Read the voters first, so that the barrier covers every blob that was recorded under an earlier set of
@@ -145,7 +146,9 @@ impl Repair<'_> {
         let mut copied = 0;
         let mut blocked = 0;
         while let Some((bytes, fetched)) = fetches.next().await {
-            copied += u64::from(fetched.is_ok());
+            if fetched.is_ok() {
+                copied += 1;
+            }
             self.store.hub.update_blob_health(|health| match fetched {
                 Ok(_) | Err(BlobError::Missing { unreachable: 0, .. }) => {
                     health.missing_count -= 1;

@@ -235,7 +235,8 @@ impl Blobs for View<'_> {
     }
 
     fn put(&self, parts: &mut dyn Iterator<Item = Result<Vec<u8>, Fault>>) -> Result<(Digest, u64), Fault> {
-        let (project, Some(job)) = (self.project, self.job) else {
+        let project = self.project;
+        let Some(job) = self.job else {
             let mut hasher = blake3::Hasher::new();
             let mut bytes = 0;
             for part in parts {

@@ -136,7 +136,9 @@ impl Counts {
             *self.agents.entry((reputation.trust_level, world.agent_state(id))).or_default() += 1;
             if let Some(session) = &agent.session {
                 let worker = &world.scheduler.workers()[id];
-                self.slow_agents += u64::from(worker.is_slow());
+                if worker.is_slow() {
+                    self.slow_agents += 1;
+                }
                 self.cpus += u64::from(session.cpus);
                 self.busy_cpus +=
                     u64::from(if session.draining { session.cpus } else { worker.leases.min(session.cpus) });

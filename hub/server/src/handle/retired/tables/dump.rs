@@ -29,15 +29,17 @@ fn walk<K: Key, V: Value>(
     on_damage: OnDamage<'_>,
     mut visit: impl FnMut(K::SelfType<'_>, V::SelfType<'_>) -> io::Result<()>,
 ) -> io::Result<()> {
-    let mut judge =
+    let mut handle_error =
         |error: io::Error| if error.kind() == io::ErrorKind::InvalidData { on_damage(error) } else { Err(error) };
     let walked = guarded(|| {
-        transaction.open_table(table).map_err(failure)?.iter().map_err(failure)?.try_for_each(|entry| {
+        let table = transaction.open_table(table).map_err(failure)?;
+        for entry in table.iter().map_err(failure)? {
             let (key, value) = entry.map_err(failure)?;
-            visit(key.value(), value.value()).or_else(&mut judge)
-        })
+            visit(key.value(), value.value()).or_else(&mut handle_error)?;
+        }
+        Ok(())
     });
-    walked.or_else(judge)
+    walked.or_else(handle_error)
 }
 
 /// Calls `visit` with each blob, in the order of their digests.
@@ -48,7 +50,8 @@ pub fn blobs(
 ) -> io::Result<()> {
     walk(transaction, BLOBS, on_damage, |key, bytes| {
         let blob: TaskBlob = decode(bytes)?;
-        visit(blob).and(ensure(key == super::blob_key(&blob)))
+        visit(blob)?;
+        ensure(key == super::blob_key(&blob))
     })
 }
 
@@ -69,12 +72,14 @@ pub fn export(transaction: &ReadTransaction, out: &mut dyn Write, on_damage: OnD
         ensure(id == record.id.0 && by_end.get(end_key(&record)).map_err(failure)?.is_some())
     })?;
     out.write_all(&end)?;
+
     let sources = transaction.open_table(SOURCES).map_err(failure)?;
     walk(transaction, USERS, on_damage, |(source, job), ()| {
         out.write_all(&encode(&(source, job)))?;
         ensure(sources.get((job, source)).map_err(failure)?.is_some())
     })?;
     out.write_all(&end)?;
+
     let garbage = transaction.open_table(GARBAGE).map_err(failure)?;
     let is_garbage = |job: u64| garbage.get(job).map(|found| found.is_some()).map_err(failure);
     let by_sequence = transaction.open_table(BY_SEQUENCE).map_err(failure)?;
@@ -88,22 +93,27 @@ pub fn export(transaction: &ReadTransaction, out: &mut dyn Write, on_damage: OnD
         ensure((job, task) == (row.job.0, row.task.into()) && indexed == Some(task))
     })?;
     out.write_all(&end)?;
+
     walk(transaction, ATTEMPTS, on_damage, |key, bytes| {
         if is_garbage(key.0)? {
             return Ok(());
         }
         let attempt: EndedAttempt = decode(bytes)?;
-        out.write_all(bytes).and(ensure(key == attempt_key(&attempt)))
+        out.write_all(bytes)?;
+        ensure(key == attempt_key(&attempt))
     })?;
     out.write_all(&end)?;
+
     walk(transaction, ADDITIONS, on_damage, |key, bytes| {
         if is_garbage(key.0)? {
             return Ok(());
         }
         let addition: Addition = decode(bytes)?;
-        out.write_all(bytes).and(ensure(key == addition_key(&addition)))
+        out.write_all(bytes)?;
+        ensure(key == addition_key(&addition))
     })?;
     out.write_all(&end)?;
+
     blobs(transaction, on_damage, |blob| if is_garbage(blob.job.0)? { Ok(()) } else { out.write_all(&encode(&blob)) })?;
     out.write_all(&end)
 }
@@ -117,7 +127,8 @@ pub fn import(database: &Database, dump: &mut dyn Read) -> io::Result<Position> 
     let (transaction, stored) = begin(database, true)?;
     if stored.cluster == position.cluster && stored.head.events >= position.head.events {
         io::copy(dump, &mut io::sink())?;
-        return commit(transaction, stored).map(|()| stored);
+        commit(transaction, stored)?;
+        return Ok(stored);
     }
     for table in Vec::from_iter(transaction.list_tables().map_err(failure)?) {
         transaction.delete_table(table).map_err(failure)?;
@@ -130,7 +141,8 @@ pub fn import(database: &Database, dump: &mut dyn Read) -> io::Result<Position> 
     read_entries(dump, |addition: Addition, encoded| tables.add_addition(&addition, encoded))?;
     read_entries(dump, |blob: TaskBlob, encoded| tables.add_blob(&blob, encoded))?;
     drop(tables);
-    commit(transaction, position).map(|()| position)
+    commit(transaction, position)?;
+    Ok(position)
 }
 
 fn malformed(reason: String) -> io::Error {

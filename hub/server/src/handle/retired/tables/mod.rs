@@ -251,7 +251,10 @@ pub fn rewind(database: &Database, position: Position) -> io::Result<()> {
             later.push(record.id.0);
         }
     }
-    later.into_iter().try_for_each(|id| tables.remove(id))?;
+    for id in later {
+        tables.remove(id)?;
+    }
+
     let is_later = |bytes: &[u8]| decode::<TaskBlob>(bytes).is_ok_and(|blob| blob.recorded.0 > position.head.events);
     tables.blobs.retain(|_, bytes| !is_later(bytes)).map_err(failure)?;
     let is_later =
@@ -260,6 +263,7 @@ pub fn rewind(database: &Database, position: Position) -> io::Result<()> {
     let is_later =
         |bytes: &[u8]| decode::<Addition>(bytes).is_ok_and(|addition| addition.recorded.0 > position.head.events);
     tables.additions.retain(|_, bytes| !is_later(bytes)).map_err(failure)?;
+
     let pairs = tables.sources.iter().map_err(failure)?.map(|entry| entry.map(|(key, _)| key.value()));
     let pairs: Vec<(u64, u64)> = pairs.collect::<Result<_, _>>().map_err(failure)?;
     for (job, source) in pairs {
@@ -382,7 +386,8 @@ impl<'t> Tables<'t> {
         let first = self.blobs_by_job.range((job, [0; 32], 0)..(job + 1, [0; 32], 0)).map_err(failure)?.next();
         let first = first.transpose().map_err(failure)?.map(|(key, _)| key.value());
         let Some((_, digest, upload)) = first else { return Ok(false) };
-        self.remove_blob((digest, job, upload)).map(|()| true)
+        self.remove_blob((digest, job, upload))?;
+        Ok(true)
     }
 
     fn remove_blob(&mut self, key @ (digest, job, upload): BlobKey) -> io::Result<()> {
@@ -398,7 +403,8 @@ impl<'t> Tables<'t> {
     fn remove_one_attempt(&mut self, job: u64) -> io::Result<bool> {
         let first = self.attempts.range((job, 0, 0)..(job + 1, 0, 0)).map_err(failure)?.next();
         let Some(key) = first.transpose().map_err(failure)?.map(|(key, _)| key.value()) else { return Ok(false) };
-        self.attempts.remove(key).map(|_| true).map_err(failure)
+        self.attempts.remove(key).map_err(failure)?;
+        Ok(true)
     }
 
     fn add_addition(&mut self, addition: &Addition, encoded: &[u8]) -> io::Result<()> {
@@ -409,13 +415,16 @@ impl<'t> Tables<'t> {
     fn remove_one_addition(&mut self, job: u64) -> io::Result<bool> {
         let first = self.additions.range(keys_of(job)).map_err(failure)?.next();
         let Some(key) = first.transpose().map_err(failure)?.map(|(key, _)| key.value()) else { return Ok(false) };
-        self.additions.remove(key).map(|_| true).map_err(failure)
+        self.additions.remove(key).map_err(failure)?;
+        Ok(true)
     }
 
     /// Returns the sequence number and the task of the last row that a job added.
     fn last_row(&self, job: u64) -> io::Result<Option<(u64, u64)>> {
-        let last = self.by_sequence.range(keys_of(job)).map_err(failure)?.next_back().transpose().map_err(failure)?;
-        Ok(last.map(|(key, task)| (key.value().1, task.value())))
+        let Some(last) = self.by_sequence.range(keys_of(job)).map_err(failure)?.next_back() else { return Ok(None) };
+        let (key, task) = last.map_err(failure)?;
+        let (_, sequence) = key.value();
+        Ok(Some((sequence, task.value())))
     }
 
     fn remove_row(&mut self, job: u64, sequence: u64, task: u64) -> io::Result<()> {

@@ -87,27 +87,34 @@ fn between(rows: Rows<'_>, first: &Entry, second: &Entry) -> Result<Vec<ProductD
 /// Returns the digests, by name, of one `product` of a finished task, such as its files or its stdout.
 fn digests(rows: Rows<'_>, entry: &Entry, product: Product) -> Result<BTreeMap<Option<String>, Digest>, Problem> {
     let result = entry.result().unwrap_or_default();
-    Ok(match product {
+    let mut digests = BTreeMap::new();
+    match product {
         Product::File => {
-            let files = rows.outputs(entry)?.into_iter();
-            files.map(|file| (Some(file.path.clone()), command::tree_digest(&[file]))).collect()
+            for file in rows.outputs(entry)? {
+                digests.insert(Some(file.path.clone()), command::tree_digest(&[file]));
+            }
         }
         Product::Field => {
-            let fields = result.parsed_fields().into_iter();
-            fields.map(|(name, value)| (Some(name), Digest::of(value.to_string().as_bytes()))).collect()
+            for (name, value) in result.parsed_fields() {
+                digests.insert(Some(name), Digest::of(value.to_string().as_bytes()));
+            }
         }
         Product::Stdout => {
-            let digest = result
-                .stdout
-                .map(|log| printed_digest(&log, |offset, buffer| rows.blobs.read(&log.kept.digest, offset, buffer)));
-            digest.transpose().map_err(blob_problem)?.map(|digest| (None, digest)).into_iter().collect()
+            if let Some(log) = result.stdout {
+                let digest = printed_digest(&log, |offset, buffer| rows.blobs.read(&log.kept.digest, offset, buffer));
+                digests.insert(None, digest.map_err(blob_problem)?);
+            }
         }
         Product::Value => {
             let position = entry.row.as_ref().map_or(0, |row| row.task - row.batch.first);
-            let digest = result.value.map(|value| returned_digest(&value, position, rows.blobs));
-            digest.transpose().map_err(blob_problem)?.flatten().map(|digest| (None, digest)).into_iter().collect()
+            if let Some(value) = &result.value
+                && let Some(digest) = returned_digest(value, position, rows.blobs).map_err(blob_problem)?
+            {
+                digests.insert(None, digest);
+            }
         }
-    })
+    }
+    Ok(digests)
 }
 
 /// Hashes a range of the bytes that `read` provides by offset.

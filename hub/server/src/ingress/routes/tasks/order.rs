@@ -53,19 +53,23 @@ impl Order {
             let detail = format!("the job has {} tasks, but at most {SCAN_TASKS_MAX} can be sorted", table.count());
             return Err(Problem::bad_parameter("sort", detail).with_fix("sort by `task` or `finished`"));
         }
+
+        if let Some(common) = SORT_COLUMNS.into_iter().find(|common| *common == sort) {
+            return Ok(Order::By(Column::Common(common)));
+        }
         let name = sort.strip_prefix("params.").unwrap_or(sort);
-        let column = SORT_COLUMNS.into_iter().find(|common| *common == sort).map(Column::Common);
-        let column =
-            column.or_else(|| table.parameters().iter().position(|known| known.name == name).map(Column::Parameter));
-        let column = column.or_else(|| sort.strip_prefix("fields.").map(|field| Column::Field(field.into())));
-        column.map(Order::By).ok_or_else(|| {
-            let parameters: Vec<String> =
-                table.parameters().iter().map(|known| format!("params.{}", known.name)).collect();
-            let known: Vec<&str> =
-                SORT_COLUMNS.into_iter().chain(parameters.iter().map(String::as_str)).chain(["fields.NAME"]).collect();
-            Problem::bad_parameter("sort", format!("unknown column `{sort:.80}`"))
-                .with_fix(fields::suggestion(sort, &known))
-        })
+        if let Some(at) = table.parameters().iter().position(|known| known.name == name) {
+            return Ok(Order::By(Column::Parameter(at)));
+        }
+        if let Some(field) = sort.strip_prefix("fields.") {
+            return Ok(Order::By(Column::Field(field.into())));
+        }
+
+        let parameters: Vec<String> = table.parameters().iter().map(|known| format!("params.{}", known.name)).collect();
+        let known: Vec<&str> =
+            SORT_COLUMNS.into_iter().chain(parameters.iter().map(String::as_str)).chain(["fields.NAME"]).collect();
+        let problem = Problem::bad_parameter("sort", format!("unknown column `{sort:.80}`"));
+        Err(problem.with_fix(fields::suggestion(sort, &known)))
     }
 }
 
@@ -258,15 +262,19 @@ impl Listing {
             Ok((rank, entry.task))
         };
         let count = rows.table.count();
-        let after = self.paging.after.filter(|task| *task < count);
-        let after = after.map(|task| position(&rows.entry(task as ShardIndex)?)).transpose()?;
+        let after = match self.paging.after {
+            Some(task) if task < count => Some(position(&rows.entry(task as ShardIndex)?)?),
+            _ => None,
+        };
+        // The heap keeps the smallest positions, because it drops its largest whenever it is too full.
         let mut first = BinaryHeap::new();
         for entry in rows.entries(0..count, false)? {
             let entry = entry?;
             if self.filter.admits(rows, &entry) {
-                first.extend(
-                    Some(position(&entry)?).filter(|position| after.as_ref().is_none_or(|after| position > after)),
-                );
+                let position = position(&entry)?;
+                if after.as_ref().is_none_or(|after| position > *after) {
+                    first.push(position);
+                }
             }
             if first.len() > self.paging.limit + 1 {
                 first.pop();

@@ -108,8 +108,10 @@ impl TaskTable {
 
     /// Returns a range that includes all tasks that are running.
     pub fn running_range(&self) -> Range<u64> {
-        let ends = self.leases.keys().next().zip(self.leases.keys().next_back());
-        ends.map_or(0..0, |(first, last)| u64::from(*first)..u64::from(*last) + 1)
+        match (self.leases.keys().next(), self.leases.keys().next_back()) {
+            (Some(first), Some(last)) => u64::from(*first)..u64::from(*last) + 1,
+            _ => 0..0,
+        }
     }
 
     /// Returns the parameters that vary between the job's tasks. There are none until it has been planned.
@@ -229,6 +231,7 @@ impl<'a> Rows<'a> {
         let numbers = (start..end).map(move |at| (if descending { end - 1 - (at - start) } else { at }) as ShardIndex);
         Ok(numbers.filter(move |task| !self.table.job.submitted.skips(*task)).map(move |task| {
             self.blobs.ensure_wanted().map_err(blob_problem)?;
+            // Only finished tasks have a row. Take the next one if it is this task's, or an error.
             let row = rows.next_if(|row| !matches!(row, Ok(row) if row.task != task)).transpose()?;
             Ok(Entry { task, row })
         }))
@@ -324,11 +327,10 @@ impl<'a> Rows<'a> {
     /// Returns the files in the job's manifest.
     pub fn inputs(self) -> Result<Vec<TreeEntry>, Problem> {
         let submitted = &self.table.job.submitted;
-        let digest = Registry
-            .adapter(&submitted.kind, submitted.adapter_version)
-            .and_then(|adapter| adapter.manifest(&submitted.spec));
-        let files = digest.map(|digest| manifest::load(&digest, self.blobs)).transpose().map_err(blob_problem)?;
-        Ok(files.into_iter().flatten().map(|file| file.entry).collect())
+        let adapter = Registry.adapter(&submitted.kind, submitted.adapter_version);
+        let Some(digest) = adapter.and_then(|adapter| adapter.manifest(&submitted.spec)) else { return Ok(Vec::new()) };
+        let files = manifest::load(&digest, self.blobs).map_err(blob_problem)?;
+        Ok(files.into_iter().map(|file| file.entry).collect())
     }
 
     /// Returns a task's output files. An unfinished task has none.

@@ -136,7 +136,8 @@ impl BlobDir {
             let (owner, hex) = name.strip_suffix(".part")?.rsplit_once('-')?;
             Some((owner.into(), Digest(forge_event::digest::unhex(hex)?), file.metadata().ok()?.len()))
         };
-        self.upload_dir().and_then(fs::read_dir).into_iter().flatten().flatten().filter_map(describe).collect()
+        let Ok(files) = self.upload_dir().and_then(fs::read_dir) else { return Vec::new() };
+        files.flatten().filter_map(describe).collect()
     }
 
     /// Deletes a partial upload unless it is in progress.

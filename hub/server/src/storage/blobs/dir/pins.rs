@@ -52,7 +52,9 @@ pub struct SweepPause(Arc<BlobDir>);
 impl Drop for SweepPause {
     fn drop(&mut self) {
         let mut pins = self.0.pins();
-        pins.pauses = (pins.pauses.0 - 1, Some(Instant::now()));
+        let (count, ended_at) = &mut pins.pauses;
+        *count -= 1;
+        *ended_at = Some(Instant::now());
     }
 }
 
@@ -87,13 +89,18 @@ impl BlobDir {
         let mut found = BTreeSet::from_iter(self.damaged()?.into_iter().filter(|digest| !is_known(digest)));
         for subdir in if_exists(fs::read_dir(&self.root))?.into_iter().flatten() {
             let subdir = subdir?;
+            // Blobs are in folders that are named after the first two hex digits of their digests.
             if subdir.file_name().len() != 2 {
                 continue;
             }
             for file in fs::read_dir(subdir.path())? {
                 let path = file?.path();
                 let digest = path.file_stem().and_then(|stem| forge_event::digest::unhex(stem.to_str()?)).map(Digest);
-                found.extend(digest.filter(|digest| !is_known(digest)));
+                if let Some(digest) = digest
+                    && !is_known(&digest)
+                {
+                    found.insert(digest);
+                }
             }
         }
         Ok(found)
