@@ -376,7 +376,9 @@ impl RaftStateMachine<Types> for Applier {
             };
             self.last = Some(entry.log_id);
             slice.entries += 1;
-            slice.responses.extend(responder.map(|r| (r, response)));
+            if let Some(responder) = responder {
+                slice.responses.push((responder, response));
+            }
             if slice.bytes >= SLICE_BYTES_MAX || slice.entries >= SLICE_ENTRIES_MAX {
                 self.fold(&mut slice)?;
                 tokio::task::yield_now().await;

@@ -96,9 +96,13 @@ pub(crate) fn write(
     let handovers: Vec<SegmentFile> =
         archive.handovers().iter().filter_map(|handover| archive.check_handover(handover)).collect();
     let damaged = archive.damaged();
-    let earlier = snapshot::newest(&archive.files)?.map(|file| file.open()).transpose()?.map(|reader| reader.header);
-    let covered = earlier.as_ref().and_then(|head| head.log_id).map(|id| id.index);
-    let mut members = earlier.map(|head| head.members).unwrap_or_default();
+    let mut covered = None;
+    let mut members = StoredMembership::default();
+    if let Some(file) = snapshot::newest(&archive.files)? {
+        let head = file.open()?.header;
+        covered = head.log_id.map(|id| id.index);
+        members = head.members;
+    }
     let (position, captured) = capture_between_batches(machine, progress, capture)?;
     let last = position.log_id.filter(|id| covered <= Some(id.index)).ok_or_else(unavailable)?;
     let end = last.index + 1;
@@ -119,7 +123,9 @@ pub(crate) fn write(
     let mut next = before.map_or(0, |index| index + 1);
     while next < end {
         let entries = store.slice(next, end)?;
-        entries.first().filter(|first| first.log_id.index == next).ok_or_else(unavailable)?;
+        if entries.first().is_none_or(|first| first.log_id.index != next) {
+            return Err(unavailable());
+        }
         next += entries.len() as u64;
         for entry in &entries {
             if let EntryPayload::Membership(changed) = &entry.payload {

@@ -407,15 +407,17 @@ impl Drop for RealWriter {
 /// # Errors
 /// [`io::ErrorKind::PermissionDenied`] if it, or the link to it, belongs to another user.
 pub fn check_owner(path: &Path) -> io::Result<()> {
-    let mut owners = [fs::symlink_metadata(path), fs::metadata(path)]
-        .into_iter()
-        .flatten()
-        .map(|found| std::os::unix::fs::MetadataExt::uid(&found));
-    owners.find(|owner| ![0, rustix::process::geteuid().as_raw()].contains(owner)).map_or(Ok(()), |owner| {
-        let detail =
-            format!("it belongs to another user (UID {owner}); run as that user, or use a directory of your own");
-        Err(io::Error::new(io::ErrorKind::PermissionDenied, detail))
-    })
+    const ROOT: u32 = 0;
+    for metadata in [fs::symlink_metadata(path), fs::metadata(path)] {
+        let Ok(metadata) = metadata else { continue };
+        let owner = std::os::unix::fs::MetadataExt::uid(&metadata);
+        if owner != ROOT && owner != rustix::process::geteuid().as_raw() {
+            let detail =
+                format!("it belongs to another user (UID {owner}); run as that user, or use a directory of your own");
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, detail));
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

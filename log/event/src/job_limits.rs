@@ -63,7 +63,9 @@ impl Limits {
     /// Sets a limit, or removes it if the amount is `None`.
     pub fn set(&mut self, limit: JobLimit, amount: Option<u128>) {
         self.0.retain(|(known, _)| *known != limit);
-        self.0.extend(amount.map(|amount| (limit, amount)));
+        if let Some(amount) = amount {
+            self.0.push((limit, amount));
+        }
         self.0.sort_unstable();
     }
 

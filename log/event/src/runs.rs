@@ -87,15 +87,18 @@ impl Runs {
 
     /// Returns the shards of `all` that are not in this set. `all` must contain the whole set.
     pub fn complement(&self, all: Run) -> Runs {
-        let starts = [all.first].into_iter().chain(self.0.iter().map(|run| run.last + 1));
-        let ends = self.0.iter().map(|run| run.first).chain([all.last + 1]);
-        Runs(
-            starts
-                .zip(ends)
-                .filter(|(first, end)| first < end)
-                .map(|(first, end)| Run { first, last: end - 1 })
-                .collect(),
-        )
+        let mut gaps = Vec::new();
+        let mut first = all.first;
+        for run in &self.0 {
+            if first < run.first {
+                gaps.push(Run { first, last: run.first - 1 });
+            }
+            first = run.last + 1;
+        }
+        if first <= all.last {
+            gaps.push(Run { first, last: all.last });
+        }
+        Runs(gaps)
     }
 
     /// Appends a run.

@@ -55,15 +55,15 @@ impl core::str::FromStr for Credits {
 
     fn from_str(text: &str) -> Result<Self, AmountError> {
         let (whole, places) = text.split_once('.').unwrap_or((text, "0"));
-        let digits = |t: &str| !t.is_empty() && t.bytes().all(|b| b.is_ascii_digit());
-        if !digits(whole) || !digits(places) || places.len() > 6 {
+        let is_number = |t: &str| !t.is_empty() && t.bytes().all(|b| b.is_ascii_digit());
+        if !is_number(whole) || !is_number(places) || places.len() > 6 {
             return Err(AmountError::Syntax);
         }
         let whole: u128 = whole.parse().map_err(|_| AmountError::TooLarge)?;
         let scale = 10u128.pow(6 - places.len() as u32);
         let places: u128 = places.parse().map_err(|_| AmountError::Syntax)?;
-        let micro = whole.checked_mul(1_000_000).and_then(|w| w.checked_add(places * scale));
-        micro.map(Credits).filter(|c| *c <= CREDITS_MAX).ok_or(AmountError::TooLarge)
+        let amount = Credits(whole.saturating_mul(1_000_000).saturating_add(places * scale));
+        if amount <= CREDITS_MAX { Ok(amount) } else { Err(AmountError::TooLarge) }
     }
 }
 

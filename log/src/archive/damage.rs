@@ -110,12 +110,18 @@ impl Archive {
 
     /// Rebuilds damaged segments whose batches are still in the Raft log.
     pub(super) fn reseal(&self, applied: AppliedPosition) -> Result<(), ReadError> {
-        let lost: Vec<(SegmentFile, u64)> = {
-            let held = self.held();
-            let start = |at: usize| at.checked_sub(1).map_or(0, |before| held.segments[before].sealed.raft_index + 1);
-            let starts = held.segments.iter().enumerate().map(|(at, segment)| (segment.clone(), start(at)));
-            starts.filter(|(segment, _)| !segment.is_base() && held.damaged.contains(&segment.sealed.first())).collect()
-        };
+        // List the damaged segments, each with the Raft index at which it starts.
+        let mut lost = Vec::new();
+        let mut start = 0;
+        let held = self.held();
+        for segment in &held.segments {
+            if !segment.is_base() && held.damaged.contains(&segment.sealed.first()) {
+                lost.push((segment.clone(), start));
+            }
+            start = segment.sealed.raft_index + 1;
+        }
+        drop(held);
+
         for (segment, from) in lost.into_iter().filter(|(_, from)| self.store.holds_from(*from)) {
             if let Some(intact) = self.rewrite_segment(&segment, from, applied)? {
                 intact.write_sidecar(&self.files).map_err(|error| io_error(&intact.name, error))?;

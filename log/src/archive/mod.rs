@@ -36,8 +36,10 @@ pub(crate) struct ArchiveEnd {
 
 impl ArchiveEnd {
     fn after(file: Option<&SegmentFile>) -> ArchiveEnd {
-        let sealed = file.map(|file| file.sealed);
-        ArchiveEnd { head: sealed.map_or(Head::default(), |s| s.head), raft_index: sealed.map(|s| s.raft_index) }
+        match file {
+            Some(file) => ArchiveEnd { head: file.sealed.head, raft_index: Some(file.sealed.raft_index) },
+            None => ArchiveEnd { head: Head::default(), raft_index: None },
+        }
     }
 }
 
@@ -139,7 +141,9 @@ impl Archive {
     }
 
     pub(crate) fn segments(&self, after: EventIndex) -> Vec<SealedSegment> {
-        self.held().intact_segments().filter(|s| !s.is_base()).map(|s| s.sealed).filter(|s| s.last() > after).collect()
+        let held = self.held();
+        let files = held.intact_segments().filter(|file| !file.is_base() && file.sealed.last() > after);
+        files.map(|file| file.sealed).collect()
     }
 
     /// Returns the base, the segments and the partial segment in order, whether or not they are intact.

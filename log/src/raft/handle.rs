@@ -271,11 +271,14 @@ impl Core {
         }
     }
 
+    /// Waits until a snapshot covers all that has been applied, and returns its Raft index.
     pub(super) async fn take_snapshot(&self) -> Result<u64, NotReady> {
         let mut metrics = self.raft.metrics();
         let wanted = self.progress.readable(&*self.machine).log_id.map_or(0, |id| id.index);
-        let newest = |metrics: &Metrics| metrics.borrow_watched().snapshot.map(|id| id.index);
-        let covering = |metrics: &Metrics| newest(metrics).filter(|index| *index >= wanted);
+        let covering = |metrics: &Metrics| {
+            let newest = metrics.borrow_watched().snapshot?.index;
+            if newest >= wanted { Some(newest) } else { None }
+        };
         loop {
             if let Some(index) = covering(&metrics) {
                 return Ok(index);
@@ -295,9 +298,11 @@ impl Core {
     async fn purge(&self, archived: EventIndex) -> Result<(), NotReady> {
         let mut metrics = self.raft.metrics();
         let snapshot = metrics.borrow_watched().snapshot.map_or(0, |id| id.index);
-        let limits = snapshot.checked_sub(self.purge_keep_entries).zip(self.archive.index_of(archived));
-        let Some(upto) = limits.map(|(kept, archived)| kept.min(archived)) else { return Ok(()) };
-        if self.store.purged() >= Some(upto) || Arc::strong_count(&self.backups) > 1 {
+        let Some(purgeable) = snapshot.checked_sub(self.purge_keep_entries) else { return Ok(()) };
+        let Some(archived) = self.archive.index_of(archived) else { return Ok(()) };
+        let upto = purgeable.min(archived);
+        let is_backing_up = Arc::strong_count(&self.backups) > 1;
+        if self.store.purged() >= Some(upto) || is_backing_up {
             return Ok(());
         }
         self.raft.trigger().purge_log(upto).await.map_err(|_| NotReady::Stopped)?;

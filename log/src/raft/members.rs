@@ -70,11 +70,9 @@ pub async fn set_voters(raft: Raft<Types, Applier>, voters: BTreeSet<NodeId>) ->
 /// # Errors
 /// If this node is not the leader, or Raft does not commit the change.
 pub async fn remove(raft: Raft<Types, Applier>, node: NodeId) -> Result<(), MembershipError> {
-    let change = match member(&raft.metrics(), node) {
-        None => return not_leading(&raft).map_or(Ok(()), Err),
-        Some((_, true)) => Change::RemoveVoters(BTreeSet::from([node.0])),
-        Some((_, false)) => Change::RemoveNodes(BTreeSet::from([node.0])),
-    };
+    let Some((_, is_voter)) = member(&raft.metrics(), node) else { return not_leading(&raft).map_or(Ok(()), Err) };
+    let nodes = BTreeSet::from([node.0]);
+    let change = if is_voter { Change::RemoveVoters(nodes) } else { Change::RemoveNodes(nodes) };
     outcome(node, raft.change_membership(change, false).await)
 }
 

@@ -185,8 +185,10 @@ pub fn remove_older(files: &Arc<dyn Files>, keep: &SnapshotFile) -> io::Result<(
 fn most_redundant(names: &[String]) -> usize {
     let index =
         |name: &String| name[FOLDER.len() + 1..].split('-').next().and_then(|digits| digits.parse::<u64>().ok());
-    let places: Vec<u64> = std::iter::once(0).chain(names.iter().map(|name| index(name).unwrap_or(0))).collect();
-    let gaps = places.windows(3).map(|near| near[2] - near[0]).enumerate();
+    // Removing a snapshot leaves a gap between its two neighbours. The first one's predecessor is the start of the log.
+    let mut indices = vec![0];
+    indices.extend(names.iter().map(|name| index(name).unwrap_or(0)));
+    let gaps = indices.windows(3).map(|window| window[2] - window[0]).enumerate();
     gaps.min_by_key(|(_, gap)| *gap).map_or(0, |(at, _)| at)
 }
 

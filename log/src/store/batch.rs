@@ -63,7 +63,8 @@ impl Batch {
 
     /// Adds a record for an entry given as header and payload. Returns the new chain digest.
     pub fn put(&mut self, index: u64, before: &ChainDigest, entry: (&[u8], &[u8])) -> ChainDigest {
-        let bytes = u32::try_from(record::length(entry.0.len() + entry.1.len())).expect("record exceeds 4 GiB");
+        let (header, payload) = entry;
+        let bytes = u32::try_from(record::length(header.len() + payload.len())).expect("record exceeds 4 GiB");
         self.push(&Step::Put { index, bytes });
         self.0.reserve(bytes as usize);
         record::append(&mut self.0, before, entry)

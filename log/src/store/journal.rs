@@ -69,16 +69,19 @@ impl Journal {
         if newest_of_first.is_some() && newest_of_first == newest(&found) {
             journal.half = 1;
         }
-        if let Some(written) = written.filter(|written| newest(&found) < Some(*written)) {
+        if let Some(written) = written
+            && newest(&found) < Some(written)
+        {
             let text = format!("the journal is stale or belongs to a different store: batch {written} is missing");
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
-        found.retain(|f| f.number > flushed);
-        found.sort_by_key(|f| f.number);
-        let gap = (flushed + 1..).zip(&found).find(|(wanted, f)| *wanted != f.number);
-        if let Some((wanted, f)) = gap {
-            let text = format!("the journal is corrupt: expected batch {wanted}, found {}", f.number);
-            return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+        found.retain(|batch| batch.number > flushed);
+        found.sort_by_key(|batch| batch.number);
+        for (wanted, batch) in (flushed + 1..).zip(&found) {
+            if batch.number != wanted {
+                let text = format!("the journal is corrupt: expected batch {wanted}, found {}", batch.number);
+                return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+            }
         }
         journal.next = flushed + found.len() as u64 + 1;
         Ok((journal, found))

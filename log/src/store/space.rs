@@ -90,10 +90,11 @@ impl Space {
             *left = PORTIONS;
         }
         let is_full = free_bytes() < portion_bytes / 2;
-        match (self.degraded.send_if_modified(|degraded| std::mem::replace(degraded, is_full) != is_full), is_full) {
-            (true, true) => tracing::warn!(free, "disk space is low; rejecting appends until space is freed"),
-            (true, false) => tracing::warn!(free, "disk space recovered; accepting appends again"),
-            (false, _) => {}
+        let has_changed = self.degraded.send_if_modified(|degraded| std::mem::replace(degraded, is_full) != is_full);
+        if has_changed && is_full {
+            tracing::warn!(free, "disk space is low; rejecting appends until space is freed");
+        } else if has_changed {
+            tracing::warn!(free, "disk space recovered; accepting appends again");
         }
     }
 
