@@ -1,6 +1,6 @@
 //! Sends single requests through [`forge_client`], including malformed and incomplete ones, and checks the responses.
 
-use crate::until::until;
+use crate::until::{until, until_true};
 use bytes::Bytes;
 use forge_client::Config;
 use forge_local_cluster::RESPONSE_TIMEOUT;
@@ -141,9 +141,9 @@ impl Client {
             let sent = request.send().await;
             assert!(!sent.is_ok_and(|response| response.status().is_success()), "the node accepted an incomplete blob");
         });
-        until("the partial upload arrives", async || {
+        until_true("the partial upload arrives", async || {
             let offset = self.send(Method::HEAD, path, &[], None).await;
-            (offset.header("upload-offset") == Some(&total)).then_some(())
+            offset.header("upload-offset") == Some(&total)
         })
         .await;
         stalled.abort();

@@ -21,4 +21,4 @@ pub use local_cluster::{LocalCluster, PROJECT};
 pub use manual_agent::{Attempt, ManualAgent};
 pub use s3::S3Server;
 pub use sse::EventStream;
-pub use until::{until, within};
+pub use until::{until, until_true, within};

@@ -1,7 +1,7 @@
 //! A real S3 server behind a proxy that counts presigned downloads and can delay a DELETE.
 
 use crate::client::install_crypto_provider;
-use crate::until::until;
+use crate::until::until_true;
 use forge_hub::node::free_port::free_port;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -79,9 +79,9 @@ impl S3Server {
         let http = reqwest::Client::new();
         let mut server = S3Server { program, gateway: None, _storage: storage, ports, url, proxy, state, dir, http };
         let filer = format!("http://127.0.0.1:{filer}");
-        until("the filer accepts uploads", async || {
+        until_true("the filer accepts uploads", async || {
             let sent = server.http.put(format!("{filer}/ready")).body("ready").send().await;
-            sent.is_ok_and(|response| response.status().is_success()).then_some(())
+            sent.is_ok_and(|response| response.status().is_success())
         })
         .await;
         let created = server.http.post(format!("{filer}/buckets/{BUCKET}/")).send().await.expect("a response");
@@ -141,9 +141,9 @@ impl S3Server {
                 users.display()
             ),
         ));
-        until("the S3 server responds", async || {
+        until_true("the S3 server responds", async || {
             let response = self.http.get(&self.url).send().await;
-            response.is_ok_and(|response| !response.status().is_server_error()).then_some(())
+            response.is_ok_and(|response| !response.status().is_server_error())
         })
         .await;
     }

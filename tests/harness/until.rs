@@ -18,3 +18,11 @@ pub async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
 pub async fn until<T>(what: &str, poll: impl AsyncFnMut() -> Option<T>) -> T {
     wait_until(what, poll).await.unwrap_or_else(|error| panic!("{error}"))
 }
+
+/// Calls `condition` until it returns true.
+///
+/// # Panics
+/// After [`WAIT`], with `what` in the message.
+pub async fn until_true(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+    until(what, async move || if condition().await { Some(()) } else { None }).await;
+}

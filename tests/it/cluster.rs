@@ -4,7 +4,7 @@ use forge_hub::cluster::join::JoinError;
 use forge_hub::node::init::{self, InitError, Settings};
 use forge_hub::node::restore;
 use forge_hub::storage::backup::BackupFolder;
-use forge_tests::{Client, Job, LocalCluster, is_full, null_job, until};
+use forge_tests::{Client, Job, LocalCluster, is_full, null_job, until, until_true};
 use futures::StreamExt;
 use serde_json::{Value, json};
 
@@ -19,7 +19,7 @@ async fn digest(cluster: &LocalCluster, node: &str, index: u64) -> (u64, String)
 /// Asserts that all running nodes have the same state and the same log.
 async fn assert_replicas_agree(cluster: &LocalCluster) {
     // Nodes may apply events between requests, so retry until all report the same index.
-    until("all nodes report the same index", async || {
+    until_true("all nodes report the same index", async || {
         let index = cluster.client().get("/v1/jobs").await.index();
         let mut seen = Vec::new();
         for node in cluster.running_nodes() {
@@ -29,7 +29,7 @@ async fn assert_replicas_agree(cluster: &LocalCluster) {
         if is_same_index {
             assert!(seen.iter().all(|(_, d)| *d == seen[0].1), "{seen:?}");
         }
-        is_same_index.then_some(())
+        is_same_index
     })
     .await;
     let to = cluster.client().get("/v1/jobs").await.index();
@@ -87,9 +87,9 @@ async fn member(cluster: &LocalCluster, via: &str, node: &str) -> Value {
 /// Writes through one node until `seen` returns true. Every write must succeed.
 async fn write_until(cluster: &LocalCluster, via: &str, what: &str, mut seen: impl AsyncFnMut() -> bool) {
     let client = cluster.client_of(via);
-    until(what, async || {
+    until_true(what, async || {
         client.post("/v1/projects", json!({"name": "x"})).await.is(201);
-        seen().await.then_some(())
+        seen().await
     })
     .await;
 }
@@ -116,10 +116,7 @@ async fn second_node_does_not_vote_until_a_third_joins() {
     cluster.start_node(&second).await;
     let third = cluster.add_node().await;
     for node in ["n1", &second, &third] {
-        until(&format!("{node} is a voter"), async || {
-            (member(&cluster, "n1", node).await["voter"] == true).then_some(())
-        })
-        .await;
+        until_true(&format!("{node} is a voter"), async || member(&cluster, "n1", node).await["voter"] == true).await;
     }
 }
 
@@ -129,16 +126,16 @@ async fn every_node_reports_lost_members_and_its_readiness() {
     let lost = cluster.follower().await;
     cluster.kill_node(&lost).await;
     for node in cluster.running_nodes() {
-        until(&format!("{node} marks {lost} as lost"), async || {
-            (member(&cluster, &node, &lost).await["state"] == "lost").then_some(())
+        until_true(&format!("{node} marks {lost} as lost"), async || {
+            member(&cluster, &node, &lost).await["state"] == "lost"
         })
         .await;
         cluster.client_of(&node).get("/readyz").await.is(200);
     }
     cluster.start_node(&lost).await;
     for node in cluster.running_nodes() {
-        until(&format!("{node} marks {lost} as healthy"), async || {
-            (member(&cluster, &node, &lost).await["state"] == "healthy").then_some(())
+        until_true(&format!("{node} marks {lost} as healthy"), async || {
+            member(&cluster, &node, &lost).await["state"] == "healthy"
         })
         .await;
     }
@@ -148,8 +145,8 @@ async fn every_node_reports_lost_members_and_its_readiness() {
     }
     // Raft still considers the surviving node the leader, so the readiness check has to notice the lost majority
     // itself.
-    until("a leader without a majority is not ready", async || {
-        (cluster.client_of(&last).get("/readyz").await.status == 503).then_some(())
+    until_true("a leader without a majority is not ready", async || {
+        cluster.client_of(&last).get("/readyz").await.status == 503
     })
     .await;
     let status = cluster.client_of(&last).get("/v1/cluster?consistency=local").await.is(200).json();
@@ -189,10 +186,10 @@ async fn persistent_condition_is_logged_once() {
     // The request fails after a few seconds, during which the leader keeps retrying.
     let (status, _) = tokio::join!(
         async { client.post("/v1/projects", json!({"name": "x"})).await.status },
-        until("the leader marks both followers as lost", async || {
+        until_true("the leader marks both followers as lost", async || {
             let one = member(&cluster, &leader, &others[0]).await;
             let two = member(&cluster, &leader, &others[1]).await;
-            (one["state"] == "lost" && two["state"] == "lost").then_some(())
+            one["state"] == "lost" && two["state"] == "lost"
         })
     );
     assert!(matches!(status, 503 | 504), "a write without a majority got {status}");
@@ -282,9 +279,9 @@ async fn cluster_tolerates_another_failure_after_replacing_a_node() {
     cluster.client().delete(&format!("/v1/cluster/members/{lost}")).await.is(200);
     let new = cluster.add_node().await;
     assert_ne!(new, lost, "node IDs must not be reused");
-    until("the lost node is no longer a member", async || {
+    until_true("the lost node is no longer a member", async || {
         let members = cluster.client().get("/v1/cluster").await.json()["members"].clone();
-        members.as_array().is_some_and(|members| members.iter().all(|m| m["id"] != lost.as_str())).then_some(())
+        members.as_array().is_some_and(|members| members.iter().all(|m| m["id"] != lost.as_str()))
     })
     .await;
     assert_replicas_agree(&cluster).await;
@@ -438,9 +435,9 @@ async fn new_leader_detects_a_node_that_died_with_its_agents() {
     }
     cluster.leader().await;
     let client = cluster.client();
-    until("the new leader marks the node as lost", async || {
+    until_true("the new leader marks the node as lost", async || {
         let events = client.get("/v1/events?type=node.lost").await.is(200).json();
-        events["data"].as_array().is_some_and(|found| !found.is_empty()).then_some(())
+        events["data"].as_array().is_some_and(|found| !found.is_empty())
     })
     .await;
 }

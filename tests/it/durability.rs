@@ -1,7 +1,7 @@
 //! Files survive the replacement of nodes and damage to their disks, and a loss is reported as one.
 
 use forge_event::Digest;
-use forge_tests::{Client, Job, LocalCluster, is_full, put_blob, until};
+use forge_tests::{Client, Job, LocalCluster, is_full, put_blob, until, until_true};
 use futures::StreamExt;
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -64,8 +64,7 @@ fn rot(path: impl AsRef<std::path::Path>, marker: &[u8]) -> usize {
 
 async fn remove(client: &Client, node: &str) {
     let path = format!("/v1/cluster/members/{node}");
-    until("the removal is accepted", async || (client.delete(&path).await.json()["removed"] == true).then_some(()))
-        .await;
+    until_true("the removal is accepted", async || client.delete(&path).await.json()["removed"] == true).await;
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@ use crate::quic::enrolled;
 use forge_agent::host::{Host, Stop};
 use forge_agent::{AgentConfig, AgentHandle, Executor, Fleet, Registry};
 use forge_event::LeaseId;
-use forge_tests::{Attempt, Client, Job, LocalCluster, ManualAgent, null_job, until};
+use forge_tests::{Attempt, Client, Job, LocalCluster, ManualAgent, null_job, until, until_true};
 use reqwest::Method;
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -133,10 +133,7 @@ impl Concurrency {
     }
 
     async fn reaches(&self, count: u32) {
-        until(&format!("{count} shards run at once"), async || {
-            (self.now.load(Ordering::SeqCst) == count).then_some(())
-        })
-        .await;
+        until_true(&format!("{count} shards run at once"), async || self.now.load(Ordering::SeqCst) == count).await;
     }
 }
 

@@ -3,7 +3,7 @@
 //! The rule itself is tested by the matrix in `tests/outages`.
 
 use forge_event::Digest;
-use forge_tests::{Client, Job, LocalCluster, npy_matrix, null_job, pause, put_blob, until};
+use forge_tests::{Client, Job, LocalCluster, npy_matrix, null_job, pause, put_blob, until, until_true};
 use serde_json::{Value, json};
 use std::fs;
 use std::path::Path;
@@ -59,7 +59,7 @@ async fn lost_file_fails_its_job_and_is_no_longer_listed_once_it_reappears() {
     assert_eq!(damage().await["lost"][0]["digest"], input.to_string());
 
     fs::write(file, matrix).expect("restore the input");
-    until("the file is found", async || damage().await.is_null().then_some(())).await;
+    until_true("the file is found", async || damage().await.is_null()).await;
     Job::submit(&client, square(input)).await.result(&client).await;
 }
 
@@ -78,9 +78,9 @@ async fn open_job_closes_once_its_client_is_silent_and_still_runs_its_tasks() {
     let attended = Job::submit(&client, body.clone()).await;
     let abandoned = Job::submit(&client, body).await;
     let is_open = async |job: &Job| client.get(&format!("/v1/jobs/{}", job.id)).await.is(200).json()["open"] == true;
-    until("the abandoned job is closed", async || {
+    until_true("the abandoned job is closed", async || {
         client.post(&format!("/v1/jobs/{}/keepalive", attended.id), json!({})).await.is(204);
-        (!is_open(&abandoned).await).then_some(())
+        !is_open(&abandoned).await
     })
     .await;
     assert!(is_open(&attended).await);

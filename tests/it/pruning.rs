@@ -1,11 +1,11 @@
 //! Pruning takes effect on every node, and reads of pruned history fail clearly.
 
-use forge_tests::{Client, EventStream, Job, LocalCluster, null_job, until};
+use forge_tests::{Client, EventStream, Job, LocalCluster, null_job, until, until_true};
 use serde_json::json;
 
 async fn wait_until_pruned(client: &Client, last: u64) {
     let is_pruned = async || client.get("/v1/log/pruning").await.is(200).json()["pruned_index"] == last;
-    until("the node has pruned", async || is_pruned().await.then_some(())).await;
+    until_true("the node has pruned", is_pruned).await;
 }
 
 /// Runs a job and retires it. Later jobs stay in the state.
@@ -17,7 +17,7 @@ async fn retired_job(client: &Client) -> Job {
     retire_after("0s").await;
     let job = Job::submit(client, null_job(1, 0)).await;
     let retirements = async || client.get("/v1/events?type=job.retired").await.is(200).json();
-    until("the job has retired", async || retirements().await["data"][0].is_object().then_some(())).await;
+    until_true("the job has retired", async || retirements().await["data"][0].is_object()).await;
     retire_after("1h").await;
     job
 }
@@ -62,7 +62,7 @@ async fn pruned_history_is_gone_from_every_node_and_the_rest_is_intact() {
         let client = cluster.client_of(node);
         wait_until_pruned(&client, last).await;
         let is_complete = async || client.get("/v1/cluster").await.is(200).json()["incomplete"] == false;
-        until("the node has the remaining log", async || is_complete().await.then_some(())).await;
+        until_true("the node has the remaining log", is_complete).await;
         let first_segment = format!("{}/log/archive/{:020}.segment", cluster.data_dir(node), 1);
         until("the segment is deleted", async || std::fs::metadata(&first_segment).err()).await;
         for path in [

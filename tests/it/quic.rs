@@ -7,7 +7,7 @@ use forge_projections::replay::{Options, verify};
 use forge_protocol::message::Secret;
 use forge_protocol::{HubToAgent, Token};
 use forge_test_support::LossyProxy;
-use forge_tests::{Client, Job, LocalCluster, ManualAgent, null_job, until};
+use forge_tests::{Client, Job, LocalCluster, ManualAgent, null_job, until_true};
 use serde_json::{Value, json};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -124,7 +124,7 @@ async fn draining_agent_finishes_its_leases_and_receives_no_more() {
     let draining = cluster.start_agents(1, 2).await.remove(0);
     let client = cluster.client();
     let job = Job::submit(&client, null_job(200, 5000)).await;
-    until("the job makes progress", async || (job.completed(&client).await > 0).then_some(())).await;
+    until_true("the job makes progress", async || job.completed(&client).await > 0).await;
     cluster.drain_agent(&draining).await;
     cluster.start_agents(1, 2).await;
     job.result(&client).await;
@@ -202,7 +202,7 @@ async fn agents_of_a_lost_node_resume_their_leases_without_recomputing() {
     let agents = [counting_agent(&mut cluster, &runs).await, counting_agent(&mut cluster, &runs).await];
     let client = cluster.client();
     let job = Job::submit(&client, null_job(SHARDS, 100_000)).await;
-    until("the job makes progress", async || (job.completed(&client).await >= 10).then_some(())).await;
+    until_true("the job makes progress", async || job.completed(&client).await >= 10).await;
     let first = client.get(&format!("/v1/agents/{}", agents[0].agent_id())).await.is(200).json();
     let lost = first["node"].as_str().expect("a live agent has a node").to_owned();
     cluster.kill_node(&lost).await;

@@ -4,7 +4,7 @@ use forge_adapters::Registry;
 use forge_event::{CLUSTER_FORMAT, Release};
 use forge_hub::node::exported;
 use forge_projections::replay::{Check, Options, Verifier};
-use forge_tests::{Client, EventStream, Job, LocalCluster, null_job, until};
+use forge_tests::{Client, EventStream, Job, LocalCluster, null_job, until, until_true};
 use serde_json::json;
 use std::io::Write;
 
@@ -31,7 +31,7 @@ async fn history_crosses_an_upgrade() {
     let job = Job::submit(&client, null_job(4, 0)).await;
     let result = job.result(&client).await;
     let retirements = async || client.get("/v1/events?type=job.retired").await.is(200).json();
-    until("the job has retired", async || retirements().await["data"][0].is_object().then_some(())).await;
+    until_true("the job has retired", async || retirements().await["data"][0].is_object()).await;
     let closing = client.get("/v1/ledger/statements").await.is(200).json()["closing"].take();
 
     cluster.drain_node("n1").await;
@@ -109,6 +109,6 @@ async fn prune(cluster: &LocalCluster, upgraded: u64) -> Vec<u8> {
     let export = client.get(&format!("/v1/log/export?to={last}")).await.is(200).bytes.to_vec();
     let head = client.get(&format!("/v1/log?from={last}&limit=1")).await.is(200).json()["data"][0]["hash"].take();
     client.post("/v1/log/pruning", json!({"first": 1, "last": last, "head": head})).await.is(200);
-    until("the node has pruned", async || (status().await["pruned_index"] == last).then_some(())).await;
+    until_true("the node has pruned", async || status().await["pruned_index"] == last).await;
     export
 }

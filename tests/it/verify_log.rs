@@ -5,7 +5,7 @@ use forge_event::archive::{self, Header, Reader, Trailer};
 use forge_event::{AgentId, Class, Credits, Digest, DurationMs, Event, EventBatch, ProviderId, RulesVersion, codec};
 use forge_projections::RULES_VERSION;
 use forge_projections::replay::{self, FaultCode, Options, Report};
-use forge_tests::{Job, LocalCluster, call_option_job, is_full, null_job, until};
+use forge_tests::{Job, LocalCluster, call_option_job, is_full, null_job, until, until_true};
 use serde_json::{Value, json};
 use std::path::Path;
 
@@ -53,7 +53,7 @@ async fn record_log() -> (Vec<u8>, String) {
     Job::submit(&client, null_job(200, 0)).await.result(&client).await;
     Job::submit(&client, call_option_job(20_000, json!(500))).await.result(&client).await;
     let cancelled = Job::submit(&client, null_job(100_000, 1000)).await;
-    until("a shard is completed", async || (cancelled.completed(&client).await > 0).then_some(())).await;
+    until_true("a shard is completed", async || cancelled.completed(&client).await > 0).await;
     client.post(&format!("/v1/jobs/{}/cancel", cancelled.id), json!({})).await.is(200);
     cluster.drain_agent(&agents[0]).await;
     // The export and the digest must refer to the same index. The log stops growing once the last lease has ended.

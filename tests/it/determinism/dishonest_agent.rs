@@ -7,7 +7,7 @@ use forge_agent::host::{Host, Stop};
 use forge_agent::{AgentConfig, Executor, Fleet, Registry};
 use forge_projections::adapter::Adapters;
 use forge_projections::replay::{Options, verify};
-use forge_tests::{Job, LocalCluster, until};
+use forge_tests::{Job, LocalCluster, until_true};
 use serde_json::{Value, json};
 
 /// Perturbs storms with the wrong seed, so the next stage samples its years from incorrect losses.
@@ -50,17 +50,15 @@ async fn results_of_every_kind_are_unaffected_by_a_dishonest_agent() {
         submitted.push((case, Job::submit(&client, case.jobs[2].clone()).await));
     }
     for count in 1..=submitted.len() {
-        let are_paused = async || (cluster.paused_reductions(&leader).len() >= count).then_some(());
-        until(&format!("{count} reductions are paused"), are_paused).await;
+        let are_paused = async || cluster.paused_reductions(&leader).len() >= count;
+        until_true(&format!("{count} reductions are paused"), are_paused).await;
     }
 
     cluster.start_agents(2, 1).await;
     submitted.push((monte_carlo, Job::submit(&client, monte_carlo.jobs[2].clone()).await));
     let path = format!("/v1/agents/{}", dishonest.agent_id());
-    until("the dishonest agent is removed", async || {
-        (client.get(&path).await.json()["trust_level"] == "removed").then_some(())
-    })
-    .await;
+    until_true("the dishonest agent is removed", async || client.get(&path).await.json()["trust_level"] == "removed")
+        .await;
     cluster.kill_node(&leader).await;
     cluster.leader().await;
 

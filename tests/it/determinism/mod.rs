@@ -8,7 +8,7 @@ mod older_cpu;
 use bytes::Bytes;
 use forge_adapters::Registry;
 use forge_projections::replay::{Options, verify};
-use forge_tests::{Job, LocalCluster, call_option_job, is_full, until};
+use forge_tests::{Job, LocalCluster, call_option_job, is_full, until, until_true};
 use jobs::{Case, cases, sharded, storms};
 use serde_json::{Value, json};
 
@@ -67,7 +67,7 @@ async fn result_is_unaffected_by_crashes() {
     let agents = three.start_agents(3, 1).await;
     let client = three.client();
     let job = Job::submit(&client, sharded(large(), json!(5000))).await;
-    until("the job is running", async || (job.completed(&client).await >= 20).then_some(())).await;
+    until_true("the job is running", async || job.completed(&client).await >= 20).await;
     let leader = three.leader().await;
     three.kill_agent(&agents[0]).await;
     three.kill_node(&leader).await;
@@ -151,10 +151,7 @@ async fn results_of_every_kind_are_unaffected_by_crashes() {
     }
     for (name, job) in &submitted {
         let reduction = format!("{}:reduce", job.id);
-        until(&format!("{name} is reduced"), async || {
-            three.paused_reductions(&leader).contains(&reduction).then_some(())
-        })
-        .await;
+        until_true(&format!("{name} is reduced"), async || three.paused_reductions(&leader).contains(&reduction)).await;
         let state = client.get(&format!("/v1/jobs/{}", job.id)).await.is(200).text("state");
         assert_eq!(state, "reducing", "{name}");
     }

@@ -1,7 +1,7 @@
 //! API keys and scopes.
 
 use forge_event::digest::hex;
-use forge_tests::{EventStream, LocalCluster, PROJECT, until};
+use forge_tests::{EventStream, LocalCluster, PROJECT, until_true};
 use reqwest::Method;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -227,7 +227,7 @@ async fn revoking_a_key_closes_its_streams() {
     let mut stream = EventStream::open(&admin.with_key(&created.text("key")), "/v1/events", None).await;
     admin.delete(&format!("/v1/keys/{}", created.text("id"))).await.is(200);
     stream.until("bye").await;
-    until("the stream closes", async || stream.next().await.is_none().then_some(())).await;
+    until_true("the stream closes", async || stream.next().await.is_none()).await;
 }
 
 #[tokio::test]

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use forge_event::Digest;
-use forge_tests::{Client, Job, LocalCluster, PROJECT, npy_matrix, put_blob, until};
+use forge_tests::{Client, Job, LocalCluster, PROJECT, npy_matrix, put_blob, until_true};
 use reqwest::Method;
 use serde_json::json;
 use std::path::Path;
@@ -58,7 +58,7 @@ async fn concurrent_uploads_share_the_quota() {
     let second = vec![2; 200_000];
     let (finish, finished) = tokio::sync::oneshot::channel::<()>();
     let sending = client.put_with_pause(&path_of(&first), first.slice(..100_000), finished, first.slice(100_000..));
-    until("the first half arrives", async || (bytes_on_disk(&cluster) == 100_000).then_some(())).await;
+    until_true("the first half arrives", async || bytes_on_disk(&cluster) == 100_000).await;
     let put =
         async || client.try_send(Method::PUT, &path_of(&second), &[], Some(second.clone())).await.expect("a response");
     assert_eq!(put().await.is(429).problem(), "rate_limited");

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use forge_event::Digest;
 use forge_protocol::blocks::{BLOCK_BYTES, digest_of};
-use forge_tests::{Client, Job, LocalCluster, PROJECT, Response, is_full, npy_matrix, until};
+use forge_tests::{Client, Job, LocalCluster, PROJECT, Response, is_full, npy_matrix, until, until_true};
 use futures::StreamExt;
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -365,7 +365,7 @@ async fn large_blob_transfers_survive_node_failures() {
     };
     let has_data = |file: &str| std::fs::metadata(file).is_ok_and(|file| file.len() > 0);
     let kill = async {
-        until("replication starts", async || (has_data(&part) || has_data(&whole)).then_some(())).await;
+        until_true("replication starts", async || has_data(&part) || has_data(&whole)).await;
         cluster.kill_node(&receiver).await;
     };
     let (got, ()) = tokio::join!(download, kill);

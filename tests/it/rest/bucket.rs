@@ -1,7 +1,7 @@
 //! Object storage: two nodes and their agents share a bucket on a real S3 server.
 
 use forge_event::Digest;
-use forge_tests::{Client, Job, LocalCluster, Response, S3Server, npy_matrix, until, within};
+use forge_tests::{Client, Job, LocalCluster, Response, S3Server, npy_matrix, until, until_true, within};
 use reqwest::Method;
 use serde_json::{Value, json};
 use std::path::Path;
@@ -219,10 +219,7 @@ async fn unreferenced_blobs_are_garbage_collected(
     let deleted = bytes(100, 78);
     try_put(&cluster.client_of(&follower), &deleted).await.is(201);
     cluster.client_of(&follower).delete(&path_of(&deleted)).await.is(204);
-    until("the deleted blob is gone", async || {
-        (!store.keys().await.contains(&key_of(Digest::of(&deleted)))).then_some(())
-    })
-    .await;
+    until_true("the deleted blob is gone", async || !store.keys().await.contains(&key_of(Digest::of(&deleted)))).await;
 
     let left = store.keys().await;
     for blob in referenced.iter().chain([&orphan]) {

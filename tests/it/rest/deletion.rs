@@ -1,7 +1,7 @@
 //! Deleting blobs, jobs and projects, and retention periods.
 
 use forge_event::Digest;
-use forge_tests::{Client, Job, LocalCluster, PROJECT, is_full, npy_matrix, null_job, put_blob, until};
+use forge_tests::{Client, Job, LocalCluster, PROJECT, is_full, npy_matrix, null_job, put_blob, until_true};
 use reqwest::Method;
 use serde_json::{Value, json};
 use std::path::Path;
@@ -100,7 +100,7 @@ async fn unfinished_job_holds_the_files_in_its_manifest() {
     let delete = async |digest: &str| client.delete(&format!("/v1/blobs/{digest}")).await;
     delete(&other).await.is(204);
     let state = async || client.get(&format!("/v1/jobs/{}", job.id)).await.text("state");
-    until("the manifest has been read", async || (state().await == "queued").then_some(())).await;
+    until_true("the manifest has been read", async || state().await == "queued").await;
 
     assert!(delete(&listed).await.is(409).text("detail").contains(&format!("job {} is using it", job.id)));
     client.post(&format!("/v1/jobs/{}/cancel", job.id), json!({})).await.is(200);
@@ -136,7 +136,7 @@ async fn jobs_and_uploads_expire_and_a_deleted_project_is_emptied() {
     let set = client.send(Method::PUT, &path, &[], period).await.is(200).json();
     assert_eq!((&set["cluster_period"], &set["effective_period"]), (&json!("30d"), &json!("1s")));
     let count = async |client: &Client| list(client, "/v1/jobs").await.len() + list(client, "/v1/blobs").await.len();
-    until("the job and the upload expire", async || (count(client).await == 0).then_some(())).await;
+    until_true("the job and the upload expire", async || count(client).await == 0).await;
     assert_eq!(count(doomed_client).await, 2);
 
     doomed_client.delete(&format!("/v1/projects/{doomed}")).await.is(403);
@@ -144,7 +144,7 @@ async fn jobs_and_uploads_expire_and_a_deleted_project_is_emptied() {
     doomed_client.get("/v1/jobs").await.is(401);
     admin.get(&format!("/v1/projects/{doomed}")).await.is(404);
     let deletions = async || list(&admin, "/v1/events?type=job.deleted,blob.deleted").await.len();
-    until("the project is emptied", async || (deletions().await == 4).then_some(())).await;
+    until_true("the project is emptied", async || deletions().await == 4).await;
     let statement =
         admin.get(&format!("/v1/ledger/statements?account=project:{doomed}:available")).await.is(200).json();
     assert_eq!([&statement["opening"], &statement["closing"]], ["0.000000"; 2], "{statement}");
@@ -171,13 +171,13 @@ async fn deleted_blob_leaves_every_disk_unless_it_is_uploaded_again() {
             dirs.iter().flat_map(|dir| ["", ".blocks"].map(|end| format!("{dir}/blobs/{}/{hex}{end}", &hex[..2])));
         files.filter(|file| Path::new(file).exists()).count()
     };
-    until("every node has both", async || (file_count(&gone) + file_count(&back) == 12).then_some(())).await;
+    until_true("every node has both", async || file_count(&gone) + file_count(&back) == 12).await;
     cluster.kill_node(&absent).await;
     for digest in [&gone, &back] {
         client.delete(&format!("/v1/blobs/{digest}")).await.is(204);
     }
     upload(&client, blob(2)).await;
     cluster.start_node(&absent).await;
-    until("the files are deleted", async || (file_count(&gone) == 0).then_some(())).await;
+    until_true("the files are deleted", async || file_count(&gone) == 0).await;
     assert_eq!(file_count(&back), 6);
 }

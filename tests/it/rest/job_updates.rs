@@ -1,6 +1,6 @@
 //! Pausing, resuming, updating and retrying jobs.
 
-use forge_tests::{Client, Job, LocalCluster, Response, null_job, until};
+use forge_tests::{Client, Job, LocalCluster, Response, null_job, until, until_true};
 use reqwest::Method;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -18,7 +18,7 @@ async fn a_paused_job_starts_no_shard_until_it_is_resumed() {
     body["verify"] = json!({"mode": "none"});
     let job = Job::submit(&client, body).await;
     let path = format!("/v1/jobs/{}", job.id);
-    until("a shard is completed", async || (job.completed(&client).await > 0).then_some(())).await;
+    until_true("a shard is completed", async || job.completed(&client).await > 0).await;
     let paused = client.post(&format!("{path}/pause"), json!({"reason": "lunch"})).await.is(200);
     assert_eq!(paused.text("state"), "paused");
     let done = until("the running shards are done", async || {

@@ -1,7 +1,7 @@
 //! Submitting, planning, watching and cancelling jobs.
 
 use forge_event::Digest;
-use forge_tests::{Job, LocalCluster, PROJECT, call_option_job, npy_matrix, null_job, put_blob, until};
+use forge_tests::{Job, LocalCluster, PROJECT, call_option_job, npy_matrix, null_job, put_blob, until, until_true};
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -59,7 +59,7 @@ async fn multi_stage_progress_is_monotonic_and_the_plan_digest_is_stable() {
     let job = Job::submit(&client, body).await;
     let mut highest = 0;
     let mut seen = Vec::new();
-    until("the job finishes", async || {
+    until_true("the job finishes", async || {
         let shown = client.get(&format!("/v1/jobs/{}", job.id)).await.is(200).json();
         let listed = client.get("/v1/jobs").await.is(200).json()["data"][0].clone();
         for job in [shown, listed] {
@@ -70,7 +70,7 @@ async fn multi_stage_progress_is_monotonic_and_the_plan_digest_is_stable() {
             highest = percent;
             seen.push(percent);
         }
-        (highest == 100).then_some(())
+        highest == 100
     })
     .await;
     assert!(seen.iter().any(|percent| (1..100).contains(percent)), "{seen:?}");
@@ -84,7 +84,7 @@ async fn cancellation_takes_effect_before_the_response() {
     let path = format!("/v1/jobs/{}", job.id);
     assert_eq!(client.get(&format!("{path}/result")).await.is(409).problem(), "not_finished");
     cluster.start_agents(1, 2).await;
-    until("a shard is completed", async || (job.completed(&client).await > 0).then_some(())).await;
+    until_true("a shard is completed", async || job.completed(&client).await > 0).await;
     let cancelled = client.post(&format!("{path}/cancel"), json!({"reason": "enough"})).await.is(200);
     assert_eq!(cancelled.text("state"), "cancelled");
     let events = client.get(&format!("/v1/events?subject={}&type=job.cancelled", job.id)).await.is(200).json();

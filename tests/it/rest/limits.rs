@@ -1,6 +1,6 @@
 //! Connection, size and rate limits that stop one client from degrading the service for others.
 
-use forge_tests::{LocalCluster, PROJECT, null_job, until};
+use forge_tests::{LocalCluster, PROJECT, null_job, until, until_true};
 use reqwest::Method;
 use serde_json::json;
 use std::io::{ErrorKind, Read, Write};
@@ -31,8 +31,8 @@ async fn idle_unauthenticated_connections_are_evicted() {
         let _ = stream.write_all(&[22, 3, 1]);
         held.push(stream);
     }
-    until("the excess connections are closed", async || {
-        (held.iter_mut().map(is_closed).filter(|is_closed| *is_closed).count() >= 36).then_some(())
+    until_true("the excess connections are closed", async || {
+        held.iter_mut().map(is_closed).filter(|is_closed| *is_closed).count() >= 36
     })
     .await;
     // Each client opens a new connection, for which the node closes an idle one.

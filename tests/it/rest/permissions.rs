@@ -4,7 +4,7 @@
 
 use super::users::{invite, join};
 use forge_event::Digest;
-use forge_tests::{Client, Job, LocalCluster, call_option_job, put_blob, until};
+use forge_tests::{Client, Job, LocalCluster, call_option_job, put_blob, until_true};
 use reqwest::Method;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,9 +69,9 @@ async fn earn(cluster: &LocalCluster, provider: &str) {
     let has_earned = async || {
         Job::submit(&operator, job.clone()).await.result(&operator).await;
         let payable = operator.get(&format!("/v1/providers/{provider}")).await.text("payable");
-        (payable.parse::<f64>().expect("an amount") >= 0.000_005).then_some(())
+        payable.parse::<f64>().expect("an amount") >= 0.000_005
     };
-    until("the provider has earnings", has_earned).await;
+    until_true("the provider has earnings", has_earned).await;
 }
 
 struct Team {

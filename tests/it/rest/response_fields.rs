@@ -1,6 +1,6 @@
 //! Response fields of plans, shards, attempts and cluster members.
 
-use forge_tests::{Job, LocalCluster, PROJECT, null_job, until};
+use forge_tests::{Job, LocalCluster, PROJECT, null_job, until, until_true};
 use serde_json::{Value, json};
 
 #[tokio::test]
@@ -73,7 +73,7 @@ async fn completed_shard_retains_its_attempts() {
     .await;
     assert_eq!((queued["state"].as_str(), &queued["attempts"]), (Some("queued"), &json!([])));
     let lost = cluster.start_agents(1, 1).await.remove(0);
-    until("the job makes progress", async || (job.completed(&client).await > 0).then_some(())).await;
+    until_true("the job makes progress", async || job.completed(&client).await > 0).await;
     cluster.kill_agent(&lost).await;
     let replacement = cluster.start_agents(1, 2).await.remove(0);
     job.result(&client).await;

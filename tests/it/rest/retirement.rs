@@ -1,6 +1,6 @@
 //! Jobs that have retired to disk look exactly as they did in memory.
 
-use forge_tests::{Client, Job, LocalCluster, PROJECT, call_option_job, null_job, until};
+use forge_tests::{Client, Job, LocalCluster, PROJECT, call_option_job, null_job, until_true};
 use reqwest::Method;
 use serde_json::{Value, json};
 use std::path::Path;
@@ -12,9 +12,9 @@ pub async fn retire_at_once(client: &Client) {
 }
 
 pub async fn wait_until_retired(client: &Client, count: usize) {
-    until("the jobs have retired", async || {
+    until_true("the jobs have retired", async || {
         let events = client.get("/v1/events?type=job.retired").await.is(200).json();
-        events["data"].as_array().is_some_and(|events| events.len() == count).then_some(())
+        events["data"].as_array().is_some_and(|events| events.len() == count)
     })
     .await;
 }
@@ -50,8 +50,8 @@ async fn retired_jobs_read_the_same_on_every_node_and_after_a_restart() {
     let open = Job::submit(&client, waiting.clone()).await;
     let cancelled = Job::submit(&client, waiting).await;
     client.post(&format!("/v1/jobs/{}/cancel", cancelled.id), json!({})).await.is(200);
-    until("the unfinished job is queued", async || {
-        (client.get(&format!("/v1/jobs/{}", open.id)).await.text("state") == "queued").then_some(())
+    until_true("the unfinished job is queued", async || {
+        client.get(&format!("/v1/jobs/{}", open.id)).await.text("state") == "queued"
     })
     .await;
 

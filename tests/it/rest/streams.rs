@@ -1,6 +1,6 @@
 //! Event streams are gapless and resumable, and close when their job finishes.
 
-use forge_tests::{Client, EventStream, Frame, Job, LocalCluster, is_full, null_job, until};
+use forge_tests::{Client, EventStream, Frame, Job, LocalCluster, is_full, null_job, until, until_true};
 use futures::future::join_all;
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -121,8 +121,8 @@ async fn streams_deliver_every_event_once_across_failovers() {
             readers.iter_mut().enumerate().map(|(at, reader)| reader.read(&nodes[(at + round) % 3], |_| false));
         let work = async {
             let job = Job::submit(&cluster.client_of(&leader), null_job(300, 5_000)).await;
-            let half = async || (job.completed(&cluster.client_of(&leader)).await > 150).then_some(());
-            until("half of the job is done", half).await;
+            let half = async || job.completed(&cluster.client_of(&leader)).await > 150;
+            until_true("half of the job is done", half).await;
             cluster.kill_node(&leader).await;
             cluster.leader().await;
             job.finished(&cluster.client()).await;

@@ -2,7 +2,7 @@
 
 use forge_api::task_log::{LogChunk, LogSource};
 use forge_event::Digest;
-use forge_tests::{Client, Job, LocalCluster, ManualAgent, PROJECT, put_blob, until};
+use forge_tests::{Client, Job, LocalCluster, ManualAgent, PROJECT, put_blob, until, until_true};
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -19,12 +19,12 @@ async fn chunk(client: &Client, job: &Job, query: &str) -> LogChunk {
 async fn follow(client: &Client, job: &Job) -> Vec<u8> {
     let mut seen = Vec::new();
     let mut query = String::new();
-    until("the log is complete", async || {
+    until_true("the log is complete", async || {
         let chunk = chunk(client, job, &query).await;
         seen.resize(seen.len() + chunk.omitted_bytes as usize, b'?');
         seen.extend(chunk.bytes().expect("valid data"));
         query = chunk.next_query();
-        chunk.complete.then_some(())
+        chunk.complete
     })
     .await;
     seen
@@ -51,7 +51,7 @@ async fn running_task_is_read_through_every_node_but_only_by_its_project() {
     client.get(&path("1/log")).await.is(404);
     client.get(&path("0/log?stream=stdin")).await.is(400);
     assert!(client.post(&format!("/v1/jobs/{}/cancel", job.id), json!({})).await.status < 300);
-    until("the log of the cancelled task ends", async || chunk(&client, &job, "").await.complete.then_some(())).await;
+    until_true("the log of the cancelled task ends", async || chunk(&client, &job, "").await.complete).await;
 }
 
 #[tokio::test]

@@ -1,7 +1,7 @@
 //! What tasks use while they run and in the end, and raising their time limit.
 
 use forge_api::live::LiveUsage;
-use forge_tests::{Client, Job, LocalCluster, until};
+use forge_tests::{Client, Job, LocalCluster, until, until_true};
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -53,7 +53,7 @@ async fn resumed_task_runs_up_to_its_raised_limit_and_counts_all_of_its_time() {
     cluster.start_command_agents(1, 1).await;
     let client = cluster.client();
     let job = Job::submit(&client, shell("[ -e state ] && exec sleep 600; sleep 2; touch state; exit 85", "11s")).await;
-    until("the task has resumed", async || (task(&client, &job).await["attempt"] == 2).then_some(())).await;
+    until_true("the task has resumed", async || task(&client, &job).await["attempt"] == 2).await;
     let live = live(&client, &job, |_| true).await;
     assert_eq!((live.elapsed_ms + live.time_left_ms, live.remaining_ms), (11_000, None));
 

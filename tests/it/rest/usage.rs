@@ -1,7 +1,7 @@
 //! What a project's members see of its machines and of each other's usage.
 
 use forge_event::Digest;
-use forge_tests::{Client, Job, LocalCluster, PROJECT, null_job, put_blob, until};
+use forge_tests::{Client, Job, LocalCluster, PROJECT, null_job, put_blob, until, until_true};
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -71,7 +71,7 @@ async fn usage_names_colleagues_and_puts_the_callers_waiting_jobs_first() {
     let stranger = member(&admin, &other, "mallory").await;
     Job::submit(&stranger, null_job(1, 600_000_000)).await;
     Job::submit(&anna, command("sleep 600", 2)).await;
-    until("both jobs run", async || (usage(&ben).await["free"]["cpus"] == 1).then_some(())).await;
+    until_true("both jobs run", async || usage(&ben).await["free"]["cpus"] == 1).await;
     for client in [&anna, &ben, &ben] {
         Job::submit(client, command("true", 3)).await;
     }
@@ -101,7 +101,7 @@ async fn deleting_a_job_frees_its_owners_storage_and_keeps_their_cpu_time() {
     assert!(before["storage_bytes"].as_u64() > Some(0) && before["cpu_ms"].as_f64() > Some(0.0), "{before}");
 
     let path = format!("/v1/jobs/{}", job["id"].as_str().expect("an ID"));
-    until("the job is deleted", async || (ben.delete(&path).await.status == 204).then_some(())).await;
+    until_true("the job is deleted", async || ben.delete(&path).await.status == 204).await;
     let after = own_row(&ben).await;
     assert_eq!(json!([after["storage_bytes"], after["cpu_ms"]]), json!([0, before["cpu_ms"]]));
     let hers = own_row(&anna).await;

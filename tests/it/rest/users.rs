@@ -1,7 +1,7 @@
 //! Joining and leaving, and what belongs to a user.
 
 use forge_event::Digest;
-use forge_tests::{Client, EventStream, Job, LocalCluster, PROJECT, Response, null_job, put_blob, until};
+use forge_tests::{Client, EventStream, Job, LocalCluster, PROJECT, Response, null_job, put_blob, until, until_true};
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -41,8 +41,8 @@ async fn invitation_admits_one_of_many_until_it_expires_or_is_replaced() {
     invited.get("/v1/jobs").await.is(401);
 
     let short = operator.post("/v1/invitations", json!({"name": "late", "ttl": "1s"})).await.is(201).text("key");
-    let has_expired = async || (operator.get("/v1/users/late").await.text("state") == "inactive").then_some(());
-    until("the invitation has expired", has_expired).await;
+    let has_expired = async || operator.get("/v1/users/late").await.text("state") == "inactive";
+    until_true("the invitation has expired", has_expired).await;
     accept(&operator.with_key(&short), "late").await.is(401);
 }
 
@@ -146,9 +146,9 @@ async fn backlog_holds_up_only_the_submissions_of_its_owner() {
     job["spec"]["shards"] = json!(10_000);
     let is_refused = async || {
         let responses = futures::future::join_all([(); 10].map(|()| ben.post("/v1/jobs", job.clone()))).await;
-        responses.iter().any(|one| one.status == 429 && one.text("detail").contains("unfinished jobs")).then_some(())
+        responses.iter().any(|one| one.status == 429 && one.text("detail").contains("unfinished jobs"))
     };
-    until("the project has too many jobs", is_refused).await;
+    until_true("the project has too many jobs", is_refused).await;
     cluster.client().post("/v1/jobs", job).await.is(201);
 }
 
