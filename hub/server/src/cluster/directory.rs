@@ -57,7 +57,7 @@ impl NodeDirectory {
     }
 
     fn find<R>(&self, node: NodeId, known: impl Fn(&Node) -> R, from_seed: impl Fn(&SeedNode) -> R) -> Option<R> {
-        let state = self.committed.read(|w| w.cluster.node(node).map(|n| (n.removed, known(n))));
+        let state = self.committed.read(|world| world.cluster.node(node).map(|n| (n.removed, known(n))));
         match state {
             Some((is_removed, _)) if is_removed && !self.is_raft_member(node) => None,
             Some((_, response)) => Some(response),
@@ -81,8 +81,8 @@ impl Directory for NodeDirectory {
     }
 
     fn node_of(&self, public_key: &[u8; 32]) -> Option<NodeId> {
-        let state = self.committed.read(|w| {
-            let (id, node) = w.cluster.nodes().find(|(_, node)| node.public_key == *public_key)?;
+        let state = self.committed.read(|world| {
+            let (id, node) = world.cluster.nodes().find(|(_, node)| node.public_key == *public_key)?;
             Some((id, node.removed))
         });
         if let Some((node, is_removed)) = state

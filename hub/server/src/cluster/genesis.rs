@@ -37,7 +37,7 @@ pub async fn found(
     clock: &Clock,
     adapters: &dyn Adapters,
 ) -> Result<(), FoundError> {
-    if committed.read(|w| w.head.batches) > 0 {
+    if committed.read(|world| world.head.batches) > 0 {
         return Err(FoundError::NotEmpty);
     }
     log.bootstrap(genesis.addresses.peers.clone()).await?;

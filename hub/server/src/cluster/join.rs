@@ -65,15 +65,15 @@ pub struct JoinSecrets {
 /// [`JoinError`].
 pub async fn request(mut link: Link, request: JoinRequest) -> Result<JoinResponse, JoinError> {
     let broken = |e: &dyn std::fmt::Display| JoinError::Link(e.to_string());
-    let frame = postcard::to_stdvec(&request).map_err(|e| broken(&e))?;
+    let frame = postcard::to_stdvec(&request).map_err(|error| broken(&error))?;
     let exchange = async {
-        link.send(Bytes::from(frame)).await.map_err(|e| broken(&e))?;
+        link.send(Bytes::from(frame)).await.map_err(|error| broken(&error))?;
         link.recv().await.map_err(|e| broken(&e))?.ok_or_else(|| broken(&"connection closed before a response arrived"))
     };
     let frame = tokio::time::timeout(JOIN_TIMEOUT, exchange)
         .await
         .map_err(|_| broken(&"timed out waiting for a response"))??;
-    postcard::from_bytes::<Result<JoinResponse, JoinError>>(&frame).map_err(|e| broken(&e))?
+    postcard::from_bytes::<Result<JoinResponse, JoinError>>(&frame).map_err(|error| broken(&error))?
 }
 
 /// Handles a link from a non-member: either a join request or a removal check.
@@ -107,8 +107,8 @@ async fn admit(
         _ => JoinError::NoLeader,
     })?;
     hub.wait_applied(committed.index, JOIN_TIMEOUT).await;
-    let (node, members) = hub.read(|w| {
-        let members = SeedNode::all(w);
+    let (node, members) = hub.read(|world| {
+        let members = SeedNode::all(world);
         let node = members.iter().find(|m| m.public_key == public_key).map(|m| m.node);
         (node, members)
     });

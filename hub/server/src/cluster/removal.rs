@@ -26,12 +26,12 @@ pub async fn wait(peers: &Peers, seeds: &[SeedNode]) {
     let hub = &peers.hub;
     loop {
         let node = hub.node();
-        let removed = hub.read(|w| w.cluster.node(node).is_some_and(|n| n.removed));
+        let removed = hub.read(|world| world.cluster.node(node).is_some_and(|n| n.removed));
         let is_needed = hub.log().status().members.iter().any(|m| m.node == node);
         if removed && !is_needed {
             return;
         }
-        let others: Vec<NodeId> = hub.read(|w| w.cluster.members().map(|(id, _)| id).collect());
+        let others: Vec<NodeId> = hub.read(|world| world.cluster.members().map(|(id, _)| id).collect());
         let silent = others.into_iter().filter(|id| *id != node && (removed || peers.statuses().of(*id).is_none()));
         let silent: Vec<NodeId> = silent.collect();
         if is_confirmed_by_any(peers, silent).await || is_removed_before_sync(peers, seeds).await {
@@ -44,7 +44,7 @@ pub async fn wait(peers: &Peers, seeds: &[SeedNode]) {
 /// Returns whether this node was removed before it received the log. Such a node knows no members, so it asks `seeds`.
 pub async fn is_removed_before_sync(peers: &Peers, seeds: &[SeedNode]) -> bool {
     let node = peers.hub.node();
-    if peers.hub.read(|w| w.cluster.node(node).is_some()) {
+    if peers.hub.read(|world| world.cluster.node(node).is_some()) {
         return false;
     }
     let others: Vec<NodeId> = seeds.iter().map(|seed| seed.node).filter(|id| *id != node).collect();
@@ -66,10 +66,12 @@ async fn ask_if_removed(peers: &Peers, other: NodeId) -> io::Result<bool> {
 pub async fn response(hub: &Hub, key: [u8; 32], mut link: Link) {
     // A recovery can lose the event that admitted a node. After a recovery, a key that is not in the log therefore
     // counts as removed, once this node has caught up and still does not know it.
-    let is_unknown =
-        || hub.read(|w| w.cluster.incarnation().0 > 0 && w.cluster.nodes().all(|(_, n)| n.public_key != key));
+    let is_unknown = || {
+        hub.read(|world| world.cluster.incarnation().0 > 0 && world.cluster.nodes().all(|(_, n)| n.public_key != key))
+    };
     let is_forgotten = is_unknown() && hub.barrier_for_unknown_key().await.is_ok() && is_unknown();
-    let removed = hub.read(|w| w.cluster.nodes().find(|(_, n)| n.public_key == key && n.removed).map(|(id, _)| id));
+    let removed =
+        hub.read(|world| world.cluster.nodes().find(|(_, n)| n.public_key == key && n.removed).map(|(id, _)| id));
     // Confirm a removal only once the node has left the Raft group. Until then it must keep running, because the
     // cluster may still need its vote or its files.
     let gone = removed.is_some_and(|node| hub.log().status().members.iter().all(|m| m.node != node));

@@ -59,7 +59,7 @@ pub async fn decline_leadership(log: &dyn Log) -> Infallible {
 async fn maintain(peers: &Peers, metrics: &Metrics, snapshot_entries: u64) {
     let hub = &peers.hub;
     // The metrics count events from the current head onwards, which leaves out those that were replayed at startup.
-    let mut counted = hub.read(|w| w.head);
+    let mut counted = hub.read(|world| world.head);
     let mut silent = BTreeMap::new();
     let mut stalled = BTreeSet::new();
     loop {
@@ -80,7 +80,7 @@ async fn maintain(peers: &Peers, metrics: &Metrics, snapshot_entries: u64) {
 }
 
 fn update_metrics(hub: &Hub, metrics: &Metrics, counted: &mut Head) {
-    let (head, incarnation) = hub.read(|w| (w.head, w.cluster.incarnation()));
+    let (head, incarnation) = hub.read(|world| (world.head, world.cluster.incarnation()));
     metrics.batches.inc_by(head.batches - counted.batches);
     metrics.events.inc_by(events_between(counted.events, head.events, incarnation));
     *counted = head;
@@ -97,7 +97,7 @@ async fn update_members(peers: &Peers, status: &Status) {
     let hub = &peers.hub;
     let log: &Arc<dyn Log> = hub.log();
     let wanted: BTreeMap<NodeId, String> =
-        hub.read(|w| w.cluster.members().map(|(id, n)| (id, n.addresses.peers.clone())).collect());
+        hub.read(|world| world.cluster.members().map(|(id, n)| (id, n.addresses.peers.clone())).collect());
     let members: BTreeSet<NodeId> = wanted.keys().copied().collect();
     if !members.contains(&status.node)
         && let Some(next) = voters::successor(status, |node| members.contains(&node))
@@ -202,7 +202,7 @@ fn is_lost(member: &PeerStatus, status: &Status) -> bool {
 async fn report_lost_nodes(hub: &Hub, status: &Status) {
     for member in status.members.iter().filter(|m| is_lost(m, status)) {
         let node = member.node;
-        let holds_sessions = hub.read(|w| w.agents.connected_to(node).next().is_some());
+        let holds_sessions = hub.read(|world| world.agents.connected_to(node).next().is_some());
         if holds_sessions {
             let fact = NodeLost { node, term: status.role.term };
             if let Err(error) = hub.command_as_leader(Command::Fact(fact.into())).await {
@@ -218,7 +218,7 @@ async fn report_segments(hub: &Hub, status: &Status) {
         return;
     }
     let node = hub.node();
-    let Some(upto) = hub.read(|w| w.cluster.node(node).filter(|n| !n.removed).map(|n| n.archived_upto)) else {
+    let Some(upto) = hub.read(|world| world.cluster.node(node).filter(|n| !n.removed).map(|n| n.archived_upto)) else {
         return;
     };
     if let Some(segment) = hub.log().segments(upto).first() {
@@ -237,7 +237,7 @@ async fn snapshot_and_purge(hub: &Hub, status: &Status, snapshot_entries: u64) {
         debug!(%error, "failed to take snapshot");
     }
     let voters: Vec<NodeId> = status.members.iter().filter(|m| m.voter).map(|m| m.node).collect();
-    let archived = hub.read(|w| w.cluster.archived_by_majority(&voters));
+    let archived = hub.read(|world| world.cluster.archived_by_majority(&voters));
     if let Err(error) = hub.log().purge(archived).await {
         debug!(%error, "failed to purge log");
     }

@@ -149,7 +149,7 @@ impl JobCache {
         // A retry may resume from a checkpoint, using a plan that covers only the rest of the shard.
         if lease.attempt > 1
             && let Some(rest) =
-                hub.read(|w| w.remaining_part(lease.job, lease.shard, hub.adapters()).map(|part| part.plan))
+                hub.read(|world| world.remaining_part(lease.job, lease.shard, hub.adapters()).map(|part| part.plan))
         {
             return Some((job, Cow::Owned(rest), 0));
         }
@@ -199,8 +199,9 @@ fn blob_access(
     let scheme = if ca.is_some() { "https" } else { "http" };
     let project = job.submitted.project;
     let own = hub.node();
-    let mut nodes: Vec<_> =
-        hub.read(|w| w.cluster.members().map(|(id, n)| (id, format!("{scheme}://{}", n.addresses.rest))).collect());
+    let mut nodes: Vec<_> = hub.read(|world| {
+        world.cluster.members().map(|(id, n)| (id, format!("{scheme}://{}", n.addresses.rest))).collect()
+    });
     nodes.sort_by_key(|(id, _)| *id != own);
     let grant = |operation, bytes| Grant { operation, project, bytes, range: None, holder, node: own };
     let uploads = job.adapter.shard_uploads(&job.spec, plan, shard);
@@ -212,7 +213,7 @@ fn blob_access(
     let mut read = Vec::new();
     for &digest in wanted.iter().chain(inputs) {
         if !job.has_tasks {
-            let bytes = hub.read(|w| w.tenants.blobs().get(project, &digest).map_or(0, |blob| blob.bytes));
+            let bytes = hub.read(|world| world.tenants.blobs().get(project, &digest).map_or(0, |blob| blob.bytes));
             read.push(BlobGrant { digest, bytes, query: blobs.sign(&grant(Operation::Get, bytes), &digest) });
         } else if let Ok(Some(bytes)) = Owner::TasksOf(project, lease.job).bytes_of(hub, &digest)
             && bytes <= LISTED_BYTES_MAX

@@ -88,10 +88,10 @@ async fn read_request(connection: &Connection) -> Option<(Request, quinn::SendSt
 async fn replace_key(hub: &Hub, agent: AgentId, public_key: [u8; 32], signature: [[u8; 32]; 2]) -> HubToAgent {
     let message = signing::key_message(agent, &public_key);
     let signer = || {
-        let key = hub.read(|w| w.agents.get(agent).map(|known| known.public_key))?;
+        let key = hub.read(|world| world.agents.get(agent).map(|known| known.public_key))?;
         if forge_network::verify(&key, &message, &signature) { Some(key) } else { None }
     };
-    let is_known = || hub.read(|w| super::agent_of(w, &public_key)) == Some(agent);
+    let is_known = || hub.read(|world| super::agent_of(world, &public_key)) == Some(agent);
     if !is_known() && signer().is_none() && hub.barrier_for_unknown_key().await.is_err() {
         return HubToAgent::EnrolRejected(EnrolRejection::Unavailable);
     }
@@ -118,7 +118,9 @@ async fn replace_key(hub: &Hub, agent: AgentId, public_key: [u8; 32], signature:
 async fn enrol(hub: &Hub, secret: &Secret, public_key: [u8; 32]) -> HubToAgent {
     let token = agent_token_digest(secret);
     let is_known = || {
-        hub.read(|w| w.agents.enrolments().with_token(&token).is_some() || super::agent_of(w, &public_key).is_some())
+        hub.read(|world| {
+            world.agents.enrolments().with_token(&token).is_some() || super::agent_of(world, &public_key).is_some()
+        })
     };
     // Reject unknown tokens here, so that they never reach the sequencer.
     if !is_known() {
@@ -134,7 +136,7 @@ async fn enrol(hub: &Hub, secret: &Secret, public_key: [u8; 32]) -> HubToAgent {
             let Ok(index) = hub.barrier().await else { return HubToAgent::EnrolRejected(EnrolRejection::Unavailable) };
             // An agent that missed the response retries with the same key and gets the same response, even if the token
             // is no longer valid.
-            match hub.read(|w| super::agent_of(w, &public_key)) {
+            match hub.read(|world| super::agent_of(world, &public_key)) {
                 Some(agent) => enrolled(hub, agent, index).await,
                 None => return HubToAgent::EnrolRejected(enrol_rejection(&rejection)),
             }
@@ -158,14 +160,14 @@ fn enrol_rejection(rejection: &Rejection) -> EnrolRejection {
 
 async fn enrolled_before(hub: &Hub, public_key: &[u8; 32]) -> Option<Enrolled> {
     let index = hub.barrier().await.ok()?;
-    let agent = hub.read(|w| super::agent_of(w, public_key))?;
+    let agent = hub.read(|world| super::agent_of(world, public_key))?;
     enrolled(hub, agent, index).await
 }
 
 async fn enrolled(hub: &Hub, agent: AgentId, index: forge_event::EventIndex) -> Option<Enrolled> {
     hub.wait_applied(index, EXCHANGE_TIMEOUT).await;
-    hub.read(|w| {
-        let provider = w.agents.get(agent)?.provider;
-        Some(Enrolled { agent, provider, cluster: w.genesis, hubs: super::hubs(w) })
+    hub.read(|world| {
+        let provider = world.agents.get(agent)?.provider;
+        Some(Enrolled { agent, provider, cluster: world.genesis, hubs: super::hubs(world) })
     })
 }

@@ -174,7 +174,7 @@ fn capabilities(mut reported: Capabilities) -> Capabilities {
 
 /// Looks up the agent with this key. This node may be lagging, so it catches up before reporting the key as unknown.
 pub(super) async fn agent_of_key(hub: &Hub, key: &[u8; 32]) -> Result<AgentId, CloseCode> {
-    let lookup = || hub.read(|w| super::agent_of(w, key));
+    let lookup = || hub.read(|world| super::agent_of(world, key));
     if let Some(agent) = lookup() {
         return Ok(agent);
     }

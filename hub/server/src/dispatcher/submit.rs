@@ -25,7 +25,7 @@ pub async fn submit(hub: Hub, agent: AgentId, epoch: Epoch, after: u64, submissi
         Submission::SignResults(forge_protocol::Signature { upto, head, signature }) => {
             let signed = ResultsSigned { agent, upto, head, signature };
             let reply = simple(&hub, fact(signed.into())).await;
-            let is_signed = || hub.read(|w| w.aggregation.chains()[agent].signed >= upto);
+            let is_signed = || hub.read(|world| world.aggregation.chains()[agent].signed >= upto);
             // The leader rejects a repeated signature. If the state already has this one, an earlier submission was
             // committed and only its response was lost, so report success.
             if reply == LeaderReply::Rejected && is_signed() { LeaderReply::Committed } else { reply }

@@ -222,7 +222,7 @@ impl Hub {
         match outcome {
             Ok(()) => {
                 self.0.leader_health.confirm(started.elapsed());
-                Ok(self.read(|w| EventIndex(w.head.events)))
+                Ok(self.read(|world| EventIndex(world.head.events)))
             }
             Err(NotReady::NoLeader | NotReady::Deadline | NotReady::Stopped | NotReady::Storage { .. }) => {
                 Err(CommandError::NoLeader)
@@ -289,7 +289,7 @@ impl Hub {
 
     /// Returns the cluster id, which is the digest of the genesis batch.
     pub fn cluster(&self) -> Digest {
-        self.read(|w| w.genesis)
+        self.read(|world| world.genesis)
     }
 
     /// Returns the node that this node believes to be the leader, if any.

@@ -36,7 +36,7 @@ pub fn presented_key(headers: &HeaderMap) -> Result<key::ApiKey, ApiError> {
     if !scheme.eq_ignore_ascii_case("bearer") {
         return Err(missing().into());
     }
-    key::parse(token.trim()).map_err(|e| Problem::new(Code::Unauthenticated, e).into())
+    key::parse(token.trim()).map_err(|error| Problem::new(Code::Unauthenticated, error).into())
 }
 
 /// Builds the 401 problem. A wrong secret and an unknown id get the same message, which prevents key enumeration.

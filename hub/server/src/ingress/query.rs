@@ -72,7 +72,7 @@ pub fn read(uri: &Uri, operation: Option<&Operation>) -> Result<Vec<(String, Str
         return Err(Problem::bad_parameter("query", detail).into());
     }
     let pairs = Query::<Vec<(String, String)>>::try_from_uri(uri);
-    let Query(pairs) = pairs.map_err(|e| Problem::bad_parameter("query", e.body_text()))?;
+    let Query(pairs) = pairs.map_err(|error| Problem::bad_parameter("query", error.body_text()))?;
     let mut seen = HashSet::new();
     if let Some((name, _)) = pairs.iter().find(|(name, _)| !seen.insert(name)) {
         return Err(Problem::bad_parameter(name, "specified more than once").into());

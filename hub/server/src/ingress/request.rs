@@ -199,7 +199,7 @@ impl ApiRequest {
         name: &str,
         parse: impl FnOnce(&str) -> Result<T, E>,
     ) -> Result<Option<T>, ApiError> {
-        self.parameter(name).map(parse).transpose().map_err(|e| Problem::bad_parameter(name, e).into())
+        self.parameter(name).map(parse).transpose().map_err(|error| Problem::bad_parameter(name, error).into())
     }
 
     /// Returns the key's scopes and its user's role, which together decide its permissions.
@@ -363,7 +363,7 @@ impl ApiRequest {
     /// Revalidates the key after catching up or waiting, since it may have been revoked through another node.
     pub fn recheck_key(&self) -> Result<(), ApiError> {
         let now = self.hub().clock().now();
-        let live = self.hub().read(|w| w.tenants.key(self.key).is_some_and(|k| k.is_live(now.max(w.at))));
+        let live = self.hub().read(|world| world.tenants.key(self.key).is_some_and(|k| k.is_live(now.max(world.at))));
         if live { Ok(()) } else { Err(unauthenticated(Some(self.key)).into()) }
     }
 
@@ -428,7 +428,7 @@ impl ApiRequest {
 
     fn idempotency(&self) -> Result<Option<Digest>, Problem> {
         let digest = self.headers.get("idempotency-key").map(|key| fingerprint::idempotency(key.as_bytes()));
-        let digest = digest.transpose().map_err(|e| Problem::bad_parameter("Idempotency-Key", e))?;
+        let digest = digest.transpose().map_err(|error| Problem::bad_parameter("Idempotency-Key", error))?;
         // Scope the Idempotency-Key to the user, so that two users who pick the same one do not collide.
         let user = self.user.unwrap_or_default().0.to_le_bytes();
         Ok(digest.map(|digest| Digest::of(&[&digest.0[..], &user].concat())))
@@ -458,8 +458,11 @@ impl ApiRequest {
     pub fn earlier_commit(&self, body: &Value) -> Result<Option<EventIndex>, ApiError> {
         let origin = self.origin(body)?;
         let Some(idempotency) = origin.idempotency else { return Ok(None) };
-        let first = self.hub().read(|w| {
-            w.tenants.prior_request(w.tenants.idempotency_scope(origin.key), idempotency, w.elapsed()).copied()
+        let first = self.hub().read(|world| {
+            world
+                .tenants
+                .prior_request(world.tenants.idempotency_scope(origin.key), idempotency, world.elapsed())
+                .copied()
         });
         match first {
             Some(first) if first.request != origin.request => {

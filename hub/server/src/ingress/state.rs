@@ -77,7 +77,8 @@ impl Services {
     /// Returns the REST URLs of all nodes.
     pub fn node_urls(&self) -> Vec<String> {
         let scheme = if self.serves_tls { "https" } else { "http" };
-        self.hub.read(|w| w.cluster.members().map(|(_, n)| format!("{scheme}://{}", n.addresses.rest)).collect())
+        self.hub
+            .read(|world| world.cluster.members().map(|(_, n)| format!("{scheme}://{}", n.addresses.rest)).collect())
     }
 }
 

@@ -48,7 +48,7 @@ impl View {
     /// Like [`View::present`], but also reports how stale the state may be.
     pub fn local(hub: &Hub) -> View {
         let leads = hub.leader() == Some(hub.node());
-        let age = hub.clock().now().since(hub.read(|w| w.at));
+        let age = hub.clock().now().since(hub.read(|world| world.at));
         View { age_ms: Some(if leads { 0 } else { age.0 }), ..View::present(hub) }
     }
 

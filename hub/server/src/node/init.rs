@@ -132,7 +132,7 @@ pub async fn found(dir: &Path, cluster_name: &str, settings: Settings) -> Result
     write_secret(&dir.join(ADMIN_KEY_FILE), format!("{admin_key}\n").as_bytes())?;
     file.save(dir)?;
     new_dir.keep();
-    let cluster = committed.read(|w| w.genesis);
+    let cluster = committed.read(|world| world.genesis);
     Ok(Founded { cluster, node: NodeId(1), admin_key, ca_pem: ca.certificate })
 }
 

@@ -80,14 +80,15 @@ pub(super) fn with_adapter<R>(
     job: JobId,
     call: impl FnOnce(&dyn Adapter, &JobProgress<'_>, &dyn Blobs) -> Result<R, EffectFailure>,
 ) -> Result<R, EffectFailure> {
-    let known = hub.read(|w| {
+    let known = hub.read(|world| {
         // A recall may have reopened a stage while the effect was queued. That ends the effect, so the leader rejects
         // the failure that is returned here.
-        let state = w.jobs.get(job).filter(|state| state.running.is_some_and(|running| running.effect == effect))?;
+        let state =
+            world.jobs.get(job).filter(|state| state.running.is_some_and(|running| running.effect == effect))?;
         let mut stages = Vec::new();
         if !state.has_tasks() {
             for (number, stage) in state.valid_stages() {
-                stages.push((stage.clone(), w.aggregation.accumulators().of_stage(job, number)));
+                stages.push((stage.clone(), world.aggregation.accumulators().of_stage(job, number)));
             }
         }
         Some((state.submitted.clone(), stages))

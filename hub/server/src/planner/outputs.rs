@@ -42,7 +42,7 @@ pub fn publish(hub: &Hub, id: JobId, kind: &str, document: Vec<u8>, blobs: &dyn 
 /// Returns the names that clients give to the document's files.
 fn file_names(hub: &Hub, id: JobId, document: &[u8]) -> Option<BTreeMap<Digest, String>> {
     let (submitted, inputs) =
-        hub.read(|w| w.jobs.get(id).map(|job| (job.submitted.clone(), bodies::input_files(job, w))))?;
+        hub.read(|world| world.jobs.get(id).map(|job| (job.submitted.clone(), bodies::input_files(job, world))))?;
     let spec: Value = serde_json::from_slice(&submitted.spec).ok()?;
     let report = (result_format(&submitted.kind)?.report)(document, &spec, &Metadata::new()).ok()?;
     Some(report.files.iter().map(|output| (output.file.digest, output_name(&report, output, &inputs))).collect())

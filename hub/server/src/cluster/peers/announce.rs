@@ -90,9 +90,9 @@ impl Peers {
         let own = self.hub.node();
         loop {
             let addresses = current.borrow().clone();
-            let (head, mut nodes) = self.hub.read(|w| {
-                let unknown = seeds.iter().copied().filter(|seed| w.cluster.node(*seed).is_none());
-                (w.head, w.cluster.members().map(|(id, _)| id).chain(unknown).collect::<BTreeSet<_>>())
+            let (head, mut nodes) = self.hub.read(|world| {
+                let unknown = seeds.iter().copied().filter(|seed| world.cluster.node(*seed).is_none());
+                (world.head, world.cluster.members().map(|(id, _)| id).chain(unknown).collect::<BTreeSet<_>>())
             });
             nodes.remove(&own);
             let announcement = Announcement { run: self.run, addresses: addresses.clone(), head };
@@ -114,7 +114,7 @@ impl Peers {
     pub async fn announce_shutdown(&self) {
         let own = self.hub.node();
         self.statuses.mark_stopped(own, self.run);
-        let nodes: Vec<NodeId> = self.hub.read(|w| w.cluster.members().map(|(id, _)| id).collect());
+        let nodes: Vec<NodeId> = self.hub.read(|world| world.cluster.members().map(|(id, _)| id).collect());
         // Nodes that have announced their own shutdown are skipped, except for the leader. It may be trying to hand
         // leadership to this node, and has to learn that it should choose another.
         let leader = self.hub.leader().filter(|leader| *leader != own);
@@ -131,7 +131,8 @@ impl Peers {
         // node.
         let probed = timeout(PROBE_TIMEOUT, request_node_info(&self.transport, hub.clock(), node)).await;
         if matches!(probed, Ok(Ok(reached)) if reached.info.run != run) {
-            let address = hub.read(|w| w.cluster.node(node).map(|n| n.addresses.rest.clone())).unwrap_or_default();
+            let address =
+                hub.read(|world| world.cluster.node(node).map(|n| n.addresses.rest.clone())).unwrap_or_default();
             warn!(%node, address, clone = addresses.rest, "refused a clone of a running node");
             return Verdict::Refused(Refusal::Cloned { node, address });
         }
@@ -160,7 +161,7 @@ impl Peers {
 /// log is no longer available, it is assumed to match.
 async fn has_batch(hub: &Hub, head: Head) -> Option<bool> {
     hub.barrier().await.ok()?;
-    let own = hub.read(|w| w.head);
+    let own = hub.read(|world| world.head);
     if head.events == 0 || head.events >= own.events {
         return Some(head.events == 0 || head == own);
     }
@@ -170,7 +171,7 @@ async fn has_batch(hub: &Hub, head: Head) -> Option<bool> {
 
 /// On the leader, records a node's addresses if they have changed. Returns whether the state now has them.
 async fn record_addresses(hub: &Hub, node: NodeId, addresses: &Addresses) -> bool {
-    if hub.read(|w| w.cluster.node(node).is_some_and(|known| known.addresses == *addresses)) {
+    if hub.read(|world| world.cluster.node(node).is_some_and(|known| known.addresses == *addresses)) {
         return true;
     }
     let fact = NodeMoved { node, addresses: addresses.clone() };

@@ -124,7 +124,7 @@ impl Peers {
     /// Asks the other nodes for their status now, and records each response as it arrives.
     pub async fn refresh(&self) {
         let Peers { hub, transport, statuses, .. } = self;
-        let mut nodes: BTreeSet<NodeId> = hub.read(|w| w.cluster.members().map(|(node, _)| node).collect());
+        let mut nodes: BTreeSet<NodeId> = hub.read(|world| world.cluster.members().map(|(node, _)| node).collect());
         nodes.extend(hub.log().status().members.iter().map(|member| member.node));
         nodes.remove(&hub.node());
         statuses.state().nodes.retain(|node, _| nodes.contains(node));

@@ -129,12 +129,12 @@ pub async fn enrol(request: ApiRequest, body: Body) -> ApiResult {
     let hub = request.hub();
     let (token, now) = new_agent_token(&request);
     let fact = requests::enrolment(&body, now, token.digest())?;
-    let committed = request.commit(&body, fact.clone()).await.map_err(|e| e.at_field("provider"))?;
+    let committed = request.commit(&body, fact.clone()).await.map_err(|error| error.at_field("provider"))?;
     let id = committed.index;
-    let known = hub.read(|w| w.agents.enrolments().get(id).map(|e| bodies::enrolment(id, e, w, now)));
+    let known = hub.read(|world| world.agents.enrolments().get(id).map(|e| bodies::enrolment(id, e, world, now)));
     // If this node has not applied the committed event yet, build the response from the fact instead of the state.
     let mut enrolment =
-        known.unwrap_or_else(|| hub.read(|w| bodies::enrolment(id, &EnrolmentRecord::new(fact), w, now)));
+        known.unwrap_or_else(|| hub.read(|world| bodies::enrolment(id, &EnrolmentRecord::new(fact), world, now)));
     enrolment.token = if committed.replayed { None } else { Some(token.encode()) };
     Ok(request.created(&committed, None, &enrolment))
 }
@@ -199,8 +199,9 @@ pub async fn undrain(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 
 /// Responds with the agent's state after a change.
 fn changed(request: &ApiRequest, agent: AgentId, replayed: bool) -> ApiResult {
-    let (index, body) =
-        request.hub().read(|w| (w.head.events, w.agents.get(agent).map(|a| bodies::agent(agent, a, w))));
+    let (index, body) = request
+        .hub()
+        .read(|world| (world.head.events, world.agents.get(agent).map(|a| bodies::agent(agent, a, world))));
     let body = body.ok_or_else(|| Problem::not_found(format!("agent {agent}")))?;
     let response = response::with_log_index(response::json(StatusCode::OK, &body), EventIndex(index));
     Ok(response::mark_replayed(response, replayed))

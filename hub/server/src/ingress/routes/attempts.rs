@@ -30,7 +30,7 @@ pub async fn read(request: &ApiRequest, view: &View, job: JobId, shards: Run) ->
     let _permit = rest.permit_long_read(Some(submitted.project), request.user).await;
     let mut batches = rest.history.read(EventIndex(from - 1), Search::default().and([IndexKey::Job(job)]));
     while let Some(read) = batches.next().await {
-        let batch = read.map_err(|e| history_problem(&e))?.batch;
+        let batch = read.map_err(|error| history_problem(&error))?.batch;
         if batch.first().0 > end {
             break;
         }

@@ -59,8 +59,10 @@ impl FromRequestParts<RestState> for BlobRequest {
         let grant = verify()?;
         // Every task transfers files, and a read barrier is slow if the nodes are far apart. In that case, skip it if
         // this node knows the lease and has a working leader. A background barrier still runs twice a second.
-        let is_known =
-            matches!(grant.holder, Holder::Agent { agent, lease } if hub.read(|w| w.has_blob_access(agent, lease)));
+        let is_known = match grant.holder {
+            Holder::Agent { agent, lease } => hub.read(|world| world.has_blob_access(agent, lease)),
+            Holder::Client { .. } => false,
+        };
         if !is_known || hub.quorum_delay().is_zero() || hub.working_leader().is_none() {
             hub.barrier().await?;
         }
@@ -91,9 +93,9 @@ impl BlobRequest {
     /// Returns whether the request is from an agent that has lost access. Transfers check this for every chunk.
     pub fn lease_has_ended(&self) -> bool {
         self.lease().is_some_and(|(agent, lease)| {
-            self.hub.read(|w| match self.method {
-                Method::PUT => w.upload_grant(agent, lease).is_none(),
-                _ => !w.has_blob_access(agent, lease),
+            self.hub.read(|world| match self.method {
+                Method::PUT => world.upload_grant(agent, lease).is_none(),
+                _ => !world.has_blob_access(agent, lease),
             })
         })
     }

@@ -202,8 +202,8 @@ impl Upload {
         };
         drop(slot);
         let Upload { request, expected, .. } = &self;
-        let is_known =
-            expected.is_none() && request.hub.read(|w| w.tenants.blobs().visible(request.project, &digest).is_some());
+        let is_known = expected.is_none()
+            && request.hub.read(|world| world.tenants.blobs().visible(request.project, &digest).is_some());
         request.blobs.record(request.origin, record_of(request, digest, bytes)).await.map_err(blob_error)?;
         Ok(stored(request, if is_known { StatusCode::OK } else { StatusCode::CREATED }, digest, bytes))
     }
@@ -312,7 +312,7 @@ fn byte_count(request: &BlobRequest, name: HeaderName) -> Result<Option<u64>, Ap
 
 /// Waits until the project is below its limit of concurrent uploads on this node.
 async fn wait_for_slot(rest: &RestState, request: &BlobRequest) -> Result<Slot, Problem> {
-    let slot_count = request.hub.read(|w| w.tenants.project(request.project).map_or(0, Project::uploads_max));
+    let slot_count = request.hub.read(|world| world.tenants.project(request.project).map_or(0, Project::uploads_max));
     let uploader = if request.lease().is_some() { Uploader::Task } else { Uploader::Client };
     rest.uploads.acquire(request.project, uploader, request.user(), slot_count).await
 }

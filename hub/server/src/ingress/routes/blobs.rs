@@ -99,9 +99,9 @@ pub async fn sign(request: ApiRequest, body: Body) -> ApiResult {
     let (digest, wanted, ttl) = blob::sign(&request.json_body(body).await?)?;
     let fresh = request.wait_for_consistency().await?;
     let hub = request.hub();
-    let (index, known) = hub.read(|w| {
-        let known = w.tenants.blobs().visible(project, &digest).map(|b| b.bytes);
-        (w.head.events, known)
+    let (index, known) = hub.read(|world| {
+        let known = world.tenants.blobs().visible(project, &digest).map(|b| b.bytes);
+        (world.head.events, known)
     });
     let (operation, bytes, range) = match (wanted, known) {
         (SignedOperation::Put { bytes }, _) => (Operation::Put, bytes, None),
@@ -144,7 +144,7 @@ fn base(request: &ApiRequest) -> String {
     }
     let scheme = if request.rest.serves_tls { "https" } else { "http" };
     let hub = request.hub();
-    let advertised = hub.read(|w| w.cluster.node(hub.node()).map(|n| n.addresses.rest.clone()));
+    let advertised = hub.read(|world| world.cluster.node(hub.node()).map(|n| n.addresses.rest.clone()));
     format!("{scheme}://{}", advertised.unwrap_or_default())
 }
 

@@ -203,7 +203,8 @@ pub async fn invite(request: ApiRequest, body: Body) -> ApiResult {
     let hub = request.hub();
     let (token, expires_at) = super::agents::new_token(hub, TokenKind::Node, ttl);
     let committed = request.commit(&body, NodeInvited { token_digest: token.digest(), expires_at }).await?;
-    let first = hub.read(|w| w.cluster.invites().find(|(_, i)| i.index == committed.index).map(|(_, i)| i.expires_at));
+    let first =
+        hub.read(|world| world.cluster.invites().find(|(_, i)| i.index == committed.index).map(|(_, i)| i.expires_at));
     let invite = NodeInvite {
         token: if committed.replayed { None } else { Some(token.encode()) },
         expires_at: first.unwrap_or(expires_at).to_string(),
@@ -221,7 +222,7 @@ pub async fn remove(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let missing = || Problem::not_found(format!("node {id}"));
     let node: NodeId = id.parse().map_err(|_| missing())?;
     request.wait_for_consistency().await?;
-    let removed = request.hub().read(|w| w.cluster.node(node).map(|n| n.removed)).ok_or_else(missing)?;
+    let removed = request.hub().read(|world| world.cluster.node(node).map(|n| n.removed)).ok_or_else(missing)?;
     let mut index = *request.hub().applied().borrow();
     if !removed {
         if request.parameter("force_i_understand") != Some("true") {
@@ -327,11 +328,11 @@ pub async fn transfer(request: ApiRequest, body: Body) -> ApiResult {
     let body = request.json_body(body).await?;
     let node = requests::transfer(&body)?;
     let hub = request.hub();
-    if !hub.read(|w| w.cluster.members().any(|(id, _)| id == node)) {
+    if !hub.read(|world| world.cluster.members().any(|(id, _)| id == node)) {
         return Err(ApiError::from(Problem::not_found(format!("node {node}"))).at_field("node"));
     }
     if hub.leader() != Some(node) {
-        request.rest.peers.transfer_leadership(node).await.map_err(|e| transfer_problem(node, e))?;
+        request.rest.peers.transfer_leadership(node).await.map_err(|error| transfer_problem(node, error))?;
         let mut role = hub.log().role();
         let leads = tokio::time::timeout_at(request.deadline, role.wait_for(|r| r.leader == Some(node))).await;
         if !matches!(leads, Ok(Ok(_))) {

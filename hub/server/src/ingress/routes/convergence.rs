@@ -91,7 +91,7 @@ impl Folded {
     async fn read(mut self, rest: &RestState, job: JobId, end: u64) -> Result<Folded, ApiError> {
         let mut batches = rest.history.read(EventIndex(job.0 - 1), Search::default().and([IndexKey::Job(job)]));
         while let Some(read) = batches.next().await {
-            let batch = read.map_err(|e| history_problem(&e))?.batch;
+            let batch = read.map_err(|error| history_problem(&error))?.batch;
             if batch.first().0 > end {
                 break;
             }

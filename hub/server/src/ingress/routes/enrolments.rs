@@ -46,7 +46,8 @@ pub async fn revoke(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let missing = || Problem::not_found(format!("enrolment token {id}"));
     let enrolment = EventIndex(id.parse().map_err(|_| missing())?);
     let committed = request.commit(&Value::Null, EnrolmentRevoked { enrolment }).await?;
-    let revoked =
-        request.hub().read(|w| Some(bodies::enrolment(enrolment, w.agents.enrolments().get(enrolment)?, w, w.at)));
+    let revoked = request
+        .hub()
+        .read(|world| Some(bodies::enrolment(enrolment, world.agents.enrolments().get(enrolment)?, world, world.at)));
     Ok(request.respond_committed(StatusCode::OK, &committed, &revoked.ok_or_else(missing)?))
 }

@@ -45,7 +45,7 @@ pub async fn all(request: ApiRequest) -> ApiResult {
     }
     let project = if is_auditor || provider.is_some() || job.is_some() { None } else { Some(request.project()?) };
     if !is_auditor && let Some(id) = job {
-        view.find(|w| request.job(w, &id.to_string()).map(drop))?;
+        view.find(|world| request.job(world, &id.to_string()).map(drop))?;
     }
     let types = types(&request)?;
     let start = EventIndex(job.map_or(0, |j| j.0.saturating_sub(1)));

@@ -231,7 +231,7 @@ pub async fn cancel(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
     let body = request.json_body_or_empty(body).await?;
     let reason = requests::reason(&body)?;
     let view = request.wait_for_consistency().await?.with_job(&id)?;
-    let read = |w: &World| request.job(w, &id).map(|(n, j)| (n, j.state, bodies::job_etag(n, j, w)));
+    let read = |world: &World| request.job(world, &id).map(|(n, j)| (n, j.state, bodies::job_etag(n, j, world)));
     let (job, state, etag) = view.find(read)?;
     let mut replayed = request.earlier_commit(&body)?.is_some();
     if !replayed {
@@ -247,7 +247,7 @@ pub async fn cancel(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
             Err(rejected) => return Err(rejected),
         }
         let wait = LongPoll { timeout: DurationMs(CANCEL_TIMEOUT.as_millis() as u64), since: None };
-        if !wait.until(&request, |w| w.jobs.has_ended(job)).await {
+        if !wait.until(&request, |world| world.jobs.has_ended(job)).await {
             return Err(Problem::new(
                 Code::OutcomeUnknown,
                 "cancellation was requested, but the job has not stopped yet",
@@ -259,8 +259,8 @@ pub async fn cancel(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
 }
 
 fn cancelled(view: &View, id: JobId) -> ApiResult {
-    let shown = |j: &JobRecord, w: &World| (w.head.events, j.state, j.ended, view.job(id, j, w));
-    let read = |w: &World| Ok(w.jobs.get(id).map(|j| shown(j, w)));
+    let shown = |j: &JobRecord, world: &World| (world.head.events, j.state, j.ended, view.job(id, j, world));
+    let read = |world: &World| Ok(world.jobs.get(id).map(|j| shown(j, world)));
     let Some((index, state, ended, job)) = view.find(read)? else {
         return Err(Problem::not_found(format!("job {id}")).into());
     };

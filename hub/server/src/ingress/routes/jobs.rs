@@ -30,7 +30,9 @@ pub async fn submit(request: ApiRequest, body: Body) -> ApiResult {
     // Check the project's limits before reading the body, so that excess submissions are rejected cheaply. Skip this if
     // there is an Idempotency-Key, because a retry must get the original response even at the limit.
     if !request.headers.contains_key("idempotency-key") {
-        request.hub().read(|w| forge_projections::rules::check_project_limits(w, project, request.user, 0, true))?;
+        request
+            .hub()
+            .read(|world| forge_projections::rules::check_project_limits(world, project, request.user, 0, true))?;
     }
     let body = request.json_body(body).await?;
     let wait = LongPoll::parse(&request)?;
@@ -52,9 +54,9 @@ pub async fn submit(request: ApiRequest, body: Body) -> ApiResult {
     let id = JobId::from_event(committed.index);
     let location = Some(format!("/v1/jobs/{id}"));
     let Some(wait) = wait else { return Ok(request.created(&committed, location, &submitted)) };
-    let in_time = wait.until(&request, |w| w.jobs.has_ended(id)).await;
+    let in_time = wait.until(&request, |world| world.jobs.has_ended(id)).await;
     let view = View::present(request.hub()).with_job(&id.to_string())?;
-    let body = view.find(|w| Ok(w.jobs.get(id).map(|j| view.job(id, j, w))))?.unwrap_or(submitted);
+    let body = view.find(|world| Ok(world.jobs.get(id).map(|j| view.job(id, j, world))))?.unwrap_or(submitted);
     let mut response = request.created(&committed, location, &after_wait(&body, in_time));
     response::set_header(response.headers_mut(), response::PREFERENCE_APPLIED, &wait.applied());
     Ok(response)
@@ -82,7 +84,7 @@ pub async fn submit_fact(
     let mut created_at = committed.at;
     if committed.replayed
         && let Some(first) =
-            View::present(request.hub()).with_job(&id.to_string())?.find(|w| Ok(w.jobs.get(id).cloned()))?
+            View::present(request.hub()).with_job(&id.to_string())?.find(|world| Ok(world.jobs.get(id).cloned()))?
     {
         created_at = first.created_at;
         // A retry may carry a different `traceparent` header. Use the original request's trace label, so that both get

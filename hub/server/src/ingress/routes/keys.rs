@@ -69,7 +69,7 @@ async fn issue(request: &ApiRequest, body: &Value, mut fact: KeyCreated) -> ApiR
     let owner = if fact.provider.is_some() { "provider" } else { "project" };
     let secret = request.hub().clock().random::<{ key::SECRET_BYTES }>();
     fact.digest = key::digest(&secret);
-    let committed = request.commit(body, fact.clone()).await.map_err(|e| e.at_field(owner))?;
+    let committed = request.commit(body, fact.clone()).await.map_err(|error| error.at_field(owner))?;
     let id = KeyId::from_event(committed.index);
     let created = NewKey {
         id: id.to_string(),

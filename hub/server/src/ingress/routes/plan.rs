@@ -51,7 +51,7 @@ pub async fn plan(request: ApiRequest, body: Body) -> ApiResult {
 /// # Errors
 /// 422 if the inputs are invalid.
 pub async fn planned(request: &ApiRequest, submission: &Submission) -> Result<FirstStage, ApiError> {
-    let cpus = request.hub().read(|w| w.cpus_for(&Demand::of_job(&submission.fact)));
+    let cpus = request.hub().read(|world| world.cpus_for(&Demand::of_job(&submission.fact)));
     with_adapter(request, submission, None, move |adapter, fact, blobs| {
         let hints = PlanHints { shard_cells: fact.shard_cells, cpus };
         adapter.plan(&JobProgress::new(&fact.spec), hints, blobs).map_err(|fault| in_spec(adapter, fault))
@@ -73,7 +73,7 @@ pub async fn check_inputs(request: &ApiRequest, submission: &Submission) -> Resu
     let adapter = request.hub().adapters().adapter(kind, *adapter_version);
     if !inputs.is_empty() {
         request.barrier().await?;
-        request.hub().read(|w| rules::check_inputs_exist(w, &submission.fact))?;
+        request.hub().read(|world| rules::check_inputs_exist(world, &submission.fact))?;
     } else if adapter.is_none_or(|adapter| adapter.policy(spec).tasks.is_none()) {
         // Nothing to check. A job with tasks goes on even without inputs, because its parameters are validated below.
         return Ok(Vec::new());

@@ -103,7 +103,7 @@ impl Replay {
     /// If history cannot be read.
     pub async fn for_each(mut self, mut each: impl FnMut(Vec<Exported>, &Head, &Head)) -> Result<(), ApiError> {
         while let Some(batch) = self.next_batch().await {
-            let batch = batch.map_err(|e| history_problem(&e))?;
+            let batch = batch.map_err(|error| history_problem(&error))?;
             let events = self.exporter.take();
             if !events.is_empty() {
                 each(events, &batch.expected, &self.world.head);

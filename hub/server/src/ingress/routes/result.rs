@@ -19,7 +19,7 @@ use forge_projections::jobs::{JobResult, JobState};
         (status = 304, description = "Not modified")), security(("key" = ["read-jobs"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let view = request.view().await?.with_job(&id)?;
-    let (index, JobResult { digest, bytes, document, .. }) = view.find(|w| result(w, &request, &id))?;
+    let (index, JobResult { digest, bytes, document, .. }) = view.find(|world| result(world, &request, &id))?;
     let body = match document {
         Some(inline) => Body::from(inline.to_vec()),
         None => Body::from_stream(request.rest.blobs.read(digest, None, bytes).await.map_err(blob_error)?),

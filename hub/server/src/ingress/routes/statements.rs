@@ -60,7 +60,7 @@ pub async fn statement(request: ApiRequest) -> ApiResult {
         (None, Some(provider)) => Account::ProviderPayable(provider),
         (None, None) => Account::ProjectAvailable(request.project()?),
     };
-    let now = |w: &World| (EventIndex(w.head.events), w.ledger.balance(account));
+    let now = |world: &World| (EventIndex(world.head.events), world.ledger.balance(account));
     let (head, mut balance) = view.read(now);
     let mut history = History::new(&request, &view, account, head);
     let mut closing = balance;

@@ -183,7 +183,7 @@ pub async fn page(
     }
     let mut batches = rest.history.read(after, filter.search());
     while let Some(batch) = batches.next().await {
-        let ReadBatch { batch, .. } = batch.map_err(|e| history_problem(&e))?;
+        let ReadBatch { batch, .. } = batch.map_err(|error| history_problem(&error))?;
         if batch.first() > end {
             break;
         }
@@ -226,7 +226,7 @@ pub async fn page_back(
             let mut next = from;
             let mut batches = rest.hub.log().read(EventIndex(from.0 + 1));
             while let Some(batch) = batches.next().await {
-                let ReadBatch { batch, .. } = batch.map_err(|e| history_problem(&e))?;
+                let ReadBatch { batch, .. } = batch.map_err(|error| history_problem(&error))?;
                 if batch.first() > upto {
                     break;
                 }
@@ -327,7 +327,9 @@ impl EventStream {
     fn catch_up(&mut self) {
         // Check in the state whether the caller's key has been revoked. Reading history skips segments that do not
         // match the filter, so the stream might never see the revocation event.
-        let read = |w: &World| (EventIndex(w.head.events), w.tenants.key(self.key).is_none_or(|k| k.revoked.is_some()));
+        let read = |world: &World| {
+            (EventIndex(world.head.events), world.tenants.key(self.key).is_none_or(|k| k.revoked.is_some()))
+        };
         let (end, revoked) = self.rest.hub.read(read);
         if revoked {
             self.bye();

@@ -239,7 +239,7 @@ impl BlobStore {
     /// The reason for denying access.
     pub fn verify_signed_query(&self, query: &str, method: &str, digest: &Digest) -> Result<Grant, &'static str> {
         let (grant, signature) = Grant::read(query).ok_or("the query string is not a valid signed URL")?;
-        let signer = self.hub.read(|w| w.cluster.node(grant.node).map(|n| (n.public_key, n.removed)));
+        let signer = self.hub.read(|world| world.cluster.node(grant.node).map(|n| (n.public_key, n.removed)));
         let is_leaving = || self.hub.log().status().members.iter().any(|member| member.node == grant.node);
         let key = match signer {
             Some((key, is_removed)) if !is_removed || is_leaving() => key,
@@ -254,15 +254,15 @@ impl BlobStore {
         // Deny access only on what this node knows. The signature is valid, so a key, agent or job that this node has
         // not seen must be too new for it, and is treated as live.
         let now = self.hub.clock().now();
-        self.hub.read(|w| match grant.holder {
+        self.hub.read(|world| match grant.holder {
             Holder::Client { expires, .. } if now > expires => Err("the URL has expired"),
             Holder::Client { key, .. } => {
-                let is_live = w.tenants.key(key).is_none_or(|key| key.is_live(now.max(w.at)));
+                let is_live = world.tenants.key(key).is_none_or(|key| key.is_live(now.max(world.at)));
                 if is_live { Ok(()) } else { Err("the URL's API key is no longer valid") }
             }
             Holder::Agent { agent, lease } => {
-                let is_over = w.jobs.has_ended(lease.job) && w.upload_grant(agent, lease).is_none();
-                if is_over || w.verification.trust().is_removed(agent) { Err(LEASE_ENDED) } else { Ok(()) }
+                let is_over = world.jobs.has_ended(lease.job) && world.upload_grant(agent, lease).is_none();
+                if is_over || world.verification.trust().is_removed(agent) { Err(LEASE_ENDED) } else { Ok(()) }
             }
         })?;
         Ok(grant)

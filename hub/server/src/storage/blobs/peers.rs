@@ -69,7 +69,7 @@ fn bad(what: &'static str) -> io::Error {
 }
 
 async fn send_message<T: Serialize>(link: &mut Link, message: &T) -> io::Result<()> {
-    let frame = postcard::to_stdvec(message).map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
+    let frame = postcard::to_stdvec(message).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
     timeout(FRAME_TIMEOUT, link.send(Bytes::from(frame))).await?
 }
 

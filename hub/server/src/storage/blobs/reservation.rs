@@ -69,7 +69,7 @@ impl BlobStore {
             // Parts always need quota. Otherwise each part of an existing blob could be as large as that blob for free.
             Writer::Upload(Partial { part: Some(_), .. }) => None,
             Writer::Upload(Partial { digest, .. }) => {
-                self.hub.read(|w| w.tenants.blobs().get(project, &digest).map(|blob| blob.bytes))
+                self.hub.read(|world| world.tenants.blobs().get(project, &digest).map(|blob| blob.bytes))
             }
         };
         let mut claims = self.claims();
@@ -135,13 +135,13 @@ impl Reservation {
         let new = UploadLimit { blobs: (!is_part).into(), bytes };
         let mut attempt = None;
         if let Writer::Upload(Partial { uploader: uploader @ Some((agent, lease)), digest, .. }) = self.writer {
-            let room = hub.read(|w| w.upload_allowance(agent, lease, &digest, hub.adapters()));
+            let room = hub.read(|world| world.upload_allowance(agent, lease, &digest, hub.adapters()));
             let room = room.ok_or(LimitError::LeaseEnded)?;
             let claimed = claims.claim(Account::Attempt(lease), self.write, new, room);
             let free_bytes = claimed.map_err(|denied| error(denied, LimitError::Attempt { lease, bytes, room }))?;
             attempt = Some((uploader, free_bytes));
         }
-        let room = hub.read(|w| w.tenants.blob_quota_left(project));
+        let room = hub.read(|world| world.tenants.blob_quota_left(project));
         let wanted = match self.recorded_bytes {
             Some(recorded) => UploadLimit { bytes: bytes.saturating_sub(recorded), blobs: 0 },
             None => new,

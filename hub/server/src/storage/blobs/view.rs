@@ -150,11 +150,11 @@ impl<'h> View<'h> {
         // this is such a blob, but stop once it is larger than all of the project's blobs together.
         let mut hasher = blob.discard();
         hasher.update(&part);
-        let used_bytes = self.store.hub.read(|w| w.tenants.blobs().usage(project).bytes);
+        let used_bytes = self.store.hub.read(|world| world.tenants.blobs().usage(project).bytes);
         while hasher.bytes() <= used_bytes {
             let Some(part) = parts.next() else {
                 let digest = hasher.finish().digest;
-                let is_known = self.store.hub.read(|w| w.tenants.blobs().get(project, &digest).is_some());
+                let is_known = self.store.hub.read(|world| world.tenants.blobs().get(project, &digest).is_some());
                 return if is_known { Ok((digest, self.fetch(&digest)?)) } else { Err(fault) };
             };
             hasher.update(&part?);
@@ -190,13 +190,13 @@ impl<'h> View<'h> {
             ..BlobRecorded::default()
         };
         let by = Some(RequestOrigin { key: Some(key), ..RequestOrigin::default() });
-        self.wait_for(self.store.record(by, blob)).map_err(|e| unwritable(&e))?;
+        self.wait_for(self.store.record(by, blob)).map_err(|error| unwritable(&error))?;
         Ok(digest)
     }
 
     /// Returns the blob's size as recorded in the state.
     fn recorded_bytes(&self, digest: &Digest) -> Option<u64> {
-        self.store.hub.read(|w| w.tenants.blobs().bytes_of(digest))
+        self.store.hub.read(|world| world.tenants.blobs().bytes_of(digest))
     }
 
     fn fetch(&self, digest: &Digest) -> Result<u64, Fault> {
@@ -263,7 +263,7 @@ impl Blobs for View<'_> {
         let missing = || Fault::new(FailureCode::BlobMissing, format!("output `{name}` is not a blob of the job"));
         let project = self.project;
         let job = self.job.ok_or_else(missing)?;
-        let is_held = self.store.hub.read(|w| w.tenants.blobs().is_held_by(project, digest, job));
+        let is_held = self.store.hub.read(|world| world.tenants.blobs().is_held_by(project, digest, job));
         if !is_held {
             return Err(missing());
         }
@@ -279,6 +279,6 @@ impl Blobs for View<'_> {
             media_type,
             ..BlobRecorded::default()
         };
-        self.wait_for(self.store.reuse(None, blob)).map(drop).map_err(|e| unwritable(&e))
+        self.wait_for(self.store.reuse(None, blob)).map(drop).map_err(|error| unwritable(&error))
     }
 }
