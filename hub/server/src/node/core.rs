@@ -2,9 +2,9 @@
 
 use crate::budget::{Budget, Crashes, WorkMemory};
 use crate::clock::Clock;
+use crate::cluster::maintenance;
 use crate::cluster::peers::{self, Peers};
 use crate::cluster::upgrade::Installed;
-use crate::cluster::upkeep;
 use crate::dispatcher::{Dispatcher, RestAccess};
 use crate::handle::Hub;
 use crate::handle::committed::CommittedWorld;
@@ -99,7 +99,7 @@ pub fn start(parts: CoreParts) -> Core {
     let sessions = dispatcher.sessions().clone();
     let peers = peers.with_agents(move |agent, request| sessions.ask(agent, request));
     tasks.spawn(run_until(stop.clone(), Planner::new(hub.clone(), blobs.clone(), budget.clone()).run()));
-    tasks.spawn(run_until(stop.clone(), upkeep::run(peers.clone(), metrics, resources.snapshot_entries)));
+    tasks.spawn(run_until(stop.clone(), maintenance::run(peers.clone(), metrics, resources.snapshot_entries)));
     tasks.spawn(run_until(stop.clone(), crate::retention::run(hub.clone())));
     let (joining, joiners) = mpsc::channel(LINKS_MAX);
     let (blob_sender, blob_links) = mpsc::channel(BLOB_LINKS_WAITING_MAX);

@@ -29,7 +29,7 @@ use crate::cluster::directory::{NodeDirectory, SeedNode};
 use crate::cluster::join::{self, JoinSecrets};
 use crate::cluster::peers::Refusal;
 use crate::cluster::upgrade::{self, Installed};
-use crate::cluster::{removal, upkeep};
+use crate::cluster::{maintenance, removal};
 use crate::dispatcher::{AgentListener, RestAccess, Tunnels};
 use crate::handle::Hub;
 use crate::handle::committed::CommittedWorld;
@@ -420,7 +420,7 @@ async fn open(
     // every write.
     let rebuilt = tokio::select! { biased;
         rebuilt = rebuild => rebuilt,
-        never = upkeep::decline_leadership(&*log) => match never {},
+        never = maintenance::decline_leadership(&*log) => match never {},
     };
     if let Err(error) = rebuilt {
         log.shutdown().await;

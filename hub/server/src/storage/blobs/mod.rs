@@ -9,14 +9,14 @@
 //! With an object store (`bucket.rs`), the store takes the place of the quorum and local files are just a cache.
 
 mod bucket;
-mod bucket_upkeep;
+mod bucket_maintenance;
 mod catalog;
 mod claims;
 mod dir;
 mod download;
 mod garbage;
-mod leavers;
 mod monitor;
+mod node_removal;
 mod peers;
 mod repair;
 mod reservation;
@@ -140,7 +140,7 @@ impl BlobStore {
         match (&fetched, self.bucket()) {
             (Ok(_), Some(bucket)) => {
                 dir.mark_unrestored(&digest)?;
-                if let Err(error) = bucket_upkeep::restore(&dir, &bucket, digest).await {
+                if let Err(error) = bucket_maintenance::restore(&dir, &bucket, digest).await {
                     tracing::warn!(%digest, %error, "failed to restore a blob to the object store; will retry");
                 }
             }

@@ -90,7 +90,7 @@ impl Repair<'_> {
             before.is_synced() && before.voters == found.voters && before.verified_for == found.verified_for;
         if before.voters.is_none()
             && let Some(bucket) = store.bucket()
-            && let Err(error) = super::bucket_upkeep::upload_local_blobs(hub, self.dir, &bucket).await
+            && let Err(error) = super::bucket_maintenance::upload_local_blobs(hub, self.dir, &bucket).await
         {
             tracing::warn!(%error, "failed to check that the object store has this node's files");
             return Ok(PAUSE_MIN);

@@ -1,7 +1,7 @@
 //! The blob scrubber: finds corrupt files that nobody has read.
 
 use super::verify_files::verify_files;
-use super::{BlobDir, BlobStore, bucket_upkeep, sweep};
+use super::{BlobDir, BlobStore, bucket_maintenance, sweep};
 use crate::blocking::spawn_blocking;
 use crate::handle::Hub;
 use crate::storage::kv::Kv;
@@ -25,7 +25,7 @@ pub async fn run(store: BlobStore, kv: Option<Arc<Kv>>, metrics: Arc<Metrics>, s
     futures::join!(
         scrub(store.clone(), kv, metrics.clone(), stop.clone()),
         stop.run_until_cancelled(super::repair::run(&store, &metrics, verified_for.subscribe())),
-        stop.run_until_cancelled(super::leavers::run(&store, &verified_for)),
+        stop.run_until_cancelled(super::node_removal::run(&store, &verified_for)),
         stop.run_until_cancelled(super::monitor::run(&store)),
         stop.run_until_cancelled(sweep::run(&store))
     );
@@ -45,7 +45,7 @@ async fn scrub(store: BlobStore, kv: Option<Arc<Kv>>, metrics: Arc<Metrics>, sto
             () = tokio::time::sleep(ROUND_INTERVAL) => {}
         }
         if let Some(bucket) = store.bucket()
-            && let Err(error) = bucket_upkeep::round(&store.hub, &dir, &bucket, full).await
+            && let Err(error) = bucket_maintenance::round(&store.hub, &dir, &bucket, full).await
         {
             warn!(%error, "maintenance of the object store's cache failed");
         }
