@@ -81,7 +81,7 @@ pub fn table(table: &Table) -> Markup {
 }
 
 /// An interval in a [`lane`]. `start` and `end` are fractions of its width.
-pub struct Stretch {
+pub struct Segment {
     pub name: String,
     pub class: &'static str,
     pub start: f64,
@@ -89,10 +89,10 @@ pub struct Stretch {
 }
 
 /// One row of a Gantt chart.
-pub fn lane(stretches: &[Stretch]) -> Markup {
+pub fn lane(segments: &[Segment]) -> Markup {
     html! {
         svg class="lane" viewBox="0 0 1000 14" preserveAspectRatio="none" aria-hidden="true" {
-            @for Stretch { name, class, start, end } in stretches {
+            @for Segment { name, class, start, end } in segments {
                 rect
                     class=(class)
                     x=(format!("{:.1}", start * 1000.0))

@@ -1,7 +1,7 @@
 //! The timeline of a job: which agent ran which attempts, and when.
 
 use super::shard::format_ms;
-use crate::charts::{Stretch, lane};
+use crate::charts::{Segment, lane};
 use crate::components::{Properties, id_link, label, unit_of};
 use crate::session::Session;
 use forge_api::attempt::{Attempt, AttemptOutcome};
@@ -95,7 +95,7 @@ fn render(session: &Session, job: &Job, shards: &[Shard]) -> Option<Markup> {
     })
 }
 
-fn segment(attempt: &Attempt, period_ms: &Range<u64>) -> Stretch {
+fn segment(attempt: &Attempt, period_ms: &Range<u64>) -> Segment {
     let position = |ms: u64| ms.saturating_sub(period_ms.start) as f64 / (period_ms.end - period_ms.start) as f64;
     let class = match attempt.outcome {
         _ if attempt.failed => "f-bad",
@@ -105,7 +105,7 @@ fn segment(attempt: &Attempt, period_ms: &Range<u64>) -> Stretch {
     };
     let start = epoch_ms(&attempt.started_at);
     let end = attempt.finished_at.as_deref().map_or(period_ms.end, epoch_ms);
-    Stretch { name: format!("{}, {}", attempt.id, attempt.status()), class, start: position(start), end: position(end) }
+    Segment { name: format!("{}, {}", attempt.id, attempt.status()), class, start: position(start), end: position(end) }
 }
 
 fn epoch_ms(time: &str) -> u64 {

@@ -110,7 +110,7 @@ impl LogEntry {
 }
 
 /// Whether an event name matches a `?type=` filter: a comma-separated list of names, each with an optional trailing `*`.
-pub fn type_fits(filter: &str, name: &str) -> bool {
+pub fn type_matches(filter: &str, name: &str) -> bool {
     filter.split(',').map(str::trim).filter(|p| !p.is_empty()).any(|pattern| match pattern.strip_suffix('*') {
         Some(start) => name.starts_with(start),
         None => pattern == name,
@@ -123,9 +123,9 @@ mod tests {
 
     #[test]
     fn type_filter_matches_names_and_prefixes() {
-        assert!(type_fits("job.*,shard.assigned", "job.submitted"));
-        assert!(type_fits("job.*, shard.assigned", "shard.assigned"));
-        assert!(!type_fits("job.*,shard.assigned", "shard.requeued"));
-        assert!(type_fits("*", "leader.started"));
+        assert!(type_matches("job.*,shard.assigned", "job.submitted"));
+        assert!(type_matches("job.*, shard.assigned", "shard.assigned"));
+        assert!(!type_matches("job.*,shard.assigned", "shard.requeued"));
+        assert!(type_matches("*", "leader.started"));
     }
 }

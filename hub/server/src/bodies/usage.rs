@@ -20,14 +20,14 @@ type Owner = Option<UserId>;
 /// Describes a project to the user `caller`, who sees the connected `agents`.
 pub fn usage(world: &World, project: ProjectId, caller: Option<UserId>, agents: &[AgentId]) -> ProjectUsage {
     let body = ProjectUsage { project: project.to_string(), as_of_index: world.head.events, ..ProjectUsage::default() };
-    let mut survey = Survey { world, project, caller, users: BTreeMap::new(), body };
-    survey.add_totals();
-    survey.add_agents(agents);
-    survey.add_jobs();
-    let mut users = Vec::from_iter(survey.users.into_values());
+    let mut builder = UsageBuilder { world, project, caller, users: BTreeMap::new(), body };
+    builder.add_totals();
+    builder.add_agents(agents);
+    builder.add_jobs();
+    let mut users = Vec::from_iter(builder.users.into_values());
     users.sort_by(|a, b| b.in_use.cpus.cmp(&a.in_use.cpus).then(b.recent_cpu_ms.total_cmp(&a.recent_cpu_ms)));
     users.truncate(USERS_MAX);
-    ProjectUsage { users, ..survey.body }
+    ProjectUsage { users, ..builder.body }
 }
 
 /// How the capacity of one or more agents is divided.
@@ -73,7 +73,7 @@ impl Occupancy {
 }
 
 /// A response that is being built.
-struct Survey<'w> {
+struct UsageBuilder<'w> {
     world: &'w World,
     project: ProjectId,
     caller: Option<UserId>,
@@ -81,7 +81,7 @@ struct Survey<'w> {
     body: ProjectUsage,
 }
 
-impl Survey<'_> {
+impl UsageBuilder<'_> {
     /// Returns a user's row, adding it if necessary.
     fn user(&mut self, owner: Owner) -> &mut UserUsage {
         self.users.entry(owner).or_insert_with(|| {

@@ -2,7 +2,7 @@
 //!
 //! The log cannot tell a crash from an election, so running work has a file in the data directory instead, which an
 //! orderly shutdown removes. The files that a node finds at startup name the work that was running when it died. Such
-//! *suspects* run one at a time. Work that was running at three crashes is *guilty*, and is not run again.
+//! *suspects* run one at a time. Work that was running at three crashes counts as their cause, and is not run again.
 
 use forge_event::{Digest, JobId};
 use std::collections::BTreeMap;
@@ -86,7 +86,7 @@ impl Crashes {
     }
 
     /// Returns whether the node has crashed so often during this work that the work is taken to be the cause.
-    pub fn is_guilty(&self, work: WorkId) -> bool {
+    pub fn is_crash_cause(&self, work: WorkId) -> bool {
         self.crashes(work) >= CRASHES_MAX
     }
 
@@ -121,7 +121,7 @@ mod tests {
     use futures::FutureExt;
 
     #[test]
-    fn only_the_work_that_was_running_at_three_crashes_is_guilty() {
+    fn only_the_work_that_was_running_at_three_crashes_is_their_cause() {
         let dir = tempfile::tempdir().expect("create temp dir");
         let restart = || Crashes::open(dir.path().into()).expect("list the markers");
         let [culprit, bystander, finished] = [1, 2, 3].map(|job| (JobId(job), Digest::of(b"result")));
@@ -132,7 +132,7 @@ mod tests {
 
         let node = restart();
         assert_eq!(node.suspects(), [culprit, bystander]);
-        assert!(!node.is_guilty(culprit));
+        assert!(!node.is_crash_cause(culprit));
         let turn = node.take_turn(culprit).now_or_never().flatten();
         assert!(turn.is_some() && node.take_turn(bystander).now_or_never().is_none(), "one suspect runs at a time");
         assert!(node.take_turn(finished).now_or_never().is_some(), "other work does not wait");
@@ -143,11 +143,11 @@ mod tests {
             let _orderly_shutdown = node.unmark_on_drop(bystander);
             std::mem::forget(node.mark(bystander));
         }
-        assert!(!restart().is_guilty(culprit));
+        assert!(!restart().is_crash_cause(culprit));
         std::mem::forget(restart().mark(culprit));
 
         let node = restart();
-        assert_eq!((node.is_guilty(culprit), node.is_guilty(bystander)), (true, false));
+        assert_eq!((node.is_crash_cause(culprit), node.is_crash_cause(bystander)), (true, false));
         node.suspects().into_iter().for_each(|work| node.clear(work));
         assert_eq!(restart().suspects(), []);
     }

@@ -153,7 +153,7 @@ impl Budget {
         id: WorkId,
         work: impl Fn(&Meter) -> T + Send + Sync + 'static,
     ) -> Result<T, WorkError> {
-        if self.crashes.is_guilty(id) {
+        if self.crashes.is_crash_cause(id) {
             return Err(WorkError::Crashed);
         }
         let crashes = self.crashes.clone();

@@ -22,7 +22,7 @@ const INTERVAL: Duration = Duration::from_millis(250);
 /// A node that is silent for this long is considered lost, which starts the grace period of its agent sessions.
 const NODE_LOST_MS: u64 = 3_000;
 /// The cluster stops waiting to copy a removed node's files once that node has been silent for this long.
-const LEAVER_LOST_MS: u64 = 30_000;
+const LEAVING_NODE_LOST_MS: u64 = 30_000;
 /// Number of applied entries between snapshots.
 const SNAPSHOT_ENTRIES: u64 = 50_000;
 
@@ -136,17 +136,17 @@ async fn update_members(peers: &Peers, status: &Status) {
 }
 
 /// Returns whether a removed node has no file left to hand over, or no longer can.
-fn may_leave(peers: &Peers, status: &Status, leaver: &PeerStatus) -> bool {
+fn may_leave(peers: &Peers, status: &Status, leaving: &PeerStatus) -> bool {
     let voters = || status.members.iter().filter(|member| member.voter);
     let complete = voters()
         .filter_map(|voter| peers.blob_health(voter.node))
-        .filter(|health| health.is_complete(status) && health.verified_for.contains(&leaver.node));
+        .filter(|health| health.is_complete(status) && health.verified_for.contains(&leaving.node));
     // A node that has just started may not have checked its files yet. It must stay until it has, because that check
     // moves its files to the object store, if there is one.
-    let is_starting = status.health(leaver) == Health::Healthy
-        && peers.blob_health(leaver.node).is_some_and(|health| health.voters.is_none() && health.error.is_none());
+    let is_starting = status.health(leaving) == Health::Healthy
+        && peers.blob_health(leaving.node).is_some_and(|health| health.voters.is_none() && health.error.is_none());
     let is_handed_over = complete.count() > voters().count() / 2;
-    let is_lost = leaver.silent_ms(&status.role).is_some_and(|ms| ms > LEAVER_LOST_MS);
+    let is_lost = leaving.silent_ms(&status.role).is_some_and(|ms| ms > LEAVING_NODE_LOST_MS);
     (is_handed_over && !is_starting) || is_lost
 }
 

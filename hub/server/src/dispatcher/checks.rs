@@ -76,7 +76,7 @@ async fn fail_job(hub: &Hub, job: JobId) -> bool {
 /// Fails the jobs whose work has crashed this node too often, before it crashes other nodes.
 pub async fn report_crashes(hub: &Hub, crashes: &Crashes) {
     for work @ (job, _) in crashes.suspects() {
-        if crashes.is_guilty(work) {
+        if crashes.is_crash_cause(work) {
             tracing::error!(%job, "this node died repeatedly during the same work; failing its job");
             while !fail_job(hub, job).await {
                 tokio::time::sleep(RETRY_DELAY).await;

@@ -147,7 +147,7 @@ impl CommittedWorld {
                     RecordedBatch { batch: &read.batch, frame: &read.frame, head: read.head, spans: Some(&read.spans) };
                 world.fold(recorded, &Registry).map_err(|error| io::Error::other(error.to_string()))?;
                 retired.record(read.batch.expected, &world)?;
-                retired.relieve()?;
+                retired.flush_if_full()?;
                 tokio::task::yield_now().await;
             }
         }
@@ -280,7 +280,7 @@ impl Machine for CommittedWorld {
             }
             EventIndex(world.head.events)
         };
-        self.retired.relieve().map_err(|error| error.to_string())?;
+        self.retired.flush_if_full().map_err(|error| error.to_string())?;
         for batch in batches {
             // Fails only if there are no subscribers.
             let _ = self.batches.send(batch.clone());

@@ -43,7 +43,7 @@ pub struct Settings {
 
 /// The identity and the initial credentials of a new cluster.
 #[derive(Clone, Debug)]
-pub struct Founded {
+pub struct NewCluster {
     pub cluster: Digest,
     pub node: NodeId,
     pub admin_key: String,
@@ -108,7 +108,7 @@ impl Directory for NoPeers {
 ///
 /// # Errors
 /// [`InitError`].
-pub async fn found(dir: &Path, cluster_name: &str, settings: Settings) -> Result<Founded, InitError> {
+pub async fn found(dir: &Path, cluster_name: &str, settings: Settings) -> Result<NewCluster, InitError> {
     let new_dir = NewDir::new(dir)?;
     let identity = prepare(dir)?;
     let clock = Clock::system();
@@ -133,7 +133,7 @@ pub async fn found(dir: &Path, cluster_name: &str, settings: Settings) -> Result
     file.save(dir)?;
     new_dir.keep();
     let cluster = committed.read(|world| world.genesis);
-    Ok(Founded { cluster, node: NodeId(1), admin_key, ca_pem: ca.certificate })
+    Ok(NewCluster { cluster, node: NodeId(1), admin_key, ca_pem: ca.certificate })
 }
 
 /// Creates a node that joins the cluster identified by `token`, and returns its id.

@@ -3,7 +3,7 @@
 use forge_event::{CLUSTER_FORMAT, Fact, ProjectCreated, RequestOrigin};
 use forge_hub::node::Node;
 use forge_hub::node::config::{Listen, NodeFile};
-use forge_hub::node::init::{self, Founded, Settings};
+use forge_hub::node::init::{self, NewCluster, Settings};
 use forge_hub::node::recover::recover;
 use forge_hub::node::restore::{self, RestoreError};
 use forge_hub::storage::backup::{BackupFolder, BackupSource};
@@ -14,7 +14,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use tempfile::TempDir;
 
-async fn new_cluster() -> (TempDir, Founded) {
+async fn new_cluster() -> (TempDir, NewCluster) {
     let dir = tempfile::tempdir().expect("create temp dir");
     let any_port = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let listen = Listen { rest: any_port, agents: any_port, peers: any_port };

@@ -6,7 +6,7 @@ pub mod retry;
 pub mod task;
 pub mod tasks;
 
-use crate::charts::{Stretch, lane};
+use crate::charts::{Segment, lane};
 use crate::components::{Properties, link, sentence};
 use crate::result_table::View;
 use crate::session::Session;
@@ -86,7 +86,7 @@ impl<'j> Command<'j> {
             .add_if(cancelled > 0, "Cancelled", filter("cancelled", "f-rest", cancelled))
             .add(if is_final { "Duration" } else { "Elapsed" }, elapsed)
             .add_if_some("ETA", remaining_ms.map(about));
-        let mut stretches = Vec::new();
+        let mut segments = Vec::new();
         let mut end = 0.0;
         for (name, class, count) in
             [("succeeded", "f-ok", succeeded), ("failed", "f-bad", failed), ("running", "f", running)]
@@ -94,7 +94,7 @@ impl<'j> Command<'j> {
             let start = end;
             end += count as f64 / total.max(1) as f64;
             if count > 0 {
-                stretches.push(Stretch { name: format!("{} {name}", grouped(count)), class, start, end });
+                segments.push(Segment { name: format!("{} {name}", grouped(count)), class, start, end });
             }
         }
         html! {
@@ -113,7 +113,7 @@ impl<'j> Command<'j> {
             @if total > 1 {
                 div #progress class="progress" {
                     (stats.stats())
-                    (lane(&stretches))
+                    (lane(&segments))
                 }
             }
             @if reused > 0 {

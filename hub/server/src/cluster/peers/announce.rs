@@ -23,7 +23,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Timeout for reaching the process that the cluster knows as the announced node.
 const PROBE_TIMEOUT: Duration = forge_network::round_trips(2);
 /// Timeout for telling a peer about a shutdown.
-const FAREWELL_TIMEOUT: Duration = forge_network::round_trips(1);
+const SHUTDOWN_NOTICE_TIMEOUT: Duration = forge_network::round_trips(1);
 
 /// Identifies a process. A node draws a new one whenever it starts.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
@@ -119,12 +119,17 @@ impl Peers {
         // leadership to this node, and has to learn that it should choose another.
         let leader = self.hub.leader().filter(|leader| *leader != own);
         let running = nodes.into_iter().filter(|node| !self.statuses.is_stopped(*node) || Some(*node) == leader);
-        let tell = |node| timeout(FAREWELL_TIMEOUT, request(&self.transport, node, PeerRequest::Shutdown(self.run)));
+        let tell =
+            |node| timeout(SHUTDOWN_NOTICE_TIMEOUT, request(&self.transport, node, PeerRequest::Shutdown(self.run)));
         join_all(running.map(tell)).await;
     }
 
     /// Checks another node's announcement.
-    pub(super) async fn judge(&self, node: NodeId, Announcement { run, addresses, head }: Announcement) -> Verdict {
+    pub(super) async fn check_announcement(
+        &self,
+        node: NodeId,
+        Announcement { run, addresses, head }: Announcement,
+    ) -> Verdict {
         let hub = &self.hub;
         self.statuses.mark_running(node, run);
         // The announcing process is alive throughout the probe, so if another process answers, both run as the same

@@ -206,7 +206,9 @@ pub(super) async fn serve(peers: &Peers, from: NodeId, mut link: Link) {
         Ok(PeerRequest::Members) => PeerResponse::Members(peers.member_statuses_as_leader()),
         Ok(PeerRequest::Progress) => PeerResponse::Progress(peers.hub.progress().reports()),
         Ok(PeerRequest::Samples { after }) => PeerResponse::Samples(peers.hub.progress().samples().page(after)),
-        Ok(PeerRequest::Announce(announcement)) => PeerResponse::Announce(peers.judge(from, announcement).await),
+        Ok(PeerRequest::Announce(announcement)) => {
+            PeerResponse::Announce(peers.check_announcement(from, announcement).await)
+        }
         Ok(PeerRequest::Shutdown(run)) => {
             tracing::info!(node = %from, "node is shutting down");
             peers.statuses.mark_stopped(from, run);

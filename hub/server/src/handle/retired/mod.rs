@@ -385,7 +385,7 @@ impl RetiredJobs {
     }
 
     /// Writes the queued changes if there are too many of them.
-    pub(super) fn relieve(&self) -> io::Result<()> {
+    pub(super) fn flush_if_full(&self) -> io::Result<()> {
         let row_bytes = lock(&self.0.queue).row_bytes;
         if self.queued_count() >= QUEUED_MAX || row_bytes >= QUEUED_ROW_BYTES_MAX { self.write(true) } else { Ok(()) }
     }

@@ -10,7 +10,7 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::sse::{KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use forge_adapters::faults::nearest;
-use forge_api::event::{LogEntry, type_fits};
+use forge_api::event::{LogEntry, type_matches};
 use forge_api::page::PageParams;
 use forge_api::{Problem, page};
 use forge_event::{Event, EventIndex, JobId, Permission};
@@ -57,7 +57,7 @@ pub async fn all(request: ApiRequest) -> ApiResult {
 /// Returns `?type=` after checking that each of its patterns matches an event type.
 fn types(request: &ApiRequest) -> Result<Option<String>, ApiError> {
     let words = request.parameter_list("type").unwrap_or_default();
-    let is_unknown = |word: &&&str| !Event::TYPES.iter().any(|(name, _)| type_fits(word, name));
+    let is_unknown = |word: &&&str| !Event::TYPES.iter().any(|(name, _)| type_matches(word, name));
     match words.iter().find(is_unknown) {
         Some(other) => {
             let names: Vec<&str> = Event::TYPES.iter().map(|(name, _)| *name).collect();

@@ -9,7 +9,7 @@ use crate::ingress::state::RestState;
 use crate::ingress::view::View;
 use crate::storage::history::{IndexKey, Search};
 use axum::response::sse::Event as Frame;
-use forge_api::event::{LogEntry, type_fits};
+use forge_api::event::{LogEntry, type_matches};
 use forge_event::{Event, EventBatch, EventIndex, Head, JobId, KeyId, ProjectId, ProviderId, UserId};
 use forge_log::{CommittedBatch, ReadBatch, ReadError};
 use forge_projections::World;
@@ -59,7 +59,7 @@ impl EventFilter {
     fn without_replay(&self, view: &View, batch: &EventBatch, after: EventIndex) -> Result<Vec<Exported>, ApiError> {
         let is_wanted = |index: EventIndex, event: &Event| {
             index > after
-                && self.types.as_ref().is_none_or(|types| type_fits(types, event.name()))
+                && self.types.as_ref().is_none_or(|types| type_matches(types, event.name()))
                 && self.job.is_none_or(|job| job_of(index, event) == Some(job))
         };
         if !batch.events().any(|(index, event)| is_wanted(index, event)) {
@@ -149,7 +149,7 @@ impl EventFilter {
             search = search.and([term]);
         }
         if let Some(types) = &self.types {
-            let named = Event::TYPES.iter().filter(|(name, _)| type_fits(types, name));
+            let named = Event::TYPES.iter().filter(|(name, _)| type_matches(types, name));
             search = search.and(named.map(|(name, _)| IndexKey::Type(name)));
         }
         search

@@ -19,12 +19,12 @@ pub async fn show(request: ApiRequest) -> ApiResult {
     let index = EventIndex(world.head.events);
     let access = request.access;
     let caller = request.user;
-    let survey = move || {
+    let measure = move || {
         let agents = Vec::from_iter(world.agents.connected().filter(|id| access.sees_agent(&world, *id)));
         bodies::usage(&world, project, caller, &agents)
     };
     // This reads only active jobs, so it bypasses the node's work queue, where slow submissions would delay it.
-    let usage = tokio::task::spawn_blocking(survey).await;
+    let usage = tokio::task::spawn_blocking(measure).await;
     let usage = usage.map_err(|_| Problem::new(Code::Internal, Code::Internal.example()))?;
     Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &usage), index)))
 }

@@ -150,7 +150,7 @@ impl BlobStore {
                     bucket.check_blobs(self.hub.clock().random()).await?;
                 }
                 let local = dir.clone();
-                if transfer::blocking(move || Ok(local.acquit(&digest))).await? {
+                if transfer::blocking(move || Ok(local.restore_if_intact(&digest))).await? {
                     return Ok(bytes);
                 }
                 if dir.mark_lost(digest) {

@@ -1,4 +1,4 @@
-//! Verifies this node's files when a node has been removed, because that *leaver* may have the last intact copy of one.
+//! Verifies this node's files when a node has been removed, because that node may have the last intact copy of one.
 
 use super::BlobStore;
 use super::transfer::blocking;
@@ -16,13 +16,13 @@ use tracing::warn;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Quarantines the corrupt files after each removal, and then publishes the leavers in `verified_for`. Runs until the
+/// Quarantines the corrupt files after each removal, and then publishes those nodes in `verified_for`. Runs until the
 /// future is dropped.
 pub(super) async fn run(store: &BlobStore, verified_for: &watch::Sender<BTreeSet<NodeId>>) {
     loop {
         sleep(POLL_INTERVAL).await;
-        let leavers = leavers(&store.hub);
-        if leavers.is_subset(&verified_for.borrow()) {
+        let leaving_nodes = leaving_nodes(&store.hub);
+        if leaving_nodes.is_subset(&verified_for.borrow()) {
             continue;
         }
         if let Err(error) = verify(store).await {
@@ -30,12 +30,12 @@ pub(super) async fn run(store: &BlobStore, verified_for: &watch::Sender<BTreeSet
             sleep(RETRY_DELAY).await;
             continue;
         }
-        verified_for.send_replace(leavers);
+        verified_for.send_replace(leaving_nodes);
     }
 }
 
 /// Returns the removed nodes that are still in the Raft group.
-fn leavers(hub: &Hub) -> BTreeSet<NodeId> {
+fn leaving_nodes(hub: &Hub) -> BTreeSet<NodeId> {
     let is_removed = |node: &NodeId| hub.read(|world| world.cluster.node(*node).is_some_and(|node| node.removed));
     hub.log().status().members.iter().map(|member| member.node).filter(is_removed).collect()
 }

@@ -79,7 +79,7 @@ async fn remove_files(hub: &Hub, dir: &Arc<BlobDir>) -> io::Result<Duration> {
     let list = move || {
         let now = reader.clock().uncorrected();
         listed.remove_old_uploads(reader.read(|world| world.cluster.timeline().confirmed(now)))?;
-        listed.strays(|digest| is_known(&reader, digest))
+        listed.orphans(|digest| is_known(&reader, digest))
     };
     let unrecorded = spawn_blocking(list).await.map_err(io::Error::other)??;
     let as_of = Instant::now();

@@ -29,7 +29,7 @@ use forge_projections::jobs::spec_patch;
 use forge_projections::{Command, Rejection, World};
 
 /// How long a request that lost a race for its task number waits for the winning request to be committed.
-const RIVAL_TIMEOUT: DurationMs = DurationMs(4000);
+const CONFLICT_TIMEOUT: DurationMs = DurationMs(4000);
 
 /// Adds tasks to a job that was submitted with `open`.
 ///
@@ -59,7 +59,7 @@ pub async fn add(request: ApiRequest, Path(id): Path<String>, body: Body) -> Api
     if rejected.0.more.contains_key("next_task") {
         let is_taken =
             |world: &World| world.jobs.unfinished(job).is_none_or(|job| job.shard_count > u64::from(added.first));
-        let wait = LongPoll { timeout: RIVAL_TIMEOUT, since: None };
+        let wait = LongPoll { timeout: CONFLICT_TIMEOUT, since: None };
         if !wait.until(&request, is_taken).await {
             return Err(Problem::new(Code::OutcomeUnknown, "a concurrent addition has not been committed yet").into());
         }

@@ -70,7 +70,7 @@ impl BlobDir {
 
     /// Restores a quarantined copy if it turns out to be intact, as after a transient read error. Returns whether it
     /// did.
-    pub fn acquit(&self, digest: &Digest) -> bool {
+    pub fn restore_if_intact(&self, digest: &Digest) -> bool {
         let path = self.quarantine_path(digest);
         let hashed = File::open(&path).and_then(|file| Indexer::of_file(&file));
         hashed.is_ok_and(|indexer| indexer.finish().digest == *digest) && fs::rename(path, self.path(digest)).is_ok()

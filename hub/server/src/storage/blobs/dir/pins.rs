@@ -85,7 +85,7 @@ impl BlobDir {
     ///
     /// # Errors
     /// Fails on I/O errors.
-    pub fn strays(&self, is_known: impl Fn(&Digest) -> bool) -> io::Result<BTreeSet<Digest>> {
+    pub fn orphans(&self, is_known: impl Fn(&Digest) -> bool) -> io::Result<BTreeSet<Digest>> {
         let mut found = BTreeSet::from_iter(self.damaged()?.into_iter().filter(|digest| !is_known(digest)));
         for subdir in if_exists(fs::read_dir(&self.root))?.into_iter().flatten() {
             let subdir = subdir?;

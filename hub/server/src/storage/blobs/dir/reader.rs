@@ -40,11 +40,11 @@ impl BlobFile {
     /// # Errors
     /// `NotFound` if there is no intact copy.
     pub fn open(dir: &Arc<BlobDir>, digest: Digest) -> io::Result<BlobFile> {
-        let file = File::open(dir.path(&digest)).map_err(|error| condemn(dir, &digest, error))?;
+        let file = File::open(dir.path(&digest)).map_err(|error| quarantine(dir, &digest, error))?;
         let bytes = file.metadata()?.len();
         let mut blob =
             BlobFile { dir: dir.clone(), digest, file, bytes, whole: None, index: None, hashes: OnceLock::new() };
-        blob.load().map_err(|error| blob.condemn(error))?;
+        blob.load().map_err(|error| blob.quarantine(error))?;
         Ok(blob)
     }
 
@@ -85,7 +85,7 @@ impl BlobFile {
         }
         let hashes = match self.index.as_ref().and_then(IndexFile::hashes) {
             Some(hashes) => hashes,
-            None => self.rebuild_index().map_err(|error| self.condemn(error))?,
+            None => self.rebuild_index().map_err(|error| self.quarantine(error))?,
         };
         Ok(self.hashes.get_or_init(|| hashes).as_slice())
     }
@@ -123,7 +123,7 @@ impl BlobFile {
         let check = |contents: Bytes| {
             verify(contents.is_empty() || are_blocks_of(hashes, start, &contents)).map(|()| (start, contents))
         };
-        self.read_raw(start..end).and_then(check).map_err(|error| self.condemn(error))
+        self.read_raw(start..end).and_then(check).map_err(|error| self.quarantine(error))
     }
 
     /// Reads into uninitialized memory, because zeroing it would cost more than checking it.
@@ -140,17 +140,17 @@ impl BlobFile {
         Ok(buffer.into())
     }
 
-    fn condemn(&self, error: io::Error) -> io::Error {
+    fn quarantine(&self, error: io::Error) -> io::Error {
         // Quarantine the file only if its path still leads to the copy that this reader has open. Another reader may
         // have found the damage first, and the path may now hold an intact copy.
         let [own, current] = [self.file.metadata(), fs::metadata(self.dir.path(&self.digest))]
             .map(|file| file.ok().map(|file| file.ino()));
-        if own == current { condemn(&self.dir, &self.digest, error) } else { ErrorKind::NotFound.into() }
+        if own == current { quarantine(&self.dir, &self.digest, error) } else { ErrorKind::NotFound.into() }
     }
 }
 
 /// Quarantines a copy that could not be read, and returns the error for the reader.
-fn condemn(dir: &BlobDir, digest: &Digest, error: io::Error) -> io::Error {
+fn quarantine(dir: &BlobDir, digest: &Digest, error: io::Error) -> io::Error {
     if error.kind() == ErrorKind::NotFound || is_shortage(&error) {
         return error;
     }

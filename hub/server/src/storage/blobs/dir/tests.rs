@@ -92,7 +92,7 @@ fn sweep_spares_files_that_may_be_about_to_be_recorded() {
     let dir = dir("sweep");
     let store = |byte: u8| dir.store(&mut [Ok(vec![byte])].into_iter()).expect("store blob").0;
     let sweep = |as_of| {
-        let all: Vec<Digest> = dir.strays(|_| false).expect("disk I/O").into_iter().collect();
+        let all: Vec<Digest> = dir.orphans(|_| false).expect("disk I/O").into_iter().collect();
         dir.remove_unpinned(&all, as_of).expect("disk I/O")
     };
     let idle = store(1);
@@ -102,7 +102,7 @@ fn sweep_spares_files_that_may_be_about_to_be_recorded() {
     let stored = tokio::time::Instant::now();
     assert_eq!(sweep(stored), 0, "both were just stored");
     assert_eq!(sweep(stored + SWEEP_GRACE), 1);
-    assert_eq!(dir.strays(|_| false).expect("disk I/O"), BTreeSet::from([pinned]), "an index goes with its blob");
+    assert_eq!(dir.orphans(|_| false).expect("disk I/O"), BTreeSet::from([pinned]), "an index goes with its blob");
     drop(pin);
     assert_eq!(sweep(stored + SWEEP_GRACE), 0, "the grace period starts when the pin is released");
     assert_eq!(sweep(tokio::time::Instant::now() + SWEEP_GRACE), 1);
@@ -155,7 +155,7 @@ fn truncated_blob_is_quarantined() {
 }
 
 #[test]
-fn damaged_index_does_not_condemn_its_blob() {
+fn damaged_index_does_not_quarantine_its_blob() {
     let dir = Arc::new(dir("index"));
     let (digest, contents) = store_large(&dir);
     let intact = fs::read(dir.index_path(&digest)).expect("the index is saved");
