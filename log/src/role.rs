@@ -7,7 +7,7 @@ use tokio::time::Instant;
 /// A node that is more than this many entries behind is lagging.
 pub const LAG_ENTRIES_MAX: u64 = 1000;
 /// A member that has not responded for this long is lost, and one that has made no progress is stalled.
-const PATIENCE_MS: u64 = 2000;
+const HEALTH_TIMEOUT_MS: u64 = 2000;
 
 /// A node's role in the current term.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -89,10 +89,10 @@ impl Status {
         let needs_snapshot = member.matched < self.purged;
         match member.heard_ms {
             _ if member.node == self.node => Health::Healthy,
-            _ if silent_ms > PATIENCE_MS => Health::Lost,
+            _ if silent_ms > HEALTH_TIMEOUT_MS => Health::Lost,
             None => Health::Unknown,
             Some(_) if needs_snapshot => Health::Lagging,
-            Some(_) if member.stalled_ms > PATIENCE_MS => Health::Stalled,
+            Some(_) if member.stalled_ms > HEALTH_TIMEOUT_MS => Health::Stalled,
             Some(_) if member.lag > Some(LAG_ENTRIES_MAX) => Health::Lagging,
             Some(_) => Health::Healthy,
         }

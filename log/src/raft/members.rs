@@ -1,7 +1,7 @@
 //! Membership changes and cluster status.
 
 use super::Core;
-use super::replicas::Advances;
+use super::replicas::StallTracker;
 use super::roles::Metrics;
 use crate::apply::Applier;
 use crate::log::MembershipError;
@@ -143,7 +143,7 @@ impl Core {
             applied: metrics.last_applied.min(self.progress.applied.borrow().log_id).map(|id| id.index),
             snapshot: metrics.snapshot.as_ref().map(|id| id.index()),
             purged: metrics.purged.as_ref().map(|id| id.index()),
-            members: members.nodes().map(|(id, node)| peer(&metrics, &self.advances, *id, node)).collect(),
+            members: members.nodes().map(|(id, node)| peer(&metrics, &self.stall_tracker, *id, node)).collect(),
             changing: members.get_joint_config().len() > 1,
             incomplete: self.archive.is_incomplete(),
             repairing: self.witness.is_repairing(),
@@ -153,7 +153,7 @@ impl Core {
     }
 }
 
-fn peer(metrics: &RaftMetrics<Types>, advances: &Advances, id: u64, node: &BasicNode) -> PeerStatus {
+fn peer(metrics: &RaftMetrics<Types>, stall_tracker: &StallTracker, id: u64, node: &BasicNode) -> PeerStatus {
     let voter = metrics.membership_config.membership().voter_ids().any(|voter| voter == id);
     let matched = if metrics.state == ServerState::Leader && id == metrics.id {
         metrics.last_log_index
@@ -170,6 +170,6 @@ fn peer(metrics: &RaftMetrics<Types>, advances: &Advances, id: u64, node: &Basic
         matched,
         lag: if leads { Some(end(metrics.last_log_index).saturating_sub(end(matched))) } else { None },
         heard_ms: heard.map(|at| u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX)),
-        stalled_ms: advances.stalled_ms(id),
+        stalled_ms: stall_tracker.stalled_ms(id),
     }
 }

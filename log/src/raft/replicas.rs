@@ -24,9 +24,9 @@ const SILENCE_MAX: Duration = round_trips(1);
 
 /// On the leader: the end of each member's log, and the last time at which that member was not stalled.
 #[derive(Default)]
-pub struct Advances(Mutex<BTreeMap<u64, (u64, Instant)>>);
+pub struct StallTracker(Mutex<BTreeMap<u64, (u64, Instant)>>);
 
-impl Advances {
+impl StallTracker {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, (u64, Instant)>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -56,8 +56,8 @@ pub async fn follow(core: Weak<Core>) {
 fn sample(core: &Core) {
     let metrics = core.raft.metrics();
     let metrics = metrics.borrow_watched();
-    let mut advances = core.advances.lock();
-    let Some(replication) = &metrics.replication else { return advances.clear() };
+    let mut stall_tracker = core.stall_tracker.lock();
+    let Some(replication) = &metrics.replication else { return stall_tracker.clear() };
     let committed = metrics.local_committed.next_index();
     core.witness.learn(replication.iter().map(|(node, id)| (*node, id.next_index().min(committed))).collect());
     let written = metrics.last_log_index.map_or(0, |index| index + 1);
@@ -65,11 +65,11 @@ fn sample(core: &Core) {
         let heard = metrics.heartbeat.as_ref().and_then(|peers| peers.get(node)).cloned().flatten();
         let end = matched.next_index();
         let is_expected_to_advance = end < written && heard.is_some_and(|at| at.elapsed() < SILENCE_MAX);
-        let unchanged = advances.get(node).copied().filter(|(before, _)| is_expected_to_advance && *before == end);
+        let unchanged = stall_tracker.get(node).copied().filter(|(before, _)| is_expected_to_advance && *before == end);
         (*node, unchanged.unwrap_or((end, Instant::now())))
     });
     let sampled = sampled.collect();
-    *advances = sampled;
+    *stall_tracker = sampled;
 }
 
 /// Saves the witness record whenever it has changed. Never returns.
