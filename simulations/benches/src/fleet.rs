@@ -15,7 +15,7 @@ use audit::Audit;
 use forge_agent::Fleet;
 use forge_api::agent::Enrolment;
 use forge_api::requests::EnrolmentRequest;
-use forge_client::Patience;
+use forge_client::RetryPolicy;
 use forge_local_cluster::{Executable, wait_for_success, wait_until};
 use forge_protocol::Token;
 use serde_json::{Value, json};
@@ -106,7 +106,7 @@ async fn rehearse(options: &Rehearsal, agents: usize, dir: &Path) -> Result<(f64
     let job = cluster.client.submit(request).await?;
     let job_time_max = 2 * ideal_time + JOB_SLACK;
     let watcher = cluster.nodes.client()?;
-    watcher.set_patience(Patience::Unlimited);
+    watcher.set_retry_policy(RetryPolicy::Unlimited);
     watcher.set_timeout(Some(job_time_max));
     let mut killed_us = 0;
     if options.restart {

@@ -8,7 +8,7 @@ use crate::terminal::progress::Progress;
 use forge_api::event::LogEntry;
 use forge_api::event_text::describe;
 use forge_api::job::{Job, JobState};
-use forge_client::{Body, Patience, Request};
+use forge_client::{Body, Request, RetryPolicy};
 use futures::FutureExt;
 use serde_json::{Map, Value};
 use std::time::Duration;
@@ -120,9 +120,9 @@ pub async fn poll_until_finished(
     loop {
         let poll = deadline.map_or(poll, |d| d.saturating_duration_since(Instant::now())).min(poll);
         let job = match session.client.poll_job(id, poll).await {
-            // With unlimited patience, the client gives up on an unavailable hub only when `--timeout` expires, so
+            // With unlimited retries, the client gives up on an unavailable hub only when `--timeout` expires, so
             // report a timeout.
-            Err(forge_client::Error::Unavailable(_)) if session.client.patience() == Patience::Unlimited => {
+            Err(forge_client::Error::Unavailable(_)) if session.client.retry_policy() == RetryPolicy::Unlimited => {
                 return Err(timed_out(id));
             }
             job => job?,

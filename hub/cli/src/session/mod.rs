@@ -11,7 +11,7 @@ use crate::terminal::notices::Notices;
 use crate::terminal::output::{self, Column};
 use contexts::Context;
 use forge_api::blob::{DIGESTS_MAX, ExistsRequest, MissingBlobs};
-use forge_client::{Body, Client, Config, Patience, Request};
+use forge_client::{Body, Client, Config, Request, RetryPolicy};
 use forge_event::{Digest, Timestamp};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
@@ -53,7 +53,7 @@ impl Session {
         // Workflow engines set this variable so that their `forge` commands wait through a hub outage, instead of
         // failing a workflow that is under way.
         if std::env::var_os("FORGE_WAIT_FOR_HUB").is_some_and(|value| value == "1") {
-            client.set_patience(Patience::Unlimited);
+            client.set_retry_policy(RetryPolicy::Unlimited);
         }
         Ok(Session { client, global, notices })
     }
@@ -66,8 +66,8 @@ impl Session {
     /// Makes the command wait through any outage once the hub has accepted its next request. Call it before submitting
     /// or looking up a job that the command waits for, follows or saves.
     pub fn stay_with_job(&self) {
-        if self.client.patience() == Patience::Limited {
-            self.client.set_patience(Patience::OnceAccepted);
+        if self.client.retry_policy() == RetryPolicy::Limited {
+            self.client.set_retry_policy(RetryPolicy::OnceAccepted);
         }
     }
 

@@ -4,7 +4,7 @@ use crate::config::{Config, Notice};
 use crate::error::{Error, Result, cause_of, problem_of};
 use crate::failed_attempts::{FailedAttempts, TIMEOUT_CAUSE};
 use crate::link::{LIVENESS_INTERVAL, Link, STALL_TIMEOUT};
-use crate::outage::{Outage, Patience, Wait};
+use crate::outage::{Outage, RetryPolicy, Wait};
 use crate::request::{self, Request, Response};
 use forge_api::compatibility::{self, VERSION_HEADER};
 use forge_api::{Code, Problem};
@@ -238,7 +238,7 @@ impl Client {
             // A client that waits through outages retries even after errors that look permanent. A certificate error,
             // for example, may only be due to a captive portal.
             let cause = failed.problem.as_ref().map_or_else(|| failed.causes(), |problem| problem.detail.clone());
-            if !wait.goes_on(&cause) && (backoff >= remaining || failed.is_permanent()) {
+            if !wait.should_retry(&cause) && (backoff >= remaining || failed.is_permanent()) {
                 return None;
             }
             self.explain_delay(failed, 0, remaining);
@@ -312,8 +312,8 @@ impl Client {
             }
         }
         let started = Instant::now();
-        let patience = self.config.timeouts.attempt;
-        let mut response = tokio::time::timeout(patience + request.wait, http.send()).await.or(Err(None))??;
+        let timeout = self.config.timeouts.attempt;
+        let mut response = tokio::time::timeout(timeout + request.wait, http.send()).await.or(Err(None))??;
         if request.wait.is_zero() {
             self.link.record_delay(started.elapsed());
         }
@@ -321,7 +321,7 @@ impl Client {
             return Ok(Err(problem_of(response).await));
         }
         let mut bytes = Vec::new();
-        while let Some(chunk) = tokio::time::timeout(patience, response.chunk()).await.or(Err(None))?? {
+        while let Some(chunk) = tokio::time::timeout(timeout, response.chunk()).await.or(Err(None))?? {
             bytes.extend_from_slice(&chunk);
         }
         Ok(Ok(Response {
@@ -361,7 +361,7 @@ impl Client {
 
     /// Reports why there is no response yet. `pending` is the number of attempts still in flight.
     fn explain_delay(&self, failed: &FailedAttempts, pending: usize, remaining: Duration) {
-        if self.patience() != Patience::Unlimited
+        if self.retry_policy() != RetryPolicy::Unlimited
             && let Some(cause) = &failed.summary(self.config.nodes.len(), pending)
         {
             self.notify(Notice::Delayed { cause, remaining });

@@ -71,7 +71,7 @@ pub enum Notice<'a> {
     Retrying { node: &'a str, cause: &'a str },
     /// There is no response yet, and the request will be retried for `remaining`.
     Delayed { cause: &'a str, remaining: Duration },
-    /// An outage has begun, and the client waits for its end. See [`Patience`](crate::Patience).
+    /// An outage has begun, and the client waits for its end. See [`RetryPolicy`](crate::RetryPolicy).
     Waiting { cause: &'a str },
     /// The hub has sent a warning, or has an older cluster format than this client.
     Warning(&'a str),

@@ -27,7 +27,7 @@ pub use error::{Error, Result, cause_of};
 pub use events::{EventStream, Frame};
 pub use failed_attempts::{FailedAttempts, Misconfiguration};
 pub use link::SMALL_BYTES_MAX;
-pub use outage::Patience;
+pub use outage::RetryPolicy;
 pub use request::{Request, Response, encode, path};
 pub use transfer::ByteStream;
 pub use upload::{Keep, Upload, UploadOptions};

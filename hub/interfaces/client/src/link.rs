@@ -48,11 +48,11 @@ pub struct Link {
     pub uploads: Semaphore,
     /// Limits the pieces in memory, including those that wait for an earlier one.
     pub pieces: Semaphore,
-    seen: Mutex<Seen>,
+    observations: Mutex<Observations>,
 }
 
 #[derive(Default)]
-struct Seen {
+struct Observations {
     delay: Option<Duration>,
     bandwidth: Option<u64>,
     /// The current sample of the bandwidth: its bytes, its time, and when that was last extended.
@@ -112,12 +112,12 @@ impl Link {
             downloads: Semaphore::new(DOWNLOAD_CONNECTIONS_MAX),
             uploads: Semaphore::new(UPLOAD_CONNECTIONS_MAX),
             pieces: Semaphore::new(2 * DOWNLOAD_CONNECTIONS_MAX),
-            seen: Mutex::default(),
+            observations: Mutex::default(),
         })
     }
 
-    fn seen(&self) -> MutexGuard<'_, Seen> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+    fn observations(&self) -> MutexGuard<'_, Observations> {
+        self.observations.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Waits for a connection for a body of this size. A large one counts against `limit`.
@@ -135,7 +135,7 @@ impl Link {
 
     /// Returns the time of the quickest recent response.
     pub fn delay(&self) -> Option<Duration> {
-        self.seen().delay
+        self.observations().delay
     }
 
     /// Returns whether it takes several connections to fill the link.
@@ -145,19 +145,19 @@ impl Link {
 
     /// Updates the latency estimate with the response time of one request.
     pub fn record_delay(&self, time: Duration) {
-        let delay = &mut self.seen().delay;
+        let delay = &mut self.observations().delay;
         // The estimate rises slowly, because a response can be late for reasons other than latency.
         *delay = Some(delay.map_or(time, |known| time.min(known * 5 / 4)));
     }
 
     /// Returns the recent rate of all downloads together, in bytes per second.
     pub fn bandwidth(&self) -> Option<u64> {
-        self.seen().bandwidth
+        self.observations().bandwidth
     }
 
     /// Records bytes that arrived during `wait`. Waits that overlap count once.
     pub fn record_download(&self, bytes: u64, wait: std::ops::Range<Instant>) {
-        let Seen { sample: (sum, time, counted_until), bandwidth, .. } = &mut *self.seen();
+        let Observations { sample: (sum, time, counted_until), bandwidth, .. } = &mut *self.observations();
         let start = counted_until.unwrap_or(wait.start).max(wait.start);
         *counted_until = Some(wait.end);
         *time += wait.end - start;
@@ -172,20 +172,20 @@ impl Link {
 
     /// Whether transfers may go directly to the object store, which is avoided for `STORE_PAUSE` after a failure.
     pub fn accepts_store(&self) -> bool {
-        self.seen().store_failed_at.is_none_or(|at| at.elapsed() > STORE_PAUSE)
+        self.observations().store_failed_at.is_none_or(|at| at.elapsed() > STORE_PAUSE)
     }
 
     /// Returns the client for the object store, which trusts the system's root certificates.
     pub fn store(&self) -> Option<&reqwest::Client> {
-        self.seen().has_used_store = true;
+        self.observations().has_used_store = true;
         self.store.get_or_init(|| builder().connect_timeout(STORE_CONNECT_TIMEOUT).http1_only().build().ok()).as_ref()
     }
 
     /// Has the hub serve the next downloads itself. Returns whether any came from the store.
     pub fn avoid_store(&self) -> bool {
-        let mut seen = self.seen();
-        seen.store_failed_at = Some(Instant::now());
-        seen.has_used_store
+        let mut observations = self.observations();
+        observations.store_failed_at = Some(Instant::now());
+        observations.has_used_store
     }
 }
 

@@ -11,11 +11,11 @@ const REPORTED_AFTER: Duration = Duration::from_secs(2);
 
 /// Whether a client waits for a hub that is unreachable or in trouble.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Patience {
+pub enum RetryPolicy {
     /// Calls fail after their [`Timeouts`](crate::Timeouts).
     #[default]
     Limited,
-    /// Becomes [`Patience::Unlimited`] once a call has succeeded, or a write may have.
+    /// Becomes [`RetryPolicy::Unlimited`] once a call has succeeded, or a write may have.
     OnceAccepted,
     /// Only [`Client::set_timeout`] ends the wait.
     Unlimited,
@@ -26,7 +26,7 @@ pub(crate) struct Outage(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    patience: Patience,
+    retry_policy: RetryPolicy,
     /// The number of calls that have been failing for a while. Only the first one reports that.
     waiting_count: usize,
 }
@@ -39,21 +39,21 @@ impl Outage {
     /// Notes that the hub has accepted a call, or may have.
     pub fn accepted(&self) {
         let mut state = self.state();
-        if state.patience == Patience::OnceAccepted {
-            state.patience = Patience::Unlimited;
+        if state.retry_policy == RetryPolicy::OnceAccepted {
+            state.retry_policy = RetryPolicy::Unlimited;
         }
     }
 }
 
 impl Client {
     /// Sets how long all calls wait from now on, including those that are under way.
-    pub fn set_patience(&self, patience: Patience) {
-        self.outage.state().patience = patience;
+    pub fn set_retry_policy(&self, retry_policy: RetryPolicy) {
+        self.outage.state().retry_policy = retry_policy;
     }
 
     /// Returns how long calls currently wait for an unreachable hub.
-    pub fn patience(&self) -> Patience {
-        self.outage.state().patience
+    pub fn retry_policy(&self) -> RetryPolicy {
+        self.outage.state().retry_policy
     }
 }
 
@@ -70,9 +70,9 @@ impl<'a> Wait<'a> {
     }
 
     /// Returns whether to try again after a transient failure, however long that has lasted.
-    pub fn goes_on(&mut self, cause: &dyn std::fmt::Display) -> bool {
+    pub fn should_retry(&mut self, cause: &dyn std::fmt::Display) -> bool {
         let client = self.client;
-        if client.patience() != Patience::Unlimited || client.deadline().is_some_and(|at| at <= Instant::now()) {
+        if client.retry_policy() != RetryPolicy::Unlimited || client.deadline().is_some_and(|at| at <= Instant::now()) {
             return false;
         }
         if !self.is_counted && self.first_failure.get_or_insert_with(Instant::now).elapsed() >= REPORTED_AFTER {

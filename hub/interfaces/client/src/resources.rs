@@ -65,7 +65,7 @@ impl Client {
     pub async fn poll_job(&self, id: &str, wait: Duration) -> Result<Body<Job>> {
         // Make the first poll return at once, so that the client knows the hub to be reachable and waits through later
         // outages.
-        let wait = if self.patience() == crate::Patience::OnceAccepted { Duration::ZERO } else { wait };
+        let wait = if self.retry_policy() == crate::RetryPolicy::OnceAccepted { Duration::ZERO } else { wait };
         let path = if wait.is_zero() {
             format!("/v1/jobs/{id}")
         } else {

@@ -146,7 +146,7 @@ impl<'a> Transfer<'a> {
         *count += 1;
         let may_be_crowded = *count < self.client.config.transfer_attempts_min && since.elapsed() < OUTAGE_MAX;
         let is_exhausted = since.elapsed() >= retry_timeout && *count >= node_count && !may_be_crowded;
-        if !is_transient || (!self.wait.goes_on(&error) && is_exhausted) {
+        if !is_transient || (!self.wait.should_retry(&error) && is_exhausted) {
             return Err(error);
         }
         let pause = backoff(&error, *count);

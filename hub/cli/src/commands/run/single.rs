@@ -20,7 +20,7 @@ use forge_api::requests::ReasonRequest;
 use forge_api::task::{Cause, Task, TaskState};
 use forge_api::task_log::LogStream;
 use forge_api::tree::{FileType, InputTree};
-use forge_client::{Patience, Request};
+use forge_client::{Request, RetryPolicy};
 use futures::FutureExt;
 use futures::future::{try_join, try_join_all};
 use serde_json::Value;
@@ -55,7 +55,7 @@ pub async fn run(session: &Session, options: &RunOptions, body: &Value, save: Op
             _ = interrupt.recv() => INTERRUPTED,
             _ = terminate.recv() => TERMINATED,
         };
-        session.client.set_patience(Patience::Limited);
+        session.client.set_retry_policy(RetryPolicy::Limited);
         Failure::silent(exit)
     };
     // A signal does not abort the submission, which the hub may already have accepted. Wait for the response, to get
@@ -82,7 +82,7 @@ pub async fn run(session: &Session, options: &RunOptions, body: &Value, save: Op
         }
         done => return done,
     };
-    session.client.set_patience(Patience::Limited);
+    session.client.set_retry_policy(RetryPolicy::Limited);
     let reason = ReasonRequest { reason: Some("forge run was interrupted".into()) };
     let cancelled = tokio::select! { biased;
         _ = interrupt.recv() => Err(Failure::silent(INTERRUPTED)),
