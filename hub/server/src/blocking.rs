@@ -48,6 +48,8 @@ pub fn set_lockstep(is_enabled: bool) {
 
 /// Starts `work` on a thread where it may block. It keeps running if the handle is dropped.
 pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+    // Boxed, so that the machinery of tasks and threads is compiled once for each result type, not for each closure.
+    let work: Box<dyn FnOnce() -> T + Send> = Box::new(work);
     if IS_LOCKSTEP.get() { tokio::spawn(run_in_lockstep(work)) } else { tokio::task::spawn_blocking(work) }
 }
 

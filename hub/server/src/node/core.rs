@@ -16,6 +16,7 @@ use forge_adapters::Registry;
 use forge_event::NodeId;
 use forge_log::Log;
 use forge_network::{Identity, Inbox, Incoming, LinkKind, Peer, Transport};
+use futures::future::BoxFuture;
 use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::mpsc;
@@ -108,8 +109,15 @@ pub fn start(parts: CoreParts) -> Core {
 }
 
 /// Runs `work` until it completes or `stop` is cancelled.
-pub(super) async fn run_until(stop: CancellationToken, work: impl Future<Output = ()>) {
-    stop.run_until_cancelled(work).await;
+///
+/// The future is boxed, so that all such tasks share one instance of Tokio's generic code.
+pub(super) fn run_until(
+    stop: CancellationToken,
+    work: impl Future<Output = ()> + Send + 'static,
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        stop.run_until_cancelled(work).await;
+    })
 }
 
 /// Routes inbound links by kind.
