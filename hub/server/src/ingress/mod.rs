@@ -40,7 +40,6 @@ use axum::Router;
 use axum::http::{Extensions, HeaderMap, StatusCode, Version};
 use connections::Connections;
 use futures::future::BoxFuture;
-use serde_json::Value;
 use state::RestState;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -90,7 +89,7 @@ pub fn serve(
     let description = routes::docs::description(&description);
     let is_plain = !services.serves_tls;
     let state = RestState::new(services, limits, shutdown.clone(), &description);
-    Box::pin(serve_router(router(routes, &description, state), listener, tls, is_plain, limits, shutdown))
+    Box::pin(serve_router(router(routes, state), listener, tls, is_plain, limits, shutdown))
 }
 
 async fn serve_router(
@@ -127,7 +126,7 @@ async fn serve_router(
     served.map_err(broken)
 }
 
-fn router(routes: Router<RestState>, description: &Value, state: RestState) -> Router {
+fn router(routes: Router<RestState>, state: RestState) -> Router {
     let may_compress = |_: StatusCode, _: Version, headers: &HeaderMap, extensions: &Extensions| {
         // Blobs are sent as they are, so that their length, ranges and digest apply.
         extensions.get::<middleware::Authenticated>().is_some() && !headers.contains_key("repr-digest")
@@ -137,7 +136,7 @@ fn router(routes: Router<RestState>, description: &Value, state: RestState) -> R
         .and(NotForContentType::SSE)
         .and(NotForContentType::const_new("application/octet-stream"));
 
-    let api = routes.merge(routes::docs::serve_description(description));
+    let api = routes.merge(routes::docs::serve_description());
     let api = api.route(forge_protocol::TUNNEL_PATH, axum::routing::get(tunnel::open)).with_state(state.clone());
     api.clone()
         .merge(forge_dashboard::routes(dashboard_node(api, &state)))

@@ -13,6 +13,7 @@ use forge_api::fingerprint::IDEMPOTENCY_KEY_BYTES_MAX;
 use forge_api::{Code, Problem};
 use forge_event::{Grantee, Permission};
 use serde_json::{Value, json};
+use std::sync::LazyLock;
 use utoipa::openapi::OpenApi;
 
 /// Reads that do not accept `at`, because they are not derived from the state at one log index.
@@ -134,10 +135,10 @@ fn needs_body(method: &str, body: &Value, schemas: &Value) -> bool {
     !schema.is_null() && (method == "put" || !schema["required"].is_null() || !schema["anyOf"].is_null())
 }
 
-/// Serves `/openapi.json`.
-pub fn serve_description(description: &Value) -> Router<RestState> {
-    let text = Bytes::from(format!("{description:#}"));
-    let show = move || async move { response::with_type(StatusCode::OK, "application/json", text) };
+/// Serves `/openapi.json`. The text is rendered on the first request, so that it does not delay a node's start.
+pub fn serve_description() -> Router<RestState> {
+    static TEXT: LazyLock<String> = LazyLock::new(|| format!("{:#}", super::openapi()));
+    let show = || async { response::with_type(StatusCode::OK, "application/json", Bytes::from(TEXT.as_str())) };
     Router::new().route("/openapi.json", get(show))
 }
 
