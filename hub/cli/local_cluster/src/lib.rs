@@ -20,18 +20,21 @@ pub const WAIT: Duration = Duration::from_secs(180);
 const LONG_POLL: Duration = Duration::from_secs(20);
 /// Timeout for one response. Exporting a large log can take minutes.
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(300);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(20);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
 
-/// Polls `probe` until it returns a value.
+/// Polls `probe` until it returns a value. It backs off, so that a long wait leaves the CPU to what it waits for.
 ///
 /// # Errors
 /// Fails after [`WAIT`], with an error that names the condition `what`.
 pub async fn wait_until<T>(what: &str, mut probe: impl AsyncFnMut() -> Option<T>) -> Result<T> {
-    let deadline = Instant::now() + WAIT;
+    let started = Instant::now();
+    let deadline = started + WAIT;
     loop {
+        let pause = (started.elapsed() / 20).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
         match tokio::time::timeout_at(deadline, probe()).await {
             Ok(Some(found)) => return Ok(found),
-            Ok(None) if Instant::now() < deadline => tokio::time::sleep(POLL_INTERVAL).await,
+            Ok(None) if Instant::now() < deadline => tokio::time::sleep(pause).await,
             _ => bail!("timed out after {} s waiting for: {what}", WAIT.as_secs()),
         }
     }

@@ -1,7 +1,7 @@
 //! `forge run` end to end. Most tests are what users of other task runners report again and again.
 #![cfg(target_os = "linux")]
 
-use super::{Home, Output, Running, WAIT};
+use super::{Home, Output, Running, until};
 use forge_test_support::{is_full, skip};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -9,7 +9,6 @@ use std::fs;
 use std::io::BufRead;
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
 const ANY_PORT: [&str; 2] = ["--listen", "127.0.0.1:0"];
 
@@ -22,15 +21,6 @@ struct Lab {
 
 fn text(value: &Value) -> String {
     value.as_str().unwrap_or_else(|| panic!("{value} is not a string")).into()
-}
-
-#[track_caller]
-fn until(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + 3 * WAIT;
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
-        std::thread::sleep(Duration::from_millis(100));
-    }
 }
 
 /// Returns the number of processes on this machine that have `argument`.

@@ -1,24 +1,14 @@
 //! Black-box tests of `forge hub start` as a daemon: its output, signals, certificates and addresses, and copies of its
 //! data directory. Part of `main.rs`.
 
-use super::{Home, Running, WAIT};
+use super::{Home, Running, until};
 use serde_json::Value;
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::net::UnixStream;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
 const ANY_PORT: [&str; 2] = ["--listen", "127.0.0.1:0"];
-
-#[track_caller]
-fn until(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + WAIT;
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out waiting for {what}");
-        std::thread::sleep(Duration::from_millis(200));
-    }
-}
 
 fn signal(process: &Running, name: &str) {
     assert!(Command::new("kill").args([name, &process.child.id().to_string()]).status().expect("kill runs").success());

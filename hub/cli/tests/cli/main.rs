@@ -31,6 +31,21 @@ use tempfile::TempDir;
 /// Timeout for anything a test waits for. Generous enough for a loaded two-CPU machine.
 const WAIT: Duration = Duration::from_secs(180);
 
+/// Pauses between two polls of a wait. A poll runs a command, so a long wait backs off to leave the CPU to the cluster.
+fn back_off(started: Instant) {
+    std::thread::sleep((started.elapsed() / 10).clamp(Duration::from_millis(50), Duration::from_secs(1)));
+}
+
+/// Polls until `condition` holds.
+#[track_caller]
+fn until(what: &str, mut condition: impl FnMut() -> bool) {
+    let started = Instant::now();
+    while !condition() {
+        assert!(started.elapsed() < 3 * WAIT, "timed out waiting for: {what}");
+        back_off(started);
+    }
+}
+
 /// A temporary directory for contexts and data.
 struct Home(TempDir);
 
@@ -95,14 +110,14 @@ impl Home {
     /// Repeats a command until its JSON satisfies `condition`.
     #[track_caller]
     fn wait_for(&self, arguments: &[&str], what: &str, condition: impl Fn(&Value) -> bool) {
-        let deadline = Instant::now() + WAIT;
+        let started = Instant::now();
         loop {
             let body = self.json(arguments);
             if condition(&body) {
                 return;
             }
-            assert!(Instant::now() < deadline, "timed out waiting for {what}: {body}");
-            std::thread::sleep(Duration::from_millis(50));
+            assert!(started.elapsed() < WAIT, "timed out waiting for {what}: {body}");
+            back_off(started);
         }
     }
 
