@@ -127,7 +127,7 @@ pub async fn put(hub: Hub, store: BlobStore, access: Access, body: Bytes) -> Res
     let dir = store.dir().map_err(|_| TransferError::Transient)?;
     let parts = futures::stream::iter([Ok(body)]);
     blobs::receive(dir, &owner, digest, 0, parts).await.map_err(|_| TransferError::Transient)?;
-    let by = RequestOrigin { key: forge_rule_simulations::origin("").key, ..RequestOrigin::default() };
+    let by = RequestOrigin { key: Some(forge_projections::genesis::ADMIN_KEY), ..RequestOrigin::default() };
     let job = uploader.map(|(_, lease)| lease.job);
     let is_implicit = uploader.is_none() && digest.0[0] < 64;
     let blob = BlobRecorded { project: PROJECT, digest, bytes, job, uploader, is_implicit, ..BlobRecorded::default() };

@@ -12,15 +12,15 @@ use forge_adapters::Registry;
 use forge_event::{
     Addresses, AgentId, CreditIssued, Credits, Digest, DurationMs, EnrolmentCreated, Event, EventIndex, Fact,
     NodeInvited, ProjectChanged, ProjectConsentSet, ProjectRetentionSet, ProviderCreated, ProviderId, Quota, QuotaSet,
-    RetentionChanged, SearchesLimited, Timestamp,
+    RequestOrigin, RetentionChanged, SearchesLimited, Timestamp,
 };
 use forge_hub::Hub;
 use forge_hub::cluster::genesis;
 use forge_log::Log;
 use forge_network::Identity;
 use forge_projections::Command;
-use forge_projections::genesis::{Genesis, PROJECT};
-use forge_rule_simulations::{START_MS, origin};
+use forge_projections::genesis::{ADMIN_KEY, Genesis, PROJECT};
+use forge_rule_simulations::START_MS;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -189,4 +189,10 @@ pub async fn admin(cluster: &Cluster, what: &str, event: Event) -> Result<EventI
 async fn command(cluster: &Cluster, request: Command) -> Result<EventIndex, String> {
     let hub: Hub = cluster.any_hub().ok_or("no node is running")?;
     hub.command(request.clone()).await.map(|c| c.index).map_err(|error| format!("{request:?}: {error:?}"))
+}
+
+/// Returns the origin of an admin request, with an idempotency key derived from `what`.
+pub fn origin(what: &str) -> RequestOrigin {
+    let digest = Digest::of(what.as_bytes());
+    RequestOrigin { key: Some(ADMIN_KEY), idempotency: Some(digest), request: Some(digest) }
 }

@@ -22,7 +22,7 @@ fn only_unfinished_additions_are_limited_and_take_space() {
     };
     let job = JobId::from_event(hub.batch(vec![hub.api_fact(job)]).unwrap());
     hub.run_effect(job).unwrap();
-    let size = |hub: &Hub| postcard::to_allocvec(&hub.leader).expect("the state should serialize").len();
+    let size = |hub: &Hub| postcard::to_allocvec(&hub.leader.world).expect("the state should serialize").len();
     let before = size(&hub);
 
     for start in (1..=4096).step_by(512) {
@@ -35,7 +35,7 @@ fn only_unfinished_additions_are_limited_and_take_space() {
     // One addition that stays unfinished does not keep the later ones in the state.
     hub.batch(vec![hub.api_fact(TasksCancelRequested { job, tasks: Runs::span(2, 4096) })]).unwrap();
     hub.batch(vec![addition(&hub, job, 4097)]).unwrap();
-    assert_eq!(Vec::from_iter(hub.leader.jobs[job].stages.iter().map(|stage| stage.shards.first)), [0, 1, 4097]);
+    assert_eq!(Vec::from_iter(hub.leader.world.jobs[job].stages.iter().map(|stage| stage.shards.first)), [0, 1, 4097]);
     let after = size(&hub);
     assert!(after < before + 1000, "the state grew from {before} to {after} bytes");
 }

@@ -40,7 +40,7 @@ fn long_chains_fail_over_several_batches_and_hold_up_no_other_submission() {
 
     hub.batch(roots.map(|job| hub.api_fact(JobCancelRequested { job, reason: None })).into()).unwrap();
     let last = JobId(root.0 + CHAIN_LENGTH);
-    assert!(hub.leader.jobs.unfinished(last).is_some(), "one batch should not fail all chains");
+    assert!(hub.leader.world.jobs.unfinished(last).is_some(), "one batch should not fail all chains");
     hub.advance(0, |_| ());
     assert_eq!(hub.follower.jobs[last].state, JobState::Failed);
     assert_eq!(*hub.follower.jobs[last].awaited, [], "a finished job waits for nothing");

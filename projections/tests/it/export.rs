@@ -131,7 +131,7 @@ fn history() -> (Hub, Vec<Value>) {
     hub.run_effect(job).unwrap();
     let mut world = World::default();
     let mut exporter = Exporter::new(EventIndex(1), EventIndex(u64::MAX));
-    let mut rest = &hub.frames[..];
+    let mut rest = hub.leader.frames();
     while !rest.is_empty() {
         let (batch, length) = codec::decode_batch(rest).unwrap();
         exporter.fold(&mut world, RecordedBatch::new(&batch, &rest[..length]), &ADAPTERS).unwrap();
@@ -150,9 +150,9 @@ fn find<'a>(lines: &'a [Value], name: &str) -> &'a Value {
 fn indices_batches_and_sequences_have_no_gaps() {
     let (hub, lines) = history();
     let (trailer, events) = lines.split_last().unwrap();
-    assert_eq!(trailer["last"], hub.leader.head.events);
-    assert_eq!(trailer["batches"], hub.leader.head.batches);
-    assert_eq!(trailer["head"], hub.leader.head.digest.to_string());
+    assert_eq!(trailer["last"], hub.leader.world.head.events);
+    assert_eq!(trailer["batches"], hub.leader.world.head.batches);
+    assert_eq!(trailer["head"], hub.leader.world.head.digest.to_string());
     let mut sequences = BTreeMap::<String, u64>::new();
     for (n, line) in events.iter().enumerate() {
         assert_eq!(line["index"], n as u64 + 1);
@@ -228,7 +228,7 @@ fn credit_events_include_balanced_ledger_entries() {
 #[test]
 fn live_event_renders_without_fold_metadata() {
     let (hub, lines) = history();
-    let (batch, _) = codec::decode_batch(&hub.frames).unwrap();
+    let (batch, _) = codec::decode_batch(hub.leader.frames()).unwrap();
     for (index, event) in batch.events() {
         let place = EventPlace { index, batch: 1, at: batch.at, rules_version: batch.rules_version };
         let rendered = render(place, None, event, None, &hub.follower);
@@ -244,7 +244,7 @@ fn export_can_be_limited_to_an_index_range() {
     let hub = history().0;
     let mut world = World::default();
     let mut exporter = Exporter::new(EventIndex(6), EventIndex(7));
-    let mut rest = &hub.frames[..];
+    let mut rest = hub.leader.frames();
     while !rest.is_empty() {
         let (batch, length) = codec::decode_batch(rest).unwrap();
         exporter.fold(&mut world, RecordedBatch::new(&batch, &rest[..length]), &ADAPTERS).unwrap();

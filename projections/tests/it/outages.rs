@@ -38,7 +38,7 @@ impl Cluster {
     }
 
     fn rejoin(&mut self, agent: AgentId) {
-        self.commit(self.hub.joined(agent, NODE, 1, self.hub.leader.agents[agent].capabilities.clone()));
+        self.commit(self.hub.joined(agent, NODE, 1, self.hub.leader.world.agents[agent].capabilities.clone()));
     }
 
     /// Lets time pass, during which the connected agents have their leases renewed.
@@ -46,9 +46,10 @@ impl Cluster {
         for _ in 0..seconds {
             self.hub.advance(1000, |_| ());
             let Hub { leader, now, .. } = &self.hub;
-            let renewal =
-                |agent| leader.scheduler.renewal((agent, self.hub.epoch(agent)), |_| true, &leader.cluster, *now);
-            let renewals = Vec::from_iter(leader.agents.connected().filter_map(renewal).map(Fact::from));
+            let renewal = |agent| {
+                leader.world.scheduler.renewal((agent, self.hub.epoch(agent)), |_| true, &leader.world.cluster, *now)
+            };
+            let renewals = Vec::from_iter(leader.world.agents.connected().filter_map(renewal).map(Fact::from));
             if !renewals.is_empty() {
                 self.hub.batch_of_admitted(renewals);
             }
@@ -56,11 +57,11 @@ impl Cluster {
     }
 
     fn failed_attempts(&self, job: JobId) -> u64 {
-        self.hub.leader.jobs[job].failed_attempt_count
+        self.hub.leader.world.jobs[job].failed_attempt_count
     }
 
     fn reason(&self, job: JobId) -> Reason {
-        Explainer(&self.hub.leader).job(job, false).unwrap().reason
+        Explainer(&self.hub.leader.world).job(job, false).unwrap().reason
     }
 
     /// Returns a job that has just ended, as the fact with which retention would delete it.
@@ -205,9 +206,9 @@ fn leases_and_deadlines_run_on_elapsed_time() {
         cluster.run(9);
         assert_eq!(cluster.failed_attempts(job), 0);
         cluster.run(590);
-        assert_eq!((cluster.failed_attempts(job), cluster.hub.leader.jobs[job].ended_at), (1, None));
+        assert_eq!((cluster.failed_attempts(job), cluster.hub.leader.world.jobs[job].ended_at), (1, None));
         cluster.run(1);
-        assert_eq!(cluster.hub.leader.jobs[job].ended_at, Some(cluster.hub.now));
+        assert_eq!(cluster.hub.leader.world.jobs[job].ended_at, Some(cluster.hub.now));
     }
 }
 
@@ -245,6 +246,6 @@ fn claimed_input_outlives_the_other_job_that_holds_it() {
         let job = JobId::from_event(cluster.commit(cluster.hub.api_fact(submission)));
         cluster.commit(cluster.hub.api_fact(JobCancelRequested { job, reason: None }));
         cluster.commit(cluster.hub.api_fact(JobDeleted { project, job, ended_at: cluster.hub.now }));
-        assert_eq!(cluster.hub.leader.tenants.blobs().usage(project).bytes, bytes_left);
+        assert_eq!(cluster.hub.leader.world.tenants.blobs().usage(project).bytes, bytes_left);
     }
 }

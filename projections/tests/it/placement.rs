@@ -169,7 +169,7 @@ fn gpu_count_limits_concurrent_shards() {
     let never = fixture.submit(too_many);
     fixture.deliver(0, job);
     assert_eq!((count(&fixture, job), count(&fixture, never)), (1, 0), "the freed GPUs should go to the next shard");
-    let why = Explainer(&fixture.hub.leader).job(never, false).unwrap();
+    let why = Explainer(&fixture.hub.leader.world).job(never, false).unwrap();
     assert_eq!(why.headline, "No connected agent matches gpu=a100:4 (available: a100:3:80GiB)");
 }
 
@@ -201,7 +201,7 @@ impl Fixture {
 
     /// Returns the numbers of the GPUs that a job has reserved.
     fn gpus_of(&self, job: JobId) -> Vec<usize> {
-        self.hub.leader.scheduler.leases().of_job(job).flat_map(|(_, grant)| grant.gpus.numbers()).collect()
+        self.hub.leader.world.scheduler.leases().of_job(job).flat_map(|(_, grant)| grant.gpus.numbers()).collect()
     }
 }
 
@@ -221,7 +221,7 @@ fn two_half_free_gpus_are_not_a_free_one_and_later_shares_wait_their_turn() {
     fixture.deliver(0, halves[0]);
     let waiting = ["1", "0.5"].map(|gpu| fixture.submit(needing_gpus(fixture.project, gpu)));
     assert_eq!(waiting.map(|job| fixture.gpus_of(job).len()), [0, 0]);
-    let why = Explainer(&fixture.hub.leader).job(waiting[0], false).unwrap();
+    let why = Explainer(&fixture.hub.leader.world).job(waiting[0], false).unwrap();
     assert!(why.headline.contains("The free shares are on different GPUs"), "{}", why.headline);
     fixture.deliver(0, halves[2]);
     assert_eq!(waiting.map(|job| fixture.gpus_of(job)), [[1], [0]]);
@@ -254,7 +254,7 @@ fn unused_requirements_and_agent_classes_are_garbage_collected() {
         let joined = fixture.hub.joined(fixture.agents[0], NodeId(1), 2, capabilities);
         fixture.hub.batch(vec![cancelled, joined]).unwrap();
     }
-    let scheduler = &fixture.hub.leader.scheduler;
+    let scheduler = &fixture.hub.leader.world.scheduler;
     assert!(scheduler.shape_count() <= 2 && scheduler.workers().classes().count() <= 2, "{scheduler:?}");
 }
 
@@ -266,15 +266,15 @@ fn thousands_of_jobs_with_one_deadline_fail_over_several_batches() {
     let submission = hub.api_fact(JobSubmitted { allow_wait: true, limits, ..Hub::submission(project, 1) });
     for _ in 0..125 {
         let first = hub.batch(vec![submission.clone(); 90]).unwrap();
-        let effects = (0..90).map(|offset| hub.effect(JobId(first.0 + offset)).unwrap());
+        let effects = (0..90).map(|offset| hub.leader.effect(JobId(first.0 + offset)).unwrap());
         let (starts, plans): (Vec<Fact>, Vec<Fact>) = effects.map(|(start, plan)| (start.into(), plan.into())).unzip();
         hub.batch(starts).unwrap();
         hub.batch(plans).unwrap();
     }
-    let before = hub.leader.head.batches;
+    let before = hub.leader.world.head.batches;
     hub.advance(1_000, |_| ());
-    assert!(hub.leader.head.batches > before + 1, "one batch should not fail all jobs");
-    assert_eq!(hub.leader.jobs.load(project).unfinished_count, 0);
+    assert!(hub.leader.world.head.batches > before + 1, "one batch should not fail all jobs");
+    assert_eq!(hub.leader.world.jobs.load(project).unfinished_count, 0);
 }
 
 #[test]
@@ -344,7 +344,7 @@ fn people_get_equal_shares_whatever_their_jobs_keys_and_priorities() {
             label: label.into(),
             scopes,
             project: Some(project),
-            user: hub.leader.tenants.users().named(Some(project), label),
+            user: hub.leader.world.tenants.users().named(Some(project), label),
             digest: Digest::of(&[priority]),
             ..KeyCreated::default()
         };
@@ -354,10 +354,10 @@ fn people_get_equal_shares_whatever_their_jobs_keys_and_priorities() {
     };
     let finish = |hub: &mut Hub, count: usize| {
         for _ in 0..count {
-            let oldest = hub.leader.scheduler.leases().of(agent)[0].leases().next().unwrap();
+            let oldest = hub.leader.world.scheduler.leases().of(agent)[0].leases().next().unwrap();
             hub.advance(500, |_| ());
             hub.batch(vec![hub.received(agent, oldest.job, oldest.attempt, Runs::one(oldest.shard), vec![1])]).unwrap();
-            hub.batch(vec![hub.signed(agent, hub.position(agent))]).unwrap();
+            hub.batch(vec![hub.signed(agent, hub.leader.position(agent))]).unwrap();
         }
     };
     for priority in 6..=9 {
@@ -368,6 +368,6 @@ fn people_get_equal_shares_whatever_their_jobs_keys_and_priorities() {
     finish(&mut fixture.hub, 100);
     let bens = submit(&mut fixture, "ben", 0);
     finish(&mut fixture.hub, 200);
-    let count = fixture.hub.leader.jobs[bens].accepted_count;
+    let count = fixture.hub.leader.world.jobs[bens].accepted_count;
     assert!((90..=110).contains(&count), "Ben got {count} of 200 shards");
 }

@@ -12,7 +12,7 @@ fn retries_that_no_agent_can_run_hold_up_nobody() {
     let fleet = [(); 2].map(|()| cluster.agent(2100, 2100 * 8));
     let stranded = cluster.job(4200, 8);
     fleet.into_iter().for_each(|agent| cluster.leave(agent));
-    assert_eq!(cluster.hub.leader.scheduler.work(stranded).unwrap().requeued_count(), 4200);
+    assert_eq!(cluster.hub.leader.world.scheduler.work(stranded).unwrap().requeued_count(), 4200);
 
     let agent = cluster.agent(1, 4);
     let job = cluster.job(1, 1);
@@ -41,12 +41,14 @@ fn stream_of_new_jobs_starves_neither_retries_nor_the_rest_of_a_job() {
         cluster.leave(lost);
         let agent = cluster.agent(1, 4);
         for _ in 0..40 {
-            while cluster.hub.leader.scheduler.all_work().filter(|(_, work)| work.next_shard().is_some()).count() < 4 {
+            while cluster.hub.leader.world.scheduler.all_work().filter(|(_, work)| work.next_shard().is_some()).count()
+                < 4
+            {
                 cluster.job(1, 1);
             }
             cluster.finish(agent, TaskVerdict::Succeeded);
         }
-        assert_eq!(cluster.hub.leader.jobs[old].task_counts().succeeded, 6);
+        assert_eq!(cluster.hub.leader.world.jobs[old].task_counts().succeeded, 6);
     }
 }
 
@@ -125,7 +127,7 @@ fn agent_is_paid_for_only_so_many_preemptions() {
     let mut charges = Vec::new();
     while charges.len() < 100 && cluster.await_lease(agent, job) {
         cluster.finish(agent, TaskVerdict::Preempted);
-        charges.push(cluster.hub.leader.jobs[job].charged);
+        charges.push(cluster.hub.leader.world.jobs[job].charged);
     }
     assert_eq!(charges.len(), 20 + 5);
     assert_eq!(charges[24], 20 * charges[0]);
@@ -150,7 +152,7 @@ fn hand_backs_are_no_attempts_until_they_reach_their_limit() {
     let job = cluster.job(1, 1);
     let mut numbers = Vec::new();
     while numbers.len() < 100 && cluster.await_lease(agent, job) {
-        numbers.push(cluster.hub.leader.scheduler.leases().of(agent)[0].number);
+        numbers.push(cluster.hub.leader.world.scheduler.leases().of(agent)[0].number);
         cluster.report(agent, FailureCode::NotStartedInTime);
     }
     assert_eq!(numbers, [&[1; 32][..], &[1, 2, 3, 4, 5]].concat());

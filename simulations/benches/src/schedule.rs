@@ -10,23 +10,18 @@ use crate::report::{Common, rate, rounded};
 use anyhow::{Result, anyhow, bail};
 use forge_adapters::Registry;
 use forge_event::{
-    Addresses, AgentEnrolled, AgentId, AgentJoined, AttemptNumber, Capabilities, Checks, Clocks, CreditIssued, Credits,
-    Digest, DurationMs, EffectStarted, EnrolmentCreated, Event, EventIndex, Fact, FailureCode, JobId, JobSubmitted,
-    KeyId, NodeId, ProjectCreated, ProjectId, ProviderCreated, ProviderId, RequestOrigin, Requirements, ResultReceived,
-    ResultRun, ResultsSigned, Run, Runs, ShardReportedFailed, StagePlanned, TrustLevel, TrustLevelRequested, codec,
-    limits,
+    AgentEnrolled, AgentId, AttemptNumber, Capabilities, Clocks, Credits, Digest, DurationMs, EnrolmentCreated, Event,
+    EventIndex, Fact, FailureCode, JobId, JobSubmitted, ProjectId, Requirements, ResultReceived, Runs,
+    ShardReportedFailed, TrustLevel, TrustLevelRequested, limits,
 };
 use forge_hub::Clock;
-use forge_projections::adapter::{JobProgress, NoBlobs, PlanHints};
-use forge_projections::genesis::{Genesis, first_batch};
-use forge_projections::{RecordedBatch, World};
+use forge_memory_hub::MemoryHub;
+use forge_memory_hub::facts::{genesis, joined, received_alike, request};
+use forge_projections::genesis::PROJECT;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-const NODE: NodeId = NodeId(1);
-const PROJECT: ProjectId = ProjectId(4);
-const KEY: KeyId = KeyId(5);
 const CPUS: u32 = 4;
 /// Maximum log time between two batches.
 const BATCH_MS_MAX: u64 = 200;
@@ -66,27 +61,28 @@ pub async fn run(options: &Schedule, dir: &Path) -> Result<Value> {
     if let Some(request_count) = options.requests {
         return backlog::compare(options, request_count, before);
     }
-    let mut hub = Hub::bootstrap(options.agents)?;
-    hub.enrol(options.agents, capabilities)?;
-    hub.submit()?;
-    hub.fill()?;
-    let filled = (hub.world.head, hub.tally);
-    hub.spent = Duration::ZERO;
-    while hub.spent.as_secs_f64() < options.seconds {
-        hub.deliver_batch(DELIVERING_MAX)?;
+    let mut fleet = Fleet::bootstrap(options.agents)?;
+    fleet.enrol(options.agents, capabilities)?;
+    fleet.submit()?;
+    fleet.fill()?;
+    let start = fleet.hub.world.head;
+    fleet.tally = Tally::default();
+    fleet.spent = Duration::ZERO;
+    while fleet.spent.as_secs_f64() < options.seconds {
+        fleet.deliver_batch(DELIVERING_MAX)?;
     }
-    let seconds = hub.spent.as_secs_f64();
-    let head = hub.world.head;
-    if hub.world.ledger.sum() != 0 {
+    let seconds = fleet.spent.as_secs_f64();
+    let head = fleet.hub.world.head;
+    if fleet.hub.world.ledger.sum() != 0 {
         bail!("account balances do not sum to zero");
     }
-    let tally = hub.tally.since(filled.1);
+    let tally = fleet.tally;
     let common = Common {
         nodes: 1,
         agents: options.agents,
         processes: 1,
-        events: head.events - filled.0.events,
-        batches: head.batches - filled.0.batches,
+        events: head.events - start.events,
+        batches: head.batches - start.batches,
         seconds,
         ..before
     };
@@ -98,8 +94,8 @@ pub async fn run(options: &Schedule, dir: &Path) -> Result<Value> {
         "accepted": tally.accepted,
         "failed": tally.failed,
         "expired": tally.expired,
-        "classes": hub.world.scheduler.workers().classes().count(),
-        "shapes": hub.world.scheduler.shape_count(),
+        "classes": fleet.hub.world.scheduler.workers().classes().count(),
+        "shapes": fleet.hub.world.scheduler.shape_count(),
         "batch_bytes": tally.bytes,
     })))
 }
@@ -115,19 +111,6 @@ struct Tally {
     bytes: u64,
 }
 
-impl Tally {
-    fn since(self, before: Tally) -> Tally {
-        Tally {
-            assigned: self.assigned - before.assigned,
-            assigned_events: self.assigned_events - before.assigned_events,
-            accepted: self.accepted - before.accepted,
-            failed: self.failed - before.failed,
-            expired: self.expired - before.expired,
-            bytes: self.bytes - before.bytes,
-        }
-    }
-}
-
 /// The leases granted by one decision.
 struct Grant {
     job: JobId,
@@ -135,13 +118,14 @@ struct Grant {
     shards: Runs,
 }
 
-/// A leader that keeps no log.
-struct Hub {
-    world: World,
+/// A hub and its emulated agents.
+struct Fleet {
+    hub: MemoryHub,
     agents: Vec<AgentId>,
     /// Leases of each agent, in the order of `agents`.
     held: Vec<Vec<Grant>>,
-    first_agent: std::collections::BTreeMap<AgentId, usize>,
+    /// The position of each agent in `agents`.
+    places: std::collections::BTreeMap<AgentId, usize>,
     /// Agents with unsigned results.
     unsigned: Vec<AgentId>,
     next: usize,
@@ -151,14 +135,6 @@ struct Hub {
     batch_ms: DurationMs,
     /// Time spent in the scheduler and the encoder.
     spent: Duration,
-}
-
-fn origin() -> Option<RequestOrigin> {
-    Some(RequestOrigin { key: Some(KEY), ..RequestOrigin::default() })
-}
-
-fn fact_of(event: impl Into<Event>) -> Fact {
-    Fact { origin: origin(), event: event.into() }
 }
 
 fn capabilities(number: usize) -> Capabilities {
@@ -199,19 +175,15 @@ fn null_job(project: ProjectId, shard_count: u64, requirements: Requirements) ->
     }
 }
 
-impl Hub {
-    fn bootstrap(agents: usize) -> Result<Hub> {
-        let first = Genesis { addresses: Addresses::default(), public_key: [1; 32], admin_key: Digest::of(b"key") };
-        let clock = Clock::system();
-        let batch = first_batch(&first, clock.now(), clock.random(), &Registry);
-        let batch = batch.map_err(|r| anyhow!("genesis was rejected: {r}"))?;
-        let mut world = World::default();
-        world.fold(RecordedBatch::new(&batch, &codec::encode_batch(&batch)), &Registry)?;
-        Ok(Hub {
-            world,
+impl Fleet {
+    fn bootstrap(agents: usize) -> Result<Fleet> {
+        let mut hub = MemoryHub::new(&Registry, Clock::system().now()).without_log();
+        hub.commit(genesis(&Registry))?;
+        Ok(Fleet {
+            hub,
             agents: Vec::new(),
             held: Vec::new(),
-            first_agent: std::collections::BTreeMap::new(),
+            places: std::collections::BTreeMap::new(),
             unsigned: Vec::new(),
             next: 0,
             delivery_count: 0,
@@ -221,24 +193,20 @@ impl Hub {
         })
     }
 
-    /// Commits a batch of facts as a leader would, and returns the index of the first.
+    /// Commits a batch, measures it and follows its decisions. Returns the index of its first event.
     fn batch(&mut self, facts: Vec<Fact>) -> Result<EventIndex> {
-        let batches = self.world.head.batches;
-        let at = self.world.at.after(self.batch_ms);
-        let salt = Digest::of(&batches.to_le_bytes()).0;
+        self.hub.now = Clocks::steady(self.hub.world.at.after(self.batch_ms));
         let started = Instant::now();
-        let batch = self
-            .world
-            .derive_batch(Clocks::steady(at), salt, facts, &Registry)
-            .map_err(|r| anyhow!("a fact was rejected: {r}"))?;
-        let frame = self.world.finish_batch(&batch);
+        let commit = self.hub.commit(facts).map_err(|rejection| anyhow!("a fact was rejected: {rejection}"))?;
         self.spent += started.elapsed();
-        if frame.len() > limits::BATCH_BYTES_MAX {
-            bail!("batch of {} bytes exceeds the size limit", frame.len());
+        if commit.frame_bytes > limits::BATCH_BYTES_MAX {
+            bail!("batch of {} bytes exceeds the size limit", commit.frame_bytes);
         }
-        self.tally.bytes += frame.len() as u64;
-        batch.decisions.iter().for_each(|event| self.observe(event));
-        Ok(batch.first())
+        self.tally.bytes += commit.frame_bytes as u64;
+        for decision in self.hub.take_decisions() {
+            self.observe(&decision);
+        }
+        Ok(commit.first)
     }
 
     fn observe(&mut self, event: &Event) {
@@ -246,14 +214,14 @@ impl Hub {
             Event::ShardAssigned(e) => {
                 self.tally.assigned += e.shards.count();
                 self.tally.assigned_events += 1;
-                let place = self.first_agent[&e.agent];
+                let place = self.places[&e.agent];
                 self.held[place].push(Grant { job: e.job, attempt: e.attempt, shards: e.shards.clone() });
             }
             Event::ResultAccepted(e) => self.tally.accepted += e.shards.count(),
             Event::LeaseExpired(e) => {
                 self.tally.expired += e.shards.count();
                 // The agent cannot report results for an expired lease.
-                let place = self.first_agent[&e.agent];
+                let place = self.places[&e.agent];
                 for held in self.held[place].iter_mut().filter(|h| (h.job, h.attempt) == (e.job, e.attempt)) {
                     held.shards.subtract(&e.shards);
                 }
@@ -264,31 +232,19 @@ impl Hub {
     }
 
     fn enrol(&mut self, count: usize, capabilities: fn(usize) -> Capabilities) -> Result<()> {
-        let provider = ProviderId::from_event(self.batch(vec![fact_of(ProviderCreated { name: "bench".into() })])?);
+        let provider = self.hub.provider("bench");
         for batch in (0..count).collect::<Vec<_>>().chunks(ENROLLED_MAX) {
             let mut facts = Vec::new();
-            let first = self.world.head.events + 1;
+            let first = self.hub.world.head.events + 1;
             for number in batch {
                 let token_digest = Digest::of(&(*number as u64).to_be_bytes());
-                let expires_at = self.world.at.after(DurationMs(600_000));
+                let expires_at = self.hub.world.at.after(DurationMs(600_000));
                 let enrolment = EventIndex(first + facts.len() as u64);
-                facts.push(fact_of(EnrolmentCreated::single_use(provider, false, expires_at, token_digest)));
+                facts.push(request(EnrolmentCreated::single_use(provider, false, expires_at, token_digest)));
                 let agent = AgentId::from_event(EventIndex(first + facts.len() as u64));
                 facts.push(AgentEnrolled { provider, anchor: false, public_key: token_digest.0, enrolment }.into());
-                let capabilities = capabilities(*number);
-                facts.push(
-                    AgentJoined {
-                        agent,
-                        node: NODE,
-                        epoch: 1,
-                        cpus: CPUS,
-                        capabilities,
-                        crashed: Vec::new(),
-                        held: Vec::new(),
-                    }
-                    .into(),
-                );
-                self.first_agent.insert(agent, self.agents.len());
+                facts.push(joined(agent, 1, CPUS, capabilities(*number)).into());
+                self.places.insert(agent, self.agents.len());
                 self.agents.push(agent);
                 self.held.push(Vec::new());
             }
@@ -303,7 +259,7 @@ impl Hub {
         for to in [TrustLevel::Quarantined, TrustLevel::Trusted] {
             let last = &self.agents[self.agents.len() - count..];
             let requests = last.iter().map(|agent| TrustLevelRequested { agent: *agent, to, reason: "bench".into() });
-            self.batch(requests.map(fact_of).collect())?;
+            self.batch(requests.map(request).collect())?;
         }
         Ok(())
     }
@@ -312,11 +268,10 @@ impl Hub {
         let amount = Credits(u128::from(JOB_SHARDS) * 1_000_000);
         let mut projects = vec![PROJECT];
         for weight in WEIGHTS {
-            let created = fact_of(ProjectCreated { name: "bench".into(), quota: None, weight });
-            projects.push(ProjectId::from_event(self.batch(vec![created])?));
+            projects.push(self.hub.project("bench", weight, None));
         }
         for project in &projects {
-            self.batch(vec![fact_of(CreditIssued { project: *project, amount, reference: "bench".into() })])?;
+            self.hub.issue(*project, amount);
         }
         for (number, requirements) in shapes().into_iter().enumerate() {
             for copy in 0..JOBS_EACH {
@@ -329,17 +284,9 @@ impl Hub {
     }
 
     fn submit_one(&mut self, submitted: JobSubmitted) -> Result<()> {
-        let job = JobId::from_event(self.batch(vec![fact_of(submitted.clone())])?);
-        let due = self.world.jobs.effect_due(job, &self.world.cluster);
-        let (effect, try_number) = due.ok_or_else(|| anyhow!("new job is not due for planning"))?;
-        self.batch(vec![EffectStarted { effect, try_number, node: NODE }.into()])?;
-        let adapter = forge_projections::Adapters::adapter(&Registry, "null", 1);
-        let adapter = adapter.ok_or_else(|| anyhow!("the null adapter is missing"))?;
-        let plan = adapter
-            .plan(&JobProgress::new(&submitted.spec), PlanHints::default(), &NoBlobs)
-            .expect("this adapter plans without blobs");
-        let shards = Run { first: 0, last: (plan.shard_count - 1) as u32 };
-        let planned = StagePlanned { job, stage: 0, try_number, shards, last: plan.last, plan_body: plan.body };
+        let job = JobId::from_event(self.batch(vec![request(submitted)])?);
+        let (started, planned) = self.hub.effect(job).ok_or_else(|| anyhow!("new job is not due for planning"))?;
+        self.batch(vec![started.into()])?;
         self.batch(vec![planned.into()])?;
         Ok(())
     }
@@ -357,8 +304,7 @@ impl Hub {
 
     /// Commits signatures for the previous results, and results from the next `agent_count` agents.
     fn deliver_batch(&mut self, agent_count: usize) -> Result<()> {
-        let mut facts: Vec<Fact> =
-            std::mem::take(&mut self.unsigned).into_iter().map(|a| self.sign(a)).collect::<Result<_>>()?;
+        let mut facts: Vec<Fact> = self.unsigned.drain(..).map(|agent| self.hub.signature(agent)).collect();
         for _ in 0..self.agents.len().min(agent_count) {
             let place = self.next;
             self.next = (self.next + 1) % self.agents.len();
@@ -370,13 +316,8 @@ impl Hub {
         self.batch(facts).map(drop)
     }
 
-    fn sign(&self, agent: AgentId) -> Result<Fact> {
-        let chain = &self.world.aggregation.chains()[agent];
-        Ok(ResultsSigned { agent, upto: chain.position(), head: chain.head, signature: [[0; 32]; 2] }.into())
-    }
-
     fn deliver(&mut self, agent: AgentId, held: Vec<Grant>, facts: &mut Vec<Fact>) {
-        let mut position = self.world.aggregation.chains()[agent].position() + 1;
+        let mut position = self.hub.position(agent) + 1;
         let mut delivered = false;
         for Grant { job, attempt, shards } in held {
             self.delivery_count += 1;
@@ -392,11 +333,8 @@ impl Hub {
                 continue;
             }
             let count = shards.count();
-            let run = ResultRun { count: count as u32, digest: Digest::of(b""), inline: Some(Vec::new()), bytes: 0 };
-            let results = vec![run];
-            let checks = Checks { bits: 0 };
-            let received = ResultReceived { job, agent, epoch: 1, attempt, shards, position, results, checks };
-            facts.push(received.into());
+            let received = received_alike((agent, 1), (job, attempt), shards, Vec::new());
+            facts.push(ResultReceived { position, ..received }.into());
             position += count;
             delivered = true;
         }
@@ -413,15 +351,15 @@ mod tests {
     #[test]
     fn late_agents_report_nothing_for_expired_leases() {
         let agents = 4 * DELIVERING_MAX;
-        let mut hub = Hub::bootstrap(agents).expect("genesis succeeds");
-        hub.enrol(agents, capabilities).expect("agents enrol");
-        hub.submit().expect("jobs are submitted");
+        let mut fleet = Fleet::bootstrap(agents).expect("genesis succeeds");
+        fleet.enrol(agents, capabilities).expect("agents enrol");
+        fleet.submit().expect("jobs are submitted");
         // Advance the clock by 100 s per batch, so that leases expire before it is their agent's turn to deliver
         // results.
-        hub.batch_ms = DurationMs(100_000);
+        fleet.batch_ms = DurationMs(100_000);
         for _ in 0..16 {
-            hub.deliver_batch(DELIVERING_MAX).expect("every fact is admitted");
+            fleet.deliver_batch(DELIVERING_MAX).expect("every fact is admitted");
         }
-        assert!(hub.tally.expired > 0);
+        assert!(fleet.tally.expired > 0);
     }
 }

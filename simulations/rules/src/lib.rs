@@ -9,10 +9,8 @@ pub mod pools;
 pub mod rng;
 pub mod scale;
 pub mod scheduling;
-mod state_only;
+mod setup;
 pub mod warm_workers;
-
-pub use state_only::origin;
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};

@@ -1,9 +1,11 @@
 //! Runs a single job with a huge shard count against the replicated state alone.
 
 use crate::rng::SimRng;
-use crate::state_only::{StateOnly, submission};
+use crate::setup;
 use forge_adapters::Registry;
-use forge_event::{AgentId, Checks, Digest, DurationMs, Event, Fact, JobId, LeaseId, ResultReceived, ResultRun, Runs};
+use forge_event::{AgentId, DurationMs, Event, Fact, JobId, LeaseId, Runs};
+use forge_memory_hub::MemoryHub;
+use forge_memory_hub::facts::{received_alike, submission};
 use forge_projections::World;
 use forge_projections::adapter::Adapters;
 use serde_json::{Value, json};
@@ -20,7 +22,7 @@ const AGENTS: u64 = 512;
 const BATCH: u64 = 2_048;
 
 struct ScaleModel {
-    hub: StateOnly<Registry>,
+    hub: MemoryHub,
     /// The committed state, which shares memory with the leader's working state.
     committed: World,
     live: Vec<(AgentId, LeaseId)>,
@@ -28,7 +30,7 @@ struct ScaleModel {
 
 impl ScaleModel {
     fn new() -> ScaleModel {
-        ScaleModel { hub: StateOnly::new(1, &Registry), committed: World::default(), live: Vec::new() }
+        ScaleModel { hub: setup::hub(1, &Registry).without_log(), committed: World::default(), live: Vec::new() }
     }
 
     /// Records the leases granted since the last call.
@@ -45,13 +47,13 @@ impl ScaleModel {
     fn batch(&mut self, facts: Vec<Fact>) {
         let at = self.hub.world.at.after(DurationMs(1));
         let count = facts.len();
-        let (_, admitted) = self.hub.batch(at, facts);
+        let admitted = self.hub.step(at, facts).fact_count;
         assert_eq!(admitted, count, "a fact was rejected");
         self.follow();
     }
 
     fn agents(&mut self) {
-        let provider = self.hub.provider();
+        let provider = self.hub.provider("provider");
         for _ in 0..AGENTS {
             self.hub.agent(provider, true, 64);
         }
@@ -77,16 +79,9 @@ impl ScaleModel {
         let mut facts = Vec::new();
         for (agent, leases) in &mut by_agent {
             leases.sort_unstable();
-            let position = self.hub.world.aggregation.chains()[*agent].position() + 1;
-            let job = leases[0].job;
-            let attempt = leases[0].attempt;
-            let count = leases.len() as u32;
-            let digest = Digest::of(b"");
-            let results = vec![ResultRun { count, digest, inline: Some(Vec::new()), bytes: 0 }];
-            let shards = Runs::ascending(leases.iter().map(|l| l.shard));
-            let checks = Checks { bits: 0 };
-            let received = ResultReceived { job, agent: *agent, epoch: 1, attempt, shards, position, results, checks };
-            facts.push(received.into());
+            let LeaseId { job, attempt, .. } = leases[0];
+            let shards = Runs::ascending(leases.iter().map(|lease| lease.shard));
+            facts.push(received_alike((*agent, 1), (job, attempt), shards, Vec::new()).into());
         }
         self.batch(facts);
         self.batch(by_agent.keys().map(|agent| self.hub.signature(*agent)).collect());

@@ -5,11 +5,13 @@
 use crate::START_MS;
 use crate::marked::{self, Marked};
 use crate::rng::SimRng;
-use crate::state_only::{StateOnly, received, submission};
+use crate::setup;
 use forge_event::{
     AgentId, AgentLost, DurationMs, Epoch, Event, Fact, JobId, JobSubmitted, LeaseExpired, LeaseId, LeaseRevoked,
     LostReason, ProjectId, ProviderId, RequeueReason, Timestamp, Verify,
 };
+use forge_memory_hub::MemoryHub;
+use forge_memory_hub::facts::{received, submission};
 use forge_projections::genesis::PROJECT;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -59,7 +61,7 @@ impl JobTimes {
 /// A hub and its agents, which have one CPU each.
 #[derive(Debug)]
 pub struct Cluster {
-    hub: StateOnly<Marked>,
+    hub: MemoryHub,
     now: Timestamp,
     provider: ProviderId,
     workers: BTreeMap<AgentId, Worker>,
@@ -78,8 +80,8 @@ pub struct Cluster {
 
 impl Cluster {
     pub fn new(seed: u64) -> Cluster {
-        let mut hub = StateOnly::new(seed, &Marked);
-        let provider = hub.provider();
+        let mut hub = setup::hub(seed, &Marked).without_log();
+        let provider = hub.provider("provider");
         Cluster {
             hub,
             now: Timestamp(START_MS),
@@ -109,12 +111,12 @@ impl Cluster {
         self.due.retain(|(_, id)| *id != agent);
         self.unsigned.remove(&agent);
         let lost = AgentLost { agent, epoch: worker.epoch, reason: LostReason::Disconnected };
-        self.hub.batch(self.now, vec![lost.into()]);
+        self.hub.step(self.now, vec![lost.into()]);
     }
 
     /// Adds a project with plenty of credits.
     pub fn add_project(&mut self, weight: u16) -> ProjectId {
-        self.hub.project(weight)
+        setup::funded_project(&mut self.hub, weight)
     }
 
     /// Submits an unverified job to `project`, or to the default project if it is `None`.
@@ -129,7 +131,7 @@ impl Cluster {
     pub fn submit_as(&mut self, person: &str, priority: u8, shards: u64) -> JobId {
         let submitted =
             JobSubmitted { priority, ..submission(marked::KIND, 1, marked::spec(shards), Some(Verify::None)) };
-        let job = JobId::from_event(self.hub.request_as(person, submitted.into()));
+        let job = JobId::from_event(setup::request_as(&mut self.hub, person, submitted.into()));
         self.start(job)
     }
 
@@ -179,7 +181,7 @@ impl Cluster {
             self.unsigned.insert(agent);
             self.begin_next(agent, at);
         }
-        self.hub.batch(self.now, facts);
+        self.hub.step(self.now, facts);
         self.unfinished.iter().for_each(|job| self.hub.run_effect(*job));
         loop {
             let decisions = self.hub.take_decisions();

@@ -3,15 +3,17 @@
 //! Runs both halves of worker affinity: the hub's rules and the agent's run queue.
 
 use crate::rng::SimRng;
-use crate::state_only::{NODE, StateOnly, received, submission};
+use crate::setup;
 use forge_adapters::Registry;
 use forge_adapters::command::{TaskResult, TaskValue};
 use forge_adapters::python::record::{self, Status};
 use forge_adapters::python::{self, Python, Source};
 use forge_event::{
-    AgentId, AgentJoined, Capabilities, CommandConsent, DurationMs, Event, Fact, JobId, LeaseId, ProjectConsentSet,
-    Resources, Timestamp,
+    AgentId, Capabilities, CommandConsent, DurationMs, Event, Fact, JobId, LeaseId, ProjectConsentSet, Resources,
+    Timestamp,
 };
+use forge_memory_hub::MemoryHub;
+use forge_memory_hub::facts::{joined, received, submission};
 use forge_projections::adapter::Adapter;
 use forge_projections::genesis::PROJECT;
 use forge_protocol::affinity::Affinity;
@@ -42,7 +44,7 @@ pub struct Tally {
 /// A hub with one agent.
 #[derive(Debug)]
 pub struct SharedAgent {
-    hub: StateOnly<Registry>,
+    hub: MemoryHub,
     agent: AgentId,
     cpus: u32,
     call_ms: u64,
@@ -60,8 +62,8 @@ pub struct SharedAgent {
 impl SharedAgent {
     /// Creates an agent on which a call takes `call_ms` on average.
     pub fn new(seed: u64, cpus: u32, call_ms: u64) -> SharedAgent {
-        let mut hub = StateOnly::with_log(seed, &Registry);
-        let provider = hub.provider();
+        let mut hub = setup::hub(seed, &Registry);
+        let provider = hub.provider("provider");
         hub.request(ProjectConsentSet { project: PROJECT, provider, is_allowed: true }.into());
         let agent = hub.enrol(provider, true);
         let capacity = WORKER.times(cpus.into());
@@ -73,9 +75,7 @@ impl SharedAgent {
             commands: CommandConsent { projects: vec![PROJECT.to_string()], ..CommandConsent::default() },
             ..Capabilities::default()
         };
-        let joined =
-            AgentJoined { agent, node: NODE, epoch: 1, cpus, capabilities, crashed: Vec::new(), held: Vec::new() };
-        hub.accepted(joined.into());
+        hub.commit_one(joined(agent, 1, cpus, capabilities).into());
         SharedAgent {
             now: hub.world.at,
             hub,
@@ -98,7 +98,7 @@ impl SharedAgent {
         let spec = json!({"python": "3.12", "function": {"base64": "Ti4="}, "items": items});
         let spec = Python.check_spec(&spec, None).expect("the spec is valid").spec;
         let submitted = submission(python::KIND, Python.version(), spec, None);
-        let job = JobId::from_event(self.hub.request_as(person, submitted.into()));
+        let job = JobId::from_event(setup::request_as(&mut self.hub, person, submitted.into()));
         self.hub.run_effect(job);
         self.jobs.insert(job, Tally { person, ..Tally::default() });
     }
@@ -114,8 +114,8 @@ impl SharedAgent {
             let results = self.finish_calls();
             self.start_calls();
             if !results.is_empty() {
-                self.hub.batch(self.now, results);
-                self.hub.batch(self.now, vec![self.hub.signature(self.agent)]);
+                self.hub.step(self.now, results);
+                self.hub.step(self.now, vec![self.hub.signature(self.agent)]);
             }
             self.assert_leads_are_bounded();
         }

@@ -15,6 +15,7 @@ use crate::node::Cluster;
 use crate::oracle::Oracle;
 use crate::plan::{AGENT_CPUS_MAX, AGENT_MEMORY_BYTES, NODES, Plan};
 use crate::rng::SimRng;
+use crate::setup::origin;
 use crate::trace::{Kind, Trace};
 use forge_adapters::Registry;
 use forge_event::{
@@ -25,7 +26,6 @@ use forge_projections::adapter::Adapters;
 use forge_projections::genesis::{ADMIN_KEY, PROJECT};
 use forge_projections::jobs::Job;
 use forge_projections::{Command, CommandError, Committed};
-use forge_rule_simulations::origin;
 use serde_json::{Value, json};
 use std::time::Duration;
 

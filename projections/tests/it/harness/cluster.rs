@@ -62,7 +62,7 @@ impl Cluster {
         self.hub.advance(2000, |_| ());
         let LeaseId { job, shard, attempt } = self.hub.leases(agent)[0];
         self.commit(self.hub.received(agent, job, attempt, Runs::one(shard), fake::task_result(verdict, 2000)));
-        self.commit(self.hub.signed(agent, self.hub.position(agent)));
+        self.commit(self.hub.signed(agent, self.hub.leader.position(agent)));
         job
     }
 
@@ -84,7 +84,7 @@ impl Cluster {
     /// Lets time pass until an agent has a lease. Returns `false` if the job ends instead.
     pub fn await_lease(&mut self, agent: AgentId, job: JobId) -> bool {
         for _ in 0..60 {
-            match self.hub.leader.jobs[job].ended {
+            match self.hub.leader.world.jobs[job].ended {
                 Some(_) => return false,
                 None if self.jobs_on(agent).is_empty() => self.hub.advance(1000, |_| ()),
                 None => return true,

@@ -39,10 +39,10 @@ fn shard_of_lost_agent_resumes_from_its_checkpoint() {
         checkpoint(&mut hub, first, wrong)
             .expect_err("a checkpoint must lie between the previous one and the end of the shard");
     }
-    assert_eq!(hub.leader.aggregation.partial_shards().cells_done(job, 0), 0, "the attempt is still running");
+    assert_eq!(hub.leader.world.aggregation.partial_shards().cells_done(job, 0), 0, "the attempt is still running");
     let epoch = hub.epoch(first);
     hub.batch(vec![AgentLost { agent: first, epoch, reason: LostReason::Left }.into()]).unwrap();
-    assert_eq!(hub.leader.aggregation.partial_shards().cells_done(job, 0), 10);
+    assert_eq!(hub.leader.world.aggregation.partial_shards().cells_done(job, 0), 10);
     assert_eq!(hub.leases(second).len(), 1);
 
     // The second agent is lost too. Its checkpoint is relative to the start of its own attempt.
@@ -50,7 +50,7 @@ fn shard_of_lost_agent_resumes_from_its_checkpoint() {
     hub.advance(1, |_| {});
     let epoch = hub.epoch(second);
     hub.batch(vec![AgentLost { agent: second, epoch, reason: LostReason::Left }.into()]).unwrap();
-    assert_eq!(hub.leader.aggregation.partial_shards().cells_done(job, 0), 13);
+    assert_eq!(hub.leader.world.aggregation.partial_shards().cells_done(job, 0), 13);
     let joined = hub.joined(first, NodeId(1), 1, Hub::capabilities());
     hub.batch(vec![joined]).unwrap();
     hub.advance(10_000, |_| {});
@@ -65,10 +65,10 @@ fn shard_of_lost_agent_resumes_from_its_checkpoint() {
     hub.batch(vec![rest]).unwrap();
     let signature = hub.signed(first, 1);
     hub.batch(vec![signature]).unwrap();
-    let accumulator = hub.accumulator(job, 0).encode();
+    let accumulator = hub.leader.accumulator(job, 0).encode();
     assert_eq!(accumulator[..8], 16u64.to_le_bytes(), "each cell should be folded once");
     hub.run_effect(job).unwrap();
-    let ended = hub.leader.jobs.get(job).unwrap();
+    let ended = hub.leader.world.jobs.get(job).unwrap();
     assert_eq!(ended.state.name(), "succeeded");
     assert_eq!(ended.charged, 1_000_000, "the shard should be charged once");
 
@@ -79,7 +79,7 @@ fn shard_of_lost_agent_resumes_from_its_checkpoint() {
     let Event::ResultReceived(received) = &mut late.event else { unreachable!("Hub::received returns this event") };
     received.checks.bits = 0;
     hub.batch(vec![late]).unwrap();
-    let report = verify(&hub.archive(), &ADAPTERS, Options { recheck: true, ..Options::default() });
+    let report = verify(&hub.leader.archive(), &ADAPTERS, Options { recheck: true, ..Options::default() });
     assert_eq!((report.fault, report.rechecked), (None, 4));
 }
 
@@ -91,8 +91,8 @@ fn checkpoint_of_failed_attempt_is_discarded() {
     let code = FailureCode::Crashed;
     let shards = Runs::one(0);
     hub.batch(vec![ShardReportedFailed { job, agent: first, epoch, attempt: 1, shards, code }.into()]).unwrap();
-    assert_eq!(hub.leader.aggregation.partial_shards().cells_done(job, 0), 0);
-    assert_eq!(hub.leader.aggregation.partial_shards().get(job, 0), None);
+    assert_eq!(hub.leader.world.aggregation.partial_shards().cells_done(job, 0), 0);
+    assert_eq!(hub.leader.world.aggregation.partial_shards().get(job, 0), None);
 }
 
 #[test]
@@ -105,6 +105,6 @@ fn invalid_checkpoint_is_rejected_and_detected_by_replay() {
     let Event::CheckpointReceived(e) = &mut fact.event else { unreachable!("Hub::checkpoint returns this event") };
     e.checks.bits = 0;
     hub.batch(vec![fact]).expect("the leader should trust the node's validation");
-    let report = verify(&hub.archive(), &ADAPTERS, Options { recheck: true, ..Options::default() });
+    let report = verify(&hub.leader.archive(), &ADAPTERS, Options { recheck: true, ..Options::default() });
     assert_eq!(report.fault.expect("replay should rerun validation").code.name(), "result_differs");
 }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns the request to delete a job, unless its submission was rejected.
 pub fn of(hub: &Hub, job: JobId) -> Vec<Fact> {
-    let ended_at = hub.leader.jobs.get(job).and_then(|job| job.ended_at).unwrap_or_default();
+    let ended_at = hub.leader.world.jobs.get(job).and_then(|job| job.ended_at).unwrap_or_default();
     let project = batches(hub).find_map(|(batch, _)| match batch.events().find(|(index, _)| index.0 == job.0)? {
         (_, Event::JobSubmitted(e)) => Some(e.project),
         _ => None,
@@ -17,7 +17,7 @@ pub fn of(hub: &Hub, job: JobId) -> Vec<Fact> {
 }
 
 fn batches(hub: &Hub) -> impl Iterator<Item = (EventBatch, &[u8])> {
-    let mut rest = &hub.frames[..];
+    let mut rest = hub.leader.frames();
     std::iter::from_fn(move || {
         let (batch, length) =
             (!rest.is_empty()).then(|| codec::decode_batch(rest).expect("the frame should decode"))?;

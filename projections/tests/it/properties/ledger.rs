@@ -33,7 +33,7 @@ fn ledger_balances_after_any_operation() {
             let facts = driver.facts(&action);
             driver.hub.batch_of_admitted(facts);
         }
-        batches += driver.hub.batches;
+        batches += driver.hub.follower.head.batches;
     }
     assert!(
         batches > count as u64 / 5 && voids > 0,

@@ -40,7 +40,7 @@ fn short_tasks_are_paid_exactly_with_one_credit_event_per_batch() {
     const TASKS: u64 = 1000;
     let (mut hub, project, agent) = Hub::with_project_and_agent();
     hub.issue(project, 100_000_000_000);
-    let allowed = consent(&hub, project, hub.leader.agents[agent].provider, true);
+    let allowed = consent(&hub, project, hub.leader.world.agents[agent].provider, true);
     let joined = hub.joined(agent, NodeId(1), 2, Capabilities { commands: all_projects(), ..Hub::capabilities() });
     hub.batch(vec![allowed, joined]).unwrap();
     let adapter_version = fake::TASKS.version;
@@ -55,7 +55,7 @@ fn short_tasks_are_paid_exactly_with_one_credit_event_per_batch() {
     let mut adjustments = 0;
     while let leases @ [_, ..] = &hub.leases(agent)[..] {
         hub.now = hub.now.after(DurationMs(leases.iter().map(|lease| u64::from(ms(lease.shard))).sum()));
-        let results = (hub.position(agent) + 1..).zip(leases).map(|(position, lease)| {
+        let results = (hub.leader.position(agent) + 1..).zip(leases).map(|(position, lease)| {
             let result = fake::task_result(TaskVerdict::Succeeded, ms(lease.shard));
             hub.received_at(position, agent, job, 1, Runs::one(lease.shard), result)
         });
@@ -64,12 +64,12 @@ fn short_tasks_are_paid_exactly_with_one_credit_event_per_batch() {
         batches += 1;
         accruals += count("credit.accrued");
         adjustments += count("credit.reserved") + count("credit.released");
-        check(&hub.leader);
-        hub.batch(vec![hub.signed(agent, hub.position(agent))]).unwrap();
+        check(&hub.leader.world);
+        hub.batch(vec![hub.signed(agent, hub.leader.position(agent))]).unwrap();
     }
     assert!(batches <= 20, "{batches} batches; the tasks should have been prefetched");
     assert_eq!(accruals, batches);
     assert!(adjustments <= 10, "the escrow was adjusted {adjustments} times; only a growing window should need that");
     let total_ms: u32 = (0..TASKS as u32).map(ms).sum();
-    assert_eq!(hub.leader.jobs[job].charged, u128::from(total_ms) * 1000);
+    assert_eq!(hub.leader.world.jobs[job].charged, u128::from(total_ms) * 1000);
 }

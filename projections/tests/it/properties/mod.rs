@@ -62,7 +62,7 @@ impl Driver {
     /// Returns the facts for an action. The hub may reject them.
     fn facts(&mut self, action: &Action) -> Vec<Fact> {
         let epoch = |driver: &Driver, agent| driver.hub.epoch(agent);
-        let index = self.hub.leader.head.events + 1;
+        let index = self.hub.leader.world.head.events + 1;
         match *action {
             Action::Submit { project, shards, priority, wait, attempts, class, deadline } => {
                 let mut job = Hub::submission(pick(&self.projects, project).unwrap(), u64::from(shards));
@@ -98,7 +98,7 @@ impl Driver {
                 vec![self.hub.api_fact(job)]
             }
             Action::Start(job) => {
-                let effect = pick(&self.jobs, job).and_then(|job| self.hub.effect(job));
+                let effect = pick(&self.jobs, job).and_then(|job| self.hub.leader.effect(job));
                 let is_first_plan = |started: &EffectStarted| {
                     matches!(started.effect, EffectId::Plan { .. }) && started.try_number == 1
                 };
@@ -108,15 +108,15 @@ impl Driver {
                 started.map(Fact::from).into_iter().chain(reused).collect()
             }
             Action::Finish(job) => {
-                let job = pick(&self.jobs, job).and_then(|job| self.hub.leader.jobs.get(job));
+                let job = pick(&self.jobs, job).and_then(|job| self.hub.leader.world.jobs.get(job));
                 let running = job.and_then(|job| job.running);
                 running
                     .into_iter()
-                    .map(|r| Fact { origin: None, event: self.hub.outcome(r.effect, r.try_number) })
+                    .map(|r| Fact { origin: None, event: self.hub.leader.outcome(r.effect, r.try_number) })
                     .collect()
             }
             Action::EffectFailed(job) => {
-                let job = pick(&self.jobs, job).and_then(|job| self.hub.leader.jobs.get(job));
+                let job = pick(&self.jobs, job).and_then(|job| self.hub.leader.world.jobs.get(job));
                 let failed = |r: forge_projections::jobs::RunningEffect| EffectFailed {
                     effect: r.effect,
                     try_number: r.try_number,
@@ -152,7 +152,7 @@ impl Driver {
                 let Some((job, attempt, shards)) = self.some_leases(agent, count_max) else { return Vec::new() };
                 let bytes = match self.cells_left(job, shards.0[0].first) {
                     _ if byte % 8 == 0 => fake::bad(),
-                    None if self.hub.leader.jobs[job].has_tasks() => tasks::result(byte),
+                    None if self.hub.leader.world.jobs[job].has_tasks() => tasks::result(byte),
                     None => fake::good(byte % 3),
                     Some(cells) => fake::partial(byte % 3, cells),
                 };
@@ -166,7 +166,7 @@ impl Driver {
             }
             Action::Sign { agent, lag } => {
                 let agent = pick(&self.agents, agent).unwrap();
-                let last = self.hub.leader.aggregation.chains()[agent].position();
+                let last = self.hub.leader.world.aggregation.chains()[agent].position();
                 vec![self.hub.signed(agent, last.saturating_sub(u64::from(lag)))]
             }
             Action::Fail { agent, count_max } => {
@@ -227,7 +227,7 @@ impl Driver {
                 vec![leader_started(node, self.term).into()]
             }
             Action::Price(num) => {
-                let old = self.hub.leader.ledger.prices().unwrap().clone();
+                let old = self.hub.leader.world.ledger.prices().unwrap().clone();
                 let rate = Rate { num: 1 + u64::from(num) * 1_000_003, den: 7 };
                 let version = old.version + 1;
                 vec![self.hub.api_fact(PricesChanged { version, prices: vec![("fake".into(), rate)], ..old })]
@@ -242,7 +242,7 @@ impl Driver {
             }
             Action::Payout { provider, part } => {
                 let provider = pick(&self.providers, provider).unwrap();
-                let world = &self.hub.leader;
+                let world = &self.hub.leader.world;
                 let hub = &self.hub;
                 let open = world.ledger.pending_payout(provider);
                 let fact = match open.map(|(id, open)| (id, open.amount)) {
@@ -277,10 +277,10 @@ impl Driver {
 
     /// Returns the number of cells left in a shard, or `None` if it is not resumable.
     fn cells_left(&self, job: JobId, shard: ShardIndex) -> Option<u64> {
-        let known = self.hub.leader.jobs.get(job)?;
+        let known = self.hub.leader.world.jobs.get(job)?;
         let plan = &known.stage_of(shard)?.plan_body;
         let all = ADAPTERS.resumable_cells(&known.submitted.spec, plan, shard)?;
-        Some(all - self.hub.leader.aggregation.partial_shards().cells_done(job, shard))
+        Some(all - self.hub.leader.world.aggregation.partial_shards().cells_done(job, shard))
     }
 
     /// Runs `actions` in one batch, dropping any rejected facts, and checks the invariants.
@@ -289,7 +289,7 @@ impl Driver {
         for action in actions {
             match action {
                 Action::Tick(ms) => self.hub.advance(u64::from(*ms), |_| {}),
-                Action::Failover => self.hub.leader = snapshot(&self.hub.follower),
+                Action::Failover => self.hub.leader.world = snapshot(&self.hub.follower),
                 _ => facts.extend(self.facts(action)),
             }
         }
@@ -298,7 +298,7 @@ impl Driver {
     }
 
     fn check(&self) {
-        let world = &self.hub.leader;
+        let world = &self.hub.leader.world;
         for (id, job) in world.jobs.iter() {
             let live = world.scheduler.leases().of_job(id).map(|(_, grant)| grant.shards.count()).sum::<u64>();
             assert_eq!(job.in_flight_count, live, "lease count of {id}");
@@ -375,13 +375,13 @@ proptest! {
         let mut restored: Option<(usize, World)> = None;
         for (n, actions) in batches.iter().enumerate() {
             if n == cut {
-                restored = Some((driver.hub.frames.len(), snapshot(&driver.hub.follower)));
+                restored = Some((driver.hub.leader.frames().len(), snapshot(&driver.hub.follower)));
             }
             driver.run(actions);
         }
         // Restoring a snapshot and folding the rest of the log yields the same state as folding the whole log.
         if let Some((offset, mut world)) = restored {
-            let mut rest = &driver.hub.frames[offset..];
+            let mut rest = &driver.hub.leader.frames()[offset..];
             while !rest.is_empty() {
                 let (batch, length) = codec::decode_batch(rest).expect("the frame should decode");
                 world.fold(RecordedBatch::new(&batch, &rest[..length]), &ADAPTERS).unwrap();
@@ -406,7 +406,7 @@ proptest! {
             prop_assert!(traces.is_empty(), "{} is still in {:?}", retired, traces);
         }
         deletion::check_every_job_is_in_one_place(&driver.hub);
-        let archive = driver.hub.archive();
+        let archive = driver.hub.leader.archive();
         let report = verify(&archive, &ADAPTERS, Options { recheck: true, ..Options::default() });
         prop_assert_eq!(&report.fault, &None);
         prop_assert_eq!(report.world.state_digest(), driver.hub.follower.state_digest());

@@ -64,7 +64,7 @@ impl Fixture {
 
     fn work(&mut self, agent: AgentId, byte: u8) {
         self.deliver(agent, byte);
-        self.hub.batch_of_admitted(vec![self.hub.signed(agent, self.hub.position(agent))]);
+        self.hub.batch_of_admitted(vec![self.hub.signed(agent, self.hub.leader.position(agent))]);
         self.hub.advance(100, |_| {});
     }
 
@@ -73,11 +73,11 @@ impl Fixture {
         for _ in 0..200 {
             agents.iter().for_each(|agent| self.work(*agent, RIGHT));
             self.hub.run_effect(job).unwrap();
-            if self.hub.leader.jobs[job].state == JobState::Succeeded {
+            if self.hub.leader.world.jobs[job].state == JobState::Succeeded {
                 return;
             }
         }
-        panic!("{job} is still {}", self.hub.leader.jobs[job].state.name());
+        panic!("{job} is still {}", self.hub.leader.world.jobs[job].state.name());
     }
 
     /// Submits a job of one shard, which `first` computes while `others` wait to check it.
@@ -96,21 +96,21 @@ impl Fixture {
         let job = self.start_checked_job(dishonest_agent, WRONG, &[honest]);
         self.join(self.anchor);
         self.finish(job, &[honest, self.anchor]);
-        assert!(self.hub.leader.verification.trust().is_removed(dishonest_agent));
+        assert!(self.hub.leader.world.verification.trust().is_removed(dishonest_agent));
         (job, honest)
     }
 
     /// Returns what an agent's provider has in holdback, in micro-credits.
     fn held(&self, agent: AgentId) -> i128 {
-        self.hub.leader.ledger.balance(Account::ProviderHeld(self.hub.leader.agents[agent].provider))
+        self.hub.leader.world.ledger.balance(Account::ProviderHeld(self.hub.leader.world.agents[agent].provider))
     }
 
     fn is_recalled(&self, job: JobId) -> bool {
-        self.hub.leader.verification.recalled_at(&self.hub.leader.jobs[job]).is_some()
+        self.hub.leader.world.verification.recalled_at(&self.hub.leader.world.jobs[job]).is_some()
     }
 
     fn headline(&self, job: JobId) -> String {
-        Explainer(&self.hub.leader).job(job, false).unwrap().headline
+        Explainer(&self.hub.leader.world).job(job, false).unwrap().headline
     }
 }
 
@@ -124,8 +124,8 @@ fn client_with_its_own_agents_earns_no_more_than_it_pays() {
     agents.iter().for_each(|agent| f.join(*agent));
     let job = f.submit(30);
     f.finish(job, &agents);
-    assert_eq!(f.hub.leader.verification.of_job(job).confirmed_count, 30);
-    assert_eq!((f.hub.leader.jobs[job].charged, f.held(agents[0])), (30_000_000, 30_000_000));
+    assert_eq!(f.hub.leader.world.verification.of_job(job).confirmed_count, 30);
+    assert_eq!((f.hub.leader.world.jobs[job].charged, f.held(agents[0])), (30_000_000, 30_000_000));
 }
 
 #[test]
@@ -184,7 +184,7 @@ fn rerun_splits_the_payment_for_the_recalled_result() {
     f.hub.batch(vec![f.hub.api_fact(removal)]).unwrap();
     f.join(second);
     f.finish(job, &[second]);
-    assert_eq!((f.hub.leader.jobs[job].charged, f.held(f.anchor), f.held(second)), (1_000_000, 500_000, 500_000));
+    assert_eq!((f.hub.leader.world.jobs[job].charged, f.held(f.anchor), f.held(second)), (1_000_000, 500_000, 500_000));
 }
 
 #[test]
@@ -216,10 +216,10 @@ fn job_with_unchecked_results_is_recalled_even_after_its_pay_is_final() {
     f.hub.advance(3 * 86_400_000, |_| {});
     assert_eq!((f.held(dishonest_agent), f.is_recalled(unchecked)), (0, false));
 
-    let last_event = f.hub.leader.jobs[unchecked].updated;
+    let last_event = f.hub.leader.world.jobs[unchecked].updated;
     let (caught, _) = f.prove_wrong(dishonest_agent);
     assert_eq!([checked, unchecked, caught].map(|job| f.is_recalled(job)), [false, true, false]);
-    assert_eq!(f.hub.leader.jobs[unchecked].updated, last_event, "the verdict must not touch finished jobs");
+    assert_eq!(f.hub.leader.world.jobs[unchecked].updated, last_event, "the verdict must not touch finished jobs");
     assert!(f.headline(unchecked).contains("later proven wrong"), "{}", f.headline(unchecked));
     assert_eq!(f.headline(caught), "The job succeeded. 1 wrong result was caught and discarded");
     assert_eq!(f.headline(checked), "The job succeeded");
@@ -229,10 +229,10 @@ fn job_with_unchecked_results_is_recalled_even_after_its_pay_is_final() {
 fn confirmation_by_the_same_provider_does_not_prevent_a_recall() {
     let mut f = Fixture::new();
     let dishonest_agent = f.agent();
-    let accomplice = f.hub.untrusted_agent(f.hub.leader.agents[dishonest_agent].provider);
+    let accomplice = f.hub.untrusted_agent(f.hub.leader.world.agents[dishonest_agent].provider);
     let job = f.start_checked_job(dishonest_agent, RIGHT, &[accomplice]);
     f.finish(job, &[accomplice]);
     f.leave(accomplice);
     f.prove_wrong(dishonest_agent);
-    assert_eq!((f.hub.leader.verification.of_job(job).confirmed_count, f.is_recalled(job)), (1, true));
+    assert_eq!((f.hub.leader.world.verification.of_job(job).confirmed_count, f.is_recalled(job)), (1, true));
 }

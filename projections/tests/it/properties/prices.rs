@@ -18,7 +18,7 @@ fn each_shard_is_charged_by_its_own_cost() {
         let delivered = hub.received(agent, job, 1, Runs::span(0, shards as ShardIndex - 1), fake::good(1));
         hub.batch(vec![delivered]).unwrap();
         assert_eq!(
-            hub.leader.jobs.get(job).unwrap().charged,
+            hub.leader.world.jobs.get(job).unwrap().charged,
             u128::from(shards) * 1_000_000 - 500_000,
             "{shards} shards"
         );
@@ -32,9 +32,9 @@ fn waiting_job_keeps_the_price_at_its_submission() {
     let fact = hub.api_fact(JobSubmitted { allow_wait: true, ..Hub::submission(project, 3) });
     let job = JobId::from_event(hub.batch(vec![fact]).unwrap());
     hub.run_effect(job).unwrap();
-    let old = hub.leader.ledger.prices().unwrap().clone();
+    let old = hub.leader.world.ledger.prices().unwrap().clone();
     let prices = vec![("fake".into(), Rate { num: 5_000_000, den: 1 })];
     hub.batch(vec![hub.api_fact(PricesChanged { version: 2, prices, ..old })]).unwrap();
     hub.issue(project, 100_000_000);
-    assert_eq!(hub.leader.ledger.escrow(project), Credits(3_000_000));
+    assert_eq!(hub.leader.world.ledger.escrow(project), Credits(3_000_000));
 }

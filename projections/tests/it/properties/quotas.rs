@@ -50,11 +50,11 @@ fn shard_quota_limits_started_shards() {
     let joined = hub.joined(agent, NodeId(1), 16, Hub::capabilities());
     hub.batch(vec![joined]).unwrap();
     assert_eq!(hub.leases(agent).len(), 3);
-    let why = Explainer(&hub.leader).shard(ShardId { job, shard: 3 }, false).unwrap();
+    let why = Explainer(&hub.leader.world).shard(ShardId { job, shard: 3 }, false).unwrap();
     assert_eq!(why.reason, Reason::ProjectLimit);
     assert_eq!(
         why.suggestions,
-        [forge_projections::Remedy::RaiseShardQuota(hub.leader.tenants[project].name.clone(), 6)]
+        [forge_projections::Remedy::RaiseShardQuota(hub.leader.world.tenants[project].name.clone(), 6)]
     );
 
     // Accepted results free up quota immediately.
@@ -109,7 +109,7 @@ fn quota_update_with_stale_etag_is_rejected() {
     let change = |hub: &Hub, seen| hub.api_fact(QuotaSet { project, quota: shard_quota(9), replaces: Some(seen) });
     let fact = change(&hub, seen);
     hub.batch(vec![fact]).unwrap();
-    let current = hub.leader.tenants.project(project).unwrap().quota_set;
+    let current = hub.leader.world.tenants.project(project).unwrap().quota_set;
     let fact = change(&hub, seen);
     assert_eq!(hub.batch(vec![fact]).unwrap_err(), Rejection::StaleEtag { current });
 }
@@ -141,9 +141,9 @@ fn uploads_of_an_attempt_are_forgotten_when_it_ends() {
     let uploader = Some((agent, LeaseId { job, shard: 0, attempt: 1 }));
     let blob = BlobRecorded { project, digest, bytes: 1, job: Some(job), uploader, ..Default::default() };
     hub.batch(vec![blob.into()]).unwrap();
-    assert!(hub.leader.tenants.blobs().has_uploads(job));
+    assert!(hub.leader.world.tenants.blobs().has_uploads(job));
     deliver(&mut hub, agent, job, Runs::span(0, 0));
-    let blobs = hub.leader.tenants.blobs();
+    let blobs = hub.leader.world.tenants.blobs();
     assert_eq!((blobs.has_uploads(job), blobs.is_held_by(project, &digest, job)), (false, true));
 }
 
@@ -164,7 +164,7 @@ fn named_blobs_outlive_only_a_successful_job() {
             let fact = hub.api_fact(JobCancelRequested { job, reason: None });
             hub.batch(vec![fact]).unwrap();
         }
-        let is_kept = |byte| hub.leader.tenants.blobs().get(project, &Digest([byte; 32])).is_some();
+        let is_kept = |byte| hub.leader.world.tenants.blobs().get(project, &Digest([byte; 32])).is_some();
         assert_eq!((is_kept(1), is_kept(2)), (succeeds, false));
     }
 }
@@ -186,7 +186,7 @@ fn blobs_and_accumulators_are_limited() {
     let fact = blob(&hub, b"c", 0);
     assert!(matches!(hub.batch(vec![fact]).unwrap_err(), Rejection::QuotaExceeded { .. }));
     hub.run_effect(job).unwrap();
-    let error = hub.leader.jobs.get(job).unwrap().error.clone().unwrap();
+    let error = hub.leader.world.jobs.get(job).unwrap().error.clone().unwrap();
     assert_eq!(error.code(), FailureCode::AccumulatorBudgetExceeded);
 }
 
@@ -256,7 +256,7 @@ fn jobs_that_jointly_exceed_the_budget_do_not_deadlock() {
     let jobs = [33, 33, 33].map(|mib| submit(&mut hub, mib));
     let joined = hub.joined(agent, NodeId(1), 16, Hub::capabilities());
     hub.batch(vec![joined]).unwrap();
-    let is_finished = |hub: &Hub, job| hub.leader.jobs.get(job).unwrap().ended.is_some();
+    let is_finished = |hub: &Hub, job| hub.leader.world.jobs.get(job).unwrap().ended.is_some();
     for _ in 0..100 {
         for job in jobs {
             hub.run_effect(job).unwrap();
@@ -264,22 +264,22 @@ fn jobs_that_jointly_exceed_the_budget_do_not_deadlock() {
         for lease in hub.leases(agent) {
             deliver(&mut hub, agent, lease.job, Runs::span(lease.shard, lease.shard));
         }
-        let position = hub.position(agent);
-        if hub.leader.aggregation.chains()[agent].signed < position {
+        let position = hub.leader.position(agent);
+        if hub.leader.world.aggregation.chains()[agent].signed < position {
             let signature = hub.signed(agent, position);
             hub.batch(vec![signature]).unwrap();
         }
-        let used = hub.leader.jobs.load(project).accumulator_bytes;
+        let used = hub.leader.world.jobs.load(project).accumulator_bytes;
         assert!(used < 200 << 20, "the jobs use {used} bytes, at least twice the budget");
         if jobs.iter().all(|job| is_finished(&hub, *job)) {
             break;
         }
     }
     for job in jobs {
-        let error = hub.leader.jobs.get(job).unwrap().error.clone();
+        let error = hub.leader.world.jobs.get(job).unwrap().error.clone();
         assert_eq!((is_finished(&hub, job), error), (true, None));
     }
-    assert_eq!(hub.leader.jobs.load(project).accumulator_bytes, 0);
+    assert_eq!(hub.leader.world.jobs.load(project).accumulator_bytes, 0);
 }
 
 fn set_rate_limits(hub: &mut Hub, project: ProjectId, credits: Option<u128>, submissions: Option<u32>) {
@@ -301,11 +301,11 @@ fn daily_credit_quota_is_enforced() {
         hub.run_effect(job).unwrap();
         job
     };
-    let is_admitted = |hub: &Hub, job| hub.leader.jobs.get(job).unwrap().hold.is_some();
+    let is_admitted = |hub: &Hub, job| hub.leader.world.jobs.get(job).unwrap().hold.is_some();
     let first = submit(&mut hub, false);
     let second = submit(&mut hub, true);
     assert_eq!((is_admitted(&hub, first), is_admitted(&hub, second)), (true, false));
-    let why = Explainer(&hub.leader).job(second, false).unwrap();
+    let why = Explainer(&hub.leader.world).job(second, false).unwrap();
     assert_eq!(why.reason, Reason::WaitingForCredits);
     assert!(why.headline.contains("may spend only 1.000000 more today"), "{}", why.headline);
     assert_eq!(why.cost.and_then(|cost| cost.max), Some(Credits(2_000_000)));
@@ -322,7 +322,7 @@ fn daily_credit_quota_is_enforced() {
     // Releasing credits that were reserved yesterday does not increase today's quota.
     let cancel = hub.api_fact(JobCancelRequested { job: second, reason: None });
     hub.batch(vec![cancel]).unwrap();
-    assert_eq!(hub.leader.tenants[project].credits_left_today(hub.leader.at), Some(Credits(1_000_000)));
+    assert_eq!(hub.leader.world.tenants[project].credits_left_today(hub.leader.world.at), Some(Credits(1_000_000)));
     assert!(hub.leases(agent).is_empty());
 }
 
@@ -347,5 +347,5 @@ fn removing_and_restoring_a_quota_does_not_reset_usage() {
     hub.run_effect(job).unwrap();
     set_rate_limits(&mut hub, project, None, None);
     set_rate_limits(&mut hub, project, Some(3), None);
-    assert_eq!(hub.leader.tenants[project].credits_left_today(hub.leader.at), Some(Credits(1_000_000)));
+    assert_eq!(hub.leader.world.tenants[project].credits_left_today(hub.leader.world.at), Some(Credits(1_000_000)));
 }

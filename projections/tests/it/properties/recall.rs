@@ -66,15 +66,18 @@ impl Fixture {
     }
 
     fn is_finished(&self) -> bool {
-        self.hub.leader.jobs.get(self.job).unwrap().ended.is_some()
+        self.hub.leader.world.jobs.get(self.job).unwrap().ended.is_some()
     }
 
     fn result(&self, agent: AgentId, shard: ShardIndex) -> Vec<u8> {
         let corruption = u8::from(agent == self.agents[0]);
         if self.is_resumable {
-            return fake::partial(1, CELLS - self.hub.leader.aggregation.partial_shards().cells_done(self.job, shard));
+            return fake::partial(
+                1,
+                CELLS - self.hub.leader.world.aggregation.partial_shards().cells_done(self.job, shard),
+            );
         }
-        let stage = self.hub.leader.jobs.get(self.job).unwrap().stage_of(shard).unwrap();
+        let stage = self.hub.leader.world.jobs.get(self.job).unwrap().stage_of(shard).unwrap();
         fake::good(honest_byte(&stage.plan_body, stage.local(shard)) ^ corruption)
     }
 
@@ -85,9 +88,9 @@ impl Fixture {
         if is_gone(agent) {
             return;
         }
-        let known = self.hub.leader.agents.get(agent).unwrap();
+        let known = self.hub.leader.world.agents.get(agent).unwrap();
         let is_live = known.session.is_some();
-        let position = self.hub.position(agent);
+        let position = self.hub.leader.position(agent);
         let leases = self.hub.leases(agent);
         let fact = match self.random(12) {
             _ if !is_live => self.hub.joined(agent, NodeId(1), 3, Hub::capabilities()),
@@ -122,7 +125,7 @@ impl Fixture {
 
     /// Computes the result document and shard count of an all-honest run, without using a hub.
     fn honest_run(&self) -> (Vec<u8>, u64) {
-        let spec = &self.hub.leader.jobs.get(self.job).unwrap().submitted.spec;
+        let spec = &self.hub.leader.world.jobs.get(self.job).unwrap().submitted.spec;
         let mut done: Vec<(Plan, Box<dyn Accumulator>)> = Vec::new();
         while done.last().is_none_or(|(plan, _)| !plan.last) {
             let stages = done.iter().map(|(plan, results)| FinishedStage {
@@ -153,7 +156,7 @@ fn run_with_recalls(batches: &[(Vec<Action>, Option<Recall>)]) {
         driver.run(actions);
         let target = recall
             .and_then(|(agent, job)| Some((super::pick(&driver.agents, agent)?, super::pick(&driver.jobs, job)?)));
-        if let Some((agent, job)) = target.filter(|(_, job)| driver.hub.leader.jobs.get(*job).is_some()) {
+        if let Some((agent, job)) = target.filter(|(_, job)| driver.hub.leader.world.jobs.get(*job).is_some()) {
             driver.hub.recall_results(agent, job);
             driver.run(&[Action::Tick(1)]);
         }
@@ -173,7 +176,7 @@ proptest! {
         for _ in 0..steps {
             fixture.step(|_| false);
             // Leave the reduce effect running, so that the job cannot finish before the recall.
-            if let Some((start, outcome)) = fixture.hub.effect(job) {
+            if let Some((start, outcome)) = fixture.hub.leader.effect(job) {
                 let is_plan = matches!(start.effect, EffectId::Plan { .. });
                 fixture.hub.batch(vec![start.into()]).unwrap();
                 if is_plan {
@@ -183,16 +186,16 @@ proptest! {
         }
         let epoch = fixture.hub.epoch(dishonest);
         fixture.hub.batch_of_admitted(vec![AgentLost { agent: dishonest, epoch, reason: LostReason::Left }.into()]);
-        let before = fixture.hub.leader.jobs.get(job).unwrap();
+        let before = fixture.hub.leader.world.jobs.get(job).unwrap();
         let was_folded = before.folded_count;
-        let outcome = before.running.map(|running| fixture.hub.outcome(running.effect, running.try_number));
-        let first_stage = (before.stages.len() > 1).then(|| fixture.hub.accumulator(job, 0).encode());
+        let outcome = before.running.map(|running| fixture.hub.leader.outcome(running.effect, running.try_number));
+        let first_stage = (before.stages.len() > 1).then(|| fixture.hub.leader.accumulator(job, 0).encode());
         let planned = before.shard_count;
         fixture.hub.recall_results(dishonest, job);
-        if steps % 2 == 0 && first_stage.is_some_and(|results| results != fixture.hub.accumulator(job, 0).encode()) {
+        if steps % 2 == 0 && first_stage.is_some_and(|results| results != fixture.hub.leader.accumulator(job, 0).encode()) {
             fixture.impossible_below = planned;
         }
-        let is_changed = fixture.hub.leader.jobs.get(job).unwrap().folded_count < was_folded;
+        let is_changed = fixture.hub.leader.world.jobs.get(job).unwrap().folded_count < was_folded;
         if let Some(outcome) = outcome {
             let admitted = fixture.hub.batch(vec![outcome.into()]);
             prop_assert_eq!(admitted.is_err(), is_changed, "a document built from recalled results should be rejected");
@@ -208,7 +211,7 @@ proptest! {
             fixture.step(|agent| agent == dishonest);
             fixture.hub.run_effect(job).unwrap();
         }
-        let ended = fixture.hub.leader.jobs.get(job).unwrap();
+        let ended = fixture.hub.leader.world.jobs.get(job).unwrap();
         prop_assert_eq!(ended.state.name(), "succeeded", "{:?}", ended.error);
         let document = ended.result.as_ref().and_then(|result| result.document.as_deref()).unwrap();
         let (honest, shard_count) = fixture.honest_run();
@@ -220,7 +223,7 @@ proptest! {
         let waived_max = ended.stages.iter().filter(|stage| stage.discarded).count() as u128 * 999_999;
         let expected = price.saturating_sub(waived_max)..=price;
         prop_assert!(expected.contains(&ended.charged), "{} was charged for shards worth {price}", ended.charged);
-        let world = &fixture.hub.leader;
+        let world = &fixture.hub.leader.world;
         let project = ended.project();
         prop_assert_eq!((world.jobs.load(project), world.ledger.escrow(project)), Default::default());
     }
@@ -249,10 +252,10 @@ fn large_recall_is_requeued_in_chunks() {
         hub.batch(vec![joined]).unwrap();
     }
     let sign = |hub: &mut Hub| {
-        let signatures = agents.iter().map(|agent| hub.signed(*agent, hub.position(*agent))).collect();
+        let signatures = agents.iter().map(|agent| hub.signed(*agent, hub.leader.position(*agent))).collect();
         hub.batch_of_admitted(signatures);
     };
-    let job_of = |hub: &Hub| hub.leader.jobs.get(job).unwrap().clone();
+    let job_of = |hub: &Hub| hub.leader.world.jobs.get(job).unwrap().clone();
     // Each agent delivers one shard at a time, so their shards interleave.
     while job_of(&hub).accepted_count < SHARDS - 50 {
         for _ in 0..40 {
@@ -306,13 +309,13 @@ fn job_fails_before_the_attempt_number_overflows() {
         deadline,
         batch_size: 1,
     };
-    for world in [&mut hub.leader, &mut hub.follower] {
+    for world in [&mut hub.leader.world, &mut hub.follower] {
         world.apply(None, &joined, &ADAPTERS);
         world.apply(None, &assigned.clone().into(), &ADAPTERS);
     }
     hub.batch(vec![hub.received(agent, job, attempt, Runs::one(0), fake::good(3))]).unwrap();
     hub.batch(vec![hub.signed(agent, 1)]).unwrap();
     hub.recall_results(agent, job);
-    let error = hub.leader.jobs.get(job).unwrap().error.clone();
+    let error = hub.leader.world.jobs.get(job).unwrap().error.clone();
     assert_eq!(error, Some(Failure::TooManyRecalls));
 }

@@ -23,13 +23,13 @@ fn history() -> Hub {
     let fact = hub.signed(agent, 8);
     hub.batch(vec![fact]).unwrap();
     hub.run_effect(job).unwrap();
-    assert!(hub.leader.jobs.get(job).unwrap().ended.is_some(), "the job should have finished");
+    assert!(hub.leader.world.jobs.get(job).unwrap().ended.is_some(), "the job should have finished");
     hub
 }
 
 fn batches_of(hub: &Hub) -> Vec<EventBatch> {
     let mut batches = Vec::new();
-    let mut rest = &hub.frames[..];
+    let mut rest = hub.leader.frames();
     while !rest.is_empty() {
         let (batch, length) = codec::decode_batch(rest).unwrap();
         batches.push(batch);
@@ -69,8 +69,9 @@ impl Adapters for Upgraded {
 #[test]
 fn jobs_of_a_superseded_adapter_version_are_reported_without_a_panic() {
     let hub = history();
-    let fault =
-        verify(&hub.archive(), &Upgraded, Options::default()).fault.expect("the missing adapter should be reported");
+    let fault = verify(&hub.leader.archive(), &Upgraded, Options::default())
+        .fault
+        .expect("the missing adapter should be reported");
     assert_eq!(fault.code, FaultCode::UnsupportedFormat, "{fault:?}");
 
     let mut old = World::default();
@@ -139,7 +140,7 @@ fn rebuild_archive(batches: Vec<EventBatch>) -> Vec<u8> {
 #[test]
 fn forged_fact_is_rejected() {
     let hub = history();
-    let (batch, _) = codec::decode_batch(&hub.frames).unwrap();
+    let (batch, _) = codec::decode_batch(hub.leader.frames()).unwrap();
     let mut forged = batch.clone();
     let extra = CreditIssued { project: ProjectId(4), amount: Credits(1), reference: String::new() };
     forged.facts.push(Fact { origin: None, event: extra.into() });
@@ -151,10 +152,10 @@ fn forged_fact_is_rejected() {
 #[test]
 fn bit_flips_and_truncation_are_detected() {
     let hub = history();
-    let good = hub.archive();
+    let good = hub.leader.archive();
     let report = verify(&good, &ADAPTERS, Options::default());
     assert_eq!(report.fault, None);
-    assert_eq!(report.world.head.events, hub.leader.head.events);
+    assert_eq!(report.world.head.events, hub.leader.world.head.events);
     assert!(report.verify_json().starts_with("{\"ok\":true,"));
     for at in 0..good.len() {
         let mut bad = good.clone();
@@ -170,7 +171,7 @@ fn bit_flips_and_truncation_are_detected() {
 #[test]
 fn replay_stops_after_the_batch_containing_the_index() {
     let hub = history();
-    let archive = hub.archive();
+    let archive = hub.leader.archive();
     let options = Options { until: Some(EventIndex(3)), ..Options::default() };
     let report = verify(&archive, &ADAPTERS, options);
     assert_eq!((report.fault.clone(), report.world.head.events), (None, 5));
@@ -204,7 +205,7 @@ fn replay_trusts_only_checks_that_read_blobs() {
         received.checks.bits = if flagged { 1 << 7 } else { 0 };
         hub.batch(vec![fact]).unwrap();
         let options = Options { recheck: true, ..Options::default() };
-        let report = verify(&hub.archive(), &ADAPTERS, options);
+        let report = verify(&hub.leader.archive(), &ADAPTERS, options);
         assert_eq!(report.fault.is_none(), honest, "{:?}", report.fault);
     }
 }

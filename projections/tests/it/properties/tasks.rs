@@ -33,8 +33,8 @@ pub fn result(byte: u8) -> Vec<u8> {
 
 /// Returns the request to retry the failed tasks of a job, if it has any and has settled.
 pub fn retry(hub: &Hub, id: JobId) -> Option<Fact> {
-    let job = hub.leader.jobs.get(id).filter(|job| job.has_tasks() && job.shard_count > 0)?;
-    let is_possible = hub.leader.jobs.is_settled(id) && job.task_counts().succeeded < job.shard_count;
+    let job = hub.leader.world.jobs.get(id).filter(|job| job.has_tasks() && job.shard_count > 0)?;
+    let is_possible = hub.leader.world.jobs.is_settled(id) && job.task_counts().succeeded < job.shard_count;
     let after =
         vec![Dependency { job: id, accepts_failure: true, reuse: Some(Reuse::Succeeded), ..Dependency::default() }];
     is_possible.then(|| hub.api_fact(JobSubmitted { after, ..(*job.submitted).clone() }))
@@ -62,19 +62,19 @@ fn state_does_not_grow_as_tasks_finish() {
     let (mut hub, job, agents) = huge_job(2, 4);
     // Every task fails its first attempt, so that each one has a history for a while.
     let mut size_after = |finished_count: u64| {
-        while hub.leader.jobs[job].task_counts().succeeded < finished_count {
+        while hub.leader.world.jobs[job].task_counts().succeeded < finished_count {
             hub.now = hub.now.after(DurationMs(3000));
             for &agent in &agents {
-                let results = (hub.position(agent) + 1..).zip(hub.leases(agent)).map(|(position, lease)| {
+                let results = (hub.leader.position(agent) + 1..).zip(hub.leases(agent)).map(|(position, lease)| {
                     let verdict = if lease.attempt == 1 { TaskVerdict::Failed } else { TaskVerdict::Succeeded };
                     let result = fake::task_result(verdict, 900);
                     hub.received_at(position, agent, job, lease.attempt, Runs::one(lease.shard), result)
                 });
                 hub.batch(results.collect()).unwrap();
-                hub.batch(vec![hub.signed(agent, hub.position(agent))]).unwrap();
+                hub.batch(vec![hub.signed(agent, hub.leader.position(agent))]).unwrap();
             }
         }
-        postcard::to_allocvec(&hub.leader).expect("the state should serialize").len()
+        postcard::to_allocvec(&hub.leader.world).expect("the state should serialize").len()
     };
     let early = size_after(200);
     let late = size_after(1200);
@@ -99,12 +99,12 @@ fn job_starts_no_new_tasks_while_too_many_are_requeued() {
 
     // New tasks follow as soon as the retries have found agents.
     let capabilities = Capabilities { commands: metering::all_projects(), ..Hub::capabilities() };
-    let provider = hub.leader.agents[agent].provider;
+    let provider = hub.leader.world.agents[agent].provider;
     let others: Vec<AgentId> = (0..5).map(|_| hub.agent(provider)).collect();
     hub.batch(others.iter().map(|other| hub.joined(*other, NodeId(1), 4096, capabilities.clone())).collect()).unwrap();
-    assert_eq!(hub.leader.jobs[job].in_flight_count, 0);
+    assert_eq!(hub.leader.world.jobs[job].in_flight_count, 0);
     hub.advance(250, |_| ());
-    assert_eq!(hub.leader.jobs[job].in_flight_count, 6 * 4096);
+    assert_eq!(hub.leader.world.jobs[job].in_flight_count, 6 * 4096);
 }
 
 #[test]
@@ -131,7 +131,11 @@ fn checkpoint_takes_only_its_own_upload_with_it() {
     assert!(cluster.await_lease(agent, job));
     cluster.finish(agent, TaskVerdict::Succeeded);
     assert!(cluster.hub.rows.blobs.contains(&(job, digest, output)));
-    assert_eq!(cluster.hub.leader.tenants.blobs().usage(project).bytes, 10, "the last checkpoint outlasts its task");
+    assert_eq!(
+        cluster.hub.leader.world.tenants.blobs().usage(project).bytes,
+        10,
+        "the last checkpoint outlasts its task"
+    );
 }
 
 #[test]
@@ -141,11 +145,12 @@ fn retry_waits_for_a_checkpoint_that_has_been_announced() {
     let job = cluster.job(1, 1);
     cluster.commit(cluster.hub.api_fact(JobCancelRequested { job, reason: None }));
     let after = vec![Dependency { job, accepts_failure: true, resumes: true, ..Dependency::default() }];
-    let retry = JobSubmitted { after, ..JobSubmitted::clone(&cluster.hub.leader.jobs[job].submitted) };
+    let retry = JobSubmitted { after, ..JobSubmitted::clone(&cluster.hub.leader.world.jobs[job].submitted) };
     let retry = JobId::from_event(cluster.commit(cluster.hub.api_fact(retry)));
     // Whether the retry waits for checkpoints now, after five minutes and after two hours.
     let waits = |hub: &Hub| {
-        [0, 300_000, 7_200_000].map(|ms| hub.leader.awaited_checkpoints(retry, hub.now.after(DurationMs(ms))).is_some())
+        [0, 300_000, 7_200_000]
+            .map(|ms| hub.leader.world.awaited_checkpoints(retry, hub.now.after(DurationMs(ms))).is_some())
     };
     assert_eq!(waits(&cluster.hub), [true, false, false]);
     cluster.commit(AttemptSaving { job, agent, shard: 0, attempt: 1 });

@@ -59,11 +59,11 @@ impl Runner {
                     uses_max: command.options.get("uses").map(|uses| uses.parse().unwrap()),
                     token_digest: Digest::of(name.as_bytes()),
                 };
-                self.tokens.insert(name.into(), EventIndex(self.hub.leader.head.events + 1));
+                self.tokens.insert(name.into(), EventIndex(self.hub.leader.world.head.events + 1));
                 self.commit(vec![self.hub.api_fact(fact)]);
             }
             ["plan" | "reduce", job] => {
-                let effect = self.hub.effect(self.jobs[job]);
+                let effect = self.hub.leader.effect(self.jobs[job]);
                 let (started, outcome) = effect.unwrap_or_else(|| panic!("{job} has no pending effect"));
                 self.commit(vec![started.into()]);
                 self.commit(vec![outcome.into()]);
@@ -120,7 +120,7 @@ impl Runner {
                 let count = count.parse().unwrap();
                 self.hub.api_fact(TasksAdded {
                     job,
-                    first: self.hub.leader.jobs[job].shard_count as u32,
+                    first: self.hub.leader.world.jobs[job].shard_count as u32,
                     spec_patch: b"{}".into(),
                     inputs: Vec::new(),
                     count,
@@ -151,7 +151,7 @@ impl Runner {
             ["enrol", agent, "with", token] => {
                 self.agents.insert(agent.into(), AgentId::from_event(index));
                 let enrolment = self.tokens[token];
-                let known = self.hub.leader.agents.enrolments().get(enrolment);
+                let known = self.hub.leader.world.agents.enrolments().get(enrolment);
                 let provider = known.map(|known| known.provider).unwrap_or_default();
                 AgentEnrolled { provider, anchor: false, public_key: Digest::of(agent.as_bytes()).0, enrolment }.into()
             }
@@ -175,7 +175,7 @@ impl Runner {
             }
             [verb @ ("pay" | "reject"), provider] => {
                 let provider = self.providers[provider];
-                let payout = self.hub.leader.ledger.pending_payout(provider);
+                let payout = self.hub.leader.world.ledger.pending_payout(provider);
                 let (payout, amount) =
                     payout.map(|(id, p)| (id, p.amount)).expect("the provider should have a pending payout");
                 match verb {
@@ -186,15 +186,15 @@ impl Runner {
                 }
             }
             ["start", "effect", "of", job] => {
-                let effect = self.hub.effect(self.jobs[job]);
+                let effect = self.hub.leader.effect(self.jobs[job]);
                 effect.unwrap_or_else(|| panic!("{job} has no pending effect")).0.into()
             }
             [outcome @ ("finish" | "fail"), "effect", "of", job] => {
-                let job = self.hub.leader.jobs.get(self.jobs[job]).expect("the job should exist");
+                let job = self.hub.leader.world.jobs.get(self.jobs[job]).expect("the job should exist");
                 let running = job.running.expect("an effect should be running");
                 let try_number = command.number("try", u64::from(running.try_number)) as u8;
                 if outcome == "finish" {
-                    self.hub.outcome(running.effect, try_number).into()
+                    self.hub.leader.outcome(running.effect, try_number).into()
                 } else {
                     let code = failure_code(command.text("code"));
                     let failure = EffectFailure::Reported(Diagnostic { code, text: "as scripted".into() });
@@ -208,7 +208,7 @@ impl Runner {
                 ClusterRecovered { node: node.parse().unwrap(), wall: self.hub.now, incarnation }.into()
             }
             [node, "leads"] => {
-                let term = self.hub.leader.cluster.leader().map_or(0, |leader| leader.term) + 1;
+                let term = self.hub.leader.world.cluster.leader().map_or(0, |leader| leader.term) + 1;
 
                 leader_started(node.parse().unwrap(), term).into()
             }
@@ -264,11 +264,12 @@ impl Runner {
                 AgentsObserved { node: NodeId(1), agents: vec![Observation { agent, link, load_permille: 0 }] }.into()
             }
             ["renews"] => {
-                let grants = self.hub.leader.scheduler.leases().of(agent).iter().map(|grant| grant.assigned).collect();
+                let grants =
+                    self.hub.leader.world.scheduler.leases().of(agent).iter().map(|grant| grant.assigned).collect();
                 LeasesRenewed { agent, epoch, grants }.into()
             }
             ["signs"] => {
-                let last = self.hub.position(agent);
+                let last = self.hub.leader.position(agent);
                 self.hub.signed(agent, command.number("upto", last))
             }
             ["fails", what] => {

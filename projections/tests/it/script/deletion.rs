@@ -9,7 +9,7 @@ use forge_event::{
 impl Runner {
     /// Returns the fact for a command about blobs, deletion or retention, or `None` for any other command.
     pub(super) fn deletion_fact(&self, command: &Command<'_>) -> Option<Fact> {
-        let world = &self.hub.leader;
+        let world = &self.hub.leader.world;
         let project = command.options.get("project").map_or(ProjectId(4), |name| self.projects[*name]);
         let blob = |name: &str| {
             let digest = Digest::of(name.as_bytes());

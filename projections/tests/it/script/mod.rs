@@ -99,7 +99,7 @@ impl Runner {
         }
         let mut facts = Vec::new();
         for command in line.split(';') {
-            let index = EventIndex(self.hub.leader.head.events + facts.len() as u64 + 1);
+            let index = EventIndex(self.hub.leader.world.head.events + facts.len() as u64 + 1);
             facts.extend(self.facts(&Command::parse(command), index));
         }
         self.commit(facts);
@@ -129,7 +129,7 @@ impl Runner {
 
     /// Replays the script's log and checks that it reproduces the same state.
     pub fn verify_log(&mut self) {
-        let archive = self.hub.archive();
+        let archive = self.hub.leader.archive();
         let options = Options { recheck: true, ..Options::default() };
         let report = verify(&archive, &ADAPTERS, options);
         assert_eq!(report.fault, None, "the script's log should verify");

@@ -28,16 +28,16 @@ impl Runner {
         let mut poll =
             PoolPolled { failed: machines("failed"), failure: command.text("error"), ..self.pools[name].clone() };
         poll.listed.get_or_insert_default().retain(|machine| !gone.contains(machine));
-        match self.hub.leader.pool_poll(&poll, self.hub.clocks().elapsed) {
+        match self.hub.leader.world.pool_poll(&poll, self.hub.clocks().elapsed) {
             None => self.transcript.push(format!("{name} has nothing to record")),
             Some(count) => {
-                let index = self.hub.leader.head.events;
+                let index = self.hub.leader.world.head.events;
                 poll.token_digests = (0..count).map(|at| Digest::of(format!("{index} {at}").as_bytes())).collect();
                 self.commit(vec![self.hub.api_fact(poll.clone())]);
             }
         }
 
-        let world = &self.hub.leader;
+        let world = &self.hub.leader.world;
         let cancelled = world.machines_to_cancel(&poll);
         self.transcript.extend(cancelled.iter().map(|machine| format!("{name} cancels machine {machine}")));
         let listed = poll.listed.get_or_insert_default();

@@ -217,7 +217,7 @@ impl Runner {
 
     /// Explains the state of a job (`j`), a shard (`j/3`) or an agent (`a`).
     fn explanation(&self, what: &str) -> String {
-        let world = &self.hub.leader;
+        let world = &self.hub.leader.world;
         let (name, shard) = what.split_once('/').map_or((what, None), |(name, shard)| (name, Some(shard)));
         let explained = match (self.jobs.get(name), shard) {
             (Some(job), None) => Explainer(world).job(*job, true),

@@ -3,12 +3,10 @@
 //! Every shard needs more than half of an agent's memory, so all agents are busy although they have spare CPUs. One agent
 //! finishes in each batch, which leaves nothing to amortize the cost of a batch over.
 
-use super::{Hub, Schedule, fact_of, null_job};
+use super::{Fleet, Schedule, null_job};
 use crate::report::{Common, rounded};
 use anyhow::{Result, ensure};
-use forge_event::{
-    Capabilities, CreditIssued, Credits, DurationMs, JobSubmitted, ProjectCreated, ProjectId, Requirements, Verify,
-};
+use forge_event::{Capabilities, Credits, DurationMs, JobSubmitted, ProjectId, Requirements, Verify};
 use forge_projections::rules::{REMAINING_SHARDS_MAX, UNFINISHED_JOBS_MIN};
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -20,28 +18,29 @@ const SHARD_COUNT: u64 = 2_000_000;
 const TURN_BATCHES: usize = 100;
 
 pub(super) fn compare(options: &Schedule, request_count: usize, before: Common) -> Result<Value> {
-    let mut hubs = [busy_cluster(options.agents, 1)?, busy_cluster(options.agents, request_count)?];
-    let start = hubs[1].world.head;
-    while hubs[1].spent.as_secs_f64() < options.seconds {
-        for hub in &mut hubs {
-            (0..TURN_BATCHES).try_for_each(|_| hub.deliver_batch(1))?;
+    let mut fleets = [busy_cluster(options.agents, 1)?, busy_cluster(options.agents, request_count)?];
+    let start = fleets[1].hub.world.head;
+    while fleets[1].spent.as_secs_f64() < options.seconds {
+        for fleet in &mut fleets {
+            (0..TURN_BATCHES).try_for_each(|_| fleet.deliver_batch(1))?;
         }
     }
-    let [one_us, many_us] = hubs.each_ref().map(|hub| hub.spent.as_secs_f64() * 1e6 / hub.tally.assigned as f64);
-    let [_, hub] = hubs;
+    let [one_us, many_us] =
+        fleets.each_ref().map(|fleet| fleet.spent.as_secs_f64() * 1e6 / fleet.tally.assigned as f64);
+    let [_, fleet] = fleets;
     let common = Common {
         nodes: 1,
         agents: options.agents,
         processes: 1,
-        events: hub.world.head.events - start.events,
-        batches: hub.world.head.batches - start.batches,
-        seconds: hub.spent.as_secs_f64(),
+        events: fleet.hub.world.head.events - start.events,
+        batches: fleet.hub.world.head.batches - start.batches,
+        seconds: fleet.spent.as_secs_f64(),
         ..before
     };
     Ok(common.with(json!({
         "bench": "schedule",
         "requests": request_count,
-        "assignments": hub.tally.assigned,
+        "assignments": fleet.tally.assigned,
         "us_per_assignment_with_one_request": rounded(one_us),
         "us_per_assignment": rounded(many_us),
         "ratio": rounded(many_us / one_us),
@@ -49,11 +48,11 @@ pub(super) fn compare(options: &Schedule, request_count: usize, before: Common) 
 }
 
 /// Returns a cluster whose agents each run one shard, with a waiting job for each of `request_count` amounts of memory.
-fn busy_cluster(agent_count: usize, request_count: usize) -> Result<Hub> {
-    let mut hub = Hub::bootstrap(agent_count)?;
+fn busy_cluster(agent_count: usize, request_count: usize) -> Result<Fleet> {
+    let mut fleet = Fleet::bootstrap(agent_count)?;
     // No lease may expire during the set-up.
-    hub.batch_ms = DurationMs(0);
-    hub.enrol(agent_count, |_| Capabilities {
+    fleet.batch_ms = DurationMs(0);
+    fleet.enrol(agent_count, |_| Capabilities {
         memory_bytes: AGENT_MEMORY_BYTES,
         cpu_class: "avx2".into(),
         ..Capabilities::default()
@@ -64,10 +63,8 @@ fn busy_cluster(agent_count: usize, request_count: usize) -> Result<Hub> {
     let mut project = ProjectId::default();
     for number in 0..request_count {
         if number.is_multiple_of(jobs_per_project) {
-            let created = ProjectCreated { name: format!("bench{number}"), quota: None, weight: 100 };
-            project = ProjectId::from_event(hub.batch(vec![fact_of(created)])?);
-            let amount = Credits(u128::from(SHARD_COUNT) * 1_000_000);
-            hub.batch(vec![fact_of(CreditIssued { project, amount, reference: "bench".into() })])?;
+            project = fleet.hub.project(&format!("bench{number}"), 100, None);
+            fleet.hub.issue(project, Credits(u128::from(SHARD_COUNT) * 1_000_000));
         }
         // Give each job a different size in the upper half of an agent's memory. Multiplying by a large odd number
         // modulo a power of two scatters the sizes without repeating any.
@@ -75,12 +72,12 @@ fn busy_cluster(agent_count: usize, request_count: usize) -> Result<Hub> {
         let memory_bytes = half + 1 + number as u64 * 10_617_743_077 % half;
         let requirements = Requirements { memory_bytes, ..Requirements::default() };
         let job = null_job(project, shard_count, requirements);
-        hub.submit_one(JobSubmitted { verify: Some(Verify::None), ..job })?;
+        fleet.submit_one(JobSubmitted { verify: Some(Verify::None), ..job })?;
     }
-    hub.fill()?;
-    ensure!(hub.tally.assigned == agent_count as u64, "each agent should hold one shard");
-    hub.batch_ms = DurationMs(1);
-    hub.tally = Default::default();
-    hub.spent = Duration::ZERO;
-    Ok(hub)
+    fleet.fill()?;
+    ensure!(fleet.tally.assigned == agent_count as u64, "each agent should hold one shard");
+    fleet.batch_ms = DurationMs(1);
+    fleet.tally = Default::default();
+    fleet.spent = Duration::ZERO;
+    Ok(fleet)
 }

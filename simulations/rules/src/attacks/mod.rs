@@ -15,12 +15,14 @@ pub use report::{Cell, Row, worst_cell};
 use crate::START_MS;
 use crate::marked::{self, Marked};
 use crate::rng::SimRng;
-use crate::state_only::{StateOnly, joined, received, submission};
+use crate::setup;
 use behaviour::{Adversary, Assignment, Response, SMALL_JOB};
 use forge_event::{
-    AgentId, AgentLost, DurationMs, Epoch, Event, Fact, FailureCode, JobId, LeaseId, LostReason, Runs,
+    AgentId, AgentLost, Capabilities, DurationMs, Epoch, Event, Fact, FailureCode, JobId, LeaseId, LostReason, Runs,
     ShardReportedFailed, Timestamp, TrustLevel, Verify,
 };
+use forge_memory_hub::MemoryHub;
+use forge_memory_hub::facts::{capabilities, joined, received, submission};
 use forge_projections::genesis::PROJECT;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -143,7 +145,7 @@ struct Worker {
 
 struct Simulation {
     scenario: Scenario,
-    hub: StateOnly<Marked>,
+    hub: MemoryHub,
     now: Timestamp,
     workers: BTreeMap<AgentId, Worker>,
     /// When each agent finishes its current assignment or reconnects.
@@ -175,7 +177,7 @@ impl Simulation {
     fn new(scenario: Scenario) -> Simulation {
         let mut simulation = Simulation {
             scenario,
-            hub: StateOnly::with_log(scenario.seed, &Marked),
+            hub: setup::hub(scenario.seed, &Marked),
             now: Timestamp(START_MS),
             workers: BTreeMap::new(),
             due: BTreeSet::new(),
@@ -201,11 +203,9 @@ impl Simulation {
         self.enrol(1, kind, false);
         let (agent, worker) = self.workers.iter_mut().next_back().expect("agent was just enrolled");
         worker.epoch += 1;
-        let mut rejoined = joined(*agent, worker.epoch, 1);
-        if let Event::AgentJoined(e) = &mut rejoined {
-            e.capabilities.cpu_class = RARE_CLASS.into();
-        }
-        self.hub.batch(self.now, vec![rejoined.into()]);
+        let rare = Capabilities { cpu_class: RARE_CLASS.into(), ..capabilities() };
+        let rejoined = joined(*agent, worker.epoch, 1, rare);
+        self.hub.step(self.now, vec![rejoined.into()]);
     }
 
     fn enrol(&mut self, count: usize, kind: Kind, is_anchor: bool) {
@@ -213,7 +213,7 @@ impl Simulation {
         for number in 0..count {
             let provider = match provider {
                 Some(provider) if number % self.scenario.agents_per_provider(kind) != 0 || is_anchor => provider,
-                _ => *provider.insert(self.hub.provider()),
+                _ => *provider.insert(self.hub.provider("provider")),
             };
             let id = self.hub.agent(provider, is_anchor, 1);
             let worker = Worker { kind, is_anchor, epoch: 1, assignments: VecDeque::new(), results: 0, is_away: false };
@@ -229,7 +229,7 @@ impl Simulation {
     /// Submits jobs until there is enough queued work for all agents.
     fn submit_jobs(&mut self) {
         let all = self.scenario.agents as u64 * self.scenario.shards_per_agent;
-        let waiting = |hub: &StateOnly<Marked>| hub.world.jobs.load(PROJECT).remaining_count;
+        let waiting = |hub: &MemoryHub| hub.world.jobs.load(PROJECT).remaining_count;
         while self.submitted_shards < all && waiting(&self.hub) < 8 * self.scenario.agents as u64 {
             let size = match self.rng.chance(500) {
                 true => self.rng.between(SMALL_JOB / 2, SMALL_JOB),
@@ -250,7 +250,7 @@ impl Simulation {
         self.now = self.now.after(DurationMs(TICK_MS));
         let mut facts = self.signatures();
         facts.extend(self.responses());
-        self.hub.batch(self.now, facts);
+        self.hub.step(self.now, facts);
         self.unfinished_jobs.iter().for_each(|job| self.hub.run_effect(*job));
         loop {
             let decisions = self.hub.take_decisions();
@@ -275,7 +275,7 @@ impl Simulation {
             let worker = self.workers.get_mut(&agent).expect("workers are never dropped");
             if std::mem::take(&mut worker.is_away) {
                 worker.epoch += 1;
-                facts.push(joined(agent, worker.epoch, 1).into());
+                facts.push(joined(agent, worker.epoch, 1, capabilities()).into());
                 continue;
             }
             let Some(assignment) = worker.assignments.pop_front() else { continue };

@@ -3,11 +3,13 @@
 use crate::START_MS;
 use crate::marked::{self, Marked};
 use crate::rng::SimRng;
-use crate::state_only::{NODE, StateOnly, received, submission};
+use crate::setup;
 use forge_event::{
-    AgentId, AgentJoined, AgentLost, Capabilities, DurationMs, Epoch, Event, Fact, JobId, LeaseId, LostReason,
-    NodeLost, ProjectId, Resources, Term, Timestamp, TrustLevel, TrustLevelRequested, Verify,
+    AgentId, AgentLost, Capabilities, DurationMs, Epoch, Event, Fact, JobId, LeaseId, LostReason, NodeLost, ProjectId,
+    Resources, Term, Timestamp, TrustLevel, TrustLevelRequested, Verify,
 };
+use forge_memory_hub::facts::{joined, received, submission};
+use forge_memory_hub::{MemoryHub, NODE};
 use forge_projections::genesis::PROJECT;
 use forge_projections::leader_started;
 use forge_protocol::limits::{IDLE_TIMEOUT_MS, PROGRESS_INTERVAL_MS};
@@ -63,7 +65,7 @@ struct Agent {
 
 #[derive(Debug)]
 pub struct Fleet {
-    hub: StateOnly<Marked>,
+    hub: MemoryHub,
     pub now: Timestamp,
     /// The end of the current period without a leader.
     leaderless_until: Option<Timestamp>,
@@ -85,7 +87,7 @@ impl Fleet {
     /// Creates a hub whose jobs are all verified in the same way.
     pub fn new(seed: u64, verify: Verify) -> Fleet {
         Fleet {
-            hub: StateOnly::with_log(seed, &Marked),
+            hub: setup::hub(seed, &Marked),
             now: Timestamp(START_MS),
             leaderless_until: None,
             term: 1,
@@ -102,7 +104,7 @@ impl Fleet {
 
     /// Adds a trusted agent of a provider of its own. It connects at the next tick.
     pub fn add_agent(&mut self, is_staller: bool) -> AgentId {
-        let provider = self.hub.provider();
+        let provider = self.hub.provider("provider");
         let id = self.hub.enrol(provider, false);
         // An operator can skip probation only by way of quarantine.
         for to in [TrustLevel::Quarantined, TrustLevel::Trusted] {
@@ -123,7 +125,7 @@ impl Fleet {
     }
 
     pub fn add_project(&mut self) -> ProjectId {
-        self.hub.project(1)
+        setup::funded_project(&mut self.hub, 1)
     }
 
     /// Submits a job to `project`, or to the default project if it is `None`.
@@ -138,7 +140,7 @@ impl Fleet {
         submitted.allow_wait = true;
         submitted.requirements.cpus = shards.needs.cpus;
         submitted.requirements.memory_bytes = shards.needs.memory_bytes;
-        self.hub.batch(self.now, Vec::new());
+        self.hub.step(self.now, Vec::new());
         let job = JobId::from_event(self.hub.request(submitted.into()));
         let started = None;
         let succeeded = None;
@@ -184,7 +186,7 @@ impl Fleet {
     pub fn leave_and_return(&mut self, id: AgentId) {
         let left = AgentLost { agent: id, epoch: self.agents[&id].epoch, reason: LostReason::Left };
         self.disconnect(id, DurationMs(0));
-        self.hub.batch(self.now, vec![left.into()]);
+        self.hub.step(self.now, vec![left.into()]);
     }
 
     /// Re-derives every decision from the log.
@@ -204,7 +206,7 @@ impl Fleet {
         }
         let facts: Vec<Fact> = ids.iter().flat_map(|id| self.messages(*id)).collect();
         if !facts.is_empty() || self.hub.world.next_decision_time().is_some_and(|at| at <= self.now) {
-            self.hub.batch(self.now, facts);
+            self.hub.step(self.now, facts);
             self.unfinished.iter().for_each(|job| self.hub.run_effect(*job));
             ids.iter().for_each(|id| self.adopt_leases(*id));
         }
@@ -221,7 +223,7 @@ impl Fleet {
         let term = self.term;
 
         let facts = vec![leader_started(node, term).into(), NodeLost { node, term }.into()];
-        assert_eq!(self.hub.batch(self.now, facts).1, 2, "the new leader's facts are admitted");
+        assert_eq!(self.hub.step(self.now, facts).fact_count, 2, "the new leader's facts are admitted");
     }
 
     /// Returns the facts that an agent's connection gives rise to now.
@@ -239,12 +241,7 @@ impl Fleet {
                 memory_bytes: MACHINE.memory_bytes,
                 ..Capabilities::default()
             };
-            let epoch = agent.epoch;
-            let cpus = MACHINE.cpus;
-            return vec![
-                AgentJoined { agent: id, node: NODE, epoch, cpus, capabilities, crashed: Vec::new(), held: Vec::new() }
-                    .into(),
-            ];
+            return vec![joined(id, agent.epoch, MACHINE.cpus, capabilities).into()];
         }
         if !agent.is_connected {
             let is_noticed = now.since(offline_since).0 >= IDLE_TIMEOUT_MS && world.agents[id].session.is_some();

@@ -1,13 +1,14 @@
 //! A batch system with a queue, its machines' agents, and the pool's loop in front of it.
 
-use super::{CPUS, Hub, invariants};
+use super::{CPUS, invariants};
 use crate::rng::SimRng;
-use crate::state_only::{NODE, received};
 use forge_adapters::command::{Outcome, TaskResult};
 use forge_event::{
-    AgentEnrolled, AgentId, AgentJoined, AgentLost, Capabilities, CommandConsent, Digest, DurationMs, EventIndex, Fact,
-    JobId, LeaseId, LostReason, PoolPolled, PoolSpec, ProjectConsentSet, ShardIndex,
+    AgentEnrolled, AgentId, AgentLost, Capabilities, CommandConsent, Digest, DurationMs, EventIndex, Fact, JobId,
+    LeaseId, LostReason, PoolPolled, PoolSpec, ProjectConsentSet, ShardIndex,
 };
+use forge_memory_hub::MemoryHub;
+use forge_memory_hub::facts::{joined, received};
 use forge_projections::genesis::PROJECT;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -49,8 +50,8 @@ pub struct Engine {
 
 impl Engine {
     /// Creates a pool with a provider of its own.
-    pub fn new(hub: &mut Hub, site: Site, mut rng: SimRng) -> Engine {
-        let provider = hub.provider();
+    pub fn new(hub: &mut MemoryHub, site: Site, mut rng: SimRng) -> Engine {
+        let provider = hub.provider("provider");
         hub.request(ProjectConsentSet { project: PROJECT, provider, is_allowed: true }.into());
         let spec = PoolSpec {
             runner: "simulation".into(),
@@ -79,7 +80,7 @@ impl Engine {
     }
 
     /// Simulates one second. `task_s` returns how long a task takes.
-    pub fn tick(&mut self, hub: &mut Hub, now_s: u64, task_s: &impl Fn(LeaseId) -> u64) {
+    pub fn tick(&mut self, hub: &mut MemoryHub, now_s: u64, task_s: &impl Fn(LeaseId) -> u64) {
         for (id, machine) in self.machines.clone() {
             let next = match machine {
                 Machine::Queued { until_s } if now_s < until_s => Some(machine),
@@ -113,11 +114,14 @@ impl Engine {
     }
 
     /// Starts a machine's agent. Returns `None` if its token is no longer valid.
-    fn boot(&mut self, hub: &mut Hub, enrolment: EventIndex) -> Option<AgentId> {
+    fn boot(&mut self, hub: &mut MemoryHub, enrolment: EventIndex) -> Option<AgentId> {
         let enrolled =
             AgentEnrolled { provider: self.settings.provider, anchor: false, public_key: self.rng.bytes(), enrolment };
-        let (index, admitted_count) = hub.batch(hub.world.at, vec![enrolled.into()]);
-        let agent = (admitted_count == 1).then(|| AgentId::from_event(index))?;
+        let commit = hub.commit_admitted(vec![enrolled.into()]);
+        if commit.fact_count == 0 {
+            return None;
+        }
+        let agent = AgentId::from_event(commit.first);
         let capabilities = Capabilities {
             cpu_class: "avx2".into(),
             gpu: self.settings.spec.gpu.clone(),
@@ -128,21 +132,12 @@ impl Engine {
             is_ephemeral: true,
             ..Capabilities::default()
         };
-        let joined = AgentJoined {
-            agent,
-            node: NODE,
-            epoch: 1,
-            cpus: CPUS,
-            capabilities,
-            crashed: Vec::new(),
-            held: Vec::new(),
-        };
-        hub.accepted(joined.into());
+        hub.commit_one(joined(agent, 1, CPUS, capabilities).into());
         Some(agent)
     }
 
     /// Ends an agent's session if it is killed, out of time or idle for too long. Returns whether it is still there.
-    fn stays(&mut self, hub: &mut Hub, agent: AgentId, age_s: u64, idle_s: u64) -> bool {
+    fn stays(&mut self, hub: &mut MemoryHub, agent: AgentId, age_s: u64, idle_s: u64) -> bool {
         let reason = match idle_s {
             IDLE_TIMEOUT_S.. => LostReason::Left,
             _ if self.site.lifetime_s.is_some_and(|lifetime_s| age_s >= lifetime_s) => {
@@ -152,12 +147,12 @@ impl Engine {
             _ if self.is_unlucky(1) => LostReason::Disconnected,
             _ => return true,
         };
-        hub.accepted(AgentLost { agent, epoch: 1, reason }.into());
+        hub.commit_one(AgentLost { agent, epoch: 1, reason }.into());
         false
     }
 
     /// Does what the loop and the hub's route do for one poll.
-    fn poll(&mut self, hub: &mut Hub, now_s: u64) {
+    fn poll(&mut self, hub: &mut MemoryHub, now_s: u64) {
         let failed = std::mem::take(&mut self.failed);
         let mut listed = Vec::from_iter(self.machines.keys().chain(&failed).copied());
         listed.sort_unstable();
@@ -187,7 +182,7 @@ impl Engine {
 }
 
 /// Renews an agent's leases and delivers the tasks that it has finished. Returns whether it had any work.
-fn work(hub: &mut Hub, agent: AgentId, task_s: &impl Fn(LeaseId) -> u64) -> bool {
+fn work(hub: &mut MemoryHub, agent: AgentId, task_s: &impl Fn(LeaseId) -> u64) -> bool {
     let world = &hub.world;
     let grants = world.scheduler.leases().of(agent);
     let is_busy = !grants.is_empty();
@@ -201,8 +196,8 @@ fn work(hub: &mut Hub, agent: AgentId, task_s: &impl Fn(LeaseId) -> u64) -> bool
         }
     }
     if !facts.is_empty() {
-        hub.batch(hub.world.at, facts);
-        hub.batch(hub.world.at, vec![hub.signature(agent)]);
+        hub.commit_admitted(facts);
+        hub.commit_admitted(vec![hub.signature(agent)]);
     }
     is_busy
 }

@@ -12,20 +12,20 @@ pub use report::print_report;
 
 use crate::START_MS;
 use crate::rng::SimRng;
-use crate::state_only::{StateOnly, submission};
+use crate::setup;
 use engine::{Engine, Site};
 use forge_adapters::{Registry, command};
 use forge_event::{
     Dependency, JobCancelRequested, JobChange, JobChanged, JobId, JobLimit, JobSubmitted, LeaseId, Requirements,
     Timestamp,
 };
+use forge_memory_hub::MemoryHub;
+use forge_memory_hub::facts::submission;
 use forge_projections::Adapters;
 use forge_projections::genesis::PROJECT;
 use serde_json::json;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
-
-type Hub = StateOnly<Registry>;
 
 /// The CPUs of every machine. Each task needs one.
 const CPUS: u32 = 8;
@@ -169,7 +169,7 @@ fn job(task_count: usize) -> JobSubmitted {
 }
 
 struct Simulation {
-    hub: Hub,
+    hub: MemoryHub,
     engines: Vec<Engine>,
     /// The jobs of the workload that have unfinished tasks.
     unfinished: BTreeMap<JobId, Arrival>,
@@ -179,7 +179,7 @@ struct Simulation {
 
 impl Simulation {
     fn new(seed: u64, sites: &[Site]) -> Simulation {
-        let mut hub = StateOnly::with_log(seed, &Registry);
+        let mut hub = setup::hub(seed, &Registry);
         let mut rng = SimRng::of(seed, "engines");
         let engines = sites.iter().map(|site| Engine::new(&mut hub, *site, rng.fork())).collect();
         Simulation { hub, engines, unfinished: BTreeMap::new(), now_s: 0, rng }
@@ -204,7 +204,7 @@ impl Simulation {
 
     fn advance(&mut self, seconds: u64) {
         self.now_s += seconds;
-        self.hub.batch(Timestamp(START_MS + self.now_s * 1000), Vec::new());
+        self.hub.step(Timestamp(START_MS + self.now_s * 1000), Vec::new());
         let task_s = |lease: LeaseId| self.unfinished[&lease.job].tasks_s[lease.shard as usize];
         for engine in &mut self.engines {
             engine.tick(&mut self.hub, self.now_s, &task_s);
