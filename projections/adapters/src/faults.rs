@@ -35,9 +35,9 @@ pub fn nearest<'a>(word: &str, candidates: &[&'a str]) -> Option<&'a str> {
     if word.len() > 64 {
         return None;
     }
-    let allowed = (word.chars().count() / 3).clamp(1, 3);
-    let near = candidates.iter().map(|c| (distance(word, c), *c)).min()?;
-    (near.0 <= allowed).then_some(near.1)
+    let edits_max = (word.chars().count() / 3).clamp(1, 3);
+    let (edits, closest) = candidates.iter().map(|candidate| (distance(word, candidate), *candidate)).min()?;
+    if edits <= edits_max { Some(closest) } else { None }
 }
 
 /// Returns the edit distance, counting insertions, deletions, substitutions and adjacent transpositions.
@@ -100,7 +100,7 @@ pub struct Faults(Vec<SpecFault>);
 impl Faults {
     /// Adds a fault. `fix` tells the client what to do, and may be empty.
     pub fn add(&mut self, pointer: impl Into<String>, code: FailureCode, detail: impl Into<String>, fix: &str) {
-        let fix = (!fix.is_empty()).then(|| fix.to_string());
+        let fix = if fix.is_empty() { None } else { Some(fix.to_string()) };
         self.push(SpecFault { pointer: pointer.into(), code, detail: detail.into(), fix });
     }
 
@@ -169,8 +169,10 @@ impl Faults {
     /// # Errors
     /// All faults, in order of discovery.
     pub fn finish<T>(self, value: Option<T>) -> Result<T, Vec<SpecFault>> {
-        assert!(value.is_some() || !self.is_empty(), "validation failed without a fault");
-        value.filter(|_| self.is_empty()).ok_or(self.0)
+        if !self.is_empty() {
+            return Err(self.0);
+        }
+        Ok(value.expect("validation failed without a fault"))
     }
 }
 

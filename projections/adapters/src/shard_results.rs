@@ -24,9 +24,14 @@ impl ShardResults {
     /// Decodes the output of [`Accumulator::encode`]. Returns `None` for anything else.
     pub fn decode(bytes: &[u8]) -> Option<ShardResults> {
         let parts: Vec<(ShardIndex, Vec<u8>)> = decode(bytes)?;
+        if !parts.is_sorted_by_key(|(shard, _)| *shard) {
+            return None;
+        }
         let mut results = ShardResults::default();
-        parts.iter().for_each(|(shard, part)| results.fold(*shard, part));
-        parts.is_sorted_by_key(|(shard, _)| *shard).then_some(results)
+        for (shard, part) in &parts {
+            results.fold(*shard, part);
+        }
+        Some(results)
     }
 
     /// Returns the results of a finished stage.

@@ -54,10 +54,13 @@ impl Census {
 
     /// Describes the non-finite entries of the array `name`, if there are any.
     fn text(&self, name: &str, view: MatrixView) -> Option<String> {
+        if self.non_finite == 0 {
+            return None;
+        }
         let [matrix, row, col] = self.first;
         let of = if view.shape()[0] > 1 { format!(" of matrix {matrix}") } else { String::new() };
         let count = counted(self.non_finite, "NaN or infinite value");
-        (self.non_finite > 0).then(|| format!("{name} has {count} (the first at row {row}, column {col}{of})"))
+        Some(format!("{name} has {count} (the first at row {row}, column {col}{of})"))
     }
 }
 

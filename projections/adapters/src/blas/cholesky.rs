@@ -64,13 +64,15 @@ impl CholeskyStage {
             let detail = format!("tile size {side} yields {} tiles along the diagonal", order.div_ceil(side));
             return Err(Fault::new(FailureCode::TooManyTiles, format!("{detail}; the limit is {TILES_ACROSS_MAX}")));
         }
+
+        // Each column of tiles takes two stages: first its diagonal tile, and then the tiles below that.
         let tiles = Tiles::of(done);
         let col = done.len() as u64 / 2;
-        let below = done.len() % 2 == 1;
-        let last_row = if below { order.div_ceil(side) } else { col + 1 };
+        let is_below_diagonal = done.len() % 2 == 1;
+        let last_row = if is_below_diagonal { order.div_ceil(side) } else { col + 1 };
         let left = (col..last_row).flat_map(|row| (0..col).map(move |col| (row, col)));
         let left = left.map(|(row, col)| tiles.get(row, col)).collect();
-        let diagonal = below.then(|| tiles.get(col, col));
+        let diagonal = if is_below_diagonal { Some(tiles.get(col, col)) } else { None };
         Ok(CholeskyStage { dtype, a, order, side, col, left, diagonal })
     }
 
@@ -134,11 +136,10 @@ impl Tiles {
         Tiles(done.iter().map(assemble::tiles_of).collect())
     }
 
+    /// Returns a finished tile. A column's diagonal tile comes from one stage, and those below it from the next.
     fn get(&self, row: u64, col: u64) -> Digest {
-        match row == col {
-            true => self.0[2 * col as usize][0],
-            false => self.0[2 * col as usize + 1][(row - col - 1) as usize],
-        }
+        let stage = 2 * col as usize;
+        if row == col { self.0[stage][0] } else { self.0[stage + 1][(row - col - 1) as usize] }
     }
 }
 

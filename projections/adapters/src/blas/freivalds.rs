@@ -191,11 +191,11 @@ fn each_row(
         let limit = IMBALANCE_MAX * smallest(&magnitudes);
         // If the columns differ widely in magnitude, a second pass scales them to equal weight. That pass skips columns
         // with a non-finite entry, which may be a legitimate overflow and cannot be scaled.
-        let skipped = || magnitudes.iter().map(|magnitude| !magnitude.is_finite()).collect();
-        let mut balanced = magnitudes
-            .iter()
-            .any(|magnitude| *magnitude > limit)
-            .then(|| Probe { skipped: skipped(), ..x.balanced(&magnitudes) });
+        let mut balanced = None;
+        if magnitudes.iter().any(|magnitude| *magnitude > limit) {
+            let skipped = magnitudes.iter().map(|magnitude| !magnitude.is_finite()).collect();
+            balanced = Some(Probe { skipped, ..x.balanced(&magnitudes) });
+        }
         x.skipped.clear();
         for (x, is_balanced) in [&mut x].into_iter().chain(&mut balanced).zip([false, true]) {
             loop {
@@ -248,9 +248,14 @@ fn column_magnitudes(
     blobs: &dyn Blobs,
 ) -> Result<Vec<f64>, Fault> {
     let mut sums = vec![0.0; length(block[1]) as usize];
-    reader.scan(matrix, block, blobs, &mut |run| match run.is_column {
-        true => sums[run.col] += run.values.iter().map(|entry| entry.abs()).sum::<f64>(),
-        false => sums[run.col..].iter_mut().zip(run.values).for_each(|(sum, entry)| *sum += entry.abs()),
+    reader.scan(matrix, block, blobs, &mut |run| {
+        if run.is_column {
+            sums[run.col] += run.values.iter().map(|entry| entry.abs()).sum::<f64>();
+        } else {
+            for (sum, entry) in sums[run.col..].iter_mut().zip(run.values) {
+                *sum += entry.abs();
+            }
+        }
     })?;
     // `min` turns NaN into infinity.
     Ok(sums.into_iter().map(|sum: f64| sum.min(f64::INFINITY)).collect())
@@ -316,9 +321,13 @@ impl Probe {
         blobs: &dyn Blobs,
     ) -> Result<(), Fault> {
         reader.scan(matrix, block, blobs, &mut |run| {
-            let keep = |(col, entry): (usize, f64)| if x.skipped[col] { 0.0 } else { entry };
-            let kept: Option<Vec<f64>> = (!x.skipped.is_empty()).then(|| columns(run).map(keep).collect());
-            let run = Run { values: kept.as_deref().unwrap_or(run.values), ..run };
+            let kept: Vec<f64>;
+            let run = if x.skipped.is_empty() {
+                run
+            } else {
+                kept = columns(run).map(|(col, entry)| if x.skipped[col] { 0.0 } else { entry }).collect();
+                Run { values: &kept, ..run }
+            };
             if run.is_column {
                 let factor = x.values[run.col];
                 let factor_size = x.sizes[run.col];

@@ -75,10 +75,8 @@ impl Grid {
     pub fn band_lengths(&self) -> impl Iterator<Item = u64> + '_ {
         let [groups, down, across] = self.counts();
         let [_, height, width] = self.tile_shape;
-        (0..groups * down).map(move |band| match self.lower_only {
-            true => ((band + 1) * height).div_ceil(width).min(across),
-            false => across,
-        })
+        (0..groups * down)
+            .map(move |band| if self.lower_only { ((band + 1) * height).div_ceil(width).min(across) } else { across })
     }
 
     /// Returns the number of tiles that are computed.

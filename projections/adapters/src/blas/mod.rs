@@ -144,9 +144,11 @@ impl Adapter for Blas {
                 };
                 faults.add(pointer, fault.code, fault.detail, fix);
             }
-            for (name, view) in operands.used(&spec).into_iter().filter(|_| spec.strict) {
-                if let Some(fault) = problem(name, view, blobs).unwrap_or_else(|fault| Some(fault.into())) {
-                    faults.add_file(&format!("/spec/{name}"), fault);
+            if spec.strict {
+                for (name, view) in operands.used(&spec) {
+                    if let Some(fault) = problem(name, view, blobs).unwrap_or_else(|fault| Some(fault.into())) {
+                        faults.add_file(&format!("/spec/{name}"), fault);
+                    }
                 }
             }
         }

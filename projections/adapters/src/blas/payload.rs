@@ -24,8 +24,11 @@ impl Payload {
     pub fn blobs(&self) -> Vec<Digest> {
         let mut blobs: Vec<Digest> = match self {
             Payload::Product(ProductTile { product, .. }) => {
-                let factors = [&product.a, &product.b].into_iter().filter(|_| product.inner > 0);
-                factors.chain(&product.c).map(|view| view.blob).collect()
+                let mut views = Vec::from_iter(&product.c);
+                if product.inner > 0 {
+                    views.extend([&product.a, &product.b]);
+                }
+                views.iter().map(|view| view.blob).collect()
             }
             Payload::Factor(work) => {
                 work.left.iter().chain(&work.above).chain(&work.diagonal).chain([&work.a.blob]).copied().collect()

@@ -30,13 +30,14 @@ impl Operands {
         let mut read = |name, blob: Digest| {
             operand(name, &blob, spec, blobs, faults).map(|header| (MatrixView::new(blob, &header), header)).ok_or(())
         };
+        // Read all three before giving up, so that each reports its faults.
         let a = read("A", spec.a);
         let b = spec.b.map(|blob| read("B", blob)).transpose();
         let c = spec.c.map(|blob| read("C", blob)).transpose();
         let (a, _) = a.ok()?;
         let b = b.ok()?.map(|(view, _)| view);
         let (c, c_header) = c.ok()?.unzip();
-        let c = c.filter(|_| spec.beta() != 0.0);
+        let c = if spec.beta() == 0.0 { None } else { c };
         let numbers: Vec<_> = [a].iter().chain(&b).chain(&c).map(|view| view.number).collect();
         let operands = Operands {
             dtype: spec.dtype.unwrap_or_else(|| Dtype::promoted(&numbers)),
@@ -44,6 +45,7 @@ impl Operands {
             b,
             c: if spec.op == Op::Syrk { c.map(MatrixView::symmetric) } else { c },
         };
+
         let product = operands.product(spec);
         let [products, rows, inner] = product.a.shape();
         let [b_products, b_rows, cols] = product.b.shape();
@@ -78,7 +80,7 @@ impl Operands {
             let detail = format!("an output of shape {shape:?} exceeds the limit of {} GiB", OUTPUT_BYTES_MAX >> 30);
             faults.add("/spec/A", FailureCode::TooLarge, detail, "split the matrices across several jobs");
         }
-        faults.is_empty().then_some(operands)
+        if faults.is_empty() { Some(operands) } else { None }
     }
 
     /// Returns the product that a spec describes. Without a B, it is `op(A)·op(A)ᵀ`.

@@ -72,14 +72,15 @@ impl MatrixView {
 
     /// Returns the matrix as it is stored, if only its lower triangle is read.
     pub fn both_triangles(self) -> Option<MatrixView> {
-        self.is_symmetric.then_some(MatrixView { is_symmetric: false, ..self })
+        if self.is_symmetric { Some(MatrixView { is_symmetric: false, ..self }) } else { None }
     }
 
     /// Returns the number of matrices, rows and columns.
     pub fn shape(&self) -> [u64; 3] {
-        match self.is_column_major {
-            true => [self.count, self.line_length, self.lines],
-            false => [self.count, self.lines, self.line_length],
+        if self.is_column_major {
+            [self.count, self.line_length, self.lines]
+        } else {
+            [self.count, self.lines, self.line_length]
         }
     }
 

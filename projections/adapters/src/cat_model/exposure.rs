@@ -145,7 +145,9 @@ impl Exposure {
         self.locations.dedup_by(|later, kept| {
             let is_for_wind = later.scope == Scope::Terms;
             let is_repeat = site(later) == site(kept) && (!is_for_wind || later.point.value == kept.point.value);
-            skipped.extend((is_repeat && is_for_wind).then_some(later.line));
+            if is_repeat && is_for_wind {
+                skipped.push(later.line);
+            }
             is_repeat
         });
         let mut warn = |lines: &mut Vec<u32>, code, what| {
@@ -185,8 +187,9 @@ fn arrange(locations: &mut [Location]) {
         let values = locations.iter().map(axis);
         values.clone().fold(f64::MIN, f64::max) - values.fold(f64::MAX, f64::min)
     };
-    let axes: [fn(&Location) -> f64; 2] = [|l| l.point.lat, |l| l.point.lon];
-    let axis = axes[usize::from(extent(axes[1]) > extent(axes[0]))];
+    let latitude: fn(&Location) -> f64 = |location| location.point.lat;
+    let longitude: fn(&Location) -> f64 = |location| location.point.lon;
+    let axis = if extent(longitude) > extent(latitude) { longitude } else { latitude };
     let middle = split(locations.len().div_ceil(LEAF_POINTS)) * LEAF_POINTS;
     locations.select_nth_unstable_by(middle, |a, b| axis(a).total_cmp(&axis(b)).then(a.line.cmp(&b.line)));
     let (first, second) = locations.split_at_mut(middle);
@@ -252,13 +255,16 @@ impl Reader {
         if scope != Scope::Terms {
             self.steps.clear();
         }
-        match self.currency.filter(|_| scope != Scope::Uncovered).map_or("", |at| row.field(at)) {
-            currency if self.first_currency.is_empty() => self.first_currency.push_str(currency),
-            currency if currency.is_empty() || currency.eq_ignore_ascii_case(&self.first_currency) => {}
-            _ => warn(
-                FailureCode::MixedCurrencies,
-                ("location", "in another currency than the first, added without conversion"),
-            ),
+        if scope != Scope::Uncovered
+            && let Some(at) = self.currency
+        {
+            let currency = row.field(at);
+            if self.first_currency.is_empty() {
+                self.first_currency.push_str(currency);
+            } else if !currency.is_empty() && !currency.eq_ignore_ascii_case(&self.first_currency) {
+                let what = ("location", "in another currency than the first, added without conversion");
+                warn(FailureCode::MixedCurrencies, what);
+            }
         }
         for (at, has_value) in self.ignored.iter_mut().filter(|(_, has_value)| !has_value) {
             let text = row.field(*at);

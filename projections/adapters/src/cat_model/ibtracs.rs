@@ -172,8 +172,8 @@ impl Columns {
                 .add(FailureCode::IgnoredColumn, format!("ignored track column {name}; use `rates=@rates.npy`"));
         }
         let is_radius = |name: &str| ["rmw", "rmax", "radius"].iter().any(|word| name.contains(word));
-        let radius = columns.header.names().iter().position(|name| is_radius(name));
-        let radius = radius.filter(|_| columns.quantities[3].is_empty());
+        let has_rmax = !columns.quantities[3].is_empty();
+        let radius = if has_rmax { None } else { columns.header.names().iter().position(|name| is_radius(name)) };
         if let Some(at) = radius {
             let name = columns.header.listed(&[at]);
             let fix = "if it is the radius of maximum wind, name it `rmax_km` or `rmax_nm`";

@@ -116,8 +116,12 @@ fn read(
     let tracks = rows(files, blobs, bytes_max).and_then(|(mut builder, is_whole)| {
         let is_any_usable = store_tracks(&mut builder, &mut survey, &mut parsed, store)?;
         if !builder.has_rows() || (is_whole && !is_any_usable) {
-            let none = is_whole.then(|| Fault::new(FailureCode::NoTracks, "the file contains no tracks"));
-            builder.warnings.faults().next().or(none).map_or(Ok(()), Err)?;
+            if let Some(fault) = builder.warnings.faults().next() {
+                return Err(fault);
+            }
+            if is_whole {
+                return Err(Fault::new(FailureCode::NoTracks, "the file contains no tracks"));
+            }
         }
         parsed.years = builder.years;
         Ok((builder.warnings, is_whole))
@@ -164,11 +168,14 @@ fn store_tracks(
     let labels = core::mem::take(&mut builder.labels);
     let mut ids = labels.lines().flat_map(|id| id.bytes().chain(core::iter::repeat(b' ')).take(ID_BYTES));
     let mut tracks = builder.tracks();
+    // The blob has the nodes, then an index of where each track ends, and then the ids.
     let mut ends = Some(vec![]);
     let mut is_any_usable = false;
     let mut next_piece = || {
         let mut piece = Vec::new();
-        while let Some(index) = ends.as_mut().filter(|_| piece.len() < PIECE_BYTES) {
+        while piece.len() < PIECE_BYTES
+            && let Some(index) = &mut ends
+        {
             let Some(track) = tracks.next().transpose()? else {
                 piece.extend(ends.take().unwrap_or_default());
                 break;
@@ -183,7 +190,7 @@ fn store_tracks(
         if piece.is_empty() {
             piece.extend(ids.by_ref().take(PIECE_BYTES));
         }
-        Ok((!piece.is_empty()).then_some(piece))
+        Ok(if piece.is_empty() { None } else { Some(piece) })
     };
     parsed.tracks.blob = store(&mut core::iter::from_fn(|| next_piece().transpose()))?;
     Ok(is_any_usable)

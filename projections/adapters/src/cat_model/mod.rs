@@ -207,8 +207,10 @@ impl Adapter for CatModel {
 
 impl Reducer for CatModel {
     fn resumable_cells(&self, _spec: &[u8], plan: &[u8], shard: ShardIndex) -> Option<u64> {
-        let stage = plan::stage(plan);
-        stage.range(shard).filter(|_| !matches!(stage, Stage::Parse { .. })).map(|(_, count)| count)
+        match plan::stage(plan) {
+            Stage::Parse { .. } => None,
+            stage => stage.range(shard).map(|(_, count)| count),
+        }
     }
 
     fn plan_of_cells(&self, _spec: &[u8], plan: &[u8], shard: ShardIndex, cells: Range<u64>) -> Vec<u8> {

@@ -240,7 +240,8 @@ impl Stage {
     /// Returns a shard's first cell and cell count, or `None` if there is no such shard.
     pub fn range(&self, shard: ShardIndex) -> Option<(u64, u64)> {
         match self {
-            Stage::Part { first, count, .. } => (shard == 0).then_some((*first, *count)),
+            Stage::Part { first, count, .. } if shard == 0 => Some((*first, *count)),
+            Stage::Part { .. } => None,
             whole => whole.shards().range(shard),
         }
     }

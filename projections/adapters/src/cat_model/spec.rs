@@ -108,7 +108,11 @@ impl Spec {
 
     /// Sets `years` to the span of the tracks, or to 1 if they have no dates, unless the rates are given.
     pub fn with_span(&self, span: Option<f64>) -> Spec {
-        Spec { years: self.years.or(self.rates.is_none().then(|| span.unwrap_or(1.0))), ..self.clone() }
+        let mut spec = self.clone();
+        if spec.years.is_none() && spec.rates.is_none() {
+            spec.years = Some(span.unwrap_or(1.0));
+        }
+        spec
     }
 
     /// Returns the annual rate of each of a track's events.
@@ -140,7 +144,9 @@ impl Spec {
                 "remove `tracks_columns` or `tracks_format`",
             );
         }
-        spec.perturb = spec.perturb.filter(|_| spec.members > 0);
+        if spec.members == 0 {
+            spec.perturb = None;
+        }
         check_vulnerability(&spec.vulnerability, faults);
         if spec.years.is_some() && spec.rates.is_some() {
             faults.add(

@@ -105,9 +105,15 @@ impl<'a> Survey<'a> {
         self.track_nodes_max = self.track_nodes_max.max(nodes);
         self.wind_max = self.wind_max.max(wind::bound(self.files.wind, &track.nodes));
         track.nodes.windows(2).for_each(|pair| self.add_segment(track.line, &pair[0], &pair[1]));
-        let is_comparable = |node: &&Node| node.penv - node.pcen >= DEFICIT_MIN && node.vmax_kn > 0.0;
-        for node in track.nodes.iter().filter(|_| self.files.wind.needs_vmax()).filter(is_comparable) {
-            self.winds = (self.winds.0 + node.vmax_kn, self.winds.1 + wind_from_pressure(node.pcen, node.penv));
+        if !self.files.wind.needs_vmax() {
+            return;
+        }
+        let (reported, from_pressure) = &mut self.winds;
+        for node in &track.nodes {
+            if node.penv - node.pcen >= DEFICIT_MIN && node.vmax_kn > 0.0 {
+                *reported += node.vmax_kn;
+                *from_pressure += wind_from_pressure(node.pcen, node.penv);
+            }
         }
     }
 

@@ -183,8 +183,9 @@ impl Rows {
         if is_spaced {
             fields.retain(|field| !field.is_empty());
         }
-        let is_comment = fields.len() != self.columns || (is_spaced && fields[0] == "#");
-        if let Some(first) = fields[0].strip_prefix('#').filter(|_| is_comment) {
+        let may_be_comment = fields.len() != self.columns || (is_spaced && fields[0] == "#");
+        if may_be_comment && let Some(first) = fields[0].strip_prefix('#') {
+            // The last comment before the data may turn out to be the header.
             if self.columns == 0 {
                 self.comment =
                     core::iter::once(first.trim()).chain(fields[1..].iter().copied()).map(String::from).collect();

@@ -38,8 +38,11 @@ pub const PARSED_BYTES_MAX: usize = 32 * 1024;
 pub fn check(plan: &[u8], shard: ShardIndex, result: &[u8]) -> u32 {
     let stage = stage(plan);
     if let Stage::Parse { file_bytes, .. } = stage {
-        let parsed = decode::<Parsed>(result).filter(|_| result.len() <= PARSED_BYTES_MAX);
-        return parsed.map_or(FORM, |parsed| if is_plausible(&parsed, file_bytes) { 0 } else { COUNT });
+        if result.len() > PARSED_BYTES_MAX {
+            return FORM;
+        }
+        let Some(parsed) = decode::<Parsed>(result) else { return FORM };
+        return if is_plausible(&parsed, file_bytes) { 0 } else { COUNT };
     }
     let Some(part) = decode::<ShardResult>(result) else { return FORM };
     match stage.range(shard) {

@@ -165,8 +165,15 @@ fn axes_of(field: &Grid, areas: &Grid) -> Option<Vec<usize>> {
     for (at, (name, length)) in areas.axes.iter().enumerate() {
         let named = field.axes.iter().position(|(other, _)| other == name);
         let role = horizontal(areas).iter().position(|axis| *axis == Some(at));
-        let axis = named.or_else(|| horizontal(field)[role?]).or(by_position.then_some(skipped + at));
-        axes.push(axis.filter(|axis| field.axes[*axis].1 == *length && !axes.contains(axis))?);
+        let axis = match named.or_else(|| horizontal(field)[role?]) {
+            Some(axis) => axis,
+            None if by_position => skipped + at,
+            None => return None,
+        };
+        if field.axes[axis].1 != *length || axes.contains(&axis) {
+            return None;
+        }
+        axes.push(axis);
     }
     Some(axes)
 }

@@ -96,14 +96,15 @@ impl Decoding {
             let detail = format!("`{name}` declares more than {MISSING_MAX} fill and missing values");
             return Err(FileFault::new(FailureCode::TooManyFillValues, detail, "use a single `_FillValue` per file"));
         }
+        let is_marked_unsigned = matches!(variable.text("_Unsigned"), Some("true" | "True"));
         let unsigned = match number {
+            _ if !is_marked_unsigned => None,
             Number::BigI8 => Some(Number::BigU8),
             Number::BigI16 => Some(Number::BigU16),
             Number::BigI32 => Some(Number::BigU32),
             Number::BigI64 => Some(Number::BigU64),
             _ => None,
         };
-        let unsigned = unsigned.filter(|_| matches!(variable.text("_Unsigned"), Some("true" | "True")));
         let stored = Stored { variable, number, unsigned: unsigned.is_some() };
         let mut warnings = Vec::new();
         for attribute in ["_FillValue", "missing_value"] {
@@ -141,8 +142,11 @@ impl Stored<'_> {
         };
         // `high` is exclusive, except for 64-bit types, whose largest integers round up to `high` as doubles.
         let fits = value >= low && (value < high || (value == high && bits == 64));
-        let whole = fits && value as i128 as f64 == value;
-        whole.then_some(if self.unsigned && value < 0.0 { value + power(bits) } else { value })
+        let is_integer = value as i128 as f64 == value;
+        if !fits || !is_integer {
+            return None;
+        }
+        Some(if self.unsigned && value < 0.0 { value + power(bits) } else { value })
     }
 
     /// Returns `_FillValue` (or the default fill value) and every `missing_value`.

@@ -97,14 +97,21 @@ impl Calendar {
 
     /// Returns the time of a number such as 20000131.75, whose digits may omit the day, or the month and the day.
     fn absolute(self, value: f64, omitted: u32) -> Option<i64> {
-        let whole = libm::floor(Some(value).filter(|value| (0.0..1e10).contains(value))?);
+        if !(0.0..1e10).contains(&value) {
+            return None;
+        }
+        let whole = libm::floor(value);
+        // An omitted month or day is the first.
         let digits = (0..omitted).fold(whole as i64, |digits, _| digits * 100 + 1);
         let year = digits / 10_000;
         let month = digits / 100 % 100;
         let day = digits % 100;
-        let start = ((1..=12).contains(&month) && (1..=31).contains(&day)).then(|| self.start_of(year, month, day))?;
+        if !(1..=12).contains(&month) || !(1..=31).contains(&day) {
+            return None;
+        }
         let period = [DAY, 28 * DAY, 360 * DAY][omitted as usize] as f64;
-        Some(start + libm::round((value - whole) * period) as i64).filter(|time| *time <= TIME_MAX)
+        let time = self.start_of(year, month, day) + libm::round((value - whole) * period) as i64;
+        if time <= TIME_MAX { Some(time) } else { None }
     }
 
     /// Formats the date of a time as in ISO 8601.
@@ -148,7 +155,7 @@ impl Times {
             let start = calendar.start_of(index.div_euclid(12), index.rem_euclid(12) + 1, day);
             let rest = (months - whole).max(0.0) * 30.0 * DAY as f64 + value * unit_seconds;
             let time = libm::round(start as f64 + clock + rest);
-            (time.abs() <= TIME_MAX as f64).then_some(time as i64)
+            if time.abs() <= TIME_MAX as f64 { Some(time as i64) } else { None }
         };
         Some(Times { calendar, seconds: values.iter().map(time).collect::<Option<_>>()? })
     }
@@ -164,6 +171,10 @@ fn parse_reference(text: &str) -> Option<([i64; 3], f64)> {
     let year = parts.next()??;
     let month = parts.next().unwrap_or(Some(1))?;
     let day = parts.next().unwrap_or(Some(1))?;
+    if !(1..=12).contains(&month) || !(1..=31).contains(&day) {
+        return None;
+    }
+
     let seconds = |clock: &str| -> Option<f64> {
         let parts = clock.trim().split(':').filter(|part| !part.is_empty()).zip([3600.0, 60.0, 1.0]);
         parts.map(|(part, unit)| Some(part.parse::<f64>().ok()? * unit)).sum()
@@ -172,5 +183,5 @@ fn parse_reference(text: &str) -> Option<([i64; 3], f64)> {
     let (clock, zone) = clock.split_at(clock.find(['+', '-', ' ']).unwrap_or(clock.len()));
     let offset = seconds(zone.trim().trim_start_matches(['+', '-'])).filter(|offset| *offset < DAY as f64)?;
     let clock = seconds(clock)? + if zone.contains('-') { offset } else { -offset };
-    ((1..=12).contains(&month) && (1..=31).contains(&day)).then_some(([sign * year, month, day], clock))
+    Some(([sign * year, month, day], clock))
 }

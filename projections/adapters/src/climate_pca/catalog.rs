@@ -101,7 +101,9 @@ impl Catalog {
         };
         let order = grid.order(false);
         grid.latitude = given.or(grid.latitude);
-        if let Some(warning) = warnings.first().filter(|_| spec.strict) {
+        if spec.strict
+            && let Some(warning) = warnings.first()
+        {
             return Err(strict_fault(members, warning));
         }
         let resolution = files.iter().zip(&spans).map(|(file, span)| file.resolution * span.scale).fold(0.0, f64::max);
@@ -264,12 +266,16 @@ fn weights(
     is_netcdf: bool,
     warnings: &mut Vec<String>,
 ) -> Result<Vec<f64>, SpecFault> {
-    let Some(latitude) = latitude.filter(|_| spec.weights != Some(Weights::None)) else {
+    if spec.weights == Some(Weights::None) {
+        return Ok(vec![1.0; grid.points() as usize]);
+    }
+    let Some(latitude) = latitude else {
         let fix = "provide them as in `lat=@lat.npy`, or set `weights=none`";
-        match (spec.weights, spec.lat) {
-            (Some(Weights::None), _) => {}
-            (None, None) => warnings.extend(is_netcdf.then(|| format!("no area weighting without latitudes; {fix}"))),
-            _ => return Err(field_fault("/spec/lat", FailureCode::NoLatitude, "the files have no latitudes", fix)),
+        if spec.weights.is_some() || spec.lat.is_some() {
+            return Err(field_fault("/spec/lat", FailureCode::NoLatitude, "the files have no latitudes", fix));
+        }
+        if is_netcdf {
+            warnings.push(format!("no area weighting without latitudes; {fix}"));
         }
         return Ok(vec![1.0; grid.points() as usize]);
     };

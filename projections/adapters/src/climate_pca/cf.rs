@@ -306,10 +306,14 @@ fn in_degrees(mut coordinate: Coordinate, units: &str) -> Coordinate {
 
 /// Warns of the cyclic column that is often added for plotting.
 fn repeated_meridian(grid: &Grid) -> Option<String> {
-    let longitudes = &grid.rectilinear_axes().and(grid.longitude.as_ref())?.values;
+    grid.rectilinear_axes()?;
+    let longitudes = &grid.longitude.as_ref()?.values;
     let span = (longitudes.last()? - longitudes.first()?).abs();
-    (span > 180.0 && wrap(span + ROUNDING_DEGREES) < 2.0 * ROUNDING_DEGREES)
-        .then(|| "the first and last longitude are the same meridian, which counts twice".into())
+    if span > 180.0 && wrap(span + ROUNDING_DEGREES) < 2.0 * ROUNDING_DEGREES {
+        Some("the first and last longitude are the same meridian, which counts twice".into())
+    } else {
+        None
+    }
 }
 
 fn listed<'a>(variables: impl Iterator<Item = &'a Variable>) -> String {
@@ -438,11 +442,12 @@ impl<'a> Field<'a> {
             .or_else(|| free().filter(is_long).find(|dimension| self.along(*dimension).any(has_dates)))
             .or_else(|| times().next())
             .or_else(|| free().find(|dimension| self.dimension(*dimension).record));
-        known.or_else(|| {
-            let guess = free().next().filter(|_| !AREA.matches(self.variable))?;
-            warnings.push(format!("there is no time axis, so `{}` was taken to count samples", self.name(guess)));
-            Some(guess)
-        })
+        if known.is_some() || AREA.matches(self.variable) {
+            return known;
+        }
+        let guess = free().next()?;
+        warnings.push(format!("there is no time axis, so `{}` was taken to count samples", self.name(guess)));
+        Some(guess)
     }
 
     /// Reads the values of a possible coordinate variable. Along the dimension `fixed`, only the first index is read.

@@ -63,7 +63,9 @@ pub fn document(past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fa
     if spec.wants(Output::Netcdf) {
         result.netcdf = Some(export::store(catalog, &annotations, &result, pcs, eofs(), blobs)?.into());
     }
-    if let Some(done) = past.stages.last().filter(|_| spec.wants(Output::Reconstruction)) {
+    if spec.wants(Output::Reconstruction)
+        && let Some(done) = past.stages.last()
+    {
         let files =
             results(done).into_iter().map(|file| Ok(File { digest: file.0[0], bytes: blobs.bytes(&file.0[0])? }));
         result.reconstruction = Some(files.collect::<Result<_, Fault>>()?);

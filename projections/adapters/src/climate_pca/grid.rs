@@ -50,7 +50,7 @@ pub struct Coordinate {
 impl Coordinate {
     /// Returns the axis of a one-dimensional coordinate.
     pub fn axis(&self) -> Option<usize> {
-        self.axes.first().copied().filter(|_| self.axes.len() == 1)
+        if let [axis] = self.axes[..] { Some(axis) } else { None }
     }
 }
 
@@ -127,7 +127,7 @@ impl Grid {
             let plain = self.latitude.iter().chain(&self.others).find(along).map(|found| found.values.clone());
             let eastward = |found: &Coordinate| found.values.iter().map(|east| wrap(east + ROUNDING_DEGREES)).collect();
             let mut indices: Vec<usize> = (0..self.axes[axis].1 as usize).collect();
-            if let Some(keys) = self.longitude.iter().find(along).map(eastward).filter(|_| plain.is_none()).or(plain) {
+            if let Some(keys) = plain.or_else(|| self.longitude.iter().find(along).map(eastward)) {
                 indices.sort_by(|a, b| f64::total_cmp(&keys[*a], &keys[*b]));
             }
             (axis, indices)

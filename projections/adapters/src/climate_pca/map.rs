@@ -42,7 +42,7 @@ impl Coordinates {
     pub fn new(axis: usize, all: &[f64]) -> Option<Coordinates> {
         let step = all.len().div_ceil(CELLS_MAX).max(1);
         let degrees: Vec<f32> = all.iter().step_by(step).map(|degrees| *degrees as f32).collect();
-        degrees.iter().all(|degrees| degrees.is_finite()).then_some(Coordinates { axis, step, degrees })
+        if degrees.iter().all(|degrees| degrees.is_finite()) { Some(Coordinates { axis, step, degrees }) } else { None }
     }
 }
 

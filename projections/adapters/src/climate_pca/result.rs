@@ -122,15 +122,20 @@ impl Document for ClimatePcaResult {
         let eofs = self.eofs.map(|file| report.file("eofs", "EOFs", "npy", file));
         let pcs = self.pcs.map(|file| report.file("pcs", "Principal components", "npy", file));
         let mode_count = self.eigenvalues.len();
-        let omitted = (mode_count > Heatmaps::SLICES_MAX)
-            .then(|| format!("First {} of {mode_count} modes", Heatmaps::SLICES_MAX));
+        let mut omitted = Vec::new();
+        if mode_count > Heatmaps::SLICES_MAX {
+            omitted.push(format!("First {} of {mode_count} modes", Heatmaps::SLICES_MAX));
+        }
         if let Some(file) = self.netcdf {
             report.file("netcdf", "EOFs and PCs with coordinates", "nc", file);
         }
         for (member, file) in self.reconstruction.iter().flatten().enumerate() {
             report.file(format!("reconstruction.{member}"), format!("Reconstruction, member {member}"), "npy", *file);
         }
-        if let Some((array, grid)) = eofs.zip(metadata.get("grid").and_then(|grid| Outline::deserialize(grid).ok())) {
+        if let Some(array) = eofs
+            && let Some(grid) = metadata.get("grid")
+            && let Ok(grid) = Outline::deserialize(grid)
+        {
             let (raster, mut notes) = map::raster(&grid);
             let leading = (1..=Heatmaps::SLICES_MAX).zip(&self.variance_fraction);
             let labels = leading.map(|(mode, fraction)| format!("EOF {mode} ({})", percent(fraction.0))).collect();
@@ -139,8 +144,7 @@ impl Document for ClimatePcaResult {
         }
         if let Some(array) = pcs {
             let labels = PC_LABELS.into_iter().take(mode_count).collect();
-            let notes = omitted.into_iter().collect();
-            report.section("Principal components", Content::TimeSeries(TimeSeries { array, labels, notes }));
+            report.section("Principal components", Content::TimeSeries(TimeSeries { array, labels, notes: omitted }));
         }
         report.plot_hint = Some("submit the job with `outputs=eofs` to get maps");
         report.section("Modes", Content::Table(self.modes()));

@@ -117,9 +117,11 @@ impl Source {
         let axis = variable.dimensions.iter().position(|dimension| Some(*dimension) == time);
         let count = file.header().shape(variable).into_iter().fold(1, u64::saturating_mul);
         let points = count / self.member.samples;
-        let Some(axis) = axis.filter(|_| is_coordinate && (1..=self.grid.points()).contains(&points)) else {
+        let Some(axis) = axis else { return Ok(false) };
+        if !is_coordinate || !(1..=self.grid.points()).contains(&points) {
             return Ok(false);
-        };
+        }
+
         let step = (COMPARED_VALUES_MAX / points).max(1);
         // Compare each sample with the one before it.
         for first in (1..self.member.samples).step_by(step as usize) {

@@ -84,7 +84,7 @@ pub struct Conversion {
 impl Conversion {
     /// Returns the file of the cell areas if this shard reads it.
     pub fn area_of(&self, shard: usize) -> Option<&AreaFile> {
-        self.area.as_ref().filter(|_| self.runs[shard].0 == 0)
+        if self.runs[shard].0 == 0 { self.area.as_ref() } else { None }
     }
 
     /// Returns the files that a shard parses.

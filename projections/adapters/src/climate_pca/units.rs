@@ -33,7 +33,10 @@ pub fn conversion(from: &str, to: &str) -> Option<(f64, f64)> {
         return Some((1.0, 0.0));
     }
     let find = |units: &str| KNOWN.iter().find(|(.., spellings)| spellings.contains(&units));
-    let from = find(&from)?;
-    let to = find(&to)?;
-    (from.0 == to.0).then(|| (from.1 / to.1, (from.2 - to.2) / to.1))
+    let (from_quantity, from_scale, from_offset, _) = find(&from)?;
+    let (to_quantity, to_scale, to_offset, _) = find(&to)?;
+    if from_quantity != to_quantity {
+        return None;
+    }
+    Some((from_scale / to_scale, (from_offset - to_offset) / to_scale))
 }

@@ -53,8 +53,9 @@ pub fn check_blobs(stage: &Stage, shard: ShardIndex, result: &[u8], blobs: &dyn 
         Stage::Convert(conversion) => return check_listing(conversion, shard as usize, &result, blobs),
         Stage::Compute(matrix, step) => (matrix, step),
     };
-    let whole = matches!(step, Step::Mean | Step::Gram { .. }).then(|| 2 * memory::result_bytes(stage, 0));
-    memory::reserve(blobs, memory::catalog_bytes(matrix.size.samples, matrix.size.points) + whole.unwrap_or(0))?;
+    let is_read_whole = matches!(step, Step::Mean | Step::Gram { .. });
+    let result_bytes = if is_read_whole { 2 * memory::result_bytes(stage, 0) } else { 0 };
+    memory::reserve(blobs, memory::catalog_bytes(matrix.size.samples, matrix.size.points) + result_bytes)?;
     let anomalies = Anomalies::open(matrix, blobs)?;
     let rng = CheckRng::new(&result[0], shard.into(), 0);
     let mut check = Check { anomalies, blobs, blob: result[0], rng };
@@ -109,7 +110,10 @@ impl Check<'_> {
 
     /// Reads the result if it has this many doubles.
     fn whole(&self, count: u64) -> Result<Option<Vec<f64>>, Fault> {
-        (self.blobs.bytes(&self.blob)? == 8 * count).then(|| doubles(self.blobs, &self.blob, 0, count)).transpose()
+        if self.blobs.bytes(&self.blob)? != 8 * count {
+            return Ok(None);
+        }
+        doubles(self.blobs, &self.blob, 0, count).map(Some)
     }
 
     fn means(&mut self, points: Range<u64>) -> Result<u32, Fault> {

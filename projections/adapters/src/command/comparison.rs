@@ -30,8 +30,12 @@ pub fn compared(options: &TaskOptions) -> Vec<String> {
 /// [`outside_data`].
 pub fn not_compared(options: &TaskOptions) -> Vec<String> {
     let mut names = outside_data(options);
-    names.extend((!options.secrets.is_empty()).then(|| "the values of secrets".into()));
-    names.extend(options.image.is_none().then(|| "the agents' own programs and files".into()));
+    if !options.secrets.is_empty() {
+        names.push("the values of secrets".into());
+    }
+    if options.image.is_none() {
+        names.push("the agents' own programs and files".into());
+    }
     names.push("the agents' hardware".into());
     names
 }
@@ -39,7 +43,11 @@ pub fn not_compared(options: &TaskOptions) -> Vec<String> {
 /// Names the sources of data that are expected to change, so that only the user can tell whether a result is current.
 pub fn outside_data(options: &TaskOptions) -> Vec<String> {
     let volumes = options.volumes.iter().map(|volume| format!("the volume `{}`", volume.trim_end_matches(WRITABLE)));
-    volumes.chain(options.network.then(|| "data on the network".into())).collect()
+    let mut names: Vec<String> = volumes.collect();
+    if options.network {
+        names.push("data on the network".into());
+    }
+    names
 }
 
 /// The tasks of one plan.
@@ -137,7 +145,10 @@ impl Planned {
             (TaskChange::Resources, self.cpus(task) == earlier.cpus(earlier_task)),
         ]);
         let change = change.or_else(|| changed_input(&new.inputs, &old.inputs));
-        Ok(change.or((numbers != old_numbers).then_some((TaskChange::Number, None))))
+        if change.is_none() && numbers != old_numbers {
+            return Ok(Some((TaskChange::Number, None)));
+        }
+        Ok(change)
     }
 
     fn invocation(&self, task: ShardIndex, blobs: &dyn Blobs) -> Result<Invocation, Fault> {

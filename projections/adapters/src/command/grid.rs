@@ -202,18 +202,19 @@ pub(super) fn select_provided(
     blobs: &dyn Blobs,
 ) -> Result<Vec<InputFile>, Fault> {
     let grid = Grid::new(&spec.each, tables, Table::columns);
-    let mut entries = Vec::from_iter(
-        trees
-            .into_iter()
-            .enumerate()
-            .flat_map(|(tree, all)| all.into_iter().map(move |one| (InputFile::from(one), tree))),
-    );
+    let mut entries = Vec::new();
+    for (number, tree) in trees.into_iter().enumerate() {
+        entries.extend(tree.into_iter().map(|entry| (InputFile::from(entry), number)));
+    }
     entries.sort_by(|(a, _), (b, _)| a.path().cmp(b.path()));
     let (mut files, trees): (Vec<InputFile>, Vec<usize>) = entries.into_iter().unzip();
     // The paths that are named, each with whether all tasks name it.
     let mut named: BTreeMap<String, bool> = BTreeMap::new();
     let inputs = spec.task_inputs.iter().filter_map(|text| TaskInput::parse(text, &grid.names).ok());
-    for input in inputs.filter(|_| !files.is_empty() && grid.is_bounded(&spec.task_inputs)) {
+    for input in inputs {
+        if files.is_empty() || !grid.is_bounded(&spec.task_inputs) {
+            break;
+        }
         for (_, path) in grid.paths(&input) {
             blobs.ensure_wanted()?;
             if !path.select(&files).is_empty() {
@@ -222,6 +223,8 @@ pub(super) fn select_provided(
         }
     }
     super::links::copy_targets(&mut files, &trees, &named);
+
+    // Returns whether all tasks name a path or one of its folders, or `None` if no task does.
     let sharing = |path: &str| {
         let ends = path.match_indices('/').map(|(end, _)| end).chain([path.len()]);
         ends.filter_map(|end| named.get(&path[..end]).copied()).max()

@@ -97,11 +97,11 @@ impl TryFrom<Listed> for Parsed {
 impl From<&InputFile> for Listed {
     fn from(file: &InputFile) -> Listed {
         let TreeEntry { path, kind, mtime_ns } = file.entry.clone();
-        let shared = (!file.is_shared).then_some(false);
+        let shared = if file.is_shared { None } else { Some(false) };
         let listed = Listed { path, mtime_ns, shared, writable: file.is_writable, ..Listed::default() };
         match kind {
             EntryKind::File { digest, is_executable: executable, stored: Slice { digest: blob, offset, bytes } } => {
-                let blob = (blob != digest && bytes > 0).then_some(blob);
+                let blob = if blob != digest && bytes > 0 { Some(blob) } else { None };
                 Listed { digest: Some(digest), bytes: Some(bytes), blob, offset, executable, ..listed }
             }
             EntryKind::Folder => Listed { r#type: ListedType::Folder, ..listed },

@@ -76,14 +76,14 @@ impl Outputs {
         blobs.reserve(TREE_FACTOR * blobs.bytes(&digest)?.min(TREE_BYTES_MAX) + entry_bytes, OUTPUTS)?;
         let blob = blobs.whole(&digest, TREE_BYTES_MAX)?;
         let mut rest = &blob[..];
-        let next = |_| {
-            let (entry, after) = postcard::take_from_bytes(rest).ok()?;
-            rest = after;
-            Some(entry)
-        };
-        let entries: Option<Vec<TreeEntry>> = (0..count).map(next).collect();
         let invalid =
             || Fault::new(FailureCode::BadTree, alloc::format!("blob {digest} is not a tree of {count} outputs"));
-        entries.filter(|_| rest.is_empty()).ok_or_else(invalid)
+        let mut entries = Vec::new();
+        for _ in 0..count {
+            let (entry, after) = postcard::take_from_bytes(rest).map_err(|_| invalid())?;
+            entries.push(entry);
+            rest = after;
+        }
+        if rest.is_empty() { Ok(entries) } else { Err(invalid()) }
     }
 }

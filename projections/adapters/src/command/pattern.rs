@@ -127,6 +127,9 @@ pub(super) fn check_globs(patterns: &[Pattern]) -> Result<(), String> {
 fn class(text: &str) -> Option<(Token, usize)> {
     let (inner, _) = text[1..].split_once(']')?;
     let members: Vec<char> = inner.strip_prefix('!').unwrap_or(inner).chars().collect();
+    if members.is_empty() {
+        return None;
+    }
     let mut ranges = Vec::new();
     let mut rest = &members[..];
     while let [first, after @ ..] = rest {
@@ -134,7 +137,7 @@ fn class(text: &str) -> Option<(Token, usize)> {
         ranges.push((*first, *last));
         rest = after;
     }
-    (!ranges.is_empty()).then(|| (Token::Class { ranges, is_negated: inner.starts_with('!') }, inner.len() + 2))
+    Some((Token::Class { ranges, is_negated: inner.starts_with('!') }, inner.len() + 2))
 }
 
 fn start(path: &[char]) -> Vec<bool> {

@@ -63,9 +63,16 @@ impl Spec {
     /// Validates a client's spec and fills in defaults. This is cheap, because the leader repeats it for admission.
     pub(super) fn read(spec: &Value, faults: &mut Faults) -> Option<Spec> {
         let mut valid: Value = fields::describe().read(spec, faults)?;
-        let axes = valid["each"].as_array_mut().into_iter().flatten().enumerate();
-        let invalid = axes.filter_map(|(at, axis)| complete_axis(axis, at, faults).is_none().then_some(at)).count();
-        (invalid == 0).then(|| serde_json::from_value(valid).expect("`Spec` matches its description"))
+        let mut are_axes_valid = true;
+        if let Some(axes) = valid["each"].as_array_mut() {
+            for (at, axis) in axes.iter_mut().enumerate() {
+                are_axes_valid &= complete_axis(axis, at, faults).is_some();
+            }
+        }
+        if !are_axes_valid {
+            return None;
+        }
+        Some(serde_json::from_value(valid).expect("`Spec` matches its description"))
     }
 
     /// Returns the patterns of all outputs: the required ones, then stdout, then the optional ones.

@@ -105,7 +105,9 @@ impl Table {
         for (at, (name, field)) in names.iter().zip(fields).enumerate() {
             if name.is_some() {
                 // Column 0 always has a name and is always stored, so every later field needs a separator before it.
-                self.text.extend((at > 0).then_some(SEPARATOR));
+                if at > 0 {
+                    self.text.push(SEPARATOR);
+                }
                 self.text.push_str(field);
             } else if !field.is_empty() {
                 let detail = format!("column {} has a value but no name", at + 1);
@@ -146,7 +148,8 @@ fn column_names(line: usize, header: &[&str]) -> Result<Vec<Option<String>>, Fil
     let mut names: Vec<Option<String>> = Vec::new();
     for (at, heading) in header.iter().enumerate() {
         let name = match heading.trim() {
-            "" => (at == 0).then(|| INDEX.into()),
+            "" if at == 0 => Some(INDEX.into()),
+            "" => None,
             heading => Some(parameter_name(heading)),
         };
         if name.as_ref().is_some_and(|name| !is_name(name)) {

@@ -63,9 +63,11 @@ impl TaskInput {
         if text.contains("://") {
             return TaskPath { text, is_optional };
         }
-        let names = text.split('/').filter(|name| !matches!(*name, "" | "."));
-        let root = text.starts_with('/').then_some("");
-        TaskPath { text: Vec::from_iter(root.into_iter().chain(names)).join("/"), is_optional }
+        let mut names: Vec<&str> = text.split('/').filter(|name| !matches!(*name, "" | ".")).collect();
+        if text.starts_with('/') {
+            names.insert(0, "");
+        }
+        TaskPath { text: names.join("/"), is_optional }
     }
 }
 

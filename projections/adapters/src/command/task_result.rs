@@ -229,8 +229,9 @@ pub(super) fn outcomes(bytes: &Arc<[u8]>) -> Vec<TaskOutcome> {
     let last_ms = whole.duration_ms.saturating_sub(earlier.duration_ms);
     let stands_out = earlier.count > 0
         && (!whole.outcome.is_success() || last_ms > SHARED_ROW_MS_MAX || whole.stdout.or(whole.stderr).is_some());
-    let Some(value) = whole.value.as_ref().filter(|_| stands_out) else {
-        return alloc::vec![outcome(u32::from(earlier.count) + 1, &whole, bytes.clone())];
+    let value = match &whole.value {
+        Some(value) if stands_out => value,
+        _ => return alloc::vec![outcome(u32::from(earlier.count) + 1, &whole, bytes.clone())],
     };
     let [head, tail] = value.split_at(earlier.value_bytes.min(value.bytes())).map(Some);
     let first = TaskResult {
@@ -291,7 +292,7 @@ impl TaskResult {
 
     /// Returns the digest of what a command has printed, if anything. Python calls have none: a batch shares one log.
     pub fn stdout_digest(&self) -> Option<Digest> {
-        self.stdout.filter(|_| self.value.is_none()).map(|log| log.digest)
+        if self.value.is_some() { None } else { self.stdout.map(|log| log.digest) }
     }
 
     /// Returns the peak memory, or `None` if the task was too short for it to be measured.
@@ -327,6 +328,7 @@ pub fn fields_of(stdout: &[u8]) -> Option<String> {
     parse_fields(&fields).map(|_| fields)
 }
 
+/// Parses a JSON object, unless it is too long or too deeply nested.
 pub(super) fn parse_fields(text: &str) -> Option<Map<String, Value>> {
     fn depth(value: &Value) -> usize {
         match value {
@@ -335,8 +337,11 @@ pub(super) fn parse_fields(text: &str) -> Option<Map<String, Value>> {
             _ => 0,
         }
     }
-    let fields: Map<String, Value> = (text.len() <= FIELDS_BYTES_MAX).then(|| serde_json::from_str(text).ok())??;
-    fields.values().all(|value| depth(value) < FIELDS_DEPTH_MAX).then_some(fields)
+    if text.len() > FIELDS_BYTES_MAX {
+        return None;
+    }
+    let fields: Map<String, Value> = serde_json::from_str(text).ok()?;
+    if fields.values().all(|value| depth(value) < FIELDS_DEPTH_MAX) { Some(fields) } else { None }
 }
 
 #[cfg(test)]

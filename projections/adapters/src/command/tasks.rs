@@ -298,9 +298,8 @@ impl Tasks {
         let patterns: Vec<Pattern> = distinct.filter_map(|(output, _)| output.pattern(&values).ok()).collect();
         let is_alone = self.count() == 1 && !self.layout.folders.are_numbered;
         let is_distinct = |path: &str| is_alone || patterns.iter().any(|pattern| pattern.matches(path));
-        let saved = |TreeEntry { path, .. }: &TreeEntry| match is_distinct(path) {
-            true => path.clone(),
-            false => format!("{folder}/{path}"),
+        let saved = |TreeEntry { path, .. }: &TreeEntry| {
+            if is_distinct(path) { path.clone() } else { format!("{folder}/{path}") }
         };
         outputs.iter().map(saved).collect()
     }

@@ -103,7 +103,9 @@ impl Template {
                 && let Some(end) = rest.bytes().take(PLACEHOLDER_BYTES_MAX).position(|byte| byte == b'}')
                 && let Some(part) = placeholder(&rest[1..end], names)?
             {
-                parts.extend((!literal.is_empty()).then(|| Part::Text(core::mem::take(&mut literal))));
+                if !literal.is_empty() {
+                    parts.push(Part::Text(core::mem::take(&mut literal)));
+                }
                 parts.push(part);
                 rest = &rest[end + 1..];
                 continue;
@@ -111,7 +113,9 @@ impl Template {
             literal.push(next);
             rest = &rest[bytes..];
         }
-        parts.extend((!literal.is_empty()).then_some(Part::Text(literal)));
+        if !literal.is_empty() {
+            parts.push(Part::Text(literal));
+        }
         Ok(Template(parts))
     }
 

@@ -92,7 +92,10 @@ pub(crate) fn check_blobs(
     blobs: &dyn Blobs,
 ) -> Result<u32, Fault> {
     let Some(result) = TaskResult::decode(result) else { return Ok(CHECK_DECODE) };
-    result.checkpoint().map(|digest| blobs.bytes(&digest)).transpose()?;
+    if let Some(checkpoint) = result.checkpoint() {
+        // This fails if the blob is missing.
+        blobs.bytes(&checkpoint)?;
+    }
     let bits = check_slices(result.slices(), blobs)?;
     if bits != 0 || result.outputs.count() == 0 {
         return Ok(bits);
@@ -103,20 +106,24 @@ pub(crate) fn check_blobs(
         entries => entries?,
     };
     let slices = || entries.iter().filter_map(TreeEntry::stored);
-    if let Some(digest) = stored_digest
-        && let bits @ 1.. = check_tree(&entries)
+    if let Some(digest) = stored_digest {
+        let bits = check_tree(&entries)
             | unless(tree::tree_digest(&entries) == digest, CHECK_DECODE)
             | unless(are_disjoint(slices()), CHECK_SLICE)
-            | check_slices(slices(), blobs)?
-    {
-        return Ok(bits);
+            | check_slices(slices(), blobs)?;
+        if bits != 0 {
+            return Ok(bits);
+        }
     }
+
     let patterns = patterns()?;
-    let mut allowance = (!result.outcome.is_success() && keeps_undeclared()).then(Allowance::default);
+    let allows_undeclared = !result.outcome.is_success() && keeps_undeclared();
+    let mut allowance = Allowance::default();
     for entry in &entries {
         blobs.ensure_wanted()?;
         let is_declared = patterns.iter().any(|pattern| pattern.matches(&entry.path));
-        if !is_declared && !allowance.as_mut().is_some_and(|allowance| allowance.take(entry)) {
+        let is_allowed = is_declared || (allows_undeclared && allowance.take(entry));
+        if !is_allowed {
             return Ok(CHECK_UNDECLARED);
         }
     }

@@ -63,7 +63,9 @@ pub fn plan(past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Resu
     // Encoding one segment takes seconds, which is long enough for a shard, so the default is one per shard.
     let group_len = hints.shard_cells.unwrap_or(1).clamp(1, GROUP_LEN_MAX);
     let shard_count = (segments.len() as u64).div_ceil(group_len);
-    if let Some(bitrate) = spec.video.args.bitrate.filter(|_| spec.video.args.two_pass) {
+    if spec.video.args.two_pass
+        && let Some(bitrate) = spec.video.args.bitrate
+    {
         let trials = match past.stages.get(1) {
             Some(analysis) => results::<Vec<TrialSizes>>(analysis).concat(),
             None if segments.len() == 1 => Vec::from([[OUTPUT_BYTES_MAX; 3]]),
@@ -174,7 +176,9 @@ fn joinable_files(spec: &Spec, segments: &[EncodedSegment]) -> Result<Vec<Segmen
         let detail = "the encoder wrote different global headers for different segments";
         return Err(Fault::new(FailureCode::SegmentMismatch, detail));
     }
-    if let Some(warning) = damage(segments).first().filter(|_| spec.strict) {
+    if spec.strict
+        && let Some(warning) = damage(segments).first()
+    {
         return Err(Fault::new(FailureCode::InputDamaged, warning));
     }
     Ok(encoded.iter().filter_map(|segment| segment.file).collect())
@@ -200,6 +204,7 @@ fn damage(segments: &[EncodedSegment]) -> Vec<String> {
     warnings
 }
 
+/// Returns a warning if the video's bitrate is far from its target, or far above its cap.
 fn missed_bitrate(spec: &Spec, outline: &Outline, files: &[SegmentFile]) -> Option<String> {
     let args = &spec.video.args;
     let target = u128::from(args.bitrate.or(args.maxrate)?);
@@ -207,10 +212,11 @@ fn missed_bitrate(spec: &Spec, outline: &Outline, files: &[SegmentFile]) -> Opti
     let bytes: u128 = files.iter().map(|file| u128::from(file.blob.bytes)).sum();
     let actual = bytes * 8_000_000 / u128::from(outline.duration_us);
     let miss = if args.bitrate.is_some() { actual.abs_diff(target) } else { actual.saturating_sub(target) };
-    (miss * 100 > target * BITRATE_TOLERANCE_PERCENT).then(|| {
-        let [actual, target] = [actual, target].map(|rate| grouped((rate / 1000) as u64));
-        format!("the video's bitrate is {actual} kbit/s, but the {name} was {target} kbit/s")
-    })
+    if miss * 100 <= target * BITRATE_TOLERANCE_PERCENT {
+        return None;
+    }
+    let [actual, target] = [actual, target].map(|rate| grouped((rate / 1000) as u64));
+    Some(format!("the video's bitrate is {actual} kbit/s, but the {name} was {target} kbit/s"))
 }
 
 /// Builds the payload of a shard.
@@ -281,7 +287,11 @@ pub fn document(past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fa
         first_pts: muxed.first_pts,
         last_pts: muxed.last_pts,
         audio: audio.collect(),
-        subtitles: (spec.subtitle == Subtitle::Copy).then(|| outline.subtitles().map(subtitle).collect()),
+        subtitles: if spec.subtitle == Subtitle::Copy {
+            Some(outline.subtitles().map(subtitle).collect())
+        } else {
+            None
+        },
         agent_class: outline.agent_class.clone(),
         warnings,
     };

@@ -113,15 +113,16 @@ impl Document for FfmpegResult {
         if is_playable {
             report.section("Preview", Content::Video(output));
         }
-        let reason = match is_playable {
-            true => (codec == "libx265").then_some("Some browsers cannot play H.265."),
-            false => Some("Browsers cannot play this format."),
+        let reason = if !is_playable {
+            "Browsers cannot play this format."
+        } else if codec == "libx265" {
+            "Some browsers cannot play H.265."
+        } else {
+            return report;
         };
-        report.follow_up = reason.map(|reason| {
-            let video = json!({"codec": "libx264", "args": {"pix_fmt": "yuv420p"}});
-            let spec = json!({"input": self.output.digest, "video": video, "container": "mp4"});
-            FollowUp { reason, action: "Transcode to H.264 for preview", spec }
-        });
+        let video = json!({"codec": "libx264", "args": {"pix_fmt": "yuv420p"}});
+        let spec = json!({"input": self.output.digest, "video": video, "container": "mp4"});
+        report.follow_up = Some(FollowUp { reason, action: "Transcode to H.264 for preview", spec });
         report
     }
 }

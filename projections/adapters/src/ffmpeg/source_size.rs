@@ -32,9 +32,10 @@ impl SourceSize {
         let bytes = blobs.bytes(input)?;
         let mut front = vec![0; HEAD_BYTES.min(bytes) as usize];
         blobs.read(input, 0, &mut front)?;
-        let frames = match front.starts_with(&MATROSKA) {
-            true => front.windows(8).filter_map(matroska_frame).collect(),
-            false => mp4_frames(input, bytes, blobs)?,
+        let frames = if front.starts_with(&MATROSKA) {
+            front.windows(8).filter_map(matroska_frame).collect()
+        } else {
+            mp4_frames(input, bytes, blobs)?
         };
         let frame = frames.into_iter().max_by_key(|(width, height)| width * height);
         Ok(SourceSize { bytes, frame: frame.filter(|(width, height)| width * height > 0) })

@@ -169,7 +169,10 @@ impl Spec {
             let detail = format!("`{}` does not support `{}`", self.container.name(), self.video.codec.name());
             faults.add("/spec/video/codec", FailureCode::UnsupportedCodec, detail, fix);
         }
-        for (i, audio) in self.audio.iter().flatten().enumerate().filter(|_| self.container == Container::Webm) {
+        if self.container != Container::Webm {
+            return;
+        }
+        for (i, audio) in self.audio.iter().flatten().enumerate() {
             if !matches!(audio.codec, AudioCodec::Opus | AudioCodec::Copy | AudioCodec::Drop) {
                 let detail = format!("`webm` does not support `{}`", audio.codec.name());
                 let fix = "use the codec libopus, or `container=mkv`";
@@ -266,7 +269,9 @@ impl Args {
             let detail = format!("`{first}` and `{second}` are mutually exclusive");
             faults.add(format!("/spec/video/args/{second}"), FailureCode::Conflicting, detail, "remove one of them");
         }
-        self.crf = self.crf.filter(|_| modes.first().is_none_or(|mode| *mode == "crf"));
+        if modes.first().is_some_and(|mode| *mode != "crf") {
+            self.crf = None;
+        }
         let can_be_capped = self.crf.is_some() || self.bitrate.is_some() && codec != VideoCodec::SvtAv1;
         for (name, is_met, needed) in [
             ("two_pass", self.bitrate.is_some(), "`bitrate`"),

@@ -120,7 +120,7 @@ fn files(stage: &Stage, result: &[u8]) -> Vec<(BlobRef, u64)> {
 }
 
 fn probe_result(stage: &Stage, result: &[u8]) -> Option<ProbeResult> {
-    decode(result).filter(|_| matches!(stage, Stage::Probe(_)))
+    if matches!(stage, Stage::Probe(_)) { decode(result) } else { None }
 }
 
 /// Returns the blobs that a result refers to.

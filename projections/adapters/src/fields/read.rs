@@ -172,16 +172,19 @@ impl<'a> Node<'a> {
     }
 
     fn seed(&self, faults: &mut Faults) -> Option<Value> {
+        // `None` is a value of the wrong type, and `Some(None)` one that is out of range.
         let cast = |value: &Value| match value {
             Value::Number(_) => Some(whole_number(value)),
-            Value::String(text) => Some(text.parse().ok().filter(|_| !text.starts_with('+'))),
+            Value::String(text) if text.starts_with('+') => Some(None),
+            Value::String(text) => Some(text.parse().ok()),
             _ => None,
         };
-        self.cast("an integer or a decimal string", cast, faults)?.map(Value::from).or_else(|| {
-            let detail = format!("`{}` must be an integer between 0 and {}", self.name(), u64::MAX);
-            let fix = "write values of 2^53 or more without an exponent, or as a decimal string";
-            self.reject(FailureCode::OutOfRange, detail, fix, faults)
-        })
+        if let Some(seed) = self.cast("an integer or a decimal string", cast, faults)? {
+            return Some(Value::from(seed));
+        }
+        let detail = format!("`{}` must be an integer between 0 and {}", self.name(), u64::MAX);
+        let fix = "write values of 2^53 or more without an exponent, or as a decimal string";
+        self.reject(FailureCode::OutOfRange, detail, fix, faults)
     }
 
     fn number(&self, min: f64, max: f64, above: bool, faults: &mut Faults) -> Option<Value> {
@@ -213,16 +216,18 @@ impl<'a> Node<'a> {
 
     fn index_in(&self, values: &[&str], faults: &mut Faults) -> Option<usize> {
         // Numeric values, such as an encoder's presets, need no quotes.
-        let text = match self.value.is_number() && values.iter().all(|value| value.parse::<u32>().is_ok()) {
-            true => &self.value.to_string(),
-            false => self.cast(&format!("one of {}", values.join(", ")), Value::as_str, faults)?,
+        let text = if self.value.is_number() && values.iter().all(|value| value.parse::<u32>().is_ok()) {
+            &self.value.to_string()
+        } else {
+            self.cast(&format!("one of {}", values.join(", ")), Value::as_str, faults)?
         };
-        values.iter().position(|value| *value == text).or_else(|| {
-            let noun = if self.pointer.ends_with(self.name()) { self.name() } else { "value" };
-            let detail = format!("unknown {noun} `{}`; expected one of {}", excerpt(text), values.join(", "));
-            let fix = did_you_mean(text, values).unwrap_or_else(|| "use one of these values".into());
-            self.reject(FailureCode::UnknownValue, detail, &fix, faults)
-        })
+        if let Some(index) = values.iter().position(|value| *value == text) {
+            return Some(index);
+        }
+        let noun = if self.pointer.ends_with(self.name()) { self.name() } else { "value" };
+        let detail = format!("unknown {noun} `{}`; expected one of {}", excerpt(text), values.join(", "));
+        let fix = did_you_mean(text, values).unwrap_or_else(|| "use one of these values".into());
+        self.reject(FailureCode::UnknownValue, detail, &fix, faults)
     }
 
     fn blob(&self, faults: &mut Faults) -> Option<Value> {
@@ -242,7 +247,8 @@ impl<'a> Node<'a> {
         let code = match items {
             // A list of numbers is rejected here only if it is too long, in which case it belongs in a blob. The
             // adapter reports one that is too short, because it knows the length that the other fields imply.
-            Type::Number { .. } => (found > max).then_some(FailureCode::TooLargeInline),
+            Type::Number { .. } if found > max => Some(FailureCode::TooLargeInline),
+            Type::Number { .. } => None,
             _ if count.contains(&found) => None,
             _ if min == max => Some(FailureCode::WrongType),
             _ => Some(FailureCode::OutOfRange),
@@ -276,17 +282,19 @@ impl<'a> Node<'a> {
         let map = self.cast("an object", Value::as_object, faults)?;
         let names: Vec<&str> = fields.iter().map(|field| field.name).collect();
         for (key, value) in map.iter().filter(|(key, _)| !names.contains(&key.as_str())).take(UNKNOWN_FIELDS_MAX) {
-            let (expected, fix) = match names.is_empty() {
-                true => (format!("`{}` has no fields", self.name()), "remove it".into()),
-                false => (
-                    format!("expected one of {}", names.join(", ")),
-                    did_you_mean(key, &names).unwrap_or_else(|| "remove it".into()),
-                ),
+            let expected = if names.is_empty() {
+                format!("`{}` has no fields", self.name())
+            } else {
+                format!("expected one of {}", names.join(", "))
             };
+            let fix = did_you_mean(key, &names).unwrap_or_else(|| "remove it".into());
             let detail = format!("unknown field `{}`; {expected}", excerpt(key));
             faults.add(self.child(key, value).pointer, FailureCode::UnknownField, detail, &fix);
         }
-        let valid: Option<Vec<_>> = collect_all(fields.iter().map(|field| {
+
+        // An invalid field is `None`. The others are still read, so that all faults are reported.
+        let mut entries = Vec::new();
+        for field in fields {
             let pointer = format!("{}/{}", self.pointer, field.name);
             let example = &self.example[field.name];
             let value = match (map.get(field.name).filter(|value| !value.is_null()), &field.presence) {
@@ -294,19 +302,21 @@ impl<'a> Node<'a> {
                 // A placeholder that `Kind::read` replaces with the variant's defaults.
                 (None, Presence::Optional) if matches!(field.value, Type::Variants) => &Value::Null,
                 (None, Presence::Optional) => {
-                    return Some(
-                        (self.keeps_null && map.contains_key(field.name)).then_some((field.name, Value::Null)),
-                    );
+                    if self.keeps_null && map.contains_key(field.name) {
+                        entries.push(Some((field.name, Value::Null)));
+                    }
+                    continue;
                 }
                 (None, Presence::Required) => {
                     faults.missing(&pointer, &placeholder(&field.value, example));
-                    return None;
+                    entries.push(None);
+                    continue;
                 }
             };
-            let value = Node { pointer, value, unit: field.unit, example, ..*self }.read(&field.value, faults)?;
-            Some(Some((field.name, value)))
-        }));
-        Some(valid?.into_iter().flatten().collect())
+            let value = Node { pointer, value, unit: field.unit, example, ..*self }.read(&field.value, faults);
+            entries.push(value.map(|value| (field.name, value)));
+        }
+        entries.into_iter().collect()
     }
 
     fn choice(&self, fields: &[Field], faults: &mut Faults) -> Option<Value> {
@@ -330,13 +340,16 @@ impl<'a> Node<'a> {
             _ => None,
         });
         let (names, tags): (Vec<&str>, Vec<&str>) = tags.unzip();
-        if let Some(name) = names.first().filter(|_| self.value.is_object()) {
+        if self.value.is_object()
+            && let Some(name) = names.first()
+        {
             let tag = self.child(name, &self.value[name]);
             if tag.value.is_null() {
-                return self.implied(types).or_else(|| {
+                let implied = self.implied(types);
+                if implied.is_none() {
                     faults.missing(&tag.pointer, &alternatives(&tags));
-                    None
-                });
+                }
+                return implied;
             }
             return tag.index_in(&tags, faults).map(|index| &types[index]);
         }

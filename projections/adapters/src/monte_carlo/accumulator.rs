@@ -71,7 +71,7 @@ impl SampleAccumulator {
             return None;
         }
         accumulator.add(&summary);
-        (accumulator.encode() == bytes).then_some(accumulator)
+        if accumulator.encode() == bytes { Some(accumulator) } else { None }
     }
 
     fn add(&mut self, more: &Summary) {
@@ -131,7 +131,11 @@ impl Accumulator for SampleAccumulator {
         let summary = Summary { count, nan, positive_infinite, negative_infinite, sum, squares, ..Summary::default() };
         let value = document::mean(&summary);
         let error = document::standard_error(document::variance(&summary)?, summary.count);
-        (value.is_finite() && error.is_finite()).then_some(Estimate { samples: summary.count, value, error })
+        if value.is_finite() && error.is_finite() {
+            Some(Estimate { samples: summary.count, value, error })
+        } else {
+            None
+        }
     }
 
     fn clone_box(&self) -> Box<dyn Accumulator> {

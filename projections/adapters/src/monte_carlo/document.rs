@@ -14,14 +14,15 @@ use dashu_int::UBig;
 pub fn document(spec: &Spec, summary: &Summary) -> MonteCarloResult {
     let mean = mean(summary);
     let variance = variance(summary);
+    let stderr = variance.map(|variance| standard_error(variance, summary.count));
     let of_spec = warnings::of_spec(spec).into_iter().map(|warning| format!("{}; {}", warning.detail, warning.fix));
     MonteCarloResult {
         samples: summary.count,
         nan: summary.nan,
         inf: summary.positive_infinite + summary.negative_infinite,
         mean: Float(mean),
-        variance: variance.filter(|_| spec.wants(Output::Variance)).map(Float),
-        stderr: variance.filter(|_| spec.wants(Output::Stderr)).map(|v| Float(standard_error(v, summary.count))),
+        variance: if spec.wants(Output::Variance) { variance.map(Float) } else { None },
+        stderr: if spec.wants(Output::Stderr) { stderr.map(Float) } else { None },
         min: Float(summary.min.value()),
         max: Float(summary.max.value()),
         hist: spec.edges().zip(summary.hist.as_ref()).map(|(edges, hist)| Histogram {
@@ -31,7 +32,7 @@ pub fn document(spec: &Spec, summary: &Summary) -> MonteCarloResult {
             over: hist.over,
             nan: summary.nan,
         }),
-        quantiles: spec.wants(Output::Quantiles).then(|| quantiles(spec, summary)),
+        quantiles: if spec.wants(Output::Quantiles) { Some(quantiles(spec, summary)) } else { None },
         warnings: of_spec.chain(warnings::of_samples(spec, summary, mean, variance)).collect(),
     }
 }

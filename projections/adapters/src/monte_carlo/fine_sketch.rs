@@ -41,7 +41,7 @@ impl FineSketch {
         }
         let count = summary.count - summary.nan;
         let one = FineSketch { shift: FINEST, buckets: alloc::vec![(one_bucket(summary)?, count)] };
-        (count > 0 && one.is_close()).then_some(one)
+        if count > 0 && one.is_close() { Some(one) } else { None }
     }
 
     /// Adds the counts of `other`. Returns `None` if the values are too far apart.
@@ -58,7 +58,7 @@ impl FineSketch {
             }
             self.coarsen(self.shift + 1);
         }
-        self.is_close().then_some(self)
+        if self.is_close() { Some(self) } else { None }
     }
 
     /// Adds finite values. Returns `None` if they are too far apart.
@@ -164,7 +164,7 @@ fn one_bucket(summary: &Summary) -> Option<u64> {
     let min = summary.min.value();
     let max = summary.max.value();
     let key = |value: f64| value.to_bits() >> FINEST;
-    (min.is_finite() && max.is_finite() && key(min) == key(max)).then(|| key(min))
+    if min.is_finite() && max.is_finite() && key(min) == key(max) { Some(key(min)) } else { None }
 }
 
 /// The wire format. Keys are delta-encoded, so any input decodes to ascending keys.

@@ -67,16 +67,20 @@ impl Adapter for MonteCarlo {
         let mut faults = Faults::default();
         let read = Spec::read(spec, &mut faults);
         faults.check_shard_cells(shard_cells);
-        if let Some(read) = read.as_ref().filter(|_| faults.is_empty()) {
+        if faults.is_empty()
+            && let Some(read) = &read
+        {
             plan::check_sizes(read, shard_cells, &mut faults);
             if matches!(read.model(), Model::PortfolioVar { .. }) && read.canonical().len() > INLINE_BYTES_MAX {
                 let detail = format!("the covariance makes the spec exceed {INLINE_BYTES_MAX} bytes");
                 let fix = "save it with numpy.save, upload the file, and pass its digest instead";
                 faults.add("/spec/params/covariance", FailureCode::TooLargeInline, detail, fix);
             }
-            for warning in if read.strict { warnings::of_spec(read) } else { Vec::new() } {
-                let fix = format!("{}; to run the job as it is, use `strict=false`", warning.fix);
-                faults.add(format!("/spec{}", warning.field), warning.code, warning.detail, &fix);
+            if read.strict {
+                for warning in warnings::of_spec(read) {
+                    let fix = format!("{}; to run the job as it is, use `strict=false`", warning.fix);
+                    faults.add(format!("/spec{}", warning.field), warning.code, warning.detail, &fix);
+                }
             }
         }
         let read = faults.finish(read)?;
@@ -133,7 +137,9 @@ impl Adapter for MonteCarlo {
         ]);
         if let Some(ShardLayout { cells, values, .. }) = plans.first().map(|plan| layout(plan)) {
             known.insert("shard_cells".into(), cells.into());
-            known.extend((values > 0).then(|| ("column_values".into(), values.into())));
+            if values > 0 {
+                known.insert("column_values".into(), values.into());
+            }
         }
         known
     }

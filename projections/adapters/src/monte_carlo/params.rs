@@ -157,9 +157,10 @@ fn check_heston(heston: &mut Heston, faults: &mut Faults) {
     // With longer steps, the expectation in the martingale correction can be infinite.
     if f64::from(heston.steps) < heston.rho * heston.xi * heston.maturity {
         let detail = format!("the QE scheme requires at least `rho` × `xi` × `maturity` steps, got {}", heston.steps);
-        let fix = match heston.accurate_steps_min() <= STEPS_MAX as u32 {
-            true => format!("use `params.steps={}`", heston.default_steps()),
-            false => "check `xi`, which is a fraction, and `maturity`, which is in years".into(),
+        let fix = if heston.accurate_steps_min() <= STEPS_MAX as u32 {
+            format!("use `params.steps={}`", heston.default_steps())
+        } else {
+            "check `xi`, which is a fraction, and `maturity`, which is in years".into()
         };
         faults.add("/spec/params/steps", FailureCode::TooFewSteps, detail, &fix);
     }

@@ -36,11 +36,14 @@ impl Payload {
     /// Decodes a payload. Returns `None` if it is malformed or a kernel could not run it.
     pub fn decode(bytes: &[u8]) -> Option<Payload> {
         let (payload, rest) = postcard::take_from_bytes::<Payload>(bytes).ok()?;
-        let edges = payload.edges.as_ref().is_none_or(|e| e.len() >= 2 && e.is_sorted_by(|a, b| a < b));
-        let counts = payload.count >= 1 && payload.first.checked_add(payload.count).is_some();
-        let keep = payload.keep.iter().all(|k| *k <= super::tail::TAIL_LENGTH_MAX);
-        let pairs = !(payload.antithetic && matches!(payload.model, Model::Bootstrap { .. }));
-        (rest.is_empty() && payload.format == FORMAT && edges && counts && keep && pairs && payload.model.is_valid())
-            .then_some(payload)
+        let is_valid = rest.is_empty()
+            && payload.format == FORMAT
+            && payload.edges.as_ref().is_none_or(|edges| edges.len() >= 2 && edges.is_sorted_by(|a, b| a < b))
+            && payload.count >= 1
+            && payload.first.checked_add(payload.count).is_some()
+            && payload.keep.iter().all(|length| *length <= super::tail::TAIL_LENGTH_MAX)
+            && !(payload.antithetic && matches!(payload.model, Model::Bootstrap { .. }))
+            && payload.model.is_valid();
+        is_valid.then_some(payload)
     }
 }

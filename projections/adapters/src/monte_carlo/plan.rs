@@ -84,7 +84,7 @@ impl ShardLayout {
     pub fn range(self, samples: u64, shard: ShardIndex) -> Option<(u64, u64)> {
         if let Some((first, count)) = self.part {
             let fits = count > 0 && first.checked_add(count).is_some_and(|end| end <= samples);
-            return (shard == 0 && fits).then_some((first, count));
+            return if shard == 0 && fits { Some((first, count)) } else { None };
         }
         EqualShards { cells: samples, cells_per_shard: self.cells }.range(shard)
     }
@@ -134,18 +134,26 @@ pub fn rank(q: f64, count: u64) -> u64 {
 /// Returns the tail that quantile `q` is in, 0 for the lower or 1 for the upper, and its zero-based rank from that end.
 /// The median is in neither.
 pub fn place_in_tail(q: f64, count: u64) -> Option<(usize, u64)> {
+    if q == 0.5 {
+        return None;
+    }
     let rank = rank(q, count);
-    (q != 0.5).then_some(if q < 0.5 { (0, rank) } else { (1, count.saturating_sub(1 + rank)) })
+    Some(if q < 0.5 { (0, rank) } else { (1, count.saturating_sub(1 + rank)) })
 }
 
 /// Returns the lengths of the exact lower and upper tail, or 0 for one that is not needed.
 pub fn keep(spec: &Spec) -> [u64; 2] {
     let mut lengths = [0; 2];
-    let places = spec.quantiles().iter().filter(|_| spec.exact_tail).filter_map(|q| place_in_tail(*q, spec.samples));
-    // Reaching the zero-based `rank` takes `rank + 1` values. Keep one more, because the expected shortfall can give a
-    // fractional weight to the value just beyond the quantile.
-    for (tail, length) in places.map(|(tail, rank)| (tail, rank + 2)).filter(|(_, length)| *length <= TAIL_LENGTH_MAX) {
-        lengths[tail] = length.min(spec.samples).max(lengths[tail]);
+    if !spec.exact_tail {
+        return lengths;
+    }
+    for (tail, rank) in spec.quantiles().iter().filter_map(|q| place_in_tail(*q, spec.samples)) {
+        // Reaching the zero-based `rank` takes `rank + 1` values. Keep one more, because the expected shortfall can
+        // give a fractional weight to the value just beyond the quantile.
+        let length = rank + 2;
+        if length <= TAIL_LENGTH_MAX {
+            lengths[tail] = length.min(spec.samples).max(lengths[tail]);
+        }
     }
     lengths
 }

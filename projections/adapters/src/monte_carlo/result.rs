@@ -175,24 +175,37 @@ impl MonteCarloResult {
         let share = |count: u64| count as f64 / self.samples as f64;
         let bins = || hist.edges.windows(2).map(|bin| (bin[0].0, bin[1].0)).zip(hist.counts.iter().copied());
         let outside = hist.under + hist.over;
-        let chart = Chart {
+        let mut chart = Chart {
             x_label: "Sample value".into(),
             y_label: "Density".into(),
             // Density rather than count, so that wide bins do not look more likely than narrow ones.
             bars: bins().map(|((from, to), count)| [from, to, share(count) / (to - from)]).collect(),
             marker: self.mean.finite().map(|mean| (mean, format!("Mean {}", self.summary()))),
-            notes: Vec::from_iter((outside > 0).then(|| format!("{} out of range", counted(outside, "sample")))),
             ..Chart::default()
         };
-        let tail = |name: &str, edge: Option<&Float>, count: u64| {
-            edge.filter(|_| count > 0).map(|edge| (format!("{name} {}", rounded(edge.0)), count))
+        if outside > 0 {
+            chart.notes.push(format!("{} out of range", counted(outside, "sample")));
+        }
+
+        let mut rows = Vec::new();
+        let mut bars = Vec::new();
+        let mut add_row = |bin: String, count: u64| {
+            rows.push(vec![bin, grouped(count), percent(share(count))]);
+            bars.push(count as f64);
         };
-        let inside = bins().map(|((from, to), count)| (format!("{} to {}", rounded(from), rounded(to)), count));
-        let below = tail("below", hist.edges.first(), hist.under);
-        let above = tail("above", hist.edges.last(), hist.over);
-        let rows = below.into_iter().chain(inside).chain(above);
-        let (rows, bars) =
-            rows.map(|(bin, count)| (vec![bin, grouped(count), percent(share(count))], count as f64)).unzip();
+        if hist.under > 0
+            && let Some(edge) = hist.edges.first()
+        {
+            add_row(format!("below {}", rounded(edge.0)), hist.under);
+        }
+        for ((from, to), count) in bins() {
+            add_row(format!("{} to {}", rounded(from), rounded(to)), count);
+        }
+        if hist.over > 0
+            && let Some(edge) = hist.edges.last()
+        {
+            add_row(format!("above {}", rounded(edge.0)), hist.over);
+        }
         Content::Chart(chart, Table { columns: vec!["Bin", "Samples", "Share"], rows, bars })
     }
 

@@ -193,15 +193,21 @@ impl<'de> Deserialize<'de> for Sketch {
             let mut next = 0u32;
             let mut buckets = Vec::with_capacity(side.len());
             for (gap, count) in side {
-                let key = next.checked_add(gap).filter(|key| *key < KEYS && count > 0)?;
-                buckets.push((key.trailing_zeros() >= stored.shift.into()).then_some((key, count))?);
+                let key = next.checked_add(gap)?;
+                if key >= KEYS || count == 0 || key.trailing_zeros() < u32::from(stored.shift) {
+                    return None;
+                }
+                buckets.push((key, count));
                 next = key + 1;
             }
             Some(buckets)
         };
-        let sides = keys(stored.positive).zip(keys(stored.negative)).filter(|_| stored.shift <= SHIFT_MAX);
-        let (positive, negative) = sides.ok_or_else(|| serde::de::Error::custom("invalid bucket"))?;
-        Ok(Sketch { shift: stored.shift, zero: stored.zero, positive, negative })
+        match (keys(stored.positive), keys(stored.negative)) {
+            (Some(positive), Some(negative)) if stored.shift <= SHIFT_MAX => {
+                Ok(Sketch { shift: stored.shift, zero: stored.zero, positive, negative })
+            }
+            _ => Err(serde::de::Error::custom("invalid bucket")),
+        }
     }
 }
 

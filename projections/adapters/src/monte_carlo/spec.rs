@@ -175,7 +175,7 @@ impl Spec {
             let detail = "`quantiles` must not be empty when `outputs` includes `quantiles`";
             faults.add("/spec/quantiles", FailureCode::MissingField, detail, "add `quantiles=0.01,0.99`");
         }
-        let quantiles = self.quantiles.take().filter(|_| is_wanted).unwrap_or_default();
+        let quantiles = if is_wanted { self.quantiles.take().unwrap_or_default() } else { Vec::new() };
         // `+ 0.0` turns -0 into 0.
         self.quantiles = Some(quantiles.into_iter().map(|quantile| quantile + 0.0).collect());
         self.exact_tail &= is_wanted;

@@ -105,7 +105,7 @@ impl Summary {
     pub fn decode(bytes: &[u8]) -> Option<Summary> {
         let summary = Summary::decode_checked(bytes)?;
         // Encode again and compare, because postcard also accepts non-canonical input, such as overlong varints.
-        (summary.encode() == bytes).then_some(summary)
+        if summary.encode() == bytes { Some(summary) } else { None }
     }
 
     /// Decodes bytes that [`Summary::decode`] has already accepted.
@@ -116,7 +116,7 @@ impl Summary {
             summary.fine_sketch = Some(fine);
             rest = behind;
         }
-        (rest.is_empty() && summary.format == FORMAT).then_some(summary)
+        if rest.is_empty() && summary.format == FORMAT { Some(summary) } else { None }
     }
 }
 

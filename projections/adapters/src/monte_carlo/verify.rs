@@ -37,9 +37,15 @@ pub const CHECK_FINE_SKETCH: u32 = 1 << 10;
 
 /// Runs all checks and returns a bit mask of those that failed.
 pub fn check(spec: &Spec, layout: ShardLayout, shard: ShardIndex, result: &[u8]) -> u32 {
-    let summary = if result.len() <= INLINE_BYTES_MAX { Summary::decode(result) } else { None };
-    let Some((summary, (first, count))) = summary.zip(layout.range(spec.samples, shard)) else { return CHECK_FORM };
-    let Some(finite) = finite_count(&summary).filter(|_| summary.count == count) else { return CHECK_COUNT };
+    if result.len() > INLINE_BYTES_MAX {
+        return CHECK_FORM;
+    }
+    let Some(summary) = Summary::decode(result) else { return CHECK_FORM };
+    let Some((first, count)) = layout.range(spec.samples, shard) else { return CHECK_FORM };
+    let Some(finite) = finite_count(&summary) else { return CHECK_COUNT };
+    if summary.count != count {
+        return CHECK_COUNT;
+    }
     if !summary.sum.is_canonical(SUM_LIMBS) || !summary.squares.is_canonical(SQUARE_LIMBS) {
         return CHECK_SUM_FORM;
     }
@@ -109,17 +115,15 @@ fn extremes_match(sketch: &Sketch, min: f64, max: f64, finite: u64) -> bool {
         if !value.is_finite() || finite == 0 {
             return true;
         }
-        let (near, far) = match lowest {
-            true => (&sketch.negative, &sketch.positive),
-            false => (&sketch.positive, &sketch.negative),
-        };
+        let (near, far) =
+            if lowest { (&sketch.negative, &sketch.positive) } else { (&sketch.positive, &sketch.negative) };
         // The outermost bucket on this side; failing that zero; failing that the innermost bucket on the other side.
         let outermost = match (near.last(), sketch.zero, far.first()) {
             (Some((key, _)), _, _) => Some((lowest, *key)),
             (None, 0, Some((key, _))) => Some((!lowest, *key)),
             _ => None,
         };
-        let own = (value != 0.0).then(|| (value < 0.0, sketch.key_of(value)));
+        let own = if value == 0.0 { None } else { Some((value < 0.0, sketch.key_of(value))) };
         own == outermost
     };
     fits(min, true) && fits(max, false)

@@ -104,9 +104,10 @@ impl Found {
                 "with {}, the discretization bias may be significant, and the standard error does not include it",
                 counted(heston.steps.into(), "time step")
             );
-            let fix = match heston.steps < steps {
-                true => format!("use `params.steps={steps}`"),
-                false => "check `kappa`, `xi` and `maturity`".into(),
+            let fix = if heston.steps < steps {
+                format!("use `params.steps={steps}`")
+            } else {
+                "check `kappa`, `xi` and `maturity`".into()
             };
             self.add("/params/steps", FailureCode::TooFewSteps, detail, fix);
         }
@@ -125,9 +126,10 @@ impl Found {
     fn barrier(&mut self, model: &Model, is_monitoring_explicit: bool) {
         let Model::Barrier { gbm, barrier } = model else { return };
         if barrier.is_hit_at(gbm.spot) {
-            let worth = match barrier.knock_in {
-                true => "the option is knocked in and priced as a vanilla option",
-                false => "the option is knocked out and worthless",
+            let worth = if barrier.knock_in {
+                "the option is knocked in and priced as a vanilla option"
+            } else {
+                "the option is knocked out and worthless"
             };
             let detail = format!("the spot {:?} already breaches the barrier {:?}: {worth}", gbm.spot, barrier.level);
             self.add("/params/barrier", FailureCode::BarrierBreached, detail, "check `barrier` and `direction`");
@@ -150,7 +152,9 @@ impl Found {
             let fix = "multiply entry (i, j) by the volatilities of assets i and j";
             self.add("/params/covariance", FailureCode::CorrelationMatrix, detail, fix);
         }
-        if let Some(q) = quantiles.first().filter(|_| quantiles.iter().all(|q| *q > 0.5)) {
+        if let Some(q) = quantiles.first()
+            && quantiles.iter().all(|q| *q > 0.5)
+        {
             let detail = "the samples are returns, so quantiles above 0.5 describe gains rather than losses";
             let fix = format!("for the {}% VaR, use `quantiles={}`", rounded(100.0 * q), argument(1.0 - q));
             self.add("/quantiles", FailureCode::UpperTail, detail, fix);
@@ -217,30 +221,33 @@ pub fn of_samples(spec: &Spec, summary: &Summary, mean: f64, variance: Option<f6
     let max = summary.max.value();
     let count = summary.count as f64;
     let distance = (max - mean).max(mean - min);
+    // `share` is the part of the variance that the most extreme sample accounts for. With few samples it is large even
+    // for a well-behaved model, so the threshold rises as the count falls.
     let share = distance / variance * distance / (count - 1.0);
+    let share_max = VARIANCE_SHARE_MAX.max(SAMPLES_RELIABLE_MIN as f64 / count);
+
     let warning = if min == max {
-        is_random(&spec.model()).then(|| {
-            format!(
-                "all {} samples equal {}, so the standard error of 0 says nothing about outcomes too rare to have been \
-                 sampled; check the parameters, or use more samples",
-                grouped(summary.count),
-                rounded(min)
-            )
-        })
+        if !is_random(&spec.model()) {
+            return Vec::new();
+        }
+        format!(
+            "all {} samples equal {}, so the standard error of 0 says nothing about outcomes too rare to have been \
+             sampled; check the parameters, or use more samples",
+            grouped(summary.count),
+            rounded(min)
+        )
     } else if !(variance / count).is_normal() {
-        Some("the variance of the samples underflows or overflows a double, so the standard error is wrong".into())
+        "the variance of the samples underflows or overflows a double, so the standard error is wrong".into()
+    } else if share > share_max {
+        format!(
+            "a single sample accounts for {} of the variance: the result depends on rare events or a heavy tail, so \
+             the mean and its standard error are unreliable; use more samples, and check that the variance is finite",
+            percent(share)
+        )
     } else {
-        // `share` is the part of the variance that the most extreme sample accounts for. With few samples it is large
-        // even for a well-behaved model, so the threshold rises as the count falls.
-        (share > VARIANCE_SHARE_MAX.max(SAMPLES_RELIABLE_MIN as f64 / count)).then(|| {
-            format!(
-                "a single sample accounts for {} of the variance: the result depends on rare events or a heavy tail, so \
-                 the mean and its standard error are unreliable; use more samples, and check that the variance is finite",
-                percent(share)
-            )
-        })
+        return Vec::new();
     };
-    Vec::from_iter(warning)
+    alloc::vec![warning]
 }
 
 /// Returns `false` if all samples are known to be equal.

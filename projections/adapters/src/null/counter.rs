@@ -20,7 +20,7 @@ impl Counter {
 
     pub(super) fn decode(shards: u64, bytes: &[u8]) -> Option<Self> {
         let folded = u64::from_le_bytes(bytes.try_into().ok()?);
-        (folded <= shards).then_some(Counter { shards, folded })
+        if folded <= shards { Some(Counter { shards, folded }) } else { None }
     }
 }
 

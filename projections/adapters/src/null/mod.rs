@@ -56,7 +56,11 @@ impl Payload {
         let bytes: &[u8; PAYLOAD_BYTES] = bytes.try_into().ok()?;
         let word = |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
         let payload = Payload { sleep_us: word(1), result_bytes: word(5) };
-        (bytes[0] == PAYLOAD_FORMAT && payload.result_bytes as usize <= INLINE_BYTES_MAX).then_some(payload)
+        if bytes[0] == PAYLOAD_FORMAT && payload.result_bytes as usize <= INLINE_BYTES_MAX {
+            Some(payload)
+        } else {
+            None
+        }
     }
 }
 

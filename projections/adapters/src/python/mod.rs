@@ -207,7 +207,7 @@ impl Adapter for Python {
 
     fn payload(&self, spec: &[u8], plan: &[u8], shard: ShardIndex) -> Vec<u8> {
         let body = PlanBody::of(plan);
-        let inline_spec = (!body.is_spec_stored).then(|| spec.to_vec());
+        let inline_spec = if body.is_spec_stored { None } else { Some(spec.to_vec()) };
         Payload { task: shard, items: body.items, spec: body.spec, inline_spec, arguments: body.arguments }.encode()
     }
 

@@ -117,7 +117,7 @@ struct FloatObject {
 impl Float {
     /// Returns the value unless it is NaN or infinite.
     pub fn finite(self) -> Option<f64> {
-        self.0.is_finite().then_some(self.0)
+        if self.0.is_finite() { Some(self.0) } else { None }
     }
 
     /// Describes this type's JSON form.

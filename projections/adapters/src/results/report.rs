@@ -46,7 +46,7 @@ impl Summary {
             Some(Estimate { value, error, unit }) => (value, Some(error), unit.into()),
             None => (large(value), None, String::new()),
         };
-        Summary { number, error, unit, value: value.is_finite().then_some(value), standard_error }
+        Summary { number, error, unit, value: super::Float(value).finite(), standard_error }
     }
 }
 

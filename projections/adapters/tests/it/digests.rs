@@ -41,7 +41,7 @@ impl Circumstances {
             cpu_ms: noise,
             peak_memory_bytes: noise,
             memory_limit_bytes: noise,
-            stderr: noise.is_multiple_of(3).then(|| self.log(&[self.noise])),
+            stderr: if noise.is_multiple_of(3) { Some(self.log(&[self.noise])) } else { None },
             ..TaskResult::default()
         }
     }

@@ -184,11 +184,13 @@ impl Companion {
         true
     }
 
+    /// Returns whether the names and axes are valid, and the number of values matches the axes.
     fn is_consistent(&self, grid: &Grid, samples: u64) -> bool {
         let mut lengths = self.axes.iter().enumerate().map(|(at, axis)| match axis {
-            Axis::Sample => (at == 0 && !self.is_on_grid()).then_some(samples),
+            Axis::Sample if at == 0 && !self.is_on_grid() => Some(samples),
             Axis::Grid(axis) => grid.axes.get(*axis).map(|(_, length)| *length),
-            Axis::Other(name, length) => (name.len() <= TEXT_BYTES_MAX && *length > 0).then_some(*length),
+            Axis::Other(name, length) if name.len() <= TEXT_BYTES_MAX && *length > 0 => Some(*length),
+            _ => None,
         });
         let count = lengths.try_fold(1, |count: u64, length| count.checked_mul(length?));
         self.name.len() <= TEXT_BYTES_MAX && self.values.iter().all(|values| Some(extent(values).0) == count)
@@ -270,11 +272,14 @@ impl Annotations {
             (Reason::Unsupported, "metadata of an unsupported type or shape"),
         ];
         let more = if self.omissions.0.len() == OMISSIONS_MAX { ", and possibly more" } else { "" };
-        let warning = |(reason, what): (Reason, &str)| {
+        let mut warnings = Vec::new();
+        for (reason, what) in reasons {
             let omitted = self.omissions.0.iter().filter(|(own, _)| *own == reason);
             let names = Vec::from_iter(omitted.map(|(_, name)| format!("`{name}`"))).join(", ");
-            (!names.is_empty()).then(|| format!("the NetCDF output omits {what}: {names}{more}"))
-        };
-        reasons.into_iter().filter_map(warning).collect()
+            if !names.is_empty() {
+                warnings.push(format!("the NetCDF output omits {what}: {names}{more}"));
+            }
+        }
+        warnings
     }
 }

@@ -181,8 +181,11 @@ impl<'a> Reader<'a> {
         if Some(position) == self.source.axis {
             return Some(Axis::Sample);
         }
-        let in_grid = self.source.grid.axes.iter().position(|(own, _)| *own == name);
-        in_grid.map(Axis::Grid).or((length > 1).then_some(Axis::Other(name, length)))
+        match self.source.grid.axes.iter().position(|(own, _)| *own == name) {
+            Some(axis) => Some(Axis::Grid(axis)),
+            None if length > 1 => Some(Axis::Other(name, length)),
+            None => None,
+        }
     }
 
     fn contents(&self, variable: &Variable, role: Role) -> Result<Contents, FileFault> {
@@ -223,7 +226,9 @@ impl<'a> Reader<'a> {
         let bytes = self.file.read(variable, None)?;
         let mut numbers = vec![0.0; bytes.len() / kind.bytes() as usize];
         kind.decode(&bytes, &mut numbers);
-        if let Some(time) = self.time.filter(|_| role == Role::TimeBounds) {
+        if role == Role::TimeBounds
+            && let Some(time) = self.time
+        {
             let units = variable.text("units").unwrap_or(text(time, "units"));
             let times = Times::decode(units, text(time, "calendar"), &numbers);
             let seconds = times.map(|times| times.seconds.iter().map(|second| *second as f64).collect());

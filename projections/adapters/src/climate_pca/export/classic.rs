@@ -29,7 +29,9 @@ impl Variable {
 
     /// Adds a text attribute unless it is empty.
     pub fn with(mut self, name: &str, text: &str) -> Variable {
-        self.attributes.extend((!text.is_empty()).then(|| (name.into(), AttributeValue::Text(text.into()))));
+        if !text.is_empty() {
+            self.attributes.push((name.into(), AttributeValue::Text(text.into())));
+        }
         self
     }
 
@@ -139,7 +141,10 @@ fn attributes(out: &mut Vec<u8>, all: &[(String, AttributeValue)], owner: Kind) 
                 text(out, value);
             }
             AttributeValue::Numbers(kind, values) => {
-                let kind = owner.filter(|_| name == "_FillValue").unwrap_or_else(|| supported(*kind, values.iter()));
+                let kind = match owner {
+                    Some(owner) if name == "_FillValue" => owner,
+                    _ => supported(*kind, values.iter()),
+                };
                 words(out, &[nc_type(Some(kind)), values.len() as u32]);
                 out.extend(numbers(kind, values));
             }

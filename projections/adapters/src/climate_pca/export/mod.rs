@@ -104,7 +104,9 @@ impl<'a> Builder<'a> {
             let epoch = times.calendar.start_of(year, 1, 1);
             self.epoch = Some(epoch);
             self.taken.push("time".into());
-            self.of_samples.extend((!is_series).then(|| "time".into()));
+            if !is_series {
+                self.of_samples.push("time".into());
+            }
             let seconds = times.seconds.iter().map(|time| (time - epoch) as f64).collect();
             let time = Variable::new("time", &[SAMPLE], Number::BigF64, seconds)
                 .with("units", &format!("seconds since {year:04}-01-01 00:00:00"))

@@ -63,10 +63,13 @@ const INFIX: [Infix; 13] = [
 /// Returns the index of a variable such as `u7`, or `None` for any other name, including `u07`.
 pub(super) fn numbered(name: &str, letter: &str) -> Option<u64> {
     let digits = name.strip_prefix(letter)?;
-    let plain = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
-    let canonical = plain && (digits == "0" || !digits.starts_with('0'));
+    let is_number = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
+    let has_leading_zero = digits != "0" && digits.starts_with('0');
+    if !is_number || has_leading_zero {
+        return None;
+    }
     // Saturate, so that an overflowing index is reported as out of range.
-    canonical.then(|| digits.parse().unwrap_or(u64::MAX))
+    Some(digits.parse().unwrap_or(u64::MAX))
 }
 
 /// Returns the code and its variables.
@@ -118,12 +121,13 @@ impl<'a> Parser<'a> {
             let right_at = self.at;
             let right = self.expression(infix.right)?;
             self.expect_type(infix.operand, right, &format!("on the right of `{symbol}`"), right_at)?;
-            match self.literal_power(start).filter(|_| infix.op == Op::Pow) {
-                Some(power) => {
-                    self.ops.truncate(start);
-                    self.emit(Op::Power(power))?;
-                }
-                None => self.emit(infix.op)?,
+            if infix.op == Op::Pow
+                && let Some(power) = self.literal_power(start)
+            {
+                self.ops.truncate(start);
+                self.emit(Op::Power(power))?;
+            } else {
+                self.emit(infix.op)?;
             }
             left = infix.result;
         }
@@ -140,7 +144,7 @@ impl<'a> Parser<'a> {
         };
         // The absolute value of `i32::MIN` is out of range.
         let small = exponent.abs() <= f64::from(i32::MAX);
-        (small && f64::from(exponent as i32) == exponent).then_some(exponent as i32)
+        if small && f64::from(exponent as i32) == exponent { Some(exponent as i32) } else { None }
     }
 
     fn operand(&mut self) -> Result<Type, ExprFault> {
