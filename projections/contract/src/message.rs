@@ -143,12 +143,17 @@ fn quote(prefix: &str, diagnostic: &Diagnostic) -> String {
 
 /// Lists the non-zero amounts, as in "2 CPUs, 4 GiB of memory and 1 GPU".
 pub fn describe(Resources { cpus, memory_bytes, gpu_permille, disk_bytes }: Resources) -> String {
-    let counted = |count, noun| alloc::format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
-    let mut parts = alloc::vec![counted(cpus, "CPU")];
-    parts.extend((memory_bytes > 0).then(|| size(memory_bytes) + " of memory"));
-    let noun = if gpu_permille == gpu::WHOLE_PERMILLE { "GPU" } else { "GPUs" };
-    parts.extend((gpu_permille > 0).then(|| format!("{} {noun}", gpu::Amount(gpu_permille))));
-    parts.extend((disk_bytes > 0).then(|| size(disk_bytes) + " of disk space"));
+    let mut parts = alloc::vec![format!("{cpus} {}", if cpus == 1 { "CPU" } else { "CPUs" })];
+    if memory_bytes > 0 {
+        parts.push(size(memory_bytes) + " of memory");
+    }
+    if gpu_permille > 0 {
+        let noun = if gpu_permille == gpu::WHOLE_PERMILLE { "GPU" } else { "GPUs" };
+        parts.push(format!("{} {noun}", gpu::Amount(gpu_permille)));
+    }
+    if disk_bytes > 0 {
+        parts.push(size(disk_bytes) + " of disk space");
+    }
     match parts.split_last() {
         Some((last, others @ [_, ..])) => alloc::format!("{} and {last}", others.join(", ")),
         _ => parts.concat(),

@@ -143,8 +143,11 @@ impl Pool {
     /// If no machine has connected since the pool's last failure or change of settings, returns the event of that
     /// failure or change.
     pub(crate) fn unproven_since(&self) -> Option<EventIndex> {
-        let failure = self.setback.as_ref().filter(|setback| setback.trouble != Trouble::NoWork);
-        failure.map(|setback| setback.since).or(self.samples.is_empty().then_some(self.declared))
+        match &self.setback {
+            Some(setback) if setback.trouble != Trouble::NoWork => Some(setback.since),
+            _ if self.samples.is_empty() => Some(self.declared),
+            _ => None,
+        }
     }
 
     /// Returns whether a recently recorded poll had the same spec, note and error as this one.

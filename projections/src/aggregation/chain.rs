@@ -233,11 +233,13 @@ impl ResultChains {
     /// Removes and returns the results that a signature covers, oldest first.
     pub(crate) fn sign(&mut self, e: &ResultsSigned) -> Vec<UnsignedResult> {
         let chain = self.chain_mut(e.agent);
-        let count = (e.upto - core::mem::replace(&mut chain.signed, e.upto)) as usize;
+        let count = (e.upto - chain.signed) as usize;
+        chain.signed = e.upto;
         // Taking the whole queue frees its allocation, which matters because most agents are idle most of the time.
-        let signed = match count == chain.unsigned.len() {
-            true => core::mem::take(&mut chain.unsigned).into(),
-            false => chain.unsigned.drain(..count).collect(),
+        let signed = if count == chain.unsigned.len() {
+            core::mem::take(&mut chain.unsigned).into()
+        } else {
+            chain.unsigned.drain(..count).collect()
         };
         self.refresh_deadline(e.agent);
         signed

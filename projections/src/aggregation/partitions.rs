@@ -153,10 +153,12 @@ impl Accumulators {
     /// Returns an accumulator that holds results of other agents, to compare an agent's results with.
     pub(crate) fn of_others(&self, stage: StageId, agent: AgentId) -> Option<&StoredAccumulator> {
         let own = self.agents.get(&(stage, agent)).copied();
-        let next = self.partitions.range_from(&(stage, own.map_or(0, |own| own + 1))).next();
-        let next = next.filter(|((of, _), _)| *of == stage).map(|((_, number), partition)| (number, partition));
-        let (number, partition) = next.or_else(|| self.partitions.of(stage).next())?;
-        (own != Some(*number)).then_some(&partition.accumulator)
+        // Take the partition after the agent's own, and wrap around at the end of the stage.
+        let (number, partition) = match self.partitions.range_from(&(stage, own.map_or(0, |own| own + 1))).next() {
+            Some(((of, number), partition)) if *of == stage => (number, partition),
+            _ => self.partitions.of(stage).next()?,
+        };
+        if own == Some(*number) { None } else { Some(&partition.accumulator) }
     }
 
     /// Adds a stage with as many partitions as fit into what its project has left of `free_bytes`.
@@ -195,12 +197,17 @@ impl Accumulators {
         is_resumed: bool,
         result: &[u8],
     ) {
-        let own = self.partition_of(id, agent);
-        let earlier =
-            is_resumed.then(|| self.partitions.of(id).find(|(_, partition)| partition.shards.contains(shards[0])));
-        let home = earlier.flatten().map_or(own, |(number, _)| *number);
+        let mut home = self.partition_of(id, agent);
+        if is_resumed
+            && let Some((earlier, _)) =
+                self.partitions.of(id).find(|(_, partition)| partition.shards.contains(shards[0]))
+        {
+            home = *earlier;
+        }
         let contribution = self.contributions.get_or_default(((id, home), agent));
-        contribution.shard_count += if is_resumed { 0 } else { shards.len() as u64 };
+        if !is_resumed {
+            contribution.shard_count += shards.len() as u64;
+        }
         contribution.unchecked_count += shards.len() as u64;
         let accumulator = if self.stages.get(&id).is_some_and(|stage| stage.partition_count == 1) {
             &mut self.stage_mut(id).shared

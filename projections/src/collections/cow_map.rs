@@ -142,7 +142,7 @@ impl<K: Ord + Clone, V: Clone, S: Bound<V>> CowMap<K, V, S> {
 
     fn find_at_hint(&self, key: &K) -> Option<(usize, usize)> {
         let (chunk, item) = self.last_found.get();
-        (self.chunks.get(chunk)?.items.keys.get(item)? == key).then_some((chunk, item))
+        if self.chunks.get(chunk)?.items.keys.get(item)? == key { Some((chunk, item)) } else { None }
     }
 
     fn find(&self, key: &K) -> Option<(usize, usize)> {
@@ -218,9 +218,10 @@ impl<K: Ord + Clone, V: Clone, S: Bound<V>> CowMap<K, V, S> {
                 let values = items.values.split_off(half);
                 self.update_bound(at);
                 self.insert_chunk(at + 1, keys, values);
-                match item > half {
-                    true => self.insert_item(at + 1, item - half, key, value),
-                    false => self.insert_item(at, item, key, value),
+                if item > half {
+                    self.insert_item(at + 1, item - half, key, value);
+                } else {
+                    self.insert_item(at, item, key, value);
                 }
             }
             Some((Err(item), _)) => self.insert_item(at, item, key, value),

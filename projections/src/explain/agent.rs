@@ -68,9 +68,10 @@ impl Explainer<'_> {
         match reputation.trust_level {
             TrustLevel::Quarantined => {
                 let why = self.trust_level(id).unwrap_or_default();
-                let effect = match reputation.is_suspended {
-                    true => "receives no work until an operator releases it",
-                    false => "is limited to one shard at a time",
+                let effect = if reputation.is_suspended {
+                    "receives no work until an operator releases it"
+                } else {
+                    "is limited to one shard at a time"
                 };
                 let headline = format!("The agent is quarantined and {effect}, because {why}");
                 Some(Why::new(Reason::Quarantined, since, headline))

@@ -96,11 +96,11 @@ impl Explainer<'_> {
     fn passes(&self, id: AgentId, demand: &Demand, conditions: &[Condition], failed: bool, has_room: bool) -> usize {
         let Some(session) = self.agents[id].session else { return 0 };
         let met = self.scheduler.workers().passed_count(id, demand, conditions);
-        let further = [!session.draining, !failed, has_room];
-        match met == conditions.len() {
-            true => 1 + met + further.into_iter().take_while(|passes| *passes).count(),
-            false => 1 + met,
+        if met != conditions.len() {
+            return 1 + met;
         }
+        let further = [!session.draining, !failed, has_room];
+        1 + met + further.into_iter().take_while(|passes| *passes).count()
     }
 
     fn agent_verdict(&self, id: AgentId, agent: &Agent, passed: usize, last: usize, by: Option<&str>) -> AgentVerdict {
@@ -120,7 +120,7 @@ impl Explainer<'_> {
             id,
             provider: agent.provider,
             verdict,
-            excluded_by: (verdict == Verdict::Excluded).then(|| by.unwrap_or_default().to_string()),
+            excluded_by: if verdict == Verdict::Excluded { Some(by.unwrap_or_default().to_string()) } else { None },
             until,
             lease,
         }

@@ -126,7 +126,10 @@ impl Explainer<'_> {
 
     /// Explains a paused job. Returns `None` if the job is not paused.
     pub(super) fn why_paused(&self, id: JobId, job: &Job) -> Option<Why> {
-        let since = job.paused.filter(|_| job.reported_state() == JobState::Paused)?;
+        if job.reported_state() != JobState::Paused {
+            return None;
+        }
+        let since = job.paused?;
         let unit = unit_of(job);
         let running = match job.running_count() {
             0 => String::new(),
@@ -140,9 +143,8 @@ impl Explainer<'_> {
 
     fn why_verifying(&self, id: JobId, sees_agents: bool) -> Why {
         let spot_checks = self.verification.spot_checks();
-        let (count, since) = spot_checks.of_job(id).fold((0, None), |(count, first), (_, spot_check)| {
-            (count + 1, Some(first.map_or(spot_check.origin, |first: EventIndex| first.min(spot_check.origin))))
-        });
+        let count = spot_checks.of_job(id).count();
+        let since = if sees_agents { spot_checks.of_job(id).map(|(_, check)| check.origin).min() } else { None };
         let awaits_agent = spot_checks.of_job(id).all(|(_, check)| check.is_required && check.ready_at.is_some());
         let headline = match count {
             1.. if awaits_agent => {
@@ -151,7 +153,7 @@ impl Explainer<'_> {
             1 => "All results are in; waiting for 1 spot check".into(),
             _ => format!("All results are in; waiting for {count} spot checks"),
         };
-        Why::new(Reason::Verifying, since.filter(|_| sees_agents), headline)
+        Why::new(Reason::Verifying, since, headline)
     }
 
     pub(super) fn why_unpaid(&self, id: JobId, job: &Job) -> Why {
@@ -193,13 +195,20 @@ impl Explainer<'_> {
     /// Suggests the `max_credits` that a job needs in order to start one more task.
     fn higher_limit(&self, id: JobId, job: &Job) -> Option<Remedy> {
         let needed = Escrow::of(self, id)?.hold_for_one();
-        (needed > job.submitted.limits.max_credits()?).then_some(Remedy::RaiseMaxCredits(id, needed))
+        if needed > job.submitted.limits.max_credits()? { Some(Remedy::RaiseMaxCredits(id, needed)) } else { None }
     }
 
+    /// Returns how many credits the project lacks for the job's next task or stage, if any.
     fn missing_credits(&self, id: JobId, job: &Job) -> Option<Credits> {
-        let cost = Escrow::of(self, id).map(|escrow| Credits(escrow.shortfall(1))).or_else(|| stage_cost(self, id))?;
+        let cost = match Escrow::of(self, id) {
+            Some(escrow) => Credits(escrow.shortfall(1)),
+            None => stage_cost(self, id)?,
+        };
+        if cost <= self.spendable(job.project()) {
+            return None;
+        }
         let balance = self.ledger.balance(Account::ProjectAvailable(job.project()));
-        (cost > self.spendable(job.project())).then(|| Credits(cost.0.saturating_add_signed(-balance)))
+        Some(Credits(cost.0.saturating_add_signed(-balance)))
     }
 
     /// Explains an admitted, unfinished job, usually by the reason why its first pending shard is waiting.

@@ -65,9 +65,10 @@ impl Explainer<'_> {
         }
         // An unrelated provider's pool can run a built-in kind, but the job's project must not see its name or
         // messages.
-        let headline = match self.is_pool_of(pool, job.project()) {
-            true => awaited(pool),
-            false => "Waiting for a pool to start a machine".into(),
+        let headline = if self.is_pool_of(pool, job.project()) {
+            awaited(pool)
+        } else {
+            "Waiting for a pool to start a machine".into()
         };
         Some(Why::new(WaitingForMachines, since, headline))
     }

@@ -33,7 +33,11 @@ impl Explainer<'_> {
             return None;
         }
         let mut holders = self.scheduler.leases().of_job(id).map(|(agent, _)| &self.agents[agent]);
-        let network = self.network_outage().filter(|_| holders.any(|agent| agent.session.is_none()));
-        network.or(self.storage_outage())
+        if let Some(outage) = self.network_outage()
+            && holders.any(|agent| agent.session.is_none())
+        {
+            return Some(outage);
+        }
+        self.storage_outage()
     }
 }

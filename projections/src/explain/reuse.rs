@@ -10,7 +10,10 @@ use forge_event::ShardIndex;
 /// Returns lines that explain what a job, or one of its tasks, has reused from an earlier job. Empty if the job reuses
 /// none.
 pub fn describe(job: &Job, task: Option<ShardIndex>) -> Vec<String> {
-    let Some((earlier, _)) = job.reused_dependency().filter(|_| job.shard_count > 0) else { return Vec::new() };
+    let Some((earlier, _)) = job.reused_dependency() else { return Vec::new() };
+    if job.shard_count == 0 {
+        return Vec::new();
+    }
     let mut changes = job.reused.changes.iter();
     match task {
         None => {

@@ -45,9 +45,10 @@ impl Explainer<'_> {
         };
         if work.is_accepted(id.shard) {
             // Hide spot checks from clients, who could otherwise tip off the agents.
-            let spot_check = self.verification.spot_checks().get(id.job, id.shard).filter(|_| sees_agents);
-            return spot_check
-                .map_or_else(|| self.why_done(id), |spot_check| ("verifying", self.why_spot_checked(id, spot_check)));
+            if sees_agents && let Some(spot_check) = self.verification.spot_checks().get(id.job, id.shard) {
+                return ("verifying", self.why_spot_checked(id, spot_check));
+            }
+            return self.why_done(id);
         }
         let first = work.batch_of(id.shard).first;
         if let Some((agent, grant)) = self.grant_of(ShardId { shard: first, ..id }) {
@@ -93,7 +94,7 @@ impl Explainer<'_> {
             ),
         };
         let mut why = Why::new(Reason::Leased, grant.assigned, headline);
-        if let Some(known) = self.agents.get(agent).filter(|_| sees_agents) {
+        if sees_agents && let Some(known) = self.agents.get(agent) {
             why.agents.push(holder(agent, known, lease, self.cluster.time_of(grant.deadline)));
         }
         why
@@ -101,9 +102,10 @@ impl Explainer<'_> {
 
     /// Explains a shard whose accepted result is being spot-checked.
     fn why_spot_checked(&self, id: ShardId, spot_check: &SpotCheck) -> Why {
-        let status = match spot_check.is_disputed() {
-            true => "Agents returned different results",
-            false => "The result was selected for a spot check",
+        let status = if spot_check.is_disputed() {
+            "Agents returned different results"
+        } else {
+            "The result was selected for a spot check"
         };
         let Some((agent, grant)) = self.grant_of(id) else {
             let headline = format!("{status}; waiting for a free agent to recompute the shard");
@@ -113,7 +115,9 @@ impl Explainer<'_> {
         let mut why = Why::new(Reason::Verifying, grant.assigned, headline);
         let lease = LeaseId { job: grant.job, shard: id.shard, attempt: grant.attempt };
         let deadline = self.cluster.time_of(grant.deadline);
-        why.agents.extend(self.agents.get(agent).map(|known| holder(agent, known, lease, deadline)));
+        if let Some(known) = self.agents.get(agent) {
+            why.agents.push(holder(agent, known, lease, deadline));
+        }
         why
     }
 
@@ -168,10 +172,10 @@ impl Explainer<'_> {
         let matching = funnel.matching;
         let by = funnel.by.clone().unwrap_or_default();
         let is_unmatched = funnel.stop == Some(Reason::NoMatchingAgent);
-        let obstacle = is_unmatched.then(|| Obstacle::find(self, &demand, self.agents.connected())).flatten();
+        let obstacle = if is_unmatched { Obstacle::find(self, &demand, self.agents.connected()) } else { None };
         let others = obstacle.as_ref().and_then(|obstacle| obstacle.alternatives.as_ref());
         let available = others.map(|others| format!(" (available: {others})")).unwrap_or_default();
-        let obstacle = obstacle.filter(|_| funnel.lacks_consent);
+        let obstacle = if funnel.lacks_consent { obstacle } else { None };
         let (code, headline) = match funnel.stop {
             Some(Reason::NoAgents) => (Reason::NoAgents, "No agents are enrolled".to_string()),
             Some(Reason::AllAgentsLost) => (Reason::AllAgentsLost, "No eligible agent is connected".to_string()),

@@ -45,18 +45,30 @@ impl Explainer<'_> {
             }
         }
         // Never suggest dropping a software requirement from a job with tasks, whose code would not run without it.
-        for software in required.software.iter().filter(|_| demand.consent.is_none()) {
-            relax(format!("remove {software} from requirements.software"), &|r| r.software.retain(|s| s != software));
+        if demand.consent.is_none() {
+            for software in &required.software {
+                relax(format!("remove {software} from requirements.software"), &|r| {
+                    r.software.retain(|s| s != software)
+                });
+            }
         }
-        let tried = tries.into_iter().take(SUGGESTIONS_MAX).filter_map(|(change, relaxed)| {
+
+        let mut remedies = Vec::new();
+        for (change, relaxed) in tries.into_iter().take(SUGGESTIONS_MAX) {
             let adds = self.matching_count(&relaxed).saturating_sub(funnel.matching);
-            (adds > 0).then_some(Remedy::Relax(change, adds))
-        });
-        let missing =
-            funnel.by.as_ref().filter(|_| funnel.stop == Some(Reason::NoMatchingAgent) && !funnel.lacks_consent);
-        let connect = missing.map(|by| Remedy::AddAgent(by.clone(), None, Default::default()));
-        let upgrade = funnel.missing_feature.clone().map(Remedy::UpgradeAgent);
-        tried.chain(upgrade.or(connect)).collect()
+            if adds > 0 {
+                remedies.push(Remedy::Relax(change, adds));
+            }
+        }
+        if let Some(feature) = &funnel.missing_feature {
+            remedies.push(Remedy::UpgradeAgent(feature.clone()));
+        } else if funnel.stop == Some(Reason::NoMatchingAgent)
+            && !funnel.lacks_consent
+            && let Some(unmet) = &funnel.by
+        {
+            remedies.push(Remedy::AddAgent(unmet.clone(), None, Default::default()));
+        }
+        remedies
     }
 
     fn matching_count(&self, required: &Demand) -> u64 {

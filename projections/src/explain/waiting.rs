@@ -83,7 +83,10 @@ impl WaitingReasons<'_> {
             let is_next = reservation(&world, id).is_ok() && world.jobs.first_unfunded(job.project()) == Some(id);
             return Some(if is_next { Reason::NextInLine } else { Reason::WaitingForCredits });
         }
-        let work = world.scheduler.work(id).filter(|_| !job.is_complete())?;
+        let work = world.scheduler.work(id)?;
+        if job.is_complete() {
+            return None;
+        }
         if job.accepts_tasks() && job.folded_count == job.shard_count {
             return Some(Reason::AwaitingTasks);
         }

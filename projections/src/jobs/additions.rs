@@ -70,7 +70,10 @@ impl Job {
     /// An attempt can outlive its task, as when a cancelled one delivers its logs. If its addition has left the state
     /// by then, the job's first stage stands in, because it has the same options.
     pub fn stage_or_first(&self, shard: ShardIndex) -> Option<&Stage> {
-        self.stage_of(shard).or_else(|| self.stages.first().filter(|_| u64::from(shard) < self.shard_count))
+        match self.stage_of(shard) {
+            None if u64::from(shard) < self.shard_count => self.stages.first(),
+            stage => stage,
+        }
     }
 
     /// Counts the tasks of one row against their addition, if they were added, and drops the addition with its last

@@ -184,12 +184,15 @@ impl Job {
                 JobChange::Name(name) => submitted.name = name.clone(),
                 JobChange::Label(name, value) => {
                     submitted.labels.retain(|(known, _)| known != name);
-                    submitted.labels.extend(value.clone().map(|value| (name.clone(), value)));
+                    if let Some(value) = value {
+                        submitted.labels.push((name.clone(), value.clone()));
+                    }
                     submitted.labels.sort_unstable();
                 }
                 JobChange::Priority(priority) => submitted.priority = *priority,
                 JobChange::Limit(limit, amount) => submitted.limits.set(*limit, *amount),
-                JobChange::Paused(is_paused) => self.paused = is_paused.then(|| self.paused.unwrap_or(index)),
+                JobChange::Paused(true) => self.paused = self.paused.or(Some(index)),
+                JobChange::Paused(false) => self.paused = None,
                 JobChange::TimeLimit(limit) => self.execution.raise_time_limit(*limit),
                 JobChange::Closed => self.execution.close(),
             }
@@ -334,9 +337,10 @@ impl Job {
 
     /// Returns the number of planned shards that have neither a result nor an agent. 0 once the job has finished.
     pub fn queued_count(&self) -> u64 {
-        match self.state.is_final() {
-            true => 0,
-            false => self.shard_count.saturating_sub(self.accepted_count).saturating_sub(self.running_count()),
+        if self.state.is_final() {
+            0
+        } else {
+            self.shard_count.saturating_sub(self.accepted_count).saturating_sub(self.running_count())
         }
     }
 
@@ -344,10 +348,12 @@ impl Job {
     ///
     /// Returns `None` before the first result and while later stages are still unplanned.
     pub fn remaining_ms(&self) -> Option<u64> {
+        if self.running_count() == 0 || self.turnaround_16ms == 0 || self.has_next_stage() {
+            return None;
+        }
         let left = self.shard_count.saturating_sub(self.accepted_count);
-        let is_known = self.running_count() > 0 && self.turnaround_16ms > 0 && !self.has_next_stage();
         let total = u128::from(left) * u128::from(self.turnaround_16ms) / 16;
-        is_known.then(|| u64::try_from(total / u128::from(self.running_count())).unwrap_or(u64::MAX))
+        Some(u64::try_from(total / u128::from(self.running_count())).unwrap_or(u64::MAX))
     }
 
     /// Returns the typical time from assignment to acceptance, or 0 before the first result.
@@ -409,10 +415,13 @@ impl Job {
 
     /// Returns how many tasks to batch into each of the job's next leases.
     pub(crate) fn batch_size(&self) -> u32 {
+        let Some(tasks) = self.tasks() else { return 1 };
         // A job that limits `agent_retries` is not batched: if a batch is lost, nobody knows which of its tasks have
         // had an attempt.
-        let tasks = self.tasks().filter(|_| self.submitted.limits.get::<u16>(JobLimit::AgentRetries).is_none());
-        tasks.map_or(1, |tasks| tasks.times.batch_size().min(tasks.policy.batch_size_max))
+        if self.submitted.limits.get::<u16>(JobLimit::AgentRetries).is_some() {
+            return 1;
+        }
+        tasks.times.batch_size().min(tasks.policy.batch_size_max)
     }
 
     /// Returns the number of a shard's stage, or the number of stages if there is no such shard.

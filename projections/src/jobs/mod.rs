@@ -167,12 +167,13 @@ impl Jobs {
     /// Returns a project's jobs starting at `first`, oldest first.
     pub fn of_project_from(&self, project: ProjectId, first: JobId) -> impl Iterator<Item = JobId> {
         let keys = self.by_project.range_from(&(project, first));
-        keys.map_while(move |((of, id), ())| (*of == project).then_some(*id))
+        keys.take_while(move |((of, _), ())| *of == project).map(|((_, id), ())| *id)
     }
 
     /// Returns a project's jobs before `end`, newest first.
     pub fn of_project_before(&self, project: ProjectId, end: JobId) -> impl Iterator<Item = JobId> {
-        self.by_project.before(&(project, end)).map_while(move |((of, id), ())| (*of == project).then_some(*id))
+        let keys = self.by_project.before(&(project, end));
+        keys.take_while(move |((of, _), ())| *of == project).map(|((_, id), ())| *id)
     }
 
     /// Returns the dependencies between jobs.
@@ -207,7 +208,7 @@ impl Jobs {
         let Some(running) = job.running else { return Some((effect, 1)) };
         // An effect runs on the leader, so it has to be started again if the leader has changed since it began.
         let was_interrupted = cluster.leader().is_some_and(|leader| running.started < leader.started);
-        was_interrupted.then_some((effect, running.try_number.wrapping_add(1)))
+        if was_interrupted { Some((effect, running.try_number.wrapping_add(1))) } else { None }
     }
 
     /// Returns whether a job's current stage is waiting for credits or accumulator memory.

@@ -60,11 +60,17 @@ impl TaskRow {
     ///
     /// Returns `None` if the reference does not cover `original`.
     pub fn resolve(&self, original: TaskRow) -> Option<TaskRow> {
-        let origin = self.origin.filter(|origin| origin.job == original.job && original.origin.is_none())?;
+        let origin = self.origin?;
+        if origin.job != original.job || original.origin.is_some() {
+            return None;
+        }
         let offset = original.task.checked_sub(origin.task)?;
         let task = self.task + offset;
         let batch = Run { first: task, last: task + (original.batch.last - original.batch.first) };
-        (batch.last <= self.batch.last).then(|| TaskRow {
+        if batch.last > self.batch.last {
+            return None;
+        }
+        Some(TaskRow {
             job: self.job,
             task,
             batch,

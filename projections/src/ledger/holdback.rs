@@ -71,7 +71,7 @@ impl Holdback {
 
     /// Returns the agents whose oldest tranche has expired.
     pub fn expired(&self, at: Elapsed) -> impl Iterator<Item = AgentId> {
-        self.expiries.keys().map_while(move |(expiry, agent)| (*expiry <= at).then_some(*agent))
+        self.expiries.keys().take_while(move |(expiry, _)| *expiry <= at).map(|(_, agent)| *agent)
     }
 
     /// Returns when the next holdback period ends.

@@ -54,9 +54,10 @@ impl Rechecker<'_> {
                 if is_later && !self.report.world.scheduler.leases().holds(e.agent, lease) {
                     continue;
                 }
-                let rest = self.report.world.remaining_part(e.job, shard, self.adapters).filter(|_| is_later);
-                let whole = || adapter.check_result(spec, plan, local, bytes);
-                let bits = rest.map_or_else(whole, |part| part.check(bytes).bits);
+                let bits = match self.report.world.remaining_part(e.job, shard, self.adapters) {
+                    Some(rest) if is_later => rest.check(bytes).bits,
+                    _ => adapter.check_result(spec, plan, local, bytes),
+                };
 
                 // For jobs with tasks or inputs, a recorded failure may come from a check that reads blobs, which an
                 // export lacks.

@@ -106,7 +106,7 @@ impl Report {
 
     /// Returns the replayed state, or `None` if nothing in the log has this build's cluster format.
     pub fn state(&self) -> Option<&World> {
-        (self.world.head.batches > 0).then_some(&self.world)
+        if self.world.head.batches > 0 { Some(&self.world) } else { None }
     }
 
     /// Returns the sum of all balances, in micro-credits.

@@ -163,12 +163,16 @@ impl<'a> Verifier<'a> {
 
     /// Ends the replay, checks that any expected head was seen, and returns the report.
     pub fn finish(mut self) -> Report {
-        if let Some(end) = self.overlap.filter(|_| self.report.is_ok()) {
+        if self.report.is_ok()
+            && let Some(end) = self.overlap
+        {
             let detail = alloc::format!("the last file ends at event {}, before an earlier file does", end.events);
             self.fail((FaultCode::Chain, None, detail));
         }
-        let is_missing = self.report.is_ok() && self.report.expected_head_at.is_none();
-        if let Some(expected) = self.expected_head.filter(|_| is_missing) {
+        if self.report.is_ok()
+            && let Some(expected) = self.expected_head
+            && self.report.expected_head_at.is_none()
+        {
             let detail = alloc::format!(
                 "no batch has the expected head {expected}: the log is incomplete, was rewritten or is another cluster's"
             );
@@ -222,7 +226,7 @@ impl<'a> Verifier<'a> {
     fn archive(&mut self, mut snapshot: Option<Snapshot>, source: &mut dyn Source) -> Result<(), BatchFault> {
         let (mut cursor, Header { before, cluster, .. }) = Cursor::open(source.bytes_from(0)).map_err(unreadable)?;
         let is_first = self.format.is_none();
-        if let Some(snapshot) = snapshot.as_ref().filter(|_| is_first) {
+        if is_first && let Some(snapshot) = &snapshot {
             self.start_from(snapshot, cluster)?;
         }
         if (self.report.start.events..self.report.head.events).contains(&before.events) {
@@ -240,7 +244,7 @@ impl<'a> Verifier<'a> {
             };
             return Err((FaultCode::Chain, None, detail));
         }
-        if let Some(snapshot) = snapshot.as_ref().filter(|_| !is_first) {
+        if !is_first && let Some(snapshot) = &snapshot {
             self.compare_snapshot(snapshot)?;
         }
         while !self.is_at_end() {
@@ -260,7 +264,7 @@ impl<'a> Verifier<'a> {
 
     /// Skips a batch that an earlier file has. The hash chain proves them equal once it reaches the verified head.
     fn repeated_batch(&mut self, head: Head) -> Result<(), BatchFault> {
-        self.overlap = (head.events < self.report.head.events).then_some(head);
+        self.overlap = if head.events < self.report.head.events { Some(head) } else { None };
         if self.overlap.is_none() && head != self.report.head {
             return Err((FaultCode::Chain, None, "the file overlaps the previous one, but has other events".into()));
         }

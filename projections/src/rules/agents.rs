@@ -69,17 +69,23 @@ pub(super) fn restart_absence(world: &mut World, id: AgentId) {
     let agent = &world.agents[id];
     // An anchor gets no countdown, and stays until an operator removes it. Forgetting the last anchor would silently
     // weaken the evidence that it takes to prove a result wrong.
-    let kept = (agent.session.is_none() && !world.agents.is_anchor(id)).then(|| {
-        let is_routine = agent.drain.is_none() && !world.verification.trust()[id].is_suspect();
-        let absence_max = match is_routine {
-            true if agent.capabilities.is_ephemeral => EPHEMERAL_ABSENCE_MAX,
-            true if agent.is_fleet => FLEET_ABSENCE_MAX,
-            _ => ABSENCE_MAX,
-        };
-        let until = world.cluster.deadline(world.at.after(absence_max));
-        world.scheduler.unfinished_job_known_to(id).map_or(Kept::Until(until), Kept::ForJob)
-    });
-    world.agents.absences_mut().set(id, kept);
+    if agent.session.is_some() || world.agents.is_anchor(id) {
+        world.agents.absences_mut().set(id, None);
+        return;
+    }
+    let is_routine = agent.drain.is_none() && !world.verification.trust()[id].is_suspect();
+    let absence_max = if is_routine && agent.capabilities.is_ephemeral {
+        EPHEMERAL_ABSENCE_MAX
+    } else if is_routine && agent.is_fleet {
+        FLEET_ABSENCE_MAX
+    } else {
+        ABSENCE_MAX
+    };
+    let kept = match world.scheduler.unfinished_job_known_to(id) {
+        Some(job) => Kept::ForJob(job),
+        None => Kept::Until(world.cluster.deadline(world.at.after(absence_max))),
+    };
+    world.agents.absences_mut().set(id, Some(kept));
 }
 
 /// Starts the clock for the offline agents that were kept for a job which has just finished.

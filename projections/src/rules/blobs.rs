@@ -25,16 +25,21 @@ impl World {
     /// Returns the `shard.assigned` event of a lease under which an agent may upload. An interrupted task may still
     /// upload its logs after its lease has ended.
     pub fn upload_grant(&self, agent: AgentId, lease: LeaseId) -> Option<EventIndex> {
-        let live = self.scheduler.leases().find(agent, lease).filter(|_| self.jobs.unfinished(lease.job).is_some());
-        let interrupted = || {
-            self.scheduler
-                .attempts()
-                .interrupted(agent, lease)
-                .filter(|attempt| self.at <= attempt.record.ended_at.after(SALVAGE_TIME))
+        let assigned = if let Some(grant) = self.scheduler.leases().find(agent, lease)
+            && self.jobs.unfinished(lease.job).is_some()
+        {
+            grant.assigned
+        } else if let Some(attempt) = self.scheduler.attempts().interrupted(agent, lease)
+            && self.at <= attempt.record.ended_at.after(SALVAGE_TIME)
+        {
+            attempt.assigned
+        } else {
+            return None;
         };
-        let assigned = live.map(|grant| grant.assigned).or_else(|| Some(interrupted()?.assigned))?;
-        (!self.verification.trust().is_removed(agent) && !self.batch.deleted.contains_key(&lease.job))
-            .then_some(assigned)
+        if self.verification.trust().is_removed(agent) || self.batch.deleted.contains_key(&lease.job) {
+            return None;
+        }
+        Some(assigned)
     }
 
     /// Returns what an agent may still upload under a lease, or `None` if it has no access.

@@ -38,8 +38,12 @@ impl World {
 
     /// Returns when an upload expires unless a job holds it, or `None` for never.
     pub fn expiry_of_blob(&self, project: ProjectId, blob: &Blob) -> Option<Timestamp> {
-        let unclaimed = (!blob.is_uploaded).then(|| blob.used_at.after(UNCLAIMED_TIME_MAX));
-        self.expiry_of(project, blob.used_at).into_iter().chain(unclaimed).min()
+        let retention_end = self.expiry_of(project, blob.used_at);
+        if blob.is_uploaded {
+            return retention_end;
+        }
+        let unclaimed_end = blob.used_at.after(UNCLAIMED_TIME_MAX);
+        Some(retention_end.map_or(unclaimed_end, |end| end.min(unclaimed_end)))
     }
 
     /// Returns whether the time that [`World::expiry_of`] gives has come by `at`.

@@ -177,14 +177,16 @@ pub(super) fn refresh(world: &mut World, id: JobId) {
         world.scheduler.attempts_mut().read_meter(id, now, due);
     }
     let Some(escrow) = Escrow::of(world, id) else { return };
-    let (job, Some(work)) = (&world.jobs[id], world.scheduler.work(id)) else { return };
+    let Some(work) = world.scheduler.work(id) else { return };
+    let job = &world.jobs[id];
     let is_starved = escrow.shortfall(1) > 0 && job.paused.is_none() && work.next_shard().is_some();
     if is_starved || job.is_starved() {
         world.jobs.set_starved(id, is_starved);
         world.scheduler.update_job(id, &world.jobs[id], &world.cluster);
-        match is_starved {
-            true => funding::refresh_job(world, id),
-            false => funding::refresh(world, world.jobs[id].project()),
+        if is_starved {
+            funding::refresh_job(world, id);
+        } else {
+            funding::refresh(world, world.jobs[id].project());
         }
     }
     world.batch.metered.insert(id);

@@ -43,7 +43,9 @@ pub(super) fn apply(world: &mut World, event: &Event, adapters: &dyn Adapters) {
             let confirmations = world.verification.trust()[e.agent].independent_count;
             let expired_by = if e.reason == PostReason::Forgotten { Elapsed(u64::MAX) } else { now.elapsed };
             world.batch.because(world.ledger.release_holdback(e.agent, confirmations, expired_by));
-            world.batch.because(world.batch.trust_cause.filter(|_| e.reason == PostReason::Verified));
+            if e.reason == PostReason::Verified {
+                world.batch.because(world.batch.trust_cause);
+            }
         }
         Event::CreditForfeited(e) => {
             let verdict = world.batch.forfeits.iter().rfind(|(agent, _)| *agent == e.agent);
@@ -205,7 +207,7 @@ pub(super) fn pay(d: &mut Decider<'_>, only: Option<JobId>) {
     let mut groups: BTreeMap<_, (Vec<PaidResults>, Vec<AgentId>, u64)> = BTreeMap::new();
     for unpaid in d.world.batch.unpaid.iter().filter(|unpaid| only.is_none_or(|job| unpaid.job == job)) {
         let provider = d.world.agents[unpaid.results.agent].provider;
-        let fixed_rate = (!d.world.jobs[unpaid.job].has_tasks()).then_some(unpaid.rate);
+        let fixed_rate = if d.world.jobs[unpaid.job].has_tasks() { None } else { Some(unpaid.rate) };
         let (results, partners, metered) =
             groups.entry((unpaid.job, provider, unpaid.purpose, fixed_rate)).or_default();
         results.push(unpaid.results.clone());
@@ -287,7 +289,9 @@ pub(super) fn release_holdback(d: &mut Decider<'_>) {
     let release = |d: &mut Decider<'_>, agent, reason| {
         let reputation = &d.world.verification.trust()[agent];
         let amount = d.world.ledger.holdback().releasable(agent, reputation.independent_count, d.world.elapsed());
-        if let Some(amount) = amount.filter(|_| !reputation.is_holdback_frozen()) {
+        if !reputation.is_holdback_frozen()
+            && let Some(amount) = amount
+        {
             d.emit(CreditPosted { agent, provider: d.world.agents[agent].provider, amount, reason });
         }
     };

@@ -101,11 +101,14 @@ fn escalation(world: &World, by: &Key, event: &Event, at: Timestamp) -> Option<S
     match event {
         _ if by.has(Scope::ClusterAdmin) => None,
         Event::KeyCreated(e) => {
-            let end = e.expires_at.filter(|_| !e.is_invitation);
-            if let Some(own_end) = by.expires_at.filter(|own_end| end.is_none_or(|end| end > *own_end)) {
+            // An invitation's expiry does not limit the key that it turns into.
+            let end = if e.is_invitation { None } else { e.expires_at };
+            if let Some(own_end) = by.expires_at
+                && end.is_none_or(|end| end > own_end)
+            {
                 return Some(format!("it expires at {own_end}, and cannot create a key that lasts longer"));
             }
-            let other = e.user.filter(|_| e.user != by.user);
+            let other = if e.user == by.user { None } else { e.user };
             // Nobody may create a key for another active user. An administrator could use it to impersonate that user,
             // even after being removed.
             if other.is_some_and(|user| world.tenants.users().is_active(user, at)) {

@@ -26,7 +26,7 @@ impl AgentClass {
         let Capabilities { cpu_class, gpu, memory_bytes, region, software, kinds, commands, features, .. } =
             capabilities.clone();
         let memory_log2 = memory_bytes.checked_ilog2().unwrap_or(0) as u8;
-        let commands = (!commands.projects.is_empty()).then_some((provider, commands));
+        let commands = if commands.projects.is_empty() { None } else { Some((provider, commands)) };
         AgentClass { cpu_class, gpu, region, software, kinds, memory_log2, commands, features }
     }
 

@@ -55,7 +55,9 @@ impl Workers {
             }
             add("not quarantined", Refusal::Quarantine);
         }
-        if let Some(name) = kind.as_ref().filter(|_| self.classes().any(|class| !class.kinds.is_empty())) {
+        if let Some(name) = kind.as_ref()
+            && self.classes().any(|class| !class.kinds.is_empty())
+        {
             let test = Test::Meets(Demand { kind: kind.clone(), ..Demand::default() });
             conditions.push(Condition { name: format!("kind={name}"), test });
         }

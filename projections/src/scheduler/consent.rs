@@ -36,8 +36,11 @@ impl Workers {
     /// Returns the first reason why an agent may not run shards with this demand, going by its current or last session.
     pub fn refusal(&self, id: AgentId, demand: &Demand) -> Option<Refusal> {
         demand.consent.as_ref()?;
-        let of_class = self.class_of(id).map_or(Some(Refusal::Owner), |class| self.class_refusal(class, demand));
-        of_class.or(self[id].is_suspect.then_some(Refusal::Quarantine))
+        let Some(class) = self.class_of(id) else { return Some(Refusal::Owner) };
+        match self.class_refusal(class, demand) {
+            None if self[id].is_suspect => Some(Refusal::Quarantine),
+            refusal => refusal,
+        }
     }
 
     pub(super) fn class_refusal(&self, class: &AgentClass, demand: &Demand) -> Option<Refusal> {

@@ -168,7 +168,8 @@ impl Setbacks {
     pub fn stallers(&self) -> impl Iterator<Item = AgentId> {
         let lost = || self.lost.iter().map(|(agent, _)| *agent);
         let lost_again = lost().filter(move |agent| lost().filter(|other| other == agent).count() > 1);
-        self.failed_by.iter().copied().filter(|_| self.overruns > 0).chain(lost_again)
+        let failed = if self.overruns > 0 { &self.failed_by[..] } else { &[] };
+        failed.iter().copied().chain(lost_again)
     }
 
     /// Forgets that an attempt was lost, because its agent has returned and accounted for it.

@@ -115,7 +115,8 @@ impl Scheduler {
         };
         self.leases.add(e.agent, grant);
         if e.role.is_work() {
-            self.watch_stragglers(e.job, job, Some(e.agent).filter(|_| !is_first), cluster);
+            let only = if is_first { None } else { Some(e.agent) };
+            self.watch_stragglers(e.job, job, only, cluster);
         }
         // For a built-in kind, count the inputs as cached on the agent from the assignment on. Unlike a task, such a
         // shard neither reports the end of its download nor moves to another agent before it starts.
@@ -147,7 +148,7 @@ impl Scheduler {
     /// Returns how long a task may wait in its agent's queue, or `None` if it has a reservation.
     pub fn patience(&self, job: &Job, agent: AgentId, lease: LeaseId) -> Option<DurationMs> {
         let is_prefetched = self.leases.find(agent, lease)?.reserved == Resources::NONE;
-        is_prefetched.then(|| job.task_times().patience(self.workers[agent].link))
+        if is_prefetched { Some(job.task_times().patience(self.workers[agent].link)) } else { None }
     }
 
     /// Reserves the resources of an agent's prefetched tasks, some of which have turned out to be long. Nothing is then
@@ -198,9 +199,11 @@ impl Scheduler {
         if !job.allows_speculation || work.is_paused || work.untouched().shard_count() > 0 {
             return;
         }
-        let newest = only.and_then(|agent| Some((agent, self.leases.of(agent).last()?)));
-        let all = only.is_none().then(|| self.leases.of_job(id));
-        for (agent, grant) in newest.into_iter().chain(all.into_iter().flatten()) {
+        let grants: &mut dyn Iterator<Item = (AgentId, &Grant)> = match only {
+            Some(agent) => &mut self.leases.of(agent).last().map(|newest| (agent, newest)).into_iter(),
+            None => &mut self.leases.of_job(id),
+        };
+        for (agent, grant) in grants {
             if grant.role.is_work() && grant.shards.iter().any(|shard| work.may_speculate(shard, grant.attempt)) {
                 let since = cluster.deadline(cluster.timeline().now().date_of(self.straggler_time(job, agent, grant)));
                 self.speculation.watch(agent, grant, since);
@@ -245,15 +248,18 @@ impl Scheduler {
             let active = count - set_aside;
             released.count += count;
             released.set_aside_count += set_aside;
-            released.prefetched_count += if grant.reserved == Resources::NONE { active } else { 0 };
+            let is_prefetched = grant.reserved == Resources::NONE;
+            if is_prefetched {
+                released.prefetched_count += active;
+            }
             released.reserved = released.reserved.plus(grant.reserved.times(active));
-            let has_gpus = active > 0 && grant.reserved.gpu_permille > 0;
-            released.gpus.extend(has_gpus.then_some((grant.gpus, grant.reserved)));
+            if active > 0 && grant.reserved.gpu_permille > 0 {
+                released.gpus.push((grant.gpus, grant.reserved));
+            }
             released.is_work = grant.role.is_work();
             released.are_tasks = grant.are_tasks;
             // Only prefetched shards queue behind the agent's other leases. A shard with a reservation starts at once.
-            released.grant =
-                (grant.assigned_at.elapsed, if grant.reserved == Resources::NONE { grant.held } else { 1 });
+            released.grant = (grant.assigned_at.elapsed, if is_prefetched { grant.held } else { 1 });
             granted_by(grant.assigned);
             if grant.shards.is_empty() {
                 released.finished_grant = Some(released.grant);
@@ -306,8 +312,11 @@ impl Scheduler {
                 }
             }
             // A later attempt may have resumed from a checkpoint, and would then look faster than it is.
-            let grant = released.finished_grant.filter(|_| e.attempt == 1 && acceptance.is_reference);
-            if let Some(sample) = grant.and_then(|grant| self.sample(end, job, grant, acceptance.now)) {
+            if e.attempt == 1
+                && acceptance.is_reference
+                && let Some(grant) = released.finished_grant
+                && let Some(sample) = self.sample(end, job, grant, acceptance.now)
+            {
                 let key = self.profile_key(job, e.agent);
                 slowdown = self.timing.get(&key).map(|profile| sample.percent_of(profile));
                 sample.add_to(&mut self.timing, key, acceptance.now.index);
@@ -315,8 +324,10 @@ impl Scheduler {
         }
         let turnaround_ms = acceptance.now.elapsed.since(released.grant.0).0;
         self.free(end, &released, |worker| {
-            slowdown.into_iter().for_each(|percent| worker.record_slowdown(percent));
-            let task_time = job.task_times().are_short().then(|| job.task_times().typical());
+            if let Some(percent) = slowdown {
+                worker.record_slowdown(percent);
+            }
+            let task_time = if job.task_times().are_short() { Some(job.task_times().typical()) } else { None };
             worker.last_job = Some(e.job);
             worker.record_success(released.count, turnaround_ms, acceptance.accepted_in_batch, task_time);
         });
@@ -365,8 +376,11 @@ impl Scheduler {
         if !released.is_work {
             return None;
         }
+        if job.ended.is_some() {
+            return Some(Runs::default());
+        }
         let mut orphaned = Runs::default();
-        for shard in end.shards.iter().filter(|_| job.ended.is_none()) {
+        for shard in end.shards.iter() {
             let lease = LeaseId { job: end.job, shard, attempt: end.attempt };
             let work = self.work.get_mut(&end.job).expect("the job is unfinished and admitted");
             match work.drop_out(job, shard, end.attempt) {

@@ -19,7 +19,8 @@ impl Worker {
     pub(super) fn set_time_left(&mut self, time_left: Option<DurationMs>, now: Elapsed) {
         // Keep the lifetime that is already known if the same process reconnects, because it then reports only the time
         // that it has left.
-        let earlier = self.lifetime.filter(|_| self.leaves_at > Some(now) || time_left == Some(DurationMs(0)));
+        let is_same_process = self.leaves_at > Some(now) || time_left == Some(DurationMs(0));
+        let earlier = if is_same_process { self.lifetime } else { None };
         self.lifetime = time_left.map(|left| left.max(earlier.unwrap_or_default()));
         self.leaves_at = time_left.map(|left| now.after(left));
     }
@@ -30,13 +31,20 @@ impl Worker {
     /// The time doubles until the task has had a whole lifetime. From then on, only a longer-lived agent will do.
     pub(crate) fn stay_needed_after(&self, start: Elapsed, now: Elapsed) -> Option<DurationMs> {
         let last_seen = if self.is_connected { now } else { self.disconnected_at };
-        let had_ms = self.leaves_at.filter(|at| *at <= last_seen.after(LATENESS_MAX))?.since(start).0;
+        let leaves_at = self.leaves_at?;
+        if leaves_at > last_seen.after(LATENESS_MAX) {
+            return None;
+        }
+        let had_ms = leaves_at.since(start).0;
         let lifetime = self.lifetime?;
         let share_ms = |percent| round_down(lifetime.0.saturating_mul(percent) / 100);
-        Some(DurationMs(match had_ms < share_ms(WHOLE_PERCENT) {
-            true => round_down(had_ms.saturating_mul(2)).min(share_ms(WHOLE_PERCENT)),
-            false => share_ms(LONGER_PERCENT),
-        }))
+        let whole_ms = share_ms(WHOLE_PERCENT);
+        let needed_ms = if had_ms < whole_ms {
+            round_down(had_ms.saturating_mul(2)).min(whole_ms)
+        } else {
+            share_ms(LONGER_PERCENT)
+        };
+        Some(DurationMs(needed_ms))
     }
 }
 

@@ -234,10 +234,11 @@ impl Scheduler {
         self.list_parts(id, job, true);
     }
 
+    /// Replaces a job's entries in the queue with its waiting parts. A paused job has none.
     fn list_parts(&mut self, id: JobId, job: &Job, is_arrival: bool) {
         let work = self.work.get(&id).expect("the job is unfinished and admitted");
         let describe = |(part, first)| (part, work.demand(job, first), work.smallest(part));
-        let parts: Vec<_> = work.parts().filter(|_| !work.is_paused).map(describe).collect();
+        let parts = if work.is_paused { Vec::new() } else { work.parts().map(describe).collect() };
         self.queue.set_parts(id, &parts, is_arrival);
     }
 
@@ -313,7 +314,7 @@ impl Scheduler {
         // A job that returns to the queue normally gets no fair-share credit for the time that it was away. One that
         // ran out of escrow and was topped up in the same batch was never idle, so it keeps its place.
         let is_arrival = work.starved_at != Some(now);
-        work.starved_at = (was_queued && job.is_starved()).then_some(now);
+        work.starved_at = if was_queued && job.is_starved() { Some(now) } else { None };
         work.is_paused = is_paused;
         self.list_parts(id, job, is_arrival);
         if is_paused {

@@ -159,9 +159,11 @@ impl Scheduler {
         at: Timestamp,
     ) -> Option<LeasesRenewed> {
         let running = || self.leases.of(agent).iter().filter(|grant| grant.leases().any(|lease| is_running(&lease)));
+        if !running().any(|grant| grant.is_renewable(cluster, at)) {
+            return None;
+        }
         // Renewing all of the agent's grants keeps their terms in step, so that one event per term is enough.
-        let is_due = running().any(|grant| grant.is_renewable(cluster, at));
-        is_due.then(|| LeasesRenewed { agent, epoch, grants: running().map(|grant| grant.assigned).collect() })
+        Some(LeasesRenewed { agent, epoch, grants: running().map(|grant| grant.assigned).collect() })
     }
 
     /// Admits a renewal only if one is due, so that an agent cannot fill the log. Grants that have just ended are
@@ -249,18 +251,24 @@ impl Scheduler {
         // leases that use it.
         let has_room = capacity.covers(Resources { cpus: before.capacity.cpus, gpu_permille: 0, ..before.reserved });
         self.workers.connect(e, now);
-        self.leases.retime(e.agent, |grant| match has_room && grant.gpus.is_within(capacity) {
-            true => grant.renew(cluster, now.at),
-            false => grant.deadline = Deadline::default(),
+        self.leases.retime(e.agent, |grant| {
+            if has_room && grant.gpus.is_within(capacity) {
+                grant.renew(cluster, now.at);
+            } else {
+                grant.deadline = Deadline::default();
+            }
         });
     }
 
     /// Ends a session. If the agent `may_return`, it keeps its leases for their grace periods.
     pub(crate) fn disconnect(&mut self, agent: AgentId, may_return: bool, cluster: &Cluster, at: Timestamp) {
         self.workers.disconnect(agent, cluster.timeline().now().elapsed);
-        self.leases.retime(agent, |grant| match may_return {
-            true => grant.start_grace(cluster, at),
-            false => grant.deadline = Deadline::default(),
+        self.leases.retime(agent, |grant| {
+            if may_return {
+                grant.start_grace(cluster, at);
+            } else {
+                grant.deadline = Deadline::default();
+            }
         });
     }
 }

@@ -114,16 +114,18 @@ impl Worker {
 
     /// Returns how many more leases the agent's trust level allows, for tasks or for other shards.
     pub(crate) fn lease_room(&self, is_for_tasks: bool) -> u32 {
-        match is_for_tasks {
-            true if self.takes_tasks() => u32::MAX,
-            true => 0,
-            false => self.lease_limit.saturating_sub(self.leases - self.task_leases),
+        if is_for_tasks {
+            return if self.takes_tasks() { u32::MAX } else { 0 };
         }
+        self.lease_limit.saturating_sub(self.leases - self.task_leases)
     }
 
     /// Returns how many more shards may be prefetched if `running` of them can run at a time.
     fn prefetch_room(&self, running: u32) -> u32 {
-        let Some(cpus) = self.cpus().filter(|_| !self.is_draining) else { return 0 };
+        let Some(cpus) = self.cpus() else { return 0 };
+        if self.is_draining {
+            return 0;
+        }
         let window = (self.window * running).div_ceil(cpus);
         // Leases that wait for a software build count against the maximum. Otherwise an agent could collect any number
         // of leases by claiming to be building.
@@ -299,10 +301,9 @@ impl Worker {
             0 => sample.max(1),
             mean => (mean - mean / 8 + sample / 8).max(1),
         };
-        let ((short_ms, long_ms), window_min) = match accepted_in_batch * 2 > u64::from(self.window) {
-            true => (HUB_BOUND_TURNAROUND_TARGET_MS, self.window_min().max(HUB_BOUND_WINDOW_MIN)),
-            false => (TURNAROUND_TARGET_MS, self.window_min()),
-        };
+        let is_hub_bound = accepted_in_batch * 2 > u64::from(self.window);
+        let (short_ms, long_ms) = if is_hub_bound { HUB_BOUND_TURNAROUND_TARGET_MS } else { TURNAROUND_TARGET_MS };
+        let window_min = if is_hub_bound { self.window_min().max(HUB_BOUND_WINDOW_MIN) } else { self.window_min() };
         // An agent on a slow link needs more prefetched shards, because those in transit keep no CPU busy. For short
         // tasks, the link's delay raises the minimum window. For other shards, it raises the turnaround targets.
         let delay_ms = self.link.delay_ms();

@@ -230,8 +230,10 @@ impl Workers {
     /// placement.
     pub(super) fn region_of(&self, id: AgentId) -> Option<u32> {
         let region = &self.class_of(id)?.region;
-        let first = self.classes.iter().find(|(_, class)| class.region == *region).map(|(number, _)| number);
-        first.filter(|_| self.classes().any(|class| class.region != *region))
+        if self.classes().all(|class| class.region == *region) {
+            return None;
+        }
+        self.classes.iter().find(|(_, class)| class.region == *region).map(|(number, _)| number)
     }
 
     /// Returns the disconnected agents that still hold leases.
@@ -348,7 +350,7 @@ impl Workers {
         if is_in_grace(worker) != was_in_grace {
             self.in_grace.set_member(id, !was_in_grace);
         }
-        let rank = (worker.free_leases() > 0).then(|| worker.compute_rank(id));
+        let rank = if worker.free_leases() > 0 { Some(worker.compute_rank(id)) } else { None };
         if rank == old_ready.map(|(_, rank)| rank)
             && worker.class == old_class
             && (worker.reserved, worker.capacity) == old_resources

@@ -158,13 +158,13 @@ impl Blobs {
     /// Returns the blobs that a project has recorded since event `first`, oldest first.
     pub fn of_project_from(&self, project: ProjectId, first: EventIndex) -> impl Iterator<Item = Digest> {
         let found = self.of_project.range_from(&(project, first));
-        found.map_while(move |((of, _), digest)| (*of == project).then_some(*digest))
+        found.take_while(move |((of, _), _)| *of == project).map(|(_, digest)| *digest)
     }
 
     /// Returns the blobs that a project recorded before event `end`, newest first.
     pub fn of_project_before(&self, project: ProjectId, end: EventIndex) -> impl Iterator<Item = Digest> {
         let found = self.of_project.before(&(project, end));
-        found.map_while(move |((of, _), digest)| (*of == project).then_some(*digest))
+        found.take_while(move |((of, _), _)| *of == project).map(|(_, digest)| *digest)
     }
 
     /// Returns the total size and number of a project's blobs.
@@ -249,7 +249,7 @@ impl Blobs {
     /// Returns the digests of the blobs that an attempt has uploaded.
     fn uploads(&self, job: JobId, attempt: Attempt) -> impl Iterator<Item = Digest> + '_ {
         let from = self.uploads.range_from(&(job, (attempt, Digest::default())));
-        from.map_while(move |((of, (by, digest)), _)| ((*of, *by) == (job, attempt)).then_some(*digest))
+        from.map_while(move |((of, (by, digest)), _)| if *of == job && *by == attempt { Some(*digest) } else { None })
     }
 
     /// Counts a blob against the upload limit of its attempt. Returns `false` if the attempt has uploaded it before.
@@ -333,7 +333,7 @@ impl Blobs {
         self.update(e.project, e.digest, |blob| match colleagues {
             None => blob.owner = user,
             Some(before) => {
-                blob.owner = before.owner.filter(|_| before.is_uploaded && e.is_implicit);
+                blob.owner = if before.is_uploaded && e.is_implicit { before.owner } else { None };
                 blob.name = before.name.or(blob.name.take());
                 blob.media_type = before.media_type.or(blob.media_type.take());
             }

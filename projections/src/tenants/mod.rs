@@ -246,7 +246,7 @@ impl Tenants {
     /// Returns a project's oldest idempotency key if it has expired. Its place can then go to a new key.
     fn expired_request(&self, scope: ProjectId, at: Elapsed) -> Option<Digest> {
         let ((expires_at, idempotency), ()) = self.project_request_expiries.of(scope).next()?;
-        (*expires_at <= at).then_some(*idempotency)
+        if *expires_at <= at { Some(*idempotency) } else { None }
     }
 
     fn forget(&mut self, scope: ProjectId, idempotency: Digest) {

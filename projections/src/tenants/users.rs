@@ -186,7 +186,9 @@ impl Users {
                 ensure(key.revoked.is_none(), || Rejection::invalid_transition(action, "it is already revoked"))?;
                 // Only an operator may revoke the last key of a project's last administrator, since an operator can
                 // issue a new one.
-                if let Some(user) = key.user.filter(|_| !by.is_some_and(|by| by.has(Scope::ClusterAdmin)))
+                let is_operator = by.is_some_and(|by| by.has(Scope::ClusterAdmin));
+                if !is_operator
+                    && let Some(user) = key.user
                     && self.keys_of(user).all(|(id, other)| id == e.key || !other.is_live(at) || other.is_invitation)
                 {
                     self.check_admin_remains(action, user, at)?;
@@ -262,7 +264,10 @@ impl Users {
     fn check_admin_remains(&self, action: &str, id: UserId, at: Timestamp) -> Admitted {
         let user = self.require(id)?;
         let is_admin = |id| self.get(id).is_some_and(|user| user.role == UserRole::Admin) && self.is_active(id, at);
-        let Some(project) = user.project.filter(|_| is_admin(id)) else { return Ok(()) };
+        let Some(project) = user.project else { return Ok(()) };
+        if !is_admin(id) {
+            return Ok(());
+        }
         ensure(self.names.of(project).any(|(_, other)| *other != id && is_admin(*other)), || {
             let reason =
                 format!("{} is the project's last administrator; give another user the role `admin` first", user.name);

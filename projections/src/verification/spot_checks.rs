@@ -241,7 +241,7 @@ impl SpotChecks {
     /// Adds a signed answer to its check, and returns whether the check was still waiting for it.
     pub(crate) fn answer(&mut self, answer: SignedResult, now: Now) -> bool {
         let is_current = self.reopen(answer.lease, DurationMs(0), now).is_some();
-        if let Some(check) = self.open.get_mut(&(answer.lease.job, answer.lease.shard)).filter(|_| is_current) {
+        if is_current && let Some(check) = self.open.get_mut(&(answer.lease.job, answer.lease.shard)) {
             Arc::make_mut(check).answers.push(answer);
         }
         is_current
@@ -251,7 +251,11 @@ impl SpotChecks {
     /// verification budget runs short. It pays only once, so later calls return `None`.
     pub(crate) fn take_partner(&mut self, job: JobId, shard: ShardIndex) -> Option<AgentId> {
         let check = Arc::make_mut(self.open.get_mut(&(job, shard))?);
-        core::mem::take(&mut check.may_share).then_some(check.result.agent)
+        if !check.may_share {
+            return None;
+        }
+        check.may_share = false;
+        Some(check.result.agent)
     }
 
     pub(crate) fn close(&mut self, job: JobId, shard: ShardIndex) -> Arc<SpotCheck> {

@@ -35,9 +35,11 @@ impl World {
             return Some("not stopped".into());
         }
         let samples = self.samples_for(pool, demand);
+        if samples.iter().any(|sample| sample.stays_for(stay_min)) {
+            return None;
+        }
         if !samples.is_empty() {
-            return (!samples.iter().any(|sample| sample.stays_for(stay_min)))
-                .then(|| format!("time limit less drain timeout>={}s", stay_min.0 / 1000));
+            return Some(format!("time limit less drain timeout>={}s", stay_min.0 / 1000));
         }
         if would_waste_gpus(pool, demand) {
             return Some("not reserved for GPU work".into());

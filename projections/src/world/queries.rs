@@ -204,17 +204,17 @@ impl World {
         for agent in self.agents_for(demand).map(|id| &self.agents[id]) {
             *cpus_by_class.entry(&agent.capabilities.cpu_class).or_default() += u128::from(agent.session?.cpus);
         }
-        let mut sum = 0;
-        let mut all = 0;
+        let mut weighted_ns = 0;
+        let mut total_cpus = 0;
         let mut has_profile = false;
         for (cpu_class, cpus) in cpus_by_class {
             let key = TimingProfileKey { kind: kind.into(), adapter_version, cpu_class: cpu_class.into() };
             let profile = self.scheduler.timing_profile(&key);
             has_profile |= profile.is_some();
-            sum += u128::from(profile.map_or(cost_ns, |profile| profile.estimate_ns(cost_ns))) * cpus;
-            all += cpus;
+            weighted_ns += u128::from(profile.map_or(cost_ns, |profile| profile.estimate_ns(cost_ns))) * cpus;
+            total_cpus += cpus;
         }
-        has_profile.then(|| u64::try_from(sum / all).unwrap_or(u64::MAX))
+        if has_profile { Some(u64::try_from(weighted_ns / total_cpus).unwrap_or(u64::MAX)) } else { None }
     }
 
     /// Sums up accumulator memory, in a pass over all accumulators and projects.

@@ -28,7 +28,8 @@ fn retries_and_new_work_share_an_agent() {
     cluster.leave(lost);
     cluster.job(50, 1);
     let agent = cluster.agent(1, 4);
-    let retry_count = (0..20).filter(|_| cluster.finish(agent, TaskVerdict::Succeeded) == retried).count();
+    let finished = (0..20).map(|_| cluster.finish(agent, TaskVerdict::Succeeded));
+    let retry_count = finished.filter(|job| *job == retried).count();
     assert!((9..=11).contains(&retry_count), "{retry_count} of 20 tasks were retries");
 }
 
@@ -65,7 +66,7 @@ fn small_job_passes_any_number_of_jobs_that_are_too_large() {
 fn small_tasks_pass_the_large_ones_of_their_job() {
     let mut cluster = Cluster::new();
     let small_agent = cluster.agent(1, 4);
-    cluster.submit(fake::task_spec(1_000_000, |name| (name == "mixed").then_some(1)), 1);
+    cluster.submit(fake::task_spec(1_000_000, |name| if name == "mixed" { Some(1) } else { None }), 1);
     for task in (1..2000).step_by(2) {
         assert_eq!(cluster.hub.leases(small_agent)[0].shard, task);
         cluster.finish(small_agent, TaskVerdict::Succeeded);
@@ -80,9 +81,12 @@ fn job_that_is_too_large_gives_newcomers_no_advantage() {
     let agent = cluster.agent(1, 4);
     cluster.job(1, 64);
     let old = cluster.job(100, 1);
-    (0..30).for_each(|_| _ = cluster.finish(agent, TaskVerdict::Succeeded));
+    for _ in 0..30 {
+        cluster.finish(agent, TaskVerdict::Succeeded);
+    }
     cluster.job(100, 1);
-    let old_count = (0..20).filter(|_| cluster.finish(agent, TaskVerdict::Succeeded) == old).count();
+    let finished = (0..20).map(|_| cluster.finish(agent, TaskVerdict::Succeeded));
+    let old_count = finished.filter(|job| *job == old).count();
     assert!((8..=12).contains(&old_count), "the old job had {old_count} of 20 tasks");
 }
 

@@ -190,7 +190,7 @@ fn pointer_to(value: &serde_json::Value, wanted: &str) -> Option<String> {
         pointer_to(value, wanted).map(|rest| format!("/{}{rest}", key.replace('~', "~0").replace('/', "~1")))
     };
     match value {
-        serde_json::Value::String(found) => (found == wanted).then(String::new),
+        serde_json::Value::String(found) if found == wanted => Some(String::new()),
         serde_json::Value::Array(items) => {
             items.iter().enumerate().find_map(|(at, item)| within(&at.to_string(), item))
         }

@@ -151,6 +151,6 @@ impl<'w> Escrow<'w> {
         let margin = self.step() + self.price_of_running(ADVANCE_MS.0);
         let spare = self.balance.saturating_sub(self.needed_for(0));
         let is_idle = self.job.queued_count() == 0 || self.job.paused.is_some();
-        (is_idle && spare > 4 * margin).then(|| Credits(spare - margin))
+        if is_idle && spare > 4 * margin { Some(Credits(spare - margin)) } else { None }
     }
 }

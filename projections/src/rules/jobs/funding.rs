@@ -73,8 +73,9 @@ fn check_accumulator_quota(world: &World, job: &Job) -> Result<(), Failure> {
     let quota = world.tenants[id].accumulator_bytes_max();
     let own = job.accumulator_bytes + job.current_stage().1.accumulator_bytes;
     let others = world.jobs.load(id).accumulator_bytes - job.accumulator_bytes;
-    if own > quota || others + if job.hold.is_none() { own } else { 0 } > quota {
-        let others = (own <= quota).then_some(others);
+    let counted = if job.hold.is_some() { others } else { others + own };
+    if own > quota || counted > quota {
+        let others = if own <= quota { Some(others) } else { None };
         return Err(Failure::AccumulatorQuota { project: id, bytes: own, quota, others });
     }
     Ok(())

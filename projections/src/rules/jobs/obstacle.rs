@@ -74,7 +74,10 @@ fn refused(world: &World, refusal: Refusal, needed: &crate::demand::ConsentNeede
     let (detail, remedies) = match refusal {
         Refusal::Owner => {
             let mut detail = format!("no agent's owner has allowed the commands of project `{name}`");
-            let mut remedies = Vec::from_iter(closest.is_empty().then_some(Remedy::InviteAgent));
+            let mut remedies = Vec::new();
+            if closest.is_empty() {
+                remedies.push(Remedy::InviteAgent);
+            }
             remedies.push(Remedy::AllowCommands(name.clone()));
             if world.scheduler.workers().allowed_providers(project).next().is_none() {
                 detail += ", and the project has allowed no provider";
@@ -138,9 +141,12 @@ fn alternatives(world: &World, condition: &Condition, closest: &[AgentId]) -> Op
         let software = declared.flat_map(|agent| &agent.software).map(String::as_str);
         software.filter(|software| without_version(software) == Some(wanted)).collect()
     };
+    if others.is_empty() {
+        return None;
+    }
     let more = if others.len() > ALTERNATIVES_LISTED_MAX { ", …" } else { "" };
     let listed: Vec<&str> = others.into_iter().take(ALTERNATIVES_LISTED_MAX).collect();
-    (!listed.is_empty()).then(|| listed.join(", ") + more)
+    Some(listed.join(", ") + more)
 }
 
 /// Describes a requirement that none of the `closest` agents meets. `agent` is the noun for one of them.

@@ -46,7 +46,7 @@ impl World {
         }
         let Answer { ended, start_count, is_deferring } = answer(self, id, poll, now);
         let has_decisions = start_count > 0 || !ended.is_empty() || is_deferring.is_some();
-        (has_decisions || !pools[id].is_up_to_date(poll, now)).then_some(start_count)
+        if has_decisions || !pools[id].is_up_to_date(poll, now) { Some(start_count) } else { None }
     }
 }
 
@@ -73,7 +73,9 @@ fn answer(world: &World, id: EventIndex, poll: &PoolPolled, now: Elapsed) -> Ans
         } else if machine.agent.is_none() && is_needless && is_listed(&number) {
             ended.push((number, MachineEnd::Withdrawn));
         } else {
-            coming_count += u32::from(awaits_work(world, machine));
+            if awaits_work(world, machine) {
+                coming_count += 1;
+            }
             kept.push(number);
         }
     }
@@ -85,13 +87,13 @@ fn answer(world: &World, id: EventIndex, poll: &PoolPolled, now: Elapsed) -> Ans
     // one poll.
     let is_still_short = pool.deferring_since.is_some() && lacking(need.alone) > 0;
     let is_deferring = is_still_short || lacking(need.shared) < lacking(need.alone);
-    let is_patient = pool.deferring_since.is_none_or(|since| now < since.after(DEFERRAL_MAX));
-    let wanted = lacking(if is_patient { need.shared } else { need.alone });
+    let may_defer = pool.deferring_since.is_none_or(|since| now < since.after(DEFERRAL_MAX));
+    let wanted = lacking(if may_defer { need.shared } else { need.alone });
     let has_setback = ended.iter().any(|(_, reason)| matches!(reason, MachineEnd::Failed | MachineEnd::Unused));
     Answer {
         ended,
         start_count: if has_setback { 0 } else { wanted.min(start_limit(world, pool, &kept, now)) },
-        is_deferring: (is_deferring != pool.deferring_since.is_some()).then_some(is_deferring),
+        is_deferring: if is_deferring == pool.deferring_since.is_some() { None } else { Some(is_deferring) },
     }
 }
 
@@ -154,12 +156,14 @@ pub(super) fn decide(d: &mut Decider<'_>) {
             }
         }
     }
-    while let Some((_, pool)) = d.world.agents.pools().next_expiry().filter(|(at, _)| *at <= d.world.elapsed())
+    while let Some((expires_at, pool)) = d.world.agents.pools().next_expiry()
+        && expires_at <= d.world.elapsed()
         && !d.is_full()
     {
-        match d.world.agents.pools()[pool].is_live() {
-            true => d.emit(PoolLost { pool }),
-            false => d.emit(PoolForgotten { pool }),
+        if d.world.agents.pools()[pool].is_live() {
+            d.emit(PoolLost { pool });
+        } else {
+            d.emit(PoolForgotten { pool });
         }
     }
 }
@@ -184,7 +188,10 @@ pub(super) fn apply(world: &mut World, pool: EventIndex, event: &Event) {
     let now = world.now();
     world.batch.because(world.agents.pools()[pool].polled);
     match event {
-        Event::PoolDeferred(e) => world.agents.pools_mut().set_deferring(pool, e.is_deferring.then_some(now.elapsed)),
+        Event::PoolDeferred(e) => {
+            let since = if e.is_deferring { Some(now.elapsed) } else { None };
+            world.agents.pools_mut().set_deferring(pool, since);
+        }
         Event::PoolLost(_) => world.agents.pools_mut().set_offline(pool),
         Event::PoolForgotten(_) => world.agents.forget_pool(pool),
         Event::MachineRequested(e) => world.agents.add_machine(e, now),
@@ -197,7 +204,7 @@ fn machine_ended(world: &mut World, e: &MachineEnded) {
     let now = world.now();
     let agent = world.agents.pools().machine(e.pool, e.machine).and_then(|machine| machine.agent);
     let poll = &world.batch.polls[&e.pool];
-    let failure = poll.failure.clone().filter(|_| poll.failed.binary_search(&e.machine).is_ok());
+    let failure = if poll.failed.binary_search(&e.machine).is_ok() { poll.failure.clone() } else { None };
     world.agents.end_machine(e, failure, now);
     // The machine is gone, so its agent cannot reconnect. End its leases without a grace period, and stop counting it
     // among the lost agents for which all leases may be paused.

@@ -218,7 +218,7 @@ impl Count<'_> {
 
 /// Returns the shards of a part that fit into `room`, as the first and the number of each group with equal needs.
 fn alike_shards(job: &Job, work: &JobWork, part: Part, room: &Room) -> impl Iterator<Item = (ShardIndex, u64)> {
-    let first_run = work.untouched().first_fitting(0, room).filter(|_| part == Part::Untouched);
+    let first_run = if part == Part::Untouched { work.untouched().first_fitting(0, room) } else { None };
     let runs =
         core::iter::successors(first_run, move |run| work.untouched().first_fitting(run.last.checked_add(1)?, room));
     let untouched = runs.map(move |run| {

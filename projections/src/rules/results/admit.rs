@@ -31,9 +31,11 @@ pub fn check_inline(inline: Option<&[u8]>, digest: &Digest, bytes: u64) -> Admit
 pub fn received(world: &World, e: &ResultReceived) -> Admitted {
     world.agents.require_session(e.agent, e.epoch)?;
     // A result for a retired job is recorded and rejected like any other late one, so that its agent's chain goes on.
-    let shard_count = world.jobs.get(e.job).map(|job| job.shard_count);
-    let shard_count = shard_count.or(world.jobs.may_be_retired(e.job).then_some(JOB_SHARDS_MAX));
-    let shard_count = shard_count.ok_or_else(|| Rejection::not_found(e.job))?;
+    let shard_count = match world.jobs.get(e.job) {
+        Some(job) => job.shard_count,
+        None if world.jobs.may_be_retired(e.job) => JOB_SHARDS_MAX,
+        None => return Err(Rejection::not_found(e.job)),
+    };
     let chain = &world.aggregation.chains()[e.agent];
     let count = e.shards.count();
     ensure(e.position == chain.position() + 1, || Rejection::internal("result positions must be consecutive"))?;

@@ -123,7 +123,7 @@ pub fn void(world: &mut World, e: &ShardRequeued) -> AgentId {
         };
         let results = chains[agent].unsigned().filter(|(_, result)| is_voided(result));
         let results: Vec<(u64, LeaseId)> = results.map(|(position, result)| (position, result.lease)).collect();
-        (results.len() as u64 == e.shards.count()).then_some((agent, results))
+        if results.len() as u64 == e.shards.count() { Some((agent, results)) } else { None }
     });
     let (agent, results) = overdue.expect("only accepted, unsigned results are voided");
     for (position, lease) in results {

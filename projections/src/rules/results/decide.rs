@@ -75,8 +75,10 @@ fn exceeds_lease(world: &World, result: &UnsignedResult, adapters: &dyn Adapters
 pub fn void_unsigned(d: &mut Decider<'_>) {
     let now = d.world.cluster.deadline(d.world.at);
     loop {
-        let overdue = d.world.aggregation.chains().deadlines().next().filter(|(deadline, _)| *deadline <= now);
-        let Some((_, agent)) = overdue.filter(|_| !d.is_full()) else { return };
+        let Some((deadline, agent)) = d.world.aggregation.chains().deadlines().next() else { return };
+        if deadline > now || d.is_full() {
+            return;
+        }
         let mut groups: BTreeMap<(JobId, AttemptNumber, bool), BTreeMap<ShardIndex, TransferId>> = BTreeMap::new();
         for (_, result) in d.world.aggregation.chains()[agent].accepted().filter(|(_, result)| result.deadline <= now) {
             let LeaseId { job, shard, attempt } = result.lease;
@@ -90,7 +92,9 @@ pub fn void_unsigned(d: &mut Decider<'_>) {
                 requeue(d, ShardRequeued { job, shards, reason: RequeueReason::Voided, attempt }, agent, None);
             }
             let mut by_accrual: BTreeMap<TransferId, Runs> = BTreeMap::new();
-            accruals.into_iter().for_each(|(shard, accrual)| by_accrual.entry(accrual).or_default().push(shard));
+            for (shard, accrual) in accruals {
+                by_accrual.entry(accrual).or_default().push(shard);
+            }
             for (of, shards) in by_accrual {
                 d.emit(CreditVoided {
                     job,

@@ -56,7 +56,11 @@ pub fn end_without_result(world: &mut World, end: LeaseEnd<'_>, reason: RequeueR
     let is_withdrawn = withdrawal(world, end).is_some();
     tasks::interruptions::record(world, end, reason, reported.as_ref(), !is_withdrawn);
     let is_failure = reason.is_failure() && !is_withdrawn;
-    let granted_by = |assigned| world.batch.because(Some(assigned).filter(|_| reason == RequeueReason::Expired));
+    let granted_by = |assigned| {
+        if reason == RequeueReason::Expired {
+            world.batch.because(assigned);
+        }
+    };
     match world.scheduler.fail(end, is_failure, &world.jobs[job], &world.cluster, granted_by) {
         Some(shards) if shards.is_empty() => {}
         Some(shards) => {
@@ -195,7 +199,10 @@ fn raise_reservation(world: &mut World, e: &ShardReportedFailed) -> bool {
     };
     let mut is_raised = false;
     for shard in e.shards.iter() {
-        let Some(work) = world.scheduler.work(e.job).filter(|_| !world.jobs[e.job].has_tasks()) else { break };
+        let Some(work) = world.scheduler.work(e.job) else { break };
+        if world.jobs[e.job].has_tasks() {
+            break;
+        }
         let mut resources = work.demand(&world.jobs[e.job], shard).resources();
         let most =
             outsiders::confirmable_capacity(world, (e.job, shard), e.agent, |mut capacity| *resource(&mut capacity));

@@ -82,10 +82,14 @@ pub(super) fn has_software(d: &Decider<'_>, id: JobId, demand: &Demand) -> impl 
     let world = &*d.world;
     let job = &world.jobs[id];
     let acceptable = LazyCell::new(move || outsiders::acceptable_builds(d, id, demand));
-    move |agent| match job.is_unpinned() {
-        _ if world.scheduler.is_building(agent, id) => false,
-        true => acceptable.contains(&outsiders::builds_of(world, job, agent)),
-        false => job.builds().iter().all(|build| world.agents[agent].capabilities.software.contains(build)),
+    move |agent| {
+        if world.scheduler.is_building(agent, id) {
+            false
+        } else if job.is_unpinned() {
+            acceptable.contains(&outsiders::builds_of(world, job, agent))
+        } else {
+            job.builds().iter().all(|build| world.agents[agent].capabilities.software.contains(build))
+        }
     }
 }
 

@@ -27,10 +27,11 @@ pub fn move_unstarted_tasks(d: &mut Decider<'_>) {
     let mut unplaceable = BTreeSet::new();
     for (lease @ LeaseId { job, shard, attempt }, holder) in unstarted {
         d.working_on(job);
-        let Some(target) = better_agent(d, lease, holder, &mut unplaceable).filter(|_| d.may_assign()) else {
-            continue;
-        };
-        d.emit(MoveRequested { job, agent: holder, shard, attempt, target });
+        if let Some(target) = better_agent(d, lease, holder, &mut unplaceable)
+            && d.may_assign()
+        {
+            d.emit(MoveRequested { job, agent: holder, shard, attempt, target });
+        }
     }
 }
 
@@ -105,7 +106,9 @@ fn better_agent(
     };
     let Some((target, _)) = place(d, (id, shard), &demand, is_idle) else {
         let any_idle = place(d, (id, shard), &demand, |agent| has_idle_room(d, agent, &demand));
-        unplaceable.extend(any_idle.is_none().then_some(key));
+        if any_idle.is_none() {
+            unplaceable.insert(key);
+        }
         return None;
     };
     let elapsed_us = grant.age(d.world.elapsed()).0.saturating_mul(1000);
@@ -121,5 +124,6 @@ fn better_agent(
         scheduler.download_us(job, shard, target).saturating_add(setup_us + 1000 * workers[target].link.delay_ms());
     // A short task on an agent that is already working on its job has probably started, although no report says so yet.
     let is_about_to_start = job.task_times().are_short() && workers[holder].last_job == Some(id);
-    (needed_us < remaining_us.max(if is_about_to_start { 0 } else { REMAINING_US_MIN }) / 2).then_some(target)
+    let remaining_us = if is_about_to_start { remaining_us } else { remaining_us.max(REMAINING_US_MIN) };
+    if needed_us < remaining_us / 2 { Some(target) } else { None }
 }

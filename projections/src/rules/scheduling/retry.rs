@@ -46,7 +46,9 @@ pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: 
     d.working_on(e.job);
     let resumed = resumable(d.world, &e);
     d.emit(e.clone());
-    resumed.into_iter().for_each(|resumed| d.emit(resumed));
+    for decision in resumed {
+        d.emit(decision);
+    }
     if e.reason.ending().blame == Blame::Agent {
         tasks::attempts::exclude_if_failing(d, e.job, e.shards.0[0].first, agent);
     }
@@ -58,9 +60,10 @@ pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: 
         return;
     }
     let exhausted = ShardRequeued { shards, ..e };
-    match job.has_tasks() {
-        true => tasks::attempts::abandon(d, exhausted, agent, reported),
-        false => fail_job(d, exhausted, reported, is_permanent),
+    if job.has_tasks() {
+        tasks::attempts::abandon(d, exhausted, agent, reported);
+    } else {
+        fail_job(d, exhausted, reported, is_permanent);
     }
 }
 
@@ -121,16 +124,20 @@ fn resumable(world: &World, e: &ShardRequeued) -> Vec<ShardResumed> {
         let partial = world.aggregation.partial_shards().get(e.job, shard)?;
         let checkpoint = partial.checkpoint.as_ref().filter(|checkpoint| checkpoint.attempt == e.attempt)?;
         let from = partial.cells_done + checkpoint.cells;
-        let is_usable = e.reason.leaves_checkpoints() && !recall.is_some_and(|recall| recall.is_orphaned(shard));
+        if !e.reason.leaves_checkpoints() || recall.is_some_and(|recall| recall.is_orphaned(shard)) {
+            return None;
+        }
         // Do not resume the shard if any eligible agent's result would need confirmation, because a result for part of
         // a shard cannot be confirmed. That need depends only on an agent's provider and on whether it is an anchor, so
         // one agent of each combination is tested.
         let mut seen = BTreeSet::new();
-        let is_usable = is_usable
-            && !candidates(world, e.job, shard)
-                .filter(|id| seen.insert((world.agents[*id].provider, world.agents[*id].anchor)))
-                .any(|id| needs_confirmation(world, (e.job, shard), id));
-        is_usable.then_some(ShardResumed { job: e.job, shard, agent: checkpoint.agent, attempt: e.attempt, from })
+        for id in candidates(world, e.job, shard) {
+            let agent = &world.agents[id];
+            if seen.insert((agent.provider, agent.anchor)) && needs_confirmation(world, (e.job, shard), id) {
+                return None;
+            }
+        }
+        Some(ShardResumed { job: e.job, shard, agent: checkpoint.agent, attempt: e.attempt, from })
     };
     e.shards.iter().filter_map(resume).collect()
 }
@@ -162,7 +169,7 @@ pub(super) fn uncorroborated(world: &World, job: JobId, shard: ShardIndex, agent
     let provider = world.agents[*agents.first()?].provider;
     let is_of_another = |id: AgentId| world.agents[id].provider != provider;
     let is_alone = !agents.iter().copied().any(is_of_another);
-    (is_alone && candidates(world, job, shard).any(is_of_another)).then_some(provider)
+    if is_alone && candidates(world, job, shard).any(is_of_another) { Some(provider) } else { None }
 }
 
 fn is_corroborated(world: &World, job: JobId, shard: ShardIndex) -> bool {

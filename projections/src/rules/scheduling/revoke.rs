@@ -47,8 +47,13 @@ pub fn overdue_leases(d: &mut Decider<'_>) {
         };
         let overdue = world.scheduler.leases().expired(world.cluster.deadline(world.at));
         let reason = |agent, grant: &Grant| {
-            let withdrawn = grant.withdrawn.map(|_| RevokeReason::Disallowed);
-            withdrawn.or(is_lost(agent, grant).then_some(RevokeReason::Lost))
+            if grant.withdrawn.is_some() {
+                Some(RevokeReason::Disallowed)
+            } else if is_lost(agent, grant) {
+                Some(RevokeReason::Lost)
+            } else {
+                None
+            }
         };
         group(overdue, reason, budget)
     });
@@ -85,7 +90,7 @@ fn group<'w>(
         let key = (agent, grant.job, grant.attempt, grant.role, reason(agent, grant));
         groups.entry(key).or_default().extend(grant.shards.iter());
     }
-    (!groups.is_empty()).then_some(groups)
+    if groups.is_empty() { None } else { Some(groups) }
 }
 
 /// Ends the leases that `next` finds, and requeues their shards.

@@ -84,7 +84,9 @@ fn pass(d: &mut Decider<'_>, assigns_untouched: bool) -> bool {
     let mut line: BinaryHeap<_> = servable.map(|shape| Reverse((Place::default(), shape))).collect();
     let mut lanes: BTreeMap<Shape, Lane> = BTreeMap::new();
     let mut freed = FreedCpus::new(d.world, d.decisions());
-    while let Some(Reverse((_, shape))) = line.pop().filter(|_| d.world.scheduler.workers().any_ready()) {
+    while let Some(Reverse((_, shape))) = line.pop()
+        && d.world.scheduler.workers().any_ready()
+    {
         let lane = lanes.entry(shape).or_insert(Lane { room: Room::UNLIMITED, ..Lane::default() });
         if lane.room.is_empty() {
             continue;

@@ -66,9 +66,10 @@ pub fn assign_speculative(d: &mut Decider<'_>) {
         for Stragglers { job, shards, excluded, last_attempt } in stragglers(d.world, holder, assigned) {
             d.working_on(job);
             let demand = d.world.jobs[job].demand(shards[0]).into_owned();
-            let Some(attempt) = last_attempt.checked_add(1).filter(|_| !unplaceable.contains(&demand)) else {
+            let Some(attempt) = last_attempt.checked_add(1) else { continue };
+            if unplaceable.contains(&demand) {
                 continue;
-            };
+            }
             let mut rest = &shards[..];
             // Check each time that the job still gets leases, because an earlier speculative attempt may have left it
             // short of credits.
@@ -83,7 +84,9 @@ pub fn assign_speculative(d: &mut Decider<'_>) {
                         && !world.verification.trust()[id].is_suspect()
                 };
                 let Some((agent, room)) = place(d, (job, rest[0]), &demand, is_eligible) else {
-                    unplaceable.extend(place(d, (job, rest[0]), &demand, |_| true).is_none().then_some(demand));
+                    if place(d, (job, rest[0]), &demand, |_| true).is_none() {
+                        unplaceable.insert(demand);
+                    }
                     break;
                 };
                 let (portion, later) = rest.split_at(even_share(world, &demand, rest.len() as u64).min(room) as usize);

@@ -26,7 +26,7 @@ const PIECES_MAX: usize = 16_384;
 pub fn admit(world: &World, by: Option<&RequestOrigin>, e: &TasksCancelRequested) -> Admitted {
     const ACTION: &str = "cancel the tasks";
     let job = unfinished_job(world, by, e.job, ACTION)?;
-    let work = world.scheduler.work(e.job).filter(|_| job.has_tasks());
+    let work = if job.has_tasks() { world.scheduler.work(e.job) } else { None };
     let work = work.ok_or_else(|| {
         Rejection::invalid_transition(ACTION, "the job has no queued or running tasks; cancel the whole job")
     })?;

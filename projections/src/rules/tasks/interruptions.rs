@@ -109,7 +109,9 @@ pub fn refuse_preemptions(d: &mut Decider<'_>) {
         }
     }
     for (agent, lease @ LeaseId { job, shard, attempt }) in preempted {
-        if let Some(reason) = objection(d.world, agent, lease).filter(|_| !d.is_full()) {
+        if let Some(reason) = objection(d.world, agent, lease)
+            && !d.is_full()
+        {
             d.emit(LeaseRevoked { job, agent, shards: Runs::one(shard), attempt, reason });
         }
     }
@@ -126,7 +128,7 @@ fn objection(world: &World, agent: AgentId, lease: LeaseId) -> Option<RevokeReas
     } else {
         return None;
     };
-    world.scheduler.leases().holds(agent, lease).then_some(reason)
+    if world.scheduler.leases().holds(agent, lease) { Some(reason) } else { None }
 }
 
 /// Lets a task that was stopped for lack of credits resume from what it saved then, unless it has started again.
@@ -150,8 +152,9 @@ pub fn salvaged(world: &mut World, e: &AttemptSalvaged, adapters: &dyn Adapters)
     if record.reason == RequeueReason::Unfunded {
         adopt_checkpoint(world, e, assigned, adapters);
     }
-    let outcome = outcome_of(world, e.job, &e.result[..].into(), adapters).filter(|_| record.may_deliver_checkpoint());
+    let outcome = outcome_of(world, e.job, &e.result[..].into(), adapters);
     let checkpoint = match outcome.map(|outcome| outcome.verdict) {
+        _ if !record.may_deliver_checkpoint() => None,
         Some(TaskVerdict::Checkpointed(digest)) => Some(AttemptCheckpoint::Delivered(digest)),
         Some(TaskVerdict::Refused) => Some(AttemptCheckpoint::Undelivered),
         _ => None,

@@ -21,9 +21,10 @@ impl World {
     pub fn is_news(&self, agent: AgentId, status: &AttemptStatus) -> bool {
         let lease = status.lease;
         let attempts = self.scheduler.attempts();
-        let Some(work) = self.scheduler.work(lease.job).filter(|_| self.jobs[lease.job].has_tasks()) else {
+        let Some(work) = self.scheduler.work(lease.job) else { return false };
+        if !self.jobs[lease.job].has_tasks() {
             return false;
-        };
+        }
         let is_shortened = status.batch_size.is_some()
             && work.batch_of(lease.shard).count() > 1
             && attempts.observed(lease).is_none_or(|seen| !seen.is_shortened);
@@ -55,10 +56,10 @@ pub fn observed(world: &mut World, e: &AttemptsObserved) {
     let now = world.now();
     let agent = e.agent;
     for status in &e.attempts {
-        let Some(grant) = world.scheduler.leases().find(agent, status.lease).filter(|_| world.is_news(agent, status))
-        else {
+        let Some(grant) = world.scheduler.leases().find(agent, status.lease) else { continue };
+        if !world.is_news(agent, status) {
             continue;
-        };
+        }
         let LeaseId { job: id, shard, .. } = status.lease;
         let attempts = world.scheduler.attempts();
         let seen = Observed {

@@ -39,5 +39,5 @@ pub fn avoided_agent(world: &World, job: JobId, task: ShardIndex) -> Option<Agen
     let first = world.jobs[job].submitted.recheck.as_ref()?.first_agent(task)?;
     let history = world.scheduler.history(job, task);
     let is_unhindered = history.setbacks == Setbacks::default() && history.stay_min.0 == 0;
-    (is_unhindered && candidates(world, job, task).any(|agent| agent != first)).then_some(first)
+    if is_unhindered && candidates(world, job, task).any(|agent| agent != first) { Some(first) } else { None }
 }

@@ -23,13 +23,17 @@ impl World {
         let earlier = job.resumed_dependency()?;
         let is_awaited = |attempt: &Interrupted| {
             let agent = self.agents.get(attempt.record.agent).filter(|agent| agent.session.is_some());
-            let patience = if attempt.saving.is_some() { SALVAGE_TIME } else { ANNOUNCEMENT_TIME };
+            let timeout = if attempt.saving.is_some() { SALVAGE_TIME } else { ANNOUNCEMENT_TIME };
             attempt.record.may_deliver_checkpoint()
                 && agent.is_some_and(|agent| attempt.saving.is_none_or(|epoch| epoch == agent.epoch))
-                && now.0.abs_diff(attempt.record.ended_at.0) < patience.0
+                && now.0.abs_diff(attempt.record.ended_at.0) < timeout.0
         };
         let has_leases = self.scheduler.leases().of_job(earlier).next().is_some();
-        (has_leases || self.scheduler.attempts().interrupted_of(earlier).any(is_awaited)).then_some(earlier)
+        if has_leases || self.scheduler.attempts().interrupted_of(earlier).any(is_awaited) {
+            Some(earlier)
+        } else {
+            None
+        }
     }
 }
 

@@ -127,7 +127,7 @@ impl Finished {
             AttemptLimit::TimeLimit => work.time_left(&world.jobs[lease.job], lease.shard) > Some(DurationMs(0)),
             _ => true,
         };
-        (is_allowed && lease.attempt < LAST_ATTEMPT).then_some(reason)
+        if is_allowed && lease.attempt < LAST_ATTEMPT { Some(reason) } else { None }
     }
 
     /// Returns what a task that has run out of memory reserves next, or `None` if it cannot get more.
@@ -137,12 +137,15 @@ impl Finished {
         demand.to_mut().required.memory_bytes =
             before.saturating_mul(2).min(world.jobs[lease.job].tasks()?.policy.max_memory_bytes?);
         let raised = demand.resources();
+        if raised.memory_bytes <= before {
+            return None;
+        }
         // Raise the memory only if a live pool or a connected agent can provide it. An offline agent may never return,
         // and the task would then wait for ever instead of failing with a reason.
         let has_pool = world
             .pools_for(&demand)
             .any(|pool| pool.is_live() && (pool.spec.memory_bytes.is_some() || !pool.samples.is_empty()));
-        (raised.memory_bytes > before && (has_pool || candidates_for(world, demand).next().is_some())).then_some(raised)
+        if has_pool || candidates_for(world, demand).next().is_some() { Some(raised) } else { None }
     }
 
     /// Records the attempt at an outcome's tasks, of which `first` names the first, and marks those tasks for
@@ -260,9 +263,8 @@ pub fn requeue_reruns(d: &mut Decider<'_>) {
     {
         let work = d.world.scheduler.work(job).expect("only unfinished jobs have tasks to run again");
         let (_, first) = work.reruns().next().expect("the job has a task to run again");
-        let alike =
-            work.reruns().take(RERUNS_PER_BATCH_MAX).map_while(|(task, rerun)| (rerun == first).then_some(task));
-        let shards = Runs::ascending(alike);
+        let alike = work.reruns().take(RERUNS_PER_BATCH_MAX).take_while(|(_, rerun)| *rerun == first);
+        let shards = Runs::ascending(alike.map(|(task, _)| task));
         d.emit(ShardRequeued { job, shards, reason: first.reason, attempt: first.attempt });
     }
 }

@@ -73,7 +73,7 @@ pub fn assign_spot_checks(d: &mut Decider<'_>) {
             continue;
         }
         let unanswered_max = if check.is_required { REQUIRED_UNANSWERED_MAX } else { UNANSWERED_MAX };
-        let attempt = check.attempt.checked_add(1).filter(|_| check.unanswered() < unanswered_max);
+        let attempt = if check.unanswered() < unanswered_max { check.attempt.checked_add(1) } else { None };
 
         let mut eligibility = Eligibility::of(d.world, &check);
         match attempt.map(|attempt| (attempt, choose(d, &mut eligibility, &pending))) {
@@ -166,9 +166,10 @@ impl<'w> Eligibility<'w> {
             return voters.all(|voter| voter != id);
         }
         let is_quorum = matches!(world.jobs[check.result.lease.job].submitted.verify, Some(Verify::Quorum { .. }));
-        match is_quorum && !check.is_disputed() {
-            true => voters.all(|voter| world.agents[voter].provider != world.agents[id].provider),
-            false => voters.all(|voter| is_outsider(world, id, voter)),
+        if is_quorum && !check.is_disputed() {
+            voters.all(|voter| world.agents[voter].provider != world.agents[id].provider)
+        } else {
+            voters.all(|voter| is_outsider(world, id, voter))
         }
     }
 }

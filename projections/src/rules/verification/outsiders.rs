@@ -43,11 +43,15 @@ pub fn available<'w>(
     world.agents.iter().filter_map(move |(id, agent)| {
         let absent_since = match (agent.session, &agent.drain) {
             (Some(_), drain) => drain.as_ref().map(|drain| world.cluster.time_of(drain.since)),
-            (None, _) => Some(world.cluster.time_of(agent.lost.filter(|lost| lost.index.0 > job.0)?.since)),
+            (None, _) => {
+                // A job does not wait for an agent that was lost before its submission.
+                let lost = agent.lost.filter(|lost| lost.index.0 > job.0)?;
+                Some(world.cluster.time_of(lost.since))
+            }
         };
         let until = absent_since.map(|since| since.after(ABSENCE_MAX));
         let is_able = world.verification.trust()[id].lease_limit() > 0 && world.scheduler.workers().meets(id, demand);
-        (is_able && until.is_none_or(|until| world.at < until)).then_some((id, until))
+        if is_able && until.is_none_or(|until| world.at < until) { Some((id, until)) } else { None }
     })
 }
 
@@ -68,6 +72,14 @@ pub fn builds_of<'w>(world: &'w World, job: &'w Job, agent: AgentId) -> Vec<&'w 
     world.agents[agent].builds_for(&job.submitted.requirements).collect()
 }
 
+/// How well the agents that share a set of builds can check each other's results, best first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum BuildRank {
+    SettlesDisputes,
+    TwoProviders,
+    OneProvider { lacks_anchor: bool, provider: Option<ProviderId> },
+}
+
 /// Returns the sets of software builds to which a job may be pinned, so that all of its shards give comparable results.
 ///
 /// Builds with enough anchors or providers to settle a dispute are preferred, then those that two providers have.
@@ -80,12 +92,25 @@ pub fn acceptable_builds<'d>(d: &'d Decider<'_>, id: JobId, demand: &Demand) -> 
         let (providers, has_anchor) = owners.entry(builds_of(world, job, agent)).or_default();
         providers.insert(world.agents[agent].provider);
         *has_anchor |= world.agents[agent].anchor;
-        until.into_iter().for_each(|until| d.wake_at(until));
+        if let Some(until) = until {
+            d.wake_at(until);
+        }
     }
     let rank = |(providers, has_anchor): &(BTreeSet<ProviderId>, bool)| {
-        let needed = if *has_anchor { 1 + usize::from(job.is_critical()) } else { 3 };
-        let can_settle = providers.len() >= needed || job.submitted.verify == Some(Verify::None);
-        (!can_settle).then(|| (providers.len() < 2).then(|| (!has_anchor, providers.first().copied())))
+        let needed = if !has_anchor {
+            3
+        } else if job.is_critical() {
+            2
+        } else {
+            1
+        };
+        if providers.len() >= needed || job.submitted.verify == Some(Verify::None) {
+            BuildRank::SettlesDisputes
+        } else if providers.len() >= 2 {
+            BuildRank::TwoProviders
+        } else {
+            BuildRank::OneProvider { lacks_anchor: !has_anchor, provider: providers.first().copied() }
+        }
     };
     let best = owners.values().map(rank).min();
     owners.into_iter().filter(|(_, owners)| Some(rank(owners)) == best).map(|(builds, _)| builds).collect()

@@ -34,8 +34,10 @@ pub fn recall_everything(world: &mut World, agent: AgentId, adapters: &dyn Adapt
 /// Unsigned results are not affected. A removed agent can no longer sign them, so they are voided as usual.
 pub fn recall_results(world: &mut World, agent: AgentId, id: JobId, adapters: &dyn Adapters) {
     world.working_on(id);
-    let job = world.jobs.unfinished(id).filter(|job| job.result.is_none() && job.hold.is_some() && job.is_verifiable());
-    let Some(job) = job else { return };
+    let Some(job) = world.jobs.unfinished(id) else { return };
+    if job.result.is_some() || job.hold.is_none() || !job.is_verifiable() {
+        return;
+    }
     let stages: Vec<u16> = job.valid_stages().map(|(number, _)| number).collect();
     for grant in world.scheduler.leases().of(agent).iter().filter(|grant| grant.job == id) {
         world.aggregation.partial_shards_mut().drop_checkpoints(id, &grant.shards);
@@ -48,13 +50,15 @@ pub fn recall_results(world: &mut World, agent: AgentId, id: JobId, adapters: &d
         // only at the first recall, after which the accumulators no longer hold what that plan was based on.
         let is_first_doubt = at + 1 < stages.len()
             && world.verification.recalls().doubted_stages(id).all(|(doubted, _)| doubted != stage);
-        let before = is_first_doubt.then(|| world.aggregation.accumulators().of_stage(id, stage)).flatten();
+        let before = if is_first_doubt { world.aggregation.accumulators().of_stage(id, stage) } else { None };
         let is_leaving = world.verification.trust()[agent].lease_limit() == 0;
         let bound = world.jobs[id].bind(stage, adapters);
         let (dropped, authors) = world.aggregation.accumulators_mut().recall((id, stage), bound, agent, is_leaving);
         world.verification.recalls_mut().add_replaced(id, authors);
         let dropped = dropped.unwrap_or_else(|| folded_shards(world, id, bound.stage.shards));
-        if let Some(before) = before.filter(|_| !dropped.is_empty()) {
+        if !dropped.is_empty()
+            && let Some(before) = before
+        {
             world.verification.recalls_mut().doubt((id, stage), Some(digest_of_results(bound, &before)));
         }
         rerun(world, id, dropped);
@@ -101,9 +105,10 @@ fn rerun(world: &mut World, id: JobId, mut dropped: ShardSet) {
         world.aggregation.partial_shards().resumed(id).filter(|shard| dropped.contains(*shard)).collect::<Vec<_>>()
     {
         dropped.remove(one(shard));
-        match work.wait(shard).is_some() {
-            true => world.aggregation.partial_shards_mut().remove(id, shard),
-            false => world.verification.recalls_mut().add_orphan(id, shard),
+        if work.wait(shard).is_some() {
+            world.aggregation.partial_shards_mut().remove(id, shard);
+        } else {
+            world.verification.recalls_mut().add_orphan(id, shard);
         }
     }
     let shards = Runs(dropped.runs().collect());

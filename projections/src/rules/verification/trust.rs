@@ -47,11 +47,19 @@ pub fn set_level(world: &mut World, agent: AgentId, level: TrustLevel, reason: T
     let request =
         batch.trust_requests.iter().find(|(_, request)| request.agent == agent && reason == TrustReason::Requested);
     let last_dispute = || world.verification.spot_checks().last_dispute(agent);
-    let cause = (request.map(|(index, _)| *index))
-        .or(batch.failing.get(&agent).filter(|(_, found)| reason == *found).map(|(index, _)| *index))
-        .or(batch.arrivals.get(&agent).copied().filter(|_| reason == TrustReason::Suspended))
-        .or(batch.trust_cause)
-        .or_else(|| last_dispute().map(|last| last.received));
+    let cause = if let Some((requested, _)) = request {
+        Some(*requested)
+    } else if let Some((failed, found)) = batch.failing.get(&agent)
+        && *found == reason
+    {
+        Some(*failed)
+    } else if reason == TrustReason::Suspended
+        && let Some(arrived) = batch.arrivals.get(&agent)
+    {
+        Some(*arrived)
+    } else {
+        batch.trust_cause.or_else(|| last_dispute().map(|last| last.received))
+    };
     let evidence = match reason {
         TrustReason::Suspended if batch.arrivals.contains_key(&agent) => None,
         TrustReason::ProvenWrong | TrustReason::Provider | TrustReason::Suspended => batch.proof,

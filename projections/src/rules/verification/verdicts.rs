@@ -171,8 +171,8 @@ fn settle(d: &mut Decider<'_>, check: &Arc<SpotCheck>, correct: Digest, is_prove
 ///
 /// In a dispute an anchor is believed, and in a required check a majority of providers. Failing that, no one is.
 pub(super) fn abandon(d: &mut Decider<'_>, check: &Arc<SpotCheck>, reason: AbandonReason) {
-    let disputed = || check.results().filter(|_| check.is_disputed());
-    if let Some(anchor) = disputed().find(|result| d.world.agents.is_anchor(result.agent)) {
+    let is_disputed = check.is_disputed();
+    if is_disputed && let Some(anchor) = check.results().find(|result| d.world.agents.is_anchor(result.agent)) {
         return settle(d, check, anchor.digest, false);
     }
     let world = &*d.world;
@@ -180,7 +180,10 @@ pub(super) fn abandon(d: &mut Decider<'_>, check: &Arc<SpotCheck>, reason: Aband
     let needed = quorum(world, job).1.max(check.results().count() / 2 + 1);
     let has_majority =
         |result: &&SignedResult| check.results().filter(|other| other.digest == result.digest).count() >= needed;
-    if let Some(majority) = disputed().find(has_majority).filter(|_| check.is_required) {
+    if is_disputed
+        && check.is_required
+        && let Some(majority) = check.results().find(has_majority)
+    {
         return settle(d, check, majority.digest, false);
     }
     // Unanswered checks suggest that the shard cannot be recomputed only if an anchor or several providers were asked.
@@ -190,13 +193,13 @@ pub(super) fn abandon(d: &mut Decider<'_>, check: &Arc<SpotCheck>, reason: Aband
             .asked
             .iter()
             .any(|id| world.agents[*id].anchor || world.agents[*id].provider != world.agents[check.asked[0]].provider);
-    let is_fatal = check.is_required && (check.is_disputed() || is_irreproducible || world.jobs[job].is_critical());
+    let is_fatal = check.is_required && (is_disputed || is_irreproducible || world.jobs[job].is_critical());
     d.emit(SpotCheckAbandoned { job, shards: Runs::one(shard), reason });
     if is_fatal {
         fail(d, job, Failure::Unconfirmed);
     }
-    for &SignedResult { agent, .. } in disputed() {
-        if !d.world.verification.trust().is_removed(agent) {
+    for &SignedResult { agent, .. } in check.results() {
+        if is_disputed && !d.world.verification.trust().is_removed(agent) {
             d.emit(AgentQuarantined { agent, reason: TrustReason::Contradicted });
         }
     }

@@ -132,7 +132,7 @@ impl JobWork {
         let never = Elapsed(u64::MAX);
         let first = part_after(Awaited::Time(never));
         let retries = core::iter::successors(first, move |(part, _)| part_after(Awaited::Agent(*part, never)));
-        let untouched = self.untouched.first().filter(|_| !self.is_backlogged());
+        let untouched = if self.is_backlogged() { None } else { self.untouched.first() };
         retries.chain(untouched.map(|first| (Part::Untouched, first)))
     }
 

@@ -37,7 +37,7 @@ impl Cluster {
     }
 
     pub fn job(&mut self, task_count: u64, memory_gib: u64) -> JobId {
-        self.submit(fake::task_spec(task_count, |name| (name == "limit").then_some(3600)), memory_gib)
+        self.submit(fake::task_spec(task_count, |name| if name == "limit" { Some(3600) } else { None }), memory_gib)
     }
 
     pub fn submit(&mut self, spec: Vec<u8>, memory_gib: u64) -> JobId {

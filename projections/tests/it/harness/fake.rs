@@ -81,7 +81,7 @@ pub fn bad() -> Vec<u8> {
 
 impl Adapters for Fake {
     fn newest(&self, kind: &str) -> Option<&dyn Adapter> {
-        (kind == "fake").then_some(self)
+        if kind == "fake" { Some(self) } else { None }
     }
 
     fn adapter(&self, kind: &str, version: u16) -> Option<&dyn Adapter> {
@@ -106,11 +106,11 @@ impl Adapter for Fake {
     }
 
     fn reducer(&self) -> Option<&dyn Reducer> {
-        (self.version != TASKS.version).then_some(self)
+        if self.version == TASKS.version { None } else { Some(self) }
     }
 
     fn tasks(&self) -> Option<&dyn TaskAdapter> {
-        (self.version == TASKS.version).then_some(self)
+        if self.version == TASKS.version { Some(self) } else { None }
     }
 
     fn policy(&self, spec: &[u8]) -> ExecutionPolicy {
@@ -120,7 +120,7 @@ impl Adapter for Fake {
                 has_warm_workers: false,
                 consent: Consent {
                     network: spec["network"] == 1,
-                    secrets: Vec::from_iter((spec["secret"] == 1).then(|| "TOKEN".into())),
+                    secrets: if spec["secret"] == 1 { vec!["TOKEN".into()] } else { Vec::new() },
                     volumes: Vec::new(),
                 },
                 metering: Metering {
@@ -170,8 +170,10 @@ impl Adapter for Fake {
     }
 
     fn manifest(&self, spec: &[u8]) -> Option<Digest> {
-        let spec =
-            serde_json::from_slice::<serde_json::Value>(spec).ok().filter(|_| self.version == LISTING.version)?;
+        if self.version != LISTING.version {
+            return None;
+        }
+        let spec: serde_json::Value = serde_json::from_slice(spec).ok()?;
         spec["input"].as_str()?.parse().ok()
     }
 
@@ -234,7 +236,8 @@ const MIXED_PLAN: &[u8] = b"mixed";
 
 impl TaskAdapter for Fake {
     fn needs(&self, plan: &[u8]) -> TaskNeeds {
-        TaskNeeds { memory_mib: (plan == MIXED_PLAN).then(|| Column::new(1, [8192, 1024])), ..TaskNeeds::default() }
+        let memory_mib = if plan == MIXED_PLAN { Some(Column::new(1, [8192, 1024])) } else { None };
+        TaskNeeds { memory_mib, ..TaskNeeds::default() }
     }
 
     fn outcomes(&self, result: &std::sync::Arc<[u8]>) -> Vec<TaskOutcome> {
@@ -336,7 +339,7 @@ impl Accumulator for Mix {
 
     fn estimate(&self) -> Option<Estimate> {
         let mean = self.sum as f64 / self.count.max(1) as f64;
-        (self.sum > 0).then_some(Estimate { samples: self.count, value: mean, error: 1.0 })
+        if self.sum > 0 { Some(Estimate { samples: self.count, value: mean, error: 1.0 }) } else { None }
     }
 
     fn clone_box(&self) -> Box<dyn Accumulator> {

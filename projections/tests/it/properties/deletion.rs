@@ -19,8 +19,10 @@ pub fn of(hub: &Hub, job: JobId) -> Vec<Fact> {
 fn batches(hub: &Hub) -> impl Iterator<Item = (EventBatch, &[u8])> {
     let mut rest = hub.leader.frames();
     std::iter::from_fn(move || {
-        let (batch, length) =
-            (!rest.is_empty()).then(|| codec::decode_batch(rest).expect("the frame should decode"))?;
+        if rest.is_empty() {
+            return None;
+        }
+        let (batch, length) = codec::decode_batch(rest).expect("the frame should decode");
         Some((batch, rest.split_off(..length)?))
     })
 }

@@ -88,9 +88,12 @@ impl Driver {
                 job.allow_wait = wait;
                 job.limits.set(JobLimit::AgentRetries, attempts.map(|count| u128::from(count.saturating_sub(1))));
                 job.limits.set(JobLimit::Deadline, deadline.map(|ms| 1 + u128::from(ms)));
-                job.requirements.cpu_class = (class % 3 == 0).then(|| "avx512".into());
-                job.requirements.gpu =
-                    (class % 5 == 0).then(|| if class % 2 == 0 { "any:2" } else { "any:0.5" }.into());
+                if class % 3 == 0 {
+                    job.requirements.cpu_class = Some("avx512".into());
+                }
+                if class % 5 == 0 {
+                    job.requirements.gpu = Some(if class % 2 == 0 { "any:2" } else { "any:0.5" }.into());
+                }
                 if class % 7 < 3 {
                     tasks::convert(&mut job, u64::from(shards % 8 + 1), project);
                 }
@@ -129,7 +132,9 @@ impl Driver {
                 if class % 2 == 0 {
                     capabilities.cpu_class = "avx512".into();
                 }
-                capabilities.gpu = (class % 3 > 0).then(|| format!("a100:{}", 2 + class % 4));
+                if class % 3 > 0 {
+                    capabilities.gpu = Some(format!("a100:{}", 2 + class % 4));
+                }
                 if class % 7 < 5 {
                     capabilities.commands = metering::all_projects();
                 }
@@ -199,17 +204,19 @@ impl Driver {
             }
             Action::RetryFailed(job) => {
                 let retry = pick(&self.jobs, job).and_then(|job| tasks::retry(&self.hub, job));
-                self.jobs.extend(retry.is_some().then_some(JobId(index)));
+                if retry.is_some() {
+                    self.jobs.push(JobId(index));
+                }
                 retry.into_iter().collect()
             }
             Action::Change { job, what, value } => {
-                let number = u128::from(value);
+                let number = if value > 50 { Some(u128::from(value)) } else { None };
                 let change = match what % 8 {
                     0 => JobChange::Priority(value % 10),
-                    1 => JobChange::Limit(JobLimit::Deadline, (value > 50).then_some(number * 300)),
-                    2 => JobChange::Limit(JobLimit::MaxCredits, (value > 50).then_some(number * 200_000)),
-                    3 => JobChange::Limit(JobLimit::AgentRetries, (value > 50).then_some(number % 4)),
-                    4 => JobChange::Label("run".into(), (value > 50).then(|| value.to_string())),
+                    1 => JobChange::Limit(JobLimit::Deadline, number.map(|n| n * 300)),
+                    2 => JobChange::Limit(JobLimit::MaxCredits, number.map(|n| n * 200_000)),
+                    3 => JobChange::Limit(JobLimit::AgentRetries, number.map(|n| n % 4)),
+                    4 => JobChange::Label("run".into(), number.map(|n| n.to_string())),
                     _ => JobChange::Paused(value % 2 == 0),
                 };
                 pick(&self.jobs, job).map(|job| self.hub.changed(job, vec![change], None)).into_iter().collect()

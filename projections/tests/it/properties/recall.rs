@@ -189,10 +189,13 @@ proptest! {
         let before = fixture.hub.leader.world.jobs.get(job).unwrap();
         let was_folded = before.folded_count;
         let outcome = before.running.map(|running| fixture.hub.leader.outcome(running.effect, running.try_number));
-        let first_stage = (before.stages.len() > 1).then(|| fixture.hub.leader.accumulator(job, 0).encode());
+        let first_stage =
+            if before.stages.len() > 1 { Some(fixture.hub.leader.accumulator(job, 0).encode()) } else { None };
         let planned = before.shard_count;
         fixture.hub.recall_results(dishonest, job);
-        if steps % 2 == 0 && first_stage.is_some_and(|results| results != fixture.hub.leader.accumulator(job, 0).encode()) {
+        if steps % 2 == 0
+            && first_stage.is_some_and(|results| results != fixture.hub.leader.accumulator(job, 0).encode())
+        {
             fixture.impossible_below = planned;
         }
         let is_changed = fixture.hub.leader.world.jobs.get(job).unwrap().folded_count < was_folded;

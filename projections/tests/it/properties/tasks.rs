@@ -14,10 +14,10 @@ pub fn convert(job: &mut JobSubmitted, shards: u64, options: u8) {
     let bit = |number: u8| options >> number & 1 == 1;
     job.spec = fake::task_spec(shards, |name| match name {
         "limit" => Some(2),
-        "retries" => bit(0).then_some(2),
-        "max_failures" => (bit(1) && bit(2)).then_some(2),
-        "max_memory_gib" => bit(3).then_some(16),
-        "speculate" => bit(4).then_some(1),
+        "retries" if bit(0) => Some(2),
+        "max_failures" if bit(1) && bit(2) => Some(2),
+        "max_memory_gib" if bit(3) => Some(16),
+        "speculate" if bit(4) => Some(1),
         _ => None,
     });
     job.adapter_version = fake::TASKS.version;
@@ -37,7 +37,7 @@ pub fn retry(hub: &Hub, id: JobId) -> Option<Fact> {
     let is_possible = hub.leader.world.jobs.is_settled(id) && job.task_counts().succeeded < job.shard_count;
     let after =
         vec![Dependency { job: id, accepts_failure: true, reuse: Some(Reuse::Succeeded), ..Dependency::default() }];
-    is_possible.then(|| hub.api_fact(JobSubmitted { after, ..(*job.submitted).clone() }))
+    if is_possible { Some(hub.api_fact(JobSubmitted { after, ..(*job.submitted).clone() })) } else { None }
 }
 
 /// Starts a job of a million tasks, which are retried once, on `agent_count` agents.
@@ -50,7 +50,7 @@ fn huge_job(agent_count: usize, cpus: u32) -> (Hub, JobId, Vec<AgentId>) {
     let agents: Vec<AgentId> = (0..agent_count).map(|_| hub.agent(provider)).collect();
     let capabilities = Capabilities { commands: metering::all_projects(), ..Hub::capabilities() };
     hub.batch(agents.iter().map(|agent| hub.joined(*agent, NodeId(1), cpus, capabilities.clone())).collect()).unwrap();
-    let spec = fake::task_spec(1_000_000, |name| ["limit", "retries"].contains(&name).then_some(1));
+    let spec = fake::task_spec(1_000_000, |name| if matches!(name, "limit" | "retries") { Some(1) } else { None });
     let job = JobSubmitted { adapter_version: fake::TASKS.version, spec, ..Hub::submission(project, 1) };
     let job = JobId::from_event(hub.batch(vec![hub.api_fact(job)]).unwrap());
     hub.run_effect(job).unwrap();

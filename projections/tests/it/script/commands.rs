@@ -135,8 +135,10 @@ impl Runner {
             [verb @ ("pause" | "resume" | "set"), job] => {
                 let priority = command.options.get("priority").map(|n| JobChange::Priority(n.parse().unwrap()));
                 let limits = limits(command).0.into_iter().map(|(limit, amount)| JobChange::Limit(limit, Some(amount)));
-                let paused = (verb != "set").then_some(JobChange::Paused(verb == "pause"));
-                let changes = priority.into_iter().chain(limits).chain(paused).collect();
+                let mut changes: Vec<_> = priority.into_iter().chain(limits).collect();
+                if verb != "set" {
+                    changes.push(JobChange::Paused(verb == "pause"));
+                }
                 self.hub.changed(self.jobs[job], changes, command.text("reason"))
             }
             [verb @ ("quarantine" | "release" | "remove"), agent] => {
@@ -354,7 +356,7 @@ impl Runner {
             accepts_failure,
             is_met,
             resumes: false,
-            reuse: command.has("retry").then_some(Reuse::Succeeded),
+            reuse: if command.has("retry") { Some(Reuse::Succeeded) } else { None },
         };
         job.after = command.list("after").iter().map(dependency).collect();
         job.recheck = command.text("recheck").map(|original| {
@@ -369,7 +371,8 @@ impl Runner {
             job.adapter_version = fake::SERIAL.version;
         }
         if command.has("tasks") {
-            let option = |name: &str| command.options.contains_key(name).then(|| command.number(name, 0));
+            let option =
+                |name: &str| if command.options.contains_key(name) { Some(command.number(name, 0)) } else { None };
             job.adapter_version = fake::TASKS.version;
             job.spec = fake::task_spec(shards, option);
         }

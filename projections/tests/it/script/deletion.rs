@@ -27,7 +27,7 @@ impl Runner {
             ["upload", name, ..] => BlobRecorded { name: Some(name.into()), ..blob(name) }.into(),
             [job, verb @ ("writes" | "outputs"), name] => {
                 let job = self.jobs[job];
-                let output = (verb == "outputs").then(|| name.into());
+                let output = if verb == "outputs" { Some(name.into()) } else { None };
                 let project = world.jobs[job].project();
                 return Some(BlobRecorded { project, job: Some(job), name: output, ..blob(name) }.into());
             }
@@ -55,9 +55,9 @@ impl Runner {
                 let project = self.projects.get(name).copied().unwrap_or(project);
                 ProjectDeleted { project, balance: world.ledger.available(project) }.into()
             }
+            ["retain", "none"] => ProjectRetentionSet { project, period: None }.into(),
             ["retain", period] => {
-                ProjectRetentionSet { project, period: (period != "none").then(|| DurationMs(milliseconds(period))) }
-                    .into()
+                ProjectRetentionSet { project, period: Some(DurationMs(milliseconds(period))) }.into()
             }
             _ => return None,
         };
@@ -70,7 +70,10 @@ impl Runner {
         let lines = blobs.of_project_from(project, EventIndex(0)).map(|digest| {
             let blob = blobs.get(project, &digest).expect("a listed blob should exist");
             let jobs = blobs.holders(project, &digest).map(|job| self.name_of(&job.to_string()));
-            let holders: Vec<String> = blob.is_uploaded.then(|| "an upload".into()).into_iter().chain(jobs).collect();
+            let mut holders: Vec<String> = jobs.collect();
+            if blob.is_uploaded {
+                holders.insert(0, "an upload".into());
+            }
             let name = blob.name.as_deref();
             let hidden = if blob.is_visible() { "" } else { " (hidden)" };
             format!("{}{hidden} is held by {}\n", name.unwrap_or("an unnamed blob"), holders.join(", "))
