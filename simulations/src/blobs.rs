@@ -131,7 +131,8 @@ pub async fn put(hub: Hub, store: BlobStore, access: Access, body: Bytes) -> Res
     let job = uploader.map(|(_, lease)| lease.job);
     let is_implicit = uploader.is_none() && digest.0[0] < 64;
     let blob = BlobRecorded { project: PROJECT, digest, bytes, job, uploader, is_implicit, ..BlobRecorded::default() };
-    store.record(uploader.is_none().then_some(by), blob).await.map(drop).map_err(|error| match error {
+    let origin = if uploader.is_some() { None } else { Some(by) };
+    store.record(origin, blob).await.map(drop).map_err(|error| match error {
         BlobError::Record(CommandError::Rejected(Rejection::QuotaExceeded { .. })) => TransferError::OverQuota,
         _ => TransferError::Transient,
     })

@@ -33,7 +33,9 @@ impl Holds {
                 self.implicit.remove(&e.digest);
             }
             Event::JobSubmitted(e) => {
-                self.with_tasks.extend(forge_adapters::has_tasks(&e.kind).then(|| JobId::from_event(index)));
+                if forge_adapters::has_tasks(&e.kind) {
+                    self.with_tasks.insert(JobId::from_event(index));
+                }
                 for digest in &e.inputs {
                     self.implicit.entry(*digest).and_modify(|waiting| *waiting = waiting.saturating_sub(1));
                 }

@@ -45,9 +45,10 @@ impl LongShards {
     /// States the permitted range.
     pub fn of_minutes(minutes: u64) -> Result<LongShards, String> {
         let minutes_min = LongShards::SHORTEST.duration_ms / MINUTE_MS;
-        match (minutes_min..=MINUTES_MAX).contains(&minutes) {
-            true => Ok(LongShards { duration_ms: minutes * MINUTE_MS }),
-            false => Err(format!("long shards must take between {minutes_min} and {MINUTES_MAX} minutes")),
+        if (minutes_min..=MINUTES_MAX).contains(&minutes) {
+            Ok(LongShards { duration_ms: minutes * MINUTE_MS })
+        } else {
+            Err(format!("long shards must take between {minutes_min} and {MINUTES_MAX} minutes"))
         }
     }
 

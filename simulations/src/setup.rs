@@ -62,9 +62,10 @@ async fn try_form(cluster: &Cluster, plan: &Plan) -> Result<(), String> {
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    let funding: Event = match plan.is_unlimited() {
-        true => ProjectChanged { project: PROJECT, name: None, weight: None, is_unlimited: Some(true) }.into(),
-        false => CreditIssued { project: PROJECT, amount: Credits(CREDITS), reference: "start".into() }.into(),
+    let funding: Event = if plan.is_unlimited() {
+        ProjectChanged { project: PROJECT, name: None, weight: None, is_unlimited: Some(true) }.into()
+    } else {
+        CreditIssued { project: PROJECT, amount: Credits(CREDITS), reference: "start".into() }.into()
     };
     admin(cluster, "money", funding).await?;
     let quota = Quota { blob_count: plan.blob_count_max, ..Quota::default() };

@@ -18,9 +18,12 @@ pub fn compute(kind: &str, payload: &[u8]) -> Option<Vec<u8>> {
 
 /// Returns the cell count and partial result halfway through a shard, if its kind supports checkpoints.
 pub fn half_result(kind: &str, payload: &[u8]) -> Option<(u64, Vec<u8>)> {
-    let mut run = (kind == "monte_carlo").then(|| ShardRun::new(payload, &mut Bare).ok()).flatten()?;
+    if kind != "monte_carlo" {
+        return None;
+    }
+    let mut run = ShardRun::new(payload, &mut Bare).ok()?;
     let half = run.payload.count / 2;
-    (half > 0 && run.advance(half)).then(|| (half, run.result()))
+    if half > 0 && run.advance(half) { Some((half, run.result())) } else { None }
 }
 
 /// Returns how long a well-behaved agent takes for a shard.
@@ -38,7 +41,8 @@ pub fn duration_ms(kind: &str, payload: &[u8]) -> u64 {
 pub fn expected_document(kind: &str, spec: &[u8]) -> Vec<u8> {
     let adapter = Registry.newest(kind).and_then(|adapter| adapter.reducer()).expect("an admitted job's kind is known");
     let value = serde_json::from_slice(spec).expect("an admitted spec is JSON");
-    let hints = PlanHints { shard_cells: (kind == "monte_carlo").then_some(u64::MAX >> 1), cpus: 1 };
+    let shard_cells = if kind == "monte_carlo" { Some(u64::MAX >> 1) } else { None };
+    let hints = PlanHints { shard_cells, cpus: 1 };
     let CheckedSpec { spec, inputs } = adapter.check_spec(&value, None).expect("an admitted spec is valid");
     if let [input] = inputs[..] {
         return Matrix::with_digest(input).expect("clients factor only known matrices").document();

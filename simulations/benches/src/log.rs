@@ -42,9 +42,10 @@ pub async fn run(options: &LogBench, dir: &Path) -> Result<Value> {
     let before = Common::before(dir).await?;
     let cluster = BenchCluster::start(dir, options.nodes, None).await?;
     let leader = cluster.nodes.leader().await?;
-    let links = match options.separate_process {
-        true => Some(Arc::new(ForwardLinks::new(&cluster, LINKS_MAX.min(options.writers))?)),
-        false => None,
+    let links = if options.separate_process {
+        Some(Arc::new(ForwardLinks::new(&cluster, LINKS_MAX.min(options.writers))?))
+    } else {
+        None
     };
     let mut writing = Writing { cluster, leader, links, writers: options.writers, next: 0 };
     writing.write_for(WARM_UP).await?;
@@ -74,9 +75,10 @@ pub async fn run(options: &LogBench, dir: &Path) -> Result<Value> {
     Ok(common.with(json!({
         "bench": "log",
         "writers": options.writers,
-        "writers_in": match options.separate_process {
-            true => "a separate process that forwards to the leader",
-            false => "the leader's process",
+        "writers_in": if options.separate_process {
+            "a separate process that forwards to the leader"
+        } else {
+            "the leader's process"
         },
         "event_bytes": EVENT_BYTES,
         "events_per_s": rate(report.events, report.seconds),

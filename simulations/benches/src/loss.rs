@@ -146,10 +146,8 @@ async fn measure(
             let before = proxy.counts();
             let seconds = cluster.run_null_job(shards, 0, bytes).await?.as_secs_f64();
             let after = proxy.counts();
-            let (counts, times) = match with_loss {
-                true => (&mut *lossy, &mut measured.lossy),
-                false => (&mut *lossless, &mut measured.lossless),
-            };
+            let counts = if with_loss { &mut *lossy } else { &mut *lossless };
+            let times = if with_loss { &mut measured.lossy } else { &mut measured.lossless };
             counts.forwarded += after.forwarded - before.forwarded;
             counts.dropped += after.dropped - before.dropped;
             counts.overflowed += after.overflowed - before.overflowed;

@@ -142,7 +142,7 @@ fn capabilities(number: usize) -> Capabilities {
     let pick = |at: usize, count: usize| usize::from(digest[at]) % count;
     Capabilities {
         cpu_class: ["sse2", "avx2", "avx512"][pick(0, 3)].into(),
-        gpu: (pick(1, 4) == 0).then(|| "a100".into()),
+        gpu: if pick(1, 4) == 0 { Some("a100".into()) } else { None },
         memory_bytes: [8u64, 32, 128][pick(2, 3)] << 30,
         region: ["eu", "us", "ap"][pick(3, 3)].into(),
         software: if pick(4, 2) == 0 { vec!["ffmpeg-5.1".into()] } else { Vec::new() },

@@ -37,7 +37,7 @@ fn shard_count(spec: &Value) -> Option<u64> {
 
 impl Adapters for Marked {
     fn newest(&self, kind: &str) -> Option<&dyn Adapter> {
-        (kind == KIND).then_some(self)
+        if kind == KIND { Some(self) } else { None }
     }
 
     fn kinds(&self) -> Vec<&'static str> {

@@ -183,9 +183,10 @@ impl SharedAgent {
             |person: &str| -> u64 { self.jobs.values().filter(|job| job.person == person).map(|job| job.cpu_ms).sum() };
         for one in self.jobs.values() {
             for other in self.jobs.values() {
-                let lead_ms = match one.person == other.person {
-                    true => one.cpu_ms.abs_diff(other.cpu_ms),
-                    false => total_ms(one.person).abs_diff(total_ms(other.person)),
+                let lead_ms = if one.person == other.person {
+                    one.cpu_ms.abs_diff(other.cpu_ms)
+                } else {
+                    total_ms(one.person).abs_diff(total_ms(other.person))
                 };
                 assert!(lead_ms <= LEAD_MS_MAX, "a lead of {lead_ms} ms on {} CPUs: {:?}", self.cpus, self.jobs);
             }

@@ -152,17 +152,16 @@ fn features(number: u64) -> Features {
 }
 
 fn capabilities(cpus: u32) -> Capabilities {
+    let for_project = |name: &str| vec![(PROJECT.to_string(), name.into())];
     Capabilities {
         cpu_class: "avx2".into(),
-        gpu: (cpus > 2).then(|| "sim-80gb:2".into()),
+        gpu: if cpus > 2 { Some("sim-80gb:2".into()) } else { None },
         memory_bytes: AGENT_MEMORY_BYTES,
         region: "sim".into(),
         commands: CommandConsent {
             projects: vec![PROJECT.to_string()],
-            secrets: Vec::from_iter(
-                (cpus == crate::plan::AGENT_CPUS_MAX).then(|| (PROJECT.to_string(), "TOKEN".into())),
-            ),
-            volumes: Vec::from_iter((cpus > 1).then(|| (PROJECT.to_string(), "grids".into()))),
+            secrets: if cpus == crate::plan::AGENT_CPUS_MAX { for_project("TOKEN") } else { Vec::new() },
+            volumes: if cpus > 1 { for_project("grids") } else { Vec::new() },
             ..CommandConsent::default()
         },
         ..Capabilities::default()

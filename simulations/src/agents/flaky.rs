@@ -12,7 +12,7 @@ impl Behaviour for Flaky {
     }
 
     fn disconnects_after(&mut self, released: bool, rng: &mut SimRng) -> Option<Duration> {
-        (!released).then(|| rng.ms(150, 2_500))
+        if released { None } else { Some(rng.ms(150, 2_500)) }
     }
 
     fn crashes(&mut self, rng: &mut SimRng) -> bool {

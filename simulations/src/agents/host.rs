@@ -105,7 +105,7 @@ impl SimHost {
             let duration_ms = duration_ms.or_else(|| program::result(&assign).map(|_| stalled_ms));
             // A checkpoint is sent halfway through, even for shards that never finish.
             let checkpoint_at = after_ms(duration_ms.unwrap_or(UNFINISHED_MS) / 2);
-            let checkpoint_at = (!*is_dishonest && assign.kind == "monte_carlo").then_some(checkpoint_at);
+            let checkpoint_at = if !*is_dishonest && assign.kind == "monte_carlo" { Some(checkpoint_at) } else { None };
             let fetch_ms = if assign.kind == forge_adapters::command::KIND && rng.chance(150) {
                 rng.between(2_000, 9_000)
             } else {
@@ -242,7 +242,9 @@ impl Host for SimHost {
     }
 
     fn cancel(&mut self, lease: LeaseId) {
-        self.salvaged.extend(self.running.get(&lease).and_then(|shard| shard.assign.task.as_ref()).map(|_| lease));
+        if self.running.get(&lease).is_some_and(|shard| shard.assign.task.is_some()) {
+            self.salvaged.push(lease);
+        }
         self.queue.withdraw(lease);
         self.building.remove(&lease);
         self.handed_back.retain(|other| *other != lease);

@@ -12,7 +12,7 @@ impl Behaviour for Late {
     }
 
     fn disconnects_after(&mut self, released: bool, rng: &mut SimRng) -> Option<Duration> {
-        (!released).then(|| rng.ms(500, 5_000))
+        if released { None } else { Some(rng.ms(500, 5_000)) }
     }
 
     fn stays_disconnected(&mut self, rng: &mut SimRng) -> Duration {

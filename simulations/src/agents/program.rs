@@ -15,7 +15,10 @@ pub fn value_of(task: u32) -> Vec<u8> {
 
 /// Returns what a command delivers when the hub stops it, or `None` for any other shard.
 pub(super) fn last_checkpoint(assign: &Assign) -> Option<TaskResult> {
-    let payload = command::Payload::decode(&assign.payload).filter(|_| assign.kind == command::KIND)?;
+    if assign.kind != command::KIND {
+        return None;
+    }
+    let payload = command::Payload::decode(&assign.payload)?;
     Some(TaskResult { outcome: Outcome::Checkpointed(payload.program.digest), ..TaskResult::default() })
 }
 

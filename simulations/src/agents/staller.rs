@@ -13,6 +13,6 @@ impl Behaviour for Staller {
         if released && !self.forever {
             return Some(honest_ms);
         }
-        (!self.forever && rng.chance(300)).then(|| honest_ms + rng.between(0, 200))
+        if !self.forever && rng.chance(300) { Some(honest_ms + rng.between(0, 200)) } else { None }
     }
 }

@@ -167,7 +167,8 @@ impl Client {
                                "maturity": 1.0, "option": "call"}
                 }),
             };
-            ("monte_carlo", spec, rng.chance(800).then(|| rng.between(17, 130)))
+            let shard_cells = if rng.chance(800) { Some(rng.between(17, 130)) } else { None };
+            ("monte_carlo", spec, shard_cells)
         } else {
             let spec = json!({
                 "shards": rng.between(1, 9),
@@ -181,7 +182,9 @@ impl Client {
         // Every other job is in a group, and now and then it is somebody else's.
         let user = self.oracle.read(|world| world.tenants.user_of(origin("").key)).unwrap_or_default();
         let owner = UserId(user.0 + u64::from(number % 16 == 10));
-        job.group = number.is_multiple_of(2).then(|| JobGroup { owner, name: format!("group {}", self.number) });
+        if number.is_multiple_of(2) {
+            job.group = Some(JobGroup { owner, name: format!("group {}", self.number) });
+        }
         job.priority = rng.below(10) as u8;
         job.verify = match number % 8 {
             3 => Some(Verify::High),
@@ -251,7 +254,7 @@ impl Client {
             response = tokio::time::timeout(RESPONSE_TIMEOUT, hub.command(command)) => response.ok(),
         };
         let response = response?;
-        self.network.send_once(there, here).await.then_some(response)
+        if self.network.send_once(there, here).await { Some(response) } else { None }
     }
 
     /// Repeats an acknowledged request, which must get the same response.
@@ -302,7 +305,9 @@ impl Client {
     /// Reads an acknowledged job from a random node, after a barrier. Returns `None` unless the node responds with it.
     async fn read_job(&mut self, job: JobId) -> Option<Job> {
         let node = self.rng.between(1, NODES);
-        self.network.send_once(Endpoint::Client(self.number), Endpoint::Node(node)).await.then_some(())?;
+        if !self.network.send_once(Endpoint::Client(self.number), Endpoint::Node(node)).await {
+            return None;
+        }
         let (hub, died) = self.cluster.hub(node)?;
         let applied = died.run_until_cancelled(hub.barrier()).await?.ok()?;
         let found = hub.read_jobs(&[job], |world| world.jobs.get(job).cloned()).ok()?;

@@ -95,15 +95,13 @@ impl Client {
 
     fn job_with_tasks(&mut self, number: u64, previous: Option<JobId>) -> (JobSubmitted, Value) {
         let rng = &mut self.rng;
-        let (kind, mut spec) = match rng.chance(500) {
-            true => (
-                "python",
-                json!({"python": "3.12", "function": items(1), "items": items(rng.between(40, 150)), "batch_size": 16}),
-            ),
-            false => (
-                "command",
-                json!({"argv": ["sim"], "each": [{"name": "n", "from": 1, "to": rng.between(1, 4)}, {"name": "cpus", "values": ["1", "2"]}], "cpus_from": "cpus", "checkpoint": ["state"]}),
-            ),
+        let (kind, mut spec) = if rng.chance(500) {
+            let calls = items(rng.between(40, 150));
+            ("python", json!({"python": "3.12", "function": items(1), "items": calls, "batch_size": 16}))
+        } else {
+            let each =
+                json!([{"name": "n", "from": 1, "to": rng.between(1, 4)}, {"name": "cpus", "values": ["1", "2"]}]);
+            ("command", json!({"argv": ["sim"], "each": each, "cpus_from": "cpus", "checkpoint": ["state"]}))
         };
         spec["seed"] = number.into();
         spec["retries"] = (*rng.pick(&[0, 1, 3, 3])).into();
@@ -122,16 +120,23 @@ impl Client {
         // jobs reach it.
         let limits =
             [(JobLimit::MaxCredits, rng.between(40_000, 250_000)), (JobLimit::MaxConcurrency, rng.between(1, 3))];
-        job.limits = Limits(
-            limits.into_iter().filter(|_| rng.chance(300)).map(|(limit, amount)| (limit, amount.into())).collect(),
-        );
+        job.limits = Limits::default();
+        for (limit, amount) in limits {
+            if rng.chance(300) {
+                job.limits.set(limit, Some(amount.into()));
+            }
+        }
         job.allow_wait = job.limits.max_credits().is_none();
         job.is_open = kind == "python" && rng.chance(600);
-        job.after.extend(previous.filter(|_| rng.chance(250)).map(|job| Dependency {
-            job,
-            accepts_failure: number.is_multiple_of(2),
-            ..Dependency::default()
-        }));
+        if let Some(previous) = previous
+            && rng.chance(250)
+        {
+            job.after.push(Dependency {
+                job: previous,
+                accepts_failure: number.is_multiple_of(2),
+                ..Dependency::default()
+            });
+        }
         (job, spec)
     }
 

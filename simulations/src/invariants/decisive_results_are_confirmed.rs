@@ -40,7 +40,7 @@ impl DecisiveResultsAreConfirmed {
     fn event(&mut self, index: EventIndex, event: &Event) -> Result<(), String> {
         match (event, event.job().and_then(|job| self.jobs.get_mut(&job))) {
             (Event::AgentEnrolled(e), _) => {
-                _ = self.providers.insert(AgentId::from_event(index), Some(e.provider).filter(|_| !e.anchor))
+                self.providers.insert(AgentId::from_event(index), if e.anchor { None } else { Some(e.provider) });
             }
             (Event::AgentJoined(e), _) if self.providers[&e.agent].is_none() => _ = self.anchors.insert(e.agent, index),
             (Event::AgentLost(AgentLost { agent, .. }) | Event::AgentDrained(AgentDrained { agent, .. }), _) => {
@@ -55,10 +55,9 @@ impl DecisiveResultsAreConfirmed {
                 self.jobs.insert(JobId::from_event(index), BTreeMap::new());
             }
             (Event::StagePlanned(e), Some(shards)) => {
-                shards.extend(
-                    (e.shards.count() == 1)
-                        .then(|| (e.shards.first, Decisive { stage: e.stage, ..Decisive::default() })),
-                );
+                if e.shards.count() == 1 {
+                    shards.insert(e.shards.first, Decisive { stage: e.stage, ..Decisive::default() });
+                }
                 return self.check(e.job);
             }
             (Event::StagesCompared(StagesCompared { changed: Some(changed), .. }), Some(shards)) => {
@@ -85,7 +84,10 @@ impl DecisiveResultsAreConfirmed {
 
     fn check(&self, job: JobId) -> Result<(), String> {
         let has_anchor = self.anchors.values().any(|joined| joined.0 < job.0);
-        self.jobs[&job].iter().filter(|_| has_anchor).try_for_each(|(shard, Decisive { author, results, .. })| {
+        if !has_anchor {
+            return Ok(());
+        }
+        self.jobs[&job].iter().try_for_each(|(shard, Decisive { author, results, .. })| {
             let Some(attempt @ (author, _)) = author.filter(|(author, _)| self.providers[author].is_some()) else {
                 return Ok(());
             };

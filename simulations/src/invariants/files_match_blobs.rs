@@ -23,7 +23,10 @@ impl Invariant for FilesMatchBlobs {
                         format!("blob {digest} has only {copies} copies")
                     })?;
                 }
-                for (node, files) in (1..).zip(*files).filter(|_| *is_swept) {
+                if !*is_swept {
+                    return Ok(());
+                }
+                for (node, files) in (1..).zip(*files) {
                     let extra = files.difference(recorded).count();
                     let missing = recorded.difference(files).count();
                     ensure(extra + missing == 0, || {

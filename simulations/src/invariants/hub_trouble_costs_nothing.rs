@@ -15,7 +15,10 @@ impl Invariant for HubTroubleCostsNothing {
 
     fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
         self.applies |= matches!(observation, Observation::OnlyHubFaults);
-        let (Observation::Committed { batch, .. }, true) = (observation, self.applies) else { return Ok(()) };
+        let Observation::Committed { batch, .. } = observation else { return Ok(()) };
+        if !self.applies {
+            return Ok(());
+        }
         batch
             .batch
             .events()

@@ -127,9 +127,10 @@ impl LeasesExclusiveAndFenced {
             }
             let before = self.attempts.insert(key, e.attempt).unwrap_or(0);
             let is_restored = self.held.remove(&(e.agent, LeaseId { job: e.job, shard, attempt: e.attempt }));
-            let is_next = match self.recalled.remove(&key) {
-                true => e.attempt > before,
-                false => e.attempt == before + AttemptNumber::from(!is_restored),
+            let is_next = if self.recalled.remove(&key) {
+                e.attempt > before
+            } else {
+                e.attempt == before + AttemptNumber::from(!is_restored)
             };
             held = held.and(ensure(is_next, || format!("{}.{shard} has attempt {} after {before}", e.job, e.attempt)));
             let is_done = self.accepted.contains(&key);

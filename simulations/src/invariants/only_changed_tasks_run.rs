@@ -47,8 +47,9 @@ impl Invariant for OnlyChangedTasksRun {
                     // two values, so every old task's number rises by 2.
                     let shift = if new["each"] == old["each"] { 0 } else { 2 };
                     let is_alike = new["argv"] == old["argv"] && (shift == 0 || new["unnumbered"] == true);
-                    let unchanged = self.outcomes.jobs[earlier].with(End::Succeeded).filter(|_| is_alike);
-                    let expected = Vec::from_iter(unchanged.map(|task| (task + shift, task)));
+                    let succeeded = self.outcomes.jobs[earlier].with(End::Succeeded);
+                    let expected =
+                        if is_alike { succeeded.map(|task| (task + shift, task)).collect() } else { Vec::new() };
                     ensure(*found == expected, || format!("{} reused {found:?}; expected {expected:?}", e.job))?;
                 }
                 _ => {}

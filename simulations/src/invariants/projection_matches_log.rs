@@ -48,7 +48,10 @@ impl ProjectionMatchesLog {
         };
         ensure(!is_applied(job.deleted), || format!("deleted job {id} is still there"))?;
         let RetiredJob { retired, job: stored, .. } = record;
-        let result = stored.result.as_ref().filter(|_| stored.state == JobState::Succeeded).map(|result| result.digest);
+        let result = match &stored.result {
+            Some(result) if stored.state == JobState::Succeeded => Some(result.digest),
+            _ => None,
+        };
         // A retired job records the date of its end but not the elapsed time. Use the expected value for that, so that
         // it does not affect the comparison.
         let elapsed = job.end.map(|end| end.elapsed).unwrap_or_default();

@@ -23,14 +23,13 @@ impl Invariant for StoppedTasksAreCharged {
                     self.running.extend(e.attempts.iter().filter(|status| status.ran.0 > 0).map(|status| status.lease))
                 }
                 Event::LeaseRevoked(e) => {
-                    let stopped = e
-                        .shards
-                        .iter()
-                        .map(|shard| LeaseId { job: e.job, shard, attempt: e.attempt })
-                        .filter(|lease| self.running.remove(lease));
-                    unpaid.extend(
-                        stopped.filter(|_| matches!(e.reason, RevokeReason::Cancelled | RevokeReason::Unfunded)),
-                    );
+                    let is_charged = matches!(e.reason, RevokeReason::Cancelled | RevokeReason::Unfunded);
+                    for shard in e.shards.iter() {
+                        let lease = LeaseId { job: e.job, shard, attempt: e.attempt };
+                        if self.running.remove(&lease) && is_charged {
+                            unpaid.insert(lease);
+                        }
+                    }
                 }
                 Event::CreditAccrued(e) if e.purpose == Purpose::Stopped => unpaid.retain(|lease| {
                     lease.job != e.job || e.results.iter().all(|paid| !paid.shards.contains(lease.shard))

@@ -32,7 +32,9 @@ impl UsersKeepToTheirOwn {
             Event::KeyCreated(e) => {
                 let user = e.user.unwrap_or(UserId::from_event(index));
                 self.holders.insert(KeyId::from_event(index), user);
-                self.invitations.extend(e.is_invitation.then_some(KeyId::from_event(index)));
+                if e.is_invitation {
+                    self.invitations.insert(KeyId::from_event(index));
+                }
                 self.roles.entry(user).or_insert(e.role);
             }
             Event::InvitationAccepted(e) => drop(self.invitations.remove(&e.key)),

@@ -209,9 +209,10 @@ impl Network {
                 Endpoint::Node(node) => inner.listeners.contains_key(&node),
                 _ => true,
             };
-            match up && !inner.cut.contains(&(from, to)) {
-                true => inner.conditions.transit(inner.geography.delay(from, to), &mut inner.rng, &inner.trace, true),
-                false => Transit::Lost,
+            if up && !inner.cut.contains(&(from, to)) {
+                inner.conditions.transit(inner.geography.delay(from, to), &mut inner.rng, &inner.trace, true)
+            } else {
+                Transit::Lost
             }
         };
         match transit {

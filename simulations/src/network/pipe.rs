@@ -115,7 +115,7 @@ impl Pipe {
         let mut state = lock(&self.state);
         let mut arrive = |after: Duration, message: Bytes| {
             // Streams preserve order, but numbered messages may be reordered.
-            let before = state.last.get(&stream).copied().filter(|_| !self.is_numbered);
+            let before = if self.is_numbered { None } else { state.last.get(&stream).copied() };
             let at = (now + after).max(before.unwrap_or(now));
             state.last.insert(stream, at);
             state.sent += 1;

@@ -43,6 +43,6 @@ impl Votes {
     pub fn term_of_response(&self, frame: &[u8]) -> Option<u64> {
         let ((number, response), _) = postcard::take_from_bytes::<(u64, Response)>(frame.get(1..)?).ok()?;
         let Response::Vote { vote, granted, .. } = response;
-        (granted && lock(&self.0).contains(&number)).then_some(vote.term)
+        if granted && lock(&self.0).contains(&number) { Some(vote.term) } else { None }
     }
 }

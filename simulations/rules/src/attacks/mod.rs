@@ -231,14 +231,16 @@ impl Simulation {
         let all = self.scenario.agents as u64 * self.scenario.shards_per_agent;
         let waiting = |hub: &MemoryHub| hub.world.jobs.load(PROJECT).remaining_count;
         while self.submitted_shards < all && waiting(&self.hub) < 8 * self.scenario.agents as u64 {
-            let size = match self.rng.chance(500) {
-                true => self.rng.between(SMALL_JOB / 2, SMALL_JOB),
-                false => self.rng.between(1_000, 5_000),
+            let size = if self.rng.chance(500) {
+                self.rng.between(SMALL_JOB / 2, SMALL_JOB)
+            } else {
+                self.rng.between(1_000, 5_000)
             };
             let size = size.min(all - self.submitted_shards);
             let mut submitted = submission(marked::KIND, 1, marked::spec(size), self.scenario.verify);
-            submitted.requirements.cpu_class =
-                (self.scenario.rare_agents > 0 && size <= SMALL_JOB).then(|| RARE_CLASS.into());
+            if self.scenario.rare_agents > 0 && size <= SMALL_JOB {
+                submitted.requirements.cpu_class = Some(RARE_CLASS.into());
+            }
             let job = JobId::from_event(self.hub.request(submitted.into()));
             self.hub.run_effect(job);
             self.unfinished_jobs.insert(job);

@@ -246,7 +246,7 @@ impl Fleet {
         if !agent.is_connected {
             let is_noticed = now.since(offline_since).0 >= IDLE_TIMEOUT_MS && world.agents[id].session.is_some();
             let lost = AgentLost { agent: id, epoch, reason: LostReason::Disconnected };
-            return is_noticed.then(|| lost.into()).into_iter().collect();
+            return if is_noticed { vec![lost.into()] } else { Vec::new() };
         }
         let mut facts = Vec::new();
         if world.aggregation.chains()[id].unsigned_count() > 0 {
@@ -329,9 +329,10 @@ impl Fleet {
             job.run_count += 1;
             self.queue_wait_max = self.queue_wait_max.max(now.since(agent.unfinished[&lease]));
             let percent = self.rng.between(100 - JITTER_PERCENT, 100 + JITTER_PERCENT);
-            let done_at = match agent.is_staller && self.victim == Some(lease.job) {
-                true => Timestamp(u64::MAX),
-                false => now.after(DurationMs((job.shards.seconds * percent / 100).max(1) * 1000)),
+            let done_at = if agent.is_staller && self.victim == Some(lease.job) {
+                Timestamp(u64::MAX)
+            } else {
+                now.after(DurationMs((job.shards.seconds * percent / 100).max(1) * 1000))
             };
             agent.running.insert(lease, done_at);
         }

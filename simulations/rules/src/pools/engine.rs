@@ -90,11 +90,11 @@ impl Engine {
                 Machine::Running { agent, started_at_s, busy_at_s } => {
                     self.machine_s += 1;
                     let busy_at_s = if work(hub, agent, task_s) { now_s } else { busy_at_s };
-                    self.stays(hub, agent, now_s - started_at_s, now_s - busy_at_s).then_some(Machine::Running {
-                        agent,
-                        started_at_s,
-                        busy_at_s,
-                    })
+                    if self.stays(hub, agent, now_s - started_at_s, now_s - busy_at_s) {
+                        Some(Machine::Running { agent, started_at_s, busy_at_s })
+                    } else {
+                        None
+                    }
                 }
             };
             match next {

@@ -221,14 +221,18 @@ impl Simulation {
             assert!(self.now_s < DAY_S, "jobs {:?} are stuck", self.unfinished.keys());
             while let Some(arrival) = arrivals.pop_if(|arrival| arrival.at_s <= self.now_s) {
                 let mut job = job(arrival.tasks_s.len());
-                job.limits.set(JobLimit::MaxConcurrency, self.rng.chance(capped_permille).then_some(5));
+                if self.rng.chance(capped_permille) {
+                    job.limits.set(JobLimit::MaxConcurrency, Some(5));
+                }
                 let id = self.submit(job);
                 self.unfinished.insert(id, arrival);
             }
             self.advance(1);
             self.unfinished.retain(|id, arrival| {
                 let is_done = self.hub.world.jobs[*id].accepted_count == arrival.tasks_s.len() as u64;
-                spans.extend(is_done.then_some((arrival.at_s, self.now_s)));
+                if is_done {
+                    spans.push((arrival.at_s, self.now_s));
+                }
                 !is_done
             });
         }
