@@ -78,7 +78,9 @@ impl<const LIMBS: usize> Superaccumulator<LIMBS> {
         carry(&mut limbs);
         let negative = limbs[LIMBS - 1] < 0;
         if negative {
-            limbs.iter_mut().for_each(|l| *l = -*l);
+            for l in limbs.iter_mut() {
+                *l = -*l;
+            }
             carry(&mut limbs);
         }
         let used = limbs.iter().rposition(|l| *l != 0).map_or(0, |top| top + 1);
@@ -198,14 +200,18 @@ pub fn integer_of(value: f64) -> IBig {
 /// Returns the correctly rounded sum of finite doubles.
 pub fn total(values: impl Iterator<Item = f64>) -> f64 {
     let mut total = Sum::default();
-    values.for_each(|value| total.add(value));
+    for value in values {
+        total.add(value);
+    }
     total.rounded()
 }
 
 /// Returns the correctly rounded dot product of finite doubles.
 pub fn total_of_products(pairs: impl Iterator<Item = (f64, f64)>) -> f64 {
     let mut total = SquareSum::default();
-    pairs.for_each(|(a, b)| total.add_product(a, b));
+    for (a, b) in pairs {
+        total.add_product(a, b);
+    }
     rounded_quotient(total.canonical().integer(), &UBig::ONE, SQUARE_UNIT)
 }
 
@@ -255,7 +261,9 @@ mod tests {
 
     fn sum(values: &[f64]) -> Sum {
         let mut sum = Sum::default();
-        values.iter().for_each(|value| sum.add(*value));
+        for value in values.iter() {
+            sum.add(*value);
+        }
         sum
     }
 

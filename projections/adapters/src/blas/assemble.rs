@@ -40,12 +40,12 @@ pub fn tiles_of(stage: &FinishedStage<'_>) -> Vec<Digest> {
 /// See [`store`].
 pub fn product(grid: &Grid, tiles: Vec<Digest>, shape: &[u64], blobs: &dyn Blobs) -> Result<(Digest, u64), Fault> {
     let mut tiles = tiles.into_iter();
-    let band = |(band, count)| {
+    let mut bands = Vec::new();
+    for (band, count) in (0..).zip(grid.band_lengths()) {
         let [matrices, rows, _] = grid.tile(band, 0).shape();
         let tiles = (0..count).zip(&mut tiles).map(|(across, blob)| (blob, grid.tile(band, across).cols));
-        Band { height: matrices * rows, tiles: tiles.collect() }
-    };
-    let bands: Vec<Band> = (0..).zip(grid.band_lengths()).map(band).collect();
+        bands.push(Band { height: matrices * rows, tiles: tiles.collect() });
+    }
     store(grid.product.dtype, shape, grid.product.shape()[2], &bands, grid.lower_only, blobs)
 }
 
@@ -150,7 +150,9 @@ fn mirror<const N: usize>(
                 let lines = out.chunks_exact_mut(order).skip((shared.start - rows.start) as usize);
                 for (at, line) in lines.take(width).enumerate() {
                     let places = line[group.start as usize..].iter_mut();
-                    places.zip(held.chunks(width)).for_each(|(entry, row)| *entry = row[at]);
+                    for (entry, row) in places.zip(held.chunks(width)) {
+                        *entry = row[at];
+                    }
                 }
             }
         }

@@ -54,8 +54,11 @@ impl CholeskyStage {
         done: &[FinishedStage<'_>],
     ) -> Result<CholeskyStage, Fault> {
         let [_, order, _] = a.shape();
-        let chosen = order.div_ceil(TILES_ACROSS).next_multiple_of(64).clamp(SIDES[0], SIDES[1]);
-        let side = tile.map_or(chosen.max(order.div_ceil(TILES_ACROSS_MAX)), |tile| tile[0]).min(order);
+        let usual = order.div_ceil(TILES_ACROSS).next_multiple_of(64).clamp(SIDES[0], SIDES[1]);
+        let side = match tile {
+            Some([side, _]) => side.min(order),
+            None => usual.max(order.div_ceil(TILES_ACROSS_MAX)).min(order),
+        };
         if side.saturating_mul(side) > TILE_ENTRIES_MAX {
             let detail = format!("a {side}×{side} tile exceeds the limit of {TILE_ENTRIES_MAX} entries");
             return Err(Fault::new(FailureCode::TileTooLarge, detail));
@@ -70,8 +73,10 @@ impl CholeskyStage {
         let col = done.len() as u64 / 2;
         let is_below_diagonal = done.len() % 2 == 1;
         let last_row = if is_below_diagonal { order.div_ceil(side) } else { col + 1 };
-        let left = (col..last_row).flat_map(|row| (0..col).map(move |col| (row, col)));
-        let left = left.map(|(row, col)| tiles.get(row, col)).collect();
+        let mut left = Vec::new();
+        for row in col..last_row {
+            left.extend((0..col).map(|earlier| tiles.get(row, earlier)));
+        }
         let diagonal = if is_below_diagonal { Some(tiles.get(col, col)) } else { None };
         Ok(CholeskyStage { dtype, a, order, side, col, left, diagonal })
     }

@@ -180,6 +180,7 @@ fn each_row(
     let mut has_skipped = false;
     let [mut a, mut b, mut target] = [product.a, product.b, target].map(MatrixView::reader);
     let mut c = product.c.map(MatrixView::reader);
+    // These hold B·x, A·(B·x), C·x and target·x.
     let [mut right, mut sum, mut added, mut found]: [Probe; 4] = Default::default();
     let cut = |range: &Range<u64>| pieces(range.clone(), SIDE_MAX);
     let blocks = || cut(&tile.rows).flat_map(|rows| cut(&tile.cols).map(move |cols| (rows.clone(), cols)));
@@ -198,6 +199,7 @@ fn each_row(
         }
         x.skipped.clear();
         for (x, is_balanced) in [&mut x].into_iter().chain(&mut balanced).zip([false, true]) {
+            // This runs a second time if B has non-finite entries, and then skips their columns.
             loop {
                 let mut is_finite = true;
                 sum.reset(&rows, FLOOR);
@@ -213,7 +215,9 @@ fn each_row(
                 has_skipped = true;
                 x.skipped.resize(length(&cols) as usize, false);
                 b.scan(matrix, [&(0..inner), &cols], blobs, &mut |run| {
-                    columns(run).for_each(|(col, entry)| x.skipped[col] |= !entry.is_finite());
+                    for (col, entry) in columns(run) {
+                        x.skipped[col] |= !entry.is_finite();
+                    }
                 })?;
             }
             added.reset(&rows, FLOOR);

@@ -8,6 +8,7 @@ use super::grid::Grid;
 use super::payload::Tile;
 use super::view::MatrixView;
 use alloc::vec;
+use alloc::vec::Vec;
 use forge_contract::adapter::{Blobs, Fault};
 use forge_event::Runs;
 
@@ -24,10 +25,18 @@ pub fn check(grid: &Grid, output: MatrixView, blobs: &dyn Blobs) -> Result<Findi
     let mut is_wrong = vec![false; grid.band_lengths().count()];
     let mut mark = |matrix, row| is_wrong[grid.band_of(matrix, row) as usize] = true;
     let findings = freivalds::product(&grid.product, &Tile { matrices, rows, cols }, output, blobs, &mut mark)?;
+
+    let mut wrong_bands = Vec::new();
+    let mut start = 0;
+    for (length, is_wrong) in grid.band_lengths().zip(is_wrong) {
+        let end = start + length as u32;
+        if is_wrong {
+            wrong_bands.push(start..end);
+        }
+        start = end;
+    }
     // A symmetric output mirrors each error into an earlier row of tiles, so only the last wrong rows are reported.
-    let skipped = is_wrong.iter().filter(|is_wrong| **is_wrong).count().saturating_sub(SUSPECT_BANDS_MAX);
-    let bands = grid.band_lengths().scan(0, |end, length| Some(core::mem::replace(end, *end + length as u32)..*end));
-    let wrong = bands.zip(is_wrong).filter(|(_, is_wrong)| *is_wrong).skip(skipped);
-    let suspects = Runs::ascending(wrong.flat_map(|(tiles, _)| tiles));
+    let skipped = wrong_bands.len().saturating_sub(SUSPECT_BANDS_MAX);
+    let suspects = Runs::ascending(wrong_bands.into_iter().skip(skipped).flatten());
     if suspects.is_empty() { Ok(findings) } else { Err(Fault::wrong_output(suspects)) }
 }

@@ -63,7 +63,9 @@ impl Operands {
             faults.add("/spec/B", FailureCode::ShapeMismatch, detail, "use the same batch size for both");
         }
         let shape = spec.op.shape([products, rows, cols]);
-        if let Some(c) = c_header.filter(|c| c.shape != shape) {
+        if let Some(c) = c_header
+            && c.shape != shape
+        {
             let detail = format!("C has shape {:?}, but the product has {shape:?}", c.shape);
             faults.add("/spec/C", FailureCode::ShapeMismatch, detail, "reshape C to match the product, or omit it");
         }

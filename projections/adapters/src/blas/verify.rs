@@ -76,7 +76,9 @@ pub fn sample(work: &ProductTile, blob: Digest, tile_count: u64, blobs: &dyn Blo
         let b = b.block(matrix, [&terms, &cols], blobs)?;
         let mut block = vec![0.0; found.len()];
         ReferenceGemm.f64([&rows, &terms, &cols].map(|range| length(range) as usize), &a, &b, &mut block);
-        sums.iter_mut().zip(block).for_each(|(sum, block)| *sum = if terms.start == 0 { block } else { *sum + block });
+        for (sum, block) in sums.iter_mut().zip(block) {
+            *sum = if terms.start == 0 { block } else { *sum + block };
+        }
     }
     product.scale(&mut sums, product.c.map(|c| c.reader().block(matrix, [&rows, &cols], blobs)).transpose()?);
     let agrees = found.iter().zip(sums).all(|(found, sum)| is_rounded(*found, sum, product.dtype));
@@ -98,16 +100,19 @@ pub fn factor(work: &FactorTile, blob: Digest, blobs: &dyn Blobs) -> Result<u32,
     let row_of = |view: MatrixView, row: u64| view.reader().block(0, [&(row..row + 1), &(0..view.shape()[2])], blobs);
     let subtract = |sum: f64, (x, y): (&f64, &f64)| libm::fma(-x, *y, sum);
     let rng = &mut CheckRng::new(&blob, work.index, 0);
-    let draw = |_| {
+    let mut entries = Vec::new();
+    for _ in 0..SAMPLE_SIDE {
         let row = below(rng, height);
-        (row, below(rng, if is_diagonal { row + 1 } else { width }))
-    };
-    let mut entries: Vec<(u64, u64)> = (0..SAMPLE_SIDE).map(draw).collect();
+        let col = below(rng, if is_diagonal { row + 1 } else { width });
+        entries.push((row, col));
+    }
     match freivalds::factor(work, tile, blobs)? {
         Verdict::Right => {}
         Verdict::Wrong => return Ok(CHECK_RESIDUAL),
         Verdict::Overflow => entries.push(largest_entry(tile, blobs)?),
     }
+
+    // Recompute each chosen entry, and compare the bits.
     for (row, col) in entries {
         let place = [&shift(row..row + 1, &work.rows), &shift(col..col + 1, &work.cols)];
         let mut sum = work.a.reader().block(0, place, blobs)?[0];

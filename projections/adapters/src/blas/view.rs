@@ -124,11 +124,13 @@ impl Reader {
     ) -> Result<(), Fault> {
         let view = self.view;
         // The upper triangle of a symmetric matrix is a second pass, in which rows and columns swap roles.
-        for is_mirrored in [false, true].into_iter().take(1 + usize::from(view.is_symmetric)) {
+        let passes: &[bool] = if view.is_symmetric { &[false, true] } else { &[false] };
+        for &is_mirrored in passes {
             let is_column = view.is_column_major != is_mirrored;
             let (lines, along) = if is_column { (cols, rows) } else { (rows, cols) };
             let is_dense = (view.line_length - length(along)) * view.number.bytes() <= GAP_BYTES_MAX;
             for line in lines.clone() {
+                // The diagonal belongs to the first pass only.
                 let stored = match (view.is_symmetric, view.is_column_major) {
                     (false, _) => along.clone(),
                     (true, false) => along.start..along.end.min(line + u64::from(!is_mirrored)),
@@ -179,7 +181,9 @@ impl Reader {
         entries.resize(height * width, 0.0);
         self.scan(index, block, blobs, &mut |run| {
             let places = entries[run.row * width + run.col..].iter_mut().step_by(if run.is_column { width } else { 1 });
-            places.zip(run.values).for_each(|(entry, value)| *entry = *value);
+            for (entry, value) in places.zip(run.values) {
+                *entry = *value;
+            }
         })?;
         Ok(entries)
     }

@@ -113,7 +113,8 @@ impl Builder {
 
     /// Whether `id` is the track being parsed.
     pub fn is_current(&self, id: &str) -> bool {
-        !id.is_empty() && self.current.1 == id
+        let (_, current_id) = &self.current;
+        !id.is_empty() && current_id == id
     }
 
     /// Starts a track.

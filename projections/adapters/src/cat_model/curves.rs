@@ -51,7 +51,9 @@ impl Exceedance {
     fn rate_of_first(&self, count: usize) -> f64 {
         let mark = count / PREFIX_STRIDE;
         let mut sum = self.prefix_sums[mark].clone();
-        self.events[mark * PREFIX_STRIDE..count].iter().for_each(|(_, rate)| sum.add(*rate));
+        for (_, rate) in self.events[mark * PREFIX_STRIDE..count].iter() {
+            sum.add(*rate);
+        }
         sum.rounded()
     }
 

@@ -40,12 +40,17 @@ pub fn document(
     let cells = stage.shards.cells;
     memory::reserve_document(given, cells, parsed, blobs)?;
     let spec = &given.with_span(parsed.span());
-    let empty = |_| Perspective {
+    let empty = || Perspective {
         events: Vec::with_capacity(cells as usize),
         years: Vec::with_capacity(spec.years_simulated.unwrap_or(0) as usize),
     };
     // One perspective for gross losses, and one for ground-up losses if the exposure has policy terms.
-    let mut perspectives: Vec<Perspective> = (0..=u8::from(parsed.exposure.steps > 0)).map(empty).collect();
+    let mut perspectives = Vec::from([empty()]);
+    if parsed.exposure.steps > 0 {
+        perspectives.push(empty());
+    }
+
+    // The events' losses are collected while the event loss table is being written.
     let results = ShardResults::of(events);
     let mut wind_max = 0.0f64;
     let lines = records::<ROW_BYTES>(&results, blobs).map(|piece| {
@@ -56,7 +61,9 @@ pub fn document(
         let [first, last] = [0, piece.len() - 1].map(|at| Row::decode(&piece[at]).track);
         let ids = elt::storm_ids(blobs, &parsed.tracks, first..last + 1)?;
         for row in piece.iter().map(Row::decode) {
-            perspectives.iter_mut().zip([row.loss, row.ground_up]).for_each(|(of, loss)| of.events.push(loss));
+            for (of, loss) in perspectives.iter_mut().zip([row.loss, row.ground_up]) {
+                of.events.push(loss);
+            }
             wind_max = wind_max.max(row.max_wind);
             row.csv(spec.cell_rate(row.track as usize), &ids[(row.track - first) as usize], &mut text);
         }
@@ -65,9 +72,12 @@ pub fn document(
     let elt = blobs.put(&mut core::iter::once(Ok(elt::HEADER.into())).chain(lines))?.into();
     for piece in records::<YEAR_BYTES>(&years.map(ShardResults::of).unwrap_or_default(), blobs) {
         for year in piece? {
-            perspectives.iter_mut().zip(floats::<2>(&year)).for_each(|(of, loss)| of.years.push(loss));
+            for (of, loss) in perspectives.iter_mut().zip(floats::<2>(&year)) {
+                of.years.push(loss);
+            }
         }
     }
+
     let mut statistics = perspectives.into_iter().map(|perspective| losses(spec, perspective));
     let (gross, rate_of_largest) = statistics.next().expect("there are always gross losses");
     let ground_up = statistics.next();
@@ -87,27 +97,28 @@ fn losses(spec: &Spec, Perspective { events, years }: Perspective) -> (Losses, O
     let rate = |cell: usize| spec.cell_rate((cell as u64 / spec.cells_per_track()) as usize);
     let pairs = events.iter().enumerate().map(|(cell, loss)| (*loss, rate(cell)));
     let curve = Exceedance::new(pairs.clone());
-    let annual = spec.years_simulated.map(|_| Annual::new(years));
     let periods = || spec.return_periods.iter().copied();
     let points = |loss: fn(&Exceedance, f64) -> f64| {
         periods().map(|return_period| Loss { return_period, loss: Float(loss(&curve, return_period)) }).collect()
     };
-    let simulated = || annual.iter().flat_map(|annual| periods().map(move |period| (annual, period)));
-    let aep = simulated().map(|(annual, return_period)| {
-        let (loss, low, high) = annual.loss(return_period);
-        AggregateLoss { return_period, loss: Float(loss), low: Float(low), high: Float(high) }
-    });
-    let tvar = simulated().map(|(annual, return_period)| {
-        let (loss, stderr) = annual.tail(return_period);
-        TailLoss { return_period, loss: Float(loss), stderr: Float(stderr) }
-    });
+    let mut aep = Vec::new();
+    let mut tvar = Vec::new();
+    if spec.years_simulated.is_some() {
+        let annual = Annual::new(years);
+        for return_period in periods() {
+            let (loss, low, high) = annual.loss(return_period);
+            aep.push(AggregateLoss { return_period, loss: Float(loss), low: Float(low), high: Float(high) });
+            let (loss, stderr) = annual.tail(return_period);
+            tvar.push(TailLoss { return_period, loss: Float(loss), stderr: Float(stderr) });
+        }
+    }
     let losses = Losses {
         aal: Float(total_of_products(pairs)),
         aal_stderr: Float(standard_error(spec, &events)),
         oep: points(Exceedance::occurrence),
         frequency: points(Exceedance::frequency),
-        aep: aep.collect(),
-        tvar: tvar.collect(),
+        aep,
+        tvar,
     };
     (losses, curve.rate_of_largest())
 }
@@ -168,13 +179,14 @@ fn range_warnings(spec: &Spec, rate_of_largest: Option<f64>) -> Vec<String> {
             percent(ignored)
         ));
     }
-    let beyond = |period: &&f64| rate_of_largest.is_some_and(|rate| rate > 1.0 / **period);
-    warnings.extend(spec.return_periods.iter().find(beyond).map(|period| {
-        format!(
+    if let Some(rate) = rate_of_largest
+        && let Some(period) = spec.return_periods.iter().find(|period| rate > 1.0 / **period)
+    {
+        warnings.push(format!(
             "the event set is too short for return periods of {period} years or more, where the curves are limited by \
              its largest event; use a longer catalogue or more `members`"
-        )
-    }));
+        ));
+    }
     if let Some(years) = spec.years_simulated
         && let Some(period) = spec.return_periods.iter().find(|period| **period > years as f64 / 10.0)
     {

@@ -152,7 +152,9 @@ impl Exposure {
         });
         let mut warn = |lines: &mut Vec<u32>, code, what| {
             lines.sort_unstable();
-            lines.drain(..).for_each(|line| self.warnings.count(code, what, format_args!("on line {line}")));
+            for line in lines.drain(..) {
+                self.warnings.count(code, what, format_args!("on line {line}"));
+            }
         };
         warn(
             &mut skipped,
@@ -216,6 +218,7 @@ struct Reader {
 }
 
 impl Reader {
+    /// Finds the columns to read, and those that will be ignored.
     fn new(header: Header) -> Result<Reader, Fault> {
         let lat = header.require(&["lat", "latitude"])?;
         let lon = header.require(&["lon", "longitude", "long", "lng"])?;

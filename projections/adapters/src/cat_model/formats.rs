@@ -172,7 +172,8 @@ pub struct Grid {
 impl Grid {
     /// Creates the grid of events for this many tracks.
     pub fn new(spec: &Spec, tracks: u32) -> Grid {
-        Grid { tracks, cells_per_track: spec.cells_per_track(), first_member: u32::from(!spec.include_original) }
+        let first_member = if spec.include_original { 0 } else { 1 };
+        Grid { tracks, cells_per_track: spec.cells_per_track(), first_member }
     }
 
     /// Returns the number of events across all tracks.

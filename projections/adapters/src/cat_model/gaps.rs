@@ -42,8 +42,12 @@ pub fn default_penv(lat: f64, lon: f64) -> f64 {
 /// Fills the gaps in a track. A track with no pressure or wind data ends up empty.
 pub fn fill(parsed: &mut Vec<ParsedNode>, wind: Wind, warnings: &mut Warnings) {
     let mut warn = |code, what: (&'static str, &str), lines: &[u64]| {
-        lines.iter().for_each(|line| warnings.count(code, what, format_args!("on line {line}")));
+        for line in lines.iter() {
+            warnings.count(code, what, format_args!("on line {line}"));
+        }
     };
+
+    // A position needs both of its coordinates.
     for ParsedNode { node, .. } in parsed.iter_mut().filter(|s| s.node.lat.is_nan() || s.node.lon.is_nan()) {
         node.lat = f64::NAN;
         node.lon = f64::NAN;
@@ -51,13 +55,17 @@ pub fn fill(parsed: &mut Vec<ParsedNode>, wind: Wind, warnings: &mut Warnings) {
     interpolate(parsed, |n| &mut n.lon, wrapped);
     let filled = interpolate(parsed, |n| &mut n.lat, same);
     warn(FailureCode::MissingPosition, ("missing position", "interpolated"), &filled);
-    parsed.iter_mut().for_each(|s| s.node.lon = wrapped(s.node.lon));
+    for s in parsed.iter_mut() {
+        s.node.lon = wrapped(s.node.lon);
+    }
     let removed = remove_nodes(parsed, |n| n.lat.is_nan());
     warn(
         FailureCode::MissingPosition,
         ("leading or trailing track point", "skipped because the position is missing"),
         &removed,
     );
+
+    // Pressure and wind are interpolated where possible, and otherwise estimated from each other.
     let filled = interpolate(parsed, |n| &mut n.pcen, same);
     warn(FailureCode::MissingPressure, ("missing central pressure", "interpolated"), &filled);
     for ParsedNode { node, .. } in parsed.iter_mut().filter(|s| s.node.penv.is_nan()) {
@@ -79,6 +87,7 @@ pub fn fill(parsed: &mut Vec<ParsedNode>, wind: Wind, warnings: &mut Warnings) {
             warn(FailureCode::MissingWind, ("missing maximum wind speed", "estimated from pressure"), &[*line]);
         }
     }
+
     if parsed.iter().all(|s| s.node.pcen.is_nan()) {
         parsed.clear();
     }

@@ -122,12 +122,12 @@ impl Header {
         let renamed = self.renamed.iter().copied().find(|at| names.contains(&&*self.names[*at]));
         let found =
             renamed.or_else(|| names.iter().find_map(|name| self.names.iter().position(|column| column == name)));
-        match found.filter(|at| self.names[at + 1..].contains(&self.names[*at])) {
-            Some(at) => {
-                Err(Fault::new(FailureCode::DuplicateColumn, format!("duplicate column {}", self.listed(&[at]))))
-            }
-            None => Ok(found),
+        if let Some(at) = found
+            && self.names[at + 1..].contains(&self.names[at])
+        {
+            return Err(Fault::new(FailureCode::DuplicateColumn, format!("duplicate column {}", self.listed(&[at]))));
         }
+        Ok(found)
     }
 
     /// Like [`Header::find`], for a required column.

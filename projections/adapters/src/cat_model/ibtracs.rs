@@ -333,11 +333,11 @@ impl FormatReader for Reader {
             let dated = if let (Time::At(seconds), Clock::Date) = (time, columns.clock) { year(seconds) } else { None };
             builder.starts_in(season.and_then(|season| season.try_into().ok()).or(dated));
         }
-        let [vmax, pcen, penv, rmax] = [0, 1, 2, 3].map(|quantity| columns.first(quantity, row));
-        let vmax = vmax?;
-        let pcen = pcen?;
-        let penv = penv?;
-        let rmax = rmax?;
+
+        let vmax = columns.first(0, row)?;
+        let pcen = columns.first(1, row)?;
+        let penv = columns.first(2, row)?;
+        let rmax = columns.first(3, row)?;
         if builder.wind.needs_vmax() || pcen.is_none() {
             let unit = "assumed to have a 1-minute wind in knots; name the column `vmax_kn` or, say, `vmax_10min_ms`";
             columns.check_unit(vmax, unit, row.line, builder);

@@ -182,7 +182,9 @@ fn store_tracks(
             };
             survey.add(&track);
             is_any_usable |= track.is_usable;
-            track.nodes.iter().for_each(|node| piece.extend_from_slice(&Node::encode(node)));
+            for node in track.nodes.iter() {
+                piece.extend_from_slice(&Node::encode(node));
+            }
             parsed.tracks.count += 1;
             parsed.tracks.nodes += track.nodes.len() as u32;
             index.extend(parsed.tracks.nodes.to_le_bytes());
@@ -246,6 +248,7 @@ fn reader_for(files: &Files, first: &Row<'_>, builder: &mut Builder) -> Result<(
     Ok((reader, format == Format::Hurdat2))
 }
 
+/// Guesses the format of a track file from its first row, which `header` reads as column names.
 fn detected(first: &Row<'_>, header: &Header) -> Format {
     let is_number = |at: usize| first.field(at).parse::<f64>().is_ok();
     let is_storm = (storm::INDEXES_MAX..storm::FIELDS_MIN).all(|at| is_number(at) || storm::is_date(first.field(at)));

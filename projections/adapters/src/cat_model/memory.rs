@@ -66,10 +66,11 @@ fn rates_bytes(spec: &Spec) -> u64 {
 /// # Errors
 /// If the hub cannot provide that much memory now.
 pub fn reserve_document(spec: &Spec, events: u64, parsed: &Parsed, blobs: &dyn Blobs) -> Result<(), Fault> {
-    let losses = 8 * (1 + u64::from(parsed.exposure.steps > 0));
-    let events = (losses + 16) * events;
-    let years = (losses + 8) * spec.years_simulated.unwrap_or(0);
-    blobs.reserve(events + years + rates_bytes(spec), if events >= years { EVENTS } else { YEARS })
+    let perspectives = if parsed.exposure.steps > 0 { 2 } else { 1 };
+    let event_bytes = (8 * perspectives + 16) * events;
+    let year_bytes = (8 * perspectives + 8) * spec.years_simulated.unwrap_or(0);
+    let cause = if event_bytes >= year_bytes { EVENTS } else { YEARS };
+    blobs.reserve(event_bytes + year_bytes + rates_bytes(spec), cause)
 }
 
 /// Returns the memory with which an agent computes a shard. Its output is copied for each upload.

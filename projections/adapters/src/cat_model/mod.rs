@@ -218,8 +218,9 @@ impl Reducer for CatModel {
     }
 
     fn stage_count(&self, spec: &[u8], first: &[u8]) -> u32 {
-        let parses = matches!(plan::stage(first), Stage::Parse { .. });
-        u32::from(parses) + 1 + u32::from(parse_checked::<Spec>(spec).years_simulated.is_some())
+        let parse_stages = if matches!(plan::stage(first), Stage::Parse { .. }) { 1 } else { 0 };
+        let year_stages = if parse_checked::<Spec>(spec).years_simulated.is_some() { 1 } else { 0 };
+        parse_stages + 1 + year_stages
     }
 
     fn reduce(&self, past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fault> {

@@ -41,6 +41,7 @@ impl Scope {
     }
 }
 
+/// Returns whether the OED peril codes in a field include tropical cyclone wind. A missing field includes every peril.
 fn includes_wind(header: &Header, row: &Row<'_>, at: usize) -> Result<bool, Fault> {
     if is_missing(row.field(at)) {
         return Ok(true);

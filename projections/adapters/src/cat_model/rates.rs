@@ -45,7 +45,9 @@ impl Rates {
         let mut rates = vec![0.0; header.count() as usize];
         header.number.decode(&bytes[header.data_start as usize..], &mut rates);
         // Adding 0 turns -0 into 0, and changes no other value.
-        rates.iter_mut().for_each(|rate| *rate += 0.0);
+        for rate in rates.iter_mut() {
+            *rate += 0.0;
+        }
         if let Some(at) = rates.iter().position(|rate| !(0.0..=RATE_MAX).contains(rate)) {
             let detail =
                 format!("the rate at index {at} is {:?}; it must be between 0 and {RATE_MAX} per year", rates[at]);

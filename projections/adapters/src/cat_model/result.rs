@@ -179,35 +179,38 @@ impl Losses {
             points: self.oep.iter().map(|row| [row.return_period, row.loss.0]).collect(),
             band: Vec::new(),
         };
-        let unbounded = self.aep.iter().find(|row| row.high.finite().is_none()).map(|row| rounded(row.return_period));
-        let unbounded = unbounded.map(|years| format!("Too few simulated years for a CI at {years} years and beyond"));
-        let totals = [counted(events, "event"), format!("AAL {}", self.aal())];
+        let mut notes = Vec::from([counted(events, "event"), format!("AAL {}", self.aal())]);
+        if let Some(unbounded) = self.aep.iter().find(|row| row.high.finite().is_none()) {
+            let years = rounded(unbounded.return_period);
+            notes.push(format!("Too few simulated years for a CI at {years} years and beyond"));
+        }
         Chart {
             x_label: "Return period (years)".into(),
             y_label: "Loss".into(),
             is_x_log: true,
             series: [aep, oep].into_iter().filter(|series| !series.points.is_empty()).collect(),
-            notes: totals.into_iter().chain(unbounded).collect(),
+            notes,
             ..Chart::default()
         }
     }
 
     fn table(&self) -> Table {
-        let row = |(index, oep): (usize, &Loss)| {
+        let mut rows = Vec::new();
+        for (index, oep) in self.oep.iter().enumerate() {
             let mut row = vec![format!("{} years", rounded(oep.return_period)), large(oep.loss.0)];
-            if let Some((aep, tvar)) = self.aep.get(index).zip(self.tvar.get(index)) {
+            if let (Some(aep), Some(tvar)) = (self.aep.get(index), self.tvar.get(index)) {
                 let interval = match aep.high.finite() {
                     Some(high) => format!("{} to {}", large(aep.low.0), large(high)),
                     None => format!("at least {}", large(aep.low.0)),
                 };
                 row.extend([large(aep.loss.0), interval, large(tvar.loss.0)]);
             }
-            row
-        };
+            rows.push(row);
+        }
         let mut columns = vec!["Return period", "OEP"];
         if !self.aep.is_empty() {
             columns.extend(["AEP", "AEP 95% CI", "TVaR"]);
         }
-        Table { columns, rows: self.oep.iter().enumerate().map(row).collect(), bars: Vec::new() }
+        Table { columns, rows, bars: Vec::new() }
     }
 }

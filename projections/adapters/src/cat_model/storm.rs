@@ -81,11 +81,12 @@ pub fn is_date(text: &str) -> bool {
 
 /// Returns by how many columns the fields after the month are shifted: the indexes, and the date if there is one.
 fn shift(row: &Row<'_>, indexes: usize) -> usize {
-    indexes + usize::from(is_date(row.field(indexes + 2)))
+    if is_date(row.field(indexes + 2)) { indexes + 1 } else { indexes }
 }
 
 /// Returns the number of index columns if the row is a header, or `None` if it holds data.
 fn header_indexes(row: &Row<'_>) -> Result<Option<usize>, Fault> {
+    // A row of numbers is a header only if it numbers the columns: 0, 1, 2 and so on.
     let is_numbered = |first: &usize| (0..FIELDS_MIN).all(|at| row.field(first + at).parse() == Ok(at));
     if row.field(INDEXES_MAX).starts_with(|c: char| c.is_ascii_digit()) {
         return Ok((0..=INDEXES_MAX).find(is_numbered));
@@ -94,15 +95,15 @@ fn header_indexes(row: &Row<'_>) -> Result<Option<usize>, Fault> {
     let indexes = header.names().iter().take(INDEXES_MAX + 1).position(|name| name.contains("year")).unwrap_or(0);
     let names = &header.names()[indexes..];
     let has_date = names.get(2).is_some_and(|name| name.contains("date") || name.contains("time"));
-    let column = |at: usize| at + usize::from(has_date && at >= 2);
-    let has = |at: usize| names.get(column(at)).is_some_and(|name| NAMES[at].iter().any(|word| name.contains(word)));
-    match (0..FIELDS_MIN).find(|at| !has(*at)) {
-        Some(at) => {
-            let detail = format!("column {} of a STORM file must be `{}`", indexes + column(at) + 1, NAMES[at][0]);
-            Err(Fault::new(FailureCode::MissingColumn, detail))
+    for (field, words) in NAMES.iter().enumerate().take(FIELDS_MIN) {
+        let column = if has_date && field >= 2 { field + 1 } else { field };
+        let is_present = names.get(column).is_some_and(|name| words.iter().any(|word| name.contains(word)));
+        if !is_present {
+            let detail = format!("column {} of a STORM file must be `{}`", indexes + column + 1, words[0]);
+            return Err(Fault::new(FailureCode::MissingColumn, detail));
         }
-        None => Ok(Some(indexes)),
     }
+    Ok(Some(indexes))
 }
 
 /// Returns the number of index columns in a row of data. The position of the pressure reveals that number, since no
@@ -142,14 +143,23 @@ impl Reader {
             let detail = "the rows of each storm must be contiguous and in the order of their time steps";
             return Err(Fault::new(FailureCode::NotAscending, detail));
         }
+
+        // List each basin's restarts across which an ID recurs.
         self.starts.sort_unstable_by_key(|start| (start.id, start.restarts));
         let recurs = |pair: &&[Start]| pair[0].id == pair[1].id && pair[0].restarts + 1 == pair[1].restarts;
         let mut crossed: Vec<_> = self.starts.windows(2).filter(recurs).map(|p| (p[0].id[0], p[0].restarts)).collect();
         crossed.sort_unstable();
         crossed.dedup();
-        let by_basin = crossed.chunk_by(|a, b| a.0 == b.0);
-        let complete = by_basin.filter(|crossed| crossed.len() == self.basins[crossed[0].0 as usize].1 as usize);
-        Ok(complete.map(|crossed| crossed.len() + 1).fold(copies, usize::max))
+
+        let mut file_count = copies;
+        for of_basin in crossed.chunk_by(|a, b| a.0 == b.0) {
+            let (basin, _) = of_basin[0];
+            let (_, restarts) = self.basins[basin as usize];
+            if of_basin.len() == restarts as usize {
+                file_count = file_count.max(of_basin.len() + 1);
+            }
+        }
+        Ok(file_count)
     }
 }
 
@@ -179,11 +189,15 @@ impl FormatReader for Reader {
         let basin = integer("basin", first + 4, 5.0)?;
         let id = [basin, year, integer("storm number", first + 2, 1e9)?];
         let step = integer("time step", first + 3, 1e9)?;
-        if self.previous.replace((id, step)).is_none_or(|previous| previous.0 != id || previous.1 >= step) {
+        let continues_track = self.previous.is_some_and(|(last_id, last_step)| last_id == id && last_step < step);
+        self.previous = Some((id, step));
+        if !continues_track {
             builder.start_labelled(row.line, &format!("{}_{year}_{}", BASINS[basin as usize], id[2]))?;
             builder.starts_in(Some(year));
             let (previous_year, restarts) = &mut self.basins[basin as usize];
-            *restarts += u32::from(year < *previous_year);
+            if year < *previous_year {
+                *restarts += 1;
+            }
             *previous_year = year;
             self.starts.push(Start { id, step, restarts: *restarts });
         }

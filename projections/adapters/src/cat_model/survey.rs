@@ -83,7 +83,9 @@ impl<'a> Survey<'a> {
         for (at, cell) in &exposure {
             // Count these points for every cell within 3.2°: the 2.7° that a wind field reaches, plus half a cell
             // because the storm can be anywhere in its cell. A smaller radius would leave some work unpriced.
-            around(*at, 3.2).for_each(|near| reached[near] += cell.points);
+            for near in around(*at, 3.2) {
+                reached[near] += cell.points;
+            }
         }
         Survey {
             files,
@@ -104,7 +106,9 @@ impl<'a> Survey<'a> {
         self.work.nodes = self.work.nodes.saturating_add(nodes);
         self.track_nodes_max = self.track_nodes_max.max(nodes);
         self.wind_max = self.wind_max.max(wind::bound(self.files.wind, &track.nodes));
-        track.nodes.windows(2).for_each(|pair| self.add_segment(track.line, &pair[0], &pair[1]));
+        for pair in track.nodes.windows(2) {
+            self.add_segment(track.line, &pair[0], &pair[1]);
+        }
         if !self.files.wind.needs_vmax() {
             return;
         }
@@ -152,8 +156,9 @@ impl<'a> Survey<'a> {
 
     /// Returns the warnings about the tracks, and those about the exposure.
     pub fn warnings(mut self, total_value: f64) -> [Warnings; 2] {
-        let ratio = self.winds.0 / self.winds.1;
-        if self.winds.1 > 0.0 && !WIND_RATIOS.contains(&ratio) {
+        let (reported, from_pressure) = self.winds;
+        let ratio = reported / from_pressure;
+        if from_pressure > 0.0 && !WIND_RATIOS.contains(&ratio) {
             let text = format!(
                 "the maximum winds are {ratio:.2} times those typical of the central pressures; if they are not in \
                  knots, name their column `vmax_ms` or `vmax_kmh`"

@@ -156,6 +156,7 @@ impl Rows {
         Ok(read)
     }
 
+    /// Splits the buffered row into fields, and passes it to `on_row` unless it is blank or a comment.
     fn emit(&mut self, line: u64, on_row: RowHandler<'_>) -> Result<(), Fault> {
         let bytes = &self.row[..self.row_bytes];
         if bytes.iter().fold(false, |found, b| found | (b.is_ascii_control() & !b.is_ascii_whitespace())) {
@@ -165,6 +166,8 @@ impl Rows {
         if !self.quotes.is_multiple_of(2) && bytes.contains(&b'\n') {
             return Err(fault(line, FailureCode::UnclosedQuote, "unclosed quote on or before this line"));
         }
+
+        // A row that is not valid UTF-8 is read as Latin-1.
         let starts = core::iter::once(0).chain(self.ends.iter().copied());
         let ranges = starts.zip(&self.ends[..self.fields]).map(|(start, end)| start..*end);
         let latin1: Vec<String>;
@@ -231,9 +234,11 @@ fn separator(text: &[u8]) -> (u8, usize) {
     let outside_quotes = header.split(|byte| *byte == b'"').step_by(2);
     let count = |separator: u8| outside_quotes.clone().flatten().filter(|byte| **byte == separator).count();
     // Ties go to the earlier entry in `SEPARATORS`.
-    let max = SEPARATORS.into_iter().rev().max_by_key(|separator| count(*separator));
-    let fallback = if count(b' ') > 0 { b' ' } else { b',' };
-    (max.filter(|separator| count(*separator) > 0).unwrap_or(fallback), 0)
+    match SEPARATORS.into_iter().rev().max_by_key(|separator| count(*separator)) {
+        Some(most_frequent) if count(most_frequent) > 0 => (most_frequent, 0),
+        _ if count(b' ') > 0 => (b' ', 0),
+        _ => (b',', 0),
+    }
 }
 
 /// Whether most fields of a row are numbers, so that it cannot be a header.

@@ -135,7 +135,7 @@ impl Columns {
         warnings: &mut Warnings,
     ) -> Result<Option<f64>, Fault> {
         let number = |at: Option<usize>, max| at.map_or(Ok(None), |at| row.optional(header.given(at), at, 0.0, max));
-        // Returns an amount and its type.
+        // Returns a number and its OED type: 0 for an amount, 1 for a fraction of the loss, 2 for one of the value.
         let term = |[amount, kind]: [Option<usize>; 2]| match number(kind, 2.0)?.unwrap_or(0.0) {
             0.0 => Ok((number(amount, f64::MAX)?, 0)),
             kind @ (1.0 | 2.0) => Ok((number(amount, 1.0)?, kind as u8)),
@@ -148,7 +148,9 @@ impl Columns {
         steps.clear();
         for level in &self.levels {
             let value = number(level.value, VALUE_MAX)?;
-            total = value.map(|value| value + total.unwrap_or(0.0)).or(total);
+            if let Some(value) = value {
+                total = Some(value + total.unwrap_or(0.0));
+            }
             let value = value.unwrap_or(0.0);
             let covered = if level.is_cumulative { total.unwrap_or(0.0) } else { value };
             let mut step = Step { value, is_cumulative: level.is_cumulative, ..Step::NONE };

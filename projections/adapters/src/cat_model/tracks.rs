@@ -76,7 +76,9 @@ impl Node {
         let fields = millionths([self.lat, self.lon, self.vmax_kn, self.pcen, self.penv, self.rmax_nm]);
         let mut bytes = [0; NODE_BYTES];
         let words = core::iter::once(nearest(self.dt_h * 3600.0)).chain(fields);
-        bytes.as_chunks_mut().0.iter_mut().zip(words).for_each(|(bytes, word)| *bytes = word.to_le_bytes());
+        for (bytes, word) in bytes.as_chunks_mut().0.iter_mut().zip(words) {
+            *bytes = word.to_le_bytes();
+        }
         bytes
     }
 

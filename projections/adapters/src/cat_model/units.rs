@@ -90,9 +90,12 @@ impl Quantity {
 
     /// Returns the column at this index if its name is `base` with an optional unit and averaging period.
     pub fn column(&'static self, at: usize, name: &str, base: &'static str) -> Option<Column> {
-        let suffix = name.strip_prefix(base)?.replace("_min", "min");
+        let mut suffix = name.strip_prefix(base)?.replace("_min", "min");
         let period = [("_10min", TEN_MINUTES), ("_1min", 1.0)].into_iter().find(|(period, _)| suffix.contains(period));
-        let unit = match period.map_or(suffix.clone(), |(period, _)| suffix.replacen(period, "", 1)).as_str() {
+        if let Some((period, _)) = period {
+            suffix = suffix.replacen(period, "", 1);
+        }
+        let unit = match suffix.as_str() {
             "" => None,
             unit => Some(self.unit(unit.strip_prefix('_')?)?),
         };

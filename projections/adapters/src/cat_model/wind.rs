@@ -35,6 +35,7 @@ pub fn rmax_nm(node: &Node) -> f64 {
     if node.rmax_nm > 0.0 {
         return node.rmax_nm;
     }
+    // Interpolate linearly in the table, and use its first or last radius beyond it.
     let above = DEFAULT_RMAX_NM.partition_point(|(p, _)| *p <= node.pcen);
     match (above.checked_sub(1).map(|below| DEFAULT_RMAX_NM[below]), DEFAULT_RMAX_NM.get(above)) {
         (None, _) => DEFAULT_RMAX_NM[0].1,
@@ -62,8 +63,8 @@ pub fn bound(wind: Wind, nodes: &[Node]) -> f64 {
     let rotation = match wind {
         Wind::H80 | Wind::H08 | Wind::H10 => {
             let drop = most(|n| n.penv - n.pcen, 0.0) * 100.0;
-            let b = if wind == Wind::H80 { B_1980.1 } else { B_2008.1 };
-            libm::sqrt(b / (RHO * core::f64::consts::E) * drop)
+            let (_, b_max) = if wind == Wind::H80 { B_1980 } else { B_2008 };
+            libm::sqrt(b_max / (RHO * core::f64::consts::E) * drop)
         }
         Wind::ER11 => {
             let radius = most(|n| n.rmax_nm, DEFAULT_RMAX_NM[3].1) * NAUTICAL_KM * 1000.0;

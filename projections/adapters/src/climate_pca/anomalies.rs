@@ -95,7 +95,9 @@ impl<'a> Anomalies<'a> {
         let convert = |value: f64| value * span.scale + span.offset;
         match piece.dtype {
             Dtype::F32 => {
-                out.iter_mut().zip(bytes.as_chunks().0).for_each(|(x, b)| *x = convert(f32::from_le_bytes(*b).into()));
+                for (x, b) in out.iter_mut().zip(bytes.as_chunks().0) {
+                    *x = convert(f32::from_le_bytes(*b).into());
+                }
             }
             Dtype::F64 => {
                 out.iter_mut().zip(bytes.as_chunks().0).for_each(|(x, b)| *x = convert(f64::from_le_bytes(*b)))
@@ -183,7 +185,9 @@ impl<'a> Anomalies<'a> {
     pub fn baseline(&self, blobs: &dyn Blobs, sample: u64, points: Range<u64>) -> Result<Vec<f64>, Fault> {
         let mut means = self.means(blobs, self.catalog.groups[sample as usize], points.clone())?;
         if let Some((slope, time)) = self.catalog.trend_of(sample) {
-            means.iter_mut().zip(self.means(blobs, slope, points)?).for_each(|(mean, slope)| *mean += slope * time);
+            for (mean, slope) in means.iter_mut().zip(self.means(blobs, slope, points)?) {
+                *mean += slope * time;
+            }
         }
         Ok(means)
     }
@@ -209,15 +213,19 @@ impl<'a> Anomalies<'a> {
         let mut slopes = Vec::new();
         for (sample, row) in samples.zip(out.chunks_exact_mut(weights.len())) {
             let group = self.catalog.groups[sample as usize];
-            if loaded.replace(group) != Some(group) {
+            if loaded != Some(group) {
+                loaded = Some(group);
                 means = self.means(blobs, group, points.clone())?;
             }
             self.values(blobs, sample, points.start, &mut bytes, row)?;
             if let Some((slope, time)) = self.catalog.trend_of(sample) {
-                if loaded_slope.replace(slope) != Some(slope) {
+                if loaded_slope != Some(slope) {
+                    loaded_slope = Some(slope);
                     slopes = self.means(blobs, slope, points.clone())?;
                 }
-                row.iter_mut().zip(&slopes).for_each(|(value, slope)| *value -= slope * time);
+                for (value, slope) in row.iter_mut().zip(&slopes) {
+                    *value -= slope * time;
+                }
             }
             for ((value, mean), weight) in row.iter_mut().zip(&means).zip(weights) {
                 let anomaly = (*value - mean) * weight;

@@ -37,7 +37,12 @@ impl AreaFile {
     /// # Errors
     /// If the blob cannot be read.
     pub fn of(spec: &Spec, members: &Members, blobs: &dyn Blobs) -> Result<Option<AreaFile>, Fault> {
-        let Some(blob) = spec.area.or(spec.area_var.as_ref().map(|_| members.files[0].0)) else { return Ok(None) };
+        let blob = match spec.area {
+            Some(blob) => blob,
+            // Without a file of their own, the areas are a variable of the first member.
+            None if spec.area_var.is_some() => members.files[0].0,
+            None => return Ok(None),
+        };
         let input = Input { blob, bytes: blobs.bytes(&blob)?, format: Format::of(blobs, &blob, None)? };
         Ok(Some(AreaFile {
             input,
@@ -184,16 +189,14 @@ fn shared_coordinates(field: &Grid, areas: &Grid, axes: &[usize]) -> [Grid; 2] {
         let moved = ours?.axes.iter().map(|axis| axes.iter().position(|other| other == axis));
         Some((Coordinate { axes: moved.collect::<Option<_>>()?, ..ours?.clone() }, theirs?.clone()))
     };
-    let north = pair(field.latitude.as_ref(), areas.latitude.as_ref()).unzip();
-    let east = pair(field.longitude.as_ref(), areas.longitude.as_ref()).unzip();
+    let (field_latitude, latitude) = pair(field.latitude.as_ref(), areas.latitude.as_ref()).unzip();
+    let (field_longitude, longitude) = pair(field.longitude.as_ref(), areas.longitude.as_ref()).unzip();
     let named = |theirs: &Coordinate| pair(field.others.iter().find(|ours| ours.name == theirs.name), Some(theirs));
-    let others: (Vec<_>, Vec<_>) = areas.others.iter().filter_map(named).unzip();
-    [(north.0, east.0, others.0), (north.1, east.1, others.1)].map(|(latitude, longitude, others)| Grid {
-        axes: areas.axes.clone(),
-        latitude,
-        longitude,
-        others,
-    })
+    let (field_others, others) = areas.others.iter().filter_map(named).unzip();
+    [
+        Grid { axes: areas.axes.clone(), latitude: field_latitude, longitude: field_longitude, others: field_others },
+        Grid { axes: areas.axes.clone(), latitude, longitude, others },
+    ]
 }
 
 /// Checks values that span some axes of the grid, and repeats them along the others.
@@ -220,6 +223,8 @@ pub fn check(areas: &[f64]) -> Result<(), SpecFault> {
 /// Returns `√(area / largest area)`. Like the cosine of latitude, it has no unit and is at most 1.
 pub fn weights(mut areas: Vec<f64>) -> Vec<f64> {
     let largest = areas.iter().copied().fold(0.0, f64::max);
-    areas.iter_mut().filter(|area| !area.is_nan()).for_each(|area| *area = libm::sqrt(*area / largest));
+    for area in areas.iter_mut().filter(|area| !area.is_nan()) {
+        *area = libm::sqrt(*area / largest);
+    }
     areas
 }

@@ -66,14 +66,20 @@ impl Decoding {
     pub fn decode(&self, bytes: &[u8], marker: f64, out: &mut [f64]) {
         self.number.decode(bytes, out);
         for missing in self.missing.iter().copied() {
-            out.iter_mut().for_each(|x| *x = if *x == missing { marker } else { *x });
+            for x in out.iter_mut() {
+                *x = if *x == missing { marker } else { *x };
+            }
         }
         if let Some((low, high)) = self.valid {
-            out.iter_mut().for_each(|x| *x = if *x < low || *x > high { marker } else { *x });
+            for x in out.iter_mut() {
+                *x = if *x < low || *x > high { marker } else { *x };
+            }
         }
         if let Some(Packing { scale, offset, single_product, single_sum }) = self.packing {
             let round = |value: f64, single: bool| if single { f64::from(value as f32) } else { value };
-            out.iter_mut().for_each(|x| *x = round(round(*x * scale, single_product) + offset, single_sum));
+            for x in out.iter_mut() {
+                *x = round(round(*x * scale, single_product) + offset, single_sum);
+            }
         }
     }
 
@@ -192,7 +198,7 @@ impl Stored<'_> {
             // values or for another precision, and would mask the wrong values.
             let exact = |value: &f64| {
                 let signed = Stored { unsigned: false, ..*self }.stored(*value);
-                signed.filter(|stored| stored == value).and_then(|_| self.stored(*value))
+                if signed == Some(*value) { self.stored(*value) } else { None }
             };
             let exact: Option<Vec<f64>> = numbers.iter().map(exact).collect();
             let usable = exact.filter(|exact| exact.len() == count);
@@ -240,19 +246,20 @@ fn packing(variable: &Variable, stored: Number) -> Result<Option<Packing>, FileF
     let offset = number("add_offset")?;
     let narrow = |a| matches!(a, Number::BigI8 | Number::BigU8 | Number::BigI16 | Number::BigU16 | Number::BigF32);
     let single = |a, b| narrow(a) && narrow(b) && (a == Number::BigF32 || b == Number::BigF32);
-    let packing = match (scale, offset) {
-        (None, None) => return Ok(None),
-        (scale, offset) => (scale.map_or(1.0, |(_, scale)| scale), offset.map_or(0.0, |(_, offset)| offset)),
-    };
+    if scale.is_none() && offset.is_none() {
+        return Ok(None);
+    }
+    let scale_factor = scale.map_or(1.0, |(_, value)| value);
+    let add_offset = offset.map_or(0.0, |(_, value)| value);
     let product = match scale {
         None => stored,
         Some((kind, _)) if single(stored, kind) => Number::BigF32,
         // With scale 1 and offset 0, netCDF4-python does no arithmetic, and only casts to the type of `scale_factor`.
         // The result is then in single precision whatever the stored type is.
-        Some((Number::BigF32, _)) if packing == (1.0, 0.0) && offset.is_some() => Number::BigF32,
+        Some((Number::BigF32, _)) if scale_factor == 1.0 && add_offset == 0.0 && offset.is_some() => Number::BigF32,
         Some(_) => Number::BigF64,
     };
     let single_product = scale.is_some() && product == Number::BigF32;
     let single_sum = offset.is_some_and(|(kind, _)| single(product, kind));
-    Ok(Some(Packing { scale: packing.0, offset: packing.1, single_product, single_sum }))
+    Ok(Some(Packing { scale: scale_factor, offset: add_offset, single_product, single_sum }))
 }

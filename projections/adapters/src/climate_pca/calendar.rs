@@ -147,7 +147,10 @@ impl Times {
             _ => return None,
         };
         let time = |value: &f64| {
-            let months = Some(value * unit_months).filter(|months| months.abs() < 1e7)?;
+            let months = value * unit_months;
+            if months.is_nan() || months.abs() >= 1e7 {
+                return None;
+            }
             // Add 0.01 months before rounding down. A time that is stored as a fraction of a year, such as 0.0833, can
             // fall just short of the start of its month.
             let whole = libm::floor(months + 0.01);

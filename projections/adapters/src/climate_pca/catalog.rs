@@ -140,7 +140,9 @@ impl Catalog {
     /// Rearranges one value per point from canonical order into that of the outputs.
     pub fn in_output_order(&self, values: impl Iterator<Item = f64>) -> Vec<f64> {
         let mut arranged = vec![0.0; self.order.len()];
-        self.order.iter().zip(values).for_each(|(index, value)| arranged[*index as usize] = value);
+        for (index, value) in self.order.iter().zip(values) {
+            arranged[*index as usize] = value;
+        }
         arranged
     }
 }
@@ -173,7 +175,8 @@ fn spans(members: &Members, files: &[Member]) -> (Vec<Span>, Vec<String>) {
         if file.variable != reference.variable {
             warnings.push(format!("the variable is `{}`, not `{}`", file.variable, reference.variable));
         }
-        if let Some((level, expected)) = file.level.zip(reference.level).filter(|(a, b)| (a - b).abs() > 1e-6 * b.abs())
+        if let (Some(level), Some(expected)) = (file.level, reference.level)
+            && (level - expected).abs() > 1e-6 * expected.abs()
         {
             warnings.push(format!("the level is {level:?}, not {expected:?} as in the first file"));
         }
@@ -181,10 +184,10 @@ fn spans(members: &Members, files: &[Member]) -> (Vec<Span>, Vec<String>) {
             warnings.push("an identical file is listed earlier, so its samples count again".into());
         }
         for warning in warnings {
-            match found.iter().position(|(known, ..)| *known == warning) {
-                Some(at) => found[at].2 += 1,
-                None if found.len() < FILE_WARNINGS_MAX => found.push((warning, index, 0)),
-                None => {}
+            if let Some((.., more)) = found.iter_mut().find(|(known, ..)| *known == warning) {
+                *more += 1;
+            } else if found.len() < FILE_WARNINGS_MAX {
+                found.push((warning, index, 0));
             }
         }
         let (scale, offset) = conversion.unwrap_or((1.0, 0.0));

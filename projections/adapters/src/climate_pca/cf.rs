@@ -91,6 +91,12 @@ fn is_among(name: &str, known: &[&str]) -> bool {
     known.iter().any(|known| known.eq_ignore_ascii_case(name))
 }
 
+/// Returns a variable's name without its group.
+pub(super) fn base_name(variable: &Variable) -> &str {
+    let (_, name) = split_path(variable);
+    name
+}
+
 /// Splits a variable's path into its group, with a trailing slash, and its name.
 pub(super) fn split_path(variable: &Variable) -> (&str, &str) {
     variable.name.split_at(variable.name.rfind('/').map_or(0, |slash| slash + 1))
@@ -118,7 +124,7 @@ impl Role {
     }
 
     fn matches(&self, variable: &Variable) -> bool {
-        self.is_declared_by(variable) || is_among(split_path(variable).1, self.names)
+        self.is_declared_by(variable) || is_among(base_name(variable), self.names)
     }
 }
 
@@ -215,6 +221,8 @@ pub fn describe(file: &dyn Dataset, name: Option<&str>) -> Result<Source, SpecFa
         return Err(wrong_rank("it is not a field", other));
     }
     let (decoding, mut warnings) = Decoding::of(variable).map_err(|fault| fault.at(""))?;
+
+    // Tell the dimension of the samples from those of space.
     let field = Field::new(file, variable);
     let [latitude, longitude] = [LATITUDE, LONGITUDE].map(|role| field.horizontal(&role));
     let spanned: Vec<usize> = latitude.iter().chain(&longitude).flat_map(|found| found.dimensions.clone()).collect();
@@ -243,6 +251,8 @@ pub fn describe(file: &dyn Dataset, name: Option<&str>) -> Result<Source, SpecFa
             warnings.push(format!("all {count} levels of `{axis}` were analysed together, with equal weights"));
         }
     }
+
+    // Read the coordinates of the grid.
     let axes = space.iter().map(|dimension| (field.name(*dimension), field.length(*dimension))).collect();
     let mut grid = Grid { axes, latitude: None, longitude: None, others: Vec::new() };
     let samples = sample.map_or(1, |dimension| field.length(dimension));
@@ -253,6 +263,8 @@ pub fn describe(file: &dyn Dataset, name: Option<&str>) -> Result<Source, SpecFa
     let others = space.iter().filter(|dimension| !spanned.contains(dimension));
     grid.others = others.filter_map(|dimension| field.own(*dimension)).map(read).collect::<Result<_, _>>()?;
     warnings.extend(repeated_meridian(&grid));
+
+    // Read the level and the times of the samples.
     let is_level =
         |found: &&&Variable| VERTICAL.matches(found) && header.shape(found).iter().all(|length| *length == 1);
     let level = field.candidates.iter().find(is_level).map(|found| read(found)).transpose()?;
@@ -281,11 +293,9 @@ pub fn describe(file: &dyn Dataset, name: Option<&str>) -> Result<Source, SpecFa
 /// ERA5 files can hold each value twice, as final and as preliminary (ERA5T) data. If this variable does, returns how
 /// many elements apart the two versions of a value are within one time step.
 fn version_stride(field: &Field<'_>, variable: &Variable, sample: Option<usize>) -> Option<u64> {
-    let versions = variable.dimensions.iter().position(|dimension| is_versions(field.dimension(*dimension)));
-    versions.map(|at| {
-        let inner = variable.dimensions[at + 1..].iter().filter(|dimension| Some(**dimension) != sample);
-        inner.fold(1, |stride: u64, dimension| stride.saturating_mul(field.length(*dimension)))
-    })
+    let at = variable.dimensions.iter().position(|dimension| is_versions(field.dimension(*dimension)))?;
+    let inner = variable.dimensions[at + 1..].iter().filter(|dimension| Some(**dimension) != sample);
+    Some(inner.map(|dimension| field.length(*dimension)).fold(1, u64::saturating_mul))
 }
 
 /// Whether a dimension separates final ERA5 data from preliminary ERA5T data. Each time step has only one of them.
@@ -299,7 +309,9 @@ fn has_repeats(dimensions: &[usize]) -> bool {
 
 fn in_degrees(mut coordinate: Coordinate, units: &str) -> Coordinate {
     if coordinate.units.starts_with("rad") {
-        coordinate.values.iter_mut().for_each(|angle| *angle = angle.to_degrees());
+        for angle in coordinate.values.iter_mut() {
+            *angle = angle.to_degrees();
+        }
     }
     Coordinate { units: units.into(), ..coordinate }
 }
@@ -320,18 +332,21 @@ fn listed<'a>(variables: impl Iterator<Item = &'a Variable>) -> String {
     variables.take(NAMES_MAX).map(|variable| excerpt(&variable.name)).collect::<Vec<_>>().join(", ")
 }
 
+/// Returns the index of the variable `name`, or a fault that suggests another.
 fn named_field(header: &Header, name: &str) -> Result<usize, SpecFault> {
     let path = name.trim_start_matches('/');
-    header.variables.iter().position(|variable| variable.name == path).ok_or_else(|| {
-        let names: Vec<&str> = header.variables.iter().map(|variable| &*variable.name).collect();
-        // Prefer an exact match in a group over a similar name.
-        let in_group = header.variables.iter().find(|variable| split_path(variable).1 == path);
-        let fix = match in_group.map(|variable| &*variable.name).or_else(|| nearest(path, &names)) {
-            Some(near) => format!("did you mean `var={}`?", excerpt(near)),
-            None => format!("available variables: {}", listed(header.variables.iter())),
-        };
-        field_fault("/spec/var", FailureCode::UnknownVariable, format!("there is no variable `{}`", excerpt(name)), fix)
-    })
+    if let Some(index) = header.variables.iter().position(|variable| variable.name == path) {
+        return Ok(index);
+    }
+    let names: Vec<&str> = header.variables.iter().map(|variable| &*variable.name).collect();
+    // Prefer an exact match in a group over a similar name.
+    let in_group = header.variables.iter().find(|variable| base_name(variable) == path);
+    let fix = match in_group.map(|variable| &*variable.name).or_else(|| nearest(path, &names)) {
+        Some(near) => format!("did you mean `var={}`?", excerpt(near)),
+        None => format!("available variables: {}", listed(header.variables.iter())),
+    };
+    let detail = format!("there is no variable `{}`", excerpt(name));
+    Err(field_fault("/spec/var", FailureCode::UnknownVariable, detail, fix))
 }
 
 /// Finds the only variable with the most dimensions that does not describe another one, and the fields with fewer.
@@ -340,7 +355,7 @@ fn main_field(header: &Header) -> Result<(usize, Vec<&Variable>), SpecFault> {
     let references = header.variables.iter().flat_map(|variable| REFERENCES.map(|name| text(variable, name)));
     let auxiliary: BTreeSet<&str> = references.flat_map(str::split_whitespace).collect();
     let rank = |variable: &Variable| {
-        let name = split_path(variable).1;
+        let name = base_name(variable);
         let is_auxiliary = auxiliary.contains(name) || LATITUDE.matches(variable) || LONGITUDE.matches(variable);
         if variable.kind.is_none() || is_bounds(name) || is_auxiliary { 0 } else { variable.dimensions.len() }
     };
@@ -369,6 +384,8 @@ struct Field<'a> {
 }
 
 impl<'a> Field<'a> {
+    /// Collects the variables that could be coordinates of `variable`: the declared ones first, then those in the
+    /// nearest group, then those with the fewest dimensions.
     fn new(file: &'a dyn Dataset, variable: &'a Variable) -> Field<'a> {
         let declared: BTreeSet<&str> = text(variable, "coordinates").split_whitespace().collect();
         let is_candidate = |other: &&Variable| {
@@ -382,7 +399,7 @@ impl<'a> Field<'a> {
         let mut candidates: Vec<&Variable> = file.header().variables.iter().filter(is_candidate).collect();
         candidates.sort_by_key(|other| {
             let (group, name) = split_path(other);
-            (!declared.contains(name), usize::MAX - group.len(), other.dimensions.len())
+            (!declared.contains(name), core::cmp::Reverse(group.len()), other.dimensions.len())
         });
         Field { file, variable, candidates }
     }
@@ -405,7 +422,7 @@ impl<'a> Field<'a> {
 
     /// Returns a dimension's coordinate variable, which has the same name.
     fn own(&self, dimension: usize) -> Option<&'a Variable> {
-        self.along(dimension).find(|other| split_path(other).1 == self.dimension(dimension).name)
+        self.along(dimension).find(|other| base_name(other) == self.dimension(dimension).name)
     }
 
     fn plays(&self, dimension: usize, role: &Role) -> bool {
@@ -436,6 +453,7 @@ impl<'a> Field<'a> {
         let times = || all().filter(|dimension| self.is_time(*dimension));
         let free =
             || all().filter(|dimension| self.is_extra(*dimension, spanned) && !self.plays(*dimension, &VERTICAL));
+        // In order of preference: several times, ensemble members or dates; a single time; the record dimension.
         let known = times()
             .find(is_long)
             .or_else(|| all().filter(is_long).find(|dimension| self.plays(*dimension, &ENSEMBLE)))
@@ -464,7 +482,7 @@ impl<'a> Field<'a> {
 
     fn coordinate(&self, variable: &Variable, sample: Option<usize>, space: &[usize]) -> Result<Coordinate, FileFault> {
         let axes = variable.dimensions.iter().filter_map(|dimension| space.iter().position(|axis| axis == dimension));
-        let name = excerpt(split_path(variable).1);
+        let name = excerpt(base_name(variable));
         let units = excerpt(text(variable, "units"));
         Ok(Coordinate { name, units, axes: axes.collect(), values: self.values(variable, sample)? })
     }
@@ -472,6 +490,7 @@ impl<'a> Field<'a> {
     /// Finds the time coordinate of the samples, which may be a scalar if there is only one.
     fn time(&self, sample: Option<usize>) -> Option<&'a Variable> {
         let long = |dimension: &usize| self.length(*dimension) > 1;
+        // Apart from dimensions of length 1, the coordinate must span exactly the samples.
         let fits = |other: &&Variable| other.dimensions.iter().copied().filter(long).eq(sample.filter(long));
         let dated = self.candidates.iter().copied().filter(fits).filter(|other| has_dates(other));
         // Prefer a variable whose attributes declare it as the time to one that only has a matching name. In files

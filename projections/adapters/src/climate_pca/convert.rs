@@ -78,21 +78,17 @@ impl Listing {
             return Ok(None);
         }
         memory::reserve(blobs, held + memory::listing_bytes(bytes))?;
-        let is_valid = |listing: &Listing| {
-            listing.grid.is_consistent()
-                && listing
-                    .areas
-                    .iter()
-                    .all(|areas| areas.len() as u64 == listing.grid.points() && area::check(areas).is_ok())
-                && listing.members.iter().all(Member::is_consistent)
-                && listing.pieces.iter().all(|piece| (1..=SAMPLES_MAX).contains(&piece.samples))
-                && listing.members.iter().map(|member| member.samples).sum::<u64>()
-                    == listing.pieces.iter().map(|piece| piece.samples).sum::<u64>()
-                && listing
-                    .annotations
-                    .is_consistent(&listing.grid, listing.pieces.iter().map(|piece| piece.samples).sum())
-        };
-        Ok(decode(&blobs.whole(blob, LISTING_BYTES_MAX)?).filter(is_valid))
+        let Some(listing) = decode::<Listing>(&blobs.whole(blob, LISTING_BYTES_MAX)?) else { return Ok(None) };
+        let Listing { grid, areas, members, pieces, annotations, .. } = &listing;
+        // The sum cannot overflow once each piece has been checked.
+        let sample_count = || pieces.iter().map(|piece| piece.samples).sum::<u64>();
+        let is_valid = grid.is_consistent()
+            && areas.as_ref().is_none_or(|areas| areas.len() as u64 == grid.points() && area::check(areas).is_ok())
+            && members.iter().all(Member::is_consistent)
+            && pieces.iter().all(|piece| (1..=SAMPLES_MAX).contains(&piece.samples))
+            && members.iter().map(|member| member.samples).sum::<u64>() == sample_count()
+            && annotations.is_consistent(grid, sample_count());
+        Ok(if is_valid { Some(listing) } else { None })
     }
 }
 
@@ -223,12 +219,15 @@ pub fn stage(spec: &Spec, index: usize, blobs: &dyn Blobs) -> Result<Conversion,
     let members = Members::of(spec, blobs).map_err(job_fault)?;
     let sizes = sizes(&members, blobs).map_err(job_fault)?;
     let stages = schedule(&sizes);
-    let input = |at: usize| {
-        let blob = members.files[at].0;
-        Ok(Input { blob, bytes: sizes[at], format: Format::of(blobs, &blob, spec.layout)? })
-    };
-    let runs = stages[index].iter().map(|run| Ok((run.start, run.clone().map(input).collect::<Result<_, Fault>>()?)));
-    let runs = runs.collect::<Result<_, Fault>>()?;
+    let mut runs = Vec::new();
+    for run in &stages[index] {
+        let mut inputs = Vec::new();
+        for at in run.clone() {
+            let (blob, _) = members.files[at];
+            inputs.push(Input { blob, bytes: sizes[at], format: Format::of(blobs, &blob, spec.layout)? });
+        }
+        runs.push((run.start, inputs));
+    }
     let area = AreaFile::of(spec, &members, blobs)?;
     Ok(Conversion { selection: spec.selection(), manifest: spec.manifest, runs, stages: stages.len() as u32, area })
 }

@@ -50,7 +50,9 @@ pub fn document(past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fa
     let mut pcs = vec![0.0; (size.samples * solution.modes) as usize];
     for mode in 0..solution.modes {
         let column = pcs[mode as usize..].iter_mut().step_by(solution.modes as usize);
-        column.zip(solution.pc(mode)?).for_each(|(entry, value)| *entry = value);
+        for (entry, value) in column.zip(solution.pc(mode)?) {
+            *entry = value;
+        }
     }
     if spec.wants(Output::Eofs) {
         let header = Header::c_order(Dtype::F64, &[vec![solution.modes], catalog.grid.shape()].concat());

@@ -111,17 +111,21 @@ impl Grid {
             // around the edge of the grid has one large gap.
             matches!(steps[..], [] | [_]) || steps[steps.len() - 2] <= STRETCH_MAX * steps[0]
         };
-        let north = self.latitude.as_ref();
-        let east = self.longitude.as_ref();
-        north.zip(east).is_none_or(|(north, east)| north.axes != east.axes)
-            && north.into_iter().chain(east).all(|found| found.axes.len() <= 1 && is_even(found))
+        if let (Some(north), Some(east)) = (&self.latitude, &self.longitude)
+            && north.axes == east.axes
+        {
+            return false;
+        }
+        self.latitude.iter().chain(&self.longitude).all(|found| found.axes.len() <= 1 && is_even(found))
     }
 
     /// Returns the axes in canonical order, each with its indices in canonical order.
     fn canonical(&self) -> Vec<(usize, Vec<usize>)> {
+        // The axes of a rectilinear latitude and longitude go last, and the others keep their order.
         let last = self.rectilinear_axes();
         let mut axes: Vec<usize> = (0..self.axes.len()).collect();
         axes.sort_by_key(|axis| last.and_then(|last| last.iter().position(|other| other == axis)));
+        // Each axis is sorted by its coordinate, if it has one.
         let sorted = |axis: usize| {
             let along = |coordinate: &&Coordinate| coordinate.axis() == Some(axis);
             let plain = self.latitude.iter().chain(&self.others).find(along).map(|found| found.values.clone());
@@ -139,10 +143,14 @@ impl Grid {
     pub fn indices(&self, spanned: &[usize]) -> Vec<u32> {
         let mut all = vec![0];
         for (axis, indices) in self.canonical() {
-            let inner = |at: usize| spanned[at + 1..].iter().map(|axis| self.axes[*axis].1 as usize).product();
-            let stride: usize = spanned.iter().position(|other| *other == axis).map_or(0, inner);
+            let stride: usize = match spanned.iter().position(|other| *other == axis) {
+                Some(at) => spanned[at + 1..].iter().map(|inner| self.axes[*inner].1 as usize).product(),
+                None => 0,
+            };
             let mut next = Vec::with_capacity(all.len() * indices.len());
-            all.iter().for_each(|outer| next.extend(indices.iter().map(|index| outer + (index * stride) as u32)));
+            for outer in all.iter() {
+                next.extend(indices.iter().map(|index| outer + (index * stride) as u32));
+            }
             all = next;
         }
         all
@@ -163,12 +171,12 @@ impl Grid {
             return Ok(());
         }
         let differs = |code, detail: String| Err(file_fault(code, detail, "regrid the files to a common grid"));
-        let [ours, theirs] = [self, other].map(|grid| {
+        let [(our_names, our_lengths), (their_names, their_lengths)] = [self, other].map(|grid| {
             let axes = grid.canonical().into_iter().map(|(axis, _)| grid.axes[axis].clone());
             axes.collect::<(Vec<String>, Vec<u64>)>()
         });
-        let is_moved = |(at, name): (usize, &String)| ours.0.contains(name) && ours.0[at] != *name;
-        if ours.1 != theirs.1 || theirs.0.iter().enumerate().any(is_moved) {
+        let is_moved = |(at, name): (usize, &String)| our_names.contains(name) && our_names[at] != *name;
+        if our_lengths != their_lengths || their_names.iter().enumerate().any(is_moved) {
             let detail = format!("its grid has the axes {:?}, but earlier files have {:?}", other.axes, self.axes);
             return differs(FailureCode::ShapeDiffers, detail);
         }
@@ -176,10 +184,9 @@ impl Grid {
             (FailureCode::LatDiffers, "latitudes", self.latitude.as_ref(), other.latitude.as_ref()),
             (FailureCode::LonDiffers, "longitudes", self.longitude.as_ref(), other.longitude.as_ref()),
         ];
-        let others = 0..self.others.len().max(other.others.len());
-        pairs.extend(
-            others.map(|at| (FailureCode::CoordinateDiffers, "coordinates", self.others.get(at), other.others.get(at))),
-        );
+        for at in 0..self.others.len().max(other.others.len()) {
+            pairs.push((FailureCode::CoordinateDiffers, "coordinates", self.others.get(at), other.others.get(at)));
+        }
         for (code, what, ours, theirs) in pairs {
             match (ours, theirs) {
                 (None, None) => {}
@@ -194,9 +201,11 @@ impl Grid {
 
     /// Whether two coordinates agree to single precision or to 1% of the grid spacing.
     fn are_near(&self, ours: &Coordinate, other: &Grid, theirs: &Coordinate, is_periodic: bool) -> bool {
-        let [low, high] = [f64::min, f64::max].map(|pick| ours.values.iter().copied().fold(f64::NAN, pick));
+        let low = ours.values.iter().copied().fold(f64::NAN, f64::min);
+        let high = ours.values.iter().copied().fold(f64::NAN, f64::max);
         let cells = ours.axes.iter().map(|axis| self.axes[*axis].1).max().unwrap_or(1);
-        let tolerance = (0.01 * (high - low) / cells as f64).max(f64::from(f32::EPSILON) * 360f64.max(high).max(-low));
+        let precision = f64::from(f32::EPSILON) * 360f64.max(high).max(-low);
+        let tolerance = (0.01 * (high - low) / cells as f64).max(precision);
         self.indices(&ours.axes).into_iter().zip(other.indices(&theirs.axes)).all(|(a, b)| {
             let a = ours.values[a as usize];
             let b = theirs.values[b as usize];

@@ -65,7 +65,9 @@ pub fn raster(grid: &Outline) -> (Raster, Vec<String>) {
     let last_axis_except = |taken: Option<usize>| (0..shape.len()).rev().find(|axis| Some(*axis) != taken);
     let column_axis = longitudes.map(|found| found.axis).or(last_axis_except(row_axis));
     let row_axis = row_axis.or(last_axis_except(column_axis));
+
     let length = |axis: Option<usize>| axis.map_or(1, |axis| shape[axis]);
+    // Returns the offsets of the pixels along one side, and its edges in degrees if it has coordinates.
     let side = |axis: Option<usize>, cells: Option<Vec<(f64, usize)>>| {
         let stride = axis.map_or(0, |axis| shape[axis + 1..].iter().product());
         match cells.and_then(|cells| resample(&cells, stride)) {
@@ -77,9 +79,15 @@ pub fn raster(grid: &Outline) -> (Raster, Vec<String>) {
     let (columns, longitudes) = side(column_axis, longitudes.map(west_to_east));
     rows.reverse();
     // Coordinates are untrusted. A cell centred on a pole extends beyond it by half its height.
-    let bounds = longitudes.zip(latitudes).map(|([west, east], [south, north])| [west, south, east, north]);
-    let bounds =
-        bounds.filter(|[_, south, _, north]| (-180.0..90.0).contains(south) && *north > -90.0 && *north <= 180.0);
+    let mut bounds = None;
+    if let (Some([west, east]), Some([south, north])) = (longitudes, latitudes)
+        && (-180.0..90.0).contains(&south)
+        && north > -90.0
+        && north <= 180.0
+    {
+        bounds = Some([west, south, east, north]);
+    }
+
     let slice_len: usize = shape.iter().product();
     let mut notes = Vec::new();
     if latitudes.is_none() {
@@ -120,7 +128,7 @@ fn ascending(coordinates: &Coordinates, position: impl Fn(f64) -> f64) -> Vec<(f
 fn west_to_east(longitudes: &Coordinates) -> Vec<(f64, usize)> {
     let around = ascending(longitudes, wrap);
     let before = around.last().into_iter().chain(&around);
-    let mut gaps: Vec<(f64, usize)> = before.zip(&around).map(|(a, b)| (wrap(b.0 - a.0), b.1)).collect();
+    let mut gaps: Vec<_> = before.zip(&around).map(|((west, _), (east, cell))| (wrap(east - west), *cell)).collect();
     gaps.sort_by(|a, b| a.0.total_cmp(&b.0));
     // Use the file's exact value: if rounding raised it, the westernmost cell would wrap around to the east.
     let west = f64::from(match gaps[..] {

@@ -101,6 +101,7 @@ pub fn resources(stage: &Stage) -> Resources {
     }
 }
 
+/// Returns what a shard needs to convert the most demanding file of a stage.
 fn conversion_resources(conversion: &Conversion) -> Resources {
     /// Memory for the metadata, coordinates and caches of the NetCDF-4 reader.
     const HDF5_BYTES: u64 = 96 << 20;
@@ -109,17 +110,28 @@ fn conversion_resources(conversion: &Conversion) -> Resources {
     let inputs = (0..conversion.runs.len()).flat_map(|shard| conversion.inputs(shard));
     // A file of cell areas needs extra memory per grid point: it has its own grid, and matching that with the field's
     // grid copies both.
-    let area_bytes = conversion.area_of(0).map_or(0, |_| POINT_BYTES * POINTS_MAX.min(conversion.runs[0].1[0].bytes));
-    let needs = inputs.map(|input| match input.format {
-        // The pair is memory and disk space. Memory holds five buffers of the largest read: the values being read (raw
-        // and decoded), and an HDF5 chunk (compressed, decompressed and unshuffled).
-        Format::Hdf5 => [5, 1].map(|copies| HDF5_BYTES + copies * hdf5_slab_bytes_max(input.bytes)),
-        Format::Classic | Format::Npy => {
-            let header = HEADER_MEMORY_BYTES.min(20 * input.bytes);
-            [header + SLAB_BYTES.min(input.bytes) + POINT_BYTES * POINTS_MAX.min(input.bytes), 0]
+    let mut area_bytes = 0;
+    if conversion.area_of(0).is_some() {
+        let (_, files) = &conversion.runs[0];
+        area_bytes = POINT_BYTES * POINTS_MAX.min(files[0].bytes);
+    }
+    let mut memory = 0;
+    let mut disk_bytes = 0;
+    for input in inputs {
+        match input.format {
+            Format::Hdf5 => {
+                // Memory holds five buffers of the largest read: the values being read (raw and decoded), and an HDF5
+                // chunk (compressed, decompressed and unshuffled).
+                let slab_bytes = hdf5_slab_bytes_max(input.bytes);
+                memory = memory.max(HDF5_BYTES + 5 * slab_bytes);
+                disk_bytes = disk_bytes.max(HDF5_BYTES + slab_bytes);
+            }
+            Format::Classic | Format::Npy => {
+                let header = HEADER_MEMORY_BYTES.min(20 * input.bytes);
+                memory = memory.max(header + SLAB_BYTES.min(input.bytes) + POINT_BYTES * POINTS_MAX.min(input.bytes));
+            }
         }
-    });
-    let [memory, disk_bytes] = needs.fold([0, 0], |most, one| [most[0].max(one[0]), most[1].max(one[1])]);
+    }
     let lists_bytes = LISTS_BYTES + annotations_bytes(annotations::BYTES_MAX);
     Resources { disk_bytes, ..shard_resources(memory + area_bytes + lists_bytes + PIECE_BYTES_MAX) }
 }

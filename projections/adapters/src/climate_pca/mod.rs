@@ -163,7 +163,9 @@ impl Adapter for ClimatePca {
         let spec: Spec = parse_checked(spec);
         let mut known =
             json::object([("stage", plans.last().map_or("convert", |plan| Stage::decode(plan).name()).into())]);
-        known.extend(spec.members.as_ref().map(|members| ("members".into(), members.len().into())));
+        if let Some(members) = &spec.members {
+            known.insert("members".into(), members.len().into());
+        }
         // Search only the last two plans for the solve stage, since at most a reconstruction follows it.
         for plan in plans.iter().rev().take(2) {
             let Stage::Compute(matrix, step) = Stage::decode(plan) else { continue };
@@ -175,7 +177,9 @@ impl Adapter for ClimatePca {
                 ("modes", size.modes.into()),
                 ("route", if size.order() > ORDER_MAX { "krylov" } else { route }.into()),
             ]));
-            if let (Step::Solve { outline, .. }, true) = (step, spec.wants(Output::Eofs)) {
+            if spec.wants(Output::Eofs)
+                && let Step::Solve { outline, .. } = step
+            {
                 known.insert("grid".into(), serde_json::to_value(outline).expect("an outline is JSON"));
             }
         }
@@ -231,7 +235,8 @@ impl Adapter for ClimatePca {
 impl Reducer for ClimatePca {
     fn stage_count(&self, spec: &[u8], first: &[u8]) -> u32 {
         let conversions = if let Stage::Convert(conversion) = Stage::decode(first) { conversion.stages } else { 0 };
-        conversions + 3 + u32::from(parse_checked::<Spec>(spec).wants(Output::Reconstruction))
+        // The means, the Gram matrix and the solution take a stage each, and so does a reconstruction.
+        conversions + if parse_checked::<Spec>(spec).wants(Output::Reconstruction) { 4 } else { 3 }
     }
 
     fn reduce(&self, past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fault> {

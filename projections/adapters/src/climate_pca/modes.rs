@@ -27,13 +27,16 @@ pub fn check(spec: &Spec, catalog: &Catalog, solution: Digest, blobs: &dyn Blobs
         return Err(Fault::new(FailureCode::RankDeficient, "all anomalies are zero"));
     };
     let mut warnings = Vec::new();
-    if let Some(modes) = spec.modes.filter(|modes| *modes > solution.modes) {
+    if let Some(modes) = spec.modes
+        && modes > solution.modes
+    {
         let rank = solution.modes;
         warnings.push(format!("{modes} modes were requested, but the anomalies have numerical rank {rank}"));
     }
     let unconverged = |limit: f64| {
         let at = pairs.iter().position(|(value, residual)| *residual > limit * value + NEGLIGIBLE * largest)?;
-        Some(format!("mode {} did not converge: its relative residual is {:.1e}", at + 1, pairs[at].1 / pairs[at].0))
+        let (value, residual) = pairs[at];
+        Some(format!("mode {} did not converge: its relative residual is {:.1e}", at + 1, residual / value))
     };
     if let Some(detail) = unconverged(RESIDUAL_MAX) {
         return Err(Fault::new(FailureCode::NotConverged, detail));

@@ -188,7 +188,9 @@ impl Header {
             let headroom = self.file_bytes.saturating_sub(begins.min().unwrap_or(self.file_bytes));
             headroom.checked_div(self.record_bytes).unwrap_or(0)
         };
-        self.dimensions.iter_mut().filter(|d| d.record).for_each(|d| d.length = count);
+        for d in self.dimensions.iter_mut().filter(|d| d.record) {
+            d.length = count;
+        }
         Ok(())
     }
 
@@ -261,6 +263,7 @@ impl HeaderReader<'_> {
         Ok(Some(self.count()?).filter(|count| *count != unknown))
     }
 
+    /// Reads the magic number, and returns the version of the format.
     fn magic(&mut self) -> Result<u8, FileFault> {
         let fix = "convert it to NetCDF with xarray's `to_netcdf`, `cdo -f nc4 copy` or `nccopy`";
         let not_netcdf = |detail: &str| FileFault::new(FailureCode::NotNetcdf, detail, fix);

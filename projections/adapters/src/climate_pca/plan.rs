@@ -228,6 +228,7 @@ fn unpaid_ns(input: &Input, values: u64) -> u64 {
     if input.format == Format::Hdf5 { (values * HDF5_VALUE_NS).saturating_sub(input.bytes * HDF5_BYTE_NS) } else { 0 }
 }
 
+/// Estimates the run time of the eigensolver, which multiplies either by the Gram matrix or twice by the anomalies.
 fn solver_ns(size: Size, has_gram: bool) -> u64 {
     let product_ns = |entries: u64, vectors: u64| entries * (READ_NS + vectors.div_ceil(TERMS_PER_NS));
     let entries = size.samples * size.points;

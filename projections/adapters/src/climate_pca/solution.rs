@@ -78,8 +78,12 @@ impl<'a> Solution<'a> {
     /// # Errors
     /// If a blob cannot be read.
     pub fn anomaly(&self, sample: u64, point: u64) -> Result<f64, Fault> {
-        (0..self.modes).try_fold(0.0, |sum, mode| {
-            Ok(sum + self.read(mode, 2 + sample, 1)?[0] * self.read(mode, 2 + self.size.samples + point, 1)?[0])
-        })
+        let mut sum = 0.0;
+        for mode in 0..self.modes {
+            let pc = self.read(mode, 2 + sample, 1)?[0];
+            let eof = self.read(mode, 2 + self.size.samples + point, 1)?[0];
+            sum += pc * eof;
+        }
+        Ok(sum)
     }
 }

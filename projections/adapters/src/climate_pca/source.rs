@@ -195,6 +195,7 @@ impl Dataset for PlainFile<'_> {
         let shape = self.header.shape(variable);
         let width = variable.kind.map_or(1, |kind| kind.bytes());
         let bytes_from = |axis: usize| shape[axis..].iter().product::<u64>() * width;
+        // The values are `runs` contiguous ranges of bytes, `stride` apart, of which `run` is the first.
         let (runs, stride, run) = match slab {
             Some((axis, range)) => {
                 let inner = bytes_from(axis + 1);
@@ -216,11 +217,8 @@ impl Dataset for PlainFile<'_> {
             let end = index * stride + run.end;
             while at < end {
                 let (part, after) = rest.split_at_mut((end - at).min(record - at % record) as usize);
-                self.blobs.read(
-                    self.blob,
-                    variable.begin + at / record * self.header.record_bytes + at % record,
-                    part,
-                )?;
+                let offset = variable.begin + at / record * self.header.record_bytes + at % record;
+                self.blobs.read(self.blob, offset, part)?;
                 at += part.len() as u64;
                 rest = after;
             }

@@ -84,12 +84,15 @@ pub struct Conversion {
 impl Conversion {
     /// Returns the file of the cell areas if this shard reads it.
     pub fn area_of(&self, shard: usize) -> Option<&AreaFile> {
-        if self.runs[shard].0 == 0 { self.area.as_ref() } else { None }
+        let area = self.area.as_ref()?;
+        let (first_member, _) = self.runs[shard];
+        if first_member == 0 { Some(area) } else { None }
     }
 
     /// Returns the files that a shard parses.
     pub fn inputs(&self, shard: usize) -> impl Iterator<Item = &Input> {
-        self.runs[shard].1.iter().chain(self.area_of(shard).map(|area| &area.input))
+        let (_, files) = &self.runs[shard];
+        files.iter().chain(self.area_of(shard).map(|area| &area.input))
     }
 }
 
@@ -125,7 +128,13 @@ impl Matrix {
     pub fn tiles(&self, edge: u64) -> Vec<[Range<u64>; 2]> {
         let order = self.size.order();
         let range = |index: u64| index * edge..((index + 1) * edge).min(order);
-        (0..order.div_ceil(edge)).flat_map(|row| (0..=row).map(move |column| [range(row), range(column)])).collect()
+        let mut tiles = Vec::new();
+        for row in 0..order.div_ceil(edge) {
+            for column in 0..=row {
+                tiles.push([range(row), range(column)]);
+            }
+        }
+        tiles
     }
 }
 

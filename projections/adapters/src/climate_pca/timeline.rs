@@ -32,8 +32,10 @@ pub fn join(members: &Members, files: &[Member], warnings: &mut Vec<String>) -> 
     Some(times)
 }
 
+/// Returns warnings about repeated times, backward steps and gaps.
 fn irregularities(members: &Members, files: &[Member], times: &Times) -> Vec<String> {
     let all = &times.seconds;
+    // The index of the file that each sample comes from.
     let owners: Vec<u32> = (0..).zip(files).flat_map(|(index, file)| (0..file.samples).map(move |_| index)).collect();
     // The runs of an ensemble all have the same times, which is no irregularity. If a later file starts again at the
     // first time and the whole sequence repeats exactly, check only its first occurrence.
@@ -41,10 +43,12 @@ fn irregularities(members: &Members, files: &[Member], times: &Times) -> Vec<Str
     let length = restart.filter(|length| all.chunks(*length).all(|run| *run == all[..*length])).unwrap_or(all.len());
     let mut sorted: Vec<usize> = (0..length).collect();
     sorted.sort_by_key(|at| all[*at]);
+    // Yields the length of each step in time, and the sample at which it ends.
     let steps = || sorted.windows(2).map(|pair| (all[pair[1]] - all[pair[0]], pair[1]));
     let mut positive: Vec<i64> = steps().map(|(step, _)| step).filter(|step| *step > 0).collect();
     positive.sort_unstable();
     let usual = positive.get(positive.len().saturating_sub(1) / 2).copied().unwrap_or(0);
+
     let report = |found: &mut dyn Iterator<Item = usize>, noun: &str, consequence: &str| {
         let first = found.next()?;
         let count = counted(1 + found.count() as u64, noun);

@@ -69,7 +69,7 @@ pub fn check_blobs(stage: &Stage, shard: ShardIndex, result: &[u8], blobs: &dyn 
 
 /// Checks the form and the sizes. Only a spot check can verify the values without parsing the files again.
 fn check_listing(conversion: &Conversion, shard: usize, result: &[Digest], blobs: &dyn Blobs) -> Result<u32, Fault> {
-    let files = &conversion.runs[shard].1;
+    let (_, files) = &conversion.runs[shard];
     let is_complete = |listing: &Listing| {
         // Later stages are priced by the number of values, so an agent must not be able to inflate it. An uncompressed
         // file cannot have more values than bytes.
@@ -116,6 +116,7 @@ impl Check<'_> {
         doubles(self.blobs, &self.blob, 0, count).map(Some)
     }
 
+    /// Checks the means of some points, and returns a bit mask of the failed checks.
     fn means(&mut self, points: Range<u64>) -> Result<u32, Fault> {
         let width = points.end - points.start;
         let Some(means) = self.whole(self.anomalies.matrix.size.coefficients() * width)? else {
@@ -123,9 +124,9 @@ impl Check<'_> {
         };
         let start = self.draw(0..width) as usize;
         let width = width as usize;
-        let masks = means.iter().zip(means[..width].iter().cycle());
-        let mut bits =
-            fails(masks.into_iter().all(|(mean, first)| mean.is_finite() == first.is_finite()), CHECK_FINITE);
+        // Every coefficient must mask the same points as the first.
+        let mut masks = means.iter().zip(means[..width].iter().cycle());
+        let mut bits = fails(masks.all(|(mean, first)| mean.is_finite() == first.is_finite()), CHECK_FINITE);
         // Later stages ignore masked points, so recompute one valid, one missing and one partly missing point.
         for sort in [f64::is_finite, f64::is_nan, |mean: f64| mean.abs() == PARTLY_MISSING] {
             let Some(at) = (start..width).chain(0..start).find(|at| sort(means[*at])) else { continue };
@@ -138,6 +139,7 @@ impl Check<'_> {
         Ok(bits)
     }
 
+    /// Checks that a tile of the Gram matrix is finite, and recomputes one random entry. Returns the failed checks.
     fn tile(&mut self, [rows, columns]: &[Range<u64>; 2]) -> Result<u32, Fault> {
         let width = columns.end - columns.start;
         let Some(tile) = self.whole((rows.end - rows.start) * width)? else { return Ok(CHECK_LENGTH) };
@@ -180,7 +182,9 @@ impl Check<'_> {
             bits |= fails(is_orthonormal && is_variance && value <= previous, CHECK_MODES);
             let is_eigenvector = is_dot(value * eof[point as usize], &column, &pc, residual * (1.0 + NORM_TOLERANCE));
             bits |= fails(is_dot(pc[sample as usize], &row, &eof, 0.0) && is_eigenvector, CHECK_RECOMPUTED);
-            earlier.iter_mut().zip(&eof).for_each(|(sum, entry)| *sum += entry);
+            for (sum, entry) in earlier.iter_mut().zip(&eof) {
+                *sum += entry;
+            }
             previous = value;
             sum += value;
             row_rest -= pc[sample as usize] * pc[sample as usize];

@@ -21,8 +21,12 @@ pub type Change = (TaskChange, Option<String>);
 /// Lists, for display, the properties that must match for a task with these options to reuse an earlier result.
 pub fn compared(options: &TaskOptions) -> Vec<String> {
     let mut names = vec!["command", "parameters", "variables", "seed", "input files", "declared outputs", "CPUs"];
-    names.extend(options.image.as_ref().map(|_| "image"));
-    names.extend(options.conda.as_ref().map(|_| "conda packages"));
+    if options.image.is_some() {
+        names.push("image");
+    }
+    if options.conda.is_some() {
+        names.push("conda packages");
+    }
     names.into_iter().map(String::from).collect()
 }
 
@@ -93,12 +97,9 @@ impl Planned {
         let tasks = &self.program.tasks;
         let spec = self.program.spec();
         let is_limit = |name: &String| spec.memory_from.iter().chain(&spec.time_limit_from).any(|limit| limit == name);
-        let values = tasks
-            .parameters()
-            .iter()
-            .map(|parameter| &parameter.name)
-            .zip(tasks.values(task - self.tasks.start, blobs)?);
-        let mut values = Vec::from_iter(values.filter(|(name, _)| !is_limit(name)));
+        let names = tasks.parameters().iter().map(|parameter| &parameter.name);
+        let mut values: Vec<_> = names.zip(tasks.values(task - self.tasks.start, blobs)?).collect();
+        values.retain(|(name, _)| !is_limit(name));
         values.sort_unstable();
         Ok(Digest::of(&encode(&values)))
     }
@@ -175,6 +176,7 @@ fn first_change(checks: [(TaskChange, bool); 4]) -> Option<Change> {
 
 /// Finds the first path that was added, removed or changed. Both lists are sorted.
 fn changed_input(new: &[InputFile], old: &[InputFile]) -> Option<Change> {
+    // Where a file is stored makes no difference.
     let contents = |file: &InputFile| match file.entry.kind.clone() {
         EntryKind::File { digest, is_executable, .. } => {
             EntryKind::File { digest, is_executable, stored: Default::default() }

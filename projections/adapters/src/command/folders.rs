@@ -41,7 +41,9 @@ impl Folders {
         };
         let mut widths = 1..=parameters.len().min(COLUMNS_MAX);
         let width = if rows.end <= COMPARED_ROWS_MAX { widths.find(are_distinct) } else { None };
-        self.are_numbered |= width.is_none();
+        if width.is_none() {
+            self.are_numbered = true;
+        }
         self.parameters.extend(parameters.take(width.unwrap_or(1)));
     }
 

@@ -60,7 +60,8 @@ impl Dimension<'_> {
 
     /// Returns [`Parameter::is_numeric`] for each of the axis's parameters.
     fn numeric(&self) -> Vec<bool> {
-        let mut columns: Vec<Option<bool>> = self.parameters.clone().map(|_| None).collect();
+        // A column stays `None` for as long as all its values are blank.
+        let mut columns: Vec<Option<bool>> = alloc::vec![None; self.parameters.len()];
         let mut observe = |at: usize, value: &str| {
             if columns[at] != Some(false) && !value.trim().is_empty() {
                 columns[at] = Some(number(value).is_some());
@@ -122,8 +123,8 @@ impl<'a> Grid<'a> {
     /// Returns a stride and a count: these `parameters` stay the same for `stride` combinations, and repeat after `count`
     /// strides.
     pub fn period(&self, parameters: impl Iterator<Item = usize>) -> (u64, u64) {
-        let used =
-            BTreeSet::from_iter(parameters.map(|at| self.dimensions.partition_point(|one| one.parameters.end <= at)));
+        let dimension_of = |parameter| self.dimensions.partition_point(|one| one.parameters.end <= parameter);
+        let used: BTreeSet<usize> = parameters.map(dimension_of).collect();
         let first = used.first().copied().unwrap_or(0);
         let end = used.last().map_or(0, |last| last + 1);
         let rows = |some: &[Dimension<'_>]| some.iter().map(|one| one.rows).fold(1, u64::saturating_mul);
@@ -134,10 +135,13 @@ impl<'a> Grid<'a> {
     pub fn place(&self, index: u64, parameters: impl Iterator<Item = usize>) -> String {
         let used = BTreeSet::from_iter(parameters);
         let rows = self.dimensions.iter().zip(coordinates(index, self.dimensions.iter().map(|one| one.rows)));
-        rows.filter_map(|(one, row)| {
-            Some(format!("{} of `{}`: ", one.place(row), self.names[*used.range(one.parameters.clone()).next()?]))
-        })
-        .collect()
+        let mut place = String::new();
+        for (dimension, row) in rows {
+            if let Some(&parameter) = used.range(dimension.parameters.clone()).next() {
+                place += &format!("{} of `{}`: ", dimension.place(row), self.names[parameter]);
+            }
+        }
+        place
     }
 
     /// Replaces the placeholders in `text` for one task of a job with this seed. Returns `None` if one is unknown.
@@ -160,10 +164,10 @@ impl<'a> Grid<'a> {
         let (stride, count) = self.period(input.parameters());
         let values = move |index| {
             let mut values = alloc::vec![String::new(); self.names.len()];
-            for (one, row) in self.dimensions.iter().zip(coordinates(index, self.dimensions.iter().map(|one| one.rows)))
-            {
-                if input.parameters().any(|at| one.parameters.contains(&at)) {
-                    values.splice(one.parameters.clone(), one.row(row));
+            let rows = coordinates(index, self.dimensions.iter().map(|dimension| dimension.rows));
+            for (dimension, row) in self.dimensions.iter().zip(rows) {
+                if input.parameters().any(|at| dimension.parameters.contains(&at)) {
+                    values.splice(dimension.parameters.clone(), dimension.row(row));
                 }
             }
             values
@@ -229,13 +233,21 @@ pub(super) fn select_provided(
         let ends = path.match_indices('/').map(|(end, _)| end).chain([path.len()]);
         ends.filter_map(|end| named.get(&path[..end]).copied()).max()
     };
-    let narrowed =
-        BTreeSet::from_iter(files.iter().zip(&trees).filter_map(|(file, tree)| sharing(file.path()).and(Some(tree))));
-    let kept = files.into_iter().zip(&trees).filter_map(|(file, tree)| {
-        let is_shared = !narrowed.contains(tree) || sharing(file.path())?;
-        Some(InputFile { is_shared, ..file })
-    });
-    Ok(kept.collect())
+    let mut narrowed = BTreeSet::new();
+    for (file, tree) in files.iter().zip(&trees) {
+        if sharing(file.path()).is_some() {
+            narrowed.insert(tree);
+        }
+    }
+    let mut kept = Vec::new();
+    for (file, tree) in files.into_iter().zip(&trees) {
+        if !narrowed.contains(tree) {
+            kept.push(InputFile { is_shared: true, ..file });
+        } else if let Some(is_shared) = sharing(file.path()) {
+            kept.push(InputFile { is_shared, ..file });
+        }
+    }
+    Ok(kept)
 }
 
 /// Checks the parts of a spec that depend on its grid.
@@ -370,11 +382,12 @@ impl Checker<'_> {
     /// Returns the position of a parameter that the spec refers to.
     fn parameter(&self, name: &str, pointer: &str, faults: &mut Faults) -> Option<usize> {
         let names: Vec<&str> = self.grid.names.iter().map(String::as_str).collect();
-        names.iter().position(|known| *known == name).or_else(|| {
+        let position = names.iter().position(|known| *known == name);
+        if position.is_none() {
             let fix = if names.is_empty() { "add it to `each`".into() } else { suggestion(name, &names) };
             faults.add(pointer, FailureCode::UnknownParameter, format!("there is no parameter named `{name}`"), &fix);
-            None
-        })
+        }
+        position
     }
 
     fn needs(&self, faults: &mut Faults) -> TaskNeeds {
@@ -396,25 +409,24 @@ impl Checker<'_> {
         needs
     }
 
+    /// Reads how much of a resource each task needs from the parameter `name`.
     fn column(&self, name: &str, need: &Need, faults: &mut Faults) -> Option<Column> {
         let parameter = self.parameter(name, need.pointer, faults)?;
         let mut dimensions = self.grid.dimensions.iter();
         let dimension = dimensions.find(|dimension| dimension.parameters.contains(&parameter))?;
-        let read = |row| {
+        let mut rows = Vec::new();
+        for row in 0..dimension.rows {
             self.poll(row, faults)?;
             let text = &dimension.row(row)[parameter - dimension.parameters.start];
-            (need.parse)(text.trim()).or_else(|| {
-                faults.add(
-                    need.pointer,
-                    FailureCode::OutOfRange,
-                    format!("{}: `{name}` is {:?}", dimension.place(row), excerpt(text)),
-                    need.fix,
-                );
-                None
-            })
-        };
-        let rows: Vec<u32> = (0..dimension.rows).map(read).collect::<Option<_>>()?;
-        Some(Column::new(dimensions.map(|later| later.rows as u32).product(), rows))
+            let Some(amount) = (need.parse)(text.trim()) else {
+                let detail = format!("{}: `{name}` is {:?}", dimension.place(row), excerpt(text));
+                faults.add(need.pointer, FailureCode::OutOfRange, detail, need.fix);
+                return None;
+            };
+            rows.push(amount);
+        }
+        let stride = dimensions.map(|later| later.rows as u32).product();
+        Some(Column::new(stride, rows))
     }
 
     /// Checks that a task input exists for every task, and returns its sizes in KiB.
@@ -422,6 +434,7 @@ impl Checker<'_> {
         let pointer = format!("/spec/task_inputs/{at}");
         let input = known(TaskInput::parse(&self.spec.task_inputs[at], &self.grid.names), &pointer, faults)?;
         let (stride, count) = self.grid.period(input.parameters());
+        // To bound the size of the column, each `group` of consecutive rows gets its mean.
         let group = count.div_ceil(needs::SIZES_MAX.div_ceil(self.spec.task_inputs.len()) as u64);
         let mut groups = alloc::vec![(0u64, 0u64); count.div_ceil(group) as usize];
         let mut sizes = BTreeMap::new();
@@ -459,11 +472,9 @@ impl Checker<'_> {
     /// differs between all rows of every axis.
     fn check_output(&self, at: usize, faults: &mut Faults) -> Option<bool> {
         let pointer = self.spec.output_pointer(at);
-        let output = known(
-            OutputTemplate::parse(self.spec.all_outputs().chain(&self.spec.checkpoint).nth(at)?, &self.grid.names),
-            &pointer,
-            faults,
-        )?;
+        let text = self.spec.all_outputs().chain(&self.spec.checkpoint).nth(at)?;
+        let output = known(OutputTemplate::parse(text, &self.grid.names), &pointer, faults)?;
+        // Returns a short hash of one task's pattern, or adds a fault if that is unsafe.
         let hash = |values: &Values, place: &dyn Fn() -> String, faults: &mut Faults| match output.pattern(values) {
             Ok(pattern) => Digest::of(pattern.as_str().as_bytes()).0.first_chunk::<8>().copied(),
             Err((text, why)) => {

@@ -195,7 +195,8 @@ pub(crate) fn sorted(mut files: Vec<InputFile>) -> Result<Vec<InputFile>, FileFa
     };
     let mut needed = Vec::from_iter(files.iter().map(is_needed)).into_iter();
     files.retain(|_| needed.next() == Some(true));
-    tree::check(&files, |file| &file.entry).map(|()| files)
+    tree::check(&files, |file| &file.entry)?;
+    Ok(files)
 }
 
 /// Returns the file with this path, or the files in the folder with this path. `files` must be [`sorted`].

@@ -113,7 +113,9 @@ impl Adapter for Command {
                 "remove it",
             );
         }
-        read.iter().for_each(|read| read.options.check(&read.env, &mut faults));
+        if let Some(read) = &read {
+            read.options.check(&read.env, &mut faults);
+        }
         let read = faults.finish(read)?;
         let inputs: BTreeSet<Digest> =
             read.tables().chain(read.inputs).chain(read.env_values).chain(read.options.software_blobs()).collect();
@@ -155,8 +157,11 @@ impl Adapter for Command {
     }
 
     fn metadata(&self, _spec: &[u8], plans: &[&[u8]]) -> Metadata {
-        let count = plans.iter().map(|plan| PlanHead::of(plan).tasks).reduce(u64::saturating_add);
-        count.map_or_else(Metadata::new, |count| json::object([("tasks", count.into())]))
+        if plans.is_empty() {
+            return Metadata::new();
+        }
+        let count = plans.iter().map(|plan| PlanHead::of(plan).tasks).fold(0, u64::saturating_add);
+        json::object([("tasks", count.into())])
     }
 
     fn payload(&self, _spec: &[u8], plan: &[u8], shard: ShardIndex) -> Vec<u8> {
@@ -190,10 +195,12 @@ impl Adapter for Command {
         result: &[u8],
         blobs: &dyn Blobs,
     ) -> Result<u32, Fault> {
-        let patterns =
-            |tasks: Tasks| Ok(tasks.output_patterns(PlanHead::of(plan).first + shard, tasks.values(shard, blobs)?));
+        let patterns = || {
+            let Some(tasks) = Tasks::of(spec, plan) else { return Ok(Vec::new()) };
+            Ok(tasks.output_patterns(PlanHead::of(plan).first + shard, tasks.values(shard, blobs)?))
+        };
         let keeps_undeclared = || parse_checked::<Spec>(spec).options.secrets.is_empty();
-        verify::check_blobs(result, || Tasks::of(spec, plan).map_or(Ok(Vec::new()), patterns), keeps_undeclared, blobs)
+        verify::check_blobs(result, patterns, keeps_undeclared, blobs)
     }
 
     fn tasks(&self) -> Option<&dyn TaskAdapter> {

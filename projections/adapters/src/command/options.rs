@@ -118,10 +118,10 @@ impl TaskOptions {
 
     /// Returns the image or the conda environment.
     pub fn software(&self) -> Option<(Format, &Software)> {
-        self.image
-            .as_ref()
-            .map(|image| (Format::Image, image))
-            .or(self.conda.as_ref().map(|conda| (Format::Conda, conda)))
+        if let Some(image) = &self.image {
+            return Some((Format::Image, image));
+        }
+        self.conda.as_ref().map(|conda| (Format::Conda, conda))
     }
 
     /// Returns the blobs of the image or conda environment, if there is one.

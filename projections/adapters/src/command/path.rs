@@ -14,16 +14,23 @@ const COMPONENT_BYTES_MAX: usize = 255;
 /// What is wrong, as a predicate such as "is absolute".
 pub fn check_path(path: &str) -> Result<(), &'static str> {
     let components = || path.split('/');
-    Err(match () {
-        () if path.is_empty() => "is empty",
-        () if path.len() > PATH_BYTES_MAX => "is longer than 1,024 bytes",
-        () if path.starts_with('/') => "is absolute",
-        () if path.contains(|c: char| c.is_control() || c == '\\') => "contains a control character or a backslash",
-        () if components().any(|name| name == "..") => "contains `..`",
-        () if components().any(|name| matches!(name, "" | ".")) => "has an empty or `.` component",
-        () if components().any(|name| name.len() > COMPONENT_BYTES_MAX) => "has a component longer than 255 bytes",
-        () => return Ok(()),
-    })
+    if path.is_empty() {
+        Err("is empty")
+    } else if path.len() > PATH_BYTES_MAX {
+        Err("is longer than 1,024 bytes")
+    } else if path.starts_with('/') {
+        Err("is absolute")
+    } else if path.contains(|c: char| c.is_control() || c == '\\') {
+        Err("contains a control character or a backslash")
+    } else if components().any(|name| name == "..") {
+        Err("contains `..`")
+    } else if components().any(|name| matches!(name, "" | ".")) {
+        Err("has an empty or `.` component")
+    } else if components().any(|name| name.len() > COMPONENT_BYTES_MAX) {
+        Err("has a component longer than 255 bytes")
+    } else {
+        Ok(())
+    }
 }
 
 /// Returns the path that a link at `path` points to, which is empty for the root, or `None` if it may be outside the
@@ -58,8 +65,17 @@ pub fn resolve_link(path: &str, target: &str) -> Option<String> {
 ///
 /// `files` must be sorted by `path`.
 pub fn collision<T>(files: &[T], path: impl Fn(&T) -> &str) -> Option<(&T, &T)> {
-    let duplicate = files.windows(2).find(|pair| path(&pair[0]) == path(&pair[1])).map(|pair| (&pair[0], &pair[1]));
-    duplicate.or_else(|| files.iter().find_map(|file| Some((file, below(files, path(file), &path).first()?))))
+    for [file, next] in files.array_windows() {
+        if path(file) == path(next) {
+            return Some((file, next));
+        }
+    }
+    for file in files {
+        if let Some(inner) = below(files, path(file), &path).first() {
+            return Some((file, inner));
+        }
+    }
+    None
 }
 
 /// Returns the files inside a folder, at any depth. `files` must be sorted by `path`.

@@ -65,9 +65,12 @@ impl Pattern {
 
     /// Returns the innermost folder that every match is in, which is empty for the root.
     pub fn folder(&self) -> &str {
-        let literal =
-            self.tokens.iter().map_while(|token| if let Token::Char(c) = token { Some(c.len_utf8()) } else { None });
-        self.text[..literal.sum()].rsplit_once('/').map_or("", |(folder, _)| folder)
+        let mut literal_bytes = 0;
+        for token in &self.tokens {
+            let Token::Char(c) = token else { break };
+            literal_bytes += c.len_utf8();
+        }
+        self.text[..literal_bytes].rsplit_once('/').map_or("", |(folder, _)| folder)
     }
 
     /// Returns whether the pattern matches this path or one of the folders that it is in.
@@ -76,7 +79,11 @@ impl Pattern {
             return path.strip_prefix(self.as_str()).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
         }
         let path: Vec<char> = path.chars().collect();
-        let ends = self.tokens.iter().fold(start(&path), |ends, token| advance(ends, token, &path));
+        // `ends[n]` says whether the tokens so far match the first `n` characters.
+        let mut ends = start(&path);
+        for token in &self.tokens {
+            ends = advance(ends, token, &path);
+        }
         ends.iter().enumerate().any(|(at, is_end)| *is_end && path.get(at).is_none_or(|next| *next == '/'))
     }
 

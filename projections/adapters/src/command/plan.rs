@@ -104,7 +104,9 @@ impl Checked {
         blobs.reserve(bytes, FILES).map_err(|fault| vec![FileFault::from(fault).at("/spec")])?;
 
         let files = spec.inputs.map_or(Ok(Vec::new()), |digest| manifest::read(&digest, blobs)).and_then(|files| {
-            files.iter().try_for_each(|file| file.check_blob(blobs))?;
+            for file in files.iter() {
+                file.check_blob(blobs)?;
+            }
             Ok(files)
         });
         let tables = spec.tables().map(|digest| Table::parse(&blobs.whole(&digest, TABLE_BYTES_MAX)?));
@@ -148,10 +150,15 @@ pub fn plan(spec: &[u8], more: Vec<Vec<TreeEntry>>, blobs: &dyn Blobs) -> Result
     let spec: Spec = parse_checked(spec);
     let checked = Checked::read(&spec, more, blobs).map_err(|mut faults| {
         let SpecFault { code, detail, fix, .. } = faults.swap_remove(0);
-        Fault::new(code, [Some(detail), fix].into_iter().flatten().collect::<Vec<_>>().join("; "))
+        match fix {
+            Some(fix) => Fault::new(code, [detail, fix].join("; ")),
+            None => Fault::new(code, detail),
+        }
     })?;
     let tasks = checked.task_count();
     let Checked { tables, files, mut layout } = checked;
+
+    // One blob holds each table's text and row offsets, and then the program.
     let mut offset = 0;
     let extents = layout.extents.iter_mut().zip(&spec.each).filter(|(_, axis)| matches!(axis, Axis::Table { .. }));
     for ((extent, _), table) in extents.zip(&tables) {
@@ -169,6 +176,7 @@ pub fn plan(spec: &[u8], more: Vec<Vec<TreeEntry>>, blobs: &dyn Blobs) -> Result
         table.text.as_bytes().chunks(PART_BYTES).map(<[u8]>::to_vec).chain(starts)
     });
     let (digest, _) = blobs.put(&mut parts.chain([program]).map(Ok))?;
+
     let program = Slice { digest, offset, bytes };
     let head = PlanHead {
         program,

@@ -176,7 +176,7 @@ impl Program {
         inputs.sort_by(|a, b| a.path().cmp(b.path()));
         inputs.dedup();
         let outputs = self.tasks.patterns(&values)?;
-        let stdout = spec.stdout.as_ref().map(|_| outputs[spec.outputs.len()].to_string());
+        let stdout = if spec.stdout.is_some() { Some(outputs[spec.outputs.len()].to_string()) } else { None };
         Ok(Invocation {
             task,
             argv,
@@ -216,11 +216,13 @@ impl Program {
         let is_declared =
             |path: &str| invocation.outputs.iter().chain(&invocation.checkpoint).any(|pattern| pattern.matches(path));
         let is_among = |files: &[InputFile], path: &str| files.binary_search_by_key(&path, InputFile::path).is_ok();
-        let saved = super::checkpoint::load(checkpoint, blobs)?
-            .into_iter()
-            .filter(|entry| is_declared(&entry.path) && !is_among(&self.shared, &entry.path));
-        let saved =
-            manifest::sorted(saved.map(|entry| InputFile { entry, is_shared: false, is_writable: true }).collect())?;
+        let mut saved = Vec::new();
+        for entry in super::checkpoint::load(checkpoint, blobs)? {
+            if is_declared(&entry.path) && !is_among(&self.shared, &entry.path) {
+                saved.push(InputFile { entry, is_shared: false, is_writable: true });
+            }
+        }
+        let saved = manifest::sorted(saved)?;
         // An input under a checkpoint path is dropped even if the checkpoint lacks it, because then the program had
         // deleted it.
         invocation

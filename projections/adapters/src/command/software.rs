@@ -118,8 +118,12 @@ impl CondaList {
 impl fmt::Display for CondaList {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "@EXPLICIT")?;
-        self.packages.iter().try_for_each(|url| writeln!(f, "{url}"))?;
-        self.wheels.iter().try_for_each(|wheel| writeln!(f, "{WHEEL_PREFIX}{wheel}"))?;
+        for url in &self.packages {
+            writeln!(f, "{url}")?;
+        }
+        for wheel in &self.wheels {
+            writeln!(f, "{WHEEL_PREFIX}{wheel}")?;
+        }
         if !self.variables.is_empty() {
             writeln!(f, "{VARIABLES_PREFIX}{}", json!(self.variables))?;
         }

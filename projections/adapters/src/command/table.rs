@@ -214,11 +214,12 @@ impl<'t> Records<'t> {
         let mut count = 0;
         loop {
             let input = &self.rest.as_bytes()[read..];
-            let step = self.reader.read_record(input, &mut self.fields[written..], &mut self.ends[count..]);
-            read += step.1;
-            written += step.2;
-            count += step.3;
-            match step.0 {
+            let (status, bytes_in, bytes_out, field_count) =
+                self.reader.read_record(input, &mut self.fields[written..], &mut self.ends[count..]);
+            read += bytes_in;
+            written += bytes_out;
+            count += field_count;
+            match status {
                 ReadRecordResult::InputEmpty => {}
                 ReadRecordResult::Record => break,
                 ReadRecordResult::End => return Ok(None),

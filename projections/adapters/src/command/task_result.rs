@@ -312,20 +312,25 @@ impl TaskResult {
 /// `Infinity`, which Python writes although they are not JSON, become `null`.
 pub fn fields_of(stdout: &[u8]) -> Option<String> {
     let line = stdout.trim_ascii_end().rsplit(|byte| matches!(byte, b'\n' | b'\r')).next()?.trim_ascii_start();
-    let mut rest =
-        core::str::from_utf8(line).ok().filter(|line| line.starts_with('{') && line.len() <= FIELDS_BYTES_MAX)?;
+    let mut rest = core::str::from_utf8(line).ok()?;
+    if !rest.starts_with('{') || rest.len() > FIELDS_BYTES_MAX {
+        return None;
+    }
     let mut fields = String::new();
     let mut is_quoted = false;
     let mut is_escaped = false;
     while let Some(next) = rest.chars().next() {
         let word = ["NaN", "Infinity", "-Infinity"].into_iter().find(|word| !is_quoted && rest.starts_with(word));
         let (taken, after) = rest.split_at(word.map_or(next.len_utf8(), str::len));
-        fields.push_str(word.map_or(taken, |_| "null"));
-        is_quoted ^= next == '"' && !is_escaped;
+        fields.push_str(if word.is_some() { "null" } else { taken });
+        if next == '"' && !is_escaped {
+            is_quoted = !is_quoted;
+        }
         is_escaped = next == '\\' && !is_escaped;
         rest = after;
     }
-    parse_fields(&fields).map(|_| fields)
+    parse_fields(&fields)?;
+    Some(fields)
 }
 
 /// Parses a JSON object, unless it is too long or too deeply nested.

@@ -103,11 +103,14 @@ impl PlanHead {
 /// Returns the seed of a task. It is below 2³¹, which every random number generator accepts, and differs between the
 /// tasks of a job, because each step is a bijection.
 pub(crate) fn task_seed(job_seed: u64, task: u32) -> u32 {
-    let keys = Digest::of(&job_seed.to_le_bytes()).0;
-    keys.as_chunks::<4>().0[..3].iter().fold(task, |seed, key| {
-        let mixed = (seed ^ u32::from_le_bytes(*key)).wrapping_mul(0x9e37_79b1) & (u32::MAX >> 1);
-        mixed ^ (mixed >> 15)
-    })
+    let Digest(bytes) = Digest::of(&job_seed.to_le_bytes());
+    let (keys, _) = bytes.as_chunks::<4>();
+    let mut seed = task;
+    for key in &keys[..3] {
+        seed = (seed ^ u32::from_le_bytes(*key)).wrapping_mul(0x9e37_79b1) & (u32::MAX >> 1);
+        seed ^= seed >> 15;
+    }
+    seed
 }
 
 /// The tasks of one plan. Only the parameters that come from a table need [`Blobs`], which reads just their row.
@@ -269,6 +272,7 @@ impl Tasks {
         Ok(entries)
     }
 
+    /// Fills in one task's output patterns, and checks that they are safe and within the limits.
     fn render(templates: &[OutputTemplate], values: &Values) -> Result<Vec<Pattern>, Fault> {
         let fault = |(text, why): (String, &str)| {
             Fault::new(FailureCode::UnsafePath, format!("output {:?} {why}", excerpt(&text)))

@@ -126,9 +126,14 @@ impl Template {
 
     /// Substitutes the placeholders, or returns `None` if the result is longer than `bytes_max`.
     pub fn render(&self, values: &Values, bytes_max: usize) -> Option<String> {
-        self.0.iter().try_fold(String::new(), |text, part| {
-            Some(text + &*part.render(values)).filter(|text| text.len() <= bytes_max)
-        })
+        let mut text = String::new();
+        for part in &self.0 {
+            text.push_str(&part.render(values));
+            if text.len() > bytes_max {
+                return None;
+            }
+        }
+        Some(text)
     }
 }
 
@@ -156,7 +161,10 @@ pub fn escape_braces(text: &str) -> String {
 /// Interprets the text between two braces. Returns `None` if it does not look like a placeholder.
 fn placeholder(inner: &str, names: &[String]) -> Result<Option<Part>, Unknown> {
     let unknown = |fix: String| Err(Unknown { detail: format!("unknown placeholder `{{{inner}}}`"), fix });
-    let (name, modifier) = inner.split_once('.').map_or((inner, None), |(name, modifier)| (name, Some(modifier)));
+    let (name, modifier) = match inner.split_once('.') {
+        Some((name, modifier)) => (name, Some(modifier)),
+        None => (inner, None),
+    };
     if !is_identifier(name) || !modifier.is_none_or(is_identifier) {
         // `{n:04d}` and `{n+1}` are meant as placeholders. Code, as in `awk '{n++}'` or `jq '{n: .size}'`, is left
         // alone.

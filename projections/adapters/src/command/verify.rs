@@ -61,7 +61,11 @@ fn check_slices<'s>(slices: impl Iterator<Item = &'s Slice>, blobs: &dyn Blobs) 
         let end = ends.entry(digest).or_insert(0);
         *end = offset.saturating_add(*bytes).max(*end);
     }
-    ends.into_iter().try_fold(0, |bits, (digest, end)| Ok(bits | unless(end <= blobs.bytes(digest)?, CHECK_SLICE)))
+    let mut bits = 0;
+    for (digest, end) in ends {
+        bits |= unless(end <= blobs.bytes(digest)?, CHECK_SLICE);
+    }
+    Ok(bits)
 }
 
 fn check_tree(entries: &[TreeEntry]) -> u32 {

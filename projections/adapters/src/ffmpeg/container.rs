@@ -61,7 +61,9 @@ pub fn holds_video(
 /// Returns where the element at `start` ends, if it has this ID. Source: RFC 8794, section 4.
 fn element_end(head: &[u8], start: u64, id: [u8; 4]) -> Option<u64> {
     let rest = head.get(usize::try_from(start).ok()?..)?.strip_prefix(&id)?;
+    // The size is a big-endian integer whose first set bit only marks its width in bytes.
     let width = 8 - rest.first()?.checked_ilog2()?;
     let marked = rest.get(..width as usize)?.iter().fold(0, |size, byte| size << 8 | u64::from(*byte));
-    Some(start + 4 + u64::from(width) + (marked ^ 1 << (7 * width)))
+    let size = marked ^ (1 << (7 * width));
+    Some(start + 4 + u64::from(width) + size)
 }

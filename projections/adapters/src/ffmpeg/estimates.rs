@@ -170,12 +170,16 @@ pub fn costs(video: &Video, stage: &Stage) -> ShardCosts {
 
 /// Returns the size of a decoded frame.
 fn frame_bytes((width, height): (u32, u32), format: &str) -> u64 {
-    let half_bytes = match () {
-        () if format.starts_with("yuva") => 8,
-        () if ["420", "gray", "nv12", "p010"].iter().any(|name| format.contains(name)) => 3,
-        () if format.contains("422") => 4,
-        () if format.starts_with("yuv444") => 6,
-        () => 8,
+    let half_bytes = if format.starts_with("yuva") {
+        8
+    } else if ["420", "gray", "nv12", "p010"].iter().any(|name| format.contains(name)) {
+        3
+    } else if format.contains("422") {
+        4
+    } else if format.starts_with("yuv444") {
+        6
+    } else {
+        8
     };
     let depth = if format.ends_with("le") || format.ends_with("be") { 2 } else { 1 };
     (u64::from(width) + PADDING) * (u64::from(height) + PADDING) * half_bytes * depth / 2

@@ -223,7 +223,8 @@ impl Reducer for Ffmpeg {
     }
 
     fn stage_count(&self, spec: &[u8], _first: &[u8]) -> u32 {
-        3 + u32::from(parse_checked::<Spec>(spec).video.args.two_pass)
+        // The stages are probe, encode and mux. Two passes add an analysis.
+        if parse_checked::<Spec>(spec).video.args.two_pass { 4 } else { 3 }
     }
 
     fn reduce(&self, past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fault> {

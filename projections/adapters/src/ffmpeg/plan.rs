@@ -189,7 +189,9 @@ fn damage(segments: &[EncodedSegment]) -> Vec<String> {
     let time = |segment: &EncodedSegment| format!("{}.{:03} s", segment.time_ms / 1000, segment.time_ms % 1000);
     let mut warnings = Vec::new();
     let lost: i64 = segments.iter().map(|segment| i64::from(segment.frames_lost)).sum();
-    if let Some(first) = segments.iter().find(|segment| lost > 0 && segment.frames_lost > 0) {
+    if lost > 0
+        && let Some(first) = segments.iter().find(|segment| segment.frames_lost > 0)
+    {
         let frames = counted(lost.unsigned_abs(), "undecodable or out-of-order frame");
         warnings.push(format!("dropped {frames} (first at {})", time(first)));
     }

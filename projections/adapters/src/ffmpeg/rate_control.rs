@@ -38,9 +38,16 @@ pub fn allocate(budget: u64, segments: &[(TrialSizes, u64)]) -> Vec<u64> {
         (sizes[piece] + part as u64).min(cap)
     };
     let sizes_at = |level| segments.iter().map(move |segment| size_at(level, *segment));
-    let fits = |level| sizes_at(level).fold(0, u64::saturating_add) <= budget;
-    let bits = (0..(4 * STEP).ilog2()).rev().map(|bit| 1 << bit);
-    sizes_at(bits.fold(0, |level, bit| if fits(level | bit) { level | bit } else { level })).collect()
+
+    // Find the highest level that fits the budget by binary search.
+    let mut level = 0;
+    for bit in (0..(4 * STEP).ilog2()).rev() {
+        let higher = level | (1 << bit);
+        if sizes_at(higher).fold(0, u64::saturating_add) <= budget {
+            level = higher;
+        }
+    }
+    sizes_at(level).collect()
 }
 
 /// The video buffering verifier (VBV) that each segment is encoded for. It is part of the codec's headers, so it is the

@@ -76,11 +76,13 @@ impl Document for FfmpegResult {
     }
 
     fn numbers(&self) -> Numbers {
-        let frames = self.frames;
         let (width, height) = self.resolution;
-        let counts = [("frames", frames), ("width", width), ("height", height)];
-        let counts = counts.map(|(name, count)| (name.into(), f64::from(count)));
-        [("output_bytes".into(), self.output.bytes as f64)].into_iter().chain(counts).collect()
+        Numbers::from([
+            ("output_bytes".into(), self.output.bytes as f64),
+            ("frames".into(), f64::from(self.frames)),
+            ("width".into(), f64::from(width)),
+            ("height".into(), f64::from(height)),
+        ])
     }
 
     fn summary(&self) -> Summary {
@@ -95,8 +97,9 @@ impl Document for FfmpegResult {
         report.statistic("Video", format!("{codec}, {}", self.summary()));
         report.statistic("Container", &self.container);
         for (label, name, unit) in [("Duration", "seconds", "s"), ("Frame rate", "fps", "fps")] {
-            let value = known(name).as_f64().map(|value| format!("{} {unit}", rounded_to(value, 4)));
-            report.statistics.extend(value.map(|value| (label.into(), value)));
+            if let Some(value) = known(name).as_f64() {
+                report.statistic(label, format!("{} {unit}", rounded_to(value, 4)));
+            }
         }
         report.statistic("Resolution", format!("{} × {}", self.resolution.0, self.resolution.1));
         report.statistic("Pixel format", &self.pix_fmt);

@@ -72,7 +72,8 @@ pub(super) fn boxes(input: &Digest, mut range: Range<u64>, blobs: &dyn Blobs) ->
 /// Reads the frame size from each track header of an MP4 or MOV file.
 fn mp4_frames(input: &Digest, bytes: u64, blobs: &dyn Blobs) -> Result<Vec<(u32, u32)>, Fault> {
     let named = |range, name: &'static [u8; 4]| {
-        boxes(input, range, blobs).map(|all| all.into_iter().filter(move |atom| atom.0 == *name).map(|atom| atom.1))
+        let all = boxes(input, range, blobs)?;
+        Ok::<_, Fault>(all.into_iter().filter(move |(found, _)| found == name).map(|(_, body)| body))
     };
     let mut frames = vec![];
     let Some(moov) = named(0..bytes, b"moov")?.next() else { return Ok(frames) };
@@ -81,7 +82,9 @@ fn mp4_frames(input: &Digest, bytes: u64, blobs: &dyn Blobs) -> Result<Vec<(u32,
             // The `tkhd` box ends with the width and the height in 16.16 fixed point.
             let mut size = [0; 8];
             blobs.read(input, tkhd.end - 8, &mut size)?;
-            frames.push((u16::from_be_bytes([size[0], size[1]]).into(), u16::from_be_bytes([size[4], size[5]]).into()));
+            let width = u16::from_be_bytes([size[0], size[1]]);
+            let height = u16::from_be_bytes([size[4], size[5]]);
+            frames.push((width.into(), height.into()));
         }
     }
     Ok(frames)

@@ -70,11 +70,12 @@ fn lower_triangle(count: usize, entry: impl Fn(usize, usize) -> f64) -> Result<V
             triangle.push(if below == above { below + 0.0 } else { below / 2.0 + above / 2.0 });
         }
     }
+    // If rounding has made the matrix slightly indefinite, a slightly larger diagonal repairs it.
     let Err(asset) = factor(&triangle, count) else { return Ok(triangle) };
     for i in 0..count {
         triangle[triangle_index(i, i)] *= 1.0 + tolerance;
     }
-    factor(&triangle, count).map(|_| triangle).map_err(|_| Invalid::NotPositive(asset))
+    if factor(&triangle, count).is_ok() { Ok(triangle) } else { Err(Invalid::NotPositive(asset)) }
 }
 
 /// Returns the index of entry (`i`, `j`), `j ≤ i`, in a row-major packed lower triangle.

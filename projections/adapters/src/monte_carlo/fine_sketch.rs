@@ -67,7 +67,9 @@ impl FineSketch {
         // Nearly every value falls into an existing bucket, which this cache finds without sorting or searching.
         const SLOTS: usize = 4 * BUCKETS_MAX;
         let mut places = [0u16; SLOTS];
-        (0..).zip(&self.buckets).for_each(|(place, (key, _))| places[*key as usize % SLOTS] = place);
+        for (place, (key, _)) in (0..).zip(&self.buckets) {
+            places[*key as usize % SLOTS] = place;
+        }
         let mut buckets = Vec::new();
         for value in values {
             let key = value.to_bits() >> self.shift;
@@ -81,20 +83,24 @@ impl FineSketch {
 
     fn coarsen(&mut self, shift: u8) {
         let down = shift - self.shift;
-        self.buckets.iter_mut().for_each(|(key, _)| *key >>= down);
+        for (key, _) in self.buckets.iter_mut() {
+            *key >>= down;
+        }
         self.shift = shift;
         self.join();
     }
 
     /// Merges adjacent buckets with equal keys. Saturates, because the counts may come from a malicious agent.
     fn join(&mut self) {
-        self.buckets.dedup_by(|next, kept| {
-            let same = next.0 == kept.0;
-            kept.1 = kept.1.saturating_add(if same { next.1 } else { 0 });
-            same
+        self.buckets.dedup_by(|(key, count), (kept_key, kept_count)| {
+            if key == kept_key {
+                *kept_count = kept_count.saturating_add(*count);
+            }
+            key == kept_key
         });
     }
 
+    /// Returns whether the values are normal numbers that lie within [`SPAN`] coarse buckets.
     fn is_close(&self) -> bool {
         let coarse = |bucket: Option<&(u64, u64)>| bucket.map_or(0, |(key, _)| key >> (COARSE - self.shift));
         let first = coarse(self.buckets.first());
@@ -189,14 +195,15 @@ impl Serialize for FineSketch {
 impl<'de> Deserialize<'de> for FineSketch {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let Stored { shift, gaps } = Stored::deserialize(deserializer)?;
-        let mut last = 0u64;
-        let key = |(gap, count): (u64, u64)| {
-            last =
-                last.checked_add(gap).filter(|key| (FINEST..=COARSE).contains(&shift) && *key <= u64::MAX >> shift)?;
-            Some((last, count))
-        };
-        let buckets = gaps.into_iter().map(key).collect::<Option<Vec<_>>>();
-        let buckets = buckets.ok_or_else(|| serde::de::Error::custom("bucket key out of range"))?;
+        let mut buckets = Vec::with_capacity(gaps.len());
+        let mut key = 0u64;
+        for (gap, count) in gaps {
+            key = match key.checked_add(gap) {
+                Some(next) if (FINEST..=COARSE).contains(&shift) && next <= u64::MAX >> shift => next,
+                _ => return Err(serde::de::Error::custom("bucket key out of range")),
+            };
+            buckets.push((key, count));
+        }
         Ok(FineSketch { shift, buckets })
     }
 }

@@ -109,7 +109,9 @@ impl Params {
     /// Reduces an inline covariance to its lower triangle. Returns `false` if there is no inline covariance.
     pub fn keep_triangle(&mut self) -> bool {
         let Params::PortfolioVar { covariance: Covariance::Rows(rows), .. } = self else { return false };
-        rows.iter_mut().enumerate().for_each(|(i, row)| row.truncate(i + 1));
+        for (i, row) in rows.iter_mut().enumerate() {
+            row.truncate(i + 1);
+        }
         true
     }
 

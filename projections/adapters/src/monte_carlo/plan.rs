@@ -164,7 +164,10 @@ pub fn cells_max(spec: &Spec) -> Option<u64> {
     if fits(spec.samples) {
         return Some(spec.samples);
     }
-    Some(largest_fit(spec.samples, fits)).filter(|cells| *cells > 0)
+    match largest_fit(spec.samples, fits) {
+        0 => None,
+        cells => Some(cells),
+    }
 }
 
 /// Adds a fault if a shard result might not fit inline, or if there would be too many shards.

@@ -16,6 +16,7 @@ pub fn quantiles(spec: &Spec, summary: &Summary) -> Vec<Quantile> {
     let lowest = Side::new(buckets.iter().copied());
     let highest = Side::new(buckets.iter().rev().copied());
     let exact = [0, 1].map(|tail| Side::new(summary.tails[tail].iter().map(|kept| (SIGNS[tail] * kept.value(), 1))));
+    // Returns the tail that holds a quantile, 0 for the lower or 1 for the upper, and the quantile's exact value.
     let in_tail = |q: f64| plan::place_in_tail(q, count).and_then(|(tail, rank)| Some((tail, exact[tail].at(rank)?)));
     // A quantile estimated from the sketch must lie between the exact quantiles of the lower and the upper tail.
     let of_tail = |tail| spec.quantiles().iter().filter_map(|q| in_tail(*q)).filter(move |found| found.0 == tail);
@@ -29,7 +30,8 @@ pub fn quantiles(spec: &Spec, summary: &Summary) -> Vec<Quantile> {
                 let value = lowest
                     .at(plan::rank(q, count))
                     .map_or(f64::NAN, |value| max_by(min_by(value, ceiling, f64::total_cmp), floor, f64::total_cmp));
-                (value, sketch_error, if q > 0.5 { &highest } else { &lowest }.mean(beyond))
+                let side = if q > 0.5 { &highest } else { &lowest };
+                (value, sketch_error, side.mean(beyond))
             }
         };
         Quantile {
@@ -52,7 +54,9 @@ fn sketched(summary: &Summary) -> (Vec<(f64, u64)>, f64) {
         None => (sketch.buckets().collect(), sketch.relative_error()),
     };
     // Clamp the values to the observed range, because the midpoint of an outermost bucket can lie outside it.
-    buckets.iter_mut().for_each(|(value, _)| *value = value.max(summary.min.value()).min(summary.max.value()));
+    for (value, _) in buckets.iter_mut() {
+        *value = value.max(summary.min.value()).min(summary.max.value());
+    }
     buckets.insert(0, (f64::NEG_INFINITY, summary.negative_infinite));
     buckets.push((f64::INFINITY, summary.positive_infinite));
     (buckets, error)
@@ -72,16 +76,15 @@ struct Run {
 
 impl Side {
     fn new(values: impl Iterator<Item = (f64, u64)>) -> Side {
-        let mut end = 0u64;
-        let mut sum = 0.0;
-        let run = |(value, count): (f64, u64)| {
-            let start = end;
-            let sum_before = sum;
-            end += count;
-            sum += value * count as f64;
-            Run { value, start, sum_before, end }
-        };
-        Side(values.filter(|(_, count)| *count > 0).map(run).collect())
+        let mut runs = Vec::new();
+        let mut start = 0;
+        let mut sum_before = 0.0;
+        for (value, count) in values.filter(|(_, count)| *count > 0) {
+            runs.push(Run { value, start, sum_before, end: start + count });
+            start += count;
+            sum_before += value * count as f64;
+        }
+        Side(runs)
     }
 
     /// Returns the value of zero-based `rank`.

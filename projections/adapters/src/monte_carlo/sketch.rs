@@ -92,13 +92,18 @@ impl Sketch {
         }
     }
 
+    /// Clears the lowest `shift` bits of each key, and merges the buckets whose keys become equal.
     fn coarsen(&mut self, shift: u8) {
         self.shift = shift;
         for side in [&mut self.positive, &mut self.negative] {
-            side.iter_mut().for_each(|(key, _)| *key = *key >> shift << shift);
-            side.dedup_by(|next, kept| {
-                kept.1 += if next.0 == kept.0 { next.1 } else { 0 };
-                next.0 == kept.0
+            for (key, _) in side.iter_mut() {
+                *key = *key >> shift << shift;
+            }
+            side.dedup_by(|(key, count), (kept_key, kept_count)| {
+                if key == kept_key {
+                    *kept_count += *count;
+                }
+                key == kept_key
             });
         }
     }
@@ -173,12 +178,12 @@ impl Serialize for Sketch {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let gaps = |side: &[(u32, u64)]| {
             let mut next = 0;
-            let gap = |(key, count): &(u32, u64)| {
-                let gap = key - next;
+            let mut gaps = Vec::with_capacity(side.len());
+            for &(key, count) in side {
+                gaps.push((key - next, count));
                 next = key + 1;
-                (gap, *count)
-            };
-            side.iter().map(gap).collect()
+            }
+            gaps
         };
         let positive = gaps(&self.positive);
         let negative = gaps(&self.negative);

@@ -132,17 +132,17 @@ impl Spec {
             Params::Bootstrap { .. } => Some(vec![0.025, 0.975]),
             _ => None,
         });
-        let described = [
-            (Output::Variance, self.is_bootstrap()),
-            (Output::Hist, self.hist.is_some()),
-            (Output::Quantiles, !self.quantiles().is_empty()),
-        ]
-        .into_iter();
-        let usual = || {
-            let described = described.filter(|(_, is_described)| *is_described).map(|(output, _)| output);
-            [Output::Mean, Output::Stderr].into_iter().chain(described).collect()
-        };
-        let outputs = self.outputs.get_or_insert_with(usual);
+        let mut defaults = vec![Output::Mean, Output::Stderr];
+        if self.is_bootstrap() {
+            defaults.push(Output::Variance);
+        }
+        if self.hist.is_some() {
+            defaults.push(Output::Hist);
+        }
+        if !self.quantiles().is_empty() {
+            defaults.push(Output::Quantiles);
+        }
+        let outputs = self.outputs.get_or_insert(defaults);
         for (i, output) in outputs.iter().enumerate() {
             if outputs[..i].contains(output) {
                 faults.add(format!("/spec/outputs/{i}"), FailureCode::Duplicate, "duplicate output", "remove it");

@@ -129,6 +129,7 @@ fn extremes_match(sketch: &Sketch, min: f64, max: f64, finite: u64) -> bool {
     fits(min, true) && fits(max, false)
 }
 
+/// Checks that the mean of the `finite` values lies between the minimum and the maximum.
 fn sum_is_bounded(summary: &Summary, finite: u64) -> bool {
     let sum = summary.sum.integer();
     let min = summary.min.value();
@@ -136,9 +137,9 @@ fn sum_is_bounded(summary: &Summary, finite: u64) -> bool {
     if finite == 0 {
         return sum.is_zero();
     }
-    let above = |bound: f64| bound.is_nan() || bound.is_infinite() || sum >= integer_of(bound) * finite;
-    let below = |bound: f64| bound.is_nan() || bound.is_infinite() || sum <= integer_of(bound) * finite;
-    above(min) && below(max)
+    let is_too_low = min.is_finite() && sum < integer_of(min) * finite;
+    let is_too_high = max.is_finite() && sum > integer_of(max) * finite;
+    !is_too_low && !is_too_high
 }
 
 fn cauchy_schwarz_holds(summary: &Summary, finite: u64) -> bool {
@@ -158,6 +159,7 @@ fn cauchy_schwarz_holds(summary: &Summary, finite: u64) -> bool {
     bounded && squares * finite >= IBig::from(sum.sqr())
 }
 
+/// Checks that each exact tail is sorted, has the planned length, and holds only samples of the shard from `first` on.
 fn tails_are_consistent(spec: &Spec, summary: &Summary, first: u64) -> bool {
     let own = |sample: u64| sample >= first && sample - first < summary.count;
     let extremes = [-summary.min.value(), summary.max.value()];

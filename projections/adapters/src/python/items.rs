@@ -84,6 +84,13 @@ pub(super) fn ranges(
     let mut offsets = vec![[0; 8]; batch.len() + 1];
     items.read(8 + 8 * u64::from(batch.start), offsets.as_flattened_mut(), blobs)?;
     let position = |offset: [u8; 8]| u64::from_le_bytes(offset).saturating_add(index_bytes(count));
-    let ranges = offsets.windows(2).map(|pair| position(pair[0])..position(pair[1]));
-    ranges.map(|range| if range.start < range.end && range.end <= size { Ok(range) } else { Err(outside()) }).collect()
+    let mut ranges = Vec::with_capacity(batch.len());
+    for [start, end] in offsets.array_windows() {
+        let range = position(*start)..position(*end);
+        if range.is_empty() || range.end > size {
+            return Err(outside());
+        }
+        ranges.push(range);
+    }
+    Ok(ranges)
 }

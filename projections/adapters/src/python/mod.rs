@@ -23,7 +23,7 @@ pub use spec::Spec;
 use crate::canonical::{canonical, parse_checked};
 use crate::command::verify::{self, CHECK_DECODE, CHECK_SIZE, CHECK_UNDECLARED};
 use crate::command::{self, Command, TaskResult, TreeEntry};
-use crate::faults::{Faults, FileFault};
+use crate::faults::Faults;
 use crate::results::Document;
 use crate::{encoding, json};
 use alloc::collections::BTreeSet;
@@ -130,7 +130,9 @@ impl Adapter for Python {
                 "remove it",
             );
         }
-        read.iter().for_each(|read| read.options.check(&read.env, &mut faults));
+        if let Some(read) = &read {
+            read.options.check(&read.env, &mut faults);
+        }
         if read.as_ref().is_some_and(|read| read.packages.is_some() && read.options.software().is_some()) {
             faults.add(
                 "/spec/packages",
@@ -166,9 +168,13 @@ impl Adapter for Python {
             spec.options.check_outside_volumes(files.iter().map(command::InputFile::path))?;
             files.iter().try_for_each(|file| file.check_blob(blobs))
         });
-        let checks = [("/spec/modules", modules), ("/spec/items", items::check(&spec.items, blobs))];
-        let fault = |(pointer, checked): (&str, Result<(), FileFault>)| Some(checked.err()?.at(pointer));
-        let faults: Vec<SpecFault> = checks.into_iter().filter_map(fault).collect();
+        let mut faults = Vec::new();
+        if let Err(fault) = modules {
+            faults.push(fault.at("/spec/modules"));
+        }
+        if let Err(fault) = items::check(&spec.items, blobs) {
+            faults.push(fault.at("/spec/items"));
+        }
         if faults.is_empty() { Ok(()) } else { Err(faults) }
     }
 
@@ -187,12 +193,16 @@ impl Adapter for Python {
     fn policy(&self, spec: &[u8]) -> ExecutionPolicy {
         let spec: Spec = parse_checked(spec);
         let mut policy = spec.options.policy(spec.batch_size);
-        policy.tasks.iter_mut().for_each(|tasks| tasks.has_warm_workers = true);
+        if let Some(tasks) = &mut policy.tasks {
+            tasks.has_warm_workers = true;
+        }
         if spec.options.software().is_some() {
             return policy;
         }
         let mut software = vec![format!("python-{}", spec.python)];
-        software.extend(spec.packages.as_ref().map(|_| UV.into()));
+        if spec.packages.is_some() {
+            software.push(UV.into());
+        }
         ExecutionPolicy { software, ..policy }
     }
 
@@ -201,8 +211,11 @@ impl Adapter for Python {
     }
 
     fn metadata(&self, _spec: &[u8], plans: &[&[u8]]) -> Metadata {
-        let count = plans.iter().map(|plan| PlanBody::of(plan).items).reduce(u32::saturating_add);
-        count.map_or_else(Metadata::new, |count| json::object([("items", count.into()), ("tasks", count.into())]))
+        if plans.is_empty() {
+            return Metadata::new();
+        }
+        let count = plans.iter().map(|plan| PlanBody::of(plan).items).fold(0, u32::saturating_add);
+        json::object([("items", count.into()), ("tasks", count.into())])
     }
 
     fn payload(&self, spec: &[u8], plan: &[u8], shard: ShardIndex) -> Vec<u8> {

@@ -212,12 +212,15 @@ impl Annotations {
 
     /// Returns the name of a text coordinate that identifies the points of `grid`, and has other values in `other`.
     pub(super) fn differing_labels(&self, grid: &Grid, other: &Annotations) -> Option<&str> {
-        let differs = |ours: &Companion| {
-            let theirs = other.companions.iter().find(|theirs| theirs.name == ours.name);
-            theirs.is_some_and(|theirs| theirs.values != ours.values)
-        };
-        let found = self.companions.iter().find(|ours| ours.identifies_points(grid) && differs(ours));
-        found.map(|labels| labels.name.as_str())
+        for ours in &self.companions {
+            if ours.identifies_points(grid)
+                && let Some(theirs) = other.companions.iter().find(|theirs| theirs.name == ours.name)
+                && theirs.values != ours.values
+            {
+                return Some(&ours.name);
+            }
+        }
+        None
     }
 
     /// Adds the annotations of later files. `grid` is that of the first file, and `later_grid` must match it.

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::climate_pca::anomalies::bits_of;
 use crate::climate_pca::calendar::Times;
-use crate::climate_pca::cf::{is_bounds, split_path, text};
+use crate::climate_pca::cf::{base_name, is_bounds, split_path, text};
 use crate::climate_pca::netcdf::{AttributeValue, Variable};
 use crate::climate_pca::source::{Dataset, Source};
 use crate::faults::{FileFault, excerpt};
@@ -49,19 +49,21 @@ impl Annotations {
         if field.name.is_empty() {
             return Ok(found);
         }
-        let mut described = vec![("name".into(), AttributeValue::Text(split_path(field).1.into()))];
+        let mut described = vec![("name".into(), AttributeValue::Text(base_name(field).into()))];
         described.extend(field.attributes.iter().cloned());
         found.field = found.attributes("input", &described, true);
         found.global = found.attributes("", &header.attributes, false);
         let time = source.time_variable.map(|at| &header.variables[at]);
         let reader = Reader { file, source, field, time };
         for (at, (variable, role)) in reader.related().into_iter().enumerate() {
-            let name = excerpt(split_path(variable).1);
+            let name = excerpt(base_name(variable));
             let is_analysed = role == Role::Time || reader.is_in_grid(variable);
-            let contents = match (at < COMPANIONS_MAX, is_analysed) {
-                (false, _) => Err(Reason::TooLarge),
-                (true, true) => Ok((Vec::new(), None)),
-                (true, false) => reader.contents(variable, role)?.map(|(axes, values)| (axes, Some(values))),
+            let contents = if at >= COMPANIONS_MAX {
+                Err(Reason::TooLarge)
+            } else if is_analysed {
+                Ok((Vec::new(), None))
+            } else {
+                reader.contents(variable, role)?.map(|(axes, values)| (axes, Some(values)))
             };
             let companion = contents.map(|(axes, values)| {
                 let attributes = found.attributes(&name, &variable.attributes, is_analysed || role == Role::TimeBounds);
@@ -109,7 +111,9 @@ fn portable(mut values: AttributeValue) -> Option<AttributeValue> {
         if matches!(kind, Number::BigI64 | Number::BigU64) && numbers.iter().any(|number| number.abs() >= INEXACT_MIN) {
             return None;
         }
-        numbers.iter_mut().for_each(|number| *number = f64::from_bits(bits_of(*number)));
+        for number in numbers.iter_mut() {
+            *number = f64::from_bits(bits_of(*number));
+        }
     }
     Some(values)
 }
@@ -132,7 +136,7 @@ struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     fn is_in_grid(&self, variable: &Variable) -> bool {
-        let name = excerpt(split_path(variable).1);
+        let name = excerpt(base_name(variable));
         self.source.grid.coordinates().any(|coordinate| coordinate.name == name)
     }
 
@@ -148,7 +152,7 @@ impl<'a> Reader<'a> {
         let (coordinates, others): (Vec<&Variable>, Vec<&Variable>) =
             header.variables.iter().filter(is_visible).partition(|other| {
                 let is_label = other.kind.is_none() && shares_axis(other);
-                is_label || is_time(other) || self.is_in_grid(other) || declared.contains(split_path(other).1)
+                is_label || is_time(other) || self.is_in_grid(other) || declared.contains(base_name(other))
             });
 
         let mut ancillary = references(field, &["ancillary_variables", "cell_measures", "grid_mapping"]);
@@ -159,7 +163,7 @@ impl<'a> Reader<'a> {
         }
         let time_bounds = self.time.map(|time| references(time, &["bounds", "climatology"])).unwrap_or_default();
         for other in others {
-            let name = split_path(other).1;
+            let name = base_name(other);
             let is_flag = ["flag_values", "flag_masks"].iter().any(|attribute| other.attribute(attribute).is_some());
             let is_named_after_time = self.time.is_some_and(|time| other.name.starts_with(&time.name));
             if time_bounds.contains(name) || (is_bounds(name) && is_named_after_time) {
@@ -188,6 +192,7 @@ impl<'a> Reader<'a> {
         }
     }
 
+    /// Reads a variable's axes and values, or returns the reason why the output omits it.
     fn contents(&self, variable: &Variable, role: Role) -> Result<Contents, FileFault> {
         let mut axes = Vec::from_iter(variable.dimensions.iter().filter_map(|dimension| self.axis(*dimension)));
         if axes.contains(&Axis::Sample) && axes.iter().any(|axis| matches!(axis, Axis::Grid(_))) {
@@ -222,6 +227,7 @@ impl<'a> Reader<'a> {
         }
     }
 
+    /// Reads a numeric variable in the units of the output, or returns `None` if it cannot be converted.
     fn numbers(&self, variable: &Variable, kind: Number, role: Role) -> Result<Option<AttributeValue>, FileFault> {
         let bytes = self.file.read(variable, None)?;
         let mut numbers = vec![0.0; bytes.len() / kind.bytes() as usize];
@@ -230,22 +236,24 @@ impl<'a> Reader<'a> {
             && let Some(time) = self.time
         {
             let units = variable.text("units").unwrap_or(text(time, "units"));
-            let times = Times::decode(units, text(time, "calendar"), &numbers);
-            let seconds = times.map(|times| times.seconds.iter().map(|second| *second as f64).collect());
-            return Ok(seconds.map(|seconds| AttributeValue::Numbers(Number::BigF64, seconds)));
+            let Some(times) = Times::decode(units, text(time, "calendar"), &numbers) else { return Ok(None) };
+            let seconds = times.seconds.iter().map(|second| *second as f64).collect();
+            return Ok(Some(AttributeValue::Numbers(Number::BigF64, seconds)));
         }
         // A variable of cell bounds without `units` inherits those of its coordinate. The output has latitudes and
         // longitudes in degrees, so bounds that inherit radians have to be converted too.
         let is_parent_in_radians = |parent: &Variable| {
-            text(parent, "bounds") == split_path(variable).1
+            text(parent, "bounds") == base_name(variable)
                 && text(parent, "units").starts_with("rad")
                 && [&self.source.grid.latitude, &self.source.grid.longitude]
                     .into_iter()
                     .flatten()
-                    .any(|coordinate| coordinate.name == split_path(parent).1)
+                    .any(|coordinate| coordinate.name == base_name(parent))
         };
         if variable.text("units").is_none() && self.file.header().variables.iter().any(is_parent_in_radians) {
-            numbers.iter_mut().for_each(|angle| *angle = angle.to_degrees());
+            for angle in numbers.iter_mut() {
+                *angle = angle.to_degrees();
+            }
         }
         Ok(portable(AttributeValue::Numbers(kind, numbers)))
     }

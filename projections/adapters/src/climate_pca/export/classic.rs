@@ -104,7 +104,9 @@ pub fn header(
     for variable in variables {
         text(&mut out, &variable.name);
         words(&mut out, &[variable.dimensions.len() as u32]);
-        variable.dimensions.iter().for_each(|dimension| words(&mut out, &[*dimension as u32]));
+        for dimension in variable.dimensions.iter() {
+            words(&mut out, &[*dimension as u32]);
+        }
         let kind = variable.kind();
         attributes(&mut out, &variable.attributes, kind);
         let count: u64 = variable.dimensions.iter().map(|dimension| dimensions[*dimension].1).product();

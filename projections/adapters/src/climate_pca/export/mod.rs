@@ -189,7 +189,9 @@ impl<'a> Builder<'a> {
             // Without an epoch, the output has no times, so their bounds are dropped too. That happens if the files'
             // times could not be joined, which has already produced a warning.
             let Some(epoch) = self.epoch else { return };
-            seconds.iter_mut().for_each(|second| *second -= epoch as f64);
+            for second in seconds.iter_mut() {
+                *second -= epoch as f64;
+            }
         }
         let mut dimensions: Vec<usize> = companion.axes.iter().map(|axis| self.dimension(axis)).collect();
         let name = match companion.role {
