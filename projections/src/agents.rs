@@ -402,7 +402,9 @@ impl Agents {
     }
 
     pub(crate) fn forget_pool(&mut self, id: EventIndex) {
-        self.pools.forget(id).into_iter().for_each(|machine| self.enrolments.forget(machine));
+        for machine in self.pools.forget(id) {
+            self.enrolments.forget(machine);
+        }
     }
 
     pub(crate) fn drain(&mut self, e: &AgentDrained, is_by_provider: bool, Now { index, at, lease, .. }: Now) {

@@ -368,7 +368,9 @@ impl Cluster {
                 self.recovered_at = e.wall;
                 self.versions.lift_barrier();
                 let others: Vec<NodeId> = self.members().map(|(id, _)| id).filter(|id| *id != e.node).collect();
-                others.into_iter().for_each(|id| self.node_mut(id).removed = true);
+                for id in others {
+                    self.node_mut(id).removed = true;
+                }
             }
             Event::SegmentArchived(e) => self.node_mut(e.node).archived_upto = e.last,
             Event::LogPruned(e) => {

@@ -40,8 +40,12 @@ pub struct SpecFault {
 ///
 /// In those forms it must be below 2⁵³, where a double is still exact.
 pub fn whole_number(value: &serde_json::Value) -> Option<u64> {
-    let exact = |number: &f64| (0.0..9_007_199_254_740_992.0).contains(number) && (*number as u64) as f64 == *number;
-    value.as_u64().or_else(|| value.as_f64().filter(exact).map(|number| number as u64))
+    if let Some(integer) = value.as_u64() {
+        return Some(integer);
+    }
+    let number = value.as_f64()?;
+    let is_exact = (0.0..9_007_199_254_740_992.0).contains(&number) && (number as u64) as f64 == number;
+    if is_exact { Some(number as u64) } else { None }
 }
 
 /// A spec that has passed validation.

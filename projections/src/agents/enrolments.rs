@@ -115,7 +115,9 @@ impl Enrolments {
     }
 
     pub(super) fn admit_new(&self, e: &EnrolmentCreated, at: Timestamp) -> Admitted {
-        e.name.iter().try_for_each(|name| check_name("/name", name))?;
+        if let Some(name) = &e.name {
+            check_name("/name", name)?;
+        }
         // Only a single-use token may enrol an anchor. Reusable tokens leak through machine images and job scripts, and
         // whoever controls an anchor decides which results count as correct.
         ensure(!e.anchor || e.uses_max == Some(1), || {
@@ -157,7 +159,9 @@ impl Enrolments {
         let enrolment = self.enrolment_mut(id);
         enrolment.use_count += 1;
         let is_reusable = enrolment.is_reusable();
-        enrolment.agent_count += u32::from(is_reusable);
+        if is_reusable {
+            enrolment.agent_count += 1;
+        }
         if enrolment.is_spent() {
             self.end_by(id, at);
         }

@@ -83,7 +83,9 @@ impl Losses {
     pub(crate) fn add(&mut self, agent: AgentId, lost: Lost, has_work: bool) {
         self.remove_while(|_, since| since.0 + WINDOW_MS <= lost.since.0);
         self.recent.insert((lost.index, agent), (lost.since, has_work));
-        self.missing_count += u64::from(has_work);
+        if has_work {
+            self.missing_count += 1;
+        }
     }
 
     pub(super) fn remove(&mut self, agent: AgentId, lost_by: EventIndex) {

@@ -357,7 +357,9 @@ impl Pools {
         let machine = self.machines.remove(&(e.pool, e.machine)).expect("only known machines end");
         self.owners.remove(&e.machine);
         self.update(e.pool, |pool| {
-            pool.pending_count -= u32::from(machine.agent.is_none());
+            if machine.agent.is_none() {
+                pool.pending_count -= 1;
+            }
             match e.reason {
                 MachineEnd::Failed => {
                     pool.set_back(e.machine, failure.map_or(Trouble::NeverConnected, Trouble::Engine), now)

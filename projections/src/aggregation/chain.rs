@@ -216,7 +216,9 @@ impl ResultChains {
                 && result.outcome.is_accepted()
                 && result.accrual.is_none()
         });
-        unpaid.take(paid.shards.count() as usize).for_each(|result| result.accrual = Some(accrual));
+        for result in unpaid.take(paid.shards.count() as usize) {
+            result.accrual = Some(accrual);
+        }
     }
 
     /// Voids an accepted result, and returns the event that received it.

@@ -92,7 +92,9 @@ impl PartialShards {
     /// Drops the checkpoints of some shards. Their folded cells stay on record.
     pub(crate) fn drop_checkpoints(&mut self, job: JobId, shards: &Runs) {
         if self.bytes.contains(&job) {
-            shards.iter().for_each(|shard| drop(self.take_checkpoint(job, shard)));
+            for shard in shards.iter() {
+                self.take_checkpoint(job, shard);
+            }
         }
     }
 

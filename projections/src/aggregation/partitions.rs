@@ -91,7 +91,9 @@ impl StageAccumulators {
     /// Merges all results of the stage into one accumulator. Returns `None` if `decode` fails.
     pub fn merged(&self, decode: impl Fn(&[u8]) -> Option<Box<dyn Accumulator>>) -> Option<Box<dyn Accumulator>> {
         let mut merged = self.shared.decoded(decode)?;
-        self.partitions.iter().for_each(|partition| merged.merge(&partition.encode()));
+        for partition in &self.partitions {
+            merged.merge(&partition.encode());
+        }
         Some(merged)
     }
 }
@@ -181,6 +183,7 @@ impl Accumulators {
         self.take_contributions(id, partitions.chain([0]))
     }
 
+    /// Forgets who has contributed to some partitions, and returns those agents with their shard counts.
     fn take_contributions(&mut self, id: StageId, partitions: impl IntoIterator<Item = u16>) -> Authors {
         let contributions = partitions.into_iter().flat_map(|number| self.contributions.take_of((id, number)));
         contributions.map(|(agent, contribution)| (agent, contribution.shard_count)).collect()

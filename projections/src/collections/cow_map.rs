@@ -355,7 +355,8 @@ impl<K: Ord + Clone, V: Clone, S: Bound<V>> CowMap<K, V, S> {
     pub fn range_from<'a>(&'a self, key: &K) -> impl Iterator<Item = (&'a K, &'a V)> + use<'a, K, V, S> {
         let at = self.chunk_of(key);
         let skip = self.chunks.get(at).map_or(0, |c| c.items.keys.partition_point(|k| k < key));
-        let (head, tail) = self.chunks[at..].split_at(usize::from(!self.chunks.is_empty()));
+        // Only the first chunk can have smaller keys.
+        let (head, tail) = self.chunks[at..].split_at(if self.chunks.is_empty() { 0 } else { 1 });
         let head = head.iter().flat_map(move |c| c.items.keys[skip..].iter().zip(&c.items.values[skip..]));
         head.chain(tail.iter().flat_map(Chunk::pairs))
     }
@@ -480,7 +481,9 @@ fn starts_group(key: &impl Serialize) -> bool {
 impl<K: Serialize, V: Serialize, S> Serialize for CowMap<K, V, S> {
     fn serialize<W: Serializer>(&self, serializer: W) -> Result<W::Ok, W::Error> {
         let mut sequence = serializer.serialize_seq(Some(self.len as usize))?;
-        self.chunks.iter().flat_map(Chunk::pairs).try_for_each(|pair| sequence.serialize_element(&pair))?;
+        for pair in self.chunks.iter().flat_map(Chunk::pairs) {
+            sequence.serialize_element(&pair)?;
+        }
         sequence.end()
     }
 }

@@ -21,16 +21,20 @@ impl<T: PartialEq> Interner<T> {
     pub fn acquire(&mut self, value: T) -> u32 {
         let known = self.0.iter().position(|(known, _)| **known == value);
         let slot = known.or_else(|| self.0.iter().position(|(_, references)| *references == 0));
-        match slot {
-            Some(slot) => self.0[slot] = (Arc::new(value), self.0[slot].1 + 1),
-            None => self.0.push((Arc::new(value), 1)),
-        }
-        slot.unwrap_or(self.0.len() - 1) as u32
+        let Some(slot) = slot else {
+            self.0.push((Arc::new(value), 1));
+            return self.0.len() as u32 - 1;
+        };
+        let (stored, references) = &mut self.0[slot];
+        *stored = Arc::new(value);
+        *references += 1;
+        slot as u32
     }
 
     /// Drops one reference to the value with this number.
     pub fn release(&mut self, number: u32) {
-        self.0[number as usize].1 -= 1;
+        let (_, references) = &mut self.0[number as usize];
+        *references -= 1;
     }
 
     /// Returns the numbers of the values that are in use.

@@ -40,7 +40,9 @@ impl ShardSet {
     /// Removes a run, and returns how many of its shards were in the set.
     pub fn remove(&mut self, run: Run) -> u64 {
         let mut removed = 0;
-        while let Some(old) = self.floor(run.last).filter(|old| old.last >= run.first) {
+        while let Some(old) = self.floor(run.last)
+            && old.last >= run.first
+        {
             removed += overlap(old, run);
             if old.last > run.last {
                 self.0.insert(run.last + 1, old.last);

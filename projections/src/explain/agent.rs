@@ -153,6 +153,7 @@ impl Explainer<'_> {
         self.why_idle(id, sees_agents)
     }
 
+    /// Explains why an agent is not given any of the pending shards.
     fn why_idle(&self, id: AgentId, sees_agents: bool) -> Why {
         let workers = self.scheduler.workers();
         let required = |job: JobId| {
@@ -162,11 +163,10 @@ impl Explainer<'_> {
         let worker = &workers[id];
         let pending: Vec<JobId> = self.pending_jobs().collect();
         let fits: Vec<JobId> = pending.iter().copied().filter(|job| workers.meets(id, &required(*job))).collect();
-        let has_room = |job: &&JobId| worker.room_for(&required(**job)) > 0;
-        let now = fits.iter().filter(has_room).count();
+        let has_room = fits.iter().any(|job| worker.room_for(&required(*job)) > 0);
         // Blame the trust level's lease limit only if the agent has room for none of the matching jobs. Tasks are
         // exempt from that limit, so reaching it does not always stop the agent.
-        if now == 0
+        if !has_room
             && !fits.is_empty()
             && worker.lease_room(false) == 0
             && let Some(why) = self.why_limited_agent(id)
@@ -186,16 +186,16 @@ impl Explainer<'_> {
                 (Reason::NothingPending, format!("No shards are pending; the agent holds {leases} of {window} leases"))
             }
             (n, 0) => {
-                let lacks = self.first_unmet(id, &required(pending[0]));
-                let lacks = lacks.map_or_else(String::new, |lacks| {
-                    format!("; it does not meet the first job's {lacks} requirement")
-                });
+                let lacks = match self.first_unmet(id, &required(pending[0])) {
+                    Some(unmet) => format!("; it does not meet the first job's {unmet} requirement"),
+                    None => String::new(),
+                };
                 (
                     Reason::NoMatchingWork,
                     format!("{} pending shards, but none that this agent can run{lacks}", jobs_have(n)),
                 )
             }
-            (_, n) if now == 0 => (
+            (_, n) if !has_room => (
                 Reason::ResourcesReserved,
                 format!("{} pending shards that need more than the agent has free", jobs_have(n)),
             ),
@@ -208,7 +208,7 @@ impl Explainer<'_> {
             why.headline = format!("{}, starting with {first}", why.headline);
         }
         why.headline += &reservations(worker);
-        if now == 0 && fits.iter().any(|job| worker.has_fragmented_gpus(&required(*job))) {
+        if !has_room && fits.iter().any(|job| worker.has_fragmented_gpus(&required(*job))) {
             why.headline += super::FRAGMENTED_GPUS;
         }
         why
@@ -216,8 +216,8 @@ impl Explainer<'_> {
 
     /// Active, unpaused jobs that have pending shards.
     fn pending_jobs(&self) -> impl Iterator<Item = JobId> {
-        let is_pending = |work: &JobWork| work.next_shard().is_some();
-        self.scheduler.all_work().filter(move |(_, work)| !work.is_paused && is_pending(work)).map(|(job, _)| job)
+        let is_pending = |work: &JobWork| !work.is_paused && work.next_shard().is_some();
+        self.scheduler.all_work().filter(move |(_, work)| is_pending(work)).map(|(job, _)| job)
     }
 }
 

@@ -31,6 +31,7 @@ impl Explainer<'_> {
     pub(super) fn funnel(&self, required: &Demand, avoid: &[AgentId], sees_agents: bool) -> Funnel {
         let conditions = self.scheduler.workers().conditions_of(required);
         let after = ["not draining", "with no prior failure", "with a free CPU"];
+        // The filters are "enrolled" and "connected", then the conditions at `first..last`, and then those in `after`.
         let first = 2;
         let last = 2 + conditions.len();
         let mut counts = alloc::vec![0u64; last + after.len()];
@@ -39,7 +40,9 @@ impl Explainer<'_> {
         for (id, agent) in self.agents.iter() {
             let has_room = self.scheduler.workers()[id].room_for(required) > 0;
             let passed = self.passes(id, required, &conditions, avoid.contains(&id), has_room);
-            counts[..=passed].iter_mut().for_each(|n| *n += 1);
+            for n in counts[..=passed].iter_mut() {
+                *n += 1;
+            }
             let is_lost = passed == 0 && agent.epoch > 0 && !self.verification.trust().is_removed(id);
             lost_but_matching |= is_lost && self.scheduler.workers().meets(id, required);
             if sees_agents && (passed >= first || agent.session.is_none()) {
@@ -51,9 +54,11 @@ impl Explainer<'_> {
             }
         }
         shorten(&mut listed);
+
         let names_of = ["enrolled", "connected"].into_iter().map(String::from);
         let names_of = names_of.chain(conditions.iter().map(|g| g.name.clone())).chain(after.map(String::from));
         let steps: Vec<Step> = names_of.zip(&counts).map(|(filter, n)| Step { filter, remaining: *n }).collect();
+        // The first filter that leaves no agent is the reason for waiting.
         let empty = counts.iter().position(|n| *n == 0);
         let stop = empty.map(|at| match at {
             0 => Reason::NoAgents,

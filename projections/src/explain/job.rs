@@ -97,8 +97,10 @@ impl Explainer<'_> {
             // before all of the jobs that wait for it have been failed.
             format!("{id} ({})", self.jobs.get(*id).map_or("finished", |job| job.reported_state().name()))
         });
-        let more = job.awaited.len().checked_sub(NAMED_DEPENDENCIES_MAX).filter(|count| *count > 0);
-        let parts: Vec<String> = named.chain(more.map(|count| format!("{count} more"))).collect();
+        let mut parts: Vec<String> = named.collect();
+        if job.awaited.len() > NAMED_DEPENDENCIES_MAX {
+            parts.push(format!("{} more", job.awaited.len() - NAMED_DEPENDENCIES_MAX));
+        }
         let verb = if job.submitted.after.iter().any(|after| after.accepts_failure) { "finish" } else { "succeed" };
         match parts.split_last() {
             Some((last, others @ [_, ..])) => format!("Waiting for {} and {last} to {verb}", others.join(", ")),

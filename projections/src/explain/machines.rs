@@ -27,10 +27,12 @@ impl Explainer<'_> {
         let is_waiting = |shard: &ShardIndex| work.wait(*shard).is_some() || work.untouched().run_of(*shard).is_some();
         let Some(shard) = shard.or(work.next_shard()).filter(is_waiting) else { return Vec::new() };
         let demand = work.demand(&self.jobs[id], shard);
-        let pools = self.agents.pools().iter().filter(|(_, pool)| are_visible(pool));
-        let mut pools = Vec::from_iter(
-            pools.map(|(id, pool)| (id, self.pool_excluded_by(pool, &demand, work.history(shard).stay_min))),
-        );
+        let mut pools = Vec::new();
+        for (id, pool) in self.agents.pools().iter() {
+            if are_visible(pool) {
+                pools.push((id, self.pool_excluded_by(pool, &demand, work.history(shard).stay_min)));
+            }
+        }
         pools.sort_by_key(|(id, excluded_by)| {
             (excluded_by.is_some(), self.agents.pools()[*id].state() == PoolState::Stopped)
         });

@@ -161,11 +161,15 @@ impl Explainer<'_> {
         // Report a backoff only if some agent has room for the shard. Otherwise the end of the backoff causes no event,
         // so the log's clock may be stale and the backoff long over.
         let has_room = retry.is_some() && funnel.stop.is_none();
-        if let Some(retry) = retry.filter(|wait| has_room && wait.ready_at > self.elapsed()) {
+        if has_room
+            && let Some(retry) = retry
+            && retry.ready_at > self.elapsed()
+        {
             let left = time_left(self.at, self.clocks().date_of(retry.ready_at));
             let headline = backoff_headline(id, job, work, &left, &resumed);
             return Why::new(Reason::BackingOff, since, headline);
         }
+
         let avoid = if has_room { self.avoided(work, id.shard) } else { &[] };
         let unit = unit_of(job);
         let funnel = if avoid.is_empty() { funnel } else { self.funnel(&demand, avoid, sees_agents) };
@@ -216,6 +220,7 @@ impl Explainer<'_> {
             }
             None => (Reason::NextInLine, format!("About to be assigned to one of {matching} matching agents{resumed}")),
         };
+
         let is_waiting_for_room = funnel.stop == Some(Reason::NoFreeCpu);
         let mut why =
             Why::new(code, since, if is_waiting_for_room { headline + &needs(&demand, unit) } else { headline });
@@ -223,7 +228,9 @@ impl Explainer<'_> {
             why.headline += super::FRAGMENTED_GPUS;
         }
         why.suggestions = self.suggestions(&job.submitted.requirements, &demand, &funnel);
-        why.suggestions.extend(obstacle.into_iter().flat_map(|obstacle| obstacle.remedies));
+        if let Some(obstacle) = obstacle {
+            why.suggestions.extend(obstacle.remedies);
+        }
         why.suggestions.extend(self.remedy_for_wait(code, id, job));
         why.funnel = funnel.steps;
         why.agents = funnel.agents;

@@ -140,12 +140,17 @@ impl Supply {
             return self.stop;
         }
         let avoid: BTreeSet<AgentId> = avoid.iter().copied().collect();
-        let takes_work =
-            |id: &&AgentId| world.agents[**id].accepts_work() && world.scheduler.workers().meets(**id, required);
-        let has_room = |id: &AgentId| u64::from(world.scheduler.workers()[*id].room_for(required) > 0);
-        let (avoided, free) =
-            avoid.iter().filter(takes_work).fold((0, 0), |(n, free), id| (n + 1, free + has_room(id)));
-        match (self.matching - avoided, self.free - free) {
+        let workers = world.scheduler.workers();
+        let Supply { mut matching, mut free, .. } = self;
+        for id in avoid {
+            if world.agents[id].accepts_work() && workers.meets(id, required) {
+                matching -= 1;
+                if workers[id].room_for(required) > 0 {
+                    free -= 1;
+                }
+            }
+        }
+        match (matching, free) {
             (0, _) => Some(Reason::AvoidingAgents),
             (_, 0) => Some(Reason::NoFreeCpu),
             _ => None,

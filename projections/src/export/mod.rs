@@ -59,10 +59,12 @@ fn render_in(
     job: Option<&Job>,
     checks: JobChecks,
 ) -> Exported {
-    let entries = meta.map(|meta| meta.entries.clone()).or_else(|| world.ledger.entries_of(event));
-    let entries = entries.into_iter().flatten();
+    let entries = match meta {
+        Some(meta) => meta.entries.clone(),
+        None => world.ledger.entries_of(event).unwrap_or_default(),
+    };
     let entries =
-        entries.map(|entry| LedgerPosting { account: entry.account.to_string(), amount: signed(entry.amount) });
+        entries.iter().map(|entry| LedgerPosting { account: entry.account.to_string(), amount: signed(entry.amount) });
     let mut context = Context {
         index: place.index,
         idempotency: by.and_then(|by| by.idempotency),

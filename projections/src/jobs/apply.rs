@@ -213,7 +213,9 @@ impl Jobs {
     /// Records a part of the reused tasks, and returns their rows.
     pub(crate) fn reuse_tasks(&mut self, e: &TasksReused, index: EventIndex) -> Vec<TaskRow> {
         let reused = Arc::make_mut(&mut self.job_mut(e.job).reused);
-        e.ranges.iter().for_each(|range| reused.tasks.push_run(range.tasks));
+        for range in &e.ranges {
+            reused.tasks.push_run(range.tasks);
+        }
         reused.changes.clone_from(&e.changes);
         let mut rows = Vec::new();
         for range in &e.ranges {

@@ -306,7 +306,8 @@ impl Job {
 
     /// Returns the number of planned tasks that a recheck leaves out. They count as folded, but have no rows.
     pub fn skipped_count(&self) -> u64 {
-        self.submitted.recheck.as_ref().map_or(0, |recheck| self.shard_count.saturating_sub(recheck.tasks.len() as u64))
+        let Some(recheck) = &self.submitted.recheck else { return 0 };
+        self.shard_count.saturating_sub(recheck.tasks.len() as u64)
     }
 
     /// Returns the job whose results this one takes over, and which of them.
@@ -403,9 +404,11 @@ impl Job {
     pub fn time_limit(&self, shard: ShardIndex) -> Option<DurationMs> {
         let tasks = self.tasks()?;
         let stage = self.stage_or_first(shard)?;
-        let own_s = stage.needs.time_limit_s.as_ref().map(|limits| limits.of(stage.local(shard)));
-        let submitted = own_s.map_or(tasks.policy.metering.time_limit, |seconds| DurationMs(u64::from(seconds) * 1000));
-        tasks.raised_time_limit.max(Some(submitted))
+        let submitted = match &stage.needs.time_limit_s {
+            Some(limits) => DurationMs(u64::from(limits.of(stage.local(shard))) * 1000),
+            None => tasks.policy.metering.time_limit,
+        };
+        Some(submitted.max(tasks.raised_time_limit.unwrap_or_default()))
     }
 
     /// Returns how many more leases the job's `max_concurrency` allows, or `None` if it has no such limit.

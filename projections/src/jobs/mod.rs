@@ -122,7 +122,10 @@ impl Jobs {
 
     /// Returns whether a job that is known to have been submitted has finished, whether or not it has retired since.
     pub fn has_ended(&self, id: JobId) -> bool {
-        self.get(id).map_or(Some(id) <= self.retired_max, |job| job.ended.is_some())
+        match self.get(id) {
+            Some(job) => job.ended.is_some(),
+            None => self.retired_max.is_some_and(|newest_retired| id <= newest_retired),
+        }
     }
 
     /// Returns how long after its end a job retires.

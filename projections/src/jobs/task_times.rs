@@ -98,7 +98,9 @@ mod tests {
 
     fn batch_size_after(times_ms: &[u64]) -> u32 {
         let mut times = TaskTimes::default();
-        times_ms.iter().for_each(|ms| times.add(DurationMs(*ms), 1));
+        for ms in times_ms.iter() {
+            times.add(DurationMs(*ms), 1);
+        }
         times.batch_size()
     }
 

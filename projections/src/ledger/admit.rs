@@ -40,6 +40,7 @@ impl Ledger {
             Rejection::out_of_range("/prices", detail)
         })?;
         let shares = [e.payout, e.fee, e.verification];
+        // Add the fractions up as shares of an amount so large that rounding does not matter.
         let whole = 1 << 100;
         ensure(shares.iter().all(is_valid) && shares.iter().map(|share| share.of(whole)).sum::<u128>() <= whole, || {
             Rejection::out_of_range("/payout", "payout, fee and verification must add up to at most 1")

@@ -44,7 +44,9 @@ mod tests {
     #[test]
     fn old_days_leave_the_recent_time_and_stay_in_the_total() {
         let mut usage = CpuUsage::default();
-        (0..100).for_each(|day| usage.add(1, Timestamp(day * DAY_MS)));
+        for day in 0..100 {
+            usage.add(1, Timestamp(day * DAY_MS));
+        }
         assert_eq!([99, 128, 129].map(|day| usage.recent_ns(Timestamp(day * DAY_MS))), [30, 1, 0]);
         assert_eq!((usage.total_ns(), usage.days.len()), (100, 30));
     }

@@ -277,8 +277,10 @@ impl Ledger {
     /// Returns the charge for a typical shard of an admitted job's current stage, in micro-credits. For a task, it is
     /// that for one of its CPUs.
     pub(crate) fn typical_charge(&self, job: &Job) -> u64 {
-        let cost_ns =
-            job.tasks().map_or(job.shard_cost_ns(), |tasks| tasks.times.typical().0.saturating_mul(1_000_000));
+        let cost_ns = match job.tasks() {
+            Some(tasks) => tasks.times.typical().0.saturating_mul(1_000_000),
+            None => job.shard_cost_ns(),
+        };
         self.price_of(job).expect("an admitted job has a price").of_shard(cost_ns).num
     }
 
@@ -295,7 +297,9 @@ impl Ledger {
             return BTreeMap::from([(charge(first.first), shards.clone())]);
         }
         let mut groups: BTreeMap<Rate, Runs> = BTreeMap::new();
-        shards.iter().for_each(|shard| groups.entry(charge(shard)).or_default().push(shard));
+        for shard in shards.iter() {
+            groups.entry(charge(shard)).or_default().push(shard);
+        }
         groups
     }
 

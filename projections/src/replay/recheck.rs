@@ -78,6 +78,7 @@ impl Rechecker<'_> {
         Ok(())
     }
 
+    /// Reduces a job's accumulators again, and compares the document's digest with the recorded one.
     fn recheck_document(&mut self, e: &JobReduced) -> Checked {
         let job = &self.report.world.jobs[e.job];
         let submitted = &job.submitted;

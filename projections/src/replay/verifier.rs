@@ -280,7 +280,9 @@ impl<'a> Verifier<'a> {
         let format = step.header.version.format;
         let check =
             Check::of(&step.header, self.build).map_err(|detail| (FaultCode::UnsupportedFormat, None, detail))?;
-        if let Some(previous) = self.format.replace(format).filter(|previous| *previous != format) {
+        if let Some(previous) = self.format.replace(format)
+            && previous != format
+        {
             self.upgrade(previous, format, snapshot)?;
         }
         if check != Check::Hashed {
@@ -350,13 +352,16 @@ impl<'a> Verifier<'a> {
         }
         let Some(results) = &mut self.report.retired_results else { return Ok(()) };
         for change in self.report.world.retired_changes() {
-            if let RetiredChange::Add(record) = change {
-                results.extend(record.job.result.as_ref().map(|result| (record.id, result.digest)));
+            if let RetiredChange::Add(record) = change
+                && let Some(result) = &record.job.result
+            {
+                results.insert(record.id, result.digest);
             }
         }
         Ok(())
     }
 
+    /// Admits and applies a batch's facts as its leader did, and checks that the same decisions follow.
     fn derive(&mut self, step: &OpaqueBatch<'_>, batch: &EventBatch, spans: &EventSpans) -> Result<(), BatchFault> {
         check_compatible(&self.report.world, batch, self.adapters).map_err(|error| incompatible(&error))?;
         self.report.world.begin_batch(batch.clocks(), batch.salt);
@@ -376,6 +381,7 @@ impl<'a> Verifier<'a> {
         Ok(())
     }
 
+    /// Checks that a batch's recorded decisions equal the `derived` ones, and reports the first that does not.
     fn compare(&self, batch: &EventBatch, derived: &[Event]) -> Result<(), BatchFault> {
         if derived == batch.decisions {
             return Ok(());

@@ -195,7 +195,9 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
     }
 
     // Skip a job that has retired from the state. Events can still name it, as when a result arrives late.
-    if let Some(job) = job.filter(|job| !world.jobs.may_be_retired(*job)) {
+    if let Some(job) = job
+        && !world.jobs.may_be_retired(job)
+    {
         world.jobs.touch(job, now);
         jobs::funding::refresh_job(world, job);
         metering::refresh(world, job);

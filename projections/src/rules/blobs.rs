@@ -72,12 +72,14 @@ impl World {
 /// Returns whether a blob is new to its project or, if a task has uploaded it, to that attempt.
 fn takes_quota(world: &World, e: &BlobRecorded) -> bool {
     let blobs = world.tenants.blobs();
-    match e.uploader.filter(|(_, lease)| world.jobs.get(lease.job).is_some_and(|job| job.has_tasks())) {
-        None => blobs.get(e.project, &e.digest).is_none(),
-        Some((agent, lease)) => world
-            .upload_grant(agent, lease)
-            .is_some_and(|assigned| blobs.other_uploads(lease.job, (assigned, lease.shard), e.digest).1.is_none()),
+    if let Some((agent, lease)) = e.uploader
+        && world.jobs.get(lease.job).is_some_and(|job| job.has_tasks())
+    {
+        let Some(assigned) = world.upload_grant(agent, lease) else { return false };
+        let (_, same_blob) = blobs.other_uploads(lease.job, (assigned, lease.shard), e.digest);
+        return same_blob.is_none();
     }
+    blobs.get(e.project, &e.digest).is_none()
 }
 
 pub(super) fn admit(world: &World, e: &BlobRecorded, adapters: &dyn Adapters) -> Admitted {
@@ -122,8 +124,11 @@ pub(super) fn admit_listed(world: &World, e: &JobInputsListed) -> Admitted {
         world.jobs.unfinished(e.job).ok_or(Rejection::EffectNotCurrent(EffectId::Plan { job: e.job, stage: 0 }))?;
     ensure(e.digests.len() <= LISTED_INPUTS_MAX, || Rejection::internal("too many inputs in one event"))?;
     ensure(!e.is_complete || job.needs_listing, || Rejection::EffectNotCurrent(EffectId::List { job: e.job }))?;
-    let missing = e.digests.iter().find(|digest| world.tenants.blobs().get(job.project(), digest).is_none());
-    missing.map_or(Ok(()), |digest| Err(Rejection::not_found(format!("blob {digest}"))))
+    for digest in &e.digests {
+        let exists = world.tenants.blobs().get(job.project(), digest).is_some();
+        ensure(exists, || Rejection::not_found(format!("blob {digest}")))?;
+    }
+    Ok(())
 }
 
 /// Makes a job hold more of its project's blobs, which protects them from deletion.

@@ -238,6 +238,8 @@ pub(super) fn next_decision_time(world: &World) -> Option<Timestamp> {
     if world.batch.has_backlog || scheduler.first_finished_job().is_some() || jobs.first_fundable_project().is_some() {
         return Some(*at);
     }
+
+    // Deadlines are on the lease clock, which can pause. Timers are in elapsed time, and dates on the wall clock.
     let deadlines = [
         scheduler.leases().next_deadline(),
         scheduler.attempts().next_top_up().map(|(due, _)| due),

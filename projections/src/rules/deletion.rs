@@ -88,18 +88,21 @@ fn describe_holders(world: &World, mut holders: impl Iterator<Item = JobId>) -> 
     let (unfinished, finished): (Vec<JobId>, Vec<JobId>) =
         holders.by_ref().take(HOLDERS_NAMED_MAX).partition(|job| world.jobs.unfinished(*job).is_some());
     let list = |jobs: &[JobId]| jobs.iter().map(JobId::to_string).collect::<Vec<_>>().join(", ");
-    let used = match &unfinished[..] {
-        [] => None,
-        [job] => Some(format!("job {job} is using it; wait for the job or cancel it")),
-        jobs => Some(format!("jobs {} are using it; wait for them or cancel them", list(jobs))),
-    };
-    let produced = match &finished[..] {
-        [] => None,
-        [job] => Some(format!("it belongs to job {job}; delete that job first")),
-        jobs => Some(format!("it belongs to jobs {}; delete those jobs first", list(jobs))),
-    };
-    let more = holders.next().map(|_| "more jobs hold it than are named here".into());
-    [used, produced, more].into_iter().flatten().collect()
+    let mut reasons = Vec::new();
+    match &unfinished[..] {
+        [] => {}
+        [job] => reasons.push(format!("job {job} is using it; wait for the job or cancel it")),
+        jobs => reasons.push(format!("jobs {} are using it; wait for them or cancel them", list(jobs))),
+    }
+    match &finished[..] {
+        [] => {}
+        [job] => reasons.push(format!("it belongs to job {job}; delete that job first")),
+        jobs => reasons.push(format!("it belongs to jobs {}; delete those jobs first", list(jobs))),
+    }
+    if holders.next().is_some() {
+        reasons.push("more jobs hold it than are named here".into());
+    }
+    reasons
 }
 
 pub(super) fn admit_project(world: &World, e: &ProjectDeleted, at: Timestamp) -> Admitted {
@@ -109,7 +112,8 @@ pub(super) fn admit_project(world: &World, e: &ProjectDeleted, at: Timestamp) ->
     if let Some((id, _)) = keys.find(|(_, key)| key.has(Scope::ClusterAdmin)) {
         return reject(format!("its API key {id} has the `cluster:admin` scope; revoke that key first"));
     }
-    if let count @ 1.. = world.jobs.load(e.project).unfinished_count {
+    let count = world.jobs.load(e.project).unfinished_count;
+    if count > 0 {
         return reject(format!("it has unfinished jobs ({count}); wait for them or cancel them"));
     }
     // Wait until all of the project's paid results are signed. An unsigned one can still be voided, and its refund

@@ -22,8 +22,8 @@ use forge_event::{
 fn credible_time(world: &World, agent: AgentId, lease: LeaseId, claimed: DurationMs) -> DurationMs {
     let job = &world.jobs[lease.job];
     let grant = world.scheduler.leases().find(agent, lease).expect("the lease is live");
-    let (limit, tasks) = job.time_limit(lease.shard).zip(job.tasks()).expect("the job is metered");
-    let metering = tasks.policy.metering;
+    let limit = job.time_limit(lease.shard).expect("the job is metered");
+    let metering = job.tasks().expect("the job is metered").policy.metering;
     let batch_size = world.scheduler.work(lease.job).map_or(1, |work| work.batch_of(lease.shard).count());
     let held = world.clocks().longest_since(grant.assigned_at);
     claimed.min(held).min(DurationMs(limit.0 * batch_size + metering.grace_period.0))
@@ -69,9 +69,9 @@ fn bill(
     // At assignment, the job's fair share was charged for tasks of typical length. Charge it for any excess now.
     let demand = job.demand(shards.0[0].first);
     let per_cpu = total / u128::from(demand.resources().cpus);
-    if let (None, excess @ 1..) =
-        (job.ended, per_cpu.saturating_sub(u128::from(count) * u128::from(world.ledger.typical_charge(job))))
-    {
+    let charged = u128::from(count) * u128::from(world.ledger.typical_charge(job));
+    let excess = per_cpu.saturating_sub(charged);
+    if job.ended.is_none() && excess > 0 {
         let weight = u128::from(world.scheduler.workers()[agent].cpus_blocked_by(&demand));
         world.scheduler.charge(id, excess * weight, world.tenants[job.project()].weight);
     }
@@ -85,14 +85,21 @@ pub(super) fn bill_results(world: &mut World, end: LeaseEnd<'_>, outcomes: &[Vec
         outcomes.iter().map(|parts| DurationMs(parts.iter().fold(0, |sum, part| part.duration.0.saturating_add(sum))));
     let times = bill(world, end, Purpose::Result, claims);
     let was_known = world.jobs[end.job].task_times().are_known();
+
+    // On a remote agent, the time for which a lease was held beyond its task's run time is overhead. That is not so for
+    // a prefetched lease, which has also waited in the agent's queue.
     let link = world.scheduler.workers()[end.agent].link;
     let uses_network = link.delay_ms() > 0 || link.download_bytes_per_s > 0;
     let grant = end.leases().next().and_then(|lease| world.scheduler.leases().find(end.agent, lease));
-    let held =
-        grant.filter(|grant| uses_network && grant.reserved != Resources::NONE).map(|grant| grant.age(world.elapsed()));
+    let held = match grant {
+        Some(grant) if uses_network && grant.reserved != Resources::NONE => Some(grant.age(world.elapsed())),
+        _ => None,
+    };
     world.jobs.time_tasks(end.job, |known| {
         for (time, parts) in times.into_iter().zip(outcomes) {
-            held.into_iter().for_each(|held| known.add_overhead(DurationMs(held.0.saturating_sub(time.0))));
+            if let Some(held) = held {
+                known.add_overhead(DurationMs(held.0.saturating_sub(time.0)));
+            }
             known.add(time.max(DurationMs(1)), parts.iter().map(|part| part.count).sum());
         }
     });

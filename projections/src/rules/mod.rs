@@ -89,10 +89,12 @@ fn require_adapter(job: JobId, e: &JobSubmitted, adapters: &dyn Adapters) -> Res
 /// Checks that a batch may follow the state, and that this build has the adapters that it needs.
 pub(crate) fn check_compatible(world: &World, batch: &EventBatch, adapters: &dyn Adapters) -> Result<(), Incompatible> {
     upgrades::check_barrier(world, batch)?;
-    batch.events().take(batch.facts.len()).try_for_each(|(index, event)| match event {
-        Event::JobSubmitted(e) => require_adapter(JobId::from_event(index), e, adapters),
-        _ => Ok(()),
-    })
+    for (index, event) in batch.events().take(batch.facts.len()) {
+        if let Event::JobSubmitted(e) = event {
+            require_adapter(JobId::from_event(index), e, adapters)?;
+        }
+    }
+    Ok(())
 }
 
 /// A batch that was read from the log.
@@ -119,8 +121,12 @@ impl World {
     /// # Errors
     /// If an unfinished job needs an adapter version that this build lacks.  Finished jobs need none.
     pub fn check_unfinished_jobs(&self, adapters: &dyn Adapters) -> Result<(), Incompatible> {
-        let mut unfinished = self.jobs.iter().filter(|(_, job)| job.ended.is_none());
-        unfinished.try_for_each(|(id, job)| require_adapter(id, &job.submitted, adapters))
+        for (id, job) in self.jobs.iter() {
+            if job.ended.is_none() {
+                require_adapter(id, &job.submitted, adapters)?;
+            }
+        }
+        Ok(())
     }
 
     /// Folds a batch from the log: its facts, then its decisions as recorded.

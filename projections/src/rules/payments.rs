@@ -130,11 +130,13 @@ fn is_in_price(world: &World, id: JobId, shards: &Runs) -> bool {
 /// shards, and the prepaid part of a stage that replaces a discarded one.
 fn split_off_reruns(world: &World, job: JobId, rate: Rate, shards: Runs) -> (Runs, Runs) {
     let recall = world.verification.recalls().of_job(job);
-    let chargeable_count = world.ledger.prepaid(job).and_then(|_| {
+    // A prepaid stage is charged only for as many shards as its escrow still covers.
+    let mut chargeable_count = None;
+    if world.ledger.prepaid(job).is_some() {
         let billed = world.batch.unpaid.iter().filter(|unpaid| (unpaid.job, unpaid.purpose) == (job, Purpose::Result));
         let billed: u128 = billed.map(|unpaid| unpaid.rate.of(unpaid.results.shards.count().into())).sum();
-        (world.ledger.escrow_for_results(job).0 - billed).checked_div(rate.of(1))
-    });
+        chargeable_count = (world.ledger.escrow_for_results(job).0 - billed).checked_div(rate.of(1));
+    }
     if recall.is_none() && chargeable_count.is_none() {
         return (shards, Runs::default());
     }

@@ -8,8 +8,12 @@ use forge_event::{Event, Fact, JobCancelled, RequestOrigin, Timestamp};
 
 pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp) -> Admitted {
     if let Event::KeyCreated(e) = &fact.event {
-        e.provider.map_or(Ok(()), |provider| world.agents.require_provider(provider))?;
-        e.project.map_or(Ok(()), |project| world.tenants.require(project).map(drop))?;
+        if let Some(provider) = e.provider {
+            world.agents.require_provider(provider)?;
+        }
+        if let Some(project) = e.project {
+            world.tenants.require(project)?;
+        }
     }
     world.tenants.users().admit(&fact.event, world.tenants.key_of(fact), at)
 }

@@ -69,5 +69,8 @@ impl AgentClass {
 /// Returns whether code for one CPU class runs on another. The x86 classes are ordered; any other matches only itself.
 fn runs_on(required: &str, offered: &str) -> bool {
     let level = |name: &str| ["sse2", "avx2", "avx512"].iter().position(|class| *class == name);
-    level(required).zip(level(offered)).map_or(required == offered, |(required, offered)| required <= offered)
+    match (level(required), level(offered)) {
+        (Some(required), Some(offered)) => required <= offered,
+        _ => required == offered,
+    }
 }

@@ -111,15 +111,19 @@ impl Workers {
             Test::Meets(part) => !self.would_meet(provider, offer, cpus, part),
             Test::Lacks(lacked) => refusal == Some(*lacked),
         };
+        if let Some(failed) = self.conditions_of(demand).into_iter().find(fails) {
+            return Some(failed.name);
+        }
         // Test the job's kind and features separately. `conditions_of` lists them only if a known agent may fail them,
         // and this agent is not known yet.
-        let kind = demand.kind.as_ref().filter(|kind| !offer.kinds.is_empty() && !offer.kinds.contains(kind));
-        let feature = offer.features.as_ref().and_then(|known| demand.features.first_missing_from(known));
-        let failed = self.conditions_of(demand).into_iter().find(fails);
-        failed
-            .map(|condition| condition.name)
-            .or(kind.map(|kind| format!("kind={kind}")))
-            .or(feature.map(|name| format!("feature={name}")))
+        if let Some(kind) = &demand.kind
+            && !offer.kinds.is_empty()
+            && !offer.kinds.contains(kind)
+        {
+            return Some(format!("kind={kind}"));
+        }
+        let missing = demand.features.first_missing_from(offer.features.as_ref()?)?;
+        Some(format!("feature={missing}"))
     }
 
     /// Returns how many of the `conditions` of a demand an agent passes before the first that it fails.

@@ -131,7 +131,9 @@ impl History {
             return DurationMs(0);
         }
         let backoff_ms = BACKOFF_MS << self.backoff_count;
-        self.backoff_count += u8::from(backoff_ms < BACKOFF_MS_MAX);
+        if backoff_ms < BACKOFF_MS_MAX {
+            self.backoff_count += 1;
+        }
         DurationMs(backoff_ms.min(BACKOFF_MS_MAX))
     }
 

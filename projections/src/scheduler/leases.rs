@@ -180,8 +180,8 @@ impl Leases {
 
     /// Lets `change` alter the terms of each of an agent's grants, including its deadline.
     pub(super) fn retime(&mut self, agent: AgentId, change: impl Fn(&mut Grant)) {
-        let grants = self.held.get_mut(&agent).filter(|grants| !grants.is_empty()).map(Arc::make_mut);
-        for grant in grants.into_iter().flatten() {
+        let Some(grants) = self.held.get_mut(&agent).filter(|grants| !grants.is_empty()) else { return };
+        for grant in Arc::make_mut(grants) {
             let before = grant.deadline;
             change(grant);
             self.by_deadline.remove(&(before, grant.assigned));

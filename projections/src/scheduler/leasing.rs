@@ -138,7 +138,9 @@ impl Scheduler {
             });
         } else if e.role == Role::Work {
             self.update(e.job, job, |work| {
-                e.shards.iter().for_each(|shard| because(work.retry(job, shard, e.agent, e.attempt)));
+                for shard in e.shards.iter() {
+                    because(work.retry(job, shard, e.agent, e.attempt));
+                }
             });
         } else if e.role == Role::Speculative {
             because(self.start_races(e, job));
@@ -174,7 +176,9 @@ impl Scheduler {
             self.newest_grant(e.job, e.shards.0[0].first).expect("only watched grants are duplicated");
         let grant = grant.clone();
         let has_stragglers_left = self.update(e.job, job, |work| {
-            e.shards.iter().for_each(|shard| work.speculate(job, shard, (holder, grant.attempt), (e.agent, e.attempt)));
+            for shard in e.shards.iter() {
+                work.speculate(job, shard, (holder, grant.attempt), (e.agent, e.attempt));
+            }
             grant.shards.iter().any(|shard| work.may_speculate(shard, grant.attempt))
         });
         if !has_stragglers_left {
@@ -268,7 +272,9 @@ impl Scheduler {
         });
         assert!(released.count == end.shards.count(), "only live leases can end");
         if self.attempts.meter(end.job).count > 0 {
-            end.leases().for_each(|lease| self.attempts.end(lease));
+            for lease in end.leases() {
+                self.attempts.end(lease);
+            }
         }
         if self.finished.contains(&end.job) && self.leases.of_job(end.job).next().is_none() {
             self.finished.remove(&end.job);
@@ -341,7 +347,9 @@ impl Scheduler {
         let percent =
             sample.and_then(|sample| Some(sample.percent_of(self.timing.get(&self.profile_key(job, end.agent))?)));
         self.free(end, &released, |worker| {
-            if let Some(percent) = percent.filter(|percent| *percent > worker.slowdown_percent.max(100)) {
+            if let Some(percent) = percent
+                && percent > worker.slowdown_percent.max(100)
+            {
                 worker.record_slowdown(percent);
             }
         });

@@ -214,8 +214,12 @@ impl Scheduler {
         let outcome = change(work);
         let new_backoff_end = work.next_backoff_end();
         if old_backoff_end != new_backoff_end {
-            old_backoff_end.into_iter().for_each(|at| self.backoffs.set_member((at, id), false));
-            new_backoff_end.into_iter().for_each(|at| self.backoffs.set_member((at, id), true));
+            if let Some(at) = old_backoff_end {
+                self.backoffs.set_member((at, id), false);
+            }
+            if let Some(at) = new_backoff_end {
+                self.backoffs.set_member((at, id), true);
+            }
         }
         self.rerunning.set_member(id, work.reruns().next().is_some());
 
@@ -251,10 +255,14 @@ impl Scheduler {
     pub(crate) fn queue_first_stage(&mut self, id: JobId, job: &Job, all: Run, origin: EventIndex) {
         self.arrive(id, job, |work| {
             work.add(job, all, origin);
-            job.reused.tasks.0.iter().for_each(|run| work.finish(job, *run));
+            for run in job.reused.tasks.0.iter() {
+                work.finish(job, *run);
+            }
             if let Some(recheck) = &job.submitted.recheck {
                 let sample = Runs::ascending(recheck.tasks.iter().map(|(task, _)| *task));
-                sample.complement(all).0.iter().for_each(|run| work.finish(job, *run));
+                for run in sample.complement(all).0.iter() {
+                    work.finish(job, *run);
+                }
             }
         });
     }

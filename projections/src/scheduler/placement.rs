@@ -48,11 +48,11 @@ impl Locality {
 
     /// Records that an agent has a shard's shared inputs.
     pub fn record_download(&mut self, job: &Job, shard: ShardIndex, agent: AgentId) {
-        for (input, _) in job.stage_of(shard).into_iter().flat_map(|stage| stage.needs.inputs.shared()) {
-            if self
-                .cached
-                .get(&agent)
-                .is_some_and(|cached| cached.iter().rev().take(CACHED_INPUTS_MAX / 2).any(|known| known == input))
+        let Some(stage) = job.stage_of(shard) else { return };
+        for (input, _) in stage.needs.inputs.shared() {
+            // The list is an LRU cache. An input among its newer entries is far from eviction, and need not move.
+            if let Some(cached) = self.cached.get(&agent)
+                && cached.iter().rev().take(CACHED_INPUTS_MAX / 2).any(|known| known == input)
             {
                 continue;
             }
@@ -121,13 +121,12 @@ impl Scheduler {
                 id == first || !workers[id].is_pooled || self.download_us(job, shard, id) < worthwhile_us
             });
         }
-        match candidates[..] {
-            [(.., only)] => Some(only),
-            _ => candidates
-                .into_iter()
-                .min_by_key(|rank| (self.expected_cost((id, job, shard), rank.2), *rank))
-                .map(|rank| rank.2),
+        if let [(.., only)] = candidates[..] {
+            return Some(only);
         }
+        let cost = |&(.., agent): &Rank| self.expected_cost((id, job, shard), agent);
+        let (.., best) = candidates.into_iter().min_by_key(|rank| (cost(rank), *rank))?;
+        Some(best)
     }
 
     /// Returns how long an agent is expected to take to download what it lacks of a shard's inputs.
@@ -138,9 +137,13 @@ impl Scheduler {
     /// Returns the size of those of a shard's inputs that an agent is not known to have.
     pub(super) fn lacking_bytes(&self, job: &Job, shard: ShardIndex, agent: AgentId) -> u64 {
         let Some(stage) = job.stage_of(shard) else { return 0 };
-        let lacking =
-            stage.needs.inputs.shared().iter().filter(|(input, _)| !self.locality.holders.contains(&(*input, agent)));
-        lacking.map(|(_, bytes)| *bytes).fold(stage.needs.inputs.own_bytes(stage.local(shard)), u64::saturating_add)
+        let mut total = stage.needs.inputs.own_bytes(stage.local(shard));
+        for (input, bytes) in stage.needs.inputs.shared() {
+            if !self.locality.holders.contains(&(*input, agent)) {
+                total = total.saturating_add(*bytes);
+            }
+        }
+        total
     }
 
     /// Records that an agent has all that it needs for a task.

@@ -321,6 +321,7 @@ impl Queue {
         })
     }
 
+    /// Returns the first of an owner's entries that fits the search. In a throttled project, only retries do.
     fn first_of_owner(&self, search: &Search<'_>, project: ProjectId, owner: UserId) -> Option<Place> {
         let from = search.passed.cursors.get(&(project, owner)).copied().unwrap_or_default();
         let first_of = |&progress| {
@@ -455,8 +456,12 @@ impl Queue {
         let first_started = self
             .first_of_owner(&started, project, owner)
             .or_else(|| self.first_of_owner(&Search { room: &Room::UNLIMITED, ..started }, project, owner));
-        let ahead = first_started.filter(|first| self.jobs.get(&first.job).is_some_and(|job| job.priority >= priority));
-        ahead.map_or(floor, |first| first.job_time.max(floor))
+        match first_started {
+            Some(first) if self.jobs.get(&first.job).is_some_and(|job| job.priority >= priority) => {
+                first.job_time.max(floor)
+            }
+            _ => floor,
+        }
     }
 
     /// Charges `work`, in micro-credits, to a job, its owner and its project.

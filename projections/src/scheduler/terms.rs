@@ -25,7 +25,8 @@ pub const GRACE_MIN: DurationMs = DurationMs(10_000);
 
 /// An attempt may take this multiple of its expected run time, within these bounds in ms.
 const ALLOWANCE_FACTOR: u64 = 16;
-const ALLOWANCE_MS: (u64, u64) = (600_000, 30 * 86_400_000);
+const ALLOWANCE_MS_MIN: u64 = 600_000;
+const ALLOWANCE_MS_MAX: u64 = 30 * 86_400_000;
 /// The time that a task gets for file transfers, on top of its time limit.
 const TASK_TRANSFERS_MS: u64 = 600_000;
 /// A task gets this long to fetch its inputs, and at least as long to deliver its outputs.
@@ -123,7 +124,7 @@ impl Scheduler {
         if let Some(limit) = job.time_limit(shards.0[0].first) {
             // A task is allowed its time limit plus time for transfers. Only the latter doubles after each overrun: the
             // agent enforces the time limit, so the program itself cannot have caused the delay.
-            let transfers_ms = TASK_TRANSFERS_MS.saturating_mul(2u64.saturating_pow(overruns)).min(ALLOWANCE_MS.1);
+            let transfers_ms = TASK_TRANSFERS_MS.saturating_mul(2u64.saturating_pow(overruns)).min(ALLOWANCE_MS_MAX);
             let allowance = DurationMs(limit.0.saturating_add(transfers_ms));
             return Terms { expected: DurationMs(expected_ms), allowance };
         }
@@ -131,7 +132,7 @@ impl Scheduler {
             let transfer_ms = self.lacking_bytes(job, shards.0[0].first, agent) / TRANSFER_BYTES_PER_MS_MIN * 2;
             expected_ms
                 .saturating_mul(ALLOWANCE_FACTOR)
-                .max(ALLOWANCE_MS.0)
+                .max(ALLOWANCE_MS_MIN)
                 .saturating_add(transfer_ms)
                 .saturating_mul(2u64.saturating_pow(overruns))
         } else {
@@ -141,13 +142,13 @@ impl Scheduler {
             let cpus = u64::from(self.workers[agent].cpus().unwrap_or(1));
             let queue_ms = ahead.fold(shard_ms * (shards.count() - 1), u64::saturating_add) / cpus;
             // The download time is capped, because an agent can influence the estimate of its own bandwidth.
-            let download_ms = (self.download_us(job, shards.0[0].first, agent) / 1000).min(ALLOWANCE_MS.0);
+            let download_ms = (self.download_us(job, shards.0[0].first, agent) / 1000).min(ALLOWANCE_MS_MIN);
             let own_ms = expected_ms.saturating_mul(SPOT_CHECK_FACTOR).max(SPOT_CHECK_MS_MIN).max(2 * download_ms);
             own_ms
                 .saturating_mul(SPOT_CHECK_GROWTH.saturating_pow(overruns))
                 .max(queue_ms.saturating_mul(SPOT_CHECK_FACTOR))
         };
-        Terms { expected: DurationMs(expected_ms), allowance: DurationMs(allowance_ms.min(ALLOWANCE_MS.1)) }
+        Terms { expected: DurationMs(expected_ms), allowance: DurationMs(allowance_ms.min(ALLOWANCE_MS_MAX)) }
     }
 
     /// Returns the event that renews those of an agent's grants that it is still working on, or `None` if none is due.

@@ -251,10 +251,15 @@ impl Worker {
 
     /// Adds leases that reserve `each`.
     pub(super) fn take_leases(&mut self, job: JobId, count: u64, each: Resources, are_tasks: bool) {
-        self.jobs = Some(self.jobs.map_or((job, job), |(oldest, newest)| (oldest.min(job), newest.max(job))));
+        let (oldest, newest) = self.jobs.unwrap_or((job, job));
+        self.jobs = Some((oldest.min(job), newest.max(job)));
         self.leases += count as u32;
-        self.task_leases += if are_tasks { count as u32 } else { 0 };
-        self.prefetched += if each == Resources::NONE { count as u32 } else { 0 };
+        if are_tasks {
+            self.task_leases += count as u32;
+        }
+        if each == Resources::NONE {
+            self.prefetched += count as u32;
+        }
         self.reserved = self.reserved.plus(each.times(count));
     }
 
@@ -267,7 +272,9 @@ impl Worker {
     /// Frees the CPU of a lease that the agent keeps.
     pub(super) fn set_aside(&mut self, reserved: Resources, gpus: GpuSet, freed_by: EventIndex) {
         self.set_aside_count += 1;
-        self.prefetched -= u32::from(reserved == Resources::NONE);
+        if reserved == Resources::NONE {
+            self.prefetched -= 1;
+        }
         self.reserved = self.reserved.minus(reserved);
         self.gpu_load.remove(gpus, reserved);
         self.freed_by = freed_by;
@@ -280,7 +287,9 @@ impl Worker {
         self.prefetched -= prefetched_count as u32;
         self.set_aside_count -= set_aside_count as u32;
         self.reserved = self.reserved.minus(reserved);
-        released.gpus.iter().for_each(|(gpus, each)| self.gpu_load.remove(*gpus, *each));
+        for (gpus, each) in released.gpus.iter() {
+            self.gpu_load.remove(*gpus, *each);
+        }
         self.freed_by = freed_by;
     }
 
@@ -296,11 +305,13 @@ impl Worker {
         accepted_in_batch: u64,
         task_time: Option<DurationMs>,
     ) {
+        // The turnaround is a moving average in sixteenths of a millisecond, and 0 until the first sample.
         let sample = turnaround_ms.saturating_mul(16).min(u64::from(u32::MAX / 2)) as u32;
         self.turnaround_16ms = match self.turnaround_16ms {
             0 => sample.max(1),
             mean => (mean - mean / 8 + sample / 8).max(1),
         };
+
         let is_hub_bound = accepted_in_batch * 2 > u64::from(self.window);
         let (short_ms, long_ms) = if is_hub_bound { HUB_BOUND_TURNAROUND_TARGET_MS } else { TURNAROUND_TARGET_MS };
         let window_min = if is_hub_bound { self.window_min().max(HUB_BOUND_WINDOW_MIN) } else { self.window_min() };

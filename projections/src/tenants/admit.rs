@@ -42,7 +42,9 @@ impl Tenants {
             }
             Event::ProjectChanged(e) => {
                 self.require(e.project)?;
-                e.name.as_deref().map_or(Ok(()), |name| check_name("/name", name))?;
+                if let Some(name) = &e.name {
+                    check_name("/name", name)?;
+                }
                 e.weight.map_or(Ok(()), check_weight)
             }
             Event::QuotaSet(e) => {
@@ -59,8 +61,12 @@ impl Tenants {
     }
 
     fn admit_blob(&self, e: &BlobRecorded) -> Admitted {
-        e.name.as_deref().map_or(Ok(()), |name| check_name("/name", name))?;
-        e.media_type.as_deref().map_or(Ok(()), |media_type| check_name("/media_type", media_type))?;
+        if let Some(name) = &e.name {
+            check_name("/name", name)?;
+        }
+        if let Some(media_type) = &e.media_type {
+            check_name("/media_type", media_type)?;
+        }
         if let Some(known) = self.blobs.get(e.project, &e.digest) {
             return ensure(known.bytes == e.bytes, || Rejection::internal("the blob is recorded with another size"));
         }

@@ -418,7 +418,9 @@ impl Blobs {
                 self.remove_holder(project, digest, job);
             }
             self.update(project, digest, |blob| {
-                blob.finished_count += u64::from(is_kept);
+                if is_kept {
+                    blob.finished_count += 1;
+                }
                 blob.used_at = at;
             });
         }

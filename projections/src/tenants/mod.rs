@@ -146,11 +146,12 @@ impl Tenants {
 
     /// Returns how much more a project may store.
     pub fn blob_quota_left(&self, id: ProjectId) -> UploadLimit {
+        let Some(project) = self.project(id) else { return UploadLimit::default() };
         let used = self.blobs.usage(id);
-        self.project(id).map_or_else(UploadLimit::default, |project| UploadLimit {
+        UploadLimit {
             bytes: project.blob_bytes_max().saturating_sub(used.bytes),
             blobs: project.blob_count_max().saturating_sub(used.count),
-        })
+        }
     }
 
     /// Returns the [tenant](Key::tenant) within which an API key's idempotency keys are unique; `p0` for cluster-wide
@@ -322,7 +323,9 @@ mod tests {
         let (full, key) = create_project(&mut tenants, 3);
         // Each submission evicts only two expired keys, oldest first. These 20 older keys of another project ensure
         // that this eviction does not reach the keys of the project that is at its limit.
-        (0..20).for_each(|n| submit(&mut tenants, other, n, 0).expect("the key is accepted"));
+        for n in 0..20 {
+            submit(&mut tenants, other, n, 0).expect("the key is accepted");
+        }
         tenants.request_counts.insert(full, IDEMPOTENCY_COUNT_MAX - 3);
         for (n, at_ms) in [(0, 10), (1, 10), (2, 20)] {
             submit(&mut tenants, key, n, at_ms).expect("the key is accepted");

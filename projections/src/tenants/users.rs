@@ -197,7 +197,9 @@ impl Users {
             }
             Event::UserChanged(e) => {
                 let user = self.require(e.user)?;
-                if let Some(name) = e.name.as_ref().filter(|name| **name != user.name) {
+                if let Some(name) = &e.name
+                    && *name != user.name
+                {
                     self.check_new_name("/name", user.project, name)?;
                 }
                 match e.role {

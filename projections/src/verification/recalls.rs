@@ -66,7 +66,10 @@ impl Recalls {
 
     /// Returns the attempt number after which a shard's attempts count: that of its recall, or else 0.
     pub(crate) fn attempt_offset(&self, job: JobId, shard: ShardIndex) -> AttemptNumber {
-        self.of_job(job).filter(|recall| recall.contains(shard)).map_or(0, |recall| recall.attempt)
+        match self.of_job(job) {
+            Some(recall) if recall.contains(shard) => recall.attempt,
+            _ => 0,
+        }
     }
 
     pub(crate) fn jobs_with_unqueued_shards(&self) -> impl Iterator<Item = JobId> {

@@ -18,7 +18,9 @@ pub struct RecentChecks {
 impl RecentChecks {
     pub(super) fn add(&mut self, is_wrong: bool) {
         self.count += 1;
-        self.wrong_count += u64::from(is_wrong);
+        if is_wrong {
+            self.wrong_count += 1;
+        }
         if self.count >= RECENT_CHECKS_MAX {
             *self = RecentChecks { count: self.count / 2, wrong_count: self.wrong_count.div_ceil(2) };
         }

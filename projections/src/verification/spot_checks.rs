@@ -297,20 +297,22 @@ impl SpotChecks {
     /// Removes and returns the results that rest on `witness` alone, by job.
     pub(crate) fn take_witnessed_by(&mut self, witness: AgentId) -> Vec<(JobId, Vec<Candidate>)> {
         let jobs: Vec<JobId> = self.witnessed.keys().filter(|(_, by)| *by == witness).map(|(job, _)| *job).collect();
-        let mut take = |job| {
-            self.witnessed.remove(&(job, witness)).unwrap_or_default().iter().map(|(_, result)| *result).collect()
-        };
-        jobs.into_iter().map(|job| (job, take(job))).collect()
+        let mut by_job = Vec::new();
+        for job in jobs {
+            let results = self.witnessed.remove(&(job, witness)).unwrap_or_default();
+            by_job.push((job, results.iter().map(|(_, result)| *result).collect()));
+        }
+        by_job
     }
 
     /// Forgets everything about the results of some shards.
     pub(crate) fn forget(&mut self, job: JobId, is_forgotten: impl Fn(ShardIndex) -> bool) {
-        for shard in self.of_job(job).map(|(shard, _)| shard).filter(|shard| is_forgotten(*shard)).collect::<Vec<_>>() {
+        let open = self.of_job(job).map(|(shard, _)| shard);
+        for shard in open.filter(|shard| is_forgotten(*shard)).collect::<Vec<_>>() {
             self.close(job, shard);
         }
-        for shard in
-            Vec::from_iter(self.unconfirmed(job).map(|result| result.lease.shard).filter(|shard| is_forgotten(*shard)))
-        {
+        let unconfirmed = self.unconfirmed(job).map(|result| result.lease.shard);
+        for shard in unconfirmed.filter(|shard| is_forgotten(*shard)).collect::<Vec<_>>() {
             self.take_unconfirmed(job, shard);
         }
         for (agent, sampler) in self.samplers.take_of(job) {

@@ -64,7 +64,8 @@ impl Reputation {
         match self.trust_level {
             TrustLevel::Trusted => u32::MAX,
             TrustLevel::Probation => 1 << self.doublings.min(16),
-            TrustLevel::Quarantined => u32::from(!self.is_suspended),
+            TrustLevel::Quarantined if self.is_suspended => 0,
+            TrustLevel::Quarantined => 1,
             TrustLevel::Removed => 0,
         }
     }
@@ -206,7 +207,9 @@ impl Trust {
         let reputation = self.reputation_mut(id);
         reputation.confirmed_in_row += 1;
         reputation.confirmed_count += 1;
-        reputation.independent_count += u64::from(is_independent);
+        if is_independent {
+            reputation.independent_count += 1;
+        }
     }
 
     pub(crate) fn double_lease_limit(&mut self, id: AgentId) {

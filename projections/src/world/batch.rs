@@ -206,18 +206,26 @@ impl BatchContext {
 
     /// Counts accepted results, and returns the agent's total in this batch. Each agent's results are decided together.
     pub fn count_accepted(&mut self, agent: AgentId, count: u64) -> u64 {
-        let before = if self.accepted.0 == agent { self.accepted.1 } else { 0 };
-        self.accepted = (agent, before + count);
-        self.accepted.1
+        let (last_agent, before) = self.accepted;
+        let total = if last_agent == agent { before + count } else { count };
+        self.accepted = (agent, total);
+        total
     }
 
     /// Records a cause of the current decision.
     pub fn because(&mut self, cause: impl Into<Option<EventIndex>>) {
-        let (Some(new), EventMetadata { cause, causes, .. }) = (cause.into(), &mut self.metadata) else { return };
-        if let Some(first) = cause.filter(|first| *first != new && causes.is_empty()) {
+        let Some(new) = cause.into() else { return };
+        // `cause` is the latest one. `causes` lists them all in order, but stays empty until there are two.
+        let EventMetadata { cause, causes, .. } = &mut self.metadata;
+        if let Some(first) = *cause
+            && first != new
+            && causes.is_empty()
+        {
             causes.push(first);
         }
-        if let (false, Err(at)) = (causes.is_empty(), causes.binary_search(&new)) {
+        if !causes.is_empty()
+            && let Err(at) = causes.binary_search(&new)
+        {
             causes.insert(at, new);
         }
         *cause = (*cause).max(Some(new));

@@ -16,16 +16,20 @@ impl ShardCosts {
         let mut costs = ShardCosts::default();
         let rest = cells % cells_per_shard;
         costs.push(cells / cells_per_shard, cells_per_shard.saturating_mul(cell_ns));
-        costs.push(u64::from(rest > 0), rest.saturating_mul(cell_ns));
+        if rest > 0 {
+            costs.push(1, rest.saturating_mul(cell_ns));
+        }
         costs
     }
 
     /// Appends `count` shards that take `ns` each.
     pub fn push(&mut self, count: u64, ns: u64) {
+        if count == 0 {
+            return;
+        }
         let end = self.0.last().map_or(0, |(end, _)| *end) + count;
         match self.0.last_mut() {
-            _ if count == 0 => {}
-            Some(last) if last.1 == ns => last.0 = end,
+            Some((last_end, last_ns)) if *last_ns == ns => *last_end = end,
             _ => self.0.push((end, ns)),
         }
     }
@@ -51,7 +55,9 @@ impl ShardCosts {
 impl FromIterator<u64> for ShardCosts {
     fn from_iter<I: IntoIterator<Item = u64>>(each: I) -> ShardCosts {
         let mut costs = ShardCosts::default();
-        each.into_iter().for_each(|ns| costs.push(1, ns));
+        for ns in each {
+            costs.push(1, ns);
+        }
         costs
     }
 }

@@ -88,8 +88,10 @@ impl Column {
     pub fn new(stride: u32, rows: impl IntoIterator<Item = u32>) -> Column {
         let mut runs: Vec<(u32, u32)> = Vec::new();
         for (end, value) in (1..).zip(rows) {
-            runs.pop_if(|last| last.1 == value);
-            runs.push((end, value));
+            match runs.last_mut() {
+                Some((last_end, last_value)) if *last_value == value => *last_end = end,
+                _ => runs.push((end, value)),
+            }
         }
         assert!(stride > 0 && !runs.is_empty(), "a column has a value for every task");
         Column { stride, runs }

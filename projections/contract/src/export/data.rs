@@ -463,7 +463,9 @@ fn attempt_status(AttemptStatus { lease, phase, ran, batch_size, .. }: &AttemptS
 
 fn reused_tasks(e: &forge_event::TasksReused) -> Runs {
     let mut tasks = Runs::default();
-    e.ranges.iter().for_each(|range| tasks.push_run(range.tasks));
+    for range in &e.ranges {
+        tasks.push_run(range.tasks);
+    }
     tasks
 }
 

@@ -44,11 +44,13 @@ fn all_limits<S: Serializer>(limits: &Limits, serializer: S) -> Result<S::Ok, S:
 
 /// Renders the amount of a limit the way clients write it: `"2.500000"`, `"300s"`, `"1500ms"`, `5`.
 fn amount(limit: JobLimit, amount: Option<u128>) -> Value {
-    amount.map_or(Value::Null, |amount| match limit.describe().0 {
+    let Some(amount) = amount else { return Value::Null };
+    let (unit, _) = limit.describe();
+    match unit {
         LimitUnit::MicroCredits => json!(Credits(amount)),
         LimitUnit::Milliseconds => duration(amount),
         LimitUnit::Count(_) => u64::try_from(amount).ok().into(),
-    })
+    }
 }
 
 fn duration(ms: u128) -> Value {

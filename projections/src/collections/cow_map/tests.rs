@@ -54,9 +54,13 @@ fn root_depends_on_the_contents_alone() {
 #[test]
 fn clone_does_not_see_later_writes() {
     let mut map: CowMap<u32, u32> = CowMap::default();
-    (0..1000).for_each(|n| _ = map.insert(n, n));
+    for n in 0..1000 {
+        map.insert(n, n);
+    }
     let mut before = map.clone();
-    (0..1000).for_each(|n| _ = map.insert(n, n + 1));
+    for n in 0..1000 {
+        map.insert(n, n + 1);
+    }
     assert!(before.iter().all(|(key, value)| key == value));
     assert_ne!(map.root(), before.root());
 }
@@ -64,7 +68,9 @@ fn clone_does_not_see_later_writes() {
 #[test]
 fn random_start_is_uniform() {
     let mut map: CowMap<u64, ()> = CowMap::default();
-    (0..1000).for_each(|n| map.set_member(n, true));
+    for n in 0..1000 {
+        map.set_member(n, true);
+    }
     // Leaves chunks of very different lengths.
     map.retain(|n, ()| n % 64 <= 2 || n % 128 >= 64);
     let mut counts: BTreeMap<u64, u64> = map.keys().map(|n| (*n, 0)).collect();
@@ -104,7 +110,9 @@ fn search_finds_what_a_scan_does() {
 #[test]
 fn search_skips_whole_chunks() {
     let mut map: CowMap<u32, u32, Least> = CowMap::default();
-    (0..10_000).for_each(|n| _ = map.insert(n * 7919 % 10_000, n));
+    for n in 0..10_000 {
+        map.insert(n * 7919 % 10_000, n);
+    }
     let visits = core::cell::Cell::new(0);
     let is_zero = |least: &Least| {
         visits.set(visits.get() + 1);
@@ -117,7 +125,9 @@ fn search_skips_whole_chunks() {
 #[test]
 fn samples_reach_every_item_that_is_due() {
     let mut map: CowMap<u32, ()> = CowMap::default();
-    (0..300).for_each(|n| map.set_member(n, true));
+    for n in 0..300 {
+        map.set_member(n, true);
+    }
     for last in [0, 5, 6, 8, 200] {
         let mut seen = BTreeSet::new();
         for seed in 0..2000 {

@@ -39,7 +39,9 @@ const STAGES_MAX: usize = 1024;
 /// Checks whether a job may be submitted.
 pub fn submitted(world: &World, by: Option<&RequestOrigin>, e: &JobSubmitted, adapters: &dyn Adapters) -> Admitted {
     world.tenants.require_access(by, e.project)?;
-    e.name.as_deref().map_or(Ok(()), |name| check_name("/name", name))?;
+    if let Some(name) = &e.name {
+        check_name("/name", name)?;
+    }
     let user = world.tenants.user_of(by.and_then(|by| by.key));
     if let Some(group) = &e.group {
         check_name("/group", &group.name)?;
@@ -48,7 +50,9 @@ pub fn submitted(world: &World, by: Option<&RequestOrigin>, e: &JobSubmitted, ad
     }
     check_label_count(e.labels.len())?;
     ensure(e.labels.is_sorted_by(|a, b| a.0 < b.0), || Rejection::internal("labels must be sorted and unique"))?;
-    e.labels.iter().try_for_each(|(name, value)| check_label(name, value))?;
+    for (name, value) in &e.labels {
+        check_label(name, value)?;
+    }
     let is_valid = |names: &[String]| names.len() <= WORDS_MAX && names.iter().all(|name| name.len() <= NAME_BYTES_MAX);
     ensure(is_valid(&e.requirements.regions) && is_valid(&e.requirements.software), || {
         Rejection::out_of_range(
@@ -61,7 +65,9 @@ pub fn submitted(world: &World, by: Option<&RequestOrigin>, e: &JobSubmitted, ad
     ensure(path_bytes <= INPUT_PATH_BYTES_MAX, || Rejection::internal("too many input paths"))?;
     check_priority(e.priority)?;
     ensure(e.limits.0.is_sorted_by(|a, b| a.0 < b.0), || Rejection::internal("limits must be sorted and unique"))?;
-    e.limits.0.iter().try_for_each(|(limit, amount)| check_limit(*limit, *amount))?;
+    for (limit, amount) in &e.limits.0 {
+        check_limit(*limit, *amount)?;
+    }
     check_verify(e.verify)?;
 
     let adapter = adapters.adapter(&e.kind, e.adapter_version).ok_or_else(|| {
@@ -81,13 +87,8 @@ pub fn submitted(world: &World, by: Option<&RequestOrigin>, e: &JobSubmitted, ad
     tasks::reuse::admit(e, adapter)?;
     tasks::rechecks::admit(e, adapter)?;
     check_verifiable(world, e, adapters)?;
-    check_project_limits(
-        world,
-        e.project,
-        user,
-        adapter.reducer().map_or(0, |reducer| reducer.accumulator_bytes_expected(&e.spec)),
-        e.allow_wait,
-    )?;
+    let accumulator_bytes = adapter.reducer().map_or(0, |reducer| reducer.accumulator_bytes_expected(&e.spec));
+    check_project_limits(world, e.project, user, accumulator_bytes, e.allow_wait)?;
     check_schedulable(world, &world.demand_of(e, adapter), e.allow_wait)
 }
 
@@ -169,18 +170,19 @@ pub fn check_inputs_exist(world: &World, e: &JobSubmitted) -> Admitted {
     check_inputs(e, |digest| world.tenants.blobs().visible(e.project, digest).is_some())
 }
 
+/// Checks that all input blobs exist. Each fault points to where the spec names its blob.
 fn check_inputs(e: &JobSubmitted, exists: impl Fn(&Digest) -> bool) -> Admitted {
-    let missing = e.inputs.iter().filter(|digest| !exists(digest));
-    let fault = |digest: &Digest| FieldFault {
-        pointer: format!(
-            "/spec{}",
-            pointer_to(&serde_json::from_slice(&e.spec).unwrap_or_default(), &digest.to_string()).unwrap_or_default()
-        ),
-        code: "blob_missing".into(),
-        detail: format!("blob {digest} does not exist in this project"),
-        fix: None,
-    };
-    let faults: Vec<FieldFault> = missing.map(fault).collect();
+    let mut faults = Vec::new();
+    for digest in e.inputs.iter().filter(|digest| !exists(digest)) {
+        let spec = serde_json::from_slice(&e.spec).unwrap_or_default();
+        let pointer = pointer_to(&spec, &digest.to_string()).unwrap_or_default();
+        faults.push(FieldFault {
+            pointer: format!("/spec{pointer}"),
+            code: "blob_missing".into(),
+            detail: format!("blob {digest} does not exist in this project"),
+            fix: None,
+        });
+    }
     ensure(faults.is_empty(), || Rejection::BadReference(faults, Remedy::UploadBlob))
 }
 
@@ -258,6 +260,8 @@ pub fn check_project_limits(
     let name = &project.name;
     let too_many = |detail| Err(Rejection::TooManyJobs { detail });
     let over_quota = |detail| Err(Rejection::QuotaExceeded { detail });
+
+    // A backlog stops only those users who have many unfinished jobs themselves.
     let is_backlogged = unplanned_count >= UNFINISHED_JOBS_MIN || remaining_count >= REMAINING_SHARDS_MAX;
     let newest = world.jobs.of_project_before(id, JobId(u64::MAX)).map(|job| &world.jobs[job]);
     let mut own = newest.filter(|job| job.ended.is_none() && world.tenants.user_of(job.by.key) == user);
@@ -267,8 +271,8 @@ pub fn check_project_limits(
              {unplanned_count} jobs not yet planned; retry when some have finished"
         ));
     }
-    if let Some(limit) =
-        project.quota.submissions_per_minute.filter(|limit| project.submissions_this_minute(world.at) >= *limit)
+    if let Some(limit) = project.quota.submissions_per_minute
+        && project.submissions_this_minute(world.at) >= limit
     {
         return too_many(format!(
             "project `{name}` is limited to {limit} submissions per minute; retry in the next minute"
@@ -277,7 +281,9 @@ pub fn check_project_limits(
     if may_wait {
         return Ok(());
     }
-    if let Some(limit) = project.quota.credits_per_day.filter(|limit| project.spent_today(world.at) >= *limit) {
+    if let Some(limit) = project.quota.credits_per_day
+        && project.spent_today(world.at) >= limit
+    {
         return over_quota(format!(
             "project `{name}` has reached its daily limit of {limit} credits; resubmit after midnight UTC, or set allow_wait"
         ));
@@ -309,7 +315,8 @@ pub fn unfinished_job<'w>(
 ) -> Result<&'w Job, Rejection> {
     let job = world.jobs.get(id).filter(|job| world.tenants.require_access(by, job.project()).is_ok());
     let job = job.ok_or_else(|| Rejection::not_found(id))?;
-    job.require_unfinished(action).map(|()| job)
+    job.require_unfinished(action)?;
+    Ok(job)
 }
 
 /// Checks a change to a job. The project and the labels of a retired job cannot be checked here. The node that proposes
@@ -357,7 +364,9 @@ fn check_description(labels: &[(String, String)], changes: &[JobChange]) -> Admi
             JobChange::Name(Some(name)) => check_name("/name", name)?,
             JobChange::Label(name, value) => {
                 check_label(name, value.as_deref().unwrap_or_default())?;
-                label_count += usize::from(value.is_some());
+                if value.is_some() {
+                    label_count += 1;
+                }
                 label_count -= labels.iter().filter(|(known, _)| known == name).count();
             }
             _ => {}

@@ -69,13 +69,17 @@ pub fn planned(world: &mut World, e: &StagePlanned, adapters: &dyn Adapters) {
     let reliance = Reliance::of(adapter, spec, &plan);
     let verify = job.submitted.verify;
     let has_only_anchors = world.agents.iter().all(|(_, agent)| agent.anchor);
-    // A shard of a built-in kind typically reads only one of the job's input blobs, so their mean size serves as the
-    // estimate of what an agent has to download.
-    let inputs = &job.submitted.inputs;
-    let sizes = inputs.iter().filter_map(|digest| world.tenants.blobs().get(project, digest)).map(|blob| blob.bytes);
-    let typical =
-        || sizes.sum::<u64>().checked_div(inputs.len() as u64).map(|mean| (crate::digest::digest_of(inputs), mean));
-    let built_in = || TaskNeeds { inputs: Inputs::new(typical(), alloc::vec::Vec::new()), ..TaskNeeds::default() };
+    let needs = if let Some(tasks) = adapter.tasks() {
+        tasks.needs(&e.plan_body)
+    } else {
+        // A shard of a built-in kind typically reads only one of the job's input blobs, so their mean size serves as
+        // the estimate of what an agent has to download.
+        let inputs = &job.submitted.inputs;
+        let blobs = inputs.iter().filter_map(|digest| world.tenants.blobs().get(project, digest));
+        let mean_bytes = blobs.map(|blob| blob.bytes).sum::<u64>().checked_div(inputs.len() as u64);
+        let typical = mean_bytes.map(|bytes| (crate::digest::digest_of(inputs), bytes));
+        TaskNeeds { inputs: Inputs::new(typical, alloc::vec::Vec::new()), ..TaskNeeds::default() }
+    };
     let stage = Stage {
         shards: e.shards,
         plan_body: e.plan_body[..].into(),
@@ -83,7 +87,7 @@ pub fn planned(world: &mut World, e: &StagePlanned, adapters: &dyn Adapters) {
         last: e.last,
         discarded: false,
         accumulator_bytes: adapter.reducer().map_or(0, |reducer| reducer.accumulator_bytes_max(spec, &plan)),
-        needs: adapter.tasks().map_or_else(built_in, |tasks| tasks.needs(&e.plan_body)).into(),
+        needs: needs.into(),
         added: None,
         submitter: job.by.key,
         reliance,
@@ -129,10 +133,8 @@ pub fn enforce_shard_quota(world: &mut World, project: ProjectId) {
 
 /// Returns how many more shards a project's quota lets it start.
 pub fn startable_shards(world: &World, project: ProjectId) -> u64 {
-    world.tenants[project]
-        .quota
-        .shards
-        .map_or(u64::MAX, |max| max.saturating_sub(world.jobs.load(project).started_count))
+    let Some(max) = world.tenants[project].quota.shards else { return u64::MAX };
+    max.saturating_sub(world.jobs.load(project).started_count)
 }
 
 /// Extends a job's evidence chain with the current event.
@@ -154,14 +156,19 @@ pub fn reduced(world: &mut World, e: &JobReduced) {
 /// Finishes a job that has succeeded.
 pub fn succeeded(world: &mut World, e: &JobSucceeded) {
     let job = &world.jobs[e.job];
-    let agents =
-        job.valid_stages().flat_map(|(stage, _)| world.aggregation.accumulators().contributors((e.job, stage)));
-    let agents = agents.filter(|agent| !world.verification.trust().is_removed(*agent));
-    let providers: BTreeSet<ProviderId> = agents.map(|agent| world.agents[agent].provider).collect();
-    let decisive = job.valid_stages().filter(|(_, stage)| job.is_decisive(stage.shards.first));
-    let is_unconfirmed = decisive
-        .flat_map(|(stage, _)| world.aggregation.accumulators().unchecked_agents((e.job, stage)))
-        .any(|agent| !world.agents[agent].anchor);
+    let accumulators = world.aggregation.accumulators();
+    let mut providers: BTreeSet<ProviderId> = BTreeSet::new();
+    let mut is_unconfirmed = false;
+    for (number, stage) in job.valid_stages() {
+        for agent in accumulators.contributors((e.job, number)) {
+            if !world.verification.trust().is_removed(agent) {
+                providers.insert(world.agents[agent].provider);
+            }
+        }
+        if !is_unconfirmed && job.is_decisive(stage.shards.first) {
+            is_unconfirmed = accumulators.unchecked_agents((e.job, number)).any(|agent| !world.agents[agent].anchor);
+        }
+    }
     world.verification.job_succeeded(e.job, job, providers.len() as u32, is_unconfirmed);
     world.batch.because(job.result.as_ref().map(|result| result.reduced));
     finish(world, e.job, JobState::Succeeded, None);
@@ -192,7 +199,9 @@ pub fn failed(world: &mut World, e: &JobFailed) {
 pub fn cancelled(world: &mut World, e: &JobCancelled) {
     let removal = world.tenants.users_mut().remove_orphan(e.job);
     let request = world.batch.cancel_requests.iter().find(|(_, request)| request.job == e.job);
-    world.batch.because(request.map(|(index, _)| *index).or(removal).or(world.jobs.tasks_failed_at(e.job)));
+    // The cause is a client's request, the removal of the job's owner, or the outcome of its tasks.
+    let requested = request.map(|(index, _)| *index);
+    world.batch.because(requested.or(removal).or(world.jobs.tasks_failed_at(e.job)));
     finish(world, e.job, JobState::Cancelled, Some(Failure::Cancelled(e.reason.clone())));
 }
 

@@ -31,7 +31,9 @@ pub fn check_dependency(world: &World, project: ProjectId, position: usize, depe
     let id = dependency.job;
     let pointer = format!("/after/{position}/job");
     let job = world.jobs.get(id).filter(|job| job.project() == project && !world.batch.deleted.contains_key(&id));
-    job.map_or(Ok(()), |job| require_ordinary(id, job, "depend on the job"))?;
+    if let Some(job) = job {
+        require_ordinary(id, job, "depend on the job")?;
+    }
     let reject = |code: &str, detail, remedy| {
         Err(Rejection::BadReference(alloc::vec![FieldFault { pointer, code: code.into(), detail, fix: None }], remedy))
     };

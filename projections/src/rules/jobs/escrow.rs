@@ -79,13 +79,13 @@ impl<'w> Escrow<'w> {
         let reserved = world.ledger.escrow(id);
         let own = self.job.submitted.limits.max_credits();
         let spent = Credits(self.job.charged);
-        let others = [
+        let limits = [
+            Some((available.0, CreditLimit::Balance { available, reserved })),
             own.map(|max| (max.0.saturating_sub(held), CreditLimit::Job { max, spent })),
             project.credits_left_today(world.at).map(|left| (left.0, CreditLimit::Today(left))),
             project.quota.credits.map(|max| (max.0.saturating_sub(reserved.0), CreditLimit::Quota { max, reserved })),
         ];
-        let available = (available.0, CreditLimit::Balance { available, reserved });
-        others.into_iter().flatten().fold(available, |lowest, other| if other.0 < lowest.0 { other } else { lowest })
+        limits.into_iter().flatten().min_by_key(|(room, _)| *room).expect("the balance is always a limit")
     }
 
     /// Returns how many more tasks can start, if the escrow is raised as far as possible.

@@ -11,8 +11,9 @@ use forge_event::{CreditLimit, CreditReserved, Credits, Expense, Failure, JobId,
 /// Returns `None` if the job has no plan or no price.
 pub(crate) fn stage_price(world: &World, id: JobId) -> Option<Credits> {
     let job = &world.jobs[id];
-    let results = world.ledger.stage_charge(id, job)?.0;
-    Some(Credits(results + results * u128::from(job.current_stage().1.checks_percent) / 100))
+    let Credits(results) = world.ledger.stage_charge(id, job)?;
+    let (_, stage) = job.current_stage();
+    Some(Credits(results + results * u128::from(stage.checks_percent) / 100))
 }
 
 /// Returns [`stage_price`], less what the job has already paid for discarded stages.
@@ -26,14 +27,15 @@ pub(crate) fn stage_cost(world: &World, id: JobId) -> Option<Credits> {
 /// Why the stage cannot be funded now.
 pub(crate) fn reservation(world: &World, id: JobId) -> Result<Credits, Failure> {
     let job = &world.jobs[id];
-    let no_price = || Failure::NoPrice(job.submitted.kind.clone());
     if let Some(escrow) = Escrow::of(world, id) {
         if job.hold.is_none() {
             check_accumulator_quota(world, job)?;
         }
         return escrow.top_up_for_one();
     }
-    let (price, cost) = stage_price(world, id).zip(stage_cost(world, id)).ok_or_else(no_price)?;
+    let (Some(price), Some(cost)) = (stage_price(world, id), stage_cost(world, id)) else {
+        return Err(Failure::NoPrice(job.submitted.kind.clone()));
+    };
     let reject_total = |stages, cost, limit| {
         let expense = if job.is_single_stage() { Expense::Job } else { stages };
         Err(Failure::Credits { project: job.project(), expense, cost, limit })
@@ -41,7 +43,9 @@ pub(crate) fn reservation(world: &World, id: JobId) -> Result<Credits, Failure> 
     let reject = |limit| reject_total(Expense::NextStage, cost, limit);
 
     let total = Credits(job.hold.map_or(0, |hold| hold.amount.0) + price.0);
-    if let Some(max) = job.submitted.limits.max_credits().filter(|max| total > *max) {
+    if let Some(max) = job.submitted.limits.max_credits()
+        && total > max
+    {
         return reject_total(Expense::PlannedStages, total, CreditLimit::Job { max, spent: Credits(0) });
     }
     check_accumulator_quota(world, job)?;
@@ -52,10 +56,14 @@ pub(crate) fn reservation(world: &World, id: JobId) -> Result<Credits, Failure> 
     if cost > available {
         return reject(CreditLimit::Balance { available, reserved });
     }
-    if let Some(limit) = project.quota.credits_per_day.filter(|limit| cost > *limit) {
+    if let Some(limit) = project.quota.credits_per_day
+        && cost > limit
+    {
         return reject(CreditLimit::Daily(limit));
     }
-    if let Some(left) = project.credits_left_today(world.at).filter(|left| cost > *left) {
+    if let Some(left) = project.credits_left_today(world.at)
+        && cost > left
+    {
         return reject(CreditLimit::Today(left));
     }
     match project.quota.credits {
@@ -85,11 +93,17 @@ fn check_accumulator_quota(world: &World, job: &Job) -> Result<(), Failure> {
 ///
 /// Call it whenever the project's credits or quota change, or another job becomes the first to wait.
 pub fn refresh(world: &mut World, project: ProjectId) {
-    let can_fund = world.jobs.first_unfunded(project).map(|job| reservation(world, job).is_ok());
+    let Some(job) = world.jobs.first_unfunded(project) else {
+        world.jobs.set_fundable(project, false, false);
+        return;
+    };
+    let can_fund = reservation(world, job).is_ok();
     // Re-evaluate a job that has run out of credits, since it may have been waiting for other jobs to return theirs.
-    world.batch.metered.extend(world.jobs.first_unfunded(project).filter(|job| world.jobs[*job].is_starved()));
-    let has_daily_limit = || world.tenants[project].quota.credits_per_day.is_some();
-    world.jobs.set_fundable(project, can_fund == Some(true), can_fund == Some(false) && has_daily_limit());
+    if world.jobs[job].is_starved() {
+        world.batch.metered.insert(job);
+    }
+    let awaits_midnight = !can_fund && world.tenants[project].quota.credits_per_day.is_some();
+    world.jobs.set_fundable(project, can_fund, awaits_midnight);
 }
 
 /// Re-evaluates whether a job that is waiting for credits is stopped by its own limit, and so must not hold up others.

@@ -126,8 +126,9 @@ fn refused(world: &World, refusal: Refusal, needed: &crate::demand::ConsentNeede
 
 /// Returns the name of software that is written `NAME-VERSION`, such as `python-3.12`.
 fn without_version(software: &str) -> Option<&str> {
-    let is_version = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
-    software.rsplit_once('-').filter(|(_, version)| is_version(version)).map(|(name, _)| name)
+    let (name, version) = software.rsplit_once('-')?;
+    let is_version = !version.is_empty() && version.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
+    if is_version { Some(name) } else { None }
 }
 
 /// Lists what the `closest` agents have instead of the GPU or the software version that `condition` asks for.

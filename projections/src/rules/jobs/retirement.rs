@@ -52,7 +52,9 @@ pub fn retired(world: &mut World, id: JobId) {
     world.scheduler.attempts_mut().forget_job(id);
     world.tenants.blobs_mut().forget_all_uploads(id);
     if let Some(deleted) = world.batch.deleted.remove(&id) {
-        world.batch.retired_changes.extend(job.tasks().map(|_| RetiredChange::RemoveJob(id)));
+        if job.tasks().is_some() {
+            world.batch.retired_changes.push(RetiredChange::RemoveJob(id));
+        }
         return world.batch.because(deleted);
     }
     world.batch.because(job.ended);

@@ -50,6 +50,7 @@ impl World {
     }
 }
 
+/// Works out the answer to a poll: which machines have ended, how many to start, and whether to wait for other pools.
 fn answer(world: &World, id: EventIndex, poll: &PoolPolled, now: Elapsed) -> Answer {
     let pool = &world.agents.pools()[id];
     let Some(listed) = &poll.listed else { return Answer::default() };
@@ -208,7 +209,9 @@ fn machine_ended(world: &mut World, e: &MachineEnded) {
     world.agents.end_machine(e, failure, now);
     // The machine is gone, so its agent cannot reconnect. End its leases without a grace period, and stop counting it
     // among the lost agents for which all leases may be paused.
-    if let Some(id) = agent.filter(|id| world.agents.get(*id).is_some()) {
+    if let Some(id) = agent
+        && world.agents.get(id).is_some()
+    {
         world.agents.end_loss(id);
         world.scheduler.disconnect(id, false, &world.cluster, world.at);
     }

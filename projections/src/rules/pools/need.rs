@@ -23,7 +23,8 @@ use forge_event::{AgentId, DurationMs, Elapsed, EventIndex, JobId, ProjectId, Sh
 const WHOLE: u64 = 1_000_000;
 /// Bounds, in ms, on the least work that justifies running one more shard in parallel. Within them, that work must last
 /// as long as the pool's idle timeout.
-const WORTHWHILE_MS: (u64, u64) = (1, 60_000);
+const WORTHWHILE_MS_MIN: u64 = 1;
+const WORTHWHILE_MS_MAX: u64 = 60_000;
 /// Maximum number of retries and runs of alike shards that one estimate of a pool's need examines.
 const ITEMS_SEEN_MAX: usize = 16_384;
 /// Maximum number of shapes with suitable work that one estimate of a pool's need examines.
@@ -94,7 +95,7 @@ pub(super) fn of(world: &World, id: EventIndex, now: Elapsed) -> Need {
     let mut count = Count {
         world,
         now,
-        worthwhile_ms: pool.spec.idle_timeout.0.clamp(WORTHWHILE_MS.0, WORTHWHILE_MS.1),
+        worthwhile_ms: pool.spec.idle_timeout.0.clamp(WORTHWHILE_MS_MIN, WORTHWHILE_MS_MAX),
         rivals: rivals.take(RIVALS_SEEN_MAX).collect(),
         items_left: ITEMS_SEEN_MAX,
         job_slots: BTreeMap::new(),
@@ -103,7 +104,7 @@ pub(super) fn of(world: &World, id: EventIndex, now: Elapsed) -> Need {
         shared: Slots::default(),
     };
     count.add_queue(pool);
-    let least = u32::from(could_end_pause(world, pool, now) || could_confirm(world, pool));
+    let least = if could_end_pause(world, pool, now) || could_confirm(world, pool) { 1 } else { 0 };
     Need { alone: count.alone.machine_count().max(least), shared: count.shared.machine_count().max(least) }
 }
 
@@ -123,18 +124,20 @@ fn could_end_pause(world: &World, pool: &Pool, now: Elapsed) -> bool {
 fn could_confirm(world: &World, pool: &Pool) -> bool {
     let checks = world.verification.spot_checks();
     let jobs = checks.jobs().filter(|id| world.jobs.unfinished(*id).is_some_and(|job| job.paused.is_none()));
-    let mut suitable = jobs.take(ITEMS_SEEN_MAX / JOB_CHECKS_SEEN_MAX).filter_map(|job| {
-        checks.of_job(job).take(JOB_CHECKS_SEEN_MAX).find(|(shard, check)| {
+    for job in jobs.take(ITEMS_SEEN_MAX / JOB_CHECKS_SEEN_MAX) {
+        let suitable = checks.of_job(job).take(JOB_CHECKS_SEEN_MAX).find(|(shard, check)| {
             check.is_required
                 && check.ready_at.is_some()
                 && check.results().all(|result| world.agents[result.agent].provider != pool.provider)
                 && !world.samples_for(pool, &demand_of_check(world, job, *shard)).is_empty()
-        })
-    });
-    suitable.any(|(_, check)| {
+        });
+        let Some((_, check)) = suitable else { continue };
         let eligibility = Eligibility::of(world, check);
-        !world.agents.connected().any(|id| eligibility.allows(id))
-    })
+        if !world.agents.connected().any(|id| eligibility.allows(id)) {
+            return true;
+        }
+    }
+    false
 }
 
 impl Count<'_> {
@@ -146,7 +149,9 @@ impl Count<'_> {
             let shape = &queue.shapes()[number];
             let samples = world.samples_for(pool, shape);
             let mut room = Room::default();
-            samples.iter().for_each(|sample| room.add(sample.capacity()));
+            for sample in samples.iter() {
+                room.add(sample.capacity());
+            }
             let is_servable =
                 |&(job, part): &(JobId, Part)| samples.iter().any(|sample| suits(sample, &world.jobs[job], part));
             let mut parts = queue.startable(number, &room).filter(is_servable).peekable();

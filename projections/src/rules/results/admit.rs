@@ -72,7 +72,8 @@ pub fn checkpoint(world: &World, e: &CheckpointReceived, adapters: &dyn Adapters
     let partial = world.aggregation.partial_shards();
     let left = remaining.end - remaining.start;
     let previous = partial.checkpoint(e.job, e.shard).map_or(0, |checkpoint| checkpoint.cells);
-    ensure((previous.saturating_add(left.div_ceil(CHECKPOINT_STEPS_MAX))..left).contains(&e.cells), || {
+    let cells_min = previous.saturating_add(left.div_ceil(CHECKPOINT_STEPS_MAX));
+    ensure((cells_min..left).contains(&e.cells), || {
         reject("it is too close to the previous one, or not before the end of the shard")
     })?;
     ensure(e.checks.bits == 0, || reject("it failed validation"))?;

@@ -149,15 +149,20 @@ pub fn signed(world: &mut World, e: &ResultsSigned, adapters: &dyn Adapters) {
     }
 
     results.retain(|result| world.jobs.unfinished(result.lease.job).is_some());
-    let of = |outcome| {
-        let results = results.iter().filter(move |result| result.outcome == outcome);
-        results.map(move |&UnsignedResult { lease, digest, received, ref inline, .. }| {
-            (SignedResult { agent, lease, digest, received }, inline.as_deref().unwrap_or_default())
-        })
-    };
-    let work: Vec<(SignedResult, &[u8])> = of(Outcome::Accepted).collect();
+    let mut work: Vec<(SignedResult, &[u8])> = Vec::new();
+    let mut answers = Vec::new();
+    for &UnsignedResult { lease, digest, received, outcome, ref inline, .. } in &results {
+        let result = SignedResult { agent, lease, digest, received };
+        match outcome {
+            Outcome::Accepted => work.push((result, inline.as_deref().unwrap_or_default())),
+            Outcome::AcceptedSpotCheck => answers.push(result),
+            _ => {}
+        }
+    }
     if world.agents[agent].anchor {
-        work.iter().for_each(|(result, _)| trust::resolve_probe(world, result.lease.job, result.lease.shard));
+        for (result, _) in work.iter() {
+            trust::resolve_probe(world, result.lease.job, result.lease.shard);
+        }
     }
     // A result that covers only part of a shard cannot be confirmed, so a shard that needs confirmation is computed
     // again in full.
@@ -165,13 +170,15 @@ pub fn signed(world: &mut World, e: &ResultsSigned, adapters: &dyn Adapters) {
     let parts = shards.filter(|(job, shard)| world.aggregation.partial_shards().cells_done(*job, *shard) > 0);
     let unconfirmable = Vec::from_iter(parts.filter(|shard| outsiders::needs_confirmation(world, *shard, agent)));
     sampling::sample(world, &work, adapters);
-    of(Outcome::AcceptedSpotCheck).for_each(|(answer, _)| spot_checks::answered(world, answer));
+    for answer in answers {
+        spot_checks::answered(world, answer);
+    }
 
     // Consecutive identical results are folded in one step.
     for group in work.chunk_by(|(a, a_bytes), (b, b_bytes)| a.lease.job == b.lease.job && a_bytes == b_bytes) {
-        let job = group[0].0.lease.job;
+        let (first, bytes) = group[0];
+        let job = first.lease.job;
         world.working_on(job);
-        let bytes = group[0].1;
         let shards = recall::restart_orphans(world, job, group.iter().map(|(result, _)| result.lease.shard).collect());
         fold(world, job, agent, &shards, bytes, adapters);
         for (result, _) in group {
@@ -180,7 +187,9 @@ pub fn signed(world: &mut World, e: &ResultsSigned, adapters: &dyn Adapters) {
         world.jobs.advance(job, Progress::Folded, shards.len() as u64);
         spot_checks::try_finish_stage(world, job);
     }
-    unconfirmable.into_iter().for_each(|(job, _)| recall::recall_results(world, agent, job, adapters));
+    for (job, _) in unconfirmable {
+        recall::recall_results(world, agent, job, adapters);
+    }
 }
 
 /// Folds the checkpoint of a lost attempt, so that the next attempt starts after it.

@@ -23,7 +23,9 @@ pub fn accept_or_reject(d: &mut Decider<'_>) {
         let mut shards = Runs::one(shard);
         let alike = results
             .take_while(|next| next.received == first.received && judge(world, agent, next, d.adapters) == verdict);
-        alike.for_each(|next| shards.push(next.lease.shard));
+        for next in alike {
+            shards.push(next.lease.shard);
+        }
         match verdict {
             Ok(class) => d.emit(ResultAccepted { job, agent, attempt, shards, class }),
             Err(code) => {

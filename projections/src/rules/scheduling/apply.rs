@@ -157,7 +157,9 @@ pub fn reported_failed(world: &mut World, e: &ShardReportedFailed) {
     }
     if reason == RequeueReason::HandedBack {
         metering::handed_back(world, e.job, e.agent);
-        built.into_iter().for_each(|lease| record_build(world, e.agent, lease));
+        for lease in built {
+            record_build(world, e.agent, lease);
+        }
     }
 }
 

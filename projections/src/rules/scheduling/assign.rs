@@ -114,9 +114,18 @@ pub(super) fn place(
     let stays_for = |agent, time| world.scheduler.workers()[agent].stays_for(time, world.elapsed());
     let best_staying = |time| {
         world.scheduler.best_agent((id, job, shard), demand, |agent| {
-            is_usable(agent) && (stays_for(agent, time) || passed_over.replace(passed_over.get() + 1) > leavers_max)
+            if !is_usable(agent) {
+                return false;
+            }
+            // Once too many agents have been passed over, the next one is taken however soon it leaves.
+            if stays_for(agent, time) || passed_over.get() > leavers_max {
+                return true;
+            }
+            passed_over.update(|count| count + 1);
+            false
         })
     };
+
     let best = world.scheduler.best_agent((id, job, shard), demand, is_usable)?;
     let agent = match job.time_limit(shard).filter(|limit| !stays_for(best, *limit)) {
         Some(limit) => best_staying(limit).or_else(|| best_staying(job.task_times().typical())).unwrap_or(best),

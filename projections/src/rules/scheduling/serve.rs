@@ -223,6 +223,8 @@ fn offer_retries(d: &Decider<'_>, lane: &Lane, id: JobId, part: Part, count_max:
     if stay_min.0 > 0 && world.scheduler.workers().closest_to_room(&demand.shape(), 1, &[], 1, stays).is_empty() {
         return Offer::Nothing;
     }
+
+    // Retries can share an assignment only if they agree in everything that decides their agent and their lease.
     let terms = |shard| {
         let history = work.history(shard);
         let avoids_until = work.wait(shard).map(|wait| wait.avoids_until);

@@ -61,7 +61,9 @@ pub fn exclude_if_failing(d: &mut Decider<'_>, job: JobId, task: ShardIndex, age
         return;
     }
     if candidates(world, job, task).all(|id| exclusions.is_failing(job, id)) {
-        demand.excluded.iter().for_each(|agent| d.emit(AgentReadmitted { job, agent: *agent }));
+        for agent in demand.excluded.iter() {
+            d.emit(AgentReadmitted { job, agent: *agent });
+        }
     } else if demand.excluded.len() < EXCLUDED_AGENTS_MAX {
         let until = world.at.after(exclusions.exclusion_time(job, agent));
         d.emit(AgentExcluded { job, agent, until });

@@ -80,9 +80,15 @@ fn stoppable(world: &World, job: JobId) -> Vec<(AgentId, LeaseId)> {
         world.scheduler.work(job).is_some_and(|work| work.batch_of(lease.shard).count() == 1)
             || world.scheduler.attempts().observed(lease).is_some_and(|seen| seen.is_shortened)
     };
-    let leases =
-        world.scheduler.leases().of_job(job).flat_map(|(agent, grant)| grant.leases().map(move |lease| (agent, lease)));
-    leases.filter(|(_, lease)| request_for(world, job, lease.shard).is_some() && is_alone(*lease)).collect()
+    let mut leases = Vec::new();
+    for (agent, grant) in world.scheduler.leases().of_job(job) {
+        for lease in grant.leases() {
+            if request_for(world, job, lease.shard).is_some() && is_alone(lease) {
+                leases.push((agent, lease));
+            }
+        }
+    }
+    leases
 }
 
 /// Records the final outcome of cancelled tasks.

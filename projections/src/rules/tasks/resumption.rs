@@ -59,10 +59,12 @@ pub fn saving(world: &mut World, e: &AttemptSaving) {
 /// Checks a list of checkpoints that a retry takes over before it is planned.
 pub fn admit_part(world: &World, e: &TasksResumed) -> Admitted {
     let stale = || Rejection::EffectNotCurrent(EffectId::Plan { job: e.job, stage: 0 });
-    let job =
-        world.jobs.unfinished(e.job).filter(|job| job.stages.is_empty() && job.awaited.is_empty()).ok_or_else(stale)?;
+    let job = world.jobs.unfinished(e.job).ok_or_else(stale)?;
+    ensure(job.stages.is_empty() && job.awaited.is_empty(), stale)?;
     let recorded = &job.reused.checkpoints;
-    ensure(recorded.last().zip(e.checkpoints.first()).is_none_or(|(last, next)| last.task < next.task), stale)?;
+    if let (Some(last), Some(next)) = (recorded.last(), e.checkpoints.first()) {
+        ensure(last.task < next.task, stale)?;
+    }
     let is_ascending = e.checkpoints.is_sorted_by(|a, b| a.task < b.task);
     let count = e.checkpoints.len();
     let is_bounded = count <= TasksResumed::PART_MAX && recorded.len() + count <= TasksResumed::TASKS_MAX;

@@ -21,11 +21,12 @@ pub fn admit(e: &JobSubmitted, adapter: &dyn Adapter) -> Admitted {
 /// Checks a list of results that a job takes over before it is planned.
 pub fn admit_part(world: &World, e: &TasksReused) -> Admitted {
     let stale = || Rejection::EffectNotCurrent(EffectId::Plan { job: e.job, stage: 0 });
-    let job =
-        world.jobs.unfinished(e.job).filter(|job| job.stages.is_empty() && job.awaited.is_empty()).ok_or_else(stale)?;
+    let job = world.jobs.unfinished(e.job).ok_or_else(stale)?;
+    ensure(job.stages.is_empty() && job.awaited.is_empty(), stale)?;
     let recorded = &job.reused.tasks.0;
-    let is_new = recorded.last().zip(e.ranges.first()).is_none_or(|(run, range)| run.last < range.tasks.first);
-    ensure(is_new, stale)?;
+    if let (Some(run), Some(next)) = (recorded.last(), e.ranges.first()) {
+        ensure(run.last < next.tasks.first, stale)?;
+    }
     let is_ascending = e.ranges.iter().all(|range| range.tasks.first <= range.tasks.last)
         && e.ranges.is_sorted_by(|a, b| a.tasks.last < b.tasks.first);
     let is_bounded = e.ranges.len() <= TasksReused::RANGES_MAX && recorded.len() <= TasksReused::RUNS_MAX;

@@ -227,14 +227,12 @@ fn find(eligibility: &Eligibility<'_>, pending: &Pending, withheld: &BTreeSet<Ag
             return Checker::Busy;
         }
     }
+
+    // Try a random sample of the agents first, and fall back on the scheduler's best.
     let seed = u64::from(check.seed) << 8 | check.asked.len() as u64;
-    let sample = || {
-        world
-            .agents
-            .connected_from_random(Random(seed))
-            .take(world.scheduler.search_limit(AGENTS_SEEN_MAX))
-            .filter(|id| has_room(id) && is_eligible(id))
-    };
+    let seen_max = world.scheduler.search_limit(AGENTS_SEEN_MAX);
+    let sample =
+        || world.agents.connected_from_random(Random(seed)).take(seen_max).filter(|id| has_room(id) && is_eligible(id));
     let best = || {
         world.scheduler.best_agent((job, &world.jobs[job], check.result.lease.shard), demand, |id| {
             is_eligible(&id) && has_room(&id)

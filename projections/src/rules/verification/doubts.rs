@@ -20,6 +20,7 @@ pub fn investigate(d: &mut Decider<'_>, id: JobId, failure: &Failure) -> bool {
     let Some(job) = world.jobs.unfinished(id).filter(|job| job.is_verifiable() && job.hold.is_some()) else {
         return false;
     };
+    // Only shards before `end` can be to blame and, if the failure names any, only those.
     let (end, named) = match failure {
         Failure::Effect(_, EffectFailure::WrongOutput(suspects)) => (ShardIndex::MAX, Some(suspects)),
         // No result is to blame for the state of the blob store.
@@ -37,6 +38,7 @@ pub fn investigate(d: &mut Decider<'_>, id: JobId, failure: &Failure) -> bool {
     if matches!(failure, Failure::Effect(..)) && (!job.is_complete() || job.state == JobState::Verifying) {
         return true;
     }
+
     let checks = world.verification.spot_checks();
     let chosen = world.batch.chosen.iter().map(|chosen| chosen.result.lease).filter(|lease| lease.job == id);
     let under_way: BTreeSet<ShardIndex> =

@@ -68,15 +68,18 @@ pub fn recall_results(world: &mut World, agent: AgentId, id: JobId, adapters: &d
 /// Reconstructs which shards of a stage have folded results, for a stage whose single accumulator does not record them.
 fn folded_shards(world: &World, id: JobId, stage: Run) -> ShardSet {
     let mut folded = world.scheduler.work(id).expect("the job is unfinished and admitted").done().within(stage);
-    let unsigned = world.aggregation.chains().awaiting_signature(id).map(|result| one(result.lease.shard));
-    for run in unsigned.chain(world.verification.recalls().of_job(id).into_iter().flat_map(|recall| recall.unqueued()))
-    {
-        folded.remove(run);
+    for result in world.aggregation.chains().awaiting_signature(id) {
+        folded.remove(one(result.lease.shard));
     }
-    for shard in
-        world.aggregation.partial_shards().resumed(id).filter(|shard| (stage.first..=stage.last).contains(shard))
-    {
-        folded.insert(one(shard));
+    if let Some(recall) = world.verification.recalls().of_job(id) {
+        for run in recall.unqueued() {
+            folded.remove(run);
+        }
+    }
+    for shard in world.aggregation.partial_shards().resumed(id) {
+        if (stage.first..=stage.last).contains(&shard) {
+            folded.insert(one(shard));
+        }
     }
     folded
 }

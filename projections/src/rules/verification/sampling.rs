@@ -16,23 +16,30 @@ const IMPLAUSIBLE_ERRORS: f64 = 6.0;
 ///
 /// Tasks are never chosen. Their client could get an honest agent removed with a program whose results differ.
 pub fn sample(world: &mut World, signed: &[(SignedResult, &[u8])], adapters: &dyn Adapters) {
-    let by_job = signed.chunk_by(|(a, _), (b, _)| a.lease.job == b.lease.job);
-    let by_job: Vec<_> = by_job.filter(|results| world.jobs[results[0].0.lease.job].is_verifiable()).collect();
+    let mut by_job = Vec::new();
+    for results in signed.chunk_by(|(a, _), (b, _)| a.lease.job == b.lease.job) {
+        let (first, _) = results[0];
+        if world.jobs[first.lease.job].is_verifiable() {
+            by_job.push((first.lease.job, results));
+        }
+    }
+
     let mut random = world.batch.random();
-    for results in &by_job {
-        world.working_on(results[0].0.lease.job);
-        let job = &world.jobs[results[0].0.lease.job];
+    for &(id, results) in &by_job {
+        world.working_on(id);
+        let job = &world.jobs[id];
         let stage = |result: &SignedResult| job.stage_number_of(result.lease.shard);
         for results in Vec::from_iter(results.chunk_by(|(a, _), (b, _)| stage(a) == stage(b))) {
             sample_stage(world, results, &mut random);
         }
     }
-    for results in by_job {
-        world.working_on(results[0].0.lease.job);
+    for (id, results) in by_job {
+        world.working_on(id);
         // An implausible result only triggers a spot check, because an honest result can occasionally be implausible
         // too.
-        let is_new = |found: &SignedResult| world.batch.chosen.iter().all(|chosen| chosen.result.lease != found.lease);
-        if let Some(found) = find_implausible(world, results, adapters).filter(is_new) {
+        if let Some(found) = find_implausible(world, results, adapters)
+            && world.batch.chosen.iter().all(|chosen| chosen.result.lease != found.lease)
+        {
             world.batch.chosen.push_back(found.into());
             world.verification.spot_checks_mut().exclude_from_sample(&found);
         }
@@ -52,7 +59,9 @@ fn sample_stage(world: &mut World, results: &[(SignedResult, &[u8])], random: &m
             .extend(whole.map(|result| Candidate { is_required: true, ..Candidate::from(*result) }));
     }
     if world.jobs[job].stage_of(shard).is_some_and(|stage| stage.reliance != Reliance::Summed) {
-        whole.clone().for_each(|result| world.verification.spot_checks_mut().add_unconfirmed(*result));
+        for result in whole.clone() {
+            world.verification.spot_checks_mut().add_unconfirmed(*result);
+        }
     }
     let verification = &mut world.verification;
     let percent = verification.sampling_percent(&world.jobs[job], agent, &world.agents[agent]);
@@ -98,13 +107,16 @@ fn find_implausible(world: &World, results: &[(SignedResult, &[u8])], adapters: 
         difference * difference > IMPLAUSIBLE_ERRORS * IMPLAUSIBLE_ERRORS * variance
     };
     let mut previous = None;
-    let found = results.iter().find(|(result, bytes)| {
+    for &(result, bytes) in results {
         // Each shard draws different random samples, so a result that repeats the previous one is suspicious.
-        let is_repeat = previous.replace(result.digest) == Some(result.digest);
+        let is_repeat = previous == Some(result.digest);
+        previous = Some(result.digest);
         let shard = result.lease.shard;
         let is_comparable =
             shard >= stage.shards.first && world.aggregation.partial_shards().cells_done(id, shard) == 0;
-        is_comparable && (is_repeat || is_far(shard, bytes))
-    });
-    found.map(|(result, _)| *result)
+        if is_comparable && (is_repeat || is_far(shard, bytes)) {
+            return Some(result);
+        }
+    }
+    None
 }

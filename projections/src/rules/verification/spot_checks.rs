@@ -84,7 +84,9 @@ pub fn answered(world: &mut World, answer: SignedResult) {
 
 /// Closes the spot checks of confirmed results.
 pub fn verified(world: &mut World, e: &ShardVerified) {
-    e.evidence.iter().for_each(|received| world.batch.because(*received));
+    for received in &e.evidence {
+        world.batch.because(*received);
+    }
     world.batch.trust_cause = Some(world.batch.index);
     for shard in e.shards.iter() {
         let check = world.verification.spot_checks_mut().close(e.job, shard);

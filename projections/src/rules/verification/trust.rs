@@ -86,14 +86,18 @@ pub fn sync_lease_limit(world: &mut World, agent: AgentId) {
 /// Records the proof that an agent's result was wrong.
 pub fn proven_wrong(world: &mut World, e: &AgentProvenWrong) {
     let batch = &mut world.batch;
-    e.against.iter().chain([&e.result]).for_each(|received| batch.because(*received));
+    for received in e.against.iter().chain([&e.result]) {
+        batch.because(*received);
+    }
     batch.trust_cause = Some(batch.index);
     batch.proof = Some((batch.index, ShardId { job: e.job, shard: e.shard }));
     record_verdict(world, e.agent);
     // Update the error rate statistics only if the wrong result is the one that was chosen for checking. A wrong answer
     // from a checking agent is not part of the random sample.
     let sampled = world.verification.spot_checks().get(e.job, e.shard).map(|check| check.result);
-    if let Some(result) = sampled.filter(|result| result.received == e.result) {
+    if let Some(result) = sampled
+        && result.received == e.result
+    {
         world.verification.record_outcome(&result, true);
     }
     world.verification.trust_mut().set_strikes(world.agents[e.agent].provider, e.strike);

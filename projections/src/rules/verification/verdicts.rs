@@ -40,6 +40,7 @@ fn quorum(world: &World, job: JobId) -> (usize, usize) {
     }
 }
 
+/// Decides whether the answers so far confirm a result, settle a dispute, or leave the check open.
 fn verdict(world: &World, check: &SpotCheck) -> Verdict {
     let (copies, agree) = quorum(world, check.result.lease.job);
     if !check.is_disputed() {
@@ -49,7 +50,9 @@ fn verdict(world: &World, check: &SpotCheck) -> Verdict {
     }
 
     let mut votes: BTreeMap<Digest, Vec<AgentId>> = BTreeMap::new();
-    check.results().for_each(|result| votes.entry(result.digest).or_default().push(result.agent));
+    for result in check.results() {
+        votes.entry(result.digest).or_default().push(result.agent);
+    }
     let has_anchor = |voters: &Vec<AgentId>| voters.iter().any(|id| world.agents.is_anchor(*id));
     if let Some((correct, _)) = votes.iter().find(|(_, voters)| voters.len() >= agree && has_anchor(voters)) {
         return Verdict::Settled { correct: *correct, is_proven: true };
@@ -59,6 +62,7 @@ fn verdict(world: &World, check: &SpotCheck) -> Verdict {
         return Verdict::Open;
     }
 
+    // With no anchor to ask, a result wins if it leads by two votes.
     let mut counts: Vec<(usize, Digest)> = votes.iter().map(|(digest, voters)| (voters.len(), *digest)).collect();
     counts.sort_unstable();
     match counts[..] {
@@ -177,7 +181,8 @@ pub(super) fn abandon(d: &mut Decider<'_>, check: &Arc<SpotCheck>, reason: Aband
     }
     let world = &*d.world;
     let LeaseId { job, shard, .. } = check.result.lease;
-    let needed = quorum(world, job).1.max(check.results().count() / 2 + 1);
+    let (_, agree) = quorum(world, job);
+    let needed = agree.max(check.results().count() / 2 + 1);
     let has_majority =
         |result: &&SignedResult| check.results().filter(|other| other.digest == result.digest).count() >= needed;
     if is_disputed

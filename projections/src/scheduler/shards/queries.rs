@@ -125,6 +125,8 @@ impl JobWork {
 
     /// Returns the parts of the job that are waiting for an agent, in ascending order, each with its first shard.
     pub(crate) fn parts(&self) -> impl Iterator<Item = (Part, ShardIndex)> {
+        // In the index, shards that wait for a time come first, followed by those of each part. Seeking past the
+        // largest possible key of one part therefore finds the first shard of the next.
         let part_after = |awaited| match self.waiting.range_from(&(awaited, ShardIndex::MAX)).next()? {
             ((Awaited::Agent(part, _), shard), _) => Some((*part, *shard)),
             _ => None,
