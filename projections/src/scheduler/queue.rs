@@ -6,7 +6,7 @@
 //!
 //! The queue is indexed by [shape](Demand::shape) and by size, so a search does not visit work that cannot fit.
 
-mod rivals;
+mod competitors;
 
 use crate::collections::{Bound, CowMap, Interner};
 use crate::demand::Demand;

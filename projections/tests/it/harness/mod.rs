@@ -2,12 +2,11 @@
 
 #![allow(dead_code)]
 
-mod books;
 pub mod cluster;
 pub mod fake;
+mod payment_rules;
 mod rows;
 
-use books::Books;
 use fake::ADAPTERS;
 use forge_event::{
     Addresses, AgentId, AgentJoined, AttemptNumber, Capabilities, Category, CheckpointReceived, Checks, ClockRead,
@@ -20,6 +19,7 @@ use forge_memory_hub::{MemoryHub, facts};
 use forge_projections::adapter::Adapter;
 use forge_projections::export::{EventPlace, Exported, render};
 use forge_projections::{RecordedBatch, Rejection, World, leader_started};
+use payment_rules::Books;
 
 /// Log time of the first batch.
 pub const START: Timestamp = Timestamp(1_000_000);
