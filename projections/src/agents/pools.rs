@@ -23,7 +23,7 @@ const SAMPLES_MAX: usize = 8;
 /// A poll that changes nothing is recorded if the last record is this old.
 const HEARTBEAT: DurationMs = DurationMs(120_000);
 /// A pool is offline this long after its last recorded poll.
-const SILENCE_MAX: DurationMs = DurationMs(300_000);
+const HEARTBEAT_TIMEOUT: DurationMs = DurationMs(300_000);
 /// A pool is forgotten this long after its last recorded poll.
 const ABSENCE_MAX: DurationMs = DurationMs(86_400_000);
 /// A pool's initial and maximum backoff. The backoff doubles with each setback.
@@ -157,7 +157,7 @@ impl Pool {
 
     /// Returns when the pool goes offline or is forgotten, unless it polls.
     fn expiry(&self) -> Elapsed {
-        self.polled_at.after(if self.is_live() { SILENCE_MAX } else { ABSENCE_MAX })
+        self.polled_at.after(if self.is_live() { HEARTBEAT_TIMEOUT } else { ABSENCE_MAX })
     }
 
     fn set_back(&mut self, machine: EventIndex, trouble: Trouble, now: Now) {

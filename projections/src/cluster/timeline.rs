@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 
 /// How long after a forward jump of the wall clock the new date is trusted for deleting expired data.
 pub const CONFIRMATION_TIME: DurationMs = DurationMs(3_600_000);
-/// The most that a [reprieve](Timeline::reprieve) sets the lease clock back.
-const REPRIEVE_MS_MAX: u64 = 10_000;
+/// The most that [`Timeline::extend_leases`] sets the lease clock back.
+const EXTENSION_MS_MAX: u64 = 10_000;
 
 /// A reading of the lease clock, in milliseconds. The lease clock stops during the hub's outages.
 ///
@@ -30,7 +30,7 @@ pub struct Timeline {
     /// How far the lease clock is behind the elapsed time.
     stopped_ms: u64,
     is_paused: bool,
-    /// The reading of the lease clock right after `reprieve` last set it back.
+    /// The reading of the lease clock right after `extend_leases` last set it back.
     reprieved: Deadline,
     /// The [offset](Clocks::offset_ms) of the confirmed date until `confirms_at`. It never exceeds that of the date.
     confirmed_offset_ms: i64,
@@ -101,13 +101,13 @@ impl Timeline {
     pub(crate) fn skip_outage(&mut self) {
         if !self.is_paused {
             self.stopped_ms += self.now.elapsed.since(self.recorded).0;
-            self.reprieve();
+            self.extend_leases();
         }
         self.recorded = self.now.elapsed;
     }
 
     pub(crate) fn pause(&mut self) {
-        self.reprieve();
+        self.extend_leases();
         self.is_paused = true;
     }
 
@@ -117,11 +117,11 @@ impl Timeline {
 
     /// Sets the lease clock back, for the time that it takes to notice an outage and to reconnect.
     ///
-    /// This undoes at most half of what has run since the last reprieve, so the leases of a dead agent end however
+    /// This undoes at most half of what has run since the last extension, so the leases of a dead agent end however
     /// often the leader stalls.
-    fn reprieve(&mut self) {
+    fn extend_leases(&mut self) {
         let run_ms = self.deadline(self.now.at).0.saturating_sub(self.reprieved.0);
-        self.stopped_ms += (run_ms / 2).min(REPRIEVE_MS_MAX);
+        self.stopped_ms += (run_ms / 2).min(EXTENSION_MS_MAX);
         self.reprieved = self.deadline(self.now.at);
     }
 }

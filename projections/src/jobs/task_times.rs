@@ -57,7 +57,7 @@ impl TaskTimes {
     }
 
     /// Returns how long a prefetched task may take to start.
-    pub(crate) fn patience(self, link: AgentLink) -> DurationMs {
+    pub(crate) fn prefetch_timeout(self, link: AgentLink) -> DurationMs {
         let usual_ms = if self.are_worth_prefetching() { self.mean_ms + self.overhead_ms } else { 0 };
         DurationMs(2 * usual_ms.clamp(SHORT_MS_MAX, PREFETCHED_MS_MAX) + ROUND_TRIPS * link.delay_ms())
     }

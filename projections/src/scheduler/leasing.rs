@@ -91,8 +91,8 @@ impl Scheduler {
         if are_tasks && reserved == Resources::NONE {
             // These tasks were sent ahead without a reservation because they seemed short. Make the renewal due early:
             // if the agent still has them by then, the hub learns that they are long and occupy their CPUs.
-            let patience = job.task_times().patience(self.workers[e.agent].link);
-            renew_at = renew_at.min(cluster.deadline(now.at.after(patience)));
+            let prefetch_timeout = job.task_times().prefetch_timeout(self.workers[e.agent].link);
+            renew_at = renew_at.min(cluster.deadline(now.at.after(prefetch_timeout)));
         }
         let grant = Grant {
             assigned: now.index,
@@ -148,9 +148,9 @@ impl Scheduler {
     }
 
     /// Returns how long a task may wait in its agent's queue, or `None` if it has a reservation.
-    pub fn patience(&self, job: &Job, agent: AgentId, lease: LeaseId) -> Option<DurationMs> {
+    pub fn prefetch_timeout(&self, job: &Job, agent: AgentId, lease: LeaseId) -> Option<DurationMs> {
         let is_prefetched = self.leases.find(agent, lease)?.reserved == Resources::NONE;
-        if is_prefetched { Some(job.task_times().patience(self.workers[agent].link)) } else { None }
+        if is_prefetched { Some(job.task_times().prefetch_timeout(self.workers[agent].link)) } else { None }
     }
 
     /// Reserves the resources of an agent's prefetched tasks, some of which have turned out to be long. Nothing is then

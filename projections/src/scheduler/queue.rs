@@ -175,9 +175,10 @@ impl<G: Ord + Copy, M: Ord + Copy + Default> Level<G, M> {
     }
 
     /// Raises the virtual time of a member that starts waiting, so that it gains nothing from having been idle. The
-    /// floor is `rival_time`, that of the first competing member, or else the time at which the group was last served.
-    fn catch_up(&mut self, group: G, member: M, rival_time: Option<u128>) {
-        let floor = rival_time.or(self.clocks.get(&group).copied()).unwrap_or(0);
+    /// floor is `competitor_time`, that of the first competing member, or else the time at which the group was last
+    /// served.
+    fn catch_up(&mut self, group: G, member: M, competitor_time: Option<u128>) {
+        let floor = competitor_time.or(self.clocks.get(&group).copied()).unwrap_or(0);
         if self.time(group, member) < floor {
             self.times.insert((group, member), floor);
         }
@@ -429,11 +430,11 @@ impl Queue {
         self.jobs.insert(job, new);
     }
 
-    /// Advances the virtual times of a new entry's project and owner to those of their rivals, whom a stale virtual
-    /// time would lock out. Returns the corresponding virtual time for the entry's job.
+    /// Advances the virtual times of a new entry's project and owner to those of their competitors, whom a stale
+    /// virtual time would lock out. Returns the corresponding virtual time for the entry's job.
     ///
-    /// Larger entries do not count as rivals. No agent may be able to run them, in which case their own virtual time is
-    /// stale.
+    /// Larger entries do not count as competitors. No agent may be able to run them, in which case their own virtual
+    /// time is stale.
     fn catch_up(&mut self, &Member { project, owner, priority, has_had_turn, .. }: &Member, entry: &Entry) -> u128 {
         let mut room = Room::default();
         room.add(entry.size);
@@ -442,10 +443,10 @@ impl Queue {
         let among_projects = self.first(entry.shape, &room, passed);
         let among_owners = self.first_of_project(&search, project);
         let among_jobs = self.first_of_owner(&search, project, owner);
-        self.projects.catch_up((), project, among_projects.map(|rival| rival.project_time));
-        self.owners.catch_up(project, owner, among_owners.map(|rival| rival.owner_time));
+        self.projects.catch_up((), project, among_projects.map(|competitor| competitor.project_time));
+        self.owners.catch_up(project, owner, among_owners.map(|competitor| competitor.owner_time));
         let clock = self.job_clocks.get(&(project, owner)).copied();
-        let floor = among_jobs.map(|rival| rival.job_time).or(clock).unwrap_or(0);
+        let floor = among_jobs.map(|competitor| competitor.job_time).or(clock).unwrap_or(0);
         if has_had_turn {
             return floor;
         }

@@ -22,19 +22,19 @@ const PROVIDER_CLASSES_MAX: usize = 256;
 
 /// The free and the total resources of an agent with room, or bounds on them for a group of agents.
 #[derive(Clone, Copy, Debug)]
-struct Vacancy {
+struct ResourceBounds {
     free_max: Resources,
     capacity_min: Resources,
     capacity_max: Resources,
 }
 
-impl Bound<(Resources, Resources)> for Vacancy {
-    fn of(&(free, capacity): &(Resources, Resources)) -> Vacancy {
-        Vacancy { free_max: free, capacity_min: capacity, capacity_max: capacity }
+impl Bound<(Resources, Resources)> for ResourceBounds {
+    fn of(&(free, capacity): &(Resources, Resources)) -> ResourceBounds {
+        ResourceBounds { free_max: free, capacity_min: capacity, capacity_max: capacity }
     }
 
-    fn merge(self, other: Vacancy) -> Vacancy {
-        Vacancy {
+    fn merge(self, other: ResourceBounds) -> ResourceBounds {
+        ResourceBounds {
             free_max: self.free_max.at_least(other.free_max),
             capacity_min: self.capacity_min.at_most(other.capacity_min),
             capacity_max: self.capacity_max.at_least(other.capacity_max),
@@ -42,7 +42,7 @@ impl Bound<(Resources, Resources)> for Vacancy {
     }
 }
 
-impl Vacancy {
+impl ResourceBounds {
     /// Returns whether the agents are all large enough for one of these sizes.
     fn suits_any(&self, sizes: &[Resources]) -> bool {
         sizes.iter().any(|size| self.capacity_min.covers(*size))
@@ -58,7 +58,7 @@ pub struct Workers {
     provider_classes: CowMap<(ProviderId, u32), u32>,
     /// The free resources and the capacity of the agents with room, by class and rank. An agent with GPUs in use is
     /// listed under the class that has only its free GPUs, so that no search has to skip agents whose GPUs are taken.
-    ready: CowMap<(u32, Rank), (Resources, Resources), Vacancy>,
+    ready: CowMap<(u32, Rank), (Resources, Resources), ResourceBounds>,
     /// The number of entries of `ready` in each class.
     ready_counts: Vec<u32>,
     /// Disconnected agents that still hold leases.
@@ -147,12 +147,12 @@ impl Workers {
     pub(super) fn best_of_each_class(&self, demand: &Demand, is_eligible: impl Fn(AgentId) -> bool) -> Vec<Rank> {
         let fits = |(.., id): &Rank| self[*id].room_for(demand) > 0 && !demand.excludes(*id) && is_eligible(*id);
         let size = demand.resources();
-        let best_of = |class| self.search(class, |vacancy| vacancy.free_max.covers(size)).find(fits);
+        let best_of = |class| self.search(class, |bounds| bounds.free_max.covers(size)).find(fits);
         self.ready_classes(demand, u32::MAX).filter_map(best_of).collect()
     }
 
-    /// Returns the agents with room in one class whose vacancy `may_match`, best first.
-    fn search(&self, class: u32, may_match: impl Fn(&Vacancy) -> bool + Copy) -> impl Iterator<Item = Rank> {
+    /// Returns the agents with room in one class whose bounds `may_match`, best first.
+    fn search(&self, class: u32, may_match: impl Fn(&ResourceBounds) -> bool + Copy) -> impl Iterator<Item = Rank> {
         let ranks = (class, Rank::default())..=(class, (u8::MAX, u32::MAX, AgentId(u64::MAX)));
         self.ready.search(ranks, may_match).map(|((_, rank), _)| *rank)
     }
@@ -169,21 +169,21 @@ impl Workers {
     pub(crate) fn room(&self, shape: &Demand, withheld: &BTreeSet<AgentId>, blocked: &[Resources]) -> Room {
         let room = RefCell::new(Room::default());
         let offer =
-            |vacancy: &Vacancy| if vacancy.suits_any(blocked) { vacancy.free_max } else { vacancy.capacity_max };
-        let adds_room = |vacancy: &Vacancy| !room.borrow().fits(offer(vacancy));
+            |bounds: &ResourceBounds| if bounds.suits_any(blocked) { bounds.free_max } else { bounds.capacity_max };
+        let adds_room = |bounds: &ResourceBounds| !room.borrow().fits(offer(bounds));
         for (.., id) in self.ready_classes(shape, 1).flat_map(|class| self.search(class, adds_room)) {
             let worker = &self[id];
             if worker.lease_room(shape.consent.is_some()) == 0 || shape.excludes(id) {
                 continue;
             }
-            let vacancy = Vacancy::of(&(worker.free(), worker.capacity));
+            let bounds = ResourceBounds::of(&(worker.free(), worker.capacity));
             // Skip an agent that can neither be withheld for this shape nor take a shard of it now. Its free resources
             // do not settle the latter, because a shard that has to run alone needs an entirely idle agent.
-            if vacancy.suits_any(blocked) && worker.room_for(shape) == 0 {
+            if bounds.suits_any(blocked) && worker.room_for(shape) == 0 {
                 continue;
             }
             if !withheld.contains(&id) {
-                room.borrow_mut().add(offer(&vacancy));
+                room.borrow_mut().add(offer(&bounds));
             } else if shape.sharing == Sharing::Prefetched {
                 let per_cpu = worker.capacity.divided_by(worker.capacity.cpus.into());
                 room.borrow_mut().add(per_cpu.at_most(worker.free()));
@@ -205,7 +205,7 @@ impl Workers {
         is_eligible: impl Fn(AgentId) -> bool,
     ) -> Vec<AgentId> {
         let size = demand.resources();
-        let is_large_enough = |vacancy: &Vacancy| vacancy.capacity_max.covers(size) && !vacancy.suits_any(blocked);
+        let is_large_enough = |bounds: &ResourceBounds| bounds.capacity_max.covers(size) && !bounds.suits_any(blocked);
         let is_suitable = |id: &AgentId| {
             self[*id].lease_room(demand.consent.is_some()) > 0 && !demand.excludes(*id) && is_eligible(*id)
         };

@@ -135,7 +135,7 @@ impl SharedAgent {
                     kind: python::KIND.into(),
                     adapter_version: Python.version(),
                     resources: WORKER,
-                    hand_back_after: world.scheduler.patience(&world.jobs[e.job], self.agent, lease),
+                    hand_back_after: world.scheduler.prefetch_timeout(&world.jobs[e.job], self.agent, lease),
                     payload: Vec::new(),
                     blobs: None,
                     task: None,

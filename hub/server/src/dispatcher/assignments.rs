@@ -88,7 +88,7 @@ impl JobCache {
                 resources.cpus = u32::MAX;
             }
         }
-        let patience = |world: &World| world.scheduler.patience(world.jobs.get(lease.job)?, agent, lease);
+        let patience = |world: &World| world.scheduler.prefetch_timeout(world.jobs.get(lease.job)?, agent, lease);
         Some(Assign {
             lease,
             project: job.submitted.project,

@@ -23,7 +23,7 @@ const BLOCK_SIDE: u64 = 512;
 const SOLVE_ERROR_MAX: f64 = 1e-3;
 
 /// The unusual entries of an array.
-struct Census {
+struct EntryStatistics {
     non_finite: u64,
     /// The matrix, row and column of the first non-finite entry, in row-major order.
     first: [u64; 3],
@@ -31,25 +31,25 @@ struct Census {
     largest: f64,
 }
 
-impl Census {
-    fn of(view: MatrixView, blobs: &dyn Blobs) -> Result<Census, Fault> {
+impl EntryStatistics {
+    fn of(view: MatrixView, blobs: &dyn Blobs) -> Result<EntryStatistics, Fault> {
         let [count, rows, cols] = view.shape();
         let mut reader = view.reader();
-        let mut census = Census { non_finite: 0, first: [u64::MAX; 3], largest: 0.0 };
+        let mut statistics = EntryStatistics { non_finite: 0, first: [u64::MAX; 3], largest: 0.0 };
         for matrix in 0..count {
             reader.scan(matrix, [&(0..rows), &(0..cols)], blobs, &mut |run| {
                 for (at, entry) in run.values.iter().enumerate() {
                     if entry.is_finite() {
-                        census.largest = census.largest.max(entry.abs());
+                        statistics.largest = statistics.largest.max(entry.abs());
                         continue;
                     }
                     let (row, col) = if run.is_column { (run.row + at, run.col) } else { (run.row, run.col + at) };
-                    census.first = census.first.min([matrix, row as u64, col as u64]);
-                    census.non_finite += 1;
+                    statistics.first = statistics.first.min([matrix, row as u64, col as u64]);
+                    statistics.non_finite += 1;
                 }
             })?;
         }
-        Ok(census)
+        Ok(statistics)
     }
 
     /// Describes the non-finite entries of the array `name`, if there are any.
@@ -69,7 +69,7 @@ impl Census {
 /// # Errors
 /// If the operand cannot be read.
 pub fn non_finite(name: &str, view: MatrixView, blobs: &dyn Blobs) -> Result<Option<FileFault>, Fault> {
-    let text = Census::of(view, blobs)?.text(name, view);
+    let text = EntryStatistics::of(view, blobs)?.text(name, view);
     Ok(text.map(|text| FileFault::new(FailureCode::NonFinite, text, "replace them, for example with numpy.nan_to_num")))
 }
 
@@ -134,12 +134,12 @@ pub fn of_product(
             warnings.extend(non_finite(name, *view, blobs)?.map(|fault| fault.detail));
         }
         let cause = if warnings.is_empty() { format!(" because {dtype} overflowed; {fix}") } else { String::new() };
-        warnings.extend(Census::of(output, blobs)?.text("the output", output).map(|text| text + &cause));
+        warnings.extend(EntryStatistics::of(output, blobs)?.text("the output", output).map(|text| text + &cause));
     }
     for (name, view) in operands {
         warnings.extend(asymmetry(name, *view, blobs)?.map(|fault| fault.detail));
     }
-    let largest = |view| Census::of(view, blobs).map(|census| census.largest);
+    let largest = |view| EntryStatistics::of(view, blobs).map(|statistics| statistics.largest);
     let mut has_underflow = findings.has_underflow;
     if !findings.is_nonzero && product.inner > 0 {
         // The output is all zeros. If that is because every product underflowed, the check underflowed too and noticed

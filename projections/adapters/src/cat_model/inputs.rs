@@ -6,7 +6,7 @@ use super::builder::{Builder, FormatReader};
 use super::exposure::Exposure;
 use super::formats::{Files, Parsed};
 use super::header::Header;
-use super::screening::Survey;
+use super::screening::Screening;
 use super::spec::Format;
 use super::table::{Row, each_row};
 use super::tracks::{ID_BYTES, Node};
@@ -107,14 +107,14 @@ fn read(
         parsed.exposure.points = exposure.locations.len() as u32;
         parsed.exposure.steps = exposure.step_count();
         parsed.exposure.total_value = exposure.total_value;
-        Ok((Survey::new(files, &exposure.locations), exposure.warnings))
+        Ok((Screening::new(files, &exposure.locations), exposure.warnings))
     });
-    let (mut survey, exposure) = match exposure {
-        Ok((survey, warnings)) => (survey, Ok(warnings)),
-        Err(fault) => (Survey::new(files, &[]), Err(fault)),
+    let (mut screening, exposure) = match exposure {
+        Ok((screening, warnings)) => (screening, Ok(warnings)),
+        Err(fault) => (Screening::new(files, &[]), Err(fault)),
     };
     let tracks = rows(files, blobs, bytes_max).and_then(|(mut builder, is_whole)| {
-        let is_any_usable = store_tracks(&mut builder, &mut survey, &mut parsed, store)?;
+        let is_any_usable = store_tracks(&mut builder, &mut screening, &mut parsed, store)?;
         if !builder.has_rows() || (is_whole && !is_any_usable) {
             if let Some(fault) = builder.warnings.faults().next() {
                 return Err(fault);
@@ -126,9 +126,9 @@ fn read(
         parsed.years = builder.years;
         Ok((builder.warnings, is_whole))
     });
-    parsed.work = survey.work;
-    parsed.track_nodes_max = survey.track_nodes_max;
-    parsed.tracks.wind_max = survey.wind_max;
+    parsed.work = screening.work;
+    parsed.track_nodes_max = screening.track_nodes_max;
+    parsed.tracks.wind_max = screening.wind_max;
     // If only the start of the track file was read, its warnings may not hold for the whole file. Warnings about the
     // exposure always do.
     let is_whole = tracks.as_ref().is_ok_and(|(_, is_whole)| *is_whole);
@@ -137,7 +137,8 @@ fn read(
         ("/spec/exposure", exposure, files.strict),
     ];
     let mut faults = Faults::default();
-    for ((pointer, file, is_strict), surveyed) in outcomes.into_iter().zip(survey.warnings(parsed.exposure.total_value))
+    for ((pointer, file, is_strict), screened) in
+        outcomes.into_iter().zip(screening.warnings(parsed.exposure.total_value))
     {
         match file {
             Err(fault) if (pointer, fault.code) == ("/spec/tracks", FailureCode::MissingColumn) => {
@@ -146,22 +147,22 @@ fn read(
             }
             Err(fault) => faults.add(pointer, fault.code, fault.detail, "fix the file and upload it again"),
             Ok(warnings) => {
-                // Other perils and the survey's warnings are caveats about the model, not defects in a file, so
+                // Other perils and the screening's warnings are caveats about the model, not defects in a file, so
                 // `strict` does not reject them.
                 for fault in warnings.faults().filter(|fault| is_strict && fault.code != FailureCode::OtherPeril) {
                     faults.add(pointer, fault.code, fault.detail, "fix the file, or set `strict=false`");
                 }
-                parsed.warnings.extend([warnings.texts(), surveyed.texts()].concat());
+                parsed.warnings.extend([warnings.texts(), screened.texts()].concat());
             }
         }
     }
     faults.finish(Some(parsed))
 }
 
-/// Completes, surveys and stores the tracks one by one. Returns whether any is usable.
+/// Completes, screens and stores the tracks one by one. Returns whether any is usable.
 fn store_tracks(
     builder: &mut Builder,
-    survey: &mut Survey<'_>,
+    screening: &mut Screening<'_>,
     parsed: &mut Parsed,
     store: &dyn Fn(Pieces<'_>) -> Result<Digest, Fault>,
 ) -> Result<bool, Fault> {
@@ -180,7 +181,7 @@ fn store_tracks(
                 piece.extend(ends.take().unwrap_or_default());
                 break;
             };
-            survey.add(&track);
+            screening.add(&track);
             is_any_usable |= track.is_usable;
             for node in track.nodes.iter() {
                 piece.extend_from_slice(&Node::encode(node));

@@ -14,7 +14,7 @@ const FILES: MemoryCause = MemoryCause { pointer: "/spec/tracks", fix: "split th
 const EVENTS: MemoryCause = MemoryCause { pointer: "/spec/members", fix: "use fewer members or tracks" };
 const YEARS: MemoryCause = MemoryCause { pointer: "/spec/years_simulated", fix: "simulate fewer years" };
 
-/// Memory for the survey's grids and its map of the exposure.
+/// Memory for the screening's grids and its map of the exposure.
 const TABLES_BYTES: u64 = 4 << 20;
 /// Kernel memory per exposure point: its position, value, peak wind and index of terms, and its share of the k-d tree.
 const POINT_BYTES: u64 = 48;

@@ -36,7 +36,7 @@ struct Cell {
 
 /// Estimates the work for a set of tracks, and collects warnings about implausible tracks and exposure.
 #[derive(Debug)]
-pub struct Survey<'a> {
+pub struct Screening<'a> {
     files: &'a Files,
     exposure: BTreeMap<usize, Cell>,
     /// For each cell, about how many points a storm in it reaches.
@@ -66,9 +66,9 @@ fn around(cell: usize, degrees: f64) -> impl Iterator<Item = usize> {
     })
 }
 
-impl<'a> Survey<'a> {
-    /// Starts a survey by placing the exposure on a 1° grid.
-    pub fn new(files: &'a Files, locations: &[Location]) -> Survey<'a> {
+impl<'a> Screening<'a> {
+    /// Starts the screening by placing the exposure on a 1° grid.
+    pub fn new(files: &'a Files, locations: &[Location]) -> Screening<'a> {
         let mut exposure = BTreeMap::new();
         for Location { point, line, .. } in locations {
             let empty = Cell { points: 0, value: 0.0, first_line: *line };
@@ -87,7 +87,7 @@ impl<'a> Survey<'a> {
                 reached[near] += cell.points;
             }
         }
-        Survey {
+        Screening {
             files,
             exposure,
             reached,

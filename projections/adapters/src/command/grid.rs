@@ -49,7 +49,7 @@ impl Dimension<'_> {
 
     /// Returns the rows of this axis for which a path with placeholders has to be validated. For a range of integers
     /// two rows are enough, because one integer is as safe in a path as another.
-    fn telling_rows(&self) -> Range<u64> {
+    fn representative_rows(&self) -> Range<u64> {
         0..if matches!(self.axis, Axis::Range { .. }) { self.rows.min(2) } else { self.rows }
     }
 
@@ -67,7 +67,7 @@ impl Dimension<'_> {
                 columns[at] = Some(number(value).is_some());
             }
         };
-        for row in self.telling_rows() {
+        for row in self.representative_rows() {
             match self.table {
                 Some(table) => table.row(row as usize).enumerate().for_each(|(at, value)| observe(at, value)),
                 None => observe(0, &self.axis.value(row).unwrap_or_default()),
@@ -294,7 +294,7 @@ pub(super) fn check(
     let needs = TaskNeeds { inputs, ..checker.needs(&mut faults) };
     let mut folders = Folders::default();
     for dimension in &grid.dimensions {
-        folders.add_axis(dimension.parameters.clone(), dimension.telling_rows(), |row| dimension.row(row));
+        folders.add_axis(dimension.parameters.clone(), dimension.representative_rows(), |row| dimension.row(row));
     }
     faults.finish(Some(Layout {
         needs,
@@ -498,8 +498,8 @@ impl Checker<'_> {
                 continue;
             }
             let mut values = first.clone();
-            let mut hashes = Vec::with_capacity(dimension.telling_rows().end as usize);
-            for row in dimension.telling_rows() {
+            let mut hashes = Vec::with_capacity(dimension.representative_rows().end as usize);
+            for row in dimension.representative_rows() {
                 self.poll(row, faults)?;
                 values.parameters.splice(dimension.parameters.clone(), dimension.row(row));
                 hashes.push(hash(&values, &|| format!("{}: ", dimension.place(row)), faults)?);

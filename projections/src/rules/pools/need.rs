@@ -30,7 +30,7 @@ const ITEMS_SEEN_MAX: usize = 16_384;
 /// Maximum number of shapes with suitable work that one estimate of a pool's need examines.
 const SHAPES_SEEN_MAX: usize = 64;
 /// Maximum number of other pools whose pending machines are subtracted.
-const RIVALS_SEEN_MAX: usize = 16;
+const COMPETITORS_SEEN_MAX: usize = 16;
 /// Maximum number of one job's spot checks that one estimate of a pool's need examines.
 const JOB_CHECKS_SEEN_MAX: usize = 64;
 /// Leases stay paused until an agent connects. After this long, a pool provides one.
@@ -62,7 +62,7 @@ impl Slots {
 }
 
 /// Another pool that has machines pending.
-struct Rival<'w> {
+struct Competitor<'w> {
     pool: &'w Pool,
     /// How many of the pool's pending machines have not been matched with waiting work yet.
     spare: u64,
@@ -75,7 +75,7 @@ struct Count<'w> {
     world: &'w World,
     now: Elapsed,
     worthwhile_ms: u64,
-    rivals: Vec<Rival<'w>>,
+    competitors: Vec<Competitor<'w>>,
     items_left: usize,
     /// How many more shards each job can usefully run in parallel, in millionths.
     job_slots: BTreeMap<JobId, u64>,
@@ -89,14 +89,14 @@ pub(super) fn of(world: &World, id: EventIndex, now: Elapsed) -> Need {
     let pool = &world.agents.pools()[id];
     let others = world.agents.pools().iter().filter(|(other, _)| *other != id).map(|(_, pool)| pool);
     let is_of_known_size = |pool: &Pool| pool.spec.cpus.is_some() || !pool.samples.is_empty();
-    let rivals = others
+    let competitors = others
         .filter(|pool| pool.pending_count > 0 && pool.state() == PoolState::Active && is_of_known_size(pool))
-        .map(|pool| Rival { pool, spare: u64::from(pool.pending_count) * WHOLE, samples: Vec::new() });
+        .map(|pool| Competitor { pool, spare: u64::from(pool.pending_count) * WHOLE, samples: Vec::new() });
     let mut count = Count {
         world,
         now,
         worthwhile_ms: pool.spec.idle_timeout.0.clamp(WORTHWHILE_MS_MIN, WORTHWHILE_MS_MAX),
-        rivals: rivals.take(RIVALS_SEEN_MAX).collect(),
+        competitors: competitors.take(COMPETITORS_SEEN_MAX).collect(),
         items_left: ITEMS_SEEN_MAX,
         job_slots: BTreeMap::new(),
         project_slots: BTreeMap::new(),
@@ -158,8 +158,8 @@ impl Count<'_> {
             if samples.is_empty() || parts.peek().is_none() {
                 continue;
             }
-            for rival in &mut self.rivals {
-                rival.samples = world.samples_for(rival.pool, shape);
+            for competitor in &mut self.competitors {
+                competitor.samples = world.samples_for(competitor.pool, shape);
             }
             for (job, part) in parts {
                 self.add_part(job, part, &samples, &room);
@@ -188,10 +188,10 @@ impl Count<'_> {
                 break;
             }
             self.alone.add(per_machine, slots);
-            for rival in &mut self.rivals {
-                if let Some(per_machine) = slots_per_machine(&rival.samples, job, part, &demand) {
-                    let taken = slots.min(rival.spare * per_machine);
-                    rival.spare -= taken / per_machine;
+            for competitor in &mut self.competitors {
+                if let Some(per_machine) = slots_per_machine(&competitor.samples, job, part, &demand) {
+                    let taken = slots.min(competitor.spare * per_machine);
+                    competitor.spare -= taken / per_machine;
                     slots -= taken;
                 }
             }

@@ -65,23 +65,23 @@ fn may_keep(world: &World, agent: AgentId, job: JobId, first: JobId) -> bool {
     siblings.all(|sibling| may_overtake(world, agent, job, sibling))
 }
 
-fn may_overtake(world: &World, agent: AgentId, id: JobId, rival_id: JobId) -> bool {
-    if id == rival_id {
+fn may_overtake(world: &World, agent: AgentId, id: JobId, competitor_id: JobId) -> bool {
+    if id == competitor_id {
         return true;
     }
     let job = &world.jobs[id];
-    let rival = &world.jobs[rival_id];
+    let competitor = &world.jobs[competitor_id];
     // Never overtake a job that has nothing running and that a user is probably waiting for: it has had no result yet,
     // or it is an open job to which the user adds tasks.
-    let is_awaited = rival.running_count() == 0 && (rival.accepted_count == 0 || rival.accepts_tasks());
+    let is_awaited = competitor.running_count() == 0 && (competitor.accepted_count == 0 || competitor.accepts_tasks());
     let own_cpus = job.running_count() / leases_per_cpu(job);
-    let rival_cpus = rival.running_count().div_ceil(leases_per_cpu(rival));
+    let competitor_cpus = competitor.running_count().div_ceil(leases_per_cpu(competitor));
 
     let blocked_cpus = world.scheduler.workers()[agent].cpus_blocked_by(&job.stages[0].demand);
     let charge = u128::from(world.ledger.typical_charge(job).max(1)) * u128::from(blocked_cpus);
     let lead_max = charge * LEAD_MS_MAX / u128::from(job.task_times().typical().0.max(1));
-    let lead = world.scheduler.queue().lead(id, rival_id, world.tenants[job.project()].weight);
-    !is_awaited && own_cpus <= rival_cpus && lead <= lead_max
+    let lead = world.scheduler.queue().lead(id, competitor_id, world.tenants[job.project()].weight);
+    !is_awaited && own_cpus <= competitor_cpus && lead <= lead_max
 }
 
 fn leases_per_cpu(job: &Job) -> u64 {

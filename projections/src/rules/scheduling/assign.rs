@@ -14,7 +14,7 @@ use core::cell::{Cell, LazyCell};
 use forge_event::{AgentId, AttemptNumber, JobId, Resources, Role, Runs, ShardAssigned, ShardIndex};
 
 /// Maximum number of agents that a search passes over because they leave too soon. It then takes the next one.
-const LEAVERS_SEEN_MAX: usize = 256;
+const EXPIRING_AGENTS_SEEN_MAX: usize = 256;
 /// Maximum number of eligible agents per class among which those to withhold for a shard are chosen.
 const WITHHELD_SEEN_MAX: usize = 256;
 
@@ -106,7 +106,7 @@ pub(super) fn place(
     let world = &*d.world;
     let job = &world.jobs[id];
     let passed_over = Cell::new(0);
-    let leavers_max = world.scheduler.search_limit(LEAVERS_SEEN_MAX);
+    let passed_over_max = world.scheduler.search_limit(EXPIRING_AGENTS_SEEN_MAX);
     let has_software = has_software(d, id, demand);
     let avoided = avoided_agent(world, id, shard);
     let is_eligible = |agent| Some(agent) != avoided && is_eligible(agent);
@@ -118,7 +118,7 @@ pub(super) fn place(
                 return false;
             }
             // Once too many agents have been passed over, the next one is taken however soon it leaves.
-            if stays_for(agent, time) || passed_over.get() > leavers_max {
+            if stays_for(agent, time) || passed_over.get() > passed_over_max {
                 return true;
             }
             passed_over.update(|count| count + 1);

@@ -100,7 +100,7 @@ pub fn refuse_preemptions(d: &mut Decider<'_>) {
     for &(agent, position) in &world.batch.undecided {
         if let Some(result) = world.aggregation.chains()[agent].unsigned_from(position).next()
             && result.checks.bits == 0
-            && objection(world, agent, result.lease).is_some()
+            && preemption_refusal(world, agent, result.lease).is_some()
             && let Some(inline) = &result.inline
             && let Some(outcome) = outcome_of(world, result.lease.job, inline, d.adapters)
             && outcome.verdict == TaskVerdict::Preempted
@@ -109,7 +109,7 @@ pub fn refuse_preemptions(d: &mut Decider<'_>) {
         }
     }
     for (agent, lease @ LeaseId { job, shard, attempt }) in preempted {
-        if let Some(reason) = objection(d.world, agent, lease)
+        if let Some(reason) = preemption_refusal(d.world, agent, lease)
             && !d.is_full()
         {
             d.emit(LeaseRevoked { job, agent, shards: Runs::one(shard), attempt, reason });
@@ -118,7 +118,7 @@ pub fn refuse_preemptions(d: &mut Decider<'_>) {
 }
 
 /// Returns why a live attempt may not end as preempted, if there is a reason.
-fn objection(world: &World, agent: AgentId, lease: LeaseId) -> Option<RevokeReason> {
+fn preemption_refusal(world: &World, agent: AgentId, lease: LeaseId) -> Option<RevokeReason> {
     let work = world.scheduler.work(lease.job)?;
     let reason = if work.race(lease.shard).is_some_and(|race| race.running.len() > 1) {
         // Other attempts at the task are still running, and accepting this one's result would revoke them.

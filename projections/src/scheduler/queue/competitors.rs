@@ -19,9 +19,9 @@ impl Queue {
         [of_project, of_owner].map(|place| place.map(|place| place.job))
     }
 
-    /// Returns by how much work, in micro-credits, a job is ahead of a rival at the level at which they compete.
-    pub fn lead(&self, job: JobId, rival: JobId, project_weight: u16) -> u128 {
-        let [own, other] = [job, rival].map(|id| self.jobs.get(&id).expect("the job is admitted"));
+    /// Returns by how much work, in micro-credits, a job is ahead of a competitor at the level at which they compete.
+    pub fn lead(&self, job: JobId, competitor: JobId, project_weight: u16) -> u128 {
+        let [own, other] = [job, competitor].map(|id| self.jobs.get(&id).expect("the job is admitted"));
         let lead = if own.project != other.project {
             let time = |project| self.projects.time((), project);
             time(own.project).saturating_sub(time(other.project)) * u128::from(project_weight)

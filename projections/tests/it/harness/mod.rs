@@ -19,7 +19,7 @@ use forge_memory_hub::{MemoryHub, facts};
 use forge_projections::adapter::Adapter;
 use forge_projections::export::{EventPlace, Exported, render};
 use forge_projections::{RecordedBatch, Rejection, World, leader_started};
-use payment_rules::Books;
+use payment_rules::PaymentRules;
 
 /// Log time of the first batch.
 pub const START: Timestamp = Timestamp(1_000_000);
@@ -36,7 +36,7 @@ pub struct Hub {
     pub exported: Vec<Exported>,
     pub key: KeyId,
     pub rows: rows::Rows,
-    books: Books,
+    payment_rules: PaymentRules,
 }
 
 impl Hub {
@@ -51,7 +51,7 @@ impl Hub {
             exported: Vec::new(),
             key: KeyId(5),
             rows: rows::Rows::default(),
-            books: Books::default(),
+            payment_rules: PaymentRules::default(),
         };
         let node = |number: u8| NodeAdmitted {
             node: NodeId(u64::from(number)),
@@ -151,7 +151,7 @@ impl Hub {
             .fold_observed(RecordedBatch::new(batch, frame), &ADAPTERS, |index, by, event, meta, world| {
                 assert_eq!(world.ledger.sum(), 0, "the ledger is unbalanced after {} at {index}", event.name());
                 assert_eq!(meta.entries.iter().map(|e| e.amount).sum::<i128>(), 0);
-                self.books.check(event, meta, world);
+                self.payment_rules.check(event, meta, world);
                 if event.category() == Category::Decision && event.name() != "state.rooted" {
                     let cause = meta.cause.unwrap_or_else(|| panic!("{} at {index} has no cause", event.name()));
                     assert!(cause < index, "{} at {index} does not follow its cause {cause}", event.name());

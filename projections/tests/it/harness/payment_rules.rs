@@ -6,14 +6,14 @@ use forge_projections::{EventMetadata, World};
 use std::collections::BTreeMap;
 
 #[derive(Default)]
-pub struct Books {
+pub struct PaymentRules {
     /// What each project has paid, and what providers have earned from its jobs, according to the ledger entries.
     projects: BTreeMap<ProjectId, (i128, i128)>,
     /// The highest price that each job has had.
     prices: BTreeMap<JobId, u128>,
 }
 
-impl Books {
+impl PaymentRules {
     pub fn check(&mut self, event: &Event, meta: &EventMetadata, world: &World) {
         let project = match event {
             Event::CreditForfeited(e) => e.project,

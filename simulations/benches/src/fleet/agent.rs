@@ -20,12 +20,12 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 pub const CPUS: u32 = 8;
 /// The interval between two faults of the agent in one position of the fleet, in task durations.
-const MISHAP_INTERVAL_TASKS: u32 = 10;
+const FAULT_INTERVAL_TASKS: u32 = 10;
 /// The longest pause before an agent connects again, which is that of a real agent with work.
 const PAUSE_MAX: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy, PartialEq)]
-enum Mishap {
+enum Fault {
     /// The agent finishes its tasks and leaves.
     Drain,
     /// The agent abandons its tasks, and tells the hub.
@@ -36,7 +36,7 @@ enum Mishap {
     Disconnect,
 }
 
-const MISHAPS: [Mishap; 4] = [Mishap::Drain, Mishap::Stop, Mishap::Crash, Mishap::Disconnect];
+const FAULTS: [Fault; 4] = [Fault::Drain, Fault::Stop, Fault::Crash, Fault::Disconnect];
 
 /// Starts the agents of a fleet, and replaces those that leave.
 pub struct Arrivals {
@@ -68,24 +68,24 @@ impl Arrivals {
     /// Starts an agent after `delay`, and replaces it whenever it leaves. `seat` is its position in the fleet. Returns
     /// only if the hub turns an agent away for good.
     ///
-    /// Mishaps begin once all seats are filled and cease after `churn_time`, so that the job's last tasks can finish.
+    /// Faults begin once all seats are filled and cease after `churn_time`, so that the job's last tasks can finish.
     pub async fn fill_seat(self: Arc<Self>, seat: usize, delay: Duration, churn_time: Duration, fleet: Fleet) -> Error {
         let started = Instant::now();
-        let interval = self.workload.task_time * MISHAP_INTERVAL_TASKS;
+        let interval = self.workload.task_time * FAULT_INTERVAL_TASKS;
         let first = self.workload.task_time + interval.mul_f64(spread(seat));
         let times = (0u32..).map(|count| first + interval * count).take_while(|time| *time < churn_time);
-        let kinds = MISHAPS.into_iter().cycle().skip(seat % MISHAPS.len());
-        let mut mishaps = Vec::from_iter(times.map(|time| started + time).zip(kinds));
+        let kinds = FAULTS.into_iter().cycle().skip(seat % FAULTS.len());
+        let mut faults = Vec::from_iter(times.map(|time| started + time).zip(kinds));
         sleep(delay).await;
         loop {
-            if let Err(error) = self.run_agent(&fleet, &mut mishaps).await {
+            if let Err(error) = self.run_agent(&fleet, &mut faults).await {
                 return error;
             }
         }
     }
 
-    /// Runs a new agent until one of the `mishaps` ends it, and removes those that have happened.
-    async fn run_agent(&self, fleet: &Fleet, mishaps: &mut Vec<(Instant, Mishap)>) -> Result<()> {
+    /// Runs a new agent until one of the `faults` ends it, and removes those that have happened.
+    async fn run_agent(&self, fleet: &Fleet, faults: &mut Vec<(Instant, Fault)>) -> Result<()> {
         let key = Identity::generate();
         let id = self.enrol(fleet, &key).await?;
         let host = EmulatedHost::new(self.workload.clone(), self.offer.resources(CPUS));
@@ -97,7 +97,7 @@ impl Arrivals {
             if let Ok(connection) = agent.while_offline(fleet.connect(&key, ALPN_AGENT, self.any_hub())).await {
                 let end = tokio::select! { biased;
                     end = session::run(&connection, &mut agent, &mut order) => end,
-                    () = self.inflict(mishaps, id, &connection, &orders) => return Ok(()),
+                    () = self.inflict(faults, id, &connection, &orders) => return Ok(()),
                 };
                 match end {
                     End::Left => return Ok(()),
@@ -111,25 +111,25 @@ impl Arrivals {
         }
     }
 
-    /// Makes the `mishaps` happen when they are due. Returns once one has killed the agent.
+    /// Makes the `faults` happen when they are due. Returns once one has killed the agent.
     async fn inflict(
         &self,
-        mishaps: &mut Vec<(Instant, Mishap)>,
+        faults: &mut Vec<(Instant, Fault)>,
         agent: AgentId,
         connection: &quinn::Connection,
         orders: &watch::Sender<Order>,
     ) {
-        while let Some(&(at, mishap)) = mishaps.first() {
+        while let Some(&(at, fault)) = faults.first() {
             sleep_until(at).await;
-            mishaps.remove(0);
-            if mishap == Mishap::Drain {
+            faults.remove(0);
+            if fault == Fault::Drain {
                 orders.send_replace(Order::Drain);
                 continue;
             }
             let now = Timestamp(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64);
-            let code = if mishap == Mishap::Stop { CloseCode::GoingAway } else { CloseCode::Done };
+            let code = if fault == Fault::Stop { CloseCode::GoingAway } else { CloseCode::Done };
             connection.close(code.number().into(), code.phrase().as_bytes());
-            if mishap != Mishap::Disconnect {
+            if fault != Fault::Disconnect {
                 self.killed().insert(agent, now);
                 return;
             }
