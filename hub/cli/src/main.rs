@@ -20,7 +20,6 @@ use commands::agent::Verb as AgentVerb;
 use commands::args::{Cli, TopLevel};
 use commands::help;
 use commands::local::HubVerb;
-use session::contexts;
 use std::process::ExitCode;
 use terminal::{diagnostics, fail, output, stdio};
 
@@ -41,8 +40,6 @@ fn main() -> ExitCode {
     if let Some(code) = local::installed::answer_node() {
         return code;
     }
-    // Hide the configuration directory: it has API keys, which the tasks of an agent in this process must not read.
-    contexts::Contexts::directory().iter().for_each(|directory| forge_agent::runner::hide(directory));
     // Use the same crypto provider for all TLS in this process.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let cli = match help::command().try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches)) {

@@ -36,8 +36,10 @@ pub async fn run(dir: &Path, cpus: u32) -> Result<()> {
         return Ok(());
     }
     let mut agents = Vec::with_capacity(dirs.len());
-    for dir in dirs {
-        agents.push(fleet.start(AgentConfig { cpus, ..AgentConfig::new(dir) }).await?);
+    for data in dirs {
+        let mut config = AgentConfig { cpus, ..AgentConfig::new(data) };
+        config.policy.hide(dir);
+        agents.push(fleet.start(config).await?);
     }
     for agent in &agents {
         agent.ready().await?;

@@ -21,6 +21,7 @@ pub use log::{Log, Logs};
 pub use shutdown::Shutdown;
 
 use crate::blobs::ShardBlobs;
+use crate::runner::SandboxPolicy;
 use build::BuildWait;
 use forge_adapters::command::{CallSums, Outcome, TreeEntry};
 use forge_event::{AttemptStatus, DurationMs, EventIndex, LeaseId, Phase, ProjectId, Resources};
@@ -51,6 +52,7 @@ pub type Identity = [(&'static str, String); 2];
 pub struct Attempt {
     lease: LeaseId,
     placement: Placement,
+    policy: Arc<SandboxPolicy>,
     pub(crate) build: BuildWait,
     blobs: Option<ShardBlobs>,
     logs: OnceLock<Logs>,
@@ -152,6 +154,7 @@ impl Attempt {
         Attempt {
             lease,
             placement,
+            policy: Arc::default(),
             build: BuildWait::default(),
             blobs,
             logs,
@@ -163,6 +166,15 @@ impl Attempt {
             course: Mutex::default(),
             may_start: OnceLock::new(),
         }
+    }
+
+    /// Sets the agent's policy, for the sandboxes that built-in kinds start.
+    pub(crate) fn with_policy(self, policy: Arc<SandboxPolicy>) -> Attempt {
+        Attempt { policy, ..self }
+    }
+
+    pub(crate) fn policy(&self) -> Arc<SandboxPolicy> {
+        self.policy.clone()
     }
 
     /// Sets the hub's terms for the task, such as its time limit, and the agent's shutdown signal.

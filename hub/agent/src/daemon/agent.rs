@@ -143,13 +143,14 @@ impl AgentHandle {
     }
 }
 
-pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, config: AgentConfig) -> AgentHandle {
+pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, mut config: AgentConfig) -> AgentHandle {
     config.hub.iter().for_each(|hub| hub.add_to(&mut stored.hubs));
     let (orders, order) = watch::channel(Order::Run);
     let (phase_sender, phase) = watch::channel(Phase::Connecting);
     let agent = stored.agent;
     let cpus = config.cpus.max(1);
-    crate::executors::prepare(&config.data);
+    config.policy.hide(&config.data);
+    crate::executors::prepare(&config.data, &config.policy);
     let blobs = Blobs::new(&config.data, config.cache_bytes());
     let (running_file, crashed) = RunningFile::open(&config.data);
     if !crashed.is_empty() {
@@ -177,8 +178,16 @@ pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, config: Age
         cache.trim();
         Vec::new()
     });
-    let work =
-        Work::new(registry, config.kinds, config.checkpoint_interval, capacity, running_file, fleet.pool(), blobs);
+    let work = Work::new(
+        registry,
+        config.policy,
+        config.kinds,
+        config.checkpoint_interval,
+        capacity,
+        running_file,
+        fleet.pool(),
+        blobs,
+    );
     let memory_mib = config.memory_bytes >> 20;
     tracing::info!(%agent, host = %config.host, cpus, memory_mib, data = %config.data.display(), "starting");
     let counts = work.counts.clone();

@@ -5,7 +5,7 @@ use crate::executors::gpus::Inventory;
 use crate::executors::python::interpreters::Pythons;
 use crate::executors::{Registry, TaskConfig};
 use crate::machine;
-use crate::runner::{self, Sandbox, SandboxMode};
+use crate::runner::{self, Sandbox, SandboxMode, SandboxPolicy};
 use forge_event::CommandConsent;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -37,6 +37,8 @@ pub struct AgentConfig {
     /// Words to put before every command, such as `apptainer exec image.sif`.
     pub launcher: Vec<String>,
     pub sandbox: SandboxMode,
+    /// What sandboxes hide and grant. The agent hides `data` in addition.
+    pub policy: SandboxPolicy,
     /// The interpreters for Python functions, which need the same consent as commands.
     pub pythons: Pythons,
     /// Region that jobs can require; may be empty.
@@ -79,6 +81,7 @@ impl AgentConfig {
             commands: CommandConsent::default(),
             launcher: Vec::new(),
             sandbox: SandboxMode::Required,
+            policy: SandboxPolicy::default(),
             pythons: Pythons::default(),
             region: String::new(),
             gpus: Arc::default(),
@@ -96,6 +99,7 @@ impl AgentConfig {
     pub fn tasks(&self) -> TaskConfig {
         TaskConfig {
             data: self.data.clone(),
+            policy: self.policy.clone(),
             cpus: self.cpus.max(1),
             disk_bytes: self.disk_bytes - self.cache_bytes(),
             cache_bytes: self.cache_bytes(),
@@ -111,8 +115,8 @@ impl AgentConfig {
 
     /// Returns the sandbox in which the agent runs commands and Python calls, if it has one.
     pub(crate) fn task_sandbox(&self) -> Option<Sandbox> {
-        let strongest = runner::sandbox(&machine::temp_dir()).ok()?;
-        Some(self.sandbox.select(strongest))
+        let strongest = runner::sandbox(&machine::temp_dir(), &self.policy).ok()?;
+        Some(self.sandbox.select(&strongest))
     }
 
     /// Returns the part of the disk space that caches inputs. The rest is scratch space.

@@ -48,7 +48,8 @@ fn read_slab(
     host: &mut dyn Host,
 ) -> Result<(Source, Vec<u8>), Stop> {
     let limits = Limits::new(host.resources(), SLAB_TIME + Duration::from_secs(file_bytes / READ_RATE_MIN));
-    runner::sandbox(scratch.base())?.run(action, scratch, limits, &mut || host.progress(0, 1))?;
+    let sandbox = runner::sandbox(scratch.base(), &super::policy_of(host))?;
+    sandbox.run(action, scratch, limits, &mut || host.progress(0, 1))?;
     check_answer(scratch)?;
     let source = decode::<Source>(&scratch.read(SOURCE)?);
     let slab = scratch.read(SLAB)?;

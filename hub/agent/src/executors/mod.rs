@@ -19,8 +19,9 @@ pub use registry::{Executor, Registry};
 pub use secrets::{Secrets, split_project};
 pub use volumes::Volumes;
 
+use crate::attempt::Attempt;
 use crate::machine::disk;
-use crate::runner::{self, Sandbox};
+use crate::runner::{self, Sandbox, SandboxPolicy};
 use environments::Environments;
 use forge_adapters::TASK_KINDS;
 use forge_kernels::host::{Host, Stop};
@@ -50,6 +51,7 @@ pub fn kinds() -> Vec<&'static str> {
 #[derive(Debug, Default)]
 pub struct TaskConfig {
     pub(crate) data: PathBuf,
+    pub(crate) policy: SandboxPolicy,
     pub(crate) cpus: u32,
     pub(crate) disk_bytes: u64,
     pub(crate) cache_bytes: u64,
@@ -66,7 +68,7 @@ pub struct TaskConfig {
 /// Adds the executors of the [`TASK_KINDS`] to an agent's registry, unless it already has executors for them. Unlike
 /// kernels, these executors belong to one agent. Returns the software environments that they share.
 pub(crate) fn register_tasks(registry: &mut Registry, config: &TaskConfig, sandbox: Sandbox) -> Arc<Environments> {
-    runner::private_files::survey(sandbox.isolation(), &config.volumes.mounts());
+    runner::private_files::survey(&sandbox, &config.volumes.mounts());
     let commands = command::Commands::new(config, sandbox);
     registry.add_fallback(python::Calls::new(config, &commands));
     let environments = commands.sandboxes().environments.clone();
@@ -74,22 +76,26 @@ pub(crate) fn register_tasks(registry: &mut Registry, config: &TaskConfig, sandb
     environments
 }
 
-/// Readies the data directory of an agent that is starting: hides it from tasks, removes leftover scratch files and,
-/// once per process, finds out which sandbox works.
-pub(crate) fn prepare(data: &Path) {
-    runner::hide(data);
+/// Returns the policy of the agent that runs a shard, or the default one if `host` is not an agent.
+fn policy_of(host: &dyn Host) -> Arc<SandboxPolicy> {
+    Attempt::of(host).map(Attempt::policy).unwrap_or_default()
+}
+
+/// Readies the data directory of an agent that is starting: removes leftover scratch files and, once per process, finds
+/// out which sandbox works.
+pub(crate) fn prepare(data: &Path, policy: &SandboxPolicy) {
     runner::sweep(data);
     // An error is ignored here, because the agent's periodic survey of the machine reports it.
-    let _ = runner::sandbox(&data.join(disk::SCRATCH_FOLDER));
+    let _ = runner::sandbox(&data.join(disk::SCRATCH_FOLDER), policy);
 }
 
 /// Returns the names of the environment variables that decide which software and devices this process would give to
 /// tasks. A service needs them to behave like an agent in this shell.
-pub fn variable_names() -> Vec<String> {
+pub fn variable_names(policy: &SandboxPolicy) -> Vec<String> {
     const SETTINGS: &str =
         "CUDA_DEVICE_ORDER CUDA_VISIBLE_DEVICES FORGE_SANDBOX_READ LANG LC_ALL MAMBA_EXE NETRC SSL_CLIENT_CERT TZ";
     let fixed = SETTINGS.split(' ').chain(command::environment::INHERITED.split(' ')).map(String::from);
-    let software = runner::readable::software_variables().into_iter().map(|(name, _)| name);
+    let software = runner::readable::software_variables(policy).into_iter().map(|(name, _)| name);
     let all = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
     fixed.chain(software).chain(all.filter(|name| name.starts_with("UV_"))).collect()
 }

@@ -3,6 +3,7 @@
 use crate::attempt::Attempt;
 use crate::machine::Finding;
 use crate::machine::stamp::Stamp;
+use crate::runner::SandboxPolicy;
 use forge_event::limits::{NAME_BYTES_MAX, WORDS_MAX};
 use forge_event::{CommandConsent, FailureCode};
 use forge_kernels::host::Stop;
@@ -31,18 +32,18 @@ impl fmt::Debug for Secrets {
 
 impl Secrets {
     /// Reads secrets that are given as `[PROJECT:]NAME[=@FILE]`, from the environment variable `NAME` or from the file,
-    /// which tasks then cannot read. `PROJECT` is one of `projects`, and can be left out if there is only one.
+    /// which `policy` then hides. `PROJECT` is one of `projects`, and can be left out if there is only one.
     ///
     /// # Errors
     /// A message that names the secret, but never includes its value.
-    pub fn read(given: &[String], projects: &[String]) -> Result<Secrets, String> {
+    pub fn read(given: &[String], projects: &[String], policy: &mut SandboxPolicy) -> Result<Secrets, String> {
         if given.len() > WORDS_MAX {
             return Err(format!("an agent can provide at most {WORDS_MAX} secrets"));
         }
         let read = |text: &String| {
             let (target, source) =
                 text.split_once('=').map_or((&**text, None), |(target, source)| (target, Some(source)));
-            read_one(target, source, projects).map_err(|why| format!("secret `{target}`: {why}"))
+            read_one(target, source, projects, policy).map_err(|why| format!("secret `{target}`: {why}"))
         };
         let files =
             given.iter().filter_map(|text| text.split_once("=@")).map(|(_, path)| (path.into(), Stamp::of(path)));
@@ -93,7 +94,12 @@ pub fn split_project<'a>(target: &'a str, projects: &'a [String]) -> Result<(&'a
     }
 }
 
-fn read_one(target: &str, source: Option<&str>, projects: &[String]) -> Result<((String, String), String), String> {
+fn read_one(
+    target: &str,
+    source: Option<&str>,
+    projects: &[String],
+    policy: &mut SandboxPolicy,
+) -> Result<((String, String), String), String> {
     let (project, name) = split_project(target, projects)?;
     let is_word = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
     if !is_word || !(1..=NAME_BYTES_MAX).contains(&name.len()) || name.starts_with("FORGE_") {
@@ -103,7 +109,7 @@ fn read_one(target: &str, source: Option<&str>, projects: &[String]) -> Result<(
         None => std::env::var(name).map_err(|_| format!("set the environment variable {name}, or use {name}=@FILE"))?,
         Some(None) => return Err(format!("other users can see a value on the command line; use {name}=@FILE")),
         Some(Some(path)) => {
-            crate::runner::hide(path.as_ref());
+            policy.hide(path.as_ref());
             let text = std::fs::read_to_string(path).map_err(|error| format!("cannot read {path}: {error}"))?;
             text.trim_end_matches(['\r', '\n']).to_owned()
         }

@@ -5,7 +5,7 @@ use crate::attempt::Attempt;
 use crate::machine::Finding;
 use crate::machine::mounts::{self, Location, Unavailable};
 use crate::runner::writable::{can_be_redirected, exposed_software};
-use crate::runner::{Mount, NOBODY, readable};
+use crate::runner::{Mount, NOBODY, SandboxPolicy, readable};
 use forge_adapters::command::{WRITABLE, is_volume_name};
 use forge_event::FailureCode;
 use forge_event::limits::WORDS_MAX;
@@ -65,11 +65,11 @@ enum Withheld {
 const OTHER_FOLDER: &str = "offer another folder instead";
 
 impl Volumes {
-    /// Reads volumes that are given as `[PROJECT:]NAME=PATH[:rw]`. Call it after [`hide`](crate::runner::hide).
+    /// Reads volumes that are given as `[PROJECT:]NAME=PATH[:rw]`, and checks them against `policy`.
     ///
     /// # Errors
     /// A message that names the volume. One that is merely unavailable is no error, because its mount may be late.
-    pub fn read(given: &[String], projects: &[String]) -> Result<Volumes, String> {
+    pub fn read(given: &[String], projects: &[String], policy: &SandboxPolicy) -> Result<Volumes, String> {
         if given.len() > WORDS_MAX / 2 {
             return Err(format!("an agent can offer at most {} volumes", WORDS_MAX / 2));
         }
@@ -77,7 +77,7 @@ impl Volumes {
         for text in given {
             volumes.add(text, projects).map_err(|why| format!("volume `{text}`: {why}"))?;
         }
-        for (text, found) in given.iter().zip(volumes.locate()) {
+        for (text, found) in given.iter().zip(volumes.locate(policy)) {
             match found {
                 Ok(_) | Err(Withheld::Unavailable(_)) => {}
                 Err(why) => return Err(format!("volume `{text}` {why}; {OTHER_FOLDER}")),
@@ -108,14 +108,15 @@ impl Volumes {
     }
 
     /// Looks for each declared volume, and makes available those that it finds.
-    fn locate(&self) -> Vec<Result<Volume, Withheld>> {
+    fn locate(&self, policy: &SandboxPolicy) -> Vec<Result<Volume, Withheld>> {
         let sources = Vec::from_iter(self.declared.iter().map(|volume| volume.location.resolve()));
         // List the writable volumes, through which no other volume's path may lead. Include those that are inaccessible
         // right now, because a task could change a volume's permissions to evade that check.
         let writable = self.declared.iter().filter(|volume| volume.is_writable).map(|volume| &volume.location.path);
         let writable = Vec::from_iter(writable.filter(|path| mounts::responds(path)).flat_map(std::fs::canonicalize));
-        let found =
-            Vec::from_iter(self.declared.iter().zip(sources).map(|(volume, source)| volume.at(source?, &writable)));
+        let found = Vec::from_iter(
+            self.declared.iter().zip(sources).map(|(volume, source)| volume.at(source?, &writable, policy)),
+        );
         let mut available = Available::new();
         for (declared, volume) in self.declared.iter().zip(&found) {
             let Ok(mut volume) = volume.as_ref().cloned() else { continue };
@@ -130,10 +131,10 @@ impl Volumes {
     }
 
     /// Brings the available volumes up to date, and returns a finding for each declared one.
-    pub(crate) fn refresh(&self) -> Vec<Finding> {
+    pub(crate) fn refresh(&self, policy: &SandboxPolicy) -> Vec<Finding> {
         let is_empty =
             |volume: &Volume| std::fs::read_dir(&volume.mount.source).is_ok_and(|mut all| all.next().is_none());
-        let findings = self.declared.iter().zip(self.locate()).map(|(declared, found)| {
+        let findings = self.declared.iter().zip(self.locate(policy)).map(|(declared, found)| {
             let name = format!("volume `{}` at {}", declared.name, declared.location.path.display());
             match found {
                 Ok(volume) if declared.is_writable && !volume.can_be_written() => Finding::error(
@@ -208,17 +209,17 @@ impl Volume {
 
 impl Declared {
     /// Returns the read-only volume whose path leads to `source`.
-    fn at(&self, source: PathBuf, writable: &[PathBuf]) -> Result<Volume, Withheld> {
+    fn at(&self, source: PathBuf, writable: &[PathBuf], policy: &SandboxPolicy) -> Result<Volume, Withheld> {
         let path = &self.location.path;
         let folder = source.metadata().map_err(Unavailable::Io)?;
         if !folder.is_dir() {
             return Err(Withheld::NotAFolder);
         }
-        if let Some(hidden) = readable::overlapping_hidden(&source) {
+        if let Some(hidden) = readable::overlapping_hidden(policy, &source) {
             return Err(Withheld::Hidden(hidden));
         }
         if self.is_writable
-            && let Some(software) = exposed_software(&source)
+            && let Some(software) = exposed_software(policy, &source)
         {
             return Err(Withheld::Software(software));
         }
@@ -244,11 +245,12 @@ mod tests {
         let root = tempfile::tempdir().expect("create a directory");
         let given =
             ["inner=@/out/a/link", "out=@/out:rw"].map(|text| text.replace('@', &root.path().to_string_lossy()));
-        let volumes = Volumes::read(&given, &["p".into()]).expect("a volume may be late");
+        let policy = SandboxPolicy::default();
+        let volumes = Volumes::read(&given, &["p".into()], &policy).expect("a volume may be late");
         assert_eq!(volumes.names(), []);
         std::fs::create_dir_all(root.path().join("out/a")).expect("create a directory");
         std::os::unix::fs::symlink("/etc", root.path().join("out/a/link")).expect("create a link");
-        let findings = volumes.refresh();
+        let findings = volumes.refresh(&policy);
         assert!(findings[0].summary.ends_with("inside a writable one"), "{findings:?}");
         assert_eq!(Vec::from_iter(volumes.names().into_iter().map(|(_, name)| name)), ["out", "out:rw"]);
     }

@@ -1,7 +1,7 @@
 //! The folders that tasks share in a container that is dedicated to their agent.
 
 use super::process::unavailable;
-use super::{listing, readable, tree, writable};
+use super::{SandboxPolicy, listing, tree, writable};
 use forge_kernels::host::Stop;
 use std::collections::BTreeSet;
 use std::fs;
@@ -53,11 +53,6 @@ impl Drop for SharedFolders {
     }
 }
 
-/// Keeps this process from ever cleaning the shared folders, in which another process's tasks may be working.
-pub fn spare_shared_folders() {
-    SHARED.lock().unwrap_or_else(PoisonError::into_inner).user_count += 1;
-}
-
 fn entries() -> Result<BTreeSet<PathBuf>, Stop> {
     let mut paths = BTreeSet::new();
     for folder in SHARED_FOLDERS {
@@ -79,7 +74,7 @@ pub fn is_inside() -> bool {
 ///
 /// # Errors
 /// A message that names the problem and its fix.
-pub fn check(volumes: &[PathBuf]) -> Result<(), String> {
+pub fn check(policy: &SandboxPolicy, volumes: &[PathBuf]) -> Result<(), String> {
     if !is_inside() {
         return Err(
             "this is not a container, and tasks would get all of /tmp; if it is one, set `container=other`".into()
@@ -90,10 +85,11 @@ pub fn check(volumes: &[PathBuf]) -> Result<(), String> {
     }
     for folder in SHARED_FOLDERS.into_iter().flat_map(fs::canonicalize) {
         let shared = [folder.clone()];
-        let mut offered = volumes.iter().cloned().chain(readable::all_granted());
-        let exposed = readable::hidden_in(&folder)
+        let mut offered = volumes.iter().cloned().chain(policy.all_granted());
+        let hidden = policy.hidden().find(|hidden| hidden.starts_with(&folder)).cloned();
+        let exposed = hidden
             .or_else(|| offered.find(|path| writable::can_be_redirected(path, &shared)))
-            .or_else(|| writable::exposed_software(&folder));
+            .or_else(|| writable::exposed_software(policy, &folder));
         if let Some(path) = exposed {
             return Err(format!(
                 "any task could read and change {}; keep it outside {}",

@@ -1,6 +1,7 @@
 //! Runs a single task in a runner of its own, and names the cause of a failure.
 
 use super::message::{End, Order, Profile};
+use super::policy::SandboxPolicy;
 use super::process::{Runner, killed, unavailable};
 use super::readable;
 use super::request::{Action, Isolation, Limits};
@@ -36,12 +37,24 @@ pub struct Sandbox {
     isolation: Isolation,
     /// The level with which the sandbox was created.
     strongest: Isolation,
+    policy: SandboxPolicy,
 }
 
 impl Sandbox {
+    /// Returns a sandbox whose policy hides nothing.
+    ///
     /// `program` is an executable that calls [`init`](super::init). See also [`sandbox`](super::sandbox).
     pub fn new(program: impl Into<PathBuf>, isolation: Isolation) -> Sandbox {
-        Sandbox { program: program.into(), isolation, strongest: isolation }
+        Sandbox { program: program.into(), isolation, strongest: isolation, policy: SandboxPolicy::default() }
+    }
+
+    /// Returns a sandbox with the same runner and level, and another policy.
+    pub fn with_policy(&self, policy: SandboxPolicy) -> Sandbox {
+        Sandbox { policy, ..self.clone() }
+    }
+
+    pub(crate) fn policy(&self) -> &SandboxPolicy {
+        &self.policy
     }
 
     /// Returns a sandbox with the same runner and another level.
@@ -96,13 +109,16 @@ impl Sandbox {
         limits: Limits,
         mut tick: &mut dyn FnMut() -> Result<(), Stop>,
     ) -> Result<i32, Stop> {
-        let own: &[String] = if let Action::Exec(program) = &action { &program.readable } else { &[] };
-        let readable = readable::resolve(own.iter().map(PathBuf::from));
+        let wanted = match &action {
+            Action::Exec(program) => program.readable.iter().map(PathBuf::from).chain(self.policy.granted()).collect(),
+            _ => Vec::new(),
+        };
+        let readable = readable::resolve(&self.policy, wanted, None);
         let input_inodes = scratch.blob_inodes();
         let profile = Profile {
             isolation: self.isolation,
             limits,
-            private: super::private_files::find(self.isolation, &readable, &[])?,
+            private: super::private_files::find(self, &readable, &[], None)?,
             readable,
             input_inodes,
             commands: None,

@@ -29,6 +29,7 @@ mod pace;
 #[cfg_attr(target_os = "linux", path = "linux/mod.rs")]
 #[cfg_attr(not(target_os = "linux"), path = "portable.rs")]
 mod platform;
+mod policy;
 pub(crate) mod private_files;
 mod process;
 pub(crate) mod readable;
@@ -44,13 +45,12 @@ mod workspace;
 pub(crate) mod writable;
 
 pub use cgroup::findings as cgroup_findings;
-pub use container::spare_shared_folders;
 pub(crate) use input_space::InputSpace;
 pub use launch::{LOG, STDOUT, Sandbox};
 pub(crate) use message::{End, Mount, NOBODY, Report, USER, Usage};
 pub use mode::{SandboxMode, findings as sandbox_findings};
+pub use policy::SandboxPolicy;
 pub(crate) use process::{Observer, killed};
-pub use readable::{grant, hide};
 pub(crate) use request::on_path;
 pub use request::{Action, Isolation, Limits, ProcessSpec};
 pub use scratch::Scratch;
@@ -95,11 +95,12 @@ pub fn use_program(path: impl Into<PathBuf>) {
 ///
 /// # Errors
 /// Fails with `sandbox_unavailable` if no level works.
-pub fn sandbox(folder: &Path) -> Result<&'static Sandbox, Stop> {
+pub fn sandbox(folder: &Path, policy: &SandboxPolicy) -> Result<Sandbox, Stop> {
     let unavailable =
         |reason: &str| Stop::failed(FailureCode::SandboxUnavailable, format!("the agent has no sandbox: {reason}"));
     let probed = probed(folder).ok_or_else(|| unavailable(NO_PROGRAM))?;
-    probed.strongest.as_ref().ok_or_else(|| unavailable(&probed.obstacles))
+    let strongest = probed.strongest.as_ref().ok_or_else(|| unavailable(&probed.obstacles))?;
+    Ok(strongest.with_policy(policy.clone()))
 }
 
 struct Probed {

@@ -1,6 +1,6 @@
 //! The sandbox mode that an agent's owner chooses, and the isolation level that it results in on this machine.
 
-use super::{Isolation, Sandbox, container};
+use super::{Isolation, Sandbox, SandboxPolicy, container};
 use crate::machine::Finding;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -37,14 +37,14 @@ impl SandboxMode {
         })
     }
 
-    /// Checks that this mode is safe to use in this process. Call it after [`hide`](super::hide).
+    /// Checks that this mode is safe to use in this process, with this policy and these volumes.
     ///
     /// # Errors
     /// A message that names the fix.
-    pub fn check(self, volumes: &[PathBuf]) -> Result<(), String> {
+    pub fn check(self, policy: &SandboxPolicy, volumes: &[PathBuf]) -> Result<(), String> {
         match self {
             SandboxMode::Container => {
-                container::check(volumes).map_err(|why| format!("cannot use `--sandbox container`: {why}"))
+                container::check(policy, volumes).map_err(|why| format!("cannot use `--sandbox container`: {why}"))
             }
             _ => Ok(()),
         }

@@ -1,5 +1,6 @@
 //! Finds the credentials and data directories within the paths that a sandbox is given, so that it can hide them.
 
+use super::launch::Sandbox;
 use super::listing::{if_reachable, list};
 use super::message::Mount;
 use super::process::unavailable;
@@ -39,11 +40,17 @@ struct Search {
 ///
 /// # Errors
 /// If a path cannot be searched, so that tasks must not be given it.
-pub fn find(isolation: Isolation, readable: &[String], mounts: &[Mount]) -> Result<Vec<OsString>, Stop> {
+pub fn find(
+    sandbox: &Sandbox,
+    readable: &[String],
+    mounts: &[Mount],
+    job_software: Option<&Path>,
+) -> Result<Vec<OsString>, Stop> {
+    let isolation = sandbox.isolation();
     if isolation == Isolation::Host {
         return Ok(Vec::new());
     }
-    let granted = Vec::from_iter(readable::granted().iter().filter_map(|path| path.canonicalize().ok()));
+    let granted = Vec::from_iter(sandbox.policy().granted().iter().filter_map(|path| path.canonicalize().ok()));
     // The owner's own credentials are found however large a folder is, and wherever their links lead.
     let in_home = Vec::from_iter(std::env::home_dir().iter().flat_map(|home| listed_in(home)));
     let software = readable.iter().map(|path| (Mount::in_place(path.clone(), false), false));
@@ -52,7 +59,7 @@ pub fn find(isolation: Isolation, readable: &[String], mounts: &[Mount]) -> Resu
         let unsearchable =
             |error: io::Error| unavailable(format!("cannot search {} for credentials: {error}", mount.source));
         let Some(root) = if_reachable(fs::canonicalize(&mount.source)).map_err(unsearchable)? else { continue };
-        if readable::is_public(&root) {
+        if readable::is_public(sandbox.policy(), &root, job_software) {
             continue;
         }
         let is_granted = is_volume || granted.iter().any(|path| root.starts_with(path));
@@ -67,7 +74,8 @@ pub fn find(isolation: Isolation, readable: &[String], mounts: &[Mount]) -> Resu
 }
 
 /// Logs, at the agent's start, which private files are hidden from tasks and which cannot be hidden.
-pub fn survey(isolation: Isolation, volumes: &[Mount]) {
+pub fn survey(sandbox: &Sandbox, volumes: &[Mount]) {
+    let isolation = sandbox.isolation();
     if !isolation.confines_files() {
         let level = isolation.name();
         warn_once(format!("{level} cannot hide credentials or a hub's data: tasks can read all that their user can"));
@@ -75,8 +83,8 @@ pub fn survey(isolation: Isolation, volumes: &[Mount]) {
     if !isolation.has_seccomp() {
         warn_once(format!("{} cannot keep tasks from leaving setuid files", isolation.name()));
     }
-    let readable = readable::resolve(readable::for_commands().into_iter());
-    if let Err(Stop::Failed { detail, .. }) = find(isolation, &readable, volumes) {
+    let readable = readable::resolve(sandbox.policy(), readable::for_commands(sandbox.policy()), None);
+    if let Err(Stop::Failed { detail, .. }) = find(sandbox, &readable, volumes, None) {
         tracing::warn!("{detail}");
     }
 }

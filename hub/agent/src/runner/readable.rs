@@ -1,12 +1,9 @@
 //! Decides which of the machine's files a task may read.
 
+use super::policy::{READABLE_VARIABLE, SandboxPolicy, listed_in};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Component, Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
-
-/// An environment variable of the agent that lists further paths that programs may read, separated by colons.
-const READABLE_VARIABLE: &str = "FORGE_SANDBOX_READ";
 
 /// What dynamically linked programs and shell scripts need, as far as it exists.
 const SYSTEM: &str = "/bin /etc/alternatives /etc/ld.so.cache /gnu/store /lib /lib32 /lib64 /nix/store /sbin \
@@ -33,88 +30,32 @@ const SEARCH_PATHS: &str = "CLASSPATH CPATH CPLUS_INCLUDE_PATH C_INCLUDE_PATH LD
 const REPLACED: [&str; 3] = ["/dev", "/proc", super::message::MOUNTED_BASE];
 const LINKS_MAX: usize = 16;
 
-static HIDDEN: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
-static GRANTED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
-static SHARED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
-
-/// Lets the programs in every sandbox that this process starts from now on read and execute a file or directory.
-pub fn grant(path: &Path) {
-    GRANTED.lock().unwrap_or_else(PoisonError::into_inner).extend(std::path::absolute(path));
-}
-
-/// Keeps a file or directory out of every sandbox that this process starts from now on, even if it lies beneath a
-/// readable path. It need not exist yet. An agent does this for its data directory.
-pub fn hide(path: &Path) {
-    let path = std::path::absolute(path).unwrap_or_else(|_| path.into());
-    let resolved = |ancestor: &Path| Some(ancestor.canonicalize().ok()?.join(path.strip_prefix(ancestor).ok()?));
-    HIDDEN.lock().unwrap_or_else(PoisonError::into_inner).extend(path.ancestors().find_map(resolved));
+/// Returns the paths that a sandbox is never given: those that the policy hides, and those that it replaces.
+fn excluded(policy: &SandboxPolicy) -> Vec<PathBuf> {
+    policy.hidden().cloned().chain(REPLACED.map(PathBuf::from)).collect()
 }
 
 /// Returns a path that tasks must not see, and that contains a directory or lies in it. `folder` has no links.
-pub fn overlapping_hidden(folder: &Path) -> Option<PathBuf> {
-    let hidden = HIDDEN.lock().unwrap_or_else(PoisonError::into_inner).clone();
-    let mut all =
-        hidden.into_iter().chain(REPLACED.map(PathBuf::from)).chain((folder == "/tmp").then(|| folder.into()));
-    all.find(|hidden| hidden.starts_with(folder) || folder.starts_with(hidden))
-}
-
-/// Returns a path in a directory that was passed to [`hide`]. `folder` has no links.
-pub(super) fn hidden_in(folder: &Path) -> Option<PathBuf> {
-    HIDDEN.lock().unwrap_or_else(PoisonError::into_inner).iter().find(|hidden| hidden.starts_with(folder)).cloned()
-}
-
-/// A directory that a sandbox can be given by its exact path, even if it lies beneath a hidden one.
-#[derive(Debug)]
-pub struct Shared(PathBuf);
-
-/// Exempts a directory from [`hide`] until the result is dropped. `path` is absolute and contains no links.
-pub fn share(path: PathBuf) -> Shared {
-    SHARED.lock().unwrap_or_else(PoisonError::into_inner).insert(path.clone());
-    Shared(path)
-}
-
-impl Shared {
-    pub fn path(&self) -> &Path {
-        &self.0
+pub fn overlapping_hidden(policy: &SandboxPolicy, folder: &Path) -> Option<PathBuf> {
+    let mut hidden = excluded(policy);
+    if folder == "/tmp" {
+        hidden.push(folder.into());
     }
-}
-
-impl Drop for Shared {
-    fn drop(&mut self) {
-        SHARED.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.0);
-    }
+    hidden.into_iter().find(|hidden| hidden.starts_with(folder) || folder.starts_with(hidden))
 }
 
 /// Returns whether a real path belongs to the system or to a job's own software, and so has none of the owner's files.
-pub fn is_public(path: &Path) -> bool {
-    let contains = |folders: &Mutex<BTreeSet<PathBuf>>| {
-        folders.lock().unwrap_or_else(PoisonError::into_inner).iter().any(|folder| path.starts_with(folder))
-    };
+pub fn is_public(policy: &SandboxPolicy, path: &Path, job_software: Option<&Path>) -> bool {
     // A path in a hidden directory, such as the agent's data directory, counts as public too. The only such paths that
     // a sandbox is ever given are software that the agent has installed for a job.
     SYSTEM.split(' ').chain(COMMANDS.split(' ')).any(|system| path == Path::new(system))
-        || contains(&SHARED)
-        || contains(&HIDDEN)
-}
-
-/// Returns the paths that the agent's owner has granted, or listed in its environment.
-pub fn all_granted() -> Vec<PathBuf> {
-    let granted = GRANTED.lock().unwrap_or_else(PoisonError::into_inner).clone();
-    granted.into_iter().chain(listed_in(READABLE_VARIABLE)).collect()
-}
-
-/// Returns the granted paths except those on a hung file system, which would block every sandbox.
-pub fn granted() -> Vec<PathBuf> {
-    all_granted().into_iter().filter(|path| crate::machine::mounts::responds(path)).collect()
-}
-
-fn listed_in(variable: &str) -> Vec<PathBuf> {
-    std::env::split_paths(&std::env::var_os(variable).unwrap_or_default()).filter(|path| path.is_absolute()).collect()
+        || job_software.is_some_and(|prefix| path.starts_with(prefix))
+        || policy.hidden().any(|hidden| path.starts_with(hidden))
 }
 
 /// Returns what every command may read besides the system's programs: their settings, and the software that the agent's
 /// `PATH` and other search paths lead to.
-pub fn for_commands() -> Vec<PathBuf> {
+pub fn for_commands(policy: &SandboxPolicy) -> Vec<PathBuf> {
     let is_setting = |name: &str| SETTINGS.split(' ').any(|start| name.starts_with(start));
     let settings = fs::read_dir("/etc").into_iter().flatten().flatten();
     let settings = settings.filter(|entry| entry.file_name().to_str().is_some_and(is_setting)).map(|e| e.path());
@@ -123,13 +64,13 @@ pub fn for_commands() -> Vec<PathBuf> {
         SEARCH_PATHS.split(' ').flat_map(listed_in).filter(|folder| !is_personal(folder) && !is_checkout(folder));
     let user_packages = python_user_base().map(|base| base.join("lib"));
     let fixed = COMMANDS.split(' ').map(PathBuf::from);
-    fixed.chain(settings).chain(programs).chain(libraries).chain(user_packages).chain(granted()).collect()
+    fixed.chain(settings).chain(programs).chain(libraries).chain(user_packages).chain(policy.granted()).collect()
 }
 
 /// Returns the variables of this process that locate software: the search paths, and any other whose value consists only
 /// of paths within what commands can read anyway, or of the prefixes of such installations. No credential has that form.
-pub fn software_variables() -> Vec<(String, String)> {
-    let readable = resolve(for_commands().into_iter());
+pub fn software_variables(policy: &SandboxPolicy) -> Vec<(String, String)> {
+    let readable = resolve(policy, for_commands(policy), None);
     let is_readable = |path: &Path| path.exists() && readable.iter().any(|folder| path.starts_with(folder));
     for folder in
         SEARCH_PATHS.split(' ').flat_map(listed_in).filter(|folder| is_checkout(folder) && !is_readable(folder))
@@ -213,12 +154,13 @@ fn is_personal(folder: &Path) -> bool {
 
 /// Returns what to grant so that the system's programs and `paths` can be read, but nothing that is hidden. All of it
 /// exists, and none of it lies beneath another.
-pub fn resolve(paths: impl Iterator<Item = PathBuf>) -> Vec<String> {
-    let mut hidden = Vec::from_iter(HIDDEN.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned());
-    hidden.extend(REPLACED.map(PathBuf::from));
-    let shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner).clone();
-    let is_exempt = |path: &PathBuf| shared.contains(path) && hidden.iter().any(|hidden| path.starts_with(hidden));
-    let (exempt, paths): (BTreeSet<_>, BTreeSet<_>) = paths.partition(is_exempt);
+///
+/// If the folder `job_software` is among the `paths`, it is granted even though it lies beneath a hidden one.
+pub fn resolve(policy: &SandboxPolicy, paths: Vec<PathBuf>, job_software: Option<&Path>) -> Vec<String> {
+    let hidden = excluded(policy);
+    let is_exempt =
+        |path: &PathBuf| job_software == Some(path.as_path()) && hidden.iter().any(|hidden| path.starts_with(hidden));
+    let (exempt, paths): (BTreeSet<_>, BTreeSet<_>) = paths.into_iter().partition(is_exempt);
     let mut found = resolve_without(SYSTEM.split(' ').map(PathBuf::from).chain(paths), &hidden);
     found.extend(exempt.into_iter().filter_map(|path| path.into_os_string().into_string().ok()));
     found

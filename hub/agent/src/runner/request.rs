@@ -1,6 +1,5 @@
 //! What a runner can be asked to run, and under which restrictions.
 
-use super::readable;
 use forge_event::Resources;
 use serde::{Deserialize, Serialize};
 use std::os::unix::fs::PermissionsExt;
@@ -149,7 +148,7 @@ impl ProcessSpec {
         let path = matches.first()?.to_str()?.to_owned();
         let prefixes = matches.iter().filter_map(|path| path.parent().filter(|bin| bin.ends_with("bin"))?.parent());
         let libraries = prefixes.flat_map(|prefix| [prefix.join("lib"), prefix.join("lib64")]);
-        let readable = libraries.chain(readable::granted()).chain(matches.iter().cloned());
+        let readable = libraries.chain(matches.iter().cloned());
         Some(ProcessSpec {
             name: name.into(),
             path,

@@ -35,6 +35,9 @@ const INCOMING: &str = "incoming";
 #[derive(Debug, Default)]
 pub struct Access {
     pub readable: Vec<PathBuf>,
+    /// The prefix of the environment that the agent has installed for the job, as an absolute path without links. It is
+    /// the only path in a hidden directory that can be `readable`, and is not searched for credentials.
+    pub job_software: Option<PathBuf>,
     pub devices: Vec<String>,
     pub has_network: bool,
     /// Whether the tasks install software. If so, `chmod` is ignored where it would otherwise be denied.
@@ -103,7 +106,8 @@ impl Workspace {
         host: &mut dyn Host,
     ) -> Result<Workspace, Stop> {
         let isolation = sandbox.isolation();
-        let shared_folders = (isolation == Isolation::Container).then(SharedFolders::join).transpose()?;
+        let cleans_container = isolation == Isolation::Container && !sandbox.policy().skips_container_cleanup;
+        let shared_folders = if cleans_container { Some(SharedFolders::join()?) } else { None };
         // An agent that runs as root runs its tasks as `nobody`. Without a mount namespace, that user cannot reach
         // absolute paths in the private data directory, so the workspace goes in the system's temporary directory.
         let is_public = is_root() && !isolation.has_namespaces() && isolation != Isolation::Host;
@@ -113,16 +117,16 @@ impl Workspace {
         let [work, home, tmp] = [WORK, HOME, TMP].map(|name| create_folder(&base, name, true));
         let work = home.and(tmp).and(work).map_err(unwritable)?;
 
-        let Access { readable, devices, has_network, is_installer, is_interactive, mut mounts, links, image } = access;
+        let readable = readable_paths(sandbox, &access);
+        let Access { devices, has_network, is_installer, is_interactive, mut mounts, links, image, .. } = access;
         mounts.sort_by(|a, b| a.target.cmp(&b.target));
-        let readable = readable_paths(readable, isolation, has_network, image.is_some());
         let mut workspace = Workspace {
             runner: None,
             sandbox: sandbox.clone(),
             profile: Profile {
                 isolation,
                 limits,
-                private: super::private_files::find(isolation, &readable, &mounts)?,
+                private: super::private_files::find(sandbox, &readable, &mounts, access.job_software.as_deref())?,
                 readable,
                 input_inodes: BTreeSet::new(),
                 commands: None,
@@ -472,10 +476,17 @@ fn scratch_for_nobody() -> Result<Scratch, Stop> {
 }
 
 /// Returns all paths of this machine that a workspace's tasks may read, given those in [`Access::readable`].
-fn readable_paths(mut readable: Vec<PathBuf>, isolation: Isolation, has_network: bool, has_image: bool) -> Vec<String> {
-    readable.extend(readable::NETWORK.iter().filter(|_| has_network).map(PathBuf::from));
-    readable.extend(readable::USERS.iter().filter(|_| !isolation.has_namespaces()).map(PathBuf::from));
-    let mut readable = readable::resolve(readable.into_iter());
-    readable.retain(|path| !has_image || path.starts_with("/sys/") || readable::NETWORK.contains(&path.as_str()));
+fn readable_paths(sandbox: &Sandbox, access: &Access) -> Vec<String> {
+    let mut wanted = access.readable.clone();
+    if access.has_network {
+        wanted.extend(readable::NETWORK.map(PathBuf::from));
+    }
+    if !sandbox.isolation().has_namespaces() {
+        wanted.extend(readable::USERS.map(PathBuf::from));
+    }
+    let mut readable = readable::resolve(sandbox.policy(), wanted, access.job_software.as_deref());
+    if access.image.is_some() {
+        readable.retain(|path| path.starts_with("/sys/") || readable::NETWORK.contains(&path.as_str()));
+    }
     readable
 }

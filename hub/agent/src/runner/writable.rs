@@ -3,26 +3,18 @@
 //! The agent runs its owner's interpreters and tools outside the sandbox whenever they have changed, so a task that could
 //! change one would act as the owner.
 
-use super::{listing, readable};
+use super::{SandboxPolicy, listing, readable};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
 /// How many symbolic links are followed for one path, as in Linux.
 const LINKS_MAX: usize = 40;
 
-static PROGRAMS: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
-
-/// Registers a program that the agent runs and that tasks must not be able to change. It need not be on the `PATH`.
-pub fn protect(program: &Path) {
-    PROGRAMS.lock().unwrap_or_else(PoisonError::into_inner).extend(std::path::absolute(program));
-}
-
 /// Returns a part of the agent's software that tasks could change if they could write to `folder`, which has no links.
 /// A folder of programs that fails to be listed counts as exposed, because its links could lead anywhere.
-pub fn exposed_software(folder: &Path) -> Option<PathBuf> {
+pub fn exposed_software(policy: &SandboxPolicy, folder: &Path) -> Option<PathBuf> {
     let listed = |variable| Vec::from_iter(std::env::split_paths(&std::env::var_os(variable).unwrap_or_default()));
-    let programs = PROGRAMS.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let programs = Vec::from_iter(policy.protected_programs().cloned());
     let mut bins = Vec::from_iter(listed("PATH").into_iter().flat_map(std::path::absolute));
     bins.extend(programs.iter().filter_map(|program| program.parent().map(Path::to_owned)));
     let mut links = Vec::new();
@@ -92,11 +84,12 @@ mod tests {
             std::fs::create_dir_all(path(folder)).expect("create a directory");
         }
         std::os::unix::fs::symlink(path("base/python"), path("project/venv/bin/python")).expect("create a link");
-        protect(&path("project/venv/bin/python"));
+        let mut policy = SandboxPolicy::default();
+        policy.protect(&path("project/venv/bin/python"));
         for folder in ["project", "project/venv/bin", "project/venv/lib/site-packages", "base"] {
-            assert!(exposed_software(&path(folder)).is_some(), "{folder}");
+            assert!(exposed_software(&policy, &path(folder)).is_some(), "{folder}");
         }
-        assert_eq!(exposed_software(&path("project/results")), None);
+        assert_eq!(exposed_software(&policy, &path("project/results")), None);
     }
 
     #[test]
@@ -109,8 +102,9 @@ mod tests {
         for (link, target) in [("uv", "tools/uv"), ("python3", "python/bin/python3"), ("shortcut", "results")] {
             std::os::unix::fs::symlink(path(target), path("home/bin").join(link)).expect("create a link");
         }
-        protect(&path("home/bin/other"));
-        let exposed = ["tools", "python/lib", "results"].map(|folder| exposed_software(&path(folder)));
+        let mut policy = SandboxPolicy::default();
+        policy.protect(&path("home/bin/other"));
+        let exposed = ["tools", "python/lib", "results"].map(|folder| exposed_software(&policy, &path(folder)));
         assert_eq!(exposed, [Some(path("home/bin/uv")), Some(path("python/lib")), None]);
     }
 }

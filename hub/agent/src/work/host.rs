@@ -3,6 +3,7 @@
 use super::report::Report;
 use crate::attempt::{Attempt, Placement, Shutdown};
 use crate::blobs::ShardBlobs;
+use crate::runner::SandboxPolicy;
 use forge_contract::adapter::{Blobs, NoBlobs};
 use forge_event::limits::CHECKPOINT_STEPS_MAX;
 use forge_event::{LeaseId, Resources};
@@ -49,11 +50,12 @@ impl ShardHost {
         checkpoints: Checkpoints,
         terms: Option<TaskTerms>,
         shutdown: Shutdown,
+        policy: Arc<SandboxPolicy>,
     ) -> ShardHost {
         let cancelled = Arc::<AtomicBool>::default();
         let blobs = blobs.map(|blobs| blobs.cancelled_by(cancelled.clone()));
-        let attempt =
-            Some(Arc::new(Attempt::new(checkpoints.lease, blobs).placed(placement).with_terms(terms, shutdown)));
+        let attempt = Attempt::new(checkpoints.lease, blobs).placed(placement).with_terms(terms, shutdown);
+        let attempt = Some(Arc::new(attempt.with_policy(policy)));
         ShardHost { cancelled, progress_permille: Arc::default(), resources, attempt, checkpoints: Some(checkpoints) }
     }
 

@@ -13,6 +13,7 @@ use crate::attempt::{Attempt, Placement, REPORTED_AGE_MIN, Shutdown};
 use crate::blobs::{Blobs, ShardBlobs};
 use crate::data_dir::running_file::RunningFile;
 use crate::executors::Registry;
+use crate::runner::SandboxPolicy;
 use crate::session::ShardEvent;
 use activity::{FailureLog, ShardCounts};
 use forge_adapters::command::{Outcome, TaskResult};
@@ -40,6 +41,7 @@ const SHUTTING_DOWN: &str = "the agent was shutting down";
 /// The shards that an agent has accepted. They keep running while the agent reconnects.
 pub(crate) struct Work {
     registry: Arc<Registry>,
+    policy: Arc<SandboxPolicy>,
     /// The cluster's incarnation when this agent last connected.
     pub incarnation: EventIndex,
     pool: Pool,
@@ -76,6 +78,7 @@ pub(crate) struct Work {
 impl Work {
     pub(crate) fn new(
         registry: Registry,
+        policy: SandboxPolicy,
         kinds: Vec<String>,
         checkpoint_interval: Duration,
         capacity: Resources,
@@ -86,6 +89,7 @@ impl Work {
         let (report_sender, reports) = mpsc::channel(PRESENTED_MAX);
         Work {
             registry: Arc::new(registry),
+            policy: Arc::new(policy),
             incarnation: EventIndex::default(),
             pool,
             kinds,
@@ -408,8 +412,15 @@ impl Work {
                 gpus,
                 waited: arrived.elapsed(),
             };
-            let host =
-                ShardHost::new(assign.resources, placement, blobs, checkpoints, assign.task, self.shutdown.clone());
+            let host = ShardHost::new(
+                assign.resources,
+                placement,
+                blobs,
+                checkpoints,
+                assign.task,
+                self.shutdown.clone(),
+                self.policy.clone(),
+            );
             self.running.insert(assign.lease, host.clone());
             self.pool.submit(ReadyShard {
                 lease: assign.lease,

@@ -78,7 +78,16 @@ async fn only_tasks_that_have_not_started_are_handed_back() {
     let (running_file, _) = RunningFile::open(folder.path());
     let blobs = Arc::new(Blobs::new(folder.path(), 1 << 20));
     let capacity = Resources::one_cpu(1 << 30);
-    let mut work = Work::new(registry, Vec::new(), Duration::ZERO, capacity, running_file, Pool::default(), blobs);
+    let mut work = Work::new(
+        registry,
+        Default::default(),
+        Vec::new(),
+        Duration::ZERO,
+        capacity,
+        running_file,
+        Pool::default(),
+        blobs,
+    );
     let [running, queued, fetching] = [0, 1, 2].map(|shard| LeaseId { job: JobId(1), shard, attempt: 1 });
     for lease in [running, queued, fetching] {
         assert_eq!(work.start(task(lease)), None);

@@ -208,9 +208,10 @@ pub(super) fn configure(options: Options, data: &Path) -> Result<AgentConfig, Fa
         return Err(Failure::usage("`--lie` can only be used with a cluster on this machine"));
     }
     let state_root = agent::state_root();
-    // The state directory has the keys of this user's other agents.
-    forge_agent::runner::hide(&state_root);
     let mut config = AgentConfig::new(data);
+    config.policy = options.lifecycle.policy();
+    // The state directory has the keys of this user's other agents.
+    config.policy.hide(&state_root);
     config.hub = hub;
     config.host = hostname.unwrap_or(config.host);
     config.cpus = cpus.unwrap_or(config.cpus);

@@ -56,9 +56,9 @@ pub fn run(global: &Global, Options { agent: options }: Options) -> CommandResul
         }
     };
     let folder = data.clone().unwrap_or_else(default_root);
-    let config = super::agent::configure(options, &folder)?;
+    let mut config = super::agent::configure(options, &folder)?;
     let hub = config.hub.clone();
-    forge_agent::runner::spare_shared_folders();
+    config.policy.skips_container_cleanup = true;
     let mut survey = Survey::new(config, &forge_agent::machine::temp_dir());
 
     let runtime = tokio::runtime::Runtime::new().map_err(anyhow::Error::from)?;

@@ -134,7 +134,8 @@ fn block_on<T>(runtime: io::Result<Runtime>, work: impl Future<Output = T>) -> R
 pub fn run_dev(global: &Global, options: DevOptions) -> CommandResult {
     init_logging("warn", global.verbose);
     let output = global.format;
-    let pythons = agent::pythons(&options.python)?;
+    let mut policy = agent::base_policy();
+    let pythons = agent::pythons(&options.python, &mut policy)?;
     let program = Program::locate()?;
     block(async move {
         let context_name = dev_context(global.context.as_deref()).await?;
@@ -142,7 +143,7 @@ pub fn run_dev(global: &Global, options: DevOptions) -> CommandResult {
         tokio::pin!(shutdown);
         let running = tokio::select! { biased;
             () = &mut shutdown => return Ok(0),
-            running = Dev::start(&options, &pythons, &context_name) => {
+            running = Dev::start(&options, &pythons, policy, &context_name) => {
                 running.map_err(|error| hub::startup_failure(error, "NODE", &options.data))?
             }
         };

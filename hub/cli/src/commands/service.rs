@@ -114,7 +114,7 @@ pub fn install_agent(format: Format, name: &Name, given: Options) -> CommandResu
         return Err(Failure::usage(format!("{} belongs to another hub than the token", data.display()))
             .with_fix("add a second service with `--name NAME`, or run `forge uninstall agent` first"));
     }
-    let needed = given.commands.variable_names();
+    let needed = given.commands.variable_names(&given.lifecycle.policy());
     // A mistake in the options must not replace a service that works.
     configure(given, &data)?;
 

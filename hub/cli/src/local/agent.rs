@@ -1,13 +1,15 @@
 //! `forge agent run`.
 
 use super::service;
+use crate::session::contexts::Contexts;
 use crate::terminal::fail::{CONFLICT, Failure};
 use crate::terminal::{output, systemd};
 use clap::Args;
 use forge_adapters::command::WRITABLE;
 use forge_agent::Pythons;
-use forge_agent::executors::split_project;
-use forge_agent::{AgentConfig, ClaimError, DataDir, Fleet, RunError, RunOptions, Stored, location, runner};
+use forge_agent::executors::{Secrets, Volumes, split_project};
+use forge_agent::runner::{SandboxMode, SandboxPolicy};
+use forge_agent::{AgentConfig, ClaimError, DataDir, Fleet, RunError, RunOptions, Stored, location};
 use forge_api::agent::AllowedCommands;
 use forge_event::CommandConsent;
 use forge_event::limits::{NAME_BYTES_MAX, WORDS_MAX};
@@ -63,7 +65,25 @@ pub fn check_drain_timeout(time_limit: Option<Duration>, drain_timeout: Option<D
     Ok(())
 }
 
+/// Returns the policy that every sandbox of `forge` starts from. It hides the user's API keys.
+pub fn base_policy() -> SandboxPolicy {
+    let mut policy = SandboxPolicy::default();
+    if let Ok(directory) = Contexts::directory() {
+        policy.hide(&directory);
+    }
+    policy
+}
+
 impl Lifecycle {
+    /// Returns the [`base_policy`], with the token file hidden too.
+    pub fn policy(&self) -> SandboxPolicy {
+        let mut policy = base_policy();
+        if let Some(file) = &self.token_file {
+            policy.hide(file);
+        }
+        policy
+    }
+
     /// Reads the token and checks the limits.
     ///
     /// # Errors
@@ -91,7 +111,6 @@ fn read_token(
     token_file: Option<PathBuf>,
     data: Option<&Path>,
 ) -> Result<Option<Token>, Failure> {
-    token_file.iter().for_each(|file| runner::hide(file));
     let text = match token_file.map(|file| (std::fs::read_to_string(&file), file)) {
         None => token,
         Some((Ok(text), _)) => Some(text),
@@ -120,7 +139,7 @@ pub struct Commands {
     allow_network: bool,
     /// How to confine commands and Python functions: `required`, `auto` (run them even if this machine cannot), `container` (one that exists only for this agent) or `off`
     #[arg(long, env = "FORGE_SANDBOX", value_name = "MODE", default_value_t)]
-    sandbox: runner::SandboxMode,
+    sandbox: SandboxMode,
 
     /// Run Python functions with this interpreter (repeatable, one per version) [default: python3 and each python3.N on the PATH]
     #[arg(long, value_name = "PATH", requires = "allow_project")]
@@ -144,20 +163,20 @@ fn project(text: &str) -> Result<String, &'static str> {
     is_valid.then(|| text.into()).ok_or("expected a project's ID or name")
 }
 
-/// Checks the values of `--python`.
+/// Checks the values of `--python`, and has `policy` protect them.
 ///
 /// # Errors
 /// A usage error that names the interpreter.
-pub fn pythons(programs: &[PathBuf]) -> Result<Pythons, Failure> {
-    Pythons::named(programs).map_err(|error| Failure::usage(format!("invalid `--python`: {error}")))
+pub fn pythons(programs: &[PathBuf], policy: &mut SandboxPolicy) -> Result<Pythons, Failure> {
+    Pythons::named(programs, policy).map_err(|error| Failure::usage(format!("invalid `--python`: {error}")))
 }
 
 impl Commands {
     /// Returns the names of the environment variables that an agent with these options reads.
-    pub fn variable_names(&self) -> Vec<String> {
+    pub fn variable_names(&self, policy: &SandboxPolicy) -> Vec<String> {
         let named = self.secret.iter().filter(|secret| !secret.contains('='));
         let secrets = named.filter_map(|secret| secret.rsplit(':').next()).map(String::from);
-        secrets.chain(forge_agent::executors::variable_names()).collect()
+        secrets.chain(forge_agent::executors::variable_names(policy)).collect()
     }
 
     /// Returns what an agent on another machine will offer with these options, if it also allows `project`.
@@ -181,7 +200,7 @@ impl Commands {
             volumes.push(name.clone());
             volumes.extend(volume.ends_with(WRITABLE).then(|| name + WRITABLE));
         }
-        let unconfined = self.sandbox == runner::SandboxMode::Off;
+        let unconfined = self.sandbox == SandboxMode::Off;
         Ok(AllowedCommands { projects, network: self.allow_network, unconfined, secrets, volumes })
     }
 
@@ -194,16 +213,18 @@ impl Commands {
         if projects.len() > WORDS_MAX {
             return Err(Failure::usage(format!("`--allow-project` can be given at most {WORDS_MAX} times")));
         }
-        self.sandbox_read.iter().for_each(|path| runner::grant(path));
-        config.secrets = forge_agent::executors::Secrets::read(&self.secret, &projects).map_err(Failure::usage)?;
-        runner::hide(&config.data);
-        config.pythons = pythons(&self.python)?;
-        config.volumes = forge_agent::executors::Volumes::read(&self.volume, &projects).map_err(Failure::usage)?;
+        for path in &self.sandbox_read {
+            config.policy.grant(path);
+        }
+        config.secrets = Secrets::read(&self.secret, &projects, &mut config.policy).map_err(Failure::usage)?;
+        config.policy.hide(&config.data);
+        config.pythons = pythons(&self.python, &mut config.policy)?;
+        config.volumes = Volumes::read(&self.volume, &projects, &config.policy).map_err(Failure::usage)?;
         config.commands = CommandConsent { projects, network, ..CommandConsent::default() };
         config.launcher = self.launcher.iter().flat_map(|words| words.split_whitespace()).map(String::from).collect();
         config.sandbox = self.sandbox;
         if !config.commands.projects.is_empty() {
-            config.sandbox.check(&config.volumes.paths()).map_err(Failure::usage)?;
+            config.sandbox.check(&config.policy, &config.volumes.paths()).map_err(Failure::usage)?;
         }
         Ok(())
     }

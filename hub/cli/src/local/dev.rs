@@ -7,6 +7,7 @@ use crate::terminal::fail::Failure;
 use anyhow::{Context, Result, anyhow};
 use forge_agent::Pythons;
 use forge_agent::executors::{Secrets, Volumes};
+use forge_agent::runner::{SandboxMode, SandboxPolicy};
 use forge_agent::{AgentConfig, AgentHandle, Fleet, Stored};
 use forge_api::agent::{Enrolment, NodeInvite, Provider};
 use forge_api::ledger::Transfer;
@@ -52,7 +53,7 @@ pub struct DevOptions {
     pub cpus: Option<u32>,
     /// How to confine commands and Python functions: `required`, `auto` (run them even if this machine cannot), `container` (one that exists only for this agent) or `off`
     #[arg(long, value_name = "MODE", default_value_t)]
-    pub sandbox: forge_agent::runner::SandboxMode,
+    pub sandbox: SandboxMode,
 
     /// Run Python functions with this interpreter (repeatable, one per version) [default: python3 and each python3.N on the PATH]
     #[arg(long, value_name = "PATH")]
@@ -93,13 +94,13 @@ pub struct Dev {
 
 impl Dev {
     /// Starts the cluster in the data directory, creating it if necessary. `context` is the name of the context
-    /// that its URL and key will be saved to, and `pythons` are the interpreters of `--python`.
+    /// that its URL and key will be saved to, and `pythons` are the interpreters of `--python`. All agents get
+    /// `policy`, with the cluster's directories and the files of its secrets hidden too.
     ///
     /// # Errors
     /// Fails if a node or an agent cannot start.
-    pub async fn start(options: &DevOptions, pythons: &Pythons, context: &str) -> Result<Dev> {
+    pub async fn start(options: &DevOptions, pythons: &Pythons, policy: SandboxPolicy, context: &str) -> Result<Dev> {
         private_folder(&options.data).with_context(|| format!("opening {}", options.data.display()))?;
-        forge_agent::runner::hide(&options.data);
         let mut nodes = vec![start_node(options, 0, None).await?];
         let key = options.data.join("n1").join(ADMIN_KEY_FILE);
         let key = std::fs::read_to_string(&key).with_context(|| format!("reading {}", key.display()))?;
@@ -111,7 +112,7 @@ impl Dev {
         client.send(Request::get("/v1/cluster")).await?;
         wait_for_voters(&nodes[0].hub, options.nodes).await?;
         let state = dev_state(&options.data, &client).await?;
-        let agents = start_agents(options, &client, &state.project, pythons).await?;
+        let agents = start_agents(options, &client, &state.project, pythons, policy).await?;
         let ready = Ready {
             context: context.into(),
             url: nodes[0].url(),
@@ -216,11 +217,18 @@ async fn start_agents(
     client: &Client,
     project: &str,
     pythons: &Pythons,
+    mut policy: SandboxPolicy,
 ) -> Result<Vec<AgentHandle>> {
+    let directories = Vec::from_iter((1..=options.agents).map(|number| options.data.join(format!("a{number}"))));
+    policy.hide(&options.data);
+    // An agent's directory may be a link that leads out of the cluster's.
+    for directory in &directories {
+        policy.hide(directory);
+    }
+
     let fleet = Fleet::default();
     let mut agents = Vec::new();
-    for number in 1..=options.agents {
-        let directory = options.data.join(format!("a{number}"));
+    for (number, directory) in (1..).zip(directories) {
         if !directory.join("agent.toml").exists() {
             // Each agent gets its own provider, because agents of the same provider cannot spot-check each other.
             let request = ProviderRequest { name: format!("dev {number}") };
@@ -235,14 +243,15 @@ async fn start_agents(
         if number == 1 {
             client.allow_provider(project, &Stored::load(&config.data)?.provider.to_string()).await?;
             let projects = vec![project.into()];
+            config.secrets = Secrets::read(&options.secret, &projects, &mut policy).map_err(anyhow::Error::msg)?;
+            config.volumes = Volumes::read(&options.volume, &projects, &policy).map_err(anyhow::Error::msg)?;
             config.commands = CommandConsent { projects, network: true, ..CommandConsent::default() };
-            config.secrets = Secrets::read(&options.secret, &config.commands.projects).map_err(anyhow::Error::msg)?;
-            config.volumes = Volumes::read(&options.volume, &config.commands.projects).map_err(anyhow::Error::msg)?;
             config.pythons = pythons.clone();
             config.gpus = forge_agent::executors::gpus::Inventory::detected().into();
             config.sandbox = options.sandbox;
-            config.sandbox.check(&config.volumes.paths()).map_err(anyhow::Error::msg)?;
+            config.sandbox.check(&policy, &config.volumes.paths()).map_err(anyhow::Error::msg)?;
         }
+        config.policy = policy.clone();
         agents.push(fleet.start(config).await?);
     }
     for agent in &agents {

@@ -5,7 +5,7 @@ use crate::daemon::config::AgentConfig;
 use crate::executors::{environments, ffmpeg};
 use crate::machine::mounts::Location;
 use crate::machine::{self, Finding, Level};
-use crate::runner::{self, readable};
+use crate::runner;
 use forge_api::readable::counted;
 use forge_contract::units::size;
 use std::path::Path;
@@ -18,7 +18,7 @@ pub fn add_all(survey: &mut Survey, scratch: &Path) {
     survey.add(Subject::Resources, |config, _| resources(config));
     let storage = survey.storage.clone();
     survey.add(Subject::Scratch, move |_, _| storage.examine());
-    for path in readable::all_granted() {
+    for path in survey.config.policy.all_granted() {
         let location = Location::new(&path);
         survey.add(Subject::Files, move |_, _| vec![granted(&location)]);
     }
@@ -28,12 +28,13 @@ pub fn add_all(survey: &mut Survey, scratch: &Path) {
     // temporary directory, so that they do not report false failures.
     let folder = move || if storage.check() { scratch.clone() } else { std::env::temp_dir() };
     let for_ffmpeg = folder.clone();
-    survey.add(Subject::Software, move |_, software| vec![ffmpeg::survey(&for_ffmpeg(), software)]);
+    survey
+        .add(Subject::Software, move |config, software| vec![ffmpeg::survey(&for_ffmpeg(), &config.policy, software)]);
     survey.add(Subject::Gpus, move |config, _| config.gpus.refresh(config.task_sandbox().as_ref(), &folder()));
 
     let Some(sandbox) = sandbox.filter(|_| !survey.config.commands.projects.is_empty()) else { return };
     survey.add(Subject::Cgroups, |_, _| runner::cgroup_findings());
-    survey.add(Subject::Files, |config, _| config.volumes.refresh());
+    survey.add(Subject::Files, |config, _| config.volumes.refresh(&config.policy));
     survey.add(Subject::Files, |config, _| config.secrets.findings());
     if let Some(program) = survey.config.launcher.first().cloned() {
         survey.add(Subject::Software, move |_, _| vec![launcher(&program)]);

@@ -4,7 +4,7 @@ use crate::attempt::Identity;
 use crate::executors::environments::Installed;
 use crate::executors::gpus;
 use crate::machine::disk;
-use crate::runner::{self, Isolation, ProcessSpec, Workspace, readable};
+use crate::runner::{self, Isolation, ProcessSpec, SandboxPolicy, Workspace, readable};
 use forge_adapters::command::{InputFile, check_path};
 use forge_event::{FailureCode, Resources};
 use forge_kernels::host::Stop;
@@ -100,9 +100,9 @@ pub struct Environment {
 
 impl Environment {
     /// Collects the variables that tasks inherit from this process. `launcher` is prepended to each command line.
-    pub fn new(launcher: Vec<String>) -> Environment {
+    pub fn new(launcher: Vec<String>, policy: &SandboxPolicy) -> Environment {
         let mut variables = BTreeMap::from(DEFAULTS.map(|(name, value)| (name.to_owned(), value.to_owned())));
-        variables.extend(readable::software_variables());
+        variables.extend(readable::software_variables(policy));
         variables.extend(INHERITED.split(' ').filter_map(|name| Some((name.to_string(), std::env::var(name).ok()?))));
         let user_base = readable::python_user_base().and_then(|base| base.into_os_string().into_string().ok());
         variables.extend(user_base.map(|base| ("PYTHONUSERBASE".to_owned(), base)));
@@ -120,10 +120,10 @@ impl Environment {
     }
 
     /// Returns the paths that a task may read, given the `name` of its program on the `PATH`.
-    pub fn readable(&self, name: Option<&str>) -> Vec<PathBuf> {
+    pub fn readable(&self, name: Option<&str>, policy: &SandboxPolicy) -> Vec<PathBuf> {
         let launcher = self.launcher.first().and_then(|launcher| self.find(launcher));
         let programs = name.and_then(|name| self.find(name)).into_iter().chain(launcher.clone());
-        programs.flat_map(readable::for_program).chain(launcher).chain(readable::for_commands()).collect()
+        programs.flat_map(readable::for_program).chain(launcher).chain(readable::for_commands(policy)).collect()
     }
 
     /// Returns how to start a task. The job's own variables take precedence, except for its choice of GPUs.

@@ -81,7 +81,7 @@ impl Key {
 }
 
 impl Commands {
-    /// Returns the executor of the agent with this configuration, and [hides](runner::hide) its data directory.
+    /// Returns the executor of the agent with this configuration, whose policy replaces that of `sandbox`.
     pub fn new(config: &TaskConfig, sandbox: Sandbox) -> Commands {
         Commands {
             sandboxes: Arc::new(Sandboxes::new(config, sandbox)),

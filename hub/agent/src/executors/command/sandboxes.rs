@@ -7,7 +7,7 @@ use crate::executors::gpus::{self, Assigned, Inventory};
 use crate::executors::volumes::Volume;
 use crate::executors::{TaskConfig, Volumes};
 use crate::machine::disk;
-use crate::runner::{self, Access, InputSpace, Isolation, Limits, ProcessSpec, Sandbox, SharedInputs, Workspace};
+use crate::runner::{Access, InputSpace, Isolation, Limits, ProcessSpec, Sandbox, SharedInputs, Workspace};
 use forge_adapters::command::{Outcome, TaskOptions};
 use forge_event::{FailureCode, Resources};
 use forge_kernels::host::{Host, Stop};
@@ -51,16 +51,18 @@ pub struct Sandboxes {
 }
 
 impl Sandboxes {
-    /// Prepares an agent's sandboxes, and [hides](runner::hide) its data directory from them.
+    /// Prepares an agent's sandboxes with its policy, and hides its data directory from them.
     pub fn new(config: &TaskConfig, sandbox: Sandbox) -> Sandboxes {
-        runner::hide(&config.data);
+        let mut policy = config.policy.clone();
+        policy.hide(&config.data);
+        let sandbox = sandbox.with_policy(policy);
         let disk_bytes = config.disk_bytes;
         Sandboxes {
             environments: Arc::new(Environments::new(config, sandbox.for_software())),
             volumes: config.volumes.clone(),
-            sandbox,
             scratch: config.data.join(disk::SCRATCH_FOLDER),
-            environment: Environment::new(config.launcher.clone()),
+            environment: Environment::new(config.launcher.clone(), sandbox.policy()),
+            sandbox,
             input_space: InputSpace::new(if disk_bytes == 0 { u64::MAX } else { disk_bytes }),
             gpus: config.gpus.clone(),
             secrets: config.secrets.clone(),
@@ -144,9 +146,13 @@ impl Sandboxes {
                 access.image = Some(image.prefix().to_string_lossy().into_owned());
                 access.mounts.extend(has_gpus.then(gpus::driver_files).into_iter().flatten());
             }
-            conda => access.readable.extend(
-                self.environment.readable(name).into_iter().chain(conda.iter().map(|conda| conda.prefix().into())),
-            ),
+            conda => {
+                access.readable.extend(self.environment.readable(name, self.sandbox.policy()));
+                if let Some(conda) = conda {
+                    access.readable.push(conda.prefix().into());
+                    access.job_software = Some(conda.prefix().into());
+                }
+            }
         }
         access
     }

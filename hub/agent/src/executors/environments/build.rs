@@ -6,8 +6,8 @@ use super::manifest::{self, Depth, walk};
 use crate::executors::TaskConfig;
 use crate::machine::disk;
 use crate::runner::{
-    Access, Action, End, InputSpace, Limits, NOBODY, Observer, ProcessSpec, Sandbox, SharedInputs, Workspace, staging,
-    tree,
+    Access, Action, End, InputSpace, Limits, NOBODY, Observer, ProcessSpec, Sandbox, SandboxPolicy, SharedInputs,
+    Workspace, staging, tree,
 };
 use forge_adapters::command::{InputFile, TreeEntry};
 use forge_event::{Digest, FailureCode, ProjectId, Resources};
@@ -62,6 +62,11 @@ impl Builder {
             data: std::path::absolute(&config.data).unwrap_or_else(|_| config.data.clone()),
             bytes_max: if config.cache_bytes == 0 { u64::MAX } else { config.cache_bytes },
         }
+    }
+
+    /// Returns the policy of the builds' sandboxes.
+    pub fn policy(&self) -> &SandboxPolicy {
+        self.sandbox.policy()
     }
 
     /// Whether environments have to be in the system's temporary directory. An agent that runs as root runs its tasks

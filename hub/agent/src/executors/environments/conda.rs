@@ -36,9 +36,14 @@ pub fn install(builder: &Builder, conda: &Software, has_network: bool, host: &mu
 
     let mut installed = builder.create().map_err(unwritable)?;
     let prefix = installed.prefix().to_string_lossy().into_owned();
-    let readable = [readable::for_commands(), vec![micromamba.clone()]].concat();
-    let access =
-        Access { readable, has_network, mounts: vec![Mount::in_place(prefix.clone(), true)], ..Access::default() };
+    let readable = [readable::for_commands(builder.policy()), vec![micromamba.clone()]].concat();
+    let access = Access {
+        readable,
+        job_software: Some(installed.prefix().into()),
+        has_network,
+        mounts: vec![Mount::in_place(prefix.clone(), true)],
+        ..Access::default()
+    };
     let mut build = builder.start(
         access,
         packages.iter().map(|(path, _)| path.clone()).chain(wheels).zip(conda.archives.iter().copied()),

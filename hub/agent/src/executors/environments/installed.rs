@@ -5,7 +5,6 @@
 
 use super::Key;
 use super::manifest::{self, Depth};
-use crate::runner::readable::{self, Shared};
 use crate::runner::{Isolation, tree};
 use forge_adapters::encoding::{decode, encode};
 use rustix::fs::CWD;
@@ -29,7 +28,7 @@ const REUSE_FACTOR: u32 = 100;
 /// An environment. It is deleted on drop, unless it has been saved and not discarded since.
 #[derive(Debug)]
 pub struct Installed {
-    prefix: Shared,
+    prefix: PathBuf,
     /// Contains the prefix, and keeps the machine's other users out.
     folder: PathBuf,
     /// A lock on the folder, which keeps systemd-tmpfiles from cleaning it.
@@ -76,7 +75,7 @@ impl Installed {
     /// Takes charge of `folder`, whose path is absolute and contains no links.
     pub(super) fn new(folder: PathBuf) -> Installed {
         Installed {
-            prefix: readable::share(folder.join(PREFIX)),
+            prefix: folder.join(PREFIX),
             _lock: File::open(&folder).ok().filter(|folder| folder.try_lock_shared().is_ok()),
             folder,
             bytes: 0,
@@ -126,7 +125,7 @@ impl Installed {
 
     /// Returns the absolute path at which the software is installed.
     pub fn prefix(&self) -> &Path {
-        self.prefix.path()
+        &self.prefix
     }
 
     pub(super) fn folder(&self) -> &Path {

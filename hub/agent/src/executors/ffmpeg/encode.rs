@@ -269,7 +269,7 @@ impl<'a> Encoder<'a> {
         host: &mut dyn Host,
     ) -> Result<Attempt, Stop> {
         let Work { frames, meter, scratch, .. } = work;
-        let command = self.command(frames, seek_us, rate, "-v level+info -nostats");
+        let command = self.command(frames, seek_us, rate, "-v level+info -nostats", host);
         let ended = tool::ffmpeg(&command, scratch, meter.clone(), host)?;
         // x264 refuses a second pass whose bitrate cannot even cover the frame headers that the first pass measured. In
         // that case, retry with a 50% higher bitrate.
@@ -321,17 +321,14 @@ impl<'a> Encoder<'a> {
     /// # Errors
     /// See [`tool::ffmpeg`].
     pub fn trial(&self, scratch: &Scratch, host: &mut dyn Host) -> Result<Result<(), ToolError>, Stop> {
-        tool::ffmpeg(
-            &self.command(
-                &(0..self.times.len()),
-                None,
-                Rate::of(&self.spec.video, self.outline),
-                "-v error -frames:v 2",
-            ),
-            scratch,
-            Meter::NONE,
+        let command = self.command(
+            &(0..self.times.len()),
+            None,
+            Rate::of(&self.spec.video, self.outline),
+            "-v error -frames:v 2",
             host,
-        )
+        );
+        tool::ffmpeg(&command, scratch, Meter::NONE, host)
     }
 
     /// Returns the first frame that a segment's filters need. The deinterlacer looks at a frame's neighbours.
@@ -339,7 +336,14 @@ impl<'a> Encoder<'a> {
         frames.start.saturating_sub(if self.spec.video.deinterlace == Deinterlace::Off { 0 } else { 2 })
     }
 
-    fn command(&self, frames: &Range<usize>, seek_us: Option<i64>, rate: Rate<'_>, options: &str) -> String {
+    fn command(
+        &self,
+        frames: &Range<usize>,
+        seek_us: Option<i64>,
+        rate: Rate<'_>,
+        options: &str,
+        host: &dyn Host,
+    ) -> String {
         let Outline { demuxer, origin_us, timescale, tracks, .. } = self.outline;
         let spec = self.spec;
         let SourceVideo { index, properties, .. } = self.source;
@@ -370,7 +374,7 @@ impl<'a> Encoder<'a> {
         let decoder = properties.decoder.as_ref().map_or(String::new(), |name| format!("-c:{stream} {name}"));
         let ticks = (self.output_time(frames.end - 1) - self.output_time(frames.start))
             / ((frames.len() as i64 - 1).max(1) * i64::from(spec.video.frames_per_frame()));
-        let duration = rate.frame_duration(ticks).unwrap_or_default();
+        let duration = rate.frame_duration(ticks, &crate::executors::policy_of(host)).unwrap_or_default();
         // `vfr` passes timestamps through, except that it moves a frame off the timestamp of the previous one.
         format!(
             "-copyts -max_error_rate 1 -itsoffset {} {seek} {decoder} {} -map 0:{stream} -map_metadata -1 -map_chapters -1 \

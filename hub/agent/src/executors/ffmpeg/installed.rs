@@ -3,7 +3,7 @@
 use super::tool;
 use crate::machine::stamp::{Memo, RETRY_INTERVAL};
 use crate::machine::{Finding, cpu_class};
-use crate::runner::{self, on_path};
+use crate::runner::{self, SandboxPolicy, on_path};
 use forge_event::FailureCode;
 use forge_kernels::host::Stop;
 use std::path::Path;
@@ -48,22 +48,22 @@ impl From<Stop> for Missing {
 ///
 /// # Errors
 /// If ffmpeg is not installed, or does not run in the sandbox.
-pub fn build() -> Result<Arc<Build>, Missing> {
-    try_in(&crate::machine::temp_dir())
+pub fn build(policy: &SandboxPolicy) -> Result<Arc<Build>, Missing> {
+    try_in(&crate::machine::temp_dir(), policy)
 }
 
 /// Tests `ffmpeg` and `ffprobe` by running them in `folder`. The result is cached for all agents of this process.
-fn try_in(folder: &Path) -> Result<Arc<Build>, Missing> {
+fn try_in(folder: &Path, policy: &SandboxPolicy) -> Result<Arc<Build>, Missing> {
     static BUILD: Memo<Result<Arc<Build>, Missing>> = Memo::empty();
     let search_path = std::env::var("PATH").unwrap_or_default();
     let programs = Vec::from_iter(["ffmpeg", "ffprobe"].into_iter().flat_map(|name| on_path(name, &search_path)));
     if programs.is_empty() {
         return Err(Missing::NotInstalled);
     }
-    runner::sandbox(folder)?;
+    runner::sandbox(folder, policy)?;
     let probe = || {
-        tool::version_text("ffprobe", folder)?;
-        let version_text = tool::version_text("ffmpeg", folder)?;
+        tool::version_text("ffprobe", folder, policy)?;
+        let version_text = tool::version_text("ffmpeg", folder, policy)?;
         let plain = |c: &char| c.is_ascii_alphanumeric() || "+-.:~_".contains(*c);
         let version: String =
             version_text.split_whitespace().nth(2).unwrap_or("").chars().filter(plain).take(64).collect();
@@ -76,8 +76,8 @@ fn try_in(folder: &Path) -> Result<Arc<Build>, Missing> {
 
 /// Reports on ffmpeg, and adds to the agent's `software` its name, its version (`ffmpeg-5.1`) and its build
 /// (`ffmpeg/5.1.9-0+deb12u1/3c5d0a1f/avx2/threads-1`).
-pub fn survey(scratch: &Path, software: &mut Vec<String>) -> Finding {
-    match try_in(scratch) {
+pub fn survey(scratch: &Path, policy: &SandboxPolicy, software: &mut Vec<String>) -> Finding {
+    match try_in(scratch, policy) {
         Ok(build) => {
             let version = version_in(&build.version_text);
             software.push("ffmpeg".into());

@@ -32,7 +32,7 @@ pub(crate) use installed::survey;
 pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     let payload = Payload::decode(payload).ok_or(Stop::BadPayload)?;
     let spec: Spec = serde_json::from_slice(&payload.spec).map_err(|_| Stop::BadPayload)?;
-    let build = installed::build()?;
+    let build = installed::build(&super::policy_of(host))?;
     match payload.operation {
         Operation::Probe => probe::run(&spec, &build.class, host),
         Operation::Analyse { probed, segments } => {
@@ -53,5 +53,5 @@ fn outline(probed: &ProbeResult, host: &dyn Host) -> Result<Outline, Stop> {
 
 /// Whether both `ffmpeg` and `ffprobe` are installed, and run in the sandbox.
 pub fn is_available() -> bool {
-    installed::build().is_ok()
+    installed::build(&crate::runner::SandboxPolicy::default()).is_ok()
 }

@@ -1,5 +1,6 @@
 //! The rate control of one run of ffmpeg.
 
+use crate::runner::SandboxPolicy;
 use forge_adapters::ffmpeg::codec::{VideoCodec, Word};
 use forge_adapters::ffmpeg::outline::Outline;
 use forge_adapters::ffmpeg::rate_control::{BITRATE_MAX, BITRATE_MIN, Buffer};
@@ -57,8 +58,8 @@ impl<'a> Rate<'a> {
     /// Returns the option that tells the encoder for how many ticks of its time base a frame lasts, if it has to be told.
     ///
     /// Before ffmpeg 7, libvpx assumes one tick, and spends a fraction of its bitrate.
-    pub fn frame_duration(&self, ticks: i64) -> Option<String> {
-        let build = super::installed::build().ok()?;
+    pub fn frame_duration(&self, ticks: i64, policy: &SandboxPolicy) -> Option<String> {
+        let build = super::installed::build(policy).ok()?;
         let major: u32 = build.version_text.split_once("\nlibavcodec")?.1.split('.').next()?.trim().parse().ok()?;
         (self.codec == VideoCodec::Vp9 && major < 61).then(|| format!("-ticks_per_frame {}", ticks.clamp(1, 1 << 20)))
     }

@@ -1,7 +1,8 @@
 //! Runs `ffmpeg` and `ffprobe` in the sandbox, and follows their progress.
 
+use crate::executors::policy_of;
 use crate::machine::disk;
-use crate::runner::{self, Action, LOG, Limits, ProcessSpec, STDOUT, Scratch};
+use crate::runner::{self, Action, LOG, Limits, ProcessSpec, STDOUT, SandboxPolicy, Scratch};
 use forge_adapters::ffmpeg::codec::Container;
 use forge_adapters::ffmpeg::stages::{BlobRef, OUTPUT_BYTES_MAX};
 use forge_event::{FailureCode, Resources};
@@ -72,7 +73,7 @@ pub fn is_self_contained(demuxer: &str) -> bool {
 /// # Errors
 /// Fails with `ffmpeg_missing`, or see [`ffmpeg`].
 pub fn demuxers(scratch: &Scratch, host: &mut dyn Host) -> Result<String, Stop> {
-    let build = super::installed::build()?;
+    let build = super::installed::build(&policy_of(host))?;
     if let Some(names) = build.demuxers.get() {
         return Ok(names.clone());
     }
@@ -200,14 +201,10 @@ impl ToolError {
 /// cause; see [`runner::Sandbox::run`].
 pub fn ffmpeg(args: &str, scratch: &Scratch, meter: Meter, host: &mut dyn Host) -> Result<Result<(), ToolError>, Stop> {
     let limits = Limits::new(host.resources(), TIME_MAX);
+    let policy = policy_of(host);
+    let args = format!("-nostdin -hide_banner -y -filter_threads 1 -progress pipe:1 {args}");
     let tick = &mut || host.progress(meter.permille(scratch), 1000);
-    let result = run(
-        "ffmpeg",
-        &format!("-nostdin -hide_banner -y -filter_threads 1 -progress pipe:1 {args}"),
-        scratch,
-        limits,
-        tick,
-    )?;
+    let result = run("ffmpeg", &args, scratch, &policy, limits, tick)?;
     tick()?;
     Ok(result)
 }
@@ -217,17 +214,18 @@ pub fn ffmpeg(args: &str, scratch: &Scratch, meter: Meter, host: &mut dyn Host) 
 /// # Errors
 /// See [`ffmpeg`].
 pub fn ffprobe(args: &str, scratch: &Scratch, host: &mut dyn Host) -> Result<Result<(), ToolError>, Stop> {
-    run("ffprobe", args, scratch, Limits::new(host.resources(), TIME_MAX), &mut || host.progress(0, 1))
+    let limits = Limits::new(host.resources(), TIME_MAX);
+    run("ffprobe", args, scratch, &policy_of(host), limits, &mut || host.progress(0, 1))
 }
 
 /// Runs `ffmpeg` or `ffprobe` with `-version` in a scratch directory in `folder`, and returns its output.
 ///
 /// # Errors
 /// Fails if the tool does not run in the sandbox.
-pub fn version_text(tool: &str, folder: &Path) -> Result<String, Stop> {
+pub fn version_text(tool: &str, folder: &Path, policy: &SandboxPolicy) -> Result<String, Stop> {
     let scratch = Scratch::new(folder)?;
     let limits = Limits::new(Resources::NONE, VERSION_TIME_MAX);
-    run(tool, "-version", &scratch, limits, &mut || Ok(()))?
+    run(tool, "-version", &scratch, policy, limits, &mut || Ok(()))?
         .map_err(|error| error.into_stop(FailureCode::FfmpegMissing))?;
     Ok(scratch.text(STDOUT)?)
 }
@@ -236,6 +234,7 @@ fn run(
     tool: &str,
     args: &str,
     scratch: &Scratch,
+    policy: &SandboxPolicy,
     limits: Limits,
     tick: &mut dyn FnMut() -> Result<(), Stop>,
 ) -> Result<Result<(), ToolError>, Stop> {
@@ -243,7 +242,7 @@ fn run(
     let mut program = ProcessSpec::find(tool).ok_or_else(missing)?;
     program.arguments.extend(args.split_whitespace().map(String::from));
     program.environment.extend(ENVIRONMENT.map(|(name, value)| (name.into(), value.into())));
-    let code = runner::sandbox(scratch.base())?.run(Action::Exec(program), scratch, limits, tick)?;
+    let code = runner::sandbox(scratch.base(), policy)?.run(Action::Exec(program), scratch, limits, tick)?;
     let log = if code == 0 { String::new() } else { summarize_log(scratch) };
     // On a full disk, ffmpeg may succeed with a truncated file or fail without a message.
     if disk::is_full(scratch.base()) || DISK_FULL_MESSAGES.iter().any(|message| log.contains(message)) {

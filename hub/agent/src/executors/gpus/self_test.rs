@@ -128,7 +128,8 @@ fn run_inside(
         stdout: None,
     };
     let readable =
-        [readable::for_commands(), readable::for_program(python), READABLE.map(PathBuf::from).into()].concat();
+        [readable::for_commands(sandbox.policy()), readable::for_program(python), READABLE.map(PathBuf::from).into()]
+            .concat();
     let access = Access { readable, devices: gpus.devices(), ..Access::default() };
     let limits = Limits::new(Resources::NONE, TIME_MAX);
     let inputs = SharedInputs { files: &[], writable_folders: &BTreeSet::new(), has_other_tasks: false };

@@ -92,6 +92,7 @@ impl Calls {
 
         let mut access = sandboxes.access(None, gpus.devices(), &provided);
         access.readable.extend(interpreter.readable.iter().cloned());
+        access.job_software = interpreter.prefix();
         let writable = writable_folders(&files, spec.output_patterns(lease.shard).iter().map(Pattern::as_str));
         let inputs = SharedInputs { files: &files, writable_folders: &writable, has_other_tasks: true };
         // The worker process gets no time limit, because it serves many calls, and `Batch` enforces a limit on each of

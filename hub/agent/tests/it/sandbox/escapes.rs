@@ -37,7 +37,6 @@ fn hidden_files_stay_hidden_beneath_a_readable_path() {
         file.ancestors().take_while(|path| path.starts_with(root)).for_each(open_to_all);
     }
     std::os::unix::fs::symlink(&data, root.join("link")).expect("create a link");
-    runner::grant(root);
     let attacks = [
         "cat $R/public",
         "echo > $R/public",
@@ -51,8 +50,34 @@ fn hidden_files_stay_hidden_beneath_a_readable_path() {
     ];
     let spec = with(script(&attempts(&attacks)), "env", json!({"R": root.to_str()}));
     for sandbox in confining() {
-        let ended = Job::configured(sandbox, spec.clone(), &[], |config| config.data.clone_from(&data)).run(0);
+        let job = Job::configured(sandbox, spec.clone(), &[], |config| {
+            config.data.clone_from(&data);
+            config.policy.grant(root);
+        });
+        let ended = job.run(0);
         assert_eq!(ended.stdout, "cat $R/public\n", "{:?}: {}", sandbox.isolation(), ended.stderr);
+    }
+}
+
+#[test]
+fn each_agent_of_a_process_has_its_own_policy() {
+    let folder = tempfile::tempdir().expect("create a directory");
+    let root = folder.path();
+    open_to_all(root);
+    for name in ["a", "b"] {
+        fs::write(root.join(name), name).expect("write a file");
+        open_to_all(&root.join(name));
+    }
+    let spec = with(script("cat $R/a $R/b"), "env", json!({"R": root.to_str()}));
+    for sandbox in confining() {
+        let hiding = |name: &str| {
+            Job::configured(sandbox, spec.clone(), &[], |config| {
+                config.policy.grant(root);
+                config.policy.hide(&root.join(name));
+            })
+        };
+        let jobs = [hiding("a"), hiding("b"), Job::new(sandbox, spec.clone(), &[])];
+        assert_eq!(jobs.map(|job| job.run(0).stdout), ["b", "a", ""], "{:?}", sandbox.isolation());
     }
 }
 
@@ -69,10 +94,9 @@ fn credentials_and_a_hubs_data_are_hidden_beneath_a_readable_path() {
     }
     std::os::unix::fs::symlink("dotfiles/netrc", root.join(".netrc")).expect("create a link");
     std::os::unix::fs::symlink(".env", root.join("alias")).expect("create a link");
-    runner::grant(root);
     let spec = with(script("cd $R; grep -Rl text . | sort -r"), "env", json!({"R": root.to_str(), "LC_ALL": "C"}));
     for sandbox in confining() {
-        let ended = Job::new(sandbox, spec.clone(), &[]).run(0);
+        let ended = Job::configured(sandbox, spec.clone(), &[], |config| config.policy.grant(root)).run(0);
         assert_eq!(ended.stdout, "./a/public\n./a/.env/pyvenv.cfg\n", "{:?}: {}", sandbox.isolation(), ended.stderr);
     }
 }

@@ -3,7 +3,7 @@
 use super::job::{Job, confining, script, with_namespaces};
 use forge_agent::executors::gpus::{Inventory, Machine};
 use forge_agent::host::Stop;
-use forge_agent::runner::{self, Isolation, Sandbox};
+use forge_agent::runner::{Isolation, Sandbox, SandboxPolicy};
 use forge_event::{FailureCode, GpuSet};
 use std::process::Command;
 use std::sync::Arc;
@@ -46,7 +46,6 @@ impl Rig {
         rig.shell(&format!(
             r#"cc -shared -fPIC -pthread -DROOT="\"$PWD\"" -DNEEDED='"{needed}"' -o lib/libcuda.so.1 cuda.c"#
         ));
-        runner::grant(&rig.root.path().join("lib"));
         rig
     }
 
@@ -73,7 +72,10 @@ impl Rig {
     /// Refreshes the inventory, and checks its offer and that a finding contains `finding`.
     #[track_caller]
     fn assert_offers(&self, sandbox: Option<&Sandbox>, offer: Option<&str>, finding: &str) {
-        let findings = format!("{:?}", self.inventory.refresh(sandbox, &self.root.path().join("scratch")));
+        let mut policy = SandboxPolicy::default();
+        policy.grant(&self.root.path().join("lib"));
+        let sandbox = sandbox.map(|sandbox| sandbox.with_policy(policy));
+        let findings = format!("{:?}", self.inventory.refresh(sandbox.as_ref(), &self.root.path().join("scratch")));
         assert_eq!(self.inventory.offer().as_deref(), offer, "{sandbox:?}: {findings}");
         assert!(findings.contains(finding), "{sandbox:?}: {findings}");
     }

@@ -56,7 +56,8 @@ impl Agent {
             return None;
         };
         let data = tempfile::tempdir().expect("create a directory");
-        let pythons = forge_agent::Pythons::named(&[PYTHON.into()]).expect("the interpreter works");
+        let pythons =
+            forge_agent::Pythons::named(&[PYTHON.into()], &mut Default::default()).expect("the interpreter works");
         let config =
             AgentConfig { cpus: 4, pythons, gpus: super::gpus::declared("a100:2"), ..AgentConfig::new(data.path()) };
         let calls = Calls::new(&config.tasks(), &Commands::new(&config.tasks(), sandbox.clone()));

@@ -39,7 +39,8 @@ async fn starting_agent_sweeps_its_scratch_space_and_reports_its_sandbox() {
     std::fs::create_dir_all(left_over.join("work")).expect("create a directory");
     let agent = hub.fleet.start(config(&folder)).await.expect("start");
     assert!(!left_over.exists());
-    let level = forge_agent::runner::sandbox(folder.path()).expect("a sandbox works").isolation().name().to_owned();
+    let sandbox = forge_agent::runner::sandbox(folder.path(), &Default::default()).expect("a sandbox works");
+    let level = sandbox.isolation().name().to_owned();
     hub.until("the level to be reported", |w| w.agents[id].capabilities.software.contains(&level)).await;
     agent.stop();
     hub.stop().await;

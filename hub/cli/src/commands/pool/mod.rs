@@ -132,7 +132,7 @@ pub fn install(global: &Global, given: &Options) -> CommandResult {
 
 /// Returns the environment of a pool's service, which keeps its hub when the user switches to another context.
 fn variables(global: &Global, given: &Options) -> Result<BTreeMap<String, String>, Failure> {
-    let for_agents = given.agent.commands.variable_names();
+    let for_agents = given.agent.commands.variable_names(&crate::local::agent::base_policy());
     let is_for_engine = |name: &str| ENGINE_VARIABLES.split(' ').any(|start| name.starts_with(start));
     let mut variables = service::variables(|name| is_for_engine(name) || for_agents.iter().any(|own| own == name));
     let ca = global.ca.as_ref().filter(|ca| !ca.is_empty()).map(|ca| service::absolute(Path::new(ca))).transpose()?;

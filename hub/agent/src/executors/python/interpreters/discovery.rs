@@ -4,7 +4,7 @@
 
 use crate::machine::stamp::{Memo, RETRY_INTERVAL, Stamp};
 use crate::machine::{Finding, mounts, tool};
-use crate::runner::{on_path, readable, writable};
+use crate::runner::{SandboxPolicy, on_path, readable};
 use serde::Deserialize;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -123,18 +123,21 @@ impl Pythons {
     }
 
     /// Returns the interpreters with these paths, or names on the `PATH`. An empty list selects the default ones.
+    /// Adds the paths to `policy`, so that no volume lets tasks change them.
     ///
     /// # Errors
     /// Fails if one is not CPython 3.10 or later, or if two have the same minor version. One that does not exist is no
     /// error, because its mount may be late.
-    pub fn named(programs: &[PathBuf]) -> Result<Pythons, PythonError> {
+    pub fn named(programs: &[PathBuf], policy: &mut SandboxPolicy) -> Result<Pythons, PythonError> {
         if programs.is_empty() {
             return Ok(Pythons::default());
         }
-        programs
-            .iter()
-            .filter(|program| program.components().count() > 1)
-            .for_each(|program| writable::protect(program));
+        for program in programs {
+            let is_path = program.components().count() > 1;
+            if is_path {
+                policy.protect(program);
+            }
+        }
         let pythons = Pythons { named: programs.into(), ..Pythons::on(&Pythons::default().search_path) };
         if !programs.iter().all(|program| mounts::responds(program)) {
             return Ok(pythons);

@@ -77,8 +77,10 @@ pub fn build(
 
 fn start<'b>(builder: &'b Builder, uv: &Path, python: &Python, host: &mut dyn Host) -> Result<Build<'b>, Stop> {
     let settings = Settings::read();
-    let readable =
-        [readable::for_commands(), python.readable.clone(), vec![uv.into()], settings.paths().collect()].concat();
+    let mut readable = readable::for_commands(builder.policy());
+    readable.extend_from_slice(&python.readable);
+    readable.push(uv.into());
+    readable.extend(settings.paths());
     let mut build = builder.start(Access { readable, has_network: true, ..Access::default() }, [], host)?;
     settings.files.iter().try_for_each(|(path, text)| build.workspace.add_setting(path, text)).map_err(unwritable)?;
     let [_, home, _] = build.workspace.directories();

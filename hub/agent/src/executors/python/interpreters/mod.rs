@@ -32,6 +32,11 @@ pub struct Interpreter {
 }
 
 impl Interpreter {
+    /// Returns the prefix of the interpreter's environment, or `None` for one of the machine's own interpreters.
+    pub fn prefix(&self) -> Option<PathBuf> {
+        self.environment.as_ref().map(|environment| environment.prefix().into())
+    }
+
     /// Returns whether the interpreter and its environment have been neither replaced nor damaged.
     pub fn is_intact(&self) -> bool {
         self.base.as_ref().is_none_or(Python::is_unchanged)

@@ -1,7 +1,7 @@
 //! Tests with shell scripts in place of Python and uv. hub/python/tests/test_packages.py uses the real ones.
 
 use super::*;
-use crate::runner::{Isolation, Sandbox, readable};
+use crate::runner::{Isolation, Sandbox, SandboxPolicy, readable};
 use forge_contract::adapter::{Blobs, NoBlobs};
 use forge_kernels::host::Bare;
 use std::fs;
@@ -92,7 +92,7 @@ fn sandbox(isolation: Isolation) -> Sandbox {
 }
 
 fn prefix(interpreter: &Interpreter) -> PathBuf {
-    interpreter.environment.as_ref().expect("an environment").prefix().to_owned()
+    interpreter.prefix().expect("an environment")
 }
 
 #[test]
@@ -120,7 +120,9 @@ fn unsuitable_interpreters_are_rejected() {
         (vec!["true".into()], "true` is not a Python interpreter"),
         (vec![folder.path().to_owned()], "could not be run"),
     ] {
-        let error = Pythons::named(&programs).expect_err("an unsuitable interpreter").to_string();
+        let error = Pythons::named(&programs, &mut SandboxPolicy::default())
+            .expect_err("an unsuitable interpreter")
+            .to_string();
         assert!(error.contains(expected), "{error}");
     }
 }
@@ -211,11 +213,13 @@ fn builds_and_their_environments_are_confined() {
     assert!(matches!(agent.get("huge"), Err(Stop::Failed { detail, .. }) if detail.contains("limit of 1 MiB")));
     assert_eq!(agent.installs(), "", "uv wrote its log outside the sandbox");
     let data = agent.folder.path().canonicalize().expect("the directory exists").join("data");
-    readable::hide(&data);
+    let mut policy = SandboxPolicy::default();
+    policy.hide(&data);
     let own = agent.get("a").expect("an environment");
     let other = agent.get("b").expect("an environment");
-    let wanted = own.readable.iter().cloned().chain([data.clone(), prefix(&other).join("..")]);
-    let granted = readable::resolve(wanted).into_iter().map(PathBuf::from).filter(|path| path.starts_with(&data));
+    let wanted = own.readable.iter().cloned().chain([data.clone(), prefix(&other), prefix(&other).join("..")]);
+    let granted = readable::resolve(&policy, wanted.collect(), Some(&prefix(&own)));
+    let granted = granted.into_iter().map(PathBuf::from).filter(|path| path.starts_with(&data));
     assert_eq!(Vec::from_iter(granted), [prefix(&own)]);
 }
 
@@ -273,7 +277,8 @@ fn damaged_downloads_are_not_installed() {
 #[test]
 fn interpreter_may_be_late_change_and_vanish() {
     let folder = tempfile::tempdir().expect("create a directory");
-    let pythons = Pythons::named(&[folder.path().join("python")]).expect("an interpreter may be late");
+    let pythons = Pythons::named(&[folder.path().join("python")], &mut SandboxPolicy::default())
+        .expect("an interpreter may be late");
     let version = || pythons.current().pop().map(|python| python.version);
     assert_eq!(version(), None);
     python(folder.path(), "python", "cpython", 11);

@@ -5,7 +5,7 @@
 use super::files::LocalBlobs;
 use super::{DESCRIPTION, OUTPUTS, needed_options};
 use crate::jobs::save::{Existing, Save};
-use crate::local::signal;
+use crate::local::{agent, signal};
 use crate::terminal::fail::{CommandResult, Failure, INTERRUPTED, NOT_STARTED, OUT_OF_MEMORY, RUN_FAILED};
 use crate::terminal::output::{self, Format};
 use anyhow::Context;
@@ -143,11 +143,14 @@ impl RunLocal {
     fn executor(&self, folder: &Path, reserved: Resources) -> Result<Commands, Failure> {
         let data = folder.join(RUNNER);
         fs::create_dir_all(&data).with_context(|| format!("cannot create {}", data.display()))?;
+        let mut policy = agent::base_policy();
         // Hide the folder from the task. If it lay inside a writable volume, the task could replace `run.sh`, which the
         // user runs outside the sandbox.
-        runner::hide(folder);
-        self.sandbox_read.iter().for_each(|path| runner::grant(path));
-        let sandbox = self.sandbox.select(runner::sandbox(&data).map_err(failure)?);
+        policy.hide(folder);
+        for path in &self.sandbox_read {
+            policy.grant(path);
+        }
+        let sandbox = self.sandbox.select(&runner::sandbox(&data, &policy).map_err(failure)?);
         if !sandbox.isolation().confines_files() && !self.sandbox.allows_unconfined() {
             let detail = "this machine has no sandbox that would keep the task from your files";
             return Err(Failure::usage(detail).with_fix("if you trust its code, add `--sandbox auto`"));
@@ -158,8 +161,11 @@ impl RunLocal {
         // the number of threads.
         config.cpus = reserved.cpus;
         config.commands.network = self.allow_network;
-        config.secrets = Secrets::read(&self.secret, &projects).map_err(Failure::usage)?;
-        config.volumes = Volumes::read(&self.volume, &projects).map_err(Failure::usage)?;
+        config.secrets = Secrets::read(&self.secret, &projects, &mut policy).map_err(Failure::usage)?;
+        config.volumes = Volumes::read(&self.volume, &projects, &policy).map_err(Failure::usage)?;
+        // The policy is complete only now that it hides the secrets' files.
+        let sandbox = sandbox.with_policy(policy.clone());
+        config.policy = policy;
         if reserved.gpu_permille > 0 {
             config.gpus = Arc::new(Inventory::detected());
             config.gpus.refresh(Some(&sandbox), &data);
