@@ -278,8 +278,10 @@ impl Attempt {
     /// Returns what the program is using, if it is running and has been measured.
     pub(crate) fn sample(&self) -> Option<TaskSample> {
         let course = self.course();
-        let started = course.started.filter(|_| course.ended.is_none())?;
-        course.gauge.sample(self.lease, started.elapsed())
+        if course.ended.is_some() {
+            return None;
+        }
+        course.gauge.sample(self.lease, course.started?.elapsed())
     }
 
     pub(crate) fn set_may_checkpoint(&self, may_checkpoint: bool) {
@@ -315,14 +317,18 @@ impl Attempt {
     pub(crate) fn stop_within(&self, grace_period: Duration, can_checkpoint: bool) -> Option<Duration> {
         let course = *self.course();
         let revoked_grace = grace_period.min(REVOKED_GRACE_MAX.max(course.unsaved_time));
-        self.shutdown
-            .stop_within(Instant::now(), grace_period, can_checkpoint)
-            .or(course.is_revoked.then_some(revoked_grace))
+        match self.shutdown.stop_within(Instant::now(), grace_period, can_checkpoint) {
+            None if course.is_revoked => Some(revoked_grace),
+            time_left => time_left,
+        }
     }
 
     /// Returns the task's status for the hub. Reporting that it is building its software may make it give up its CPU.
     pub(crate) fn status(&self, transferred_bytes: u64) -> Option<AttemptStatus> {
-        let terms = self.terms().filter(|_| self.placement.waited + self.created.elapsed() >= REPORTED_AGE_MIN)?;
+        let terms = self.terms()?;
+        if self.placement.waited + self.created.elapsed() < REPORTED_AGE_MIN {
+            return None;
+        }
         let course = *self.course();
         let now = Instant::now();
         let sets_aside = forge_event::is_set_aside_by_build(self.lease, terms.attempt);
@@ -334,7 +340,8 @@ impl Attempt {
         };
         let ran = course.started.map_or(Duration::ZERO, |started| course.ended.unwrap_or(now) - started);
         let is_final = course.is_batch_final || course.ended.is_some();
-        let batch_size = (terms.batch_size > 1 && is_final && ran >= REPORTED_AGE_MIN).then_some(course.call_count);
+        let reports_batch = terms.batch_size > 1 && is_final && ran >= REPORTED_AGE_MIN;
+        let batch_size = if reports_batch { Some(course.call_count) } else { None };
         let ran = DurationMs(ran.as_millis() as u64);
         Some(AttemptStatus { lease: self.lease, phase, ran, batch_size, transferred_bytes })
     }

@@ -58,7 +58,8 @@ impl Shutdown {
     pub(super) fn stop_within(&self, now: Instant, grace_period: Duration, can_checkpoint: bool) -> Option<Duration> {
         let drain = (*self.drain())?;
         let left = drain.stop_at.map_or(Duration::MAX, |at| at.saturating_duration_since(now + DELIVERY_TIME));
-        (can_checkpoint || drain.is_evicting || left <= grace_period.min(now - drain.since)).then_some(left)
+        let is_due = can_checkpoint || drain.is_evicting || left <= grace_period.min(now - drain.since);
+        if is_due { Some(left) } else { None }
     }
 }
 

@@ -42,7 +42,7 @@ impl ShardBlobs {
         self.blobs.cache.reserve(&entry, &whole);
         // A file may have changed since it was uploaded, so hash it during the copy to check that it still matches
         // `digest`.
-        let mut hasher = matches!(upload, Upload::File { .. }).then(blake3::Hasher::new);
+        let mut hasher = if let Upload::File { .. } = upload { Some(blake3::Hasher::new()) } else { None };
         for range in disk::split(whole.clone()) {
             if self.is_cancelled() {
                 return Err(io::ErrorKind::Interrupted.into());

@@ -143,12 +143,16 @@ impl AgentHandle {
     }
 }
 
+/// Prepares an enrolled agent's data directory, executors and probes, and starts its main loop.
 pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, mut config: AgentConfig) -> AgentHandle {
-    config.hub.iter().for_each(|hub| hub.add_to(&mut stored.hubs));
+    if let Some(hub) = &config.hub {
+        hub.add_to(&mut stored.hubs);
+    }
     let (orders, order) = watch::channel(Order::Run);
     let (phase_sender, phase) = watch::channel(Phase::Connecting);
     let agent = stored.agent;
     let cpus = config.cpus.max(1);
+
     config.policy.hide(&config.data);
     crate::executors::prepare(&config.data, &config.policy);
     let blobs = Blobs::new(&config.data, config.cache_bytes());
@@ -158,11 +162,14 @@ pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, mut config:
     }
     let machine = AgentSession::new(agent, stored.position, stored.chain).after_crash(crashed);
     let machine = machine.after_session(stored.incarnation, epoch_file::load(&config.data));
+
     let capabilities = capabilities::offer(&config, []);
     let saved = watch::Sender::new(stored.clone());
     let mut survey = survey_of(&config, key.clone(), saved.subscribe());
     let mut registry = config.registry.clone();
-    if let Some(sandbox) = config.task_sandbox().filter(|_| !capabilities.commands.projects.is_empty()) {
+    if let Some(sandbox) = config.task_sandbox()
+        && !capabilities.commands.projects.is_empty()
+    {
         let commands = &capabilities.commands;
         tracing::info!(projects = commands.projects.join(","), network = commands.network, "accepting commands");
         let environments = crate::executors::register_tasks(&mut registry, &config.tasks(), sandbox);
@@ -188,6 +195,7 @@ pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, mut config:
         fleet.pool(),
         blobs,
     );
+
     let memory_mib = config.memory_bytes >> 20;
     tracing::info!(%agent, host = %config.host, cpus, memory_mib, data = %config.data.display(), "starting");
     let counts = work.counts.clone();
@@ -281,6 +289,7 @@ async fn serve_sessions(
         if let Some(reason) = stop_on_order(wanted, &agent.machine, unreached_since) {
             return reason;
         }
+
         let known = agent.host.stored.hubs.clone();
         let preferred = agent.host.preferred_hub.clone();
         let is_preferred = |hub: &HubAddress| match &preferred {
@@ -297,14 +306,18 @@ async fn serve_sessions(
         let end = match dialled {
             Ok((connection, hub)) => {
                 // If the session needs a tunnel through this URL, blob transfers have to use the same URL.
-                let tunnel = connection.is_tunnelled().then(|| hub.url.clone());
-                tunnel.iter().for_each(|url| agent.host.hub.clone_from(url));
-                agent.host.work.blobs.prefer(tunnel.or_else(|| preferred.as_ref()?.url()));
+                if connection.is_tunnelled() {
+                    agent.host.hub.clone_from(&hub.url);
+                    agent.host.work.blobs.prefer(Some(hub.url.clone()));
+                } else {
+                    agent.host.work.blobs.prefer(preferred.as_ref().and_then(|hub| hub.url()));
+                }
                 connection.set_max_concurrent_bi_streams(attempt_streams_max(agent.cpus).into());
                 session::run(&connection, agent, order).await
             }
             Err(error) => End::Unreached(with_causes(&error)),
         };
+
         agent.host.work.blobs.set_connected(false);
         if end.was_up() || agent.host.work.is_running_a_program() {
             agent.host.patience.renew(Instant::now());
@@ -336,6 +349,7 @@ async fn serve_sessions(
         if agent.host.patience.is_exhausted(Instant::now()) {
             return Stopped::CutOff(end.to_string());
         }
+
         // Full jitter, so that the agents of a failed node do not all reconnect at once.
         let sleep = tokio::time::sleep(rand::random_range(Duration::ZERO..pause));
         pause = (pause * 2).min(if agent.machine.is_idle() { PAUSE_MAX } else { BUSY_PAUSE_MAX });

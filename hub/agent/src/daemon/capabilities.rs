@@ -13,10 +13,11 @@ pub(crate) const FMA_KINDS: [&str; 2] = ["blas", "climate_pca"];
 /// Returns the kinds that an agent accepts on a CPU without fused multiply-add, or `None` if there are none.
 pub(crate) fn kinds_without_fma(config: &AgentConfig) -> Option<Vec<String>> {
     let mut kinds = if config.kinds.is_empty() { config.registry.kinds() } else { config.kinds.clone() };
-    let has_commands = config.kinds.is_empty() && !config.commands.projects.is_empty();
-    kinds.extend(forge_adapters::TASK_KINDS.into_iter().filter(|_| has_commands).map(String::from));
+    if config.kinds.is_empty() && !config.commands.projects.is_empty() {
+        kinds.extend(forge_adapters::TASK_KINDS.map(String::from));
+    }
     kinds.retain(|kind| !FMA_KINDS.contains(&kind.as_str()));
-    (!kinds.is_empty()).then_some(kinds)
+    if kinds.is_empty() { None } else { Some(kinds) }
 }
 
 /// Returns what an agent offers, given its configuration and the `software` that its survey has found.
@@ -77,7 +78,7 @@ mod tests {
         let offered = |unconfined, isolation| {
             let allowed = CommandConsent { projects: vec!["ocean".into()], unconfined, ..CommandConsent::default() };
             let offered = offered_commands(&allowed, isolation);
-            (!offered.projects.is_empty()).then_some(offered.unconfined)
+            if offered.projects.is_empty() { None } else { Some(offered.unconfined) }
         };
         assert_eq!(offered(false, Some(Isolation::Landlock)), Some(false));
         assert_eq!(offered(true, Some(Isolation::Full)), Some(false));

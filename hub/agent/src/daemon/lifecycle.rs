@@ -99,7 +99,7 @@ impl Fleet {
             hub.add_to(&mut token.hubs);
         }
         loop {
-            if let Some(token) = options.token.as_ref().filter(|_| needs_enrolment) {
+            if needs_enrolment && let Some(token) = &options.token {
                 tokio::select! { biased;
                     Some(()) = stop_requests.next() => {
                         tracing::info!("stopped before enrolling");
@@ -109,7 +109,9 @@ impl Fleet {
                     enrolled = self.enrol_when_reachable(token, data, options.idle_timeout) => enrolled?,
                 }
             }
-            if let Some(Err(error)) = options.token.as_ref().map(|token| Stored::add_addresses(data, token)) {
+            if let Some(token) = &options.token
+                && let Err(error) = Stored::add_addresses(data, token)
+            {
                 tracing::warn!(%error, "failed to save the token's addresses");
             }
             let time_left = schedule.drain_at.map(|at| at - Instant::now());

@@ -87,9 +87,10 @@ pub(crate) fn secure_root_of(path: &Path) -> io::Result<()> {
     let plain = Path::new(VAR_TMP).join(root_name());
     let Some(root) = path.ancestors().find(|folder| folder.with_extension("") == plain) else { return Ok(()) };
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(root)?;
-    match is_own_folder(root) {
-        true => Ok(()),
-        false => Err(io::Error::other(format!("{} is not this user's own; choose another directory", root.display()))),
+    if is_own_folder(root) {
+        Ok(())
+    } else {
+        Err(io::Error::other(format!("{} is not this user's own; choose another directory", root.display())))
     }
 }
 

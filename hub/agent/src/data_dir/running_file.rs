@@ -85,11 +85,15 @@ impl RunningFile {
     }
 }
 
+/// Returns the lease in a record, or `None` if the record is unused.
 fn decode(record: &[u8]) -> Option<LeaseId> {
     let (job, rest) = record.split_first_chunk()?;
     let (shard, attempt) = rest.split_first_chunk()?;
     let attempt = u16::from_le_bytes(*attempt.first_chunk()?);
-    (attempt > 0).then(|| LeaseId { job: JobId(u64::from_le_bytes(*job)), shard: u32::from_le_bytes(*shard), attempt })
+    if attempt == 0 {
+        return None;
+    }
+    Some(LeaseId { job: JobId(u64::from_le_bytes(*job)), shard: u32::from_le_bytes(*shard), attempt })
 }
 
 #[cfg(test)]

@@ -90,9 +90,10 @@ pub fn findings() -> Vec<Finding> {
         Ok(parent) => parent,
         Err(reason) => {
             let summary = format!("memory limits are sampled, and CPU time is not limited: {reason}");
-            let remedy = match has_systemd {
-                true => "install the agent as a service, or start it with `systemd-run --user --scope -p Delegate=yes`",
-                false => "give the agent a writable cgroup of its own, or limit its container as a whole",
+            let remedy = if has_systemd {
+                "install the agent as a service, or start it with `systemd-run --user --scope -p Delegate=yes`"
+            } else {
+                "give the agent a writable cgroup of its own, or limit its container as a whole"
             };
             return vec![Finding::warning(summary, remedy)];
         }
@@ -130,8 +131,9 @@ fn claim() -> io::Result<Cgroup> {
 /// empty `controller`.
 fn own_group<'g>(groups: &'g str, controller: &str) -> Option<&'g str> {
     groups.lines().find_map(|line| {
-        let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
-        controllers.split(',').any(|name| name == controller).then_some(group)
+        let (_hierarchy, rest) = line.split_once(':')?;
+        let (controllers, group) = rest.split_once(":/")?;
+        if controllers.split(',').any(|name| name == controller) { Some(group) } else { None }
     })
 }
 
@@ -181,7 +183,7 @@ impl Cgroup {
     pub fn new(limits: Limits) -> Option<Cgroup> {
         let mut child = parent()?.child();
         child.folders.retain(|controller, _| controller.limit(limits).is_some());
-        (!child.folders.is_empty()).then_some(child)
+        if child.folders.is_empty() { None } else { Some(child) }
     }
 
     fn child(&self) -> Cgroup {
@@ -230,12 +232,12 @@ impl Cgroup {
             let text = fs::read_to_string(folder.join(file)).unwrap_or_default();
             text.lines().any(|line| line.strip_prefix(counter).is_some_and(|count| count != "0"))
         };
-        match self.is_v2 {
-            true => has_counted("memory.events", "oom "),
-            // In cgroup v1, `oom_kill` also counts kills for which the whole machine was out of memory. `failcnt`
-            // confirms that this cgroup has reached its own limit.
-            false => has_counted("memory.oom_control", "oom_kill ") && has_counted("memory.failcnt", ""),
+        if self.is_v2 {
+            return has_counted("memory.events", "oom ");
         }
+        // In cgroup v1, `oom_kill` also counts kills for which the whole machine was out of memory. `failcnt`
+        // confirms that this cgroup has reached its own limit.
+        has_counted("memory.oom_control", "oom_kill ") && has_counted("memory.failcnt", "")
     }
 
     /// Removes the cgroup if it is empty.

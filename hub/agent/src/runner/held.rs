@@ -52,9 +52,8 @@ impl Held {
         let mut held = Held::default();
         let mut network = None;
         for pid in processes {
-            let threads = Vec::from_iter(
-                fs::read_dir(format!("/proc/{}/task", pid.as_raw_pid())).into_iter().flatten().flatten(),
-            );
+            let Ok(threads) = fs::read_dir(format!("/proc/{}/task", pid.as_raw_pid())) else { continue };
+            let threads = Vec::from_iter(threads.flatten());
             held.object_bytes += THREAD_BYTES * threads.len() as u64;
             // Inspect the process through a thread that is still alive. For one that has exited, which can be the main
             // thread, `/proc` shows no descriptors or mappings.
@@ -74,7 +73,9 @@ impl Held {
         }
         // If the task has many sockets, charge its TCP connections for the bytes that they actually have queued. The
         // kernel's TCP tables are slow to read, so for a few sockets the flat estimate is kept.
-        if let Some(network) = network.filter(|_| held.sockets.len() > 8) {
+        if held.sockets.len() > 8
+            && let Some(network) = network
+        {
             let tables =
                 String::from_iter(["tcp", "tcp6"].into_iter().filter_map(|name| read_proc(network.join(name))));
             for (inode, queued) in tables.lines().filter_map(connection) {

@@ -104,11 +104,15 @@ fn clear(folder: &Path, added: &BTreeSet<PathBuf>) -> io::Result<()> {
     fs::read_dir(folder)?.try_for_each(|entry| white_out(&entry?.path(), added))
 }
 
+/// Removes what earlier layers have put at `path`, and keeps what the current layer has `added` there.
 fn white_out(path: &Path, added: &BTreeSet<PathBuf>) -> io::Result<()> {
-    match added.range(path.to_owned()..).next().is_some_and(|next| next.starts_with(path)) {
-        true if is_folder(path) => clear(path, added),
-        true => Ok(()),
-        false => tree::remove(CWD, path),
+    let has_additions = added.range(path.to_owned()..).next().is_some_and(|next| next.starts_with(path));
+    if !has_additions {
+        tree::remove(CWD, path)
+    } else if is_folder(path) {
+        clear(path, added)
+    } else {
+        Ok(())
     }
 }
 
@@ -155,10 +159,12 @@ impl<R: BufRead> Read for Zstandard<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let Zstandard { source, frame } = self;
         while frame.can_collect() == 0 {
-            let step = match frame.is_finished() {
-                true if source.fill_buf()?.is_empty() => return Ok(0),
-                true => frame.reset(&mut *source),
-                false => frame.decode_blocks(&mut *source, BlockDecodingStrategy::UptoBlocks(1)).map(drop),
+            let step = if !frame.is_finished() {
+                frame.decode_blocks(&mut *source, BlockDecodingStrategy::UptoBlocks(1)).map(drop)
+            } else if source.fill_buf()?.is_empty() {
+                return Ok(0);
+            } else {
+                frame.reset(&mut *source)
             };
             match step {
                 Err(FrameDecoderError::ReadFrameHeaderError(ReadFrameHeaderError::SkipFrame { length, .. })) => {

@@ -146,6 +146,7 @@ impl Dataset for Netcdf4 {
         &self.header
     }
 
+    /// Returns a variable's values as big-endian bytes. A `slab` limits one axis to a range.
     fn read(&self, variable: &Variable, slab: Option<(usize, Range<u64>)>) -> Result<Vec<u8>, FileFault> {
         let mut selections =
             vec![NcSliceInfoElem::Slice { start: 0, end: u64::MAX, step: 1 }; variable.dimensions.len()];
@@ -158,9 +159,10 @@ impl Dataset for Netcdf4 {
         let slice = NcSliceInfo { selections };
         macro_rules! read {
             ($number:ty) => {{
-                let values = match shape.is_empty() {
-                    true => self.file.read_variable::<$number>(path),
-                    false => self.file.read_variable_slice::<$number>(path, &slice),
+                let values = if shape.is_empty() {
+                    self.file.read_variable::<$number>(path)
+                } else {
+                    self.file.read_variable_slice::<$number>(path, &slice)
                 };
                 let values = values.map_err(unreadable)?;
                 if values.len() as u64 != shape.iter().product::<u64>() || !values.is_standard_layout() {

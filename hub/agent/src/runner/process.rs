@@ -153,9 +153,10 @@ impl Runner {
         Ok(())
     }
 
+    /// Sends an order, and relays the observer's requests until the task's report arrives.
     fn exchange(&mut self, order: &Order, observer: &mut dyn Observer) -> Result<Report, Stop> {
         self.pace.note_activity();
-        let stdin = order.is_worker.then(forward_stdin).transpose().map_err(lost)?;
+        let stdin = if order.is_worker { Some(forward_stdin().map_err(lost)?) } else { None };
         message::send_order(&self.socket, order, stdin).map_err(lost)?;
         let mut extra_time = Duration::ZERO;
         let mut total = Usage::default();

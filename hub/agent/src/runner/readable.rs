@@ -99,7 +99,8 @@ pub fn software_variables(policy: &SandboxPolicy) -> Vec<(String, String)> {
 pub fn python_user_base() -> Option<PathBuf> {
     let base = std::env::home_dir()?.join(".local");
     let mut libraries = fs::read_dir(base.join("lib")).ok()?.flatten();
-    libraries.any(|entry| entry.file_name().as_encoded_bytes().starts_with(b"python")).then_some(base)
+    let has_python = libraries.any(|entry| entry.file_name().as_encoded_bytes().starts_with(b"python"));
+    has_python.then_some(base)
 }
 
 /// Returns the installations that a program on the agent's `PATH` links to, as those of pipx and Homebrew do.
@@ -193,7 +194,10 @@ pub(super) fn add_visible(path: PathBuf, real: &Path, hidden: &[PathBuf], found:
     // `/tmp` is also granted entry by entry, because mounting all of it would cover the task's private `/tmp`.
     let must_split = |real: &Path| real == Path::new("/tmp") || hidden.iter().any(|hidden| hidden.starts_with(real));
     if !must_split(real) {
-        return found.extend((real.is_dir() || real.is_file()).then_some(path));
+        if real.is_dir() || real.is_file() {
+            found.push(path);
+        }
+        return;
     }
     for entry in fs::read_dir(real).into_iter().flatten().flatten() {
         let Ok(target) = entry.path().canonicalize() else { continue };

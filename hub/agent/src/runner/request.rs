@@ -82,9 +82,9 @@ pub struct Limits {
 impl Limits {
     /// Returns the limits for a shard with this reservation, in which 0 means no limit.
     pub fn new(reserved: Resources, time: Duration) -> Limits {
-        let limit = |bytes: u64| (bytes > 0).then_some(bytes);
+        let limit = |bytes: u64| if bytes == 0 { None } else { Some(bytes) };
         Limits {
-            cpus: (reserved.cpus > 0).then_some(reserved.cpus),
+            cpus: if reserved.cpus == 0 { None } else { Some(reserved.cpus) },
             memory_bytes: limit(reserved.memory_bytes),
             disk_bytes: limit(reserved.disk_bytes),
             time,

@@ -32,16 +32,16 @@ pub fn fetch<'e>(entries: impl IntoIterator<Item = &'e TreeEntry>, host: &dyn Ho
 /// Creates a hard link to a large file in the cache. Returns `false` if the file has to be copied.
 pub fn link(entry: &TreeEntry, path: &Path, host: &dyn Host) -> Result<bool, Stop> {
     let EntryKind::File { digest, is_executable: false, stored } = &entry.kind else { return Ok(false) };
-    let Some(blobs) = ShardBlobs::of(host).filter(|_| stored.digest == *digest && stored.bytes >= SHARED_BYTES_MIN)
-    else {
+    let Some(blobs) = ShardBlobs::of(host) else { return Ok(false) };
+    if stored.digest != *digest || stored.bytes < SHARED_BYTES_MIN {
         return Ok(false);
-    };
+    }
     let whole = 0..host.blobs().bytes(digest)?;
     // Link one file at a time. The code below uses the link count to tell whether another task is using the file, so
     // two tasks that linked at once would see each other's link and needlessly fall back to a copy.
-    static TURN: Mutex<()> = Mutex::new(());
+    static LINKING: Mutex<()> = Mutex::new(());
     blobs.fetch([*stored])?;
-    let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+    let _guard = LINKING.lock().unwrap_or_else(PoisonError::into_inner);
     if whole.end != stored.bytes || !blobs.link(digest, &[whole], path)? {
         return Ok(false);
     }

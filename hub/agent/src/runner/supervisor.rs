@@ -187,6 +187,7 @@ impl Confined {
         let start = Instant::now();
         let limits = self.profile.limits;
         let has_shared_memory = self.profile.commands.is_some() && self.profile.isolation.has_namespaces();
+        let shared_memory_owner = if has_shared_memory { Some(self.pid) } else { None };
         // A worker's files are checked with each sample if that is cheap, so that the call that wrote them is blamed.
         let scratch_interval = if order.is_worker { Duration::ZERO } else { SCRATCH_INTERVAL };
         let mut scratch_due = start + scratch_interval;
@@ -204,10 +205,9 @@ impl Confined {
                 None => interval.max(pace.interval()).min(time_limit.saturating_sub(start.elapsed())),
             };
             let has_input = message::await_input(&[agent.as_fd(), self.socket.as_fd()], timeout)?;
-            let request = has_input[0]
-                .then(|| message::receive::<Request>(agent))
-                .transpose()
-                .map_err(|_| io::Error::other("the agent abandoned the task"))?;
+            let abandoned = |_| io::Error::other("the agent abandoned the task");
+            let request =
+                if has_input[0] { Some(message::receive::<Request>(agent).map_err(abandoned)?) } else { None };
             if self.is_signalled.load(Ordering::Relaxed) {
                 self.terminate(Duration::MAX, false);
             }
@@ -219,9 +219,9 @@ impl Confined {
                 Some(Request::Extend(extra)) => time_limit = limits.time.saturating_add(extra),
                 _ => {}
             }
+
             let sampled = Instant::now();
-            *peak_memory_bytes =
-                usage::peak_memory_bytes(*peak_memory_bytes, has_shared_memory.then_some(self.pid), held_memory);
+            *peak_memory_bytes = usage::peak_memory_bytes(*peak_memory_bytes, shared_memory_owner, held_memory);
             interval = sample_interval(sampled.elapsed());
             // Each status report resets the peak. Track the overall peak too, so that a return to an earlier level does
             // not speed up sampling.
@@ -236,6 +236,8 @@ impl Confined {
             if self.stopping.is_some_and(|stopping| stopping.kill_at <= Instant::now()) {
                 return Ok(Report::new(End::Signalled(Signal::KILL.as_raw()), false));
             }
+
+            // Walking the task's files is slow, so a quiet task gets fewer walks.
             let walked = Instant::now();
             let is_quiet =
                 || pace.is_slowest() && usage::free_bytes().abs_diff(free_bytes_at_walk) < ACTIVITY_BYTES_MIN;
@@ -261,16 +263,16 @@ impl Confined {
     }
 
     fn exceeds_scratch(&self, order: &Order, held: &Held) -> bool {
-        let lost_bytes = || self.free_bytes.saturating_sub(usage::free_bytes());
-        let Profile { limits, input_inodes, .. } = &self.profile;
+        let Some(limit) = self.profile.limits.disk_bytes else { return false };
+        let mut folders = Vec::new();
         // An installer's mounts are on the agent's disk, so they count towards the limit. A task's volumes do not.
-        let prefixes = self.profile.mounts().filter(|_| self.profile.is_installer());
-        let folders = Vec::from_iter(prefixes.map(|mount| &*mount.source).chain([WORK, HOME, TMP]));
-        let exceeds = |limit: u64| {
-            held.disk_bytes(usage::disk_bytes(&folders, input_inodes), lost_bytes)
-                > limit.saturating_add(order.input_bytes)
-        };
-        limits.disk_bytes.is_some_and(exceeds)
+        if self.profile.is_installer() {
+            folders.extend(self.profile.mounts().map(|mount| mount.source.as_str()));
+        }
+        folders.extend([WORK, HOME, TMP]);
+        let listed_bytes = usage::disk_bytes(&folders, &self.profile.input_inodes);
+        let lost_bytes = || self.free_bytes.saturating_sub(usage::free_bytes());
+        held.disk_bytes(listed_bytes, lost_bytes) > limit.saturating_add(order.input_bytes)
     }
 
     /// Kills and reaps the confined process, and returns how it ended. If it sent no report, this is the task's

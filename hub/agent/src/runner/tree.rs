@@ -70,7 +70,10 @@ pub struct Identity {
 pub fn inspect(folder: impl AsFd, name: impl AsRef<Path>) -> io::Result<(FileType, Identity)> {
     let found = statat(folder, name.as_ref(), AtFlags::SYMLINK_NOFOLLOW)?;
     let kind = FileType::from_raw_mode(found.st_mode);
-    let version = (kind != FileType::Directory).then_some((found.st_mtime, found.st_mtime_nsec as _, found.st_size));
+    let version = match kind {
+        FileType::Directory => None,
+        _ => Some((found.st_mtime, found.st_mtime_nsec as _, found.st_size)),
+    };
     Ok((kind, Identity { inode: found.st_ino, version }))
 }
 

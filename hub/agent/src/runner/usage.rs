@@ -77,10 +77,8 @@ fn memory_of(pid: Pid, file: &str, fields: [&[&str]; 2]) -> Option<[u64; 2]> {
     // Ask the threads, because a process whose main thread has exited reports no memory.
     let threads = fs::read_dir(format!("/proc/{}/task", pid.as_raw_pid())).ok()?.flatten();
     let mut texts = threads.filter_map(|thread| read_proc(thread.path().join(file)));
-    texts.find_map(|text| {
-        let has_fields = text.lines().any(|line| line.starts_with(fields[0][0]));
-        has_fields.then(|| fields.map(|fields| bytes_in(&text, fields)))
-    })
+    let text = texts.find(|text| text.lines().any(|line| line.starts_with(fields[0][0])))?;
+    Some(fields.map(|fields| bytes_in(&text, fields)))
 }
 
 fn bytes_in(text: &str, fields: &[&str]) -> u64 {

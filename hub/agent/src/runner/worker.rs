@@ -80,10 +80,15 @@ impl Worker {
     /// Discards what an idle program has printed, and returns whether it is still waiting for a request.
     pub fn wake(&mut self) -> bool {
         let now = Instant::now();
-        self.measure_at += now - std::mem::replace(&mut self.attended, now);
-        let Some(channel) = self.channel.as_ref().filter(|_| self.end.is_none()) else { return false };
+        self.measure_at += now - self.attended;
+        self.attended = now;
+        if self.end.is_some() {
+            return false;
+        }
+        let Some(channel) = &self.channel else { return false };
         let sources = Vec::from_iter([channel.as_fd()].into_iter().chain(self.runner.sources()));
         match message::await_input(&sources, Duration::ZERO).as_deref() {
+            // Neither an idle program nor its supervisor sends anything.
             Ok([false, false, pipes @ ..]) => !pipes.contains(&true) || self.runner.drain(&mut || Ok(())).is_ok(),
             _ => false,
         }
@@ -95,7 +100,10 @@ impl Worker {
     /// See [`Halt`].
     pub fn send(&mut self, mut bytes: &[u8], deadline: Instant, observer: &mut dyn Observer) -> Result<(), Halt> {
         self.runner.pace.note_activity();
-        while let Some(channel) = self.channel.as_mut().filter(|_| !bytes.is_empty() && self.end.is_none()) {
+        while !bytes.is_empty()
+            && self.end.is_none()
+            && let Some(channel) = &mut self.channel
+        {
             match channel.write(bytes) {
                 Ok(count) => bytes = &bytes[count..],
                 Err(error) if is_transient(&error) => _ = self.wait(PollFlags::OUT, deadline, observer)?,
@@ -117,11 +125,14 @@ impl Worker {
     ) -> Result<usize, Halt> {
         loop {
             let is_ready = self.end.is_none() && self.await_reply(deadline, observer)?;
-            match self.channel.as_mut().filter(|_| is_ready || self.end.is_some()).map(|channel| channel.read(buffer)) {
-                Some(Ok(count @ 1..)) => return Ok(count),
-                Some(Err(error)) if is_transient(&error) => {}
-                Some(_) => self.channel = None,
-                None => {}
+            if (is_ready || self.end.is_some())
+                && let Some(channel) = &mut self.channel
+            {
+                match channel.read(buffer) {
+                    Ok(count @ 1..) => return Ok(count),
+                    Err(error) if is_transient(&error) => {}
+                    _ => self.channel = None,
+                }
             }
             if let Some(end) = &self.end {
                 return Err(Halt::Ended(end.clone()));

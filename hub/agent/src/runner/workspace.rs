@@ -425,10 +425,14 @@ impl Workspace {
 
     /// Removes everything that the last task had or made. Returns `None` if it has removed or replaced a shared input.
     pub fn reset(mut self) -> Option<Workspace> {
-        (self.own_inputs, self.own_input_bytes, self.own_claims) = Default::default();
+        self.own_inputs.clear();
+        self.own_input_bytes = 0;
+        self.own_claims.clear();
         self.writable_inputs.clear();
-        let restore = |(name, snapshot): &(&str, Snapshot)| snapshot.restore(self.base.as_fd(), name.as_ref()).is_ok();
-        self.snapshots.iter().all(restore).then_some(self)
+        for (name, snapshot) in &self.snapshots {
+            snapshot.restore(self.base.as_fd(), name.as_ref()).ok()?;
+        }
+        Some(self)
     }
 }
 

@@ -131,13 +131,15 @@ impl Work {
         change(&mut self.counts.lock().unwrap_or_else(PoisonError::into_inner));
     }
 
+    /// Queues a shard. Returns its outcome instead if it is rejected, or is short enough to run inline.
     fn accept(&mut self, assign: Assign) -> Option<AttemptOutcome> {
         if self.running.contains_key(&assign.lease) {
             self.successors.insert(assign.lease, assign);
             return None;
         }
         let is_accepted = self.kinds.is_empty() || self.kinds.contains(&assign.kind);
-        let Some(executor) = self.registry.find(&assign.kind, assign.adapter_version).filter(|_| is_accepted) else {
+        let executor = if is_accepted { self.registry.find(&assign.kind, assign.adapter_version) } else { None };
+        let Some(executor) = executor else {
             let detail = format!("no executor for {} version {}", assign.kind, assign.adapter_version);
             return Some(outcome(Err(Stop::failed(FailureCode::UnknownKind, detail))));
         };
@@ -152,6 +154,7 @@ impl Work {
         if assign.task.is_some() && self.shutdown.has_begun() {
             return Some(handed_back(SHUTTING_DOWN));
         }
+
         let lease = assign.lease;
         let now = Instant::now();
         let is_waiting = self.queue.waiting().next().is_some() || !self.queue.free().covers(assign.resources);
@@ -161,8 +164,12 @@ impl Work {
         if let Err(error) = self.queue.push(assign) {
             return Some(outcome(Err(Stop::failed(FailureCode::AgentTooSmall, error.to_string()))));
         }
-        self.waiting_tasks.extend(is_task.then_some((lease, (now, hand_back_at))));
-        self.prefetches.extend(prefetch.map(|prefetch| (lease, prefetch)));
+        if is_task {
+            self.waiting_tasks.insert(lease, (now, hand_back_at));
+        }
+        if let Some(prefetch) = prefetch {
+            self.prefetches.insert(lease, prefetch);
+        }
         self.start_waiting();
         None
     }
@@ -247,9 +254,10 @@ impl Work {
             }
             return status;
         };
-        let status =
-            AttemptStatus { lease, phase: Phase::Fetching, ran: DurationMs(0), batch_size: None, transferred_bytes };
-        (arrived.elapsed() >= REPORTED_AGE_MIN).then_some(status)
+        if arrived.elapsed() < REPORTED_AGE_MIN {
+            return None;
+        }
+        Some(AttemptStatus { lease, phase: Phase::Fetching, ran: DurationMs(0), batch_size: None, transferred_bytes })
     }
 
     /// Returns whether any task's program is running, as opposed to waiting for a transfer.
@@ -448,8 +456,12 @@ impl Drop for Work {
 fn salvage(host: &ShardHost, result: Result<Vec<u8>, Stop>) -> Option<TaskResult> {
     let was_announced = host.attempt().is_some_and(Attempt::is_suspended);
     let undelivered = Outcome::NotStored(String::new());
-    let Some(result) = result.ok().filter(|_| host.is_task()).and_then(|bytes| TaskResult::decode(&bytes)) else {
-        return was_announced.then(|| TaskResult { outcome: undelivered, ..TaskResult::default() });
+    let decoded = match result {
+        Ok(bytes) if host.is_task() => TaskResult::decode(&bytes),
+        _ => None,
+    };
+    let Some(result) = decoded else {
+        return if was_announced { Some(TaskResult { outcome: undelivered, ..TaskResult::default() }) } else { None };
     };
     let outcome = match result.checkpoint() {
         Some(digest) => Outcome::Checkpointed(digest),

@@ -23,14 +23,17 @@ impl Prefetch {
         blobs: &Arc<Blobs>,
         pool: &Pool,
     ) -> Option<Prefetch> {
-        let access = assign.blobs.as_ref().filter(|access| is_waiting || access.read.len() > 1)?;
+        let access = assign.blobs.as_ref()?;
+        if !is_waiting && access.read.len() <= 1 {
+            return None;
+        }
         let cancelled = Arc::<AtomicBool>::default();
         let payload = assign.payload.clone();
         let lease = assign.lease;
         let mut blobs = ShardBlobs::new(blobs.clone(), access.clone())
             .of_job(assign.project, lease.job)
             .cancelled_by(cancelled.clone());
-        let _prefetched = is_waiting.then(|| blobs.limit_to_prefetch());
+        let _prefetched = if is_waiting { Some(blobs.limit_to_prefetch()) } else { None };
         pool.prefetch(move || {
             if blobs.fetch_listed().is_ok() && is_waiting {
                 let _ = executor.prefetch(&payload, lease.shard, &blobs);

@@ -233,7 +233,7 @@ impl LocalCluster {
             let member = cluster.members.iter().find(|member| member.id == node)?;
             let is_caught_up = member.lag.unwrap_or(0) < LAG_MAX;
             let is_promoted = member.role != MemberRole::Learner && !cluster.changing;
-            (is_promoted && is_caught_up && member.state == MemberState::Healthy).then_some(())
+            if is_promoted && is_caught_up && member.state == MemberState::Healthy { Some(()) } else { None }
         })
         .await
     }
@@ -347,7 +347,9 @@ impl LocalCluster {
             arguments.extend(["--allow-project", project, "--allow-network", "--sandbox=auto"]);
         }
         arguments.extend(["--data", utf8(&directory)?]);
-        arguments.extend(options.is_dishonest.then_some("--lie"));
+        if options.is_dishonest {
+            arguments.push("--lie");
+        }
         let mut process = Process::start(&self.program, &arguments, &directory)?;
         process.read(WAIT).await.with_context(|| format!("starting {agent}"))?;
         self.agents.insert(agent.clone(), process);

@@ -47,7 +47,7 @@ pub async fn wait_until<T>(what: &str, mut probe: impl AsyncFnMut() -> Option<T>
 /// Fails if there is no node, or `ca_pem` is malformed. It may be empty for plain HTTP.
 pub fn client(nodes: Vec<String>, ca_pem: &str, key: &str) -> Result<Client> {
     let timeouts = Timeouts { attempt: RESPONSE_TIMEOUT, hedge_after: RESPONSE_TIMEOUT, unreachable: WAIT };
-    let ca_pem = (!ca_pem.is_empty()).then(|| ca_pem.into());
+    let ca_pem = if ca_pem.is_empty() { None } else { Some(ca_pem.into()) };
     let key = Some(key.into());
     Ok(Client::new(Config { nodes, ca_pem, key, timeouts, ..Config::default() })?)
 }

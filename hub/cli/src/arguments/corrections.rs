@@ -26,25 +26,30 @@ pub fn corrected(kind: &Kind, pairs: &[String], errors: &[FieldError]) -> Option
         let pair = given.iter_mut().find(|(key, _)| key.rsplit('.').next() == Some(name));
         match error.code.as_str() {
             "unknown_field" => {
-                let pair = pair?;
+                let (written, _) = pair?;
                 let names = keys.iter().map(|key| key.name.as_str()).collect::<Vec<_>>();
                 let is_namesake = |key: &&str| key.rsplit('.').next().is_some_and(|end| end.eq_ignore_ascii_case(name));
-                let meant = names.iter().copied().find(is_namesake).or_else(|| nearest(pair.0, &names));
-                pair.0 = meant.filter(|meant| *meant != pair.0)?;
+                let meant = names.iter().copied().find(is_namesake).or_else(|| nearest(written, &names))?;
+                if meant == *written {
+                    return None;
+                }
+                *written = meant;
             }
             "unknown_value" => {
                 let Type::Enum(values) = keys.iter().find(|key| key.pointer == pointer)?.field.value else {
                     return None;
                 };
-                let pair = pair?;
-                pair.1 = nearest(pair.1, values)?;
+                let (_, value) = pair?;
+                *value = nearest(value, values)?;
             }
             "missing_field" => {
                 let is_below = |key: &Key| key.pointer.strip_prefix(pointer).is_some_and(|rest| rest.starts_with('/'));
                 let is_required = |key: &Key| matches!(key.field.presence, Presence::Required);
                 let count = missing.len();
                 missing.extend(keys.iter().filter(|key| key.pointer == pointer || is_below(key) && is_required(key)));
-                (missing.len() > count).then_some(())?;
+                if missing.len() == count {
+                    return None;
+                }
             }
             _ => return None,
         }
@@ -52,13 +57,15 @@ pub fn corrected(kind: &Kind, pairs: &[String], errors: &[FieldError]) -> Option
     // The hub reports a misspelled required field as missing. Its spelling is corrected by now, so it must not be added
     // a second time from the example.
     missing.retain(|key| given.iter().all(|(name, _)| *name != key.name));
-    let given = given
-        .iter()
-        .map(|(key, value)| Some(crate::terminal::output::shell_word(&format!("{key}={value}")).into_owned()));
-    let added = missing
-        .iter()
-        .map(|key| Some(argument(&key.name, &spec_arguments::with_files(example.pointer(&key.pointer)?))));
-    given.chain(added).collect()
+    let mut words = Vec::new();
+    for (key, value) in given {
+        words.push(crate::terminal::output::shell_word(&format!("{key}={value}")).into_owned());
+    }
+    for key in missing {
+        let value = spec_arguments::with_files(example.pointer(&key.pointer)?);
+        words.push(argument(&key.name, &value));
+    }
+    Some(words)
 }
 
 /// A field that takes a value on the command line.

@@ -31,7 +31,9 @@ impl Each {
     /// A usage error with the fix.
     pub fn parse(text: &str) -> Result<Each, Failure> {
         let invalid = |(detail, fix): Invalid| Failure::usage(format!("`--each {text}`: {detail}")).with_fix(fix);
-        if let Some((name, values)) = text.split_once('=').filter(|_| !Path::new(text).is_file()) {
+        if let Some((name, values)) = text.split_once('=')
+            && !Path::new(text).is_file()
+        {
             return parameter(name.into(), values).map_err(invalid);
         }
         let source = if text == "-" { "stdin" } else { text };
@@ -89,7 +91,7 @@ fn intended_range(text: &str) -> Option<String> {
     let (from, to) = text.split_once(['-', ':'])?;
     let first: u64 = from.parse().ok()?;
     let last: u64 = to.parse().ok()?;
-    (first < last).then(|| format!("{from}..{to}"))
+    if first < last { Some(format!("{from}..{to}")) } else { None }
 }
 
 fn check_count(count: usize) -> Result<(), Invalid> {
@@ -145,10 +147,10 @@ impl Range {
         let is_number = |part: &&str| part.ends_with(|c: char| c.is_ascii_digit()) && part.parse::<f64>().is_ok();
         if !(2..=3).contains(&parts.len()) || !parts.iter().all(is_number) {
             let is_mistyped = parts.len() > 1 && is_number(&parts[0]) && !text.contains(',');
-            return match is_mistyped {
-                true => Err((format!("`{text}` is not a valid range"), "use FROM..TO or FROM..TO..STEP".into())),
-                false => Ok(None),
-            };
+            if is_mistyped {
+                return Err((format!("`{text}` is not a valid range"), "use FROM..TO or FROM..TO..STEP".into()));
+            }
+            return Ok(None);
         }
         // Expand exponents, as in `1..1e6`.
         let plain = |part: &&str| match part.parse::<f64>() {
@@ -156,7 +158,9 @@ impl Range {
             _ => (*part).to_owned(),
         };
         let numbers: Vec<String> = parts.iter().map(plain).collect();
-        let places = numbers.iter().filter_map(|number| Some(number.split_once('.')?.1.len()));
+
+        // Count in units of the last decimal place, so that the steps are exact.
+        let places = numbers.iter().filter_map(|number| number.split_once('.')).map(|(_, fraction)| fraction.len());
         let decimals = places.max().unwrap_or(0);
         let scaled = |number: &String| {
             let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));

@@ -54,9 +54,12 @@ pub fn show(fields: &[Field], object: &Value) -> Vec<String> {
     fields.iter().filter_map(flag).collect()
 }
 
+/// Returns a value as a user would write it after its flag.
 fn written(field: &Field, value: &Value) -> String {
-    let bytes = value.as_u64().filter(|_| field.unit == "bytes");
-    bytes.map_or_else(|| output::text(value.get("name").unwrap_or(value)), |bytes| binary_bytes(bytes).replace(' ', ""))
+    match value.as_u64() {
+        Some(bytes) if field.unit == "bytes" => binary_bytes(bytes).replace(' ', ""),
+        _ => output::text(value.get("name").unwrap_or(value)),
+    }
 }
 
 #[derive(Clone)]
@@ -87,9 +90,10 @@ fn flags(description: Type, object: Option<&'static str>) -> Vec<Flag> {
 impl Flag {
     fn into_argument(self) -> Arg {
         let Flag { name, object, field, removes } = &self;
-        let mut help = match removes {
-            true => format!("Remove one of the {}", field.name),
-            false => field.description.split(". ").next().unwrap_or_default().trim_end_matches('.').to_owned(),
+        let mut help = if *removes {
+            format!("Remove one of the {}", field.name)
+        } else {
+            field.description.split(". ").next().unwrap_or_default().trim_end_matches('.').to_owned()
         };
         let mut argument = Arg::new(name).long(name);
         let (value_name, hint) = match &field.value {
@@ -121,10 +125,10 @@ impl Flag {
             (_, "gpu") => argument.alias("gpus"),
             _ => argument,
         };
-        argument
-            .help(help)
-            .value_names((!value_name.is_empty()).then_some(value_name))
-            .value_parser(move |text: &str| self.parse(text))
+        if !value_name.is_empty() {
+            argument = argument.value_name(value_name);
+        }
+        argument.help(help).value_parser(move |text: &str| self.parse(text))
     }
 
     fn is_reservation(&self) -> bool {

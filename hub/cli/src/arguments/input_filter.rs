@@ -68,7 +68,7 @@ impl InputFilter {
             let below = &names[names.len() - depth..];
             let applies = |rule: &&Rule| matches(&rule.parts, below) && (!rule.is_for_folders || path.is_dir());
             if let Some(rule) = self.rules[folder].iter().rfind(applies) {
-                return Ok((!rule.is_negated).then_some(Reason::Ignored));
+                return Ok(if rule.is_negated { None } else { Some(Reason::Ignored) });
             }
         }
         Ok(None)
@@ -105,7 +105,7 @@ fn well_known(path: &Path) -> Option<Reason> {
     if is_version_control(&path.file_name()?.to_string_lossy()) {
         return Some(Reason::VersionControl);
     }
-    holds_credentials(path, path.is_dir()).then_some(Reason::Credentials)
+    if holds_credentials(path, path.is_dir()) { Some(Reason::Credentials) } else { None }
 }
 
 /// Makes a path absolute and resolves each `..`. Other links stay, so that a `.forgeignore` above one applies below it.

@@ -15,22 +15,20 @@ pub fn text(kind: &Kind, pairs: &[String]) -> String {
     let usage = format!("Usage: forge submit {} [KEY=VALUE]... [OPTIONS]", kind.name);
     let mut sections = vec![paragraph(kind.summary), usage];
     sections.push(format!("Fields:\n{}", fields(&kind.fields)));
-    match (variant, kind.variants.iter().find(|variant| !variant.fields.is_empty())) {
-        (Some(variant), _) => {
-            sections.extend((!variant.summary.is_empty()).then(|| paragraph(variant.summary)));
-            if !variant.fields.is_empty() {
-                sections.push(format!("Fields for {}:\n{}", selection(variant), fields(&variant.fields)));
-            }
+    if let Some(variant) = variant {
+        if !variant.summary.is_empty() {
+            sections.push(paragraph(variant.summary));
         }
-        (None, Some(first)) => {
-            let rows = kind.variants.iter().map(|variant| {
-                let names: Vec<&str> = variant.fields.iter().map(|field| field.name).collect();
-                [selection(variant), names.join(", ")]
-            });
-            let command = format!("forge submit {} {} --help", kind.name, selection(first));
-            sections.push(format!("Further fields (for details, run e.g. `{command}`):\n{}", table(rows)));
+        if !variant.fields.is_empty() {
+            sections.push(format!("Fields for {}:\n{}", selection(variant), fields(&variant.fields)));
         }
-        (None, None) => {}
+    } else if let Some(first) = kind.variants.iter().find(|variant| !variant.fields.is_empty()) {
+        let rows = kind.variants.iter().map(|variant| {
+            let names: Vec<&str> = variant.fields.iter().map(|field| field.name).collect();
+            [selection(variant), names.join(", ")]
+        });
+        let command = format!("forge submit {} {} --help", kind.name, selection(first));
+        sections.push(format!("Further fields (for details, run e.g. `{command}`):\n{}", table(rows)));
     }
     let example = variant.map_or(&kind.example, |variant| &variant.example);
     sections.push(format!("Example:\n  {}", spec_arguments::example(kind.name, example)));

@@ -113,7 +113,7 @@ pub struct Options {
 const NO_GPU: &str = "none";
 
 fn host_name(text: &str) -> Result<String, &'static str> {
-    (1..=NAME_BYTES_MAX).contains(&text.len()).then(|| text.into()).ok_or("expected 1 to 255 bytes")
+    if (1..=NAME_BYTES_MAX).contains(&text.len()) { Ok(text.into()) } else { Err("expected 1 to 255 bytes") }
 }
 
 fn gpus(text: &str) -> Result<String, &'static str> {

@@ -123,9 +123,9 @@ const DETAILS: &[Column<Agent>] = &[
     column("gpu", gpus),
     column("disk", |agent| line(agent.reserved_disk())),
     column("load", |agent| agent.load().unwrap_or_default()),
-    column("leases", |agent| match agent.lease_limit.filter(|_| !agent.hides_trust_level()) {
-        Some(limit) => format!("{} (its trust level allows {limit})", agent.leases),
-        None => agent.leases.to_string(),
+    column("leases", |agent| match agent.lease_limit {
+        Some(limit) if !agent.hides_trust_level() => format!("{} (its trust level allows {limit})", agent.leases),
+        _ => agent.leases.to_string(),
     }),
     field!("node", node),
     column("link", |agent| agent.link().unwrap_or_default()),
@@ -195,8 +195,12 @@ fn trust_level(agent: &Agent) -> String {
 
 fn trust_level_with_limit(agent: &Agent) -> String {
     // The limit is not shown for a trusted agent, because it is far above what the agent's CPUs can use.
-    let limit = agent.lease_limit.filter(|_| agent.trust_level != TrustLevel::Trusted);
-    trust_level(agent) + &join(limit, "", |limit| format!(" (limited to {} at a time)", counted(limit.into(), "shard")))
+    match agent.lease_limit {
+        Some(limit) if agent.trust_level != TrustLevel::Trusted => {
+            format!("{} (limited to {} at a time)", trust_level(agent), counted(limit.into(), "shard"))
+        }
+        _ => trust_level(agent),
+    }
 }
 
 /// Formats a reservation for a table.
@@ -235,7 +239,7 @@ fn speeds(agent: &Agent) -> String {
 
 /// Returns the provider's earnings, unless the hub charges nobody.
 fn earnings(status: &AgentStatus) -> Option<&Provider> {
-    status.earnings.as_ref().filter(|_| !status.agent.unlimited)
+    if status.agent.unlimited { None } else { status.earnings.as_ref() }
 }
 
 /// Formats part of the provider's earnings followed by `note`, or nothing if the amount is zero.

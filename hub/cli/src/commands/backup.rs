@@ -136,15 +136,18 @@ pub async fn create(session: &Session, dir: &Path, keep: Option<NonZeroUsize>, l
     let taken = take(session, &folder, local, &mut downloads).await;
     let (backup, lost) = taken.inspect_err(|_| drop(folder.discard()))?;
     let backup = folder.publish(backup)?;
+    let is_complete = lost.is_empty() && backup.manifest.is_intact();
+    let mut deleted = 0;
+    let mut lines =
+        vec![("downloaded", format!("{} ({})", counted(downloads.count, "object"), bytes(downloads.bytes)))];
     // Delete no earlier backup if this one is incomplete: they may have what it lacks.
-    let keep = keep.filter(|_| lost.is_empty() && backup.manifest.is_intact());
-    let deleted = keep.map_or(Ok(0), |count| folder.keep(&backup, count.get()))?;
+    if is_complete && let Some(count) = keep {
+        deleted = folder.keep(&backup, count.get())?;
+        lines.push(("deleted", counted(deleted as u64, "older backup")));
+    }
     let fields = json!({
         "downloaded": downloads.count, "downloaded_bytes": downloads.bytes, "backups_deleted": deleted,
     });
-    let mut lines =
-        vec![("downloaded", format!("{} ({})", counted(downloads.count, "object"), bytes(downloads.bytes)))];
-    lines.extend(keep.map(|_| ("deleted", counted(deleted as u64, "older backup"))));
     report(&session.global, &backup, fields, &lines)?;
     let Some(first) = lost.first() else {
         return Ok(if backup.manifest.is_intact() { 0 } else { VERIFICATION });
@@ -236,9 +239,10 @@ pub fn verify(global: &Global, path: &Path) -> CommandResult {
     forge_log::files::private_folder(scratch.path()).context("restricting the temporary directory")?;
     let fix = "run `forge backup create` again, which fetches whatever the cluster still has";
     block(restore::verify(&backup, scratch.path()))?.map_err(|error| restore_failure(error, fix))?;
-    let (status, exit) = match backup.manifest.is_intact() {
-        true => ("✓ intact, and restores to the recorded state", 0),
-        false => ("✗ incomplete, but restores to the recorded state", VERIFICATION),
+    let (status, exit) = if backup.manifest.is_intact() {
+        ("✓ intact, and restores to the recorded state", 0)
+    } else {
+        ("✗ incomplete, but restores to the recorded state", VERIFICATION)
     };
     report(global, &backup, json!({"ok": exit == 0}), &[("status", status.into())]).map(|()| exit)
 }
@@ -261,7 +265,9 @@ pub fn restore(global: &Global, path: &Path, data: &Path, settings: Settings, al
         ("next event", restored.incarnation.to_string()),
         ("retention", "any periods start again now, so nothing expires until a full period has passed".into()),
     ];
-    lines.extend((restored.objects_missing > 0).then(|| ("missing objects", restored.objects_missing.to_string())));
+    if restored.objects_missing > 0 {
+        lines.push(("missing objects", restored.objects_missing.to_string()));
+    }
     report(global, &backup, fields, &lines)?;
     if restored.had_object_store {
         output::warn("blobs are now on this node's disk; add `[blobs]` to node.toml once the old cluster is gone");

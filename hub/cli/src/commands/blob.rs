@@ -3,7 +3,7 @@
 use super::deletion;
 use crate::session::{Session, ids};
 use crate::terminal::fail::{CommandResult, Failure};
-use crate::terminal::output::{self, Column, column, field, join, wide};
+use crate::terminal::output::{self, Column, column, field, wide};
 use crate::terminal::prompt::confirm;
 use clap::Subcommand;
 use forge_api::blob::{Blob as ListedBlob, JobUsage, Usage};
@@ -68,8 +68,11 @@ const LIST: &[Column<ListedBlob>] = &[
     column("SIZE", |blob| readable::bytes(blob.bytes)),
     field!("NAME", name),
     column("HELD BY", |blob| {
-        let upload = blob.uploaded.then_some("upload");
-        join(upload.into_iter().chain(blob.jobs.iter().map(String::as_str)), ", ", String::from)
+        let mut holders = blob.jobs.clone();
+        if blob.uploaded {
+            holders.insert(0, "upload".into());
+        }
+        holders.join(", ")
     }),
     wide(field!("BYTES", bytes)),
     wide(field!("MEDIA TYPE", media_type)),
@@ -101,9 +104,10 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     match verb {
         Verb::Put { file } => {
             let (digest, bytes) = session.client.upload(&file, Keep::UntilDeleted).await?;
-            match format.is_json() {
-                true => output::json(&Blob { digest, bytes }),
-                false => output::out(&format!("{digest}\n")),
+            if format.is_json() {
+                output::json(&Blob { digest, bytes });
+            } else {
+                output::out(&format!("{digest}\n"));
             }
         }
         Verb::Get { digest, file } => {

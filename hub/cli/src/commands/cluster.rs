@@ -139,15 +139,19 @@ async fn status(session: &Session, local: bool) -> CommandResult {
         ));
     }
     output::list(format, &cluster, &cluster.members, MEMBERS);
-    for problem in cluster.rules.problem().iter().chain(&cluster.warnings).filter(|_| format.is_table()) {
+    if !format.is_table() {
+        return Ok(0);
+    }
+
+    for problem in cluster.rules.problem().iter().chain(&cluster.warnings) {
         output::out(&format!("⚠ {problem}\n"));
     }
-    for member in cluster.members.iter().filter(|_| format.is_table()) {
+    for member in &cluster.members {
         if let Some(problem) = member.files.as_ref().and_then(MemberFiles::problem) {
             output::out(&format!("⚠ {} {problem}\n", member.id));
         }
     }
-    if let Some(damage) = cluster.damage.as_ref().filter(|_| format.is_table()) {
+    if let Some(damage) = &cluster.damage {
         for [first, last] in &damage.events {
             output::out(&format!("⚠ events {first} to {last} are corrupt or missing on {}\n", cluster.node));
         }
@@ -172,6 +176,7 @@ async fn remove(session: &Session, node: &str, force: bool) -> Result<Body<NodeR
             .json::<Cluster>(Request { retry_for: LEADER_WAIT, ..Request::get("/v1/cluster?consistency=local") })
             .await
     };
+    // Repeat the request for as long as the hub rejects it because files are still being copied.
     let removed = loop {
         match client.json(Request::delete(&url)).await {
             Err(forge_client::Error::Problem(problem)) if problem.more.get("syncing") == Some(&true.into()) => {

@@ -49,8 +49,11 @@ fn setting(word: &str) -> Result<(String, Option<u32>), String> {
     if !names.contains(&name) {
         return Err(format!("unknown setting `{name}`; {}", suggestion(name, &names)));
     }
-    let number = (value != "default").then(|| value.trim_end_matches('%').parse()).transpose();
-    Ok((name.into(), number.map_err(|_| "expected an integer or `default`")?))
+    if value == "default" {
+        return Ok((name.into(), None));
+    }
+    let number = value.trim_end_matches('%').parse().map_err(|_| "expected an integer or `default`")?;
+    Ok((name.into(), Some(number)))
 }
 
 const SETTINGS: &[Column<Setting>] =
@@ -73,7 +76,9 @@ pub async fn show(session: &Session) -> CommandResult {
         output::json(&json!({"retention": retention, "verification": verification.data}));
         return Ok(0);
     }
-    if let Some(retention) = retention.filter(|_| format.is_table()) {
+    if format.is_table()
+        && let Some(retention) = retention
+    {
         output::object(format, &retention, RETENTION);
         output::out("\n");
     }

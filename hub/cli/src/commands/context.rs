@@ -122,7 +122,7 @@ fn set_urls(global: &Global, contexts: &Contexts) -> Result<(), Failure> {
         return Err(Failure::usage("expected a URL such as https://HOST:7400"));
     }
     let current = global.context.clone().or(contexts.current.clone());
-    let Some(name) = current.filter(|_| global.key.is_none() && global.ca.is_none()) else {
+    let (Some(name), None, None) = (current, &global.key, &global.ca) else {
         return Err(Failure::usage("a new context, key or CA certificate needs the name of the context")
             .with_fix("run `forge context set NAME --url URL --key KEY`"));
     };

@@ -58,7 +58,10 @@ pub async fn jobs(session: &Session, targets: &[String], with_inputs: bool) -> C
                 found => found?,
             };
             files.extend(job.inputs.clone());
-            jobs.extend(job.group.as_ref().is_none_or(|group| !targets.contains(&group.id)).then_some(job));
+            let goes_with_group = job.group.as_ref().is_some_and(|group| targets.contains(&group.id));
+            if !goes_with_group {
+                jobs.push(job);
+            }
             continue;
         }
         jobs.extend(group::row(client, id).await?.data);
@@ -68,6 +71,7 @@ pub async fn jobs(session: &Session, targets: &[String], with_inputs: bool) -> C
             }
         }
     }
+
     if jobs.is_empty() && !targets.iter().any(|id| ids::is_group(id)) {
         return Ok(0);
     }
@@ -80,6 +84,7 @@ pub async fn jobs(session: &Session, targets: &[String], with_inputs: bool) -> C
     if let Some(job) = jobs.first() {
         client.select_project(&job.project);
     }
+
     let mut listed = join(jobs.iter().take(NAMED_JOBS_MAX), ", ", |job| match &job.name {
         _ if job.collapsed().is_some() => group::describe(job),
         Some(name) => format!("{} \"{name}\"", job.id),
@@ -98,6 +103,7 @@ pub async fn jobs(session: &Session, targets: &[String], with_inputs: bool) -> C
         files = format!("results, outputs and {}", counted(inputs.len() as u64, "input file"));
     }
     confirm(session.global.yes, &format!("Delete {listed}, including {files}"))?;
+
     for job in &jobs {
         match job.collapsed() {
             Some((group, _)) => {

@@ -134,7 +134,9 @@ mod tests {
     fn every_command_and_argument_is_described() {
         let mut missing = Vec::new();
         for (path, command) in pages() {
-            missing.extend(command.get_about().is_none().then(|| path.clone()));
+            if command.get_about().is_none() {
+                missing.push(path.clone());
+            }
             let bare = command.get_arguments().filter(|argument| argument.get_help().is_none());
             missing.extend(bare.map(|argument| format!("{path} {}", argument.get_id())));
         }

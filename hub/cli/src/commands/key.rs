@@ -84,8 +84,8 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
             }
             let is_of_project = |name: &String| Scope::OF_PROJECT.iter().any(|scope| scope.name() == name);
             let is_own = project.is_none() && provider.is_none() && scopes.iter().all(is_of_project);
-            let user = user.or(is_own.then(|| "self".into()));
-            let scopes = Some(scopes).filter(|scopes| !scopes.is_empty());
+            let user = if user.is_none() && is_own { Some("self".into()) } else { user };
+            let scopes = if scopes.is_empty() { None } else { Some(scopes) };
             let request = Request::post("/v1/keys", &KeyRequest { project, provider, user, label, scopes, expires_at });
             session.print::<NewKey>(request, &[field!("id", id), field!("key", key)]).await?;
             output::hint(session.global.format, "store this key now; it will not be shown again");

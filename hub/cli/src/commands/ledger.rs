@@ -101,7 +101,7 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
                 owner => ids::subject(client, owner).await?.as_deref().map(main_account),
             };
             let csv = format == Format::Csv;
-            let kind = csv.then(|| "csv".to_string());
+            let kind = if csv { Some("csv".to_string()) } else { None };
             let path =
                 path("/v1/ledger/statements", &[("account", account), ("from", from), ("to", to), ("format", kind)]);
             if csv {

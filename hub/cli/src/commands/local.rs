@@ -183,11 +183,11 @@ pub fn run_dev(global: &Global, options: DevOptions) -> CommandResult {
 async fn dev_context(chosen: Option<&str>) -> Result<String, Failure> {
     let contexts = Contexts::load()?;
     if let Some(name) = chosen {
-        return match is_taken(&contexts, name).await {
-            false => Ok(name.into()),
-            true => Err(Failure::usage(format!("context `{name}` already holds the API key of another hub"))
-                .with_fix("choose another name with `forge dev --context NAME`")),
-        };
+        if is_taken(&contexts, name).await {
+            return Err(Failure::usage(format!("context `{name}` already holds the API key of another hub"))
+                .with_fix("choose another name with `forge dev --context NAME`"));
+        }
+        return Ok(name.into());
     }
     let mut name = DEV_CONTEXT.to_owned();
     let mut number = 1;
@@ -323,9 +323,10 @@ fn add_context(data: &Path, name: &str) -> Result<String, Failure> {
     let name = output::shell_word(name);
     let directory = data.to_string_lossy();
     let of = |file: &str| output::shell_word(&format!("{directory}/{file}")).into_owned();
-    let url = match file.plain_rest {
-        true => output::shell_word(&format!("http://{host}")).into_owned(),
-        false => format!("{} --ca {}", output::shell_word(&format!("https://{host}")), of(CA_FILE)),
+    let url = if file.plain_rest {
+        output::shell_word(&format!("http://{host}")).into_owned()
+    } else {
+        format!("{} --ca {}", output::shell_word(&format!("https://{host}")), of(CA_FILE))
     };
     Ok(format!("forge context set {name} --url {url} --key \"$(cat {})\"", of(ADMIN_KEY_FILE)))
 }

@@ -201,9 +201,9 @@ const QUOTA: &[Column<Quota>] = &[
 fn overrides(quota: &QuotaRequest) -> String {
     let quota = output::to_json(quota);
     let set = quota.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null());
-    let listed = output::join(set, ", ", |(name, value)| {
-        let size = value.as_u64().filter(|_| name.ends_with("_bytes"));
-        format!("{name}={}", size.map_or_else(|| text(value), bytes))
+    let listed = output::join(set, ", ", |(name, value)| match value.as_u64() {
+        Some(size) if name.ends_with("_bytes") => format!("{name}={}", bytes(size)),
+        _ => format!("{name}={}", text(value)),
     });
     if listed.is_empty() { NONE.into() } else { listed }
 }

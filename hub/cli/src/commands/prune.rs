@@ -101,7 +101,9 @@ async fn export(session: &Session, dir: &Path, prunable: &Prunable) -> Result<(P
     let report = report.await.context("verifying the export")??;
     let start = report.start.events + 1;
     let end = report.head.events;
-    if let Some(work) = offline::remaining_work(&report).filter(|_| report.is_ok()) {
+    if report.is_ok()
+        && let Some(work) = offline::remaining_work(&report)
+    {
         output::warn(&format!("the hash chain of {} is intact, but for a full audit, {work}", file.display()));
     }
     let reason = match report.fault {

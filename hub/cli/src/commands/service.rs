@@ -46,7 +46,7 @@ pub struct Name {
 
 pub fn name(text: &str) -> Result<String, &'static str> {
     let is_valid = (1..=64).contains(&text.len()) && text.chars().all(|c| c.is_ascii_alphanumeric() || c == '-');
-    is_valid.then(|| text.into()).ok_or("expected up to 64 letters, digits and hyphens")
+    if is_valid { Ok(text.into()) } else { Err("expected up to 64 letters, digits and hyphens") }
 }
 
 impl Name {
@@ -179,9 +179,10 @@ pub fn uninstall(format: Format, options: &Uninstall) -> CommandResult {
     output::note(format, &format!("stopping {}, and waiting for it to exit", service.name));
     service.remove()?;
     service::delete(&data.join(TOKEN_FILE))?;
-    match format.is_json() {
-        true => output::json(&json!({"service": service.name, "data": data})),
-        false => output::err(&format!("removed the service; its data is still in {}", data.display())),
+    if format.is_json() {
+        output::json(&json!({"service": service.name, "data": data}));
+    } else {
+        output::err(&format!("removed the service; its data is still in {}", data.display()));
     }
     Ok(0)
 }
@@ -208,9 +209,14 @@ pub fn given_options<T: Args>(matches: &ArgMatches) -> Result<Vec<String>, Failu
     for argument in T::augment_args(Command::new("options")).get_arguments() {
         let id = argument.get_id().as_str();
         let is_given = matches.value_source(id).is_some_and(|source| source != ValueSource::DefaultValue);
-        let Some(flag) = argument.get_long().filter(|_| is_given && !REPLACED_OPTIONS.contains(&id)) else { continue };
+        if !is_given || REPLACED_OPTIONS.contains(&id) {
+            continue;
+        }
+        let Some(flag) = argument.get_long() else { continue };
         if !argument.get_action().takes_values() {
-            words.extend(matches.get_flag(id).then(|| format!("--{flag}")));
+            if matches.get_flag(id) {
+                words.push(format!("--{flag}"));
+            }
             continue;
         }
         for value in matches.get_raw(id).into_iter().flatten() {
@@ -226,12 +232,13 @@ fn with_absolute_path(flag: &str, value: &str) -> Result<String, Failure> {
     let start = match flag {
         "sandbox-read" | "patch" => Some(0),
         // A bare name is looked up on the PATH.
-        "python" => value.contains('/').then_some(0),
+        "python" if value.contains('/') => Some(0),
         "volume" => value.find('=').map(|at| at + 1),
         "secret" => value.find("=@").map(|at| at + 2),
         _ => None,
     };
-    let Some((prefix, path)) = start.map(|start| value.split_at(start)) else { return Ok(value.into()) };
+    let Some(start) = start else { return Ok(value.into()) };
+    let (prefix, path) = value.split_at(start);
     Ok(format!("{prefix}{}", absolute(Path::new(path))?.display()))
 }
 

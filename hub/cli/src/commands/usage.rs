@@ -67,13 +67,16 @@ pub fn users(usage: &ProjectUsage, users: &[UserUsage]) -> Vec<String> {
     let row = |name: String, in_use: Resources| {
         Vec::from_iter([name].into_iter().chain(usage.measures().map(|measure| measure.show(in_use))))
     };
-    let rows = users.iter().map(|user| {
+    let mut rows = Vec::new();
+    for user in users {
         let mut row = row(format!("{}{}", user.name, if user.removed { " (removed)" } else { "" }), user.in_use);
         row.extend([cpu_hours(user.recent_cpu_ms), cpu_hours(user.cpu_ms), bytes(user.storage_bytes)]);
-        row
-    });
-    let other_work = (usage.other_work.cpus > 0).then(|| row("(other work)".into(), usage.other_work));
-    table(heading.collect(), rows.chain(other_work).collect(), (usage.users.len() - users.len()) as u64, "more user")
+        rows.push(row);
+    }
+    if usage.other_work.cpus > 0 {
+        rows.push(row("(other work)".into(), usage.other_work));
+    }
+    table(heading.collect(), rows, (usage.users.len() - users.len()) as u64, "more user")
 }
 
 /// Renders up to `rows_max` sets of waiting jobs with their reasons.
@@ -93,6 +96,8 @@ fn table(heading: Vec<&str>, rows: Vec<Vec<String>>, omitted: u64, noun: &str) -
         return Vec::new();
     }
     let mut lines = table_lines(heading.into_iter(), rows.into_iter().map(Vec::into_iter));
-    lines.extend((omitted > 0).then(|| format!(" … {}", counted(omitted, noun))));
+    if omitted > 0 {
+        lines.push(format!(" … {}", counted(omitted, noun)));
+    }
     lines
 }

@@ -53,9 +53,10 @@ const COLUMNS: &[Column<User>] = &[
 ];
 
 fn path_of(user: &str) -> Result<String, Failure> {
-    match user.trim().is_empty() {
-        true => Err(Failure::usage("the user's name or ID is empty")),
-        false => Ok(format!("/v1/users/{}", encode(user))),
+    if user.trim().is_empty() {
+        Err(Failure::usage("the user's name or ID is empty"))
+    } else {
+        Ok(format!("/v1/users/{}", encode(user)))
     }
 }
 

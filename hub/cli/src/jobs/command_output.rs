@@ -13,12 +13,18 @@ const VALUES_MAX: usize = 6;
 
 /// Returns the spec of a command job that was fetched with its details.
 pub fn spec(job: &Job) -> Option<Spec> {
-    Spec::deserialize(job.request.as_ref().filter(|_| job.kind == KIND)?.get("spec")?).ok()
+    if job.kind != KIND {
+        return None;
+    }
+    Spec::deserialize(job.request.as_ref()?.get("spec")?).ok()
 }
 
 /// Returns the spec of a Python job that was fetched with its details.
 pub fn python_spec(job: &Job) -> Option<python::Spec> {
-    python::Spec::deserialize(job.request.as_ref().filter(|_| job.kind == python::KIND)?.get("spec")?).ok()
+    if job.kind != python::KIND {
+        return None;
+    }
+    python::Spec::deserialize(job.request.as_ref()?.get("spec")?).ok()
 }
 
 /// Returns the settings that both kinds of jobs with tasks have.
@@ -57,13 +63,19 @@ pub fn options(job: &Job, spec: &Spec) -> Vec<String> {
     options.extend(spec.checkpoint.iter().map(|path| ("checkpoint", path.clone())));
     // The values may be secrets, which should not appear on a shared screen.
     options.extend(spec.env.keys().map(|name| ("env", name.clone())));
-    options.extend((spec.seed > 0).then(|| ("seed", spec.seed.to_string())));
-    let options = options.iter().map(|(name, value)| format!("--{name} {}", shell_word(value)));
-    let options = options.chain(flags::show(&TaskOptions::fields(), &to_json(&spec.options)));
-    options
-        .chain(spec.speculate.then(|| "--speculate".into()))
-        .chain(spec.unnumbered.then(|| "--unnumbered".into()))
-        .collect()
+    if spec.seed > 0 {
+        options.push(("seed", spec.seed.to_string()));
+    }
+
+    let mut words = Vec::from_iter(options.iter().map(|(name, value)| format!("--{name} {}", shell_word(value))));
+    words.extend(flags::show(&TaskOptions::fields(), &to_json(&spec.options)));
+    if spec.speculate {
+        words.push("--speculate".into());
+    }
+    if spec.unnumbered {
+        words.push("--unnumbered".into());
+    }
+    words
 }
 
 /// Formats counts as `297 of 300 tasks succeeded, 2 failed, 1 running`.

@@ -18,8 +18,10 @@ const COLUMNS: &[Column<Explanation>] = &[
     column("reuse", |explanation| explanation.reuse.join("\n")),
     column("last failure", |explanation| {
         // The summary of a failed job already quotes the last failure.
-        let failure = explanation.last_failure.as_ref().filter(|_| explanation.reason != Reason::JobFinished);
-        join(failure, "", |failure| format!("{}: {}", failure.attempt, failure.log))
+        if explanation.reason == Reason::JobFinished {
+            return String::new();
+        }
+        join(&explanation.last_failure, "", |failure| format!("{}: {}", failure.attempt, failure.log))
     }),
     column("attempts", |explanation| {
         join(&explanation.attempts, "\n", |attempt| {

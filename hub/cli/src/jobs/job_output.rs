@@ -58,7 +58,7 @@ impl View {
     }
 
     fn result(&self) -> Option<&JobResult> {
-        self.job.result.as_ref().filter(|_| !self.hide_result)
+        if self.hide_result { None } else { self.job.result.as_ref() }
     }
 }
 
@@ -256,7 +256,10 @@ fn ms_since(at: &str, now: Timestamp) -> u64 {
 }
 
 fn eta(job: &Job) -> Option<String> {
-    job.progress.remaining_ms.filter(|_| !job.state.is_final()).map(|ms| format!("ETA {}", about(ms)))
+    if job.state.is_final() {
+        return None;
+    }
+    Some(format!("ETA {}", about(job.progress.remaining_ms?)))
 }
 
 fn elapsed(job: &Job, now: Timestamp) -> String {
@@ -285,8 +288,12 @@ fn shards(job: &Job) -> String {
     text
 }
 
+/// Formats what each shard reserves. `has_tasks` selects the row for jobs with tasks, or that for the others.
 fn resources(job: &Job, has_tasks: bool) -> String {
-    join(job.shard_resources.filter(|_| job.tasks().is_some() == has_tasks), "", |resources| resources.to_string())
+    match job.shard_resources {
+        Some(resources) if job.tasks().is_some() == has_tasks => resources.to_string(),
+        _ => String::new(),
+    }
 }
 
 fn cost(job: &Job) -> String {
@@ -357,32 +364,45 @@ fn summary(result: &JobResult) -> String {
 }
 
 fn error(job: &Job) -> String {
-    join(&job.error, "", |error| match error.detail.is_empty() {
-        // A cancelled job's error code would only repeat its state.
-        true if job.state == JobState::Cancelled => String::new(),
-        true => error.code.clone(),
-        false => format!("{}: {}", error.code, error.detail),
-    })
+    let Some(error) = &job.error else { return String::new() };
+    if !error.detail.is_empty() {
+        return format!("{}: {}", error.code, error.detail);
+    }
+    // A cancelled job's error code would only repeat its state.
+    if job.state == JobState::Cancelled { String::new() } else { error.code.clone() }
 }
 
 /// Returns the result's summary or, failing that, why there is none.
 pub fn outcome(job: &Job) -> String {
-    let summary = job.result.as_ref().and_then(|result| match result.recalled_index {
-        Some(_) => Some("recalled".into()),
-        None => result.summary.clone(),
-    });
-    let error = job.error.as_ref().filter(|_| job.state != JobState::Cancelled).map(|error| error.code.clone());
-    let failed = job.tasks().filter(|tasks| tasks.failed > 0);
-    let failed = failed.map(|tasks| format!("{} of {} failed", grouped(tasks.failed), counted(tasks.total, "task")));
-    let waiting = job.waiting_reason.as_ref().map(|reason| reason.code.to_string());
-    summary.or(failed).or(error).or(waiting).or_else(|| eta(job)).unwrap_or_else(|| NONE.into())
+    if let Some(result) = &job.result {
+        if result.recalled_index.is_some() {
+            return "recalled".into();
+        }
+        if let Some(summary) = &result.summary {
+            return summary.clone();
+        }
+    }
+    if let Some(tasks) = job.tasks()
+        && tasks.failed > 0
+    {
+        return format!("{} of {} failed", grouped(tasks.failed), counted(tasks.total, "task"));
+    }
+    if let Some(error) = &job.error
+        && job.state != JobState::Cancelled
+    {
+        return error.code.clone();
+    }
+    if let Some(reason) = &job.waiting_reason {
+        return reason.code.to_string();
+    }
+    eta(job).unwrap_or_else(|| NONE.into())
 }
 
 fn verification(job: &Job) -> String {
     let wrong = job.wrong_results.filter(|count| *count > 0);
     let wrong = wrong.map(|count| format!("{} caught and discarded", counted(count, "wrong result")));
     // Jobs with tasks are never spot-checked, so they get no summary of their verification.
-    let Some(result) = job.result.as_ref().filter(|_| job.tasks().is_none()) else { return wrong.unwrap_or_default() };
+    let (Some(result), None) = (&job.result, job.tasks()) else { return wrong.unwrap_or_default() };
     let checked = result.verification.spot_checked;
     let total = checked + result.verification.structural;
     let mut lines = vec![match checked {

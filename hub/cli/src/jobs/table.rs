@@ -36,8 +36,10 @@ impl<R> Printer<R> {
             Format::Id => return join(rows, "", |row| text(table.cells(row).next().flatten()) + "\n"),
             _ => {}
         }
-        let heading = needs_heading.then(|| table.columns().filter_map(|column| column.heading.clone()).collect());
-        let mut lines: Vec<Vec<String>> = Vec::from_iter(heading);
+        let mut lines: Vec<Vec<String>> = Vec::new();
+        if needs_heading {
+            lines.push(table.columns().filter_map(|column| column.heading.clone()).collect());
+        }
         lines.extend(rows.iter().map(|row| table.cells(row).map(text).collect()));
         lines.iter_mut().flatten().for_each(|cell| output::abbreviate(cell, self.cell_chars_max));
         join(output::align(lines.into_iter(), &mut self.widths), "", |line| line + "\n")

@@ -82,7 +82,10 @@ pub struct Watcher {
 impl Watcher {
     pub fn new(mut file: NodeFile) -> Watcher {
         let follows = file.follow_address && file.listen.rest.ip().is_unspecified() && file.tls.certificate.is_none();
-        let usual = file.advertise.as_ref().and_then(|host| host.parse::<IpAddr>().ok()).filter(|_| follows);
+        let usual = match &file.advertise {
+            Some(host) if follows => host.parse::<IpAddr>().ok(),
+            _ => None,
+        };
         let host = forge_agent::machine::host_name();
         // Add the host name to the certificate. Enrolment tokens contain it, so agents that can resolve it still reach
         // the hub after its IP address has changed.

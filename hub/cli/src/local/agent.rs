@@ -160,7 +160,7 @@ pub struct Commands {
 
 fn project(text: &str) -> Result<String, &'static str> {
     let is_valid = (1..=NAME_BYTES_MAX).contains(&text.len()) && !text.chars().any(char::is_control);
-    is_valid.then(|| text.into()).ok_or("expected a project's ID or name")
+    if is_valid { Ok(text.into()) } else { Err("expected a project's ID or name") }
 }
 
 /// Checks the values of `--python`, and has `policy` protect them.
@@ -198,7 +198,9 @@ impl Commands {
         for volume in &self.volume {
             let name = full_name(volume)?;
             volumes.push(name.clone());
-            volumes.extend(volume.ends_with(WRITABLE).then(|| name + WRITABLE));
+            if volume.ends_with(WRITABLE) {
+                volumes.push(name + WRITABLE);
+            }
         }
         let unconfined = self.sandbox == SandboxMode::Off;
         Ok(AllowedCommands { projects, network: self.allow_network, unconfined, secrets, volumes })

@@ -40,8 +40,10 @@ fn describe(report: &Report) -> Vec<(&'static str, String)> {
         [(report.signatures, "signature"), (report.rechecked, "shard result"), (report.recomputed, "job result")];
     let start = &report.start;
     // A range, not a count, because a recovery skips indices.
-    let events = format!("{} to {} in {} batches", start.events + 1, head.events, head.batches - start.batches);
-    let snapshot = (start.events > 0).then(|| format!(", replayed from the snapshot at event {}", start.events));
+    let mut events = format!("{} to {} in {} batches", start.events + 1, head.events, head.batches - start.batches);
+    if start.events > 0 {
+        events += &format!(", replayed from the snapshot at event {}", start.events);
+    }
     let verdict = match remaining_work(report) {
         None => "✓ valid".into(),
         Some(work) => format!("partly verified: no fault so far, but {work}"),
@@ -50,7 +52,7 @@ fn describe(report: &Report) -> Vec<(&'static str, String)> {
         ("log", verdict),
         ("cluster", report.cluster.hex()),
         ("time span", format!("{} to {}", report.first_at.unwrap_or(report.last_at), report.last_at)),
-        ("events", events + &snapshot.unwrap_or_default()),
+        ("events", events),
         ("ranges", join(&report.ranges, "\n", describe_range)),
     ];
     lines.extend(report.upgrades.iter().map(|upgrade| ("upgrade", describe_upgrade(upgrade))));
@@ -59,21 +61,27 @@ fn describe(report: &Report) -> Vec<(&'static str, String)> {
         ("checked", join(checked, ", ", |(count, noun)| counted(count, noun))),
         ("not checked", not_checked(report).join("\n")),
     ]);
-    lines.extend(report.state().map(|_| ("trial balance", forge_api::text::signed_credits(report.ledger_sum()))));
+    if report.state().is_some() {
+        lines.push(("trial balance", forge_api::text::signed_credits(report.ledger_sum())));
+    }
     lines.push(("head", head.digest.to_string()));
-    lines.extend(report.expected_head_at.map(|at| match head.events - at.0 {
-        0 => ("expected head", "✓ matches".into()),
-        later => {
-            ("expected head", format!("✓ matches at event {at}, and does not cover {}", counted(later, "later event")))
-        }
-    }));
+    if let Some(at) = report.expected_head_at {
+        let verdict = match head.events - at.0 {
+            0 => "✓ matches".into(),
+            later => format!("✓ matches at event {at}, and does not cover {}", counted(later, "later event")),
+        };
+        lines.push(("expected head", verdict));
+    }
     lines
 }
 
 /// Says which other releases have to verify the export, if any.
 pub fn remaining_work(report: &Report) -> Option<String> {
     let releases = join(report.releases_needed(), " and ", |release| format!("release {release}"));
-    (!releases.is_empty()).then(|| format!("`forge audit verify` of {releases} has to check the same export"))
+    if releases.is_empty() {
+        return None;
+    }
+    Some(format!("`forge audit verify` of {releases} has to check the same export"))
 }
 
 fn describe_range(range: &CheckedRange) -> String {
@@ -131,7 +139,9 @@ fn check_all(
     for file in files {
         if !export_file::replay(&mut verifier, file)? {
             let mut report = verifier.finish();
-            if let Some(fault) = report.fault.as_mut().filter(|_| files.len() > 1) {
+            if files.len() > 1
+                && let Some(fault) = &mut report.fault
+            {
                 fault.detail = format!("{}: {}", file.display(), fault.detail);
             }
             return Ok(report);
@@ -166,7 +176,7 @@ pub fn run(
         output::out(&format!("{}\n", if replay { report.replay_json() } else { report.verify_json() }));
     } else {
         let mut lines = describe(&report);
-        if let Some(world) = report.state().filter(|_| replay) {
+        if replay && let Some(world) = report.state() {
             if world.head != report.head {
                 lines.push(("as of", format!("event {}, the last in this build's format", world.head.events)));
             }

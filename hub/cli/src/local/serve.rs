@@ -52,7 +52,7 @@ pub fn run(format: Format, file: &Path, listen: SocketAddr) -> CommandResult {
 /// Warns about the events that this build cannot serve or verify, and fails if it can serve none.
 fn report_other_releases(report: &Report, file: &Path) -> Result<(), Failure> {
     let is_unreadable = report.ranges.iter().all(|range| range.check == Check::Hashed);
-    if let Some(range) = report.ranges.last().filter(|_| is_unreadable) {
+    if is_unreadable && let Some(range) = report.ranges.last() {
         let detail = format!("{} has no events in this build's cluster format", file.display());
         let fix = format!("use `forge audit serve` of release {}", range.release);
         return Err(Failure::new(OTHER, "unsupported_format", detail).with_fix(fix));

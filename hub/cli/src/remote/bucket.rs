@@ -56,10 +56,11 @@ impl Bucket {
     pub fn open(url: &str) -> Result<Bucket, Failure> {
         let location = url.trim_start_matches(SCHEME);
         let (name, key) = location.split_once('/').unwrap_or((location, ""));
-        let key = Key::parse(key)
-            .ok()
-            .filter(|_| !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c)));
-        let key = key.ok_or_else(|| Failure::usage(format!("`{url}` does not have the form s3://BUCKET/PATH")))?;
+        let is_valid_name = !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
+        let key = match Key::parse(key) {
+            Ok(key) if is_valid_name => key,
+            _ => return Err(Failure::usage(format!("`{url}` does not have the form s3://BUCKET/PATH"))),
+        };
         let mut stores = STORES.lock().unwrap_or_else(PoisonError::into_inner);
         if !stores.contains_key(name) {
             let retry = RetryConfig { max_retries: 4, retry_timeout: IDLE_TIMEOUT, ..RetryConfig::default() };
@@ -148,7 +149,7 @@ impl Bucket {
                     existing.update(&part);
                 }
                 let is_same = existing.finalize() == forge_client::hash_file(file)?.0;
-                return is_same.then_some(()).ok_or_else(|| anyhow!("it already exists with different contents"));
+                return if is_same { Ok(()) } else { Err(anyhow!("it already exists with different contents")) };
             }
             let mut reader = tokio::io::BufReader::with_capacity(PART_BYTES, tokio::fs::File::open(file).await?);
             let mut writer = BufWriter::with_capacity(self.store.clone(), key, PART_BYTES).with_max_concurrency(2);

@@ -28,7 +28,8 @@ impl Digests {
 
     pub fn recall(&self, version: &str) -> Option<Slice> {
         let (key, path) = self.locate(version);
-        read(&path).into_iter().find_map(|(stored, blob)| (stored == key).then_some(blob))
+        let (_, blob) = read(&path).into_iter().find(|(stored, _)| *stored == key)?;
+        Some(blob)
     }
 
     pub fn remember(&self, version: &str, blob: Slice) {

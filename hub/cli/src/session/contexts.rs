@@ -214,7 +214,9 @@ pub fn resolve(global: &Global) -> Result<(String, Context), Failure> {
             && !known.contains(url)
             && !known.contains(&url.replace("//localhost:", "//127.0.0.1:"))
     };
-    context.ca.take_if(|_| own_key.is_some() && context.urls.iter().all(is_foreign));
+    if own_key.is_some() && context.urls.iter().all(is_foreign) {
+        context.ca = None;
+    }
     if let Some(ca) = global.ca.as_ref().filter(|c| !c.is_empty()) {
         context.ca = Some(ca.into());
     }

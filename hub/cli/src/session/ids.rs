@@ -78,7 +78,10 @@ impl Resource {
         if let Ok(number) = text.parse::<u64>() {
             return Some(format!("did you mean the ID `{letter}{number}`?"));
         }
-        let (job, task) = text.split_once('_').filter(|_| self.name == JOB.name)?;
+        if self.name != JOB.name {
+            return None;
+        }
+        let (job, task) = text.split_once('_')?;
         let job: u64 = job.trim_start_matches(letter).parse().ok()?;
         let task: u32 = task.parse().ok()?;
         Some(format!("did you mean `{letter}{job}`, or its task `{letter}{job}.{task}`? Tasks count from 0"))
@@ -100,10 +103,8 @@ impl Resource {
             return Err(Failure::usage(format!("{text} is a group, but this needs a single job")).with_fix(fix));
         }
         let newest = async |filter: &str, value: Option<&str>, count: usize| {
-            let path = path(
-                &format!("/v1/{name}s?order=desc"),
-                &[(filter, value.map(String::from)), ("owner", is_job.then(|| "self".into()))],
-            );
+            let owner = if is_job { Some("self".into()) } else { None };
+            let path = path(&format!("/v1/{name}s?order=desc"), &[(filter, value.map(String::from)), ("owner", owner)]);
             Ok::<_, Failure>(client.list::<Named>(&path, count).await?.data)
         };
         if text == "last" {
@@ -111,10 +112,13 @@ impl Resource {
             let missing = if is_job { "you have not submitted any jobs".into() } else { format!("no {name}s found") };
             return last.map(|last| last.id.clone()).ok_or_else(|| Failure::not_found(missing));
         }
-        let not_found = || match is_job {
-            true => Failure::not_found(format!("job `{text}` not found among your own"))
-                .with_fix("for a colleague's job, use its ID from `forge jobs`"),
-            false => Failure::not_found(format!("{name} `{text}` not found")),
+        let not_found = || {
+            if is_job {
+                Failure::not_found(format!("job `{text}` not found among your own"))
+                    .with_fix("for a colleague's job, use its ID from `forge jobs`")
+            } else {
+                Failure::not_found(format!("{name} `{text}` not found"))
+            }
         };
         // Jobs often share a name, which then means the newest. For anything else, a guess could misdirect credits.
         let count = if is_job { 1 } else { usize::MAX };

@@ -38,7 +38,7 @@ impl Invitation {
         if let Some(ca_pem) = &ca_pem {
             let probes = urls.iter().filter(|url| url.starts_with("https://")).map(|url| async move {
                 let is_public = !responds(url, Some(ca_pem)).await && responds(url, None).await;
-                is_public.then(|| url.clone())
+                if is_public { Some(url.clone()) } else { None }
             });
             let public = Vec::from_iter(join_all(probes).await.into_iter().flatten());
             if !public.is_empty() {

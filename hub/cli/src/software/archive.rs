@@ -22,10 +22,14 @@ const NESTING_MAX: usize = 4;
 
 /// Returns the file that a value of `--image` names, or `None` if it names an image in a registry.
 pub fn path(image: &str) -> Option<&Path> {
-    let named = ["docker-archive:", "oci-archive:"].iter().find_map(|transport| image.strip_prefix(transport));
+    for transport in ["docker-archive:", "oci-archive:"] {
+        if let Some(path) = image.strip_prefix(transport) {
+            return Some(Path::new(path));
+        }
+    }
     let is_path = image.starts_with(['.', '/'])
         || [".tar", ".gz", ".tgz", ".sif", ".json", ".lock"].iter().any(|end| image.ends_with(end));
-    named.or(is_path.then_some(image)).map(Path::new)
+    if is_path { Some(Path::new(image)) } else { None }
 }
 
 pub fn find(path: &Path, architecture: &str) -> Result<Found, Failure> {

@@ -28,10 +28,10 @@ pub async fn find(image: &str, architecture: &str) -> Result<Found, Failure> {
         found = pull(&reference, architecture, ClientProtocol::Http).await;
     }
     found.map_err(|error| {
-        let fix = match is_unreachable(&error) {
-            true => "check that this machine can reach the registry; for one without TLS, start the name with http://"
-                .into(),
-            false => format!("check the name and the tag; for a private image, run `docker login {registry}`"),
+        let fix = if is_unreachable(&error) {
+            "check that this machine can reach the registry; for one without TLS, start the name with http://".into()
+        } else {
+            format!("check the name and the tag; for a private image, run `docker login {registry}`")
         };
         unreadable(&format!("the image {reference}"), error).with_fix(fix)
     })

@@ -76,7 +76,7 @@ fn locate(name: &str, folder: &Path) -> String {
 /// have.
 fn local_path(name: &str) -> Option<&str> {
     let path = name.strip_prefix("file://").or_else(|| name.strip_prefix("file:")).unwrap_or(name);
-    (!path.contains("://")).then_some(path)
+    if path.contains("://") { None } else { Some(path) }
 }
 
 #[cfg(test)]

@@ -68,9 +68,12 @@ pub fn combinations(each: &[String]) -> Result<Vec<Combination>, Failure> {
             format!("with {} combinations, the sweep exceeds {} jobs", grouped(grid.count()), grouped(SIZE_MAX as u64));
         return Err(Failure::usage(detail).with_fix("use fewer values, or split it into several sweeps"));
     }
-    // A first column without a heading is a data frame's index.
-    let field = |(name, value): (&String, String)| (!name.is_empty()).then(|| (name.clone(), value.trim().to_owned()));
-    Ok((0..grid.count()).map(|index| Combination(grid.combination(index).filter_map(field).collect())).collect())
+    let combination = |index| {
+        // A first column without a heading is a data frame's index.
+        let named = grid.combination(index).filter(|(name, _)| !name.is_empty());
+        Combination(named.map(|(name, value)| (name.clone(), value.trim().to_owned())).collect())
+    };
+    Ok((0..grid.count()).map(combination).collect())
 }
 
 #[cfg(test)]

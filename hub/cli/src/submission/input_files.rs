@@ -147,14 +147,21 @@ fn matches(pattern: &Path) -> Result<Vec<String>, Failure> {
 
 /// Removes a list of files that exceeds its field's limit from `spec`, if the kind accepts a manifest instead.
 fn take_long_list(kind: &Kind, spec: &mut Value) -> Option<Vec<PathBuf>> {
-    kind.fields.iter().find(|field| field.name == MANIFEST).filter(|_| spec.get(MANIFEST).is_none())?;
-    let (name, files) = kind.fields.iter().find_map(|field| {
-        let Type::List(_, count) = &field.value else { return None };
-        let items = spec.get(field.name)?.as_array().filter(|items| items.len() > *count.end())?;
-        Some((field.name, items.iter().map(|item| file_of(item).map(Path::to_owned)).collect::<Option<_>>()?))
-    })?;
-    spec.as_object_mut()?.remove(name);
-    Some(files)
+    let accepts_manifest = kind.fields.iter().any(|field| field.name == MANIFEST);
+    if !accepts_manifest || spec.get(MANIFEST).is_some() {
+        return None;
+    }
+    for field in &kind.fields {
+        if let Type::List(_, count) = &field.value
+            && let Some(Value::Array(items)) = spec.get(field.name)
+            && items.len() > *count.end()
+            && let Some(files) = items.iter().map(|item| file_of(item).map(Path::to_owned)).collect()
+        {
+            spec.as_object_mut()?.remove(field.name);
+            return Some(files);
+        }
+    }
+    None
 }
 
 #[cfg(test)]

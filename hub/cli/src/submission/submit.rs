@@ -112,17 +112,19 @@ impl Submit {
 
     /// Rewrites the hub's suggestions for a rejected submission, except with `-o json` or a spec file.
     pub fn with_fixes(&self, failure: Failure, format: Format) -> Failure {
-        match self.spec.is_none() && !format.is_json() {
-            true => failure.with_fixes_from(|problem| self.fixes(problem)),
-            false => failure,
+        if self.spec.is_none() && !format.is_json() {
+            failure.with_fixes_from(|problem| self.fixes(problem))
+        } else {
+            failure
         }
     }
 
     /// Returns suggestions for a rejected submission in terms of command-line arguments, where that is possible.
     fn fixes(&self, problem: &Problem) -> Vec<String> {
-        let kind = self.kind.as_deref().and_then(spec_arguments::describe);
-        let is_about_spec = problem.errors.iter().any(|error| error.pointer.starts_with("#/spec"));
-        let Some(kind) = kind.filter(|_| is_about_spec) else { return Vec::new() };
+        if !problem.errors.iter().any(|error| error.pointer.starts_with("#/spec")) {
+            return Vec::new();
+        }
+        let Some(kind) = self.kind.as_deref().and_then(spec_arguments::describe) else { return Vec::new() };
         let (axes, tables): (Vec<String>, Vec<String>) = self.each.iter().cloned().partition(|axis| axis.contains('='));
         let fixes = match corrections::corrected(&kind, &[&axes[..], &self.pairs[..]].concat(), &problem.errors) {
             Some(mut words) => {
@@ -200,13 +202,13 @@ fn parse_kind(text: &str) -> Result<String, String> {
 }
 
 fn read_json(path: &PathBuf) -> Result<Value, Failure> {
-    let mut bytes = Vec::new();
-    let read = match path.as_os_str() == "-" {
-        true => std::io::stdin().read_to_end(&mut bytes).map(drop).context("reading stdin"),
-        false => std::fs::read(path).map(|b| bytes = b).with_context(|| format!("reading {}", path.display())),
+    let read = if path.as_os_str() == "-" {
+        let mut bytes = Vec::new();
+        std::io::stdin().read_to_end(&mut bytes).map(|_| bytes).context("reading stdin")
+    } else {
+        std::fs::read(path).with_context(|| format!("reading {}", path.display()))
     };
-    read.map_err(|e| Failure::usage(format!("{e:#}")))?;
-    let json = utf8(bytes);
+    let json = utf8(read.map_err(|error| Failure::usage(format!("{error:#}")))?);
     serde_json::from_slice(&json).map_err(|e| Failure::usage(format!("{} is not valid JSON: {e}", path.display())))
 }
 

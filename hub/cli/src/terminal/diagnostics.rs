@@ -23,7 +23,10 @@ pub fn use_json() {
 
 /// Returns the line for a notice, or `None` if notices are text.
 pub fn notice(kind: Kind, detail: &str) -> Option<String> {
-    IS_JSON.load(Ordering::Relaxed).then(|| with_options(json!({"notice": kind, "detail": detail})).to_string())
+    if !IS_JSON.load(Ordering::Relaxed) {
+        return None;
+    }
+    Some(with_options(json!({"notice": kind, "detail": detail})).to_string())
 }
 
 /// Lists the options that a document's `detail` and `suggestions` quote, so that a wrapper can use its own syntax.

@@ -107,17 +107,19 @@ pub fn json(value: &impl Serialize) {
 
 /// Prints bytes unchanged to a file or pipe, or as escaped text to a terminal.
 pub fn raw(content: &[u8]) {
-    match std::io::stdout().is_terminal() {
-        true => out(&String::from_utf8_lossy(content)),
-        false => bytes(content),
+    if std::io::stdout().is_terminal() {
+        out(&String::from_utf8_lossy(content));
+    } else {
+        bytes(content);
     }
 }
 
 /// Like [`raw`], for stderr.
 pub fn raw_err(content: &[u8]) {
-    match std::io::stderr().is_terminal() {
-        true => stdio::stderr(escaped(&String::from_utf8_lossy(content)).as_bytes()),
-        false => stdio::stderr(content),
+    if std::io::stderr().is_terminal() {
+        stdio::stderr(escaped(&String::from_utf8_lossy(content)).as_bytes());
+    } else {
+        stdio::stderr(content);
     }
 }
 

@@ -22,12 +22,14 @@ pub struct Progress {
 impl Progress {
     pub fn new(format: Format) -> Progress {
         let terminal = std::io::stderr().is_terminal() && std::env::var("TERM").is_ok_and(|t| t != "dumb");
-        let bar = (terminal && !format.is_json()).then(|| {
+        let bar = if terminal && !format.is_json() {
             let bar = ProgressBar::with_draw_target(Some(100), ProgressDrawTarget::stderr());
             let style = ProgressStyle::with_template(" {bar:16} {pos}%  {wide_msg}");
             bar.set_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()).progress_chars("█▌·"));
-            bar
-        });
+            Some(bar)
+        } else {
+            None
+        };
         Progress { bar, lines: !terminal && !format.is_json(), next_line: Instant::now() + FIRST_LINE }
     }
 

@@ -20,13 +20,12 @@ pub fn confirm(yes: bool, what: &str) -> Result<(), Failure> {
 
 /// Fails unless the user answers yes.
 pub fn ask(question: &str) -> Result<(), Failure> {
-    match matches!(&*prompt(&format!("{question} [y/N]")), "y" | "Y" | "yes") {
-        true => Ok(()),
-        false => {
-            output::err("Aborted; nothing was changed.");
-            Err(Failure::silent(OTHER))
-        }
+    let answer = prompt(&format!("{question} [y/N]"));
+    if matches!(&*answer, "y" | "Y" | "yes") {
+        return Ok(());
     }
+    output::err("Aborted; nothing was changed.");
+    Err(Failure::silent(OTHER))
 }
 
 /// Counts what an action would affect, and names the first few, as in `2 API keys: k9, k12`.

@@ -153,9 +153,10 @@ pub fn stderr(lines: &[u8]) {
 
 /// Writes whole lines to stderr, with their level if journald reads them.
 pub fn log(level: Level, lines: &[u8]) {
-    match systemd::logs_to_journal() {
-        true => stderr(&systemd::with_priority(level, lines)),
-        false => stderr(lines),
+    if systemd::logs_to_journal() {
+        stderr(&systemd::with_priority(level, lines));
+    } else {
+        stderr(lines);
     }
 }
 

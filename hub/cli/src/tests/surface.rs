@@ -120,7 +120,9 @@ fn signature(argument: &Arg) -> String {
     let mut words = vec![argument.to_string()];
     words.extend(argument.get_short().map(|letter| format!("-{letter}")));
     words.extend(argument.get_all_aliases().into_iter().flatten().map(|alias| format!("--{alias}")));
-    words.extend(argument.is_required_set().then(|| "required".to_owned()));
+    if argument.is_required_set() {
+        words.push("required".to_owned());
+    }
     words.extend(argument.get_env().map(|name| format!("env={}", name.to_string_lossy())));
     if value_name(argument) != "-" {
         words.extend(argument.get_default_values().iter().map(|value| format!("default={}", value.to_string_lossy())));

@@ -43,7 +43,7 @@ impl Lab {
         let mut nodes = Vec::new();
         for node in ["n1", "n2", "n3"] {
             let data = home.path(node);
-            let token = (node != "n1").then(|| text(&home.json(&["invite", "--node"])["token"]));
+            let token = if node == "n1" { None } else { Some(text(&home.json(&["invite", "--node"])["token"])) };
             let join: Vec<&str> = token.iter().flat_map(|token| ["--join", token.as_str()]).collect();
             home.json(&[&["hub", "init", "--data", &data], &ANY_PORT[..], &join].concat());
             let mut running = home.start(&["hub", "start", "--no-create", "--data", &data, "-o", "json"]);

@@ -42,7 +42,7 @@ impl Home {
         let key = fs::read_to_string(self.path("n1/admin.key")).expect("read the key");
         let ca = self.path("n1/ca.pem");
         let output = self.run(&[arguments, &["-o", "json", "--url", url, "--key", key.trim(), "--ca", &ca]].concat());
-        serde_json::from_str(&output.stdout).ok().filter(|_| output.code == 0)
+        if output.code == 0 { serde_json::from_str(&output.stdout).ok() } else { None }
     }
 
     fn join(&self, url: &str, node: &str) -> Running {

@@ -68,12 +68,13 @@ pub struct Subtree {
 impl Subtree {
     /// Returns the two halves, or `None` for a leaf.
     pub fn halves(&self) -> Option<[Subtree; 2]> {
+        if self.leaves.len() <= 1 {
+            return None;
+        }
         let first = split(self.leaves.len());
         let Range { start, end } = self.leaves.clone();
-        (self.leaves.len() > 1).then(|| {
-            let second = Subtree { index: self.index + 2 * first, leaves: start + first..end };
-            [Subtree { index: self.index + 1, leaves: start..start + first }, second]
-        })
+        let second = Subtree { index: self.index + 2 * first, leaves: start + first..end };
+        Some([Subtree { index: self.index + 1, leaves: start..start + first }, second])
     }
 }
 

@@ -70,7 +70,10 @@ impl Table {
     /// exceed [`RATE_MAX`].
     pub fn new(losses: Vec<[f64; 2]>, rates: Vec<f64>) -> Option<Table> {
         let is_valid = rates.iter().all(|rate| (0.0..=RATE_MAX + 1.0).contains(rate)) && rates.is_sorted();
-        let counts = is_valid.then(|| counts(rates.last().copied().unwrap_or(0.0)))?;
+        if !is_valid {
+            return None;
+        }
+        let counts = counts(rates.last().copied().unwrap_or(0.0));
         Some(Table { losses, rates, counts })
     }
 

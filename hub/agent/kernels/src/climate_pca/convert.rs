@@ -236,18 +236,23 @@ fn extremes(values: &[f64], low: f64, high: f64) -> (f64, f64) {
     (lows.into_iter().fold(low, f64::min), highs.into_iter().fold(high, f64::max))
 }
 
+/// Returns a warning if a value looks like a marker for missing data.
 fn sentinel_warning(value: f64) -> Option<String> {
-    (value.abs() >= SENTINEL_MAGNITUDE || SENTINELS.contains(&(value as f32))).then(|| {
-        format!("the value {:?} counts as data; if it marks missing data, declare it as `_FillValue`", value as f32)
-    })
+    let is_sentinel = value.abs() >= SENTINEL_MAGNITUDE || SENTINELS.contains(&(value as f32));
+    if !is_sentinel {
+        return None;
+    }
+    Some(format!("the value {:?} counts as data; if it marks missing data, declare it as `_FillValue`", value as f32))
 }
 
+/// Returns the failure that names the first value in `row` that is out of range.
 fn invalid_value(source: &Source, sample: u64, row: &[f64], order: &[u32]) -> Stop {
     let found = order.iter().map(|index| row[*index as usize]).zip(source.grid.order(false));
     let (value, point) = found.into_iter().find(|(value, _)| value.abs() > VALUE_MAX).expect("a value is out of range");
-    let (code, what) = match value.is_infinite() {
-        true => (FailureCode::InfiniteValue, "is infinite or a fill value"),
-        false => (FailureCode::ValueTooLarge, "exceeds 1e60 in magnitude"),
+    let (code, what) = if value.is_infinite() {
+        (FailureCode::InfiniteValue, "is infinite or a fill value")
+    } else {
+        (FailureCode::ValueTooLarge, "exceeds 1e60 in magnitude")
     };
     Stop::failed(code, format!("sample {sample}, grid point {:?} {what}", source.grid.position(point.into())))
 }

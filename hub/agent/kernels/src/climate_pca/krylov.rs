@@ -40,10 +40,11 @@ pub fn leading(
 ) -> Result<Vec<f64>, Stop> {
     let [order, modes, block, basis_max] =
         [size.order(), size.modes, size.block(), size.basis_max()].map(|n| n as usize);
-    // A small matrix is solved in one iteration, with a basis of the whole space.
-    let mut next: Vec<f64> = match order <= basis_max {
-        true => (0..order * order).map(|at| f64::from(u8::from(at % (order + 1) == 0))).collect(),
-        false => (0..(block * order) as u64).map(noise).collect(),
+    // A small matrix is solved in one iteration, with the identity matrix as a basis of the whole space.
+    let mut next: Vec<f64> = if order <= basis_max {
+        (0..order * order).map(|at| if at % (order + 1) == 0 { 1.0 } else { 0.0 }).collect()
+    } else {
+        (0..(block * order) as u64).map(noise).collect()
     };
     let capacity = basis_max.min(order) * order;
     let mut basis: Vec<f64> = Vec::with_capacity(capacity);
@@ -63,6 +64,7 @@ pub fn leading(
         image.extend(products.into_iter().map(|entry| entry / scale));
         basis.append(&mut next);
 
+        // Rayleigh-Ritz: solve the problem within the basis. The residuals are the next block.
         let count = basis.len() / order;
         let is_full = count + block > basis_max;
         let projected = product(gemm, &basis, order, &transposed(&image, order));
@@ -74,6 +76,8 @@ pub fn leading(
         for ((residual, vector), value) in next.chunks_exact_mut(order).zip(ritz.chunks_exact(order)).zip(&values) {
             add_scaled(residual, -value, vector);
         }
+
+        // Stop once the residuals of all wanted modes are small. A full basis restarts from the Ritz vectors.
         let floor = NEGLIGIBLE * values[0].abs();
         let rank = values.iter().take(modes).take_while(|value| **value > floor).count();
         leading = ritz[..rank * order].to_vec();

@@ -41,9 +41,12 @@ pub fn gram_tile(
     let mut flipped = Vec::new();
     for terms in split(size.terms(), TILE_TERMS) {
         host.progress(terms.start, size.terms())?;
-        let read = |lines: &Range<u64>, out: &mut Vec<f64>| match size.is_dual() {
-            true => y.block(host.blobs(), lines.clone(), terms.clone(), out),
-            false => y.block(host.blobs(), terms.clone(), lines.clone(), out),
+        let read = |lines: &Range<u64>, out: &mut Vec<f64>| {
+            if size.is_dual() {
+                y.block(host.blobs(), lines.clone(), terms.clone(), out)
+            } else {
+                y.block(host.blobs(), terms.clone(), lines.clone(), out)
+            }
         };
         let (first, second, width) =
             if size.is_dual() { (columns, rows, len(&terms)) } else { (rows, columns, len(rows)) };

@@ -36,9 +36,14 @@ pub fn run(
         let multiply = |vectors: &[f64], _: &mut dyn Host| Ok(product(gemm, vectors, size.order() as usize, &matrix));
         krylov::leading(size, &multiply, WITH_GRAM, host, gemm)?
     } else {
-        let multiply = |vectors: &[f64], host: &mut dyn Host| match size.is_dual() {
-            true => Ok(products.series(&products.patterns(vectors, host)?, host)?.0),
-            false => products.patterns(&products.series(vectors, host)?.0, host),
+        let multiply = |vectors: &[f64], host: &mut dyn Host| {
+            if size.is_dual() {
+                let (series, _) = products.series(&products.patterns(vectors, host)?, host)?;
+                Ok(series)
+            } else {
+                let (series, _) = products.series(vectors, host)?;
+                products.patterns(&series, host)
+            }
         };
         krylov::leading(size, &multiply, WITHOUT_GRAM, host, gemm)?
     };
@@ -47,7 +52,7 @@ pub fn run(
     // dividing by the weight stays accurate even near the poles, where it is tiny.
     let mut series = vectors;
     if !size.is_dual() && !series.is_empty() {
-        series = products.series(&series, host)?.0;
+        (series, _) = products.series(&series, host)?;
         orthonormalize(gemm, &mut series, samples, &[]);
     }
     let mut eofs = if series.is_empty() { series } else { products.patterns(&series, host)? };
@@ -62,7 +67,7 @@ pub fn run(
     let mut modes: Vec<_> = modes.map(|((pc, eof), image)| (dot(pc, pc), pc, eof, image)).collect();
     // Sort the modes by eigenvalue again. The eigenvalues were just recomputed from the principal components, more
     // accurately than by the solver, so nearly equal ones may be out of order.
-    modes.sort_by(|a, b| b.0.total_cmp(&a.0));
+    modes.sort_by(|(one, ..), (other, ..)| other.total_cmp(one));
     let modes = modes.into_iter().map(|(value, pc, eof, residual)| {
         add_scaled(residual, -value, eof);
         // Scale the residual before taking its norm, so that the squares cannot underflow.
@@ -70,7 +75,9 @@ pub fn run(
         residual.iter_mut().for_each(|entry| *entry /= scale);
         Ok([&[value, norm(residual) * scale], pc, eof].map(bytes_of).concat())
     });
-    Ok(host.blobs().put(&mut core::iter::once(Ok(bytes_of(&[total]))).chain(modes))?.0)
+    let header = core::iter::once(Ok(bytes_of(&[total])));
+    let (digest, _) = host.blobs().put(&mut header.chain(modes))?;
+    Ok(digest)
 }
 
 /// Assembles the Gram matrix from the tiles of its lower triangle.

@@ -30,10 +30,11 @@ impl Resample {
     /// `column` must not be empty.
     pub fn new(mut column: Vec<f64>, median: bool) -> Resample {
         assert!(!column.is_empty(), "the column is not empty");
-        if median {
-            column.sort_unstable_by(f64::total_cmp);
+        if !median {
+            return Resample { counts: None, column };
         }
-        Resample { counts: median.then(|| vec![0; column.len()]), column }
+        column.sort_unstable_by(f64::total_cmp);
+        Resample { counts: Some(vec![0; column.len()]), column }
     }
 }
 

@@ -75,7 +75,7 @@ impl FixedPoint {
         let [a, b, c, aa, ab, ac, bb, bc, cc] = sums.map(i128::from);
         let join = |high: i128, middle: i128, low: i128| (high << (2 * LIMB_BITS)) + (middle << LIMB_BITS) + low;
         let squares = [join(0, 2 * bc, cc), join(aa, 2 * ab, 2 * ac + bb)];
-        (lost == 0).then_some(FixedPoint { bit, sum: join(a, b, c), squares })
+        if lost == 0 { Some(FixedPoint { bit, sum: join(a, b, c), squares }) } else { None }
     }
 }
 

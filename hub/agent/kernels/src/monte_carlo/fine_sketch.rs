@@ -22,15 +22,15 @@ impl Default for FineSketchBuilder {
 impl FineSketchBuilder {
     /// Adds values. NaN is ignored, and an infinity abandons the sketch.
     pub fn add(&mut self, values: &[f64]) {
-        let Some(fine) = self.fine_sketch.as_ref().filter(|_| !values.iter().any(|v| v.is_infinite())) else {
+        if self.fine_sketch.is_none() || values.iter().any(|v| v.is_infinite()) {
             *self = FineSketchBuilder { fine_sketch: None, pending: Vec::new() };
             return;
-        };
-        let first = fine.is_empty();
+        }
+        let is_first = self.fine_sketch.as_ref().is_some_and(|sketch| sketch.is_empty());
         self.pending.extend(values.iter().filter(|v| !v.is_nan()));
         // Merge the first batch without waiting for a full buffer. For most models it already shows that the values are
         // too far apart for this sketch, which is then abandoned before it costs more time.
-        if first || self.pending.len() >= PENDING_MAX {
+        if is_first || self.pending.len() >= PENDING_MAX {
             self.merge_pending();
         }
     }

@@ -90,6 +90,10 @@ impl ShardRun {
         // one with a `column`, computes one sample at a time, so any size suits it.
         let step = if column.is_empty() { BATCH_SAMPLES_MIN } else { 1 };
         let draws = Draws::new(payload.seed, payload.stream, simd);
+        let tail = |side: usize| match keep[side] {
+            0 => None,
+            count => Some(TailBuilder::new(count, SIGNS[side])),
+        };
         Ok(ShardRun {
             batch: (BATCH_NS / cost).clamp(1, BATCH_SAMPLES_MAX).next_multiple_of(step),
             done: 0,
@@ -98,7 +102,7 @@ impl ShardRun {
             range: MinMax::default(),
             hist: payload.edges.as_ref().map(|edges| Histogram::new(edges.len())),
             sketch: payload.sketch.then(SketchBuilder::default),
-            tails: [0, 1].map(|tail| (keep[tail] > 0).then(|| TailBuilder::new(keep[tail], SIGNS[tail]))),
+            tails: [tail(0), tail(1)],
             fine_sketch: FineSketchBuilder::default(),
             payload,
         })

@@ -108,12 +108,14 @@ impl Cache {
         for file in fs::read_dir(&folder).into_iter().flatten().flatten() {
             let digest = file.file_name().to_str().and_then(unhex).map(Digest);
             // Without a record of the job that used a blob, the agent could never ask the hub whether it was deleted.
-            match digest.zip(file.metadata().ok()).filter(|_| User::load(&file.path()).is_some()) {
-                Some((digest, found)) => {
-                    let entry = Entry::new(digest, found.len(), file.path(), None);
-                    index.insert(found.modified().unwrap_or(SystemTime::UNIX_EPOCH), entry);
-                }
-                None => remove_files(&file.path()),
+            if let Some(digest) = digest
+                && let Ok(found) = file.metadata()
+                && User::load(&file.path()).is_some()
+            {
+                let entry = Entry::new(digest, found.len(), file.path(), None);
+                index.insert(found.modified().unwrap_or(SystemTime::UNIX_EPOCH), entry);
+            } else {
+                remove_files(&file.path());
             }
         }
         let cache = Cache { folder, bytes_max, index: Mutex::new(index) };

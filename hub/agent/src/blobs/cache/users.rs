@@ -90,15 +90,23 @@ impl Cache {
 
     /// Returns the next blobs to ask the hub about. After the last ones, `cursor` is `None` again.
     pub fn inventory(&self, cursor: &mut Cursor) -> Option<CachedBlobs> {
-        let used = |(_, entry): &(_, Arc<Entry>)| {
-            let user = entry.uses.last.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
-            Some(((user.project, entry.digest), user)).filter(|(key, _)| Some(*key) > *cursor)
-        };
-        let rest: Vec<_> = self.index().entries.values().filter_map(used).collect();
+        let mut rest = Vec::new();
+        for (_, entry) in self.index().entries.values() {
+            let last_user = entry.uses.last.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let Some(user) = last_user else { continue };
+            let key = (user.project, entry.digest);
+            if Some(key) > *cursor {
+                rest.push((key, user));
+            }
+        }
         *cursor = None;
+
+        // Each request is about the blobs of a single project.
         let project = rest.iter().map(|(_, user)| user.project).min()?;
         let next = Vec::from_iter(rest.iter().filter(|(_, user)| user.project == project).take(CACHED_BLOBS_MAX));
-        *cursor = next.last().map(|(key, _)| *key).filter(|_| next.len() < rest.len());
+        if next.len() < rest.len() {
+            *cursor = next.last().map(|(key, _)| *key);
+        }
         let write_query = next.iter().map(|(_, user)| user).max_by_key(|user| user.job)?.write_query.clone();
         let list = |is_output: bool| {
             let listed = next.iter().filter(|(_, user)| user.is_producer == is_output);

@@ -24,13 +24,18 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Tries each node as an agent would: for a session, and for files. It neither enrols nor disturbs a running agent.
 pub async fn as_agent(mut hubs: Vec<HubAddress>, preferred: Option<&PreferredHub>) -> Vec<Check> {
-    if let Some(preferred) = preferred.filter(|_| !hubs.is_empty()) {
+    if let Some(preferred) = preferred
+        && !hubs.is_empty()
+    {
         preferred.add_to(&mut hubs);
     }
     // A fallback URL repeats the UDP address of its node, so only its tunnel is left to try.
     let mut addresses = BTreeSet::new();
-    for hub in hubs.iter_mut().filter(|hub| !addresses.insert(hub.address.clone()) && !hub.url.is_empty()) {
-        hub.address.clear();
+    for hub in &mut hubs {
+        let is_repeat = !addresses.insert(hub.address.clone());
+        if is_repeat && !hub.url.is_empty() {
+            hub.address.clear();
+        }
     }
     let fleet = Fleet::default();
     let urls = urls_of(&hubs);
@@ -40,8 +45,11 @@ pub async fn as_agent(mut hubs: Vec<HubAddress>, preferred: Option<&PreferredHub
     // If all addresses lead to the same node, one that works is enough. The others, such as its host name, are only
     // fallbacks, so their warnings become notes.
     if hubs.iter().all(|hub| hub.public_key == hubs[0].public_key) {
-        let is_spare = |check: &&mut Check| check.subject == Subject::Network && check.finding.level == Level::Warning;
-        checks.iter_mut().filter(is_spare).for_each(|check| check.finding.level = Level::Note);
+        for check in &mut checks {
+            if check.subject == Subject::Network && check.finding.level == Level::Warning {
+                check.finding.level = Level::Note;
+            }
+        }
     }
     checks
 }
@@ -54,10 +62,12 @@ async fn dial(fleet: &Fleet, hubs: &[HubAddress], hub: &HubAddress) -> Finding {
     match fleet.dialer().connect_to(&Identity::generate(), ALPN_ENROL, hubs, hub).await {
         Ok(connection) => {
             let tunnelled = format!("sessions reach {} through a tunnel", hub.url);
-            let finding = match connection.is_tunnelled() {
-                false => Finding::ok(format!("sessions reach {} over UDP", hub.address)),
-                true if hub.address.is_empty() => Finding::ok(tunnelled),
-                true => Finding::note(tunnelled, format!("for less overhead, allow outbound UDP to {}", hub.address)),
+            let finding = if !connection.is_tunnelled() {
+                Finding::ok(format!("sessions reach {} over UDP", hub.address))
+            } else if hub.address.is_empty() {
+                Finding::ok(tunnelled)
+            } else {
+                Finding::note(tunnelled, format!("for less overhead, allow outbound UDP to {}", hub.address))
             };
             connection.close(CloseCode::Done.number().into(), b"done");
             finding

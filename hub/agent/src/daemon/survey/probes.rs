@@ -32,7 +32,11 @@ pub fn add_all(survey: &mut Survey, scratch: &Path) {
         .add(Subject::Software, move |config, software| vec![ffmpeg::survey(&for_ffmpeg(), &config.policy, software)]);
     survey.add(Subject::Gpus, move |config, _| config.gpus.refresh(config.task_sandbox().as_ref(), &folder()));
 
-    let Some(sandbox) = sandbox.filter(|_| !survey.config.commands.projects.is_empty()) else { return };
+    // The other probes matter only to an agent that runs commands.
+    let Some(sandbox) = sandbox else { return };
+    if survey.config.commands.projects.is_empty() {
+        return;
+    }
     survey.add(Subject::Cgroups, |_, _| runner::cgroup_findings());
     survey.add(Subject::Files, |config, _| config.volumes.refresh(&config.policy));
     survey.add(Subject::Files, |config, _| config.secrets.findings());

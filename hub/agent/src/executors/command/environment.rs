@@ -73,9 +73,12 @@ pub fn trust_repositories<'a>(
 }
 
 /// Returns the variables that keep runtimes from sizing their heaps by the machine's memory. Their own flags take precedence.
-fn heap_sizes(Resources { cpus, memory_bytes, .. }: Resources) -> impl Iterator<Item = (String, String)> {
+fn heap_sizes(Resources { cpus, memory_bytes, .. }: Resources) -> Vec<(String, String)> {
     let mib = memory_bytes >> 20;
-    let heap_mib = (memory_bytes >> 20) * HEAP_PERCENT / 100;
+    let heap_mib = mib * HEAP_PERCENT / 100;
+    if heap_mib == 0 {
+        return Vec::new();
+    }
     // Java 8 before update 191 lacks some of these flags. `IgnoreUnrecognizedVMOptions` lets it start anyway.
     let java = format!(
         "-XX:+IgnoreUnrecognizedVMOptions -XX:ActiveProcessorCount={cpus} -XX:MaxRAM={mib}m -XX:MaxRAMPercentage={HEAP_PERCENT}.0"
@@ -87,7 +90,7 @@ fn heap_sizes(Resources { cpus, memory_bytes, .. }: Resources) -> impl Iterator<
         ("JULIA_HEAP_SIZE_HINT", format!("{heap_mib}M")),
         ("NODE_OPTIONS", format!("--max-old-space-size={heap_mib}")),
     ];
-    variables.into_iter().filter(move |_| heap_mib > 0).map(|(name, value)| (name.into(), value))
+    variables.map(|(name, value)| (name.into(), value)).into()
 }
 
 /// The launcher and the environment variables that all tasks of an agent start with.
@@ -143,29 +146,31 @@ impl Environment {
         let is_host = workspace.isolation() == Isolation::Host;
         if is_host {
             variables.insert("PYTHONUNBUFFERED".into(), "1".into());
-            let inherited = std::env::vars_os().filter(|(name, _)| name != "FORGE_AGENT_TOKEN");
-            variables
-                .extend(inherited.filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok())));
+            for (name, value) in std::env::vars_os() {
+                if let (Ok(name), Ok(value)) = (name.into_string(), value.into_string())
+                    && name != "FORGE_AGENT_TOKEN"
+                {
+                    variables.insert(name, value);
+                }
+            }
         } else {
-            variables.extend(
-                DEFAULTS
-                    .map(|(name, value)| (name.to_owned(), value.to_owned()))
-                    .into_iter()
-                    .chain(heap_sizes(reserved)),
-            );
+            variables.extend(DEFAULTS.map(|(name, value)| (name.to_owned(), value.to_owned())));
+            variables.extend(heap_sizes(reserved));
             // A job with its own image or conda environment gets that software's variables instead of the agent's,
             // whose search paths would mix in this machine's libraries.
             variables.extend(software.map_or(&self.variables, |software| &software.variables).clone());
             variables.extend(["PWD", "HOME", "TMPDIR"].map(String::from).into_iter().zip(workspace.directories()));
         }
         variables.extend(own_variables.iter().cloned());
-        for name in
-            ["PATH", "LD_LIBRARY_PATH"].into_iter().filter(|_| workspace.has_image() && reserved.gpu_permille > 0)
-        {
-            let paths = variables.entry(name.into()).or_default();
-            *paths = format!("{paths}:{}", gpus::DRIVER_MOUNT).trim_start_matches(':').into();
+        if workspace.has_image() && reserved.gpu_permille > 0 {
+            for name in ["PATH", "LD_LIBRARY_PATH"] {
+                let paths = variables.entry(name.into()).or_default();
+                *paths = format!("{paths}:{}", gpus::DRIVER_MOUNT).trim_start_matches(':').into();
+            }
         }
-        variables.extend((!is_host || !visible_gpus.is_empty()).then(|| (gpus::VARIABLE.to_owned(), visible_gpus)));
+        if !is_host || !visible_gpus.is_empty() {
+            variables.insert(gpus::VARIABLE.into(), visible_gpus);
+        }
         variables.extend(identity.map(|(name, value)| (name.to_owned(), value)));
         let mut words = self.launcher.iter().chain(argv).cloned();
         let name = words.next().unwrap_or_default();

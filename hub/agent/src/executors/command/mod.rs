@@ -166,7 +166,11 @@ impl Commands {
             let unfinished =
                 outputs::unfinished(workspace, &files, &report.unfinished_files, invocation.stdout.as_deref());
             *found = files;
-            outcome = problem.or(unfinished).filter(|_| outcome.is_success()).unwrap_or(outcome);
+            if outcome.is_success()
+                && let Some(failure) = problem.or(unfinished)
+            {
+                outcome = failure;
+            }
         }
         self.sandboxes.check_disk(&outcome)?;
         // CPU time is counted in ticks of 10 ms, which can overstate it for a very short task. Cap it at what all CPUs

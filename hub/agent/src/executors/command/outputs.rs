@@ -166,11 +166,17 @@ struct Search<'a> {
 }
 
 impl<'a> Search<'a> {
+    /// Walks the working directory for matches, and stops once there are too many.
     fn run(workspace: &'a Workspace, patterns: &'a [Pattern]) -> Result<Search<'a>, Fault> {
         let mut search =
             Search { workspace, patterns, matches: BTreeMap::new(), folders: BTreeSet::new(), unsafe_path: None };
-        let mut pending = Vec::from_iter((!patterns.is_empty()).then(String::new));
-        while let Some(folder) = pending.pop().filter(|_| search.matches.len() <= TREE_ENTRIES_MAX) {
+        if patterns.is_empty() {
+            return Ok(search);
+        }
+        let mut pending = vec![String::new()];
+        while search.matches.len() <= TREE_ENTRIES_MAX
+            && let Some(folder) = pending.pop()
+        {
             let visited = search.visit(&folder, &mut pending);
             search.check(visited, if folder.is_empty() { "." } else { &folder })?;
         }
@@ -197,9 +203,12 @@ impl<'a> Search<'a> {
             }
             let is_named_safely = name.to_str().is_some() && check_path(&path).is_ok();
             let leads_to_literal = || literals().any(|literal| literal.starts_with(&format!("{path}/")));
-            pending.extend((kind == FileType::Directory && is_named_safely).then(|| path.clone()));
+            if kind == FileType::Directory && is_named_safely {
+                pending.push(path.clone());
+            }
             match kind {
                 FileType::RegularFile | FileType::Directory | FileType::Symlink if is_match && is_named_safely => {
+                    // A folder is an output of its own only while none of its contents is.
                     if !self.folders.contains(parent) {
                         self.matches.remove(parent);
                         self.folders.extend(parents(&path).map(String::from));

@@ -133,7 +133,6 @@ impl Sandboxes {
         let has_gpus = !devices.is_empty();
         let volumes = provided.volumes.iter();
         let mut access = Access {
-            readable: gpus::READABLE.iter().filter(|_| has_gpus).map(PathBuf::from).collect(),
             devices,
             has_network: provided.has_network,
             is_interactive: self.is_interactive,
@@ -141,10 +140,15 @@ impl Sandboxes {
             mounts: volumes.map(|volume| volume.mount.clone()).collect(),
             ..Access::default()
         };
+        if has_gpus {
+            access.readable.extend(gpus::READABLE.map(PathBuf::from));
+        }
         match &provided.software {
             Some(image) if image.is_image => {
                 access.image = Some(image.prefix().to_string_lossy().into_owned());
-                access.mounts.extend(has_gpus.then(gpus::driver_files).into_iter().flatten());
+                if has_gpus {
+                    access.mounts.extend(gpus::driver_files());
+                }
             }
             conda => {
                 access.readable.extend(self.environment.readable(name, self.sandbox.policy()));

@@ -97,5 +97,6 @@ fn package(url: &str) -> Option<(String, String)> {
 /// Returns the path of a wheel in the build's working directory.
 fn wheel(name: &str) -> Option<String> {
     let path = format!("wheels/{name}");
-    (name.ends_with(".whl") && !name.contains('/') && check_path(&path).is_ok()).then_some(path)
+    let is_valid = name.ends_with(".whl") && !name.contains('/') && check_path(&path).is_ok();
+    is_valid.then_some(path)
 }

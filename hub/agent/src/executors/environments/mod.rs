@@ -87,10 +87,13 @@ impl Cache {
     ///
     /// A project can always run one build, so that no other project can block it.
     fn try_start(&mut self, key: &Key, agent_cpus: u32) -> bool {
-        let is_first = self.building.iter().all(|(project, _)| *project != key.0);
+        let (project, _) = key;
+        let is_first = self.building.iter().all(|(other, _)| other != project);
         let limit = (agent_cpus as usize / CPUS_PER_BUILD).clamp(BUILDS_MIN, BUILDS_MAX);
         let may_start = (is_first || self.building.len() < limit) && !self.building.contains(key);
-        self.building.extend(may_start.then(|| key.clone()));
+        if may_start {
+            self.building.push(key.clone());
+        }
         may_start
     }
 

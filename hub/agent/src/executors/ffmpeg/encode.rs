@@ -336,6 +336,7 @@ impl<'a> Encoder<'a> {
         frames.start.saturating_sub(if self.spec.video.deinterlace == Deinterlace::Off { 0 } else { 2 })
     }
 
+    /// Returns the arguments with which ffmpeg encodes `frames` into the segment file.
     fn command(
         &self,
         frames: &Range<usize>,
@@ -351,9 +352,13 @@ impl<'a> Encoder<'a> {
         // bound at its end, so that no frame falls outside all segments.
         let trim = |frames: Range<usize>, factor: i64| {
             let bound = |name, frame| format!("{name}={}", self.filter_time(frame).saturating_mul(factor));
-            let start = (frames.start > 0).then(|| bound("start_pts", frames.start));
-            let end = (frames.end < self.times.len()).then(|| bound("end_pts", frames.end));
-            let bounds: Vec<String> = start.into_iter().chain(end).collect();
+            let mut bounds = Vec::new();
+            if frames.start > 0 {
+                bounds.push(bound("start_pts", frames.start));
+            }
+            if frames.end < self.times.len() {
+                bounds.push(bound("end_pts", frames.end));
+            }
             if bounds.is_empty() { "null".into() } else { format!("trim={}", bounds.join(":")) }
         };
         let mut chain = match spec.video.deinterlace {
@@ -372,8 +377,9 @@ impl<'a> Encoder<'a> {
         let stream = tracks.iter().find(|track| matches!(track.role, Role::Video(_))).map_or(0, |track| track.stream);
         let start_us = rescale(self.output_time(frames.start), (1, *timescale), MICROSECONDS);
         let decoder = properties.decoder.as_ref().map_or(String::new(), |name| format!("-c:{stream} {name}"));
-        let ticks = (self.output_time(frames.end - 1) - self.output_time(frames.start))
-            / ((frames.len() as i64 - 1).max(1) * i64::from(spec.video.frames_per_frame()));
+        let span = self.output_time(frames.end - 1) - self.output_time(frames.start);
+        let steps = (frames.len() as i64 - 1).max(1) * i64::from(spec.video.frames_per_frame());
+        let ticks = span / steps;
         let duration = rate.frame_duration(ticks, &crate::executors::policy_of(host)).unwrap_or_default();
         // `vfr` passes timestamps through, except that it moves a frame off the timestamp of the previous one.
         format!(

@@ -137,6 +137,7 @@ impl Media {
         Ok(parsed.map(Media::numbered).map_err(|e| ToolError(format!("failed to parse ffprobe's output: {e}"))))
     }
 
+    /// Numbers the streams of each type from 0.
     fn numbered(mut self) -> Media {
         let mut counts: BTreeMap<String, u16> = BTreeMap::new();
         for stream in &mut self.streams {
@@ -145,9 +146,13 @@ impl Media {
             *count = count.saturating_add(1);
             // ffprobe uses ffmpeg's built-in VP8 and VP9 decoders, which ignore the alpha channel, and cannot be told
             // to use libvpx. If the stream has alpha, correct the pixel format to the one that libvpx will produce.
-            let frames =
-                self.frames.iter_mut().filter(|frame| frame.stream_index == stream.index && frame.pix_fmt == "yuv420p");
-            frames.filter(|_| stream.alpha_decoder().is_some()).for_each(|frame| frame.pix_fmt = "yuva420p".into());
+            if stream.alpha_decoder().is_some() {
+                for frame in &mut self.frames {
+                    if frame.stream_index == stream.index && frame.pix_fmt == "yuv420p" {
+                        frame.pix_fmt = "yuva420p".into();
+                    }
+                }
+            }
         }
         self
     }

@@ -70,7 +70,13 @@ impl Index {
         let has_pts = is_timed && packets.iter().all(|packet| packet.pts.is_some() || packet.dts.is_none());
         let mut next = 0;
         let entry = |packet: &Packet| {
-            let stated = if has_pts { packet.pts } else { packet.dts.or(packet.pts) }.filter(|_| is_timed);
+            let stated = if has_pts {
+                packet.pts
+            } else if is_timed {
+                packet.dts.or(packet.pts)
+            } else {
+                None
+            };
             let time = stated.unwrap_or(next);
             next = (time + packet.duration.max(1)).min(TICKS_MAX);
             Entry {
@@ -128,10 +134,13 @@ impl Index {
         let preroll = self.preroll(&times);
         let is_worthwhile =
             |cut: &usize| times.len() - cut > length / 4 && preroll(*cut) <= PREROLL_SEGMENTS_MAX * length;
-        let candidates = (length..times.len()).step_by(length).filter(|_| self.access != Access::Sequential);
-        // Segments are spans of time, so frames with the same timestamp stay together.
-        let cuts = candidates.filter(|cut| is_exact || is_worthwhile(cut)).map(|cut| position(times[cut]));
-        let mut bounds: Vec<usize> = [0].into_iter().chain(cuts.take(SEGMENTS_MAX - 1)).chain([times.len()]).collect();
+        let mut bounds = vec![0];
+        if self.access != Access::Sequential {
+            let cuts = (length..times.len()).step_by(length).filter(|cut| is_exact || is_worthwhile(cut));
+            // Segments are spans of time, so frames with the same timestamp stay together.
+            bounds.extend(cuts.take(SEGMENTS_MAX - 1).map(|cut| position(times[cut])));
+        }
+        bounds.push(times.len());
         bounds.dedup();
         bounds.windows(2).map(|pair| (pair[1] - pair[0]) as u32).collect()
     }
@@ -160,7 +169,7 @@ impl Index {
         let keys = || self.entries.iter().enumerate().filter(|(_, entry)| entry.is_key);
         let (first, _) = keys().next()?;
         let (found, _) = keys().filter(|(_, entry)| entry.time <= time).max_by_key(|(_, entry)| entry.time)?;
-        (found > first).then_some(found)
+        if found > first { Some(found) } else { None }
     }
 
     /// Returns the source time to seek to for the frames from `time` on, or `None` to decode from the start.

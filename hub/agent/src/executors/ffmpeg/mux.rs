@@ -216,7 +216,10 @@ fn audio_options(audio: &AudioEncoding, position: usize) -> String {
     if let Some(bitrate) = audio.bitrate {
         options += &format!(" -b:{position} {bitrate}");
     }
-    let mut filters = Vec::from_iter(audio.fills_gaps.then(|| "aresample=async=1".to_string()));
+    let mut filters = Vec::new();
+    if audio.fills_gaps {
+        filters.push("aresample=async=1".to_string());
+    }
     if audio.is_downmixed {
         options += &format!(" -ac:{position} {}", audio.channels);
     } else if audio.codec == AudioCodec::Opus {

@@ -70,6 +70,12 @@ pub fn run(spec: &Spec, agent_class: &str, host: &mut dyn Host) -> Result<Vec<u8
     let is_last = |packet: &&Packet| packet.pts == Some(last) && packet.duration > 0 && index.has_pts;
     let last_us = packets.iter().rfind(is_last).map(|packet| index.us(packet.duration).unsigned_abs());
     let span_us = index.us(last - first).unsigned_abs();
+    let last_frame_us = match last_us {
+        Some(duration_us) if spec.video.frames_per_frame() == 1 => {
+            Some((index.us(last).abs_diff(origin_us), duration_us))
+        }
+        _ => None,
+    };
 
     let wanted = tracks::wanted(&source.media.streams, stream, spec, &source.listing, &mut findings)?;
     let mut outline = Outline {
@@ -80,9 +86,7 @@ pub fn run(spec: &Spec, agent_class: &str, host: &mut dyn Host) -> Result<Vec<u8
         source: format_of(&frame),
         output: format_of(&frame),
         duration_us: (span_us + last_us.unwrap_or(span_us / (times.len() as u64 - 1).max(1))).max(1),
-        last_frame_us: last_us
-            .filter(|_| spec.video.frames_per_frame() == 1)
-            .map(|duration_us| (index.us(last).abs_diff(origin_us), duration_us)),
+        last_frame_us,
         packet_count: source.listing.streams.values().map(|packets| packets.count).sum(),
         segments: Vec::new(),
         segment_us: Vec::new(),

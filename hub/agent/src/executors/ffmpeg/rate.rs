@@ -37,10 +37,13 @@ impl<'a> Rate<'a> {
     /// Returns these settings for a video whose segments have different targets, up to `bitrate_max`.
     ///
     /// x264 and x265 derive the level in their headers from the target unless there is a cap, so they get a loose one.
-    pub fn up_to(self, bitrate_max: u32) -> Rate<'a> {
+    pub fn up_to(mut self, bitrate_max: u32) -> Rate<'a> {
         let rate = bitrate_max.saturating_mul(8).min(BITRATE_MAX);
         let has_level = matches!(self.codec, VideoCodec::X264 | VideoCodec::X265);
-        Rate { buffer: self.buffer.or(has_level.then_some(Buffer { rate, bits: rate, initial_bits: rate })), ..self }
+        if has_level && self.buffer.is_none() {
+            self.buffer = Some(Buffer { rate, bits: rate, initial_bits: rate });
+        }
+        self
     }
 
     /// Returns these settings with another target, as far as the cap allows.
@@ -60,24 +63,38 @@ impl<'a> Rate<'a> {
     /// Before ffmpeg 7, libvpx assumes one tick, and spends a fraction of its bitrate.
     pub fn frame_duration(&self, ticks: i64, policy: &SandboxPolicy) -> Option<String> {
         let build = super::installed::build(policy).ok()?;
-        let major: u32 = build.version_text.split_once("\nlibavcodec")?.1.split('.').next()?.trim().parse().ok()?;
-        (self.codec == VideoCodec::Vp9 && major < 61).then(|| format!("-ticks_per_frame {}", ticks.clamp(1, 1 << 20)))
+        let (_, version) = build.version_text.split_once("\nlibavcodec")?;
+        let major: u32 = version.split('.').next()?.trim().parse().ok()?;
+        if self.codec != VideoCodec::Vp9 || major >= 61 {
+            return None;
+        }
+        Some(format!("-ticks_per_frame {}", ticks.clamp(1, 1 << 20)))
     }
 
     /// Returns these settings as ffmpeg options.
-    pub fn options(&self) -> impl Iterator<Item = String> {
-        // Together with `-crf`, VP9 treats `-b:v` as an upper limit (its "constrained quality" mode), so the bitrate
-        // cap goes there. A value of 0 means no limit.
-        let ceiling = self.buffer.filter(|_| self.codec == VideoCodec::Vp9).map_or(0, |buffer| buffer.rate);
-        let options = [
-            self.crf.map(|crf| format!("-crf {crf} -b:v {ceiling}")),
-            self.bitrate.map(|bitrate| format!("-b:v {bitrate}")),
-            self.buffer.map(|Buffer { rate, bits, initial_bits }| {
-                format!("-maxrate {rate} -bufsize {bits} -rc_init_occupancy {initial_bits}")
-            }),
-            // x265 gets the pass number through `-x265-params` instead; see `Properties::encoder`.
-            self.pass.filter(|_| self.codec != VideoCodec::X265).map(|pass| format!("-pass {pass}")),
-        ];
-        options.into_iter().flatten()
+    pub fn options(&self) -> Vec<String> {
+        let mut options = Vec::new();
+        if let Some(crf) = self.crf {
+            // Together with `-crf`, VP9 treats `-b:v` as an upper limit (its "constrained quality" mode), so the
+            // bitrate cap goes there. A value of 0 means no limit.
+            let ceiling = match self.buffer {
+                Some(buffer) if self.codec == VideoCodec::Vp9 => buffer.rate,
+                _ => 0,
+            };
+            options.push(format!("-crf {crf} -b:v {ceiling}"));
+        }
+        if let Some(bitrate) = self.bitrate {
+            options.push(format!("-b:v {bitrate}"));
+        }
+        if let Some(Buffer { rate, bits, initial_bits }) = self.buffer {
+            options.push(format!("-maxrate {rate} -bufsize {bits} -rc_init_occupancy {initial_bits}"));
+        }
+        // x265 gets the pass number through `-x265-params` instead; see `Properties::encoder`.
+        if let Some(pass) = self.pass
+            && self.codec != VideoCodec::X265
+        {
+            options.push(format!("-pass {pass}"));
+        }
+        options
     }
 }

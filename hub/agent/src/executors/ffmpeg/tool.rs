@@ -130,7 +130,10 @@ pub fn lines(name: &str, scratch: &Scratch) -> Result<impl Iterator<Item = Strin
     Ok(std::iter::from_fn(move || {
         let mut line = Vec::new();
         let bytes = reader.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line).ok()?;
-        (bytes > 0).then(|| String::from_utf8_lossy(line.trim_ascii_end()).into_owned())
+        if bytes == 0 {
+            return None;
+        }
+        Some(String::from_utf8_lossy(line.trim_ascii_end()).into_owned())
     }))
 }
 

@@ -87,10 +87,16 @@ impl Properties {
         let preset = rate.preset;
         let if_lossless = |option| if args.lossless { option } else { "" };
         let mut options = vec![format!("-c:v {} -threads 1 -flags +bitexact", codec.name())];
-        options.extend(args.pix_fmt.as_ref().map(|format| format!("-pix_fmt {format}")));
-        options.extend(self.is_from_rgb.then(|| "-colorspace smpte170m".into()));
+        if let Some(format) = &args.pix_fmt {
+            options.push(format!("-pix_fmt {format}"));
+        }
+        if self.is_from_rgb {
+            options.push("-colorspace smpte170m".into());
+        }
         options.extend(rate.options());
-        options.extend(args.qp.map(|qp| format!("-qp {qp}")));
+        if let Some(qp) = args.qp {
+            options.push(format!("-qp {qp}"));
+        }
         options.push(match codec {
             VideoCodec::X264 => format!(
                 "-preset {preset} {} -x264-params stitchable=1{}",

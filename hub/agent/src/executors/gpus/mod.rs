@@ -111,7 +111,9 @@ impl Inventory {
 
         let mut findings = Vec::new();
         let mut gpus = self.installed(machine, &mut probe, &mut findings);
-        if let Some(variable) = machine.visible.as_ref().filter(|_| !gpus.is_empty()) {
+        if let Some(variable) = &machine.visible
+            && !gpus.is_empty()
+        {
             gpus = selection::visible(&gpus, variable, &mut findings);
         }
         let mut gpus = selection::alike(gpus, self.declared(), &mut findings);

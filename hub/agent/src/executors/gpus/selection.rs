@@ -50,13 +50,14 @@ pub fn alike(mut gpus: Vec<Gpu>, declared: Option<Gpus<'_>>, findings: &mut Vec<
     let best = gpus.iter().rev().max_by_key(|gpu| (gpu.memory_gib, count_like(gpu)));
     let model = best.map(|gpu| gpu.model.clone()).unwrap_or_default();
     let others = BTreeSet::from_iter(gpus.extract_if(.., |gpu| gpu.model != model).map(|gpu| gpu.model));
-    for other in others.iter().filter(|_| declared.is_none()) {
-        findings.push(Finding::warning(
-            format!("the {other} is left out, because an agent offers only one GPU model"),
-            format!(
+    if declared.is_none() {
+        for other in others {
+            let summary = format!("the {other} is left out, because an agent offers only one GPU model");
+            let remedy = format!(
                 "to offer it too, run a second agent with `--gpu {other}`, and divide --cpus and --memory between them"
-            ),
-        ));
+            );
+            findings.push(Finding::warning(summary, remedy));
+        }
     }
     if let Some(declared) = declared.filter(|declared| gpus.len() < declared.device_count() as usize) {
         findings.push(Finding::warning(

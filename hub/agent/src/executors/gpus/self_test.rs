@@ -95,7 +95,7 @@ pub fn run(machine: &Machine, gpus: &[Gpu], sandbox: Option<&Sandbox>, scratch: 
         Err(ToolError::Timeout(_)) => Verdict::TimedOut,
         Err(error) => Verdict::Skipped(format!("python3 {error}")),
     };
-    let Some(sandbox) = sandbox.filter(|_| outside == Verdict::Passed(Place::Outside)) else { return outside };
+    let (Verdict::Passed(Place::Outside), Some(sandbox)) = (&outside, sandbox) else { return outside };
     // With only the last GPU, the test also shows that CUDA copes with being denied the others.
     let last = Assigned(Vec::from_iter(gpus.last().cloned()));
     run_inside(machine, python, &last, sandbox, scratch).unwrap_or_else(|stop| match stop {

@@ -146,10 +146,14 @@ impl<'a> Batch<'a> {
         warm: Option<Process>,
         start: impl Fn(&mut Capture<'a>) -> Result<Process, Stop>,
     ) -> Result<Option<Process>, Stop> {
-        let mut process = warm.map_or_else(|| start(&mut self.capture), Ok)?;
+        let mut process = match warm {
+            Some(process) => process,
+            None => start(&mut self.capture)?,
+        };
         let was_used = process.calls > 0;
         self.run_in(&mut process)?;
         let is_stopping = process.worker.is_interrupted || self.capture.stop_within().is_some();
+        // What earlier calls have left behind may have failed the last one, so repeat that in a new process.
         if self.suspects_leftovers && (was_used || self.earlier.count > 0) && !is_stopping {
             drop(process);
             self.records.truncate(self.earlier.value_bytes);
@@ -166,7 +170,7 @@ impl<'a> Batch<'a> {
         }
         let is_clean = self.patterns.is_empty() || self.collect(&mut process)?;
         self.report_discarded(&mut process)?;
-        Ok((process.is_idle && is_clean).then_some(process))
+        if process.is_idle && is_clean { Ok(Some(process)) } else { Ok(None) }
     }
 
     /// Runs the calls from the current one on, until the batch ends.
@@ -217,16 +221,20 @@ impl<'a> Batch<'a> {
         process.collected = found.iter().map(|found| found.entry.path.clone()).collect();
         // Check the outputs' total size before copying them. Sparse files and links take more space as copies, so they
         // could exceed the disk limit although the originals did not.
-        let copied = match found.iter().map(|found| found.entry.bytes()).sum::<u64>() <= self.disk_bytes {
-            true => files::copy(found, workspace, self.folder, self.capture.host)?,
-            false => Err(Outcome::OutOfDisk),
+        let total_bytes: u64 = found.iter().map(|found| found.entry.bytes()).sum();
+        let copied = if total_bytes <= self.disk_bytes {
+            files::copy(found, workspace, self.folder, self.capture.host)?
+        } else {
+            Err(Outcome::OutOfDisk)
         };
         match copied {
             Ok(files) => attempt_of(self.capture.host)?.attach(files),
             Err(outcome) => problem = Some(outcome),
         }
         let is_clean = matches!(problem, None | Some(Outcome::MissingOutput { .. }));
-        if let Some(outcome) = problem.filter(|_| self.outcome.is_success()) {
+        if self.outcome.is_success()
+            && let Some(outcome) = problem
+        {
             let detail = match &outcome {
                 Outcome::MissingOutput { pattern, .. } => format!("wrote no file that matches the output `{pattern}`"),
                 Outcome::UnsafeOutput(path) => format!("the output `{path}` is not a plain file, or is still changing"),
@@ -377,7 +385,7 @@ impl<'a> Batch<'a> {
             return Err(Interruption::TooLarge(bytes));
         }
         self.records.append(&record::header(status, bytes))?;
-        let mut mask = (status == Status::Raised).then(|| self.capture.masks[0].of_same_length());
+        let mut mask = if status == Status::Raised { Some(self.capture.masks[0].of_same_length()) } else { None };
         let mut hasher = CallHasher::new(self.lease.shard + u32::from(self.earlier.count));
         while bytes > 0 {
             let part = process.part(bytes, deadline, &mut self.capture)?;

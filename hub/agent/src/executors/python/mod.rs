@@ -100,18 +100,22 @@ impl Calls {
         let mut limits = sandboxes.limits(*reserved, Duration::MAX, &spec.options);
         // Without a sandbox, the function can write to the user's own disks, for which the default limit (the agent's
         // disk space) makes no sense. Apply a disk limit only if the job has reserved some.
-        limits.disk_bytes.take_if(|_| isolation == Isolation::Host && reserved.disk_bytes == 0);
+        if isolation == Isolation::Host && reserved.disk_bytes == 0 {
+            limits.disk_bytes = None;
+        }
         let workspace = sandboxes.workspace(isolation, limits, access, inputs, capture.host)?;
 
-        let folder = interpreter.program.rsplit_once('/').map_or("", |(folder, _)| folder);
-        let search_path = ("PATH".to_owned(), format!("{folder}:{}", sandboxes.environment.search_path()));
-        // The agent's values of these variables would override the job's pinned packages. Python ignores empty values.
-        let cleared = ["PYTHONHOME", "PYTHONPATH"].into_iter().filter(|_| isolation != Isolation::Host);
-        let own = cleared
-            .map(|name| (name.to_owned(), String::new()))
-            .chain([search_path])
-            .filter(|_| provided.software.is_none());
-        let variables = Vec::from_iter(own.chain(spec.env.clone()).chain(secrets));
+        let mut variables = Vec::new();
+        if provided.software.is_none() {
+            if isolation != Isolation::Host {
+                // The agent's values would override the job's pinned packages. Python ignores empty ones.
+                variables.extend(["PYTHONHOME", "PYTHONPATH"].map(|name| (name.to_owned(), String::new())));
+            }
+            let (folder, _) = interpreter.program.rsplit_once('/').unwrap_or_default();
+            variables.push(("PATH".to_owned(), format!("{folder}:{}", sandboxes.environment.search_path())));
+        }
+        variables.extend(spec.env.clone());
+        variables.extend(secrets);
         let program = sandboxes.program(
             &Process::argv(&interpreter),
             &variables,

@@ -67,9 +67,9 @@ impl<'a> Records<'a> {
         if self.spilled > 0 {
             self.spill().map_err(unwritable)?;
         }
-        Ok(match self.file.filter(|_| self.spilled > 0) {
-            Some(file) => Contents::File { file, bytes: self.spilled },
-            None => Contents::Bytes(self.memory),
+        Ok(match self.file {
+            Some(file) if self.spilled > 0 => Contents::File { file, bytes: self.spilled },
+            _ => Contents::Bytes(self.memory),
         })
     }
 }

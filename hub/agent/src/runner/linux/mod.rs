@@ -252,7 +252,9 @@ fn restrict_files(profile: &Profile) -> Result<RulesetStatus, RulesetError> {
     let is_container = profile.isolation == Isolation::Container;
     if !is_mounted && profile.commands.as_ref().is_some_and(|commands| is_container || !commands.devices.is_empty()) {
         writable.push("/proc".into());
-        writable.extend(SHARED_FOLDERS.into_iter().filter(|_| is_container).map(String::from));
+        if is_container {
+            writable.extend(SHARED_FOLDERS.map(String::from));
+        }
     }
     for mount in profile.mounts() {
         let path = if is_mounted { &mount.target } else { &mount.source };
@@ -260,12 +262,14 @@ fn restrict_files(profile: &Profile) -> Result<RulesetStatus, RulesetError> {
     }
     // Without a mount namespace to hide private files, they are left out of the Landlock rules. Their folders can still
     // be listed, which imports need.
-    let private = Vec::from_iter(profile.private.iter().filter(|_| !is_mounted).map(PathBuf::from));
+    let private = if is_mounted { Vec::new() } else { profile.private.iter().map(PathBuf::from).collect() };
     let mut visible = Vec::new();
     let mut listable = Vec::new();
     for real in readable.into_iter().filter_map(|path| fs::canonicalize(path).ok()) {
         add_visible(real.clone(), &real, &private, &mut visible);
-        listable.extend(real.is_dir().then_some(real));
+        if real.is_dir() {
+            listable.push(real);
+        }
     }
     let all = AccessFs::from_all(LANDLOCK);
     let ruleset = Ruleset::default().handle_access(all)?.scope(Scope::from_all(LANDLOCK))?.create()?;

@@ -149,10 +149,15 @@ pub fn apply(allowed: Allowed) -> Result<(), seccompiler::Error> {
         deny(always(&[libc::SYS_sched_setaffinity]), 0)?;
     }
     if allowed.internet_sockets || allowed.unix_sockets {
-        let families =
-            [libc::AF_INET, libc::AF_INET6, libc::AF_NETLINK].into_iter().filter(|_| allowed.internet_sockets);
-        let families = families.chain(allowed.unix_sockets.then_some(libc::AF_UNIX));
-        let other_family = families.map(|family| condition(0, Ne, family as u64)).collect::<Result<_, _>>()?;
+        let mut other_family = Vec::new();
+        if allowed.internet_sockets {
+            for family in [libc::AF_INET, libc::AF_INET6, libc::AF_NETLINK] {
+                other_family.push(condition(0, Ne, family as u64)?);
+            }
+        }
+        if allowed.unix_sockets {
+            other_family.push(condition(0, Ne, libc::AF_UNIX as u64)?);
+        }
         // Deny all netlink protocols except `NETLINK_ROUTE`, which the C library needs to list the network interfaces.
         let other_netlink =
             vec![condition(0, Eq, libc::AF_NETLINK as u64)?, condition(2, Ne, libc::NETLINK_ROUTE as u64)?];
@@ -192,7 +197,8 @@ fn setuid_rules(allowed: Allowed) -> Result<BTreeMap<i64, Vec<SeccompRule>>, sec
     let mut rules: BTreeMap<i64, Vec<SeccompRule>> = BTreeMap::new();
     for bits in [SETUID, SETGID] {
         let checks_chmod = allowed.permissions == Permissions::Allowed && !(bits == SETGID && allowed.setgid);
-        for &(call, mode) in CREATING.iter().chain(PERMISSIONS.iter().filter(|_| checks_chmod)) {
+        let chmod_calls = if checks_chmod { PERMISSIONS } else { &[] };
+        for &(call, mode) in CREATING.iter().chain(chmod_calls) {
             rules.entry(call).or_default().push(SeccompRule::new(vec![has(mode, bits)?])?);
         }
         for &(call, mode) in OPENING {

@@ -181,7 +181,10 @@ impl Finished {
         [self.result.stdout, self.result.stderr] = streams(&self.logs).map(|log| {
             let (_, kept) = next();
             let omitted = log.omitted();
-            (log.written() > 0).then(|| command::Log {
+            if log.written() == 0 {
+                return None;
+            }
+            Some(command::Log {
                 kept,
                 omitted_at: omitted.start,
                 omitted_bytes: omitted.end - omitted.start,
@@ -190,12 +193,14 @@ impl Finished {
         });
         let mut entries = Vec::from_iter(self.outputs.drain(..).map(|output| output.entry));
         for entry in &mut entries {
-            if let (EntryKind::File { digest, stored, .. }, place) = (&mut entry.kind, next()) {
+            let place = next();
+            if let EntryKind::File { digest, stored, .. } = &mut entry.kind {
                 (*digest, *stored) = place;
             }
         }
         if let Some((_, sums)) = &self.value {
-            self.result.value = Some(TaskValue::Stored(next().1, *sums));
+            let (_, stored) = next();
+            self.result.value = Some(TaskValue::Stored(stored, *sums));
         }
         entries
     }

@@ -83,7 +83,9 @@ impl Packs {
             count += 1;
         }
         let members = waiting.members.drain(..count).collect();
-        waiting.due = waiting.due.filter(|_| !waiting.members.is_empty());
+        if waiting.members.is_empty() {
+            waiting.due = None;
+        }
         waiting.bytes -= bytes;
         waiting.started = Some(now);
         waiting.upload_count += 1;

@@ -202,7 +202,7 @@ print(pwd.getpwuid(os.getuid()).pw_dir == os.environ['HOME'])
 
 #[test]
 fn python_with_multiprocessing_runs() {
-    let Some(sandbox) = with_namespaces().next().filter(|_| ProcessSpec::find("python3").is_some()) else {
+    let (Some(sandbox), Some(_)) = (with_namespaces().next(), ProcessSpec::find("python3")) else {
         return skip("needs namespaces and python3");
     };
     let mut job = Job::new(sandbox, json!({"argv": ["python3", "sim.py"]}), &[("sim.py", PYTHON)]);

@@ -36,7 +36,8 @@ fn the_result_does_not_depend_on_the_file_format() {
     let files = files();
     let blobs = MemoryBlobs::default();
     let document = |name: &str, groupings: Vec<Option<u64>>| {
-        let spec = spec(&blobs, &[&files[name]], (name == "group.nc").then_some("model/run/t"));
+        let variable = if name == "group.nc" { Some("model/run/t") } else { None };
+        let spec = spec(&blobs, &[&files[name]], variable);
         let bench = TestJob { adapter: &ClimatePca, spec, groupings, blobs: &blobs, run: &run };
         String::from_utf8(bench.check()).expect("a document is UTF-8")
     };

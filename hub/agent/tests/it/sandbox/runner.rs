@@ -41,7 +41,7 @@ fn script(text: &str) -> Action {
 /// Runs a script and returns its output if it succeeds.
 fn output(sandbox: &Sandbox, scratch: &Scratch, text: &str) -> Option<String> {
     let code = sandbox.run(script(text), scratch, UNLIMITED, &mut || Ok(())).expect("the script exits");
-    (code == 0).then(|| scratch.text(STDOUT).expect("read the output"))
+    if code == 0 { Some(scratch.text(STDOUT).expect("read the output")) } else { None }
 }
 
 pub fn failure(ended: Result<impl std::fmt::Debug, Stop>) -> (FailureCode, String) {

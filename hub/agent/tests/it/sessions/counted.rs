@@ -38,7 +38,7 @@ impl Counted {
     /// The cell count of the first run's last checkpoint, or `None` until that run stalls.
     pub fn last(&self) -> Option<u64> {
         let last = *self.0.last.lock().expect("the lock is not poisoned");
-        last.filter(|_| self.0.halted.load(Ordering::SeqCst))
+        if self.0.halted.load(Ordering::SeqCst) { last } else { None }
     }
 }
 

@@ -58,11 +58,15 @@ pub async fn run(session: &Session, options: &Options) -> CommandResult {
     let client = Session::new(&context, session.global.clone())?.client;
     let gateway = Gateway::new(client, &context.key.unwrap_or_default(), listener.address, page)?;
     let url = gateway.link();
-    match format.is_json() {
-        true => output::json(&json!({"url": url})),
-        false => output::out(&format!("{url}\n")),
+    if format.is_json() {
+        output::json(&json!({"url": url}));
+    } else {
+        output::out(&format!("{url}\n"));
     }
-    if let Some(browser) = browser().filter(|_| format.is_table() && !options.no_open) {
+    if format.is_table()
+        && !options.no_open
+        && let Some(browser) = browser()
+    {
         open(&browser, &url);
     }
     output::note(format, "The dashboard is at this link until you press Ctrl-C.");
@@ -76,11 +80,15 @@ pub async fn run(session: &Session, options: &Options) -> CommandResult {
 /// Returns the program that opens URLs, or `None` if there is no desktop.
 fn browser() -> Option<OsString> {
     let variable = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
-    let desktop = match cfg!(target_os = "macos") {
-        true => Some("open"),
-        false => variable("DISPLAY").or_else(|| variable("WAYLAND_DISPLAY")).map(|_| "xdg-open"),
-    };
-    variable("BROWSER").or_else(|| desktop.map(OsString::from))
+    if let Some(browser) = variable("BROWSER") {
+        Some(browser)
+    } else if cfg!(target_os = "macos") {
+        Some("open".into())
+    } else if variable("DISPLAY").is_some() || variable("WAYLAND_DISPLAY").is_some() {
+        Some("xdg-open".into())
+    } else {
+        None
+    }
 }
 
 /// Starts the browser without waiting for it, since it may run for hours.

@@ -121,9 +121,10 @@ async fn print_line(session: &Session, options: Invite) -> CommandResult {
         Some("self") => for_person(session, context, &options, &own.name, &own).await?,
         Some(name) => for_person(session, context, &options, name, &own).await?,
     };
-    match format.is_json() {
-        true => output::json(&line),
-        false => output::out(&format!("{}\n", line.command)),
+    if format.is_json() {
+        output::json(&line);
+    } else {
+        output::out(&format!("{}\n", line.command));
     }
     output::note(format, &line.notice);
     Ok(0)
@@ -160,15 +161,18 @@ async fn for_person(
             Failure::not_found(format!("user `{name}` not found")).with_fix("`forge user list` shows the names")
         );
     }
-    let mut scopes = options.operator.then(|| Scope::ALL.to_vec());
-    // A user who invites themselves, for another computer, gets the scopes of their current key.
-    if scopes.is_none() && known.is_some_and(|user| user.id == own.id) {
+    let scopes = if options.operator {
+        Some(Scope::ALL.to_vec())
+    } else if known.is_some_and(|user| user.id == own.id) {
+        // A user who invites themselves, for another computer, gets the scopes of their current key.
         let id = key::parse(context.key.as_deref().unwrap_or_default()).map_err(Failure::usage)?.id;
-        scopes = Some(client.json::<Key>(Request::get(format!("/v1/keys/{id}"))).await?.scopes);
-    }
+        Some(client.json::<Key>(Request::get(format!("/v1/keys/{id}"))).await?.scopes)
+    } else {
+        None
+    };
     let request = InvitationRequest {
         name: name.into(),
-        role: (options.admin || options.operator).then(|| UserRole::Admin.to_string()),
+        role: if options.admin || options.operator { Some(UserRole::Admin.to_string()) } else { None },
         scopes: scopes.map(|scopes| scopes.iter().map(Scope::to_string).collect()),
         ttl: options.ttl.clone(),
     };
@@ -209,9 +213,10 @@ pub async fn join(global: Global, invitation: &str) -> CommandResult {
     let url = session.client.current_node();
     let user = key.and_then(|key| key.user_name);
     let as_user = output::join(&user, "", |user| format!(" as {user}"));
-    match format.is_json() {
-        true => output::json(&json!({"context": name, "url": url, "user": user})),
-        false => output::note(format, &format!("joined {url}{as_user}; saved as context \"{name}\"")),
+    if format.is_json() {
+        output::json(&json!({"context": name, "url": url, "user": user}));
+    } else {
+        output::note(format, &format!("joined {url}{as_user}; saved as context \"{name}\""));
     }
     output::next_steps(format, &["forge run -- echo hello".into()]);
     Ok(0)

@@ -43,10 +43,12 @@ pub async fn run(session: &Session, Cancel { ids: names, task, reason, filters }
     let client = &session.client;
     let mut named = Vec::new();
     for name in &names {
-        named.push(match ids::is_group(name) {
-            true => name.clone(),
-            false => ids::or_group(client, name, ids::job_or_shard(client, name).await).await?,
-        });
+        if ids::is_group(name) {
+            named.push(name.clone());
+        } else {
+            let found = ids::job_or_shard(client, name).await;
+            named.push(ids::or_group(client, name, found).await?);
+        }
     }
     if let [id] = &named[..]
         && ids::is_group(id)
@@ -57,9 +59,10 @@ pub async fn run(session: &Session, Cancel { ids: names, task, reason, filters }
     // For each job, its tasks to cancel, or `None` for all of it.
     let mut targets: BTreeMap<String, Option<Vec<u32>>> = BTreeMap::new();
     for id in group::expand(client, &named).await? {
-        let (job, tasks) = id
-            .parse()
-            .map_or((id, task.clone()), |ShardId { job, shard }| (job.to_string(), [&task[..], &[shard]].concat()));
+        let (job, tasks) = match id.parse() {
+            Ok(ShardId { job, shard }) => (job.to_string(), [&task[..], &[shard]].concat()),
+            Err(_) => (id, task.clone()),
+        };
         match targets.entry(job).or_insert(Some(Vec::new())) {
             Some(known) if !tasks.is_empty() => known.extend(tasks),
             whole => *whole = None,
@@ -67,13 +70,14 @@ pub async fn run(session: &Session, Cancel { ids: names, task, reason, filters }
     }
     if names.is_empty() {
         let active = join(JobState::ALL.iter().filter(|state| !state.is_final()), ",", ToString::to_string);
-        let jobs =
-            client.list::<Job>(&filters.or_own().or_in_states(active).apply("/v1/jobs")?, usize::MAX).await?.data;
+        let path = filters.or_own().or_in_states(active).apply("/v1/jobs")?;
+        let jobs = client.list::<Job>(&path, usize::MAX).await?.data;
         targets.extend(jobs.iter().filter(|job| !job.state.is_final()).map(|job| (job.id.clone(), None)));
     }
     if is_interactive(session.global.yes) && !targets.is_empty() {
         confirm(false, &format!("Cancel {}", describe(session, &targets).await?))?;
     }
+
     let body = ReasonRequest { reason };
     let is_single = targets.len() == 1 && !names.is_empty();
     let cancel = async |(id, tasks): (&String, &Option<Vec<u32>>)| -> Result<Body<Job>, Failure> {

@@ -66,8 +66,11 @@ impl Filters {
     }
 
     /// Selects the caller's own jobs, unless an owner or a group was given.
-    pub fn or_own(self) -> Filters {
-        Filters { owner: self.owner.or(self.group.is_none().then(|| "self".into())), ..self }
+    pub fn or_own(mut self) -> Filters {
+        if self.owner.is_none() && self.group.is_none() {
+            self.owner = Some("self".into());
+        }
+        self
     }
 
     /// Appends the filters to the query of `base`.

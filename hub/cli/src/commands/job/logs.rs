@@ -75,12 +75,12 @@ async fn print(session: &Session, id: &str, selection: Selection) -> CommandResu
         }
         let found = found.ok_or_else(|| Failure::not_found(format!("attempt {id} not found")))?;
         let log = found.log.unwrap_or_default();
-        match format.is_json() {
-            true => output::json(&json!({"id": id, "log": log})),
-            false if log.is_empty() => {
-                output::err(&format!("no logs for {id}: it did not fail, or produced no output"))
-            }
-            false => output::out(&format!("{log}\n")),
+        if format.is_json() {
+            output::json(&json!({"id": id, "log": log}));
+        } else if log.is_empty() {
+            output::err(&format!("no logs for {id}: it did not fail, or produced no output"));
+        } else {
+            output::out(&format!("{log}\n"));
         }
         return Ok(0);
     }

@@ -279,7 +279,9 @@ pub async fn list(session: &Session, List { filters, limit, all, expand, summary
     let url = filters.apply(if collapses { "/v1/jobs?collapse=true" } else { "/v1/jobs" })?;
     let page = session.client.list::<Job>(&url, limit).await?;
     job_output::print_list(session, &page);
-    if let Some(name) = filters.own_group_name().filter(|_| page.data.is_empty()) {
+    if page.data.is_empty()
+        && let Some(name) = filters.own_group_name()
+    {
         output::warn(&format!("`{name}` means your own group; for a colleague's, add --owner NAME or use its ID"));
     }
     if let Some((group, _)) = page.data.iter().find_map(|job| job.collapsed()) {

@@ -120,8 +120,12 @@ fn findings(task: &RecheckedTask) -> Vec<String> {
     });
     let mut findings = Vec::from_iter(listed);
     let unlisted = task.difference_count.saturating_sub(findings.len() as u64);
-    findings.extend((unlisted > 0).then(|| counted(unlisted, "more difference")));
-    findings.extend(task.detail.iter().map(|detail| format!("{} ({detail})", words(task.verdict))));
+    if unlisted > 0 {
+        findings.push(counted(unlisted, "more difference"));
+    }
+    if let Some(detail) = &task.detail {
+        findings.push(format!("{} ({detail})", words(task.verdict)));
+    }
     findings
 }
 

@@ -107,12 +107,17 @@ pub fn install(global: &Global, given: &Options) -> CommandResult {
     let mut options = service::given_options::<Options>(&service::own_matches())?;
     // Pass the provider and the project to the service explicitly. Resolving their defaults also gives the project's
     // consent to the provider, so each restart would otherwise restore a consent that the project has withdrawn.
-    options.extend(given.provider.is_none().then(|| format!("--provider={}", report.provider)));
-    options.extend(project.map(|project| format!("--allow-project={project}")));
-    options.push(match Templates::is_built_in(&given.engine) {
-        true => given.engine.clone(),
-        false => service::absolute(Path::new(&given.engine))?.display().to_string(),
-    });
+    if given.provider.is_none() {
+        options.push(format!("--provider={}", report.provider));
+    }
+    if let Some(project) = project {
+        options.push(format!("--allow-project={project}"));
+    }
+    if Templates::is_built_in(&given.engine) {
+        options.push(given.engine.clone());
+    } else {
+        options.push(service::absolute(Path::new(&given.engine))?.display().to_string());
+    }
     options.extend_from_slice(&given.hosts);
     options.push("--".into());
     options.extend_from_slice(&given.arguments);

@@ -97,10 +97,10 @@ pub struct AgentOptions {
 
 fn host(text: &str) -> Result<String, &'static str> {
     let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:@".contains(c));
-    let is_valid = is_plain && !text.is_empty() && !text.starts_with('-');
-    is_valid
-        .then(|| text.into())
-        .ok_or("expected HOST or USER@HOST; put other settings in ~/.ssh/config, or after `--`")
+    if !is_plain || text.is_empty() || text.starts_with('-') {
+        return Err("expected HOST or USER@HOST; put other settings in ~/.ssh/config, or after `--`");
+    }
+    Ok(text.into())
 }
 
 fn gpus(text: &str) -> Result<String, &'static str> {

@@ -106,39 +106,45 @@ impl Checker<'_> {
         mistakes
     }
 
+    /// Returns the mistake in a command's first word, if it names a program that tasks could not start.
     fn program(&self, program: &str) -> Option<Mistake> {
         let mistake = |detail: String, fix: String| Some(Mistake { detail, fix, is_certain: true });
         let quoted = shell_word(program);
         if !program.contains('/') {
             let path = std::env::var_os("PATH").unwrap_or_default();
             let is_installed = std::env::split_paths(&path).any(|folder| folder.join(program).is_file());
-            return match (is_installed, self.inputs.files.contains_key(program), Path::new(program).is_file()) {
-                (false, true, _) => {
-                    mistake(format!("`{program}` is an input, not in the PATH"), format!("write ./{quoted}"))
-                }
-                (false, false, true) => {
-                    mistake(self.not_an_input(program, "file"), format!("add `--input {quoted}`, and write ./{quoted}"))
-                }
-                _ if program.contains(' ') => one_word(program),
-                _ => self.word(program).filter(|_| placeholder(program).is_some()),
+            return if !is_installed && self.inputs.files.contains_key(program) {
+                mistake(format!("`{program}` is an input, not in the PATH"), format!("write ./{quoted}"))
+            } else if !is_installed && Path::new(program).is_file() {
+                mistake(self.not_an_input(program, "file"), format!("add `--input {quoted}`, and write ./{quoted}"))
+            } else if program.contains(' ') {
+                one_word(program)
+            } else if placeholder(program).is_some() {
+                self.word(program)
+            } else {
+                None
             };
         }
-        match relative(program)
-            .filter(|name| self.inputs.contains(name) || !self.outputs.iter().any(|known| known.matches(name)))
-            .map(|name| self.inputs.files.get(&name))
-        {
-            Some(Some(input)) if !input.is_executable => mistake(
+
+        let Some(name) = relative(program) else { return self.word(program) };
+        if !self.inputs.contains(&name) && self.outputs.iter().any(|output| output.matches(&name)) {
+            return self.word(program);
+        }
+        let is_missing = !Path::new(program).exists();
+        match self.inputs.files.get(&name) {
+            Some(input) if !input.is_executable => mistake(
                 format!("`{program}` is not executable"),
                 format!("run `chmod +x {quoted}`, or name its interpreter"),
             ),
-            Some(None) if !Path::new(program).exists() && program.contains(' ') => one_word(program),
-            Some(None) if !Path::new(program).exists() && !program.contains('{') && !self.has_dependencies => {
+            None if is_missing && program.contains(' ') => one_word(program),
+            None if is_missing && !program.contains('{') && !self.has_dependencies => {
                 mistake(format!("`{program}` is neither an input nor a local file"), "check the path".into())
             }
             _ => self.word(program),
         }
     }
 
+    /// Returns the mistake in a word of the command, if it names a local file that tasks will not find at that path.
     fn word(&self, word: &str) -> Option<Mistake> {
         let path = placeholder(word).and_then(|name| self.first_values.get(name)).map_or(word, String::as_str);
         let local = Path::new(path);
@@ -151,7 +157,9 @@ impl Checker<'_> {
         }
         let quoted = shell_word(word);
         let renamed = default_name(path);
-        if let Some(name) = self.inputs.name_of(local).filter(|_| path == word) {
+        if path == word
+            && let Some(name) = self.inputs.name_of(local)
+        {
             let detail = format!("tasks see `{path}` as `{name}`");
             return Some(Mistake {
                 detail,

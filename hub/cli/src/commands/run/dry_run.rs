@@ -56,9 +56,14 @@ const DETAILS: &[Column<Preview>] = &[
     column("to upload", |job| format!("{}, including tables and the list of files", bytes(job.upload_bytes))),
 ];
 
+/// Joins the first few of `count` lines, and says how many more there are.
 fn first(lines: impl Iterator<Item = String>, count: u64) -> String {
     let more = count.saturating_sub(SHOWN_MAX as u64);
-    join(lines.take(SHOWN_MAX).chain((more > 0).then(|| format!("… and {} more", grouped(more)))), "\n", |line| line)
+    let mut shown = Vec::from_iter(lines.take(SHOWN_MAX));
+    if more > 0 {
+        shown.push(format!("… and {} more", grouped(more)));
+    }
+    shown.join("\n")
 }
 
 pub async fn print(session: &Session, options: &RunOptions, mut job: Prepared) -> CommandResult {

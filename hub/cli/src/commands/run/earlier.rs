@@ -33,7 +33,7 @@ pub struct Earlier {
 pub fn reference(text: &str) -> Option<(&str, &str)> {
     let (job, path) = text.split_once(':')?;
     let is_local = job.is_empty() || job.contains(['/', '{', '=', '*']) || super::inputs::exists(text);
-    (!is_local && !path.starts_with('/')).then_some((job, path))
+    if is_local || path.starts_with('/') { None } else { Some((job, path)) }
 }
 
 /// Warns if a job request would reuse results of the agents' own programs, unless these are assumed unchanged.
@@ -75,9 +75,8 @@ impl Earlier {
             } else {
                 continue;
             };
-            earlier
-                .each
-                .insert(text.clone(), each.map_err(|failure| failure.with_context(&format!("`--each {text}`")))?);
+            let each = each.map_err(|failure| failure.with_context(&format!("`--each {text}`")))?;
+            earlier.each.insert(text.clone(), each);
         }
         match &options.reuse {
             Some(name) if options.job.given["name"] == **name => {
@@ -93,7 +92,7 @@ impl Earlier {
             None => {}
         }
         if let Some(reused) = earlier.after.iter_mut().find(|dependency| dependency.reuse.is_some()) {
-            reused.assume_unchanged = options.assume_unchanged.then_some(true);
+            reused.assume_unchanged = if options.assume_unchanged { Some(true) } else { None };
         }
         if options.add_to.is_some() && !earlier.after.is_empty() {
             return Err(Failure::usage("added tasks cannot depend on another job")
@@ -143,7 +142,9 @@ impl Earlier {
 async fn previous_run(session: &Session, options: &RunOptions, name: &str) -> Result<Option<String>, Failure> {
     let path = forge_client::path("/v1/jobs?order=desc&owner=self", &[("name", Some(name.into()))]);
     let runs = session.client.list::<Job>(&path, RUNS_SEARCHED_MAX).await?.data;
-    if let Some(newest) = runs.first().filter(|_| !options.checkpoint.is_empty()) {
+    if !options.checkpoint.is_empty()
+        && let Some(newest) = runs.first()
+    {
         checkpoints::warn_if_passed_over(session, &newest.id).await?;
     }
     let usable = runs.iter().find(|run| !run.state.is_final() || run.tasks().is_some_and(|tasks| tasks.succeeded > 0));
@@ -194,6 +195,7 @@ async fn each_task(session: &Session, dependency: &DependencyRequest) -> Result<
     table_of(format!("{}.csv", dependency.job), rows)
 }
 
+/// Returns an axis with a value for each of a job's outputs that matches `glob`.
 async fn each_file(
     session: &Session,
     dependency: &mut DependencyRequest,
@@ -212,7 +214,9 @@ async fn each_file(
                 task = session.client.json(Request::get(format!("/v1/jobs/{job}/tasks/{}", task.task))).await?;
             }
             for path in task.outputs.iter().map(|output| output.provided_path(task.task)) {
-                values.extend(pattern.matches(&path).then(|| format!("{prefix}{path}")));
+                if pattern.matches(&path) {
+                    values.push(format!("{prefix}{path}"));
+                }
                 example.get_or_insert(path);
             }
         }

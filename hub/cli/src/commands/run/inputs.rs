@@ -83,7 +83,14 @@ impl Inputs {
     /// Adds the value of one `--input`: `PATH`, `PATH=NAME` or a pattern.
     pub fn add_option(&mut self, text: &str, role: Role) -> Result<(), Failure> {
         let exists = |path: &str| Path::new(path).symlink_metadata().is_ok();
-        match if is_url(text) { rename_url(text) } else { text.rsplit_once('=').filter(|_| !exists(text)) } {
+        let renamed = if is_url(text) {
+            rename_url(text)
+        } else if exists(text) {
+            None
+        } else {
+            text.rsplit_once('=')
+        };
+        match renamed {
             Some((path, name)) => {
                 let invalid = || Failure::usage(format!("`--input {text}`: `{name}` is outside the task's folder"));
                 let name = relative(name).ok_or_else(|| invalid().with_fix("use a relative name without `..`"))?;
@@ -292,8 +299,10 @@ fn components(path: &str) -> impl DoubleEndedIterator<Item = &str> {
 
 /// Normalizes a path that stays inside the current folder, which itself becomes the empty string.
 pub fn relative(path: &str) -> Option<String> {
-    let is_inside = !path.starts_with('/') && !is_url(path) && components(path).all(|name| name != "..");
-    is_inside.then(|| components(path).collect::<Vec<_>>().join("/"))
+    if path.starts_with('/') || is_url(path) || components(path).any(|name| name == "..") {
+        return None;
+    }
+    Some(components(path).collect::<Vec<_>>().join("/"))
 }
 
 fn last_component(path: &str) -> String {

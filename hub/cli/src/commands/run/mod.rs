@@ -39,11 +39,12 @@ pub async fn run(session: &Session, options: &RunOptions) -> CommandResult {
     }
     let Prepared { mut body, mut blobs, task_count, inputs, .. } = prepared;
     // A folder that cannot be created should not be discovered after hours of computing.
-    let save = options.save.as_deref().or(options.is_single().then_some(".".as_ref()));
-    let save = save.filter(|_| !options.all_outputs().is_empty());
-    let save = match save {
-        Some(folder) => Some(Save::new(folder, Existing::Replace(&options.all_outputs())).await?),
-        None => None,
+    let outputs = options.all_outputs();
+    let save = if !outputs.is_empty() && (options.save.is_some() || options.is_single()) {
+        let folder = options.save.as_deref().unwrap_or(".".as_ref());
+        Some(Save::new(folder, Existing::Replace(&outputs)).await?)
+    } else {
+        None
     };
     let has_warned = options.ignores_stdin() && arguments::warn_about_stdin();
     let architecture = crate::software::architecture(body["requirements"]["cpu_class"].as_str());

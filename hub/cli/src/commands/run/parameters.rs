@@ -58,6 +58,7 @@ impl Parameters {
         inputs: &mut Inputs,
         blobs: &mut Blobs,
     ) -> Result<Parameters, Failure> {
+        // `here` has the values as they are on this machine, and `there` has them as tasks see them.
         let mut here = Parameters::default();
         let mut there = Parameters::default();
         let mut varying = Vec::new();
@@ -91,12 +92,14 @@ impl Parameters {
                 local: parse(local)?,
                 name: parse(name)?,
                 role: Role { is_shared: false, ..role },
-                foreign_template: has_foreign_values.then(|| local.into()),
+                foreign_template: if has_foreign_values { Some(local.into()) } else { None },
             });
             if !there.task_inputs.iter().any(|known| known == name) {
                 there.task_inputs.push(name.into());
             }
         }
+
+        // The values of a parameter that starts an input's name are paths, which tasks may see under other names.
         let paths = varying.iter().filter_map(|input| input.name.leading_parameter());
         let paths = BTreeSet::from_iter(paths.map(|at| &grid.names()[at]));
         for (axis, origin) in each {
@@ -192,10 +195,10 @@ fn default_name(template: &str) -> &str {
     let is_remote = is_url(template);
     let template = if is_remote { url::location(template) } else { template };
     let fixed = template.split('{').next().unwrap_or_default();
-    fixed
-        .rfind('/')
-        .filter(|_| is_remote || inputs::relative(fixed).is_none())
-        .map_or(template, |end| &template[end + 1..])
+    match fixed.rfind('/') {
+        Some(end) if is_remote || inputs::relative(fixed).is_none() => &template[end + 1..],
+        _ => template,
+    }
 }
 
 /// Returns an axis as tasks get it. `is_path` tells which parameters can name any local file.

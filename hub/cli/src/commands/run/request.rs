@@ -111,14 +111,19 @@ fn inherit(options: &RunOptions, job: &Value, spec: &mut Value) -> Result<(), Fa
     }
     // The spec is merged into that of the open job, where a null deletes a setting such as `cpus_from`. Drop the nulls
     // so that the new tasks inherit those settings.
-    spec.as_object_mut().into_iter().for_each(|fields| fields.retain(|_, value| !value.is_null()));
-    let names = TaskOptions::fields()
-        .into_iter()
-        .map(|field| field.name)
-        .chain(["speculate", "unnumbered"])
-        .chain(options.seed.is_none().then_some("seed"));
-    for name in names.filter(|name| options.task.given[name].is_null() || column(&options.task.given[name]).is_some()) {
-        forge_api::change::merge(spec, &json!({name: null}));
+    if let Some(fields) = spec.as_object_mut() {
+        fields.retain(|_, value| !value.is_null());
+    }
+    let mut names = Vec::from_iter(TaskOptions::fields().into_iter().map(|field| field.name));
+    names.extend(["speculate", "unnumbered"]);
+    if options.seed.is_none() {
+        names.push("seed");
+    }
+    for name in names {
+        let given = &options.task.given[name];
+        if given.is_null() || column(given).is_some() {
+            forge_api::change::merge(spec, &json!({name: null}));
+        }
     }
     Ok(())
 }
@@ -198,8 +203,10 @@ fn default_name(command: &[String]) -> Option<String> {
 fn rejected(options: &RunOptions, faults: Vec<FieldFault>) -> Failure {
     let lines = join(&faults, "\n  ", |fault| format!("{}: {}", option_at(options, &fault.pointer), fault.detail));
     let failure = Failure::new(USAGE, faults.first().map_or("usage", |fault| &fault.code), lines);
-    let lacks_each = options.each.is_empty() && faults.iter().any(|fault| fault.code == "unknown_placeholder");
-    let mut fixes = Vec::from_iter(lacks_each.then(|| ADD_EACH.to_owned()));
+    let mut fixes = Vec::new();
+    if options.each.is_empty() && faults.iter().any(|fault| fault.code == "unknown_placeholder") {
+        fixes.push(ADD_EACH.to_owned());
+    }
     fixes.extend(faults.into_iter().filter_map(|fault| fault.fix));
     fixes.dedup();
     fixes.into_iter().fold(failure, Failure::with_fix)
@@ -210,11 +217,16 @@ fn option_at(options: &RunOptions, pointer: &str) -> String {
     let mut names = pointer.split('/').skip_while(|name| matches!(*name, "" | "spec" | "requirements" | "limits"));
     let field = names.next().unwrap_or("argv");
     let index = names.next().and_then(|index| index.parse::<usize>().ok());
-    match index.and_then(|index| options.each.get(index)).filter(|_| field == "each") {
-        Some(each) => format!("`--each {}`", forge_adapters::faults::excerpt(each)),
-        None if pointer.ends_with("/assume_unchanged") => "`--assume-unchanged`".into(),
-        None if field == "argv" => "the command".into(),
-        None => format!("`--{}`", flags::name(field)),
+    if field == "each"
+        && let Some(each) = index.and_then(|index| options.each.get(index))
+    {
+        format!("`--each {}`", forge_adapters::faults::excerpt(each))
+    } else if pointer.ends_with("/assume_unchanged") {
+        "`--assume-unchanged`".into()
+    } else if field == "argv" {
+        "the command".into()
+    } else {
+        format!("`--{}`", flags::name(field))
     }
 }
 

@@ -226,7 +226,7 @@ async fn relay(session: &Session, job: &Job, relays: &mut [Relay]) -> Result<(),
 }
 
 async fn relay_while_running(session: &Session, id: &str, relays: &mut [Relay]) -> Result<Job, Failure> {
-    let patience = if std::io::stderr().is_terminal() { EXPLAIN_AFTER } else { EXPLAIN_IN_SCRIPT_AFTER };
+    let usual_delay = if std::io::stderr().is_terminal() { EXPLAIN_AFTER } else { EXPLAIN_IN_SCRIPT_AFTER };
     let mut explain_at = None;
     let mut last_news = None;
     let mut interval = POLL_INTERVAL_MIN;
@@ -235,10 +235,10 @@ async fn relay_while_running(session: &Session, id: &str, relays: &mut [Relay]) 
         interval = (2 * interval).min(POLL_INTERVAL_MAX);
         // Tell the user why the job waits, once the same reason has lasted a while. For `WaitingForMachines`, a new
         // text also counts as a new reason, because a pool's error changes only the text.
-        let news = job
-            .waiting_reason
-            .as_ref()
-            .map(|reason| (reason.code, (reason.code == Reason::WaitingForMachines).then(|| reason.text.clone())));
+        let news = job.waiting_reason.as_ref().map(|reason| match reason.code {
+            Reason::WaitingForMachines => (reason.code, Some(reason.text.clone())),
+            code => (code, None),
+        });
         if news != last_news {
             let is_urgent = matches!(
                 news,
@@ -250,10 +250,11 @@ async fn relay_while_running(session: &Session, id: &str, relays: &mut [Relay]) 
                     _
                 ))
             );
-            explain_at = Some(Instant::now() + if is_urgent { EXPLAIN_OUTAGE_AFTER } else { patience });
+            explain_at = Some(Instant::now() + if is_urgent { EXPLAIN_OUTAGE_AFTER } else { usual_delay });
             last_news = news;
         }
-        if let Some(reason) = job.waiting_reason.as_ref().filter(|_| explain_at.is_some_and(|at| Instant::now() >= at))
+        if let Some(reason) = &job.waiting_reason
+            && explain_at.is_some_and(|at| Instant::now() >= at)
         {
             output::note(session.global.format, &format!("{id} is waiting: {}", reason.text));
             explain_at = None;
@@ -291,19 +292,23 @@ fn exit_code(job: &Job, task: &Task) -> CommandResult {
 /// Suggests what to do about a failed task. A task with a checkpoint should be retried, because running the command
 /// again with a higher limit would start over.
 fn remedies(job: &Job, task: &Task, cause: Cause) -> Vec<Suggestion> {
-    let raised = command_output::spec(job).and_then(|spec| RaisedLimit::against(cause, job, &spec));
-    match raised.filter(|_| task.checkpoint.is_some()) {
-        Some(limit) => vec![Suggestion::retry("go on from the checkpoint", &job.id, true, vec![limit])],
-        None => task.suggestions.clone(),
+    if task.checkpoint.is_some()
+        && let Some(spec) = command_output::spec(job)
+        && let Some(limit) = RaisedLimit::against(cause, job, &spec)
+    {
+        return vec![Suggestion::retry("go on from the checkpoint", &job.id, true, vec![limit])];
     }
+    task.suggestions.clone()
 }
 
 /// Describes a job that ended before its task did.
 fn job_failure(job: &Job) -> Failure {
-    match job.error.as_ref().filter(|_| job.state != JobState::Cancelled) {
-        Some(error) => Failure::new(RUN_FAILED, &error.code, format!("{}: {}", job.id, error.detail))
-            .with_remedies(&error.suggestions),
-        None => Failure::new(RUN_FAILED, "cancelled", format!("{} was cancelled", job.id)),
+    match &job.error {
+        Some(error) if job.state != JobState::Cancelled => {
+            Failure::new(RUN_FAILED, &error.code, format!("{}: {}", job.id, error.detail))
+                .with_remedies(&error.suggestions)
+        }
+        _ => Failure::new(RUN_FAILED, "cancelled", format!("{} was cancelled", job.id)),
     }
 }
 
@@ -328,15 +333,18 @@ impl Relay {
 
     /// Relays one chunk, and returns whether there is more to read at once.
     async fn step(&mut self, session: &Session, is_final: bool) -> Result<bool, Failure> {
-        let part = match self.resumes {
-            true => self.reader.next_of_all(&session.client).await?,
-            false => self.reader.next(&session.client).await?,
+        let part = if self.resumes {
+            self.reader.next_of_all(&session.client).await?
+        } else {
+            self.reader.next(&session.client).await?
         };
         if part.is_restart {
             self.shown.restart();
         }
         let is_at_end = is_final && !part.has_more;
-        let Some(unseen) = self.shown.unseen(&part.bytes).filter(|_| !(is_at_end && self.shown.is_replaying())) else {
+        let unseen = self.shown.unseen(&part.bytes);
+        let is_shorter_than_before = is_at_end && self.shown.is_replaying();
+        let (Some(unseen), false) = (unseen, is_shorter_than_before) else {
             output::warn(&format!("the task was run again, and its {} starts over", self.stream.name()));
             self.shown = Shown::default();
             self.has_repeat = true;
@@ -369,7 +377,7 @@ struct Shown {
 
 impl Shown {
     fn restart(&mut self) {
-        self.replay = (self.bytes.count() > 0).then(blake3::Hasher::new);
+        self.replay = if self.bytes.count() > 0 { Some(blake3::Hasher::new()) } else { None };
     }
 
     fn is_replaying(&self) -> bool {
@@ -379,10 +387,13 @@ impl Shown {
     /// Returns the part of the next bytes that is new, or `None` if the attempts have printed different things.
     fn unseen<'b>(&mut self, mut bytes: &'b [u8]) -> Option<&'b [u8]> {
         if let Some(replay) = &mut self.replay {
-            let (repeated, rest) =
-                bytes.split_at((self.bytes.count() - replay.count()).min(bytes.len() as u64) as usize);
-            if replay.update(repeated).count() == self.bytes.count() {
-                (replay.finalize() == self.bytes.finalize()).then_some(())?;
+            let left_to_replay = self.bytes.count() - replay.count();
+            let (repeated, rest) = bytes.split_at(left_to_replay.min(bytes.len() as u64) as usize);
+            replay.update(repeated);
+            if replay.count() == self.bytes.count() {
+                if replay.finalize() != self.bytes.finalize() {
+                    return None;
+                }
                 self.replay = None;
             }
             bytes = rest;

@@ -209,6 +209,7 @@ pub async fn all(session: &Session, mut blobs: Blobs) -> Result<(), Failure> {
     }
 }
 
+/// Uploads a blob, and counts its bytes in `sent`.
 async fn one(session: &Session, digest: &Digest, blob: &Blob, sent: &Arc<AtomicU64>) -> Result<(), Failure> {
     let uploaded = match &blob.parts[..] {
         [Source::File(path)] if blob.bytes > PACKED_BYTES_MAX => {
@@ -221,9 +222,9 @@ async fn one(session: &Session, digest: &Digest, blob: &Blob, sent: &Arc<AtomicU
     };
     sent.store(blob.bytes, Ordering::Relaxed);
     uploaded.map_err(|failure| {
-        Failure::from(failure).with_fixes_from(|problem| {
-            let fix = || "run the command again once nothing is writing to its inputs".into();
-            Vec::from_iter((problem.code == Code::DigestMismatch).then(fix))
+        Failure::from(failure).with_fixes_from(|problem| match problem.code {
+            Code::DigestMismatch => vec!["run the command again once nothing is writing to its inputs".into()],
+            _ => Vec::new(),
         })
     })
 }

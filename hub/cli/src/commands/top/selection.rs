@@ -52,7 +52,7 @@ impl Selection {
 
     /// Returns the job whose details are shown in place of the list.
     pub fn opened(&self) -> Option<String> {
-        self.id.clone().filter(|_| self.is_open)
+        if self.is_open { self.id.clone() } else { None }
     }
 
     /// Applies a key to the list `ids`. Returns `false` if it quits.

@@ -35,7 +35,10 @@ pub async fn get(client: &Client, id: &str) -> Result<Body<Group>, Failure> {
 /// Returns a note if a group has fewer jobs than were meant to be submitted to it.
 pub fn shortfall(group: &Group) -> Option<String> {
     let count = group.rows.len() as u64;
-    (count < group.size).then(|| format!("it has {count} of its {}", counted(group.size, "job")))
+    if count >= group.size {
+        return None;
+    }
+    Some(format!("it has {count} of its {}", counted(group.size, "job")))
 }
 
 /// Prints a group's table or, with `save_to`, saves it along with the results so far and lists the files.
@@ -176,9 +179,10 @@ pub async fn retry(session: &Session, id: &str, body: &Value, failed_only: bool,
 pub async fn expand(client: &Client, names: &[String]) -> Result<Vec<String>, Failure> {
     let mut jobs = Vec::new();
     for name in names {
-        match ids::is_group(name) {
-            true => jobs.extend(get(client, name).await?.into_inner().rows.into_iter().map(|row| row.job)),
-            false => jobs.push(name.clone()),
+        if ids::is_group(name) {
+            jobs.extend(get(client, name).await?.into_inner().rows.into_iter().map(|row| row.job));
+        } else {
+            jobs.push(name.clone());
         }
     }
     Ok(jobs)

@@ -17,10 +17,11 @@ pub fn print(format: Format, document: &impl Serialize, group: &Group) {
         Format::Csv => output::out(&group.to_csv()),
         Format::Table | Format::Wide => print_text(format, group),
     }
-    if !format.is_json() {
-        print_warnings(group);
+    if format.is_json() {
+        return;
     }
-    if let Some(shortfall) = super::shortfall(group).filter(|_| !format.is_json()) {
+    print_warnings(group);
+    if let Some(shortfall) = super::shortfall(group) {
         output::warn(&format!("group {} is incomplete: {shortfall}", group.id));
     }
 }

@@ -31,13 +31,17 @@ impl<'a> Links<'a> {
         let mut this = Links { save, task, own_folder, links: Vec::new(), folders: HashSet::new() };
         let admit = |output: &TaskOutput| save.admit(task, output);
         let has_links = outputs.iter().any(|output| output.entry.r#type == FileType::Link);
-        let folders = outputs.iter().filter(|output| has_links && admit(output).is_ok()).flat_map(
-            |TaskOutput { entry, saved_path }| {
-                let parents = saved_path.match_indices('/').map(|(end, _)| &saved_path[..end]);
-                parents.chain((entry.r#type == FileType::Folder).then_some(saved_path.as_str()))
-            },
-        );
-        for path in BTreeSet::from_iter(folders) {
+        let mut folders = BTreeSet::new();
+        for output in outputs {
+            if has_links && admit(output).is_ok() {
+                let path = output.saved_path.as_str();
+                folders.extend(path.match_indices('/').map(|(end, _)| &path[..end]));
+                if output.entry.r#type == FileType::Folder {
+                    folders.insert(path);
+                }
+            }
+        }
+        for path in folders {
             let is_own = !save.folder.has(path) || (save.declared.is_some() && this.may_be_output(path));
             if is_own && save.folder.add_folder(path).is_ok() {
                 this.folders.extend(this.identity(path));

@@ -301,11 +301,14 @@ impl Save {
 
     /// Saves a file without a download if its contents are there already.
     fn save_from_disk(&self, file: &TaskOutput, admit: &unpack::Admit<'_>) -> Option<()> {
-        (admit(file).is_ok() && self.folder.has(&file.saved_path)).then_some(())?;
+        if admit(file).is_err() || !self.folder.has(&file.saved_path) {
+            return None;
+        }
         let existing = self.folder.stage(&file.saved_path, false).ok()?.existing().ok()??;
-        let found = existing.metadata().ok().filter(|found| {
-            found.len() == file.entry.bytes && hash(&existing).is_ok_and(|hash| has_digest(&file.entry, hash))
-        })?;
+        let found = existing.metadata().ok()?;
+        if found.len() != file.entry.bytes || !has_digest(&file.entry, hash(&existing).ok()?) {
+            return None;
+        }
         if self.declared.is_none() {
             self.tally().count((found.dev(), found.ino()), found.len());
             return Some(());
@@ -316,7 +319,11 @@ impl Save {
         let mut unpacker = Unpacker::new(self, &files, admit);
         reader.rewind().ok()?;
         while !unpacker.rest().is_empty() {
-            unpacker.write(io::BufRead::fill_buf(&mut reader).ok().filter(|chunk| !chunk.is_empty())?).ok()?;
+            let chunk = io::BufRead::fill_buf(&mut reader).ok()?;
+            if chunk.is_empty() {
+                return None;
+            }
+            unpacker.write(chunk).ok()?;
             io::BufRead::consume(&mut reader, 1 << 20);
         }
         Some(())
@@ -362,9 +369,10 @@ impl Save {
             return Ok(());
         }
         let detail = format!("{} could not be saved", counted(self.tally().skipped, "file"));
-        let fix = match self.tally().has_lost_files {
-            true => "submit the job again to recreate its lost files".into(),
-            false => format!("save to an empty folder with `forge job result {job} --save DIR`"),
+        let fix = if self.tally().has_lost_files {
+            "submit the job again to recreate its lost files".into()
+        } else {
+            format!("save to an empty folder with `forge job result {job} --save DIR`")
         };
         Err(Failure::new(OTHER, "not_saved", detail).with_fix(fix))
     }

@@ -40,7 +40,10 @@ pub async fn print(session: &Session, job: &Job) -> Result<(), Failure> {
     let cost = if job.credits.unlimited { String::new() } else { format!("; {} credits", credits(&job.credits.spent)) };
     output::err(&format!("{id}{state}{counts}{cost}"));
     let Diagnosis { warnings, failures, replaces_error, help, .. } = diagnose(session, job).await?;
-    if let Some(error) = job.error.as_ref().filter(|_| !replaces_error && job.state != JobState::Cancelled) {
+    if let Some(error) = &job.error
+        && !replaces_error
+        && job.state != JobState::Cancelled
+    {
         output::err(&format!("  {}: {}", error.code, output::escaped_line(&error.detail)));
     }
     failures.iter().for_each(|line| output::err(&format!("  {line}")));

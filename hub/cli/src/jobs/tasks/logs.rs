@@ -42,10 +42,12 @@ pub async fn run(session: &Session, job: &Job, selection: Selection) -> CommandR
     let format = session.global.format;
     // Followed logs have no end, so they are printed as NDJSON rather than as one JSON document.
     let list_format = if selection.follow { output::Format::Ndjson } else { format };
-    let style = match (format.is_json(), selection.raw || selection.task.is_some()) {
-        (true, _) => Style::Json(JsonList::new(list_format)),
-        (false, true) => Style::Plain,
-        (false, false) => Style::Prefixed,
+    let style = if format.is_json() {
+        Style::Json(JsonList::new(list_format))
+    } else if selection.raw || selection.task.is_some() {
+        Style::Plain
+    } else {
+        Style::Prefixed
     };
     let mut printer = Printer { session, job: &job.id, style, is_empty: true, is_truncated: false };
     let state = selection.failed_only.then_some(TaskState::Failed);

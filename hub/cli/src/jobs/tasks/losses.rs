@@ -53,7 +53,7 @@ pub async fn warn_early(session: &Session, id: &str, progress: Progress) -> Resu
         if job.kind != command::KIND || job.state.is_final() {
             return Ok(());
         }
-        if let Some(warning) = undelivered(&job).filter(|_| !has_undelivered) {
+        if !has_undelivered && let Some(warning) = undelivered(&job) {
             progress.warn(&warning);
             has_undelivered = true;
         }

@@ -62,9 +62,10 @@ impl JsonList {
     pub fn extend(&mut self, items: impl IntoIterator<Item = impl AsRef<str>>) {
         let mut text = String::new();
         for item in items {
-            match self.is_document {
-                true => text.extend([if self.is_empty { "{\"data\":[" } else { "," }, item.as_ref()]),
-                false => text.extend([item.as_ref(), "\n"]),
+            if self.is_document {
+                text.extend([if self.is_empty { "{\"data\":[" } else { "," }, item.as_ref()]);
+            } else {
+                text.extend([item.as_ref(), "\n"]);
             }
             self.is_empty = false;
         }

@@ -34,9 +34,11 @@ pub async fn lines(session: &Session, job: &Job) -> Result<Vec<String>, Failure>
 fn line(task: &Task) -> String {
     let place =
         join(task.host.as_ref().or(task.agent.as_ref()), "", |name| format!(" on {}", output::escaped_line(name)));
-    let parts = match task.live.filter(|_| task.phase == Some(Phase::Running)) {
-        Some(live) => [live.time()].into_iter().chain(live.cpus()).chain(live.memory()).collect(),
-        None => vec![task.status().to_owned()],
+    let parts = match task.live {
+        Some(live) if task.phase == Some(Phase::Running) => {
+            [live.time()].into_iter().chain(live.cpus()).chain(live.memory()).collect()
+        }
+        _ => vec![task.status().to_owned()],
     };
     format!("task {}{place}: {}", task.task, parts.join(", "))
 }

@@ -162,7 +162,9 @@ impl Pool<'_> {
     async fn list(&mut self) {
         let listed = self.engine.list(&self.tag).await;
         let error = listed.as_ref().err().map(ToString::to_string);
-        if let Some(error) = error.as_ref().filter(|_| error != self.report.error) {
+        if error != self.report.error
+            && let Some(error) = &error
+        {
             tracing::warn!("cannot list the machines, so none will start: {error}");
         }
         self.report.error = error;
@@ -225,9 +227,13 @@ impl Pool<'_> {
         let mut latest = None;
         for batch in names.chunks(COMMANDS_MAX) {
             let outcomes = join_all(batch.iter().map(|name| self.engine.cancel(name))).await;
-            latest = outcomes.into_iter().find_map(Result::err).map(|error| error.to_string()).or(latest);
+            if let Some(error) = outcomes.into_iter().find_map(Result::err) {
+                latest = Some(error.to_string());
+            }
         }
-        if let Some(error) = latest.as_ref().filter(|_| latest != self.cancel_error) {
+        if latest != self.cancel_error
+            && let Some(error) = &latest
+        {
             tracing::warn!("failed to cancel a machine: {error}");
         }
         self.cancel_error = latest;

@@ -45,8 +45,11 @@ impl Unit {
         let verb = if matches!(self.role, Role::Hub) { "start --no-create" } else { "run" };
         let data = self.data.display();
         let program = quote(&program.to_string_lossy());
-        let data_option = (!matches!(self.role, Role::Pool)).then(|| format!("--data={data}"));
-        let options = join(data_option.iter().chain(&self.options), " ", |word| quote(word).replace('$', "$$"));
+        let mut options = self.options.clone();
+        if !matches!(self.role, Role::Pool) {
+            options.insert(0, format!("--data={data}"));
+        }
+        let options = join(&options, " ", |word| quote(word).replace('$', "$$"));
         let environment_file = environment_file.to_string_lossy().replace('%', "%%");
         format!(
             "# Written by `forge {role} install`. Run that again to change it.

@@ -53,12 +53,13 @@ impl Part {
             Variable::new("sst", &self.axes, DOUBLE, values).text("units", self.units.0),
         ];
         let names = if self.is_curvilinear { ["time", "j", "i"] } else { NAMES };
-        variables.extend(match self.is_curvilinear {
-            true => [
+        variables.extend(if self.is_curvilinear {
+            [
                 Variable::new("phi", &[2, 1], DOUBLE, north.repeat(9)).text("standard_name", "latitude"),
                 Variable::new("lambda", &[1, 2], DOUBLE, east.repeat(6)).text("units", "degrees_east"),
-            ],
-            false => [Variable::new("lat", &[1], DOUBLE, north), Variable::new("lon", &[2], FLOAT, east)],
+            ]
+        } else {
+            [Variable::new("lat", &[1], DOUBLE, north), Variable::new("lon", &[2], FLOAT, east)]
         });
         netcdf(false, &[0, 1, 2].map(|axis| (names[axis], lengths[axis])), 0, &variables)
     }

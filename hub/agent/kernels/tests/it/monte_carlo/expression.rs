@@ -299,7 +299,7 @@ fn number() -> impl Strategy<Value = Tree> {
     let leaf = prop_oneof![
         (0..6u32).prop_map(|n| Tree::Number(f64::from(n))),
         (0.0..1e3f64).prop_map(Tree::Number),
-        any::<f64>().prop_filter_map("finite", |x| x.is_finite().then(|| Tree::Number(x.abs()))),
+        any::<f64>().prop_filter("finite", |x| x.is_finite()).prop_map(|x| Tree::Number(x.abs())),
         proptest::sample::select(vec!["u0", "z0", "half", "four"]).prop_map(Tree::Name),
     ];
     leaf.prop_recursive(5, 48, 4, |inner| {

@@ -50,9 +50,12 @@ impl Interpreter {
     pub fn within(software: Arc<Installed>, version: &str) -> Result<Interpreter, Stop> {
         let prefix = software.prefix();
         let search_path = software.variables.get("PATH").map_or("", String::as_str);
-        let exists = |path: &PathBuf| match software.is_image {
-            true => crate::runner::layers::resolve(prefix, path).is_ok_and(|path| path.is_file()),
-            false => path.starts_with(prefix) && path.is_file(),
+        let exists = |path: &PathBuf| {
+            if software.is_image {
+                crate::runner::layers::resolve(prefix, path).is_ok_and(|path| path.is_file())
+            } else {
+                path.starts_with(prefix) && path.is_file()
+            }
         };
         let program =
             std::env::split_paths(search_path).map(|folder| folder.join(format!("python{version}"))).find(exists);

@@ -146,7 +146,9 @@ fn needed_options(spec: &Spec) -> Vec<String> {
 fn print(session: &Session, folder: &Path, task: &TaskInvocation) {
     let format = session.global.format;
     let mut needs = needed_options(&task.spec);
-    needs.extend(task.spec.options.network.then(|| "--allow-network".to_owned()));
+    if task.spec.options.network {
+        needs.push("--allow-network".into());
+    }
     if format.is_json() {
         let folder = folder.to_string_lossy();
         return output::json(
