@@ -82,8 +82,14 @@ impl Log {
 
     /// Returns where the byte at `offset` is stored, and how many of the `length` bytes from there are contiguous.
     fn locate(&self, offset: u64, length: usize) -> (u64, usize) {
-        let position = offset.checked_sub(self.head_bytes).map_or(offset, |at| self.head_bytes + at % self.tail_bytes);
-        (position, (self.head_bytes + self.tail_bytes - position).min(length as u64) as usize)
+        // The tail is a ring buffer that follows the head.
+        let position = if offset < self.head_bytes {
+            offset
+        } else {
+            self.head_bytes + (offset - self.head_bytes) % self.tail_bytes
+        };
+        let contiguous = self.head_bytes + self.tail_bytes - position;
+        (position, contiguous.min(length as u64) as usize)
     }
 
     /// Adds what the program has written.
@@ -124,10 +130,15 @@ impl Log {
     /// Returns all the bytes that were kept, in parts.
     pub fn parts(&self) -> impl Iterator<Item = Result<Vec<u8>, Fault>> {
         let mut offset = 0;
-        std::iter::from_fn(move || {
-            let part = self.read(offset);
-            offset = part.as_ref().map_or(u64::MAX, |part| part.offset + part.bytes.len() as u64);
-            Some(part.map(|part| part.bytes)).filter(|part| !part.as_ref().is_ok_and(Vec::is_empty))
+        std::iter::from_fn(move || match self.read(offset) {
+            Ok(part) => {
+                offset = part.offset + part.bytes.len() as u64;
+                if part.bytes.is_empty() { None } else { Some(Ok(part.bytes)) }
+            }
+            Err(fault) => {
+                offset = u64::MAX;
+                Some(Err(fault))
+            }
         })
     }
 }

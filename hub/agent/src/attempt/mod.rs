@@ -249,7 +249,9 @@ impl Attempt {
     pub(crate) fn revoke(&self) -> bool {
         let mut course = self.course();
         course.is_revoked |= course.is_suspended || (course.started.is_some() && course.ended.is_none());
-        self.blobs.iter().for_each(ShardBlobs::stop_retrying);
+        if let Some(blobs) = &self.blobs {
+            blobs.stop_retrying();
+        }
         course.is_revoked
     }
 
@@ -264,7 +266,7 @@ impl Attempt {
     /// steps that prepare the task are not extended.
     pub(crate) fn extra_time(&self) -> Duration {
         let course = self.course();
-        course.started.map_or(Duration::ZERO, |_| course.extra_time)
+        if course.started.is_some() { course.extra_time } else { Duration::ZERO }
     }
 
     /// Records what the program has used since the last call. Whatever ran before it does not count.

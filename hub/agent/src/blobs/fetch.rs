@@ -32,9 +32,14 @@ pub(crate) struct Prefetched {
 }
 
 impl Prefetched {
+    /// Counts `bytes` and returns true, unless the total would then exceed `total_max`.
     fn try_add(&self, bytes: u64, total_max: u64) -> bool {
         let add = |total: u64| total.checked_add(bytes).filter(|total| *total <= total_max);
-        self.total.try_update(Relaxed, Relaxed, add).map(|_| self.bytes.fetch_add(bytes, Relaxed)).is_ok()
+        let fits = self.total.try_update(Relaxed, Relaxed, add).is_ok();
+        if fits {
+            self.bytes.fetch_add(bytes, Relaxed);
+        }
+        fits
     }
 }
 

@@ -201,7 +201,9 @@ impl ShardBlobs {
     /// file system does not support that.
     pub(crate) fn link(&self, digest: &Digest, ranges: &[Range<u64>], path: &Path) -> Result<bool, Fault> {
         let (entry, file) = self.open(digest)?;
-        ranges.iter().try_for_each(|range| self.ensure(&entry, &file, range.clone()))?;
+        for range in ranges {
+            self.ensure(&entry, &file, range.clone())?;
+        }
         Ok(entry.link(path).is_ok())
     }
 
@@ -307,7 +309,8 @@ impl ShardBlobs {
             if self.has_lost_lease.load(Ordering::Relaxed) {
                 return Err(Fault::new(FailureCode::Cancelled, fault.detail));
             }
-            if !std::mem::replace(&mut is_logged, true) {
+            if !is_logged {
+                is_logged = true;
                 tracing::warn!("waiting for the hub: {}", fault.detail);
             }
             tokio::time::sleep(RETRY_PAUSE).await;

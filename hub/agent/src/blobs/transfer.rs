@@ -72,7 +72,9 @@ impl Transfers {
         let Clients { preferred_url, returned_at, cached } = &mut *self.clients();
         if preferred_url.is_some() && returned_at.is_none_or(|at| at.elapsed() >= RETURN_INTERVAL) {
             *returned_at = Some(Instant::now());
-            cached.iter().for_each(|(.., client)| client.return_to_first_node());
+            for (.., client) in cached.iter() {
+                client.return_to_first_node();
+            }
         }
         let others = access.bases.iter().filter(|base| Some(*base) != preferred_url.as_ref());
         let nodes = Vec::from_iter(preferred_url.iter().chain(others).cloned());

@@ -54,12 +54,12 @@ fn sorted(names: Vec<String>) -> Vec<String> {
 /// Returns what the agent offers of the commands that its owner has `allowed`. `isolation` is `None` if the agent has no
 /// sandbox at all.
 fn offered_commands(allowed: &CommandConsent, isolation: Option<Isolation>) -> CommandConsent {
-    match isolation.map(|isolation| !isolation.confines_files()) {
-        Some(unconfined) if !allowed.projects.is_empty() && (allowed.unconfined || !unconfined) => {
-            CommandConsent { projects: sorted(allowed.projects.clone()), unconfined, ..allowed.clone() }
-        }
-        _ => CommandConsent::default(),
+    let Some(isolation) = isolation else { return CommandConsent::default() };
+    let unconfined = !isolation.confines_files();
+    if allowed.projects.is_empty() || (unconfined && !allowed.unconfined) {
+        return CommandConsent::default();
     }
+    CommandConsent { projects: sorted(allowed.projects.clone()), unconfined, ..allowed.clone() }
 }
 
 #[cfg(test)]

@@ -207,6 +207,7 @@ fn lock_file(folder: &Path) -> io::Result<File> {
     File::options().create(true).append(true).open(folder.join(LOCK_FILE))
 }
 
+/// Returns the paths in a folder, or none if it cannot be listed.
 fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path())
 }
@@ -214,8 +215,7 @@ fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 /// Deletes each of the data directories that is older than `age_max` and has no running agent.
 fn delete_unused(paths: impl Iterator<Item = PathBuf>, age_max: Duration) {
     for path in paths.filter(|path| is_own_folder(path) && path.join(LOCK_FILE).exists()) {
-        let age = path.metadata().and_then(|found| found.modified()).ok().and_then(|time| time.elapsed().ok());
-        if age.is_some_and(|age| age > age_max)
+        if crate::machine::is_older_than(&path, age_max)
             && let Ok(lock) = lock_file(&path)
             && lock.try_lock().is_ok()
         {

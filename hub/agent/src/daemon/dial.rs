@@ -62,6 +62,7 @@ pub enum DialError {
 /// Returns advice if this side rejected the hub in the TLS handshake. Source: RFC 9001, section 4.8.
 fn handshake_hint(error: &quinn::ConnectionError) -> &'static str {
     match error {
+        // The codes 0x100 to 0x1ff are TLS alerts.
         quinn::ConnectionError::TransportError(error) if u64::from(error.code) >> 8 == 1 => {
             " (check that the node there belongs to the cluster that issued the agent's token)"
         }
@@ -102,7 +103,10 @@ impl Dialer {
         // Starting at a random node spreads a fleet over those that are equally near.
         let order = hubs.iter().cycle().skip(rand::random_range(0..hubs.len())).take(hubs.len());
         let mut attempts = FuturesUnordered::from_iter(order.zip(0..).map(|(hub, position)| {
-            let delay = STAGGER * position + PREFERRED_HEAD_START * u32::from(has_preference && !is_preferred(hub));
+            let mut delay = STAGGER * position;
+            if has_preference && !is_preferred(hub) {
+                delay += PREFERRED_HEAD_START;
+            }
             async move {
                 sleep(delay).await;
                 (self.dial(config, hub).await, hub)

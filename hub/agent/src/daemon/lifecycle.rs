@@ -192,8 +192,12 @@ async fn supervise(
             now = idle_check.tick(), if options.idle_timeout.is_some() => {
                 let counts = agent.shard_counts();
                 if std::mem::replace(&mut seen, counts) != counts || counts.running > 0 {
-                    idle_since = idle_since.map(|_| now);
-                } else if idle_since.zip(options.idle_timeout).is_some_and(|(since, max)| now - since >= max) {
+                    if let Some(since) = &mut idle_since {
+                        *since = now;
+                    }
+                } else if let (Some(since), Some(timeout)) = (idle_since, options.idle_timeout)
+                    && now - since >= timeout
+                {
                     break "no work has arrived within the idle timeout";
                 }
             }
@@ -223,9 +227,10 @@ async fn drain(
         tokio::select! { biased;
             stopped = agent.drain() => break stopped,
             Some(()) = stop_requests.next() => {
-                if std::mem::replace(&mut is_evicting, true) || !agent.shard_counts().has_tasks {
+                if is_evicting || !agent.shard_counts().has_tasks {
                     break abandon(agent).await;
                 }
+                is_evicting = true;
                 tracing::info!("stopping tasks; SIGTERM or Ctrl-C now cuts their grace period short");
                 agent.shutdown.evict(Instant::now().into_std());
             }

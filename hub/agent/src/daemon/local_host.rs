@@ -148,7 +148,9 @@ impl Host for LocalHost {
         if hubs.is_empty() {
             return;
         }
-        self.preferred_hub.iter().for_each(|hub| hub.add_to(&mut hubs));
+        if let Some(hub) = &self.preferred_hub {
+            hub.add_to(&mut hubs);
+        }
         if self.stored.hubs != hubs {
             self.stored.hubs = hubs;
             self.save();

@@ -22,17 +22,26 @@ impl FromStr for PreferredHub {
     fn from_str(text: &str) -> Result<PreferredHub, &'static str> {
         const ADDRESS: &str =
             "expected a URL such as https://hub.example.org, or a UDP address such as hub.example.org:7401";
-        let keyed = text.rsplit_once('/').and_then(|(place, key)| Some((place, Some(unhex(key)?))));
-        let (place, public_key) = keyed.unwrap_or((text.trim_end_matches('/'), None));
+        let (place, public_key) = if let Some((place, key)) = text.rsplit_once('/')
+            && let Some(key) = unhex(key)
+        {
+            (place, Some(key))
+        } else {
+            (text.trim_end_matches('/'), None)
+        };
         if place.contains("://") {
-            reqwest::Url::parse(place).ok().filter(|url| matches!(url.scheme(), "https" | "http")).ok_or(ADDRESS)?;
+            if !reqwest::Url::parse(place).is_ok_and(|url| matches!(url.scheme(), "https" | "http")) {
+                return Err(ADDRESS);
+            }
             return Ok(PreferredHub { address: String::new(), url: place.into(), public_key });
         }
         if place.contains('/') {
             return Err("expected 64 hex digits after `/`");
         }
-        let is_valid = |(host, port): &(&str, &str)| !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0);
-        place.rsplit_once(':').filter(is_valid).ok_or(ADDRESS)?;
+        let (host, port) = place.rsplit_once(':').ok_or(ADDRESS)?;
+        if host.is_empty() || !port.parse::<u16>().is_ok_and(|port| port > 0) {
+            return Err(ADDRESS);
+        }
         Ok(PreferredHub { address: place.into(), url: String::new(), public_key })
     }
 }
@@ -43,7 +52,7 @@ impl PreferredHub {
     }
 
     pub(crate) fn url(&self) -> Option<String> {
-        Some(self.url.clone()).filter(|url| !url.is_empty())
+        if self.url.is_empty() { None } else { Some(self.url.clone()) }
     }
 
     /// Puts this hub at the front of `known`, which is not empty.

@@ -104,9 +104,14 @@ impl Stored {
     /// Returns `hubs`, followed by an entry for the fallback URL. That entry has a UDP address too, so that the URL is
     /// used only where UDP fails.
     pub(crate) fn with_fallback(&self, hubs: &[HubAddress]) -> Vec<HubAddress> {
-        let missing = self.fallback_url.clone().filter(|url| hubs.iter().all(|hub| hub.url != *url));
-        let fallback = missing.zip(hubs.first()).map(|(url, first)| HubAddress { url, ..first.clone() });
-        hubs.iter().cloned().chain(fallback).collect()
+        let mut all = hubs.to_vec();
+        if let Some(url) = &self.fallback_url
+            && let Some(first) = hubs.first()
+            && hubs.iter().all(|hub| hub.url != *url)
+        {
+            all.push(HubAddress { url: url.clone(), ..first.clone() });
+        }
+        all
     }
 
     /// Adds a token's addresses to `agent.toml`, so that a new token leads an agent to a hub that has moved. The token's
@@ -114,12 +119,17 @@ impl Stored {
     pub(crate) fn add_addresses(folder: &Path, token: &Token) -> Result<(), StoreError> {
         let before = Stored::load(folder)?;
         let Some(public_key) = before.hubs.first().map(|hub| hub.public_key) else { return Ok(()) };
-        let is_known = |address: &String| before.hubs.iter().any(|known| known.address == *address);
-        let new = token.hubs.iter().filter(|hub| !hub.address.is_empty() && !is_known(&hub.address));
         let mut stored = before.clone();
-        stored.hubs.extend(new.map(|hub| HubAddress { public_key, ..hub.clone() }));
+        for hub in &token.hubs {
+            let is_known = before.hubs.iter().any(|known| known.address == hub.address);
+            if !hub.address.is_empty() && !is_known {
+                stored.hubs.push(HubAddress { public_key, ..hub.clone() });
+            }
+        }
         stored.hubs.truncate(2 * HUB_ADDRESSES_MAX);
-        stored.fallback_url = token.fallback_url().map(String::from).or(stored.fallback_url);
+        if let Some(url) = token.fallback_url() {
+            stored.fallback_url = Some(url.into());
+        }
         stored.hubs = stored.with_fallback(&stored.hubs);
         if stored == before { Ok(()) } else { stored.save(folder) }
     }

@@ -23,6 +23,7 @@ const MESSAGE_BYTES_MAX: u64 = 64 << 10;
 /// # Errors
 /// Fails if the shard is cancelled, the payload is malformed or an input cannot be read.
 pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
+    // The last input stays in its scratch directory, because its slabs are read one after another.
     let mut open: Option<(Digest, Scratch)> = None;
     let mut read = |input: &Input, selection: &Selection, first: u64, host: &mut dyn Host| {
         open.take_if(|(blob, _)| *blob != input.blob);
@@ -53,7 +54,9 @@ fn read_slab(
     check_answer(scratch)?;
     let source = decode::<Source>(&scratch.read(SOURCE)?);
     let slab = scratch.read(SLAB)?;
-    [SOURCE, SLAB].into_iter().for_each(|name| scratch.remove(name));
+    for name in [SOURCE, SLAB] {
+        scratch.remove(name);
+    }
     let is_valid = |source: &Source| {
         source.grid.is_consistent()
             && source.member.is_consistent()

@@ -14,6 +14,6 @@ fn simulate_with_other_seed(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u
 impl Registry {
     /// The built-in executors, except that every `monte_carlo` shard returns a plausible but wrong result.
     pub fn dishonest() -> Registry {
-        Registry::standard().with(BuiltIn("monte_carlo", simulate_with_other_seed))
+        Registry::standard().with(BuiltIn { kind: "monte_carlo", kernel: simulate_with_other_seed })
     }
 }

@@ -77,33 +77,40 @@ pub trait Executor: Send + Sync + 'static {
 
 /// The executors available to an agent.
 #[derive(Clone, Default)]
-pub struct Registry(Vec<Arc<dyn Executor>>);
+pub struct Registry {
+    /// The executors in order of precedence.
+    executors: Vec<Arc<dyn Executor>>,
+}
 
 impl Registry {
     /// Returns a registry of all built-in executors.
     pub fn standard() -> Self {
-        BUILT_IN.into_iter().fold(Registry::default(), |registry, (kind, run)| registry.with(BuiltIn(kind, run)))
+        let mut registry = Registry::default();
+        for (kind, kernel) in BUILT_IN {
+            registry = registry.with(BuiltIn { kind, kernel });
+        }
+        registry
     }
 
     /// Adds an executor. It takes precedence over earlier ones with the same kind and version.
     pub fn with(mut self, executor: impl Executor) -> Self {
-        self.0.insert(0, Arc::new(executor));
+        self.executors.insert(0, Arc::new(executor));
         self
     }
 
     /// Adds an executor over which all others take precedence.
     pub(super) fn add_fallback(&mut self, executor: impl Executor) {
-        self.0.push(Arc::new(executor));
+        self.executors.push(Arc::new(executor));
     }
 
     /// Returns the kinds that have an executor, sorted and deduplicated.
     pub(crate) fn kinds(&self) -> Vec<String> {
-        BTreeSet::from_iter(self.0.iter().map(|executor| executor.kind().to_string())).into_iter().collect()
+        BTreeSet::from_iter(self.executors.iter().map(|executor| executor.kind().to_string())).into_iter().collect()
     }
 
     /// Returns what an agent with these executors advertises. It adds the executors of tasks when it starts.
     pub fn features(&self) -> Features {
-        let versions = self.0.iter().map(|executor| Features::adapter(executor.kind(), executor.version()));
+        let versions = self.executors.iter().map(|executor| Features::adapter(executor.kind(), executor.version()));
         versions.chain(TASK_FEATURES.iter().map(String::from)).collect()
     }
 
@@ -114,46 +121,58 @@ impl Registry {
 
     /// Has all other executors [make room](Executor::make_room) for a shard of `executor`.
     pub(crate) fn make_room_for(&self, executor: &Arc<dyn Executor>, placement: Placement) {
-        self.0.iter().filter(|other| !Arc::ptr_eq(other, executor)).for_each(|other| other.make_room(placement));
+        for other in &self.executors {
+            if !Arc::ptr_eq(other, executor) {
+                other.make_room(placement);
+            }
+        }
     }
 
     /// See [`Executor::retire_workers`].
     pub(crate) fn retire_workers(&self, group: Option<&WorkerGroup>) {
-        self.0.iter().for_each(|executor| executor.retire_workers(group));
+        for executor in &self.executors {
+            executor.retire_workers(group);
+        }
     }
 
     /// Returns the executor for exactly this kind and version.
     pub fn find(&self, kind: &str, version: u16) -> Option<&Arc<dyn Executor>> {
-        self.0.iter().find(|e| e.version() == version && e.kind() == kind)
+        self.executors.iter().find(|e| e.version() == version && e.kind() == kind)
     }
 }
 
 impl fmt::Debug for Registry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_list().entries(self.0.iter().map(|e| (e.kind(), e.version()))).finish()
+        f.debug_list().entries(self.executors.iter().map(|e| (e.kind(), e.version()))).finish()
     }
 }
 
 /// An entry of [`BUILT_IN`]: a job kind and the function that runs its shards.
-pub(crate) struct BuiltIn(pub &'static str, pub Kernel);
+pub(crate) struct BuiltIn {
+    pub kind: &'static str,
+    pub kernel: Kernel,
+}
 
 impl Executor for BuiltIn {
     fn kind(&self) -> &str {
-        self.0
+        self.kind
     }
 
     fn version(&self) -> u16 {
         use forge_contract::adapter::Adapters;
-        forge_adapters::Registry.newest(self.0).expect("a built-in kernel has an adapter").version()
+        forge_adapters::Registry.newest(self.kind).expect("a built-in kernel has an adapter").version()
     }
 
     fn is_instant(&self, payload: &[u8]) -> bool {
-        let null = |p: forge_adapters::null::Payload| p.sleep_us == 0 && p.result_bytes <= 4096;
-        self.0 == "null" && forge_adapters::null::Payload::decode(payload).is_some_and(null)
+        if self.kind != "null" {
+            return false;
+        }
+        let payload = forge_adapters::null::Payload::decode(payload);
+        payload.is_some_and(|payload| payload.sleep_us == 0 && payload.result_bytes <= 4096)
     }
 
     fn run(&self, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
-        (self.1)(payload, host)
+        (self.kernel)(payload, host)
     }
 }
 

@@ -40,14 +40,20 @@ impl Secrets {
         if given.len() > WORDS_MAX {
             return Err(format!("an agent can provide at most {WORDS_MAX} secrets"));
         }
-        let read = |text: &String| {
-            let (target, source) =
-                text.split_once('=').map_or((&**text, None), |(target, source)| (target, Some(source)));
-            read_one(target, source, projects, policy).map_err(|why| format!("secret `{target}`: {why}"))
-        };
-        let files =
-            given.iter().filter_map(|text| text.split_once("=@")).map(|(_, path)| (path.into(), Stamp::of(path)));
-        Ok(Secrets { files: files.collect(), values: given.iter().map(read).collect::<Result<_, _>>()? })
+        let mut secrets = Secrets::default();
+        for text in given {
+            if let Some((_, path)) = text.split_once("=@") {
+                secrets.files.push((path.into(), Stamp::of(path)));
+            }
+            let (target, source) = match text.split_once('=') {
+                Some((target, source)) => (target, Some(source)),
+                None => (text.as_str(), None),
+            };
+            let (key, value) =
+                read_one(target, source, projects, policy).map_err(|why| format!("secret `{target}`: {why}"))?;
+            secrets.values.insert(key, value);
+        }
+        Ok(secrets)
     }
 
     /// Reports the files that have changed. They are not read again, because warm workers would print the old values unmasked.
@@ -63,16 +69,15 @@ impl Secrets {
 
     /// Returns the secrets with these names for the project of an attempt, as environment variables.
     pub(crate) fn select(&self, names: &[String], attempt: &Attempt) -> Result<Vec<(String, String)>, Stop> {
-        let find = |name: &String| {
-            let missing = || {
-                Stop::failed(
-                    FailureCode::SecretNotProvided,
-                    format!("this agent has no secret `{name}` for the project"),
-                )
+        let mut variables = Vec::new();
+        for name in names {
+            let Some(value) = offered(&self.values, name, attempt) else {
+                let detail = format!("this agent has no secret `{name}` for the project");
+                return Err(Stop::failed(FailureCode::SecretNotProvided, detail));
             };
-            Ok((name.clone(), offered(&self.values, name, attempt).ok_or_else(missing)?.clone()))
-        };
-        names.iter().map(find).collect()
+            variables.push((name.clone(), value.clone()));
+        }
+        Ok(variables)
     }
 }
 

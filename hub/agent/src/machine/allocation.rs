@@ -61,9 +61,11 @@ impl Allocation {
 fn time_left_in(listing: &str, job: u64) -> Option<Duration> {
     let prefix = format!("{job} ");
     let text = listing.lines().find_map(|line| line.strip_prefix(&prefix))?;
-    let parts = text.trim().rsplit([':', '-']).zip([1, 60, 3600, 86_400]);
-    let seconds = parts.map(|(part, unit_s)| Some(u64::from(part.parse::<u32>().ok()?) * unit_s));
-    seconds.sum::<Option<u64>>().map(Duration::from_secs)
+    let mut seconds = 0;
+    for (part, unit_s) in text.trim().rsplit([':', '-']).zip([1, 60, 3600, 86_400]) {
+        seconds += u64::from(part.parse::<u32>().ok()?) * unit_s;
+    }
+    Some(Duration::from_secs(seconds))
 }
 
 #[cfg(test)]

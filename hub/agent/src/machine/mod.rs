@@ -17,6 +17,17 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{LazyLock, Once};
 
+/// Returns the environment variables of this process, except those that are not UTF-8.
+pub fn variables() -> impl Iterator<Item = (String, String)> {
+    std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+}
+
+/// Returns whether a file or folder is known to have been unchanged for longer than `age`.
+pub fn is_older_than(path: &Path, age: std::time::Duration) -> bool {
+    let Ok(modified) = path.metadata().and_then(|found| found.modified()) else { return false };
+    modified.elapsed().is_ok_and(|elapsed| elapsed > age)
+}
+
 /// Returns the host name, or an empty string if it is unknown.
 pub fn host_name() -> String {
     static NAME: LazyLock<String> = LazyLock::new(|| {
@@ -82,26 +93,25 @@ fn memory_limit(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
         line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
     });
     let groups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
-    let files = groups.lines().filter_map(|line| {
-        let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
-        let (mount, file) = match controllers {
-            "" => ("/sys/fs/cgroup", "memory.max"),
-            _ if controllers.split(',').any(|name| name == "memory") => {
-                ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
-            }
-            _ => return None,
+    let mut files = Vec::new();
+    for line in groups.lines() {
+        let [_, controllers, group] = Vec::from_iter(line.splitn(3, ':'))[..] else { continue };
+        let (mount, file) = if controllers.is_empty() {
+            ("/sys/fs/cgroup", "memory.max")
+        } else if controllers.split(',').any(|name| name == "memory") {
+            ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
+        } else {
+            continue;
         };
         // List the limit files of this cgroup and of all its ancestors, up to the mount's root. That also covers a
         // container, where the process's own cgroup may be mounted as the root.
-        Some(
-            Path::new(group.trim_start_matches('/'))
-                .ancestors()
-                .map(move |group| Path::new(mount).join(group).join(file)),
-        )
-    });
+        for group in Path::new(group.trim_start_matches('/')).ancestors() {
+            files.push(Path::new(mount).join(group).join(file));
+        }
+    }
     // A cgroup without a limit does not affect the minimum. In cgroup v2 its file says `max`, which fails to parse and
     // is skipped, and in v1 it has a huge number.
-    files.flatten().filter_map(|file| read(&file)?.trim().parse().ok()).chain(physical).min()
+    files.iter().filter_map(|file| read(file)?.trim().parse().ok()).chain(physical).min()
 }
 
 #[cfg(test)]

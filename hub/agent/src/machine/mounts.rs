@@ -86,7 +86,10 @@ impl FileSystem {
     fn above(path: &Path, table: &str) -> Vec<FileSystem> {
         let parse = |line: &str| {
             let mut fields = line.split_whitespace();
-            fields.next().filter(|device| !device.starts_with('#'))?;
+            let device = fields.next()?;
+            if device.starts_with('#') {
+                return None;
+            }
             let point = PathBuf::from(fields.next()?.replace("\\040", " "));
             Some(FileSystem { point, kind: fields.next()?.into(), options: fields.next().unwrap_or("").into() })
         };
@@ -114,6 +117,7 @@ impl Location {
         if !responds(&self.path) {
             return Err(Unavailable::Hung);
         }
+        // Resolve the links in as much of the path as exists.
         let resolved = |step: &Path| Some(step.canonicalize().ok()?.join(self.path.strip_prefix(step).ok()?));
         let real = self.path.ancestors().find_map(resolved).unwrap_or_default();
         let read = |table: &str| String::from_utf8_lossy(&fs::read(table).unwrap_or_default()).into_owned();

@@ -107,6 +107,7 @@ pub fn findings() -> Vec<Finding> {
     vec![Finding::warning(format!("tasks have cgroups, but not these controllers: {missing}"), remedy)]
 }
 
+/// Returns the cgroup beneath which this process can create those of its runners.
 fn claim() -> io::Result<Cgroup> {
     let groups = fs::read_to_string("/proc/self/cgroup").context("find this process's cgroup")?;
     let mut parent = match own_group(&groups, "") {
@@ -118,6 +119,8 @@ fn claim() -> io::Result<Cgroup> {
         }
     };
     parent.distinct_folders().into_iter().for_each(remove_stale);
+
+    // Keep only the controllers with which a trial cgroup can be created.
     let trial = parent.child();
     parent.folders.retain(|controller, _| {
         let folder = &trial.folders[controller];
@@ -169,10 +172,12 @@ fn check_delegation(group: &str) -> io::Result<()> {
     }
 }
 
+/// Removes the old, empty cgroups that runners have left in `parent`.
 fn remove_stale(parent: &Path) {
-    for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
-        let age = entry.metadata().and_then(|found| found.modified()).ok().and_then(|at| at.elapsed().ok());
-        if entry.file_name().to_string_lossy().starts_with(PREFIX) && age.is_some_and(|age| age > STALE_AFTER) {
+    let Ok(entries) = fs::read_dir(parent) else { return };
+    for entry in entries.flatten() {
+        let is_runners = entry.file_name().to_string_lossy().starts_with(PREFIX);
+        if is_runners && crate::machine::is_older_than(&entry.path(), STALE_AFTER) {
             let _ = fs::remove_dir(entry.path());
         }
     }

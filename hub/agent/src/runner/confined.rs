@@ -55,7 +55,9 @@ fn confine(profile: &Profile) -> io::Result<()> {
             let _ = setrlimit(resource, Rlimit { current: limit, maximum: limit });
         }
     }
-    profile.cgroup.iter().try_for_each(|cgroup| cgroup.enter(profile.limits, profile.is_installer()))?;
+    if let Some(cgroup) = &profile.cgroup {
+        cgroup.enter(profile.limits, profile.is_installer())?;
+    }
     platform::confine(profile)?;
     if profile.isolation != Isolation::Host && (getuid().is_root() || geteuid().is_root()) {
         return Err(io::Error::other("cannot run tasks as root; start the agent as another user"));
@@ -143,13 +145,16 @@ fn spawn(program: &ProcessSpec, stdin: Option<OwnedFd>, is_group_leader: bool) -
     let path = if program.path.contains('/') {
         PathBuf::from(&program.path)
     } else {
-        let search_path = program.environment.iter().find(|(name, _)| name == "PATH").ok_or(Errno::NOENT)?;
-        Path::new(".").join(on_path(&program.path, &search_path.1).next().ok_or(Errno::NOENT)?)
+        let (_, search_path) = program.environment.iter().find(|(name, _)| name == "PATH").ok_or(Errno::NOENT)?;
+        Path::new(".").join(on_path(&program.path, search_path).next().ok_or(Errno::NOENT)?)
     };
     let start = |command: &mut Command| {
         let errno = |error: io::Error| Errno::from_io_error(&error).unwrap_or(Errno::INVAL);
-        let stdin = stdin.as_ref().map_or(Ok(Stdio::null()), |stdin| stdin.try_clone().map(Stdio::from));
-        command.args(&program.arguments).envs(program.environment.iter().cloned()).stdin(stdin.map_err(errno)?);
+        let stdin = match &stdin {
+            Some(stdin) => Stdio::from(stdin.try_clone().map_err(errno)?),
+            None => Stdio::null(),
+        };
+        command.args(&program.arguments).envs(program.environment.iter().cloned()).stdin(stdin);
         if let Some(path) = &program.stdout {
             // Append instead of truncating: if the task resumes from a checkpoint, the file already has its earlier
             // output.

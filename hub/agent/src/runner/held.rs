@@ -86,6 +86,7 @@ impl Held {
         held
     }
 
+    /// Adds the descriptors and mappings of a process, given the `/proc` folder of one of its threads.
     fn add(&mut self, thread: &Path) -> io::Result<()> {
         let device = fs::metadata(".")?.dev();
         for entry in fs::read_dir(thread.join("fd"))?.flatten() {
@@ -96,6 +97,7 @@ impl Held {
             } else if file.file_type().is_socket() {
                 self.sockets.insert(file.ino(), SOCKET_BYTES);
                 let details = read_proc(thread.join("fdinfo").join(entry.file_name())).unwrap_or_default();
+                // Descriptors that are in flight on a socket cannot be inspected.
                 self.is_incomplete |=
                     details.lines().any(|line| line.strip_prefix("scm_fds: ").is_some_and(|count| count != "0"));
             } else if file.nlink() == 0 && file.dev() == device {
@@ -106,10 +108,11 @@ impl Held {
             self.object_bytes += OBJECT_BYTES;
             match line.strip_suffix(" (deleted)").and_then(mapping) {
                 Some((inode, end, "/dev/zero")) => {
-                    _ = self.shared.insert(inode, end.max(self.shared.get(&inode).copied().unwrap_or(0)))
+                    let bytes = self.shared.entry(inode).or_default();
+                    *bytes = end.max(*bytes);
                 }
                 Some((inode, _, path)) if !NOT_SCRATCH.iter().any(|prefix| path.starts_with(prefix)) => {
-                    _ = self.deleted.entry(inode).or_default()
+                    self.deleted.entry(inode).or_default();
                 }
                 _ => {}
             }

@@ -35,12 +35,15 @@ pub fn path(layer: usize) -> String {
 
 /// Unpacks the layers in order, and returns the exit code of the task.
 pub(super) fn main(layer_count: usize) -> i32 {
-    let unpack = |layer| {
+    for layer in 0..layer_count {
         let applied =
             File::open(path(layer)).and_then(|file| apply(BufReader::with_capacity(BUFFER_BYTES, file), ROOT.as_ref()));
-        applied.map_err(|error| eprintln!("layer {}: {error}", layer + 1))
-    };
-    (0..layer_count).try_for_each(unpack).is_err().into()
+        if let Err(error) = applied {
+            eprintln!("layer {}: {error}", layer + 1);
+            return 1;
+        }
+    }
+    0
 }
 
 /// Returns where a path leads for a process whose root directory is `root`. The result has no links below that.
@@ -69,7 +72,8 @@ pub fn resolve(root: &Path, path: &Path) -> io::Result<PathBuf> {
 
 /// Like [`resolve`], but does not follow the last component. Returns `None` if that is not a name.
 fn locate<'p>(root: &Path, path: &'p Path) -> io::Result<Option<(PathBuf, &'p OsStr)>> {
-    path.parent().zip(path.file_name()).map(|(folder, name)| Ok((resolve(root, folder)?, name))).transpose()
+    let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else { return Ok(None) };
+    Ok(Some((resolve(root, folder)?, name)))
 }
 
 fn apply(mut layer: impl BufRead, root: &Path) -> io::Result<()> {

@@ -165,7 +165,10 @@ pub enum End {
 
 impl End {
     pub(super) fn of(status: WaitStatus) -> End {
-        status.terminating_signal().map_or(End::Exited(status.exit_status().unwrap_or(-1)), End::Signalled)
+        match status.terminating_signal() {
+            Some(signal) => End::Signalled(signal),
+            None => End::Exited(status.exit_status().unwrap_or(-1)),
+        }
     }
 }
 
@@ -207,7 +210,8 @@ impl Report {
 /// Returns a flag that SIGTERM sets from now on, instead of ending this process. Programs do not inherit that.
 pub fn catch_sigterm() -> io::Result<Arc<AtomicBool>> {
     let flag = Arc::default();
-    signal_hook::flag::register(signal_hook::consts::SIGTERM, Arc::clone(&flag)).map(|_| flag)
+    signal_hook::flag::register(signal_hook::consts::SIGTERM, Arc::clone(&flag))?;
+    Ok(flag)
 }
 
 /// Returns the socket to the parent process. It is closed on `exec`, so programs do not inherit it.

@@ -81,9 +81,14 @@ pub fn init() {
     let main = match std::env::args_os().nth(1) {
         Some(role) if role == SUPERVISE => supervisor::main,
         Some(role) if role == CONFINE => confined::main,
-        _ => return platform::own_executable().into_iter().for_each(use_program),
+        _ => {
+            if let Ok(program) = platform::own_executable() {
+                use_program(program);
+            }
+            return;
+        }
     };
-    std::process::exit(i32::from(main().is_err()));
+    std::process::exit(if main().is_ok() { 0 } else { 1 });
 }
 
 /// Uses another executable of the same build as the runner, such as `forge-runner`. Only the first call has an effect.
@@ -119,8 +124,17 @@ fn probe(program: &Path, folder: &Path) -> Probed {
     // The cgroup has to be claimed before the first child process starts.
     cgroup::parent();
     let mut reasons: Vec<String> = Vec::new();
-    let mut sandboxes = Isolation::ALL.into_iter().map(|isolation| Sandbox::new(program, isolation));
-    let strongest = sandboxes.find(|sandbox| sandbox.check(folder).map_err(|reason| reasons.push(reason)).is_ok());
+    let mut strongest = None;
+    for isolation in Isolation::ALL {
+        let sandbox = Sandbox::new(program, isolation);
+        match sandbox.check(folder) {
+            Ok(()) => {
+                strongest = Some(sandbox);
+                break;
+            }
+            Err(reason) => reasons.push(reason),
+        }
+    }
     reasons.dedup();
     Probed { strongest, obstacles: reasons.join("; ") }
 }

@@ -107,22 +107,21 @@ fn namespace_remedy(isolation: Isolation) -> String {
     let setting = |path| fs::read_to_string(path).unwrap_or_default();
     let is_restricted_by_apparmor = setting("/proc/sys/kernel/apparmor_restrict_unprivileged_userns").trim() == "1"
         || setting("/proc/self/attr/apparmor/current").contains("(enforce)");
-    match std::env::current_exe() {
-        _ if !cfg!(target_os = "linux") => "run the agent on Linux".into(),
-        _ if container::is_inside() && isolation.has_landlock() => {
-            "pass `--sandbox container` if this container exists only for the agent, which then deletes new files in /tmp".into()
-        }
-        _ if container::is_inside() => "run the container on Linux 5.13 or later, with Landlock enabled".into(),
-        Ok(program) if is_restricted_by_apparmor => {
-            format!("have AppArmor allow namespaces, and restart the agent: {}", apparmor_command(&program))
-        }
-        _ if setting("/proc/sys/kernel/unprivileged_userns_clone").trim() == "0" => {
-            "allow user namespaces, and restart the agent: sudo sysctl kernel.unprivileged_userns_clone=1".into()
-        }
-        _ if setting("/proc/sys/user/max_user_namespaces").trim() == "0" => {
-            "allow user namespaces, and restart the agent: sudo sysctl user.max_user_namespaces=15000".into()
-        }
-        _ => "start the agent where `unshare --map-root-user --pid --fork --mount-proc true` works".into(),
+    if !cfg!(target_os = "linux") {
+        "run the agent on Linux".into()
+    } else if container::is_inside() && isolation.has_landlock() {
+        "pass `--sandbox container` if this container exists only for the agent, which then deletes new files in /tmp"
+            .into()
+    } else if container::is_inside() {
+        "run the container on Linux 5.13 or later, with Landlock enabled".into()
+    } else if is_restricted_by_apparmor && let Ok(program) = std::env::current_exe() {
+        format!("have AppArmor allow namespaces, and restart the agent: {}", apparmor_command(&program))
+    } else if setting("/proc/sys/kernel/unprivileged_userns_clone").trim() == "0" {
+        "allow user namespaces, and restart the agent: sudo sysctl kernel.unprivileged_userns_clone=1".into()
+    } else if setting("/proc/sys/user/max_user_namespaces").trim() == "0" {
+        "allow user namespaces, and restart the agent: sudo sysctl user.max_user_namespaces=15000".into()
+    } else {
+        "start the agent where `unshare --map-root-user --pid --fork --mount-proc true` works".into()
     }
 }
 

@@ -119,18 +119,17 @@ impl Netcdf4 {
                 &prefix.replace('/', "_"),
             ));
             for variable in &group.variables {
-                let dimensions = variable.dimensions().iter().map(|found| {
-                    *indices.entry((found.name.clone(), found.size)).or_insert_with(|| {
+                let mut dimensions = Vec::new();
+                for found in variable.dimensions() {
+                    let index = indices.entry((found.name.clone(), found.size)).or_insert_with(|| {
                         let name = found.name.clone();
-                        let length = found.size;
-                        let record = found.is_unlimited;
-                        header.dimensions.push(Dimension { name, length, record });
+                        header.dimensions.push(Dimension { name, length: found.size, record: found.is_unlimited });
                         header.dimensions.len() - 1
-                    })
-                });
+                    });
+                    dimensions.push(*index);
+                }
                 let name = format!("{prefix}{}", variable.name);
                 let kind = kind(variable.dtype());
-                let dimensions = dimensions.collect();
                 let dataset = hdf5.as_ref().and_then(|hdf5| hdf5.dataset(&name).ok());
                 let stored = dataset.map(|dataset| dataset.attributes()).unwrap_or_default();
                 let attributes = attributes(variable.attributes(), &stored, "");

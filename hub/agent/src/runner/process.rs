@@ -231,7 +231,8 @@ impl Runner {
 
     /// Starts the running task's grace period, unless that has been done.
     pub fn terminate(&mut self, time_max: Duration) {
-        if !std::mem::replace(&mut self.is_terminating, true) {
+        if !self.is_terminating {
+            self.is_terminating = true;
             self.request(&Request::Terminate(time_max));
         }
     }
@@ -245,8 +246,12 @@ impl Runner {
 
     /// Reads once from each pipe that has input.
     pub fn read_pipes(&mut self, has_input: &[bool], observer: &mut dyn Observer) -> Result<(), Stop> {
-        let mut streams = (0..self.pipes.len()).filter(|stream| has_input[*stream]);
-        streams.try_for_each(|stream| self.read(stream, observer).map(drop))
+        for (stream, is_ready) in has_input[..self.pipes.len()].iter().enumerate() {
+            if *is_ready {
+                self.read(stream, observer)?;
+            }
+        }
+        Ok(())
     }
 
     /// Passes on what is in a pipe, and returns whether there was anything.
@@ -257,9 +262,10 @@ impl Runner {
 
     /// Ends the supervisor and its descendants. Returns the signal that ended it, if any.
     fn stop(&mut self) -> Option<i32> {
-        if std::mem::replace(&mut self.is_reaped, true) {
+        if self.is_reaped {
             return None;
         }
+        self.is_reaped = true;
         let _ = self.socket.shutdown(Shutdown::Write);
         let _ = self.socket.set_read_timeout(Some(STOP_DEADLINE));
         let _ = self.socket.read_to_end(&mut Vec::new());

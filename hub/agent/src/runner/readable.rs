@@ -57,14 +57,24 @@ pub fn is_public(policy: &SandboxPolicy, path: &Path, job_software: Option<&Path
 /// `PATH` and other search paths lead to.
 pub fn for_commands(policy: &SandboxPolicy) -> Vec<PathBuf> {
     let is_setting = |name: &str| SETTINGS.split(' ').any(|start| name.starts_with(start));
-    let settings = fs::read_dir("/etc").into_iter().flatten().flatten();
-    let settings = settings.filter(|entry| entry.file_name().to_str().is_some_and(is_setting)).map(|e| e.path());
-    let programs = listed_in("PATH").into_iter().flat_map(|bin| installation(&bin));
-    let libraries =
-        SEARCH_PATHS.split(' ').flat_map(listed_in).filter(|folder| !is_personal(folder) && !is_checkout(folder));
-    let user_packages = python_user_base().map(|base| base.join("lib"));
-    let fixed = COMMANDS.split(' ').map(PathBuf::from);
-    fixed.chain(settings).chain(programs).chain(libraries).chain(user_packages).chain(policy.granted()).collect()
+    let mut paths = Vec::from_iter(COMMANDS.split(' ').map(PathBuf::from));
+    if let Ok(entries) = fs::read_dir("/etc") {
+        let settings = entries.flatten().filter(|entry| entry.file_name().to_str().is_some_and(is_setting));
+        paths.extend(settings.map(|entry| entry.path()));
+    }
+    for bin in listed_in("PATH") {
+        paths.extend(installation(&bin));
+    }
+    for folder in SEARCH_PATHS.split(' ').flat_map(listed_in) {
+        if !is_personal(&folder) && !is_checkout(&folder) {
+            paths.push(folder);
+        }
+    }
+    if let Some(base) = python_user_base() {
+        paths.push(base.join("lib"));
+    }
+    paths.extend(policy.granted());
+    paths
 }
 
 /// Returns the variables of this process that locate software: the search paths, and any other whose value consists only
@@ -80,6 +90,7 @@ pub fn software_variables(policy: &SandboxPolicy) -> Vec<(String, String)> {
             folder.display()
         );
     }
+
     let is_software = |path: &Path| {
         !is_personal(path)
             && (is_readable(path) || ["lib", "lib64", "share"].iter().any(|part| is_readable(&path.join(part))))
@@ -89,10 +100,7 @@ pub fn software_variables(policy: &SandboxPolicy) -> Vec<(String, String)> {
         SEARCH_PATHS.split(' ').any(|known| known == name)
             || value.contains('/') && !name.starts_with("FORGE_") && paths.all(is_software)
     };
-    std::env::vars_os()
-        .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()))
-        .filter(is_location)
-        .collect()
+    crate::machine::variables().filter(is_location).collect()
 }
 
 /// Returns where `pip install --user` has put packages, if anywhere.
@@ -138,7 +146,11 @@ pub fn installation(bin: &Path) -> Vec<PathBuf> {
     // A virtual environment names the `bin` of the interpreter that it was made from.
     let settings = fs::read_to_string(bin.with_file_name("pyvenv.cfg")).unwrap_or_default();
     let base = settings.lines().filter_map(|line| line.split_once('=')).find(|(key, _)| key.trim() == "home");
-    [bin].into_iter().chain(base.map(|(_, bin)| Path::new(bin.trim()))).flat_map(own).collect()
+    let mut paths = own(bin);
+    if let Some((_, base_bin)) = base {
+        paths.extend(own(Path::new(base_bin.trim())));
+    }
+    paths
 }
 
 /// Whether a directory is a working copy, which often has credentials, so that only the owner may grant it.

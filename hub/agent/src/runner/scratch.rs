@@ -67,7 +67,8 @@ impl Scratch {
         let folder =
             ShardBlobs::of(host).map_or_else(crate::machine::temp_dir, |blobs| blobs.scratch_folder().to_owned());
         let mut scratch = Scratch::new(&folder)?;
-        if let reserved @ 1.. = host.resources().memory_bytes {
+        let reserved = host.resources().memory_bytes;
+        if reserved > 0 {
             scratch.read_bytes_max = READ_BYTES_MAX.min(reserved / PARSED_FACTOR);
         }
         Ok(scratch)
@@ -109,7 +110,11 @@ impl Scratch {
     ) -> Result<(), Stop> {
         self.remove(name);
         let path = self.path(name);
-        if !ShardBlobs::of(host).map_or(Ok(false), |blobs| blobs.link(digest, ranges, &path))? {
+        let is_linked = match ShardBlobs::of(host) {
+            Some(blobs) => blobs.link(digest, ranges, &path)?,
+            None => false,
+        };
+        if !is_linked {
             let file = self.create(name)?;
             file.set_len(host.blobs().bytes(digest)?).map_err(unwritable)?;
             for range in ranges {

@@ -25,8 +25,10 @@ fn mtime(entry: &TreeEntry) -> Option<SystemTime> {
 
 /// Downloads the contents of these entries together, so that creating their files does not wait for each in turn.
 pub fn fetch<'e>(entries: impl IntoIterator<Item = &'e TreeEntry>, host: &dyn Host) -> Result<(), Stop> {
-    let slices = entries.into_iter().filter_map(TreeEntry::stored).copied();
-    Ok(ShardBlobs::of(host).map_or(Ok(()), |blobs| blobs.fetch_files(slices))?)
+    if let Some(blobs) = ShardBlobs::of(host) {
+        blobs.fetch_files(entries.into_iter().filter_map(TreeEntry::stored).copied())?;
+    }
+    Ok(())
 }
 
 /// Creates a hard link to a large file in the cache. Returns `false` if the file has to be copied.
@@ -69,7 +71,7 @@ pub fn copy(entry: &TreeEntry, path: &Path, has_write_bit: bool, host: &mut dyn 
     }
     // The copy does not match its digest. The cached bytes may be corrupt, so verify them, download what is missing,
     // and try once more. A second mismatch means that the job has stated the wrong digest.
-    if let Some((blobs, stored)) = ShardBlobs::of(host).zip(entry.stored()) {
+    if let (Some(blobs), Some(stored)) = (ShardBlobs::of(host), entry.stored()) {
         blobs.distrust(&stored.digest)?;
         blobs.fetch([*stored])?;
     }
@@ -78,6 +80,7 @@ pub fn copy(entry: &TreeEntry, path: &Path, has_write_bit: bool, host: &mut dyn 
     })
 }
 
+/// Copies a file to `path`. Removes the copy and returns `None` if it does not match its digest.
 fn try_copy(entry: &TreeEntry, path: &Path, has_write_bit: bool, host: &mut dyn Host) -> Result<Option<File>, Stop> {
     let EntryKind::File { digest, is_executable, stored } = &entry.kind else { unreachable!("only files are copied") };
     let mut file = File::create_new(path).map_err(unwritable)?;
@@ -86,18 +89,24 @@ fn try_copy(entry: &TreeEntry, path: &Path, has_write_bit: bool, host: &mut dyn 
     let mut buffer = Vec::new();
     for part in split(stored.offset..stored.offset.saturating_add(stored.bytes)) {
         buffer.resize((part.end - part.start) as usize, 0);
-        let read_excerpt = |blobs: &ShardBlobs| blobs.read_excerpt(&stored.digest, part.start, &mut buffer);
-        if !ShardBlobs::of(host).map_or(Ok(false), read_excerpt)? {
+        let has_read = match ShardBlobs::of(host) {
+            Some(blobs) => blobs.read_excerpt(&stored.digest, part.start, &mut buffer)?,
+            None => false,
+        };
+        if !has_read {
             host.read(&stored.digest, part.start, &mut buffer)?;
         }
         hasher.update(&buffer);
         file.write_all(&buffer).map_err(unwritable)?;
     }
     if hasher.finalize() != digest.0 {
-        return fs::remove_file(path).map(|()| None).map_err(unwritable);
+        fs::remove_file(path).map_err(unwritable)?;
+        return Ok(None);
     }
     let mode = 0o444 | if *is_executable { 0o111 } else { 0 } | if has_write_bit { 0o200 } else { 0 };
     file.set_permissions(Permissions::from_mode(mode)).map_err(unwritable)?;
-    mtime(entry).map_or(Ok(()), |time| file.set_modified(time)).map_err(unwritable)?;
+    if let Some(time) = mtime(entry) {
+        file.set_modified(time).map_err(unwritable)?;
+    }
     Ok(Some(file))
 }

@@ -39,7 +39,9 @@ pub fn main() -> io::Result<()> {
     };
     let served = confined.serve(&agent);
     confined.kill();
-    confined.profile.cgroup.iter().for_each(Cgroup::remove);
+    if let Some(cgroup) = &confined.profile.cgroup {
+        cgroup.remove();
+    }
     if !cfg!(target_os = "linux") {
         // Descendants cannot be listed on this platform, but most of them are in this process's group.
         let _ = kill_process_group(getpid(), Signal::KILL);
@@ -112,6 +114,7 @@ impl Confined {
         }
     }
 
+    /// Runs one task, and kills the confined process afterwards unless it can take another.
     fn run(&mut self, order: &Order, channel: Option<OwnedFd>, agent: &UnixStream) -> io::Result<Report> {
         let start = Instant::now();
         self.is_signalled.store(false, Ordering::Relaxed);
@@ -288,7 +291,8 @@ impl Confined {
     /// Kills and reaps all descendants. Orphans become children of this process, so none is left once it has no
     /// children.
     fn kill(&mut self) {
-        if !std::mem::replace(&mut self.is_reaped, true) {
+        if !self.is_reaped {
+            self.is_reaped = true;
             let _ = kill_process(self.pid, Signal::KILL);
         }
         loop {

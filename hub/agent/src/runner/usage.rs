@@ -54,10 +54,13 @@ pub fn peak_memory_bytes(peak_bytes: u64, mounter: Option<Pid>, held: super::hel
     let files = mounter.and_then(|pid| rustix::fs::statvfs(format!("/proc/{}/root/dev/shm", pid.as_raw_pid())).ok());
     let file_bytes = files.map_or(0, |files| (files.f_blocks - files.f_bfree) * files.f_frsize);
     let total = |processes: &[Pid], of_process: &dyn Fn(Pid) -> Option<[u64; 2]>| {
-        let add = |sum: [u64; 2], own: [u64; 2]| [sum[0] + own[0], sum[1] + own[1]];
-        let [private, shared] = processes.iter().filter_map(|pid| of_process(*pid)).fold([0, 0], add);
-        (processes.len() as u64 * PROCESS_BYTES + private + held.kernel_bytes)
-            .saturating_add(shared.max(file_bytes.saturating_add(held.shared_bytes)))
+        let mut private = processes.len() as u64 * PROCESS_BYTES + held.kernel_bytes;
+        let mut shared = 0;
+        for [own_private, own_shared] in processes.iter().filter_map(|pid| of_process(*pid)) {
+            private += own_private;
+            shared += own_shared;
+        }
+        private.saturating_add(file_bytes.saturating_add(held.shared_bytes).max(shared))
     };
     let resident = |pid| memory_of(pid, "status", RESIDENT_FIELDS);
     let processes = descendants();

@@ -58,8 +58,9 @@ impl Worker {
     /// An error from `observer`, or `sandbox_unavailable`.
     pub fn start(mut workspace: Workspace, program: ProcessSpec, observer: &mut dyn Observer) -> Result<Worker, Stop> {
         let runner = workspace.take_runner(observer)?;
-        let pair = UnixStream::pair().and_then(|pair| pair.0.set_nonblocking(true).map(|()| pair));
-        let (channel, theirs) = pair.map_err(|error| unavailable(format!("cannot create a socket: {error}")))?;
+        let no_socket = |error: io::Error| unavailable(format!("cannot create a socket: {error}"));
+        let (channel, theirs) = UnixStream::pair().map_err(no_socket)?;
+        channel.set_nonblocking(true).map_err(no_socket)?;
         let order = Order { action: Action::Exec(program), input_bytes: 0, is_worker: true };
         message::send_order(runner.socket(), &order, Some(theirs.into())).map_err(lost)?;
         let usage = Usage::default();

@@ -114,8 +114,10 @@ impl Workspace {
         let scratch = if is_public { scratch_for_nobody()? } else { Scratch::new(folder)? };
         let path = scratch.base().canonicalize().map_err(unwritable)?;
         let base = tree::open_folder(CWD, &path).map_err(unwritable)?;
-        let [work, home, tmp] = [WORK, HOME, TMP].map(|name| create_folder(&base, name, true));
-        let work = home.and(tmp).and(work).map_err(unwritable)?;
+        let work = create_folder(&base, WORK, true).map_err(unwritable)?;
+        for name in [HOME, TMP] {
+            create_folder(&base, name, true).map_err(unwritable)?;
+        }
 
         let readable = readable_paths(sandbox, &access);
         let Access { devices, has_network, is_installer, is_interactive, mut mounts, links, image, .. } = access;
@@ -207,16 +209,17 @@ impl Workspace {
         let incoming = self.path.join(INCOMING);
         let is_writable = |folder: &str| writable_folders.is_none_or(|folders| folders.contains(folder));
         let folder = self.create_folders(parents(path), is_writable).map_err(unwritable)?;
-        match &input.entry.kind {
+        let created = match &input.entry.kind {
             EntryKind::Folder => create_folder(&folder, last_name(path), is_writable(path)).map(drop),
             EntryKind::Link { target } => symlinkat(target, &folder, last_name(path)).map_err(io::Error::from),
             EntryKind::File { .. } => {
                 self.create_file(input, writable_folders.is_some(), &incoming, host)?;
                 renameat(&self.base, INCOMING, &folder, last_name(path)).map_err(io::Error::from)
             }
-        }
-        .and_then(|()| Ok(tree::inspect(&folder, last_name(path))?.1))
-        .map_err(unwritable)
+        };
+        created.map_err(unwritable)?;
+        let (_, identity) = tree::inspect(&folder, last_name(path)).map_err(unwritable)?;
+        Ok(identity)
     }
 
     fn create_file(
@@ -267,11 +270,14 @@ impl Workspace {
     /// Creates nested folders, outermost first, and opens the last one.
     fn create_folders<'p>(
         &self,
-        mut paths: impl Iterator<Item = &'p str>,
+        paths: impl Iterator<Item = &'p str>,
         is_writable: impl Fn(&str) -> bool,
     ) -> io::Result<OwnedFd> {
-        paths
-            .try_fold(self.work.try_clone()?, |parent, path| create_folder(&parent, last_name(path), is_writable(path)))
+        let mut folder = self.work.try_clone()?;
+        for path in paths {
+            folder = create_folder(&folder, last_name(path), is_writable(path))?;
+        }
+        Ok(folder)
     }
 
     /// Creates a folder for the next task's outputs, unless an input is in the way.
@@ -316,11 +322,14 @@ impl Workspace {
         let isolation = self.profile.isolation;
         let mode =
             if is_root() || isolation.has_namespaces() || isolation == Isolation::Container { 0o755 } else { 0o555 };
-        for folder in BTreeSet::from_iter(paths().flat_map(parents).chain(empty).filter(is_sealed)) {
+        let sealed_folders = BTreeSet::from_iter(paths().flat_map(parents).chain(empty).filter(is_sealed));
+        for folder in sealed_folders {
             fchmod(tree::open_folders(self.work.as_fd(), folder)?, Mode::from_raw_mode(mode))?;
         }
+
+        let outermost = BTreeSet::from_iter(paths().filter_map(|path| parents(path).chain([path]).find(is_sealed)));
         let mut mounts = Vec::new();
-        for path in BTreeSet::from_iter(paths().filter_map(|path| parents(path).chain([path]).find(is_sealed))) {
+        for path in outermost {
             let (kind, identity) = tree::inspect(&self.work, path)?;
             self.sealed_inputs.insert(path.into(), identity);
             // A symbolic link gets no read-only mount, because mounting would follow it and expose its target.
@@ -462,7 +471,10 @@ fn last_name(path: &str) -> &str {
 /// Opens a directory, which is created if necessary. One that `is_writable` belongs to the tasks' user.
 fn create_folder(parent: &OwnedFd, name: &str, is_writable: bool) -> io::Result<OwnedFd> {
     let mode = Mode::from_raw_mode(0o755);
-    mkdirat(parent, name, mode).or_else(|error| if error == Errno::EXIST { Ok(()) } else { Err(error) })?;
+    match mkdirat(parent, name, mode) {
+        Ok(()) | Err(Errno::EXIST) => {}
+        Err(error) => return Err(error.into()),
+    }
     let folder = tree::open_folder(parent, name)?;
     if is_writable && is_root() {
         fchown(&folder, Some(NOBODY), Some(NOBODY))?;

@@ -15,6 +15,8 @@ const LINKS_MAX: usize = 40;
 pub fn exposed_software(policy: &SandboxPolicy, folder: &Path) -> Option<PathBuf> {
     let listed = |variable| Vec::from_iter(std::env::split_paths(&std::env::var_os(variable).unwrap_or_default()));
     let programs = Vec::from_iter(policy.protected_programs().cloned());
+
+    // Collect the folders that programs are run from, including those that their links lead to.
     let mut bins = Vec::from_iter(listed("PATH").into_iter().flat_map(std::path::absolute));
     bins.extend(programs.iter().filter_map(|program| program.parent().map(Path::to_owned)));
     let mut links = Vec::new();
@@ -23,11 +25,15 @@ pub fn exposed_software(policy: &SandboxPolicy, folder: &Path) -> Option<PathBuf
         links.extend(linked_programs(entries.into_iter().flatten()));
     }
     bins.extend(BTreeSet::from_iter(links.iter().flat_map(|link| bins_behind(link))));
+
+    // The folder must not lie within one of these installations.
     let libraries =
         Vec::from_iter(bins.iter().flat_map(|bin| readable::installation(bin)).filter(|part| !part.ends_with("share")));
     if let Some(around) = libraries.iter().find(|part| part.canonicalize().is_ok_and(|real| folder.starts_with(real))) {
         return Some(around.clone());
     }
+
+    // Nor may the path of any program or library lead to it or through it.
     // A service restarts the agent by the path in its first argument, which may be a link.
     let own_paths = std::env::args_os().take(1).map(PathBuf::from).chain(std::env::current_exe());
     let others = listed("LD_LIBRARY_PATH").into_iter().chain(own_paths).filter(|path| path.is_absolute());

@@ -87,7 +87,8 @@ impl<H: Host> AgentState<H> {
 
     /// Returns all leases with their progress. A finished shard needs its lease until the hub has checked the result.
     fn progress(&self) -> Vec<(LeaseId, u16)> {
-        let permille = |lease| self.machine.outcome(lease).map_or_else(|| self.host.progress_permille(lease), |_| 1000);
+        let permille =
+            |lease| if self.machine.outcome(lease).is_some() { 1000 } else { self.host.progress_permille(lease) };
         self.machine.leases().map(|lease| (lease, permille(lease))).collect()
     }
 
@@ -278,13 +279,9 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
         let now = self.agent.now();
         if let Some(due) = self.agent.machine.poll_signature(now) {
             let message = signing::message(self.agent.machine.agent(), due.upto, &due.head);
-            let signature = self.agent.key.sign(&message);
-            self.send_control(&AgentToHub::SignResults(forge_protocol::Signature {
-                upto: due.upto,
-                head: due.head,
-                signature,
-            }))
-            .await?;
+            let signature =
+                forge_protocol::Signature { upto: due.upto, head: due.head, signature: self.agent.key.sign(&message) };
+            self.send_control(&AgentToHub::SignResults(signature)).await?;
         }
         if self.leaving == Leaving::Draining && self.agent.machine.is_idle() {
             self.send_control(&AgentToHub::Leaving).await?;
@@ -294,12 +291,14 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
             let soon = self.agent.started + Duration::from_millis(now.0) + PROGRESS_INTERVAL;
             self.report_at = self.report_at.min(soon);
         }
-        let sign_at = self.agent.machine.signature_time().map(|at| self.agent.started + Duration::from_millis(at.0));
-        let due = match self.leaving {
-            Leaving::Left(until) => self.report_at.min(until),
-            Leaving::No | Leaving::Draining => self.report_at,
-        };
-        let due = sign_at.map_or(due, |at| at.min(due));
+
+        let mut due = self.report_at;
+        if let Leaving::Left(until) = self.leaving {
+            due = due.min(until);
+        }
+        if let Some(sign_at) = self.agent.machine.signature_time() {
+            due = due.min(self.agent.started + Duration::from_millis(sign_at.0));
+        }
         // Move a pending timer only to an earlier time. If the deadline has become later, one needless wake-up is
         // cheaper than resetting the timer for every shard.
         if due < self.timer.deadline() || self.timer.is_elapsed() {
@@ -343,7 +342,9 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
             HubToAgent::Addresses(hubs) => self.agent.host.hubs_changed(&hubs),
             HubToAgent::Evict(digests) => self.agent.host.evict(digests),
             HubToAgent::TimeRaised(times) => {
-                times.into_iter().for_each(|(lease, time_left)| self.agent.host.raise_time(lease, time_left));
+                for (lease, time_left) in times {
+                    self.agent.host.raise_time(lease, time_left);
+                }
             }
             HubToAgent::HandBack(leases) => leases.into_iter().for_each(|lease| self.agent.host.hand_back(lease)),
             // The node is shutting down. The agent keeps its leases and moves to another node.

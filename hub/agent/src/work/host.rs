@@ -99,7 +99,10 @@ impl Host for ShardHost {
     }
 
     fn blobs(&self) -> &dyn Blobs {
-        self.attempt().and_then(Attempt::blobs).map_or(&NoBlobs, |blobs| blobs)
+        match self.attempt().and_then(Attempt::blobs) {
+            Some(blobs) => blobs,
+            None => &NoBlobs,
+        }
     }
 
     fn extension(&self) -> Option<&dyn Any> {

@@ -204,7 +204,7 @@ impl Work {
     /// Updates the blob access of a shard that is still running from an earlier session.
     pub(crate) fn renew(&self, assign: Assign) {
         let blobs = self.running.get(&assign.lease).and_then(|host| host.attempt()?.blobs());
-        if let Some((blobs, access)) = blobs.zip(assign.blobs) {
+        if let (Some(blobs), Some(access)) = (blobs, assign.blobs) {
             blobs.renew(access);
         }
     }
@@ -277,7 +277,9 @@ impl Work {
             }
             let hold_end = self.affinity.next_due().map(|due| self.created + due);
             let hand_back = self.waiting_tasks.iter().filter_map(|(lease, (_, at))| Some(((*at)?, *lease))).min();
-            if let Some((_, lease)) = hand_back.filter(|(at, _)| *at <= now) {
+            if let Some((at, lease)) = hand_back
+                && at <= now
+            {
                 self.hand_back(lease, "the agent had no free CPU in time");
                 continue;
             }
@@ -309,7 +311,9 @@ impl Work {
             }
             Report::Uploaded(job, results) => {
                 self.packs.uploaded(job);
-                results.into_iter().for_each(|(lease, result)| self.end(lease, result));
+                for (lease, result) in results {
+                    self.end(lease, result);
+                }
             }
             Report::Ended(lease, result) => self.end(lease, result),
         }
@@ -340,22 +344,31 @@ impl Work {
     fn end(&mut self, lease: LeaseId, result: Result<Vec<u8>, Stop>) {
         let host = self.running.remove(&lease).unwrap_or_default();
         self.release(lease);
-        let outcome = match result {
-            _ if host.is_cancelled() || host.is_revoked() => {
-                self.count(|counts| counts.cancelled += 1);
-                self.events.extend(salvage(&host, result).map(|result| ShardEvent::Salvaged(lease, result.encode())));
-                self.successors.remove(&lease).and_then(|assign| self.start(assign))
+        if host.is_cancelled() || host.is_revoked() {
+            self.count(|counts| counts.cancelled += 1);
+            if let Some(result) = salvage(&host, result) {
+                self.events.push_back(ShardEvent::Salvaged(lease, result.encode()));
             }
+            if let Some(successor) = self.successors.remove(&lease)
+                && let Some(outcome) = self.start(successor)
+            {
+                self.events.push_back(ShardEvent::Ended(lease, outcome));
+            }
+            return;
+        }
+        let outcome = match result {
             // During shutdown, hand a failed task back to the hub instead of reporting the failure. The signal that is
             // stopping the agent may also have killed the task's sandbox or installer.
-            Err(_) if host.is_task() && self.shutdown.has_begun() => Some(handed_back(SHUTTING_DOWN)),
+            Err(_) if host.is_task() && self.shutdown.has_begun() => handed_back(SHUTTING_DOWN),
             // The task only waited for its environment to be built, so this is not logged or counted as a failure.
-            Err(Stop::Failed { code: FailureCode::NotStartedInTime, .. }) if host.is_set_aside() => {
-                Some(outcome(result))
+            Err(Stop::Failed { code: FailureCode::NotStartedInTime, .. }) if host.is_set_aside() => outcome(result),
+            _ => {
+                let outcome = outcome(result);
+                self.record(lease, &outcome);
+                outcome
             }
-            _ => Some(outcome(result)).inspect(|outcome| self.record(lease, outcome)),
         };
-        self.events.extend(outcome.map(|outcome| ShardEvent::Ended(lease, outcome)));
+        self.events.push_back(ShardEvent::Ended(lease, outcome));
     }
 
     /// Gives a task back to the hub, unless its program has started. It then never starts under this lease.
@@ -375,13 +388,15 @@ impl Work {
     pub(crate) fn read_log(&self, LogRequest { lease, stream, offset }: LogRequest) -> LogPart {
         // Do not serve the logs of a cancelled run. Job IDs can be reused after a cluster recovery, so the request may
         // be about a different job with the same lease ID.
-        let logs = self
-            .running
-            .get(&lease)
-            .filter(|host| !host.is_cancelled() && !host.is_revoked())
-            .and_then(|host| host.attempt()?.logs());
-        // A read error is ignored here, because it fails the attempt when the attempt ends.
-        logs.and_then(|logs| logs.of(stream).read(offset).ok()).unwrap_or_else(|| LogPart::empty(offset))
+        if let Some(host) = self.running.get(&lease)
+            && !host.is_cancelled()
+            && !host.is_revoked()
+            && let Some(logs) = host.attempt().and_then(Attempt::logs)
+        {
+            // A read error is ignored here, because it fails the attempt when the attempt ends.
+            return logs.of(stream).read(offset).unwrap_or_else(|_| LogPart::empty(offset));
+        }
+        LogPart::empty(offset)
     }
 
     /// Starts to end the idle workers of one group, or of all. The future resolves once they have exited.
@@ -440,7 +455,10 @@ impl Work {
             });
         }
         let has_tasks = self.running.values().any(ShardHost::is_task);
-        self.count(|counts| (counts.running, counts.has_tasks) = (self.running.len() as u64, has_tasks));
+        self.count(|counts| {
+            counts.running = self.running.len() as u64;
+            counts.has_tasks = has_tasks;
+        });
     }
 }
 

@@ -62,7 +62,9 @@ struct Threads(Option<Runtime>);
 
 impl Drop for Threads {
     fn drop(&mut self) {
-        self.0.take().into_iter().for_each(Runtime::shutdown_background);
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
     }
 }
 
@@ -117,7 +119,10 @@ impl Pool {
 
 /// Deals with the logs and files that the executor has left, if any, and returns the shard's last report.
 fn finish(shard: &ReadyShard, result: Vec<u8>, started: tokio::time::Instant) -> Result<Report, Stop> {
-    let finished = shard.host.attempt().map_or(Ok(None), |attempt| Finished::of(attempt, &result, started))?;
+    let finished = match shard.host.attempt() {
+        Some(attempt) => Finished::of(attempt, &result, started)?,
+        None => None,
+    };
     match finished {
         None => Ok(Report::Ended(shard.lease, Ok(result))),
         Some(finished) if finished.is_small() && !shard.host.is_revoked() => {

@@ -72,6 +72,7 @@ struct Flag {
     removes: bool,
 }
 
+/// Returns a flag for each field of an object and of the objects in it. A map whose entries can be removed gets two.
 fn flags(description: Type, object: Option<&'static str>) -> Vec<Flag> {
     let Type::Object(fields) = description else { return Vec::new() };
     let of_field = |field: Field| {
@@ -136,20 +137,25 @@ impl Flag {
     }
 
     fn parse(&self, text: &str) -> Result<Value, Box<dyn std::error::Error + Send + Sync>> {
+        if text == "none" && self.object == Some("limits") {
+            return Ok(Value::Null);
+        }
+        // `forge run` can take these options from a column of the table, written as `{name}`.
+        if text.starts_with('{') && matches!(&*self.name, "cpus" | "memory" | "time-limit") {
+            return Ok(text.into());
+        }
         Ok(match &self.field.value {
-            _ if text == "none" && self.object == Some("limits") => Value::Null,
-            // `forge run` can take these options from a column of the table, written as `{name}`.
-            _ if text.starts_with('{') && matches!(&*self.name, "cpus" | "memory" | "time-limit") => text.into(),
             Type::Boolean => true.into(),
             Type::Map(_) if self.removes => json!({text: null}),
             Type::Map(_) => text.split_once('=').map(|(key, value)| json!({key: value})).ok_or("expected KEY=VALUE")?,
             Type::List(..) => json!([text]),
-            Type::Integer(_) if self.field.unit == "bytes" => match text.parse::<ByteSize>()?.as_u64() {
-                ..RESERVATION_BYTES_MIN if self.is_reservation() => {
+            Type::Integer(_) if self.field.unit == "bytes" => {
+                let bytes = text.parse::<ByteSize>()?.as_u64();
+                if self.is_reservation() && bytes < RESERVATION_BYTES_MIN {
                     return Err("expected at least 1MB, with a unit such as MiB or GiB".into());
                 }
-                bytes => bytes.into(),
-            },
+                bytes.into()
+            }
             Type::Integer(_) => text.parse::<u64>()?.into(),
             // The hub accepts only one unit, so `1h30m` becomes `90m`.
             _ if self.field.is_duration() && duration::parse(text).is_err() => {
@@ -178,9 +184,12 @@ impl<R: Request> FromArgMatches for Flags<R> {
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
         for Flag { name, object, field, .. } in flags(R::describe(), None) {
-            for value in matches.get_many::<Value>(&name).into_iter().flatten().cloned() {
-                let path = object.into_iter().chain([field.name]);
-                match (path.fold(&mut self.given, |parent, key| &mut parent[key]), value) {
+            for value in matches.get_many::<Value>(&name).unwrap_or_default().cloned() {
+                let parent = match object {
+                    Some(object) => &mut self.given[object],
+                    None => &mut self.given,
+                };
+                match (&mut parent[field.name], value) {
                     (Value::Array(items), Value::Array(more)) => items.extend(more),
                     (Value::Object(entries), Value::Object(more)) => entries.extend(more),
                     (slot, value) => *slot = value,

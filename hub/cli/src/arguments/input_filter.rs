@@ -50,8 +50,13 @@ impl InputFilter {
     /// named by the user.
     pub fn check_match(&mut self, path: &Path, pattern: &Path) -> Result<Option<Reason>, String> {
         let is_unnamed = |step: &&Path| step.file_name().is_some_and(|name| pattern.iter().all(|part| part != name));
-        let reasons = path.ancestors().filter(is_unnamed).map(|step| self.check(step, &step.with_file_name(".")));
-        Ok(reasons.collect::<Result<Vec<_>, _>>()?.into_iter().flatten().min())
+        let mut reasons = Vec::new();
+        for step in path.ancestors().filter(is_unnamed) {
+            if let Some(reason) = self.check(step, &step.with_file_name("."))? {
+                reasons.push(reason);
+            }
+        }
+        Ok(reasons.into_iter().min())
     }
 
     fn check_name(&mut self, path: &Path) -> Result<Option<Reason>, String> {
@@ -87,12 +92,13 @@ pub fn report(mut left_out: Vec<(Reason, String)>) {
     }
     left_out.sort();
     left_out.dedup();
-    let groups = output::join(left_out.chunk_by(|a, b| a.0 == b.0), "; ", |group| {
+    let groups = output::join(left_out.chunk_by(|(one, _), (other, _)| one == other), "; ", |group| {
         let mut names = output::join(group.iter().take(NAMED_MAX), ", ", |(_, path)| format!("`{path}`"));
         if group.len() > NAMED_MAX {
             names += &format!(" and {} more", group.len() - NAMED_MAX);
         }
-        match group[0].0 {
+        let (reason, _) = &group[0];
+        match reason {
             Reason::Credentials => format!("{names} (credentials)"),
             Reason::VersionControl => format!("{names} (version control)"),
             Reason::Ignored => format!("{names} ({IGNORE_FILE})"),
@@ -157,6 +163,7 @@ fn read_rules(file: &Path) -> Result<Vec<Rule>, String> {
     Ok(lines.filter(|line| !line.is_empty() && !line.starts_with('#')).map(Rule::parse).collect())
 }
 
+/// Returns whether the components of a path match those of a rule, in which `**` stands for any number of them.
 fn matches(parts: &[Pattern], names: &[&str]) -> bool {
     match parts {
         [] => names.is_empty(),

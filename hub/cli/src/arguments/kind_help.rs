@@ -62,7 +62,9 @@ fn add_rows(fields: &[Field], prefix: &str, is_parent_required: bool, rows: &mut
             value => rows.push([format!("{key}={}", placeholder(value)), description(field, is_required)]),
         }
         let is_required = is_required && objects.len() == 1;
-        objects.into_iter().for_each(|inner| add_rows(inner, &format!("{key}."), is_required, rows));
+        for inner in objects {
+            add_rows(inner, &format!("{key}."), is_required, rows);
+        }
     }
 }
 

@@ -27,13 +27,16 @@ pub fn given(kind: &str, pairs: &[String]) -> Result<Map<String, Value>, Failure
     let mut spec = Map::new();
     let described = describe(kind);
     // Top-level fields, plus the fields of variant objects such as `params`.
-    let fields: Vec<(&str, &Field)> = described
-        .iter()
-        .flat_map(|kind| {
-            let variants = kind.variants.iter().flat_map(|variant| variant.fields.iter().map(|f| (variant.object, f)));
-            kind.fields.iter().map(|field| ("", field)).chain(variants)
-        })
-        .collect();
+    let mut fields: Vec<(&str, &Field)> = Vec::new();
+    if let Some(kind) = &described {
+        fields.extend(kind.fields.iter().map(|field| ("", field)));
+        for variant in &kind.variants {
+            fields.extend(variant.fields.iter().map(|field| (variant.object, field)));
+        }
+    }
+    // Several variants can have a field of the same name.
+    let has_type =
+        |name: &str, test: fn(&Type) -> bool| fields.iter().any(|(_, field)| field.name == name && test(&field.value));
     for pair in pairs {
         let (key, text) = pair.split_once('=').filter(|(k, _)| !k.is_empty()).ok_or_else(|| {
             Failure::usage(format!("invalid argument `{pair}`; expected KEY=VALUE"))
@@ -41,31 +44,29 @@ pub fn given(kind: &str, pairs: &[String]) -> Result<Map<String, Value>, Failure
         })?;
         let object = fields.iter().find(|(_, field)| field.name == key).map_or("", |(object, _)| object);
         let path: Vec<&str> = object.split('/').filter(|name| !name.is_empty()).chain(key.split('.')).collect();
-        let is_list =
-            |(_, field): &(&str, &Field)| path.last() == Some(&field.name) && matches!(field.value, Type::List(..));
-        let is_file = |(_, field): &(&str, &Field)| path.last() == Some(&field.name) && takes_blob(&field.value);
-        if fields.iter().any(is_file) && text.parse::<Digest>().is_err() && Path::new(text).is_file() {
+        let name = path[path.len() - 1];
+        if has_type(name, takes_blob) && text.parse::<Digest>().is_err() && Path::new(text).is_file() {
             let detail = format!("`{key}` expects a blob digest, not a path");
             return Err(Failure::usage(detail).with_fix(format!("use `{key}=@{text}` to upload the file")));
         }
+
         // The comma in a file name such as `Paris, 2026.mov` is not a list separator.
         let is_upload = text.strip_prefix('@').is_some_and(|file| Path::new(file).is_file());
         let parsed = if is_upload { Value::from(text) } else { value(text) };
-        let may_be_empty = |(_, field): &(&str, &Field)| {
-            field.name == key && matches!(&field.value, Type::List(_, count) if count.contains(&0))
-        };
-        let is_text = |(_, field): &(&str, &Field)| field.name == key && matches!(field.value, Type::Formatted(_));
+        let is_list = has_type(name, |value| matches!(value, Type::List(..)));
+        let may_be_empty = has_type(key, |value| matches!(value, Type::List(_, count) if count.contains(&0)));
+        let is_text = has_type(key, |value| matches!(value, Type::Formatted(_)));
         let mut value = match parsed {
             // A text field keeps what was typed even if it looks like a number, or the version 3.10 would become 3.1.
-            Value::Number(_) if fields.iter().any(is_text) => text.into(),
-            _ if text == "none" && fields.iter().any(may_be_empty) => Value::Array(Vec::new()),
+            Value::Number(_) if is_text => text.into(),
+            _ if text == "none" && may_be_empty => Value::Array(Vec::new()),
             // The comma in a formula such as `max(z0, 0)` is not a list separator.
-            _ if path.last() == Some(&"expression") => text.into(),
+            _ if name == "expression" => text.into(),
             // A single value is accepted where a list is expected.
-            one if !one.is_array() && fields.iter().any(is_list) => vec![one].into(),
+            one if !one.is_array() && is_list => vec![one].into(),
             value => value,
         };
-        expand_bitrates(path.last().unwrap_or(&key), &mut value);
+        expand_bitrates(name, &mut value);
         insert(&mut spec, &path, value).map_err(|()| Failure::usage(format!("`{key}` is set more than once")))?;
     }
     Ok(spec)
@@ -132,8 +133,8 @@ fn pairs_of(kind: &str, shown: &Value, spec: &Value) -> Vec<String> {
 /// Removes each field below JSON pointer `at` that the hub would fill in, which covers the defaults that depend
 /// on other fields.
 fn remove_implied(spec: &mut Value, at: &str, is_same: &dyn Fn(&Value) -> bool) {
-    let fields = spec.pointer(at).and_then(Value::as_object).into_iter().flatten();
-    let names: Vec<String> = fields.map(|(name, _)| name.clone()).collect();
+    let Some(Value::Object(fields)) = spec.pointer(at) else { return };
+    let names: Vec<String> = fields.keys().cloned().collect();
     for name in names {
         let mut without = spec.clone();
         if let Some(fields) = without.pointer_mut(at).and_then(Value::as_object_mut) {
@@ -242,7 +243,8 @@ pub fn argument(key: &str, value: &Value) -> String {
 
 /// Returns the integer value of a float such as `100.0`.
 fn whole(number: &Number) -> Option<u64> {
-    number.as_f64().filter(|float| float.fract() == 0.0 && (0.0..1e15).contains(float)).map(|float| float as u64)
+    let float = number.as_f64()?;
+    if float.fract() == 0.0 && (0.0..1e15).contains(&float) { Some(float as u64) } else { None }
 }
 
 fn insert(map: &mut Map<String, Value>, path: &[&str], value: Value) -> Result<(), ()> {

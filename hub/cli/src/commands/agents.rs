@@ -205,7 +205,7 @@ fn trust_level_with_limit(agent: &Agent) -> String {
 
 /// Formats a reservation for a table.
 fn cell(reserved: Reserved) -> String {
-    reserved.share().map_or(NONE.into(), |_| reserved.to_string())
+    if reserved.share().is_some() { reserved.to_string() } else { NONE.into() }
 }
 
 /// Formats a reservation for a detail view, which omits resources that the agent does not have.
@@ -244,8 +244,9 @@ fn earnings(status: &AgentStatus) -> Option<&Provider> {
 
 /// Formats part of the provider's earnings followed by `note`, or nothing if the amount is zero.
 fn amount(status: &AgentStatus, part: fn(&Provider) -> &String, note: &str) -> String {
-    let amount = earnings(status).map(|provider| credits(part(provider)));
-    amount.filter(|amount| amount != "0").map_or_else(String::new, |amount| format!("{amount} credits{note}"))
+    let Some(provider) = earnings(status) else { return String::new() };
+    let amount = credits(part(provider));
+    if amount == "0" { String::new() } else { format!("{amount} credits{note}") }
 }
 
 pub async fn run(session: &Session, verb: Verb) -> CommandResult {

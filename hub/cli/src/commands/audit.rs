@@ -172,10 +172,8 @@ async fn list_events(session: &Session, options: Events) -> CommandResult {
         Some(index) if !follow => session.client.list(&events_after(index), limit.unwrap_or(LIMIT_MAX)).await?,
         Some(index) => return watch::events(session, &events_after(index), &mut print).await,
         None => {
-            let mut page = session
-                .client
-                .list(&path(&events, &[("order", Some("desc".into()))]), limit.unwrap_or(RECENT_EVENTS))
-                .await?;
+            let newest_first = path(&events, &[("order", Some("desc".into()))]);
+            let mut page = session.client.list(&newest_first, limit.unwrap_or(RECENT_EVENTS)).await?;
             page.data.reverse();
             page
         }

@@ -99,7 +99,9 @@ fn report(global: &Global, backup: &Backup, fields: Value, lines: &[(&str, Strin
             "backup": path, "cluster": cluster, "node": node, "time": time, "last_index": last_index, "head": head,
             "blobs": blobs, "blob_bytes": blob_bytes,
         });
-        fields.as_object().into_iter().flatten().for_each(|(name, value)| document[name] = value.clone());
+        for (name, value) in fields.as_object().into_iter().flatten() {
+            document[name] = value.clone();
+        }
         output::json(&document);
     } else if global.format == Format::Id {
         output::out(&format!("{path}\n"));

@@ -166,7 +166,7 @@ pub async fn retention(session: &Session, name: &str, period: Option<String>) ->
     let id = ids::PROJECT.find(&session.client, name).await?;
     let path = format!("/v1/projects/{id}/retention");
     let Some(period) = period else { return session.print(Request::get(path), RETENTION).await };
-    let period = Some(period).filter(|period| period != "none");
+    let period = if period == "none" { None } else { Some(period) };
     if let Some(period) = &period {
         confirm(session.global.yes, &format!("Delete the finished jobs and unused uploads of {id} after {period}"))?;
     }

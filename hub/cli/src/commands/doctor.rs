@@ -187,13 +187,12 @@ fn print(format: Format, checks: &[Check]) {
     for group in checks.chunk_by(|a, b| a.subject == b.subject) {
         let mut subject: &str = group[0].subject.into();
         for Finding { level, summary, remedy } in group.iter().map(|check| &check.finding) {
-            text += &format!(
-                "{:<11}{:<9}{}\n",
-                std::mem::take(&mut subject),
-                output::text(level),
-                output::escaped_line(summary)
-            );
-            text.extend(remedy.iter().map(|remedy| format!("{:20}help: {remedy}\n", "")));
+            text += &format!("{subject:<11}{:<9}{}\n", output::text(level), output::escaped_line(summary));
+            if let Some(remedy) = remedy {
+                text += &format!("{:20}help: {remedy}\n", "");
+            }
+            // Only the first line of a group names its subject.
+            subject = "";
         }
     }
     output::out(&format!(

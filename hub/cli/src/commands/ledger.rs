@@ -75,12 +75,15 @@ const TOTALS: &[Column<Statement>] =
 
 /// Expands a project, job or provider ID to its main account. Anything else is passed through.
 fn main_account(text: &str) -> String {
-    let id = |letter| text.strip_prefix(letter).is_some_and(|number: &str| number.parse::<u64>().is_ok());
-    match () {
-        () if id('p') => format!("project:{text}:available"),
-        () if id('j') => format!("job:{text}:escrow"),
-        () if id('v') => format!("provider:{text}:payable"),
-        () => text.into(),
+    let is_id = |letter| text.strip_prefix(letter).is_some_and(|number: &str| number.parse::<u64>().is_ok());
+    if is_id('p') {
+        format!("project:{text}:available")
+    } else if is_id('j') {
+        format!("job:{text}:escrow")
+    } else if is_id('v') {
+        format!("provider:{text}:payable")
+    } else {
+        text.into()
     }
 }
 

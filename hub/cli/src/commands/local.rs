@@ -290,7 +290,10 @@ pub fn run_hub(global: &Global, verb: HubVerb) -> CommandResult {
 
 /// Runs the node in `data`, after creating a team's hub there if there is none and that is allowed.
 fn start(global: &Global, data: Option<PathBuf>, no_create: bool, mut flags: RunFlags) -> CommandResult {
-    let data = data.map_or_else(team::default_directory, Ok)?;
+    let data = match data {
+        Some(data) => data,
+        None => team::default_directory()?,
+    };
     let is_from_init = NodeFile::load(&data).is_ok_and(|file| file.cluster_name != TEAM);
     let is_for_team = !no_create && !is_from_init;
     // A cluster's operator needs to see elections and membership changes. A team's hub logs only warnings, so that the

@@ -210,7 +210,8 @@ fn overrides(quota: &QuotaRequest) -> String {
 
 /// Formats `used / limit`, where either can be absent.
 fn usage(used: &impl Serialize, limit: &impl Serialize) -> String {
-    let limit = Some(text(limit)).filter(|limit| limit != NONE).unwrap_or_else(|| "unlimited".into());
+    let limit = text(limit);
+    let limit = if limit == NONE { "unlimited".into() } else { limit };
     match text(used) {
         used if used == NONE => limit,
         used => format!("{used} / {limit}"),

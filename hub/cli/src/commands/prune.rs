@@ -39,7 +39,10 @@ pub async fn run(session: &Session, args: Args) -> CommandResult {
     let format = session.global.format;
     let mut status = wait_until_pruned(session, Some(args.older_than)).await?;
     let mut file = None;
-    if let (Some(prunable), Some(dir), false) = (status.prunable.clone(), &args.export, args.dry_run) {
+    if !args.dry_run
+        && let Some(prunable) = status.prunable.clone()
+        && let Some(dir) = &args.export
+    {
         confirm(session.global.yes, &format!("Export {}, and delete them from every node", describe(&prunable)))?;
         let (exported, head) = export(session, dir, &prunable).await?;
         let body = json!({"first": prunable.first, "last": prunable.last, "head": head.to_string()});
@@ -56,7 +59,9 @@ pub async fn run(session: &Session, args: Args) -> CommandResult {
     let nothing = format!("nothing: no segment ends {scope}before {}", args.older_than);
     let what = status.prunable.as_ref().map_or(nothing, describe);
     let mut lines = vec![(if args.dry_run { "would prune" } else { "pruned" }, what)];
-    lines.extend(file.map(|file| ("export", file)));
+    if let Some(file) = file {
+        lines.push(("export", file));
+    }
     lines.push(("log starts at", format!("event {}", status.pruned_index + 1)));
     output::lines(&lines);
     Ok(0)

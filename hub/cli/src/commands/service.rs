@@ -65,7 +65,10 @@ pub fn print_commands(uninstall: &str, service: &Service) {
 
 pub fn install_hub(format: Format, name: &Name, data: Option<PathBuf>, addresses: ListenFlags) -> CommandResult {
     let service = Service::hub(name.name.as_deref())?;
-    let data = absolute(&data.or(service.data()).map_or_else(team::default_directory, Ok)?)?;
+    let data = match data.or(service.data()) {
+        Some(data) => absolute(&data)?,
+        None => absolute(&team::default_directory()?)?,
+    };
     team::check_not_missing(&data)?;
     service::enable_linger()?;
     // The service needs the address flags only for an existing hub. A new hub saves them in `node.toml` when it is
@@ -101,7 +104,10 @@ pub fn install_agent(format: Format, name: &Name, given: Options) -> CommandResu
     }
     let service = Service::agent(name.name.as_deref())?;
     let installed = service.data();
-    let chosen = given.data.as_deref().map(absolute).transpose()?.or(installed.clone());
+    let chosen = match &given.data {
+        Some(data) => Some(absolute(data)?),
+        None => installed.clone(),
+    };
     let lifecycle = given.lifecycle.options(chosen.as_deref())?;
     let token = lifecycle.token.as_ref();
     service::enable_linger()?;
@@ -110,7 +116,10 @@ pub fn install_agent(format: Format, name: &Name, given: Options) -> CommandResu
         Some(chosen) if Some(&chosen) == installed.as_ref() && chosen.exists() => chosen,
         chosen => agent::data_directory(chosen, false, token)?.path().to_owned(),
     };
-    if token.zip(Stored::load(&data).ok()).is_some_and(|(token, stored)| token.cluster != stored.cluster) {
+    if let Some(token) = token
+        && let Ok(stored) = Stored::load(&data)
+        && token.cluster != stored.cluster
+    {
         return Err(Failure::usage(format!("{} belongs to another hub than the token", data.display()))
             .with_fix("add a second service with `--name NAME`, or run `forge uninstall agent` first"));
     }
@@ -189,9 +198,8 @@ pub fn uninstall(format: Format, options: &Uninstall) -> CommandResult {
 
 /// Returns the variables of this process that every service needs, and those for which `is_needed` holds.
 pub fn variables(is_needed: impl Fn(&str) -> bool) -> BTreeMap<String, String> {
-    let all = std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
     let is_common = |name: &str| VARIABLES.split(' ').any(|start| name.to_uppercase().starts_with(start));
-    all.filter(|(name, _)| is_common(name) || is_needed(name)).collect()
+    forge_agent::machine::variables().filter(|(name, _)| is_common(name) || is_needed(name)).collect()
 }
 
 /// Returns the arguments of the subcommand that this process runs.

@@ -234,7 +234,9 @@ pub fn progress_line(job: &Job) -> String {
     // Whole seconds only, since tenths would flicker.
     let elapsed = span(ms_since(&job.created_at, now()) / 1000 * 1000).replace(".0 s", " s");
     let eta = join(eta(job), "", |eta| format!(", {eta}"));
-    if let Some(tasks) = job.tasks().filter(|tasks| tasks.total > 0) {
+    if let Some(tasks) = job.tasks()
+        && tasks.total > 0
+    {
         return format!("{}, elapsed {elapsed}{eta}", command_output::counts(&tasks));
     }
     if job.progress.total == 0 {

@@ -61,40 +61,52 @@ pub fn file_list(files: impl ExactSizeIterator<Item = String>) -> String {
 
 /// Lists a report's statistics, tables, files and warnings.
 pub fn describe(report: &Report, inputs: &[InputFile]) -> Lines {
-    let tables = report.sections.iter().filter_map(|section| match &section.content {
-        Content::Chart(_, table) | Content::Table(table) => Some((section.title.into(), aligned(table))),
-        Content::Heatmaps(_) | Content::TimeSeries(_) | Content::Video(_) => None,
-    });
+    let mut lines = report.statistics.clone();
+    for section in &report.sections {
+        match &section.content {
+            Content::Chart(_, table) | Content::Table(table) => lines.push((section.title.into(), aligned(table))),
+            Content::Heatmaps(_) | Content::TimeSeries(_) | Content::Video(_) => {}
+        }
+    }
     let files =
         report.files.iter().map(|one| format!("{} ({})", output_name(report, one, inputs), bytes(one.file.bytes)));
-    let rest = [("files".into(), file_list(files)), ("warnings".into(), report.warnings.join("\n"))];
-    let lines = report.statistics.iter().cloned().chain(tables).chain(rest).filter(|(_, value)| !value.is_empty());
-    lines.map(|(label, value)| (lower_case(label), value)).collect()
+    lines.push(("files".into(), file_list(files)));
+    lines.push(("warnings".into(), report.warnings.join("\n")));
+    lines.retain(|(_, value)| !value.is_empty());
+    lines.into_iter().map(|(label, value)| (lower_case(label), value)).collect()
 }
 
 /// Converts a label from sentence case, leaving acronyms such as `AAL` intact.
 fn lower_case(mut label: String) -> String {
     if label.chars().nth(1).is_some_and(char::is_lowercase) {
-        label.get_mut(..1).into_iter().for_each(str::make_ascii_lowercase);
+        if let Some(first) = label.get_mut(..1) {
+            first.make_ascii_lowercase();
+        }
     }
     label
 }
 
+/// Renders a table with its first column aligned left and the others right, and a bar after each row that has one.
 fn aligned(table: &Table) -> String {
     let header: Vec<String> = table.columns.iter().map(|name| lower_case((*name).into())).collect();
     let rows = || std::iter::once(&header).chain(&table.rows);
     let width = |column: usize| rows().map(|row| row[column].chars().count()).max().unwrap_or(0);
     let widths: Vec<usize> = (0..header.len()).map(width).collect();
     let longest = table.bars.iter().copied().fold(0.0, f64::max);
-    let bars = [0.0].iter().chain(&table.bars).map(|bar| "█".repeat((BAR_CHARS * bar / longest).round() as usize));
-    let lines = rows().zip(bars.chain(std::iter::repeat(String::new()))).map(|(row, bar)| {
-        let cells = row.iter().zip(&widths).enumerate().map(|(column, (cell, &width))| match column {
-            0 => format!("{cell:<width$}  "),
-            _ => format!("{cell:>width$}  "),
-        });
-        (cells.collect::<String>() + &bar).trim_end().to_owned()
-    });
-    lines.collect::<Vec<_>>().join("\n")
+    let mut lines = Vec::new();
+    for (number, row) in rows().enumerate() {
+        let mut line = String::new();
+        for (column, (cell, &width)) in row.iter().zip(&widths).enumerate() {
+            line += &if column == 0 { format!("{cell:<width$}  ") } else { format!("{cell:>width$}  ") };
+        }
+        if number > 0
+            && let Some(bar) = table.bars.get(number - 1)
+        {
+            line += &"█".repeat((BAR_CHARS * bar / longest).round() as usize);
+        }
+        lines.push(line.trim_end().to_owned());
+    }
+    lines.join("\n")
 }
 
 /// Lists every field of a document at full precision, for `-o wide`.

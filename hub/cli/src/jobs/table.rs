@@ -28,7 +28,8 @@ impl<R> Printer<R> {
         let needs_heading = std::mem::take(&mut self.needs_heading);
         let text = |cell| match cell {
             Some(Cell::State(state)) => output::state_with_symbol(state),
-            cell => cell.map_or_else(|| NONE.into(), Cell::readable),
+            Some(cell) => cell.readable(),
+            None => NONE.into(),
         };
         match self.format {
             Format::Csv if needs_heading => return table.csv_heading() + &table.csv_rows(rows),
@@ -41,7 +42,9 @@ impl<R> Printer<R> {
             lines.push(table.columns().filter_map(|column| column.heading.clone()).collect());
         }
         lines.extend(rows.iter().map(|row| table.cells(row).map(text).collect()));
-        lines.iter_mut().flatten().for_each(|cell| output::abbreviate(cell, self.cell_chars_max));
+        for cell in lines.iter_mut().flatten() {
+            output::abbreviate(cell, self.cell_chars_max);
+        }
         join(output::align(lines.into_iter(), &mut self.widths), "", |line| line + "\n")
     }
 }

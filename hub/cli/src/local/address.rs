@@ -26,7 +26,7 @@ impl Network {
         let socket = UdpSocket::bind("0.0.0.0:0");
         let routed = socket.and_then(|socket| socket.connect(ELSEWHERE).and_then(|()| socket.local_addr()));
         let routed = routed.ok().map(|address| address.ip()).filter(|ip| !ip.is_loopback() && !ip.is_unspecified());
-        let interfaces = if_addrs::get_if_addrs().into_iter().flatten();
+        let interfaces = if_addrs::get_if_addrs().unwrap_or_default().into_iter();
         let usable = interfaces.filter(|interface| !interface.is_loopback() && !interface.is_link_local());
         Network { routed, all: usable.map(|interface| interface.ip()).collect() }
     }
@@ -34,8 +34,10 @@ impl Network {
     /// Returns the address to advertise: the `usual` one while it lasts, so that a VPN does not move the hub, and
     /// otherwise the one on the default route or on the first network.
     pub fn choose(&self, usual: Option<IpAddr>) -> Option<IpAddr> {
-        let first = self.all.iter().copied().find(IpAddr::is_ipv4);
-        usual.filter(|ip| self.all.contains(ip)).or(self.routed).or(first)
+        if usual.is_some_and(|ip| self.all.contains(&ip)) {
+            return usual;
+        }
+        self.routed.or_else(|| self.all.iter().copied().find(IpAddr::is_ipv4))
     }
 
     /// Says that this machine lacks an address, and which `flag` selects another.

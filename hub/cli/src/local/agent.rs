@@ -59,7 +59,9 @@ pub fn duration(text: &str) -> Result<Duration, &'static str> {
 }
 
 pub fn check_drain_timeout(time_limit: Option<Duration>, drain_timeout: Option<Duration>) -> Result<(), Failure> {
-    if time_limit.zip(drain_timeout).is_some_and(|(limit, drain)| drain >= limit) {
+    if let (Some(limit), Some(drain)) = (time_limit, drain_timeout)
+        && drain >= limit
+    {
         return Err(Failure::usage("`--drain-timeout` must be shorter than `--time-limit`"));
     }
     Ok(())
@@ -111,19 +113,22 @@ fn read_token(
     token_file: Option<PathBuf>,
     data: Option<&Path>,
 ) -> Result<Option<Token>, Failure> {
-    let text = match token_file.map(|file| (std::fs::read_to_string(&file), file)) {
+    let text = match token_file {
         None => token,
-        Some((Ok(text), _)) => Some(text),
-        // A missing token file is fine if the agent has enrolled, since its owner may well have deleted the token
-        // afterwards.
-        Some((Err(error), _))
-            if error.kind() == std::io::ErrorKind::NotFound && enrolled_directory(data.map(PathBuf::from)).is_ok() =>
-        {
-            None
-        }
-        Some((Err(error), file)) => {
-            return Err(Failure::usage(format!("cannot read the token file {}: {error}", file.display())));
-        }
+        Some(file) => match std::fs::read_to_string(&file) {
+            Ok(text) => Some(text),
+            // A missing token file is fine if the agent has enrolled, since its owner may well have deleted the token
+            // afterwards.
+            Err(error)
+                if error.kind() == std::io::ErrorKind::NotFound
+                    && enrolled_directory(data.map(PathBuf::from)).is_ok() =>
+            {
+                None
+            }
+            Err(error) => {
+                return Err(Failure::usage(format!("cannot read the token file {}: {error}", file.display())));
+            }
+        },
     };
     text.map(|text| text.parse::<Token>()).transpose().map_err(|e| Failure::usage(e.to_string()))
 }

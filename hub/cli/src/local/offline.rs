@@ -149,7 +149,10 @@ fn check_all(
     }
     let mut report = verifier.finish();
     let starts_at_head = head == Some(report.start.digest) && report.start.events > 0;
-    if let Some(fault) = report.fault.as_mut().filter(|fault| starts_at_head && fault.code == FaultCode::HeadMissing) {
+    if starts_at_head
+        && let Some(fault) = &mut report.fault
+        && fault.code == FaultCode::HeadMissing
+    {
         fault.detail = "the expected head is that of the snapshot, which it cannot confirm; list the export that \
             ends there first, or expect a later head"
             .into();
@@ -166,7 +169,9 @@ pub fn run(
     replay: bool,
 ) -> CommandResult {
     let report = check_all(files, head, until, replay)?;
-    if let Some(until) = until.filter(|until| until.0 < report.start.events) {
+    if let Some(until) = until
+        && until.0 < report.start.events
+    {
         let start = report.start.events;
         return Err(Failure::usage(format!(
             "--to-event {until} precedes the export, which starts after event {start}"

@@ -16,8 +16,7 @@ pub struct Digests(PathBuf);
 impl Digests {
     /// Returns `None` if the user has no folder for caches.
     pub fn of_user() -> Option<Digests> {
-        let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from).filter(|folder| folder.is_absolute());
-        Some(Digests(cache.or_else(|| Some(std::env::home_dir()?.join(".cache")))?.join("forge/digests")))
+        Some(Digests(crate::session::xdg_folder("XDG_CACHE_HOME", ".cache")?.join("forge/digests")))
     }
 
     /// Returns the key of a version, which may contain credentials, and the file of its set.
@@ -34,8 +33,10 @@ impl Digests {
 
     pub fn remember(&self, version: &str, blob: Slice) {
         let (key, path) = self.locate(version);
-        let others = read(&path).into_iter().filter(|(stored, _)| *stored != key);
-        let entries = Vec::from_iter([(key, blob)].into_iter().chain(others).take(ENTRIES_MAX));
+        let mut entries = read(&path);
+        entries.retain(|(stored, _)| *stored != key);
+        entries.insert(0, (key, blob));
+        entries.truncate(ENTRIES_MAX);
         let _ = fs::create_dir_all(&self.0).and_then(|()| fs::write(path, serde_json::json!(entries).to_string()));
     }
 }

@@ -55,6 +55,7 @@ pub struct RemoteFile {
 }
 
 impl RemoteFile {
+    /// Returns a file whose contents `open` streams. Each attempt to download it calls a clone of `open`.
     pub fn new<S, E>(
         name: String,
         version: Option<String>,
@@ -113,7 +114,9 @@ impl RemoteFile {
             if blake3.update(&part).count() > BLOB_BYTES_MAX {
                 return Ok(Err(anyhow!("it exceeds {}", bytes(BLOB_BYTES_MAX))));
             }
-            sha256.iter_mut().for_each(|sha256| sha256.update(&part));
+            if let Some(sha256) = &mut sha256 {
+                sha256.update(&part);
+            }
             file.write_all(&part)?;
             received.fetch_add(part.len() as u64, Ordering::Relaxed);
         }

@@ -20,7 +20,11 @@ pub fn is_url(text: &str) -> bool {
 pub fn location(url: &str) -> &str {
     let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
     let rest = if url.starts_with(bucket::SCHEME) { rest } else { rest.split(['?', '#']).next().unwrap_or_default() };
-    rest[..rest.find('/').unwrap_or(rest.len())].rfind('@').map_or(rest, |end| &rest[end + 1..])
+    let authority = rest.split('/').next().unwrap_or_default();
+    match authority.rfind('@') {
+        Some(user_end) => &rest[user_end + 1..],
+        None => rest,
+    }
 }
 
 /// Rejects a URL that [`files`] cannot read.

@@ -143,7 +143,11 @@ impl Contexts {
         if !Contexts::load()?.contexts.get(name).is_some_and(is_new) {
             return Ok(());
         }
-        Contexts::change(|contexts| contexts.contexts.get_mut(name).map(|context| context.discovered = nodes).is_some())
+        Contexts::change(|contexts| {
+            let Some(context) = contexts.contexts.get_mut(name) else { return false };
+            context.discovered = nodes;
+            true
+        })
     }
 
     pub fn view(&self, name: &str, context: &Context) -> ContextView {

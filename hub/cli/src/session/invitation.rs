@@ -56,12 +56,15 @@ impl Invitation {
     }
 
     pub fn decode(text: &str) -> Result<Invitation, Failure> {
-        let bytes = text.trim().strip_prefix(PREFIX).and_then(|text| BASE64_URL_SAFE_NO_PAD.decode(text).ok());
-        let invitation = bytes.and_then(|bytes| serde_json::from_slice::<Invitation>(&bytes).ok());
-        invitation.filter(|invitation| !invitation.urls.is_empty()).ok_or_else(|| {
-            Failure::usage("the invitation is corrupt or incomplete")
-                .with_fix("copy the whole line that `forge invite NAME` has printed")
-        })
+        if let Some(encoded) = text.trim().strip_prefix(PREFIX)
+            && let Ok(bytes) = BASE64_URL_SAFE_NO_PAD.decode(encoded)
+            && let Ok(invitation) = serde_json::from_slice::<Invitation>(&bytes)
+            && !invitation.urls.is_empty()
+        {
+            return Ok(invitation);
+        }
+        Err(Failure::usage("the invitation is corrupt or incomplete")
+            .with_fix("copy the whole line that `forge invite NAME` has printed"))
     }
 
     /// Stores the CA certificate next to the contexts, and returns the context that refers to it.
@@ -107,8 +110,10 @@ pub struct Line {
 
 /// Describes when an invitation expires, to the minute.
 pub fn until(expires_at: &Option<String>) -> String {
-    let minute = expires_at.as_ref().and_then(|time| time.rsplit_once(':'));
-    minute.map_or("until it is revoked".into(), |(minute, _)| format!("until {} UTC", minute.replace('T', " ")))
+    match expires_at.as_ref().and_then(|time| time.rsplit_once(':')) {
+        Some((minute, _seconds)) => format!("until {} UTC", minute.replace('T', " ")),
+        None => "until it is revoked".into(),
+    }
 }
 
 /// Returns the ID of the provider of the team's own machines, which is created if necessary.

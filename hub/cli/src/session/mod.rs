@@ -15,6 +15,7 @@ use forge_client::{Body, Client, Config, Request, RetryPolicy};
 use forge_event::{Digest, Timestamp};
 use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 /// What a command needs to talk to a hub.
@@ -49,7 +50,9 @@ impl Session {
             observer: Some(notices.clone()),
             ..Config::default()
         })?;
-        global.in_project.iter().for_each(|project| client.select_project(project));
+        if let Some(project) = &global.in_project {
+            client.select_project(project);
+        }
         // Workflow engines set this variable so that their `forge` commands wait through a hub outage, instead of
         // failing a workflow that is under way.
         if std::env::var_os("FORGE_WAIT_FOR_HUB").is_some_and(|value| value == "1") {
@@ -109,5 +112,13 @@ impl Session {
             output::hint(self.global.format, &format!("showing the first {limit}; use --limit to see more"));
         }
         Ok(0)
+    }
+}
+
+/// Returns the absolute path in an XDG `variable`, or else the `default` folder in the user's home directory.
+pub fn xdg_folder(variable: &str, default: &str) -> Option<PathBuf> {
+    match std::env::var_os(variable).map(PathBuf::from) {
+        Some(path) if path.is_absolute() => Some(path),
+        _ => Some(std::env::home_dir()?.join(default)),
     }
 }

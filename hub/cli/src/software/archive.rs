@@ -32,6 +32,7 @@ pub fn path(image: &str) -> Option<&Path> {
     if is_path { Some(Path::new(image)) } else { None }
 }
 
+/// Reads the image for an architecture from a Docker or OCI archive.
 pub fn find(path: &Path, architecture: &str) -> Result<Found, Failure> {
     let folder = private_folder()?;
     let found = Archive::open(path, folder.path()).and_then(|archive| {
@@ -58,17 +59,17 @@ struct Archive {
 }
 
 impl Archive {
+    /// Indexes a tar file. One that is compressed with gzip is first decompressed into the folder `temporary`.
     fn open(path: &Path, temporary: &Path) -> Result<Archive> {
         let mut path = path.canonicalize()?;
         let mut magic = [0; 2];
         File::open(&path)?.read_exact_at(&mut magic, 0)?;
         if magic == [0x1f, 0x8b] {
-            let compressed = File::open(std::mem::replace(&mut path, temporary.join("image.tar")))?;
+            let compressed = File::open(&path)?;
+            path = temporary.join("image.tar");
             let mut plain = flate2::read::MultiGzDecoder::new(compressed).take(BLOB_BYTES_MAX);
-            ensure!(
-                std::io::copy(&mut plain, &mut File::create(&path)?)? < BLOB_BYTES_MAX,
-                "it is too large to decompress here"
-            );
+            let bytes = std::io::copy(&mut plain, &mut File::create(&path)?)?;
+            ensure!(bytes < BLOB_BYTES_MAX, "it is too large to decompress here");
         }
         let mut members = BTreeMap::new();
         let mut links = Vec::new();
@@ -76,16 +77,19 @@ impl Archive {
             let entry = entry.context("it is not a tar file")?;
             let name = entry.path()?.to_string_lossy().trim_start_matches("./").to_owned();
             let start = entry.raw_file_position();
-            match entry.link_name()? {
-                // Docker stores a layer that occurs twice as a link.
-                Some(target) => {
-                    links.extend(resolve_link(&name, &target.to_string_lossy()).map(|target| (name, target)))
-                }
-                None => _ = members.insert(name, start..start.saturating_add(entry.size())),
+            let Some(target) = entry.link_name()? else {
+                members.insert(name, start..start.saturating_add(entry.size()));
+                continue;
+            };
+            // Docker stores a layer that occurs twice as a link.
+            if let Some(target) = resolve_link(&name, &target.to_string_lossy()) {
+                links.push((name, target));
             }
         }
         for (name, target) in links {
-            members.extend(members.get(&target).cloned().map(|range| (name, range)));
+            if let Some(range) = members.get(&target).cloned() {
+                members.insert(name, range);
+            }
         }
         Ok(Archive { path, members })
     }
@@ -109,10 +113,13 @@ impl Archive {
         };
         let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+        // Docker's format lists the files directly.
         if self.members.contains_key("manifest.json") {
             let [image] = &list(&parse("manifest.json")?)[..] else { bail!("it must have exactly one image") };
             return Ok((text(&image["Config"]), list(&image["Layers"]).iter().map(text).collect()));
         }
+
+        // An OCI archive has an index, which may lead through further indexes to the image's manifest.
         let blob = |descriptor: &Value| format!("blobs/{}", text(&descriptor["digest"]).replace(':', "/"));
         let mut document = parse("index.json")?;
         for _ in 0..NESTING_MAX {

@@ -55,6 +55,7 @@ pub fn is_file(text: &str) -> bool {
     [".json", ".yml", ".yaml", ".txt", ".lock"].iter().any(|end| text.ends_with(end))
 }
 
+/// Resolves the values of `--conda` to the conda packages and wheels of an environment.
 pub async fn find(given: &[String], architecture: &str, format: Format) -> Result<Found, Failure> {
     let mut list = CondaList::default();
     let mut names = Vec::new();
@@ -75,6 +76,7 @@ pub async fn find(given: &[String], architecture: &str, format: Format) -> Resul
         let name = display_name(text);
         names.push(file.name.map_or(name.to_owned(), |own| format!("{name} ({own})")));
     }
+
     let urls: Vec<String> = match explicit {
         Some(urls) => urls,
         None => solve(given, architecture).await?,
@@ -83,8 +85,10 @@ pub async fn find(given: &[String], architecture: &str, format: Format) -> Resul
     for line in &urls {
         let (url, fragment) = line.split_at(line.find('#').unwrap_or(line.len()));
         let name = without_credentials(url);
-        let local =
-            reqwest::Url::parse(url).ok().filter(|url| url.scheme() == "file").and_then(|url| url.to_file_path().ok());
+        let local = match reqwest::Url::parse(url) {
+            Ok(url) if url.scheme() == "file" => url.to_file_path().ok(),
+            _ => None,
+        };
         // The list may be untrusted, so it must not be able to upload arbitrary local files.
         if !is_package(local.as_deref().unwrap_or(name.as_ref()), architecture) {
             return Err(Failure::usage(format!("{name} is not a package for {}", platform(architecture))));
@@ -96,9 +100,11 @@ pub async fn find(given: &[String], architecture: &str, format: Format) -> Resul
             // The URL serves as the version, because a channel never changes a published package.
             None => url::web_file(url, &name, Some(line.clone()))?,
         };
-        archives.push(file.with_sha256(fragment.rsplit(['#', ':']).next().filter(|checksum| checksum.len() == 64)));
+        let sha256 = fragment.rsplit(['#', ':']).next().filter(|checksum| checksum.len() == 64);
+        archives.push(file.with_sha256(sha256));
         list.packages.push(format!("{name}{fragment}"));
     }
+
     let mut folder = None;
     if let Some((path, lines)) = pip {
         output::note(format, &format!("resolving the pip packages of {path}"));
@@ -127,7 +133,9 @@ fn read(path: &str) -> Result<EnvironmentFile, Failure> {
     let text = std::fs::read_to_string(path).map_err(anyhow::Error::from);
     let file = text.and_then(|text| EnvironmentFile::parse(path, &text));
     let file = file.map_err(|error| Failure::usage(format!("`--conda {path}`: {error:#}")))?;
-    file.warnings.iter().for_each(|warning| output::warn(&format!("{path}: {warning}")));
+    for warning in &file.warnings {
+        output::warn(&format!("{path}: {warning}"));
+    }
     Ok(file)
 }
 
@@ -149,7 +157,9 @@ async fn wheels(
     base.pop();
     let mut requirements = Requirements::default();
     requirements.add(&lines.join("\n"), &base)?;
-    requirements.warnings.iter().for_each(|warning| output::warn(&format!("{path}: {warning}")));
+    for warning in &requirements.warnings {
+        output::warn(&format!("{path}: {warning}"));
+    }
     let glibc = std::env::var("CONDA_OVERRIDE_GLIBC").unwrap_or_else(|_| GLIBC.into());
     Rehearsal { micromamba: &micromamba, scratch, base: &base, glibc: &glibc }.wheels(urls, &requirements).await
 }
@@ -211,15 +221,17 @@ async fn solve(given: &[String], architecture: &str) -> Result<Vec<String>, Fail
     let Solution { actions, log_history, solver_problems } = serde_json::from_slice(&output.stdout).unwrap_or_default();
     if !output.status.success() {
         let error = log_history.into_iter().find(|entry| matches!(&*entry.level, "error" | "critical"));
-        let why = error.map_or_else(
-            || solver_problems.join("; ") + " " + &String::from_utf8_lossy(&output.stderr),
-            |entry| entry.message,
-        );
+        let why = match error {
+            Some(entry) => entry.message,
+            None => solver_problems.join("; ") + " " + &String::from_utf8_lossy(&output.stderr),
+        };
         return Err(failed(&why).with_fix("give each package its own `--conda`, and name any channel other than conda-forge, as in bioconda::samtools"));
     }
-    let line = |Package { url, sha256, md5, .. }| {
-        join([url].into_iter().chain(sha256.into_iter().chain(md5).find(|sum| !sum.is_empty())), "#", |part| part)
-    };
+    let line =
+        |Package { url, sha256, md5, .. }| match sha256.into_iter().chain(md5).find(|checksum| !checksum.is_empty()) {
+            Some(checksum) => format!("{url}#{checksum}"),
+            None => url,
+        };
     Ok(in_install_order(actions.link).into_iter().map(line).collect())
 }
 

@@ -12,16 +12,21 @@ const INERT: &str = "ArgsEscaped AttachStderr AttachStdin AttachStdout Cmd Domai
 
 /// Returns a warning for each key of an image's `config` that is not honoured.
 pub fn warnings(config: &Value) -> Vec<String> {
+    let Some(settings) = config.as_object() else { return Vec::new() };
+    let mut warnings = Vec::new();
+    for (key, value) in settings {
+        if is_set(value)
+            && let Some(reason) = objection(key, value)
+        {
+            warnings.push(format!("the image's `{key}` {value} has no effect: {reason}"));
+        }
+    }
     let variables = config["Env"].as_array().into_iter().flatten();
     let names = variables.filter_map(|variable| variable.as_str()?.split('=').next());
-    let overridden = names.filter(|name| is_task_variable(name));
-    let settings = config.as_object().into_iter().flatten().filter(|(_, value)| is_set(value));
-    settings
-        .filter_map(|(key, value)| {
-            Some(format!("the image's `{key}` {value} has no effect: {}", objection(key, value)?))
-        })
-        .chain(overridden.map(|name| format!("the image's variable `{name}` has no effect: the agent sets it")))
-        .collect()
+    for name in names.filter(|name| is_task_variable(name)) {
+        warnings.push(format!("the image's variable `{name}` has no effect: the agent sets it"));
+    }
+    warnings
 }
 
 fn objection(key: &str, value: &Value) -> Option<&'static str> {

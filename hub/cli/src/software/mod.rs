@@ -83,7 +83,11 @@ impl Found {
 
 /// Returns the architecture of the agents with a CPU class.
 pub fn architecture(cpu_class: Option<&str>) -> &'static str {
-    cpu_class.map_or(ARCHITECTURE, |class| if class == "neon" { "arm64" } else { "amd64" })
+    match cpu_class {
+        Some("neon") => "arm64",
+        Some(_) => "amd64",
+        None => ARCHITECTURE,
+    }
 }
 
 impl SoftwareOptions {
@@ -100,10 +104,13 @@ impl SoftwareOptions {
             File::open(path)
                 .and_then(|mut file| file.read(&mut first))
                 .map_err(|error| Failure::usage(format!("cannot read {}: {error}", path.display())))?;
-            if first == *b"{" {
-                let combined =
-                    || Failure::usage(format!("{} has been resolved, so nothing can be added to it", path.display()));
-                return if self.conda.len() > 1 { Err(combined()) } else { Ok(true) };
+            let is_json = first == *b"{";
+            if is_json {
+                if self.conda.len() > 1 {
+                    let detail = format!("{} has been resolved, so nothing can be added to it", path.display());
+                    return Err(Failure::usage(detail));
+                }
+                return Ok(true);
             }
         }
         Ok(false)

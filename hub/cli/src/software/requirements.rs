@@ -68,8 +68,10 @@ fn value_of<'a>(line: &'a str, short: &str, long: &str) -> Option<&'a str> {
 
 /// Makes a path independent of the file that names it, because pip reads these lines from another folder.
 fn locate(name: &str, folder: &Path) -> String {
-    let path = local_path(name).map(|path| folder.join(path)).filter(|path| path.exists());
-    path.map_or(name.into(), |path| format!("\"{}\"", path.display()))
+    match local_path(name).map(|path| folder.join(path)) {
+        Some(path) if path.exists() => format!("\"{}\"", path.display()),
+        _ => name.into(),
+    }
 }
 
 /// Returns the local path that `name` refers to, if any. Accepts `file:requirements.txt`, which many environment files

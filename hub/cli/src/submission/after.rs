@@ -56,7 +56,7 @@ impl After {
                 DependencyRequest { job: row.job, folder, accepts_failure, reuse: None, assume_unchanged: None }
             }));
         }
-        Ok(Some(dependencies).filter(|dependencies| !dependencies.is_empty()))
+        Ok(if dependencies.is_empty() { None } else { Some(dependencies) })
     }
 }
 

@@ -37,14 +37,16 @@ pub async fn upload(session: &Session, kind: &str, specs: &mut [Value]) -> Resul
         files.extend(manifest.iter().flatten().cloned());
         manifests.push(manifest);
     }
+
     let outputs: Vec<&mut Value> =
         specs.iter_mut().flat_map(strings).filter(|value| output_of_last(value).is_some()).collect();
     if !outputs.is_empty() {
         let last = ids::JOB.find(&session.client, "last").await?;
-        outputs
-            .into_iter()
-            .for_each(|value| *value = output_of_last(value).map(|path| format!("{last}:{path}")).into());
+        for value in outputs {
+            *value = output_of_last(value).map(|path| format!("{last}:{path}")).into();
+        }
     }
+
     let digests = upload_all(session, files).await?;
     for (spec, manifest) in specs.iter_mut().zip(manifests) {
         for value in strings(spec) {
@@ -57,7 +59,8 @@ pub async fn upload(session: &Session, kind: &str, specs: &mut [Value]) -> Resul
             let directory = tempfile::tempdir().map_err(failure)?;
             let path = directory.path().join("manifest.txt");
             write_manifest(&path, &files, &digests).map_err(failure)?;
-            spec[MANIFEST] = session.client.upload(&path, Keep::WithJobs).await?.0.to_string().into();
+            let (digest, _) = session.client.upload(&path, Keep::WithJobs).await?;
+            spec[MANIFEST] = digest.to_string().into();
         }
     }
     Ok(())

@@ -158,7 +158,11 @@ impl Submit {
         let verify = self.verify.as_deref().map(verify).transpose()?;
         let own = json!({"shard_cells": self.shard_cells, "verify": verify, "expect_plan": self.expect_plan});
         let options = [&self.options.given, &own].into_iter().filter_map(Value::as_object).flatten();
-        options.filter(|(_, value)| !value.is_null()).for_each(|(name, value)| body[name] = value.clone());
+        for (name, value) in options {
+            if !value.is_null() {
+                body[name] = value.clone();
+            }
+        }
         Ok(body)
     }
 }

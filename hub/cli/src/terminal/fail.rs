@@ -242,8 +242,10 @@ fn unavailable(failed: &FailedAttempts) -> Failure {
         ],
     };
     let code = if failed.is_leaderless() { Code::NoLeader.name() } else { UNREACHABLE };
-    let failure =
-        failed.problem.clone().map_or_else(|| Failure::new(UNAVAILABLE, code, failed.to_string()), From::from);
+    let failure = match failed.problem.clone() {
+        Some(problem) => Failure::from(problem),
+        None => Failure::new(UNAVAILABLE, code, failed.to_string()),
+    };
     let failure =
         fixes.iter().copied().fold(failure, Failure::with_fix).with_outcome_unknown(failed.is_outcome_unknown);
     match &failed.idempotency_key {

@@ -22,7 +22,9 @@ impl Notices {
 
     /// Suppresses hints, for commands that take over the terminal.
     pub fn hide_hints(&self) {
-        self.hints.iter().for_each(|hint| hint.call_once(|| ()));
+        for hint in &self.hints {
+            hint.call_once(|| ());
+        }
     }
 }
 

@@ -300,7 +300,9 @@ pub fn align(rows: impl Iterator<Item = Vec<String>>, widths: &mut Vec<usize>) -
     let rows: Vec<Vec<String>> = rows.map(|row| row.iter().map(|cell| escaped_line(cell)).collect()).collect();
     for row in &rows {
         widths.resize(widths.len().max(row.len()), 0);
-        widths.iter_mut().zip(row).for_each(|(width, cell)| *width = cell.width().clamp(*width, COLUMN_WIDTH_MAX));
+        for (width, cell) in widths.iter_mut().zip(row) {
+            *width = cell.width().clamp(*width, COLUMN_WIDTH_MAX);
+        }
     }
     let padded =
         |(cell, width): (&String, &usize)| format!(" {cell}{} ", " ".repeat(width.saturating_sub(cell.width())));

@@ -21,6 +21,8 @@ use forge_event::FailureCode;
 pub fn run(work: &FactorTile, host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     let [_, height, width] = work.shape().map(|side| side as usize);
     let mut columns = transposed(&work.a.reader().block(0, [&work.rows, &work.cols], host.blobs())?, width);
+
+    // Subtract the contribution of the finished tiles, by adding their negated products.
     let mut done = 0;
     for [left, above] in work.finished() {
         let left = whole(left.transpose(), host)?;
@@ -31,7 +33,11 @@ pub fn run(work: &FactorTile, host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
         done += inner as u64;
         host.progress(done, work.cols.end)?;
     }
-    let diagonal = work.diagonal().map(|view| whole(view.transpose(), host)).transpose()?;
+
+    let diagonal = match work.diagonal() {
+        Some(view) => Some(whole(view.transpose(), host)?),
+        None => None,
+    };
     let mut solver = Solver { work, height, width, columns, diagonal };
     solver.solve(0..width, host)?;
     let mut out = Vec::with_capacity(height * width * work.dtype.bytes() as usize);

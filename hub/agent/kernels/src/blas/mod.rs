@@ -47,11 +47,15 @@ fn product(ProductTile { product, tile, .. }: &ProductTile, host: &mut dyn Host)
             }
             Ok::<_, Stop>(sums)
         };
+        // Each block of `SUM_TERMS` terms is summed on its own, and then added to the total.
         let mut sums = sum_of(0..SUM_TERMS.min(product.inner))?;
         for terms in pieces(SUM_TERMS..product.inner, SUM_TERMS) {
             sums.iter_mut().zip(sum_of(terms)?).for_each(|(sum, block)| *sum += block);
         }
-        let c = c.as_mut().map(|c| c.block(matrix, [&tile.rows, &tile.cols], host.blobs())).transpose()?;
+        let c = match &mut c {
+            Some(c) => Some(c.block(matrix, [&tile.rows, &tile.cols], host.blobs())?),
+            None => None,
+        };
         product.scale(&mut sums, c);
         product.dtype.encode(&sums, &mut out);
     }

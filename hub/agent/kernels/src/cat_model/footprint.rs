@@ -115,14 +115,16 @@ impl<'a> Footprint<'a> {
         let area = self.portfolio.area(tree);
         let own = self.candidates.len();
         for at in first..own {
-            let index = self.candidates[at].1;
+            let (_, index) = self.candidates[at];
             let bound = storms[index].bound(area);
             if bound >= self.least {
                 self.candidates.push((bound, index));
             }
         }
+        if self.candidates.len() == own {
+            return Ok(());
+        }
         match tree.halves() {
-            _ if self.candidates.len() == own => {}
             Some(halves) => halves.iter().try_for_each(|half| self.descend(half, storms, own, progress))?,
             None => {
                 self.apply(tree.leaves.start, storms, own);
@@ -137,7 +139,8 @@ impl<'a> Footprint<'a> {
     /// that has the highest upper bound and works outwards in time, so that the peaks rise early and weaker fields can
     /// be skipped.
     fn apply(&mut self, leaf: usize, storms: &[Storm], first: usize) {
-        if !core::mem::replace(&mut self.is_touched[leaf], true) {
+        if !self.is_touched[leaf] {
+            self.is_touched[leaf] = true;
             self.touched.push(leaf);
         }
         let candidates = &self.candidates[first..];

@@ -13,11 +13,11 @@ pub fn radians(degrees: f64) -> f64 {
     degrees * RADIANS
 }
 
-/// Returns the east and north offsets of `to` in the tangent plane at `from`.
+/// Returns the east and north offsets of the second position in the tangent plane at the first.
 #[inline]
-pub fn offset_km(from: (f64, f64), to: (f64, f64)) -> (f64, f64) {
-    let east = DEGREE_KM * wrapped(to.1 - from.1) * core_math::cos(radians(from.0));
-    (east, DEGREE_KM * (to.0 - from.0))
+pub fn offset_km((from_lat, from_lon): (f64, f64), (to_lat, to_lon): (f64, f64)) -> (f64, f64) {
+    let east = DEGREE_KM * wrapped(to_lon - from_lon) * core_math::cos(radians(from_lat));
+    (east, DEGREE_KM * (to_lat - from_lat))
 }
 
 /// Returns the initial great-circle bearing, clockwise from north.
@@ -31,11 +31,11 @@ pub fn bearing(from: (f64, f64), to: (f64, f64)) -> f64 {
 }
 
 /// Returns the central angle between two positions, using the haversine formula.
-pub fn arc(from: (f64, f64), to: (f64, f64)) -> f64 {
+pub fn arc((from_lat, from_lon): (f64, f64), (to_lat, to_lon): (f64, f64)) -> f64 {
     let half = |degrees: f64| core_math::sin(radians(degrees) / 2.0);
-    let lat = half(to.0 - from.0);
-    let lon = half(to.1 - from.1);
-    let cosines = core_math::cos(radians(from.0)) * core_math::cos(radians(to.0));
+    let lat = half(to_lat - from_lat);
+    let lon = half(to_lon - from_lon);
+    let cosines = core_math::cos(radians(from_lat)) * core_math::cos(radians(to_lat));
     let a = lat * lat + cosines * (lon * lon);
     2.0 * core_math::asin(libm::sqrt(a.clamp(0.0, 1.0)))
 }

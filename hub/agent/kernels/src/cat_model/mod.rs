@@ -155,7 +155,7 @@ fn read_track(tracks: &TrackBlob, track: u32, host: &dyn Host) -> Result<Vec<Nod
     // The blob's index has a `u32` for each track: the node number at which it ends. A track starts where the previous
     // one ends, so read both entries. Track 0 starts at node 0.
     let mut ends = [[0; 4]; 2];
-    let wanted = &mut ends[usize::from(track == 0)..];
+    let wanted = if track == 0 { &mut ends[1..] } else { &mut ends[..] };
     let offset = 4 * u64::from(track.saturating_sub(1));
     host.read(&tracks.blob, tracks.index_start() + offset, wanted.as_flattened_mut())?;
     let [from, to] = ends.map(u32::from_le_bytes);

@@ -74,11 +74,13 @@ impl Walk {
         let mut moved = Vec::with_capacity(self.legs.len() + 1);
         let Some(first) = self.first else { return moved };
         let [east, north] = uniforms(0).map(|u| self.perturb.max_shift_ini * (2.0 * u - 1.0));
-        let mut position = (first.lat + north, wrapped(first.lon + east));
-        if position.0.abs() > LAT_MAX {
+        let mut lat = first.lat + north;
+        let mut lon = wrapped(first.lon + east);
+        if lat.abs() > LAT_MAX {
             return moved;
         }
-        moved.push(Node { lat: position.0, lon: position.1, ..first });
+        moved.push(Node { lat, lon, ..first });
+
         let mut directions = CorrelatedUniforms::default();
         let mut speeds = CorrelatedUniforms::default();
         let mut heading_change = 0.0;
@@ -88,11 +90,11 @@ impl Walk {
             let stretch = speeds.uniform(fresh[1], *speed);
             heading_change += to.dt_h * self.perturb.max_ddirection * (2.0 * turn - 1.0);
             let longer = 1.0 + self.perturb.max_dspeed_rel * (2.0 * stretch - 1.0);
-            position = geo::destination(position, bearing + heading_change, arc * longer);
-            if position.0.abs() > LAT_MAX {
+            (lat, lon) = geo::destination((lat, lon), bearing + heading_change, arc * longer);
+            if lat.abs() > LAT_MAX {
                 break;
             }
-            moved.push(Node { lat: position.0, lon: position.1, ..*to });
+            moved.push(Node { lat, lon, ..*to });
         }
         moved
     }

@@ -186,9 +186,11 @@ impl Storm {
         // The rotational wind blows at right angles to the offset (dx, dy) from the eye. Adding the storm's own motion
         // gives the east and north components, `u` and `v`.
         let scale = rotation * inverse * self.turn;
-        let u = self.translation.0 * near - scale * dy;
-        let v = self.translation.1 * near + scale * dx;
+        let (motion_east, motion_north) = self.translation;
+        let u = motion_east * near - scale * dy;
+        let v = motion_north * near + scale * dx;
         let speed = sqrt(u * u + v * v);
+        // The distance was clamped if the position is in the eye or out of reach, where there is no wind.
         if distance == r_km { speed } else { 0.0 }
     }
 

@@ -58,7 +58,10 @@ pub fn run(
             Ok(member) => members.push(member),
             Err(Stop::Failed { code, detail }) => {
                 let named = conversion.manifest.and_then(|manifest| Members::of_manifest(&manifest, host.blobs()).ok());
-                let name = named.map_or_else(|| unnamed(first + index), |named| named.name(first + index));
+                let name = match named {
+                    Some(named) => named.name(first + index),
+                    None => unnamed(first + index),
+                };
                 return Err(Stop::failed(code, format!("{name}: {detail}")));
             }
             Err(other) => return Err(other),
@@ -92,6 +95,7 @@ fn areas(
     Ok(areas.map_err(job_fault)?)
 }
 
+/// Returns the description of an input's variable, and a function that reads the slab that starts at a given sample.
 fn open<'a>(
     input: &'a Input,
     selection: &'a Selection,
@@ -184,6 +188,7 @@ impl Output {
         Ok(member)
     }
 
+    /// Appends the values of a sample in this `order`. Flushes the earlier samples first if it would not fit.
     fn push(&mut self, row: &[f64], order: &[u32], host: &dyn Host) -> Result<(), Stop> {
         let bytes = row.len() * self.dtype.bytes() as usize;
         if self.rows.len() + bytes > PIECE_BYTES_MAX as usize {

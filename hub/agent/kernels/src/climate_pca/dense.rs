@@ -27,6 +27,7 @@ pub fn transpose(matrix: &[f64], columns: usize, out: &mut Vec<f64>) {
     let rows = matrix.len() / columns;
     out.resize(matrix.len(), 0.0);
     let bands = matrix.chunks_exact(BAND * columns);
+    // The rows that do not fill a band are copied entry by entry.
     for (row, entries) in (rows - rows % BAND..).zip(bands.remainder().chunks_exact(columns)) {
         out.chunks_exact_mut(rows).zip(entries).for_each(|(line, entry)| line[row] = *entry);
     }
@@ -65,10 +66,12 @@ pub fn orthonormalize(gemm: &dyn Gemm, vectors: &mut Vec<f64>, length: usize, ba
     for independent_min in [INDEPENDENT_MIN, 0.5] {
         let norms: Vec<f64> = vectors.chunks_exact(length).map(norm).collect();
         if !basis.is_empty() && !vectors.is_empty() {
+            // Subtract from all vectors their components along the basis.
             let mut along = transposed(&product(gemm, basis, length, &transposed(vectors, length)), norms.len());
             along.iter_mut().for_each(|entry| *entry = -*entry);
             gemm.f64([norms.len(), basis.len() / length, length], &along, basis, vectors);
         }
+        // Then make each orthogonal to those before it. `vectors[..end]` has the ones that are kept.
         let mut end = 0;
         for (index, before) in norms.into_iter().enumerate() {
             vectors.copy_within(index * length..(index + 1) * length, end);

@@ -106,6 +106,8 @@ impl Tridiagonal {
         let negligible = f64::EPSILON * sizes.fold(0.0, f64::max);
         let mut vectors = vec![0.0; n * n];
         (0..n).for_each(|i| vectors[i * n + i] = 1.0);
+        // This is the QL algorithm with implicit shifts. Each sweep applies Givens rotations, with sine `s` and cosine
+        // `c`, to the unreduced block `l..=m`, until `d[l]` is an eigenvalue.
         for l in 0..n {
             host.progress(0, 1)?;
             for _ in 0..SWEEPS_MAX {

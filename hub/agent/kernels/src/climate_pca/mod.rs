@@ -63,16 +63,21 @@ fn reconstruct(anomalies: &Anomalies<'_>, solution: Digest, member: usize, blobs
     let size = anomalies.matrix.size;
     let solution = Solution::open(blobs, solution, size)?;
     let span = catalog.spans[member];
-    let modes = (0..solution.modes).map(|mode| Ok((solution.pc(mode)?, solution.eof(mode)?)));
-    let modes = modes.collect::<Result<Vec<_>, Fault>>()?;
+    let mut modes = Vec::new();
+    for mode in 0..solution.modes {
+        modes.push((solution.pc(mode)?, solution.eof(mode)?));
+    }
     let rows = (span.first as usize..(span.first + span.samples) as usize).map(|sample| {
         let mut sums = vec![0.0; size.points as usize];
-        modes.iter().for_each(|(pc, eof)| dense::add_scaled(&mut sums, pc[sample], eof));
+        for (pc, eof) in &modes {
+            dense::add_scaled(&mut sums, pc[sample], eof);
+        }
         let means = anomalies.baseline(blobs, sample as u64, 0..size.points)?;
         let values =
             sums.iter().zip(means).zip(&catalog.weights).map(|((sum, mean), weight)| restored(*sum, mean, *weight));
         Ok(bytes_of(&catalog.in_output_order(values)))
     });
     let header = Header::c_order(Dtype::F64, &[vec![span.samples], catalog.grid.shape()].concat());
-    Ok(header.store(rows, blobs)?.0)
+    let (digest, _) = header.store(rows, blobs)?;
+    Ok(digest)
 }

@@ -62,6 +62,8 @@ impl Engine for Resample {
 
 /// Draws `count` indices below `count`, and passes them to `visit` in chunks so that their cache misses overlap.
 fn draw_indices(draws: &Draws, sample: u64, count: u32, mut visit: impl FnMut(&[u32])) {
+    // Lemire's method: the high half of 32 random bits times `count` is an index. It is unbiased if products whose low
+    // half is below 2³² mod `count` are rejected.
     let rejected_below = count.wrapping_neg() % count;
     let mut low = [0; BLOCKS_MAX];
     let mut high = [0; BLOCKS_MAX];
@@ -86,6 +88,7 @@ fn draw_indices(draws: &Draws, sample: u64, count: u32, mut visit: impl FnMut(&[
         });
         let indices = indices.as_flattened_mut();
         let mut accepted = 4 * blocks;
+        // Rejections are rare, so they are handled by a second, scalar pass.
         if least < rejected_below {
             accepted = 0;
             for product in words().flat_map(products).filter(|product| *product as u32 >= rejected_below) {

@@ -45,7 +45,9 @@ impl Draws {
         self.draw::<true>(variable, lanes);
     }
 
+    /// Fills the first `self.count` lanes with draws of a variable, and any others with their antithetic values.
     fn draw<const NORMAL: bool>(&mut self, variable: u64, lanes: &mut [f64]) {
+        // Each block of the generator serves two consecutive samples.
         let offset = (self.first % 2) as usize;
         let blocks = (offset + self.count).div_ceil(2);
         let [low, high] = &mut self.words;

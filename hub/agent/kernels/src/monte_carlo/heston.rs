@@ -96,6 +96,7 @@ impl HestonPaths {
         HestonPaths { payoff, step, steps: heston.steps, v0: heston.v0, needs_exponential: heston.can_reach_zero() }
     }
 
+    /// Simulates a path in each lane. `returns` accumulates the log returns, and ends up with the payoffs.
     fn walk<const EXPONENTIAL: bool>(&self, draws: &mut Draws, returns: &mut [f64]) {
         let count = returns.len();
         returns.fill(0.0);

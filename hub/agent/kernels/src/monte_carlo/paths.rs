@@ -182,6 +182,7 @@ impl Engine for Barrier {
                 }
             }
             if terms.monitoring == Monitoring::Continuous {
+                // Weight each path by the probability that a Brownian bridge to its end stays clear of the barrier.
                 let slope = -2.0 * level / (step.deviation * step.deviation);
                 for (survival, x) in survivals.iter_mut().zip(returns.iter()) {
                     let stays_clear = 1.0 - exp(slope * (level - x));

@@ -39,6 +39,7 @@ impl Counters {
 
     /// Returns the value of least magnitude and the count of each nonempty bucket, in the order of their bit patterns.
     fn buckets(&self) -> impl Iterator<Item = (f64, u64)> {
+        // `leading` is a value's sign and exponent. Its place is the number of its page, from 1, or 0 if it has none.
         (0u64..).zip(self.places.iter()).filter(|(_, place)| **place != 0).flat_map(|(leading, place)| {
             let counts = (0u64..).zip(self.pages[usize::from(*place) - 1]).filter(|(_, count)| *count > 0);
             counts.map(move |(bucket, count)| (f64::from_bits(leading << 52 | bucket << IGNORED_BITS), count))

@@ -141,7 +141,9 @@ impl Cache {
 
     /// Returns the size of a blob that this process has verified. A file from an earlier process may be truncated.
     pub fn bytes(&self, digest: &Digest) -> Option<u64> {
-        self.index().entries.get(digest).filter(|(_, entry)| entry.uses.is_verified()).map(|(_, entry)| entry.bytes)
+        let index = self.index();
+        let (_, entry) = index.entries.get(digest)?;
+        if entry.uses.is_verified() { Some(entry.bytes) } else { None }
     }
 
     /// Returns the entry of a blob and its file, which is empty if the blob is new.
@@ -236,7 +238,8 @@ impl Entry {
         let path = self.path.with_extension(PARTIAL);
         let Some(partial) = &mut *partial else { return File::open(&self.path).map(Arc::new) };
         if let Some(file) = partial.file.upgrade() {
-            return fs::metadata(path).map(|_| file);
+            fs::metadata(path)?;
+            return Ok(file);
         }
         fs::set_permissions(&path, Permissions::from_mode(0o644))?;
         let file = File::options().read(true).write(true).open(&path).map(Arc::new);

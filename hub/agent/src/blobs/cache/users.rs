@@ -40,7 +40,9 @@ impl User {
 
     fn save(&self, blob: &Path) -> io::Result<()> {
         let path = User::path(blob);
-        path.parent().map_or(Ok(()), fs::create_dir_all)?;
+        if let Some(folder) = path.parent() {
+            fs::create_dir_all(folder)?;
+        }
         fs::write(path, encode(self))
     }
 }
@@ -149,23 +151,25 @@ impl Entry {
 
     /// Returns whether the blocks that are present can be read, and match the digest.
     fn is_intact(&self, file: &File) -> bool {
+        // A partial blob is checked block by block, and a whole one by its digest.
         let is_present = self.partial().as_ref().map(|partial| partial.is_present.clone());
         let mut hasher = blake3::Hasher::new();
         let mut buffer = Vec::new();
-        let present = (0..self.bytes.div_ceil(BLOCK_BYTES))
-            .filter(|block| is_present.as_ref().is_none_or(|blocks| blocks[*block as usize]));
-        let mut parts = present.map(|block| block * BLOCK_BYTES..self.bytes.min((block + 1) * BLOCK_BYTES));
-        let are_valid = parts.all(|part| {
-            buffer.resize((part.end - part.start) as usize, 0);
-            if file.read_exact_at(&mut buffer, part.start).is_err() {
+        for block in 0..self.bytes.div_ceil(BLOCK_BYTES) {
+            if is_present.as_ref().is_some_and(|blocks| !blocks[block as usize]) {
+                continue;
+            }
+            let start = block * BLOCK_BYTES;
+            buffer.resize(BLOCK_BYTES.min(self.bytes - start) as usize, 0);
+            if file.read_exact_at(&mut buffer, start).is_err() {
                 return false;
             }
-            if is_present.is_some() {
-                return self.hashes.get().is_some_and(|hashes| are_blocks_of(hashes, part.start, &buffer));
+            if is_present.is_none() {
+                hasher.update(&buffer);
+            } else if !self.hashes.get().is_some_and(|hashes| are_blocks_of(hashes, start, &buffer)) {
+                return false;
             }
-            hasher.update(&buffer);
-            true
-        });
-        are_valid && (is_present.is_some() || hasher.finalize() == self.digest.0)
+        }
+        is_present.is_some() || hasher.finalize() == self.digest.0
     }
 }

@@ -35,9 +35,14 @@ impl Logged {
     fn exchange(&mut self, checks: Vec<Check>) -> Vec<Check> {
         let mut holders = HOLDERS.lock().unwrap_or_else(PoisonError::into_inner);
         let new = checks.iter().filter(|check| !holders.contains_key(*check)).cloned().collect();
-        checks.iter().for_each(|check| *holders.entry(check.clone()).or_default() += 1);
-        for check in std::mem::replace(&mut self.0, checks) {
-            if let Some(count @ 2..) = holders.remove(&check) {
+        for check in &checks {
+            *holders.entry(check.clone()).or_default() += 1;
+        }
+        let previous = std::mem::replace(&mut self.0, checks);
+        for check in previous {
+            if let Some(count) = holders.remove(&check)
+                && count > 1
+            {
                 holders.insert(check, count - 1);
             }
         }

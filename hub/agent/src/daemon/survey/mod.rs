@@ -169,7 +169,9 @@ impl Survey {
     pub(super) async fn keep_up(mut self, offers: watch::Sender<Capabilities>, agent_count: impl Fn() -> u32) {
         self.run_once().await;
         let Survey { config, mut probes, .. } = self;
-        probes.iter_mut().for_each(|probe| probe.logged.replace(probe.checks()));
+        for probe in &mut probes {
+            probe.logged.replace(probe.checks());
+        }
         let mut software = Vec::from_iter(probes.iter().map(|probe| probe.outcome.software.clone()));
         offers.send_replace(capabilities::offer(&config, software.concat()));
 

@@ -54,6 +54,7 @@ pub async fn as_agent(mut hubs: Vec<HubAddress>, preferred: Option<&PreferredHub
     checks
 }
 
+/// Returns the nodes' distinct URLs, sorted.
 fn urls_of(hubs: &[HubAddress]) -> Vec<String> {
     BTreeSet::from_iter(hubs.iter().map(|hub| hub.url.clone()).filter(|url| !url.is_empty())).into_iter().collect()
 }
@@ -81,7 +82,9 @@ async fn dial(fleet: &Fleet, hubs: &[HubAddress], hub: &HubAddress) -> Finding {
 /// Turns the errors about single nodes into warnings if another node works.
 fn any_suffices(mut findings: Vec<Finding>) -> Vec<Check> {
     if findings.iter().any(|finding| finding.level < Level::Error) {
-        findings.iter_mut().for_each(|finding| finding.level = finding.level.min(Level::Warning));
+        for finding in &mut findings {
+            finding.level = finding.level.min(Level::Warning);
+        }
     }
     findings.into_iter().map(|finding| Check { subject: Subject::Network, finding }).collect()
 }
@@ -97,7 +100,9 @@ async fn over_http(urls: &[String]) -> Vec<Check> {
         ),
     });
     let mut checks = any_suffices(findings.collect());
-    checks.extend(answers.into_iter().flatten().flatten().next());
+    if let Some(clock) = answers.into_iter().find_map(|answer| answer.ok()?) {
+        checks.push(clock);
+    }
     checks
 }
 
@@ -123,8 +128,10 @@ async fn ask(url: &str) -> Result<Option<Check>, String> {
 }
 
 fn compare(own: SystemTime, hub: SystemTime) -> Finding {
-    let (skew, direction) =
-        own.duration_since(hub).map_or_else(|behind| (behind.duration(), "behind"), |ahead| (ahead, "ahead of"));
+    let (skew, direction) = match own.duration_since(hub) {
+        Ok(ahead) => (ahead, "ahead of"),
+        Err(behind) => (behind.duration(), "behind"),
+    };
     if skew <= SKEW_MAX {
         return Finding::ok("this machine's clock is within a minute of the hub's");
     }

@@ -53,7 +53,9 @@ fn confinement(config: &AgentConfig) -> Vec<Finding> {
     let mut findings = runner::sandbox_findings(config.sandbox);
     // If the owner has not allowed commands, an inability to run them is at most a warning.
     if config.commands.projects.is_empty() {
-        findings.iter_mut().for_each(|finding| finding.level = finding.level.min(Level::Warning));
+        for finding in &mut findings {
+            finding.level = finding.level.min(Level::Warning);
+        }
     }
     findings
 }
@@ -79,5 +81,8 @@ fn launcher(program: &str) -> Finding {
 
 fn granted(location: &Location) -> Finding {
     let name = format!("the readable path {}", location.path.display());
-    location.resolve().map_or_else(|why| why.finding(&name), |_| Finding::ok(format!("{name} is available")))
+    match location.resolve() {
+        Ok(_) => Finding::ok(format!("{name} is available")),
+        Err(why) => why.finding(&name),
+    }
 }

@@ -31,8 +31,13 @@ impl Storage {
 
     /// Reports on the directory and its disk. It writes nothing, so an idle disk can sleep.
     pub fn examine(&self) -> Vec<Finding> {
-        let file_system = self.data.file_system().map_err(|why| why.finding(&name_of(&self.data)));
-        let usable = file_system.and_then(|file_system| obstacle(&self.data).map_or(Ok(file_system), Err));
+        let usable = match self.data.file_system() {
+            Ok(file_system) => match obstacle(&self.data) {
+                None => Ok(file_system),
+                Some(finding) => Err(finding),
+            },
+            Err(why) => Err(why.finding(&name_of(&self.data))),
+        };
         self.is_usable.send_if_modified(|known| std::mem::replace(known, usable.is_ok()) != usable.is_ok());
         match usable {
             Ok(file_system) => describe(&self.data, &file_system),

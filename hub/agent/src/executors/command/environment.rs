@@ -108,7 +108,9 @@ impl Environment {
         variables.extend(readable::software_variables(policy));
         variables.extend(INHERITED.split(' ').filter_map(|name| Some((name.to_string(), std::env::var(name).ok()?))));
         let user_base = readable::python_user_base().and_then(|base| base.into_os_string().into_string().ok());
-        variables.extend(user_base.map(|base| ("PYTHONUSERBASE".to_owned(), base)));
+        if let Some(base) = user_base {
+            variables.insert("PYTHONUSERBASE".into(), base);
+        }
         Environment { launcher, variables }
     }
 
@@ -124,9 +126,15 @@ impl Environment {
 
     /// Returns the paths that a task may read, given the `name` of its program on the `PATH`.
     pub fn readable(&self, name: Option<&str>, policy: &SandboxPolicy) -> Vec<PathBuf> {
-        let launcher = self.launcher.first().and_then(|launcher| self.find(launcher));
-        let programs = name.and_then(|name| self.find(name)).into_iter().chain(launcher.clone());
-        programs.flat_map(readable::for_program).chain(launcher).chain(readable::for_commands(policy)).collect()
+        let mut paths = readable::for_commands(policy);
+        if let Some(program) = name.and_then(|name| self.find(name)) {
+            paths.extend(readable::for_program(program));
+        }
+        if let Some(launcher) = self.launcher.first().and_then(|name| self.find(name)) {
+            paths.extend(readable::for_program(launcher.clone()));
+            paths.push(launcher);
+        }
+        paths
     }
 
     /// Returns how to start a task. The job's own variables take precedence, except for its choice of GPUs.
@@ -146,13 +154,7 @@ impl Environment {
         let is_host = workspace.isolation() == Isolation::Host;
         if is_host {
             variables.insert("PYTHONUNBUFFERED".into(), "1".into());
-            for (name, value) in std::env::vars_os() {
-                if let (Ok(name), Ok(value)) = (name.into_string(), value.into_string())
-                    && name != "FORGE_AGENT_TOKEN"
-                {
-                    variables.insert(name, value);
-                }
-            }
+            variables.extend(crate::machine::variables().filter(|(name, _)| name != "FORGE_AGENT_TOKEN"));
         } else {
             variables.extend(DEFAULTS.map(|(name, value)| (name.to_owned(), value.to_owned())));
             variables.extend(heap_sizes(reserved));

@@ -94,6 +94,7 @@ impl Commands {
         &self.sandboxes
     }
 
+    /// Returns the program that is stored in `slice`. All tasks that are using it share one copy.
     fn program(&self, slice: &Slice, blobs: &dyn Blobs) -> Result<Arc<Program>, Fault> {
         let programs = || self.programs.lock().unwrap_or_else(PoisonError::into_inner);
         let known = || programs().iter().filter(|(known, _)| known == slice).find_map(|(_, held)| held.upgrade());
@@ -103,13 +104,14 @@ impl Commands {
         let loaded = Program::load(slice, blobs)?;
         // The lock was not held during the load, so look again. If another task has loaded the same program meanwhile,
         // share its copy.
-        Ok(known().unwrap_or_else(|| {
-            let program = Arc::new(loaded);
-            let mut programs = programs();
-            programs.retain(|(_, held)| held.strong_count() > 0);
-            programs.push((*slice, Arc::downgrade(&program)));
-            program
-        }))
+        if let Some(program) = known() {
+            return Ok(program);
+        }
+        let program = Arc::new(loaded);
+        let mut programs = programs();
+        programs.retain(|(_, held)| held.strong_count() > 0);
+        programs.push((*slice, Arc::downgrade(&program)));
+        Ok(program)
     }
 
     fn workspace(
@@ -216,6 +218,7 @@ impl Executor for Commands {
         if let Some(checkpoint) = terms.as_ref().and_then(|terms| terms.checkpoint) {
             program.resume(&mut invocation, &checkpoint, host.blobs())?;
         }
+
         let sandboxes = &self.sandboxes;
         let options = &program.spec().options;
         sandboxes.check_network(options.network)?;
@@ -256,6 +259,7 @@ impl Executor for Commands {
             Capture { logs: &logs, masks: masks(&secrets), host: &mut *host, grace_period, can_checkpoint };
         let report = workspace.run(runner::Action::Exec(process), &mut capture)?;
         capture.finish()?;
+
         // If the program could not even be started, the workspace is untouched and can be reused. A misspelt program
         // name fails every task of a job, and should not cost a new sandbox each time.
         let is_untouched = matches!(report.end, End::NotExecuted(_));
@@ -275,9 +279,9 @@ impl Executor for Commands {
         {
             self.idle.put((key, workspace, program, provided));
         }
-        concluded
-            .iter()
-            .try_for_each(|result| denials::explain(sandboxes.sandbox.isolation(), &result.outcome, &logs))?;
+        if let Ok(result) = &concluded {
+            denials::explain(sandboxes.sandbox.isolation(), &result.outcome, &logs)?;
+        }
         let fields = fields(logs.of(Stream::Stdout))?;
         Ok(TaskResult { fields, memory_limit_bytes: reserved.memory_bytes, ..concluded? }.encode())
     }
@@ -368,10 +372,9 @@ pub(super) fn writable_folders<'p>(shared: &[InputFile], paths: impl Iterator<It
     let is_shared_folder = |folder: &&str| {
         let prefix = format!("{folder}/");
         let is_empty_folder = |at: usize| shared[at].entry.kind == command::EntryKind::Folder;
-        shared.binary_search_by_key(folder, InputFile::path).is_ok_and(is_empty_folder)
-            || shared
-                .get(shared.partition_point(|file| file.entry.path < prefix))
-                .is_some_and(|file| file.path().starts_with(&prefix))
+        let first_inside = shared.get(shared.partition_point(|file| file.entry.path < prefix));
+        let has_contents = first_inside.is_some_and(|file| file.path().starts_with(&prefix));
+        has_contents || shared.binary_search_by_key(folder, InputFile::path).is_ok_and(is_empty_folder)
     };
     paths.flat_map(|path| runner::parents(path).chain([path])).filter(is_shared_folder).map(String::from).collect()
 }

@@ -137,7 +137,9 @@ pub fn open(outputs: Vec<Found>, workspace: Workspace) -> Result<(Vec<OutputFile
             (Some(path), bytes) if bytes > READ_BYTES_MAX => Contents::File { file: folder.open(&path)?, bytes },
             (source, bytes) => {
                 let mut contents = vec![0; bytes as usize];
-                source.map_or(Ok(()), |path| folder.open(&path)?.read_exact(&mut contents))?;
+                if let Some(path) = source {
+                    folder.open(&path)?.read_exact(&mut contents)?;
+                }
                 Contents::Bytes(contents)
             }
         };
@@ -146,7 +148,9 @@ pub fn open(outputs: Vec<Found>, workspace: Workspace) -> Result<(Vec<OutputFile
     let files: io::Result<_> = outputs.into_iter().map(open).collect();
     let files =
         files.map_err(|error| Fault::new(FailureCode::ScratchUnreadable, format!("cannot read an output: {error}")))?;
-    Ok((files, Arc::into_inner(folder).and_then(|folder| folder.into_inner().ok())))
+    // Each closed file has a reference to the workspace, so this gets it back only if there is none.
+    let workspace = Arc::into_inner(folder).and_then(|folder| folder.into_inner().ok());
+    Ok((files, workspace))
 }
 
 impl KeptFolder for Mutex<Workspace> {
@@ -244,7 +248,8 @@ impl<'a> Search<'a> {
                 // The link's target is not among the outputs, so the link would dangle once downloaded. Follow it, and
                 // store the target's contents under the link's path instead.
                 for _ in 0..HOPS_MAX {
-                    resolved = self.read_link(&resolved).map_or(resolved, |(_, next)| next);
+                    let Some((_, next)) = self.read_link(&resolved) else { break };
+                    resolved = next;
                 }
                 match Found::file(self.workspace, path, resolved) {
                     Err(error) if error.kind() == io::ErrorKind::NotFound => bare(EntryKind::Link { target }),
@@ -268,6 +273,7 @@ impl<'a> Search<'a> {
         resolve_link(path, &target).filter(|resolved| !resolved.is_empty()).map(|resolved| (target, resolved))
     }
 
+    /// Records the first path that cannot be kept as an output.
     fn reject(&mut self, path: &str) {
         // The name is shown to the user, whose terminal must not interpret it.
         let printable = || path.chars().take(PATH_BYTES_MAX).map(|c| if c.is_control() { '?' } else { c }).collect();

@@ -97,9 +97,12 @@ impl Sandboxes {
 
     /// Returns the sandbox limits of a task with these reserved resources and this time limit.
     pub fn limits(&self, reserved: Resources, time: Duration, options: &TaskOptions) -> Limits {
-        let limits =
-            Limits { grace_period: Duration::from_millis(options.grace_period.0), ..Limits::new(reserved, time) };
-        Limits { disk_bytes: limits.disk_bytes.or(Some(self.disk_bytes).filter(|bytes| *bytes > 0)), ..limits }
+        let mut limits = Limits::new(reserved, time);
+        limits.grace_period = Duration::from_millis(options.grace_period.0);
+        if limits.disk_bytes.is_none() && self.disk_bytes > 0 {
+            limits.disk_bytes = Some(self.disk_bytes);
+        }
+        limits
     }
 
     /// Finds a job's volumes, and installs its software unless that has been done.

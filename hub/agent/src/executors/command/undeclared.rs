@@ -90,7 +90,8 @@ fn find(workspace: &Workspace, invocation: &Invocation) -> Vec<String> {
             paths.push(prefix);
             continue;
         };
-        for name in tree::names(folder.as_fd()).into_iter().flatten().map_while(Result::ok) {
+        let Ok(names) = tree::names(folder.as_fd()) else { continue };
+        for name in names.map_while(Result::ok) {
             let path = format!("{prefix}{}", name.to_string_lossy());
             if name == BYTECODE_FOLDER || is_declared(&path) {
                 continue;

@@ -82,9 +82,9 @@ impl Builder {
 
     /// Returns the environments of earlier processes, oldest first, and deletes whatever else they have left.
     pub(super) fn load(&self) -> Vec<(Key, Installed)> {
-        let folders = self.data.join(FOLDER).canonicalize().and_then(fs::read_dir).into_iter().flatten().flatten();
-        let mut saved =
-            Vec::from_iter(folders.filter_map(|entry| Installed::load(entry.path(), self.sandbox.isolation())));
+        let Ok(folders) = self.data.join(FOLDER).canonicalize().and_then(fs::read_dir) else { return Vec::new() };
+        let isolation = self.sandbox.isolation();
+        let mut saved = Vec::from_iter(folders.flatten().filter_map(|entry| Installed::load(entry.path(), isolation)));
         saved.sort_by_key(|(_, installed)| installed.built_at);
         saved
     }
@@ -151,8 +151,12 @@ impl Builder {
         if self.sandbox.isolation().has_namespaces() {
             return Ok(());
         }
-        let mut files = walk(installed.prefix()).filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_file()));
-        files.try_for_each(|file| fs::set_permissions(file.path(), Permissions::from_mode(0o755))).map_err(unwritable)
+        for entry in walk(installed.prefix()) {
+            if entry.file_type().is_ok_and(|kind| kind.is_file()) {
+                fs::set_permissions(entry.path(), Permissions::from_mode(0o755)).map_err(unwritable)?;
+            }
+        }
+        Ok(())
     }
 
     fn too_large(&self) -> String {

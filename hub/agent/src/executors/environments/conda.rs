@@ -29,10 +29,10 @@ pub fn install(builder: &Builder, conda: &Software, has_network: bool, host: &mu
         .map_err(|error| failed(&format!("the list of conda packages has invalid variables: {error}")))?;
     let packages: Option<Vec<_>> = list.packages.iter().map(|url| package(url)).collect();
     let wheels: Option<Vec<_>> = list.wheels.iter().map(|name| wheel(name)).collect();
-    let (packages, wheels) = packages
-        .zip(wheels)
-        .filter(|(packages, wheels)| packages.len() + wheels.len() == conda.archives.len())
-        .ok_or_else(|| failed("the list of conda packages does not name each archive"))?;
+    let (packages, wheels) = match (packages, wheels) {
+        (Some(packages), Some(wheels)) if packages.len() + wheels.len() == conda.archives.len() => (packages, wheels),
+        _ => return Err(failed("the list of conda packages does not name each archive")),
+    };
 
     let mut installed = builder.create().map_err(unwritable)?;
     let prefix = installed.prefix().to_string_lossy().into_owned();
@@ -44,11 +44,9 @@ pub fn install(builder: &Builder, conda: &Software, has_network: bool, host: &mu
         mounts: vec![Mount::in_place(prefix.clone(), true)],
         ..Access::default()
     };
-    let mut build = builder.start(
-        access,
-        packages.iter().map(|(path, _)| path.clone()).chain(wheels).zip(conda.archives.iter().copied()),
-        host,
-    )?;
+    let paths = packages.iter().map(|(path, _)| path.clone()).chain(wheels);
+    let mut build = builder.start(access, paths.zip(conda.archives.iter().copied()), host)?;
+
     let [work, home, _] = build.workspace.directories();
     let lines: String = packages.iter().map(|(path, checksum)| format!("file://{work}/{path}{checksum}\n")).collect();
     build.workspace.add_setting("list.txt", &format!("@EXPLICIT\n{lines}")).map_err(unwritable)?;
@@ -63,14 +61,15 @@ pub fn install(builder: &Builder, conda: &Software, has_network: bool, host: &mu
         return Err(failed("micromamba left processes or shared memory behind"));
     }
     builder.make_executable(&installed)?;
+
     // As with `conda activate`, the packages' scripts see these variables, and may change them.
     build.variables.extend(list.variables.clone());
     installed.variables = list.variables;
-    let activate = Vec::from_iter(
-        ["bash", "-c", ACTIVATE, "bash", &prefix].into_iter().chain(packages.iter().map(|(path, _)| &**path)),
-    );
+    let mut activate = vec!["bash", "-c", ACTIVATE, "bash", &prefix];
+    activate.extend(packages.iter().map(|(path, _)| path.as_str()));
     build.step("activate", build.program(&activate), host)?;
 
+    // The script has listed its variables before and after the activation. Tasks get those that have changed.
     let read = |name| -> io::Result<BTreeSet<(String, String)>> {
         let text = io::read_to_string(tree::open_file(build.workspace.work(), name)?.take(VARIABLES_BYTES_MAX))?;
         Ok(text
@@ -79,8 +78,10 @@ pub fn install(builder: &Builder, conda: &Software, has_network: bool, host: &mu
             .map(|(name, value)| (name.into(), value.into()))
             .collect())
     };
-    let activated = read("after").and_then(|after| Ok(&after - &read("before")?)).ok().filter(|set| !set.is_empty());
-    installed.variables.extend(activated.ok_or_else(|| failed("the environment's activation scripts did not finish"))?);
+    match (read("before"), read("after")) {
+        (Ok(before), Ok(after)) if !after.is_subset(&before) => installed.variables.extend(&after - &before),
+        _ => return Err(failed("the environment's activation scripts did not finish")),
+    }
     build.finish(installed)
 }
 

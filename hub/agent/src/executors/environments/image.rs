@@ -48,8 +48,8 @@ pub fn install(builder: &Builder, image: &Software, host: &mut dyn Host) -> Resu
         )));
     }
     let variables = configuration.config.and_then(|config| config.env).unwrap_or_default();
-    let variables =
-        [("PATH", SEARCH_PATH)].into_iter().chain(variables.iter().filter_map(|variable| variable.split_once('=')));
+    let variables = variables.iter().filter_map(|variable| variable.split_once('='));
+    installed.variables.insert("PATH".into(), SEARCH_PATH.into());
     installed.variables.extend(variables.map(|(name, value)| (name.into(), value.into())));
     installed.is_image = true;
     build.finish(installed)

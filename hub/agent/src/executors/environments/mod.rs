@@ -70,17 +70,17 @@ struct Cache {
 }
 
 impl Cache {
+    /// Returns an environment and marks it as the most recently used. Failing that, returns the recent failure of a
+    /// build that had at least this much memory.
     fn get(&mut self, key: &Key, memory_bytes: u64) -> Option<Result<Arc<Installed>, Stop>> {
         if let Some(index) = self.environments.iter().position(|(known, _)| known == key) {
-            let found = self.environments[index].1.clone();
-            self.environments[index..].rotate_left(1);
+            let (key, found) = self.environments.remove(index);
+            self.environments.push((key, found.clone()));
             return Some(Ok(found));
         }
         self.failures.retain(|(_, at, ..)| at.elapsed() < FAILURE_LIFETIME);
-        self.failures
-            .iter()
-            .find(|(known, _, tried, _)| known == key && memory_bytes <= *tried)
-            .map(|(.., failure)| Err(failure.clone()))
+        let (.., failure) = self.failures.iter().find(|(known, _, tried, _)| known == key && memory_bytes <= *tried)?;
+        Some(Err(failure.clone()))
     }
 
     /// Starts a build, unless it is under way already or has to wait for others.
@@ -191,7 +191,9 @@ impl Environments {
     pub(crate) fn prune(&self) {
         let evicted = self.cache().evict(self.builder.bytes_max);
         // Deleting the files is slow, so it happens here, after the cache's lock has been released.
-        evicted.into_iter().for_each(|installed| installed.discard());
+        for installed in evicted {
+            installed.discard();
+        }
     }
 
     fn discard_damaged(&self, project: ProjectId, damaged: &Arc<Installed>) {
@@ -240,7 +242,9 @@ impl Environments {
         build: impl FnOnce(&Builder, &mut dyn Host) -> Result<Installed, Stop>,
     ) -> Result<Arc<Installed>, Stop> {
         let installed = self.find_or_build(key, host, build)?;
-        Attempt::of(host).map_or(Ok(()), |attempt| attempt.build.end())?;
+        if let Some(attempt) = Attempt::of(host) {
+            attempt.build.end()?;
+        }
         Ok(installed)
     }
 
@@ -260,7 +264,11 @@ impl Environments {
             match known {
                 Some(Ok(known)) if !known.is_intact() => self.discard_damaged(key.0, &known),
                 Some(known) => return known,
-                None => Attempt::of(host).into_iter().for_each(|attempt| attempt.build.begin()),
+                None => {
+                    if let Some(attempt) = Attempt::of(host) {
+                        attempt.build.begin();
+                    }
+                }
             }
             if has_turn {
                 break Turn { environments: self, key: key.clone() };

@@ -89,6 +89,7 @@ struct Work<'a> {
     scratch: &'a Scratch,
 }
 
+/// Calls `process` for each of a shard's segments, and returns the encoded list of its results.
 fn each_segment<T: Serialize>(
     spec: &Spec,
     outline: &Outline,
@@ -261,6 +262,7 @@ impl<'a> Encoder<'a> {
         })
     }
 
+    /// Encodes a segment once, and finds out which of its frames are missing from the output.
     fn attempt(
         &self,
         work: &Work<'_>,
@@ -294,7 +296,9 @@ impl<'a> Encoder<'a> {
         }
         let times = &mut attempt.written.times;
         let offset = self.output_time(frames.start);
-        times.iter_mut().for_each(|time| *time += offset);
+        for time in times.iter_mut() {
+            *time += offset;
+        }
         if self.source.index.access == Access::Sequential {
             // This source has no reliable timestamps with which to match output frames to packets. Only the number of
             // decoded frames can be compared with the number of packets.

@@ -107,10 +107,12 @@ impl Stream {
 
     /// Names the stream in a message, such as "audio track 1 (`dts`)".
     pub fn label(&self) -> String {
+        if self.is_cover() {
+            return "the cover art".into();
+        }
         let name = if self.codec_name.is_empty() { &self.codec_tag_string } else { &self.codec_name };
         let name: String = name.chars().filter(char::is_ascii_graphic).take(32).collect();
         match self.codec_type.as_str() {
-            _ if self.is_cover() => "the cover art".into(),
             "attachment" => "the attachments".into(),
             kind @ ("video" | "audio" | "subtitle") => format!("{kind} track {} (`{name}`)", self.number),
             _ => format!("data track {} (`{name}`)", self.number),

@@ -121,8 +121,9 @@ impl Index {
 
     /// Returns how many packets a decoder needs to produce the first frame of an intact stream.
     pub fn packets_to_first_frame(&self) -> usize {
-        let first = |has: fn(&Entry) -> bool| self.entries.iter().position(has).unwrap_or(0);
-        first(|entry| entry.is_key).max(first(|entry| entry.is_shown)) + 2
+        let first_key = self.entries.iter().position(|entry| entry.is_key).unwrap_or(0);
+        let first_shown = self.entries.iter().position(|entry| entry.is_shown).unwrap_or(0);
+        first_key.max(first_shown) + 2
     }
 
     /// Returns the number of frames in each segment, which is `length` where possible.
@@ -158,7 +159,8 @@ impl Index {
         keys.sort_unstable();
         move |frame| {
             let before = &keys[..keys.partition_point(|key| *key <= times[frame])];
-            frame - before.last().map_or(0, |key| times.partition_point(|time| time < key))
+            let Some(key) = before.last() else { return frame };
+            frame - times.partition_point(|time| time < key)
         }
     }
 

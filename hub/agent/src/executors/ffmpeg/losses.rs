@@ -66,8 +66,8 @@ fn has_side_data((stream, frame): (&Stream, &Frame), name: &str) -> bool {
 /// Compares the video streams and their first frames.
 pub fn of_video(source: (&Stream, &Frame), output: (&Stream, &Frame), spec: &Spec, findings: &mut Findings) {
     let video = &spec.video;
-    let before = source.1;
-    let after = output.1;
+    let (_, before) = source;
+    let (_, after) = output;
     let from = before.pix_fmt.as_str();
     let to = after.pix_fmt.as_str();
     let loses_range = is_full_range(before) && !is_full_range(after) && from.starts_with("yuv");
@@ -78,19 +78,24 @@ pub fn of_video(source: (&Stream, &Frame), output: (&Stream, &Frame), spec: &Spe
     let side_data = SIDE_DATA.iter().filter(|(name, _)| has_side_data(source, name) && !has_side_data(output, name));
     let is_specified = |value: &str| !["", "unknown", "reserved"].contains(&value);
     let is_lost = |before: &str, after: &str| is_specified(before) && !is_specified(after);
-    let colour = [
-        (loses_range && from == to && !is_scaled, "full-range flag"),
-        (is_lost(&before.color_primaries, &after.color_primaries), "colour primaries"),
-        (is_lost(&before.color_transfer, &after.color_transfer), "transfer characteristics"),
-    ];
-    let colour = colour.into_iter().filter(|(is_lost, _)| *is_lost).map(|(_, name)| name);
-    for name in side_data.map(|(_, name)| *name).chain(colour) {
+    let mut lost = Vec::from_iter(side_data.map(|(_, name)| *name));
+    if loses_range && from == to && !is_scaled {
+        lost.push("full-range flag");
+    }
+    if is_lost(&before.color_primaries, &after.color_primaries) {
+        lost.push("colour primaries");
+    }
+    if is_lost(&before.color_transfer, &after.color_transfer) {
+        lost.push("transfer characteristics");
+    }
+    for name in lost {
         let codec = video.codec.name();
         let container = spec.container.name();
         findings.warn(format!(
             "the output lacks the source's {name}, which ffmpeg does not write for `{codec}` in `{container}`"
         ));
     }
+
     let is_same = from == to || !loses_range && EQUIVALENT.iter().any(|set| set.contains(&from) && set.contains(&to));
     let is_requested =
         video.filters.iter().any(|filter| matches!(filter, Filter::Format(format) if format.as_str() == to));
@@ -119,24 +124,24 @@ pub fn of_video(source: (&Stream, &Frame), output: (&Stream, &Frame), spec: &Spe
 
 /// Warns if the output has lost subtitle styles, cover art or attachments, which some muxers ignore.
 pub fn of_tracks(tracks: &[Track], output: &Media, spec: &Spec, findings: &mut Findings) {
-    let is_restyled = |track: &&Track| {
-        track.role == Role::Subtitle { is_converted: true } && ["ass", "ssa"].contains(&track.codec.as_str())
-    };
-    for Track { number, .. } in tracks.iter().filter(is_restyled) {
-        findings
-            .warn(format!("subtitle track {number} lost its positions and effects; to keep them, use `container=mkv`"));
+    for Track { role, codec, number, .. } in tracks {
+        if matches!(role, Role::Subtitle { is_converted: true }) && ["ass", "ssa"].contains(&codec.as_str()) {
+            let fix = "to keep them, use `container=mkv`";
+            findings.warn(format!("subtitle track {number} lost its positions and effects; {fix}"));
+        }
     }
+
     let covers = output.streams.iter().filter(|stream| stream.is_cover()).count();
     let attachments = output.streams.iter().filter(|stream| stream.codec_type == "attachment").count();
     let planned = |role: Role| tracks.iter().filter(|track| track.role == role).count();
     // ffprobe lists cover art as an ordinary attachment if it does not know the image type, so attachments beyond the
     // planned number count as covers.
     let lacks_covers = covers + attachments.saturating_sub(planned(Role::Attachment)) < planned(Role::Cover);
-    for (is_lost, label) in
-        [(lacks_covers, "the cover art"), (attachments < planned(Role::Attachment), "the attachments")]
-    {
-        if is_lost {
-            findings.warn(format!("dropped {label}, which ffmpeg cannot write to `{}`", spec.container.name()));
-        }
+    let container = spec.container.name();
+    if lacks_covers {
+        findings.warn(format!("dropped the cover art, which ffmpeg cannot write to `{container}`"));
+    }
+    if attachments < planned(Role::Attachment) {
+        findings.warn(format!("dropped the attachments, which ffmpeg cannot write to `{container}`"));
     }
 }

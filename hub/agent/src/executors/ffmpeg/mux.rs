@@ -78,12 +78,14 @@ fn first_pts(file: &SegmentFile) -> i64 {
 /// A common shift is allowed, because Matroska makes room for an audio encoder's priming samples by delaying all tracks.
 fn check_times(times: &[i64], files: &[SegmentFile], timescale: u32) -> Result<(u64, u64), Stop> {
     let expected: usize = files.iter().map(|file| file.frame_count as usize).sum();
-    let (Some(first), Some(last), true) = (times.first(), times.last(), times.len() == expected) else {
+    if times.is_empty() || times.len() != expected {
         let detail = format!("the output has {} frames, but {expected} were encoded", times.len());
         return Err(Stop::failed(FailureCode::OutputMismatch, detail));
-    };
+    }
+    let first = times[0];
+    let last = times[times.len() - 1];
     let shift = first - first_pts(&files[0]);
-    let tolerance = u64::from(timescale >= ROUNDED_TIMESCALE_MIN);
+    let tolerance = if timescale >= ROUNDED_TIMESCALE_MIN { 1 } else { 0 };
     let mut rest = times;
     for (position, file) in files.iter().enumerate() {
         let own;
@@ -184,7 +186,9 @@ impl Muxer<'_> {
         let mut args = String::new();
         for (position, Track { stream, role, .. }) in self.mapped().enumerate() {
             let has_packets = !matches!(role, Role::Video(_) | Role::Attachment);
-            input_count += usize::from(has_packets);
+            if has_packets {
+                input_count += 1;
+            }
             let source = if has_packets { input_count } else { 1 };
             args += &format!(" -map_metadata:s:{position} {source}:s:{stream} ");
             args += &match role {

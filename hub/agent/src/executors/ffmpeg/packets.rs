@@ -59,6 +59,7 @@ pub struct StreamPackets {
 }
 
 impl StreamPackets {
+    /// Counts the stream's next packet, and records any jump or gap between it and the previous one.
     fn add(&mut self, packet: Packet, stream: &Stream) {
         self.count += 1;
         if stream.is_video() {
@@ -70,16 +71,17 @@ impl StreamPackets {
         let Some(time) = packet.dts.or(packet.pts).map(us) else { return };
         let (start, latest, latest_duration) = self.seen_us.unwrap_or((time, time, 0));
         let step = time - latest;
+        let gap = step - latest_duration;
         let lead = packet.pts.map_or(0, |pts| us(pts) - time);
         // Count a discontinuity if the time jumps forwards or backwards, or if the packet's presentation time (PTS) is
         // so far from its decoding time (DTS) that it must be corrupt.
-        if step - latest_duration > JUMP_US || step < -GAP_US || (lead.abs() > JUMP_US && lead.abs() / 16 > duration) {
+        if gap > JUMP_US || step < -GAP_US || (lead.abs() > JUMP_US && lead.abs() / 16 > duration) {
             self.jumps.add(latest - start);
         }
-        if latest_duration > 0 && step - latest_duration > GAP_US {
+        if latest_duration > 0 && gap > GAP_US {
             self.gaps.add(latest + latest_duration - start);
         }
-        self.duration_us = self.duration_us.saturating_add((step - latest_duration).max(0));
+        self.duration_us = self.duration_us.saturating_add(gap.max(0));
         self.seen_us = Some((start, time, duration));
     }
 }
@@ -107,7 +109,9 @@ impl Listing {
         for (index, packet) in tool::lines(STDOUT, scratch)?.filter_map(|line| parse(&line)) {
             let Some((packets, stream)) = listed.get_mut(&index) else { continue };
             packets.add(packet, stream);
-            frames += usize::from(stream.is_video());
+            if stream.is_video() {
+                frames += 1;
+            }
             if frames > FRAMES_MAX {
                 return Err(Stop::failed(
                     FailureCode::TooManyFrames,

@@ -194,7 +194,9 @@ impl Source {
         tool::ffmpeg(&args, scratch, meter, host)?.map_err(|error| error.into_stop(FailureCode::UnsupportedInput))?;
         scratch.rename("copy", INPUT)?;
         let mut copy = Source::read(scratch, host)?;
-        copy.media.streams.iter_mut().zip(kept).for_each(|(stream, original)| stream.number = original.number);
+        for (stream, original) in copy.media.streams.iter_mut().zip(kept) {
+            stream.number = original.number;
+        }
         *self = copy;
         Ok(Some(tool::upload(INPUT, scratch, host)?.digest))
     }
@@ -227,7 +229,7 @@ fn adjusted_origin_us(origin_us: i64, media: &Media, index: &Index, first: i64, 
     // In these formats, ffmpeg 5 replaces an offset that equals the file's start time with the start time of the streams
     // that it reads, which would shift the tracks against each other. A microsecond less is still the same tick.
     let is_replaced = origin_us == media.start_us() && ["mpegts", "mpeg", "ogg"].contains(&media.demuxer());
-    let origin_us = origin_us - i64::from(is_replaced);
+    let origin_us = if is_replaced { origin_us - 1 } else { origin_us };
     if [origin_us, index.us(first), index.us(last)].iter().any(|us| us.unsigned_abs() > TIME_US_MAX / 2) {
         return Err(Stop::failed(FailureCode::TimeOutOfRange, format!("a timestamp exceeds {} µs", TIME_US_MAX / 2)));
     }
@@ -293,7 +295,11 @@ fn format_of(frame: &Frame) -> FrameFormat {
 
 fn check_duplicates(index: &Index, times: &[i64], findings: &mut Findings) -> Result<(), Stop> {
     let mut duplicates = Occurrences::default();
-    times.windows(2).filter(|pair| pair[0] == pair[1]).for_each(|pair| duplicates.add(index.us(pair[0] - times[0])));
+    for pair in times.windows(2) {
+        if pair[0] == pair[1] {
+            duplicates.add(index.us(pair[0] - times[0]));
+        }
+    }
     if duplicates.count == 0 {
         return Ok(());
     }
@@ -351,11 +357,8 @@ fn segments(spec: &Spec, outline: &Outline, index: &Index, frames: u64, findings
         Some(length) => length,
         None => {
             let by_cost = SEGMENT_NS_MIN / frame_ns(video, &outline.source, &outline.output);
-            let by_rate = video
-                .args
-                .bitrate
-                .or(video.args.maxrate)
-                .map_or(0, |_| frames * BITRATE_SEGMENT_US_MIN / outline.duration_us);
+            let has_rate = video.args.bitrate.is_some() || video.args.maxrate.is_some();
+            let by_rate = if has_rate { frames * BITRATE_SEGMENT_US_MIN / outline.duration_us } else { 0 };
             least.max(by_cost).max(by_rate).next_multiple_of(video.codec.segment_unit().into())
         }
     };

@@ -25,7 +25,10 @@ impl<'a> Rate<'a> {
         let preset = args.preset.as_ref().map_or("", Word::as_str);
         let buffer = Buffer::of(args, outline);
         let rate = Rate { codec: *codec, preset, crf: args.crf, bitrate: None, buffer, pass: None };
-        args.bitrate.map_or(rate, |bitrate| rate.aiming_at(bitrate.into()))
+        match args.bitrate {
+            Some(bitrate) => rate.aiming_at(bitrate.into()),
+            None => rate,
+        }
     }
 
     /// Returns the settings for measuring a segment at a percentage of the codec's highest rate factor.

@@ -8,9 +8,9 @@ pub const MICROSECONDS: TimeBase = (1, 1_000_000);
 pub const TICKS_MAX: i64 = (1 << 61) - 1;
 
 /// Converts ticks to another time base, up to [`TICKS_MAX`]. As in ffmpeg, ties round away from zero.
-pub fn rescale(ticks: i64, from: TimeBase, to: TimeBase) -> i64 {
-    let num = u128::from(from.0) * u128::from(to.1);
-    let den = (u128::from(from.1) * u128::from(to.0)).max(1);
+pub fn rescale(ticks: i64, (from_num, from_den): TimeBase, (to_num, to_den): TimeBase) -> i64 {
+    let num = u128::from(from_num) * u128::from(to_den);
+    let den = (u128::from(from_den) * u128::from(to_num)).max(1);
     let magnitude = (u128::from(ticks.unsigned_abs()) * num + den / 2) / den;
     ticks.signum() * magnitude.min(TICKS_MAX as u128) as i64
 }

@@ -82,10 +82,8 @@ pub fn demuxers(scratch: &Scratch, host: &mut dyn Host) -> Result<String, Stop> 
     // After the legend, each row has flags, a name and a description.
     let rows = table.lines().skip_while(|line| !line.trim().starts_with("--")).skip(1);
     let names = rows.filter_map(|row| row.split_whitespace().find(|word| !["D", "DE", "d"].contains(word)));
-    Ok(build
-        .demuxers
-        .get_or_init(|| names.filter(|name| is_self_contained(name)).collect::<Vec<_>>().join(","))
-        .clone())
+    let list = Vec::from_iter(names.filter(|name| is_self_contained(name))).join(",");
+    Ok(build.demuxers.get_or_init(|| list).clone())
 }
 
 /// Returns the arguments that open a scratch file with one of `demuxers`, and decode it on one thread.

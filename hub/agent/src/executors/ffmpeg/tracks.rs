@@ -45,9 +45,9 @@ pub fn retain_usable(
     let mut kept = Vec::new();
     for stream in streams.drain(..) {
         let is_readable = listing.of(&stream).count > 0 && !["", "unknown"].contains(&stream.codec_name.as_str());
+        let is_listed = listed.clone().any(|audio| stream.number == u16::from(audio.track));
         match stream.codec_type.as_str() {
-            "audio" if spec.audio.is_some() && !listed.clone().any(|audio| stream.number == u16::from(audio.track)) => {
-            }
+            "audio" if spec.audio.is_some() && !is_listed => {}
             "audio" if !is_readable || stream.sample_rate() == 0 || stream.channels == 0 => {
                 let problem = format!("{} is empty or cannot be decoded", stream.label());
                 findings.defect(FailureCode::AudioUnreadable, &problem, "it was dropped")?;
@@ -98,12 +98,13 @@ pub fn wanted<'a>(
             _ if stream.is_cover() => vec![Role::Cover],
             "audio" => {
                 stream = audio.next().unwrap_or(stream);
-                let choices = match listed(stream).zip(spec.audio.as_ref()) {
-                    Some((position, list)) => vec![(list[position].codec, list[position].bitrate)],
-                    None => vec![(spec.default_audio_codec(), None), (AudioCodec::Copy, None)],
+                let choices = match (&spec.audio, listed(stream)) {
+                    (Some(list), Some(position)) => vec![(list[position].codec, list[position].bitrate)],
+                    _ => vec![(spec.default_audio_codec(), None), (AudioCodec::Copy, None)],
                 };
                 let gaps = listing.of(stream).gaps;
-                if gaps.count > 0 && choices[0].0 != AudioCodec::Copy {
+                let (preferred_codec, _) = choices[0];
+                if gaps.count > 0 && preferred_codec != AudioCodec::Copy {
                     let problem = format!("audio track {} has {}", stream.number, located(gaps, "gap"));
                     findings.defect(FailureCode::AudioUnreadable, &problem, "silence was inserted")?;
                 }

@@ -119,13 +119,19 @@ impl Properties {
     }
 }
 
+/// Returns an HDR display's chromaticities in units of 1/50,000, and then its luminance range in 1/10,000 cd/m².
 fn mastering_display(data: &SideData) -> Option<[u64; 10]> {
     let value = |name: String, unit: u64| {
         let (num, den) = ratio(data.get(&name)?.as_str()?)?;
         (u64::from(num) * unit + u64::from(den / 2)).checked_div(den.into())
     };
-    let points = ["green", "blue", "red", "white_point"].into_iter();
-    let points = points.flat_map(|point| ["x", "y"].map(|axis| value(format!("{point}_{axis}"), 50_000)));
-    let luminance = ["max", "min"].map(|bound| value(format!("{bound}_luminance"), 10_000));
-    points.chain(luminance).collect::<Option<Vec<u64>>>()?.try_into().ok()
+    let mut values = Vec::new();
+    for point in ["green", "blue", "red", "white_point"] {
+        values.push(value(format!("{point}_x"), 50_000)?);
+        values.push(value(format!("{point}_y"), 50_000)?);
+    }
+    for bound in ["max", "min"] {
+        values.push(value(format!("{bound}_luminance"), 10_000)?);
+    }
+    values.try_into().ok()
 }

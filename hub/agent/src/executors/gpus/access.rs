@@ -20,14 +20,17 @@ pub fn driver_files() -> Vec<Mount> {
     let is_driver = |name: &str| {
         ["libcuda.so", "libnvidia-", "libnvcuvid.so", "libnvoptix.so"].iter().any(|start| name.starts_with(start))
     };
-    let libraries = folders
-        .into_iter()
-        .flat_map(fs::read_dir)
-        .flatten()
-        .flatten()
-        .filter(|entry| entry.file_name().to_str().is_some_and(is_driver));
-    let files =
-        libraries.map(|entry| entry.path()).filter(|path| path.is_file()).chain(on_path("nvidia-smi", "/usr/bin"));
+    let mut files = Vec::new();
+    for folder in folders {
+        let Ok(entries) = fs::read_dir(folder) else { continue };
+        for entry in entries.flatten() {
+            if entry.file_name().to_str().is_some_and(is_driver) && entry.path().is_file() {
+                files.push(entry.path());
+            }
+        }
+    }
+    files.extend(on_path("nvidia-smi", "/usr/bin"));
+
     let mount = |path: std::path::PathBuf| {
         Some(Mount {
             target: format!("{DRIVER_MOUNT}/{}", path.file_name()?.to_str()?),
@@ -35,7 +38,7 @@ pub fn driver_files() -> Vec<Mount> {
             is_writable: false,
         })
     };
-    files.filter_map(mount).collect()
+    files.into_iter().filter_map(mount).collect()
 }
 
 /// Returns the variables that tell a task how much it has reserved of the GPUs.
@@ -72,7 +75,8 @@ impl Assigned {
 
     /// Returns the device files that the task needs: those of its GPUs, and NVIDIA's control devices.
     pub fn devices(&self) -> Vec<String> {
-        let control = self.0.iter().take(1).flat_map(|gpu| CONTROL_DEVICES.map(|name| gpu.device.with_file_name(name)));
+        let Some(first) = self.0.first() else { return Vec::new() };
+        let control = CONTROL_DEVICES.map(|name| first.device.with_file_name(name));
         let paths = self.0.iter().map(|gpu| gpu.device.clone()).chain(control);
         paths.map(|path| path.to_string_lossy().into_owned()).collect()
     }

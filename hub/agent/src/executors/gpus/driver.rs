@@ -50,12 +50,16 @@ impl Machine {
     /// Returns the machine as this process sees it.
     pub fn this() -> Machine {
         let is_token = |word: &[u8]| word == b"--token" || word.starts_with(b"--token=");
+        let visible = match std::env::var(super::VARIABLE) {
+            // Slurm does not set the variable for a job without GPUs. The node's GPUs then belong to other jobs.
+            Err(_) if crate::machine::Allocation::this().is_some() => Some(String::new()),
+            value => value.ok(),
+        };
         Machine {
             root: "/".into(),
             search_path: std::env::var("PATH").unwrap_or_default(),
             library_path: std::env::var("LD_LIBRARY_PATH").unwrap_or_default(),
-            // Slurm does not set the variable for a job without GPUs. The node's GPUs then belong to other jobs.
-            visible: std::env::var(super::VARIABLE).ok().or(crate::machine::Allocation::this().map(|_| String::new())),
+            visible,
             has_token_argument: std::env::args_os().any(|word| is_token(word.as_encoded_bytes())),
         }
     }
@@ -68,6 +72,7 @@ impl Machine {
         paths.iter().map(|path| (path.clone(), check_permissions(path).is_ok())).collect()
     }
 
+    /// Returns the sorted paths in `folder` whose names start with `prefix`.
     fn entries(&self, folder: &str, prefix: &str) -> Vec<PathBuf> {
         let entries = fs::read_dir(self.root.join(folder)).into_iter().flatten().flatten();
         let matching = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix));
@@ -101,7 +106,10 @@ impl Machine {
         seen: &mut BTreeSet<PathBuf>,
         findings: &mut Vec<Finding>,
     ) -> Option<Vec<Gpu>> {
-        let folders = Some(self.entries(DRIVER_FOLDER, "")).filter(|folders| !folders.is_empty())?;
+        let folders = self.entries(DRIVER_FOLDER, "");
+        if folders.is_empty() {
+            return None;
+        }
         let mut unmatched = listed.to_vec();
         let mut gpus = Vec::new();
         let mut failures = Vec::new();
@@ -119,7 +127,10 @@ impl Machine {
                 (Some(listed), Some(own)) => listed == own,
                 _ => row.model == gpu.model,
             };
-            let row = unmatched.iter().position(is_same).map_or_else(|| gpu.clone(), |at| unmatched.remove(at));
+            let row = match unmatched.iter().position(is_same) {
+                Some(at) => unmatched.remove(at),
+                None => gpu.clone(),
+            };
             let index = seen.iter().filter(|other| **other < folder).count();
             seen.insert(folder);
             gpus.push(Gpu { index, device: gpu.device, uuid: gpu.uuid.or(row.uuid), ..row });

@@ -71,7 +71,8 @@ impl Inventory {
         let gpus = lock(&self.offered);
         let model = &gpus.first()?.model;
         let declared_gib = self.declared().map_or(0, |declared| declared.memory_gib);
-        let memory_gib = gpus.iter().map(|gpu| gpu.memory_gib).min().filter(|gib| *gib > 0).unwrap_or(declared_gib);
+        let smallest_gib = gpus.iter().map(|gpu| gpu.memory_gib).min()?;
+        let memory_gib = if smallest_gib > 0 { smallest_gib } else { declared_gib };
         Some(Gpus { model, permille: gpus.len() as u32 * WHOLE_PERMILLE, memory_gib }.to_string())
     }
 

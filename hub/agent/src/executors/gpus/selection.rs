@@ -59,7 +59,9 @@ pub fn alike(mut gpus: Vec<Gpu>, declared: Option<Gpus<'_>>, findings: &mut Vec<
             findings.push(Finding::warning(summary, remedy));
         }
     }
-    if let Some(declared) = declared.filter(|declared| gpus.len() < declared.device_count() as usize) {
+    if let Some(declared) = declared
+        && gpus.len() < declared.device_count() as usize
+    {
         findings.push(Finding::warning(
             format!("--gpu {declared} declares more such GPUs than the {} that the agent can use", gpus.len()),
             format!(

@@ -266,6 +266,7 @@ impl<'a> Batch<'a> {
         }
     }
 
+    /// Sends the remaining calls to a worker, and receives the record of each.
     fn serve(&mut self, process: &mut Process) -> Result<(), Interruption> {
         if process.job.is_none_or(|(job, _)| job != self.lease.job) {
             process.files = Some(files::list(&process.worker.workspace));
@@ -277,14 +278,20 @@ impl<'a> Batch<'a> {
         let task = self.lease.shard + u32::from(self.earlier.count);
         let first = calls[0].pickle.start;
         let end = calls[calls.len() - 1].pickle.end;
-        let mut items =
-            end.checked_sub(first).filter(|bytes| *bytes <= READ_BYTES_MAX).map(|bytes| vec![0; bytes as usize]);
-        if let Some(items) = &mut items {
-            self.spec.items.read(first, items, self.capture.host.blobs())?;
+        // Small items are sent with the request. The worker asks for larger ones itself.
+        let mut items = None;
+        if let Some(bytes) = end.checked_sub(first)
+            && bytes <= READ_BYTES_MAX
+        {
+            let mut buffer = vec![0; bytes as usize];
+            self.spec.items.read(first, &mut buffer, self.capture.host.blobs())?;
+            items = Some(buffer);
         }
+        let is_new_job = process.job != job;
+        process.job = job;
         let cutoff = Cutoff::from_now();
         let request = Request {
-            is_new_job: std::mem::replace(&mut process.job, job) != job,
+            is_new_job,
             memory_bytes: self.capture.host.resources().memory_bytes,
             disk_bytes: self.disk_bytes,
             scratch,
@@ -300,6 +307,7 @@ impl<'a> Batch<'a> {
         let request = serde_json::to_vec(&request).expect("a request is JSON");
         attempt_of(self.capture.host)?.commit_to_start()?;
         process.send(&[Some(&request), items.as_deref()], Instant::now() + START_TIME_MAX, &mut self.capture)?;
+
         let start = Instant::now();
         loop {
             if self.started_count == usize::from(self.earlier.count) {
@@ -309,19 +317,21 @@ impl<'a> Batch<'a> {
             process.calls += 1;
             self.outcome = self.receive_call(process, cutoff)?;
             let count = self.earlier.count + 1;
-            match (usize::from(count) == self.calls.len(), self.outcome.is_success()) {
-                (true, _) => return Ok(()),
-                (false, false) => return Err(Interruption::InvalidReply),
-                (false, true) if attempt_of(self.capture.host)?.is_batch_final() => return self.refuse_next(process),
-                (false, true) => {
-                    self.sums = CallSums { earlier: self.sums.earlier + self.sums.last, ..CallSums::default() };
-                    self.earlier = EarlierCalls {
-                        count,
-                        duration_ms: start.elapsed().as_millis() as u64,
-                        value_bytes: self.records.bytes(),
-                    }
-                }
+            if usize::from(count) == self.calls.len() {
+                return Ok(());
             }
+            if !self.outcome.is_success() {
+                return Err(Interruption::InvalidReply);
+            }
+            if attempt_of(self.capture.host)?.is_batch_final() {
+                return self.refuse_next(process);
+            }
+            self.sums = CallSums { earlier: self.sums.earlier + self.sums.last, ..CallSums::default() };
+            self.earlier = EarlierCalls {
+                count,
+                duration_ms: start.elapsed().as_millis() as u64,
+                value_bytes: self.records.bytes(),
+            };
         }
     }
 
@@ -422,7 +432,9 @@ impl<'a> Batch<'a> {
         let bytes = source.bytes(blobs)?.saturating_sub(offset).min(length);
         // A reply has at most `READ_BYTES_MAX` bytes, but download the whole requested range now, because the worker
         // will ask for the rest next.
-        if let Some((digest, shard)) = source.blob().zip(crate::blobs::ShardBlobs::of(self.capture.host)) {
+        if let Some(digest) = source.blob()
+            && let Some(shard) = crate::blobs::ShardBlobs::of(self.capture.host)
+        {
             shard.fetch([Slice { digest, offset, bytes }])?;
         }
         let mut part = vec![0; bytes.min(READ_BYTES_MAX) as usize];
@@ -491,7 +503,7 @@ impl<'a> Batch<'a> {
             peak_memory_bytes: self.usage.peak_memory_bytes,
             memory_limit_bytes: self.capture.host.resources().memory_bytes,
             fields: self.fields,
-            earlier: Some(self.earlier).filter(|earlier| earlier.count > 0),
+            earlier: if self.earlier.count > 0 { Some(self.earlier) } else { None },
             ..TaskResult::default()
         };
         Ok((result, self.records.finish()?, self.sums))

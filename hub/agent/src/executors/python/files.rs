@@ -55,9 +55,9 @@ pub fn copy(
         let original = source.and_then(|source| workspace.open_file(&source).ok());
         for part in disk::split(0..bytes) {
             host.progress(0, 1)?;
-            let copied =
-                original.as_ref().map(|original| io::copy(&mut original.take(part.end - part.start), &mut copy));
-            if copied.transpose().map_err(unwritable)? != Some(part.end - part.start) {
+            let wanted = part.end - part.start;
+            let Some(original) = &original else { return Ok(Err(Outcome::UnsafeOutput(entry.path))) };
+            if io::copy(&mut original.take(wanted), &mut copy).map_err(unwritable)? != wanted {
                 return Ok(Err(Outcome::UnsafeOutput(entry.path)));
             }
         }

@@ -174,8 +174,11 @@ fn bind_read_only(path: &str, target: &Path, mount_points: &[PathBuf]) -> io::Re
         // These errors mean that the nested mount is covered by another one, or belongs to another user. They are safe
         // to ignore, because a task cannot reach that mount either.
         let unreachable = [io::ErrorKind::NotFound, io::ErrorKind::InvalidInput, io::ErrorKind::PermissionDenied];
-        make_read_only(&target.join(point))
-            .or_else(|e| if unreachable.contains(&e.kind()) { Ok(()) } else { Err(e) })?;
+        if let Err(error) = make_read_only(&target.join(point))
+            && !unreachable.contains(&error.kind())
+        {
+            return Err(error);
+        }
     }
     Ok(())
 }
@@ -191,8 +194,7 @@ fn make_read_only(mount_point: &Path) -> io::Result<()> {
 fn mount_points() -> io::Result<Vec<PathBuf>> {
     let table = fs::read("/proc/self/mounts")?;
     let unescape = |path: &str| {
-        let escapes = [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")];
-        PathBuf::from(escapes.iter().fold(path.to_owned(), |path, (escape, plain)| path.replace(escape, plain)))
+        PathBuf::from(path.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n").replace("\\134", "\\"))
     };
     Ok(String::from_utf8_lossy(&table).lines().filter_map(|line| line.split(' ').nth(1)).map(unescape).collect())
 }

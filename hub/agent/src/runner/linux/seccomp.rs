@@ -211,6 +211,7 @@ fn setuid_rules(allowed: Allowed) -> Result<BTreeMap<i64, Vec<SeccompRule>>, sec
     Ok(rules)
 }
 
+/// Installs a filter under which the matching calls do nothing, and return `errno`. With 0, they appear to succeed.
 fn deny(mut rules: BTreeMap<i64, Vec<SeccompRule>>, errno: i32) -> Result<(), seccompiler::Error> {
     if cfg!(target_arch = "x86_64") {
         // The x32 ABI offers the same calls with this bit set, some of them under numbers of their own.

@@ -144,8 +144,11 @@ impl Finished {
         let (mut digest, mut upload) = match &mut pieces[..] {
             // A single file is uploaded in place, without a copy.
             [piece] if let Some(file) = piece.source.open()? => {
-                concatenate([&mut **piece].into_iter())
-                    .try_for_each(|part| part.and_then(|_| self.blobs.check_cancelled()))?;
+                // Reading the piece computes its digest.
+                for part in concatenate([&mut **piece].into_iter()) {
+                    part?;
+                    self.blobs.check_cancelled()?;
+                }
                 (piece.digest, Upload::File { file: Arc::new(file), bytes: piece.bytes() })
             }
             pieces => self.blobs.spool(concatenate(pieces.iter_mut().map(|piece| &mut **piece)))?,
@@ -159,7 +162,9 @@ impl Finished {
         }
         let has_files =
             !self.outputs.is_empty() && pieces.iter().any(|piece| matches!(piece.source, Source::Contents(_)));
-        pieces.into_iter().for_each(|piece| move_slice(&mut piece.slice, digest, 0));
+        for piece in pieces {
+            move_slice(&mut piece.slice, digest, 0);
+        }
         self.blobs.deliver(&digest, &upload)?;
         if has_files {
             self.blobs.keep_output(digest, &upload);
@@ -240,13 +245,19 @@ pub(crate) fn upload(mut members: Vec<Member>) -> Vec<(LeaseId, Result<Vec<u8>, 
 
 /// Moves the slices of a member to their final place in its pack.
 fn place(result: &mut TaskResult, digest: Digest, offset: u64) {
-    let logs = result.stdout.iter_mut().chain(&mut result.stderr).map(|log| &mut log.kept);
-    let entries = if let Outputs::Inline(entries) = &mut result.outputs { &mut entries[..] } else { &mut [] };
-    let files = entries
-        .iter_mut()
-        .filter_map(|entry| if let EntryKind::File { stored, .. } = &mut entry.kind { Some(stored) } else { None });
-    let value = if let Some(TaskValue::Stored(slice, _)) = &mut result.value { Some(slice) } else { None };
-    logs.chain(files).chain(value).for_each(|slice| move_slice(slice, digest, offset));
+    for log in result.stdout.iter_mut().chain(&mut result.stderr) {
+        move_slice(&mut log.kept, digest, offset);
+    }
+    if let Outputs::Inline(entries) = &mut result.outputs {
+        for entry in entries {
+            if let EntryKind::File { stored, .. } = &mut entry.kind {
+                move_slice(stored, digest, offset);
+            }
+        }
+    }
+    if let Some(TaskValue::Stored(slice, _)) = &mut result.value {
+        move_slice(slice, digest, offset);
+    }
 }
 
 fn move_slice(slice: &mut Slice, digest: Digest, offset: u64) {

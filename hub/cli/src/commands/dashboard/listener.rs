@@ -43,7 +43,8 @@ impl Listener for OwnConnections {
             if self.is_own(peer) {
                 return (stream, peer);
             }
-            if !std::mem::replace(&mut self.has_warned, true) {
+            if !self.has_warned {
+                self.has_warned = true;
                 output::warn("refused a connection that could not be traced to your account on this machine");
             }
         }

@@ -32,8 +32,10 @@ pub async fn invite(session: &Session, ttl: &str) -> CommandResult {
 fn is_local_only(token: &Token) -> bool {
     token.hubs.iter().all(|hub| {
         let host = hub.address.rsplit_once(':').map_or(&*hub.address, |(host, _)| host);
-        let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
-        ip.map_or(host == "localhost", |ip| ip.is_loopback() || ip.is_unspecified())
+        match host.trim_matches(['[', ']']).parse::<IpAddr>() {
+            Ok(ip) => ip.is_loopback() || ip.is_unspecified(),
+            Err(_) => host == "localhost",
+        }
     })
 }
 

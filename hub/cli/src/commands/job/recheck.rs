@@ -73,7 +73,9 @@ pub async fn run(session: &Session, options: &Recheck) -> CommandResult {
         output::warn(&output::escaped_line(&format!("only outputs were compared; {}", discarded.detail)));
     }
     let has = |verdict| report.tasks.iter().any(|task| task.verdict == verdict);
-    if let Some(error) = job.error.as_ref().filter(|error| !error.detail.is_empty() && has(RecheckVerdict::NotCompared))
+    if let Some(error) = &job.error
+        && !error.detail.is_empty()
+        && has(RecheckVerdict::NotCompared)
     {
         output::warn(&format!("{id} did not compare all of its tasks: {}", error.detail));
     }

@@ -78,7 +78,9 @@ pub async fn follow(session: &Session, collector: &str) -> CommandResult {
     };
     // The hub is no longer reachable, so the remaining traces cannot be built.
     let unsent = sending.into_iter().chain(std::iter::from_fn(|| jobs.try_recv().ok()));
-    unsent.for_each(|id| report_unsent(&id));
+    for id in unsent {
+        report_unsent(&id);
+    }
     followed
 }
 

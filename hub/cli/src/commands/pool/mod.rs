@@ -140,13 +140,20 @@ fn variables(global: &Global, given: &Options) -> Result<BTreeMap<String, String
     let for_agents = given.agent.commands.variable_names(&crate::local::agent::base_policy());
     let is_for_engine = |name: &str| ENGINE_VARIABLES.split(' ').any(|start| name.starts_with(start));
     let mut variables = service::variables(|name| is_for_engine(name) || for_agents.iter().any(|own| own == name));
-    let ca = global.ca.as_ref().filter(|ca| !ca.is_empty()).map(|ca| service::absolute(Path::new(ca))).transpose()?;
-    let hub = [
-        ("FORGE_CONTEXT", global.context.clone().or(Contexts::load()?.current)),
-        ("FORGE_URL", Some(global.url.join(",")).filter(|urls| !urls.is_empty())),
-        ("FORGE_KEY", global.key.clone()),
-        ("FORGE_CA", ca.map(|path| path.display().to_string())),
-    ];
-    variables.extend(hub.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))));
+    if let Some(ca) = &global.ca
+        && !ca.is_empty()
+    {
+        variables.insert("FORGE_CA".into(), service::absolute(Path::new(ca))?.display().to_string());
+    }
+    if let Some(context) = global.context.clone().or(Contexts::load()?.current) {
+        variables.insert("FORGE_CONTEXT".into(), context);
+    }
+    let urls = global.url.join(",");
+    if !urls.is_empty() {
+        variables.insert("FORGE_URL".into(), urls);
+    }
+    if let Some(key) = &global.key {
+        variables.insert("FORGE_KEY".into(), key.clone());
+    }
     Ok(variables)
 }

@@ -169,7 +169,7 @@ impl Options {
 
         let read = |path: &PathBuf| std::fs::read(path).with_context(|| format!("reading {}", path.display()));
         let patch = self.patch.as_ref().map(read).transpose()?;
-        let host_count = Some(BTreeSet::from_iter(&self.hosts).len() as u32).filter(|count| *count > 0);
+        let host_count = if self.hosts.is_empty() { None } else { Some(BTreeSet::from_iter(&self.hosts).len() as u32) };
         let user = std::env::var("USER").unwrap_or_else(|_| rustix::process::getuid().as_raw().to_string());
         let report = PoolReport {
             provider: provider.into(),
@@ -199,7 +199,9 @@ impl Options {
     fn agent_words(&self, matches: &ArgMatches, project: Option<&str>) -> Result<Vec<String>, Failure> {
         let mut words = Vec::from(["agent", "run", "--ephemeral"].map(String::from));
         words.extend(service::given_options::<AgentOptions>(matches)?);
-        words.extend(project.map(|project| format!("--allow-project={project}")));
+        if let Some(project) = project {
+            words.push(format!("--allow-project={project}"));
+        }
         if self.agent.exit_when_idle.is_none() {
             words.push(format!("--exit-when-idle={}", humantime::format_duration(IDLE_TIMEOUT)));
         }

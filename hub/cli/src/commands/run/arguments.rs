@@ -94,10 +94,16 @@ impl Checker<'_> {
         let Some((program, arguments)) = command.split_first() else { return Vec::new() };
         let mut mistakes = Vec::from_iter(self.program(program));
         for (before, argument) in command.iter().zip(arguments) {
-            let value = argument.split_once('=').map(|(_, value)| value);
-            mistakes.extend(self.word(argument).or_else(|| self.word(value?)));
+            if let Some(mistake) = self.word(argument) {
+                mistakes.push(mistake);
+            } else if let Some((_, value)) = argument.split_once('=')
+                && let Some(mistake) = self.word(value)
+            {
+                mistakes.push(mistake);
+            }
             // A word in a shell script is often not a path, so folders are ignored and files cause only a warning.
-            if before.starts_with('-') && before.ends_with('c') && argument.contains(SEPARATORS) {
+            let is_script = before.starts_with('-') && before.ends_with('c') && argument.contains(SEPARATORS);
+            if is_script {
                 let words = argument.split(SEPARATORS).filter(|word| !word.starts_with('/'));
                 let found = words.filter_map(|word| self.word(word)).filter(|mistake| mistake.is_certain);
                 mistakes.extend(found.map(|mistake| Mistake { is_certain: false, ..mistake }));
@@ -201,6 +207,7 @@ pub fn warn_about_parallel_syntax(command: &[String], axes: &[Axis]) {
     }
 }
 
+/// Returns a warning if a command uses the syntax of GNU Parallel.
 fn parallel_syntax(command: &[String], axes: &[Axis]) -> Option<String> {
     if command.iter().any(|word| word == ":::") {
         return Some(

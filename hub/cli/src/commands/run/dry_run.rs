@@ -73,30 +73,26 @@ pub async fn print(session: &Session, options: &RunOptions, mut job: Prepared) -
         job.blobs.add_manifest(&manifest);
     }
     let urls = job.inputs.files.extract_if(.., |_, input| input.url().is_some()).map(|(path, _)| path);
-    let remote = [options.software.given()].into_iter().filter(|given| !given.is_empty()).chain(urls).collect();
-    let after = job.body["after"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .filter(|after| after["reuse"] != true)
-        .map(|after| output::text(&after["job"]))
-        .collect();
+    let mut remote = Vec::from_iter(urls);
+    let software = options.software.given();
+    if !software.is_empty() {
+        remote.insert(0, software);
+    }
+    let dependencies = job.body["after"].as_array().into_iter().flatten();
+    let after = dependencies.filter(|one| one["reuse"] != true).map(|one| output::text(&one["job"])).collect();
+
     let grid = job.parameters.grid();
     let seed = options.seed.unwrap_or_default();
     let command = |task| options.command.iter().filter_map(|word| grid.expand(word, task, seed)).collect();
     let commands = (0..job.task_count as u32).take(SHOWN_MAX).map(command).collect();
-    let inputs = job.inputs.files.into_iter().map(|(path, input)| Input {
-        path,
-        bytes: input.bytes,
-        shared: input.role.is_shared,
-    });
-    let mut inputs = Vec::from_iter(inputs);
+
+    let mut inputs = Vec::new();
+    for (path, input) in job.inputs.files {
+        inputs.push(Input { path, bytes: input.bytes, shared: input.role.is_shared });
+    }
     inputs.sort_by_key(|input| std::cmp::Reverse(input.bytes));
     let upload_bytes = upload::missing(session, job.blobs, false).await?.bytes();
-    output::object(
-        session.global.format,
-        &Preview { tasks: job.task_count, commands, inputs, upload_bytes, remote, after },
-        DETAILS,
-    );
+    let preview = Preview { tasks: job.task_count, commands, inputs, upload_bytes, remote, after };
+    output::object(session.global.format, &preview, DETAILS);
     Ok(0)
 }

@@ -167,7 +167,9 @@ async fn succeeded_tasks(session: &Session, dependency: &DependencyRequest) -> R
     if dependency.accepts_failure.is_none() {
         check_can_succeed(&session.client, &dependency.job).await?;
     }
-    if let Some(tasks) = job.tasks().filter(|tasks| tasks.succeeded < tasks.total) {
+    if let Some(tasks) = job.tasks()
+        && tasks.succeeded < tasks.total
+    {
         warn(&format!(
             "leaving out {} of the {} tasks of {}, which did not succeed",
             tasks.total - tasks.succeeded,

@@ -248,9 +248,9 @@ impl Inputs {
     pub fn contains(&self, name: &str) -> bool {
         let folder = format!("{name}/");
         let is_link = |end| self.files.get(&name[..end]).is_some_and(|input| matches!(input.source, Source::Link(_)));
-        self.files.contains_key(name)
-            || name.match_indices('/').any(|(end, _)| is_link(end))
-            || self.files.range(folder.clone()..).next().is_some_and(|(path, _)| path.starts_with(&folder))
+        let is_behind_link = name.match_indices('/').any(|(end, _)| is_link(end));
+        let is_folder = self.files.range(folder.clone()..).next().is_some_and(|(path, _)| path.starts_with(&folder));
+        self.files.contains_key(name) || is_behind_link || is_folder
     }
 
     /// Returns the name under which tasks see a local file, if it is an input.
@@ -323,7 +323,8 @@ pub fn default_name(path: &str) -> String {
 pub fn names_of_matches(paths: &[String]) -> Vec<String> {
     let Some(first) = paths.first() else { return Vec::new() };
     let shared = |path: &String| components(path).zip(components(first)).take_while(|(a, b)| a == b).count();
-    let common = paths.iter().map(shared).min().unwrap_or(0).min(components(first).count().saturating_sub(1));
+    let folder_count = components(first).count().saturating_sub(1);
+    let common = paths.iter().map(shared).fold(folder_count, usize::min);
     let outside = |path| components(path).skip(common).collect::<Vec<_>>().join("/");
     paths.iter().map(|path| relative(path).unwrap_or_else(|| outside(path.as_str()))).collect()
 }

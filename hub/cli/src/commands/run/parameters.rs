@@ -111,7 +111,9 @@ impl Parameters {
         }
         // Skip a grid that exceeds the limits: validating the spec rejects it later.
         if grid.is_bounded(&there.task_inputs) {
-            varying.iter().try_for_each(|input| input.add_files(&grid, &there.grid(), inputs))?;
+            for input in &varying {
+                input.add_files(&grid, &there.grid(), inputs)?;
+            }
         }
         Ok(there)
     }
@@ -205,7 +207,8 @@ fn default_name(template: &str) -> &str {
 fn for_tasks(each: Each, is_path: impl Fn(&String) -> bool) -> Result<Each, Failure> {
     let here = std::env::current_dir().unwrap_or_default();
     let is_moved = |(name, value): (&String, &str)| is_path(name) && inputs::relative(value).is_none();
-    let cell = |cell: (&String, &str)| if is_moved(cell) { inside(&here, cell.1) } else { cell.1.to_owned() };
+    let cell =
+        |(name, value): (&String, &str)| if is_moved((name, value)) { inside(&here, value) } else { value.to_owned() };
     let (values, name): (Vec<String>, _) = match each {
         Each::Files { name, paths } => (inputs::names_of_matches(&paths), name),
         Each::Inline(Axis::Values { name, values }) => {
@@ -221,8 +224,10 @@ fn for_tasks(each: Each, is_path: impl Fn(&String) -> bool) -> Result<Each, Fail
         }
         range => return Ok(range),
     };
+    // In JSON, each value also takes two quotes and a comma.
+    let json_bytes: usize = values.iter().map(|value| value.len() + 3).sum();
     // An axis with an invalid name stays inline to be rejected, because a table would silently change the name.
-    if values.iter().map(|value| value.len() + 3).sum::<usize>() <= INLINE_BYTES_MAX || !command::is_name(&name) {
+    if json_bytes <= INLINE_BYTES_MAX || !command::is_name(&name) {
         return Ok(Each::Inline(Axis::Values { name, values }));
     }
     table_of(format!("{name}.csv"), [name].into_iter().chain(values).map(|value| vec![value]))

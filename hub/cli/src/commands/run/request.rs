@@ -34,32 +34,31 @@ pub fn prepare(options: &RunOptions, mut earlier: Earlier) -> Result<Prepared, F
     check_options(options)?;
     let mut inputs = Inputs::new(&options.all_outputs());
     let mut blobs = Blobs::default();
-    let local = options
-        .inputs
-        .iter()
-        .filter(|text| earlier::reference(text).is_none())
-        .map(|text| (text.clone(), Role::SHARED));
-    let writable =
-        options.writable_inputs.iter().map(|text| (text.clone(), Role { is_writable: true, ..Role::SHARED }));
-    let each = options
-        .each
-        .iter()
-        .map(|text| match earlier.each.remove(text) {
-            Some(each) => Ok((each, Origin::Job)),
-            None => Each::parse(text).map(|each| (each, Origin::User)),
-        })
-        .collect::<Result<_, _>>()?;
-    let mut parameters =
-        Parameters::new(each, local.chain(writable).collect(), &options.command, &mut inputs, &mut blobs)?;
+    let local = options.inputs.iter().filter(|text| earlier::reference(text).is_none());
+    let mut given = Vec::from_iter(local.map(|text| (text.clone(), Role::SHARED)));
+    for text in &options.writable_inputs {
+        given.push((text.clone(), Role { is_writable: true, ..Role::SHARED }));
+    }
+    let mut axes = Vec::new();
+    for text in &options.each {
+        axes.push(match earlier.each.remove(text) {
+            Some(each) => (each, Origin::Job),
+            None => (Each::parse(text)?, Origin::User),
+        });
+    }
+    let mut parameters = Parameters::new(axes, given, &options.command, &mut inputs, &mut blobs)?;
     inputs.report_left_out();
-    let after = Some(earlier.after).filter(|after| !after.is_empty());
+
+    let after = if earlier.after.is_empty() { None } else { Some(earlier.after) };
     let mut job = options.job.given.clone();
     let mut spec = spec(options, &parameters, &mut job)?;
     let tables: Vec<&[u8]> = parameters.csv.iter().map(|table| &table[..]).collect();
     let task_count = command::validate(&spec, &tables, &upload::manifest_without_blobs(&inputs));
     let task_count = task_count.map_err(|faults| rejected(options, faults.into_iter().map(Into::into).collect()))?;
     // Check only the syntax of inputs from earlier jobs. The hub checks that they exist, once those jobs have finished.
-    earlier.inputs.iter().try_for_each(|text| parameters.parse_input(text).map(drop))?;
+    for text in &earlier.inputs {
+        parameters.parse_input(text)?;
+    }
     let mut provided = earlier.inputs.clone();
     provided.extend(after.iter().flatten().map(|after| after.folder.as_ref().unwrap_or(&after.job).clone()));
     parameters.task_inputs.extend(earlier.inputs);
@@ -196,7 +195,7 @@ fn default_name(command: &[String]) -> Option<String> {
     let line = forge_api::text::clean(&command.join(" "), usize::MAX);
     let mut name = line.split_whitespace().collect::<Vec<_>>().join(" ");
     output::abbreviate(&mut name, NAME_CHARS_MAX);
-    Some(name).filter(|name| !name.is_empty())
+    if name.is_empty() { None } else { Some(name) }
 }
 
 /// Reports faults in terms of the options that caused them.

@@ -27,7 +27,9 @@ pub async fn update_inputs(session: &Session, id: &str, options: &[String]) -> R
             .with_fix("submit a new job with the other files")
     })?;
     let mut inputs = Inputs::new(&Vec::from_iter(spec.all_outputs().cloned()));
-    options.iter().try_for_each(|text| inputs.add_option(text, Role::SHARED))?;
+    for text in options {
+        inputs.add_option(text, Role::SHARED)?;
+    }
     inputs.report_left_out();
     let earlier: Vec<InputFile> = match spec.inputs {
         Some(digest) => {
@@ -66,7 +68,9 @@ pub async fn update_inputs(session: &Session, id: &str, options: &[String]) -> R
     let mut blobs = Blobs::default();
     let mut manifest = blobs.add_inputs(&inputs)?;
     manifest.extend(upload::copy_remote(session, &inputs).await?);
-    manifest.iter().for_each(|file| drop(kept.remove(file.path())));
+    for file in &manifest {
+        kept.remove(file.path());
+    }
     manifest.extend(kept.into_values());
     let digest = blobs.add_manifest(&manifest);
     upload::all(session, blobs).await?;

@@ -146,7 +146,9 @@ async fn follow(session: &Session, options: &RunOptions, id: &str, resumes: bool
         output::note(format, &tasks::checkpoints::help(id));
     }
     let code = exit_code(&job, &task)?;
-    job.advice.iter().for_each(|advice| output::hint(format, &advice.for_cli()));
+    for advice in &job.advice {
+        output::hint(format, &advice.for_cli());
+    }
     let expects_repeats = ["retries", "max_memory_bytes"].iter().any(|name| options.task.given.get(name).is_some());
     let is_damaged = |stdout: &Relay| stdout.has_gap || (stdout.has_repeat && !expects_repeats);
     // If the relayed stdout has a gap or repeated output, fail although the task succeeded. A program that reads it
@@ -268,24 +270,26 @@ async fn relay_while_running(session: &Session, id: &str, relays: &mut [Relay]) 
 
 /// Returns the program's exit code, or the failure that takes its place.
 fn exit_code(job: &Job, task: &Task) -> CommandResult {
-    let failure = |exit: u8, cause: Cause| {
+    if task.state == TaskState::Succeeded {
+        return Ok(0);
+    }
+    let Some(cause) = task.cause else { return Err(job_failure(job)) };
+    let failure = |exit: u8| {
         let detail = task.detail.as_deref().unwrap_or("the task failed");
         Failure::new(exit, &cause.name().replace('_', "-"), format!("{}: {detail}", job.id))
             .with_remedies(&remedies(job, task, cause))
     };
-    match (task.state, task.cause) {
-        (TaskState::Succeeded, _) => Ok(0),
-        (_, None) => Err(job_failure(job)),
-        (_, Some(Cause::Exit)) => Ok(task.exit_code.filter(|code| *code != 0).unwrap_or(RUN_FAILED)),
-        (_, Some(Cause::Signal)) => {
+    match cause {
+        Cause::Exit => Ok(task.exit_code.filter(|code| *code != 0).unwrap_or(RUN_FAILED)),
+        Cause::Signal => {
             let debug = format!("debug it on this machine: forge job reproduce {}", job.id);
-            failure(RUN_FAILED, Cause::Signal).with_fix(debug).print(Format::Table);
+            failure(RUN_FAILED).with_fix(debug).print(Format::Table);
             Ok(task.signal.and_then(|signal| signal.checked_add(128)).unwrap_or(RUN_FAILED))
         }
-        (_, Some(cause @ Cause::Timeout)) => Err(failure(TIMED_OUT, cause)),
-        (_, Some(cause @ Cause::OutOfMemory)) => Err(failure(OUT_OF_MEMORY, cause)),
-        (_, Some(cause @ Cause::NotStarted)) => Err(failure(NOT_STARTED, cause)),
-        (_, Some(cause)) => Err(failure(RUN_FAILED, cause)),
+        Cause::Timeout => Err(failure(TIMED_OUT)),
+        Cause::OutOfMemory => Err(failure(OUT_OF_MEMORY)),
+        Cause::NotStarted => Err(failure(NOT_STARTED)),
+        _ => Err(failure(RUN_FAILED)),
     }
 }
 

@@ -74,6 +74,7 @@ impl Blobs {
         self.add_packed(inputs, PACK_BYTES_MEAN)
     }
 
+    /// Adds each large input as a blob, and the others in packs of about `mean_bytes`. Returns their manifest.
     fn add_packed(&mut self, inputs: &Inputs, mean_bytes: u64) -> Result<Vec<InputFile>, Failure> {
         let mut manifest = Vec::new();
         for group in inputs.pack_groups() {
@@ -97,6 +98,7 @@ impl Blobs {
                 if bytes == 0 || places.contains_key(&digest) {
                     continue;
                 }
+                // The placeholder keeps copies of this file out of the pack. `add_pack` replaces it.
                 places.insert(digest, Slice::default());
                 pack.files.push((name.clone(), digest, Slice { digest, offset: pack.hasher.count(), bytes }));
                 pack.hasher.update(&contents);
@@ -110,13 +112,14 @@ impl Blobs {
                 }
             }
             self.add_pack(pack, &mut places);
-            manifest.extend(files.into_iter().map(|(name, input, digest)| {
-                entry(name, input, digest, places.get(&digest).copied().unwrap_or_default())
-            }));
+            for (name, input, digest) in files {
+                manifest.push(entry(name, input, digest, places.get(&digest).copied().unwrap_or_default()));
+            }
         }
         Ok(manifest)
     }
 
+    /// Adds a finished pack as a blob, and records in `places` where each of its files is.
     fn add_pack(&mut self, Pack { parts, hasher, files }: Pack, places: &mut BTreeMap<Digest, Slice>) {
         let name = match &files[..] {
             [] => return,

@@ -71,13 +71,11 @@ fn scrolled(mut table: Vec<String>, row: usize, height: usize) -> Vec<String> {
 
 fn title(view: &View) -> String {
     let index = grouped(view.jobs.as_of_index);
-    match &view.cluster {
-        None => format!("Forge Hub, event {index}"),
-        Some(cluster) => {
-            let leader =
-                cluster.leader.as_ref().map_or_else(|| "no leader".into(), |leader| format!("leader {leader}"));
-            format!("{}, {leader}, event {index}", counted(cluster.members.len() as u64, "node"))
-        }
+    let Some(cluster) = &view.cluster else { return format!("Forge Hub, event {index}") };
+    let nodes = counted(cluster.members.len() as u64, "node");
+    match &cluster.leader {
+        Some(leader) => format!("{nodes}, leader {leader}, event {index}"),
+        None => format!("{nodes}, no leader, event {index}"),
     }
 }
 

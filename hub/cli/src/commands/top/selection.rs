@@ -22,15 +22,15 @@ impl Key {
                 }
                 _ => 1,
             };
-            keys.extend(match &bytes[..length] {
-                [b'k'] | [0x1b, _, b'A'] => Some(Key::Up),
-                [b'j'] | [0x1b, _, b'B'] => Some(Key::Down),
-                [b'\r' | b'\n'] | [0x1b, _, b'C'] => Some(Key::Open),
-                [0x1b] | [0x1b, _, b'D'] => Some(Key::Back),
+            match &bytes[..length] {
+                [b'k'] | [0x1b, _, b'A'] => keys.push(Key::Up),
+                [b'j'] | [0x1b, _, b'B'] => keys.push(Key::Down),
+                [b'\r' | b'\n'] | [0x1b, _, b'C'] => keys.push(Key::Open),
+                [0x1b] | [0x1b, _, b'D'] => keys.push(Key::Back),
                 // Raw mode delivers Ctrl-C as a byte.
-                [b'q' | 0x03] => Some(Key::Quit),
-                _ => None,
-            });
+                [b'q' | 0x03] => keys.push(Key::Quit),
+                _ => {}
+            }
             bytes = &bytes[length..];
         }
         keys

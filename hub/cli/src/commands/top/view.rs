@@ -150,7 +150,11 @@ impl RateWindow {
     pub fn add(&mut self, mut view: View) -> View {
         let now = Instant::now();
         self.0.push_back((now, view.activity.clone()));
-        while self.0.len() > 2 && now - self.0[1].0 >= WINDOW {
+        // Keep only one snapshot from before the window.
+        while self.0.len() > 2
+            && let Some((second_at, _)) = self.0.get(1)
+            && now - *second_at >= WINDOW
+        {
             self.0.pop_front();
         }
         let (then, before) = &self.0[0];

@@ -74,7 +74,8 @@ pub async fn wait(session: &Session, id: &str, save_to: Option<&Path>) -> Comman
         return Err(Failure::silent(INTERRUPTED));
     };
     table::print(format, &group, &group);
-    if let active @ 1.. = group.active_count() {
+    let active = group.active_count();
+    if active > 0 {
         let detail = format!("timed out with {active} of {} still active", counted(group.rows.len() as u64, "job"));
         return Err(Failure::new(TIMED_OUT, "wait_timed_out", detail));
     }

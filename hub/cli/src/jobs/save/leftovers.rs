@@ -124,6 +124,7 @@ async fn object_names(bucket: &Bucket, save: &Save) -> Vec<String> {
     })
 }
 
+/// Returns the files at the destination that look like outputs of this job, but that it has not saved.
 async fn find(job: &Job, save: &Save) -> Vec<PathBuf> {
     let patterns = save.declared.clone().unwrap_or_else(|| declared_by(job));
     let has_task_folders = save.tally().has_task_folders;

@@ -76,7 +76,12 @@ impl<'a> Links<'a> {
         }
     }
 
+    /// Returns whether a link may be created: it leads only to outputs, or is there already.
     fn is_safe(&self, link: &str, target: &str) -> bool {
+        let Some(path) = resolve_link(link, target) else { return false };
+        if path.is_empty() {
+            return false;
+        }
         let is_unchanged = || self.save.local_path().join(link).read_link().is_ok_and(|old| old.as_os_str() == target);
         let is_output = |path: &str| {
             self.identity(path)
@@ -89,8 +94,7 @@ impl<'a> Links<'a> {
                 && self.may_be_output(path)
                 && (parent(path) == parent(link) || is_output(parent(path)))
         };
-        resolve_link(link, target)
-            .is_some_and(|path| !path.is_empty() && (is_output(&path) || may_dangle(&path) || is_unchanged()))
+        is_output(&path) || may_dangle(&path) || is_unchanged()
     }
 
     fn may_be_output(&self, saved_path: &str) -> bool {

@@ -94,7 +94,10 @@ impl Save {
     pub async fn new(path: &Path, existing: Existing<'_>) -> Result<Save, Failure> {
         let mut bucket = None;
         if let Some(url) = path.to_str().filter(|path| remote::url::is_url(path)) {
-            bucket.insert((Bucket::open(url)?, remote::private_folder()?)).0.check().await?;
+            let opened = Bucket::open(url)?;
+            let temporary = remote::private_folder()?;
+            opened.check().await?;
+            bucket = Some((opened, temporary));
         }
         let local_path = bucket.as_ref().map_or(path, |(_, temporary)| temporary.path());
         let folder = Folder::create(local_path);
@@ -217,8 +220,12 @@ impl Save {
         let own_url = |file: &TaskOutput| format!("{url}/files/{}{query}", forge_client::encode(&file.entry.path));
         // Consecutive small files are downloaded together, as one byte range.
         let are_small = |a: &&TaskOutput, b: &&TaskOutput| a.entry.bytes.max(b.entry.bytes) < SEPARATE_BYTES_MIN;
-        let groups =
-            files.chunk_by(are_small).scan(0, |end, group| Some((std::mem::replace(end, *end + size(group)), group)));
+        let mut groups = Vec::new();
+        let mut offset = 0;
+        for group in files.chunk_by(are_small) {
+            groups.push((offset, group));
+            offset += size(group);
+        }
         let download = async |(offset, group): (u64, &[&TaskOutput])| {
             let rest = match group {
                 [_] => group,
@@ -246,6 +253,7 @@ impl Save {
         admit: &unpack::Admit<'_>,
     ) -> Result<&'f [&'f TaskOutput], Failure> {
         let _permit = self.downloads.acquire().await;
+        // Leave out the files at either end of the range that are on the disk already.
         while let [first, rest @ ..] = files
             && self.save_from_disk(first, admit).is_some()
         {
@@ -258,6 +266,7 @@ impl Save {
         {
             files = rest;
         }
+
         let mut unpacker = Unpacker::new(self, files, admit);
         let end = offset + size(files);
         let mut received = unpacker.write(&[]);
@@ -278,7 +287,8 @@ impl Save {
             }
             Ok(()) => Err(forge_client::Error::InvalidResponse(format!("{url} ended early")).into()),
             Err(error) => {
-                self.skip_if_lost(error, unpacker.rest().iter().map(|file| file.saved_path.as_str())).map(|()| &[][..])
+                self.skip_if_lost(error, unpacker.rest().iter().map(|file| file.saved_path.as_str()))?;
+                Ok(&[])
             }
         }
     }
@@ -291,7 +301,9 @@ impl Save {
     ) -> Result<(), Failure> {
         match error {
             forge_client::Error::Problem(problem) if problem.code == Code::BlobLost => {
-                names.for_each(|name| self.note(name, Err(io::Error::other(problem.detail.clone()))));
+                for name in names {
+                    self.note(name, Err(io::Error::other(problem.detail.clone())));
+                }
                 self.tally().has_lost_files = true;
             }
             error => return Err(error.into()),
@@ -397,6 +409,7 @@ impl Tally {
         }
     }
 
+    /// Moves a downloaded file into place and counts it. Unless it `may_replace`, a different file is an error.
     fn commit(&mut self, staged: Staged, may_replace: bool) -> io::Result<()> {
         let identity = |file: &File| file.metadata().map(|metadata| (metadata.dev(), metadata.ino()));
         let mut saved = identity(&staged.file)?;
@@ -416,7 +429,8 @@ impl Tally {
                 // A private file stays private.
                 let old = existing.metadata()?.mode();
                 let new = staged.file.metadata()?.mode();
-                staged.file.set_permissions(Permissions::from_mode(old & 0o666 | new & (old >> 2) & 0o111))?;
+                let executable_where_readable = new & (old >> 2) & 0o111;
+                staged.file.set_permissions(Permissions::from_mode((old & 0o666) | executable_where_readable))?;
                 staged.commit()?;
                 self.replaced += 1;
             }

@@ -40,8 +40,11 @@ fn check_version_control(declared: &[Pattern], path: &str) -> Result<(), Protect
     let names = Vec::from_iter(path.split('/'));
     let spelled_out = |pattern: &Pattern| pattern.as_str().split('/').filter(|name| is_version_control(name)).count();
     let named_count = declared.iter().filter(|pattern| pattern.matches(path)).map(spelled_out).max().unwrap_or(0);
-    let unnamed = (0..names.len()).filter(|at| is_version_control(names[*at])).nth(named_count);
-    unnamed.map_or(Ok(()), |at| Err(Protected::VersionControl(names[..=at].join("/"))))
+    let mut positions = (0..names.len()).filter(|at| is_version_control(names[*at]));
+    match positions.nth(named_count) {
+        Some(unnamed) => Err(Protected::VersionControl(names[..=unnamed].join("/"))),
+        None => Ok(()),
+    }
 }
 
 /// Returns a pattern that matches what an `--output` stands for in any task.

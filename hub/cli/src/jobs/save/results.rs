@@ -41,7 +41,8 @@ pub async fn group(session: &Session, group: &Group, folder: &Path) -> Result<Ve
         .buffered(DOWNLOADS_MAX)
         .try_collect()
         .await?;
-    if let skipped @ 1.. = group.rows.len() - jobs.len() - with_tasks.len() {
+    let skipped = group.rows.len() - jobs.len() - with_tasks.len();
+    if skipped > 0 {
         output::warn(&format!("no results to save for {skipped} of {}", counted(group.rows.len() as u64, "job")));
     }
     for row in with_tasks {
@@ -54,6 +55,7 @@ pub async fn group(session: &Session, group: &Group, folder: &Path) -> Result<Ve
     save(session, &group.id, folder, Some((name, group.to_csv().into())), jobs).await
 }
 
+/// Saves the jobs' result documents and files in `folder`, and returns their paths. `table` is a name and contents.
 async fn save(
     session: &Session,
     id: &str,
@@ -70,14 +72,17 @@ async fn save(
         documents.push((format!("{}.json", outputs.job), outputs.document));
         files.extend(outputs.files);
     }
-    documents.iter().for_each(|(name, contents)| save.write(name, contents));
+    for (name, contents) in &documents {
+        save.write(name, contents);
+    }
     let download = async |file: &TaskOutput| {
         let url = format!("/v1/blobs/{}", file.entry.digest.as_deref().unwrap_or_default());
         save.download(session, (&url, 0), &[file], &|_| Ok(())).await.map(drop)
     };
     futures::stream::iter(&files).map(download).buffer_unordered(DOWNLOADS_MAX).try_collect::<()>().await?;
+    save.finish(id).await?;
     let names = documents.iter().map(|(name, _)| name).chain(files.iter().map(|file| &file.saved_path));
-    save.finish(id).await.map(|()| names.map(|name| folder.join(name)).collect())
+    Ok(names.map(|name| folder.join(name)).collect())
 }
 
 /// Checks an ID that becomes part of a path.
@@ -103,9 +108,12 @@ fn separate(jobs: &mut [Outputs]) {
     // Some file systems ignore case.
     let mut names = BTreeSet::new();
     let mut is_new = |file: &TaskOutput| names.insert(file.saved_path.to_lowercase());
-    if !jobs.iter().all(|outputs| outputs.is_named_after_input && outputs.files.iter().all(&mut is_new)) {
-        for Outputs { job, files, .. } in jobs {
-            files.iter_mut().for_each(|file| file.saved_path = format!("{job}/{}", file.saved_path));
+    if jobs.iter().all(|outputs| outputs.is_named_after_input && outputs.files.iter().all(&mut is_new)) {
+        return;
+    }
+    for Outputs { job, files, .. } in jobs {
+        for file in files {
+            file.saved_path = format!("{job}/{}", file.saved_path);
         }
     }
 }

@@ -15,7 +15,10 @@ use std::io::{self, Read};
 fn admit(entry: &FileEntry) -> io::Result<()> {
     let names = Vec::from_iter(entry.path.split('/'));
     let position = names.iter().position(|name| is_version_control(name));
-    position.map_or(Ok(()), |at| Err(io::Error::other(Protected::Hooks(names[..=at].join("/")))))
+    match position {
+        Some(at) => Err(io::Error::other(Protected::Hooks(names[..=at].join("/")))),
+        None => Ok(()),
+    }
 }
 
 impl Save {
@@ -27,7 +30,9 @@ impl Save {
         for file in self.download(session, (url, 0), &files, &|file: &TaskOutput| admit(&file.entry)).await? {
             self.note(&file.saved_path, Err(io::Error::other("the cluster has lost it, or a file before it")));
         }
-        others.iter().for_each(|entry| self.add_entry(entry, &mut io::empty()));
+        for entry in &others {
+            self.add_entry(entry, &mut io::empty());
+        }
         Ok(())
     }
 

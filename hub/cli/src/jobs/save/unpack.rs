@@ -38,24 +38,26 @@ impl<'a> Unpacker<'a> {
         while let [file, rest @ ..] = self.rest {
             let stage =
                 || (self.admit)(file).and_then(|()| self.save.folder.stage(&file.saved_path, file.entry.executable));
-            let (part, after) =
-                chunk.split_at((file.entry.bytes - self.hasher.count()).min(chunk.len() as u64) as usize);
-            let staged = self
-                .staged
-                .take()
-                .unwrap_or_else(stage)
-                .and_then(|mut staged| staged.file.write_all(part).map(|()| staged));
-            if self.hasher.update(part).count() < file.entry.bytes {
+            let missing_bytes = file.entry.bytes - self.hasher.count();
+            let (part, after) = chunk.split_at(missing_bytes.min(chunk.len() as u64) as usize);
+            // An error is kept until the file's last byte, so that the files after it can still be saved.
+            let mut staged = self.staged.take().unwrap_or_else(stage);
+            if let Ok(open) = &mut staged
+                && let Err(error) = open.file.write_all(part)
+            {
+                staged = Err(error);
+            }
+            self.hasher.update(part);
+            if self.hasher.count() < file.entry.bytes {
                 self.staged = Some(staged);
                 return Ok(());
             }
-            if !has_digest(&file.entry, self.hasher.finalize())
-                && !part.is_empty()
-                && !std::mem::replace(&mut self.has_retried, true)
-            {
-                return Err(Error::DigestMismatch(forge_event::Digest(
-                    std::mem::take(&mut self.hasher).finalize().into(),
-                )));
+
+            let hash = self.hasher.finalize();
+            if !has_digest(&file.entry, hash) && !part.is_empty() && !self.has_retried {
+                self.has_retried = true;
+                self.hasher.reset();
+                return Err(Error::DigestMismatch(forge_event::Digest(hash.into())));
             }
             self.save.note(&file.saved_path, staged.and_then(|staged| self.commit(file, staged)));
             self.hasher.reset();
@@ -77,11 +79,8 @@ impl<'a> Unpacker<'a> {
             let epoch = SystemTime::UNIX_EPOCH;
             let distance = Duration::from_nanos(ns.unsigned_abs());
             // An agent's clock may be ahead, and `make` would take a file from the future for up to date after an edit.
-            staged.file.set_modified(if ns < 0 {
-                epoch - distance
-            } else {
-                SystemTime::now().min(epoch + distance)
-            })?;
+            let modified = if ns < 0 { epoch - distance } else { SystemTime::now().min(epoch + distance) };
+            staged.file.set_modified(modified)?;
         }
         // An input that the task has not touched must not undo what the user has edited in the meantime.
         let is_recent =

@@ -48,7 +48,9 @@ pub(super) async fn describe(session: &Session, job: &Job) -> Result<Vec<String>
     };
     let mut all = tasks.iter().filter_map(line);
     let mut lines = Vec::from_iter(all.by_ref().take(DESCRIBED_MAX));
-    lines.extend(all.next().map(|_| "…".into()));
+    if all.next().is_some() {
+        lines.push("…".into());
+    }
     Ok(lines)
 }
 

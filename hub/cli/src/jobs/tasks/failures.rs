@@ -46,9 +46,15 @@ pub async fn print(session: &Session, job: &Job) -> Result<(), Failure> {
     {
         output::err(&format!("  {}: {}", error.code, output::escaped_line(&error.detail)));
     }
-    failures.iter().for_each(|line| output::err(&format!("  {line}")));
-    warnings.iter().for_each(|warning| output::warn(warning));
-    help.iter().for_each(|line| output::styled(Style::new().green(), "help:", &format!(" {line}")));
+    for line in &failures {
+        output::err(&format!("  {line}"));
+    }
+    for warning in &warnings {
+        output::warn(warning);
+    }
+    for line in &help {
+        output::styled(Style::new().green(), "help:", &format!(" {line}"));
+    }
     Ok(())
 }
 
@@ -83,10 +89,13 @@ pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure
     if tasks.failed > shown {
         failures.push(format!("and {} more; see `forge job result {id} --failed`", tasks.failed - shown));
     }
+
     if examples.iter().any(|task| task.stdout_bytes.max(task.stderr_bytes) > Some(0)) {
         help.push(format!("read their output: forge logs {id} --failed"));
     }
-    help.extend(examples.iter().find_map(|task| losses::kept_files(id, task)));
+    if let Some(hint) = examples.iter().find_map(|task| losses::kept_files(id, task)) {
+        help.push(hint);
+    }
     if let Some(example) = examples.first() {
         help.push(format!("try one on this machine: forge job reproduce {id}.{}", example.task));
     }

@@ -158,7 +158,9 @@ impl Printer<'_> {
     async fn one(&mut self, task: u32, attempt: Option<u16>, follow: bool) -> Result<(), Failure> {
         let mut log = TaskLog::new(self.job, &Task { task, ..Task::default() });
         if let Some(attempt) = attempt {
-            log.streams.iter_mut().for_each(|log| log.reader.pin(attempt));
+            for log in &mut log.streams {
+                log.reader.pin(attempt);
+            }
         }
         loop {
             let parts = log.read(&self.session.client).await?;

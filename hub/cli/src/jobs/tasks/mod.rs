@@ -48,7 +48,8 @@ pub async fn finish(session: &Session, job: &Job, save: Option<Save>) -> Command
 
 /// Says how many results a comparison with an earlier job has kept, and what it did and did not cover.
 pub fn note_reuse(format: Format, job: &Job) {
-    if let Some(tasks) = job.tasks().filter(|tasks| tasks.reused > 0)
+    if let Some(tasks) = job.tasks()
+        && tasks.reused > 0
         && let Some(earlier) = job.after.iter().find(|dependency| !dependency.compared.is_empty())
     {
         let results = counted(tasks.reused, "result");

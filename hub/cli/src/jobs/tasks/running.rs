@@ -24,7 +24,8 @@ pub async fn lines(session: &Session, job: &Job) -> Result<Vec<String>, Failure>
     let path = format!("/v1/jobs/{id}/tasks?state=running&limit={TASKS_MAX}&consistency=local");
     let page: Page<Task> = session.client.json(Request::get(path)).await?;
     let mut lines = Vec::from_iter(page.data.iter().map(line));
-    if let more @ 1.. = count.saturating_sub(TASKS_MAX as u64) {
+    let more = count.saturating_sub(TASKS_MAX as u64);
+    if more > 0 {
         lines.push(format!("and {} more; see `forge job result {id} -o wide`", grouped(more)));
     }
     Ok(lines)

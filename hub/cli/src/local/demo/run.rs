@@ -123,7 +123,9 @@ async fn run_steps(options: &DemoOptions, directory: &Path, started: Instant) ->
         }
         None => print_progress(&format!("the job was too small for {dishonest} to receive any shards")),
     }
-    others.iter().for_each(|other| output::out(&format!("{}\n", other.line)));
+    for other in &others {
+        output::out(&format!("{}\n", other.line));
+    }
     Ok(format!("{line} caught={}", u8::from(caught.is_some())))
 }
 

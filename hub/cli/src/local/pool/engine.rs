@@ -135,10 +135,8 @@ impl Engine {
         if status.success() {
             return Ok(stdout);
         }
-        match Vec::from_iter(read_end(&stderr, STDERR_BYTES_MAX)?.trim().lines()).join("; ") {
-            message if message.is_empty() => Err(EngineError::Silent(name, status)),
-            message => Err(EngineError::Failed(message)),
-        }
+        let message = Vec::from_iter(read_end(&stderr, STDERR_BYTES_MAX)?.trim().lines()).join("; ");
+        Err(if message.is_empty() { EngineError::Silent(name, status) } else { EngineError::Failed(message) })
     }
 }
 
@@ -177,7 +175,10 @@ fn parse_listing(listing: &str, tag: &str) -> Vec<ListedMachine> {
     for line in listing.lines().map(str::trim).filter(|line| line.starts_with(tag)) {
         let (name, rest) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
         let error = rest.trim().strip_prefix("failed:");
-        let note = Some(last_part(error.unwrap_or(rest).trim()).to_owned()).filter(|note| !note.is_empty());
+        let note = match last_part(error.unwrap_or(rest).trim()) {
+            "" => None,
+            note => Some(note.to_owned()),
+        };
         machines.insert(name, ListedMachine { name: name.into(), note, failed: error.is_some() });
     }
     machines.into_values().collect()

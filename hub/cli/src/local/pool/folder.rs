@@ -10,8 +10,7 @@ const LOG_AGE_MAX: Duration = Duration::from_secs(7 * 86_400);
 
 /// Returns the parent of all pools' folders. It is in the home directory, which compute nodes can usually write to.
 pub fn root() -> Result<PathBuf, Failure> {
-    let chosen = std::env::var_os("XDG_STATE_HOME").map(PathBuf::from).filter(|path| path.is_absolute());
-    let state = chosen.or_else(|| Some(std::env::home_dir()?.join(".local/state")));
+    let state = crate::session::xdg_folder("XDG_STATE_HOME", ".local/state");
     let missing = || Failure::usage("this user has no home directory").with_fix("set XDG_STATE_HOME");
     Ok(state.ok_or_else(missing)?.join("forge/pools"))
 }
@@ -43,8 +42,7 @@ impl Folder {
     pub fn delete_old_logs(&self) {
         let paths = fs::read_dir(&self.path).into_iter().flatten().flatten().map(|entry| entry.path());
         for log in paths.filter(|path| path.extension().is_some_and(|extension| extension == "log")) {
-            let age = log.metadata().and_then(|file| file.modified()).ok().and_then(|time| time.elapsed().ok());
-            if age > Some(LOG_AGE_MAX)
+            if forge_agent::machine::is_older_than(&log, LOG_AGE_MAX)
                 && let Err(error) = fs::remove_file(&log)
             {
                 tracing::warn!(log = %log.display(), %error, "failed to delete an old log");

@@ -128,7 +128,8 @@ impl Pool<'_> {
                 }
             };
             systemd::set_status(self.report.error.as_deref().unwrap_or(systemd::READY));
-            if !std::mem::replace(&mut is_ready, true) {
+            if !is_ready {
+                is_ready = true;
                 output::json(&json!({"ready": true, "pool": orders.pool.id, "pid": std::process::id()}));
             }
             let has_new_status = replace_if_new(&mut status, orders.pool.status());

@@ -163,9 +163,11 @@ fn wait_for_manager() -> Result<(), Failure> {
 
 /// Writes a file that only this user can read, and creates its folder if necessary.
 pub fn write(path: &Path, text: &str) -> Result<(), Failure> {
-    let folder = path.parent().map_or(Ok(()), fs::create_dir_all);
-    let written = folder.and_then(|()| write_private(path, text.as_bytes()));
-    Ok(written.with_context(|| format!("writing {}", path.display()))?)
+    let context = || format!("writing {}", path.display());
+    if let Some(folder) = path.parent() {
+        fs::create_dir_all(folder).with_context(context)?;
+    }
+    Ok(write_private(path, text.as_bytes()).with_context(context)?)
 }
 
 /// Deletes a file if it exists.
@@ -177,8 +179,7 @@ pub fn delete(path: &Path) -> Result<(), Failure> {
 }
 
 fn units_folder() -> Option<PathBuf> {
-    let chosen = std::env::var_os("XDG_CONFIG_HOME").map(PathBuf::from).filter(|path| path.is_absolute());
-    Some(chosen.or_else(|| Some(std::env::home_dir()?.join(".config")))?.join("systemd/user"))
+    Some(crate::session::xdg_folder("XDG_CONFIG_HOME", ".config")?.join("systemd/user"))
 }
 
 fn systemctl(arguments: &[&str]) -> Result<String, Failure> {

@@ -76,7 +76,9 @@ impl Python {
         }
         let base_readable = readable::installation(&base_prefix.join("bin"));
         let mut own = base_readable.clone();
-        own.extend(Path::new(&executable).parent().into_iter().flat_map(readable::installation));
+        if let Some(bin) = Path::new(&executable).parent() {
+            own.extend(readable::installation(bin));
+        }
         own.extend(readable::for_program(executable.clone().into()));
         // Of the entries of `sys.path`, grant only the package folders. Others can be the source trees of editable
         // installs, which may hold secrets. Clients send such code with their jobs instead.
@@ -143,7 +145,10 @@ impl Pythons {
             return Ok(pythons);
         }
         let unsuitable = pythons.probe().into_iter().filter_map(Result::err).find(|error| error.program.exists());
-        unsuitable.map_or(Ok(pythons), Err)
+        match unsuitable {
+            Some(error) => Err(error),
+            None => Ok(pythons),
+        }
     }
 
     /// Returns the programs to try. `python3` has priority, so an active virtual environment is chosen.
@@ -162,17 +167,18 @@ impl Pythons {
     fn probe(&self) -> Vec<Result<Python, PythonError>> {
         let programs = self.candidates();
         let retry = if self.named.is_empty() { SHIM_RETRY_INTERVAL } else { RETRY_INTERVAL };
-        let mut probed = self.probed.get(
-            &programs,
-            |all, age| all.iter().all(|python| python.as_ref().map_or(age < retry, Python::is_unchanged)),
-            || {
-                std::thread::scope(|scope| {
-                    let probes =
-                        Vec::from_iter(programs.iter().map(|program| scope.spawn(move || Python::probe(program))));
-                    probes.into_iter().map(|probe| probe.join().expect("a probe does not panic")).collect()
-                })
-            },
-        );
+        let is_current = |result: &Result<Python, PythonError>, age| match result {
+            Ok(python) => python.is_unchanged(),
+            Err(_) => age < retry,
+        };
+        let probe_all = || {
+            std::thread::scope(|scope| {
+                let probes = Vec::from_iter(programs.iter().map(|program| scope.spawn(move || Python::probe(program))));
+                probes.into_iter().map(|probe| probe.join().expect("a probe does not panic")).collect()
+            })
+        };
+        let mut probed = self.probed.get(&programs, |all, age| all.iter().all(|one| is_current(one, age)), probe_all);
+
         for (at, program) in programs.into_iter().enumerate() {
             let Ok(Python { version, .. }) = &probed[at] else { continue };
             if let Some(Python { executable, .. }) =
@@ -192,11 +198,12 @@ impl Pythons {
 
     /// Finds uv on the `PATH`, next to an interpreter, where `pip install uv` puts it, or next to this program.
     pub(super) fn uv(&self, pythons: &[Python]) -> Option<PathBuf> {
-        let neighbours = pythons.iter().map(|python| Path::new(&python.executable).with_file_name("uv"));
-        let program = std::env::current_exe().ok();
-        let bundled = program.iter().flat_map(|program| BUNDLED_UV_NAMES.map(|name| program.with_file_name(name)));
-        let candidates = on_path("uv", &self.search_path).chain(neighbours).chain(bundled).filter(|uv| uv.exists());
-        let candidates = Vec::from_iter(candidates.flat_map(std::path::absolute));
+        let mut paths = Vec::from_iter(on_path("uv", &self.search_path));
+        paths.extend(pythons.iter().map(|python| Path::new(&python.executable).with_file_name("uv")));
+        if let Ok(program) = std::env::current_exe() {
+            paths.extend(BUNDLED_UV_NAMES.map(|name| program.with_file_name(name)));
+        }
+        let candidates = Vec::from_iter(paths.iter().filter(|uv| uv.exists()).flat_map(std::path::absolute));
         let works = |uv: &&PathBuf| tool::run(tool::command(uv).arg("--version"), PROBE_TIME_MAX).is_ok();
         self.uv.get(
             &candidates,

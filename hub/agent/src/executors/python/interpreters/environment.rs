@@ -75,6 +75,7 @@ pub fn build(
     installed
 }
 
+/// Starts a build's sandbox, with the network and the owner's settings for uv.
 fn start<'b>(builder: &'b Builder, uv: &Path, python: &Python, host: &mut dyn Host) -> Result<Build<'b>, Stop> {
     let settings = Settings::read();
     let mut readable = readable::for_commands(builder.policy());
@@ -82,12 +83,16 @@ fn start<'b>(builder: &'b Builder, uv: &Path, python: &Python, host: &mut dyn Ho
     readable.push(uv.into());
     readable.extend(settings.paths());
     let mut build = builder.start(Access { readable, has_network: true, ..Access::default() }, [], host)?;
-    settings.files.iter().try_for_each(|(path, text)| build.workspace.add_setting(path, text)).map_err(unwritable)?;
+    for (path, text) in &settings.files {
+        build.workspace.add_setting(path, text).map_err(unwritable)?;
+    }
     let [_, home, _] = build.workspace.directories();
-    let own =
-        [("XDG_CONFIG_DIRS", format!("{home}/{}", Settings::SYSTEM)), ("UV_CONCURRENT_INSTALLS", CPUS.to_string())];
-    build.variables.extend(settings.variables.into_iter().chain(own.map(|(name, value)| (name.into(), value))));
-    build.variables.extend(std::env::var("LD_LIBRARY_PATH").map(|path| ("LD_LIBRARY_PATH".into(), path)));
+    build.variables.extend(settings.variables);
+    build.variables.push(("XDG_CONFIG_DIRS".into(), format!("{home}/{}", Settings::SYSTEM)));
+    build.variables.push(("UV_CONCURRENT_INSTALLS".into(), CPUS.to_string()));
+    if let Ok(path) = std::env::var("LD_LIBRARY_PATH") {
+        build.variables.push(("LD_LIBRARY_PATH".into(), path));
+    }
     Ok(build)
 }
 

@@ -24,7 +24,6 @@ impl Settings {
 
     /// Reads the settings from this process's environment and the owner's configuration files.
     pub fn read() -> Settings {
-        let all = std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
         let is_wanted = |name: &str| PREFIXES.iter().any(|start| name.starts_with(start)) && !REPLACED.contains(&name);
         let named = |variable| std::env::var_os(variable).map(PathBuf::from);
         let home = std::env::home_dir().unwrap_or("/".into());
@@ -35,7 +34,7 @@ impl Settings {
             ("etc/uv/uv.toml", "/etc/uv/uv.toml".into()),
         ];
         Settings {
-            variables: all.filter(|(name, _)| is_wanted(&name.to_uppercase())).collect(),
+            variables: crate::machine::variables().filter(|(name, _)| is_wanted(&name.to_uppercase())).collect(),
             files: files
                 .into_iter()
                 .filter_map(|(name, path)| Some((name, std::fs::read_to_string(path).ok()?)))

@@ -84,7 +84,9 @@ async fn find_task(session: &Session, text: &str) -> Result<ShardId, Failure> {
     let mut id = ids::job_or_shard(&session.client, text).await?;
     if !id.contains('.') {
         let job: Job = session.client.json(Request::get(format!("/v1/jobs/{id}"))).await?;
-        if let Some(tasks) = job.tasks().filter(|tasks| tasks.total > 1) {
+        if let Some(tasks) = job.tasks()
+            && tasks.total > 1
+        {
             let fix = format!("name one of those in `forge job result {id}`, as in {id}.0");
             return Err(Failure::usage(format!("{id} has {}", counted(tasks.total, "task"))).with_fix(fix));
         }
