@@ -7,7 +7,7 @@
 //!
 //! Each module depends only on modules listed below it:
 //!
-//! * `daemon`: configuration, enrolment, the [`survey`] of the machine, the reconnect loop and shutdown
+//! * `daemon`: configuration, enrolment, the [`monitor`] of the machine, the reconnect loop and shutdown
 //! * `work`: the shard queue, the compute threads and the upload of what tasks leave behind
 //! * [`session`], [`executors`]: one connection to a hub; the code that runs each kind of shard
 //! * [`attempt`], [`runner`]: a task's logs and output files; the sandbox
@@ -32,10 +32,10 @@ pub use daemon::dial::DialError;
 pub use daemon::enrol::{EnrolError, Enrolled};
 pub use daemon::fleet::{Fleet, StartError};
 pub use daemon::lifecycle::{RunError, RunOptions};
+pub use daemon::monitor;
 pub use daemon::preferred_hub::PreferredHub;
 pub use daemon::replace_key::ReplaceKeyError;
 pub use daemon::status::StatusError;
-pub use daemon::survey;
 pub use data_dir::{StoreError, Stored, location};
 pub use executors::python::interpreters::{PythonError, Pythons};
 pub use executors::{Executor, Registry};

@@ -2,10 +2,10 @@
 
 use super::capabilities;
 use super::config::AgentConfig;
+use super::connect_deadline::{DELIVERY_DEADLINE, Patience};
 use super::fleet::Fleet;
 use super::local_host::LocalHost;
-use super::patience::{DELIVERY_DEADLINE, Patience};
-use super::survey::{self, Subject, Survey};
+use super::monitor::{self, Subject, Survey};
 use crate::attempt::Shutdown;
 use crate::blobs::Blobs;
 use crate::data_dir::running_file::RunningFile;
@@ -222,7 +222,7 @@ fn survey_of(config: &AgentConfig, key: Identity, saved: watch::Receiver<Stored>
     let data = Location::new(&config.data);
     survey.add(Subject::Scratch, move |_, _| {
         let stored = saved.borrow().clone();
-        Vec::from_iter(survey::restore_identity(&data, &key, &stored))
+        Vec::from_iter(monitor::restore_identity(&data, &key, &stored))
     });
     survey
 }
@@ -246,7 +246,7 @@ async fn run(
     if agent_count() == 1 {
         let phase = agent.host.phase.subscribe();
         let saved = agent.host.saved.subscribe();
-        surveys.spawn(survey::network::keep_up(move || connected_hubs(phase.clone(), saved.clone())));
+        surveys.spawn(monitor::network::keep_up(move || connected_hubs(phase.clone(), saved.clone())));
     }
     surveys.spawn(survey.keep_up(offers, agent_count));
     // The hub rejects jobs that no agent can run, so the first offer has to be complete.

@@ -1,9 +1,9 @@
 //! Enrolment: exchanges a token for an agent identity.
 
 use super::agent::{PAUSE_MAX, PAUSE_MIN};
+use super::connect_deadline::Patience;
 use super::dial::DialError;
 use super::fleet::Fleet;
-use super::patience::Patience;
 use crate::data_dir::{KEY_FILE, StoreError, Stored};
 use crate::machine::disk::private_folder;
 use crate::session::End;

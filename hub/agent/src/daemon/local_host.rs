@@ -1,9 +1,9 @@
 //! Connects an agent's sessions to its compute threads and its data directory.
 
 use super::agent::Phase;
-use super::patience::Patience;
+use super::connect_deadline::Patience;
+use super::monitor::Storage;
 use super::preferred_hub::PreferredHub;
-use super::survey::Storage;
 use crate::data_dir::{Stored, epoch_file};
 use crate::session::{Host, ShardEvent};
 use crate::work::Work;

@@ -14,6 +14,7 @@
 //! task, a `Workspace` keeps one for the commands of a job, and a `Worker` is a single task that serves many requests.
 //! The operating guide describes what each [`Isolation`] level guarantees.
 
+mod backoff;
 mod cgroup;
 mod confined;
 mod container;
@@ -25,7 +26,6 @@ mod listing;
 mod message;
 mod mode;
 pub(crate) mod netcdf4;
-mod pace;
 #[cfg_attr(target_os = "linux", path = "linux/mod.rs")]
 #[cfg_attr(not(target_os = "linux"), path = "portable.rs")]
 mod platform;

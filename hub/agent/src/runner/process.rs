@@ -1,8 +1,8 @@
 //! The agent's end of a runner: starts a supervisor, sends it tasks, and reads their output and reports.
 
 use super::SUPERVISE;
+use super::backoff::Pace;
 use super::message::{self, NOBODY, Order, Profile, Ready, Report, Request, Status, Usage};
-use super::pace::Pace;
 use forge_event::FailureCode;
 use forge_kernels::host::Stop;
 use forge_protocol::limits::PROGRESS_INTERVAL_MS;

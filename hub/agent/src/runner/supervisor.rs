@@ -1,9 +1,9 @@
 //! The supervisor process: starts the confined process, enforces each task's limits, and leaves no descendant behind.
 
+use super::backoff::{ACTIVITY_BYTES_MIN, INTERVAL_MIN, Pace};
 use super::cgroup::Cgroup;
 use super::held::{Held, HeldMemory, files_being_written};
 use super::message::{self, Context, End, HOME, Order, Profile, Ready, Report, Request, Status, TMP, Usage, WORK};
-use super::pace::{ACTIVITY_BYTES_MIN, INTERVAL_MIN, Pace};
 use super::{CONFINE, platform, usage};
 use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group, setsid, wait, waitpid};
 use std::collections::BTreeSet;

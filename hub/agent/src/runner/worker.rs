@@ -3,8 +3,8 @@
 //! The agent talks to it directly, so a request costs the supervisor nothing. The supervisor still enforces the limits on
 //! memory and disk space, but samples at the full rate only because the agent asks it to while it waits for a reply.
 
+use super::backoff::INTERVAL_MIN;
 use super::message::{self, End, Order, Status, Usage};
-use super::pace::INTERVAL_MIN;
 use super::process::{Observer, Runner, lost, unavailable};
 use super::request::{Action, ProcessSpec};
 use super::supervisor::sample_interval;

@@ -9,7 +9,7 @@ use crate::terminal::output::{self, Column, Format, column};
 use clap::Args;
 use clap::builder::Resettable;
 use forge_agent::machine::{Finding, Level};
-use forge_agent::survey::{Check, Subject, Survey, network};
+use forge_agent::monitor::{Check, Subject, Survey, network};
 use forge_agent::{DataDir, Fleet, PreferredHub, StoreError, Stored, location};
 use forge_api::agent::{AgentStatus, TrustLevel};
 use forge_api::readable::{counted, shell_word};

@@ -3,7 +3,7 @@
 //! A probe returns findings and names software. The agent logs the findings that are new, and starts another session if
 //! its offer has changed. `forge doctor` runs the same probes once.
 
-mod journal;
+mod logged;
 pub mod network;
 mod probes;
 mod storage;
@@ -17,7 +17,7 @@ use crate::machine::Finding;
 use forge_event::Capabilities;
 use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
-use journal::Logged;
+use logged::Logged;
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -1,6 +1,6 @@
 //! Probes of the network path to the hub, and of this machine's clock.
 
-use super::journal::Logged;
+use super::logged::Logged;
 use super::{Check, Subject};
 use crate::daemon::dial::unverified_client;
 use crate::daemon::fleet::Fleet;
