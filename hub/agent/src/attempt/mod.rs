@@ -61,14 +61,14 @@ pub struct Attempt {
     terms: Option<TaskTerms>,
     shutdown: Shutdown,
     created: Instant,
-    course: Mutex<Course>,
+    state: Mutex<RunState>,
     /// Whether the program may start. The executor and a hand-back race to set it, and the first one wins.
     may_start: OnceLock<bool>,
 }
 
 /// How far an attempt at a task has got.
 #[derive(Clone, Copy, Debug, Default)]
-struct Course {
+struct RunState {
     /// When the task's program started.
     started: Option<Instant>,
     ended: Option<Instant>,
@@ -163,7 +163,7 @@ impl Attempt {
             terms: None,
             shutdown: Shutdown::default(),
             created: Instant::now(),
-            course: Mutex::default(),
+            state: Mutex::default(),
             may_start: OnceLock::new(),
         }
     }
@@ -193,8 +193,8 @@ impl Attempt {
         [("FORGE_JOB", self.lease.job.to_string()), ("FORGE_ATTEMPT", number.to_string())]
     }
 
-    fn course(&self) -> MutexGuard<'_, Course> {
-        self.course.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, RunState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Rules out handing the task back. Call it before the step that lets the user's program or call run.
@@ -213,31 +213,31 @@ impl Attempt {
     /// Records that the program, or the next call of a batch, is starting.
     pub(crate) fn start(&self) {
         assert_eq!(self.may_start.get(), Some(&true), "an executor must commit to starting a program first");
-        let mut course = self.course();
-        course.started.get_or_insert_with(Instant::now);
-        course.call_count += 1;
+        let mut state = self.state();
+        state.started.get_or_insert_with(Instant::now);
+        state.call_count += 1;
     }
 
     /// Records that the worker cannot pass the current call, so that the hub may queue the rest of the batch again.
     pub(crate) fn finalize_batch(&self) {
-        self.course().is_batch_final = true;
+        self.state().is_batch_final = true;
     }
 
     /// Returns whether the current call has been declared the last of its batch.
     pub(crate) fn is_batch_final(&self) -> bool {
-        self.course().is_batch_final
+        self.state().is_batch_final
     }
 
     /// Records that the program has ended, and returns whether that coincides with a signal to the agent.
     ///
     /// A batch system signals one process after another, and a program may exit with 0 before it is the agent's turn.
     pub(crate) fn end(&self, outcome: &Outcome) -> bool {
-        let ended = *self.course().ended.insert(Instant::now());
+        let ended = *self.state().ended.insert(Instant::now());
         let hold = match *outcome {
             Outcome::Signalled(SIGTERM) => HOLD.end,
             Outcome::Exited(code) if code == 128 + SIGTERM => HOLD.end,
             Outcome::Timeout | Outcome::OutOfMemory | Outcome::OutOfDisk => return false,
-            _ => self.course().started.map_or(Duration::ZERO, |started| (ended - started) / HOLD_DIVISOR),
+            _ => self.state().started.map_or(Duration::ZERO, |started| (ended - started) / HOLD_DIVISOR),
         };
         if hold >= HOLD.start && !self.shutdown.has_begun() && !self.is_revoked() {
             std::thread::sleep(hold.min(HOLD.end));
@@ -247,80 +247,80 @@ impl Attempt {
 
     /// Asks the program to stop gracefully because its task has lost its lease. Returns `false` if none is running.
     pub(crate) fn revoke(&self) -> bool {
-        let mut course = self.course();
-        course.is_revoked |= course.is_suspended || (course.started.is_some() && course.ended.is_none());
+        let mut state = self.state();
+        state.is_revoked |= state.is_suspended || (state.started.is_some() && state.ended.is_none());
         if let Some(blobs) = &self.blobs {
             blobs.stop_retrying();
         }
-        course.is_revoked
+        state.is_revoked
     }
 
     /// Lets the program run for `time_left` in all, unless it has more time already.
     pub(crate) fn raise_time(&self, time_left: DurationMs) {
         let extra_ms = self.terms().map_or(0, |terms| time_left.0.saturating_sub(terms.time_left.0));
-        let mut course = self.course();
-        course.extra_time = course.extra_time.max(Duration::from_millis(extra_ms));
+        let mut state = self.state();
+        state.extra_time = state.extra_time.max(Duration::from_millis(extra_ms));
     }
 
     /// Returns by how much the hub has raised the task's time limit. Returns zero until the program starts, so that the
     /// steps that prepare the task are not extended.
     pub(crate) fn extra_time(&self) -> Duration {
-        let course = self.course();
-        if course.started.is_some() { course.extra_time } else { Duration::ZERO }
+        let state = self.state();
+        if state.started.is_some() { state.extra_time } else { Duration::ZERO }
     }
 
     /// Records what the program has used since the last call. Whatever ran before it does not count.
     pub(crate) fn add_usage(&self, cpu_time: Duration, peak_memory_bytes: u64) {
-        let mut course = self.course();
-        if let Some(started) = course.started {
-            course.gauge.add(started.elapsed(), cpu_time, peak_memory_bytes);
+        let mut state = self.state();
+        if let Some(started) = state.started {
+            state.gauge.add(started.elapsed(), cpu_time, peak_memory_bytes);
         }
     }
 
     /// Returns what the program is using, if it is running and has been measured.
     pub(crate) fn sample(&self) -> Option<TaskSample> {
-        let course = self.course();
-        if course.ended.is_some() {
+        let state = self.state();
+        if state.ended.is_some() {
             return None;
         }
-        course.gauge.sample(self.lease, course.started?.elapsed())
+        state.gauge.sample(self.lease, state.started?.elapsed())
     }
 
     pub(crate) fn set_may_checkpoint(&self, may_checkpoint: bool) {
-        self.course().may_checkpoint = may_checkpoint;
+        self.state().may_checkpoint = may_checkpoint;
     }
 
     /// Lets a task that is about to be revoked save a checkpoint, or finish uploading one. Returns `false` if it has none.
     pub(crate) fn suspend(&self) -> bool {
-        let mut course = self.course();
-        if course.may_checkpoint && !course.is_suspended {
-            course.is_suspended = true;
-            course.unsaved_time = course.started.map_or(Duration::ZERO, |started| started.elapsed());
+        let mut state = self.state();
+        if state.may_checkpoint && !state.is_suspended {
+            state.is_suspended = true;
+            state.unsaved_time = state.started.map_or(Duration::ZERO, |started| started.elapsed());
         }
-        course.is_suspended
+        state.is_suspended
     }
 
     pub(crate) fn is_suspended(&self) -> bool {
-        self.course().is_suspended
+        self.state().is_suspended
     }
 
     pub(crate) fn wants_checkpoint(&self) -> bool {
-        let course = self.course();
-        course.is_suspended || !course.is_revoked
+        let state = self.state();
+        state.is_suspended || !state.is_revoked
     }
 
     /// Returns whether the task has lost its lease, so that its logs are still wanted but its result is not.
     pub(crate) fn is_revoked(&self) -> bool {
-        self.course().is_revoked
+        self.state().is_revoked
     }
 
     /// Returns `None` while the program may keep running. Once it has to get SIGTERM, because the agent is shutting
     /// down or the lease was revoked, returns how long it may take to exit.
     pub(crate) fn stop_within(&self, grace_period: Duration, can_checkpoint: bool) -> Option<Duration> {
-        let course = *self.course();
-        let revoked_grace = grace_period.min(REVOKED_GRACE_MAX.max(course.unsaved_time));
+        let state = *self.state();
+        let revoked_grace = grace_period.min(REVOKED_GRACE_MAX.max(state.unsaved_time));
         match self.shutdown.stop_within(Instant::now(), grace_period, can_checkpoint) {
-            None if course.is_revoked => Some(revoked_grace),
+            None if state.is_revoked => Some(revoked_grace),
             time_left => time_left,
         }
     }
@@ -331,19 +331,19 @@ impl Attempt {
         if self.placement.waited + self.created.elapsed() < REPORTED_AGE_MIN {
             return None;
         }
-        let course = *self.course();
+        let state = *self.state();
         let now = Instant::now();
         let sets_aside = forge_event::is_set_aside_by_build(self.lease, terms.attempt);
-        let phase = match course {
-            Course { started: None, .. } if self.build.report(sets_aside) => Phase::Building,
-            Course { started: None, .. } => Phase::Fetching,
-            Course { ended: None, .. } => Phase::Running,
+        let phase = match state {
+            RunState { started: None, .. } if self.build.report(sets_aside) => Phase::Building,
+            RunState { started: None, .. } => Phase::Fetching,
+            RunState { ended: None, .. } => Phase::Running,
             _ => Phase::Delivering,
         };
-        let ran = course.started.map_or(Duration::ZERO, |started| course.ended.unwrap_or(now) - started);
-        let is_final = course.is_batch_final || course.ended.is_some();
+        let ran = state.started.map_or(Duration::ZERO, |started| state.ended.unwrap_or(now) - started);
+        let is_final = state.is_batch_final || state.ended.is_some();
         let reports_batch = terms.batch_size > 1 && is_final && ran >= REPORTED_AGE_MIN;
-        let batch_size = if reports_batch { Some(course.call_count) } else { None };
+        let batch_size = if reports_batch { Some(state.call_count) } else { None };
         let ran = DurationMs(ran.as_millis() as u64);
         Some(AttemptStatus { lease: self.lease, phase, ran, batch_size, transferred_bytes })
     }
@@ -422,7 +422,7 @@ mod tests {
         for (may_checkpoint, ran_s, expected_s) in [(true, 3600, 600..601), (true, 60, 60..600), (false, 3600, 10..11)]
         {
             let attempt = Attempt::new(LeaseId { job: forge_event::JobId(7), shard: 0, attempt: 1 }, None);
-            attempt.course().started = Instant::now().checked_sub(Duration::from_secs(ran_s));
+            attempt.state().started = Instant::now().checked_sub(Duration::from_secs(ran_s));
             attempt.set_may_checkpoint(may_checkpoint);
             attempt.suspend();
             attempt.revoke();

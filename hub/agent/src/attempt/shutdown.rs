@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// A program that exits this soon after the agent was signalled is assumed to have been signalled too.
-const COINCIDENCE: Duration = Duration::from_secs(2);
+const SIGNAL_WINDOW: Duration = Duration::from_secs(2);
 /// Programs are killed this long before the agent stops, so that their logs can be delivered.
 const DELIVERY_TIME: Duration = Duration::from_secs(1);
 
@@ -49,7 +49,7 @@ impl Shutdown {
 
     /// Returns whether a program that ended at this time may have done so because of the agent's signal.
     pub(super) fn coincides_with(&self, ended: Instant) -> bool {
-        self.drain().and_then(|drain| drain.signalled_at).is_some_and(|at| ended < at + COINCIDENCE)
+        self.drain().and_then(|drain| drain.signalled_at).is_some_and(|at| ended < at + SIGNAL_WINDOW)
     }
 
     /// Once a task is due for SIGTERM, returns how long the agent can wait for it.

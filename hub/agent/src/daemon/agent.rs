@@ -2,10 +2,10 @@
 
 use super::capabilities;
 use super::config::AgentConfig;
-use super::connect_deadline::{DELIVERY_DEADLINE, Patience};
+use super::connect_deadline::{ConnectDeadline, DELIVERY_DEADLINE};
 use super::fleet::Fleet;
 use super::local_host::LocalHost;
-use super::monitor::{self, Subject, Survey};
+use super::monitor::{self, Monitor, Subject};
 use crate::attempt::Shutdown;
 use crate::blobs::Blobs;
 use crate::data_dir::running_file::RunningFile;
@@ -165,7 +165,7 @@ pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, mut config:
 
     let capabilities = capabilities::offer(&config, []);
     let saved = watch::Sender::new(stored.clone());
-    let mut survey = survey_of(&config, key.clone(), saved.subscribe());
+    let mut monitor = monitor_of(&config, key.clone(), saved.subscribe());
     let mut registry = config.registry.clone();
     if let Some(sandbox) = config.task_sandbox()
         && !capabilities.commands.projects.is_empty()
@@ -173,7 +173,7 @@ pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, mut config:
         let commands = &capabilities.commands;
         tracing::info!(projects = commands.projects.join(","), network = commands.network, "accepting commands");
         let environments = crate::executors::register_tasks(&mut registry, &config.tasks(), sandbox);
-        survey.add(Subject::Scratch, move |_, _| {
+        monitor.add(Subject::Scratch, move |_, _| {
             environments.prune();
             Vec::new()
         });
@@ -181,7 +181,7 @@ pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, mut config:
     let capacity = capabilities.resources(cpus);
     let blobs = Arc::new(blobs);
     let cache = blobs.clone();
-    survey.add(Subject::Scratch, move |_, _| {
+    monitor.add(Subject::Scratch, move |_, _| {
         cache.trim();
         Vec::new()
     });
@@ -204,27 +204,27 @@ pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, mut config:
         work,
         stored,
         saved,
-        storage: survey.storage.clone(),
+        storage: monitor.storage.clone(),
         preferred_hub: config.hub,
-        patience: Patience::new(config.connect_timeout, Instant::now()),
+        connect_deadline: ConnectDeadline::new(config.connect_timeout, Instant::now()),
         folder: config.data,
         hub: String::new(),
         phase: phase_sender,
     };
     let (offers, offer) = watch::channel(capabilities);
-    let task = tokio::spawn(run(fleet, AgentState::new(machine, host, key, cpus, offer), survey, offers, order));
+    let task = tokio::spawn(run(fleet, AgentState::new(machine, host, key, cpus, offer), monitor, offers, order));
     AgentHandle { agent, orders, phase, task, counts, shutdown }
 }
 
-/// Returns the survey of a running agent, which unlike that of `forge doctor` repairs its data directory.
-fn survey_of(config: &AgentConfig, key: Identity, saved: watch::Receiver<Stored>) -> Survey {
-    let mut survey = Survey::new(config.clone(), &config.data.join(SCRATCH_FOLDER));
+/// Returns the monitor of a running agent, which unlike that of `forge doctor` repairs its data directory.
+fn monitor_of(config: &AgentConfig, key: Identity, saved: watch::Receiver<Stored>) -> Monitor {
+    let mut monitor = Monitor::new(config.clone(), &config.data.join(SCRATCH_FOLDER));
     let data = Location::new(&config.data);
-    survey.add(Subject::Scratch, move |_, _| {
+    monitor.add(Subject::Scratch, move |_, _| {
         let stored = saved.borrow().clone();
         Vec::from_iter(monitor::restore_identity(&data, &key, &stored))
     });
-    survey
+    monitor
 }
 
 /// Waits until an agent has a session, and returns the nodes that it knows.
@@ -236,26 +236,26 @@ async fn connected_hubs(mut phase: watch::Receiver<Phase>, saved: watch::Receive
 async fn run(
     fleet: Fleet,
     mut agent: AgentState<LocalHost>,
-    survey: Survey,
+    monitor: Monitor,
     offers: watch::Sender<Capabilities>,
     mut order: watch::Receiver<Order>,
 ) {
     let agent_count = fleet.join();
-    let mut surveys = JoinSet::new();
+    let mut monitors = JoinSet::new();
     // Only the first agent of a process monitors the network and the clock, because they are the same for all of them.
     if agent_count() == 1 {
         let phase = agent.host.phase.subscribe();
         let saved = agent.host.saved.subscribe();
-        surveys.spawn(monitor::network::keep_up(move || connected_hubs(phase.clone(), saved.clone())));
+        monitors.spawn(monitor::network::watch(move || connected_hubs(phase.clone(), saved.clone())));
     }
-    surveys.spawn(survey.keep_up(offers, agent_count));
+    monitors.spawn(monitor.watch(offers, agent_count));
     // The hub rejects jobs that no agent can run, so the first offer has to be complete.
     tokio::select! { biased;
         Ok(()) = order.changed() => {}
         _ = agent.offer.changed() => {}
     }
     let reason = serve_sessions(&fleet, &mut agent, &mut order).await;
-    surveys.shutdown().await;
+    monitors.shutdown().await;
     agent.host.save_chain(agent.machine.chain());
     let ShardCounts { completed, failed, .. } = *agent.host.work.counts.lock().unwrap_or_else(PoisonError::into_inner);
     tracing::info!(agent = %agent.host.stored.agent, completed, failed, "stopped: {reason}");
@@ -320,7 +320,7 @@ async fn serve_sessions(
 
         agent.host.work.blobs.set_connected(false);
         if end.was_up() || agent.host.work.is_running_a_program() {
-            agent.host.patience.renew(Instant::now());
+            agent.host.connect_deadline.renew(Instant::now());
         }
         if end.was_up() {
             unreached_since = Instant::now();
@@ -346,7 +346,7 @@ async fn serve_sessions(
             _ => {}
         }
         outages.session_ended(agent.host.stored.agent, &agent.host.hub, &end);
-        if agent.host.patience.is_exhausted(Instant::now()) {
+        if agent.host.connect_deadline.has_passed(Instant::now()) {
             return Stopped::CutOff(end.to_string());
         }
 

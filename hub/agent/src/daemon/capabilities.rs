@@ -20,7 +20,7 @@ pub(crate) fn kinds_without_fma(config: &AgentConfig) -> Option<Vec<String>> {
     if kinds.is_empty() { None } else { Some(kinds) }
 }
 
-/// Returns what an agent offers, given its configuration and the `software` that its survey has found.
+/// Returns what an agent offers, given its configuration and the `software` that its monitor has found.
 pub fn offer(config: &AgentConfig, software: impl IntoIterator<Item = String>) -> Capabilities {
     let isolation = config.task_sandbox().map(|sandbox| sandbox.isolation());
     let sandbox = isolation.map(|isolation| isolation.name().into());

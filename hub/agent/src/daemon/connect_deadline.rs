@@ -7,15 +7,15 @@ use tokio::time::Instant;
 pub(super) const DELIVERY_DEADLINE: Duration = Duration::from_secs(900);
 
 /// A deadline that is checked only after a failed attempt, so that a slow start is never taken for an absent hub.
-pub(super) struct Patience {
+pub(super) struct ConnectDeadline {
     since: Instant,
     timeout: Option<Duration>,
 }
 
-impl Patience {
+impl ConnectDeadline {
     /// Returns a deadline that is `timeout` away, or that never passes.
-    pub fn new(timeout: Option<Duration>, now: Instant) -> Patience {
-        Patience { since: now, timeout }
+    pub fn new(timeout: Option<Duration>, now: Instant) -> ConnectDeadline {
+        ConnectDeadline { since: now, timeout }
     }
 
     /// Notes that the agent has a session or a running task, and so may have results that are worth a longer wait.
@@ -25,7 +25,7 @@ impl Patience {
     }
 
     /// Returns whether the deadline has passed, so that the agent should stop trying to reach the hub.
-    pub fn is_exhausted(&self, now: Instant) -> bool {
+    pub fn has_passed(&self, now: Instant) -> bool {
         self.timeout.is_some_and(|timeout| now - self.since >= timeout)
     }
 }
@@ -38,13 +38,13 @@ mod tests {
     fn agent_waits_longer_once_it_may_have_results() {
         let start = Instant::now();
         let at = |seconds: u64| start + Duration::from_secs(seconds);
-        let mut patience = Patience::new(Some(Duration::from_secs(30)), start);
-        assert_eq!([29, 30].map(|seconds| patience.is_exhausted(at(seconds))), [false, true]);
-        patience.renew(at(100));
-        assert_eq!([999, 1000].map(|seconds| patience.is_exhausted(at(seconds))), [false, true]);
+        let mut connect_deadline = ConnectDeadline::new(Some(Duration::from_secs(30)), start);
+        assert_eq!([29, 30].map(|seconds| connect_deadline.has_passed(at(seconds))), [false, true]);
+        connect_deadline.renew(at(100));
+        assert_eq!([999, 1000].map(|seconds| connect_deadline.has_passed(at(seconds))), [false, true]);
 
-        let mut unlimited = Patience::new(None, start);
+        let mut unlimited = ConnectDeadline::new(None, start);
         unlimited.renew(start);
-        assert!(!unlimited.is_exhausted(at(1_000_000)));
+        assert!(!unlimited.has_passed(at(1_000_000)));
     }
 }

@@ -1,7 +1,7 @@
 //! Enrolment: exchanges a token for an agent identity.
 
 use super::agent::{PAUSE_MAX, PAUSE_MIN};
-use super::connect_deadline::Patience;
+use super::connect_deadline::ConnectDeadline;
 use super::dial::DialError;
 use super::fleet::Fleet;
 use crate::data_dir::{KEY_FILE, StoreError, Stored};
@@ -117,7 +117,7 @@ impl Fleet {
         data: &Path,
         timeout: Option<Duration>,
     ) -> Result<(), EnrolError> {
-        let patience = Patience::new(timeout, Instant::now());
+        let connect_deadline = ConnectDeadline::new(timeout, Instant::now());
         let key = load_or_generate_key(&data.join(KEY_FILE))?;
         let earlier = Stored::load(data).ok();
         // The cluster's nodes may have changed since the token was created, so also try any that this data directory
@@ -140,7 +140,7 @@ impl Fleet {
                 Err(EnrolError::Rejected(rejection @ EnrolRejection::Unavailable)) => rejection.explanation().into(),
                 Err(error) => return Err(error),
             };
-            if patience.is_exhausted(Instant::now()) {
+            if connect_deadline.has_passed(Instant::now()) {
                 return Err(EnrolError::TimedOut(why));
             }
             outages.cannot("enrol", &hub.to_string(), &why);

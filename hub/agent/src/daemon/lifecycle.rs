@@ -20,7 +20,7 @@ const STOP_DEADLINE: Duration = Duration::from_millis(500);
 /// Shards are abandoned this long before the time limit, or a quarter of it if that is less.
 const EXIT_MARGIN: Duration = Duration::from_secs(2);
 
-const ASKED: &str = "asked to stop";
+const STOP_REQUESTED: &str = "asked to stop";
 
 /// How [`Fleet::run`] enrols, and when it ends.
 #[derive(Clone, Debug, Default)]
@@ -175,7 +175,7 @@ async fn supervise(
     let mut seen = ShardCounts::default();
     let why = loop {
         tokio::select! { biased;
-            Some(()) = stop_requests.next() => break ASKED,
+            Some(()) = stop_requests.next() => break STOP_REQUESTED,
             stopped = agent.ended() => return Err(RunError::Stopped(stopped)),
             Ok(()) = agent.ready(), if idle_since.is_none() => {
                 idle_since = Some(Instant::now());
@@ -221,7 +221,7 @@ async fn drain(
     }
     let timeout_at = options.drain_timeout.and_then(|timeout| Instant::now().checked_add(timeout));
     let stop_at = timeout_at.into_iter().chain(schedule.stop_at).min();
-    agent.shutdown.begin(Instant::now().into_std(), stop_at.map(Instant::into_std), why == ASKED);
+    agent.shutdown.begin(Instant::now().into_std(), stop_at.map(Instant::into_std), why == STOP_REQUESTED);
     let mut is_evicting = false;
     let stopped = loop {
         tokio::select! { biased;

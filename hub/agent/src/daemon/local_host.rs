@@ -1,7 +1,7 @@
 //! Connects an agent's sessions to its compute threads and its data directory.
 
 use super::agent::Phase;
-use super::connect_deadline::Patience;
+use super::connect_deadline::ConnectDeadline;
 use super::monitor::Storage;
 use super::preferred_hub::PreferredHub;
 use crate::data_dir::{Stored, epoch_file};
@@ -20,14 +20,14 @@ use tokio::sync::watch;
 pub(super) struct LocalHost {
     pub work: Work,
     pub stored: Stored,
-    /// The state as it was last saved, for the survey.
+    /// The state as it was last saved, for the monitor.
     pub saved: watch::Sender<Stored>,
     pub folder: PathBuf,
     pub storage: Arc<Storage>,
     /// The address that the agent last dialled.
     pub hub: String,
     pub preferred_hub: Option<PreferredHub>,
-    pub patience: Patience,
+    pub connect_deadline: ConnectDeadline,
     pub phase: watch::Sender<Phase>,
 }
 

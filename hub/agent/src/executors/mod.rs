@@ -68,7 +68,7 @@ pub struct TaskConfig {
 /// Adds the executors of the [`TASK_KINDS`] to an agent's registry, unless it already has executors for them. Unlike
 /// kernels, these executors belong to one agent. Returns the software environments that they share.
 pub(crate) fn register_tasks(registry: &mut Registry, config: &TaskConfig, sandbox: Sandbox) -> Arc<Environments> {
-    runner::private_files::survey(&sandbox, &config.volumes.mounts());
+    runner::private_files::log_findings(&sandbox, &config.volumes.mounts());
     let commands = command::Commands::new(config, sandbox);
     registry.add_fallback(python::Calls::new(config, &commands));
     let environments = commands.sandboxes().environments.clone();
@@ -85,7 +85,7 @@ fn policy_of(host: &dyn Host) -> Arc<SandboxPolicy> {
 /// out which sandbox works.
 pub(crate) fn prepare(data: &Path, policy: &SandboxPolicy) {
     runner::sweep(data);
-    // An error is ignored here, because the agent's periodic survey of the machine reports it.
+    // An error is ignored here, because the agent's monitor reports it.
     let _ = runner::sandbox(&data.join(disk::SCRATCH_FOLDER), policy);
 }
 

@@ -1,4 +1,4 @@
-//! What a probe has found out about this machine. The survey logs findings, and `forge doctor` prints them.
+//! What a probe has found out about this machine. The monitor logs findings, and `forge doctor` prints them.
 
 use serde::Serialize;
 

@@ -12,16 +12,16 @@ pub const ACTIVITY_BYTES_MIN: u64 = 1 << 20;
 
 /// Chooses how often a task is sampled: often after activity, and less often the longer it has been quiet.
 #[derive(Debug)]
-pub struct Pace {
+pub struct Backoff {
     active_at: Instant,
     /// The task's memory when that last counted as activity.
     memory_bytes: u64,
 }
 
-impl Pace {
+impl Backoff {
     /// Starts at the shortest sampling interval.
-    pub fn start() -> Pace {
-        Pace { active_at: Instant::now(), memory_bytes: 0 }
+    pub fn start() -> Backoff {
+        Backoff { active_at: Instant::now(), memory_bytes: 0 }
     }
 
     /// Returns to the shortest sampling interval.

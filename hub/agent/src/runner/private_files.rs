@@ -74,7 +74,7 @@ pub fn find(
 }
 
 /// Logs, at the agent's start, which private files are hidden from tasks and which cannot be hidden.
-pub fn survey(sandbox: &Sandbox, volumes: &[Mount]) {
+pub fn log_findings(sandbox: &Sandbox, volumes: &[Mount]) {
     let isolation = sandbox.isolation();
     if !isolation.confines_files() {
         let level = isolation.name();

@@ -1,7 +1,7 @@
 //! The agent's end of a runner: starts a supervisor, sends it tasks, and reads their output and reports.
 
 use super::SUPERVISE;
-use super::backoff::Pace;
+use super::backoff::Backoff;
 use super::message::{self, NOBODY, Order, Profile, Ready, Report, Request, Status, Usage};
 use forge_event::FailureCode;
 use forge_kernels::host::Stop;
@@ -69,7 +69,7 @@ pub struct Runner {
     /// Whether the supervisor has been asked to stop its task. It then takes no other.
     is_terminating: bool,
     /// How often [`Observer::tick`] is called at least.
-    pub pace: Pace,
+    pub backoff: Backoff,
 }
 
 impl Runner {
@@ -121,7 +121,7 @@ impl Runner {
             buffer: vec![0; READ_BYTES],
             is_reaped: false,
             is_terminating: false,
-            pace: Pace::start(),
+            backoff: Backoff::start(),
         })
     }
 
@@ -155,7 +155,7 @@ impl Runner {
 
     /// Sends an order, and relays the observer's requests until the task's report arrives.
     fn exchange(&mut self, order: &Order, observer: &mut dyn Observer) -> Result<Report, Stop> {
-        self.pace.note_activity();
+        self.backoff.note_activity();
         let stdin = if order.is_worker { Some(forward_stdin().map_err(lost)?) } else { None };
         message::send_order(&self.socket, order, stdin).map_err(lost)?;
         let mut extra_time = Duration::ZERO;
@@ -221,7 +221,7 @@ impl Runner {
 
     /// Waits for one tick at most, and returns whether the supervisor has sent a message or exited.
     fn poll(&mut self, observer: &mut dyn Observer) -> Result<bool, Stop> {
-        let has_input = message::await_input(&Vec::from_iter(self.sources()), self.pace.interval()).map_err(lost)?;
+        let has_input = message::await_input(&Vec::from_iter(self.sources()), self.backoff.interval()).map_err(lost)?;
         if !has_input[0] {
             self.read_pipes(&has_input[1..], observer)?;
             observer.tick()?;

@@ -1,6 +1,6 @@
 //! The supervisor process: starts the confined process, enforces each task's limits, and leaves no descendant behind.
 
-use super::backoff::{ACTIVITY_BYTES_MIN, INTERVAL_MIN, Pace};
+use super::backoff::{ACTIVITY_BYTES_MIN, Backoff, INTERVAL_MIN};
 use super::cgroup::Cgroup;
 use super::held::{Held, HeldMemory, files_being_written};
 use super::message::{self, Context, End, HOME, Order, Profile, Ready, Report, Request, Status, TMP, Usage, WORK};
@@ -198,14 +198,14 @@ impl Confined {
         let mut free_bytes_at_walk = self.free_bytes;
         let mut interval = INTERVAL_MIN;
         let mut time_limit = limits.time;
-        let mut pace = Pace::start();
+        let mut backoff = Backoff::start();
         let mut highest_bytes = 0;
         let mut held_memory = HeldMemory::default();
         loop {
             let timeout = match self.stopping {
                 Some(_) => interval,
                 None if order.is_worker => SLOW_INTERVAL_MAX,
-                None => interval.max(pace.interval()).min(time_limit.saturating_sub(start.elapsed())),
+                None => interval.max(backoff.interval()).min(time_limit.saturating_sub(start.elapsed())),
             };
             let has_input = message::await_input(&[agent.as_fd(), self.socket.as_fd()], timeout)?;
             let abandoned = |_| io::Error::other("the agent abandoned the task");
@@ -229,7 +229,7 @@ impl Confined {
             // Each status report resets the peak. Track the overall peak too, so that a return to an earlier level does
             // not speed up sampling.
             highest_bytes = (*peak_memory_bytes).max(highest_bytes);
-            pace.note_memory(if order.is_worker { *peak_memory_bytes } else { highest_bytes });
+            backoff.note_memory(if order.is_worker { *peak_memory_bytes } else { highest_bytes });
             if limits.memory_bytes.is_some_and(|limit| *peak_memory_bytes > limit) || self.is_out_of_memory() {
                 return Ok(Report::new(End::MemoryExceeded, false));
             }
@@ -243,7 +243,7 @@ impl Confined {
             // Walking the task's files is slow, so a quiet task gets fewer walks.
             let walked = Instant::now();
             let is_quiet =
-                || pace.is_slowest() && usage::free_bytes().abs_diff(free_bytes_at_walk) < ACTIVITY_BYTES_MIN;
+                || backoff.is_slowest() && usage::free_bytes().abs_diff(free_bytes_at_walk) < ACTIVITY_BYTES_MIN;
             if walked > scratch_due && (walked > last_walk + QUIET_SCRATCH_INTERVAL || !is_quiet()) {
                 last_walk = walked;
                 free_bytes_at_walk = usage::free_bytes();

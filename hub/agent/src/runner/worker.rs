@@ -44,11 +44,11 @@ pub struct Worker {
     pub is_interrupted: bool,
     /// The resource usage since the last call of [`Worker::take_usage`].
     usage: Usage,
-    /// When the next sample is due at the fastest pace.
+    /// When the next sample is due at the shortest interval.
     measure_at: Instant,
     /// When the agent was last waiting on the program or reading its output. `measure_at` is postponed by the idle time
     /// since then.
-    attended: Instant,
+    polled_at: Instant,
 }
 
 impl Worker {
@@ -64,8 +64,8 @@ impl Worker {
         let order = Order { action: Action::Exec(program), input_bytes: 0, is_worker: true };
         message::send_order(runner.socket(), &order, Some(theirs.into())).map_err(lost)?;
         let usage = Usage::default();
-        let attended = Instant::now();
-        let measure_at = attended + sample_interval(Duration::ZERO);
+        let polled_at = Instant::now();
+        let measure_at = polled_at + sample_interval(Duration::ZERO);
         Ok(Worker {
             runner,
             workspace,
@@ -74,15 +74,15 @@ impl Worker {
             is_interrupted: false,
             usage,
             measure_at,
-            attended,
+            polled_at,
         })
     }
 
     /// Discards what an idle program has printed, and returns whether it is still waiting for a request.
     pub fn wake(&mut self) -> bool {
         let now = Instant::now();
-        self.measure_at += now - self.attended;
-        self.attended = now;
+        self.measure_at += now - self.polled_at;
+        self.polled_at = now;
         if self.end.is_some() {
             return false;
         }
@@ -100,7 +100,7 @@ impl Worker {
     /// # Errors
     /// See [`Halt`].
     pub fn send(&mut self, mut bytes: &[u8], deadline: Instant, observer: &mut dyn Observer) -> Result<(), Halt> {
-        self.runner.pace.note_activity();
+        self.runner.backoff.note_activity();
         while !bytes.is_empty()
             && self.end.is_none()
             && let Some(channel) = &mut self.channel
@@ -167,7 +167,7 @@ impl Worker {
         if let Some(time_max) = observer.stop_within() {
             return Err(Halt::Ended(self.terminate(time_max, observer)?));
         }
-        let interval = self.runner.pace.interval();
+        let interval = self.runner.backoff.interval();
         if now + INTERVAL_MIN >= self.measure_at + interval {
             self.measure(observer)?;
         }
@@ -179,7 +179,7 @@ impl Worker {
         let mut is_ready = message::await_events(sources, interval.min(deadline - now)).map_err(lost)?;
         let is_channel_ready = self.channel.is_some() && is_ready.pop() == Some(true);
         if is_channel_ready {
-            self.runner.pace.note_activity();
+            self.runner.backoff.note_activity();
         }
         self.runner.read_pipes(&is_ready[1..], observer)?;
         if is_ready[0] {
@@ -229,8 +229,8 @@ impl Worker {
         let usage = match self.runner.status(observer)? {
             Status::Running { usage, interval, is_interrupted } => {
                 self.is_interrupted = is_interrupted;
-                self.attended = Instant::now();
-                self.measure_at = self.attended + interval;
+                self.polled_at = Instant::now();
+                self.measure_at = self.polled_at + interval;
                 observer.used(usage);
                 usage
             }
@@ -240,7 +240,7 @@ impl Worker {
                 Usage { cpu_time: report.cpu_time, peak_memory_bytes: report.peak_memory_bytes }
             }
         };
-        self.runner.pace.note_memory(usage.peak_memory_bytes);
+        self.runner.backoff.note_memory(usage.peak_memory_bytes);
         self.usage.add(usage);
         Ok(())
     }
@@ -255,7 +255,7 @@ impl Worker {
     /// # Errors
     /// An error from `observer`.
     pub fn flush(&mut self, observer: &mut dyn Observer) -> Result<(), Stop> {
-        self.attended = Instant::now();
+        self.polled_at = Instant::now();
         self.runner.drain(observer)
     }
 }

@@ -30,7 +30,7 @@ const OFFER_OUTDATED: [FailureCode; 5] = [
     FailureCode::VolumeNotProvided,
 ];
 /// How long a task that failed with one of `OFFER_OUTDATED` is held before it is handed back, and up to which attempt.
-/// Together, they give the agent time to survey the machine and update its offer.
+/// Together, they give the agent time to probe the machine and update its offer.
 const OFFER_OUTDATED_DELAY: Duration = Duration::from_secs(2);
 const OFFER_OUTDATED_ATTEMPTS_MAX: u16 = 16;
 

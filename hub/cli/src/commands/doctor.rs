@@ -9,7 +9,7 @@ use crate::terminal::output::{self, Column, Format, column};
 use clap::Args;
 use clap::builder::Resettable;
 use forge_agent::machine::{Finding, Level};
-use forge_agent::monitor::{Check, Subject, Survey, network};
+use forge_agent::monitor::{Check, Monitor, Subject, network};
 use forge_agent::{DataDir, Fleet, PreferredHub, StoreError, Stored, location};
 use forge_api::agent::{AgentStatus, TrustLevel};
 use forge_api::readable::{counted, shell_word};
@@ -59,18 +59,18 @@ pub fn run(global: &Global, Options { agent: options }: Options) -> CommandResul
     let mut config = super::agent::configure(options, &folder)?;
     let hub = config.hub.clone();
     config.policy.skips_container_cleanup = true;
-    let mut survey = Survey::new(config, &forge_agent::machine::temp_dir());
+    let mut monitor = Monitor::new(config, &forge_agent::machine::temp_dir());
 
     let runtime = tokio::runtime::Runtime::new().map_err(anyhow::Error::from)?;
-    let way = way_to_hub(global, data.as_deref(), token, hub.as_ref());
-    let (mut checks, way) = runtime.block_on(futures::future::join(survey.run_once(), way));
+    let connectivity = check_connectivity(global, data.as_deref(), token, hub.as_ref());
+    let (mut checks, connectivity) = runtime.block_on(futures::future::join(monitor.run_once(), connectivity));
     // A DNS lookup that hangs must not hold up the exit.
     runtime.shutdown_background();
-    if way.is_empty() {
+    if connectivity.is_empty() {
         let remedy = "set FORGE_AGENT_TOKEN, pass --data with an agent's data directory, or run `forge join`";
         checks.push(about_network(Finding::note("not checked, because no hub is configured", remedy)));
     }
-    checks.extend(way);
+    checks.extend(connectivity);
     if checks.iter().all(|check| check.subject != Subject::Clock) {
         let finding =
             Finding::note("not checked, because no hub has told its time", "run this again once a hub is reachable");
@@ -94,7 +94,7 @@ fn about_network(finding: Finding) -> Check {
 }
 
 /// Checks the connection to the enrolled agent's hub, or else the token's hub, or else every hub that this user has.
-async fn way_to_hub(
+async fn check_connectivity(
     global: &Global,
     data: Option<&Path>,
     token: Option<Token>,

@@ -2,11 +2,11 @@
 
 use super::Found;
 use super::environment_file::EnvironmentFile;
-use super::pip::Rehearsal;
+use super::pip::StagingEnvironment;
 use super::requirements::Requirements;
 use crate::remote::{RemoteFile, private_folder, unreadable, url};
 use crate::terminal::fail::{Failure, USAGE};
-use crate::terminal::output::{self, Format, join};
+use crate::terminal::output::{self, Format};
 use anyhow::Context as _;
 use forge_adapters::command::software::{ARCHITECTURE, CondaList};
 use serde::Deserialize;
@@ -161,7 +161,9 @@ async fn wheels(
         output::warn(&format!("{path}: {warning}"));
     }
     let glibc = std::env::var("CONDA_OVERRIDE_GLIBC").unwrap_or_else(|_| GLIBC.into());
-    Rehearsal { micromamba: &micromamba, scratch, base: &base, glibc: &glibc }.wheels(urls, &requirements).await
+    StagingEnvironment { micromamba: &micromamba, scratch, base: &base, glibc: &glibc }
+        .wheels(urls, &requirements)
+        .await
 }
 
 fn is_package(path: &Path, architecture: &str) -> bool {

@@ -16,7 +16,7 @@ pub fn warnings(config: &Value) -> Vec<String> {
     let mut warnings = Vec::new();
     for (key, value) in settings {
         if is_set(value)
-            && let Some(reason) = objection(key, value)
+            && let Some(reason) = why_ignored(key, value)
         {
             warnings.push(format!("the image's `{key}` {value} has no effect: {reason}"));
         }
@@ -29,7 +29,7 @@ pub fn warnings(config: &Value) -> Vec<String> {
     warnings
 }
 
-fn objection(key: &str, value: &Value) -> Option<&'static str> {
+fn why_ignored(key: &str, value: &Value) -> Option<&'static str> {
     match key {
         "Env" => None,
         "WorkingDir" if value == "/" => None,

@@ -25,7 +25,7 @@ const PIP_VERSION_MIN: (u32, u32) = (20, 1);
 const SOURCE_DATE_EPOCH: &str = "315532800";
 
 /// A temporary copy of an environment. All paths are absolute.
-pub struct Rehearsal<'a> {
+pub struct StagingEnvironment<'a> {
     pub micromamba: &'a Path,
     /// An empty folder, which receives the environment and the wheels.
     pub scratch: &'a Path,
@@ -35,7 +35,7 @@ pub struct Rehearsal<'a> {
     pub glibc: &'a str,
 }
 
-impl Rehearsal<'_> {
+impl StagingEnvironment<'_> {
     /// Returns the wheels that pip adds to the conda packages with these URLs, sorted by name.
     pub async fn wheels(&self, urls: &[String], requirements: &Requirements) -> anyhow::Result<Vec<PathBuf>> {
         self.create(urls).await?;

@@ -1,4 +1,4 @@
-//! The survey: the probes with which an agent learns about its machine, at start-up and then every few seconds.
+//! The monitor: the probes with which an agent learns about its machine, at start-up and then every few seconds.
 //!
 //! A probe returns findings and names software. The agent logs the findings that are new, and starts another session if
 //! its offer has changed. `forge doctor` runs the same probes once.
@@ -115,7 +115,7 @@ impl Probe {
         let (sender, receiver) = oneshot::channel();
         // Run the probe on a plain thread, because it may hang, and a hung Tokio blocking thread would keep the process
         // from exiting. If the thread cannot start, the receiver sees a closed channel.
-        let _ = std::thread::Builder::new().name("forge-survey".into()).spawn(move || {
+        let _ = std::thread::Builder::new().name("forge-monitor".into()).spawn(move || {
             let mut software = Vec::new();
             let findings = examine(&config, &mut software);
             let _ = sender.send(Outcome { findings, software });
@@ -129,19 +129,19 @@ impl Probe {
 }
 
 /// The probes of one agent.
-pub struct Survey {
+pub struct Monitor {
     config: Arc<AgentConfig>,
     pub(super) storage: Arc<Storage>,
     probes: Vec<Probe>,
 }
 
-impl Survey {
-    /// Returns the survey of an agent with this configuration. Its probes work in `scratch`.
-    pub fn new(config: AgentConfig, scratch: &Path) -> Survey {
-        let mut survey =
-            Survey { storage: Storage::new(&config.data).into(), config: Arc::new(config), probes: Vec::new() };
-        probes::add_all(&mut survey, scratch);
-        survey
+impl Monitor {
+    /// Returns the monitor of an agent with this configuration. Its probes work in `scratch`.
+    pub fn new(config: AgentConfig, scratch: &Path) -> Monitor {
+        let mut monitor =
+            Monitor { storage: Storage::new(&config.data).into(), config: Arc::new(config), probes: Vec::new() };
+        probes::add_all(&mut monitor, scratch);
+        monitor
     }
 
     pub(super) fn add(
@@ -166,9 +166,9 @@ impl Survey {
     }
 
     /// Publishes the first offer once all probes have run, and from then on every change. Never returns.
-    pub(super) async fn keep_up(mut self, offers: watch::Sender<Capabilities>, agent_count: impl Fn() -> u32) {
+    pub(super) async fn watch(mut self, offers: watch::Sender<Capabilities>, agent_count: impl Fn() -> u32) {
         self.run_once().await;
-        let Survey { config, mut probes, .. } = self;
+        let Monitor { config, mut probes, .. } = self;
         for probe in &mut probes {
             probe.logged.replace(probe.checks());
         }
@@ -221,18 +221,18 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn hung_probe_is_reported_and_awaited_instead_of_repeated() {
-        let mut survey = Survey { probes: Vec::new(), ..Survey::new(AgentConfig::new("."), Path::new(".")) };
+        let mut monitor = Monitor { probes: Vec::new(), ..Monitor::new(AgentConfig::new("."), Path::new(".")) };
         let barrier = Arc::new(Barrier::new(2));
         let hang = barrier.clone();
-        survey.add(Subject::Python, move |_, _| {
+        monitor.add(Subject::Python, move |_, _| {
             hang.wait();
             vec![Finding::ok("back")]
         });
         for _ in 0..2 {
-            assert_eq!(survey.run_once().await[0].finding.summary, "a probe did not finish within 75 s");
+            assert_eq!(monitor.run_once().await[0].finding.summary, "a probe did not finish within 75 s");
         }
         tokio::time::resume();
         barrier.wait();
-        assert_eq!(survey.run_once().await[0].finding.summary, "back");
+        assert_eq!(monitor.run_once().await[0].finding.summary, "back");
     }
 }

@@ -147,7 +147,7 @@ fn compare(own: SystemTime, hub: SystemTime) -> Finding {
 
 /// Logs what [`over_http`] finds. `connected` waits for a session and returns the known nodes: without a session, the
 /// reconnect loop already says what is wrong. Never returns.
-pub(in crate::daemon) async fn keep_up<F: Future<Output = Vec<HubAddress>>>(connected: impl Fn() -> F) {
+pub(in crate::daemon) async fn watch<F: Future<Output = Vec<HubAddress>>>(connected: impl Fn() -> F) {
     let mut logged = Logged::default();
     loop {
         let mut checks = over_http(&urls_of(&connected().await)).await;

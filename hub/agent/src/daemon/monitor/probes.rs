@@ -1,6 +1,6 @@
 //! The list of what an agent examines. While nothing changes, a probe only reads metadata.
 
-use super::{Subject, Survey};
+use super::{Monitor, Subject};
 use crate::daemon::config::AgentConfig;
 use crate::executors::{environments, ffmpeg};
 use crate::machine::mounts::Location;
@@ -10,42 +10,42 @@ use forge_api::readable::counted;
 use forge_contract::units::size;
 use std::path::Path;
 
-/// Adds the standard probes to a survey. Probes that need files create them in `scratch`.
-pub fn add_all(survey: &mut Survey, scratch: &Path) {
+/// Adds the standard probes to a monitor. Probes that need files create them in `scratch`.
+pub fn add_all(monitor: &mut Monitor, scratch: &Path) {
     // The sandbox claims its cgroup, which has to happen before any probe starts a process.
-    let sandbox = survey.config.task_sandbox();
-    survey.add(Subject::Sandbox, |config, _| confinement(config));
-    survey.add(Subject::Resources, |config, _| resources(config));
-    let storage = survey.storage.clone();
-    survey.add(Subject::Scratch, move |_, _| storage.examine());
-    for path in survey.config.policy.all_granted() {
+    let sandbox = monitor.config.task_sandbox();
+    monitor.add(Subject::Sandbox, |config, _| confinement(config));
+    monitor.add(Subject::Resources, |config, _| resources(config));
+    let storage = monitor.storage.clone();
+    monitor.add(Subject::Scratch, move |_, _| storage.examine());
+    for path in monitor.config.policy.all_granted() {
         let location = Location::new(&path);
-        survey.add(Subject::Files, move |_, _| vec![granted(&location)]);
+        monitor.add(Subject::Files, move |_, _| vec![granted(&location)]);
     }
-    let storage = survey.storage.clone();
+    let storage = monitor.storage.clone();
     let scratch = scratch.to_owned();
     // The ffmpeg and GPU probes need a writable folder. While the data directory is unusable, they use the system's
     // temporary directory, so that they do not report false failures.
     let folder = move || if storage.check() { scratch.clone() } else { std::env::temp_dir() };
     let for_ffmpeg = folder.clone();
-    survey
-        .add(Subject::Software, move |config, software| vec![ffmpeg::survey(&for_ffmpeg(), &config.policy, software)]);
-    survey.add(Subject::Gpus, move |config, _| config.gpus.refresh(config.task_sandbox().as_ref(), &folder()));
+    monitor
+        .add(Subject::Software, move |config, software| vec![ffmpeg::examine(&for_ffmpeg(), &config.policy, software)]);
+    monitor.add(Subject::Gpus, move |config, _| config.gpus.refresh(config.task_sandbox().as_ref(), &folder()));
 
     // The other probes matter only to an agent that runs commands.
     let Some(sandbox) = sandbox else { return };
-    if survey.config.commands.projects.is_empty() {
+    if monitor.config.commands.projects.is_empty() {
         return;
     }
-    survey.add(Subject::Cgroups, |_, _| runner::cgroup_findings());
-    survey.add(Subject::Files, |config, _| config.volumes.refresh(&config.policy));
-    survey.add(Subject::Files, |config, _| config.secrets.findings());
-    if let Some(program) = survey.config.launcher.first().cloned() {
-        survey.add(Subject::Software, move |_, _| vec![launcher(&program)]);
+    monitor.add(Subject::Cgroups, |_, _| runner::cgroup_findings());
+    monitor.add(Subject::Files, |config, _| config.volumes.refresh(&config.policy));
+    monitor.add(Subject::Files, |config, _| config.secrets.findings());
+    if let Some(program) = monitor.config.launcher.first().cloned() {
+        monitor.add(Subject::Software, move |_, _| vec![launcher(&program)]);
     }
-    survey.add(Subject::Python, |config, software| config.pythons.survey(software));
-    survey.add(Subject::Software, move |config, software| {
-        environments::survey(sandbox.for_software().isolation(), !config.launcher.is_empty(), software)
+    monitor.add(Subject::Python, |config, software| config.pythons.examine(software));
+    monitor.add(Subject::Software, move |config, software| {
+        environments::examine(sandbox.for_software().isolation(), !config.launcher.is_empty(), software)
     });
 }
 

@@ -269,8 +269,14 @@ impl Executor for Commands {
             && !matches!(result.outcome, Outcome::Interrupted | Outcome::Checkpointed(_))
         {
             undeclared::hide_secrets(&mut result.outcome, &secrets);
-            result.discarded =
-                undeclared::settle(&workspace, program.spec(), &invocation, &result.outcome, &secrets, &mut found);
+            result.discarded = undeclared::keep_or_discard(
+                &workspace,
+                program.spec(),
+                &invocation,
+                &result.outcome,
+                &secrets,
+                &mut found,
+            );
         }
         let (files, workspace) = outputs::open(found, workspace)?;
         attempt_of(host)?.attach(files);

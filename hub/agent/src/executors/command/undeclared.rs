@@ -17,7 +17,7 @@ const BYTECODE_FOLDER: &str = "__pycache__";
 
 /// Handles the files that a task wrote without declaring them. If the task failed and had neither secrets nor
 /// variables, the small ones are added to `outputs`. Returns the files that are discarded.
-pub fn settle(
+pub fn keep_or_discard(
     workspace: &Workspace,
     spec: &Spec,
     invocation: &Invocation,

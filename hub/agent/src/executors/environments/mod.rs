@@ -126,19 +126,19 @@ impl Cache {
 }
 
 /// The right to build an environment. Dropping it lets another task take over.
-struct Turn<'a> {
+struct BuildPermit<'a> {
     environments: &'a Environments,
     key: Key,
 }
 
-impl Drop for Turn<'_> {
+impl Drop for BuildPermit<'_> {
     fn drop(&mut self) {
         self.environments.cache().building.retain(|key| *key != self.key);
     }
 }
 
 /// Reports on the formats that an agent can install, and adds them to its `software`.
-pub(crate) fn survey(isolation: Isolation, has_launcher: bool, software: &mut Vec<String>) -> Vec<Finding> {
+pub(crate) fn examine(isolation: Isolation, has_launcher: bool, software: &mut Vec<String>) -> Vec<Finding> {
     if !cfg!(target_os = "linux") {
         return Vec::new();
     }
@@ -255,11 +255,11 @@ impl Environments {
         build: impl FnOnce(&Builder, &mut dyn Host) -> Result<Installed, Stop>,
     ) -> Result<Arc<Installed>, Stop> {
         let memory_bytes = host.resources().memory_bytes;
-        // A builder records its outcome before its turn ends, so no environment is built twice.
-        let _turn = loop {
+        // A builder records its outcome before it drops its permit, so no environment is built twice.
+        let _permit = loop {
             let mut cache = self.cache();
             let known = cache.get(&key, memory_bytes);
-            let has_turn = known.is_none() && cache.try_start(&key, self.agent_cpus);
+            let has_permit = known.is_none() && cache.try_start(&key, self.agent_cpus);
             drop(cache);
             match known {
                 Some(Ok(known)) if !known.is_intact() => self.discard_damaged(key.0, &known),
@@ -270,8 +270,8 @@ impl Environments {
                     }
                 }
             }
-            if has_turn {
-                break Turn { environments: self, key: key.clone() };
+            if has_permit {
+                break BuildPermit { environments: self, key: key.clone() };
             }
             host.progress(0, 1)?;
             std::thread::sleep(POLL_INTERVAL);

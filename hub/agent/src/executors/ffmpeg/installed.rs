@@ -76,7 +76,7 @@ fn try_in(folder: &Path, policy: &SandboxPolicy) -> Result<Arc<Build>, Missing> 
 
 /// Reports on ffmpeg, and adds to the agent's `software` its name, its version (`ffmpeg-5.1`) and its build
 /// (`ffmpeg/5.1.9-0+deb12u1/3c5d0a1f/avx2/threads-1`).
-pub fn survey(scratch: &Path, policy: &SandboxPolicy, software: &mut Vec<String>) -> Finding {
+pub fn examine(scratch: &Path, policy: &SandboxPolicy, software: &mut Vec<String>) -> Finding {
     match try_in(scratch, policy) {
         Ok(build) => {
             let version = version_in(&build.version_text);

@@ -23,7 +23,7 @@ use forge_adapters::ffmpeg::spec::Spec;
 use forge_adapters::ffmpeg::stages::{Operation, Payload, ProbeResult};
 use forge_kernels::host::{Host, Stop};
 
-pub(crate) use installed::survey;
+pub(crate) use installed::examine;
 
 /// Runs a shard.
 ///

@@ -65,7 +65,7 @@ impl Machine {
     }
 
     /// Lists the paths that come and go with GPUs and their driver, and whether tasks may use each. This wakes no GPU.
-    pub(super) fn footprint(&self) -> Vec<(PathBuf, bool)> {
+    pub(super) fn fingerprint(&self) -> Vec<(PathBuf, bool)> {
         let mut paths = self.entries(DRIVER_FOLDER, "");
         paths.extend(self.entries("dev", "nvidia"));
         paths.extend(self.nvidia_smi());

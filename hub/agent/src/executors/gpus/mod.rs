@@ -41,7 +41,7 @@ pub struct Inventory {
 /// The probe results that are kept from one refresh to the next.
 #[derive(Debug, Default)]
 struct Probe {
-    footprint: Vec<(PathBuf, bool)>,
+    fingerprint: Vec<(PathBuf, bool)>,
     isolation: Option<Isolation>,
     valid_until: Option<Instant>,
     findings: Vec<Finding>,
@@ -100,14 +100,14 @@ impl Inventory {
     pub fn refresh(&self, sandbox: Option<&Sandbox>, scratch: &Path) -> Vec<Finding> {
         let Some(machine) = &self.machine else { return Vec::new() };
         let mut probe = lock(&self.last_probe);
-        let footprint = machine.footprint();
+        let fingerprint = machine.fingerprint();
         let isolation = sandbox.map(Sandbox::isolation);
         let is_recent = probe.valid_until.is_some_and(|until| Instant::now() < until);
-        if is_recent && probe.footprint == footprint && probe.isolation == isolation {
+        if is_recent && probe.fingerprint == fingerprint && probe.isolation == isolation {
             return probe.findings.clone();
         }
-        probe.has_had_driver |= !footprint.is_empty();
-        probe.footprint = footprint;
+        probe.has_had_driver |= !fingerprint.is_empty();
+        probe.fingerprint = fingerprint;
         probe.isolation = isolation;
 
         let mut findings = Vec::new();

@@ -28,7 +28,7 @@ use process::Process;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
-use warm::{Purpose, Warm};
+use warm::{Warm, WorkerKey};
 
 /// Maximum number of cached specs. An agent rarely works on more jobs at once.
 const SPECS_MAX: usize = 32;
@@ -73,12 +73,12 @@ impl Calls {
     /// Starts a process, without waiting until it is ready.
     fn start(
         &self,
-        purpose: &Purpose,
+        key: &WorkerKey,
         lease: LeaseId,
         secrets: Vec<(String, String)>,
         capture: &mut Capture<'_>,
     ) -> Result<Process, Stop> {
-        let Purpose { placement, reserved, gpus, spec, .. } = purpose;
+        let WorkerKey { placement, reserved, gpus, spec, .. } = key;
         let sandboxes = &self.sandboxes;
         self.warm.make_room(*placement);
         let provided = sandboxes.provide(&spec.options, capture.host)?;
@@ -166,7 +166,7 @@ impl Executor for Calls {
         let lease = attempt.lease();
         let logs = attempt.capture(spec.options.log_limit_bytes);
         let secrets = self.sandboxes.secrets.select(&spec.options.secrets, attempt)?;
-        let purpose = Purpose {
+        let key = WorkerKey {
             placement: attempt.placement(),
             submitter: attempt.terms().and_then(|terms| terms.submitter),
             reserved: host.resources(),
@@ -174,7 +174,7 @@ impl Executor for Calls {
             volumes: self.sandboxes.volumes.select(&spec.options.volumes, attempt)?,
             spec: spec.clone(),
         };
-        let limits = self.sandboxes.limits(purpose.reserved, Duration::MAX, &spec.options);
+        let limits = self.sandboxes.limits(key.reserved, Duration::MAX, &spec.options);
         let disk_bytes = limits.disk_bytes.unwrap_or(u64::MAX);
 
         let capture = Capture {
@@ -186,9 +186,9 @@ impl Executor for Calls {
         };
         let mut batch = Batch::new(&spec, &payload, lease, capture, &self.sandboxes.scratch, disk_bytes)?;
 
-        let warm = self.warm.take(&purpose, (lease.job, payload.spec));
-        if let Some(process) = batch.run(warm, |capture| self.start(&purpose, lease, secrets.clone(), capture))? {
-            self.warm.put(purpose, process);
+        let warm = self.warm.take(&key, (lease.job, payload.spec));
+        if let Some(process) = batch.run(warm, |capture| self.start(&key, lease, secrets.clone(), capture))? {
+            self.warm.put(key, process);
         }
         let (mut result, records, sums) = batch.finish()?;
         self.sandboxes.check_disk(&result.outcome)?;

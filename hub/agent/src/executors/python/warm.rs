@@ -27,7 +27,7 @@ const CALLS_MAX: u32 = 200_000;
 
 /// What a process was started for.
 #[derive(Clone, Debug)]
-pub struct Purpose {
+pub struct WorkerKey {
     pub placement: Placement,
     pub submitter: Option<forge_event::KeyId>,
     pub reserved: Resources,
@@ -36,7 +36,7 @@ pub struct Purpose {
     pub spec: Arc<Spec>,
 }
 
-impl Purpose {
+impl WorkerKey {
     fn belongs_to(&self, group: &WorkerGroup) -> bool {
         self.placement.project == group.project
             && self.submitter == Some(group.submitter)
@@ -44,10 +44,8 @@ impl Purpose {
     }
 
     /// Whether a process that was started for one of these can serve the other.
-    fn matches(&self, other: &Purpose) -> bool {
-        let owner = |purpose: &Purpose| {
-            (purpose.placement.incarnation, purpose.placement.project, purpose.submitter, purpose.reserved)
-        };
+    fn matches(&self, other: &WorkerKey) -> bool {
+        let owner = |key: &WorkerKey| (key.placement.incarnation, key.placement.project, key.submitter, key.reserved);
         let a = &self.spec;
         let b = &other.spec;
         owner(self) == owner(other)
@@ -63,7 +61,7 @@ impl Purpose {
 
 /// The processes that wait for another batch.
 #[derive(Debug)]
-pub struct Warm(Arc<Idle<(Purpose, Process)>>);
+pub struct Warm(Arc<Idle<(WorkerKey, Process)>>);
 
 impl Warm {
     /// Returns a pool that keeps up to `count_max` idle Python workers.
@@ -74,11 +72,11 @@ impl Warm {
         }))
     }
 
-    /// Removes and returns a live process for this purpose, if possible one that has loaded the function of `job`.
-    pub fn take(&self, purpose: &Purpose, job: (JobId, Digest)) -> Option<Process> {
+    /// Removes and returns a live process for this key, if possible one that has loaded the function of `job`.
+    pub fn take(&self, key: &WorkerKey, job: (JobId, Digest)) -> Option<Process> {
         loop {
-            let loaded = self.0.take(|(known, process)| known.matches(purpose) && process.job == Some(job));
-            let (_, mut process) = loaded.or_else(|| self.0.take(|(known, _)| known.matches(purpose)))?;
+            let loaded = self.0.take(|(known, process)| known.matches(key) && process.job == Some(job));
+            let (_, mut process) = loaded.or_else(|| self.0.take(|(known, _)| known.matches(key)))?;
             if process.interpreter.is_intact() && process.wake() {
                 return Some(process);
             }
@@ -86,17 +84,17 @@ impl Warm {
     }
 
     /// Keeps a process that has finished its batch.
-    pub fn put(&self, purpose: Purpose, process: Process) {
-        if process.calls < purpose.spec.calls_per_worker.unwrap_or(CALLS_MAX) {
-            self.0.put((purpose, process));
+    pub fn put(&self, key: WorkerKey, process: Process) {
+        if process.calls < key.spec.calls_per_worker.unwrap_or(CALLS_MAX) {
+            self.0.put((key, process));
         }
     }
 
     /// Keeps the newest processes that together fit beside a shard, and that are not on its GPUs. They need no CPUs.
     pub fn make_room(&self, Placement { mut room, gpus, .. }: Placement) {
-        self.0.retain(|(purpose, process), _| {
-            let held = Resources { cpus: 0, ..purpose.reserved };
-            let fits = room.covers(held) && !purpose.placement.gpus.overlaps(gpus);
+        self.0.retain(|(key, process), _| {
+            let held = Resources { cpus: 0, ..key.reserved };
+            let fits = room.covers(held) && !key.placement.gpus.overlaps(gpus);
             if fits {
                 room = room.minus(held);
             }
@@ -106,8 +104,8 @@ impl Warm {
 
     /// Ends the processes of one group, or of all, and waits until they have exited.
     pub fn retire(&self, group: Option<&WorkerGroup>) {
-        self.0.retain(|(purpose, process), _| {
-            let stays = group.is_some_and(|group| !purpose.belongs_to(group));
+        self.0.retain(|(key, process), _| {
+            let stays = group.is_some_and(|group| !key.belongs_to(group));
             retire_unless(stays, process)
         });
     }

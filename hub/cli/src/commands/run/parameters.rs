@@ -40,7 +40,7 @@ pub enum Origin {
 }
 
 /// An `--input` with placeholders.
-struct Varying {
+struct TemplatedInput {
     local: TaskInput,
     /// The path at which tasks see the input.
     name: TaskInput,
@@ -61,7 +61,7 @@ impl Parameters {
         // `here` has the values as they are on this machine, and `there` has them as tasks see them.
         let mut here = Parameters::default();
         let mut there = Parameters::default();
-        let mut varying = Vec::new();
+        let mut templated = Vec::new();
         for (axis, _) in &each {
             here.push(axis.clone());
             if let Each::Files { name, .. } = axis
@@ -88,7 +88,7 @@ impl Parameters {
                 return Err(Failure::usage(format!("tasks see `{local}` as `{name}`"))
                     .with_fix(format!("write {name} in the command")));
             }
-            varying.push(Varying {
+            templated.push(TemplatedInput {
                 local: parse(local)?,
                 name: parse(name)?,
                 role: Role { is_shared: false, ..role },
@@ -100,7 +100,7 @@ impl Parameters {
         }
 
         // The values of a parameter that starts an input's name are paths, which tasks may see under other names.
-        let paths = varying.iter().filter_map(|input| input.name.leading_parameter());
+        let paths = templated.iter().filter_map(|input| input.name.leading_parameter());
         let paths = BTreeSet::from_iter(paths.map(|at| &grid.names()[at]));
         for (axis, origin) in each {
             let axis = for_tasks(axis, |name| origin == Origin::User && paths.contains(name))?;
@@ -111,7 +111,7 @@ impl Parameters {
         }
         // Skip a grid that exceeds the limits: validating the spec rejects it later.
         if grid.is_bounded(&there.task_inputs) {
-            for input in &varying {
+            for input in &templated {
                 input.add_files(&grid, &there.grid(), inputs)?;
             }
         }
@@ -155,7 +155,7 @@ impl Parameters {
     }
 }
 
-impl Varying {
+impl TemplatedInput {
     /// Adds every task's file to `inputs`. `here` has the values as the user gave them, and `there` as tasks get them.
     fn add_files(&self, here: &Grid<'_>, there: &Grid<'_>, inputs: &mut Inputs) -> Result<(), Failure> {
         let used = || self.local.parameters().chain(self.name.parameters());

@@ -213,7 +213,7 @@ impl Pythons {
     }
 
     /// Reports on the interpreters and uv, and adds them to the agent's `software`, as in `python-3.11`.
-    pub(crate) fn survey(&self, software: &mut Vec<String>) -> Vec<Finding> {
+    pub(crate) fn examine(&self, software: &mut Vec<String>) -> Vec<Finding> {
         let probed = self.probe();
         let pythons = Vec::from_iter(probed.iter().flatten().cloned());
         let mut findings = Vec::new();
