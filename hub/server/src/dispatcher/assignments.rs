@@ -88,7 +88,8 @@ impl JobCache {
                 resources.cpus = u32::MAX;
             }
         }
-        let patience = |world: &World| world.scheduler.prefetch_timeout(world.jobs.get(lease.job)?, agent, lease);
+        let prefetch_timeout =
+            |world: &World| world.scheduler.prefetch_timeout(world.jobs.get(lease.job)?, agent, lease);
         Some(Assign {
             lease,
             project: job.submitted.project,
@@ -96,7 +97,7 @@ impl JobCache {
             adapter_version: job.submitted.adapter_version,
             resources,
             task,
-            hand_back_after: if job.has_tasks { hub.read(patience) } else { None },
+            hand_back_after: if job.has_tasks { hub.read(prefetch_timeout) } else { None },
             payload: job.adapter.payload(&job.spec, &plan, shard),
             blobs: if job.uses_blobs() {
                 blob_access(dispatcher, job, &plan, shard, agent, lease, is_first)

@@ -23,10 +23,10 @@ impl Logged {
             let remedy = remedy.map_or(String::new(), |remedy| format!("; {remedy}"));
             match level {
                 Level::Ok | Level::Note => {
-                    tracing::info!(target: "forge_agent::survey", "{subject}: {summary}{remedy}")
+                    tracing::info!(target: "forge_agent::monitor", "{subject}: {summary}{remedy}")
                 }
-                Level::Warning => tracing::warn!(target: "forge_agent::survey", "{subject}: {summary}{remedy}"),
-                Level::Error => tracing::error!(target: "forge_agent::survey", "{subject}: {summary}{remedy}"),
+                Level::Warning => tracing::warn!(target: "forge_agent::monitor", "{subject}: {summary}{remedy}"),
+                Level::Error => tracing::error!(target: "forge_agent::monitor", "{subject}: {summary}{remedy}"),
             }
         }
     }
