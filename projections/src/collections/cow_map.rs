@@ -5,6 +5,8 @@
 //!
 //! Chunk boundaries depend on the history of the map, so nothing observable depends on them.
 
+mod range;
+
 use crate::digest::digest_of;
 use crate::random::Random;
 use alloc::sync::Arc;
@@ -13,6 +15,7 @@ use core::ops::RangeInclusive;
 use core::sync::atomic::{AtomicU64, Ordering};
 use forge_event::Digest;
 use postcard::ser_flavors::Flavor;
+use range::{Position, Range};
 use serde::ser::SerializeSeq;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -74,10 +77,6 @@ impl<K, V, S> Chunk<K, V, S> {
 
     fn len(&self) -> usize {
         self.items.keys.len()
-    }
-
-    fn pairs(&self) -> impl DoubleEndedIterator<Item = (&K, &V)> {
-        self.items.keys.iter().zip(&self.items.values)
     }
 }
 
@@ -338,27 +337,31 @@ impl<K: Ord + Clone, V: Clone, S: Bound<V>> CowMap<K, V, S> {
 
     /// Returns all items in ascending order.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = (&K, &V)> {
-        self.chunks.iter().flat_map(Chunk::pairs)
+        Range::all(&self.chunks)
     }
 
     /// Returns the keys in ascending order.
     pub fn keys(&self) -> impl DoubleEndedIterator<Item = &K> {
-        self.chunks.iter().flat_map(|chunk| &chunk.items.keys)
+        self.iter().map(|(key, _)| key)
     }
 
     /// Returns the keys starting at a uniformly random one. Takes time linear in the number of chunks.
     pub fn keys_from_random(&self, mut random: Random) -> impl Iterator<Item = &K> {
-        self.keys().skip(random.below(self.len.max(1) as u32) as usize)
+        let skipped = random.below(self.len.max(1) as u32) as usize;
+        self.iter().skip(skipped).map(|(key, _)| key)
     }
 
     /// Returns the items from `key` onwards, in ascending order.
     pub fn range_from<'a>(&'a self, key: &K) -> impl Iterator<Item = (&'a K, &'a V)> + use<'a, K, V, S> {
-        let at = self.chunk_of(key);
-        let skip = self.chunks.get(at).map_or(0, |c| c.items.keys.partition_point(|k| k < key));
-        // Only the first chunk can have smaller keys.
-        let (head, tail) = self.chunks[at..].split_at(if self.chunks.is_empty() { 0 } else { 1 });
-        let head = head.iter().flat_map(move |c| c.items.keys[skip..].iter().zip(&c.items.values[skip..]));
-        head.chain(tail.iter().flat_map(Chunk::pairs))
+        Range { start: self.position_of(key), ..Range::all(&self.chunks) }
+    }
+
+    /// Returns the position of the first item whose key is at least `key`.
+    fn position_of(&self, key: &K) -> Position {
+        let chunk = self.chunk_of(key);
+        let Some(found) = self.chunks.get(chunk) else { return Position::start_of(0) };
+        let (Ok(item) | Err(item)) = found.items.keys.binary_search(key);
+        if item < found.len() { Position { chunk, item } } else { Position::start_of(chunk + 1) }
     }
 
     /// Returns the items in `range` that `may_match`, in ascending order.
@@ -400,11 +403,7 @@ impl<K: Ord + Clone, V: Clone, S: Bound<V>> CowMap<K, V, S> {
 
     /// Returns the items before `key`, in descending order.
     pub fn before<'a>(&'a self, key: &K) -> impl Iterator<Item = (&'a K, &'a V)> + use<'a, K, V, S> {
-        let (lower, upper) = self.chunks.split_at(self.chunk_of(key));
-        let end = upper.first().map_or(0, |c| c.items.keys.partition_point(|k| k < key));
-        let head = upper.first().into_iter();
-        let head = head.flat_map(move |c| c.items.keys[..end].iter().zip(&c.items.values[..end]).rev());
-        head.chain(lower.iter().rev().flat_map(|c| c.pairs().rev()))
+        Range { end: self.position_of(key), ..Range::all(&self.chunks) }.rev()
     }
 }
 
@@ -441,21 +440,44 @@ impl<K: Ord + Clone + Serialize, V: Clone + Serialize, S: Bound<V>> CowMap<K, V,
             reaches_change = changed || (reaches_change && !has_groups);
         }
         let mut hasher = blake3::Hasher::new();
-        for group in chunks.iter().flat_map(|chunk| chunk.groups.as_deref().unwrap_or_default()) {
-            hasher.update(&group.0);
+        for chunk in chunks.iter() {
+            for group in chunk.groups.as_deref().unwrap_or_default() {
+                hasher.update(&group.0);
+            }
         }
         Digest(*hasher.finalize().as_bytes())
     }
 }
 
-/// Hashes the groups that start in the first of `chunks`.
+/// Hashes the groups that start in the first of `chunks`. `is_first` says whether that is the map's first chunk.
+///
+/// The state has over a hundred types of maps, and chains of iterators here would be compiled for each of them.
 fn hash_groups<K: Serialize, V: Serialize, S>(chunks: &[Chunk<K, V, S>], is_first: bool) -> Arc<[Digest]> {
-    let own = chunks[0].pairs().skip_while(|(key, _)| !is_first && !starts_group(key));
-    let mut items: Vec<(&K, &V)> = own.collect();
-    if !items.is_empty() {
-        items.extend(chunks[1..].iter().flat_map(Chunk::pairs).take_while(|(key, _)| !starts_group(key)));
+    let mut digests = Vec::new();
+    let mut group = Vec::new();
+    let mut is_later_chunk = false;
+    'chunks: for chunk in chunks {
+        for item in 0..chunk.len() {
+            let key = &chunk.items.keys[item];
+            let is_start = starts_group(key);
+            if is_later_chunk && (is_start || group.is_empty()) {
+                break 'chunks;
+            }
+            if is_start && !group.is_empty() {
+                digests.push(digest_of(&group));
+                group.clear();
+            }
+            // Items before the first start belong to a group of an earlier chunk, if there is one.
+            if is_start || is_first || !group.is_empty() {
+                group.push((key, &chunk.items.values[item]));
+            }
+        }
+        is_later_chunk = true;
     }
-    items.chunk_by(|_, (next, _)| !starts_group(next)).map(digest_of).collect()
+    if !group.is_empty() {
+        digests.push(digest_of(&group));
+    }
+    digests.into()
 }
 
 fn starts_group(key: &impl Serialize) -> bool {
@@ -481,7 +503,7 @@ fn starts_group(key: &impl Serialize) -> bool {
 impl<K: Serialize, V: Serialize, S> Serialize for CowMap<K, V, S> {
     fn serialize<W: Serializer>(&self, serializer: W) -> Result<W::Ok, W::Error> {
         let mut sequence = serializer.serialize_seq(Some(self.len as usize))?;
-        for pair in self.chunks.iter().flat_map(Chunk::pairs) {
+        for pair in Range::all(&self.chunks) {
             sequence.serialize_element(&pair)?;
         }
         sequence.end()
