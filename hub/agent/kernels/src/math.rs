@@ -148,6 +148,7 @@ pub fn exp(x: f64) -> f64 {
 /// Returns the natural logarithm, within 1 ulp of the correctly rounded value: −∞ for 0, and NaN below 0.
 #[inline(always)]
 pub fn ln(x: f64) -> f64 {
+    // A subnormal number is multiplied by 2⁵⁴ to make it normal, and `ln_scaled` corrects for that.
     let subnormal = x < f64::MIN_POSITIVE;
     let result = ln_scaled(x * if subnormal { (1u64 << 54) as f64 } else { 1.0 }, if subnormal { 54.0 } else { 0.0 });
     let result = if x < f64::INFINITY { result } else { x };
@@ -185,6 +186,7 @@ pub fn sin_cos_turns(turns: f64) -> (f64, f64) {
     let square = q * q;
     let sin = q * polynomial(&SIN, square);
     let cos = 1.0 + square * polynomial(&COS, square);
+    // The low bits count quarter turns. Bit 0 rotates the result by a quarter, and bit 1 negates it.
     let quadrant = rounded.to_bits();
     let (sin, cos) = if quadrant & 1 == 0 { (sin, cos) } else { (cos, -sin) };
     let sign = (quadrant & 2) << 62;

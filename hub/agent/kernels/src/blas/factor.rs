@@ -45,6 +45,7 @@ pub fn run(work: &FactorTile, host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     Ok(out)
 }
 
+/// Reads all entries of a view that consists of one matrix.
 fn whole(view: MatrixView, host: &dyn Host) -> Result<Vec<f64>, Stop> {
     let [_, rows, cols] = view.shape();
     Ok(view.reader().block(0, [&(0..rows), &(0..cols)], host.blobs())?)

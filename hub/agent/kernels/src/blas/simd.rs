@@ -63,6 +63,7 @@ impl Product<'_> {
         let a_entries = ROWS.min(rows.next_multiple_of(HEIGHT)) * depth;
         let b_entries = (PANELS * width).min(cols.next_multiple_of(width)) * depth;
         let mut buffer = vec![0.0; LINE + b_entries + HEIGHT * width + a_entries];
+        // The buffer has one spare cache line, so that the panels of B can start at a line's boundary.
         let misalignment = buffer.as_ptr().addr() / size_of::<f64>() % LINE;
         let (b_panels, rest) = buffer[LINE - misalignment..].split_at_mut(b_entries);
         let (edge, a_panels) = rest.split_at_mut(HEIGHT * width);
@@ -91,9 +92,9 @@ impl Product<'_> {
             for (row, line) in (rows.start..).zip(&mut lines) {
                 *line = &self.a[row.min(rows.end - 1) * self.shape[1]..][along.clone()];
             }
-            for (at, column) in panel.as_chunks_mut::<HEIGHT>().0.iter_mut().enumerate() {
+            for (term, column) in panel.as_chunks_mut::<HEIGHT>().0.iter_mut().enumerate() {
                 for (entry, line) in column.iter_mut().zip(&lines) {
-                    *entry = line[at];
+                    *entry = line[term];
                 }
             }
         }
@@ -105,14 +106,14 @@ impl Product<'_> {
     fn pack_b(&self, panels: &mut [f64], along: Range<usize>, across: Range<usize>, width: usize) {
         let panel_entries = along.len() * width;
         for (line, row) in along.enumerate() {
-            let mut whole = self.b[row * self.shape[2]..][across.clone()].chunks_exact(width);
-            let mut at = line * width;
-            for entries in &mut whole {
-                panels[at..][..width].copy_from_slice(entries);
-                at += panel_entries;
+            let mut full_chunks = self.b[row * self.shape[2]..][across.clone()].chunks_exact(width);
+            let mut offset = line * width;
+            for entries in &mut full_chunks {
+                panels[offset..][..width].copy_from_slice(entries);
+                offset += panel_entries;
             }
-            if let rest @ [_, ..] = whole.remainder() {
-                panels[at..][..rest.len()].copy_from_slice(rest);
+            if let rest @ [_, ..] = full_chunks.remainder() {
+                panels[offset..][..rest.len()].copy_from_slice(rest);
             }
         }
     }
@@ -134,12 +135,12 @@ impl Product<'_> {
         if rows.len() == HEIGHT && cols.len() == width {
             return microkernel::<S, VECTORS>(simd, a, b, acc, stride);
         }
-        for (row, held) in edge.chunks_exact_mut(width).take(rows.len()).enumerate() {
-            held[..cols.len()].copy_from_slice(&acc[row * stride..][..cols.len()]);
+        for (row, edge_row) in edge.chunks_exact_mut(width).take(rows.len()).enumerate() {
+            edge_row[..cols.len()].copy_from_slice(&acc[row * stride..][..cols.len()]);
         }
         microkernel::<S, VECTORS>(simd, a, b, edge, width);
-        for (row, held) in edge.chunks_exact(width).take(rows.len()).enumerate() {
-            acc[row * stride..][..cols.len()].copy_from_slice(&held[..cols.len()]);
+        for (row, edge_row) in edge.chunks_exact(width).take(rows.len()).enumerate() {
+            acc[row * stride..][..cols.len()].copy_from_slice(&edge_row[..cols.len()]);
         }
     }
 }

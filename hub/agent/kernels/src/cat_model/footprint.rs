@@ -47,6 +47,7 @@ pub struct Footprint<'a> {
 impl<'a> Footprint<'a> {
     /// Returns a footprint with no wind at any point.
     pub fn new(simd: Simd, portfolio: &'a Portfolio, hazard: &'a Hazard) -> Footprint<'a> {
+        // `from_bits(1)` is the smallest positive number, so a point without wind never counts as hit.
         let least = hazard.threshold.max(f64::from_bits(1));
         let leaves = portfolio.leaves.len();
         let peaks = vec![[0.0; LEAF_POINTS]; leaves];
@@ -94,6 +95,7 @@ impl<'a> Footprint<'a> {
             .any(&self.portfolio.root(), &|area| area.distance_km(to.lat, to.lon, cos_lat) <= REACH_KM + length_km)
     }
 
+    /// Adds to the work done, and calls `progress` whenever that reaches [`PROGRESS_INTERVAL`].
     fn count_work(&mut self, work: usize, progress: Progress<'_>) -> Result<(), Stop> {
         self.work += work;
         if self.work >= PROGRESS_INTERVAL {
@@ -103,6 +105,7 @@ impl<'a> Footprint<'a> {
         Ok(())
     }
 
+    /// Updates the peak winds of the whole portfolio with these wind fields.
     fn add_storms(&mut self, storms: &[Storm], progress: Progress<'_>) -> Result<(), Stop> {
         self.candidates.clear();
         self.candidates.extend((0..storms.len()).map(|index| (0.0, index)));
@@ -113,25 +116,25 @@ impl<'a> Footprint<'a> {
     /// that are too weak everywhere in its bounding box are not passed on to its children.
     fn descend(&mut self, tree: &Subtree, storms: &[Storm], first: usize, progress: Progress<'_>) -> Result<(), Stop> {
         let area = self.portfolio.area(tree);
-        let own = self.candidates.len();
-        for at in first..own {
-            let (_, index) = self.candidates[at];
+        let own_start = self.candidates.len();
+        for position in first..own_start {
+            let (_, index) = self.candidates[position];
             let bound = storms[index].bound(area);
             if bound >= self.least {
                 self.candidates.push((bound, index));
             }
         }
-        if self.candidates.len() == own {
+        if self.candidates.len() == own_start {
             return Ok(());
         }
         match tree.halves() {
-            Some(halves) => halves.iter().try_for_each(|half| self.descend(half, storms, own, progress))?,
+            Some(halves) => halves.iter().try_for_each(|half| self.descend(half, storms, own_start, progress))?,
             None => {
-                self.apply(tree.leaves.start, storms, own);
-                self.count_work(self.candidates.len() - own, progress)?;
+                self.apply(tree.leaves.start, storms, own_start);
+                self.count_work(self.candidates.len() - own_start, progress)?;
             }
         }
-        self.candidates.truncate(own);
+        self.candidates.truncate(own_start);
         Ok(())
     }
 
@@ -145,15 +148,16 @@ impl<'a> Footprint<'a> {
         }
         let candidates = &self.candidates[first..];
         let peaks = &mut self.peaks[leaf];
+        let bound_of = |position: usize| candidates[position].0;
         let best =
-            (0..candidates.len()).fold(0, |best, at| if candidates[at].0 > candidates[best].0 { at } else { best });
+            (0..candidates.len()).fold(0, |best, next| if bound_of(next) > bound_of(best) { next } else { best });
         let mut later = candidates[best..].iter();
         let mut earlier = candidates[..best].iter().rev();
-        let mut lowest = 0.0;
+        let mut lowest_peak = 0.0;
         for _ in 0..later.len().max(earlier.len()) {
             for (bound, index) in [later.next(), earlier.next()].into_iter().flatten() {
-                if *bound > lowest {
-                    lowest = storms[*index].raise(self.simd, &self.portfolio.leaves[leaf], peaks);
+                if *bound > lowest_peak {
+                    lowest_peak = storms[*index].raise(self.simd, &self.portfolio.leaves[leaf], peaks);
                 }
             }
         }
@@ -169,10 +173,10 @@ impl<'a> Footprint<'a> {
         let mut ground_up = Sum::default();
         let mut insured = Sum::default();
         let steps = &self.portfolio.steps;
-        for at in self.touched.drain(..) {
-            let leaf = &self.portfolio.leaves[at];
-            let peaks = core::mem::take(&mut self.peaks[at]);
-            self.is_touched[at] = false;
+        for leaf_index in self.touched.drain(..) {
+            let leaf = &self.portfolio.leaves[leaf_index];
+            let peaks = core::mem::take(&mut self.peaks[leaf_index]);
+            self.is_touched[leaf_index] = false;
             for (lane, wind) in peaks.into_iter().enumerate().take(leaf.count).filter(|(_, wind)| *wind >= self.least) {
                 row.points_hit += 1;
                 row.max_wind = row.max_wind.max(wind);

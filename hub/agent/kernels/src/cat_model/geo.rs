@@ -32,12 +32,12 @@ pub fn bearing(from: (f64, f64), to: (f64, f64)) -> f64 {
 
 /// Returns the central angle between two positions, using the haversine formula.
 pub fn arc((from_lat, from_lon): (f64, f64), (to_lat, to_lon): (f64, f64)) -> f64 {
-    let half = |degrees: f64| core_math::sin(radians(degrees) / 2.0);
-    let lat = half(to_lat - from_lat);
-    let lon = half(to_lon - from_lon);
+    let sin_of_half = |degrees: f64| core_math::sin(radians(degrees) / 2.0);
+    let sin_lat = sin_of_half(to_lat - from_lat);
+    let sin_lon = sin_of_half(to_lon - from_lon);
     let cosines = core_math::cos(radians(from_lat)) * core_math::cos(radians(to_lat));
-    let a = lat * lat + cosines * (lon * lon);
-    2.0 * core_math::asin(libm::sqrt(a.clamp(0.0, 1.0)))
+    let haversine = sin_lat * sin_lat + cosines * (sin_lon * sin_lon);
+    2.0 * core_math::asin(libm::sqrt(haversine.clamp(0.0, 1.0)))
 }
 
 /// Returns the position reached by traveling `arc` from `from` along `bearing`.

@@ -44,12 +44,12 @@ pub fn run_with(simd: Simd, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u
     match decode(payload).ok_or(Stop::BadPayload)? {
         Payload::Parse(files) => parse(&files, host),
         Payload::Events { hazard, grid, tracks, exposure, first, count } => {
-            let last = first.checked_add(count).ok_or(Stop::BadPayload)?;
+            let end = first.checked_add(count).ok_or(Stop::BadPayload)?;
             let is_valid = hazard.vulnerability.is_valid()
                 && (1..=MEMBERS_MAX + 1).contains(&grid.cells_per_track)
                 && grid.first_member <= 1
                 && grid.tracks == tracks.count;
-            if !is_valid || !(1..=SHARD_CELLS_MAX).contains(&count) || last > grid.cells() {
+            if !is_valid || !(1..=SHARD_CELLS_MAX).contains(&count) || end > grid.cells() {
                 return Err(Stop::BadPayload);
             }
             let portfolio = Portfolio::read(&exposure, host)?;
@@ -69,6 +69,7 @@ pub fn unreadable(what: &str) -> Stop {
     Stop::failed(FailureCode::BlobUnreadable, format!("{what} do not match the plan"))
 }
 
+/// Parses the tracks and the exposure, and returns the shard's encoded result.
 fn parse(files: &Files, host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     let total = host.blobs().bytes(&files.tracks)?.saturating_add(host.blobs().bytes(&files.exposure)?);
     let blobs = Reporting { host: RefCell::new(host), done: Cell::new(0), total };
@@ -109,6 +110,7 @@ struct Shard {
     portfolio: Portfolio,
 }
 
+/// Computes and stores `count` rows of the event loss table, starting at cell `first`.
 fn events(shard: &Shard, first: u64, count: u64, host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     let Shard { simd, hazard, grid, tracks, portfolio } = shard;
     let generator = Generator::new(hazard.seed, hazard.stream);
@@ -118,16 +120,18 @@ fn events(shard: &Shard, first: u64, count: u64, host: &mut dyn Host) -> Result<
     let mut walk = None;
     for done in 0..count {
         let (track, member) = grid.cell(first + done);
+        // The members of a track are consecutive cells, so each track is read once.
         if done == 0 || member == grid.first_member {
             nodes = resample::resampled(&read_track(tracks, track, host)?, hazard.dt_h);
             walk = hazard.perturb.map(|perturb| Walk::new(&nodes, perturb));
         }
-        let moved = match (&walk, member) {
+        let perturbed = match (&walk, member) {
+            // Member 0 is the original track.
             (_, 0) => None,
             (Some(walk), _) => Some(walk.member(&generator, track, member)),
             (None, _) => return Err(Stop::BadPayload),
         };
-        footprint.add_track(moved.as_deref().unwrap_or(&nodes), &mut || host.progress(done, count))?;
+        footprint.add_track(perturbed.as_deref().unwrap_or(&nodes), &mut || host.progress(done, count))?;
         let row = Row { track, member, ..footprint.take_losses() };
         // `wind_max` may come from another agent, which parsed the tracks. If it is too low, fail here, because the hub
         // would reject the row and blame this agent.
@@ -151,6 +155,7 @@ pub fn checkpoint(host: &mut dyn Host, done: u64, cells: u64, bytes: &[u8]) -> R
     Ok(())
 }
 
+/// Reads the nodes of one track from the parsed tracks.
 fn read_track(tracks: &TrackBlob, track: u32, host: &dyn Host) -> Result<Vec<Node>, Stop> {
     // The blob's index has a `u32` for each track: the node number at which it ends. A track starts where the previous
     // one ends, so read both entries. Track 0 starts at node 0.

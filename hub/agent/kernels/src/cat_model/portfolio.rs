@@ -71,10 +71,11 @@ impl Subtree {
         if self.leaves.len() <= 1 {
             return None;
         }
-        let first = split(self.leaves.len());
+        let left_leaves = split(self.leaves.len());
         let Range { start, end } = self.leaves.clone();
-        let second = Subtree { index: self.index + 2 * first, leaves: start + first..end };
-        Some([Subtree { index: self.index + 1, leaves: start..start + first }, second])
+        // In pre-order, the second half follows this node and the `2 * left_leaves - 1` nodes of the first.
+        let second = Subtree { index: self.index + 2 * left_leaves, leaves: start + left_leaves..end };
+        Some([Subtree { index: self.index + 1, leaves: start..start + left_leaves }, second])
     }
 }
 
@@ -100,7 +101,7 @@ impl Portfolio {
         }
         let mut leaves = Vec::with_capacity(points.div_ceil(LEAF_POINTS));
         let mut total = Sum::default();
-        let mut end = 0;
+        let mut steps_end = 0;
         for piece in pieces::<POINT_BYTES>(host.blobs(), exposure.blob, points as u64) {
             for point in piece?.iter().map(Point::decode) {
                 let Point { lat, lon, value, steps } = point;
@@ -109,20 +110,20 @@ impl Portfolio {
                 }
                 if leaves.last().is_none_or(|leaf: &Leaf| leaf.count == LEAF_POINTS) {
                     let [lat, lon, value] = [lat, lon, 0.0].map(|number| [number; LEAF_POINTS]);
-                    leaves.push(Leaf { lat, lon, value, steps: [end; LEAF_POINTS + 1], count: 0 });
+                    leaves.push(Leaf { lat, lon, value, steps: [steps_end; LEAF_POINTS + 1], count: 0 });
                 }
                 let leaf = leaves.last_mut().expect("a leaf was added");
                 leaf.lat[leaf.count] = lat;
                 leaf.lon[leaf.count] = lon;
                 leaf.value[leaf.count] = value;
                 leaf.count += 1;
-                end += u32::from(steps);
-                leaf.steps[leaf.count] = end;
+                steps_end += u32::from(steps);
+                leaf.steps[leaf.count] = steps_end;
                 total.add(value);
             }
         }
         // The hub checks losses against `total_value`, which another agent may have computed, so verify it first.
-        if end != exposure.steps || total.rounded() != exposure.total_value {
+        if steps_end != exposure.steps || total.rounded() != exposure.total_value {
             return Err(unreadable("the points"));
         }
         let mut steps = Vec::with_capacity(step_count);

@@ -8,47 +8,47 @@ use forge_adapters::cat_model::wind::rmax_nm;
 /// Interpolates a track linearly as [`Spec::dt_h`](forge_adapters::cat_model::spec::Spec::dt_h) says, and estimates each
 /// missing radius of maximum wind. Returns at most [`TRACK_NODES_MAX`] nodes.
 pub fn resampled(nodes: &[Node], dt_h: Option<f64>) -> Vec<Node> {
-    let mut found = match dt_h {
+    let mut track = match dt_h {
         None => hourly(nodes),
         Some(0.0) => nodes.to_vec(),
         Some(dt_h) => evenly(nodes, dt_h),
     };
-    found.iter_mut().for_each(|node| node.rmax_nm = rmax_nm(node));
-    found
+    track.iter_mut().for_each(|node| node.rmax_nm = rmax_nm(node));
+    track
 }
 
 /// Divides each segment into equal steps of at most an hour. The nodes are kept, as some mark a landfall or a peak.
 fn hourly(nodes: &[Node]) -> Vec<Node> {
-    let mut found = Vec::with_capacity(resampled_count(nodes, None).min(TRACK_NODES_MAX as f64) as usize);
-    found.extend(nodes.first());
+    let mut track = Vec::with_capacity(resampled_count(nodes, None).min(TRACK_NODES_MAX as f64) as usize);
+    track.extend(nodes.first());
     for pair in nodes.windows(2) {
         let steps = libm::ceil(pair[1].dt_h);
-        let room = TRACK_NODES_MAX - found.len();
+        let room = TRACK_NODES_MAX - track.len();
         let node = |step| between(&pair[0], &pair[1], f64::from(step) / steps, pair[1].dt_h / steps);
-        found.extend((1..=steps as u32).take(room).map(node));
+        track.extend((1..=steps as u32).take(room).map(node));
     }
-    found
+    track
 }
 
 /// Interpolates a track at times 0, `dt_h`, 2·`dt_h`, … up to its last node.
 fn evenly(nodes: &[Node], dt_h: f64) -> Vec<Node> {
     let Some(first) = nodes.first() else { return Vec::new() };
     let count = resampled_count(nodes, Some(dt_h)).min(TRACK_NODES_MAX as f64) as usize;
-    let mut found = Vec::with_capacity(count);
-    found.push(*first);
+    let mut track = Vec::with_capacity(count);
+    track.push(*first);
     let mut next = 1;
-    let mut before = 0.0;
+    let mut segment_start_h = 0.0;
     for i in 1..count {
-        let at = i as f64 * dt_h;
-        while next + 1 < nodes.len() && before + nodes[next].dt_h <= at {
-            before += nodes[next].dt_h;
+        let time_h = i as f64 * dt_h;
+        while next + 1 < nodes.len() && segment_start_h + nodes[next].dt_h <= time_h {
+            segment_start_h += nodes[next].dt_h;
             next += 1;
         }
         let Some(to) = nodes.get(next) else { break };
-        let fraction = ((at - before) / to.dt_h).clamp(0.0, 1.0);
-        found.push(between(&nodes[next - 1], to, fraction, dt_h));
+        let fraction = ((time_h - segment_start_h) / to.dt_h).clamp(0.0, 1.0);
+        track.push(between(&nodes[next - 1], to, fraction, dt_h));
     }
-    found
+    track
 }
 
 /// Returns the node at a fraction of the way from one node to the next, `dt_h` hours after its own predecessor.

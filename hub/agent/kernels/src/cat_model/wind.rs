@@ -79,6 +79,7 @@ fn lesser(a: f64, b: f64) -> f64 {
     if a < b { a } else { b }
 }
 
+/// Like `f64::max`, but a single instruction. Returns `b` if `a` is NaN.
 #[inline(always)]
 fn greater(a: f64, b: f64) -> f64 {
     if a > b { a } else { b }
@@ -139,9 +140,10 @@ impl Storm {
         Storm { bounds, ..storm }
     }
 
+    /// Returns the 1980 Holland B parameter for a maximum surface wind of `vmax` m/s.
     fn b_1980(&self, vmax: f64) -> f64 {
-        let above = (vmax - self.speed).max(0.0) / SURFACE;
-        (above * above * core::f64::consts::E * RHO / self.drop_pa).clamp(B_1980.0, B_1980.1)
+        let gradient_wind = (vmax - self.speed).max(0.0) / SURFACE;
+        (gradient_wind * gradient_wind * core::f64::consts::E * RHO / self.drop_pa).clamp(B_1980.0, B_1980.1)
     }
 
     /// Returns an upper bound on the wind in an area, in m/s.
@@ -201,15 +203,15 @@ impl Storm {
     #[inline(always)]
     fn bound_beyond(&self, wind: Wind, r_km: f64) -> f64 {
         let near = lesser(self.radius_km / r_km, 1.0);
-        let moved = self.speed * near;
+        let translation = self.speed * near;
         let bound = match wind {
-            Wind::H08 => greater(self.holland(near, r_km), 2.0 * moved),
-            Wind::H80 => SURFACE * self.holland(near, r_km) + moved,
+            Wind::H08 => greater(self.holland(near, r_km), 2.0 * translation),
+            Wind::H80 => SURFACE * self.holland(near, r_km) + translation,
             Wind::H10 => {
                 let exponent = lesser(self.exponent_2010(r_km), self.exponent_2010(REACH_KM));
-                greater(self.holland_2010(near, exponent), 2.0 * moved)
+                greater(self.holland_2010(near, exponent), 2.0 * translation)
             }
-            Wind::ER11 => self.emanuel(greater(r_km, self.radius_km)) + moved,
+            Wind::ER11 => self.emanuel(greater(r_km, self.radius_km)) + translation,
         };
         // Add a small margin, so that rounding errors cannot put the bound below a wind speed that `at` computes.
         bound * (1.0 + 1e-9) + 1e-9
@@ -219,10 +221,12 @@ impl Storm {
     #[inline(always)]
     fn holland(&self, ratio: f64, r_km: f64) -> f64 {
         let q = exp(self.b * ln_positive(ratio));
+        // This is r·f/2, with r in metres.
         let coriolis_term = r_km * (500.0 * self.coriolis);
         sqrt(self.b / RHO * self.drop_pa * q * exp(-q) + coriolis_term * coriolis_term) - coriolis_term
     }
 
+    /// Returns the rotational wind of the Emanuel and Rotunno profile, in m/s.
     #[inline(always)]
     fn emanuel(&self, r_km: f64) -> f64 {
         let r = r_km * 1000.0;
@@ -238,6 +242,7 @@ impl Storm {
         ln_q + (1.0 - exp(ln_q))
     }
 
+    /// Returns the exponent of the 2010 profile: constant up to the radius of maximum wind, and linear beyond it.
     #[inline(always)]
     fn exponent_2010(&self, r_km: f64) -> f64 {
         let change = (r_km - self.radius_km) * ((self.exponent - EXPONENT_CORE) / (REACH_KM - self.radius_km));

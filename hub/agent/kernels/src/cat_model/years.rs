@@ -21,18 +21,18 @@ const BATCH: u64 = 1024;
 /// Fails if the host does, or with `blob_unreadable` if the events do not match the payload.
 pub fn run(
     events: &Digest,
-    count: u64,
+    event_count: u64,
     generator: Generator,
     first: u64,
     years: u64,
     host: &mut dyn Host,
 ) -> Result<Vec<u8>, Stop> {
-    if count.checked_mul(EVENT_BYTES as u64) != Some(host.blobs().bytes(events)?) {
+    if event_count.checked_mul(EVENT_BYTES as u64) != Some(host.blobs().bytes(events)?) {
         return Err(unreadable("the events"));
     }
-    let mut losses = Vec::with_capacity(count as usize);
-    let mut rates = Vec::with_capacity(count as usize);
-    for piece in pieces::<EVENT_BYTES>(host.blobs(), *events, count) {
+    let mut losses = Vec::with_capacity(event_count as usize);
+    let mut rates = Vec::with_capacity(event_count as usize);
+    for piece in pieces::<EVENT_BYTES>(host.blobs(), *events, event_count) {
         for [gross, ground_up, rate] in piece?.iter().map(|event| floats(event)) {
             losses.push([gross, ground_up]);
             rates.push(rate);
@@ -79,20 +79,20 @@ impl Table {
 
     /// Returns one year's aggregate gross and ground-up loss, summed in sampling order.
     pub fn year(&self, generator: &Generator, year: u64) -> [f64; 2] {
-        let first = 1 << 63 | year << 20;
-        let [u, first_event] = generator.uniforms(first);
-        let later_events = (1..).flat_map(|block| generator.uniforms(first | block));
+        let first_block = 1 << 63 | year << 20;
+        let [u, first_event] = generator.uniforms(first_block);
+        let later_events = (1..).flat_map(|block| generator.uniforms(first_block | block));
         let count = self.counts.partition_point(|p| *p < u).min(self.counts.len() - 1);
-        let all = self.rates.last().copied().unwrap_or(0.0);
+        let total_rate = self.rates.last().copied().unwrap_or(0.0);
         let mut sum = [0.0; 2];
         for u in core::iter::once(first_event).chain(later_events).take(count) {
-            let mark = u * all;
+            let mark = u * total_rate;
             // Pick the first event whose cumulative rate exceeds `mark`, a random point between 0 and the total rate.
             // If `mark` has rounded up to the total, there is none, so pick the last event with a nonzero rate.
-            let event = if mark < all {
+            let event = if mark < total_rate {
                 self.rates.partition_point(|rate| *rate <= mark)
             } else {
-                self.rates.partition_point(|rate| *rate < all)
+                self.rates.partition_point(|rate| *rate < total_rate)
             };
             sum = [sum[0] + self.losses[event][0], sum[1] + self.losses[event][1]];
         }

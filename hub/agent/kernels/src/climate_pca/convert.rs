@@ -79,6 +79,7 @@ pub fn run(
     Ok(ShardResult(core::iter::once(host.put(&encode(&listing))?).chain(pieces).collect()))
 }
 
+/// Reads the area of each cell of `grid` from a file of cell areas.
 fn areas(
     file: &AreaFile,
     grid: &Grid,
@@ -156,8 +157,9 @@ impl Output {
             self.flush(host)?;
             self.dtype = Dtype::F64;
         }
-        let marker = if selection.mask == Mask::Fill { f64::NAN } else { f64::INFINITY };
+        let fill_marker = if selection.mask == Mask::Fill { f64::NAN } else { f64::INFINITY };
         let order = source.grid.order(source.is_fortran);
+        let (file_index, file_count) = part;
         let samples = source.member.samples;
         let mut stored = vec![0.0; source.sample_values() as usize];
         let run_points = stored.len() / source.runs as usize;
@@ -167,11 +169,11 @@ impl Output {
         let mut high = 0.0;
         while sample < samples {
             let slab = slabs(sample, host)?;
-            let count = slab.len() / source.sample_bytes() as usize;
-            for at in 0..count {
-                host.progress(part.0 * samples + sample, part.1 * samples)?;
-                for (out, run) in stored.chunks_exact_mut(run_points).zip(slab.chunks_exact(count * run_bytes)) {
-                    source.decoding.decode(&run[at * run_bytes..][..run_bytes], marker, out);
+            let slab_samples = slab.len() / source.sample_bytes() as usize;
+            for in_slab in 0..slab_samples {
+                host.progress(file_index * samples + sample, file_count * samples)?;
+                for (out, run) in stored.chunks_exact_mut(run_points).zip(slab.chunks_exact(slab_samples * run_bytes)) {
+                    source.decoding.decode(&run[in_slab * run_bytes..][..run_bytes], fill_marker, out);
                 }
                 source.merge_versions(&mut stored);
                 let row = &stored[..order.len()];
@@ -210,6 +212,7 @@ impl Output {
         Ok(())
     }
 
+    /// Stores the buffered samples as a piece, if there are any.
     fn flush(&mut self, host: &dyn Host) -> Result<(), Stop> {
         if self.samples == 0 {
             return Ok(());
@@ -252,8 +255,9 @@ fn sentinel_warning(value: f64) -> Option<String> {
 
 /// Returns the failure that names the first value in `row` that is out of range.
 fn invalid_value(source: &Source, sample: u64, row: &[f64], order: &[u32]) -> Stop {
-    let found = order.iter().map(|index| row[*index as usize]).zip(source.grid.order(false));
-    let (value, point) = found.into_iter().find(|(value, _)| value.abs() > VALUE_MAX).expect("a value is out of range");
+    let values = order.iter().map(|index| row[*index as usize]).zip(source.grid.order(false));
+    let (value, point) =
+        values.into_iter().find(|(value, _)| value.abs() > VALUE_MAX).expect("a value is out of range");
     let (code, what) = if value.is_infinite() {
         (FailureCode::InfiniteValue, "is infinite or a fill value")
     } else {

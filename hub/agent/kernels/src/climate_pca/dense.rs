@@ -73,16 +73,16 @@ pub fn orthonormalize(gemm: &dyn Gemm, vectors: &mut Vec<f64>, length: usize, ba
         }
         // Then make each orthogonal to those before it. `vectors[..end]` has the ones that are kept.
         let mut end = 0;
-        for (index, before) in norms.into_iter().enumerate() {
+        for (index, norm_before) in norms.into_iter().enumerate() {
             vectors.copy_within(index * length..(index + 1) * length, end);
             let (kept, vector) = vectors[..end + length].split_at_mut(end);
             for unit in kept.chunks_exact(length) {
                 let along = dot(unit, vector);
                 add_scaled(vector, -along, unit);
             }
-            let after = norm(vector);
-            if after > independent_min * before {
-                vector.iter_mut().for_each(|entry| *entry /= after);
+            let norm_after = norm(vector);
+            if norm_after > independent_min * norm_before {
+                vector.iter_mut().for_each(|entry| *entry /= norm_after);
                 end += length;
             }
         }

@@ -49,6 +49,7 @@ struct Tridiagonal {
 }
 
 impl Tridiagonal {
+    /// Reduces the symmetric `n` × `n` matrix `full` to tridiagonal form.
     fn of(mut full: Vec<f64>, n: usize, host: &mut dyn Host) -> Result<Tridiagonal, Stop> {
         let mut diagonal = vec![0.0; n];
         let mut subdiagonal = vec![0.0; n];

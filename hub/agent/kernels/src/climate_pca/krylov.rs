@@ -42,7 +42,7 @@ pub fn leading(
         [size.order(), size.modes, size.block(), size.basis_max()].map(|n| n as usize);
     // A small matrix is solved in one iteration, with the identity matrix as a basis of the whole space.
     let mut next: Vec<f64> = if order <= basis_max {
-        (0..order * order).map(|at| if at % (order + 1) == 0 { 1.0 } else { 0.0 }).collect()
+        (0..order * order).map(|index| if index % (order + 1) == 0 { 1.0 } else { 0.0 }).collect()
     } else {
         (0..(block * order) as u64).map(noise).collect()
     };
@@ -60,7 +60,8 @@ pub fn leading(
         }
         let products = multiply(&next, host)?;
         // Scale the products to about 1, so that their squares neither overflow nor underflow.
-        let scale = *scale.get_or_insert_with(|| products.iter().fold(f64::MIN_POSITIVE, |most, x| x.abs().max(most)));
+        let scale =
+            *scale.get_or_insert_with(|| products.iter().fold(f64::MIN_POSITIVE, |largest, x| x.abs().max(largest)));
         image.extend(products.into_iter().map(|entry| entry / scale));
         basis.append(&mut next);
 

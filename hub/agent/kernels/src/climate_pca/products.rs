@@ -17,6 +17,7 @@ const TILE_TERMS: u64 = BLOCK_ENTRIES / 512;
 const BLOCK_SAMPLES: u64 = 32;
 const BLOCK_POINTS: u64 = 4096;
 
+/// Splits `0..end` into ranges of length `step`. The last one may be shorter.
 fn split(end: u64, step: u64) -> impl Iterator<Item = Range<u64>> {
     (0..end).step_by(step as usize).map(move |start| start..end.min(start + step))
 }
@@ -48,10 +49,12 @@ pub fn gram_tile(
                 y.block(host.blobs(), terms.clone(), lines.clone(), out)
             }
         };
+        // `first` is the operand to transpose: the right one of Y Yᵀ, or the left one of Yᵀ Y.
         let (first, second, width) =
             if size.is_dual() { (columns, rows, len(&terms)) } else { (rows, columns, len(rows)) };
         read(first, &mut block)?;
         transpose(&block, width, &mut flipped);
+        // On the diagonal, both operands are the block that has just been read.
         if first != second {
             read(second, &mut block)?;
         }
@@ -109,7 +112,7 @@ impl Products<'_> {
         let size = self.y.matrix.size;
         let count = series.len() / size.samples as usize;
         let mut panels: Vec<Vec<f64>> =
-            split(size.points, BLOCK_POINTS).map(|at| vec![0.0; count * len(&at)]).collect();
+            split(size.points, BLOCK_POINTS).map(|points| vec![0.0; count * len(&points)]).collect();
         self.scan(host, |samples, panel, block| {
             let rows = series.chunks_exact(size.samples as usize);
             let left: Vec<f64> = rows.flat_map(|row| &row[samples.clone()]).copied().collect();

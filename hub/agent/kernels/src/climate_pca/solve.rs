@@ -97,8 +97,9 @@ fn assemble(y: &Anomalies<'_>, edge: u64, tiles: &[Digest], host: &mut dyn Host)
 
 /// Makes the entry of the largest magnitude positive. On a tie the first one counts.
 fn fix_sign(eof: &mut [f64]) {
-    let dropped = f64::MANTISSA_DIGITS - SIGN_BITS;
-    let magnitude = |entry: &&f64| (entry.abs().to_bits() + (1 << (dropped - 1))) >> dropped;
+    let dropped_bits = f64::MANTISSA_DIGITS - SIGN_BITS;
+    let magnitude = |entry: &&f64| (entry.abs().to_bits() + (1 << (dropped_bits - 1))) >> dropped_bits;
+    // `max_by_key` returns the last of equal entries, so the search runs backwards.
     if eof.iter().rev().max_by_key(magnitude).is_some_and(|largest| *largest < 0.0) {
         eof.iter_mut().for_each(|entry| *entry = -*entry);
     }

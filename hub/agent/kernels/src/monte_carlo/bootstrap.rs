@@ -68,47 +68,47 @@ fn draw_indices(draws: &Draws, sample: u64, count: u32, mut visit: impl FnMut(&[
     let mut low = [0; BLOCKS_MAX];
     let mut high = [0; BLOCKS_MAX];
     let mut indices = [[0; 4]; BLOCKS_MAX];
-    let mut left = count as usize;
+    let mut remaining = count as usize;
     let mut position = sample.wrapping_mul(POSITIONS_PER_SAMPLE);
-    while left > 0 {
-        let blocks = left.div_ceil(4).next_multiple_of(8).min(BLOCKS_MAX);
+    while remaining > 0 {
+        let blocks = remaining.div_ceil(4).next_multiple_of(8).min(BLOCKS_MAX);
         draws.generator.fill(draws.simd, position, &mut low[..blocks], &mut high);
         position = position.wrapping_add(blocks as u64);
         let product = |half: u64| (half & 0xffff_ffff).wrapping_mul(count.into());
         let products =
             |(low, high): (&u64, &u64)| [product(*low), product(low >> 32), product(*high), product(high >> 32)];
         let words = || low[..blocks].iter().zip(&high);
-        let mut least = u32::MAX;
+        let mut lowest_low_half = u32::MAX;
         vectorized!(draws.simd, {
             for (indices, words) in indices.iter_mut().zip(words()) {
                 let [a, b, c, d] = products(words);
                 *indices = [(a >> 32) as u32, (b >> 32) as u32, (c >> 32) as u32, (d >> 32) as u32];
-                least = least.min((a as u32).min(b as u32).min(c as u32).min(d as u32));
+                lowest_low_half = lowest_low_half.min((a as u32).min(b as u32).min(c as u32).min(d as u32));
             }
         });
         let indices = indices.as_flattened_mut();
         let mut accepted = 4 * blocks;
         // Rejections are rare, so they are handled by a second, scalar pass.
-        if least < rejected_below {
+        if lowest_low_half < rejected_below {
             accepted = 0;
             for product in words().flat_map(products).filter(|product| *product as u32 >= rejected_below) {
                 indices[accepted] = (product >> 32) as u32;
                 accepted += 1;
             }
         }
-        let used = accepted.min(left);
+        let used = accepted.min(remaining);
         visit(&indices[..used]);
-        left -= used;
+        remaining -= used;
     }
 }
 
 /// Returns the median of a resample that contains `sorted[i]` `counts[i]` times.
 fn median(sorted: &[f64], counts: &[u32]) -> f64 {
     let mut next = 0;
-    let mut passed = 0;
+    let mut cumulative_count = 0;
     let [lower, upper] = [(sorted.len() - 1) / 2, sorted.len() / 2].map(|rank| {
-        while passed <= rank {
-            passed += counts[next] as usize;
+        while cumulative_count <= rank {
+            cumulative_count += counts[next] as usize;
             next += 1;
         }
         sorted[next - 1]

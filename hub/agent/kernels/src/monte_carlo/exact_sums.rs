@@ -118,6 +118,7 @@ impl ExactSums {
         }
     }
 
+    /// Adds each finite value to the sums for its exponent, and counts the others.
     fn add_by_exponent(&mut self, values: &[f64]) {
         let count = values.len() as u32;
         if self.pending + count > VALUES_MAX {
@@ -125,12 +126,12 @@ impl ExactSums {
         }
         self.pending += count;
         for value in values {
-            let (negative, size, slot) = decompose(*value);
+            let (negative, mantissa, slot) = decompose(*value);
             match self.slots.get_mut(slot as usize) {
                 Some(slot) => {
-                    let signed = if negative { -(size as i64) } else { size as i64 };
+                    let signed = if negative { -(mantissa as i64) } else { mantissa as i64 };
                     slot.sum = slot.sum.wrapping_add(i128::from(signed));
-                    slot.squares = slot.squares.wrapping_add(u128::from(size).wrapping_mul(u128::from(size)));
+                    slot.squares = slot.squares.wrapping_add(u128::from(mantissa).wrapping_mul(u128::from(mantissa)));
                 }
                 None if value.is_nan() => self.nan += 1,
                 None if negative => self.negative_infinite += 1,
@@ -145,6 +146,7 @@ impl ExactSums {
         (&self.sum, &self.squares)
     }
 
+    /// Moves the sums for each exponent into the totals.
     fn flush(&mut self) {
         for (bit, slot) in self.slots.iter_mut().enumerate() {
             // Slot number `bit` counts in multiples of 2^bit times the smallest f64. Its sum is therefore shifted by

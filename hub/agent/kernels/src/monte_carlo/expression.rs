@@ -71,6 +71,7 @@ macro_rules! approximate {
     }};
 }
 
+/// Applies `op` to every lane. The result replaces `first`, its first operand. `more` starts with any others.
 #[inline(always)]
 fn step(op: Op, first: &mut [f64], more: &[Lanes], inputs: &[Lanes]) {
     match op {
@@ -127,13 +128,13 @@ fn raise(lanes: &mut [f64], exponent: i32) {
     let squares = &mut [0.0; LANES][..lanes.len()];
     squares.copy_from_slice(lanes);
     lanes.fill(1.0);
-    let mut left = exponent.unsigned_abs();
-    while left > 0 {
-        if left & 1 == 1 {
+    let mut remaining_bits = exponent.unsigned_abs();
+    while remaining_bits > 0 {
+        if remaining_bits & 1 == 1 {
             update!(lanes, squares, |power, square| power * square);
         }
-        left >>= 1;
-        if left > 0 {
+        remaining_bits >>= 1;
+        if remaining_bits > 0 {
             update!(squares, |x| x * x);
         }
     }

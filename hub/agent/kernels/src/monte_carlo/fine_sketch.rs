@@ -35,6 +35,7 @@ impl FineSketchBuilder {
         }
     }
 
+    /// Moves the buffered values into the sketch, or abandons it if they are too far apart.
     fn merge_pending(&mut self) {
         if !self.pending.is_empty() {
             self.fine_sketch = self.fine_sketch.take().and_then(|fine| fine.with_values(&self.pending));

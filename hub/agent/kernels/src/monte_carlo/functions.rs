@@ -18,6 +18,7 @@ fn shifted_sine(x: f64, shift: f64) -> f64 {
     let k = 2.0 * ((rounded - ROUND) - shift);
     let reduced = ((x - k * HALF_PI[0]) - k * HALF_PI[1]) - k * HALF_PI[2];
     let (sine, _) = sin_cos_turns(reduced * (0.5 * FRAC_1_PI));
+    // The lowest bit of `rounded` is set for an odd number of half turns, which flips the sign.
     if x.abs() < 1e6 { f64::from_bits(sine.to_bits() ^ (rounded.to_bits() << 63)) } else { f64::NAN }
 }
 
@@ -36,14 +37,14 @@ pub fn cos(x: f64) -> f64 {
 /// Returns the hyperbolic tangent of `x`.
 #[inline(always)]
 pub fn tanh(x: f64) -> f64 {
-    let size = x.abs();
+    let magnitude = x.abs();
     let square = x * x;
-    let e = exp(-2.0 * size);
+    let e = exp(-2.0 * magnitude);
     // Near zero, 1 − e cancels, and a convergent of Lambert's continued fraction is used instead.
-    let above = size * (135_135.0 + square * (17_325.0 + square * (378.0 + square)));
-    let below = 135_135.0 + square * (62_370.0 + square * (3150.0 + square * 28.0));
-    let (above, below) = if size < 0.4 { (above, below) } else { (1.0 - e, 1.0 + e) };
-    (above / below).copysign(x)
+    let numerator = magnitude * (135_135.0 + square * (17_325.0 + square * (378.0 + square)));
+    let denominator = 135_135.0 + square * (62_370.0 + square * (3150.0 + square * 28.0));
+    let (numerator, denominator) = if magnitude < 0.4 { (numerator, denominator) } else { (1.0 - e, 1.0 + e) };
+    (numerator / denominator).copysign(x)
 }
 
 /// Returns xʸ if |y·ln x| < 32 and y is not an integer, since powers such as 2⁹ should be exact.
@@ -51,7 +52,8 @@ pub fn tanh(x: f64) -> f64 {
 pub fn pow(x: f64, y: f64) -> f64 {
     let exponent = y * ln(x);
     let power = exp(exponent);
-    if (exponent.abs() < 32.0) & ((y + ROUND) - ROUND != y) { power } else { f64::NAN }
+    let is_fractional = (y + ROUND) - ROUND != y;
+    if (exponent.abs() < 32.0) & is_fractional { power } else { f64::NAN }
 }
 
 #[cfg(test)]

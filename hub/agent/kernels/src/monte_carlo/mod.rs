@@ -121,6 +121,7 @@ impl ShardRun {
         self.done < self.payload.count
     }
 
+    /// Evaluates the samples from `first` on into `values`, and adds them to all of the shard's statistics.
     fn run_batch(&mut self, first: u64, values: &mut [f64]) {
         self.evaluator.evaluate(first, values);
         let simd = self.evaluator.simd();

@@ -59,7 +59,9 @@ impl SketchBuilder {
     /// Adds values. NaN and infinities are left out of the sketch.
     pub fn add(&mut self, values: &[f64]) {
         for value in values {
-            if value.abs().to_bits().wrapping_sub(1) < f64::MIN_POSITIVE.to_bits() - 1 {
+            // Zero wraps around to the largest integer, so one comparison excludes it too.
+            let is_subnormal = value.abs().to_bits().wrapping_sub(1) < f64::MIN_POSITIVE.to_bits() - 1;
+            if is_subnormal {
                 self.subnormal.add(value * SUBNORMAL_SCALE);
             } else {
                 self.other.add(*value);

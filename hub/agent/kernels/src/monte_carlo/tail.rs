@@ -22,11 +22,12 @@ impl TailBuilder {
     /// Adds consecutive samples starting at `first`, ignoring NaN.
     pub fn add(&mut self, first: u64, values: &[f64]) {
         for (i, value) in values.iter().enumerate() {
-            let kept = TailValue::new(self.sign * value, first + i as u64);
-            if self.worst.is_some_and(|worst| kept > worst) || value.is_nan() {
+            let candidate = TailValue::new(self.sign * value, first + i as u64);
+            // A `TailValue` sorts larger values first, so a greater one is worse.
+            if self.worst.is_some_and(|worst| candidate > worst) || value.is_nan() {
                 continue;
             }
-            self.kept.push(kept);
+            self.kept.push(candidate);
             if self.kept.len() >= 2 * self.keep {
                 self.prune();
             }
@@ -40,6 +41,7 @@ impl TailBuilder {
         self.kept
     }
 
+    /// Drops all but the `keep` largest values, and remembers the smallest of those.
     fn prune(&mut self) {
         let (_, worst, _) = self.kept.select_nth_unstable(self.keep - 1);
         self.worst = Some(*worst);
