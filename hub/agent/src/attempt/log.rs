@@ -75,6 +75,7 @@ impl Log {
         self.omitted_of(self.written())
     }
 
+    /// Returns the offsets of the bytes that are not kept once the program has written this many.
     fn omitted_of(&self, written: u64) -> Range<u64> {
         let end = written.saturating_sub(self.tail_bytes);
         if end > self.head_bytes { self.head_bytes..end } else { 0..0 }
@@ -136,6 +137,7 @@ impl Log {
                 if part.bytes.is_empty() { None } else { Some(Ok(part.bytes)) }
             }
             Err(fault) => {
+                // The next read is then empty, which ends the iteration.
                 offset = u64::MAX;
                 Some(Err(fault))
             }
@@ -144,6 +146,7 @@ impl Log {
 }
 
 impl State {
+    /// Stores bytes at `position`. Moves the log to a file in `folder` first if it would get too large for memory.
     fn write_at(&mut self, bytes: &[u8], position: u64, folder: &Path) -> io::Result<()> {
         let end = position + bytes.len() as u64;
         if self.file.is_none() && end > MEMORY_BYTES_MAX {

@@ -47,9 +47,11 @@ impl Mask {
         while let [first, others @ ..] = rest {
             let mut candidates = self.secrets.iter().filter(|secret| secret[0] == *first);
             match candidates.find(|secret| rest.starts_with(secret) || !is_last && secret.starts_with(rest)) {
+                // The input ends with the start of a secret, so hold that back.
                 Some(secret) if secret.len() > rest.len() => break,
                 Some(secret) => {
-                    shown.resize(shown.len() + if self.keeps_length { secret.len() } else { ASTERISK_COUNT }, b'*');
+                    let asterisks = if self.keeps_length { secret.len() } else { ASTERISK_COUNT };
+                    shown.resize(shown.len() + asterisks, b'*');
                     rest = &rest[secret.len()..];
                 }
                 None => {

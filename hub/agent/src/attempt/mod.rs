@@ -235,6 +235,7 @@ impl Attempt {
         let ended = *self.state().ended.insert(Instant::now());
         let hold = match *outcome {
             Outcome::Signalled(SIGTERM) => HOLD.end,
+            // A shell exits with this code if SIGTERM has killed its child.
             Outcome::Exited(code) if code == 128 + SIGTERM => HOLD.end,
             Outcome::Timeout | Outcome::OutOfMemory | Outcome::OutOfDisk => return false,
             _ => self.state().started.map_or(Duration::ZERO, |started| (ended - started) / HOLD_DIVISOR),
@@ -248,7 +249,8 @@ impl Attempt {
     /// Asks the program to stop gracefully because its task has lost its lease. Returns `false` if none is running.
     pub(crate) fn revoke(&self) -> bool {
         let mut state = self.state();
-        state.is_revoked |= state.is_suspended || (state.started.is_some() && state.ended.is_none());
+        let is_running = state.started.is_some() && state.ended.is_none();
+        state.is_revoked |= state.is_suspended || is_running;
         if let Some(blobs) = &self.blobs {
             blobs.stop_retrying();
         }
@@ -304,6 +306,7 @@ impl Attempt {
         self.state().is_suspended
     }
 
+    /// Returns whether a checkpoint would be of use: the task still has its lease, or is being suspended.
     pub(crate) fn wants_checkpoint(&self) -> bool {
         let state = self.state();
         state.is_suspended || !state.is_revoked

@@ -57,9 +57,10 @@ impl Shutdown {
     /// A task that can checkpoint is due at once. Any other gets at least half of the drain period to finish.
     pub(super) fn stop_within(&self, now: Instant, grace_period: Duration, can_checkpoint: bool) -> Option<Duration> {
         let drain = (*self.drain())?;
-        let left = drain.stop_at.map_or(Duration::MAX, |at| at.saturating_duration_since(now + DELIVERY_TIME));
-        let is_due = can_checkpoint || drain.is_evicting || left <= grace_period.min(now - drain.since);
-        if is_due { Some(left) } else { None }
+        let time_left =
+            drain.stop_at.map_or(Duration::MAX, |stop_at| stop_at.saturating_duration_since(now + DELIVERY_TIME));
+        let is_due = can_checkpoint || drain.is_evicting || time_left <= grace_period.min(now - drain.since);
+        if is_due { Some(time_left) } else { None }
     }
 }
 

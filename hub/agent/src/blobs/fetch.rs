@@ -79,6 +79,7 @@ impl ShardBlobs {
         file.read_exact_at(buffer, first).map(|()| true).map_err(disk_error)
     }
 
+    /// Downloads an excerpt into the entry's `file`, unless it is there already. Concurrent calls share one download.
     async fn download_excerpt(
         &self,
         grant: &BlobGrant,
@@ -96,6 +97,8 @@ impl ShardBlobs {
         written.get_or_try_init(|| download).await.copied()
     }
 
+    /// Implements [`ShardBlobs::fetch`]. Where `excerpt_for` returns an excerpt, that is downloaded instead of whole
+    /// blocks.
     fn fetch_with(
         &self,
         slices: impl IntoIterator<Item = Slice>,
@@ -115,12 +118,12 @@ impl ShardBlobs {
             let grant = self.ask_for_grant(&digest).await?;
             let (entry, file) = self.open_as(&digest, || Ok(grant.bytes))?;
             for range in merged(ranges) {
-                let may_fetch = |prefetched: &Prefetched| {
+                let reserve_prefetch = |prefetched: &Prefetched| {
                     range.end <= entry.bytes
                         && entry.next_download(&range).is_some()
                         && prefetched.try_add(range.end - range.start, bytes_max)
                 };
-                if self.prefetched.as_deref().is_none_or(may_fetch) {
+                if self.prefetched.as_deref().is_none_or(reserve_prefetch) {
                     match excerpt_for(&entry, &range) {
                         Some(excerpt) => self.download_excerpt(&grant, &entry, &file, &excerpt).await?,
                         None => self.download(&grant, &entry, &file, range).await?,
@@ -147,9 +150,12 @@ impl ShardBlobs {
 /// Joins ranges that are at most a block apart, so that the files of a pack take one request.
 fn merged(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
     ranges.sort_unstable_by_key(|range| range.start);
+    // `dedup_by` removes `next` if the closure returns true, by which time `last` covers it.
     ranges.dedup_by(|next, last| {
         let is_near = next.start <= last.end.saturating_add(BLOCK_BYTES);
-        last.end = if is_near { last.end.max(next.end) } else { last.end };
+        if is_near {
+            last.end = last.end.max(next.end);
+        }
         is_near
     });
     ranges

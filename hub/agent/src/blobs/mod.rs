@@ -161,6 +161,7 @@ impl OpenBlobs {
     fn close(&self) {
         let files = std::mem::take(&mut *self.files.lock().unwrap_or_else(PoisonError::into_inner));
         if !files.is_empty() {
+            // Open blobs cannot be evicted, so the cache may have grown beyond its limit.
             drop(files);
             self.blobs.cache.evict(0);
         }
@@ -323,6 +324,7 @@ impl ShardBlobs {
             let mut transfer = std::pin::pin!(transfer);
             loop {
                 self.check_cancelled()?;
+                // The timeout only wakes this loop to check for cancellation. The transfer goes on.
                 if let Ok(result) = tokio::time::timeout(CANCEL_POLL_INTERVAL, &mut transfer).await {
                     return result;
                 }
@@ -334,21 +336,22 @@ impl ShardBlobs {
         self.open_as(digest, || Ok(self.grant(digest)?.bytes))
     }
 
+    /// Opens a blob in the cache, and keeps it open for this shard. Calls `blob_bytes` only if it is not open yet.
     fn open_as(
         &self,
         digest: &Digest,
-        bytes: impl Fn() -> Result<u64, Fault>,
+        blob_bytes: impl Fn() -> Result<u64, Fault>,
     ) -> Result<(Arc<Entry>, Arc<File>), Fault> {
         let mut files = self.open.files.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(open) = files.iter().rev().find(|(entry, _)| entry.digest == *digest) {
-            return Ok(open.clone());
+        if let Some(opened) = files.iter().rev().find(|(entry, _)| entry.digest == *digest) {
+            return Ok(opened.clone());
         }
-        let open = self.blobs.cache.entry_for(&self.user, *digest, bytes()?).map_err(disk_error)?;
+        let opened = self.blobs.cache.entry_for(&self.user, *digest, blob_bytes()?).map_err(disk_error)?;
         if files.len() == OPEN_MAX {
             files.pop_front();
         }
-        files.push_back(open.clone());
-        Ok(open)
+        files.push_back(opened.clone());
+        Ok(opened)
     }
 
     /// Makes `range` readable. If that takes a download, it includes what is likely to be read next.
@@ -368,6 +371,7 @@ impl ShardBlobs {
         self.through_outages(async || self.try_download(grant, entry, file, range.clone()).await).await
     }
 
+    /// Makes one attempt at [`ShardBlobs::download`].
     async fn try_download(
         &self,
         grant: &BlobGrant,

@@ -68,6 +68,7 @@ impl Transfers {
         self.clients().cached.iter().find_map(|(.., client)| client.bandwidth())
     }
 
+    /// Returns a client for the nodes in `access`, with the preferred URL first. Recent clients are reused.
     fn client(&self, access: &BlobAccess) -> Result<Arc<Client>, Error> {
         let Clients { preferred_url, returned_at, cached } = &mut *self.clients();
         if preferred_url.is_some() && returned_at.is_none_or(|at| at.elapsed() >= RETURN_INTERVAL) {
@@ -127,6 +128,7 @@ impl Transfers {
                 Err(Error::DigestMismatch(_)) => client.avoid_store(),
                 done => return done,
             };
+            // The bytes were corrupt, so try once more without trusting any cache on the way.
             attempt(Caches::Refresh).await
         };
         download.await.map_err(|error| fault(&format!("blob {} of {} bytes", grant.digest, grant.bytes), error))
@@ -158,12 +160,13 @@ impl Transfers {
         let options = UploadOptions::default();
         let sent = options.sent.clone();
         let mut upload = std::pin::pin!(async { self.client(access)?.put(&path, contents, options).await });
-        let mut counted = 0;
+        let mut counted_bytes = 0;
         let outcome = loop {
+            // The timeout only wakes this loop to count the bytes sent so far. The upload goes on.
             let outcome = tokio::time::timeout(COUNT_INTERVAL, &mut upload).await;
-            let reached = sent.load(Ordering::Relaxed).max(counted);
-            self.transferred_bytes.fetch_add(reached - counted, Ordering::Relaxed);
-            counted = reached;
+            let sent_bytes = sent.load(Ordering::Relaxed).max(counted_bytes);
+            self.transferred_bytes.fetch_add(sent_bytes - counted_bytes, Ordering::Relaxed);
+            counted_bytes = sent_bytes;
             if let Ok(outcome) = outcome {
                 break outcome;
             }
@@ -172,6 +175,8 @@ impl Transfers {
     }
 }
 
+/// Downloads `range` into `file` once. A whole blob is verified against its digest, and a part against the block
+/// hashes.
 async fn try_download(
     client: &Client,
     grant: &BlobGrant,
@@ -192,7 +197,8 @@ async fn try_download(
     let receive = client.receive_with(&path, range.clone(), caches, write);
     let is_intact = if range == (0..grant.bytes) {
         receive.await?;
-        hasher.finish_blob().0 == grant.digest
+        let (digest, _) = hasher.finish_blob();
+        digest == grant.digest
     } else {
         let (hashes, received) =
             futures::future::join(hashes.get_or_try_init(|| block_hashes(client, grant)), receive).await;
@@ -206,10 +212,10 @@ async fn try_download(
 async fn block_hashes(client: &Client, grant: &BlobGrant) -> Result<Vec<BlockHash>, Error> {
     let path = format!("/v1/blobs/{}/blocks?{}", grant.digest, grant.query);
     let mut body = Vec::new();
-    let bytes = grant.bytes.div_ceil(BLOCK_BYTES) as usize * size_of::<BlockHash>();
+    let expected_bytes = grant.bytes.div_ceil(BLOCK_BYTES) as usize * size_of::<BlockHash>();
     let append: Sink<'_> = &mut |chunk| {
         body.extend_from_slice(chunk);
-        if body.len() <= bytes { Ok(()) } else { Err(Error::DigestMismatch(grant.digest)) }
+        if body.len() <= expected_bytes { Ok(()) } else { Err(Error::DigestMismatch(grant.digest)) }
     };
     client.receive(&path, forge_client::WHOLE, append).await?;
     let hashes = body.as_chunks().0;
@@ -221,6 +227,7 @@ pub fn is_refusal(fault: &Fault) -> bool {
     matches!(fault.code, FailureCode::BlobQuotaExceeded | FailureCode::OutputTooLarge)
 }
 
+/// Converts the error of a transfer to a shard failure. `what` names the transfer in the message.
 fn fault(what: &str, error: Error) -> Fault {
     let problem = match error {
         Error::Problem(problem) => problem,

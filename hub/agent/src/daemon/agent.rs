@@ -233,6 +233,7 @@ async fn connected_hubs(mut phase: watch::Receiver<Phase>, saved: watch::Receive
     saved.borrow().hubs.clone()
 }
 
+/// Runs an agent's monitors and sessions until it has to stop, then saves its state and ends its workers.
 async fn run(
     fleet: Fleet,
     mut agent: AgentState<LocalHost>,
@@ -290,7 +291,7 @@ async fn serve_sessions(
             return reason;
         }
 
-        let known = agent.host.stored.hubs.clone();
+        let hubs = agent.host.stored.hubs.clone();
         let preferred = agent.host.preferred_hub.clone();
         let is_preferred = |hub: &HubAddress| match &preferred {
             Some(preferred) => preferred.is(hub),
@@ -299,10 +300,10 @@ async fn serve_sessions(
         let dialled = tokio::select! {
             biased;
             Ok(()) = order.changed() => continue,
-            dialled = agent.while_offline(fleet.dialer().connect(&key, ALPN_AGENT, &known, is_preferred)) => dialled,
+            dialled = agent.while_offline(fleet.dialer().connect(&key, ALPN_AGENT, &hubs, is_preferred)) => dialled,
         };
         avoided = dialled.as_ref().ok().map(|(_, hub)| (*hub).clone());
-        agent.host.hub = avoided.as_ref().unwrap_or(&known[0]).to_string();
+        agent.host.hub = avoided.as_ref().unwrap_or(&hubs[0]).to_string();
         let end = match dialled {
             Ok((connection, hub)) => {
                 // If the session needs a tunnel through this URL, blob transfers have to use the same URL.
@@ -327,7 +328,7 @@ async fn serve_sessions(
             pause = PAUSE_MIN;
             duplicate_since = None;
         }
-        agent.host.phase.send_if_modified(|p| std::mem::replace(p, Phase::Connecting) == Phase::Ready);
+        agent.host.phase.send_if_modified(|phase| std::mem::replace(phase, Phase::Connecting) == Phase::Ready);
         if let Some(reason) = stop_after(&end) {
             return reason;
         }

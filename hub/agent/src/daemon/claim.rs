@@ -86,10 +86,10 @@ impl DataDir {
         for (name, needed) in NEEDED_MODES {
             let entry = path.join(name);
             // Errors are ignored here, because the code that later opens the entry reports them.
-            if let Ok(found) = entry.symlink_metadata()
-                && found.uid() == rustix::process::geteuid().as_raw()
-                && found.mode() & needed != needed
-                && fs::set_permissions(&entry, fs::Permissions::from_mode(found.mode() | needed)).is_ok()
+            if let Ok(metadata) = entry.symlink_metadata()
+                && metadata.uid() == rustix::process::geteuid().as_raw()
+                && metadata.mode() & needed != needed
+                && fs::set_permissions(&entry, fs::Permissions::from_mode(metadata.mode() | needed)).is_ok()
             {
                 tracing::warn!(path = %entry.display(), "restored the agent's permissions");
             }
@@ -109,19 +109,22 @@ impl DataDir {
                 root.display()
             );
         }
-        let host = root.join(host_label());
-        let paths = (1..=DIRECTORIES_MAX).map(|number| host.join(format!("{}-{number}", &cluster.hex()[..12])));
+        let host_folder = root.join(host_label());
+        let paths = (1..=DIRECTORIES_MAX).map(|number| host_folder.join(format!("{}-{number}", &cluster.hex()[..12])));
         let mut opened = paths.clone().filter(|path| !reserved.contains(path)).map(|path| DataDir::open(&path));
-        let free = opened.find(|opened| !matches!(opened, Err(ClaimError::InUse(_))));
-        let claimed = free.ok_or_else(|| ClaimError::TooMany(host.clone()))??;
-        if let Some(other) = paths.take_while(|path| *path != claimed.path).last() {
+        let first_free = opened.find(|opened| !matches!(opened, Err(ClaimError::InUse(_))));
+        let claimed = first_free.ok_or_else(|| ClaimError::TooMany(host_folder.clone()))??;
+        if let Some(occupied) = paths.take_while(|path| *path != claimed.path).last() {
             tracing::warn!(
                 "this machine already has an agent of this hub, in {}; each offers the whole machine, unless you \
                  divide it with --cpus and --memory",
-                other.display()
+                occupied.display()
             );
         }
-        delete_unused(entries(&host).filter(|path| *path != claimed.path && !reserved.contains(path)), UNUSED_AGE_MAX);
+        delete_unused(
+            entries(&host_folder).filter(|path| *path != claimed.path && !reserved.contains(path)),
+            UNUSED_AGE_MAX,
+        );
         Ok(claimed)
     }
 
@@ -154,12 +157,13 @@ impl DataDir {
     pub async fn keep_locked(&mut self) -> ClaimError {
         loop {
             tokio::time::sleep(LOCK_CHECK_INTERVAL).await;
-            if let Err(taken @ ClaimError::InUse(_)) = self.renew_lock().await {
-                return taken;
+            if let Err(error @ ClaimError::InUse(_)) = self.renew_lock().await {
+                return error;
             }
         }
     }
 
+    /// Locks the directory again if its lock file has been deleted or replaced.
     async fn renew_lock(&mut self) -> Result<(), ClaimError> {
         let is_lost = match tokio::fs::metadata(self.path.join(LOCK_FILE)).await {
             Ok(found) => found.ino() != self.lock_inode,

@@ -135,6 +135,7 @@ impl Dialer {
         self.dial(&client_config(key, alpn, hubs), hub).await
     }
 
+    /// Connects to one node. If it has both a UDP address and a URL, the two race, and UDP has a head start.
     async fn dial(
         &self,
         config: &ClientConfig,
@@ -188,11 +189,13 @@ impl Dialer {
         timeout(UDP_DEADLINE, dial).await.unwrap_or_else(|_| Err(DialError::Deadline { address: address.into() }))
     }
 
+    /// Connects through a WebSocket at `url`, and spawns the task that carries the connection's datagrams.
     async fn tunnel(&self, config: &ClientConfig, url: &str) -> Result<Connection, DialError> {
         let failed = |cause| DialError::Tunnel { url: url.into(), cause };
         let dial = async {
             let (sink, messages) = websocket(url).await.map_err(failed)?.split();
             let sink = sink.with(|datagram| ok::<_, tungstenite::Error>(Message::Binary(datagram)));
+            // `scan` ends the stream at the first error.
             let datagrams = messages.scan((), |(), message| ready(message.ok().map(Message::into_data)));
             let (endpoint, carry) = tunnel::endpoint(None, sink, datagrams);
             let mut carry = carry.boxed();
@@ -202,11 +205,15 @@ impl Dialer {
                 () = &mut carry => return Err(failed("it was closed during the handshake".into())),
             };
             tokio::spawn(async move {
-                let close = async { closing.changed().await.ok().map(|()| close(&endpoint))?.map(Some).await };
+                let close_on_request = async {
+                    closing.changed().await.ok()?;
+                    close(&endpoint).await;
+                    Some(())
+                };
                 tokio::select! { biased;
                     () = carry => {}
                     () = endpoint.wait_idle() => {}
-                    Some(()) = close => {}
+                    Some(()) = close_on_request => {}
                 }
             });
             Ok(connection)
@@ -224,19 +231,21 @@ impl Dialer {
         self.tunnels.closed().await;
     }
 
+    /// Returns the shared endpoint for the address family of `to`, which is bound on first use.
     fn endpoint(&self, to: SocketAddr) -> io::Result<Endpoint> {
-        let (slot, any) = match to {
+        let (cached, wildcard) = match to {
             SocketAddr::V4(_) => (&self.v4, SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0))),
             SocketAddr::V6(_) => (&self.v6, SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0))),
         };
-        let mut slot = slot.lock().unwrap_or_else(PoisonError::into_inner);
-        match slot.as_ref() {
+        let mut cached = cached.lock().unwrap_or_else(PoisonError::into_inner);
+        match cached.as_ref() {
             Some(endpoint) => Ok(endpoint.clone()),
-            None => Ok(slot.insert(bind_endpoint(any, EndpointConfig::default(), None)?).clone()),
+            None => Ok(cached.insert(bind_endpoint(wildcard, EndpointConfig::default(), None)?).clone()),
         }
     }
 }
 
+/// Returns the QUIC settings for authenticating with `key`, to a node that has the key of any of `hubs`.
 fn client_config(key: &Identity, alpn: &[u8], hubs: &[HubAddress]) -> ClientConfig {
     let mut config = key.client_config(alpn, &Vec::from_iter(hubs.iter().map(|hub| hub.public_key)));
     config.transport_config(Arc::new(SETTINGS.transport_config()));
@@ -248,6 +257,7 @@ async fn close(endpoint: &Endpoint) {
     endpoint.wait_idle().await;
 }
 
+/// Performs the QUIC handshake. `name` identifies the node in errors.
 async fn handshake(
     from: &Endpoint,
     config: &ClientConfig,

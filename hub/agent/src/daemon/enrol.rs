@@ -89,15 +89,15 @@ impl Fleet {
         }
         let is_new_folder = !data.exists();
         private_folder(data).map_err(|source| EnrolError::Folder { path: data.into(), source })?;
-        let path = data.join(KEY_FILE);
-        let is_new_key = !path.exists();
-        let key = load_or_generate_key(&path)?;
+        let key_path = data.join(KEY_FILE);
+        let is_new_key = !key_path.exists();
+        let key = load_or_generate_key(&key_path)?;
         let mut may_be_enrolled = false;
         let request = AgentToHub::Enrol { secret: token.secret };
         let response = try_hubs(self, &key, &request, &token.hubs, &mut may_be_enrolled).await;
         // If a response was lost, the key may already be enrolled and a retry must reuse it.
         if response.is_err() && !may_be_enrolled && is_new_key {
-            let _ = fs::remove_file(&path);
+            let _ = fs::remove_file(&key_path);
             if is_new_folder {
                 let _ = fs::remove_dir(data);
             }
@@ -127,11 +127,11 @@ impl Fleet {
         let request = AgentToHub::Enrol { secret: token.secret };
         let mut outages = OutageLog::default();
         let mut pause = PAUSE_MIN;
-        let mut next = 0;
-        tracing::info!(hub = %hubs[next], "enrolling");
+        let mut round = 0;
+        tracing::info!(hub = %hubs[round], "enrolling");
         let response = loop {
-            let hub = &hubs[next % hubs.len()];
-            let why = match try_hub(self, &key, &request, &hubs, next).await {
+            let hub = &hubs[round % hubs.len()];
+            let why = match try_hub(self, &key, &request, &hubs, round).await {
                 Ok(response) => break response,
                 Err(EnrolError::Unreachable(error)) => with_causes(&error),
                 Err(EnrolError::NoResponse { address }) => {
@@ -147,7 +147,7 @@ impl Fleet {
             // Full jitter, because a whole fleet may be waiting for the same hub.
             tokio::time::sleep(rand::random_range(Duration::ZERO..pause)).await;
             pause = (pause * 2).min(PAUSE_MAX);
-            next += 1;
+            round += 1;
         };
         if earlier.is_none_or(|earlier| earlier.agent != response.agent) {
             let Enrolled { agent, provider } = save(response, hubs, data)?;
@@ -190,7 +190,7 @@ pub(crate) async fn try_hubs(
     hubs: &[HubAddress],
     may_be_enrolled: &mut bool,
 ) -> Result<forge_protocol::Enrolled, EnrolError> {
-    let mut last = EnrolError::Rejected(EnrolRejection::Unavailable);
+    let mut last_error = EnrolError::Rejected(EnrolRejection::Unavailable);
     for round in 0..ROUNDS {
         if round > 0 {
             tokio::time::sleep(ROUND_PAUSE).await;
@@ -203,11 +203,11 @@ pub(crate) async fn try_hubs(
             }
             Err(error) => {
                 *may_be_enrolled |= matches!(error, EnrolError::NoResponse { .. } | EnrolError::Rejected(_));
-                last = error;
+                last_error = error;
             }
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
 /// Sends `request` to one hub. Each `round` prefers a different hub, in case one is reachable but cannot serve it.
@@ -231,7 +231,8 @@ async fn try_hub(
         assembler.next::<HubToAgent>().ok()?
     };
     let response = tokio::time::timeout(RESPONSE_DEADLINE, exchange).await.ok().flatten();
-    if let End::Incompatible(reason) = End::of(&connection, false) {
+    let was_up = false;
+    if let End::Incompatible(reason) = End::of(&connection, was_up) {
         return Err(EnrolError::Incompatible(reason));
     }
     connection.close(forge_protocol::CloseCode::Done.number().into(), b"done");

@@ -79,6 +79,7 @@ impl Fleet {
     /// function ends the registration.
     pub(crate) fn join(&self) -> impl Fn() -> u32 + use<> {
         let members = self.0.members.clone();
+        // One reference is the fleet's own.
         move || Arc::strong_count(&members) as u32 - 1
     }
 

@@ -63,12 +63,12 @@ struct Schedule {
 impl Schedule {
     fn of(options: &RunOptions, start: Instant) -> Schedule {
         let Some(limit) = options.time_limit else { return Schedule::default() };
-        let stop = limit - EXIT_MARGIN.min(limit / 4);
+        let stop_after = limit - EXIT_MARGIN.min(limit / 4);
         // Use the default drain timeout if the configured one would take up the whole time limit, as it can in a short
         // batch allocation. The agent would otherwise start draining at once.
         let drain_timeout = options.drain_timeout.filter(|timeout| *timeout < limit);
-        let drain = stop.saturating_sub(drain_timeout.unwrap_or(limit / 10));
-        Schedule { drain_at: start.checked_add(drain), stop_at: start.checked_add(stop) }
+        let drain_after = stop_after.saturating_sub(drain_timeout.unwrap_or(limit / 10));
+        Schedule { drain_at: start.checked_add(drain_after), stop_at: start.checked_add(stop_after) }
     }
 }
 
@@ -172,7 +172,7 @@ async fn supervise(
     idle_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // `None` until the agent has connected.
     let mut idle_since = None::<Instant>;
-    let mut seen = ShardCounts::default();
+    let mut last_counts = ShardCounts::default();
     let why = loop {
         tokio::select! { biased;
             Some(()) = stop_requests.next() => break STOP_REQUESTED,
@@ -191,7 +191,9 @@ async fn supervise(
             () = tokio::time::sleep_until(summary.at) => summary.log(agent),
             now = idle_check.tick(), if options.idle_timeout.is_some() => {
                 let counts = agent.shard_counts();
-                if std::mem::replace(&mut seen, counts) != counts || counts.running > 0 {
+                let is_active = counts != last_counts || counts.running > 0;
+                last_counts = counts;
+                if is_active {
                     if let Some(since) = &mut idle_since {
                         *since = now;
                     }
@@ -221,7 +223,9 @@ async fn drain(
     }
     let timeout_at = options.drain_timeout.and_then(|timeout| Instant::now().checked_add(timeout));
     let stop_at = timeout_at.into_iter().chain(schedule.stop_at).min();
-    agent.shutdown.begin(Instant::now().into_std(), stop_at.map(Instant::into_std), why == STOP_REQUESTED);
+    let is_signalled = why == STOP_REQUESTED;
+    agent.shutdown.begin(Instant::now().into_std(), stop_at.map(Instant::into_std), is_signalled);
+
     let mut is_evicting = false;
     let stopped = loop {
         tokio::select! { biased;

@@ -20,7 +20,7 @@ impl FromStr for PreferredHub {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<PreferredHub, &'static str> {
-        const ADDRESS: &str =
+        const INVALID_ADDRESS: &str =
             "expected a URL such as https://hub.example.org, or a UDP address such as hub.example.org:7401";
         let (place, public_key) = if let Some((place, key)) = text.rsplit_once('/')
             && let Some(key) = unhex(key)
@@ -31,16 +31,16 @@ impl FromStr for PreferredHub {
         };
         if place.contains("://") {
             if !reqwest::Url::parse(place).is_ok_and(|url| matches!(url.scheme(), "https" | "http")) {
-                return Err(ADDRESS);
+                return Err(INVALID_ADDRESS);
             }
             return Ok(PreferredHub { address: String::new(), url: place.into(), public_key });
         }
         if place.contains('/') {
             return Err("expected 64 hex digits after `/`");
         }
-        let (host, port) = place.rsplit_once(':').ok_or(ADDRESS)?;
+        let (host, port) = place.rsplit_once(':').ok_or(INVALID_ADDRESS)?;
         if host.is_empty() || !port.parse::<u16>().is_ok_and(|port| port > 0) {
-            return Err(ADDRESS);
+            return Err(INVALID_ADDRESS);
         }
         Ok(PreferredHub { address: place.into(), url: String::new(), public_key })
     }
@@ -55,11 +55,11 @@ impl PreferredHub {
         if self.url.is_empty() { None } else { Some(self.url.clone()) }
     }
 
-    /// Puts this hub at the front of `known`, which is not empty.
-    pub(crate) fn add_to(&self, known: &mut Vec<HubAddress>) {
-        let public_key = self.public_key.unwrap_or(known[0].public_key);
-        known.retain(|other| !self.is(other));
-        known.insert(0, HubAddress { address: self.address.clone(), url: self.url.clone(), public_key });
+    /// Puts this hub at the front of `hubs`, which is not empty.
+    pub(crate) fn add_to(&self, hubs: &mut Vec<HubAddress>) {
+        let public_key = self.public_key.unwrap_or(hubs[0].public_key);
+        hubs.retain(|hub| !self.is(hub));
+        hubs.insert(0, HubAddress { address: self.address.clone(), url: self.url.clone(), public_key });
     }
 }
 

@@ -40,21 +40,21 @@ impl Fleet {
         let stored = Stored::load(data).map_err(StartError::from)?;
         let path = data.join(KEY_FILE);
         let new_path = data.join(NEW_KEY_FILE);
-        let old = Identity::load(&path).map_err(StartError::from)?;
+        let old_key = Identity::load(&path).map_err(StartError::from)?;
         // Reuse the key from an earlier attempt, which may have reached the hub.
         if !new_path.exists() {
             Identity::generate().save(&new_path)?;
         }
-        let new = Identity::load(&new_path)?;
-        let signature = old.sign(&signing::key_message(stored.agent, &new.public_key()));
+        let new_key = Identity::load(&new_path)?;
+        let signature = old_key.sign(&signing::key_message(stored.agent, &new_key.public_key()));
         let request = AgentToHub::ReplaceKey { agent: stored.agent, signature };
-        let response = try_hubs(self, &new, &request, &stored.hubs, &mut false).await;
-        let known = response.map_err(|failure| match failure {
+        let response = try_hubs(self, &new_key, &request, &stored.hubs, &mut false).await;
+        let enrolled = response.map_err(|failure| match failure {
             EnrolError::Rejected(EnrolRejection::Connected) => ReplaceKeyError::Running,
             EnrolError::Rejected(rejection) => ReplaceKeyError::Rejected(rejection),
             other => ReplaceKeyError::Hub(other),
         })?;
         std::fs::rename(&new_path, &path).map_err(|source| ReplaceKeyError::File { path, source })?;
-        Ok(Enrolled { agent: known.agent, provider: known.provider })
+        Ok(Enrolled { agent: enrolled.agent, provider: enrolled.provider })
     }
 }

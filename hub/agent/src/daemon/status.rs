@@ -37,6 +37,7 @@ impl Fleet {
     }
 }
 
+/// Requests the status document from whichever of `hubs` accepts a connection first.
 async fn ask(fleet: &Fleet, key: &Identity, hubs: &[HubAddress]) -> Result<String, StatusError> {
     let (connection, hub) =
         fleet.dialer().connect(key, ALPN_STATUS, hubs, |_| true).await.map_err(StatusError::Unreachable)?;

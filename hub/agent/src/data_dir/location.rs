@@ -67,13 +67,13 @@ fn var_tmp_root() -> PathBuf {
 /// Returns this user's folder within the world-writable folder `shared`. If the usual name is taken, the folder gets a
 /// random extension.
 fn own_root_in(shared: &Path) -> PathBuf {
-    let plain = shared.join(root_name());
+    let usual = shared.join(root_name());
     let entries = std::fs::read_dir(shared).into_iter().flatten().flatten().map(|entry| entry.path());
-    let named = entries.filter(|path| path.with_extension("") == plain).chain([plain.clone()]);
-    match named.filter(|path| is_own_folder(path)).min() {
+    let candidates = entries.filter(|path| path.with_extension("") == usual).chain([usual.clone()]);
+    match candidates.filter(|path| is_own_folder(path)).min() {
         Some(existing) => existing,
-        None if plain.symlink_metadata().is_err() => plain,
-        None => plain.with_extension(format!("{:016x}", rand::random::<u64>())),
+        None if usual.symlink_metadata().is_err() => usual,
+        None => usual.with_extension(format!("{:016x}", rand::random::<u64>())),
     }
 }
 
@@ -99,6 +99,7 @@ pub(crate) fn is_own_folder(path: &Path) -> bool {
     path.symlink_metadata().is_ok_and(|found| found.is_dir() && found.uid() == rustix::process::geteuid().as_raw())
 }
 
+/// Returns the value of an environment variable, if it is an absolute path.
 fn path_in(variable: &str) -> Option<PathBuf> {
     std::env::var_os(variable).map(PathBuf::from).filter(|path| path.is_absolute())
 }
@@ -114,6 +115,7 @@ fn best_of(candidates: impl Iterator<Item = PathBuf>) -> Option<PathBuf> {
         rustix::fs::access(existing, Access::WRITE_OK).ok()?;
         Some((!is_on_local_disk(existing), path))
     });
+    // `false` sorts before `true`, and `min_by_key` returns the first of equal candidates.
     writable.min_by_key(|(is_unsuitable, _)| *is_unsuitable).map(|(_, path)| path)
 }
 

@@ -78,26 +78,30 @@ impl Stored {
         let path = folder.join(FILE);
         let text = match std::fs::read_to_string(&path) {
             Ok(text) => text,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Err(StoreError::NotEnrolled { path: folder.into() });
             }
             Err(source) => return Err(StoreError::Io { path, source }),
         };
         let damaged = |reason: String| StoreError::Damaged { path: path.clone(), reason };
-        let file: AgentFile = toml::from_str(&text).map_err(|e| damaged(e.to_string()))?;
-        let key = |text: &str| unhex::<32>(text).ok_or_else(|| damaged(format!("{text:?} is not 64 hex digits")));
-        let hubs = file.hub.iter().map(|h| {
-            Ok(HubAddress { address: h.address.clone(), url: h.url.clone(), public_key: key(&h.public_key)? })
+        let file: AgentFile = toml::from_str(&text).map_err(|error| damaged(error.to_string()))?;
+        let parse_hex = |text: &str| unhex::<32>(text).ok_or_else(|| damaged(format!("{text:?} is not 64 hex digits")));
+        let hubs = file.hub.iter().map(|hub| {
+            Ok(HubAddress {
+                address: hub.address.clone(),
+                url: hub.url.clone(),
+                public_key: parse_hex(&hub.public_key)?,
+            })
         });
         Ok(Stored {
-            agent: file.agent.parse().map_err(|e| damaged(format!("{e}")))?,
-            provider: file.provider.parse().map_err(|e| damaged(format!("{e}")))?,
-            cluster: Digest(key(&file.cluster)?),
+            agent: file.agent.parse().map_err(|error| damaged(format!("{error}")))?,
+            provider: file.provider.parse().map_err(|error| damaged(format!("{error}")))?,
+            cluster: Digest(parse_hex(&file.cluster)?),
             hubs: hubs.collect::<Result<_, _>>()?,
             fallback_url: file.fallback_url.clone(),
             incarnation: EventIndex(file.incarnation),
             position: file.position,
-            chain: key(&file.chain)?,
+            chain: parse_hex(&file.chain)?,
         })
     }
 

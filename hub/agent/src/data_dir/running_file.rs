@@ -34,6 +34,7 @@ impl RunningFile {
         (RunningFile { path, file: None, records: Vec::new(), is_enabled: true }, crashed)
     }
 
+    /// Lists a shard as running, in the first free record.
     pub(crate) fn add(&mut self, lease: LeaseId) {
         if !self.is_enabled {
             return;
@@ -43,16 +44,17 @@ impl RunningFile {
             self.file =
                 File::options().write(true).create(true).truncate(self.records.is_empty()).open(&self.path).ok();
         }
-        let at = self.records.iter().position(Option::is_none).unwrap_or_else(|| {
+        let index = self.records.iter().position(Option::is_none).unwrap_or_else(|| {
             self.records.push(None);
             self.records.len() - 1
         });
-        self.write(at, Some(lease));
+        self.write(index, Some(lease));
     }
 
+    /// Frees a shard's record, and closes the file if no other shard is running.
     pub(crate) fn remove(&mut self, lease: LeaseId) {
-        if let Some(at) = self.records.iter().position(|record| *record == Some(lease)) {
-            self.write(at, None);
+        if let Some(index) = self.records.iter().position(|record| *record == Some(lease)) {
+            self.write(index, None);
         }
         if self.records.iter().all(Option::is_none) {
             self.file = None;
@@ -75,12 +77,13 @@ impl RunningFile {
         }
     }
 
-    fn write(&mut self, at: usize, lease: Option<LeaseId>) {
-        self.records[at] = lease;
+    /// Sets one record, in memory and in the file. `None` frees it.
+    fn write(&mut self, index: usize, lease: Option<LeaseId>) {
+        self.records[index] = lease;
         let LeaseId { job, shard, attempt } = lease.unwrap_or(LeaseId { job: JobId(0), shard: 0, attempt: 0 });
         let record = [&job.0.to_le_bytes()[..], &shard.to_le_bytes(), &attempt.to_le_bytes()].concat();
         if let Some(file) = &self.file {
-            let _ = file.write_all_at(&record, (at * RECORD_BYTES) as u64);
+            let _ = file.write_all_at(&record, (index * RECORD_BYTES) as u64);
         }
     }
 }

@@ -77,8 +77,12 @@ fn check_answer(scratch: &Scratch) -> Result<(), Stop> {
     match serde_json::from_str::<Answer>(&scratch.head(STDOUT, MESSAGE_BYTES_MAX)) {
         Ok(Ok(())) => Ok(()),
         Ok(Err((code, detail))) => {
-            let mut known = FILE_FAULTS.into_iter().chain([FailureCode::AgentDiskFull]);
-            Err(Stop::failed(known.find(|known| *known == code).unwrap_or(FailureCode::ScratchUnwritable), detail))
+            // The reader has parsed a client's file, so only the codes that it should report are passed on.
+            let mut allowed_codes = FILE_FAULTS.into_iter().chain([FailureCode::AgentDiskFull]);
+            Err(Stop::failed(
+                allowed_codes.find(|allowed| *allowed == code).unwrap_or(FailureCode::ScratchUnwritable),
+                detail,
+            ))
         }
         Err(_) => Err(unreadable(format!("the reader panicked: {}", scratch.head(LOG, MESSAGE_BYTES_MAX))).into()),
     }

@@ -50,8 +50,11 @@ impl<T: Send + 'static> Idle<T> {
         }
         if state.entries.len() > self.count_max {
             drop(state);
-            let mut places = 0..self.count_max;
-            self.retain(|_, _| places.next().is_some());
+            let mut count = 0;
+            self.retain(|_, _| {
+                count += 1;
+                count <= self.count_max
+            });
         }
     }
 

@@ -19,11 +19,12 @@ pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     Ok(vec![0; payload.result_bytes as usize])
 }
 
-fn sleep(whole: Duration, host: &mut dyn Host) -> Result<(), Stop> {
+/// Sleeps in short steps, and reports progress after each.
+fn sleep(duration: Duration, host: &mut dyn Host) -> Result<(), Stop> {
     let start = Instant::now();
-    while let Some(left) = whole.checked_sub(start.elapsed()).filter(|left| !left.is_zero()) {
+    while let Some(left) = duration.checked_sub(start.elapsed()).filter(|left| !left.is_zero()) {
         std::thread::sleep(left.min(SLICE));
-        host.progress(start.elapsed().as_micros() as u64, whole.as_micros() as u64)?;
+        host.progress(start.elapsed().as_micros() as u64, duration.as_micros() as u64)?;
     }
     Ok(())
 }

@@ -82,11 +82,18 @@ impl Secrets {
 }
 
 /// Returns what the owner offers under a name to the project of an attempt.
-pub(super) fn offered<'a, T>(all: &'a BTreeMap<(String, String), T>, name: &str, attempt: &Attempt) -> Option<&'a T> {
+pub(super) fn offered<'a, T>(
+    offers: &'a BTreeMap<(String, String), T>,
+    name: &str,
+    attempt: &Attempt,
+) -> Option<&'a T> {
     let project = attempt.placement().project;
     let project_name = attempt.terms().map_or("", |terms| &terms.project_name);
-    all.iter()
-        .find(|((entry, known), _)| known == name && CommandConsent::is_entry_for(entry, project, project_name))
+    offers
+        .iter()
+        .find(|((offered_project, offered_name), _)| {
+            offered_name == name && CommandConsent::is_entry_for(offered_project, project, project_name)
+        })
         .map(|(_, value)| value)
 }
 
@@ -99,6 +106,8 @@ pub fn split_project<'a>(target: &'a str, projects: &'a [String]) -> Result<(&'a
     }
 }
 
+/// Reads one secret, and returns `((project, name), value)`. `target` is `[PROJECT:]NAME`, and `source` is what follows
+/// the `=`, if there is one.
 fn read_one(
     target: &str,
     source: Option<&str>,

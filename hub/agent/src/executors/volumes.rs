@@ -86,6 +86,7 @@ impl Volumes {
         Ok(volumes)
     }
 
+    /// Declares a volume that is given as `[PROJECT:]NAME=PATH[:rw]`.
     fn add(&mut self, text: &str, projects: &[String]) -> Result<(), String> {
         let (target, folder) =
             text.split_once('=').ok_or("expected NAME=PATH, or NAME=PATH:rw if tasks may change it")?;
@@ -93,7 +94,7 @@ impl Volumes {
         if !is_volume_name(name) {
             return Err("a name consists of up to 64 letters, digits, hyphens and underscores".into());
         }
-        if self.declared.iter().any(|known| known.project == project && known.name == name) {
+        if self.declared.iter().any(|volume| volume.project == project && volume.name == name) {
             return Err("the name is used twice".into());
         }
         let path = Path::new(folder.strip_suffix(WRITABLE).or(folder.strip_suffix(":ro")).unwrap_or(folder));
@@ -115,7 +116,7 @@ impl Volumes {
         let writable = self.declared.iter().filter(|volume| volume.is_writable).map(|volume| &volume.location.path);
         let writable = Vec::from_iter(writable.filter(|path| mounts::responds(path)).flat_map(std::fs::canonicalize));
         let found = Vec::from_iter(
-            self.declared.iter().zip(sources).map(|(volume, source)| volume.at(source?, &writable, policy)),
+            self.declared.iter().zip(sources).map(|(volume, source)| volume.approve(source?, &writable, policy)),
         );
         let mut available = Available::new();
         for (declared, volume) in self.declared.iter().zip(&found) {
@@ -194,6 +195,7 @@ impl Volume {
     /// Returns whether the folder's mode denies access to `nobody`, as whom a root agent runs tasks. An access control
     /// list may still grant it.
     fn seems_closed_to_nobody(&self, is_writable: bool) -> bool {
+        // These are the bits for other users: write and search, or search alone.
         let needed = if is_writable { 0o3 } else { 0o1 };
         let is_closed = |folder: std::fs::Metadata| {
             folder.uid() != NOBODY && folder.gid() != NOBODY && folder.mode() & needed != needed
@@ -201,6 +203,7 @@ impl Volume {
         rustix::process::geteuid().is_root() && std::fs::metadata(&self.mount.source).is_ok_and(is_closed)
     }
 
+    /// Returns whether the volume's path still leads to the folder that was last found there.
     fn is_in_place(&self) -> bool {
         let source = Path::new(&self.mount.source);
         mounts::responds(source) && source.metadata().is_ok_and(|folder| (folder.dev(), folder.ino()) == self.identity)
@@ -208,8 +211,9 @@ impl Volume {
 }
 
 impl Declared {
-    /// Returns the read-only volume whose path leads to `source`.
-    fn at(&self, source: PathBuf, writable: &[PathBuf], policy: &SandboxPolicy) -> Result<Volume, Withheld> {
+    /// Checks that this volume, whose real path is `source`, is safe to offer, and returns it as read-only. `writable`
+    /// has the real paths of all writable volumes.
+    fn approve(&self, source: PathBuf, writable: &[PathBuf], policy: &SandboxPolicy) -> Result<Volume, Withheld> {
         let path = &self.location.path;
         let folder = source.metadata().map_err(Unavailable::Io)?;
         if !folder.is_dir() {

@@ -24,6 +24,8 @@ impl Allocation {
         Allocation::from_variables(|name| std::env::var(name).ok())
     }
 
+    /// Reads the allocation from Slurm's environment variables, which `variable` looks up. A value of 0 counts as
+    /// unset.
     fn from_variables(variable: impl Fn(&str) -> Option<String>) -> Option<Allocation> {
         let number = |name: &str| variable(name)?.parse::<u64>().ok().filter(|number| *number > 0);
         let cpus = number("SLURM_CPUS_ON_NODE")?;

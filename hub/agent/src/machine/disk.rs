@@ -53,18 +53,20 @@ pub(crate) fn split(range: Range<u64>) -> impl Iterator<Item = Range<u64>> {
 
 /// Creates a directory with mode 0700, or restricts an existing one to its owner.
 pub(crate) fn private_folder(folder: &Path) -> io::Result<()> {
-    let Ok(known) = fs::metadata(folder) else {
+    let Ok(existing) = fs::metadata(folder) else {
         return DirBuilder::new().recursive(true).mode(0o700).create(folder);
     };
-    let owner = std::os::unix::fs::MetadataExt::uid(&known);
+    let owner = std::os::unix::fs::MetadataExt::uid(&existing);
     if ![0, rustix::process::geteuid().as_raw()].contains(&owner) {
         let detail =
             format!("it belongs to another user (UID {owner}); run as that user, or use a directory of your own");
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, detail));
     }
-    let mode = known.permissions().mode();
+    let mode = existing.permissions().mode();
     // Directories with the sticky bit, such as /tmp, are shared on purpose.
-    if mode & 0o077 != 0 && mode & 0o1000 == 0 {
+    let is_sticky = mode & 0o1000 != 0;
+    let is_open_to_others = mode & 0o077 != 0;
+    if is_open_to_others && !is_sticky {
         let changed = fs::set_permissions(folder, Permissions::from_mode(mode & 0o700));
         match changed {
             Ok(()) => {

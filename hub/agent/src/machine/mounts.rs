@@ -22,6 +22,8 @@ pub fn responds(path: &Path) -> bool {
     answers_within(path, RESPONSE_DEADLINE, |path| _ = rustix::fs::statvfs(path))
 }
 
+/// Calls `ask` on another thread, unless a call for `path` is still pending. Returns whether the call ends within
+/// `deadline` of its start.
 fn answers_within(path: &Path, deadline: Duration, ask: impl FnOnce(&Path) + Send + 'static) -> bool {
     static ASKED_AT: Mutex<BTreeMap<PathBuf, Instant>> = Mutex::new(BTreeMap::new());
     static ANSWERED: Condvar = Condvar::new();
@@ -41,7 +43,8 @@ fn answers_within(path: &Path, deadline: Duration, ask: impl FnOnce(&Path) + Sen
     let asked_at = *pending.entry(path.into()).or_insert_with(Instant::now);
     let left = deadline.saturating_sub(asked_at.elapsed());
     let waited = ANSWERED.wait_timeout_while(pending, left, |pending| pending.get(path) == Some(&asked_at));
-    !waited.unwrap_or_else(PoisonError::into_inner).1.timed_out()
+    let (_pending, outcome) = waited.unwrap_or_else(PoisonError::into_inner);
+    !outcome.timed_out()
 }
 
 /// Why a path cannot be used at the moment. The message continues a sentence that begins with the path.
@@ -82,7 +85,7 @@ impl FileSystem {
         self.options.split(',').any(|own| own == option)
     }
 
-    /// Returns the entries of a table that contain `path`.
+    /// Returns the file systems in a mount table whose mount points are `path` or its ancestors.
     fn above(path: &Path, table: &str) -> Vec<FileSystem> {
         let parse = |line: &str| {
             let mut fields = line.split_whitespace();
@@ -90,6 +93,7 @@ impl FileSystem {
             if device.starts_with('#') {
                 return None;
             }
+            // The table writes a space as `\040`.
             let point = PathBuf::from(fields.next()?.replace("\\040", " "));
             Some(FileSystem { point, kind: fields.next()?.into(), options: fields.next().unwrap_or("").into() })
         };
@@ -124,6 +128,8 @@ impl Location {
         self.find_in(&real, &read("/proc/self/mounts"), &read("/etc/fstab"))
     }
 
+    /// Returns the innermost of the `mounts` that contains the path `real`. Fails if `fstab` or the previous call says
+    /// that another should be mounted further in.
     fn find_in(&self, real: &Path, mounts: &str, fstab: &str) -> Result<FileSystem, Unavailable> {
         let mounted = FileSystem::above(real, mounts).into_iter().max_by_key(|entry| entry.point.components().count());
         let Some(mounted) = mounted else { return Ok(FileSystem::default()) };

@@ -67,6 +67,7 @@ pub fn run(command: &mut Command, time_max: Duration) -> Result<String, ToolErro
     }
 }
 
+/// Returns the last [`OUTPUT_BYTES_MAX`] bytes of a file as trimmed text.
 fn tail(mut log: File) -> io::Result<String> {
     let first = log.metadata()?.len().saturating_sub(OUTPUT_BYTES_MAX);
     let mut bytes = Vec::new();

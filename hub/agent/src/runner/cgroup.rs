@@ -61,6 +61,7 @@ impl Controller {
         }
     }
 
+    /// Returns the value for this controller's limit file, or `None` if the task has no such limit.
     fn limit(self, limits: Limits) -> Option<u64> {
         match self {
             Controller::Memory => limits.memory_bytes.map(|bytes| bytes.saturating_add(PAGE_CACHE_BYTES)),
@@ -114,7 +115,8 @@ fn claim() -> io::Result<Cgroup> {
         Some(own) if own_group(&groups, "memory").is_none() => claim_v2(own)?,
         _ => {
             let folder = |name| Some(Path::new(ROOT).join(name).join(own_group(&groups, name)?));
-            let folders = Controller::ALL.into_iter().filter_map(|each| Some((each, folder(each.name())?)));
+            let folders =
+                Controller::ALL.into_iter().filter_map(|candidate| Some((candidate, folder(candidate.name())?)));
             Cgroup { folders: folders.collect(), is_v2: false }
         }
     };
@@ -140,6 +142,7 @@ fn own_group<'g>(groups: &'g str, controller: &str) -> Option<&'g str> {
     })
 }
 
+/// Prepares this process's own v2 cgroup to have children, and enables as many controllers for them as it can.
 fn claim_v2(own: &str) -> io::Result<Cgroup> {
     let path = Path::new(ROOT).join(own);
     let members = fs::read_to_string(path.join("cgroup.procs")).context("read this process's cgroup")?;
@@ -150,9 +153,10 @@ fn claim_v2(own: &str) -> io::Result<Cgroup> {
     // Only a cgroup without processes can pass a controller on, so the agent moves into a child.
     fs::create_dir_all(path.join("agent")).context("create a cgroup")?;
     fs::write(path.join("agent/cgroup.procs"), "0").context("enter a cgroup")?;
-    let enable =
-        |each: &Controller| fs::write(path.join("cgroup.subtree_control"), format!("+{}", each.name())).is_ok();
-    let folders = Controller::ALL.into_iter().filter(enable).map(|each| (each, path.clone())).collect();
+    let enable = |controller: &Controller| {
+        fs::write(path.join("cgroup.subtree_control"), format!("+{}", controller.name())).is_ok()
+    };
+    let folders = Controller::ALL.into_iter().filter(enable).map(|controller| (controller, path.clone())).collect();
     Ok(Cgroup { folders, is_v2: true })
 }
 
@@ -191,6 +195,7 @@ impl Cgroup {
         if child.folders.is_empty() { None } else { Some(child) }
     }
 
+    /// Names a new child of this cgroup, without creating it.
     fn child(&self) -> Cgroup {
         let name = format!("{PREFIX}{:016x}", rand::random::<u64>());
         let folders = self.folders.iter().map(|(controller, folder)| (*controller, folder.join(&name)));

@@ -35,17 +35,16 @@ pub fn main() -> io::Result<()> {
     loop {
         let (order, channel) = message::receive_order(&supervisor)?;
         let report = match order.action {
-            Action::Probe => Report::new(End::Exited(0), false),
-            Action::Netcdf4 { variable, first } => {
-                Report::new(End::Exited(netcdf4::main(variable.as_deref(), first)), false)
-            }
-            Action::Unpack { layer_count } => Report::new(End::Exited(super::layers::main(layer_count)), false),
+            Action::Probe => Report::last(End::Exited(0)),
+            Action::Netcdf4 { variable, first } => Report::last(End::Exited(netcdf4::main(variable.as_deref(), first))),
+            Action::Unpack { layer_count } => Report::last(End::Exited(super::layers::main(layer_count))),
             Action::Exec(program) => run(&program, channel, &profile, &is_signalled)?,
         };
         message::send(&supervisor, &report)?;
     }
 }
 
+/// Applies the profile's limits and restrictions to this process, and so to all of its tasks.
 fn confine(profile: &Profile) -> io::Result<()> {
     // One byte more than the limit, so that a task that ignores `SIGXFSZ` is still found to have exceeded it.
     let file_bytes_max = profile.limits.disk_bytes.map(|bytes| bytes.saturating_add(1));
@@ -82,7 +81,8 @@ fn run(
         }
     }
     // A process group of its own keeps `kill 0`, with which scripts stop their children, away from the runner.
-    let child = match spawn(program, channel, is_command && cfg!(target_os = "linux")) {
+    let is_group_leader = is_command && cfg!(target_os = "linux");
+    let child = match spawn(program, channel, is_group_leader) {
         Ok(child) => Pid::from_child(&child),
         Err(error) => return Ok(Report::new(End::NotExecuted(error.raw_os_error()), !is_worker)),
     };
@@ -99,18 +99,20 @@ fn run(
         await_group(child, profile.limits.grace_period);
     }
     if is_signalled.load(Ordering::Relaxed) {
-        return Ok(Report::new(await_orphans(End::of(status)), false));
+        return Ok(Report::last(await_orphans(End::of(status))));
     }
     let has_children = loop {
         match wait(WaitOptions::NOHANG) {
             Ok(Some(_)) => {}
-            other => break other.is_ok(),
+            Ok(None) => break true,
+            Err(_) => break false,
         }
     };
     if has_succeeded && has_children {
         let _ = io::stderr().write_all(BACKGROUND_NOTE.as_bytes());
     }
-    Ok(Report::new(End::of(status), is_command && !is_worker && !has_children && platform::is_clean(profile)))
+    let is_reusable = is_command && !is_worker && !has_children && platform::is_clean(profile);
+    Ok(Report::new(End::of(status), is_reusable))
 }
 
 /// Waits up to `time_max` for the rest of a program's process group. A shell does not wait for `>(gzip > out.gz)`, which
@@ -126,14 +128,14 @@ fn await_group(group: Pid, time_max: Duration) {
     }
 }
 
-/// Lets all of a task's processes use the grace period. SIGTERM ends a wrapper script at once, while the program that
-/// it has started may be saving its state.
+/// Waits for all of a task's remaining processes, and returns how the task has ended. SIGTERM ends a wrapper script at
+/// once, so if its program then exits with the checkpoint code, that replaces `end`.
 fn await_orphans(mut end: End) -> End {
-    let killed = End::Signalled(Signal::TERM.as_raw());
-    let saved = End::Exited(checkpoint::EXIT_CODE.into());
+    let terminated = End::Signalled(Signal::TERM.as_raw());
+    let checkpointed = End::Exited(checkpoint::EXIT_CODE.into());
     loop {
         match wait(WaitOptions::empty()) {
-            Ok(Some((_, status))) if end == killed && End::of(status) == saved => end = End::of(status),
+            Ok(Some((_, status))) if end == terminated && End::of(status) == checkpointed => end = End::of(status),
             Ok(_) | Err(Errno::INTR) => {}
             Err(_) => return end,
         }

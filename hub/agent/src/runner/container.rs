@@ -53,6 +53,7 @@ impl Drop for SharedFolders {
     }
 }
 
+/// Lists the paths directly inside the [`SHARED_FOLDERS`].
 fn entries() -> Result<BTreeSet<PathBuf>, Stop> {
     let mut paths = BTreeSet::new();
     for folder in SHARED_FOLDERS {

@@ -107,6 +107,7 @@ impl Held {
         for line in String::from_utf8_lossy(&fs::read(thread.join("maps"))?).lines() {
             self.object_bytes += OBJECT_BYTES;
             match line.strip_suffix(" (deleted)").and_then(mapping) {
+                // Anonymous shared memory is listed as a deleted `/dev/zero`.
                 Some((inode, end, "/dev/zero")) => {
                     let bytes = self.shared.entry(inode).or_default();
                     *bytes = end.max(*bytes);
@@ -138,7 +139,8 @@ impl Held {
             .values()
             .map(|bytes| ENTRY_BYTES + bytes.unwrap_or(0))
             .fold(visible_bytes, u64::saturating_add);
-        match self.deleted.values().filter(|bytes| bytes.is_none()).count() {
+        let unmeasured_count = self.deleted.values().filter(|bytes| bytes.is_none()).count();
+        match unmeasured_count {
             0 if !self.is_incomplete => measured,
             ..=UNMEASURED_MAX => measured.max(lost_bytes().min(self.written_bytes)),
             // With this many deleted files of unknown size, charge the task for all the free space that the disk has
@@ -181,5 +183,6 @@ fn mapping(line: &str) -> Option<(u64, u64, &str)> {
 fn connection(line: &str) -> Option<(u64, u64)> {
     let fields = Vec::from_iter(line.split_whitespace());
     let (sending, receiving) = fields.get(4)?.split_once(':')?;
-    Some((fields.get(9)?.parse().ok()?, hex(sending)? + hex(receiving)?))
+    let inode = fields.get(9)?.parse().ok()?;
+    Some((inode, hex(sending)? + hex(receiving)?))
 }

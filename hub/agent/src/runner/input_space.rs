@@ -56,6 +56,7 @@ impl InputSpace {
     /// # Errors
     /// `agent_disk_full`, after which the hub runs the task later or elsewhere.
     pub(super) fn claim(&self, input: &InputFile) -> Result<Claim, Stop> {
+        // If the copy does not fit, dropping the claim subtracts its bytes again.
         let claim = Claim { bytes: disk_bytes(input), copied_bytes: self.copied_bytes.clone() };
         if self.copied_bytes.fetch_add(claim.bytes, Ordering::Relaxed).saturating_add(claim.bytes) > self.bytes_max {
             return Err(disk::full_fault("the inputs of other tasks take up its disk space").into());

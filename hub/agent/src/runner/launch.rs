@@ -131,6 +131,7 @@ impl Sandbox {
     }
 }
 
+/// Returns the exit code of a task that has exited, and otherwise the failure that says what ended it.
 fn outcome(end: End, action: &Action, limits: Limits) -> Result<i32, Stop> {
     let name = action.name();
     let mebibytes = |limit: Option<u64>| limit.unwrap_or_default().div_ceil(1 << 20);

@@ -48,26 +48,29 @@ pub(super) fn main(layer_count: usize) -> i32 {
 
 /// Returns where a path leads for a process whose root directory is `root`. The result has no links below that.
 pub fn resolve(root: &Path, path: &Path) -> io::Result<PathBuf> {
-    let mut inside = PathBuf::new();
+    let mut resolved = PathBuf::new();
     let mut rest = path.to_owned();
-    let mut links = 0;
+    let mut link_count = 0;
     while let Some(first) = rest.components().next() {
-        let mut next = PathBuf::new();
+        let mut next_rest = PathBuf::new();
         match first {
-            Component::RootDir => inside.clear(),
-            Component::ParentDir => _ = inside.pop(),
-            Component::Normal(name) => match fs::read_link(root.join(&inside).join(name)) {
-                Ok(_) if links == LINKS_MAX => return Err(rustix::io::Errno::LOOP.into()),
-                Ok(target) => (next, links) = (target, links + 1),
+            Component::RootDir => resolved.clear(),
+            Component::ParentDir => _ = resolved.pop(),
+            Component::Normal(name) => match fs::read_link(root.join(&resolved).join(name)) {
+                Ok(_) if link_count == LINKS_MAX => return Err(rustix::io::Errno::LOOP.into()),
+                Ok(target) => {
+                    next_rest = target;
+                    link_count += 1;
+                }
                 Err(error) if error.kind() == io::ErrorKind::InvalidFilename => return Err(error),
-                Err(_) => inside.push(name),
+                Err(_) => resolved.push(name),
             },
             _ => {}
         }
-        next.extend(rest.components().skip(1));
-        rest = next;
+        next_rest.extend(rest.components().skip(1));
+        rest = next_rest;
     }
-    Ok(root.join(inside))
+    Ok(root.join(resolved))
 }
 
 /// Like [`resolve`], but does not follow the last component. Returns `None` if that is not a name.
@@ -76,6 +79,8 @@ fn locate<'p>(root: &Path, path: &'p Path) -> io::Result<Option<(PathBuf, &'p Os
     Ok(Some((resolve(root, folder)?, name)))
 }
 
+/// Unpacks one layer onto `root`. It is a tar archive, and its first bytes tell whether gzip or Zstandard has
+/// compressed it.
 fn apply(mut layer: impl BufRead, root: &Path) -> io::Result<()> {
     let tar: Box<dyn Read> = match layer.fill_buf()? {
         [0x1f, 0x8b, ..] => Box::new(flate2::bufread::MultiGzDecoder::new(layer)),
@@ -104,6 +109,7 @@ fn apply(mut layer: impl BufRead, root: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Removes what earlier layers have put in `folder`, and keeps what the current layer has `added`.
 fn clear(folder: &Path, added: &BTreeSet<PathBuf>) -> io::Result<()> {
     fs::read_dir(folder)?.try_for_each(|entry| white_out(&entry?.path(), added))
 }
@@ -124,6 +130,7 @@ fn is_folder(path: &Path) -> bool {
     path.symlink_metadata().is_ok_and(|found| found.is_dir())
 }
 
+/// Creates an archive's entry at `path`. It replaces what is there, unless both are folders.
 fn create(entry: &mut tar::Entry<'_, impl Read>, path: &Path, root: &Path) -> io::Result<()> {
     let kind = entry.header().entry_type();
     let target = entry.link_name()?.unwrap_or_default().into_owned();

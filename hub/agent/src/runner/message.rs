@@ -193,6 +193,12 @@ pub struct Report {
 }
 
 impl Report {
+    /// Returns a report after which the runner accepts no other task.
+    pub(super) fn last(end: End) -> Report {
+        Report::new(end, false)
+    }
+
+    /// Returns a report that has no measurements yet.
     pub(super) fn new(end: End, is_reusable: bool) -> Report {
         Report {
             exit_code: if let End::Exited(code) = end { Some(code) } else { None },
@@ -249,6 +255,7 @@ pub fn send_order(socket: &UnixStream, order: &Order, channel: Option<OwnedFd>) 
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     assert!(control.push(SendAncillaryMessage::ScmRights(&files)), "the buffer has room for one file");
+    // A descriptor can only be sent along with data, hence the single byte.
     retry_on_intr(|| sendmsg(socket, &[IoSlice::new(&[0])], &mut control, SendFlags::empty()))?;
     Ok(())
 }

@@ -114,12 +114,14 @@ struct Probed {
     obstacles: String,
 }
 
+/// Returns the cached result of [`probe`], or `None` if this process has no runner program.
 fn probed(folder: &Path) -> Option<&'static Probed> {
     static PROBED: OnceLock<Probed> = OnceLock::new();
     let program = PROGRAM.get()?;
     Some(PROBED.get_or_init(|| probe(program, folder)))
 }
 
+/// Tries the isolation levels in `folder`, strongest first, until one works.
 fn probe(program: &Path, folder: &Path) -> Probed {
     // The cgroup has to be claimed before the first child process starts.
     cgroup::parent();

@@ -76,17 +76,17 @@ fn extract(variable: Option<&str>, first: u64) -> Result<(), Fault> {
 
 /// Returns the number of samples per slab: if possible a multiple of the chunks, so that each is decompressed once.
 fn slab_samples(header: &Header, source: &Source) -> u64 {
-    let [usual, most] =
+    let [usual_samples, samples_max] =
         [SLAB_BYTES, hdf5_slab_bytes_max(header.file_bytes)].map(|bytes| (bytes / source.sample_bytes()).max(1));
-    if source.member.samples <= usual {
-        return usual;
+    if source.member.samples <= usual_samples {
+        return usual_samples;
     }
-    let chunk = || {
+    let read_chunk_samples = || {
         let chunks = Hdf5File::open(INPUT).ok()?.dataset(&header.variables[source.variable].name).ok()?.chunks()?;
         Some(u64::from(*chunks.get(source.axis?)?))
     };
-    let chunk = chunk().unwrap_or(1).clamp(1, most);
-    (usual / chunk).max(1) * chunk
+    let chunk_samples = read_chunk_samples().unwrap_or(1).clamp(1, samples_max);
+    (usual_samples / chunk_samples).max(1) * chunk_samples
 }
 
 struct Netcdf4 {
@@ -96,6 +96,7 @@ struct Netcdf4 {
 }
 
 impl Netcdf4 {
+    /// Opens a file, and flattens the dimensions, variables and attributes of all its groups into one header.
     fn open(input: &str) -> Result<Netcdf4, Error> {
         let (file, is_lossy) = open(input)?;
         // Lenient parsing drops the attributes that NetCDF has no type for, so those are looked up in the HDF5 file.
@@ -255,13 +256,13 @@ fn kind(dtype: &NcType) -> Option<Number> {
 fn attributes(parsed: &[NcAttribute], stored: &[Attribute], prefix: &str) -> Vec<(String, AttributeValue)> {
     let mut all = Vec::new();
     let mut names = BTreeSet::new();
-    for found in parsed {
-        names.insert(found.name.as_str());
-        all.push((format!("{prefix}{}", found.name), attribute_value(&found.value)));
+    for attribute in parsed {
+        names.insert(attribute.name.as_str());
+        all.push((format!("{prefix}{}", attribute.name), attribute_value(&attribute.value)));
     }
-    for found in stored {
-        if !names.contains(found.name.as_str()) && !is_internal_attribute(&found.name) {
-            all.push((format!("{prefix}{}", found.name), AttributeValue::UserDefined));
+    for attribute in stored {
+        if !names.contains(attribute.name.as_str()) && !is_internal_attribute(&attribute.name) {
+            all.push((format!("{prefix}{}", attribute.name), AttributeValue::UserDefined));
         }
     }
     all

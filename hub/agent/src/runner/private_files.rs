@@ -53,6 +53,7 @@ pub fn find(
     let granted = Vec::from_iter(sandbox.policy().granted().iter().filter_map(|path| path.canonicalize().ok()));
     // The owner's own credentials are found however large a folder is, and wherever their links lead.
     let in_home = Vec::from_iter(std::env::home_dir().iter().flat_map(|home| listed_in(home)));
+    // Each path to search is paired with whether it is a volume.
     let software = readable.iter().map(|path| (Mount::in_place(path.clone(), false), false));
     let mut private = BTreeSet::new();
     for (mount, is_volume) in software.chain(mounts.iter().map(|mount| (mount.clone(), true))) {
@@ -65,9 +66,10 @@ pub fn find(
         let is_granted = is_volume || granted.iter().any(|path| root.starts_with(path));
         for path in find_below(&root, is_granted, &in_home).map_err(unsearchable)? {
             report(&path, isolation, mount.is_writable);
-            let mut seen = if isolation.has_namespaces() { PathBuf::from(&mount.target) } else { root.clone() };
-            seen.extend(path.components().skip(root.components().count()));
-            private.insert(seen.into_os_string());
+            let mut path_in_sandbox =
+                if isolation.has_namespaces() { PathBuf::from(&mount.target) } else { root.clone() };
+            path_in_sandbox.extend(path.components().skip(root.components().count()));
+            private.insert(path_in_sandbox.into_os_string());
         }
     }
     Ok(private.into_iter().collect())
@@ -109,12 +111,14 @@ fn find_below(root: &Path, is_granted: bool, in_home: &[PathBuf]) -> io::Result<
 fn listed_in(folder: &Path) -> Vec<PathBuf> {
     let existing = |name: &&str| {
         let path = folder.join(name);
+        // A name with a trailing slash must be a folder, and any other must not.
         path.metadata().ok().filter(|found| found.is_dir() == name.ends_with('/'))?;
         path.canonicalize().ok()
     };
     CREDENTIALS.iter().filter_map(existing).collect()
 }
 
+/// Like [`search`], but reuses a result that has not expired.
 fn recent_search(root: &Path, entries_max: usize) -> io::Result<Search> {
     let searches = || SEARCHES.lock().unwrap_or_else(PoisonError::into_inner);
     let key = (root.to_owned(), entries_max);
@@ -163,6 +167,7 @@ fn search(root: &Path, entries_max: usize) -> io::Result<Search> {
     Ok(Search { found, is_complete: entries_left > 0, expires: started + started.elapsed() * REUSE_FACTOR })
 }
 
+/// Logs once that a private path is hidden from tasks, or warns that it cannot be hidden reliably.
 fn report(path: &Path, isolation: Isolation, is_writable: bool) {
     let path = path.display();
     let level = isolation.name();
@@ -183,6 +188,7 @@ fn warn_once(message: String) {
     }
 }
 
+/// Remembers a message, and returns whether to log it: only the first time, and not beyond [`MESSAGES_MAX`].
 fn is_new(message: String) -> bool {
     let mut logged = LOGGED.lock().unwrap_or_else(PoisonError::into_inner);
     logged.len() < MESSAGES_MAX && logged.insert(message)

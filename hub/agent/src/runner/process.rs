@@ -92,6 +92,7 @@ impl Runner {
         Ok(runner)
     }
 
+    /// Starts the supervisor process in `base`, with a socket to the agent as its standard input.
     fn spawn(program: &Path, base: &Path, files: Option<[File; 2]>) -> io::Result<Runner> {
         let mut pipes = Vec::new();
         let mut pipe = || -> io::Result<OwnedFd> {
@@ -156,6 +157,7 @@ impl Runner {
     /// Sends an order, and relays the observer's requests until the task's report arrives.
     fn exchange(&mut self, order: &Order, observer: &mut dyn Observer) -> Result<Report, Stop> {
         self.backoff.note_activity();
+        // Only an interactive command gets here as a worker.
         let stdin = if order.is_worker { Some(forward_stdin().map_err(lost)?) } else { None };
         message::send_order(&self.socket, order, stdin).map_err(lost)?;
         let mut extra_time = Duration::ZERO;
@@ -222,11 +224,12 @@ impl Runner {
     /// Waits for one tick at most, and returns whether the supervisor has sent a message or exited.
     fn poll(&mut self, observer: &mut dyn Observer) -> Result<bool, Stop> {
         let has_input = message::await_input(&Vec::from_iter(self.sources()), self.backoff.interval()).map_err(lost)?;
-        if !has_input[0] {
+        let has_answer = has_input[0];
+        if !has_answer {
             self.read_pipes(&has_input[1..], observer)?;
             observer.tick()?;
         }
-        Ok(has_input[0])
+        Ok(has_answer)
     }
 
     /// Starts the running task's grace period, unless that has been done.
@@ -266,6 +269,7 @@ impl Runner {
             return None;
         }
         self.is_reaped = true;
+        // Closing the socket tells the supervisor to exit, and reading to the end waits for that.
         let _ = self.socket.shutdown(Shutdown::Write);
         let _ = self.socket.set_read_timeout(Some(STOP_DEADLINE));
         let _ = self.socket.read_to_end(&mut Vec::new());

@@ -97,7 +97,7 @@ pub fn software_variables(policy: &SandboxPolicy) -> Vec<(String, String)> {
     };
     let is_location = |(name, value): &(String, String)| {
         let mut paths = value.split(':').filter(|path| !path.is_empty()).map(Path::new);
-        SEARCH_PATHS.split(' ').any(|known| known == name)
+        SEARCH_PATHS.split(' ').any(|search_path| search_path == name)
             || value.contains('/') && !name.starts_with("FORGE_") && paths.all(is_software)
     };
     crate::machine::variables().filter(is_location).collect()
@@ -129,7 +129,7 @@ pub(super) fn link_targets(program: PathBuf) -> impl Iterator<Item = PathBuf> {
 /// Returns a directory of programs and what they need of its surroundings. That is rarely the whole parent directory,
 /// which for `~/.cargo/bin` has credentials, and for a virtual environment may be a project.
 pub fn installation(bin: &Path) -> Vec<PathBuf> {
-    let own = |bin: &Path| {
+    let paths_of = |bin: &Path| {
         let mut paths = vec![bin.to_owned()];
         match bin.parent().filter(|prefix| !is_personal(prefix)) {
             // A conda environment, or a version manager with shims such as pyenv, needs the whole parent directory.
@@ -146,9 +146,9 @@ pub fn installation(bin: &Path) -> Vec<PathBuf> {
     // A virtual environment names the `bin` of the interpreter that it was made from.
     let settings = fs::read_to_string(bin.with_file_name("pyvenv.cfg")).unwrap_or_default();
     let base = settings.lines().filter_map(|line| line.split_once('=')).find(|(key, _)| key.trim() == "home");
-    let mut paths = own(bin);
+    let mut paths = paths_of(bin);
     if let Some((_, base_bin)) = base {
-        paths.extend(own(Path::new(base_bin.trim())));
+        paths.extend(paths_of(Path::new(base_bin.trim())));
     }
     paths
 }
@@ -179,22 +179,23 @@ pub fn resolve(policy: &SandboxPolicy, paths: Vec<PathBuf>, job_software: Option
     found
 }
 
+/// Returns the outermost existing paths that cover `paths` but nothing that is `hidden`.
 fn resolve_without(paths: impl Iterator<Item = PathBuf>, hidden: &[PathBuf]) -> Vec<String> {
-    let mut found = Vec::new();
+    let mut visible = Vec::new();
     for path in paths.filter(|path| path.is_absolute()) {
         let Ok(real) = path.canonicalize() else { continue };
         // If the path contains symbolic links, grant it both as given and as resolved. Programs use the given path, but
         // within another granted folder that is still a link, whose target has to be readable too.
         let is_plain = !path.components().any(|part| part == Component::ParentDir);
         if path != real && is_plain && !REPLACED.iter().any(|replaced| path.starts_with(replaced)) {
-            add_visible(path, &real, hidden, &mut found);
+            add_visible(path, &real, hidden, &mut visible);
         }
-        add_visible(real.clone(), &real, hidden, &mut found);
+        add_visible(real.clone(), &real, hidden, &mut visible);
     }
     // Sorting puts each directory before its contents.
-    found.sort();
-    found.dedup_by(|path, earlier| path.starts_with(earlier));
-    found.into_iter().filter_map(|path| path.into_os_string().into_string().ok()).collect()
+    visible.sort();
+    visible.dedup_by(|path, earlier| path.starts_with(earlier));
+    visible.into_iter().filter_map(|path| path.into_os_string().into_string().ok()).collect()
 }
 
 /// Adds `path`, which resolves to `real`. Landlock cannot exclude part of a directory, so one that contains something

@@ -55,16 +55,18 @@ impl SharedCopies {
         builder.prefix("input-").permissions(Permissions::from_mode(0o700));
         let folder = builder.tempdir_in(folder).map_err(unwritable)?;
         let path = folder.path().canonicalize().map_err(unwritable)?.join("input");
-        let inode = staging::copy(&input.entry, &path, true, host)?.metadata().map_err(unwritable)?.ino();
+        let has_write_bit = true;
+        let inode = staging::copy(&input.entry, &path, has_write_bit, host)?.metadata().map_err(unwritable)?.ino();
         let copy = Arc::new(SharedCopy { path, inode, _folder: folder, _claim: claim, _slot: slot.clone() });
         *existing = Arc::downgrade(&copy);
         Ok(copy)
     }
 
+    /// Returns the holder of an input's shared copy, and adds an empty one if no workspace uses that input.
     fn slot(&self, entry: &TreeEntry) -> Arc<Slot> {
         let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
         slots.retain(|(_, slot)| slot.strong_count() > 0);
-        if let Some(slot) = slots.iter().filter(|(known, _)| known == entry).find_map(|(_, slot)| slot.upgrade()) {
+        if let Some(slot) = slots.iter().filter(|(input, _)| input == entry).find_map(|(_, slot)| slot.upgrade()) {
             return slot;
         }
         let slot = Arc::<Slot>::default();

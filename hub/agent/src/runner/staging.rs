@@ -49,7 +49,7 @@ pub fn link(entry: &TreeEntry, path: &Path, host: &dyn Host) -> Result<bool, Sto
     }
     // Hard links share one modification time. Change it only if the cache and this task have the only two links. If
     // another task has the file with a different time, remove the link, so that the caller makes a copy.
-    let adopt = || -> io::Result<bool> {
+    let adopt_mtime = || -> io::Result<bool> {
         let file = File::open(path)?;
         let found = fs::metadata(path)?;
         match mtime(entry).filter(|wanted| found.modified().ok() != Some(*wanted)) {
@@ -58,7 +58,7 @@ pub fn link(entry: &TreeEntry, path: &Path, host: &dyn Host) -> Result<bool, Sto
             Some(_) => fs::remove_file(path).map(|()| false),
         }
     };
-    adopt().map_err(unwritable)
+    adopt_mtime().map_err(unwritable)
 }
 
 /// Copies a file out of its blob, and verifies it against its own digest.
@@ -103,7 +103,9 @@ fn try_copy(entry: &TreeEntry, path: &Path, has_write_bit: bool, host: &mut dyn 
         fs::remove_file(path).map_err(unwritable)?;
         return Ok(None);
     }
-    let mode = 0o444 | if *is_executable { 0o111 } else { 0 } | if has_write_bit { 0o200 } else { 0 };
+    let execute_bits = if *is_executable { 0o111 } else { 0 };
+    let write_bit = if has_write_bit { 0o200 } else { 0 };
+    let mode = 0o444 | execute_bits | write_bit;
     file.set_permissions(Permissions::from_mode(mode)).map_err(unwritable)?;
     if let Some(time) = mtime(entry) {
         file.set_modified(time).map_err(unwritable)?;

@@ -73,10 +73,18 @@ struct Confined {
 #[derive(Clone, Copy)]
 struct Stopping {
     kill_at: Instant,
-    is_timeout: bool,
+    cause: StopCause,
+}
+
+/// Why a task is told to stop.
+#[derive(Clone, Copy, PartialEq)]
+enum StopCause {
+    Timeout,
+    Interruption,
 }
 
 impl Confined {
+    /// Prepares this process to supervise, and starts the process that will confine itself.
     fn start(profile: Profile) -> io::Result<Confined> {
         // Detach from the agent's terminal, so that Ctrl-C drains the agent without killing its tasks.
         setsid().context("start a session")?;
@@ -100,6 +108,7 @@ impl Confined {
         })
     }
 
+    /// Sends the confined process its profile, then runs the agent's orders until the runner cannot be reused.
     fn serve(&mut self, agent: &UnixStream) -> io::Result<()> {
         let ready = message::send(&self.socket, &self.profile).and_then(|()| message::receive::<Ready>(&self.socket));
         message::send(agent, &ready.unwrap_or_else(|error| Err(format!("the confined process failed: {error}"))))?;
@@ -134,7 +143,7 @@ impl Confined {
             self.kill();
         }
         let end = match end {
-            _ if self.stopping.is_some_and(|stopping| stopping.is_timeout) => End::TimeExceeded,
+            _ if self.stopping.is_some_and(|stopping| stopping.cause == StopCause::Timeout) => End::TimeExceeded,
             _ if is_out_of_memory => {
                 peak_memory_bytes = peak_memory_bytes.max(self.profile.limits.memory_bytes.unwrap_or(0));
                 End::MemoryExceeded
@@ -160,22 +169,22 @@ impl Confined {
     }
 
     fn is_interrupted(&self) -> bool {
-        self.stopping.is_some_and(|stopping| !stopping.is_timeout)
+        self.stopping.is_some_and(|stopping| stopping.cause == StopCause::Interruption)
     }
 
     /// Starts the task's grace period, or shortens it to `time_max`.
-    fn terminate(&mut self, time_max: Duration, is_timeout: bool) {
+    fn terminate(&mut self, time_max: Duration, cause: StopCause) {
         let kill_at = Instant::now() + self.profile.limits.grace_period.min(time_max);
         // Slurm and systemd signal every process themselves, and some programs take a second SIGTERM as an order to
         // abort.
         if self.stopping.is_none() && !self.is_signalled.load(Ordering::Relaxed) {
             terminate_descendants();
         }
-        let stopping = self.stopping.get_or_insert(Stopping { kill_at, is_timeout });
+        let stopping = self.stopping.get_or_insert(Stopping { kill_at, cause });
         stopping.kill_at = stopping.kill_at.min(kill_at);
     }
 
-    /// Returns the part of the `total` CPU time that has not been reported yet.
+    /// Returns the part of the `total` CPU time that has not been reported yet, and counts it as reported.
     fn unreported(&mut self, total: Duration) -> Duration {
         // The measured total can briefly drop while a process is being reaped, before its time is added to its
         // parent's. Never let it fall below what has been reported.
@@ -208,44 +217,45 @@ impl Confined {
                 None => interval.max(backoff.interval()).min(time_limit.saturating_sub(start.elapsed())),
             };
             let has_input = message::await_input(&[agent.as_fd(), self.socket.as_fd()], timeout)?;
+            let has_request = has_input[0];
+            let has_report = has_input[1];
             let abandoned = |_| io::Error::other("the agent abandoned the task");
-            let request =
-                if has_input[0] { Some(message::receive::<Request>(agent).map_err(abandoned)?) } else { None };
+            let request = if has_request { Some(message::receive::<Request>(agent).map_err(abandoned)?) } else { None };
             if self.is_signalled.load(Ordering::Relaxed) {
-                self.terminate(Duration::MAX, false);
+                self.terminate(Duration::MAX, StopCause::Interruption);
             }
-            if has_input[1] {
-                return message::receive(&self.socket).or_else(|_| Ok(Report::new(self.reap()?, false)));
+            if has_report {
+                return message::receive(&self.socket).or_else(|_| Ok(Report::last(self.reap()?)));
             }
             match request {
-                Some(Request::Terminate(time_max)) => self.terminate(time_max, false),
+                Some(Request::Terminate(time_max)) => self.terminate(time_max, StopCause::Interruption),
                 Some(Request::Extend(extra)) => time_limit = limits.time.saturating_add(extra),
                 _ => {}
             }
 
-            let sampled = Instant::now();
+            let sample_start = Instant::now();
             *peak_memory_bytes = usage::peak_memory_bytes(*peak_memory_bytes, shared_memory_owner, held_memory);
-            interval = sample_interval(sampled.elapsed());
+            interval = sample_interval(sample_start.elapsed());
             // Each status report resets the peak. Track the overall peak too, so that a return to an earlier level does
             // not speed up sampling.
             highest_bytes = (*peak_memory_bytes).max(highest_bytes);
             backoff.note_memory(if order.is_worker { *peak_memory_bytes } else { highest_bytes });
             if limits.memory_bytes.is_some_and(|limit| *peak_memory_bytes > limit) || self.is_out_of_memory() {
-                return Ok(Report::new(End::MemoryExceeded, false));
+                return Ok(Report::last(End::MemoryExceeded));
             }
             if start.elapsed() > time_limit {
-                self.terminate(Duration::MAX, true);
+                self.terminate(Duration::MAX, StopCause::Timeout);
             }
             if self.stopping.is_some_and(|stopping| stopping.kill_at <= Instant::now()) {
-                return Ok(Report::new(End::Signalled(Signal::KILL.as_raw()), false));
+                return Ok(Report::last(End::Signalled(Signal::KILL.as_raw())));
             }
 
             // Walking the task's files is slow, so a quiet task gets fewer walks.
-            let walked = Instant::now();
+            let walk_start = Instant::now();
             let is_quiet =
                 || backoff.is_slowest() && usage::free_bytes().abs_diff(free_bytes_at_walk) < ACTIVITY_BYTES_MIN;
-            if walked > scratch_due && (walked > last_walk + QUIET_SCRATCH_INTERVAL || !is_quiet()) {
-                last_walk = walked;
+            if walk_start > scratch_due && (walk_start > last_walk + QUIET_SCRATCH_INTERVAL || !is_quiet()) {
+                last_walk = walk_start;
                 free_bytes_at_walk = usage::free_bytes();
                 let held = Held::scan(
                     usage::descendants().into_iter().filter(|pid| *pid != self.pid),
@@ -253,9 +263,9 @@ impl Confined {
                 );
                 held_memory = held.memory();
                 if self.exceeds_scratch(order, &held) {
-                    return Ok(Report::new(End::DiskExceeded, false));
+                    return Ok(Report::last(End::DiskExceeded));
                 }
-                scratch_due = walked + scratch_interval.max(walked.elapsed() * SAMPLE_COST_FACTOR);
+                scratch_due = walk_start + scratch_interval.max(walk_start.elapsed() * SAMPLE_COST_FACTOR);
             }
             if let Some(Request::Measure) = request {
                 let cpu_time = self.unreported(usage::cpu_time(self.pid));
@@ -265,6 +275,7 @@ impl Confined {
         }
     }
 
+    /// Returns whether the task's files, including the deleted ones that it still holds, exceed its disk limit.
     fn exceeds_scratch(&self, order: &Order, held: &Held) -> bool {
         let Some(limit) = self.profile.limits.disk_bytes else { return false };
         let mut folders = Vec::new();

@@ -68,13 +68,13 @@ pub struct Identity {
 
 /// Returns the type and the identity of an entry.
 pub fn inspect(folder: impl AsFd, name: impl AsRef<Path>) -> io::Result<(FileType, Identity)> {
-    let found = statat(folder, name.as_ref(), AtFlags::SYMLINK_NOFOLLOW)?;
-    let kind = FileType::from_raw_mode(found.st_mode);
+    let stat = statat(folder, name.as_ref(), AtFlags::SYMLINK_NOFOLLOW)?;
+    let kind = FileType::from_raw_mode(stat.st_mode);
     let version = match kind {
         FileType::Directory => None,
-        _ => Some((found.st_mtime, found.st_mtime_nsec as _, found.st_size)),
+        _ => Some((stat.st_mtime, stat.st_mtime_nsec as _, stat.st_size)),
     };
-    Ok((kind, Identity { inode: found.st_ino, version }))
+    Ok((kind, Identity { inode: stat.st_ino, version }))
 }
 
 /// Removes an entry with everything beneath it, if it exists.
@@ -89,7 +89,8 @@ pub fn remove(parent: BorrowedFd<'_>, name: &Path) -> io::Result<()> {
     // A task can nest directories deeply enough to overflow the stack, so do not recurse. Each round removes the
     // entries of `top`, after moving their subdirectories up into `top` for the next round.
     let mut has_moved = true;
-    while std::mem::take(&mut has_moved) {
+    while has_moved {
+        has_moved = false;
         for name in names(&top)? {
             let name = name?;
             if unlink(top.as_fd(), name.as_ref()) {
@@ -137,7 +138,8 @@ impl Snapshot {
 
     /// Removes everything that was added since the snapshot. Fails if anything was removed or replaced.
     pub fn restore(&self, parent: BorrowedFd<'_>, name: &Path) -> io::Result<()> {
-        if inspect(parent, name)?.1 != self.identity {
+        let (_, identity) = inspect(parent, name)?;
+        if identity != self.identity {
             return Err(io::Error::other(format!("`{}` was replaced", name.display())));
         }
         let Some(entries) = &self.entries else { return Ok(()) };

@@ -29,6 +29,7 @@ const PROC_FILE_BYTES: usize = 4096;
 /// Reads a file in `/proc`. It claims to be empty, so `fs::read` would take it in many small parts.
 pub fn read_proc(path: impl AsRef<Path>) -> Option<String> {
     let mut bytes = Vec::with_capacity(PROC_FILE_BYTES);
+    // `take` hides the file's size from `read_to_end`.
     fs::File::open(path).ok()?.take(u64::MAX).read_to_end(&mut bytes).ok()?;
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
@@ -44,14 +45,15 @@ pub fn descendants() -> Vec<Pid> {
         }
         visited += 1;
     }
+    // The first entry is this process.
     found.split_off(1)
 }
 
 /// Returns the memory that all descendants use, or `peak_bytes` if that is more.
 ///
-/// The files in the `/dev/shm` of `mounter` count as shared memory, whether or not they are mapped.
-pub fn peak_memory_bytes(peak_bytes: u64, mounter: Option<Pid>, held: super::held::HeldMemory) -> u64 {
-    let files = mounter.and_then(|pid| rustix::fs::statvfs(format!("/proc/{}/root/dev/shm", pid.as_raw_pid())).ok());
+/// The files in the `/dev/shm` of `shm_owner` count as shared memory, whether or not they are mapped.
+pub fn peak_memory_bytes(peak_bytes: u64, shm_owner: Option<Pid>, held: super::held::HeldMemory) -> u64 {
+    let files = shm_owner.and_then(|pid| rustix::fs::statvfs(format!("/proc/{}/root/dev/shm", pid.as_raw_pid())).ok());
     let file_bytes = files.map_or(0, |files| (files.f_blocks - files.f_bfree) * files.f_frsize);
     let total = |processes: &[Pid], of_process: &dyn Fn(Pid) -> Option<[u64; 2]>| {
         let mut private = processes.len() as u64 * PROCESS_BYTES + held.kernel_bytes;
@@ -64,12 +66,12 @@ pub fn peak_memory_bytes(peak_bytes: u64, mounter: Option<Pid>, held: super::hel
     };
     let resident = |pid| memory_of(pid, "status", RESIDENT_FIELDS);
     let processes = descendants();
-    let bytes = total(&processes, &resident);
+    let resident_bytes = total(&processes, &resident);
     // The sum of resident sizes counts a page once for each process that shares it, which overstates forked workers.
     // The exact, proportional measure is much slower, so use it only if the sum would set a new peak and the task has
     // several processes besides the confined one.
-    if bytes <= peak_bytes || processes.len() <= 2 {
-        return bytes.max(peak_bytes);
+    if resident_bytes <= peak_bytes || processes.len() <= 2 {
+        return resident_bytes.max(peak_bytes);
     }
     let proportional = |pid| memory_of(pid, "smaps_rollup", PROPORTIONAL_FIELDS).or_else(|| resident(pid));
     total(&descendants(), &proportional).max(peak_bytes)
@@ -84,6 +86,7 @@ fn memory_of(pid: Pid, file: &str, fields: [&[&str]; 2]) -> Option<[u64; 2]> {
     Some(fields.map(|fields| bytes_in(&text, fields)))
 }
 
+/// Returns the sum in bytes of some fields of a `/proc` file, which states them in KiB.
 fn bytes_in(text: &str, fields: &[&str]) -> u64 {
     let values = text.lines().filter_map(|line| fields.iter().find_map(|field| line.strip_prefix(field)));
     values.filter_map(|value| value.split_whitespace().next()?.parse::<u64>().ok()).sum::<u64>() * 1024
@@ -91,7 +94,8 @@ fn bytes_in(text: &str, fields: &[&str]) -> u64 {
 
 /// Returns the CPU time of the processes that `confined` has reaped.
 pub fn reaped_cpu_time(confined: Pid) -> Duration {
-    cpu_times(confined)[1]
+    let [_, reaped] = cpu_times(confined);
+    reaped
 }
 
 /// Returns the CPU time of all descendants of `confined`, alive or reaped.
@@ -106,7 +110,10 @@ fn cpu_times(pid: Pid) -> [Duration; 2] {
     // The second field is the process's name in parentheses, and may contain anything.
     let fields = stat.rsplit(')').next().unwrap_or_default();
     let mut times = fields.split_whitespace().skip(11).map(|ticks| TICK * ticks.parse::<u32>().unwrap_or(0));
-    [(); 2].map(|()| times.by_ref().take(2).sum())
+    // Each is the sum of a user time and a system time.
+    let own = times.by_ref().take(2).sum();
+    let reaped = times.take(2).sum();
+    [own, reaped]
 }
 
 /// Returns the size of everything below `folders` except the files and directories with these inode numbers, or
@@ -135,10 +142,9 @@ pub fn disk_bytes(folders: &[impl AsRef<Path>], excluded: &BTreeSet<u64>) -> u64
             if file.is_dir() {
                 folders.push(entry.path());
             }
-            let is_new = file.nlink() == 1 || linked.insert(file.ino());
-            bytes = bytes
-                .saturating_add(if is_new { file.len().max(file.blocks() * 512) } else { 0 })
-                .saturating_add(ENTRY_BYTES);
+            let is_first_link = file.nlink() == 1 || linked.insert(file.ino());
+            let content_bytes = if is_first_link { file.len().max(file.blocks() * 512) } else { 0 };
+            bytes = bytes.saturating_add(content_bytes).saturating_add(ENTRY_BYTES);
         }
     }
     bytes

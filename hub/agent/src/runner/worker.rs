@@ -161,6 +161,7 @@ impl Worker {
         let deadline = deadline + observer.extra_time();
         if now > deadline {
             self.terminate(Duration::MAX, observer)?;
+            // The supervisor reports any request to terminate as an interruption, but this is a timeout.
             self.is_interrupted = false;
             return Err(Halt::Ended(End::TimeExceeded));
         }
@@ -168,12 +169,14 @@ impl Worker {
             return Err(Halt::Ended(self.terminate(time_max, observer)?));
         }
         let interval = self.runner.backoff.interval();
+        // `measure_at` assumes the shortest interval, so it is postponed by as much as the interval has grown.
         if now + INTERVAL_MIN >= self.measure_at + interval {
             self.measure(observer)?;
         }
         if self.end.is_some() {
             return Ok(false);
         }
+        // In order: the supervisor's socket, the output pipes, and the channel if it is open.
         let mut sources = Vec::from_iter(self.runner.sources().map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)));
         sources.extend(self.channel.iter().map(|channel| PollFd::new(channel, events)));
         let mut is_ready = message::await_events(sources, interval.min(deadline - now)).map_err(lost)?;
@@ -209,8 +212,8 @@ impl Worker {
 
     /// Waits until the program has ended or `deadline` has passed, and discards what it prints.
     pub fn await_end(&mut self, deadline: Instant) {
-        let mut tick = || if Instant::now() < deadline { Ok(()) } else { Err(Stop::Cancelled) };
-        while self.end.is_none() && tick().is_ok() && self.receive_status(&mut tick).is_ok() {}
+        let mut check_deadline = || if Instant::now() < deadline { Ok(()) } else { Err(Stop::Cancelled) };
+        while self.end.is_none() && check_deadline().is_ok() && self.receive_status(&mut check_deadline).is_ok() {}
     }
 
     /// Has the supervisor sample the program's usage, and end the program if it exceeds a limit.
@@ -225,6 +228,7 @@ impl Worker {
         self.receive_status(observer)
     }
 
+    /// Waits for the supervisor's next message, and records the program's usage and whether it has ended.
     fn receive_status(&mut self, observer: &mut dyn Observer) -> Result<(), Stop> {
         let usage = match self.runner.status(observer)? {
             Status::Running { usage, interval, is_interrupted } => {

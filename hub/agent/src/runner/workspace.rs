@@ -114,9 +114,10 @@ impl Workspace {
         let scratch = if is_public { scratch_for_nobody()? } else { Scratch::new(folder)? };
         let path = scratch.base().canonicalize().map_err(unwritable)?;
         let base = tree::open_folder(CWD, &path).map_err(unwritable)?;
-        let work = create_folder(&base, WORK, true).map_err(unwritable)?;
+        let is_writable = true;
+        let work = create_folder(&base, WORK, is_writable).map_err(unwritable)?;
         for name in [HOME, TMP] {
-            create_folder(&base, name, true).map_err(unwritable)?;
+            create_folder(&base, name, is_writable).map_err(unwritable)?;
         }
 
         let readable = readable_paths(sandbox, &access);
@@ -213,7 +214,8 @@ impl Workspace {
             EntryKind::Folder => create_folder(&folder, last_name(path), is_writable(path)).map(drop),
             EntryKind::Link { target } => symlinkat(target, &folder, last_name(path)).map_err(io::Error::from),
             EntryKind::File { .. } => {
-                self.create_file(input, writable_folders.is_some(), &incoming, host)?;
+                let is_shared = writable_folders.is_some();
+                self.create_file(input, is_shared, &incoming, host)?;
                 renameat(&self.base, INCOMING, &folder, last_name(path)).map_err(io::Error::from)
             }
         };
@@ -222,6 +224,8 @@ impl Workspace {
         Ok(identity)
     }
 
+    /// Creates an input file at `path`: usually a copy, but for a large shared input a mount point or a link into the
+    /// cache.
     fn create_file(
         &mut self,
         input: &InputFile,
@@ -246,12 +250,8 @@ impl Workspace {
         }
         let claims = if is_shared { &mut self.shared_claims } else { &mut self.own_claims };
         claims.push(self.space.claim(input)?);
-        let file = staging::copy(
-            &input.entry,
-            path,
-            is_protected || input.is_writable || isolation == Isolation::Container,
-            host,
-        )?;
+        let has_write_bit = is_protected || input.is_writable || isolation == Isolation::Container;
+        let file = staging::copy(&input.entry, path, has_write_bit, host)?;
         if input.is_writable && is_root() {
             fchown(&file, Some(NOBODY), Some(NOBODY)).map_err(unwritable)?;
         }
@@ -285,6 +285,7 @@ impl Workspace {
     /// # Errors
     /// Fails if the folder cannot be written.
     pub fn add_folder(&self, path: &str) -> Result<(), Stop> {
+        // The trailing slash makes `parents` include the folder itself.
         match self.create_folders(parents(&format!("{path}/")).filter(|path| !path.is_empty()), |_| true) {
             Err(error) if !matches!(Errno::from_io_error(&error), Some(Errno::NOTDIR | Errno::LOOP)) => {
                 Err(unwritable(error))

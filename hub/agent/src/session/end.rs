@@ -34,6 +34,7 @@ pub enum End {
 }
 
 impl End {
+    /// Returns whether the session counts as having been established before it ended.
     pub(crate) fn was_up(&self) -> bool {
         !matches!(self, End::Unreached(_) | End::Incompatible(_) | End::Closed { was_up: false, .. })
     }

@@ -113,6 +113,7 @@ pub async fn run<C: Connection, H: Host>(
     end
 }
 
+/// Closes the connection with the code that corresponds to `end`, and returns `end`.
 fn close(connection: &impl Connection, end: End) -> End {
     let code = match &end {
         End::Protocol(_) => CloseCode::Protocol,
@@ -135,15 +136,17 @@ async fn open<'a, C: Connection, H: Host>(
     let time_left = offer.time_left.map(|left| forge_event::DurationMs(left.0.saturating_sub(agent.now().0)));
     let hello = agent.machine.hello(agent.cpus, Capabilities { time_left, ..offer });
     let opening = Greeting::of_agent().followed_by(&AgentToHub::Hello(hello));
+    let was_up = false;
     let exchange = async {
-        let (mut send, recv) = connection.open_stream().await.map_err(|_| End::of(connection, false))?;
-        send.write_all(&opening).await.map_err(|_| End::of(connection, false))?;
+        let (mut send, recv) = connection.open_stream().await.map_err(|_| End::of(connection, was_up))?;
+        send.write_all(&opening).await.map_err(|_| End::of(connection, was_up))?;
         let mut control = MessageReader::new(recv);
-        let first = control.next_control(connection, false).await?;
+        let first = control.next_control(connection, was_up).await?;
         Ok((send, control, first))
     };
     let response = tokio::time::timeout(WELCOME_DEADLINE, exchange).await;
     let response = response.unwrap_or_else(|_| Err(End::Unreached("the hub did not respond in time".into())));
+    // Unless the hub has answered or clearly refused, it may have recorded a session that the agent never saw.
     if !matches!(response, Ok(_) | Err(End::Closed { code: CloseCode::Duplicate, .. } | End::Incompatible(_))) {
         agent.machine.handle_unanswered();
     }
@@ -202,7 +205,9 @@ struct Session<'a, C: Connection, H> {
 }
 
 impl<C: Connection, H: Host> Session<'_, C, H> {
+    /// Handles orders, the hub's messages, shard events and timers until the session ends.
     async fn serve(&mut self, order: &mut watch::Receiver<Order>) -> End {
+        // An order from before this session still applies, so have the loop handle it.
         order.mark_changed();
         let mut readiness = self.agent.host.readiness();
         if !*readiness.borrow() {
@@ -253,6 +258,7 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
         }
     }
 
+    /// Passes a shard's event on to the hub.
     async fn handle_shard(&mut self, event: ShardEvent) -> Result<(), End> {
         match event {
             ShardEvent::Checkpoint { lease, cells, result } => self.send_checkpoint(lease, cells, result).await,
@@ -307,6 +313,7 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
         Ok(())
     }
 
+    /// Does whatever is due: gives up waiting for the hub to close, saves the chain, or sends the periodic reports.
     async fn handle_timer(&mut self) -> Result<(), End> {
         let now = Instant::now();
         if matches!(self.leaving, Leaving::Left(until) if until <= now) {
@@ -323,6 +330,7 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
         Ok(())
     }
 
+    /// Tells the host and the hub that the agent takes no more work, unless that has been done.
     async fn drain(&mut self) -> Result<(), End> {
         if self.leaving == Leaving::No {
             self.agent.host.draining();
@@ -332,6 +340,7 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
         Ok(())
     }
 
+    /// Handles a message from the control stream, or the end of that stream.
     fn handle_control(&mut self, message: Result<HubToAgent, End>) -> Result<(), End> {
         let message = match message {
             Ok(message) => message,
@@ -369,6 +378,7 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
         Ok(())
     }
 
+    /// Acts on a completed read or write of an attempt stream or a request stream.
     fn handle_task(&mut self, result: StreamResult<C>) -> Result<(), End> {
         match result {
             StreamResult::Assign { send, reader, assign } => {
@@ -416,6 +426,7 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
         Ok(())
     }
 
+    /// Handles the hub's last message about an attempt: an acknowledgement or a cancellation.
     fn handle_reply(&mut self, lease: LeaseId, reply: HubToAgent) -> Result<(), End> {
         match reply {
             HubToAgent::Ack { position, outcome } => {
@@ -457,7 +468,8 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
         self.write(lease, send, bytes, true);
     }
 
-    /// Writes as much as possible immediately, and the rest in the background.
+    /// Writes as much as possible immediately, and the rest in the background. Then ends the stream if `finish` is set,
+    /// and otherwise keeps it for the attempt's outcome.
     fn write(&mut self, lease: LeaseId, mut send: C::Sender, bytes: Vec<u8>, finish: bool) {
         let written = match send.write(&bytes).now_or_never() {
             Some(Ok(count)) => count,

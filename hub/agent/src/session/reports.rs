@@ -8,13 +8,15 @@ use forge_protocol::AgentToHub;
 const REPORT_PERMILLE: u16 = 100;
 
 impl<C: Connection, H: Host> Session<'_, C, H> {
+    /// Sends the periodic messages that are due: the cached blobs, a changed bandwidth, and the load and progress.
     pub(super) async fn send_reports(&mut self) -> Result<(), End> {
         if let Some(cached) = self.agent.host.inventory() {
             self.send_control(&AgentToHub::Cached(cached)).await?;
         }
         if let Some(bytes_per_s) = self.agent.host.bandwidth()
-            && self.reported_bandwidth.replace(bytes_per_s) != Some(bytes_per_s)
+            && self.reported_bandwidth != Some(bytes_per_s)
         {
+            self.reported_bandwidth = Some(bytes_per_s);
             self.send_control(&AgentToHub::Bandwidth { bytes_per_s }).await?;
         }
         let load = self.agent.host.load_permille();

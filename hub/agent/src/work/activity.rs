@@ -47,6 +47,7 @@ struct Throttle {
 }
 
 impl Throttle {
+    /// Counts a line, and returns whether it is among the first `count_max` of the current interval.
     fn allows(&mut self, count_max: u32, now: Instant) -> bool {
         if self.since.is_none_or(|since| now >= since + LOG_INTERVAL) {
             *self = Throttle { since: Some(now), count: 0 };

@@ -119,6 +119,7 @@ impl Work {
         self.accept(assign).inspect(|outcome| self.record(lease, outcome))
     }
 
+    /// Counts a shard's outcome, and logs it if it is a failure.
     fn record(&mut self, lease: LeaseId, outcome: &AttemptOutcome) {
         self.failures.record(lease, outcome);
         match outcome {
@@ -179,6 +180,7 @@ impl Work {
         self.withdraw(lease);
         self.successors.remove(&lease);
         self.events.retain(|event| !matches!(event, ShardEvent::Ended(ended, _) if *ended == lease));
+        // `revoke` asks a running program to stop gracefully. Any other shard is cancelled at once.
         if let Some(host) = self.running.get(&lease)
             && !host.attempt().is_some_and(Attempt::revoke)
         {
@@ -195,6 +197,7 @@ impl Work {
         self.cancel(lease);
     }
 
+    /// Removes a shard from the queue if it has not started, and stops its prefetch.
     fn withdraw(&mut self, lease: LeaseId) {
         self.queue.withdraw(lease);
         self.waiting_tasks.remove(&lease);
@@ -209,6 +212,7 @@ impl Work {
         }
     }
 
+    /// Raises a task's time limit to `time_left`, whether it is running or waiting.
     pub(crate) fn raise_time(&mut self, lease: LeaseId, time_left: DurationMs) {
         if let Some(terms) = self.successors.get_mut(&lease).and_then(|assign| assign.task.as_mut()) {
             terms.time_left = terms.time_left.max(time_left);
@@ -230,7 +234,8 @@ impl Work {
     /// Starts no more tasks, and hands back those that are waiting.
     pub(crate) fn drain(&mut self) {
         self.running_file.disable();
-        self.shutdown.begin(std::time::Instant::now(), None, false);
+        let is_signalled = false;
+        self.shutdown.begin(std::time::Instant::now(), None, is_signalled);
         // End the idle workers now, because a drain that reaches its deadline leaves no time to do so afterwards.
         drop(self.retire_workers(None));
         for lease in
@@ -242,6 +247,7 @@ impl Work {
         self.start_waiting();
     }
 
+    /// Returns a task's status for the hub, once it is old enough to be reported. A queued task counts as fetching.
     pub(crate) fn status(&self, lease: LeaseId) -> Option<AttemptStatus> {
         let transferred_bytes = self.blobs.transferred_bytes();
         let Some((arrived, _)) = self.waiting_tasks.get(&lease) else {
@@ -286,6 +292,7 @@ impl Work {
             while let Some((job, members)) = self.packs.take_ready(now, |job| self.queue.has_shard_of(job)) {
                 self.pool.upload(job, members, self.report_sender.clone());
             }
+            // Wait for a report, but wake up for the next hand-back, pack upload or end of a hold.
             let due = hand_back.map(|(at, _)| at).into_iter().chain(self.packs.next_due()).chain(hold_end).min();
             let report = match due {
                 Some(due) => tokio::time::timeout_at(due, self.reports.recv()).await.ok().flatten(),
@@ -297,8 +304,10 @@ impl Work {
         }
     }
 
+    /// Handles a compute thread's report. A checkpoint is returned, and any other resulting event is queued.
     fn handle(&mut self, report: Report) -> Option<ShardEvent> {
         match report {
+            // This comes from the cancelled run of a lease that has been granted again.
             Report::Checkpoint { lease, .. } if self.successors.contains_key(&lease) => {}
             Report::Checkpoint { lease, cells, result } => {
                 return Some(ShardEvent::Checkpoint { lease, cells, result });
@@ -473,6 +482,7 @@ impl Drop for Work {
 /// Returns what the hub still wants to know about a task that has lost its lease: where its logs and its checkpoint are.
 fn salvage(host: &ShardHost, result: Result<Vec<u8>, Stop>) -> Option<TaskResult> {
     let was_announced = host.attempt().is_some_and(Attempt::is_suspended);
+    // The hub has been told that a suspended task is saving, so it needs an answer even if nothing was stored.
     let undelivered = Outcome::NotStored(String::new());
     let decoded = match result {
         Ok(bytes) if host.is_task() => TaskResult::decode(&bytes),
@@ -489,6 +499,7 @@ fn salvage(host: &ShardHost, result: Result<Vec<u8>, Stop>) -> Option<TaskResult
     Some(result.without_products(outcome))
 }
 
+/// Returns the outcome with which a task is given back to the hub.
 pub(crate) fn handed_back(why: &str) -> AttemptOutcome {
     outcome(Err(Stop::failed(FailureCode::NotStartedInTime, why)))
 }

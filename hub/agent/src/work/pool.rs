@@ -91,6 +91,7 @@ impl Default for Pool {
 }
 
 impl Pool {
+    /// Runs a shard on a compute thread, and reports to its agent how it has ended.
     pub(crate) fn submit(&self, shard: ReadyShard) {
         let disk_full_count = self.disk_full_count.clone();
         self.threads.spawn(move || {
@@ -141,8 +142,10 @@ fn delay_if_disk_full(shard: &ReadyShard, result: &Result<Vec<u8>, Stop>, disk_f
     if !matches!(result, Err(Stop::Failed { code: FailureCode::AgentDiskFull, .. })) {
         return disk_full_count.store(0, Ordering::Relaxed);
     }
-    let Some(earlier) = disk_full_count.fetch_add(1, Ordering::Relaxed).checked_sub(1) else { return };
-    delay(shard, Duration::from_secs(1 << earlier.min(DELAY_LOG2_MAX)));
+    // The first failure is reported at once, the second after a second, and then the delay doubles.
+    let earlier_failures = disk_full_count.fetch_add(1, Ordering::Relaxed);
+    let Some(doublings) = earlier_failures.checked_sub(1) else { return };
+    delay(shard, Duration::from_secs(1 << doublings.min(DELAY_LOG2_MAX)));
 }
 
 /// Hands a task back instead of failing it, if the machine has lost a capability and the hub has not been told yet.
@@ -158,6 +161,7 @@ fn hand_back_if_offer_is_outdated(shard: &ReadyShard, stop: Stop) -> Stop {
     }
 }
 
+/// Sleeps for `time`, or until the shard is cancelled.
 fn delay(shard: &ReadyShard, time: Duration) {
     let end = Instant::now() + time;
     while Instant::now() < end && !shard.host.is_cancelled() {

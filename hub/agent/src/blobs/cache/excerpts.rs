@@ -58,14 +58,14 @@ impl Entry {
             return None;
         }
         let mut excerpts = self.excerpts();
-        if let Some(known) = excerpts.around(range) {
-            return Some(known.clone());
+        if let Some(existing) = excerpts.around(range) {
+            return Some(existing.clone());
         }
         let bytes = range.end - range.start;
-        let whole = aligned(range, self.bytes);
+        let whole_blocks = aligned(range, self.bytes);
         // Download whole blocks instead if that adds few bytes, or if the excerpts so far already total the blob's
         // size. Excerpts can overlap, so without that limit they could add up to many times the blob.
-        if whole.end - whole.start - bytes <= bytes / WASTE_DIVISOR || excerpts.bytes >= self.bytes {
+        if whole_blocks.end - whole_blocks.start - bytes <= bytes / WASTE_DIVISOR || excerpts.bytes >= self.bytes {
             return None;
         }
         let end = if bytes < TINY_BYTES { self.bytes.min(range.start + EXTENDED_BYTES) } else { range.end };
@@ -84,9 +84,12 @@ impl Entry {
         let _download_lock = self.download.lock().await;
         let end = start + contents.len() as u64;
         for block in blocks(&(start..end)).map(|block| block as u64 * BLOCK_BYTES) {
-            let part = start.max(block)..end.min(block + BLOCK_BYTES);
-            if self.next_download(&part).is_some() {
-                file.write_all_at(&contents[(part.start - start) as usize..(part.end - start) as usize], part.start)?;
+            let overlap = start.max(block)..end.min(block + BLOCK_BYTES);
+            if self.next_download(&overlap).is_some() {
+                file.write_all_at(
+                    &contents[(overlap.start - start) as usize..(overlap.end - start) as usize],
+                    overlap.start,
+                )?;
             }
         }
         self.excerpts().bytes += end - start;

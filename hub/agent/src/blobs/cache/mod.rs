@@ -109,11 +109,11 @@ impl Cache {
             let digest = file.file_name().to_str().and_then(unhex).map(Digest);
             // Without a record of the job that used a blob, the agent could never ask the hub whether it was deleted.
             if let Some(digest) = digest
-                && let Ok(found) = file.metadata()
+                && let Ok(metadata) = file.metadata()
                 && User::load(&file.path()).is_some()
             {
-                let entry = Entry::new(digest, found.len(), file.path(), None);
-                index.insert(found.modified().unwrap_or(SystemTime::UNIX_EPOCH), entry);
+                let entry = Entry::new(digest, metadata.len(), file.path(), None);
+                index.insert(metadata.modified().unwrap_or(SystemTime::UNIX_EPOCH), entry);
             } else {
                 remove_files(&file.path());
             }
@@ -173,14 +173,16 @@ impl Cache {
 
     /// Makes room for a download.
     pub fn reserve(&self, entry: &Entry, range: &Range<u64>) {
-        let present = entry.partial().iter().flat_map(|partial| &partial.is_present).filter(|is| **is).count() as u64;
+        let present_blocks =
+            entry.partial().iter().flat_map(|partial| &partial.is_present).filter(|is_present| **is_present).count()
+                as u64;
         let bytes = range.end - range.start;
-        let charged = entry.bytes.min(present * BLOCK_BYTES + entry.excerpts().bytes + bytes);
+        let charged = entry.bytes.min(present_blocks * BLOCK_BYTES + entry.excerpts().bytes + bytes);
         let mut index = self.index();
         let added = charged.saturating_sub(entry.charged_bytes.fetch_max(charged, Ordering::Relaxed));
         // If the blob's file was deleted meanwhile, the index may have a new entry for the same digest. Add to the
         // cache's total only if `entry` is still the indexed one.
-        if index.entries.get(&entry.digest).is_some_and(|(_, known)| std::ptr::eq(&**known, entry)) {
+        if index.entries.get(&entry.digest).is_some_and(|(_, indexed)| std::ptr::eq(&**indexed, entry)) {
             index.charged_bytes += added;
         }
         drop(index);
@@ -192,9 +194,9 @@ impl Cache {
     pub fn evict(&self, incoming_bytes: u64) {
         let free = disk::free_bytes(&self.folder).unwrap_or(u64::MAX);
         let mut index = self.index();
-        let lacking = (incoming_bytes + FREE_BYTES_MIN).saturating_sub(free);
-        let target = self.bytes_max.min(index.charged_bytes.saturating_sub(lacking));
-        while index.charged_bytes > target
+        let shortfall_bytes = (incoming_bytes + FREE_BYTES_MIN).saturating_sub(free);
+        let target_bytes = self.bytes_max.min(index.charged_bytes.saturating_sub(shortfall_bytes));
+        while index.charged_bytes > target_bytes
             && let Some(entry) = index.pop_unused()
         {
             remove_files(&entry.path);
@@ -202,6 +204,7 @@ impl Cache {
     }
 }
 
+/// Deletes a blob's file, whether complete or partial, and the record of its last user.
 fn remove_files(path: &Path) {
     let _ = fs::remove_file(path);
     let _ = fs::remove_file(User::path(path));
@@ -233,14 +236,17 @@ impl Entry {
         self.partial.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Opens the blob's file. That of a partial blob is writable, and is shared by all shards that use it.
     fn file(&self) -> io::Result<Arc<File>> {
         let mut partial = self.partial();
         let path = self.path.with_extension(PARTIAL);
         let Some(partial) = &mut *partial else { return File::open(&self.path).map(Arc::new) };
         if let Some(file) = partial.file.upgrade() {
+            // Fail if the open file has been deleted.
             fs::metadata(path)?;
             return Ok(file);
         }
+        // Tasks see the file through hard links, so its mode allows writing only while it is being opened.
         fs::set_permissions(&path, Permissions::from_mode(0o644))?;
         let file = File::options().read(true).write(true).open(&path).map(Arc::new);
         fs::set_permissions(&path, Permissions::from_mode(0o444))?;
@@ -261,8 +267,9 @@ impl Entry {
     /// Widens the range of a cache miss in order to read ahead. A range that is out of bounds stays out of bounds.
     pub fn with_read_ahead(&self, range: Range<u64>) -> Range<u64> {
         let step = if self.bytes <= WHOLE_BYTES_MAX { WHOLE_BYTES_MAX } else { CHUNK_BYTES };
-        range.start - range.start % step
-            ..range.end.min(self.bytes).next_multiple_of(step).min(self.bytes).max(range.end)
+        let start = range.start - range.start % step;
+        let end_in_blob = range.end.min(self.bytes).next_multiple_of(step).min(self.bytes);
+        start..end_in_blob.max(range.end)
     }
 
     /// Returns what to request next in order to have `range`, or `None` if all of it is present.
@@ -270,10 +277,10 @@ impl Entry {
         let partial = self.partial();
         let is_present = &partial.as_ref()?.is_present;
         let wanted = blocks(range);
-        let first = wanted.clone().find(|block| !is_present[*block])?;
-        let count_max = (wanted.end - first).min((WHOLE_BYTES_MAX / BLOCK_BYTES) as usize);
-        let count = is_present[first..].iter().take(count_max).take_while(|is| !**is).count();
-        Some(first as u64 * BLOCK_BYTES..self.bytes.min((first + count) as u64 * BLOCK_BYTES))
+        let first_missing = wanted.clone().find(|block| !is_present[*block])?;
+        let count_max = (wanted.end - first_missing).min((WHOLE_BYTES_MAX / BLOCK_BYTES) as usize);
+        let count = is_present[first_missing..].iter().take(count_max).take_while(|present| !**present).count();
+        Some(first_missing as u64 * BLOCK_BYTES..self.bytes.min((first_missing + count) as u64 * BLOCK_BYTES))
     }
 
     /// Records a verified download.

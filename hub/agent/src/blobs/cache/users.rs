@@ -78,7 +78,7 @@ impl Cache {
         if !verified_for.contains(&user.job) {
             if !entry.is_intact(&file) {
                 tracing::warn!(%digest, "cached blob is corrupt; downloading it again");
-                self.remove_if(&digest, |known| Arc::ptr_eq(known, &entry));
+                self.remove_if(&digest, |indexed| Arc::ptr_eq(indexed, &entry));
                 drop(verified_for);
                 return self.entry_for(user, digest, bytes);
             }
@@ -92,26 +92,26 @@ impl Cache {
 
     /// Returns the next blobs to ask the hub about. After the last ones, `cursor` is `None` again.
     pub fn inventory(&self, cursor: &mut Cursor) -> Option<CachedBlobs> {
-        let mut rest = Vec::new();
+        let mut remaining = Vec::new();
         for (_, entry) in self.index().entries.values() {
             let last_user = entry.uses.last.lock().unwrap_or_else(PoisonError::into_inner).clone();
             let Some(user) = last_user else { continue };
             let key = (user.project, entry.digest);
             if Some(key) > *cursor {
-                rest.push((key, user));
+                remaining.push((key, user));
             }
         }
         *cursor = None;
 
         // Each request is about the blobs of a single project.
-        let project = rest.iter().map(|(_, user)| user.project).min()?;
-        let next = Vec::from_iter(rest.iter().filter(|(_, user)| user.project == project).take(CACHED_BLOBS_MAX));
-        if next.len() < rest.len() {
-            *cursor = next.last().map(|(key, _)| *key);
+        let project = remaining.iter().map(|(_, user)| user.project).min()?;
+        let page = Vec::from_iter(remaining.iter().filter(|(_, user)| user.project == project).take(CACHED_BLOBS_MAX));
+        if page.len() < remaining.len() {
+            *cursor = page.last().map(|(key, _)| *key);
         }
-        let write_query = next.iter().map(|(_, user)| user).max_by_key(|user| user.job)?.write_query.clone();
+        let write_query = page.iter().map(|(_, user)| user).max_by_key(|user| user.job)?.write_query.clone();
         let list = |is_output: bool| {
-            let listed = next.iter().filter(|(_, user)| user.is_producer == is_output);
+            let listed = page.iter().filter(|(_, user)| user.is_producer == is_output);
             Vec::from_iter(listed.map(|((_, digest), user)| (user.job, *digest)))
         };
         Some(CachedBlobs { write_query, blobs: list(false), outputs: list(true) })
@@ -123,6 +123,7 @@ impl Cache {
         self.remove_if(digest, |entry| Arc::strong_count(entry) == 1);
     }
 
+    /// Deletes a blob and its files if its entry meets `condition`.
     fn remove_if(&self, digest: &Digest, condition: impl Fn(&Arc<Entry>) -> bool) {
         let mut index = self.index();
         if index.entries.get(digest).is_some_and(|(_, entry)| condition(entry))
@@ -134,6 +135,7 @@ impl Cache {
 }
 
 impl Entry {
+    /// Saves `user` as the blob's last user, unless a reader would replace the producer from its own project.
     fn note_user(&self, user: &Arc<User>) -> io::Result<()> {
         let mut last = self.uses.last.lock().unwrap_or_else(PoisonError::into_inner);
         if !user.is_producer && last.as_ref().is_some_and(|last| last.is_producer && last.project == user.project) {

@@ -110,6 +110,7 @@ impl Probe {
         }
     }
 
+    /// Starts one run of the probe, and returns the channel on which its outcome arrives.
     fn start(&self, config: Arc<AgentConfig>) -> oneshot::Receiver<Outcome> {
         let examine = self.examine.clone();
         let (sender, receiver) = oneshot::channel();
@@ -144,6 +145,7 @@ impl Monitor {
         monitor
     }
 
+    /// Adds a probe. `examine` returns its findings, and appends the software that it has found to its second argument.
     pub(super) fn add(
         &mut self,
         subject: Subject,
@@ -175,29 +177,31 @@ impl Monitor {
         let mut software = Vec::from_iter(probes.iter().map(|probe| probe.outcome.software.clone()));
         offers.send_replace(capabilities::offer(&config, software.concat()));
 
-        let repeat = |(at, mut probe): (usize, Probe)| {
+        let repeat = |(index, mut probe): (usize, Probe)| {
             let pause = INTERVAL.max(INTERVAL_PER_AGENT * agent_count());
             let config = config.clone();
             async move {
                 tokio::time::sleep(pause).await;
                 probe.run(&config).await;
-                (at, probe)
+                (index, probe)
             }
         };
         // Each probe repeats on its own schedule, so one that hangs does not delay the others.
         let mut running = FuturesUnordered::from_iter(probes.into_iter().enumerate().map(&repeat));
-        while let Some((at, mut probe)) = running.next().await {
+        while let Some((index, mut probe)) = running.next().await {
             probe.logged.replace(probe.checks());
-            software[at].clone_from(&probe.outcome.software);
+            software[index].clone_from(&probe.outcome.software);
             let offer = capabilities::offer(&config, software.concat());
             if *offers.borrow() != offer {
-                log_change(&offers.send_replace(offer.clone()), &offer);
+                let previous = offers.send_replace(offer.clone());
+                log_change(&previous, &offer);
             }
-            running.push(repeat((at, probe)));
+            running.push(repeat((index, probe)));
         }
     }
 }
 
+/// Logs the software, volumes and GPUs that an offer has lost or gained.
 fn log_change(before: &Capabilities, after: &Capabilities) {
     let items = |offer: &Capabilities| {
         let volumes = offer.commands.volumes.iter().map(|(_, name)| format!("volume {name}"));

@@ -59,6 +59,7 @@ fn urls_of(hubs: &[HubAddress]) -> Vec<String> {
     BTreeSet::from_iter(hubs.iter().map(|hub| hub.url.clone()).filter(|url| !url.is_empty())).into_iter().collect()
 }
 
+/// Connects to `hub` with a throwaway key, and reports whether that works over UDP, through a tunnel or not at all.
 async fn dial(fleet: &Fleet, hubs: &[HubAddress], hub: &HubAddress) -> Finding {
     match fleet.dialer().connect_to(&Identity::generate(), ALPN_ENROL, hubs, hub).await {
         Ok(connection) => {
@@ -127,6 +128,7 @@ async fn ask(url: &str) -> Result<Option<Check>, String> {
     Ok(date.map(|date| Check { subject: Subject::Clock, finding: compare(SystemTime::now(), date) }))
 }
 
+/// Reports how far this machine's clock is from the hub's, to the nearest minute.
 fn compare(own: SystemTime, hub: SystemTime) -> Finding {
     let (skew, direction) = match own.duration_since(hub) {
         Ok(ahead) => (ahead, "ahead of"),

@@ -49,6 +49,7 @@ pub fn add_all(monitor: &mut Monitor, scratch: &Path) {
     });
 }
 
+/// Reports how tasks are confined on this machine.
 fn confinement(config: &AgentConfig) -> Vec<Finding> {
     let mut findings = runner::sandbox_findings(config.sandbox);
     // If the owner has not allowed commands, an inability to run them is at most a warning.
@@ -60,6 +61,7 @@ fn confinement(config: &AgentConfig) -> Vec<Finding> {
     findings
 }
 
+/// Reports the CPUs and memory on offer, with a warning if the machine's limits have been lowered since.
 fn resources(config: &AgentConfig) -> Vec<Finding> {
     let offered = format!("{} and {} of memory", counted(config.cpus.into(), "CPU"), size(config.memory_bytes));
     if machine::has_shrunk() {
@@ -69,6 +71,7 @@ fn resources(config: &AgentConfig) -> Vec<Finding> {
     vec![Finding::ok(offered)]
 }
 
+/// Reports whether the owner's launcher is on the `PATH`.
 fn launcher(program: &str) -> Finding {
     match runner::on_path(program, &std::env::var("PATH").unwrap_or_default()).next() {
         Some(path) => Finding::ok(format!("launcher at {}", path.display())),
@@ -79,6 +82,7 @@ fn launcher(program: &str) -> Finding {
     }
 }
 
+/// Reports whether a path that the owner has made readable for tasks is available.
 fn granted(location: &Location) -> Finding {
     let name = format!("the readable path {}", location.path.display());
     match location.resolve() {

@@ -31,15 +31,16 @@ impl Storage {
 
     /// Reports on the directory and its disk. It writes nothing, so an idle disk can sleep.
     pub fn examine(&self) -> Vec<Finding> {
-        let usable = match self.data.file_system() {
+        let examined = match self.data.file_system() {
             Ok(file_system) => match obstacle(&self.data) {
                 None => Ok(file_system),
                 Some(finding) => Err(finding),
             },
             Err(why) => Err(why.finding(&name_of(&self.data))),
         };
-        self.is_usable.send_if_modified(|known| std::mem::replace(known, usable.is_ok()) != usable.is_ok());
-        match usable {
+        let is_usable = examined.is_ok();
+        self.is_usable.send_if_modified(|was_usable| std::mem::replace(was_usable, is_usable) != is_usable);
+        match examined {
             Ok(file_system) => describe(&self.data, &file_system),
             Err(finding) => vec![Finding { summary: format!("no work is accepted: {}", finding.summary), ..finding }],
         }
@@ -70,9 +71,9 @@ fn obstacle(data: &Location) -> Option<Finding> {
     for folder in FOLDERS.map(|name| data.path.join(name)) {
         let folder = nearest_existing(&folder);
         if let Err(error) = access(folder.join("."), Access::WRITE_OK | Access::EXEC_OK) {
-            let word = shell_word(&folder.to_string_lossy()).into_owned();
+            let quoted = shell_word(&folder.to_string_lossy()).into_owned();
             let remedy = match error {
-                rustix::io::Errno::ACCESS => format!("run as the user who owns it, or run `chmod u+rwx {word}`"),
+                rustix::io::Errno::ACCESS => format!("run as the user who owns it, or run `chmod u+rwx {quoted}`"),
                 _ => "make it a folder on a writable disk, or pass --data with another one".into(),
             };
             return Some(Finding::error(format!("{} is not writable: {error}", folder.display()), remedy));
@@ -84,27 +85,28 @@ fn obstacle(data: &Location) -> Option<Finding> {
     None
 }
 
+/// Reports whether a writable data directory is short of space, is mounted `noexec` or is not on a local disk.
 fn describe(data: &Location, file_system: &FileSystem) -> Vec<Finding> {
     let kind = file_system.kind.as_str();
-    let on_disk = match kind {
+    let subject = match kind {
         "" => name_of(data),
         _ => format!("the scratch space on {} ({kind})", file_system.point.display()),
     };
     let existing = nearest_existing(&data.path);
     let mut findings = Vec::new();
     if disk::free_bytes(existing).is_some_and(|free| free < FREE_BYTES_MIN) {
-        findings.push(Finding::warning(format!("{on_disk} has less than 1 GiB free"), MAKE_ROOM));
+        findings.push(Finding::warning(format!("{subject} has less than 1 GiB free"), MAKE_ROOM));
     }
     if file_system.has_option("noexec") {
-        let summary = format!("{on_disk} is mounted noexec, so a job's own programs and packages cannot run");
+        let summary = format!("{subject} is mounted noexec, so a job's own programs and packages cannot run");
         findings.push(Finding::error(summary, "pass --data with a folder on another file system"));
     }
     if !is_on_local_disk(existing) {
-        let summary = format!("{on_disk} is not on a local disk, which costs tasks memory or time");
+        let summary = format!("{subject} is not on a local disk, which costs tasks memory or time");
         findings.push(Finding::warning(summary, "pass --data with a folder on a local disk"));
     }
     if findings.is_empty() {
-        findings.push(Finding::ok(format!("{on_disk} is writable, and has room")));
+        findings.push(Finding::ok(format!("{subject} is writable, and has room")));
     }
     findings
 }

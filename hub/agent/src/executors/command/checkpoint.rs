@@ -47,6 +47,7 @@ pub fn save(workspace: &Workspace, invocation: &Invocation, attempt: &Attempt) -
     }
 }
 
+/// Reads a file of the workspace in parts that are small enough to buffer.
 fn contents(workspace: &Workspace, file: &Found) -> impl Iterator<Item = Result<Vec<u8>, Fault>> {
     disk::split(0..file.entry.bytes()).map(move |part| {
         let path = file.source.as_deref().unwrap_or_default();

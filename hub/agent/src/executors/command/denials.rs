@@ -27,8 +27,8 @@ pub fn explain(isolation: Isolation, outcome: &Outcome, logs: &Logs) -> Result<(
     };
 
     let stderr = logs.of(Stream::Stderr);
-    let mut text =
-        String::from_utf8_lossy(&stderr.read(stderr.written().saturating_sub(TAIL_BYTES))?.bytes).into_owned();
+    let tail = stderr.read(stderr.written().saturating_sub(TAIL_BYTES))?;
+    let mut text = String::from_utf8_lossy(&tail.bytes).into_owned();
     if let Outcome::Raised(exception) = outcome {
         text += exception;
     }

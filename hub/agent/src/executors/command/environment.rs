@@ -195,9 +195,9 @@ impl Environment {
         }
         let relative = name.trim_start_matches("./");
         let input = check_path(relative).ok().and_then(|()| workspace.open_file(relative).ok());
-        let is_name = !name.contains('/');
+        let is_bare_name = !name.contains('/');
         let code = match errno {
-            Errno::NOENT if input.is_some() && !is_name => FailureCode::InterpreterNotFound,
+            Errno::NOENT if input.is_some() && !is_bare_name => FailureCode::InterpreterNotFound,
             Errno::NOENT => FailureCode::ProgramNotFound,
             Errno::TOOBIG => FailureCode::ArgumentsTooLong,
             _ => FailureCode::ProgramNotStarted,
@@ -206,10 +206,10 @@ impl Environment {
             (Errno::NOENT, None) if workspace.has_image() => {
                 "the image does not have it, or lacks its interpreter".into()
             }
-            (Errno::NOENT, Some(_)) if workspace.has_image() && !is_name => {
+            (Errno::NOENT, Some(_)) if workspace.has_image() && !is_bare_name => {
                 "the image does not have its interpreter or dynamic loader".into()
             }
-            (Errno::NOENT, Some(_)) if is_name => {
+            (Errno::NOENT, Some(_)) if is_bare_name => {
                 format!("it is not on the agent's PATH, and the input of that name is `./{name}`")
             }
             (Errno::NOENT, Some(file)) => {
@@ -221,7 +221,7 @@ impl Environment {
                     None => "the agent does not have its dynamic loader".into(),
                 }
             }
-            (Errno::NOENT | Errno::ACCESS, _) if is_name => match self.find(name) {
+            (Errno::NOENT | Errno::ACCESS, _) if is_bare_name => match self.find(name) {
                 Some(path) => {
                     format!("the sandbox's user cannot reach {} or what it refers to", path.display())
                 }

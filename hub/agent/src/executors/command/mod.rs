@@ -97,23 +97,25 @@ impl Commands {
     /// Returns the program that is stored in `slice`. All tasks that are using it share one copy.
     fn program(&self, slice: &Slice, blobs: &dyn Blobs) -> Result<Arc<Program>, Fault> {
         let programs = || self.programs.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = || programs().iter().filter(|(known, _)| known == slice).find_map(|(_, held)| held.upgrade());
-        if let Some(program) = known() {
+        let find_loaded =
+            || programs().iter().filter(|(stored, _)| stored == slice).find_map(|(_, weak)| weak.upgrade());
+        if let Some(program) = find_loaded() {
             return Ok(program);
         }
         let loaded = Program::load(slice, blobs)?;
         // The lock was not held during the load, so look again. If another task has loaded the same program meanwhile,
         // share its copy.
-        if let Some(program) = known() {
+        if let Some(program) = find_loaded() {
             return Ok(program);
         }
         let program = Arc::new(loaded);
         let mut programs = programs();
-        programs.retain(|(_, held)| held.strong_count() > 0);
+        programs.retain(|(_, weak)| weak.strong_count() > 0);
         programs.push((*slice, Arc::downgrade(&program)));
         Ok(program)
     }
 
+    /// Returns an idle workspace with the same key, software and volumes, or else creates one.
     fn workspace(
         &self,
         key: &Key,
@@ -122,7 +124,7 @@ impl Commands {
         host: &mut dyn Host,
     ) -> Result<Workspace, Stop> {
         if let Some((_, workspace, ..)) =
-            self.idle.take(|(known, .., earlier)| known == key && provided.is_same_as(earlier))
+            self.idle.take(|(idle_key, .., earlier)| idle_key == key && provided.is_same_as(earlier))
         {
             return Ok(workspace);
         }
@@ -135,25 +137,25 @@ impl Commands {
         self.sandboxes.workspace(self.sandboxes.isolation(provided), key.limits, access, inputs, host)
     }
 
-    /// Turns a report into a result, and finds the outputs.
+    /// Turns a report into a result, stores the checkpoint if the program has saved one, and fills `found_outputs`.
     fn conclude(
         &self,
         report: Report,
         invocation: &Invocation,
         workspace: &Workspace,
         attempt: &Attempt,
-        found: &mut Vec<outputs::Found>,
+        found_outputs: &mut Vec<outputs::Found>,
     ) -> Result<TaskResult, Stop> {
         let not_started = |errno| self.sandboxes.environment.not_started(&invocation.argv[0], errno, workspace);
         let mut outcome = outcome_of(report.end).map_err(not_started)?;
         let is_interrupted = attempt.end(&outcome) || report.is_interrupted;
-        let has_saved = report.exit_code == Some(command::checkpoint::EXIT_CODE.into())
+        let has_checkpoint = report.exit_code == Some(command::checkpoint::EXIT_CODE.into())
             && matches!(outcome, Outcome::Exited(_) | Outcome::Timeout)
             && !invocation.checkpoint.is_empty()
             && attempt.wants_checkpoint();
-        attempt.set_may_checkpoint(has_saved);
+        attempt.set_may_checkpoint(has_checkpoint);
         let mut final_checkpoint = None;
-        if has_saved {
+        if has_checkpoint {
             match checkpoint::save(workspace, invocation, attempt)? {
                 Outcome::Checkpointed(digest) if outcome == Outcome::Timeout => final_checkpoint = Some(digest),
                 saved => outcome = saved,
@@ -167,7 +169,7 @@ impl Commands {
                 outputs::collect(workspace, &invocation.outputs, &invocation.outputs[..invocation.required_count])?;
             let unfinished =
                 outputs::unfinished(workspace, &files, &report.unfinished_files, invocation.stdout.as_deref());
-            *found = files;
+            *found_outputs = files;
             if outcome.is_success()
                 && let Some(failure) = problem.or(unfinished)
             {
@@ -332,11 +334,13 @@ pub(super) struct Capture<'a> {
     pub can_checkpoint: bool,
 }
 
+/// Returns a filter of these secrets for stdout, and another for stderr.
 pub(super) fn masks(secrets: &[(String, String)]) -> [Mask; 2] {
     [(); 2].map(|()| Mask::new(secrets.iter().map(|(_, value)| value.as_str())))
 }
 
 impl Capture<'_> {
+    /// Masks the secrets in some output, and adds it to the log of stdout (`stream` 0) or stderr (1).
     fn append(&mut self, stream: usize, bytes: &[u8], is_last: bool) -> Result<(), Stop> {
         let log = self.logs.of([Stream::Stdout, Stream::Stderr][stream]);
         let mask = &mut self.masks[stream];
@@ -345,7 +349,8 @@ impl Capture<'_> {
 
     /// Passes on what looked like the start of a secret when the output ended.
     pub fn finish(&mut self) -> Result<(), Stop> {
-        (0..2).try_for_each(|stream| self.append(stream, &[], true))
+        let is_last = true;
+        (0..2).try_for_each(|stream| self.append(stream, &[], is_last))
     }
 }
 
@@ -377,7 +382,7 @@ impl Observer for Capture<'_> {
 pub(super) fn writable_folders<'p>(shared: &[InputFile], paths: impl Iterator<Item = &'p str>) -> BTreeSet<String> {
     let is_shared_folder = |folder: &&str| {
         let prefix = format!("{folder}/");
-        let is_empty_folder = |at: usize| shared[at].entry.kind == command::EntryKind::Folder;
+        let is_empty_folder = |index: usize| shared[index].entry.kind == command::EntryKind::Folder;
         let first_inside = shared.get(shared.partition_point(|file| file.entry.path < prefix));
         let has_contents = first_inside.is_some_and(|file| file.path().starts_with(&prefix));
         has_contents || shared.binary_search_by_key(folder, InputFile::path).is_ok_and(is_empty_folder)

@@ -41,10 +41,10 @@ pub struct Found {
 impl Found {
     /// Describes the regular file at `source` as the output `path`.
     pub(super) fn file(workspace: &Workspace, path: &str, source: String) -> io::Result<Found> {
-        let found = workspace.open_file(&source)?.metadata()?;
-        let stored = Slice { bytes: found.len(), ..Slice::default() };
-        let kind = EntryKind::File { digest: Digest::default(), is_executable: found.mode() & 0o100 != 0, stored };
-        let mtime_ns = TreeEntry::mtime_ns_of(found.mtime(), found.mtime_nsec());
+        let metadata = workspace.open_file(&source)?.metadata()?;
+        let stored = Slice { bytes: metadata.len(), ..Slice::default() };
+        let kind = EntryKind::File { digest: Digest::default(), is_executable: metadata.mode() & 0o100 != 0, stored };
+        let mtime_ns = TreeEntry::mtime_ns_of(metadata.mtime(), metadata.mtime_nsec());
         Ok(Found { entry: TreeEntry { path: path.into(), kind, mtime_ns }, source: Some(source), is_declared: true })
     }
 }
@@ -68,8 +68,8 @@ pub fn collect(
     for (path, kind) in search.matches.clone() {
         let described = search.describe(&path, kind);
         let Some(found) = search.check(described, &path)? else { continue };
-        let target = if let EntryKind::Link { target } = &found.entry.kind { target.len() } else { 0 };
-        tree_bytes += (ENTRY_BYTES_MAX + path.len() + target) as u64;
+        let target_bytes = if let EntryKind::Link { target } = &found.entry.kind { target.len() } else { 0 };
+        tree_bytes += (ENTRY_BYTES_MAX + path.len() + target_bytes) as u64;
         total_bytes = total_bytes.saturating_add(found.entry.bytes());
         if outputs.len() == TREE_ENTRIES_MAX || tree_bytes > TREE_BYTES_MAX {
             return Ok((outputs, Some(Outcome::TooManyOutputs)));
@@ -88,22 +88,22 @@ pub fn collect(
     Ok((outputs, problem))
 }
 
-/// Returns the outcome for the first output that is among `files`, which a killed process had open for writing.
+/// Returns the outcome for the first output that is among `open_files`, which a killed process had open for writing.
 ///
 /// The file that receives `stdout` is exempt, because every process inherits it, even a server that prints nothing.
 pub(super) fn unfinished(
     workspace: &Workspace,
     outputs: &[Found],
-    files: &BTreeSet<(u64, u64)>,
+    open_files: &BTreeSet<(u64, u64)>,
     stdout: Option<&str>,
 ) -> Option<Outcome> {
-    if files.is_empty() {
+    if open_files.is_empty() {
         return None;
     }
     for output in outputs {
         let Some(source) = output.source.as_deref() else { continue };
         let Ok(file) = workspace.open_file(source).and_then(|file| file.metadata()) else { continue };
-        if Some(source) != stdout && files.contains(&(file.dev(), file.ino())) {
+        if Some(source) != stdout && open_files.contains(&(file.dev(), file.ino())) {
             return Some(Outcome::UnsafeOutput(output.entry.path.clone()));
         }
     }
@@ -231,11 +231,11 @@ impl<'a> Search<'a> {
 
     /// Describes the entry at `path` as an output. Fails with `PermissionDenied` if it cannot be kept.
     fn describe(&self, path: &str, kind: FileType) -> io::Result<Found> {
-        let bare = |kind| {
+        let without_contents = |kind| {
             Ok(Found { entry: TreeEntry { path: path.into(), kind, mtime_ns: None }, source: None, is_declared: true })
         };
         match kind {
-            FileType::Directory => bare(EntryKind::Folder),
+            FileType::Directory => without_contents(EntryKind::Folder),
             FileType::Symlink => {
                 let (target, mut resolved) = self.read_link(path).ok_or(io::ErrorKind::PermissionDenied)?;
                 let is_link = |parent| self.matches.get(parent) == Some(&FileType::Symlink);
@@ -243,7 +243,7 @@ impl<'a> Search<'a> {
                     || self.folders.contains(&resolved)
                     || parents(&resolved).any(is_link)
                 {
-                    return bare(EntryKind::Link { target });
+                    return without_contents(EntryKind::Link { target });
                 }
                 // The link's target is not among the outputs, so the link would dangle once downloaded. Follow it, and
                 // store the target's contents under the link's path instead.
@@ -252,7 +252,9 @@ impl<'a> Search<'a> {
                     resolved = next;
                 }
                 match Found::file(self.workspace, path, resolved) {
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => bare(EntryKind::Link { target }),
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                        without_contents(EntryKind::Link { target })
+                    }
                     found => found.map_err(|_| io::ErrorKind::PermissionDenied.into()),
                 }
             }
@@ -266,6 +268,7 @@ impl<'a> Search<'a> {
         let folder = tree::open_folders(self.workspace.work(), parent).ok()?;
         let mut target = readlinkat(folder, name, Vec::new()).ok()?.into_string().ok()?;
         let [work, ..] = self.workspace.directories();
+        // An absolute target within the working directory is made relative to the link.
         if let Some(inside) = target.strip_prefix(&format!("{work}/")) {
             let sibling = inside.strip_prefix(&format!("{parent}/")).map(String::from);
             target = sibling.unwrap_or_else(|| "../".repeat(parents(path).count()) + inside);

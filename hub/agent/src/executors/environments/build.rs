@@ -159,6 +159,7 @@ impl Builder {
         Ok(())
     }
 
+    /// Returns the reason to give for an environment that exceeds the limit on disk space.
     fn too_large(&self) -> String {
         format!(
             "it exceeds the agent's limit of {} MiB, which is a quarter of its disk space, or has too many files or an unreadable folder",
@@ -218,7 +219,7 @@ impl Build<'_> {
     /// Runs an action that has to succeed.
     pub fn step(&mut self, name: &str, action: Action, host: &mut dyn Host) -> Result<(), Stop> {
         let (end, output) = self.run(action, host)?;
-        let memory = self.limits.memory_bytes.unwrap_or(0) >> 20;
+        let memory_mib = self.limits.memory_bytes.unwrap_or(0) >> 20;
         Err(failed(&match end {
             End::Exited(0) => return Ok(()),
             End::NotExecuted(errno) => {
@@ -229,7 +230,7 @@ impl Build<'_> {
             }
             End::Signalled(signal) => return Err(crate::runner::killed(name, signal)),
             End::MemoryExceeded => format!(
-                "`{name}` exceeded {memory} MiB; a build may use the task's memory, up to {} MiB",
+                "`{name}` exceeded {memory_mib} MiB; a build may use the task's memory, up to {} MiB",
                 MEMORY_BYTES_MAX >> 20
             ),
             End::DiskExceeded => self.builder.too_large(),

@@ -37,11 +37,12 @@ pub fn install(builder: &Builder, conda: &Software, has_network: bool, host: &mu
     let mut installed = builder.create().map_err(unwritable)?;
     let prefix = installed.prefix().to_string_lossy().into_owned();
     let readable = [readable::for_commands(builder.policy()), vec![micromamba.clone()]].concat();
+    let is_writable = true;
     let access = Access {
         readable,
         job_software: Some(installed.prefix().into()),
         has_network,
-        mounts: vec![Mount::in_place(prefix.clone(), true)],
+        mounts: vec![Mount::in_place(prefix.clone(), is_writable)],
         ..Access::default()
     };
     let paths = packages.iter().map(|(path, _)| path.clone()).chain(wheels);

@@ -34,7 +34,7 @@ pub fn install(builder: &Builder, image: &Software, host: &mut dyn Host) -> Resu
     tracing::info!(image = image.name, "unpacking an image");
     let configuration: Configuration = serde_json::from_slice(&host.blobs().whole(&image.config, CONFIG_BYTES_MAX)?)
         .map_err(|error| failed(&format!("invalid image configuration: {error}")))?;
-    let archives = image.archives.iter().enumerate().map(|(at, digest)| (layers::path(at), *digest));
+    let archives = image.archives.iter().enumerate().map(|(layer, digest)| (layers::path(layer), *digest));
     let mut build = builder.start(Access::default(), archives, host)?;
     build.step("unpack", Action::Unpack { layer_count: image.archives.len() }, host)?;
 

@@ -40,15 +40,15 @@ pub fn path(folder: &Path) -> PathBuf {
 /// Records what a folder contains. No sandbox may be able to write to it.
 pub fn write(folder: &Path, depth: Depth) -> io::Result<()> {
     let mut path_bytes = 0;
-    let entry = |found: DirEntry| -> io::Result<Entry> {
-        let file = found.metadata()?;
-        let path = found.path();
+    let entry = |listed: DirEntry| -> io::Result<Entry> {
+        let metadata = listed.metadata()?;
+        let path = listed.path();
         path_bytes += path.as_os_str().len();
         if path_bytes > PATH_BYTES_MAX {
             return Err(io::Error::other(format!("the paths of its files exceed {} MiB", PATH_BYTES_MAX >> 20)));
         }
-        let hash = if file.is_file() && depth == Depth::Contents { hash(&path) } else { None };
-        Ok(Entry { path: path.strip_prefix(folder).unwrap_or(&path).into(), stamp: Stamp::from(&file), hash })
+        let hash = if metadata.is_file() && depth == Depth::Contents { hash(&path) } else { None };
+        Ok(Entry { path: path.strip_prefix(folder).unwrap_or(&path).into(), stamp: Stamp::from(&metadata), hash })
     };
     let entries = walk(folder).map(entry).collect::<io::Result<Vec<_>>>()?;
     fs::write(path(folder), encode(&entries))
@@ -63,7 +63,7 @@ pub fn verify(folder: &Path, depth: Depth) -> Result<(), Damage> {
     for entry in entries.ok_or_else(|| Damage(path(folder)))? {
         let path = folder.join(&entry.path);
         let is_intact = match path.symlink_metadata() {
-            Ok(file) if Stamp::from(&file) == entry.stamp => {
+            Ok(metadata) if Stamp::from(&metadata) == entry.stamp => {
                 depth == Depth::Stamps || entry.hash.is_none() || entry.hash == hash(&path)
             }
             // The file's size, mode or time has changed. The quick check tolerates that in `__pycache__`, because

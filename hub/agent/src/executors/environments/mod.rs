@@ -58,13 +58,22 @@ pub(super) enum Recipe {
 /// Identifies an environment. Projects never share one, because a project's packages could have tampered with it.
 type Key = (ProjectId, Recipe);
 
+/// A build that has failed recently.
+#[derive(Debug)]
+struct FailedBuild {
+    key: Key,
+    failed_at: Instant,
+    /// The memory that the build's task had. A build with more may succeed.
+    memory_bytes: u64,
+    error: Stop,
+}
+
 /// The outcomes of builds.
 #[derive(Debug, Default)]
 struct Cache {
     /// The built environments, least recently used first.
     environments: Vec<(Key, Arc<Installed>)>,
-    /// Recent failed builds, each with its time and its memory limit, because a build with more memory may succeed.
-    failures: Vec<(Key, Instant, u64, Stop)>,
+    failures: Vec<FailedBuild>,
     /// The builds that are under way.
     building: Vec<Key>,
 }
@@ -73,14 +82,14 @@ impl Cache {
     /// Returns an environment and marks it as the most recently used. Failing that, returns the recent failure of a
     /// build that had at least this much memory.
     fn get(&mut self, key: &Key, memory_bytes: u64) -> Option<Result<Arc<Installed>, Stop>> {
-        if let Some(index) = self.environments.iter().position(|(known, _)| known == key) {
+        if let Some(index) = self.environments.iter().position(|(cached_key, _)| cached_key == key) {
             let (key, found) = self.environments.remove(index);
             self.environments.push((key, found.clone()));
             return Some(Ok(found));
         }
-        self.failures.retain(|(_, at, ..)| at.elapsed() < FAILURE_LIFETIME);
-        let (.., failure) = self.failures.iter().find(|(known, _, tried, _)| known == key && memory_bytes <= *tried)?;
-        Some(Err(failure.clone()))
+        self.failures.retain(|build| build.failed_at.elapsed() < FAILURE_LIFETIME);
+        let failure = self.failures.iter().find(|build| build.key == *key && memory_bytes <= build.memory_bytes)?;
+        Some(Err(failure.error.clone()))
     }
 
     /// Starts a build, unless it is under way already or has to wait for others.
@@ -88,9 +97,9 @@ impl Cache {
     /// A project can always run one build, so that no other project can block it.
     fn try_start(&mut self, key: &Key, agent_cpus: u32) -> bool {
         let (project, _) = key;
-        let is_first = self.building.iter().all(|(other, _)| other != project);
+        let is_first_of_project = self.building.iter().all(|(busy_project, _)| busy_project != project);
         let limit = (agent_cpus as usize / CPUS_PER_BUILD).clamp(BUILDS_MIN, BUILDS_MAX);
-        let may_start = (is_first || self.building.len() < limit) && !self.building.contains(key);
+        let may_start = (is_first_of_project || self.building.len() < limit) && !self.building.contains(key);
         if may_start {
             self.building.push(key.clone());
         }
@@ -102,7 +111,12 @@ impl Cache {
         match built {
             Ok(installed) => self.environments.push((key, installed.clone())),
             Err(failure @ Stop::Failed { code: FailureCode::EnvironmentFailed, .. }) => {
-                self.failures.push((key, Instant::now(), memory_bytes, failure.clone()));
+                self.failures.push(FailedBuild {
+                    key,
+                    failed_at: Instant::now(),
+                    memory_bytes,
+                    error: failure.clone(),
+                });
             }
             Err(_) => {}
         }
@@ -110,12 +124,15 @@ impl Cache {
 
     /// Removes and returns the unused environments that have expired or do not fit.
     fn evict(&mut self, bytes_max: u64) -> Vec<Arc<Installed>> {
-        let expired = self.environments.extract_if(.., |(_, held)| Arc::strong_count(held) == 1 && held.has_expired());
-        let mut evicted = Vec::from_iter(expired.map(|(_, held)| held));
+        let is_unused = |installed: &Arc<Installed>| Arc::strong_count(installed) == 1;
+        let expired =
+            self.environments.extract_if(.., |(_, installed)| is_unused(installed) && installed.has_expired());
+        let mut evicted = Vec::from_iter(expired.map(|(_, installed)| installed));
         while (self.environments.len() > ENVIRONMENTS_MAX || self.bytes() > bytes_max)
-            && let Some(index) = self.environments.iter().position(|(_, held)| Arc::strong_count(held) == 1)
+            && let Some(index) = self.environments.iter().position(|(_, installed)| is_unused(installed))
         {
-            evicted.push(self.environments.remove(index).1);
+            let (_, installed) = self.environments.remove(index);
+            evicted.push(installed);
         }
         evicted
     }
@@ -196,6 +213,7 @@ impl Environments {
         }
     }
 
+    /// Drops a damaged environment from the cache, so that it is built again.
     fn discard_damaged(&self, project: ProjectId, damaged: &Arc<Installed>) {
         // The damaged files may be hard links into uv's cache. Removing that cache's manifest invalidates it.
         let _ = std::fs::remove_file(manifest::path(&self.builder.downloads(project)));
@@ -248,22 +266,24 @@ impl Environments {
         Ok(installed)
     }
 
+    /// Waits until the cache has an outcome for `key`, or until this task may build the environment, and then does so.
     fn find_or_build(
         &self,
         key: Key,
         host: &mut dyn Host,
         build: impl FnOnce(&Builder, &mut dyn Host) -> Result<Installed, Stop>,
     ) -> Result<Arc<Installed>, Stop> {
+        let (project, _) = key;
         let memory_bytes = host.resources().memory_bytes;
         // A builder records its outcome before it drops its permit, so no environment is built twice.
         let _permit = loop {
             let mut cache = self.cache();
-            let known = cache.get(&key, memory_bytes);
-            let has_permit = known.is_none() && cache.try_start(&key, self.agent_cpus);
+            let cached = cache.get(&key, memory_bytes);
+            let has_permit = cached.is_none() && cache.try_start(&key, self.agent_cpus);
             drop(cache);
-            match known {
-                Some(Ok(known)) if !known.is_intact() => self.discard_damaged(key.0, &known),
-                Some(known) => return known,
+            match cached {
+                Some(Ok(installed)) if !installed.is_intact() => self.discard_damaged(project, &installed),
+                Some(outcome) => return outcome,
                 None => {
                     if let Some(attempt) = Attempt::of(host) {
                         attempt.build.begin();

@@ -53,7 +53,7 @@ pub fn run(
     let rate = Rate::of(&spec.video, outline);
     each_segment(spec, outline, probed, segments, host, |encoder, work, host| {
         let attempt = match work.segment.bitrate.zip(bitrate_max) {
-            Some((bitrate, most)) => encoder.encode_to_size(work, rate.up_to(most), bitrate, host)?,
+            Some((bitrate, ceiling)) => encoder.encode_to_size(work, rate.up_to(ceiling), bitrate, host)?,
             None => encoder.encode(work, rate, host)?,
         };
         encoder.upload(work, attempt, host)
@@ -113,6 +113,7 @@ fn each_segment<T: Serialize>(
         let first = outline.segments[..segment.position].iter().sum::<u32>() as usize;
         let frames = first..first + segment.frame_count as usize;
         let total = frames.len() as u64 * u64::from(spec.video.frames_per_frame());
+        // The segments have equal shares of the first 950 permille of the shard's progress.
         let meter = Meter::frames(total, 950 * done / count..950 * (done + 1) / count);
         encoded.push(process(&encoder, &Work { segment: *segment, frames, input, meter, scratch: &scratch }, host)?);
     }
@@ -168,7 +169,7 @@ impl<'a> Encoder<'a> {
     ) -> Result<Attempt, Stop> {
         let codec = self.spec.video.codec;
         let mut rate = rate.aiming_at(bitrate.into());
-        let wanted = bytes_at(bitrate, self.outline.segment_us[work.segment.position]);
+        let wanted_bytes = bytes_at(bitrate, self.outline.segment_us[work.segment.position]);
         let mut attempt = match codec {
             // ffmpeg supports only single-pass encoding with SVT-AV1.
             VideoCodec::SvtAv1 => self.encode(work, rate, host)?,
@@ -188,9 +189,14 @@ impl<'a> Encoder<'a> {
         }
         for _ in 0..CORRECTIONS_MAX {
             let bytes = attempt.written.bytes;
-            let aim = u64::from(rate.bitrate.unwrap_or(bitrate));
-            rate = rate.aiming_at((aim.saturating_mul(wanted) / bytes.max(1)).clamp(aim / 2, 2 * aim));
-            if bytes.abs_diff(wanted) <= wanted / TOLERANCE_DIVISOR || rate.bitrate == Some(aim as u32) {
+            let last_bitrate = u64::from(rate.bitrate.unwrap_or(bitrate));
+            // Correct the target in proportion to the miss, by at most a factor of two.
+            rate = rate.aiming_at(
+                (last_bitrate.saturating_mul(wanted_bytes) / bytes.max(1)).clamp(last_bitrate / 2, 2 * last_bitrate),
+            );
+            if bytes.abs_diff(wanted_bytes) <= wanted_bytes / TOLERANCE_DIVISOR
+                || rate.bitrate == Some(last_bitrate as u32)
+            {
                 break;
             }
             attempt = self.attempt(work, attempt.seek_us, rate, host)?;
@@ -210,16 +216,16 @@ impl<'a> Encoder<'a> {
     fn encode(&self, work: &Work<'_>, rate: Rate<'_>, host: &mut dyn Host) -> Result<Attempt, Stop> {
         let Work { frames, input, scratch, .. } = work;
         let index = &self.source.index;
-        let from = index.decode_from(&self.times, self.first_filtered(frames));
-        let last = self.times[frames.end.min(self.times.len() - 1)];
-        let seek_us = index.seek_us(from);
-        let ranges = index.byte_ranges(from, last, host.blobs().bytes(input)?);
+        let from_time = index.decode_from(&self.times, self.first_filtered(frames));
+        let last_time = self.times[frames.end.min(self.times.len() - 1)];
+        let seek_us = index.seek_us(from_time);
+        let ranges = index.byte_ranges(from_time, last_time, host.blobs().bytes(input)?);
         match &ranges {
             Some(ranges) => scratch.add_blob_ranges(INPUT, input, ranges, host)?,
             None => scratch.add_blob(INPUT, input, host)?,
         }
-        let first = self.attempt(work, seek_us, rate, host);
-        let is_repeated = match &first {
+        let first_attempt = self.attempt(work, seek_us, rate, host);
+        let needs_retry = match &first_attempt {
             // If only some byte ranges were downloaded, ffmpeg may have failed because it read outside them. Retry with
             // the whole file before blaming the source.
             Err(Stop::Failed { .. }) => ranges.is_some(),
@@ -227,14 +233,15 @@ impl<'a> Encoder<'a> {
             Ok(attempt) if attempt.missing.is_empty() => attempt.is_damaged && ranges.is_some(),
             Ok(_) => ranges.is_some() || seek_us.is_some(),
         };
-        if !is_repeated {
-            return first;
+        if !needs_retry {
+            return first_attempt;
         }
         scratch.add_blob(INPUT, input, host)?;
-        let earlier = seek_us.and_then(|us| index.seek_us(rescale(us - PREROLL_US, MICROSECONDS, index.time_base)));
-        self.attempt(work, earlier, rate, host)
+        let earlier_us = seek_us.and_then(|us| index.seek_us(rescale(us - PREROLL_US, MICROSECONDS, index.time_base)));
+        self.attempt(work, earlier_us, rate, host)
     }
 
+    /// Uploads the segment that `attempt` has written, unless it has no frames, and describes it and any lost frames.
     fn upload(
         &self,
         Work { frames, scratch, .. }: &Work<'_>,
@@ -275,12 +282,12 @@ impl<'a> Encoder<'a> {
         let ended = tool::ffmpeg(&command, scratch, meter.clone(), host)?;
         // x264 refuses a second pass whose bitrate cannot even cover the frame headers that the first pass measured. In
         // that case, retry with a 50% higher bitrate.
-        let higher = rate.aiming_at(rate.bitrate.map_or(0, u64::from) * 3 / 2);
+        let higher_rate = rate.aiming_at(rate.bitrate.map_or(0, u64::from) * 3 / 2);
         if ended.is_err()
-            && higher.bitrate > rate.bitrate
+            && higher_rate.bitrate > rate.bitrate
             && tool::is_logged(&["requested bitrate is too low"], scratch)?
         {
-            return self.attempt(work, seek_us, higher, host);
+            return self.attempt(work, seek_us, higher_rate, host);
         }
         // Seeking can cause decoding errors even in an intact stream, so all segments but the first ignore errors
         // before their first output frame. Real damage there is reported by the previous segment.
@@ -309,6 +316,8 @@ impl<'a> Encoder<'a> {
         }
         let is_present = |frame: usize| times.binary_search(&self.output_time(frame)).is_ok();
         for frame in frames.clone().filter(|frame| !is_present(*frame)) {
+            // If a frame may take two packets, a single gap between frames that are present is the second packet of a
+            // pair.
             let neighbour = if frame > frames.start { frame - 1 } else { (frame + 1).min(frames.end - 1) };
             let is_isolated = is_present(neighbour) && (frame + 1 == frames.end || is_present(frame + 1));
             if self.source.has_packet_pairs && is_isolated {
@@ -383,8 +392,8 @@ impl<'a> Encoder<'a> {
         let decoder = properties.decoder.as_ref().map_or(String::new(), |name| format!("-c:{stream} {name}"));
         let span = self.output_time(frames.end - 1) - self.output_time(frames.start);
         let steps = (frames.len() as i64 - 1).max(1) * i64::from(spec.video.frames_per_frame());
-        let ticks = span / steps;
-        let duration = rate.frame_duration(ticks, &crate::executors::policy_of(host)).unwrap_or_default();
+        let ticks_per_frame = span / steps;
+        let duration = rate.frame_duration(ticks_per_frame, &crate::executors::policy_of(host)).unwrap_or_default();
         // `vfr` passes timestamps through, except that it moves a frame off the timestamp of the previous one.
         format!(
             "-copyts -max_error_rate 1 -itsoffset {} {seek} {decoder} {} -map 0:{stream} -map_metadata -1 -map_chapters -1 \

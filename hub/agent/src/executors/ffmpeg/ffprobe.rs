@@ -88,11 +88,12 @@ impl Stream {
 
     /// Returns the decoder that reads the alpha channel of a VP8 or VP9 stream, if it has one.
     pub fn alpha_decoder(&self) -> Option<&'static str> {
-        self.tags.iter().find(|(name, value)| name.eq_ignore_ascii_case("alpha_mode") && *value == "1")?;
-        [("vp8", "libvpx"), ("vp9", "libvpx-vp9")]
-            .into_iter()
-            .find(|(codec, _)| *codec == self.codec_name)
-            .map(|(_, decoder)| decoder)
+        let has_alpha = self.tags.iter().any(|(name, value)| name.eq_ignore_ascii_case("alpha_mode") && value == "1");
+        match self.codec_name.as_str() {
+            "vp8" if has_alpha => Some("libvpx"),
+            "vp9" if has_alpha => Some("libvpx-vp9"),
+            _ => None,
+        }
     }
 
     /// Returns whether the stream is cover art.

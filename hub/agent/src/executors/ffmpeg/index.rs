@@ -63,29 +63,29 @@ pub struct Index {
 impl Index {
     /// Builds the index of a video stream from its packets.
     pub fn new(packets: &[Packet], stream: &Stream, demuxer: &str) -> Index {
-        let timed = packets.iter().filter(|packet| packet.pts.or(packet.dts).is_some()).count();
+        let timed_count = packets.iter().filter(|packet| packet.pts.or(packet.dts).is_some()).count();
         // The stream counts as having timestamps if at least half of its packets do. Interlaced video can have two
         // packets per frame, one for each field, and the second may have none.
-        let is_timed = 2 * timed >= packets.len();
+        let is_timed = 2 * timed_count >= packets.len();
         let has_pts = is_timed && packets.iter().all(|packet| packet.pts.is_some() || packet.dts.is_none());
-        let mut next = 0;
+        let mut next_time = 0;
         let entry = |packet: &Packet| {
-            let stated = if has_pts {
+            let stated_time = if has_pts {
                 packet.pts
             } else if is_timed {
                 packet.dts.or(packet.pts)
             } else {
                 None
             };
-            let time = stated.unwrap_or(next);
-            next = (time + packet.duration.max(1)).min(TICKS_MAX);
+            let time = stated_time.unwrap_or(next_time);
+            next_time = (time + packet.duration.max(1)).min(TICKS_MAX);
             Entry {
                 time,
                 lead: packet.dts.map_or(0, |dts| (time - dts).clamp(0, u32::MAX.into()) as u32),
                 offset: packet.offset.unwrap_or(0),
                 bytes: packet.bytes,
-                is_key: packet.is_key && stated.is_some(),
-                is_shown: !packet.is_discarded && (stated.is_some() || !is_timed),
+                is_key: packet.is_key && stated_time.is_some(),
+                is_shown: !packet.is_discarded && (stated_time.is_some() || !is_timed),
             }
         };
         let entries: Vec<Entry> = packets.iter().map(entry).collect();
@@ -155,10 +155,11 @@ impl Index {
 
     /// Returns a function from a position in `times` to the number of frames since the previous keyframe.
     fn preroll<'t>(&self, times: &'t [i64]) -> impl Fn(usize) -> usize + use<'t> {
-        let mut keys: Vec<i64> = self.entries.iter().filter(|entry| entry.is_key).map(|entry| entry.time).collect();
-        keys.sort_unstable();
+        let mut keyframe_times: Vec<i64> =
+            self.entries.iter().filter(|entry| entry.is_key).map(|entry| entry.time).collect();
+        keyframe_times.sort_unstable();
         move |frame| {
-            let before = &keys[..keys.partition_point(|key| *key <= times[frame])];
+            let before = &keyframe_times[..keyframe_times.partition_point(|key| *key <= times[frame])];
             let Some(key) = before.last() else { return frame };
             frame - times.partition_point(|time| time < key)
         }
@@ -168,10 +169,10 @@ impl Index {
     ///
     /// Going by the time at which it is shown puts the leading frames of an open GOP with the previous keyframe.
     fn keyframe_before(&self, time: i64) -> Option<usize> {
-        let keys = || self.entries.iter().enumerate().filter(|(_, entry)| entry.is_key);
-        let (first, _) = keys().next()?;
-        let (found, _) = keys().filter(|(_, entry)| entry.time <= time).max_by_key(|(_, entry)| entry.time)?;
-        if found > first { Some(found) } else { None }
+        let keyframes = || self.entries.iter().enumerate().filter(|(_, entry)| entry.is_key);
+        let (first, _) = keyframes().next()?;
+        let (latest, _) = keyframes().filter(|(_, entry)| entry.time <= time).max_by_key(|(_, entry)| entry.time)?;
+        if latest > first { Some(latest) } else { None }
     }
 
     /// Returns the source time to seek to for the frames from `time` on, or `None` to decode from the start.
@@ -189,30 +190,31 @@ impl Index {
         times[frame.saturating_sub(if self.has_pts { 0 } else { DELAY_FRAMES })]
     }
 
-    /// Returns the ranges of a file of `bytes` that ffmpeg reads for the frames from `first` to `last`, or `None` if it
-    /// may read anywhere.
-    pub fn byte_ranges(&self, first: i64, last: i64, bytes: u64) -> Option<Vec<Range<u64>>> {
-        if self.access != Access::Ranges || bytes <= 2 * ANALYSIS_BYTES {
+    /// Returns the ranges of the file that ffmpeg reads for the frames from time `first` to `last`, or `None` if it may
+    /// read anywhere.
+    pub fn byte_ranges(&self, first: i64, last: i64, file_bytes: u64) -> Option<Vec<Range<u64>>> {
+        if self.access != Access::Ranges || file_bytes <= 2 * ANALYSIS_BYTES {
             return None;
         }
         let slack = rescale(SEEK_SLACK_US, MICROSECONDS, self.time_base) + 1;
-        let from = self.keyframe_before(first).and_then(|key| self.keyframe_before(self.entries[key].time - slack));
-        let to = self.entries.iter().rposition(|entry| entry.time <= last)? + DELAY_FRAMES;
-        let span = |entries: &[Entry]| {
+        let first_packet =
+            self.keyframe_before(first).and_then(|key| self.keyframe_before(self.entries[key].time - slack));
+        let end_packet = self.entries.iter().rposition(|entry| entry.time <= last)? + DELAY_FRAMES;
+        let byte_span = |entries: &[Entry]| {
             let start = entries.iter().map(|entry| entry.offset).min()?;
             let end = entries.iter().map(|entry| entry.offset.saturating_add(entry.bytes.into())).max()?;
-            Some(start.min(bytes)..end.min(bytes))
+            Some(start.min(file_bytes)..end.min(file_bytes))
         };
         let count = self.entries.len();
-        let head = span(&self.entries[..count.min(2)])?;
-        let all = span(&self.entries)?;
-        let own = span(self.entries.get(from.unwrap_or(0)..count.min(to))?)?;
+        let head = byte_span(&self.entries[..count.min(2)])?;
+        let all = byte_span(&self.entries)?;
+        let wanted = byte_span(self.entries.get(first_packet.unwrap_or(0)..count.min(end_packet))?)?;
         // Besides the wanted frames' packets, ffmpeg needs the start and the end of the file, because the container's
         // headers and index can be in either place.
         Some(vec![
-            0..bytes.min(head.end + ANALYSIS_BYTES),
-            own.start.saturating_sub(MARGIN_BYTES)..bytes.min(own.end + MARGIN_BYTES),
-            all.end.saturating_sub(MARGIN_BYTES)..bytes,
+            0..file_bytes.min(head.end + ANALYSIS_BYTES),
+            wanted.start.saturating_sub(MARGIN_BYTES)..file_bytes.min(wanted.end + MARGIN_BYTES),
+            all.end.saturating_sub(MARGIN_BYTES)..file_bytes,
         ])
     }
 }

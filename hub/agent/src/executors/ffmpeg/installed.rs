@@ -64,9 +64,9 @@ fn try_in(folder: &Path, policy: &SandboxPolicy) -> Result<Arc<Build>, Missing> 
     let probe = || {
         tool::version_text("ffprobe", folder, policy)?;
         let version_text = tool::version_text("ffmpeg", folder, policy)?;
-        let plain = |c: &char| c.is_ascii_alphanumeric() || "+-.:~_".contains(*c);
+        let is_plain = |c: &char| c.is_ascii_alphanumeric() || "+-.:~_".contains(*c);
         let version: String =
-            version_text.split_whitespace().nth(2).unwrap_or("").chars().filter(plain).take(64).collect();
+            version_text.split_whitespace().nth(2).unwrap_or("").chars().filter(is_plain).take(64).collect();
         let hash = &blake3::hash(version_text.as_bytes()).to_hex()[..8];
         let class = format!("ffmpeg-{version}/{hash}/{}/threads-1", cpu_class());
         Ok(Arc::new(Build { version_text, class, demuxers: OnceLock::new() }))

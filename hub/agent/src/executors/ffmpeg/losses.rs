@@ -51,13 +51,20 @@ fn depth(format: &str) -> u32 {
 
 /// Returns the chroma samples per four pixels, counting any fewer than two as one.
 fn chroma(format: &str) -> u32 {
-    if is_rgb(format) || format.contains("444") { 4 } else { 1 + u32::from(format.contains("422")) }
+    if is_rgb(format) || format.contains("444") {
+        4
+    } else if format.contains("422") {
+        2
+    } else {
+        1
+    }
 }
 
 fn is_full_range(frame: &Frame) -> bool {
     frame.color_range == "pc" || frame.pix_fmt.starts_with("yuvj")
 }
 
+/// Returns whether a stream or its frame has side data whose type contains `name`.
 fn has_side_data((stream, frame): (&Stream, &Frame), name: &str) -> bool {
     let all = stream.side_data_list.iter().chain(&frame.side_data_list);
     all.filter_map(|data| data.get("side_data_type")?.as_str()).any(|kind| kind.contains(name))

@@ -88,10 +88,10 @@ fn check_times(times: &[i64], files: &[SegmentFile], timescale: u32) -> Result<(
     let tolerance = if timescale >= ROUNDED_TIMESCALE_MIN { 1 } else { 0 };
     let mut rest = times;
     for (position, file) in files.iter().enumerate() {
-        let own;
-        (own, rest) = rest.split_at(file.frame_count as usize);
-        let is_placed = own.first().is_some_and(|time| time.abs_diff(first_pts(file) + shift) <= tolerance);
-        if !is_placed || hash_times(own) != file.times_hash {
+        let segment_times;
+        (segment_times, rest) = rest.split_at(file.frame_count as usize);
+        let is_placed = segment_times.first().is_some_and(|time| time.abs_diff(first_pts(file) + shift) <= tolerance);
+        if !is_placed || hash_times(segment_times) != file.times_hash {
             return Err(Stop::failed(
                 FailureCode::OutputMismatch,
                 format!("the timestamps of segment {position} have changed"),
@@ -147,8 +147,8 @@ impl Muxer<'_> {
                 None => format!("file {name}\n"),
             });
         scratch.write(LIST, entries.map(|entry| Ok(entry.into_bytes())))?;
-        let mut extracted = String::new();
-        let mut attached = String::new();
+        let mut extract_args = String::new();
+        let mut attach_args = String::new();
         let covers = self.tracks.iter().filter(|track| self.is_attached(track));
         for (number, (position, cover)) in (self.mapped().count()..).zip(covers).enumerate() {
             let (extension, subtype) = match cover.codec.as_str() {
@@ -156,18 +156,18 @@ impl Muxer<'_> {
                 codec => (codec, codec),
             };
             let name = if number == 0 { format!("cover.{extension}") } else { format!("cover{number}.{extension}") };
-            extracted += &format!(" -map 0:{} -c copy -frames:v 1 -f rawvideo {name}", cover.stream);
-            attached += &format!(" -attach {name} -metadata:s:{position} mimetype=image/{subtype}");
+            extract_args += &format!(" -map 0:{} -c copy -frames:v 1 -f rawvideo {name}", cover.stream);
+            attach_args += &format!(" -attach {name} -metadata:s:{position} mimetype=image/{subtype}");
         }
         let source = tool::input(INPUT, self.outline.demuxer.as_str());
-        if !extracted.is_empty()
-            && let Err(error) = tool::ffmpeg(&format!("-v error {source}{extracted}"), scratch, Meter::NONE, host)?
+        if !extract_args.is_empty()
+            && let Err(error) = tool::ffmpeg(&format!("-v error {source}{extract_args}"), scratch, Meter::NONE, host)?
         {
             return Ok(Err(error));
         }
         let (input_count, streams) = self.streams();
         let args = format!(
-            "-v error -copyts -max_error_rate 1 -itsoffset {} -f concat -auto_convert 0 {} {} {streams} {attached} \
+            "-v error -copyts -max_error_rate 1 -itsoffset {} -f concat -auto_convert 0 {} {} {streams} {attach_args} \
             -map_metadata 1 -map_chapters 1 -threads 1 -flags +bitexact -strict experimental {options} {} {OUTPUT}",
             seconds(segments.first().map_or(0, |(_, start_us)| *start_us)),
             tool::input(LIST, &format!("concat,{}", tool::OUTPUT_DEMUXERS)),
@@ -215,6 +215,7 @@ impl Muxer<'_> {
     }
 }
 
+/// Returns the ffmpeg options that encode the audio stream at `position` in the output.
 fn audio_options(audio: &AudioEncoding, position: usize) -> String {
     let mut options = format!("-c:{position} {} -metadata:s:{position} encoder=", audio.codec.name());
     if let Some(bitrate) = audio.bitrate {

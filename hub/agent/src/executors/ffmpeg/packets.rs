@@ -39,7 +39,9 @@ pub struct Occurrences {
 impl Occurrences {
     /// Counts an occurrence, and remembers its time if it is the first.
     pub fn add(&mut self, at_us: i64) {
-        self.first_us = if self.count == 0 { at_us } else { self.first_us };
+        if self.count == 0 {
+            self.first_us = at_us;
+        }
         self.count += 1;
     }
 }
@@ -75,7 +77,8 @@ impl StreamPackets {
         let lead = packet.pts.map_or(0, |pts| us(pts) - time);
         // Count a discontinuity if the time jumps forwards or backwards, or if the packet's presentation time (PTS) is
         // so far from its decoding time (DTS) that it must be corrupt.
-        if gap > JUMP_US || step < -GAP_US || (lead.abs() > JUMP_US && lead.abs() / 16 > duration) {
+        let has_corrupt_pts = lead.abs() > JUMP_US && lead.abs() / 16 > duration;
+        if gap > JUMP_US || step < -GAP_US || has_corrupt_pts {
             self.jumps.add(latest - start);
         }
         if latest_duration > 0 && gap > GAP_US {
@@ -132,6 +135,7 @@ impl Listing {
     }
 }
 
+/// Parses a line of ffprobe's packet listing into the stream's index and the packet.
 fn parse(line: &str) -> Option<(u16, Packet)> {
     let mut fields = line.split(',');
     let stream = fields.next()?.parse().ok()?;

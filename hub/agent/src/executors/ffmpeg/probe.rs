@@ -68,9 +68,9 @@ pub fn run(spec: &Spec, agent_class: &str, host: &mut dyn Host) -> Result<Vec<u8
     let origin_us = adjusted_origin_us(origin_us, &source.media, &index, first, last)?;
     check_duplicates(&index, &times, &mut findings)?;
     let is_last = |packet: &&Packet| packet.pts == Some(last) && packet.duration > 0 && index.has_pts;
-    let last_us = packets.iter().rfind(is_last).map(|packet| index.us(packet.duration).unsigned_abs());
+    let last_duration_us = packets.iter().rfind(is_last).map(|packet| index.us(packet.duration).unsigned_abs());
     let span_us = index.us(last - first).unsigned_abs();
-    let last_frame_us = match last_us {
+    let last_frame_us = match last_duration_us {
         Some(duration_us) if spec.video.frames_per_frame() == 1 => {
             Some((index.us(last).abs_diff(origin_us), duration_us))
         }
@@ -85,7 +85,7 @@ pub fn run(spec: &Spec, agent_class: &str, host: &mut dyn Host) -> Result<Vec<u8
         timescale: timescale(spec, &index),
         source: format_of(&frame),
         output: format_of(&frame),
-        duration_us: (span_us + last_us.unwrap_or(span_us / (times.len() as u64 - 1).max(1))).max(1),
+        duration_us: (span_us + last_duration_us.unwrap_or(span_us / (times.len() as u64 - 1).max(1))).max(1),
         last_frame_us,
         packet_count: source.listing.streams.values().map(|packets| packets.count).sum(),
         segments: Vec::new(),
@@ -154,6 +154,7 @@ impl Source {
     /// Returns the first video stream. Remuxing can turn cover art into a stream with one frame, so those come last.
     fn video(&self) -> Result<&Stream, Stop> {
         let videos = self.media.streams.iter().filter(|stream| stream.is_video());
+        // Streams with several packets rank 0, those with one rank 1, and empty ones rank 2.
         let video = videos.min_by_key(|stream| 2 - self.listing.of(stream).count.min(2));
         video.ok_or_else(|| Stop::failed(FailureCode::NoVideo, "input has no decodable video stream"))
     }
@@ -272,6 +273,7 @@ fn segment_durations_us(outline: &Outline, index: &Index, times: &[i64]) -> Vec<
     durations_us
 }
 
+/// Decodes a stream's first frame. If the usual number of packets yields none, it tries again with more.
 fn first_frame(
     index: &Index,
     stream: &Stream,
@@ -293,6 +295,7 @@ fn format_of(frame: &Frame) -> FrameFormat {
     FrameFormat { width: frame.width, height: frame.height, pix_fmt: Word::or_unknown(&frame.pix_fmt) }
 }
 
+/// Records frames with equal timestamps as a defect. `times` is sorted.
 fn check_duplicates(index: &Index, times: &[i64], findings: &mut Findings) -> Result<(), Stop> {
     let mut duplicates = Occurrences::default();
     for pair in times.windows(2) {
@@ -312,7 +315,8 @@ fn timescale(spec: &Spec, index: &Index) -> u32 {
     if spec.container.is_matroska() {
         return 1000;
     }
-    let mut timescale = index.time_base.1.max(1);
+    let (_, source_timescale) = index.time_base;
+    let mut timescale = source_timescale.max(1);
     if timescale <= TIMESCALE_MAX / 2 {
         timescale *= spec.video.frames_per_frame();
     }
@@ -333,33 +337,34 @@ fn mux_trial(
     scratch: &Scratch,
     host: &mut dyn Host,
 ) -> Result<(Vec<Track>, Media, usize), Stop> {
-    let mut position = 0;
+    let mut video_position = 0;
     let mut try_mux = |tracks: &[Track]| {
         let muxer = Muxer { container: spec.container, outline, tracks, origin_us };
-        position = muxer.video_position();
+        video_position = muxer.video_position();
         muxer.write(&[(SEGMENT.into(), 0)], "-t 1", Meter::NONE, scratch, host)
     };
     let tracks = tracks::negotiate(wanted, spec, &mut try_mux, findings)?;
     let shown = "-show_streams -show_frames -read_intervals %+#256";
     let output = Media::probe((OUTPUT, tool::OUTPUT_DEMUXERS), shown, scratch, host)?;
-    Ok((tracks, output.map_err(|error| error.into_stop(FailureCode::MuxFailed))?, position))
+    Ok((tracks, output.map_err(|error| error.into_stop(FailureCode::MuxFailed))?, video_position))
 }
 
 /// Returns the number of frames in each segment. It depends only on the source and the spec, and so does the output.
 fn segments(spec: &Spec, outline: &Outline, index: &Index, frames: u64, findings: &mut Findings) -> Vec<u32> {
     let video = &spec.video;
-    let least = frames.div_ceil(SEGMENTS_MAX as u64);
+    let length_min = frames.div_ceil(SEGMENTS_MAX as u64);
     let length = match video.cell_frames.map(u64::from) {
-        Some(length) if length < least => {
-            findings.warn(format!("`video.cell_frames` was raised to {least}, for at most {SEGMENTS_MAX} segments"));
-            least
+        Some(length) if length < length_min => {
+            findings
+                .warn(format!("`video.cell_frames` was raised to {length_min}, for at most {SEGMENTS_MAX} segments"));
+            length_min
         }
         Some(length) => length,
         None => {
             let by_cost = SEGMENT_NS_MIN / frame_ns(video, &outline.source, &outline.output);
             let has_rate = video.args.bitrate.is_some() || video.args.maxrate.is_some();
             let by_rate = if has_rate { frames * BITRATE_SEGMENT_US_MIN / outline.duration_us } else { 0 };
-            least.max(by_cost).max(by_rate).next_multiple_of(video.codec.segment_unit().into())
+            length_min.max(by_cost).max(by_rate).next_multiple_of(video.codec.segment_unit().into())
         }
     };
     if index.access == Access::Sequential && frames > length {

@@ -68,6 +68,7 @@ impl<'a> Rate<'a> {
         let build = super::installed::build(policy).ok()?;
         let (_, version) = build.version_text.split_once("\nlibavcodec")?;
         let major: u32 = version.split('.').next()?.trim().parse().ok()?;
+        // ffmpeg 7 has version 61 of libavcodec.
         if self.codec != VideoCodec::Vp9 || major >= 61 {
             return None;
         }

@@ -173,6 +173,7 @@ impl Meter {
         Meter { total, span }
     }
 
+    /// Returns the shard's progress, going by the last frame count that ffmpeg has printed.
     fn permille(&self, scratch: &Scratch) -> u64 {
         let last_report = || {
             let end = scratch.bytes(STDOUT).ok()?;
@@ -231,6 +232,7 @@ pub fn version_text(tool: &str, folder: &Path, policy: &SandboxPolicy) -> Result
     Ok(scratch.text(STDOUT)?)
 }
 
+/// Runs `tool` in the sandbox. The inner error is one that the tool has reported; see [`ffmpeg`].
 fn run(
     tool: &str,
     args: &str,

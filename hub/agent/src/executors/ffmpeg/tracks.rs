@@ -82,23 +82,23 @@ pub fn wanted<'a>(
     listing: &Listing,
     findings: &mut Findings,
 ) -> Result<Vec<Wanted<'a>>, Stop> {
-    let listed =
+    let position_in_spec =
         |stream: &Stream| spec.audio.iter().flatten().position(|audio| stream.number == u16::from(audio.track));
     // The audio tracks keep their places among the streams, but follow the order in the spec.
     let mut audio: Vec<&Stream> = streams.iter().filter(|stream| stream.codec_type == "audio").collect();
-    audio.sort_by_key(|stream| listed(stream));
+    audio.sort_by_key(|stream| position_in_spec(stream));
     let mut audio = audio.into_iter();
     let mut wanted = Vec::new();
     for mut stream in streams {
         let roles = match stream.codec_type.as_str() {
             _ if stream.index == video.index => {
-                let set = stream.disposition.iter().filter(|(_, value)| **value == 1);
-                vec![Role::Video(set.filter_map(|(name, _)| Word::new(name)).collect())]
+                let enabled = stream.disposition.iter().filter(|(_, value)| **value == 1);
+                vec![Role::Video(enabled.filter_map(|(name, _)| Word::new(name)).collect())]
             }
             _ if stream.is_cover() => vec![Role::Cover],
             "audio" => {
                 stream = audio.next().unwrap_or(stream);
-                let choices = match (&spec.audio, listed(stream)) {
+                let choices = match (&spec.audio, position_in_spec(stream)) {
                     (Some(list), Some(position)) => vec![(list[position].codec, list[position].bitrate)],
                     _ => vec![(spec.default_audio_codec(), None), (AudioCodec::Copy, None)],
                 };
@@ -129,6 +129,8 @@ pub fn wanted<'a>(
     Ok(wanted)
 }
 
+/// Returns the settings for writing an audio stream with this codec and bitrate. A downmix applies only if it removes
+/// channels and the stream is not copied.
 fn encoding(
     stream: &Stream,
     (codec, bitrate): (AudioCodec, Option<u32>),
@@ -172,8 +174,9 @@ pub fn negotiate(
         for wanted in wanted {
             let mut error = None;
             for track in wanted.roles.iter().map(|role| wanted.track(role)) {
-                let known = verdicts.iter().find(|(other, _)| other.codec == track.codec && other.role == track.role);
-                let verdict = match known {
+                let remembered =
+                    verdicts.iter().find(|(earlier, _)| earlier.codec == track.codec && earlier.role == track.role);
+                let verdict = match remembered {
                     _ if video.contains(&track) => Ok(()),
                     Some((_, verdict)) => verdict.clone(),
                     None => try_mux(&[&video[..], std::slice::from_ref(&track)].concat())?.map_err(|error| error.0),

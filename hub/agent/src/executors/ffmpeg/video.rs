@@ -57,6 +57,7 @@ impl Properties {
     /// Returns the filters that follow the deinterlacer.
     pub fn filters(&self, video: &Video) -> Vec<String> {
         let mut chain: Vec<String> = video.filters.iter().map(Filter::to_filtergraph).collect();
+        // To ffmpeg, -2 means the even size that keeps the aspect ratio.
         chain.extend(match (video.width, video.height) {
             (None, None) => None,
             (Some(width), None) => Some(format!("scale={width}:-2")),

@@ -128,10 +128,10 @@ impl Machine {
                 _ => row.model == gpu.model,
             };
             let row = match unmatched.iter().position(is_same) {
-                Some(at) => unmatched.remove(at),
+                Some(position) => unmatched.remove(position),
                 None => gpu.clone(),
             };
-            let index = seen.iter().filter(|other| **other < folder).count();
+            let index = seen.iter().filter(|seen_folder| **seen_folder < folder).count();
             seen.insert(folder);
             gpus.push(Gpu { index, device: gpu.device, uuid: gpu.uuid.or(row.uuid), ..row });
         }
@@ -144,6 +144,7 @@ impl Machine {
         Some(gpus)
     }
 
+    /// Parses a GPU's `information` file in the driver's folder.
     fn parse_information(&self, text: &str) -> Option<Gpu> {
         let field = |name: &str| text.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
         // The driver prints question marks until the GPU has been initialized.
@@ -175,5 +176,6 @@ fn parse_row(line: &str) -> Option<Gpu> {
     let memory_mib: u32 = if memory.starts_with('[') { 0 } else { memory.parse().ok()? };
     let uuid = fields.next().filter(|uuid| uuid.starts_with("GPU-")).map(String::from);
     let is_partitioned = fields.next() == Some("Enabled");
-    Some(Gpu { model, memory_gib: memory_mib.saturating_add(512) / 1024, uuid, is_partitioned, ..Gpu::default() })
+    let nearest_gib = memory_mib.saturating_add(512) / 1024;
+    Some(Gpu { model, memory_gib: nearest_gib, uuid, is_partitioned, ..Gpu::default() })
 }

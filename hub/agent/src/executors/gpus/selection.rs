@@ -44,14 +44,15 @@ pub fn alike(mut gpus: Vec<Gpu>, declared: Option<Gpus<'_>>, findings: &mut Vec<
     for gpu in gpus.extract_if(.., |gpu| gpu.is_partitioned) {
         findings.push(mig_is_left_out(&format!("GPU {} ({})", gpu.index, gpu.model)));
     }
-    let found = Vec::from_iter(BTreeSet::from_iter(gpus.iter().map(|gpu| gpu.model.as_str()))).join(", ");
+    let usable_models = Vec::from_iter(BTreeSet::from_iter(gpus.iter().map(|gpu| gpu.model.as_str()))).join(", ");
     gpus.retain(|gpu| declared.is_none_or(|declared| declared.names(&gpu.model)));
     let count_like = |gpu: &Gpu| gpus.iter().filter(|other| other.model == gpu.model).count();
+    // `max_by_key` returns the last of equals, so searching backwards lets the first GPU win a tie.
     let best = gpus.iter().rev().max_by_key(|gpu| (gpu.memory_gib, count_like(gpu)));
     let model = best.map(|gpu| gpu.model.clone()).unwrap_or_default();
-    let others = BTreeSet::from_iter(gpus.extract_if(.., |gpu| gpu.model != model).map(|gpu| gpu.model));
+    let other_models = BTreeSet::from_iter(gpus.extract_if(.., |gpu| gpu.model != model).map(|gpu| gpu.model));
     if declared.is_none() {
-        for other in others {
+        for other in other_models {
             let summary = format!("the {other} is left out, because an agent offers only one GPU model");
             let remedy = format!(
                 "to offer it too, run a second agent with `--gpu {other}`, and divide --cpus and --memory between them"
@@ -66,7 +67,7 @@ pub fn alike(mut gpus: Vec<Gpu>, declared: Option<Gpus<'_>>, findings: &mut Vec<
             format!("--gpu {declared} declares more such GPUs than the {} that the agent can use", gpus.len()),
             format!(
                 "correct or omit --gpu (usable models: {})",
-                if found.is_empty() { "none" } else { found.as_str() }
+                if usable_models.is_empty() { "none" } else { usable_models.as_str() }
             ),
         ));
     }
@@ -77,8 +78,8 @@ pub fn alike(mut gpus: Vec<Gpu>, declared: Option<Gpus<'_>>, findings: &mut Vec<
 /// Orders `gpus` so that as many as possible keep the numbers that they had `before`, since running tasks hold those.
 pub fn keep_numbers(gpus: &mut [Gpu], before: &[Gpu]) {
     for (number, old) in before.iter().enumerate().take(gpus.len()) {
-        if let Some(at) = gpus.iter().position(|gpu| gpu.device == old.device) {
-            gpus.swap(number, at);
+        if let Some(position) = gpus.iter().position(|gpu| gpu.device == old.device) {
+            gpus.swap(number, position);
         }
     }
 }

@@ -46,6 +46,7 @@ pub enum Verdict {
 }
 
 impl Verdict {
+    /// Returns the verdict for the last step that [`SCRIPT`] has printed.
     fn of(output: &str, place: Place) -> Verdict {
         match output.lines().rev().find_map(|line| line.trim().strip_prefix("forge: ")) {
             Some("ok") => Verdict::Passed(place),
@@ -112,6 +113,7 @@ fn variables(machine: &Machine, gpus: &Assigned, isolation: Isolation) -> Vec<(S
     ]
 }
 
+/// Runs the self-test in the sandbox, with the access that a task with these GPUs would have.
 fn run_inside(
     machine: &Machine,
     python: PathBuf,

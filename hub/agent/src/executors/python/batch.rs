@@ -259,6 +259,7 @@ impl<'a> Batch<'a> {
         self.records.append(&record::encode(Status::Discarded, &serde_json::to_vec(&paths).expect("paths are JSON")))
     }
 
+    /// Waits until a new worker reports that its interpreter has started.
     fn await_start(&mut self, process: &mut Process) -> Result<(), Interruption> {
         match process.header(Instant::now() + START_TIME_MAX, &mut self.capture)? {
             (Tag::Ready, 0) => Ok(process.worker.measure(&mut self.capture)?),
@@ -271,7 +272,8 @@ impl<'a> Batch<'a> {
         if process.job.is_none_or(|(job, _)| job != self.lease.job) {
             process.files = Some(files::list(&process.worker.workspace));
         }
-        self.calls.truncate((self.spec.calls_per_worker.unwrap_or(u32::MAX) - process.calls) as usize);
+        let worker_calls_left = self.spec.calls_per_worker.unwrap_or(u32::MAX) - process.calls;
+        self.calls.truncate(worker_calls_left as usize);
         let [.., scratch] = process.worker.workspace.directories();
         let job = Some((self.lease.job, self.payload.spec));
         let calls = &self.calls[usize::from(self.earlier.count)..];
@@ -310,6 +312,7 @@ impl<'a> Batch<'a> {
 
         let start = Instant::now();
         loop {
+            // A call that is being repeated on a new worker has been counted already.
             if self.started_count == usize::from(self.earlier.count) {
                 attempt_of(self.capture.host)?.start();
                 self.started_count += 1;
@@ -320,6 +323,7 @@ impl<'a> Batch<'a> {
             if usize::from(count) == self.calls.len() {
                 return Ok(());
             }
+            // A worker has to announce a failed call as the last of its batch.
             if !self.outcome.is_success() {
                 return Err(Interruption::InvalidReply);
             }
@@ -346,7 +350,8 @@ impl<'a> Batch<'a> {
 
     /// Serves the worker's reads until it has sent the record of the next call.
     fn receive_call(&mut self, process: &mut Process, cutoff: Cutoff) -> Result<Outcome, Interruption> {
-        if !std::mem::take(&mut self.has_read) && self.earlier.count > 0 {
+        let last_call_has_read = std::mem::take(&mut self.has_read);
+        if !last_call_has_read && self.earlier.count > 0 {
             process.coalesce_replies(self.calls.len() as u32 - u32::from(self.earlier.count));
         }
         let mut deadline = Instant::now() + self.time_limit;
@@ -365,6 +370,7 @@ impl<'a> Batch<'a> {
                     continue;
                 }
                 Tag::Late if bytes == 0 => {
+                    // An empty reply lets the worker start the call.
                     process.send(&[Some(b"".as_slice())], deadline, &mut self.capture)?;
                     continue;
                 }

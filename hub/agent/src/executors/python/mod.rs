@@ -56,6 +56,7 @@ impl Calls {
         }
     }
 
+    /// Returns the spec of a payload's job, from the cache if possible.
     fn spec(&self, payload: &Payload, blobs: &dyn Blobs) -> Result<Arc<Spec>, Fault> {
         let specs = || self.specs.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((_, spec)) = specs().iter().rfind(|(digest, _)| *digest == payload.spec) {

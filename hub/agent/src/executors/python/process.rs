@@ -102,7 +102,7 @@ impl Process {
         *self.kill_at.get_or_insert_with(|| Instant::now() + Duration::from_millis(WORKER_EXIT_MS_MAX))
     }
 
-    /// Sends messages, in one write if they are small.
+    /// Sends messages, in one write if they are small. Each is preceded by its length, which is -1 for `None`.
     pub fn send(
         &mut self,
         messages: &[Option<&[u8]>],

@@ -48,6 +48,7 @@ impl<'a> Records<'a> {
         self.memory.truncate((bytes - self.spilled) as usize);
     }
 
+    /// Moves the records in memory to the file, which is created on first use.
     fn spill(&mut self) -> io::Result<()> {
         let file = match self.file.take() {
             Some(file) => file,

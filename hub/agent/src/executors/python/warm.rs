@@ -75,8 +75,8 @@ impl Warm {
     /// Removes and returns a live process for this key, if possible one that has loaded the function of `job`.
     pub fn take(&self, key: &WorkerKey, job: (JobId, Digest)) -> Option<Process> {
         loop {
-            let loaded = self.0.take(|(known, process)| known.matches(key) && process.job == Some(job));
-            let (_, mut process) = loaded.or_else(|| self.0.take(|(known, _)| known.matches(key)))?;
+            let loaded = self.0.take(|(idle_key, process)| idle_key.matches(key) && process.job == Some(job));
+            let (_, mut process) = loaded.or_else(|| self.0.take(|(idle_key, _)| idle_key.matches(key)))?;
             if process.interpreter.is_intact() && process.wake() {
                 return Some(process);
             }
@@ -122,9 +122,9 @@ fn retire_unless(stays: bool, process: &mut Process) -> bool {
 /// Whether a process is alive, is really idle and has not been idle for too long.
 fn may_stay(process: &mut Process, idle: Duration) -> bool {
     let deadline = Instant::now() + MEASURE_DEADLINE;
-    let mut tick = || if Instant::now() < deadline { Ok(()) } else { Err(Stop::Cancelled) };
+    let mut check_deadline = || if Instant::now() < deadline { Ok(()) } else { Err(Stop::Cancelled) };
     idle < IDLE_TIME_MAX
         && process.wake()
-        && process.worker.measure(&mut tick).is_ok()
+        && process.worker.measure(&mut check_deadline).is_ok()
         && (process.worker.take_usage().cpu_time <= IDLE_CPU_TIME_MAX || idle < SETTLE_TIME)
 }

@@ -118,7 +118,7 @@ pub fn confine(profile: &Profile) -> io::Result<()> {
     adopt_task()?;
 
     if isolation.has_seccomp() {
-        let has_sockets = has_loopback || profile.commands.is_some() && !is_offline;
+        let has_sockets = has_loopback || (profile.commands.is_some() && !is_offline);
         let allowed = allowed_calls(profile, is_root, has_sockets, may_set_group);
         seccomp::apply(allowed).context("install the seccomp filter")?;
     }
@@ -168,6 +168,7 @@ fn allowed_calls(profile: &Profile, was_root: bool, has_sockets: bool, may_set_g
 /// Asks the kernel to kill builds first if the machine runs out of memory, then tasks, and the agent last.
 fn raise_oom_score(profile: &Profile) {
     let inherited: i32 = fs::read_to_string(OOM_SCORE_FILE).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0);
+    // A task's score is halfway between the agent's and the maximum.
     let task_score = OOM_SCORE_MAX - (OOM_SCORE_MAX - inherited.max(0)) / 2;
     let score = if profile.is_installer() { OOM_SCORE_MAX } else { task_score };
     let _ = fs::write(OOM_SCORE_FILE, score.to_string());
@@ -182,6 +183,7 @@ fn lower_priority(profile: &Profile) {
     let _ = fs::write("/proc/self/autogroup", niceness.to_string());
 }
 
+/// Returns whether the task has reserved every CPU that this process may run on.
 fn has_all_cpus(profile: &Profile) -> bool {
     let available = thread::sched_getaffinity(None).map_or(u32::MAX, |cpus| cpus.count());
     profile.limits.cpus.is_some_and(|cpus| cpus >= available)
@@ -222,6 +224,7 @@ fn enter_private_network() -> io::Result<()> {
     Ok(())
 }
 
+/// Returns the standard devices and those that the profile grants, as far as they exist.
 fn devices(profile: &Profile) -> impl Iterator<Item = &str> {
     let granted = profile.commands.iter().flat_map(|commands| &commands.devices);
     DEVICES.into_iter().chain(granted.map(String::as_str)).filter(|device| fs::metadata(device).is_ok())
@@ -237,11 +240,14 @@ fn become_nobody() -> rustix::io::Result<()> {
 
 /// Allows reading the profile's paths, and writing its devices and the task's own directories.
 fn restrict_files(profile: &Profile) -> Result<RulesetStatus, RulesetError> {
-    let is_mounted = profile.isolation.has_namespaces();
+    let has_private_root = profile.isolation.has_namespaces();
     // In a mount namespace, the root directory contains only what the task may read, so all of it can be allowed.
-    let mut readable: Vec<&str> =
-        if is_mounted { vec!["/"] } else { profile.readable.iter().map(String::as_str).chain(PROC_FILES).collect() };
-    let mut writable: Vec<String> = match (&profile.commands, is_mounted) {
+    let mut readable: Vec<&str> = if has_private_root {
+        vec!["/"]
+    } else {
+        profile.readable.iter().map(String::as_str).chain(PROC_FILES).collect()
+    };
+    let mut writable: Vec<String> = match (&profile.commands, has_private_root) {
         (None, _) => Vec::new(),
         // `/proc` has to be writable, because CUDA sets the names of its threads there.
         (Some(_), true) => vec![format!("../{HOME}"), format!("/{TMP}"), SHARED_MEMORY.into(), "/proc".into()],
@@ -250,19 +256,21 @@ fn restrict_files(profile: &Profile) -> Result<RulesetStatus, RulesetError> {
     // CUDA fails unless it can name its threads, and a rule for `/proc/self` would not cover the task's processes. Landlock
     // still protects the memory, environment and files of other processes, but not their command lines.
     let is_container = profile.isolation == Isolation::Container;
-    if !is_mounted && profile.commands.as_ref().is_some_and(|commands| is_container || !commands.devices.is_empty()) {
+    if !has_private_root
+        && profile.commands.as_ref().is_some_and(|commands| is_container || !commands.devices.is_empty())
+    {
         writable.push("/proc".into());
         if is_container {
             writable.extend(SHARED_FOLDERS.map(String::from));
         }
     }
     for mount in profile.mounts() {
-        let path = if is_mounted { &mount.target } else { &mount.source };
+        let path = if has_private_root { &mount.target } else { &mount.source };
         if mount.is_writable { writable.push(path.clone()) } else { readable.push(path) }
     }
     // Without a mount namespace to hide private files, they are left out of the Landlock rules. Their folders can still
     // be listed, which imports need.
-    let private = if is_mounted { Vec::new() } else { profile.private.iter().map(PathBuf::from).collect() };
+    let private = if has_private_root { Vec::new() } else { profile.private.iter().map(PathBuf::from).collect() };
     let mut visible = Vec::new();
     let mut listable = Vec::new();
     for real in readable.into_iter().filter_map(|path| fs::canonicalize(path).ok()) {

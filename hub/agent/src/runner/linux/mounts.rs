@@ -135,7 +135,9 @@ fn add_image(folder: &Path, into: &Path) -> io::Result<()> {
         let target = into.join(entry.file_name());
         let kind = entry.file_type()?;
         match target.symlink_metadata() {
-            Ok(own) if own.is_dir() && own.dev() == device && kind.is_dir() => add_image(&source, &target)?,
+            Ok(existing) if existing.is_dir() && existing.dev() == device && kind.is_dir() => {
+                add_image(&source, &target)?
+            }
             Ok(_) => {}
             Err(_) if kind.is_symlink() => std::os::unix::fs::symlink(fs::read_link(source)?, target)?,
             Err(_) => bind(source, &target).and_then(|()| make_read_only(&target))?,
@@ -160,6 +162,7 @@ fn bind(source: impl AsRef<Path>, target: &Path) -> io::Result<()> {
     Ok(mount_bind_recursive(source.as_ref(), target)?)
 }
 
+/// Mounts `path` read-only at `target`, along with those of the `mount_points` that lie beneath it.
 fn bind_read_only(path: &str, target: &Path, mount_points: &[PathBuf]) -> io::Result<()> {
     let source = match fs::canonicalize(path).and_then(|source| bind(&source, target).map(|()| source)) {
         // Skip a path that has been deleted since it was listed. That can easily happen where a folder with a hidden

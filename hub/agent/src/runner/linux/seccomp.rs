@@ -191,19 +191,19 @@ pub fn apply(allowed: Allowed) -> Result<(), seccompiler::Error> {
 
 /// Matches the calls that would leave a program with which anyone on the machine could act as the task's user or group.
 fn setuid_rules(allowed: Allowed) -> Result<BTreeMap<i64, Vec<SeccompRule>>, seccompiler::Error> {
-    let has = |argument: u8, bits: u32| {
+    let has_bits = |argument: u8, bits: u32| {
         SeccompCondition::new(argument, SeccompCmpArgLen::Dword, SeccompCmpOp::MaskedEq(bits.into()), bits.into())
     };
     let mut rules: BTreeMap<i64, Vec<SeccompRule>> = BTreeMap::new();
     for bits in [SETUID, SETGID] {
         let checks_chmod = allowed.permissions == Permissions::Allowed && !(bits == SETGID && allowed.setgid);
         let chmod_calls = if checks_chmod { PERMISSIONS } else { &[] };
-        for &(call, mode) in CREATING.iter().chain(chmod_calls) {
-            rules.entry(call).or_default().push(SeccompRule::new(vec![has(mode, bits)?])?);
+        for &(call, mode_argument) in CREATING.iter().chain(chmod_calls) {
+            rules.entry(call).or_default().push(SeccompRule::new(vec![has_bits(mode_argument, bits)?])?);
         }
-        for &(call, mode) in OPENING {
+        for &(call, mode_argument) in OPENING {
             for flags in [libc::O_CREAT, libc::O_TMPFILE] {
-                let conditions = vec![has(mode - 1, flags as u32)?, has(mode, bits)?];
+                let conditions = vec![has_bits(mode_argument - 1, flags as u32)?, has_bits(mode_argument, bits)?];
                 rules.entry(call).or_default().push(SeccompRule::new(conditions)?);
             }
         }

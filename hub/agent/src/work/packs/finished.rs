@@ -112,6 +112,7 @@ impl Finished {
         }
     }
 
+    /// Makes one attempt at [`Finished::upload_alone`], and fails if the hub refuses any blob.
     fn upload_all(&mut self) -> Result<Vec<u8>, Fault> {
         let large_bytes = if self.outputs.len() > FEW_FILES_MAX { LARGE_AMONG_MANY_BYTES_MIN } else { LARGE_BYTES_MIN };
         let mut pieces = self.pieces();
@@ -182,9 +183,9 @@ impl Finished {
     /// Completes the result with the digest and the slice of each of the [`Finished::pieces`], and returns the output tree.
     fn fill_in(&mut self, places: Vec<(Digest, Slice)>) -> Vec<TreeEntry> {
         let mut places = places.into_iter();
-        let mut next = || places.next().expect("every piece has a place");
+        let mut next_place = || places.next().expect("every piece has a place");
         [self.result.stdout, self.result.stderr] = streams(&self.logs).map(|log| {
-            let (_, kept) = next();
+            let (_, kept) = next_place();
             let omitted = log.omitted();
             if log.written() == 0 {
                 return None;
@@ -198,13 +199,13 @@ impl Finished {
         });
         let mut entries = Vec::from_iter(self.outputs.drain(..).map(|output| output.entry));
         for entry in &mut entries {
-            let place = next();
+            let place = next_place();
             if let EntryKind::File { digest, stored, .. } = &mut entry.kind {
                 (*digest, *stored) = place;
             }
         }
         if let Some((_, sums)) = &self.value {
-            let (_, stored) = next();
+            let (_, stored) = next_place();
             self.result.value = Some(TaskValue::Stored(stored, *sums));
         }
         entries
@@ -260,6 +261,7 @@ fn place(result: &mut TaskResult, digest: Digest, offset: u64) {
     }
 }
 
+/// Points a slice into the blob `digest`, and shifts it by `offset`. An empty slice refers to no blob.
 fn move_slice(slice: &mut Slice, digest: Digest, offset: u64) {
     *slice =
         if slice.bytes == 0 { Slice::default() } else { Slice { digest, offset: offset + slice.offset, ..*slice } };

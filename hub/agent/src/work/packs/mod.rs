@@ -45,11 +45,11 @@ struct Waiting {
 }
 
 impl Waiting {
-    /// Returns the earliest start of an upload that is wanted at `at`, or `None` if another has to end first.
-    fn start_time(&self, at: Instant) -> Option<Instant> {
+    /// Returns the earliest start of an upload that is wanted at `wanted_at`, or `None` if another has to end first.
+    fn start_time(&self, wanted_at: Instant) -> Option<Instant> {
         match self.upload_count {
-            0 => Some(at),
-            1..UPLOADS_MAX => Some(at.max(self.started? + WAIT)),
+            0 => Some(wanted_at),
+            1..UPLOADS_MAX => Some(wanted_at.max(self.started? + WAIT)),
             _ => None,
         }
     }
@@ -74,7 +74,8 @@ impl Packs {
     pub fn take_ready(&mut self, now: Instant, has_more: impl Fn(JobId) -> bool) -> Option<(JobId, Vec<Member>)> {
         let (job, waiting) = self.jobs.iter_mut().find(|(job, waiting)| {
             let is_ready = |due| due <= now || waiting.bytes >= FULL_BYTES || !has_more(**job);
-            waiting.start_time(now) == Some(now) && waiting.due.is_some_and(is_ready)
+            let may_start_now = waiting.start_time(now) == Some(now);
+            may_start_now && waiting.due.is_some_and(is_ready)
         })?;
         let mut count = 0;
         let mut bytes = 0;

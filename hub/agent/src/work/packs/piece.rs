@@ -56,6 +56,7 @@ impl<'a> Source<'a> {
         }
     }
 
+    /// Returns the contents in parts. A file that cannot be opened yields only that error.
     fn parts(self) -> Box<dyn Iterator<Item = Part> + 'a> {
         match (self, self.open()) {
             (Source::Log(log), _) => Box::new(log.parts()),
@@ -73,10 +74,12 @@ impl<'a> Source<'a> {
 pub fn concatenate<'p, 'a: 'p>(pieces: impl Iterator<Item = &'p mut Piece<'a>>) -> impl Iterator<Item = Part> {
     let mut end = 0;
     pieces.flat_map(move |piece| {
-        (piece.slice.offset, end) = (end, end + piece.bytes());
+        piece.slice.offset = end;
+        end += piece.bytes();
         let mut hasher = blake3::Hasher::new();
         piece.source.parts().inspect(move |part| {
-            if hasher.update(part.as_deref().unwrap_or_default()).count() == piece.bytes() {
+            hasher.update(part.as_deref().unwrap_or_default());
+            if hasher.count() == piece.bytes() {
                 piece.digest = Digest(hasher.finalize().into());
             }
         })

@@ -61,6 +61,7 @@ impl Python {
         Stamp::of(&self.executable) == self.stamp
     }
 
+    /// Runs `program` to find out whether it is a supported CPython, and which paths it has to read.
     fn probe(program: &Path) -> Result<Python, PythonError> {
         let error = |reason: String| PythonError { program: program.into(), reason };
         let output = tool::run(tool::command(program).args(["-I", "-c", PROBE]), PROBE_TIME_MAX);
@@ -179,13 +180,13 @@ impl Pythons {
         };
         let mut probed = self.probed.get(&programs, |all, age| all.iter().all(|one| is_current(one, age)), probe_all);
 
-        for (at, program) in programs.into_iter().enumerate() {
-            let Ok(Python { version, .. }) = &probed[at] else { continue };
+        for (index, program) in programs.into_iter().enumerate() {
+            let Ok(Python { version, .. }) = &probed[index] else { continue };
             if let Some(Python { executable, .. }) =
-                probed[..at].iter().flatten().find(|first| first.version == *version)
+                probed[..index].iter().flatten().find(|first| first.version == *version)
             {
                 let reason = format!("is Python {version}, and so is `{executable}`; pass one interpreter per version");
-                probed[at] = Err(PythonError { program, reason });
+                probed[index] = Err(PythonError { program, reason });
             }
         }
         probed

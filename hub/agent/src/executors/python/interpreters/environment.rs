@@ -96,6 +96,7 @@ fn start<'b>(builder: &'b Builder, uv: &Path, python: &Python, host: &mut dyn Ho
     Ok(build)
 }
 
+/// Creates a virtual environment in the build's sandbox, installs `packages` and compiles their bytecode.
 fn install(
     build: &mut Build<'_>,
     uv: &str,

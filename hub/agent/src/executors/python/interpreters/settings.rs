@@ -25,12 +25,12 @@ impl Settings {
     /// Reads the settings from this process's environment and the owner's configuration files.
     pub fn read() -> Settings {
         let is_wanted = |name: &str| PREFIXES.iter().any(|start| name.starts_with(start)) && !REPLACED.contains(&name);
-        let named = |variable| std::env::var_os(variable).map(PathBuf::from);
+        let path_in = |variable| std::env::var_os(variable).map(PathBuf::from);
         let home = std::env::home_dir().unwrap_or("/".into());
-        let own = named("XDG_CONFIG_HOME").unwrap_or(home.join(".config")).join("uv/uv.toml");
+        let user_config = path_in("XDG_CONFIG_HOME").unwrap_or(home.join(".config")).join("uv/uv.toml");
         let files = [
-            (".netrc", named("NETRC").unwrap_or(home.join(".netrc"))),
-            (".config/uv/uv.toml", named("UV_CONFIG_FILE").unwrap_or(own)),
+            (".netrc", path_in("NETRC").unwrap_or(home.join(".netrc"))),
+            (".config/uv/uv.toml", path_in("UV_CONFIG_FILE").unwrap_or(user_config)),
             ("etc/uv/uv.toml", "/etc/uv/uv.toml".into()),
         ];
         Settings {
