@@ -43,8 +43,8 @@ impl Affinity {
         let assign = queue.start_next()?;
         // The starting shard uses up one of the CPUs that are kept free for its job. Remove the newest such hold, so
         // that older ones, which the job has not needed, can expire.
-        if let Some(own) = self.holds.iter().rposition(|hold| hold.job == assign.lease.job) {
-            self.holds.remove(own);
+        if let Some(own_hold) = self.holds.iter().rposition(|hold| hold.job == assign.lease.job) {
+            self.holds.remove(own_hold);
         }
         while !queue.free().covers(self.held()) {
             self.holds.pop_front();
@@ -68,6 +68,7 @@ impl Affinity {
         self.holds.front().map(|hold| hold.until)
     }
 
+    /// Returns the total resources that are kept free for idle workers.
     fn held(&self) -> Resources {
         self.holds.iter().fold(Resources::NONE, |sum, hold| sum.plus(hold.resources))
     }
@@ -100,5 +101,6 @@ fn is_owed_a_cpu(queue: &RunQueue, job: JobId, holder: JobId) -> bool {
     let holder_cpus = queue.running_count(holder);
     // Count one extra lease for the holder, because the hub is about to replace the one that has just ended.
     let holder_leases = holder_cpus + backlog(holder) + 1;
+    // This compares `leases / (cpus + 1)` with `holder_leases / holder_cpus`, without dividing.
     cpus == 0 || (backlog(holder) > 0 && leases * holder_cpus >= holder_leases * (cpus + 1))
 }

@@ -319,6 +319,7 @@ impl AgentSession {
             return None;
         }
         if pending >= SIGN_RESULTS || (self.signs_promptly && !self.holds_lease_of(self.newest_job)) {
+            // Time 0 has always passed, so the signature is due at once.
             return Some(Now(0));
         }
         let (since, job) = self.unsigned?;
@@ -335,13 +336,16 @@ impl AgentSession {
 
     /// Returns the signature that is due, if any.
     pub fn poll_signature(&mut self, now: Now) -> Option<SignatureDue> {
-        self.signature_time().filter(|due| *due <= now)?;
+        if now < self.signature_time()? {
+            return None;
+        }
         self.signed_upto = self.position;
         self.signs_promptly &= self.holds_lease_of(self.newest_job);
         self.unsigned = None;
         Some(SignatureDue { upto: self.position, head: self.chain })
     }
 
+    /// Releases the lease of an acknowledged result, and queues the result for its `position` in the chain.
     fn record(&mut self, lease: LeaseId, position: u64) -> Result<(), ChainFault> {
         let digest = match self.held.get(&lease) {
             Some(Held::Finished(AttemptOutcome::Result { digest, .. })) => *digest,

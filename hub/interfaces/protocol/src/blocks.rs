@@ -96,9 +96,11 @@ pub fn are_blocks_of(hashes: &[BlockHash], offset: u64, bytes: &[u8]) -> bool {
     hashes.get((offset / BLOCK_BYTES) as usize..).is_some_and(|rest| rest.starts_with(&hasher.finish()))
 }
 
-/// Widens a range of a blob of size `bytes` to whole blocks.
-pub fn aligned(range: &Range<u64>, bytes: u64) -> Range<u64> {
-    (range.start - range.start % BLOCK_BYTES).min(bytes)..range.end.min(bytes).next_multiple_of(BLOCK_BYTES).min(bytes)
+/// Widens a range of a blob of size `blob_bytes` to whole blocks.
+pub fn aligned(range: &Range<u64>, blob_bytes: u64) -> Range<u64> {
+    let start = range.start - range.start % BLOCK_BYTES;
+    let end = range.end.min(blob_bytes).next_multiple_of(BLOCK_BYTES);
+    start.min(blob_bytes)..end.min(blob_bytes)
 }
 
 /// Returns the chaining values of both subtrees. The left one's block count is the largest power of two below the

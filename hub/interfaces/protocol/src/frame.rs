@@ -89,7 +89,7 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<Option<(T, usize)>, F
 #[derive(Debug, Default)]
 pub struct Assembler {
     buffer: Vec<u8>,
-    taken: usize,
+    decoded_bytes: usize,
 }
 
 impl Assembler {
@@ -100,9 +100,9 @@ impl Assembler {
 
     /// Adds received bytes.
     pub fn push(&mut self, bytes: &[u8]) {
-        if self.taken > 0 {
-            self.buffer.drain(..self.taken);
-            self.taken = 0;
+        if self.decoded_bytes > 0 {
+            self.buffer.drain(..self.decoded_bytes);
+            self.decoded_bytes = 0;
         }
         self.buffer.extend_from_slice(bytes);
     }
@@ -113,16 +113,16 @@ impl Assembler {
     /// [`FrameError`]; the stream cannot be used afterwards.
     #[allow(clippy::should_implement_trait, reason = "generic over the message type, so it cannot be an Iterator")]
     pub fn next<T: DeserializeOwned>(&mut self) -> Result<Option<T>, FrameError> {
-        let found = decode(&self.buffer[self.taken..])?;
-        Ok(found.map(|(message, length)| {
-            self.taken += length;
+        let decoded = decode(&self.buffer[self.decoded_bytes..])?;
+        Ok(decoded.map(|(message, length)| {
+            self.decoded_bytes += length;
             message
         }))
     }
 
     /// Frees the buffer if it is empty.
     pub fn release_memory(&mut self) {
-        if self.taken == self.buffer.len() {
+        if self.decoded_bytes == self.buffer.len() {
             *self = Assembler::new();
         }
     }
@@ -132,7 +132,7 @@ impl Assembler {
     /// # Errors
     /// [`FrameError::Truncated`].
     pub fn finish(&self) -> Result<(), FrameError> {
-        if self.taken == self.buffer.len() { Ok(()) } else { Err(FrameError::Truncated) }
+        if self.decoded_bytes == self.buffer.len() { Ok(()) } else { Err(FrameError::Truncated) }
     }
 }
 

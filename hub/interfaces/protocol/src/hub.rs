@@ -201,7 +201,8 @@ impl HubSession {
 
     /// Handles the agent's request to receive no more work.
     pub fn handle_draining(&mut self) {
-        if !core::mem::replace(&mut self.draining, true) {
+        if !self.draining {
+            self.draining = true;
             self.others.push_back(Submission::Draining);
         }
     }
@@ -219,6 +220,7 @@ impl HubSession {
         self.others.clear();
         self.signature = None;
         self.leaving = false;
+        // A closed session submits nothing, and the leader still has to learn that the agent is lost.
         self.closed = false;
         self.retry_at = Now(0);
         self.others.push_back(Submission::AgentLost(reason));
@@ -246,8 +248,8 @@ impl HubSession {
 
     /// When to call [`HubSession::poll_submission`] next, unless another event arrives first.
     pub fn retry_time(&self) -> Option<Now> {
-        let waits = !self.deliveries.is_empty() || !self.others.is_empty() || self.signature.is_some();
-        if waits && !self.closed && self.retry_at > Now(0) { Some(self.retry_at) } else { None }
+        let has_queued = !self.deliveries.is_empty() || !self.others.is_empty() || self.signature.is_some();
+        if has_queued && !self.closed && self.retry_at > Now(0) { Some(self.retry_at) } else { None }
     }
 
     /// Whether the session has no live leases and no pending work.
@@ -284,6 +286,8 @@ impl HubSession {
         Some((id, submission))
     }
 
+    /// Takes the most urgent submission: a signature, then other requests, then results, and last the agent's
+    /// departure.
     fn next_submission(&mut self) -> Option<Submission> {
         if !self.signature_in_flight
             && let Some(signature) = self.signature.take()
@@ -303,6 +307,7 @@ impl HubSession {
         None
     }
 
+    /// Takes as many waiting results as fit in one request. The first is taken whatever its size.
     fn next_batch(&mut self) -> Vec<Delivery> {
         let mut batch = Vec::with_capacity(self.deliveries.len().min(BATCH_DELIVERIES_MAX));
         let mut bytes = 0;
@@ -360,6 +365,7 @@ impl HubSession {
         }
     }
 
+    /// Queues an `Ack` for each result that the leader has recorded, if the session still has its attempt.
     fn acknowledge(&mut self, batch: &[Delivery], recorded: &[RecordedResult]) {
         assert_eq!(batch.len(), recorded.len(), "every delivery must be recorded");
         for (delivery, recorded) in batch.iter().zip(recorded) {
@@ -378,7 +384,9 @@ impl HubSession {
         }
     }
 
+    /// Puts a submission back at the front of its queue, and doubles the backoff.
     fn submit_again(&mut self, submission: Submission, now: Now) {
+        // `Now(0)` would mean that no retry is scheduled.
         self.retry_at = now.plus(self.retry_ms).max(Now(1));
         self.retry_ms = (self.retry_ms * 2).min(RETRY_MS_MAX);
         match submission {
@@ -392,6 +400,7 @@ impl HubSession {
         }
     }
 
+    /// Queues the opening of a lease's stream, unless it has one or the session is closed.
     fn open(&mut self, lease: LeaseId) {
         if !self.closed && !self.attempts.contains_key(&lease) {
             self.attempts.insert(lease, Phase::Open);
@@ -399,6 +408,7 @@ impl HubSession {
         }
     }
 
+    /// Cancels an attempt, unless its result or failure has already arrived.
     fn cancel(&mut self, lease: LeaseId, reason: CancelReason) {
         if self.attempts.get(&lease) == Some(&Phase::Open) {
             self.attempts.remove(&lease);

@@ -115,8 +115,9 @@ impl FromStr for Token {
     fn from_str(text: &str) -> Result<Token, TokenError> {
         let text = text.trim();
         let kinds = [TokenKind::Agent, TokenKind::Node];
-        let found = kinds.into_iter().find_map(|k| Some((k, text.strip_prefix(k.prefix())?)));
-        let (kind, encoded) = found.ok_or(TokenError::Prefix)?;
+        let prefixed =
+            kinds.into_iter().find_map(|candidate| Some((candidate, text.strip_prefix(candidate.prefix())?)));
+        let (kind, encoded) = prefixed.ok_or(TokenError::Prefix)?;
         if encoded.len() > TOKEN_BYTES_MAX {
             return Err(TokenError::Damaged);
         }
