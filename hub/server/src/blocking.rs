@@ -67,36 +67,38 @@ pub fn spawn_thread(name: &str, work: impl FnOnce() + Send + 'static) -> io::Res
 
 /// Waits for a future from within work that this module started.
 pub fn block_on<F: Future>(runtime: &Handle, future: F) -> F::Output {
-    WAITER.with(|task| {
-        let Some(task) = task.get() else { return runtime.block_on(future) };
+    WAITER.with(|waiter| {
+        let Some(waiter) = waiter.get() else { return runtime.block_on(future) };
         let mut future = pin!(future);
         loop {
-            let waker = task.waker.replace(Waker::noop().clone());
+            // A `Cell` cannot lend its value, so take the waker out for the poll and put it back afterwards.
+            let waker = waiter.waker.replace(Waker::noop().clone());
             // Poll inside `runtime.block_on`, which seeds Tokio's random number generator on this thread from the
             // runtime's. Any random choices that the future makes are then the same in every run of a simulation.
             let polled = runtime.block_on(async { future.as_mut().poll(&mut Context::from_waker(&waker)) });
-            task.waker.set(waker);
+            waiter.waker.set(waker);
             match polled {
                 Poll::Ready(output) => return output,
-                Poll::Pending => task.pause(),
+                Poll::Pending => waiter.pause(),
             }
         }
     })
 }
 
+/// Runs `work` on a new thread. Each poll resumes that thread, and blocks until it pauses or exits.
 async fn run_in_lockstep<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     let (paused, has_paused) = sync_channel(1);
-    let (poll, polled) = sync_channel::<Waker>(1);
+    let (resume, polled) = sync_channel::<Waker>(1);
     let runtime = Handle::current();
     let thread = std::thread::spawn(move || {
         let _runtime = runtime.enter();
         let waker = Cell::new(polled.recv().expect("the task sends its waker before it can be dropped"));
-        WAITER.with(|task| drop(task.set(Waiter { paused, polled, waker })));
+        WAITER.with(|waiter| drop(waiter.set(Waiter { paused, polled, waker })));
         set_lockstep(true);
         work()
     });
     poll_fn(move |context| {
-        let is_paused = poll.send(context.waker().clone()).is_ok() && has_paused.recv().is_ok();
+        let is_paused = resume.send(context.waker().clone()).is_ok() && has_paused.recv().is_ok();
         if is_paused { Poll::Pending } else { Poll::Ready(()) }
     })
     .await;

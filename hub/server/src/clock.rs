@@ -65,11 +65,13 @@ impl Clock {
     ///
     /// In a tie the earlier time wins, because it cannot make data expire too soon.
     pub(crate) fn follow_majority(&self, mut ahead_ms: Vec<i64>) {
+        // This node's own clock has a vote too.
         ahead_ms.push(0);
         ahead_ms.sort_unstable();
         let median_ms = ahead_ms[(ahead_ms.len() - 1) / 2];
         let correction_ms = if median_ms.unsigned_abs() > SKEW_MAX.0 { median_ms } else { 0 };
-        if self.correction_ms.swap(correction_ms, Ordering::Relaxed) == 0 && correction_ms != 0 {
+        let previous_ms = self.correction_ms.swap(correction_ms, Ordering::Relaxed);
+        if previous_ms == 0 && correction_ms != 0 {
             tracing::warn!(correction_ms, "this node's clock disagrees with the other nodes'; using theirs");
         }
     }

@@ -53,9 +53,9 @@ fn value_parts<'b>(row: &TaskRow, blobs: &'b dyn Blobs) -> Box<dyn Iterator<Item
         None => Box::new(std::iter::empty()),
         Some(TaskValue::Inline(bytes)) => Box::new(std::iter::once(Ok(bytes))),
         Some(TaskValue::Stored(Slice { digest, offset, bytes }, _)) => {
-            Box::new((0..bytes).step_by(PART_BYTES as usize).map(move |at| {
-                let mut part = vec![0; (bytes - at).min(PART_BYTES) as usize];
-                blobs.read(&digest, offset + at, &mut part).map(|()| part)
+            Box::new((0..bytes).step_by(PART_BYTES as usize).map(move |start| {
+                let mut part = vec![0; (bytes - start).min(PART_BYTES) as usize];
+                blobs.read(&digest, offset + start, &mut part).map(|()| part)
             }))
         }
     }
@@ -105,6 +105,7 @@ impl FinishedJob {
         })
     }
 
+    /// Calls `visit` with each output file of the tasks that have succeeded.
     fn visit_outputs_of_tasks<E: From<Fault>>(
         &self,
         hub: &Hub,
@@ -123,23 +124,23 @@ impl FinishedJob {
         };
         let scanned = hub.retired().scan(|reader| {
             let plans = TaskPlans::new(self.id, &self.job, tasks, reader);
-            let mut count = 0;
+            let mut succeeded_count = 0;
             for row in reader.rows(self.id, 0..u64::MAX, false)? {
                 let row = row?;
                 if !row.has_succeeded {
                     continue;
                 }
-                count += 1;
+                succeeded_count += 1;
                 if let RowOutcome::Result(result) = &row.outcome
                     && let Err(fault) = visit_row(&*plans.of(row.task)?, row.task, result)
                 {
                     return Ok(Err(fault));
                 }
             }
-            Ok(Ok(count))
+            Ok(Ok(succeeded_count))
         });
-        let count = scanned.map_err(|error| unreadable(self.id, &error))??;
-        Ok(self.check_complete(count)?)
+        let succeeded_count = scanned.map_err(|error| unreadable(self.id, &error))??;
+        Ok(self.check_complete(succeeded_count)?)
     }
 
     /// Copies the records of a Python job's calls into one file, in the order of its items.
@@ -163,6 +164,7 @@ impl FinishedJob {
         Ok(TreeEntry::of_blob(self.id.to_string(), digest, bytes))
     }
 
+    /// Checks that a scan found one row for each successful task. It may not if the job was deleted meanwhile.
     fn check_complete(&self, row_count: u64) -> Result<(), Fault> {
         if row_count != self.job.task_counts().succeeded {
             let detail = format!("job {} was deleted while it was being read", self.id);

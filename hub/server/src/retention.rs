@@ -55,6 +55,7 @@ async fn delete_expired(hub: &Hub) -> io::Result<usize> {
     let now = world.cluster.timeline().confirmed(hub.clock().now().max(world.at));
     let cutoff = |project| {
         if world.tenants.project(project).is_none() {
+            // The project has been deleted, so everything that it owns has expired.
             return Some((project, Timestamp(u64::MAX)));
         }
         let cutoff = Timestamp(now.0.checked_sub(world.retention_of(project)?.0)?);
@@ -78,13 +79,13 @@ async fn delete_expired(hub: &Hub) -> io::Result<usize> {
 
 /// Returns the deletions of the jobs that ended, and the uploads that were last used, by their project's cutoff.
 fn expired(hub: &Hub, world: &World, cutoffs: &BTreeMap<ProjectId, Timestamp>) -> io::Result<Vec<Event>> {
-    let mut found: Vec<Event> = Vec::new();
+    let mut deletions: Vec<Event> = Vec::new();
     let dependencies = world.jobs.dependencies();
     let is_unneeded = |job: JobId| dependencies.dependents(job).next().is_none();
     for (ended_at, job) in world.jobs.settled().filter(|(_, job)| is_unneeded(*job)) {
         let project = world.jobs[job].project();
         if cutoffs.get(&project).is_some_and(|cutoff| ended_at <= *cutoff) {
-            found.push(JobDeleted { project, job, ended_at }.into());
+            deletions.push(JobDeleted { project, job, ended_at }.into());
         }
     }
     hub.retired().scan(|retired| {
@@ -93,19 +94,19 @@ fn expired(hub: &Hub, world: &World, cutoffs: &BTreeMap<ProjectId, Timestamp>) -
             let needed_max = world.jobs.load(project).dependency_count as usize;
             let jobs = retired.ended_by(project, cutoff, EXPIRED_MAX + needed_max)?.into_iter();
             let jobs = jobs.filter(|(_, job)| world.jobs.get(*job).is_none() && is_unneeded(*job)).take(EXPIRED_MAX);
-            found.extend(jobs.map(|(ended_at, job)| Event::from(JobDeleted { project, job, ended_at })));
+            deletions.extend(jobs.map(|(ended_at, job)| Event::from(JobDeleted { project, job, ended_at })));
             // A recovery can leave jobs that hold files but have no record. They go last when a project is deleted.
             let has_leftovers =
                 world.tenants.project(project).is_none() && world.tenants.blobs().usage(project).count > 0;
             if has_leftovers && retired.ended_by(project, cutoff, 1)?.is_empty() {
                 let holders = world.tenants.blobs().footprints(project).into_keys();
                 let jobs = holders.filter(|job| world.jobs.may_be_retired(*job)).take(EXPIRED_MAX);
-                found.extend(jobs.map(|job| Event::from(JobDeleted { project, job, ended_at: Timestamp(0) })));
+                deletions.extend(jobs.map(|job| Event::from(JobDeleted { project, job, ended_at: Timestamp(0) })));
             }
             let unused = world.tenants.blobs().unused(project).take_while(|(used_at, _)| *used_at <= cutoff);
-            found.extend(unused.take(EXPIRED_MAX).map(|(_, digest)| Event::from(BlobDeleted { project, digest })));
+            deletions.extend(unused.take(EXPIRED_MAX).map(|(_, digest)| Event::from(BlobDeleted { project, digest })));
         }
         Ok(())
     })?;
-    Ok(found)
+    Ok(deletions)
 }

@@ -37,6 +37,7 @@ impl Value {
         }
     }
 
+    /// Formats the change since `before`. Returns `None` unless both are numbers of the same kind.
     fn minus(&self, before: Option<&Value>) -> Option<String> {
         match (self, before) {
             (Value::Count(now), Some(Value::Count(then))) => Some((i128::from(*now) - i128::from(*then)).to_string()),
@@ -60,6 +61,7 @@ impl Subject {
         }
     }
 
+    /// Returns the subject's name and compared fields, or `None` if it is not in `world`.
     fn snapshot(self, world: &World, adapters: &dyn Adapters) -> Option<Snapshot> {
         match self {
             Subject::Project(id) => {
@@ -68,13 +70,13 @@ impl Subject {
                 Some((Some(project.name.clone()), vec![(DiffField::CreditsAvailable, Value::Credits(available))]))
             }
             Subject::Job(id) => {
-                let known = world.jobs.get(id)?;
-                let job = super::job(id, known, world, adapters, &RunningShards::new(), world.at);
+                let record = world.jobs.get(id)?;
+                let job = super::job(id, record, world, adapters, &RunningShards::new(), world.at);
                 let mut values = vec![
                     (DiffField::State, Value::Text(job.state.to_string())),
                     (DiffField::ShardsDone, Value::Count(job.progress.succeeded)),
                     (DiffField::FailedAttempts, Value::Count(job.progress.failed_attempts)),
-                    (DiffField::CreditsSpent, Value::Credits(i128::try_from(known.charged).unwrap_or(i128::MAX))),
+                    (DiffField::CreditsSpent, Value::Credits(i128::try_from(record.charged).unwrap_or(i128::MAX))),
                 ];
                 let result = job.result.and_then(|result| result.summary);
                 values.extend(result.map(|summary| (DiffField::Result, Value::Text(summary))));
@@ -103,10 +105,10 @@ impl Subject {
     /// Returns the subject's fields that differ between the two states.
     pub fn changes(self, before: &World, after: &World, adapters: &dyn Adapters) -> Vec<Change> {
         let Some((name, values)) = self.snapshot(after, adapters) else { return Vec::new() };
-        let (_, old) = self.snapshot(before, adapters).unwrap_or_default();
+        let (_, old_values) = self.snapshot(before, adapters).unwrap_or_default();
         let mut changes = Vec::new();
         for (field, value) in values {
-            let old_value = old.iter().find(|(known, _)| *known == field).map(|(_, value)| value);
+            let old_value = old_values.iter().find(|(old_field, _)| *old_field == field).map(|(_, value)| value);
             let is_new_zero = old_value.is_none() && matches!(value, Value::Count(0) | Value::Credits(0));
             if old_value == Some(&value) || is_new_zero {
                 continue;

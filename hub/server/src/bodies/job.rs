@@ -212,16 +212,17 @@ fn progress(
     }
 }
 
+/// Estimates the time until a built-in job ends, from its results so far and the progress of its running shards.
 fn remaining_ms(job: &JobRecord, running: &RunningShards) -> Option<u64> {
     let from_results = job.remaining_ms();
     if running.is_empty() || job.has_next_stage() {
         return from_results;
     }
-    let left = job.shard_count.saturating_sub(job.accepted_count);
+    let shards_left = job.shard_count.saturating_sub(job.accepted_count);
     // `from_results` is the time per shard, times the shards that are left, divided by the shards that run at once
     // (Little's law). Solve that for the time per shard.
-    let turnaround_ms = from_results.and_then(|ms| ms.saturating_mul(job.running_count()).checked_div(left));
-    running::remaining_ms(running, job.running_count(), left, turnaround_ms)
+    let turnaround_ms = from_results.and_then(|ms| ms.saturating_mul(job.running_count()).checked_div(shards_left));
+    running::remaining_ms(running, job.running_count(), shards_left, turnaround_ms)
 }
 
 /// Returns a job's progress, in which all stages weigh the same. It stays below 100 until the job is complete.
@@ -248,11 +249,13 @@ fn percent(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters, r
     let accepted = job.accepted_count.saturating_sub(earlier_shards).min(stage.shards.count());
     let running_permille: u128 =
         running.range(stage.shards.first..).map(|(_, shard)| u128::from(shard.permille())).sum();
-    let stage_percent = (u128::from(accepted) * 1000 + running_permille) / 10 / u128::from(stage.shards.count().max(1));
+    let done_permille = u128::from(accepted) * 1000 + running_permille;
+    let stage_percent = done_permille / 10 / u128::from(stage.shards.count().max(1));
     let percent = (u128::from(stages_done) * 100 + stage_percent) / u128::from(stage_count);
     u64::try_from(percent).unwrap_or(99).min(99)
 }
 
+/// Describes a job's result and how well it was verified. Returns `None` unless the job has succeeded.
 fn result(id: JobId, job: &JobRecord, world: &World) -> Option<JobResult> {
     if job.state != JobState::Succeeded {
         return None;
@@ -325,7 +328,8 @@ fn waiting_reason(id: JobId, job: &JobRecord, world: &World) -> Option<WaitingRe
         return None;
     }
     let demand = job.demand(0);
-    Some(if next.is_some_and(|(work, task)| work.history(task).stay_min.0 > 0) {
+    let needs_longer_stay = next.is_some_and(|(work, task)| work.history(task).stay_min.0 > 0);
+    Some(if needs_longer_stay {
         reason(Reason::OutlastsAgents, "A task needs an agent with a longer time limit")
     } else if world.pools_for(&demand).next().is_some() && world.agents_for(&demand).next().is_none() {
         reason(Reason::WaitingForMachines, "Waiting for a pool to start a machine")
@@ -361,17 +365,17 @@ pub fn input_files(job: &JobRecord, world: &World) -> Vec<InputFile> {
 
 /// Collects the digests in `value`, each with its dotted path.
 fn find_digests(value: &Value, path: &str, found: &mut Vec<(String, Digest)>) {
-    let below = |key: &str| if path.is_empty() { key.to_owned() } else { format!("{path}.{key}") };
+    let path_of = |key: &str| if path.is_empty() { key.to_owned() } else { format!("{path}.{key}") };
     match value {
         Value::String(text) if let Ok(digest) = text.parse() => found.push((path.to_owned(), digest)),
         Value::Array(items) => {
-            for (at, item) in items.iter().enumerate() {
-                find_digests(item, &below(&at.to_string()), found);
+            for (index, item) in items.iter().enumerate() {
+                find_digests(item, &path_of(&index.to_string()), found);
             }
         }
         Value::Object(fields) => {
             for (key, item) in fields {
-                find_digests(item, &below(key), found);
+                find_digests(item, &path_of(key), found);
             }
         }
         _ => {}

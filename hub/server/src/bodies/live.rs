@@ -17,13 +17,13 @@ pub fn live_usage(
     sample: Option<(TaskSample, Duration)>,
     now: Timestamp,
 ) -> Option<LiveUsage> {
-    let logged = world.run_time(lease, now)?;
+    let logged_run_time = world.run_time(lease, now)?;
     let job = world.jobs.get(lease.job)?;
     let work = world.scheduler.work(lease.job)?;
     let is_running = world.scheduler.attempts().phase(lease) == Phase::Running;
     let sample = if is_running { sample } else { None };
     let sampled_ms = sample.map_or(0, |(sample, age)| sample.ran.0.saturating_add(age.as_millis() as u64));
-    let ran_ms = sampled_ms.max(logged.0);
+    let ran_ms = sampled_ms.max(logged_run_time.0);
     let sample = sample.map(|(sample, _)| sample);
     let saved = work.history(lease.shard).saved_usage;
     let elapsed_ms = saved.duration.0.saturating_add(ran_ms);
@@ -49,16 +49,16 @@ pub fn live_usage(
 /// The turnaround time alone would mistake each stretch between two checkpoints for a task.
 pub(super) fn remaining_ms(id: JobId, job: &Job, world: &World, now: Timestamp) -> Option<u64> {
     let mean_ms = job.tasks()?.usage.mean_ms()?;
-    let mut ends = Vec::new();
+    let mut ends_in_ms = Vec::new();
     for (lease, _) in world.scheduler.attempts().of_job(id) {
         let Some(live) = live_usage(world, lease, None, now) else { continue };
         match live.remaining_ms {
-            Some(ms) => ends.push(u128::from(ms.min(live.time_left_ms))),
+            Some(ms) => ends_in_ms.push(u128::from(ms.min(live.time_left_ms))),
             // The job waits only for running tasks, and nothing says how long this one will take.
             None if job.queued_count() == 0 => return None,
-            None => ends.push(0),
+            None => ends_in_ms.push(0),
         }
     }
-    let left = job.shard_count.saturating_sub(job.accepted_count);
-    running::last_end_ms(ends, job.running_count(), left, mean_ms.max(job.turnaround_ms()).into())
+    let tasks_left = job.shard_count.saturating_sub(job.accepted_count);
+    running::last_end_ms(ends_in_ms, job.running_count(), tasks_left, mean_ms.max(job.turnaround_ms()).into())
 }

@@ -13,11 +13,12 @@ pub fn pool(id: EventIndex, world: &World, now: Timestamp) -> Pool {
         id: id.to_string(),
         name: pool.name.clone(),
         provider: pool.provider.to_string(),
-        provider_name: world.agents.provider(pool.provider).map(|known| known.name.clone()).unwrap_or_default(),
+        provider_name: world.agents.provider(pool.provider).map(|provider| provider.name.clone()).unwrap_or_default(),
         engine: pool.spec.engine.clone(),
         runner: pool.spec.runner.clone(),
         state: pool.state(),
         max: pool.spec.machines_max,
+        // An agent at epoch 0 has enrolled but never connected, so its machine is still pending.
         pending: pool.pending_count + agents().filter(|agent| agent.epoch == 0).count() as u32,
         running: agents().filter(|agent| agent.session.is_some()).count() as u32,
         note: if pool.pending_count > 0 { pool.note.clone() } else { None },

@@ -35,21 +35,21 @@ pub fn project(id: ProjectId, project: &ProjectRecord, world: &World, used_bytes
 
 /// Describes a project's quota and how much of it is in use.
 pub fn quota(id: ProjectId, project: &ProjectRecord, world: &World) -> Quota {
-    let set = &project.quota;
+    let overrides = &project.quota;
     let load = world.jobs.load(id);
-    let quota = quota_body(set);
-    let credits = set.credits.map(|credits| credits.to_string());
+    let quota = quota_body(overrides);
+    let credits = overrides.credits.map(|credits| credits.to_string());
     Quota {
         project: id.to_string(),
         limits: Limits {
             credits,
-            shards: set.shards,
+            shards: overrides.shards,
             blob_bytes: project.blob_bytes_max(),
             blob_count: project.blob_count_max(),
             accumulator_bytes: project.accumulator_bytes_max(),
             uploads: project.uploads_max(),
             credits_per_day: quota.credits_per_day.clone(),
-            submissions_per_minute: set.submissions_per_minute,
+            submissions_per_minute: overrides.submissions_per_minute,
         },
         used: Used {
             credits: world.ledger.escrow(id).to_string(),
@@ -57,24 +57,24 @@ pub fn quota(id: ProjectId, project: &ProjectRecord, world: &World) -> Quota {
             blob_bytes: world.tenants.blobs().usage(id).bytes,
             blob_count: world.tenants.blobs().usage(id).count,
             accumulator_bytes: load.accumulator_bytes,
-            credits_per_day: set.credits_per_day.map(|_| project.spent_today(world.at).to_string()),
-            submissions_per_minute: set.submissions_per_minute.map(|_| project.submissions_this_minute(world.at)),
+            credits_per_day: overrides.credits_per_day.map(|_| project.spent_today(world.at).to_string()),
+            submissions_per_minute: overrides.submissions_per_minute.map(|_| project.submissions_this_minute(world.at)),
         },
         quota,
         unlimited: project.is_unlimited,
     }
 }
 
-fn quota_body(set: &forge_event::Quota) -> QuotaRequest {
+fn quota_body(quota: &forge_event::Quota) -> QuotaRequest {
     QuotaRequest {
-        credits: set.credits.map(|credits| credits.to_string()),
-        shards: set.shards,
-        blob_bytes: set.blob_bytes,
-        blob_count: set.blob_count,
-        accumulator_bytes: set.accumulator_bytes,
-        uploads: set.uploads,
-        credits_per_day: set.credits_per_day.map(|credits| credits.to_string()),
-        submissions_per_minute: set.submissions_per_minute,
+        credits: quota.credits.map(|credits| credits.to_string()),
+        shards: quota.shards,
+        blob_bytes: quota.blob_bytes,
+        blob_count: quota.blob_count,
+        accumulator_bytes: quota.accumulator_bytes,
+        uploads: quota.uploads,
+        credits_per_day: quota.credits_per_day.map(|credits| credits.to_string()),
+        submissions_per_minute: quota.submissions_per_minute,
     }
 }
 

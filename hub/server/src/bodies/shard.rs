@@ -20,16 +20,16 @@ pub fn shard(
     sees_spot_checks: bool,
 ) -> Option<Shard> {
     let mut attempts = history.of(id.shard);
-    attempts.retain(|a| sees_spot_checks || job.ended.is_some() || !a.is_spot_check());
+    attempts.retain(|attempt| sees_spot_checks || job.ended.is_some() || !attempt.is_spot_check());
     let planned = job.stage_or_first(id.shard)?.planned;
     // Tasks that were added to an open job have their own entries in `job.stages`. Users see only the job's original
     // stage, so such tasks are reported as part of stage 0.
     let stage = job.stages.iter().position(|stage| stage.planned == planned && stage.added.is_none()).unwrap_or(0);
     let work = world.scheduler.work(id.job);
     let retry = work.and_then(|w| w.wait(id.shard));
-    let own = || attempts.iter().rev().filter(|a| !a.is_spot_check());
-    let accepted = own().find(|a| a.outcome == Some(AttemptOutcome::Accepted));
-    let done = match work {
+    let work_attempts = || attempts.iter().rev().filter(|attempt| !attempt.is_spot_check());
+    let accepted = work_attempts().find(|attempt| attempt.outcome == Some(AttemptOutcome::Accepted));
+    let is_done = match work {
         Some(work) => work.is_accepted(id.shard),
         // Tasks keep their results even if their job fails or is cancelled.
         None => {
@@ -37,15 +37,15 @@ pub fn shard(
             job.has_tasks() && (job.is_complete() || accepted.is_some() || is_reused)
         }
     };
-    let live = own().find(|a| a.outcome.is_none());
+    let live = work_attempts().find(|attempt| attempt.outcome.is_none());
     let is_verifying = sees_spot_checks && world.verification.spot_checks().get(id.job, id.shard).is_some();
     let is_dropped = job.submitted.skips(id.shard) || job.stage_of(id.shard).is_some_and(|stage| stage.discarded);
-    let ended_without_result = done && job.has_tasks() && accepted.is_none() && !attempts.is_empty();
+    let ended_without_result = is_done && job.has_tasks() && accepted.is_none() && !attempts.is_empty();
     let state = if is_dropped || ended_without_result {
         ShardState::Closed
-    } else if done && is_verifying {
+    } else if is_done && is_verifying {
         ShardState::Verifying
-    } else if done || job.state == JobState::Succeeded {
+    } else if is_done || job.state == JobState::Succeeded {
         ShardState::Completed
     } else if job.state.is_final() {
         ShardState::Closed
@@ -57,12 +57,12 @@ pub fn shard(
     } else {
         ShardState::Queued
     };
-    let last = if done { own().next() } else { None };
-    let agent = accepted.or(live).or(last).map(|a| a.agent.clone());
+    let last = if is_done { work_attempts().next() } else { None };
+    let agent = accepted.or(live).or(last).map(|attempt| attempt.agent.clone());
     let shows_host = sees_spot_checks || job.has_tasks() || job.ended.is_some();
     let record = agent.as_ref().and_then(|id| world.agents.get(id.parse().ok()?));
     let host = if shows_host { record.map(|record| record.capabilities.host.clone()) } else { None };
-    let failed_attempts = attempts.iter().filter(|a| a.failed).count() as u16;
+    let failed_attempts = attempts.iter().filter(|attempt| attempt.failed).count() as u16;
     Some(Shard {
         id: id.to_string(),
         stage: stage as u16,

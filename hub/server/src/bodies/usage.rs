@@ -40,31 +40,37 @@ struct Occupancy {
 }
 
 impl Occupancy {
+    /// Divides an agent's capacity among the project's users, other work, and what is left over.
     fn of(world: &World, project: ProjectId, agent: AgentId, is_available: bool) -> Occupancy {
         let mut occupancy = Occupancy::default();
-        let mut left = world.scheduler.workers()[agent].capacity;
+        let mut unoccupied = world.scheduler.workers()[agent].capacity;
         // Count the leases that reserve resources first. Short shards reserve nothing, so they come last and are
         // counted only against the CPUs that are left.
         let mut grants = Vec::from_iter(world.scheduler.leases().of(agent));
         grants.sort_by_key(|grant| grant.reserved == Resources::NONE);
         for grant in grants {
-            let taken = grant.reserved.at_least(Resources::one_cpu(0)).times(grant.active_count()).at_most(left);
-            left = left.minus(taken);
+            let occupied =
+                grant.reserved.at_least(Resources::one_cpu(0)).times(grant.active_count()).at_most(unoccupied);
+            unoccupied = unoccupied.minus(occupied);
             // Count spot checks together with other projects' work, so that a job's owner cannot tell which agents are
             // checking the job's results.
             let share = match world.jobs.get(grant.job).filter(|job| job.project() == project && grant.role.is_work()) {
                 Some(job) => occupancy.by_owner.entry(world.tenants.user_of(job.by.key)).or_default(),
                 None => &mut occupancy.other_work,
             };
-            *share = share.plus(taken);
+            *share = share.plus(occupied);
         }
-        if is_available { Occupancy { free: left, ..occupancy } } else { Occupancy { unavailable: left, ..occupancy } }
+        if is_available {
+            Occupancy { free: unoccupied, ..occupancy }
+        } else {
+            Occupancy { unavailable: unoccupied, ..occupancy }
+        }
     }
 
     fn add(&mut self, other: Occupancy) {
-        for (owner, taken) in other.by_owner {
+        for (owner, occupied) in other.by_owner {
             let share = self.by_owner.entry(owner).or_default();
-            *share = share.plus(taken);
+            *share = share.plus(occupied);
         }
         self.other_work = self.other_work.plus(other.other_work);
         self.free = self.free.plus(other.free);
@@ -112,6 +118,7 @@ impl UsageBuilder<'_> {
         }
     }
 
+    /// Lists the agents with the most free CPUs, and totals the capacity and occupancy of all of them.
     fn add_agents(&mut self, agents: &[AgentId]) {
         let world = self.world;
         let mut total = Occupancy::default();
@@ -179,6 +186,7 @@ impl UsageBuilder<'_> {
         for ((owner, reason, _), jobs) in sets.into_iter().take(WAITING_MAX) {
             let (id, oldest) = jobs[0];
             let user = &self.users[&owner];
+            let sees_agents = false;
             self.body.waiting.push(WaitingJobs {
                 job: id.to_string(),
                 name: oldest.submitted.name.clone(),
@@ -188,7 +196,7 @@ impl UsageBuilder<'_> {
                 job_count: jobs.len() as u64,
                 queued: jobs.iter().map(|(_, job)| job.queued_count()).fold(0, u64::saturating_add),
                 reason,
-                headline: Explainer(world).job(id, false).expect("the job is in the state").headline,
+                headline: Explainer(world).job(id, sees_agents).expect("the job is in the state").headline,
             });
         }
     }

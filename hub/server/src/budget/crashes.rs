@@ -34,7 +34,9 @@ pub struct Marker(Option<PathBuf>);
 
 impl Drop for Marker {
     fn drop(&mut self) {
-        self.0.iter().for_each(|path| drop(fs::remove_file(path)));
+        if let Some(path) = &self.0 {
+            let _ = fs::remove_file(path);
+        }
     }
 }
 
@@ -61,19 +63,19 @@ impl Crashes {
         let mut suspects = BTreeMap::new();
         for entry in fs::read_dir(&dir)? {
             if let Some((work, crashes)) = entry?.file_name().to_str().and_then(parse) {
-                let known: &mut u8 = suspects.entry(work).or_default();
-                *known = crashes.max(*known);
+                let highest: &mut u8 = suspects.entry(work).or_default();
+                *highest = crashes.max(*highest);
             }
         }
         Ok(Crashes { dir: Some(dir), suspects: Mutex::new(suspects), ..Crashes::default() })
     }
 
-    fn known(&self) -> MutexGuard<'_, BTreeMap<WorkId, u8>> {
+    fn lock_suspects(&self) -> MutexGuard<'_, BTreeMap<WorkId, u8>> {
         self.suspects.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn crashes(&self, work: WorkId) -> u8 {
-        self.known().get(&work).copied().unwrap_or(0)
+    fn crash_count(&self, work: WorkId) -> u8 {
+        self.lock_suspects().get(&work).copied().unwrap_or(0)
     }
 
     fn path(&self, (job, digest): WorkId, crashes: u8) -> Option<PathBuf> {
@@ -82,35 +84,36 @@ impl Crashes {
 
     /// Returns the work that was running when this node crashed.
     pub fn suspects(&self) -> Vec<WorkId> {
-        self.known().keys().copied().collect()
+        self.lock_suspects().keys().copied().collect()
     }
 
     /// Returns whether the node has crashed so often during this work that the work is taken to be the cause.
     pub fn is_crash_cause(&self, work: WorkId) -> bool {
-        self.crashes(work) >= CRASHES_MAX
+        self.crash_count(work) >= CRASHES_MAX
     }
 
     /// If this work was running at an earlier crash, waits until no other such work is running. Running them one at a
     /// time shows which of them causes the next crash.
     pub(super) async fn take_turn(&self, work: WorkId) -> Option<SemaphorePermit<'_>> {
-        if self.crashes(work) == 0 { None } else { self.suspect_turn.acquire().await.ok() }
+        if self.crash_count(work) == 0 { None } else { self.suspect_turn.acquire().await.ok() }
     }
 
     /// Marks work as running. The file only has to outlive the process, so it is not synced, and work also runs if
     /// the disk is full.
     pub(super) fn mark(&self, work: WorkId) -> Marker {
-        Marker(self.path(work, self.crashes(work).saturating_add(1)).filter(|path| fs::File::create(path).is_ok()))
+        Marker(self.path(work, self.crash_count(work).saturating_add(1)).filter(|path| fs::File::create(path).is_ok()))
     }
 
     /// Returns a guard that removes the work's marker file when it is dropped. A shutdown drops the work's future while
     /// its thread may still be running, and a file that was left behind would count as a crash.
     pub(super) fn unmark_on_drop(&self, work: WorkId) -> Marker {
-        Marker(self.path(work, self.crashes(work).saturating_add(1)))
+        Marker(self.path(work, self.crash_count(work).saturating_add(1)))
     }
 
     /// Forgets the crashes of work that has run to its end, or whose job has ended.
     pub fn clear(&self, work: WorkId) {
-        let crashes = self.known().remove(&work).unwrap_or(0);
+        let crashes = self.lock_suspects().remove(&work).unwrap_or(0);
+        // Each crash left one file, which dropping its marker removes.
         (1..=crashes).for_each(|count| drop(Marker(self.path(work, count))));
     }
 }

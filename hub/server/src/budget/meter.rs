@@ -76,6 +76,7 @@ impl Meter {
         Metered { meter: self, blobs }
     }
 
+    /// Checks that `bytes` more fit into the grant. If not, records the shortfall, which stops the work.
     fn reserve(&self, bytes: u64, cause: MemoryCause) -> Result<(), Fault> {
         self.ensure_wanted()?;
         let total = self.held_bytes.get().saturating_add(bytes);

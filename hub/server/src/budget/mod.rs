@@ -165,7 +165,7 @@ impl Budget {
         loop {
             let outcome = {
                 let _turn = self.crashes.take_turn(id).await;
-                let _orderly = self.crashes.unmark_on_drop(id);
+                let _unmark_on_shutdown = self.crashes.unmark_on_drop(id);
                 let work = work.clone();
                 self.run(lane, move |meter| work(meter)).await
             };
@@ -206,7 +206,10 @@ impl Budget {
                 let outcome = work(&meter);
                 let outcome = meter.interruption().map_or(Ok(outcome), |cause| Err(WorkError::Interrupted(cause)));
                 // Discard the outcome of work that was stopped for lack of memory.
-                meter.shortfall().map_or(Ok(outcome), Err)
+                match meter.shortfall() {
+                    Some(shortfall) => Err(shortfall),
+                    None => Ok(outcome),
+                }
             };
             let outcome = tokio::select! {
                 biased;

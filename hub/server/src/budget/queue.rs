@@ -134,6 +134,7 @@ impl Queue {
         self.shared_units * UNIT_BYTES
     }
 
+    /// Returns a lane's semaphores, creating them on first use.
     fn limits(&self, lane: Lane) -> Arc<LaneLimits> {
         let new = || LaneLimits {
             waiting: semaphore(lane.class.waiting_max()),
@@ -151,9 +152,9 @@ impl Queue {
     pub async fn admit(&self, lane: Lane, bytes: u64) -> Option<Permit> {
         assert!(bytes <= self.bytes_max(), "work that can never fit must not queue");
         let (_user_waiting, user_turn) = if lane.user.is_some() {
-            let own = self.limits(lane);
-            let waiting = own.waiting.clone().try_acquire_owned().ok()?;
-            let turn = acquire(&own.running, 1).await;
+            let user_limits = self.limits(lane);
+            let waiting = user_limits.waiting.clone().try_acquire_owned().ok()?;
+            let turn = acquire(&user_limits.running, 1).await;
             (Some(waiting), Some(turn))
         } else {
             (None, None)
@@ -167,10 +168,10 @@ impl Queue {
             (acquire(&self.threads, 1).await, acquire(&self.shared, units).await)
         };
         let express = async { (acquire(&limits.express, 1).await, acquire(&self.express, units).await) };
-        let (place, memory) = tokio::select! { biased;
+        let (thread, memory) = tokio::select! { biased;
             granted = shared => granted,
             granted = express, if bytes <= SMALL_BYTES_MAX => granted,
         };
-        Some(Permit { units, _held: [running, place, memory], _user_turn: user_turn })
+        Some(Permit { units, _held: [running, thread, memory], _user_turn: user_turn })
     }
 }

@@ -56,11 +56,13 @@ impl NodeDirectory {
         log.is_some_and(|log| log.status().members.iter().any(|m| m.node == node))
     }
 
-    fn find<R>(&self, node: NodeId, known: impl Fn(&Node) -> R, from_seed: impl Fn(&SeedNode) -> R) -> Option<R> {
-        let state = self.committed.read(|world| world.cluster.node(node).map(|n| (n.removed, known(n))));
+    /// Reads a node's property from the state, or else from the seeds. Returns `None` if the node is in neither, or has
+    /// been removed and has left the Raft group.
+    fn find<R>(&self, node: NodeId, from_state: impl Fn(&Node) -> R, from_seed: impl Fn(&SeedNode) -> R) -> Option<R> {
+        let state = self.committed.read(|world| world.cluster.node(node).map(|n| (n.removed, from_state(n))));
         match state {
             Some((is_removed, _)) if is_removed && !self.is_raft_member(node) => None,
-            Some((_, response)) => Some(response),
+            Some((_, value)) => Some(value),
             None => self.seeds.iter().find(|seed| seed.node == node).map(from_seed),
         }
     }

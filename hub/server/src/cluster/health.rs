@@ -32,11 +32,11 @@ impl Peers {
     }
 
     /// Returns a node's state, given the leader's view of the members if there is one.
-    pub fn state_of(&self, node: NodeId, seen: &[MemberStatus], status: &Status) -> MemberState {
-        match (seen.iter().find(|member| member.node == node), self.info_of(node)) {
+    pub fn state_of(&self, node: NodeId, leader_view: &[MemberStatus], status: &Status) -> MemberState {
+        match (leader_view.iter().find(|member| member.node == node), self.info_of(node)) {
             _ if self.incompatible_version(node).is_some() => MemberState::Incompatible,
             _ if self.statuses().is_stopped(node) => MemberState::Lost,
-            (Some(seen), info) => member_state(seen.health, info.as_ref(), status),
+            (Some(member), info) => member_state(member.health, info.as_ref(), status),
             (None, Some(info)) if info.is_repairing => MemberState::Repairing,
             (None, Some(_)) if self.hub.working_leader().is_none() => MemberState::Leaderless,
             (None, None) if self.statuses().had_time_to_poll() => MemberState::Lost,
@@ -45,11 +45,12 @@ impl Peers {
     }
 
     /// Returns how many voters can fail for good without the loss of the quorum or of a file.
-    pub fn quorum(&self, seen: &[MemberStatus], status: &Status) -> Quorum {
+    pub fn quorum(&self, leader_view: &[MemberStatus], status: &Status) -> Quorum {
         let voters = || status.members.iter().filter(|member| member.voter).map(|member| member.node);
-        let stays = |node: &NodeId| self.hub.read(|world| world.cluster.node(*node).is_some_and(|node| !node.removed));
-        let is_healthy = |node: &NodeId| self.state_of(*node, seen, status) == MemberState::Healthy;
-        let healthy = voters().filter(stays).filter(is_healthy).count() as u64;
+        let is_member =
+            |node: &NodeId| self.hub.read(|world| world.cluster.node(*node).is_some_and(|node| !node.removed));
+        let is_healthy = |node: &NodeId| self.state_of(*node, leader_view, status) == MemberState::Healthy;
+        let healthy = voters().filter(is_member).filter(is_healthy).count() as u64;
         let size = voters().count() as u64 / 2 + 1;
         Quorum { size, healthy, failure_tolerance: healthy.saturating_sub(size) }
     }

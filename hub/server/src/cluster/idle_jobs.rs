@@ -23,25 +23,25 @@ pub(super) async fn run(peers: &Peers) {
     let mut silences = BTreeMap::new();
     loop {
         tokio::time::sleep(Duration::from_millis(INTERVAL.0)).await;
-        let earlier: BTreeMap<JobId, Silence> = std::mem::take(&mut silences);
+        let previous_silences: BTreeMap<JobId, Silence> = std::mem::take(&mut silences);
         if !hub.is_leader() {
             continue;
         }
         let world = hub.read(World::clone);
         let nodes = world.cluster.members().filter_map(|(node, _)| peers.info_of(node));
         let kept_alive: BTreeSet<JobId> = nodes.flat_map(|node| node.kept_alive).collect();
-        let mut due = Vec::new();
+        let mut timed_out = Vec::new();
         for (id, job) in world.jobs.iter().filter(|(id, job)| job.accepts_tasks() && !kept_alive.contains(id)) {
             let Some(timeout) = job.idle_timeout() else { continue };
-            let unchanged = earlier.get(&id).filter(|silence| silence.task_count == job.shard_count);
+            let unchanged = previous_silences.get(&id).filter(|silence| silence.task_count == job.shard_count);
             let lasted = DurationMs(unchanged.map_or(0, |silence| silence.lasted.0 + INTERVAL.0));
             silences.insert(id, Silence { task_count: job.shard_count, lasted });
             if lasted >= timeout {
-                due.push((job.project(), id));
+                timed_out.push((job.project(), id));
             }
         }
         drop(world);
-        for (project, job) in due {
+        for (project, job) in timed_out {
             let reason = Some("its client was silent for the idle timeout".into());
             let closed = JobChanged { project, job, changes: vec![JobChange::Closed], reason };
             if let Err(error) = hub.command_as_leader(Command::Fact(closed.into())).await {

@@ -64,16 +64,19 @@ pub struct JoinSecrets {
 /// # Errors
 /// [`JoinError`].
 pub async fn request(mut link: Link, request: JoinRequest) -> Result<JoinResponse, JoinError> {
-    let broken = |e: &dyn std::fmt::Display| JoinError::Link(e.to_string());
-    let frame = postcard::to_stdvec(&request).map_err(|error| broken(&error))?;
+    let link_error = |e: &dyn std::fmt::Display| JoinError::Link(e.to_string());
+    let frame = postcard::to_stdvec(&request).map_err(|error| link_error(&error))?;
     let exchange = async {
-        link.send(Bytes::from(frame)).await.map_err(|error| broken(&error))?;
-        link.recv().await.map_err(|e| broken(&e))?.ok_or_else(|| broken(&"connection closed before a response arrived"))
+        link.send(Bytes::from(frame)).await.map_err(|error| link_error(&error))?;
+        link.recv()
+            .await
+            .map_err(|e| link_error(&e))?
+            .ok_or_else(|| link_error(&"connection closed before a response arrived"))
     };
     let frame = tokio::time::timeout(JOIN_TIMEOUT, exchange)
         .await
-        .map_err(|_| broken(&"timed out waiting for a response"))??;
-    postcard::from_bytes::<Result<JoinResponse, JoinError>>(&frame).map_err(|error| broken(&error))?
+        .map_err(|_| link_error(&"timed out waiting for a response"))??;
+    postcard::from_bytes::<Result<JoinResponse, JoinError>>(&frame).map_err(|error| link_error(&error))?
 }
 
 /// Handles a link from a non-member: either a join request or a removal check.
@@ -92,6 +95,7 @@ pub async fn serve(hub: Hub, secrets: JoinSecrets, incoming: Incoming) {
     }
 }
 
+/// Commits a node's admission, and returns what the node needs to start.
 async fn admit(
     hub: &Hub,
     secrets: JoinSecrets,

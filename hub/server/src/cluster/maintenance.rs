@@ -56,6 +56,7 @@ pub async fn decline_leadership(log: &dyn Log) -> Infallible {
     std::future::pending().await
 }
 
+/// Runs the periodic steps of every node and, while this node leads, those of the leader.
 async fn maintain(peers: &Peers, metrics: &Metrics, snapshot_entries: u64) {
     let hub = &peers.hub;
     // The metrics count events from the current head onwards, which leaves out those that were replayed at startup.
@@ -79,6 +80,7 @@ async fn maintain(peers: &Peers, metrics: &Metrics, snapshot_entries: u64) {
     }
 }
 
+/// Adds the batches and events since `counted` to the counters, and advances `counted` to the head.
 fn update_metrics(hub: &Hub, metrics: &Metrics, counted: &mut Head) {
     let (head, incarnation) = hub.read(|world| (world.head, world.cluster.incarnation()));
     metrics.batches.inc_by(head.batches - counted.batches);
@@ -117,11 +119,12 @@ async fn update_members(peers: &Peers, status: &Status) {
             return;
         }
     }
-    let now = status.members.iter().filter(|m| m.voter).map(|m| m.node).collect();
+
+    let current = status.members.iter().filter(|m| m.voter).map(|m| m.node).collect();
     let next = voters::choose(status, &peers.eligible(status));
-    if !next.is_empty() && (status.changing || next != now) {
+    if !next.is_empty() && (status.changing || next != current) {
         match log.set_voters(next.clone()).await {
-            Ok(()) => info!(before = %names(&now), now = %names(&next), "voters changed"),
+            Ok(()) => info!(before = %names(&current), now = %names(&next), "voters changed"),
             Err(error) => debug!(wanted = %names(&next), %error, "failed to change voters; will retry"),
         }
         return;
@@ -168,7 +171,8 @@ fn log_stalled_nodes(status: &Status, stalled: &mut BTreeSet<NodeId>) {
     }
 }
 
-/// Logs once when a node stops responding without having announced a shutdown, and once when it recovers.
+/// Logs once when a node stops responding without having announced a shutdown, and once when it recovers. For each
+/// node, `silent` holds when its silence began and whether that has been logged.
 fn log_silent_nodes(peers: &Peers, status: &Status, silent: &mut BTreeMap<NodeId, (Instant, bool)>) {
     for member in &status.members {
         let node = member.node;
@@ -183,7 +187,8 @@ fn log_silent_nodes(peers: &Peers, status: &Status, silent: &mut BTreeMap<NodeId
             // Warn at once about a node that was responding until now. Any other may have only just joined or
             // restarted, so it first gets `NODE_LOST_MS` to respond.
             let is_late = has_just_fallen_silent || since.elapsed().as_millis() > u128::from(NODE_LOST_MS);
-            if is_late && !std::mem::replace(is_logged, true) {
+            if is_late && !*is_logged {
+                *is_logged = true;
                 warn!(%node, address, voter = member.voter, "node is unreachable");
             }
         } else if let Some((since, true)) = silent.remove(&node) {
@@ -229,9 +234,10 @@ async fn report_segments(hub: &Hub, status: &Status) {
     }
 }
 
+/// Takes a snapshot if one is due, and purges the entries that most voters have archived.
 async fn snapshot_and_purge(hub: &Hub, status: &Status, snapshot_entries: u64) {
-    let since = status.applied.unwrap_or(0).saturating_sub(status.snapshot.unwrap_or(0));
-    if since >= snapshot_entries
+    let entries_since_snapshot = status.applied.unwrap_or(0).saturating_sub(status.snapshot.unwrap_or(0));
+    if entries_since_snapshot >= snapshot_entries
         && let Err(error) = hub.log().snapshot().await
     {
         debug!(%error, "failed to take snapshot");

@@ -26,15 +26,15 @@ pub async fn wait(peers: &Peers, seeds: &[SeedNode]) {
     let hub = &peers.hub;
     loop {
         let node = hub.node();
-        let removed = hub.read(|world| world.cluster.node(node).is_some_and(|n| n.removed));
+        let is_removed = hub.read(|world| world.cluster.node(node).is_some_and(|n| n.removed));
         let is_needed = hub.log().status().members.iter().any(|m| m.node == node);
-        if removed && !is_needed {
+        if is_removed && !is_needed {
             return;
         }
-        let others: Vec<NodeId> = hub.read(|world| world.cluster.members().map(|(id, _)| id).collect());
-        let silent = others.into_iter().filter(|id| *id != node && (removed || peers.statuses().of(*id).is_none()));
-        let silent: Vec<NodeId> = silent.collect();
-        if is_confirmed_by_any(peers, silent).await || is_removed_before_sync(peers, seeds).await {
+        let members: Vec<NodeId> = hub.read(|world| world.cluster.members().map(|(id, _)| id).collect());
+        let to_ask = members.into_iter().filter(|id| *id != node && (is_removed || peers.statuses().of(*id).is_none()));
+        let to_ask: Vec<NodeId> = to_ask.collect();
+        if is_confirmed_by_any(peers, to_ask).await || is_removed_before_sync(peers, seeds).await {
             return;
         }
         sleep(POLL_INTERVAL).await;
@@ -51,6 +51,7 @@ pub async fn is_removed_before_sync(peers: &Peers, seeds: &[SeedNode]) -> bool {
     is_confirmed_by_any(peers, others).await
 }
 
+/// Returns whether any of these nodes says that this one has been removed.
 async fn is_confirmed_by_any(peers: &Peers, others: Vec<NodeId>) -> bool {
     let requests = others.into_iter().map(|other| timeout(RESPONSE_TIMEOUT, ask_if_removed(peers, other)));
     join_all(requests).await.iter().any(|response| matches!(response, Ok(Ok(true))))
@@ -70,12 +71,12 @@ pub async fn response(hub: &Hub, key: [u8; 32], mut link: Link) {
         hub.read(|world| world.cluster.incarnation().0 > 0 && world.cluster.nodes().all(|(_, n)| n.public_key != key))
     };
     let is_forgotten = is_unknown() && hub.barrier_for_unknown_key().await.is_ok() && is_unknown();
-    let removed =
+    let removed_node =
         hub.read(|world| world.cluster.nodes().find(|(_, n)| n.public_key == key && n.removed).map(|(id, _)| id));
     // Confirm a removal only once the node has left the Raft group. Until then it must keep running, because the
     // cluster may still need its vote or its files.
-    let gone = removed.is_some_and(|node| hub.log().status().members.iter().all(|m| m.node != node));
-    let response = Bytes::from_static(if gone || is_forgotten { REMOVED } else { NOT_REMOVED });
+    let has_left = removed_node.is_some_and(|node| hub.log().status().members.iter().all(|m| m.node != node));
+    let response = Bytes::from_static(if has_left || is_forgotten { REMOVED } else { NOT_REMOVED });
     // The frame is still delivered after the link is dropped.
     let _ = timeout(RESPONSE_TIMEOUT, link.send(response)).await;
 }

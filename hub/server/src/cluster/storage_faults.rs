@@ -20,6 +20,7 @@ const LOG_BYTES_MIN: u64 = 64 << 20;
 /// that time, the other nodes may report the same fault, which would make a handover pointless.
 const HAND_OVER_AFTER: Duration = Duration::from_secs(45);
 
+/// Returns the worst storage fault that a node reports, if any.
 fn fault_of(node: &NodeInfo) -> Option<StorageFault> {
     if node.is_storage_degraded || node.disk_free_bytes.is_some_and(|free| free < LOG_BYTES_MIN) {
         Some(StorageFault::LogFull)
@@ -49,8 +50,8 @@ pub(super) async fn run(peers: &Peers) {
     let mut healthy_at = Instant::now();
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let own = fault_of(&peers.node_info());
-        if own.is_none() {
+        let own_fault = fault_of(&peers.node_info());
+        if own_fault.is_none() {
             healthy_at = Instant::now();
         }
         if !hub.is_leader() {
@@ -58,14 +59,14 @@ pub(super) async fn run(peers: &Peers) {
         }
         let status = hub.log().status();
         let is_healthy = |node| peers.info_of(node).is_some_and(|node| fault_of(&node).is_none());
-        let is_due = own == Some(StorageFault::LogFull) || healthy_at.elapsed() > HAND_OVER_AFTER;
-        if is_due && let Some(next) = voters::successor(&status, is_healthy) {
+        let should_hand_over = own_fault == Some(StorageFault::LogFull) || healthy_at.elapsed() > HAND_OVER_AFTER;
+        if should_hand_over && let Some(next) = voters::successor(&status, is_healthy) {
             match hub.log().transfer(next).await {
-                Ok(()) => warn!(to = %next, fault = ?own, "leader has a storage fault; transferring leadership"),
+                Ok(()) => warn!(to = %next, fault = ?own_fault, "leader has a storage fault; transferring leadership"),
                 Err(error) => debug!(to = %next, %error, "leadership transfer failed; will retry"),
             }
         }
-        let fault = own.max(fault_of_quorum(peers, &status));
+        let fault = own_fault.max(fault_of_quorum(peers, &status));
         if fault != hub.read(|world| world.cluster.storage_fault())
             && let Err(error) = hub.command_as_leader(Command::Fact(StorageChanged { fault }.into())).await
         {

@@ -86,9 +86,9 @@ fn report(state: UpgradeState, target: Version) -> Upgrade {
 
 /// Finds the version to upgrade to, and the nodes that have the wrong program installed for it.
 fn compare_versions(running: Version, offers: &[(NodeId, Offer)]) -> Upgrade {
-    let reachable = running.format..=running.format.saturating_add(1);
+    let allowed_formats = running.format..=running.format.saturating_add(1);
     let installed = offers.iter().map(|(_, offer)| offer.installed);
-    let target = installed.filter(|version| reachable.contains(&version.format)).max().unwrap_or(running);
+    let target = installed.filter(|version| allowed_formats.contains(&version.format)).max().unwrap_or(running);
     let state = if target.format == running.format { UpgradeState::Current } else { UpgradeState::Ready };
     let mut upgrade = report(state, target);
     for (node, offer) in offers {
@@ -98,7 +98,7 @@ fn compare_versions(running: Version, offers: &[(NodeId, Offer)]) -> Upgrade {
             running: offer.running.release.to_string(),
             installed: installed.release.to_string(),
         });
-        let fix = if !reachable.contains(&installed.format) {
+        let fix = if !allowed_formats.contains(&installed.format) {
             format!("the cluster runs {running}, so install a release with that format or the next")
         } else if installed.format != target.format {
             format!("install {} at the path from which the node was started", target.release)
@@ -117,9 +117,9 @@ fn compare_trials(upgrade: &mut Upgrade, trials: Vec<Result<Trial, String>>) {
         match (trial, &first) {
             (Err(reason), _) => upgrade.obstacles.push(format!("{id}: {reason}")),
             (Ok(trial), None) => first = Some((id.as_str(), trial)),
-            (Ok(trial), Some((other, expected))) if trial != *expected => {
+            (Ok(trial), Some((first_id, expected))) if trial != *expected => {
                 let fix = "install the same release on both, and report a bug if they already have it";
-                upgrade.obstacles.push(format!("{other} and {id} import the same state differently; {fix}"));
+                upgrade.obstacles.push(format!("{first_id} and {id} import the same state differently; {fix}"));
             }
             (Ok(_), Some(_)) => {}
         }
@@ -127,16 +127,17 @@ fn compare_trials(upgrade: &mut Upgrade, trials: Vec<Result<Trial, String>>) {
     upgrade.incompatible_kinds = first.map(|(_, trial)| trial.incompatible_kinds()).unwrap_or_default();
 }
 
+/// Returns an obstacle for each voter that is not healthy, and for a membership change in progress.
 async fn unhealthy_voters(peers: &Peers) -> Vec<String> {
     peers.refresh().await;
-    let seen = peers.current_member_statuses().await.unwrap_or_default();
+    let leader_view = peers.current_member_statuses().await.unwrap_or_default();
     let status = peers.hub.log().status();
     let mut obstacles = Vec::new();
     if status.changing {
         obstacles.push("a membership change is in progress; try again when it has finished".to_owned());
     }
     for voter in status.members.iter().filter(|member| member.voter) {
-        let state = peers.state_of(voter.node, &seen, &status);
+        let state = peers.state_of(voter.node, &leader_view, &status);
         if state != MemberState::Healthy {
             obstacles.push(format!("{} is {}; try again when it is healthy", voter.node, state.name()));
         }

@@ -25,6 +25,7 @@ enum Priority {
     LostVoter,
 }
 
+/// Returns a member's priority for a voting seat, or `None` for a learner that cannot be promoted yet.
 fn priority(member: &PeerStatus, status: &Status) -> Option<Priority> {
     let silent_ms = member.silent_ms(&status.role).unwrap_or(0);
     let is_ready = member.heard_ms.is_some_and(|ms| ms <= HEARD_MS_MAX)
@@ -46,10 +47,12 @@ fn priority(member: &PeerStatus, status: &Status) -> Option<Priority> {
 ///
 /// Invariant: a non-empty result has an odd size, and every newly promoted voter is responsive and caught up.
 pub fn choose(status: &Status, members: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-    let known = status.members.iter().filter(|m| members.contains(&m.node));
-    let mut candidates: Vec<(Priority, NodeId)> = known.filter_map(|m| Some((priority(m, status)?, m.node))).collect();
+    let eligible = status.members.iter().filter(|m| members.contains(&m.node));
+    let mut candidates: Vec<(Priority, NodeId)> =
+        eligible.filter_map(|m| Some((priority(m, status)?, m.node))).collect();
     candidates.sort_unstable();
     if candidates.len().is_multiple_of(2) {
+        // Leave out the candidate with the lowest priority.
         candidates.pop();
     }
     candidates.into_iter().map(|(_, node)| node).collect()

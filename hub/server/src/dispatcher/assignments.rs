@@ -46,7 +46,7 @@ impl JobCache {
     /// Returns the assignment for a lease, or `None` if the job is gone or this node has no adapter for it.
     pub fn assign(&mut self, dispatcher: &Dispatcher, agent: AgentId, lease: LeaseId) -> Option<Assign> {
         let hub = &dispatcher.hub;
-        let is_first = !self.jobs.contains_key(&lease.job);
+        let is_first_of_job = !self.jobs.contains_key(&lease.job);
         let (job, plan, shard) = self.job(hub, lease)?;
         if lease.shard > job.stage.shards.last {
             // The task was added to an open job, and the stage that described it has finished and left the state. Its
@@ -59,16 +59,16 @@ impl JobCache {
             let job = world.jobs.get(lease.job)?;
             let task = lease.shard;
             let stage = job.stage_of(task)?;
-            let needed = stage
+            let consent = stage
                 .demand
                 .consent
                 .as_ref()
-                .filter(|needed| !(needed.secrets.is_empty() && needed.volumes.is_empty()));
+                .filter(|consent| !(consent.secrets.is_empty() && consent.volumes.is_empty()));
             Some(TaskTerms {
                 attempt: work.attempt_number(task, lease.attempt),
                 submitter: stage.submitter,
                 features: stage.demand.features.clone(),
-                project_name: needed.map(|needed| needed.project_name.clone()).unwrap_or_default(),
+                project_name: consent.map(|consent| consent.project_name.clone()).unwrap_or_default(),
                 batch_size: work.batch_of(task).count() as u32,
                 time_left: work.time_left(job, task)?,
                 checkpoint: work.checkpoint(job, task),
@@ -100,7 +100,7 @@ impl JobCache {
             hand_back_after: if job.has_tasks { hub.read(prefetch_timeout) } else { None },
             payload: job.adapter.payload(&job.spec, &plan, shard),
             blobs: if job.uses_blobs() {
-                blob_access(dispatcher, job, &plan, shard, agent, lease, is_first)
+                blob_access(dispatcher, job, &plan, shard, agent, lease, is_first_of_job)
             } else {
                 None
             },
@@ -135,11 +135,11 @@ impl JobCache {
 
     /// Returns a lease's job, the plan it follows, and the shard's index within that plan.
     fn job(&mut self, hub: &Hub, lease: LeaseId) -> Option<(&Job, Cow<'_, [u8]>, ShardIndex)> {
-        let known = self
+        let is_cached = self
             .jobs
             .get(&lease.job)
             .is_some_and(|j| (j.stage.shards.first..=j.stage.shards.last).contains(&lease.shard));
-        if !known {
+        if !is_cached {
             let job = Job::read(hub, lease)?;
             if self.jobs.len() >= JOBS_MAX {
                 self.jobs.pop_first();
@@ -183,7 +183,7 @@ impl Blobs for Sizes<'_> {
 /// Set when a result references a blob that the agent did not upload.
 const BLOB_MISSING_BIT: u32 = 1 << 31;
 
-/// Returns the signed URLs for one attempt.
+/// Returns the signed URLs for one attempt. `is_first` says that the job was not yet in the session's cache.
 fn blob_access(
     dispatcher: &Dispatcher,
     job: &Job,
@@ -195,16 +195,18 @@ fn blob_access(
 ) -> Option<BlobAccess> {
     let Dispatcher { hub, blobs, rest, .. } = dispatcher;
     let holder = Holder::Agent { agent, lease };
-    let wanted = if job.has_tasks && !is_first { Vec::new() } else { job.adapter.shard_blobs(&job.spec, plan, shard) };
+    let shard_blobs =
+        if job.has_tasks && !is_first { Vec::new() } else { job.adapter.shard_blobs(&job.spec, plan, shard) };
     let ca = (rest.as_ref()?.ca_pem)();
     let scheme = if ca.is_some() { "https" } else { "http" };
     let project = job.submitted.project;
-    let own = hub.node();
+    let this_node = hub.node();
     let mut nodes: Vec<_> = hub.read(|world| {
         world.cluster.members().map(|(id, n)| (id, format!("{scheme}://{}", n.addresses.rest))).collect()
     });
-    nodes.sort_by_key(|(id, _)| *id != own);
-    let grant = |operation, bytes| Grant { operation, project, bytes, range: None, holder, node: own };
+    // List this node first.
+    nodes.sort_by_key(|(id, _)| *id != this_node);
+    let grant = |operation, bytes| Grant { operation, project, bytes, range: None, holder, node: this_node };
     let uploads = job.adapter.shard_uploads(&job.spec, plan, shard);
     let operation = if job.has_tasks { Operation::Task } else { Operation::Keep };
     let write_query = blobs.sign(&grant(operation, uploads.bytes), &Digest::default());
@@ -212,7 +214,7 @@ fn blob_access(
     let lists_inputs = job.has_tasks && is_first && job.submitted.inputs.len() <= LISTED_BLOBS_MAX;
     let inputs = if lists_inputs { &job.submitted.inputs[..] } else { &[] };
     let mut read = Vec::new();
-    for &digest in wanted.iter().chain(inputs) {
+    for &digest in shard_blobs.iter().chain(inputs) {
         if !job.has_tasks {
             let bytes = hub.read(|world| world.tenants.blobs().get(project, &digest).map_or(0, |blob| blob.bytes));
             read.push(BlobGrant { digest, bytes, query: blobs.sign(&grant(Operation::Get, bytes), &digest) });
@@ -284,17 +286,17 @@ impl BlobChecks {
         let BlobChecks { job, id, plan, shard } = self;
         let spec = job.spec.clone();
         let project = job.submitted.project;
-        let kept = || job.holds_blobs_of(hub, id, &plan, &result);
+        let holds_blobs = || job.holds_blobs_of(hub, id, &plan, &result);
         // The agent may have uploaded the blobs through another node, so catch up first.
-        if !kept()? && hub.barrier().await.is_err() {
+        if !holds_blobs()? && hub.barrier().await.is_err() {
             return Err(Fault::new(FailureCode::BlobUnreadable, "this node could not catch up with the log"));
         }
-        if !kept()? {
+        if !holds_blobs()? {
             return Ok((result, Checks { bits: checks.bits | BLOB_MISSING_BIT }));
         }
         let adapter = job.adapter;
-        let bytes = result.clone();
-        let check = move |blobs: &dyn Blobs| adapter.check_blobs(&spec, &plan, shard, &bytes, blobs);
+        let result_copy = result.clone();
+        let check = move |blobs: &dyn Blobs| adapter.check_blobs(&spec, &plan, shard, &result_copy, blobs);
         let bits = super::checks::run(&dispatcher, (project, id), Digest::of(&result), check).await?;
         Ok((result, Checks { bits: checks.bits | bits }))
     }
@@ -324,9 +326,10 @@ impl Job {
     /// Returns whether, as far as this node knows, the job holds all the blobs that a result refers to.
     fn holds_blobs_of(&self, hub: &Hub, id: JobId, plan: &[u8], result: &[u8]) -> Result<bool, Fault> {
         let owner = Owner::Job(self.submitted.project, id);
-        let named = self.adapter.result_blobs(&self.spec, plan, result);
-        let held =
-            named.iter().try_fold(true, |all, digest| owner.bytes_of(hub, digest).map(|bytes| all && bytes.is_some()));
+        let digests = self.adapter.result_blobs(&self.spec, plan, result);
+        let held = digests
+            .iter()
+            .try_fold(true, |holds_all, digest| owner.bytes_of(hub, digest).map(|bytes| holds_all && bytes.is_some()));
         held.map_err(|error| Fault::new(FailureCode::BlobUnreadable, error.to_string()))
     }
 }

@@ -21,11 +21,11 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub async fn run(
     dispatcher: &Arc<Dispatcher>,
     (project, job): (ProjectId, JobId),
-    result: Digest,
+    result_digest: Digest,
     check: impl Fn(&dyn Blobs) -> Result<u32, Fault> + Send + Sync + 'static,
 ) -> Result<u32, Fault> {
     let Dispatcher { hub, budget, .. } = &**dispatcher;
-    let id = (job, result);
+    let work_id = (job, result_digest);
 
     let shared = dispatcher.clone();
     let runtime = tokio::runtime::Handle::current();
@@ -36,9 +36,9 @@ pub async fn run(
         check(&meter.watch(&view))
     };
     let user = hub.read(|world| world.tenants.user_of(world.jobs.unfinished(job)?.by.key));
-    let checked = budget.run_for_job(Lane { project: Some(project), user, class: Class::Check }, id, work);
+    let checking = budget.run_for_job(Lane { project: Some(project), user, class: Class::Check }, work_id, work);
     let outcome = tokio::select! { biased;
-        outcome = checked => outcome,
+        outcome = checking => outcome,
         () = hub.eventually(|world| world.jobs.unfinished(job).is_none()) => {
             return Err(Fault::new(FailureCode::JobEnded, "the job has ended"));
         }

@@ -68,6 +68,7 @@ enum Request {
     ReplaceKey(AgentId, [[u8; 32]; 2]),
 }
 
+/// Reads the greeting and the one request after it. Returns `None` if they are malformed or more bytes follow.
 async fn read_request(connection: &Connection) -> Option<(Request, quinn::SendStream)> {
     let (send, mut recv) = connection.accept_bi().await.ok()?;
     let bytes = recv.read_to_end(FRAME_BYTES_MAX).await.ok()?;
@@ -85,22 +86,23 @@ async fn read_request(connection: &Connection) -> Option<(Request, quinn::SendSt
     if length == bytes.len() { Some((request, send)) } else { None }
 }
 
+/// Replaces an agent's key with `public_key`, provided that its current key has signed the request.
 async fn replace_key(hub: &Hub, agent: AgentId, public_key: [u8; 32], signature: [[u8; 32]; 2]) -> HubToAgent {
     let message = signing::key_message(agent, &public_key);
-    let signer = || {
-        let key = hub.read(|world| world.agents.get(agent).map(|known| known.public_key))?;
+    let verified_old_key = || {
+        let key = hub.read(|world| world.agents.get(agent).map(|record| record.public_key))?;
         if forge_network::verify(&key, &message, &signature) { Some(key) } else { None }
     };
-    let is_known = || hub.read(|world| super::agent_of(world, &public_key)) == Some(agent);
-    if !is_known() && signer().is_none() && hub.barrier_for_unknown_key().await.is_err() {
+    let has_new_key = || hub.read(|world| super::agent_of(world, &public_key)) == Some(agent);
+    if !has_new_key() && verified_old_key().is_none() && hub.barrier_for_unknown_key().await.is_err() {
         return HubToAgent::EnrolRejected(EnrolRejection::Unavailable);
     }
     // The agent is retrying because it missed the response.
-    if is_known() {
+    if has_new_key() {
         let response = enrolled_before(hub, &public_key).await;
         return response.map_or(HubToAgent::EnrolRejected(EnrolRejection::Unavailable), HubToAgent::Enrolled);
     }
-    let Some(replaces) = signer() else { return HubToAgent::EnrolRejected(EnrolRejection::NotSigned) };
+    let Some(replaces) = verified_old_key() else { return HubToAgent::EnrolRejected(EnrolRejection::NotSigned) };
     let rejection =
         match hub.command(Command::Fact(AgentKeyReplaced { agent, replaces, public_key, signature }.into())).await {
             Ok(committed) => match enrolled(hub, agent, committed.index).await {
@@ -115,6 +117,7 @@ async fn replace_key(hub: &Hub, agent: AgentId, public_key: [u8; 32], signature:
     HubToAgent::EnrolRejected(rejection)
 }
 
+/// Exchanges a token's secret for a new agent with this key.
 async fn enrol(hub: &Hub, secret: &Secret, public_key: [u8; 32]) -> HubToAgent {
     let token = agent_token_digest(secret);
     let is_known = || {
@@ -158,12 +161,14 @@ fn enrol_rejection(rejection: &Rejection) -> EnrolRejection {
     }
 }
 
+/// Catches up with the log, and builds the response for the agent that already has this key.
 async fn enrolled_before(hub: &Hub, public_key: &[u8; 32]) -> Option<Enrolled> {
     let index = hub.barrier().await.ok()?;
     let agent = hub.read(|world| super::agent_of(world, public_key))?;
     enrolled(hub, agent, index).await
 }
 
+/// Waits for this node to apply event `index`, and builds the response for an enrolled agent.
 async fn enrolled(hub: &Hub, agent: AgentId, index: forge_event::EventIndex) -> Option<Enrolled> {
     hub.wait_applied(index, EXCHANGE_TIMEOUT).await;
     hub.read(|world| {

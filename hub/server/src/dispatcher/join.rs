@@ -68,8 +68,8 @@ pub(super) async fn join<C: Connection>(
     let Ok(Ok(AgentToHub::Hello(hello))) = timeout_at(deadline, control.next::<AgentToHub>()).await else {
         return Err(CloseCode::Protocol);
     };
-    let fits = hello.agent == agent && hello.held.len() + hello.unacknowledged.len() <= PRESENTED_MAX;
-    if !fits {
+    let is_valid = hello.agent == agent && hello.held.len() + hello.unacknowledged.len() <= PRESENTED_MAX;
+    if !is_valid {
         return Err(CloseCode::Protocol);
     }
     let index = commit_join(hub, &hello).await?;
@@ -90,8 +90,8 @@ pub(super) async fn join<C: Connection>(
 /// Commits `agent.rejected`, unless the log already has it for this release of the agent.
 async fn record_rejection(hub: &Hub, agent: AgentId, release: String, mismatch: &Mismatch) {
     let is_recorded = hub.read(|world| {
-        let known = world.agents.get(agent);
-        known.is_some_and(|known| known.incompatibility.is_some() && known.capabilities.release == release)
+        let record = world.agents.get(agent);
+        record.is_some_and(|record| record.incompatibility.is_some() && record.capabilities.release == release)
     });
     if !is_recorded {
         let rejected = AgentRejected { agent, release, reason: mismatch.to_string() };
@@ -136,10 +136,12 @@ async fn commit_join(hub: &Hub, hello: &Hello) -> Result<EventIndex, CloseCode> 
 /// It is turned away while the more recent copy is connected, so that the two cannot keep evicting each other.
 fn check_for_copies(hub: &Hub, hello: &Hello) -> Result<(), CloseCode> {
     let agent = hello.agent;
-    let known = hub.read(|world| world.agents.get(agent).map(|known| (known.epoch, known.session.is_some())));
-    let Some((_, is_connected)) = known.filter(|(epoch, _)| hello.epoch.is_some_and(|own| own < *epoch)) else {
+    let recorded = hub.read(|world| world.agents.get(agent).map(|record| (record.epoch, record.session.is_some())));
+    let Some((latest_epoch, is_connected)) = recorded else { return Ok(()) };
+    let has_missed_session = hello.epoch.is_some_and(|epoch| epoch < latest_epoch);
+    if !has_missed_session {
         return Ok(());
-    };
+    }
     if is_connected {
         tracing::warn!(%agent, "rejected a copy of an agent that is already connected");
         return Err(CloseCode::Duplicate);
@@ -185,12 +187,12 @@ pub(super) async fn agent_of_key(hub: &Hub, key: &[u8; 32]) -> Result<AgentId, C
 /// Builds the `Welcome` message. Returns `None` if a newer session of the same agent has superseded this one.
 fn welcome(hub: &Hub, agent: AgentId, index: EventIndex, hello: &Hello) -> Option<Welcome> {
     hub.read(|world| {
-        let known = world.agents.get(agent)?;
-        known.session.filter(|s| s.joined == index && s.node == hub.node())?;
+        let record = world.agents.get(agent)?;
+        record.session.filter(|s| s.joined == index && s.node == hub.node())?;
         let chain = &world.aggregation.chains()[agent];
         let incarnation = world.cluster.incarnation();
         Some(Welcome {
-            epoch: known.epoch,
+            epoch: record.epoch,
             position: chain.position(),
             chain: chain.head,
             signed: chain.signed,

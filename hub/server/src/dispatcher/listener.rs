@@ -68,8 +68,9 @@ impl AgentListener {
         let endpoint = self.endpoint;
         let mut tasks = JoinSet::new();
         dispatcher.spawn_background_tasks(&stop, &mut tasks);
+        // Each handshake holds a clone, so the reference count says how many are in progress.
         let handshakes = Arc::new(());
-        let mut count = tokio::time::interval(GAUGE_INTERVAL);
+        let mut gauge_timer = tokio::time::interval(GAUGE_INTERVAL);
         loop {
             tokio::select! {
                 biased;
@@ -80,18 +81,18 @@ impl AgentListener {
                     if endpoint.open_connections() >= CONNECTIONS_MAX {
                         incoming.refuse();
                     } else if let Some(incoming) = HANDSHAKES.admit(incoming, in_progress) {
-                        let counted = Arc::clone(&handshakes);
+                        let handshake_guard = Arc::clone(&handshakes);
                         let incoming = Box::new(incoming);
                         let dispatcher = dispatcher.clone();
                         let stop = stop.clone();
                         tasks.spawn(async move {
                             let Some(connection) = Box::pin(handshake(*incoming)).await else { return };
-                            drop(counted);
+                            drop(handshake_guard);
                             serve_connection(dispatcher, connection, stop).await;
                         });
                     }
                 }
-                _ = count.tick() => {
+                _ = gauge_timer.tick() => {
                     dispatcher.metrics.connections.set(endpoint.open_connections() as i64);
                 }
                 Some(ended) = tasks.join_next() => {

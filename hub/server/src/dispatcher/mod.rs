@@ -102,8 +102,8 @@ impl Dispatcher {
 
 /// Returns the address and public key of each node that agents can connect to.
 pub fn hubs(world: &World) -> Vec<HubAddress> {
-    let known = world.cluster.members().filter(|(_, n)| !n.addresses.agents.is_empty());
-    let hubs = known.map(|(_, node)| HubAddress {
+    let listening = world.cluster.members().filter(|(_, n)| !n.addresses.agents.is_empty());
+    let hubs = listening.map(|(_, node)| HubAddress {
         address: node.addresses.agents.clone(),
         // Agents use this URL for the tunnel, and it is always `https`. A node without TLS listens only on loopback, so
         // a remote agent could reach it only through a proxy that adds TLS.

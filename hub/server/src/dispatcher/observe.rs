@@ -15,36 +15,38 @@ const AGENTS_MAX: usize = 512;
 /// Load is rounded to a multiple of this, in permille.
 const LOAD_STEP: u32 = 250;
 
+/// Rounds a load to the nearest multiple of [`LOAD_STEP`], up to full load.
 pub(super) fn quantise(load_permille: u32) -> u16 {
     ((load_permille.min(1000) + LOAD_STEP / 2) / LOAD_STEP * LOAD_STEP) as u16
 }
 
 /// Returns whether a link has changed by more than jitter would explain.
-fn differs(last: AgentLink, seen: AgentLink) -> bool {
+fn differs(last: AgentLink, current: AgentLink) -> bool {
+    // Two delays are apart if they differ by more than the minimum delay and by more than 1/divisor of the larger one.
     let is_apart = |a: u32, b: u32, divisor| a.abs_diff(b) > AgentLink::DELAY_US_MIN.max(a.max(b) / divisor);
-    is_apart(last.latency_us, seen.latency_us, 4)
-        || is_apart(last.quorum_us, seen.quorum_us, 2)
-        || last.download_bytes_per_s.abs_diff(seen.download_bytes_per_s) > last.download_bytes_per_s / 3
-        || last.is_tunnelled != seen.is_tunnelled
+    is_apart(last.latency_us, current.latency_us, 4)
+        || is_apart(last.quorum_us, current.quorum_us, 2)
+        || last.download_bytes_per_s.abs_diff(current.download_bytes_per_s) > last.download_bytes_per_s / 3
+        || last.is_tunnelled != current.is_tunnelled
 }
 
 /// Periodically records what has changed.
 pub(super) async fn run(hub: &Hub, sessions: &Sessions) {
     for round in (1..=ROUNDS).cycle() {
         tokio::time::sleep(INTERVAL).await;
-        let is_news = |last: Option<Observation>, seen: Observation| {
-            let has_other_load =
-                last.is_none_or(|last| last.load_permille.abs_diff(seen.load_permille) > LOAD_STEP as u16);
-            let known = last.map(|last| last.link).unwrap_or_default();
+        let is_news = |last: Option<Observation>, current: Observation| {
+            let has_load_changed =
+                last.is_none_or(|last| last.load_permille.abs_diff(current.load_permille) > LOAD_STEP as u16);
+            let recorded_link = last.map(|last| last.link).unwrap_or_default();
             // Once an agent's bandwidth is known, ignore changes to it except in the last round of each cycle. The
             // agent reports that value itself, and could otherwise cause an event in every round.
-            let is_deferred = round != ROUNDS && known.download_bytes_per_s > 0;
+            let is_deferred = round != ROUNDS && recorded_link.download_bytes_per_s > 0;
             let link = if is_deferred {
-                AgentLink { download_bytes_per_s: known.download_bytes_per_s, ..seen.link }
+                AgentLink { download_bytes_per_s: recorded_link.download_bytes_per_s, ..current.link }
             } else {
-                seen.link
+                current.link
             };
-            differs(known, link) || (round == ROUNDS && has_other_load)
+            differs(recorded_link, link) || (round == ROUNDS && has_load_changed)
         };
         for agents in sessions.observe(hub.quorum_delay(), is_news).chunks(AGENTS_MAX) {
             let fact = AgentsObserved { node: hub.node(), agents: agents.into() };

@@ -13,8 +13,9 @@ use std::collections::BTreeMap;
 pub fn lease_states(world: &World, agent: AgentId, hello: &Hello) -> Vec<(LeaseId, LeaseState)> {
     let chain = &world.aggregation.chains()[agent];
     let unsigned = chain.unsigned().filter(|(position, _)| *position > hello.position.min(chain.position()));
-    let recorded: BTreeMap<LeaseId, (u64, Digest, ResultOutcome)> =
-        unsigned.map(|(position, p)| (p.lease, (position, p.digest, p.outcome.reported()))).collect();
+    let recorded: BTreeMap<LeaseId, (u64, Digest, ResultOutcome)> = unsigned
+        .map(|(position, result)| (result.lease, (position, result.digest, result.outcome.reported())))
+        .collect();
     let held = hello.held.iter().map(|lease| (*lease, None));
     let finished = hello.unacknowledged.iter().map(|(lease, digest)| (*lease, Some(*digest)));
     let states = held.chain(finished).map(|(lease, digest)| {
@@ -48,13 +49,13 @@ pub(super) fn live_leases(
     (agent, epoch): (AgentId, Epoch),
     (node, joined): (NodeId, EventIndex),
 ) -> Result<(EventIndex, Vec<LeaseId>), CloseCode> {
-    let known = world.agents.get(agent).ok_or(CloseCode::Unknown)?;
-    let current = known.session.is_some_and(|s| s.node == node && s.joined == joined);
+    let record = world.agents.get(agent).ok_or(CloseCode::Unknown)?;
+    let is_current = record.session.is_some_and(|s| s.node == node && s.joined == joined);
     if world.verification.trust().is_removed(agent) {
         return Err(CloseCode::Removed);
     }
-    if !current {
-        return Err(if known.epoch > epoch { CloseCode::Superseded } else { CloseCode::Rejoin });
+    if !is_current {
+        return Err(if record.epoch > epoch { CloseCode::Superseded } else { CloseCode::Rejoin });
     }
     let leases = world.scheduler.leases().of(agent).iter().flat_map(|grant| grant.leases()).collect();
     Ok((EventIndex(world.head.events), leases))

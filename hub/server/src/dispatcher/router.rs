@@ -101,6 +101,7 @@ impl std::fmt::Debug for Sessions {
 }
 
 impl Entry {
+    /// Queues an event for the session, or tells the session to resynchronise if its queue is full.
     fn notify(&mut self, event: SessionEvent) {
         if self.events.try_send(event).is_err_and(|rejected| rejected.is_full()) {
             self.shared.has_missed.store(true, Ordering::Release);
@@ -136,7 +137,7 @@ impl Sessions {
         let observed = None;
         let entry = Entry { joined, events: sender, shared: shared.clone(), rtt, is_tunnelled, ask, observed };
         let mut table = self.lock();
-        if table.entries.get(&agent).is_none_or(|known| known.joined < joined) {
+        if table.entries.get(&agent).is_none_or(|existing| existing.joined < joined) {
             table.entries.insert(agent, entry);
         }
         drop(table);
@@ -189,9 +190,9 @@ impl Sessions {
     /// Marks these observations as recorded in the log.
     pub(super) fn mark_recorded(&self, observations: &[Observation]) {
         let mut table = self.lock();
-        for seen in observations {
-            if let Some(entry) = table.entries.get_mut(&seen.agent) {
-                entry.observed = Some(*seen);
+        for observation in observations {
+            if let Some(entry) = table.entries.get_mut(&observation.agent) {
+                entry.observed = Some(*observation);
             }
         }
     }
@@ -255,21 +256,21 @@ pub(super) async fn shed_while_stalled(hub: &Hub, sessions: &Sessions) {
 
 /// Routes batches until no sessions remain or the log shuts down.
 async fn route_while_any(hub: &Hub, sessions: &Sessions, mut batches: broadcast::Receiver<Arc<CommittedBatch>>) {
-    let mut seen: Option<u64> = None;
+    let mut routed_upto: Option<u64> = None;
     while sessions.count() > 0 {
         match batches.recv().await {
             Ok(batch) => {
                 let expected = batch.batch.expected.batches;
                 // If batches were skipped, as happens when this node installs a snapshot, every session has to reload
                 // its leases from the state.
-                if seen.is_some_and(|last| last != expected) {
+                if routed_upto.is_some_and(|last| last != expected) {
                     sessions.notify_all(|| SessionEvent::Resync);
                 }
-                seen = Some(batch.head.batches);
+                routed_upto = Some(batch.head.batches);
                 route_batch(hub, sessions, &batch);
             }
             Err(RecvError::Lagged(_)) => {
-                seen = None;
+                routed_upto = None;
                 sessions.notify_all(|| SessionEvent::Resync);
             }
             Err(RecvError::Closed) => return,
@@ -277,6 +278,7 @@ async fn route_while_any(hub: &Hub, sessions: &Sessions, mut batches: broadcast:
     }
 }
 
+/// Notifies the sessions that each event of a batch concerns.
 fn route_batch(hub: &Hub, sessions: &Sessions, batch: &CommittedBatch) {
     for (index, event) in batch.batch.events() {
         match event {

@@ -142,6 +142,7 @@ impl<'a, C: Connection> Session<'a, C> {
         }
     }
 
+    /// Handles the session's inputs until it ends, and flushes its output whenever no input is ready.
     async fn run(&mut self, stop: &CancellationToken) {
         let stopped = stop.cancelled();
         tokio::pin!(stopped);
@@ -151,13 +152,13 @@ impl<'a, C: Connection> Session<'a, C> {
             let retry_at = self.machine.retry_time().map(|at| self.started + Duration::from_millis(at.0));
             let timer_at = retry_at.or(self.release_at);
             let connected = self.registered.is_some();
-            let reads = connected && self.machine.has_room() && !self.tasks.is_empty();
+            let may_read_streams = connected && self.machine.has_room() && !self.tasks.is_empty();
             let input = tokio::select! {
                 biased;
                 () = &mut stopped => Input::Stop,
                 message = self.control.next::<AgentToHub>(), if connected => Input::Control(message),
                 event = Registration::next(&mut self.registered), if connected => Input::Session(event),
-                Some(done) = self.tasks.next(), if reads => Input::Stream(done),
+                Some(done) = self.tasks.next(), if may_read_streams => Input::Stream(done),
                 Some((id, reply)) = self.submissions.next(), if !self.submissions.is_empty() => Input::Reply(id, reply),
                 () = std::future::ready(()), if !flushed => Input::Flush,
                 () = self.timer.wait_until(timer_at), if timer_at.is_some() => Input::Timer,
@@ -236,6 +237,7 @@ impl<'a, C: Connection> Session<'a, C> {
         }
     }
 
+    /// Carries out one action of the session's state machine.
     async fn act(&mut self, action: Action) {
         match action {
             Action::Open(lease) => self.open(lease),
@@ -270,6 +272,7 @@ impl<'a, C: Connection> Session<'a, C> {
         }
     }
 
+    /// Sends a message on the control stream, and closes the connection if the agent does not take it in time.
     async fn send_control(&mut self, message: &HubToAgent) {
         let bytes = frame::encode(message);
         let sent = tokio::time::timeout(CONTROL_TIMEOUT, self.control_send.write_all(&bytes)).await;
@@ -282,7 +285,9 @@ impl<'a, C: Connection> Session<'a, C> {
         match message {
             Ok(AgentToHub::SignResults(signed)) => self.handle_signature(signed),
             Ok(AgentToHub::Bandwidth { bytes_per_s }) => {
-                self.registered.iter().for_each(|own| own.report_bandwidth(bytes_per_s))
+                if let Some(registered) = &self.registered {
+                    registered.report_bandwidth(bytes_per_s);
+                }
             }
             Ok(AgentToHub::Saving { lease }) => self.handle_saving(lease),
             Ok(AgentToHub::Salvaged { lease, bytes }) => self.handle_salvaged(lease, bytes),
@@ -301,6 +306,7 @@ impl<'a, C: Connection> Session<'a, C> {
         matches!(self.connection.end(), Some(ConnectionEnd::Closed(code, _)) if code == u64::from(CloseCode::GoingAway.number()))
     }
 
+    /// Verifies the agent's signature on its chain of results, and passes it to the state machine.
     fn handle_signature(&mut self, signed: Signature) {
         // An agent may only sign acknowledged results. Checking that first keeps a flood of signatures cheap.
         if signed.upto > self.position {
@@ -332,6 +338,7 @@ impl<'a, C: Connection> Session<'a, C> {
         }
     }
 
+    /// Handles an event from the router. `None` means that a newer session of the agent has replaced this one.
     async fn handle_session_event(&mut self, event: Option<SessionEvent>) {
         match event {
             Some(SessionEvent::Assigned { index, epoch, job, attempt, shards }) if epoch == self.epoch => {
@@ -362,10 +369,10 @@ impl<'a, C: Connection> Session<'a, C> {
         if self.hub.is_stalled() {
             return self.end(CloseCode::Unavailable);
         }
-        let who = (self.agent, self.epoch);
-        let place = (self.hub.node(), self.joined);
-        let seen = self.hub.read(|world| resume::live_leases(world, who, place));
-        match seen {
+        let session = (self.agent, self.epoch);
+        let joined_on = (self.hub.node(), self.joined);
+        let live = self.hub.read(|world| resume::live_leases(world, session, joined_on));
+        match live {
             Ok((as_of, leases)) => {
                 self.machine.handle_live(as_of, leases);
             }

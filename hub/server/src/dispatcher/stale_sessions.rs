@@ -16,22 +16,25 @@ const RECONNECT_GRACE: Duration = Duration::from_secs(10);
 const REPORTED_MAX: usize = 256;
 
 /// Returns the sessions that the log places on `node` but that are not connected to it.
-pub fn stale_sessions(world: &World, node: NodeId, held: impl Fn(AgentId) -> bool) -> Vec<(AgentId, Epoch)> {
-    let stale = world.agents.connected_to(node).filter(|agent| !held(*agent));
+pub fn stale_sessions(world: &World, node: NodeId, is_connected: impl Fn(AgentId) -> bool) -> Vec<(AgentId, Epoch)> {
+    let stale = world.agents.connected_to(node).filter(|agent| !is_connected(*agent));
     stale.filter_map(|agent| Some((agent, world.agents.get(agent)?.epoch))).collect()
 }
 
 /// Periodically reports stale sessions as lost.
 pub(super) async fn run(hub: &Hub, sessions: &Sessions) {
-    let mut since: BTreeMap<(AgentId, Epoch), Instant> = BTreeMap::new();
+    let mut stale_since: BTreeMap<(AgentId, Epoch), Instant> = BTreeMap::new();
     loop {
         tokio::time::sleep(INTERVAL).await;
         let now = Instant::now();
-        let held = sessions.agents();
-        let found = hub.read(|world| stale_sessions(world, hub.node(), |agent| held.contains(&agent)));
-        since = found.into_iter().map(|session| (session, since.get(&session).copied().unwrap_or(now))).collect();
-        let due =
-            since.iter().filter(|(_, at)| now.duration_since(**at) >= RECONNECT_GRACE).map(|(session, _)| *session);
+        let connected = sessions.agents();
+        let stale = hub.read(|world| stale_sessions(world, hub.node(), |agent| connected.contains(&agent)));
+        stale_since =
+            stale.into_iter().map(|session| (session, stale_since.get(&session).copied().unwrap_or(now))).collect();
+        let due = stale_since
+            .iter()
+            .filter(|(_, at)| now.duration_since(**at) >= RECONNECT_GRACE)
+            .map(|(session, _)| *session);
         for (agent, epoch) in due.take(REPORTED_MAX) {
             let fact = AgentLost { agent, epoch, reason: LostReason::Disconnected };
             if let Err(error) = hub.command(Command::Fact(fact.into())).await {

@@ -18,19 +18,25 @@ const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Responds on the first stream with a JSON document: the agent's REST representation, plus an `explanation` and the
 /// provider's `earnings`. `key` is the client's public key from the TLS handshake.
 pub(super) async fn serve(hub: &Hub, connection: &Connection, key: [u8; 32]) {
-    let outcome = tokio::time::timeout(EXCHANGE_TIMEOUT, response(hub, connection, &key)).await;
-    close(connection, outcome.unwrap_or(Err(CloseCode::Unavailable)).err().unwrap_or(CloseCode::Done));
+    let outcome = tokio::time::timeout(EXCHANGE_TIMEOUT, send_status(hub, connection, &key)).await;
+    let code = match outcome {
+        Ok(Ok(())) => CloseCode::Done,
+        Ok(Err(code)) => code,
+        Err(_timed_out) => CloseCode::Unavailable,
+    };
+    close(connection, code);
 }
 
-async fn response(hub: &Hub, connection: &Connection, key: &[u8; 32]) -> Result<(), CloseCode> {
+async fn send_status(hub: &Hub, connection: &Connection, key: &[u8; 32]) -> Result<(), CloseCode> {
     let agent = agent_of_key(hub, key).await?;
     let body = hub.read(|world| {
-        let known = world.agents.get(agent)?;
-        let owner = world.agents.provider(known.provider);
+        let record = world.agents.get(agent)?;
+        let owner = world.agents.provider(record.provider);
+        let sees_agents = false;
         Some(json!(AgentStatus {
-            agent: bodies::agent(agent, known, world),
-            earnings: owner.map(|owner| bodies::provider(known.provider, &owner.name, world)),
-            explanation: Explainer(world).agent(agent, false).map(bodies::explanation),
+            agent: bodies::agent(agent, record, world),
+            earnings: owner.map(|owner| bodies::provider(record.provider, &owner.name, world)),
+            explanation: Explainer(world).agent(agent, sees_agents).map(bodies::explanation),
         }))
     });
     let body = body.ok_or(CloseCode::Unknown)?;

@@ -16,33 +16,33 @@ pub async fn submit(hub: Hub, agent: AgentId, epoch: Epoch, after: u64, submissi
                 Ok(committed) if committed.recorded.len() == count => LeaderReply::Recorded(committed.recorded),
                 // The log and this session disagree about the results, so the agent must reconnect and reconcile.
                 Ok(_) => LeaderReply::Stale,
-                Err(error) => rejected(error),
+                Err(error) => reply_to_error(error),
             }
         }
         Submission::ReportFailed { lease, code, log } => {
-            simple(&hub, Command::ReportFailed { agent, epoch, lease, code, log }).await
+            commit(&hub, Command::ReportFailed { agent, epoch, lease, code, log }).await
         }
         Submission::SignResults(forge_protocol::Signature { upto, head, signature }) => {
             let signed = ResultsSigned { agent, upto, head, signature };
-            let reply = simple(&hub, fact(signed.into())).await;
+            let reply = commit(&hub, fact(signed.into())).await;
             let is_signed = || hub.read(|world| world.aggregation.chains()[agent].signed >= upto);
             // The leader rejects a repeated signature. If the state already has this one, an earlier submission was
             // committed and only its response was lost, so report success.
             if reply == LeaderReply::Rejected && is_signed() { LeaderReply::Committed } else { reply }
         }
-        Submission::Draining => simple(&hub, fact(AgentStopping { agent, epoch }.into())).await,
-        Submission::AgentLost(reason) => simple(&hub, fact(AgentLost { agent, epoch, reason }.into())).await,
+        Submission::Draining => commit(&hub, fact(AgentStopping { agent, epoch }.into())).await,
+        Submission::AgentLost(reason) => commit(&hub, fact(AgentLost { agent, epoch, reason }.into())).await,
     }
 }
 
-async fn simple(hub: &Hub, command: Command) -> LeaderReply {
+async fn commit(hub: &Hub, command: Command) -> LeaderReply {
     match hub.command(command).await {
         Ok(_) => LeaderReply::Committed,
-        Err(error) => rejected(error),
+        Err(error) => reply_to_error(error),
     }
 }
 
-fn rejected(error: CommandError) -> LeaderReply {
+fn reply_to_error(error: CommandError) -> LeaderReply {
     match error {
         CommandError::Rejected(Rejection::StaleEpoch { .. }) => LeaderReply::Stale,
         CommandError::Rejected(Rejection::AgentUnknown) => LeaderReply::AgentUnknown,

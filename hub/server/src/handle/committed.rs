@@ -172,6 +172,7 @@ impl CommittedWorld {
     /// # Errors
     /// If a retired job cannot be read from disk.
     pub fn read_jobs<R>(&self, ids: &[JobId], query: impl FnOnce(&World) -> R) -> io::Result<R> {
+        // `Err` is no failure here: it hands the query back, with a copy of the state to add the retired jobs to.
         let answered = self.read(|world| {
             if ids.iter().any(|id| world.jobs.may_be_retired(*id)) {
                 Err((Box::new(world.clone()), query))

@@ -34,6 +34,7 @@ impl LeaderHealth {
         *self.confirmed_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
     }
 
+    /// Returns the shortest time that a recent confirmation took, or zero if that is negligible.
     pub(super) fn delay(&self) -> Duration {
         let shortest = self.delays.lock().unwrap_or_else(PoisonError::into_inner).into_iter().min();
         shortest.filter(|delay| delay.as_micros() >= forge_event::AgentLink::DELAY_US_MIN.into()).unwrap_or_default()

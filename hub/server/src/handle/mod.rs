@@ -148,6 +148,7 @@ impl Hub {
         self.read(|world| rules_health(world, self.clock().now(), self.is_halted()))
     }
 
+    /// Returns how long to wait for the leader: `usual`, unless it is known to be unreachable.
     fn leader_wait(&self, usual: Duration) -> Duration {
         if self.0.leader_health.is_lost() { NO_LEADER_TIMEOUT } else { usual }
     }
@@ -211,11 +212,12 @@ impl Hub {
         self.barrier_within(self.leader_wait(BARRIER_TIMEOUT)).await
     }
 
-    pub(crate) async fn barrier_within(&self, deadline: Duration) -> Result<EventIndex, CommandError> {
+    /// Like [`Hub::barrier`], with the given timeout. Success also counts as a sign of the leader's health.
+    pub(crate) async fn barrier_within(&self, timeout: Duration) -> Result<EventIndex, CommandError> {
         let started = Instant::now();
         let log = &self.0.log;
         let outcome = tokio::select! { biased;
-            outcome = log.read_barrier(deadline) => outcome,
+            outcome = log.read_barrier(timeout) => outcome,
             // Once the log continues in a newer format, this process never catches up. Waiting would delay its restart.
             () = self.eventually(|_| log.superseded_by().is_some()) => Err(NotReady::Stopped),
         };

@@ -48,9 +48,9 @@ impl ProgressTable {
         let mut attempts = self.attempts();
         let mut has_changed = false;
         for (lease, report) in reports {
-            let known = attempts.get(&lease).copied();
-            if known.is_some() || attempts.len() < ATTEMPTS_MAX {
-                let merged = known.map_or(report, |known| known.merge(report));
+            let previous = attempts.get(&lease).copied();
+            if previous.is_some() || attempts.len() < ATTEMPTS_MAX {
+                let merged = previous.map_or(report, |previous| previous.merge(report));
                 has_changed |= attempts.insert(lease, merged) != Some(merged);
             }
         }
@@ -91,6 +91,7 @@ impl ProgressTable {
 
 /// Returns a job's attempts that are still running. Spot checks are excluded, since clients must not see them.
 fn running(attempts: &Attempts, job: JobId, world: &World) -> Vec<(LeaseId, AttemptProgress)> {
+    // Skip the walk over the job's leases if none of them has reported progress.
     let first = attempts.range(LeaseId { job, shard: 0, attempt: 0 }..).next();
     if first.is_none_or(|(lease, _)| lease.job != job) {
         return Vec::new();

@@ -40,8 +40,8 @@ pub fn presented_key(headers: &HeaderMap) -> Result<key::ApiKey, ApiError> {
 }
 
 /// Builds the 401 problem. A wrong secret and an unknown id get the same message, which prevents key enumeration.
-pub fn unauthenticated(ended: Option<KeyId>) -> Problem {
-    let detail = match ended {
+pub fn unauthenticated(ended_key: Option<KeyId>) -> Problem {
+    let detail = match ended_key {
         None => "invalid API key for this cluster".to_string(),
         Some(key) => format!("API key {key} has been revoked or has expired"),
     };
@@ -51,12 +51,12 @@ pub fn unauthenticated(ended: Option<KeyId>) -> Problem {
 /// Returns the key. The error holds the key's id if it has been revoked or has expired.
 fn check_key(world: &World, presented: &key::ApiKey, now: Timestamp) -> Result<Key, Option<KeyId>> {
     let digest = key::digest(&presented.secret);
-    let known = world.tenants.key(presented.id).ok_or(None)?;
-    if !key::digests_equal(&known.digest, &digest) {
+    let record = world.tenants.key(presented.id).ok_or(None)?;
+    if !key::digests_equal(&record.digest, &digest) {
         return Err(None);
     }
-    if !known.is_live(now.max(world.at)) {
+    if !record.is_live(now.max(world.at)) {
         return Err(Some(presented.id));
     }
-    Ok(known.clone())
+    Ok(record.clone())
 }

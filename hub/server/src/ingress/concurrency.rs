@@ -32,6 +32,7 @@ struct Limits {
 }
 
 impl Limits {
+    /// Returns the node's limits divided by `divisor`.
     fn new(divisor: usize) -> Limits {
         Limits {
             waiters: Arc::new(Semaphore::new(WAITERS_MAX / divisor)),
@@ -58,6 +59,7 @@ impl ConcurrencyLimits {
         projects.entry(project).or_insert_with(|| Limits::new(PROJECT_DIVISOR)).clone()
     }
 
+    /// Returns a user's limits, creating them on first use. A user gets half of a project's history reads.
     fn user(&self, user: UserId) -> Limits {
         let new = || Limits {
             waiters: Arc::new(Semaphore::new(self.waiters_per_user)),
@@ -99,9 +101,9 @@ impl ConcurrencyLimits {
     }
 
     fn acquire_for_user(&self, user: UserId) -> Result<OwnedSemaphorePermit, ApiError> {
-        let most = self.waiters_per_user;
+        let limit = self.waiters_per_user;
         let full = |_| {
-            let detail = format!("user {user} has reached the limit of {most} long polls and event streams per node");
+            let detail = format!("user {user} has reached the limit of {limit} long polls and event streams per node");
             Problem::new(Code::RateLimited, detail)
         };
         Ok(self.user(user).waiters.try_acquire_owned().map_err(full)?)
@@ -110,9 +112,9 @@ impl ConcurrencyLimits {
     fn acquire_in_project(&self, project: Option<ProjectId>) -> Result<OwnedSemaphorePermit, ApiError> {
         let full = |_| {
             let who = if project.is_some() { "this key's project or provider" } else { "cluster keys" };
-            let most = WAITERS_MAX / PROJECT_DIVISOR;
+            let limit = WAITERS_MAX / PROJECT_DIVISOR;
             let detail = format!(
-                "limit of {most} long polls and event streams per node reached for {who}; close some and try again"
+                "limit of {limit} long polls and event streams per node reached for {who}; close some and try again"
             );
             Problem::new(Code::RateLimited, detail)
         };

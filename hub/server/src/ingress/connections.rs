@@ -99,6 +99,7 @@ impl Connection {
         self.waiting_since().map(|since| now.saturating_duration_since(since))
     }
 
+    /// Returns when the server began to wait for the client, or `None` if it is busy or the connection is closing.
     fn waiting_since(&self) -> Option<Instant> {
         if self.close.is_cancelled() {
             return None;
@@ -126,6 +127,7 @@ impl BusyGuard {
         guard
     }
 
+    /// Updates the connection's count of busy guards, if this guard's state changes.
     fn set(&mut self, is_busy: bool) {
         if std::mem::replace(&mut self.is_busy, is_busy) == is_busy {
             return;
@@ -154,6 +156,7 @@ struct Part {
 }
 
 impl Part {
+    /// Wraps a chunk so that the connection counts it as unsent until it is dropped.
     fn track(bytes: Bytes, connection: &Arc<Connection>) -> Bytes {
         let mut activity = connection.activity();
         let number = activity.next_part;
@@ -239,15 +242,16 @@ impl Connections {
     /// Registers a new connection. Returns `None` if there is no capacity even to send a 503.
     fn register(&self, from: IpAddr) -> Option<Arc<Connection>> {
         let address = client_network(from);
-        let RestLimits { connections: all, connections_per_address: per_address, .. } = self.0.limits;
+        let RestLimits { connections: total_max, connections_per_address: per_address_max, .. } = self.0.limits;
         let mut open = self.open();
-        let from_address = open.per_address.get(&address).copied().unwrap_or(0);
-        let is_surplus = if from_address >= per_address {
-            !open.close_one(Some(address), per_address)
+        let address_count = open.per_address.get(&address).copied().unwrap_or(0);
+        // At a limit, try to evict another connection. The new one is surplus only if that fails.
+        let is_surplus = if address_count >= per_address_max {
+            !open.close_one(Some(address), per_address_max)
         } else {
-            open.connections.len() >= all && !open.close_one(None, all)
+            open.connections.len() >= total_max && !open.close_one(None, total_max)
         };
-        if open.connections.len() >= all + all.min(SURPLUS_MAX) {
+        if open.connections.len() >= total_max + total_max.min(SURPLUS_MAX) {
             return None;
         }
         let number = open.next;
@@ -351,11 +355,11 @@ impl<S> Accept<TcpStream, S> for Connections {
     type Future = Ready<io::Result<(Self::Stream, Self::Service)>>;
 
     fn accept(&self, tcp: TcpStream, service: S) -> Self::Future {
-        let taken = tcp.peer_addr().and_then(|from| {
+        let registered = tcp.peer_addr().and_then(|from| {
             tcp.set_nodelay(true)?;
             self.register(from.ip()).ok_or_else(|| io::Error::other("too many connections"))
         });
-        ready(taken.map(|connection| {
+        ready(registered.map(|connection| {
             let service = Extension(connection.clone()).layer(service);
             let closed = Box::pin(connection.close.clone().cancelled_owned());
             (Stream { tcp, ahead: ReadAhead::default(), closed, connection }, service)
@@ -379,6 +383,7 @@ impl Stream {
         peeked.ok_or(io::ErrorKind::TimedOut)?.map(|_| byte[0])
     }
 
+    /// Passes `polled` on, or fails with a timeout once the connection has been told to close.
     fn unless_closed<T>(&mut self, context: &mut Context<'_>, polled: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if self.closed.as_mut().poll(context).is_ready() {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));

@@ -40,15 +40,15 @@ pub struct RestLimits {
 impl RestLimits {
     /// By default, connections use at most half the file descriptors, leaving the rest for the log, blobs and peer
     /// links.
-    pub fn of(set: &LimitsConfig, descriptors: u64) -> RestLimits {
+    pub fn of(config: &LimitsConfig, descriptors: u64) -> RestLimits {
         let default = u32::try_from(descriptors / 2).unwrap_or(u32::MAX).clamp(1, CONNECTIONS_MAX);
-        let connections = set.connections.map_or(default, NonZeroU32::get);
-        let per_address = set.connections_per_address.map_or(connections.div_ceil(2), NonZeroU32::get);
+        let connections = config.connections.map_or(default, NonZeroU32::get);
+        let per_address = config.connections_per_address.map_or(connections.div_ceil(2), NonZeroU32::get);
         RestLimits {
             connections: connections as usize,
             connections_per_address: per_address as usize,
-            requests_per_key: set.requests_per_key.unwrap_or(KEY_REQUESTS_MAX),
-            requests_per_project: set.requests_per_project.unwrap_or(PROJECT_REQUESTS_MAX),
+            requests_per_key: config.requests_per_key.unwrap_or(KEY_REQUESTS_MAX),
+            requests_per_project: config.requests_per_project.unwrap_or(PROJECT_REQUESTS_MAX),
         }
     }
 }

@@ -107,9 +107,10 @@ struct CallerState {
 }
 
 impl Caller {
-    fn set(&self, set: impl FnOnce(&mut CallerState)) {
+    /// Changes the caller's details. An authenticated caller also authenticates its connection.
+    fn set(&self, change: impl FnOnce(&mut CallerState)) {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        set(&mut state);
+        change(&mut state);
         if state.is_authenticated
             && let Some(connection) = &state.connection
         {
@@ -119,7 +120,10 @@ impl Caller {
 
     /// Records that the request was authenticated with this API key.
     pub fn set_key(&self, key: KeyId) {
-        self.set(|state| (state.key, state.is_authenticated) = (Some(key), true));
+        self.set(|state| {
+            state.key = Some(key);
+            state.is_authenticated = true;
+        });
     }
 
     /// Records that the request was authenticated with a signed URL.
@@ -173,7 +177,7 @@ pub async fn handle(State(rest): State<RestState>, mut request: Request, next: N
     let kind = RequestKind::of(request.uri(), request.headers());
     let deadline = started + kind.timeout();
     request.extensions_mut().insert(Deadline(deadline));
-    let browser = if is_from_browser(&request) { Some(request.headers().clone()) } else { None };
+    let browser_headers = if is_from_browser(&request) { Some(request.headers().clone()) } else { None };
     let wants_nodes = request.headers().contains_key(response::NODES);
     let (client, admitted) = match client_version::check(request.headers(), &rest) {
         Ok(client) => (client, admit(&rest, request.uri(), kind, is_surplus)),
@@ -201,7 +205,7 @@ pub async fn handle(State(rest): State<RestState>, mut request: Request, next: N
     if code == Some(Code::RateLimited) {
         tokio::time::sleep(RATE_LIMITED_DELAY).await;
     }
-    let mut response = finish(response, &rest, &id, &method, &path, browser.as_ref());
+    let mut response = finish(response, &rest, &id, &method, &path, browser_headers.as_ref());
     if wants_nodes && caller.key.is_some() {
         response::set_header(response.headers_mut(), response::NODES, &rest.node_urls().join(","));
     }
@@ -250,8 +254,9 @@ fn admit(rest: &RestState, uri: &Uri, kind: RequestKind, is_surplus: bool) -> Re
     Ok(limit.clone().try_acquire_owned().map_err(full)?)
 }
 
-async fn with_deadline(work: impl Future<Output = Response>, end: Instant, method: &Method, id: &str) -> Response {
-    match tokio::time::timeout_at(end, AssertUnwindSafe(work).catch_unwind()).await {
+/// Runs a handler, and turns a panic or a missed deadline into a problem response.
+async fn with_deadline(work: impl Future<Output = Response>, deadline: Instant, method: &Method, id: &str) -> Response {
+    match tokio::time::timeout_at(deadline, AssertUnwindSafe(work).catch_unwind()).await {
         Ok(Ok(response)) => response,
         Ok(Err(_)) => {
             tracing::error!(request_id = id, "request handler panicked");
@@ -319,18 +324,21 @@ fn framework_problem(response: &Response, method: &Method, path: &str) -> Option
     if !status.is_client_error() && !status.is_server_error() {
         return None;
     }
-    let kind = response.headers().get(header::CONTENT_TYPE).and_then(|v| v.to_str().ok()).unwrap_or_default();
-    if ["application/json", "application/octet-stream", "text/html"].iter().any(|own| kind.starts_with(own)) {
+    let content_type = response.headers().get(header::CONTENT_TYPE).and_then(|v| v.to_str().ok()).unwrap_or_default();
+    if ["application/json", "application/octet-stream", "text/html"]
+        .iter()
+        .any(|handler_type| content_type.starts_with(handler_type))
+    {
         return None;
     }
     Some(match status {
         StatusCode::NOT_FOUND => Problem::not_found(path),
         StatusCode::METHOD_NOT_ALLOWED => {
             let allowed = response.headers().get(header::ALLOW).and_then(|v| v.to_str().ok()).unwrap_or_default();
-            let takes = if allowed.is_empty() { String::new() } else { format!("; allowed methods: {allowed}") };
+            let hint = if allowed.is_empty() { String::new() } else { format!("; allowed methods: {allowed}") };
             Problem::new(
                 Code::MethodNotAllowed,
-                format!("{path} does not support {}{takes}", truncated(method.as_str())),
+                format!("{path} does not support {}{hint}", truncated(method.as_str())),
             )
         }
         StatusCode::PAYLOAD_TOO_LARGE => Problem::new(Code::PayloadTooLarge, "request body is too large"),

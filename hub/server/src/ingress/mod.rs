@@ -92,6 +92,7 @@ pub fn serve(
     Box::pin(serve_router(router(routes, state), listener, tls, is_plain, limits, shutdown))
 }
 
+/// Serves `router` on `listener`, within the connection limits, until `shutdown` is cancelled.
 async fn serve_router(
     router: Router,
     listener: TcpListener,
@@ -104,7 +105,7 @@ async fn serve_router(
     if is_plain && !address.ip().is_loopback() {
         return Err(ServeError::PlainBeyondLoopback { address });
     }
-    let broken = |source| ServeError::Io { address, source };
+    let io_error = |source| ServeError::Io { address, source };
     let app = router.into_make_service();
     let connections = Connections::new(limits);
     let sweeper = tokio::spawn(connections.clone().sweep(shutdown.clone()));
@@ -116,16 +117,17 @@ async fn serve_router(
             handle.graceful_shutdown(Some(SHUTDOWN_TIMEOUT));
         })
     };
-    let mut server = axum_server::from_tcp(listener).map_err(broken)?.handle(handle);
+    let mut server = axum_server::from_tcp(listener).map_err(io_error)?.handle(handle);
     let http = server.http_builder();
     http.http1().max_buf_size(READ_BUFFER_BYTES_MAX);
     http.http2().max_concurrent_streams(STREAMS_MAX).max_header_list_size(HEADER_BYTES_MAX);
     let served = server.acceptor(Acceptor { connections, tls, is_plain }).serve(app).await;
     closer.abort();
     sweeper.abort();
-    served.map_err(broken)
+    served.map_err(io_error)
 }
 
+/// Combines the API, the agents' tunnel and the dashboard behind the middleware and compression.
 fn router(routes: Router<RestState>, state: RestState) -> Router {
     let may_compress = |_: StatusCode, _: Version, headers: &HeaderMap, extensions: &Extensions| {
         // Blobs are sent as they are, so that their length, ranges and digest apply.

@@ -4,6 +4,13 @@ use super::request::ApiRequest;
 use super::response::ApiError;
 use forge_api::{Problem, page};
 
+/// The order of a list whose request has no `order` parameter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Direction {
+    Ascending,
+    Descending,
+}
+
 /// The pagination parameters of a request.
 pub struct PageRequest {
     pub limit: usize,
@@ -23,13 +30,13 @@ impl PageRequest {
     ///
     /// # Errors
     /// 400 if a parameter is out of range or the token belongs to a different list.
-    pub fn parse(request: &ApiRequest, filters: &[&str], descending: bool) -> Result<PageRequest, ApiError> {
+    pub fn parse(request: &ApiRequest, filters: &[&str], default_order: Direction) -> Result<PageRequest, ApiError> {
         let limit = request.parse_parameter("limit", |text| match text.parse() {
             Ok(n) if (1..=page::LIMIT_MAX).contains(&n) => Ok(n),
             _ => Err(format!("must be between 1 and {}", page::LIMIT_MAX)),
         })?;
         let descending = match request.parameter("order") {
-            None => descending,
+            None => default_order == Direction::Descending,
             Some("asc") => false,
             Some("desc") => true,
             Some(_) => return Err(Problem::bad_parameter("order", "expected `asc` or `desc`").into()),
@@ -106,6 +113,7 @@ impl PageRequest {
 
 /// Decodes the cursor and the pinned event index from a token.
 fn read_token(list: &str, token: &str) -> Result<(u64, Option<u64>), &'static str> {
+    // The cursor has a fixed length. Anything before it is the pinned index, in hexadecimal.
     let (moment, rest) = token.split_at_checked(token.len().saturating_sub(page::TOKEN_CHARS)).unwrap_or(("", token));
     let key = page::key(&format!("{list}{moment}"), rest)?;
     Ok((key, u64::from_str_radix(moment, 16).ok()))

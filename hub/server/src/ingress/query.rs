@@ -79,18 +79,24 @@ pub fn read(uri: &Uri, operation: Option<&Operation>) -> Result<Vec<(String, Str
     }
     let Some(operation) = operation else { return Ok(pairs) };
     // `label.NAME` in the OpenAPI document matches any label name.
-    let fits = |own: &str, name: &str| own == name || own.strip_suffix("NAME").is_some_and(|s| name.starts_with(s));
-    let known: Vec<&str> = operation.parameters.iter().map(|parameter| &*parameter.name).chain(COMMON).collect();
-    if let Some((name, _)) = pairs.iter().find(|(name, _)| !known.iter().any(|own| fits(own, name))) {
+    let matches_name = |declared: &str, name: &str| {
+        declared == name || declared.strip_suffix("NAME").is_some_and(|s| name.starts_with(s))
+    };
+    let declared_names: Vec<&str> =
+        operation.parameters.iter().map(|parameter| &*parameter.name).chain(COMMON).collect();
+    if let Some((name, _)) =
+        pairs.iter().find(|(name, _)| !declared_names.iter().any(|declared| matches_name(declared, name)))
+    {
         if name == "at" {
             return Err(Problem::new(Code::PointInTimeUnsupported, Code::PointInTimeUnsupported.example())
                 .with_fix("remove the `at` parameter")
                 .into());
         }
         let problem = Problem::bad_parameter(name, "unknown parameter");
-        return Err(problem.with_fix(fields::suggestion(name, &known)).into());
+        return Err(problem.with_fix(fields::suggestion(name, &declared_names)).into());
     }
-    let takes_text = |name: &str| operation.parameters.iter().any(|own| own.is_text && fits(&own.name, name));
+    let takes_text =
+        |name: &str| operation.parameters.iter().any(|declared| declared.is_text && matches_name(&declared.name, name));
     if let Some((name, _)) = pairs.iter().find(|(name, value)| value.is_empty() && !takes_text(name)) {
         return Err(Problem::bad_parameter(name, "missing value; provide one or omit the parameter").into());
     }

@@ -80,25 +80,26 @@ impl RateLimits {
         user: Option<UserId>,
         project: Option<ProjectId>,
     ) -> (Remaining, Result<(), ApiError>) {
-        let of_key = available(&self.keys, &key);
+        let key_quota = take_quota(&self.keys, &key);
         // A request that exceeds one limit does not count against the wider ones.
-        if of_key > 0
+        if key_quota > 0
             && project.is_some()
             && let Some(user) = user
-            && available(&self.users, &user) == 0
+            && take_quota(&self.users, &user) == 0
         {
-            let most = requests_per_user(self.limits);
-            let detail = format!("user {user} exceeded {most} requests per second, half of the project's limit");
-            let remaining = Remaining { limits: self.limits, key: of_key - 1, project: Some(0) };
+            let limit = requests_per_user(self.limits);
+            let detail = format!("user {user} exceeded {limit} requests per second, half of the project's limit");
+            let remaining = Remaining { limits: self.limits, key: key_quota - 1, project: Some(0) };
             return (remaining, Err(Problem::new(Code::RateLimited, detail).into()));
         }
-        let of_project = project.map(|project| if of_key > 0 { available(&self.projects, &project) } else { 1 });
+        // If the key is over its limit, the project is not charged. A quota of 1 then reports nothing remaining.
+        let project_quota = project.map(|project| if key_quota > 0 { take_quota(&self.projects, &project) } else { 1 });
         let remaining = Remaining {
             limits: self.limits,
-            key: of_key.saturating_sub(1),
-            project: of_project.map(|left| left.saturating_sub(1)),
+            key: key_quota.saturating_sub(1),
+            project: project_quota.map(|left| left.saturating_sub(1)),
         };
-        let over = match (of_key, of_project) {
+        let exceeded = match (key_quota, project_quota) {
             (0, _) => format!(
                 "key {key} exceeded its limit of {} requests per second on this node",
                 self.limits.requests_per_key
@@ -112,7 +113,7 @@ impl RateLimits {
             }
             _ => return (remaining, Ok(())),
         };
-        (remaining, Err(Problem::new(Code::RateLimited, over).into()))
+        (remaining, Err(Problem::new(Code::RateLimited, exceeded).into()))
     }
 }
 
@@ -142,8 +143,8 @@ fn limiter<K: Hash + Eq + Clone>(per_second: NonZeroU32) -> Limiter<K> {
     RateLimiter::hashmap(Quota::per_second(per_second)).with_middleware()
 }
 
-/// Returns the remaining quota including this request, or 0 if this request exceeds the limit.
-fn available<K: Hash + Eq + Clone>(limiter: &Limiter<K>, who: &K) -> u32 {
+/// Counts a request. Returns the quota that was left before it, which is 0 if it exceeds the limit.
+fn take_quota<K: Hash + Eq + Clone>(limiter: &Limiter<K>, who: &K) -> u32 {
     limiter.check_key(who).map_or(0, |state| state.remaining_burst_capacity().saturating_add(1))
 }
 

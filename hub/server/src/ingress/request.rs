@@ -81,12 +81,12 @@ impl FromRequestParts<RestState> for ApiRequest {
         let role = rest.hub.read(|world| world.tenants.users().role_of(&key));
         let access = Access::of(&key, role);
         let tenant = key.tenant();
-        let (remaining, counted) = rest.rate_limits.count(presented.id, key.user, key_project);
+        let (remaining, rate_check) = rest.rate_limits.count(presented.id, key.user, key_project);
         if let Some(caller) = parts.extensions.get::<Caller>() {
             caller.set_key(presented.id);
             caller.set_rate_limit(remaining);
         }
-        counted?;
+        rate_check?;
         let is_long_poll = RequestKind::of(&parts.uri, &parts.headers) == RequestKind::LongPoll;
         let long_poll = if is_long_poll { Some(rest.concurrency.acquire_for(tenant, key.user)?) } else { None };
         if rest.is_export && !matches!(parts.method, Method::GET | Method::HEAD) {
@@ -133,13 +133,14 @@ impl FromRequestParts<RestState> for ApiRequest {
     }
 }
 
+/// Reads a whole request body, up to [`BODY_BYTES_MAX`] and within `timeout`.
 async fn read_body(body: Body, timeout: Duration) -> Result<Vec<u8>, ApiError> {
     // Copy into one buffer: a client can send single-byte chunks, and each retained chunk costs about 40 bytes.
-    let whole = Limited::new(body, BODY_BYTES_MAX).into_data_stream().try_fold(Vec::new(), |mut bytes, part| {
+    let collecting = Limited::new(body, BODY_BYTES_MAX).into_data_stream().try_fold(Vec::new(), |mut bytes, part| {
         bytes.extend_from_slice(&part);
         ready(Ok(bytes))
     });
-    let read = tokio::time::timeout(timeout, whole).await;
+    let read = tokio::time::timeout(timeout, collecting).await;
     let read = read.map_err(|_| {
         let detail = format!("timed out after {} s waiting for the request body", timeout.as_secs());
         Problem { status: StatusCode::REQUEST_TIMEOUT.as_u16(), ..Problem::new(Code::InvalidRequest, detail) }
@@ -177,9 +178,9 @@ impl ApiRequest {
     pub fn parameter_list_of(&self, name: &str, known: &[&str]) -> Result<Option<Vec<&str>>, ApiError> {
         let words = self.parameter_list(name);
         match words.iter().flatten().find(|word| !known.contains(word)) {
-            Some(other) => {
-                let problem = Problem::bad_parameter(name, format!("unknown value `{other}`"));
-                Err(problem.with_fix(fields::suggestion(other, known)).into())
+            Some(unknown) => {
+                let problem = Problem::bad_parameter(name, format!("unknown value `{unknown}`"));
+                Err(problem.with_fix(fields::suggestion(unknown, known)).into())
             }
             None => Ok(words),
         }
@@ -264,8 +265,8 @@ impl ApiRequest {
     /// may apply the operation only to its user's jobs, and this is someone else's.
     pub fn job<'w>(&self, world: &'w World, id: &str) -> Result<(JobId, &'w Job), Problem> {
         let missing = || Problem::not_found(format!("job {id}"));
-        let number: JobId = id.parse().map_err(|_| missing())?;
-        let job = world.jobs.get(number).ok_or_else(missing)?;
+        let job_id: JobId = id.parse().map_err(|_| missing())?;
+        let job = world.jobs.get(job_id).ok_or_else(missing)?;
         let is_visible = match self.requested_project_in(world) {
             Ok(requested) => requested.map_or(self.access.sees_project(job.project()), |p| p == job.project()),
             Err(_) => false,
@@ -279,7 +280,7 @@ impl ApiRequest {
         if is_target && self.credential().reach(self.permission) < Reach::Everything && owner != self.user {
             return Err(world.not_own(self.permission, id, owner).into());
         }
-        Ok((number, job))
+        Ok((job_id, job))
     }
 
     /// Returns whether responses may identify agents. Job owners must not learn which agents are running a shard, or
@@ -333,6 +334,7 @@ impl ApiRequest {
         Ok(View::local(self.hub()))
     }
 
+    /// Waits until this node has applied the event in the `Forge-Min-Index` header, if there is one.
     async fn wait_for_min_index(&self) -> Result<(), ApiError> {
         let Some(value) = self.headers.get(response::MIN_INDEX) else { return Ok(()) };
         let index = value.to_str().ok().and_then(|t| t.parse().ok()).map(EventIndex);
@@ -345,8 +347,8 @@ impl ApiRequest {
         if self.hub().wait_applied(index, self.at_most(MIN_INDEX_TIMEOUT)).await {
             return Ok(());
         }
-        let here = *self.hub().applied().borrow();
-        let detail = format!("this node is at index {here}, behind the requested index {index}");
+        let applied = *self.hub().applied().borrow();
+        let detail = format!("this node is at index {applied}, behind the requested index {index}");
         Err(Problem::new(Code::ReplicaBehind, detail).into())
     }
 
@@ -400,11 +402,12 @@ impl ApiRequest {
         if bytes.is_empty() { Ok(json!({})) } else { self.parse_json(&bytes) }
     }
 
+    /// Parses a body as JSON, unless the request declares another content type.
     fn parse_json(&self, bytes: &[u8]) -> Result<Value, ApiError> {
-        if let Some(kind) = self.headers.get(header::CONTENT_TYPE) {
-            let kind = kind.to_str().unwrap_or_default().split(';').next().unwrap_or_default().trim();
-            if !kind.eq_ignore_ascii_case("application/json") && !kind.ends_with("+json") {
-                let detail = format!("unsupported content type {kind}; expected application/json");
+        if let Some(content_type) = self.headers.get(header::CONTENT_TYPE) {
+            let content_type = content_type.to_str().unwrap_or_default().split(';').next().unwrap_or_default().trim();
+            if !content_type.eq_ignore_ascii_case("application/json") && !content_type.ends_with("+json") {
+                let detail = format!("unsupported content type {content_type}; expected application/json");
                 return Err(Problem::new(Code::UnsupportedMediaType, detail).into());
             }
         }
@@ -426,6 +429,7 @@ impl ApiRequest {
         Ok(RequestOrigin { key: Some(self.key), idempotency, request: Some(request) })
     }
 
+    /// Returns the digest of the request's Idempotency-Key and its user, or `None` if it has no such key.
     fn idempotency(&self) -> Result<Option<Digest>, Problem> {
         let digest = self.headers.get("idempotency-key").map(|key| fingerprint::idempotency(key.as_bytes()));
         let digest = digest.transpose().map_err(|error| Problem::bad_parameter("Idempotency-Key", error))?;
@@ -477,9 +481,10 @@ impl ApiRequest {
     /// # Errors
     /// 412 if `If-Match` does not match `etag`.
     pub fn check_if_match(&self, etag: &str) -> Result<(), ApiError> {
-        let given = self.headers.get_all(header::IF_MATCH).iter().filter_map(|v| v.to_str().ok()).collect::<Vec<_>>();
-        let fits = |v: &&str| v.split(',').map(str::trim).any(|v| v == "*" || v == etag);
-        if given.is_empty() || given.iter().any(fits) {
+        let conditions =
+            self.headers.get_all(header::IF_MATCH).iter().filter_map(|v| v.to_str().ok()).collect::<Vec<_>>();
+        let lists_etag = |v: &&str| v.split(',').map(str::trim).any(|v| v == "*" || v == etag);
+        if conditions.is_empty() || conditions.iter().any(lists_etag) {
             return Ok(());
         }
         Err(Problem::new(Code::StaleEtag, format!("the resource has changed; its current ETag is {etag}")).into())

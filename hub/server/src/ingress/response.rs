@@ -183,8 +183,8 @@ pub fn set_header(headers: &mut HeaderMap, name: HeaderName, value: &str) {
 
 /// Returns whether `If-None-Match` matches `etag`.
 pub fn etag_matches(request: &HeaderMap, etag: &str) -> bool {
-    let known = request.get_all(header::IF_NONE_MATCH).iter().filter_map(|v| v.to_str().ok());
-    known.flat_map(|v| v.split(',')).map(str::trim).any(|v| v == "*" || v.trim_start_matches("W/") == etag)
+    let cached = request.get_all(header::IF_NONE_MATCH).iter().filter_map(|v| v.to_str().ok());
+    cached.flat_map(|v| v.split(',')).map(str::trim).any(|v| v == "*" || v.trim_start_matches("W/") == etag)
 }
 
 /// Builds an empty 304 response.

@@ -26,14 +26,15 @@ pub fn copy(from: &[(String, String)], to: &mut Vec<(String, String)>) {
     set(to, from.iter().find(|(name, _)| name == TRACEPARENT).map(|(_, value)| value.as_str()));
 }
 
+/// Replaces or removes the `traceparent` label. It is left out if there is no room for another label.
 fn set(labels: &mut Vec<(String, String)>, value: Option<&str>) {
     labels.retain(|(name, _)| name != TRACEPARENT);
     if let Some(value) = value
         && labels.len() < LABELS_MAX
     {
         // Labels are sorted by name.
-        let at = labels.partition_point(|(name, _)| name.as_str() < TRACEPARENT);
-        labels.insert(at, (TRACEPARENT.into(), value.into()));
+        let position = labels.partition_point(|(name, _)| name.as_str() < TRACEPARENT);
+        labels.insert(position, (TRACEPARENT.into(), value.into()));
     }
 }
 

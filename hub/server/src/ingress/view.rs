@@ -125,13 +125,13 @@ impl View {
     /// # Errors
     /// Any error from `query`.
     pub fn find<T>(&self, query: impl Fn(&World) -> Result<T, Problem>) -> Result<T, Problem> {
-        let now = || self.hub.read_jobs(self.job.as_slice(), &query).map_err(retired_problem)?;
+        let query_present = || self.hub.read_jobs(self.job.as_slice(), &query).map_err(retired_problem)?;
         let found = match &self.copy {
             Some(copy) => query(copy),
-            None => now(),
+            None => query_present(),
         };
         match found {
-            Err(problem) if self.is_past() && problem.code == Code::NotFound && now().is_ok() => {
+            Err(problem) if self.is_past() && problem.code == Code::NotFound && query_present().is_ok() => {
                 let detail = format!("{} as of event {}; it was created later", problem.detail, self.index());
                 Err(Problem::new(Code::NotYetCreated, detail))
             }

@@ -86,17 +86,17 @@ impl HostPort {
 pub(super) fn published(listen: Listen, advertised: [Option<&str>; 3]) -> Result<Addresses, AddressError> {
     let [rest, agents, peers] = advertised.map(|text| text.map(HostPort::from_str).transpose());
     let rest = rest?;
-    let address = |own: Option<HostPort>, at: SocketAddr, offset: u16| match (own, &rest) {
-        (Some(own), _) => Ok(own.with_default_port(at.port())),
+    let address = |explicit: Option<HostPort>, bound: SocketAddr, offset: u16| match (explicit, &rest) {
+        (Some(explicit), _) => Ok(explicit.with_default_port(bound.port())),
         (None, Some(rest)) => {
             let port = match rest.port {
                 Some(port) => port.checked_add(offset).ok_or_else(|| AddressError::NoRoom(rest.to_string()))?,
-                None => at.port(),
+                None => bound.port(),
             };
             Ok(HostPort { host: rest.host.clone(), port: Some(port) }.to_string())
         }
-        (None, None) if at.ip().is_unspecified() => Err(AddressError::NotAdvertised(at)),
-        (None, None) => Ok(at.to_string()),
+        (None, None) if bound.ip().is_unspecified() => Err(AddressError::NotAdvertised(bound)),
+        (None, None) => Ok(bound.to_string()),
     };
     let addresses = Addresses {
         rest: address(None, listen.rest, 0)?,
@@ -104,6 +104,7 @@ pub(super) fn published(listen: Listen, advertised: [Option<&str>; 3]) -> Result
         peers: address(peers?, listen.peers, PEERS_PORT - REST_PORT)?,
     };
     match listen.agents.port() {
+        // Port 0 lets the system choose a free port, so there can be no conflict.
         0 => Ok(addresses),
         _ if listen.agents == listen.peers => Err(AddressError::SharedPort(listen.agents.to_string())),
         _ if addresses.agents == addresses.peers => Err(AddressError::SharedPort(addresses.agents)),

@@ -64,6 +64,7 @@ pub async fn create(dir: &Path) -> Result<String, AdminKeyError> {
     fs::read_to_string(&path).map(|key| key.trim().into()).map_err(|source| AdminKeyError::File { path, source })
 }
 
+/// Commits and saves an admin key on a stopped node, which must be the only voter.
 async fn create_offline(offline: &OfflineLog, node: NodeId, dir: &Path) -> Result<(), AdminKeyError> {
     if !offline.is_sole_voter() {
         return Err(AdminKeyError::Stopped(node));
@@ -75,6 +76,7 @@ async fn create_offline(offline: &OfflineLog, node: NodeId, dir: &Path) -> Resul
     save(dir, index, &secret).map_err(|source| AdminKeyError::File { path: dir.join(ADMIN_KEY_FILE), source })
 }
 
+/// Asks the running node for a key by creating the request file, and waits for the node to delete it.
 async fn request(node: NodeId, dir: &Path) -> Result<(), AdminKeyError> {
     let path = dir.join(REQUEST_FILE);
     let deadline = Instant::now() + REQUEST_TIMEOUT;

@@ -74,10 +74,10 @@ pub(super) fn load(file: &NodeFile, ca: &RestCa) -> Result<ServerCertificate, Ce
     if file.plain_rest && file.tls != TlsConfig::default() {
         return Err(CertificateError::Plain);
     }
-    let own = file.listen.rest.ip();
-    let own = if own.is_unspecified() { None } else { Some(own.to_string()) };
+    let listen_host = file.listen.rest.ip();
+    let listen_host = if listen_host.is_unspecified() { None } else { Some(listen_host.to_string()) };
     // Agents use the advertised host, so the certificate must cover it.
-    let advertised = file.advertise.as_ref().or(own.as_ref());
+    let advertised = file.advertise.as_ref().or(listen_host.as_ref());
     let names = advertised.into_iter().chain(&file.tls.names);
     let hosts = names.map(|name| name.parse::<HostPort>().map(|parsed| parsed.host));
     let mut hosts = hosts.collect::<Result<Vec<_>, _>>()?;
@@ -88,10 +88,10 @@ pub(super) fn load(file: &NodeFile, ca: &RestCa) -> Result<ServerCertificate, Ce
             adopted.map_err(|source| CertificateError::Supplied { path: path.clone(), source })
         }
         (None, None) => {
-            if let Some(own) = own
-                && !hosts.contains(&own)
+            if let Some(listen_host) = listen_host
+                && !hosts.contains(&listen_host)
             {
-                hosts.push(own);
+                hosts.push(listen_host);
             }
             Ok(ca.issue(&hosts, now)?)
         }
@@ -130,6 +130,7 @@ impl Certificates {
     }
 }
 
+/// Publishes the certificate's expiry as a metric, and warns if it is near.
 fn report_expiry(certificate: &ServerCertificate, metrics: &Metrics) {
     let at = certificate.expires_at;
     metrics.certificate_expiry.set(i64::try_from(at.0 / 1000).unwrap_or(i64::MAX));

@@ -76,12 +76,12 @@ pub struct Core {
 pub fn start(parts: CoreParts) -> Core {
     let CoreParts { node, identity, log, committed, clock, metrics, transport, inbox, resources, stop } = parts;
     let mut tasks = JoinSet::new();
-    let (requests, waiting) = mpsc::channel(sequencer::COMMANDS_WAITING_MAX);
+    let (requests, queued_requests) = mpsc::channel(sequencer::COMMANDS_WAITING_MAX);
     let (forwarder, forwarding) = peers::forwarder(transport.clone(), log.role());
     // `Hub` handles keep the forwarder alive and may outlive the core, so stop its task explicitly.
     tasks.spawn(run_until(stop.clone(), forwarding));
     let hub = Hub::new(node, log.clone(), committed.clone(), clock.clone(), &Registry, requests, forwarder);
-    let driven = sequencer::Sequencer {
+    let sequencer_inputs = sequencer::Sequencer {
         node,
         log,
         committed,
@@ -89,10 +89,10 @@ pub fn start(parts: CoreParts) -> Core {
         adapters: resources.sequencer_adapters.unwrap_or(&Registry),
         halt: hub.halt_flag(),
         metrics: metrics.clone(),
-        requests: waiting,
+        requests: queued_requests,
         stop: stop.clone(),
     };
-    tasks.spawn(sequencer::run(driven));
+    tasks.spawn(sequencer::run(sequencer_inputs));
     let blobs = BlobStore::new(hub.clone(), identity, transport.clone(), resources.blobs, resources.bucket);
     let budget = Budget::new(resources.work_memory).with_crashes(resources.crashes);
     let dispatcher = Dispatcher::new(hub.clone(), blobs.clone(), budget.clone(), metrics.clone(), resources.rest);

@@ -83,16 +83,16 @@ pub(super) fn save_ca(dir: &Path, ca: &RestCa) -> Result<(), DataDirError> {
 /// # Errors
 /// [`DataDirError`]. Nothing but permissions has been modified.
 pub fn check(dir: &Path) -> Result<(), DataDirError> {
-    let bad = |path: &Path| {
+    let cannot_access = |path: &Path| {
         let path = path.to_owned();
         move |source| DataDirError::File { path, source }
     };
-    private_folder(dir).map_err(bad(dir))?;
+    private_folder(dir).map_err(cannot_access(dir))?;
     for secret in SECRETS.map(|name| dir.join(name)) {
         match fs::metadata(&secret) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(source) => return Err(DataDirError::File { path: secret, source }),
-            Ok(known) if known.permissions().mode() & 0o077 != 0 => {
+            Ok(metadata) if metadata.permissions().mode() & 0o077 != 0 => {
                 match fs::set_permissions(&secret, Permissions::from_mode(0o600)) {
                     Ok(()) => {
                         warn!(file = %secret.display(), "secret was readable by other users; changed its mode to 0600")
@@ -107,7 +107,7 @@ pub fn check(dir: &Path) -> Result<(), DataDirError> {
     }
     for (name, what) in REQUIRED_FILES {
         let path = dir.join(name);
-        if !path.try_exists().map_err(bad(&path))? {
+        if !path.try_exists().map_err(cannot_access(&path))? {
             return Err(DataDirError::Missing { path, what });
         }
     }
@@ -142,13 +142,13 @@ impl RecoveryAdvice {
         );
         let recover =
             format!("once the disk is healthy, run `forge hub recover --data {dir}` to verify the data and resume");
-        let others = "every acknowledged event is stored on a majority of the nodes";
-        let own = "every acknowledged event was written to this disk first";
+        let on_majority = "every acknowledged event is stored on a majority of the nodes";
+        let on_this_disk = "every acknowledged event was written to this disk first";
         let (safe, fix) = match alone {
-            Some(true) => (own.to_string(), vec![recover]),
-            Some(false) => (others.to_string(), vec![replace]),
+            Some(true) => (on_this_disk.to_string(), vec![recover]),
+            Some(false) => (on_majority.to_string(), vec![replace]),
             None if is_stopped => (
-                format!("{others} and was written to this disk first"),
+                format!("{on_majority} and was written to this disk first"),
                 vec![replace, format!("if this was the only node: {recover}")],
             ),
             None => {
@@ -156,7 +156,7 @@ impl RecoveryAdvice {
                     "if this was the only node: put the missing data back into {dir}, or use `forge backup restore`"
                 );
                 let fix = vec!["if the disk is full, free some space and start the node again".into(), replace, backup];
-                (format!("nothing in {dir} was modified, and {others}"), fix)
+                (format!("nothing in {dir} was modified, and {on_majority}"), fix)
             }
         };
         RecoveryAdvice { is_storage_failure: true, safe, fix }

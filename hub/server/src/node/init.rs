@@ -155,12 +155,12 @@ pub async fn join(dir: &Path, token: &Token, settings: Settings) -> Result<NodeI
     let local = SocketAddr::new(file.listen.peers.ip(), 0);
     let bound = QuicTransport::bind(identity, local, Arc::new(NoPeers));
     let (transport, _inbox) = bound.map_err(InitError::Unreachable)?;
-    let mut last: InitError = InitError::Unreachable(io::ErrorKind::NotConnected.into());
+    let mut last_error: InitError = InitError::Unreachable(io::ErrorKind::NotConnected.into());
     for hub in &token.hubs {
         let link = match transport.join(&hub.address, hub.public_key).await {
             Ok(link) => link,
             Err(error) => {
-                last = InitError::Unreachable(error);
+                last_error = InitError::Unreachable(error);
                 continue;
             }
         };
@@ -181,10 +181,10 @@ pub async fn join(dir: &Path, token: &Token, settings: Settings) -> Result<NodeI
                 return Ok(welcome.node);
             }
             Err(error @ (JoinError::Spent | JoinError::Unknown | JoinError::Rejected(_))) => return Err(error.into()),
-            Err(error) => last = error.into(),
+            Err(error) => last_error = error.into(),
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
 pub(super) fn node_file(node: String, cluster_name: String, settings: Settings) -> NodeFile {
@@ -275,9 +275,9 @@ fn write_secret(path: &Path, bytes: &[u8]) -> Result<(), InitError> {
 
 /// Replaces port 0 with a concrete free port, so that the node's addresses are stable across restarts.
 fn choose_free_ports(listen: Listen) -> Listen {
-    let choose = |at: SocketAddr| match at.port() {
-        0 => SocketAddr::new(at.ip(), free_port(at.ip()).unwrap_or(0)),
-        _ => at,
+    let choose = |address: SocketAddr| match address.port() {
+        0 => SocketAddr::new(address.ip(), free_port(address.ip()).unwrap_or(0)),
+        _ => address,
     };
     Listen { rest: choose(listen.rest), agents: choose(listen.agents), peers: choose(listen.peers) }
 }

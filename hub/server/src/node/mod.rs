@@ -141,6 +141,7 @@ impl Node {
         Box::pin(Node::start_subsystems(dir, file, installed))
     }
 
+    /// Checks the data directory, opens the log, and starts the background tasks and then the listeners.
     async fn start_subsystems(
         dir: &Path,
         file: NodeFile,
@@ -153,6 +154,7 @@ impl Node {
         if recover::is_unfinished(dir) {
             return Err(NodeError::Recovering(dir.to_owned()));
         }
+        // Fail early if the configured addresses cannot work.
         file.addresses()?;
         let metrics = Arc::new(Metrics::with_disk(dir.join(LOG_DIR)));
         let certificates = Certificates::open(dir, &file, metrics.clone())?;
@@ -357,15 +359,15 @@ async fn finish(tasks: &mut JoinSet<()>) {
 
 /// Opens and checks the object store. If it is merely unreachable, the node starts anyway so that it can vote.
 async fn open_bucket(settings: &BucketConfig, node: NodeId) -> Result<Bucket, NodeError> {
-    let wrong = |source| NodeError::Store { bucket: settings.bucket.clone(), source };
-    let bucket = Bucket::open(settings).map_err(wrong)?;
+    let store_error = |source| NodeError::Store { bucket: settings.bucket.clone(), source };
+    let bucket = Bucket::open(settings).map_err(store_error)?;
     match bucket.check(&node.to_string()).await {
         Ok(()) => info!(?bucket, "storing blobs in object store"),
         Err(error) if error.is_transient() => {
             let reason = std::error::Error::source(&error).map(ToString::to_string).unwrap_or_default();
             warn!(?bucket, %error, reason, "object store is currently unavailable");
         }
-        Err(error) => return Err(wrong(error)),
+        Err(error) => return Err(store_error(error)),
     }
     Ok(bucket)
 }
@@ -446,12 +448,13 @@ async fn open(
     Ok((transport, core::start(parts)))
 }
 
+/// Parses the seeds in `node.toml`, skipping malformed ones.
 fn seed_nodes(file: &NodeFile) -> Vec<SeedNode> {
-    let known = file.seeds.iter().filter_map(|seed| {
+    let parsed = file.seeds.iter().filter_map(|seed| {
         let public_key = forge_event::digest::unhex(&seed.public_key)?;
         Some(SeedNode { node: seed.node.parse().ok()?, peers: seed.peers.clone(), public_key })
     });
-    known.collect()
+    parsed.collect()
 }
 
 /// Serves up to `links_max` links concurrently until the core stops.
@@ -472,6 +475,7 @@ async fn serve_links<F: Future<Output = ()> + Send + 'static>(
     }
 }
 
+/// Binds the REST listener, spawns its server on `tasks`, and returns the bound address.
 fn serve_rest(
     services: Services,
     address: SocketAddr,
@@ -480,9 +484,9 @@ fn serve_rest(
     shutdown: CancellationToken,
     tasks: &mut JoinSet<()>,
 ) -> Result<SocketAddr, NodeError> {
-    let bad = cannot_listen("REST", address);
-    let listener = os_limits::listen(address).map_err(bad)?;
-    let bound = listener.local_addr().map_err(bad)?;
+    let listen_error = cannot_listen("REST", address);
+    let listener = os_limits::listen(address).map_err(listen_error)?;
+    let bound = listener.local_addr().map_err(listen_error)?;
     let serving = ingress::serve(services, listener, tls, limits, shutdown);
     tasks.spawn(async move {
         if let Err(error) = serving.await {

@@ -73,6 +73,7 @@ impl OfflineLog {
         Ok(offline)
     }
 
+    /// Waits for a step that yields whether it succeeded. `what` describes the step in the error.
     async fn wait(&self, what: &'static str, step: impl Future<Output = bool>) -> Result<(), OfflineError> {
         tokio::select! { biased;
             fault = self.log.fatal() => Err(OfflineError::Replay(fault)),

@@ -99,43 +99,45 @@ pub async fn recover(dir: &Path, force: bool) -> Result<Recovered, RecoverError>
     let file = NodeFile::load(dir)?;
     let mark = dir.join(MARK_FILE);
     let poison = dir.join(LOG_DIR).join(POISON_FILE);
-    let aside = poison.with_extension("before");
-    let bad = |path: &Path| {
+    let poison_aside = poison.with_extension("before");
+    let cannot_access = |path: &Path| {
         let path = path.to_owned();
         move |source| RecoverError::File { path, source }
     };
-    let mut changed = mark.exists();
-    let failed = poison.exists() || aside.exists();
+    let mut has_changed_log = mark.exists();
+    let had_storage_failure = poison.exists() || poison_aside.exists();
     if poison.exists() {
         // The marker keeps the node from starting even if this process is killed now.
-        set_mark(&mark).map_err(bad(&mark))?;
+        set_mark(&mark).map_err(cannot_access(&mark))?;
         for file in ["raft.redb", "raft.journal"].map(|name| dir.join(LOG_DIR).join(name)) {
-            rewrite(&file).map_err(bad(&file))?;
+            rewrite(&file).map_err(cannot_access(&file))?;
         }
-        std::fs::rename(&poison, &aside).map_err(bad(&poison))?;
+        std::fs::rename(&poison, &poison_aside).map_err(cannot_access(&poison))?;
     }
-    let done = make_only_member(dir, file, force, failed, &mut changed).await;
-    if failed {
-        let after = if done.is_ok() { std::fs::remove_file(&aside) } else { std::fs::rename(&aside, &poison) };
-        after.map_err(bad(&aside))?;
+    let outcome = make_only_member(dir, file, force, had_storage_failure, &mut has_changed_log).await;
+    if had_storage_failure {
+        let cleanup =
+            if outcome.is_ok() { std::fs::remove_file(&poison_aside) } else { std::fs::rename(&poison_aside, &poison) };
+        cleanup.map_err(cannot_access(&poison_aside))?;
     }
-    if mark.exists() && (done.is_ok() || !changed) {
-        std::fs::remove_file(&mark).map_err(bad(&mark))?;
+    if mark.exists() && (outcome.is_ok() || !has_changed_log) {
+        std::fs::remove_file(&mark).map_err(cannot_access(&mark))?;
     }
-    done
+    outcome
 }
 
 fn set_mark(mark: &Path) -> io::Result<()> {
     write_private(mark, b"`forge hub recover` was interrupted; run it again\n")
 }
 
-/// Rewrites the log's membership so that this node is the only member. Sets `changed` before writing to the log.
+/// Rewrites the log's membership so that this node is the only member. Sets `has_changed_log` before writing to the
+/// log.
 async fn make_only_member(
     dir: &Path,
     file: NodeFile,
     force: bool,
-    failed: bool,
-    changed: &mut bool,
+    had_storage_failure: bool,
+    has_changed_log: &mut bool,
 ) -> Result<Recovered, RecoverError> {
     let node = file.node(dir)?;
     let addresses = file.addresses()?;
@@ -146,16 +148,20 @@ async fn make_only_member(
     let is_alone = offline.is_sole_voter();
     offline.log.shutdown_with_snapshot().await;
     drop(offline);
-    if is_alone && !*changed && !failed && !force {
+    if is_alone && !*has_changed_log && !had_storage_failure && !force {
         return Err(RecoverError::NothingLost(node));
     }
     let live = if force { Vec::new() } else { reachable(identity, file.listen.peers, &others).await? };
     if !live.is_empty() {
-        return Err(if is_alone && failed { RecoverError::CopiesLive(live) } else { RecoverError::OthersLive(live) });
+        return Err(if is_alone && had_storage_failure {
+            RecoverError::CopiesLive(live)
+        } else {
+            RecoverError::OthersLive(live)
+        });
     }
     let mark = dir.join(MARK_FILE);
     set_mark(&mark).map_err(|source| RecoverError::File { path: mark, source })?;
-    *changed = true;
+    *has_changed_log = true;
     let made = make_sole_voter(Options::production(node, dir.join(LOG_DIR)), addresses.peers).await;
     made.map_err(|error| OfflineError::Log(OpenError::Store(error)))?;
 
@@ -167,8 +173,9 @@ async fn make_only_member(
         let (incarnation, removed) = new_incarnation(&offline, world, Vec::new()).await?;
         let status = offline.log.status();
         // After a storage failure, it cannot be assumed that every event is readable.
-        let history_missing =
-            status.incomplete || !status.damaged.is_empty() || (failed && !offline.history_is_readable().await);
+        let history_missing = status.incomplete
+            || !status.damaged.is_empty()
+            || (had_storage_failure && !offline.history_is_readable().await);
         let blobs_missing = if file.blobs.is_some() { 0 } else { missing_blobs(dir, &offline.committed)? };
         Ok(Recovered { node, removed, last, at, incarnation, blobs_missing, history_missing })
     };
@@ -205,13 +212,13 @@ async fn reachable(
 ) -> Result<Vec<(NodeId, String)>, RecoverError> {
     let listen = SocketAddr::new(listen.ip(), 0);
     let (transport, _inbox) = QuicTransport::bind(identity, listen, Arc::new(NoPeers)).map_err(RecoverError::Probe)?;
-    let asked = others.iter().map(async |other| {
+    let probes = others.iter().map(async |other| {
         let failure = transport.join(&other.peers, other.public_key).await.err();
         // A node with another cluster format has responded too.
         let is_live = failure.is_none_or(|error| error.kind() == std::io::ErrorKind::Unsupported);
         is_live.then(|| (other.node, other.peers.clone()))
     });
-    let live = join_all(asked).await.into_iter().flatten().collect();
+    let live = join_all(probes).await.into_iter().flatten().collect();
     transport.close();
     Ok(live)
 }
@@ -219,15 +226,15 @@ async fn reachable(
 /// Counts the cluster's blobs that are not in this node's data directory.
 fn missing_blobs(dir: &Path, committed: &CommittedWorld) -> Result<u64, RecoverError> {
     let path = dir.join(blobs::DIR);
-    let bad = |source| RecoverError::File { path: path.clone(), source };
-    let kept = BlobDir::open(path.clone()).map_err(bad)?;
+    let cannot_access = |source| RecoverError::File { path: path.clone(), source };
+    let blob_dir = BlobDir::open(path.clone()).map_err(cannot_access)?;
     let mut missing = 0;
-    let count = |digest, _| {
-        if kept.bytes(&digest)?.is_none() {
+    let count_if_missing = |digest, _| {
+        if blob_dir.bytes(&digest)?.is_none() {
             missing += 1;
         }
         Ok(())
     };
-    blobs::visit_all(&committed.read(Clone::clone), committed.retired(), count).map_err(bad)?;
+    blobs::visit_all(&committed.read(Clone::clone), committed.retired(), count_if_missing).map_err(cannot_access)?;
     Ok(missing)
 }

@@ -82,7 +82,8 @@ fn cannot_write(dir: &Path) -> impl Fn(io::Error) -> RestoreError + Copy + '_ {
 pub async fn verify(backup: &Backup, scratch: &Path) -> Result<(), RestoreError> {
     check_format(backup)?;
     let old = NodeFile::load(&backup.dir)?;
-    let missing = check_objects(backup, false)?;
+    let allow_incomplete = false;
+    let missing = check_objects(backup, allow_incomplete)?;
     let link = |from: &Path, to: &Path| std::os::unix::fs::symlink(from, to);
     let offline = restore_log(backup, (old.node(&backup.dir)?, String::new()), scratch, &missing, link).await?;
     let checked = check_state(backup, &offline).await;
@@ -145,6 +146,7 @@ pub async fn restore(
     Ok(Restored { node, removed, incarnation, hub, objects_missing, had_object_store })
 }
 
+/// Checks that the backup has this release's cluster format or the one before it.
 fn check_format(backup: &Backup) -> Result<(), RestoreError> {
     let format = backup.manifest.format;
     match CLUSTER_FORMAT.checked_sub(format) {
@@ -173,6 +175,7 @@ fn copy_blob(from: &Path, to: &BlobDir) -> io::Result<()> {
     let mut blob = to.create()?;
     while !reader.fill_buf()?.is_empty() {
         blob.append(reader.buffer())?;
+        // `consume` stops at the end of the buffer, so this is also right after a short read.
         reader.consume(COPY_BYTES);
     }
     blob.finish().map(drop)

@@ -50,13 +50,14 @@ impl SideRuntime {
         SideRuntime::start("forge-sessions", Builder::new_multi_thread().worker_threads(worker_count()))
     }
 
+    /// Builds a runtime, and drives it on a new thread until the `SideRuntime` is dropped.
     fn start(name: &str, builder: &mut Builder) -> io::Result<SideRuntime> {
         let runtime = builder.thread_name(name).enable_all().build()?;
         let handle = runtime.handle().clone();
-        let (alive, over) = oneshot::channel::<()>();
+        let (alive, dropped) = oneshot::channel::<()>();
         let run = move || {
             // An error just means the `SideRuntime` was dropped.
-            let _ = runtime.block_on(over);
+            let _ = runtime.block_on(dropped);
         };
         std::thread::Builder::new().name(name.into()).spawn(run)?;
         Ok(SideRuntime { handle, _alive: alive })

@@ -120,14 +120,14 @@ impl<'a> Comparison<'a> {
     /// If the task rows or the blobs that they refer to cannot be read.
     pub fn compare(&mut self, task: ShardIndex) -> Result<Result<TaskRow, Change>, Fault> {
         let blobs = self.context.blobs;
-        let runs = |change| Ok(Err((change, None)));
+        let must_run = |change| Ok(Err((change, None)));
         let identity = self.new.identity(task, blobs)?;
         let Some(&(_, paired)) = self.unpaired.range((identity, 0)..=(identity, ShardIndex::MAX)).next() else {
-            return runs(TaskChange::New);
+            return must_run(TaskChange::New);
         };
         self.unpaired.remove(&(identity, paired));
         let row = self.reader.row(self.from, paired).map_err(|error| unreadable(self.from, &error))?;
-        let Some(row) = row.filter(|row| row.has_succeeded) else { return runs(TaskChange::NotSucceeded) };
+        let Some(row) = row.filter(|row| row.has_succeeded) else { return must_run(TaskChange::NotSucceeded) };
         // A retry reuses the original job's results even if it has other inputs, so compare with the job that defined
         // the task.
         let mut next = Some(row.described_by());
@@ -137,7 +137,7 @@ impl<'a> Comparison<'a> {
             }
             let plans = &self.earlier[&described_by];
             let change = match plans.get(plans.partition_point(|(planned, _)| planned.tasks.end <= paired)) {
-                None => return runs(TaskChange::Unknown),
+                None => return must_run(TaskChange::Unknown),
                 Some((planned, None)) => self.new.task_change(task, planned, paired, blobs)?,
                 Some((_, shared)) => shared.clone(),
             };
@@ -152,6 +152,7 @@ impl<'a> Comparison<'a> {
     }
 }
 
+/// Loads a plan of the job `id`, with access to the blobs that its tasks may read.
 fn load(context: Context<'_>, id: JobId, job: &Job, plan: &[u8]) -> Result<Planned, Fault> {
     let mut view = View::new(context.store, context.runtime.clone(), context.meter, job.project(), Some(id));
     view.owner = Owner::TasksOf(job.project(), id);

@@ -44,6 +44,7 @@ pub async fn run(planner: &Planner, project: ProjectId, effect: EffectId, try_nu
     })
 }
 
+/// Runs an effect once, within the node's budget. A job's inputs are held before its first stage is planned.
 async fn try_run(
     planner: &Planner,
     project: ProjectId,
@@ -80,20 +81,20 @@ pub(super) fn with_adapter<R>(
     job: JobId,
     call: impl FnOnce(&dyn Adapter, &JobProgress<'_>, &dyn Blobs) -> Result<R, EffectFailure>,
 ) -> Result<R, EffectFailure> {
-    let known = hub.read(|world| {
+    let found = hub.read(|world| {
         // A recall may have reopened a stage while the effect was queued. That ends the effect, so the leader rejects
         // the failure that is returned here.
-        let state =
-            world.jobs.get(job).filter(|state| state.running.is_some_and(|running| running.effect == effect))?;
+        let record =
+            world.jobs.get(job).filter(|record| record.running.is_some_and(|running| running.effect == effect))?;
         let mut stages = Vec::new();
-        if !state.has_tasks() {
-            for (number, stage) in state.valid_stages() {
+        if !record.has_tasks() {
+            for (number, stage) in record.valid_stages() {
                 stages.push((stage.clone(), world.aggregation.accumulators().of_stage(job, number)));
             }
         }
-        Some((state.submitted.clone(), stages))
+        Some((record.submitted.clone(), stages))
     });
-    let (submitted, stages) = known.ok_or(EffectFailure::JobUnreadable)?;
+    let (submitted, stages) = found.ok_or(EffectFailure::JobUnreadable)?;
     let adapter = hub.adapters().adapter(&submitted.kind, submitted.adapter_version);
     let adapter = adapter.ok_or(EffectFailure::JobUnreadable)?;
     let stored =

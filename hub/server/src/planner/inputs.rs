@@ -29,14 +29,14 @@ const PROVIDED: MemoryCause = MemoryCause { pointer: "/after", fix: "depend on j
 /// A failure that becomes the job's `error`.
 pub async fn hold_listed(planner: &Planner, project: ProjectId, job: JobId) -> Result<(), EffectFailure> {
     let Planner { hub, blobs: store, budget } = planner.clone();
-    let known = hub.read(|world| {
-        let known = world.jobs.get(job)?;
-        let submitted = &known.submitted;
+    let found = hub.read(|world| {
+        let record = world.jobs.get(job)?;
+        let submitted = &record.submitted;
         let adapter = hub.adapters().adapter(&submitted.kind, submitted.adapter_version)?;
-        let after = if known.needs_listing { Vec::new() } else { submitted.after.clone() };
+        let after = if record.needs_listing { Vec::new() } else { submitted.after.clone() };
         Some((adapter, adapter.manifest(&submitted.spec), after))
     });
-    let Some((adapter, manifest, after)) = known else { return Ok(()) };
+    let Some((adapter, manifest, after)) = found else { return Ok(()) };
     if manifest.is_none() && after.iter().all(|dependency| dependency.folder.is_none()) {
         return Ok(());
     }
@@ -101,14 +101,14 @@ pub fn plan_tasks(
 ) -> Result<Plan, EffectFailure> {
     let mut files = provided_files(hub, &submitted.after, blobs)?;
     for id in adapter.argument_jobs(&submitted.spec) {
-        let is_alike = |other: &FinishedJob| {
-            other.job.result.is_some()
-                && rules::require_ordinary(id, &other.job, "read its values").is_ok()
-                && (other.job.project(), &other.job.submitted.kind) == (submitted.project, &submitted.kind)
+        let is_valid_argument = |earlier: &FinishedJob| {
+            earlier.job.result.is_some()
+                && rules::require_ordinary(id, &earlier.job, "read its values").is_ok()
+                && (earlier.job.project(), &earlier.job.submitted.kind) == (submitted.project, &submitted.kind)
         };
         let detail = || format!("the argument {id} is not a Python job of this project that has succeeded");
         let argument = FinishedJob::read(hub, id)?
-            .filter(is_alike)
+            .filter(is_valid_argument)
             .ok_or_else(|| Fault::new(FailureCode::UnknownJob, detail()))?;
         files.push(vec![argument.store_values(hub, blobs)?]);
     }

@@ -63,6 +63,7 @@ impl Machine {
         later.chain(earlier).find_map(|project| self.first_of(world, project, now))
     }
 
+    /// Returns a project's first effect that is due and not running, unless the project is at its limit.
     fn first_of(&self, world: &World, project: ProjectId, now: Timestamp) -> Option<Start> {
         if self.running.values().filter(|start| start.project == project).count() >= RUNNING_PER_PROJECT_MAX {
             return None;

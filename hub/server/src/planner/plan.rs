@@ -12,19 +12,19 @@ use forge_projections::demand::Demand;
 /// # Errors
 /// A failure that becomes the job's `error`.
 pub fn run(context: Context<'_>, job: JobId, stage: u16, try_number: u8) -> Result<Fact, EffectFailure> {
-    let known = context.hub.read(|world| {
-        let state = world.jobs.get(job)?;
-        Some((state.shard_count, state.submitted.shard_cells, world.cpus_for(&Demand::of_job(&state.submitted))))
+    let found = context.hub.read(|world| {
+        let record = world.jobs.get(job)?;
+        Some((record.shard_count, record.submitted.shard_cells, world.cpus_for(&Demand::of_job(&record.submitted))))
     });
     // `with_adapter` reports an unknown job.
-    let (first, shard_cells, cpus) = known.unwrap_or_default();
+    let (first_shard, shard_cells, cpus) = found.unwrap_or_default();
     let hints = PlanHints { shard_cells, cpus };
     let submitted = context.hub.read(|world| world.jobs.get(job).map(|job| job.submitted.clone()));
-    let plan = with_adapter(context, job, |adapter, past, blobs| match adapter.tasks().zip(submitted) {
-        None => Ok(adapter.plan(past, hints, blobs)?),
+    let plan = with_adapter(context, job, |adapter, progress, blobs| match adapter.tasks().zip(submitted) {
+        None => Ok(adapter.plan(progress, hints, blobs)?),
         Some((tasks, submitted)) => plan_tasks(context.hub, tasks, &submitted, blobs),
     })?;
-    let shards = shards(&plan, first)?;
+    let shards = shards(&plan, first_shard)?;
     super::reuse::record(context, job, &plan)?;
     super::resumption::record(context, job)?;
     let Plan { last, body, .. } = plan;

@@ -14,10 +14,8 @@ use std::io;
 /// A failure that becomes the job's `error`.
 pub fn run(context: Context<'_>, job: JobId, try_number: u8) -> Result<Fact, EffectFailure> {
     let Published { digest, bytes, document, summary } = with_adapter(context, job, |adapter, past, blobs| {
-        let document = match (
-            adapter.reducer(),
-            adapter.tasks().zip(context.hub.read(|world| Some(world.jobs.get(job)?.task_counts().succeeded))),
-        ) {
+        let succeeded_count = context.hub.read(|world| Some(world.jobs.get(job)?.task_counts().succeeded));
+        let document = match (adapter.reducer(), adapter.tasks().zip(succeeded_count)) {
             (Some(reducer), _) => reducer.reduce(past, blobs)?,
             (None, Some((tasks, count))) => document_of_tasks(context, job, tasks, count)?,
             (None, None) => return Err(EffectFailure::JobUnreadable),
@@ -28,6 +26,7 @@ pub fn run(context: Context<'_>, job: JobId, try_number: u8) -> Result<Fact, Eff
     Ok(JobReduced { job, try_number, digest, bytes, document, summary }.into())
 }
 
+/// Builds the result document from the rows of a job's successful tasks, of which there must be `task_count`.
 fn document_of_tasks(
     context: Context<'_>,
     job: JobId,
@@ -36,6 +35,7 @@ fn document_of_tasks(
 ) -> Result<Vec<u8>, Fault> {
     let mut read_count = 0;
     let scanned = context.hub.retired().scan(|reader| {
+        // The adapter takes plain results, so a read error ends the iteration and is reported afterwards.
         let mut failure = None;
         let mut results = reader
             .rows(job, 0..u64::MAX, false)?

@@ -16,15 +16,16 @@ use forge_projections::jobs::Job;
 /// # Errors
 /// A failure that becomes the job's `error`.
 pub fn record(context: Context<'_>, id: JobId) -> Result<(), EffectFailure> {
-    let known = context.hub.read(|world| {
+    let resumed = context.hub.read(|world| {
         let job = world.jobs.get(id)?;
         Some((job.resumed_dependency()?, job.reused.checkpoints.last().map(|last| last.task)))
     });
-    let Some((from, last_recorded)) = known else { return Ok(()) };
+    let Some((from, last_recorded)) = resumed else { return Ok(()) };
     let earlier = FinishedJob::read(context.hub, from)?.ok_or(EffectFailure::DependencyDeleted(from))?.job;
     let found = context.hub.retired().scan(|reader| Ok(find_all(context, reader, from, &earlier)));
     let (mut checkpoints, undelivered_count) = found.map_err(|error| unreadable(from, &error))??;
-    checkpoints.retain(|checkpoint| Some(checkpoint.task) > last_recorded);
+    checkpoints.retain(|checkpoint| last_recorded.is_none_or(|last| checkpoint.task > last));
+    // Commit at least one part, even an empty one, because it also records `undelivered_count`.
     loop {
         let part = checkpoints.drain(..checkpoints.len().min(TasksResumed::PART_MAX)).collect();
         commit_part(context, TasksResumed { job: id, checkpoints: part, undelivered_count }.into())?;

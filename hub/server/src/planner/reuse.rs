@@ -30,9 +30,9 @@ const SOURCES_MAX: usize = 1024;
 /// # Errors
 /// A failure that becomes the job's `error`.
 pub fn record(context: Context<'_>, id: JobId, plan: &Plan) -> Result<(), EffectFailure> {
-    let known =
+    let found =
         context.hub.read(|world| world.jobs.get(id).and_then(|job| Some((job.reused_dependency()?, job.clone()))));
-    let Some(((from, reuse), job)) = known else { return Ok(()) };
+    let Some(((from, reuse), job)) = found else { return Ok(()) };
     let earlier = FinishedJob::read(context.hub, from)?.ok_or(EffectFailure::DependencyDeleted(from))?.job;
     if job.submitted.kind != earlier.submitted.kind
         || job.submitted.adapter_version != earlier.submitted.adapter_version
@@ -83,6 +83,7 @@ struct Selection<'a> {
 }
 
 impl Selection<'_> {
+    /// Reuses the result of every task that succeeded in the earlier job, as a retry does.
     fn take_succeeded(&mut self, plan: &Plan, reader: &Reader) -> Result<(), Fault> {
         let from = self.from;
         if plan.shard_count != self.earlier.shard_count {
@@ -111,6 +112,7 @@ impl Selection<'_> {
         Ok(())
     }
 
+    /// Reuses the result of every task that a [`Comparison`] finds unchanged, and notes why the others must run.
     fn take_unchanged(&mut self, plan: &Plan, reader: &Reader) -> Result<(), Fault> {
         if plan.shard_count.max(self.earlier.shard_count) > COMPARED_TASKS_MAX {
             return Err(cannot_reuse(self.from, &format!("either job can have at most {COMPARED_TASKS_MAX} tasks")));
@@ -140,6 +142,7 @@ impl Selection<'_> {
         }
         self.tasks.push(task);
         self.sources.insert(source);
+        // An earlier try of this effect has already recorded the tasks up to here.
         if self.job.reused.tasks.0.last().is_some_and(|recorded| task <= recorded.last) {
             return Ok(true);
         }
@@ -178,14 +181,14 @@ pub(super) fn commit_part(context: Context<'_>, fact: Fact) -> Result<(), Fault>
 /// Counts a task under the change that prevents its reuse. Once the list of changes is half full, new input paths are
 /// no longer listed separately, so that there is still room for the other kinds of change.
 fn count(changes: &mut Vec<ChangedTasks>, task: ShardIndex, (change, mut path): Change) {
-    if changes.len() >= TasksReused::CHANGES_MAX / 2 && changes.iter().all(|known| known.path != path) {
+    if changes.len() >= TasksReused::CHANGES_MAX / 2 && changes.iter().all(|group| group.path != path) {
         path = None;
     }
-    let Some(known) = changes.iter_mut().find(|known| (known.change, &known.path) == (change, &path)) else {
+    let Some(group) = changes.iter_mut().find(|group| (group.change, &group.path) == (change, &path)) else {
         return changes.push(ChangedTasks { change, path, count: 1, tasks: Runs::one(task) });
     };
-    known.count += 1;
-    if known.tasks.0.len() < TasksReused::CHANGES_MAX {
-        known.tasks.push(task);
+    group.count += 1;
+    if group.tasks.0.len() < TasksReused::CHANGES_MAX {
+        group.tasks.push(task);
     }
 }

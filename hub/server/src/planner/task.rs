@@ -21,14 +21,15 @@ pub async fn run(planner: &Planner) {
     let mut role = hub.log().role();
     let mut term = role.borrow().term;
     loop {
-        let now = *role.borrow_and_update();
-        let leads = now.leads().is_some();
-        if std::mem::replace(&mut term, now.term) != now.term {
+        let current_role = *role.borrow_and_update();
+        let leads = current_role.leads().is_some();
+        if current_role.term != term {
+            term = current_role.term;
             // The next leader starts these effects again, so stop them.
             running.clear();
         }
         if leads {
-            for start in hub.read(|world| machine.poll(world, now.term, hub.clock().now())) {
+            for start in hub.read(|world| machine.poll(world, current_role.term, hub.clock().now())) {
                 running
                     .push(Box::pin(work(planner.clone(), start).instrument(info_span!("effect", id = %start.effect))));
             }

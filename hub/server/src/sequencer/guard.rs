@@ -106,6 +106,7 @@ impl<T> Guard<T> {
         self.submit_pending(Pending { command, token, panic_count: 0 }, now, salt);
     }
 
+    /// Submits a request to the machine, and keeps it until it has a response.
     fn submit_pending(&mut self, pending: Pending<T>, now: Clocks, salt: impl Fn() -> [u8; 32]) {
         let key = self.next_key;
         self.next_key += 1;
@@ -127,7 +128,7 @@ impl<T> Guard<T> {
 
     /// Submits one batch of discarded requests if nothing is in flight, and returns whether there were any.
     fn replay(&mut self, now: Clocks, salt: impl Fn() -> [u8; 32]) -> bool {
-        let count = self.replays.len();
+        let count_before = self.replays.len();
         while self.panic.is_none()
             && self.machine.in_flight() == 0
             && self.machine.has_room()
@@ -139,7 +140,7 @@ impl<T> Guard<T> {
                 break;
             }
         }
-        self.replays.len() < count
+        self.replays.len() < count_before
     }
 
     /// Replaces the machine after a panic, and returns the containment with the frame of the batch that records it.
@@ -172,6 +173,7 @@ impl<T> Guard<T> {
         self.machine = machine;
         self.panic = None;
 
+        // Go backwards, so that pushing to the front keeps the requests in order.
         for (position, key) in keys.iter().enumerate().rev() {
             let mut pending = self.submitted.remove(key).expect("the request has no response yet");
             pending.panic_count += 1;
@@ -251,6 +253,7 @@ impl Incident<'_> {
     fn trial(&self, containment: &Containment) -> Result<(), Suspects> {
         let mut machine = Machine::new(self.committed.clone());
         let kept = (0..self.requests.len()).filter(|position| !containment.requests.contains(position));
+        // `None` stands for the first batch, which records the containment.
         for request in std::iter::once(None).chain(kept.map(Some)) {
             let outcome = catch(|| {
                 let frame = match request {

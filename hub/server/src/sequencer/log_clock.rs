@@ -80,7 +80,8 @@ impl LogClock {
 
     /// Records that the leader is still running, for stall detection, without advancing the clocks.
     pub fn keep_awake(&mut self, instant: Instant) {
-        self.has_stalled |= instant - std::mem::replace(&mut self.read_at, instant) >= STALL_MIN;
+        self.has_stalled |= instant - self.read_at >= STALL_MIN;
+        self.read_at = instant;
     }
 
     /// Notes that a batch with the current clocks has been appended.

@@ -189,6 +189,7 @@ impl<T> Machine<T> {
         self.open.as_ref().map_or(self.head.at, |o| o.at)
     }
 
+    /// Begins a batch at the time `now`, unless one is open.
     fn open(&mut self, now: Clocks, salt: impl FnOnce() -> [u8; 32]) {
         if self.open.is_some() {
             return;
@@ -254,12 +255,13 @@ impl<T> Machine<T> {
         }
     }
 
+    /// Buffers an agent's results until the batch closes, or rejects them if they are not from its current session.
     fn submit_deliveries(&mut self, delivering: DeliveryRequest<T>) {
         let agent = delivering.agent;
         let rejection = match self.head.agents.get(agent) {
             None => Some(Rejection::AgentUnknown),
-            Some(a) if a.session.is_none() || a.epoch != delivering.epoch => {
-                Some(Rejection::StaleEpoch { agent, current: a.epoch })
+            Some(record) if record.session.is_none() || record.epoch != delivering.epoch => {
+                Some(Rejection::StaleEpoch { agent, current: record.epoch })
             }
             Some(_) => None,
         };
@@ -286,6 +288,7 @@ impl<T> Machine<T> {
             return None;
         }
         if self.open.is_none() {
+            // Without commands, a batch is needed only if a decision is due.
             self.wake_at().filter(|at| *at <= now.at)?;
             self.open(now, salt);
         }
@@ -301,8 +304,8 @@ impl<T> Machine<T> {
             // Any remaining requests concern results that were recorded earlier. They complete once nothing is in
             // flight.
             let mut waiters = open.waiters;
-            for one in open.delivered {
-                waiters.extend(self.delivery_responses(one, EventIndex(open.expected.events), open.at));
+            for deliveries in open.delivered {
+                waiters.extend(self.delivery_responses(deliveries, EventIndex(open.expected.events), open.at));
             }
             match self.in_flight.back_mut() {
                 Some(last) => last.append(&mut waiters),
@@ -312,8 +315,8 @@ impl<T> Machine<T> {
         }
         let OpenBatch { expected, at, salt, facts, mut waiters, delivered, .. } = open;
         let index = EventIndex(expected.events + facts.len() as u64);
-        for one in delivered {
-            waiters.extend(self.delivery_responses(one, index, at));
+        for deliveries in delivered {
+            waiters.extend(self.delivery_responses(deliveries, index, at));
         }
         let elapsed = self.head.elapsed();
         let batch = EventBatch {
@@ -384,10 +387,11 @@ impl<T> Machine<T> {
         !held && self.position_of(agent, lease, digest).is_some()
     }
 
+    /// Returns a result's position in the agent's chain, if it has been recorded and not signed yet.
     fn position_of(&self, agent: AgentId, lease: LeaseId, digest: &Digest) -> Option<u64> {
         self.head.aggregation.chains()[agent]
             .unsigned()
-            .find(|(_, p)| p.lease == lease && p.digest == *digest)
+            .find(|(_, result)| result.lease == lease && result.digest == *digest)
             .map(|(position, _)| position)
     }
 

@@ -62,6 +62,7 @@ struct Stall {
 }
 
 impl Stall {
+    /// Counts a batch that did not commit, and warns once the stall has lasted for [`STALL_LOGGED_MIN`].
     fn lost(&mut self, why: &dyn std::fmt::Debug) {
         self.batches += 1;
         if self.since.get_or_insert_with(Instant::now).elapsed() >= STALL_LOGGED_MIN && !self.is_logged {
@@ -70,6 +71,7 @@ impl Stall {
         }
     }
 
+    /// Ends the stall, and logs that if its start was logged.
     fn committed(&mut self) {
         if let Stall { since: Some(since), batches, is_logged: true } = std::mem::take(self) {
             let seconds = since.elapsed().as_secs_f32();
@@ -85,8 +87,8 @@ pub async fn run(mut sequencer: Sequencer) {
     let mut stall = Stall::default();
     let mut pause = RETRY_MIN;
     loop {
-        let now = *role.borrow_and_update();
-        match now.leads() {
+        let current_role = *role.borrow_and_update();
+        match current_role.leads() {
             // Nothing can be appended while the disk is full, so fail fast.
             Some(_) if *degraded.borrow_and_update() => tokio::select! { biased;
                 () = sequencer.stop.cancelled() => return,
@@ -102,7 +104,7 @@ pub async fn run(mut sequencer: Sequencer) {
                     () = sequencer.stop.cancelled() => return,
                     caught_up = tokio::time::timeout(CATCH_UP_TIMEOUT, sequencer.log.wait_applied(last_index)) => {
                         if matches!(caught_up, Ok(true)) {
-                            lead(&mut sequencer, now.term, &mut stall).await;
+                            lead(&mut sequencer, current_role.term, &mut stall).await;
                         }
                     }
                 }
@@ -146,10 +148,10 @@ async fn lead(sequencer: &mut Sequencer, term: Term, stall: &mut Stall) {
     // A term normally begins with `LeaderStarted`. A removed node leads only until it has handed over, and is no longer
     // a member, so it begins with `LeaderResumed` instead.
     let is_member = world.cluster.members().any(|(member, _)| member == node);
-    let first = if is_member { leader_started(node, term).into() } else { LeaderResumed { node }.into() };
+    let first_fact = if is_member { leader_started(node, term).into() } else { LeaderResumed { node }.into() };
     let mut machine = Guard::new(world, sequencer.adapters);
     let mut appends = Appends::new();
-    record(sequencer, &mut machine, time, first);
+    record(sequencer, &mut machine, time, first_fact);
     let mut readings = tokio::time::interval(READ_INTERVAL);
     readings.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     // After a failed append, stop taking commands, and only wait for the appends that are still in flight.
@@ -178,7 +180,8 @@ async fn lead(sequencer: &mut Sequencer, term: Term, stall: &mut Stall) {
         tokio::select! { biased;
             () = sequencer.stop.cancelled() => break,
             Some(outcome) = appends.next() => {
-                time.committed(outcome.1);
+                let (_, took) = &outcome;
+                time.committed(*took);
                 handle_outcome(sequencer, &mut machine, outcome, stall);
             }
             request = sequencer.requests.recv(), if machine.has_room() => {
@@ -289,6 +292,7 @@ fn append(sequencer: &Sequencer, appends: &mut Appends, term: Term, frame: Vec<u
     appends.push_back(Box::pin(async move { (append.await, since.elapsed()) }));
 }
 
+/// Passes the outcome of the oldest append to the state machine, and updates the stall and the metrics.
 fn handle_outcome(
     sequencer: &Sequencer,
     machine: &mut Guard<ReplyTo>,
@@ -320,7 +324,8 @@ fn handle_outcome(
 fn send_responses(sequencer: &Sequencer, responses: Vec<(ReplyTo, CommandResult)>) {
     for (reply, response) in responses {
         let metrics = &sequencer.metrics;
-        if response.is_ok() { &metrics.commands } else { &metrics.commands_rejected }.inc();
+        let counter = if response.is_ok() { &metrics.commands } else { &metrics.commands_rejected };
+        counter.inc();
         reply.send(response);
     }
 }

@@ -177,7 +177,8 @@ impl HistoryReader {
         loop {
             if let Some((batches, last)) = &mut self.reading {
                 let read = batches.next().await;
-                if !matches!(&read, Some(Ok(read)) if read.head.events < *last) {
+                let range_continues = matches!(&read, Some(Ok(read)) if read.head.events < *last);
+                if !range_continues {
                     self.reading = None;
                 }
                 if read.is_some() {
@@ -216,6 +217,7 @@ pub async fn index(History { hub, kv }: History, metrics: Arc<Metrics>) {
     }
 }
 
+/// Scans a segment and stores the keys that it mentions, unless it is indexed already. Sleeps to keep to [`CPU_SHARE`].
 async fn index_segment(hub: &Hub, kv: &Arc<Kv>, segment: SealedSegment) -> io::Result<()> {
     if kv.is_indexed(&segment)? {
         return Ok(());
@@ -256,10 +258,11 @@ fn add_projects_of_retired_jobs(hub: &Hub, keys: &mut BTreeSet<IndexKey>) -> io:
 
 fn collect_keys(index: EventIndex, event: &Event, world: &forge_projections::World, keys: &mut BTreeSet<IndexKey>) {
     keys.insert(IndexKey::Type(event.name()));
-    match job_of(index, event) {
-        Some(job) => keys.insert(IndexKey::Job(job)),
-        None => subject_of(index, event).is_some_and(|subject| keys.insert(IndexKey::Subject(subject))),
-    };
+    if let Some(job) = job_of(index, event) {
+        keys.insert(IndexKey::Job(job));
+    } else if let Some(subject) = subject_of(index, event) {
+        keys.insert(IndexKey::Subject(subject));
+    }
     keys.extend(world.project_of(index, event).map(IndexKey::Project));
     keys.extend(world.provider_of(index, event).map(IndexKey::Provider));
 }

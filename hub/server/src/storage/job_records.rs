@@ -59,7 +59,9 @@ pub async fn run(hub: Hub, transport: Arc<dyn Transport>) {
 /// Checks every record, waits for any repair, and returns the damage that remains. Blocks.
 pub(super) fn check_before_backup(retired: &RetiredJobs) -> Option<String> {
     // Only damage matters here. Any other error will recur in the backup itself, which reports it.
-    retired.export_intact(&mut io::sink()).err()?;
+    if retired.export_intact(&mut io::sink()).is_ok() {
+        return None;
+    }
     let deadline = Instant::now() + BACKUP_WAIT;
     loop {
         match retired.condition() {
@@ -73,6 +75,7 @@ pub(super) fn check_before_backup(retired: &RetiredJobs) -> Option<String> {
     }
 }
 
+/// Rebuilds the database from the log in a new file, and swaps that in.
 async fn replay(hub: &Hub) -> io::Result<()> {
     // Catch up with the log first. The replay goes only as far as the state, which after a restart may still be behind
     // the database that is being replaced.
@@ -100,6 +103,7 @@ pub async fn copy_from_peer(retired: &RetiredJobs, log: &dyn Log, transport: &dy
     false
 }
 
+/// Imports a peer's dump into a new database, and swaps that in.
 async fn copy_from(retired: RetiredJobs, peer: NodeId, transport: &dyn Transport) -> io::Result<()> {
     let mut link = BlockingLink::new(timeout(OPEN_TIMEOUT, transport.open(peer, LinkKind::Blob)).await??);
     spawn_blocking(move || {

@@ -43,16 +43,17 @@ impl Kv {
     /// Fails on I/O errors.
     pub fn open(path: &Path) -> io::Result<Kv> {
         if path.exists() {
-            match Kv::at(path) {
+            match Kv::open_or_create(path) {
                 Ok(kv) => return Ok(kv),
                 Err(error) => warn!(%error, "local database is unreadable; recreating it"),
             }
             fs::remove_file(path)?;
         }
-        Kv::at(path)
+        Kv::open_or_create(path)
     }
 
-    fn at(path: &Path) -> io::Result<Kv> {
+    /// Opens or creates the database and its tables.
+    fn open_or_create(path: &Path) -> io::Result<Kv> {
         let kv = Kv(Database::builder().set_cache_size(PAGE_CACHE_BYTES).create(path).map_err(io::Error::other)?);
         kv.change(|change| {
             change.open_table(BLOBS).map_err(io::Error::other)?;
@@ -85,15 +86,15 @@ impl Kv {
     ///
     /// # Errors
     /// Fails on I/O errors.
-    pub fn record_verified(&self, seen: &[(Digest, Option<Verified>)]) -> io::Result<()> {
+    pub fn record_verified(&self, verifications: &[(Digest, Option<Verified>)]) -> io::Result<()> {
         self.change(|change| {
             let mut blobs = change.open_table(BLOBS).map_err(io::Error::other)?;
-            for (digest, verified) in seen {
-                let entries = match verified {
+            for (digest, verified) in verifications {
+                let outcome = match verified {
                     Some(v) => blobs.insert(&digest.0, (v.bytes, v.changed.0, v.at.0)),
                     None => blobs.remove(&digest.0),
                 };
-                entries.map_err(io::Error::other)?;
+                outcome.map_err(io::Error::other)?;
             }
             Ok(())
         })
@@ -194,11 +195,11 @@ impl Kv {
         }
         let keys = view.open_table(KEYS).map_err(io::Error::other)?;
         for group in groups {
-            let mut held = false;
+            let mut is_mentioned = false;
             for key in group {
-                held |= keys.get((segment.first().0, key.as_str())).map_err(io::Error::other)?.is_some();
+                is_mentioned |= keys.get((segment.first().0, key.as_str())).map_err(io::Error::other)?.is_some();
             }
-            if !held {
+            if !is_mentioned {
                 return Ok(false);
             }
         }

@@ -140,11 +140,13 @@ impl Cache {
         self.checkpoints.values().chain(self.recent.iter().map(|(_, cached)| cached))
     }
 
+    /// Returns the result of a recent query for `moment`, and marks it as the most recently used.
     fn find(&mut self, moment: Moment) -> Option<Arc<World>> {
         self.last_used = Instant::now();
-        let at = self.recent.iter().position(|(known, _)| *known == moment)?;
-        let found = self.recent.remove(at)?;
-        let world = found.1.world.clone();
+        let index = self.recent.iter().position(|(queried, _)| *queried == moment)?;
+        let found = self.recent.remove(index)?;
+        let (_, cached) = &found;
+        let world = cached.world.clone();
         self.recent.push_back(found);
         Some(world)
     }
@@ -181,9 +183,10 @@ impl Cache {
         while self.checkpoints.len() > CHECKPOINTS_MAX || self.bytes() > self.bytes_max {
             // Evict the checkpoint whose neighbours are closest together.
             let keys: Vec<u64> = self.checkpoints.keys().copied().collect();
-            let inner = keys.windows(3).filter(|near| Some(near[1]) != new).min_by_key(|near| near[2] - near[0]);
+            let densest =
+                keys.windows(3).filter(|triple| Some(triple[1]) != new).min_by_key(|triple| triple[2] - triple[0]);
             let oldest = keys.iter().copied().find(|key| Some(*key) != new);
-            if let Some(key) = inner.map(|near| near[1]).or(oldest) {
+            if let Some(key) = densest.map(|triple| triple[1]).or(oldest) {
                 self.checkpoints.remove(&key);
             } else if self.recent.pop_front().is_none() {
                 return;
@@ -294,19 +297,19 @@ async fn replay(past: &PastStates, moment: Moment, stop: &CancellationToken) -> 
         cache.nearest(moment).filter(|cached| cached.world.head.events >= earliest.0)
     };
     let needs_snapshot = start.is_none() && earliest.0 > 0;
-    let near = start.as_ref().map_or(0, |cached| cached.world.head.events);
-    let after = EventIndex(if needs_snapshot { earliest.0 - 1 } else { near + SNAPSHOT_EVENTS });
+    let cached_upto = start.as_ref().map_or(0, |cached| cached.world.head.events);
+    let after = EventIndex(if needs_snapshot { earliest.0 - 1 } else { cached_upto + SNAPSHOT_EVENTS });
     let upto = match moment {
         Moment::Event(index) => index,
         Moment::Time(time) => event_before(hub, time).await.max(earliest),
     };
     // Load the latest snapshot up to the requested point. If that fails and the replay cannot start without one, fall
     // back to the snapshot at the horizon.
-    let mut saved = load_snapshot(hub, after, upto);
-    if saved.is_none() && needs_snapshot {
-        saved = load_snapshot(hub, after, earliest);
+    let mut snapshot = load_snapshot(hub, after, upto);
+    if snapshot.is_none() && needs_snapshot {
+        snapshot = load_snapshot(hub, after, earliest);
     }
-    let (mut world, origin) = match (saved, start) {
+    let (mut world, origin) = match (snapshot, start) {
         (Some((world, origin)), _) => {
             past.cache().add_checkpoint(world.clone(), origin);
             (world, origin)
@@ -332,11 +335,11 @@ async fn replay(past: &PastStates, moment: Moment, stop: &CancellationToken) -> 
             }
             break;
         }
-        let part = world.head.events / CHECKPOINT_EVENTS;
+        let interval_before = world.head.events / CHECKPOINT_EVENTS;
         world
             .fold(recorded(&read), hub.adapters())
             .map_err(|error| forge_log::ReadError::Unsupported { reason: error.to_string() })?;
-        if world.head.events / CHECKPOINT_EVENTS > part {
+        if world.head.events / CHECKPOINT_EVENTS > interval_before {
             let copy = world.clone();
             past.cache().add_checkpoint(copy, origin);
         }

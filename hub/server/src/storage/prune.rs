@@ -31,6 +31,7 @@ pub async fn run(hub: Hub, past: Arc<PastStates>) {
     }
 }
 
+/// Replays the state at event `last`, and has the log replace the events up to there with it.
 async fn prune(hub: &Hub, past: &Arc<PastStates>, last: EventIndex) -> io::Result<()> {
     let world = match past.state_at(None, None, Moment::Event(last)).await {
         // The next attempt continues from where this replay got to.

@@ -63,6 +63,7 @@ impl Activity {
         }
     }
 
+    /// Adds each project's counts to the current minute.
     fn add(&self, now: Timestamp, counted: &[(ProjectId, Counts)]) {
         self.advance(now);
         let mut minutes = self.0.lock().unwrap_or_else(PoisonError::into_inner);

@@ -46,8 +46,8 @@ pub fn finished_jobs(batch: &CommittedBatch, world: &World) -> BTreeMap<JobId, F
 
 /// Logs a batch. `ended` comes from [`finished_jobs`], and `logged_term` is the last term whose leader was logged.
 pub fn write(batch: &CommittedBatch, ended: &BTreeMap<JobId, FinishedJob>, logged_term: &mut Term) {
-    for (at, (index, event)) in batch.batch.events().enumerate() {
-        let key = requesting_key(&batch.batch, at, event).map(display);
+    for (position, (index, event)) in batch.batch.events().enumerate() {
+        let key = requesting_key(&batch.batch, position, event).map(display);
         match event {
             // Log each term's leader only once. A leader repeats this event whenever it regains its quorum.
             Event::LeaderStarted(e) if std::mem::replace(logged_term, e.term) == e.term => {}
@@ -60,7 +60,7 @@ pub fn write(batch: &CommittedBatch, ended: &BTreeMap<JobId, FinishedJob>, logge
 }
 
 /// Returns the API key of the request that caused an event.
-fn requesting_key(batch: &EventBatch, at: usize, event: &Event) -> Option<KeyId> {
+fn requesting_key(batch: &EventBatch, position: usize, event: &Event) -> Option<KeyId> {
     let fact = match event {
         // `job.cancelled` is a decision and has no API key, so use the request that triggered it, which is in the same
         // batch.
@@ -68,7 +68,7 @@ fn requesting_key(batch: &EventBatch, at: usize, event: &Event) -> Option<KeyId>
             Event::JobCancelRequested(request) => request.job == e.job,
             _ => false,
         }),
-        _ => batch.facts.get(at),
+        _ => batch.facts.get(position),
     };
     fact?.origin.as_ref()?.key
 }

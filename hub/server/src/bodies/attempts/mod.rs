@@ -124,7 +124,9 @@ impl AttemptHistory {
         leases.filter_map(|(_, lease)| lease.attempt(ShardId { job: self.job, shard })).collect()
     }
 
+    /// Starts a lease for each assigned shard that is in the history's range.
     fn assign(&mut self, index: EventIndex, at: Timestamp, e: &ShardAssigned) {
+        // A batch is leased under its first task, so one that starts before the range may reach into it.
         let first = self.shards.first.saturating_sub(e.batch_size.saturating_sub(1));
         for shard in within(&e.shards, Run { first, ..self.shards }) {
             let stage = self.stages.iter().find(|(run, _)| (run.first..=run.last).contains(&shard));
@@ -152,6 +154,7 @@ impl AttemptHistory {
         }
     }
 
+    /// Keeps each task's result with its lease until the result is accepted or rejected.
     fn receive(&mut self, e: &ResultReceived) {
         let results = e.results.iter().flat_map(|run| repeat_n(&run.inline, run.count as usize));
         for (task, result) in e.shards.iter().zip(results) {
@@ -164,6 +167,7 @@ impl AttemptHistory {
         }
     }
 
+    /// Ends the leases whose results were accepted, and records how each of their tasks ended.
     fn accept(&mut self, at: Timestamp, e: &ResultAccepted) {
         for first in within(&e.shards, self.tracked()) {
             let Some(lease) = self.leases.get_mut(&(first, e.attempt)) else { continue };
@@ -218,6 +222,7 @@ impl AttemptHistory {
         Run { first: lowest, ..self.shards }
     }
 
+    /// Applies `change` to the leases of this attempt at `shards`, skipping those that are not tracked.
     fn update(&mut self, shards: &Runs, attempt: AttemptNumber, change: impl Fn(&mut Lease)) {
         for shard in within(shards, self.tracked()) {
             self.leases.entry((shard, attempt)).and_modify(&change);

@@ -85,6 +85,7 @@ impl Peers {
         self.relay(node, PeerRequest::RetireWorkers(agents, group)).await == Some(PeerResponse::RetireWorkers(true))
     }
 
+    /// Sends a request to another node, within the limit on concurrent requests. Returns `None` on any failure.
     async fn relay(&self, node: NodeId, message: PeerRequest) -> Option<PeerResponse> {
         let _turn = tokio::time::timeout(TURN_TIMEOUT, self.agents.remote_turns.acquire()).await.ok()?.ok()?;
         let (response, _) = request(&self.transport, node, message).await.ok()?;

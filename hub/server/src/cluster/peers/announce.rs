@@ -86,17 +86,17 @@ impl Refusal {
 
 impl Peers {
     /// Announces this node to the members and to `seeds`, until one of them refuses it.
-    pub async fn announce(&self, current: watch::Receiver<Addresses>, seeds: Vec<NodeId>) -> Refusal {
-        let own = self.hub.node();
+    pub async fn announce(&self, own_addresses: watch::Receiver<Addresses>, seeds: Vec<NodeId>) -> Refusal {
+        let this_node = self.hub.node();
         loop {
-            let addresses = current.borrow().clone();
+            let addresses = own_addresses.borrow().clone();
             let (head, mut nodes) = self.hub.read(|world| {
-                let unknown = seeds.iter().copied().filter(|seed| world.cluster.node(*seed).is_none());
-                (world.head, world.cluster.members().map(|(id, _)| id).chain(unknown).collect::<BTreeSet<_>>())
+                let unknown_seeds = seeds.iter().copied().filter(|seed| world.cluster.node(*seed).is_none());
+                (world.head, world.cluster.members().map(|(id, _)| id).chain(unknown_seeds).collect::<BTreeSet<_>>())
             });
-            nodes.remove(&own);
+            nodes.remove(&this_node);
             let announcement = Announcement { run: self.run, addresses: addresses.clone(), head };
-            let mut is_accepted = self.hub.is_leader() && record_addresses(&self.hub, own, &addresses).await;
+            let mut is_accepted = self.hub.is_leader() && record_addresses(&self.hub, this_node, &addresses).await;
             let ask = |node| request(&self.transport, node, PeerRequest::Announce(announcement.clone()));
             let mut responses: FuturesUnordered<_> = nodes.into_iter().map(ask).collect();
             while let Some(response) = responses.next().await {
@@ -112,16 +112,16 @@ impl Peers {
 
     /// Tells the other nodes that this one is shutting down, so that they neither rely on it nor report it as a fault.
     pub async fn announce_shutdown(&self) {
-        let own = self.hub.node();
-        self.statuses.mark_stopped(own, self.run);
+        let this_node = self.hub.node();
+        self.statuses.mark_stopped(this_node, self.run);
         let nodes: Vec<NodeId> = self.hub.read(|world| world.cluster.members().map(|(id, _)| id).collect());
         // Nodes that have announced their own shutdown are skipped, except for the leader. It may be trying to hand
         // leadership to this node, and has to learn that it should choose another.
-        let leader = self.hub.leader().filter(|leader| *leader != own);
-        let running = nodes.into_iter().filter(|node| !self.statuses.is_stopped(*node) || Some(*node) == leader);
+        let leader = self.hub.leader().filter(|leader| *leader != this_node);
+        let recipients = nodes.into_iter().filter(|node| !self.statuses.is_stopped(*node) || Some(*node) == leader);
         let tell =
             |node| timeout(SHUTDOWN_NOTICE_TIMEOUT, request(&self.transport, node, PeerRequest::Shutdown(self.run)));
-        join_all(running.map(tell)).await;
+        join_all(recipients.map(tell)).await;
     }
 
     /// Checks another node's announcement.
@@ -166,9 +166,9 @@ impl Peers {
 /// log is no longer available, it is assumed to match.
 async fn has_batch(hub: &Hub, head: Head) -> Option<bool> {
     hub.barrier().await.ok()?;
-    let own = hub.read(|world| world.head);
-    if head.events == 0 || head.events >= own.events {
-        return Some(head.events == 0 || head == own);
+    let own_head = hub.read(|world| world.head);
+    if head.events == 0 || head.events >= own_head.events {
+        return Some(head.events == 0 || head == own_head);
     }
     let read = hub.log().read_frames(EventIndex(head.events)).next().await;
     Some(read.and_then(Result::ok).is_none_or(|read| read.head == head))

@@ -29,10 +29,11 @@ pub fn forwarder(
     (Forwarder(sender), run(transport, role, receiver))
 }
 
+/// Forwards queued commands, opening a new link whenever the last one has failed or the leader has changed.
 async fn run(transport: Arc<dyn Transport>, mut role: watch::Receiver<Role>, mut forwards: mpsc::Receiver<Forward>) {
-    let mut next = None;
+    let mut carried_over = None;
     loop {
-        let Some(forward) = (match next.take() {
+        let Some(forward) = (match carried_over.take() {
             Some(forward) => Some(forward),
             None => forwards.recv().await,
         }) else {
@@ -49,7 +50,7 @@ async fn run(transport: Arc<dyn Transport>, mut role: watch::Receiver<Role>, mut
             opened = tokio::time::timeout(OPEN_TIMEOUT, open) => opened.ok().and_then(Result::ok),
         };
         match opened {
-            Some(link) => next = exchange(link, to, role.clone(), forward, &mut forwards).await,
+            Some(link) => carried_over = exchange(link, to, role.clone(), forward, &mut forwards).await,
             None => drop(forward.response.send(Err(CommandError::NoLeader))),
         }
     }

@@ -23,7 +23,7 @@ impl Peers {
     /// election, so this checks the outcome and tries again.
     pub async fn hand_over(&self) {
         let log = self.hub.log();
-        let own = self.hub.node();
+        let this_node = self.hub.node();
         let handover = async {
             let mut unreachable = Vec::new();
             loop {
@@ -37,10 +37,10 @@ impl Peers {
                         Ok(()) => _ = timeout(HANDOVER_RETRY_DELAY, log.role().wait_for(|r| r.leads().is_none())).await,
                         Err(error) => debug!(to = %next, ?error, "leadership transfer failed; will retry"),
                     }
-                } else if status.role.leader.is_some_and(|leader| leader != own) {
+                } else if status.role.leader.is_some_and(|leader| leader != this_node) {
                     // With two voters, a quorum needs both, so wait until the new leader has demoted this node.
                     let voters: Vec<NodeId> = status.members.iter().filter(|m| m.voter).map(|m| m.node).collect();
-                    if voters.len() > 2 || !voters.contains(&own) {
+                    if voters.len() > 2 || !voters.contains(&this_node) {
                         return;
                     }
                 }
@@ -75,6 +75,7 @@ impl Peers {
         }
     }
 
+    /// Makes one attempt at a transfer, on this node if it leads and otherwise through the leader.
     async fn try_transfer(&self, to: NodeId) -> Result<(), TransferError> {
         match self.hub.leader() {
             Some(leader) if leader == self.hub.node() => self.transfer_as_leader(to).await,

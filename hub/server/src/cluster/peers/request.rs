@@ -172,12 +172,13 @@ pub struct NoResponse {
     pub may_have_arrived: bool,
 }
 
+/// Sends one request on a new link and reads its response.
 async fn exchange(mut link: Link, request: PeerRequest) -> io::Result<PeerResponse> {
-    let bad = |e: postcard::Error| io::Error::new(io::ErrorKind::InvalidData, e);
+    let invalid_data = |e: postcard::Error| io::Error::new(io::ErrorKind::InvalidData, e);
     link.send(Bytes::from_static(REQUEST)).await?;
-    link.send(Bytes::from(postcard::to_stdvec(&request).map_err(bad)?)).await?;
+    link.send(Bytes::from(postcard::to_stdvec(&request).map_err(invalid_data)?)).await?;
     let frame = link.recv().await?.ok_or(io::ErrorKind::UnexpectedEof)?;
-    postcard::from_bytes(&frame).map_err(bad)
+    postcard::from_bytes(&frame).map_err(invalid_data)
 }
 
 /// Fetches a node's [`NodeInfo`].
@@ -189,11 +190,12 @@ pub async fn request_node_info(
     clock: &Clock,
     node: NodeId,
 ) -> Result<NodeStatus, NoResponse> {
-    let sent = clock.uncorrected();
+    let sent_at = clock.uncorrected();
     let (reply, rtt) = request(transport, node, PeerRequest::NodeInfo).await?;
     let PeerResponse::NodeInfo(info) = reply else { return Err(NoResponse { may_have_arrived: true }) };
-    let here = sent.0.saturating_add(rtt.as_millis() as u64 / 2);
-    let clock_ahead_ms = i64::try_from(info.wall.0).unwrap_or(i64::MAX).saturating_sub_unsigned(here);
+    // Assume that the peer read its clock halfway through the round trip.
+    let own_time_ms = sent_at.0.saturating_add(rtt.as_millis() as u64 / 2);
+    let clock_ahead_ms = i64::try_from(info.wall.0).unwrap_or(i64::MAX).saturating_sub_unsigned(own_time_ms);
     Ok(NodeStatus { info, rtt, clock_ahead_ms, received_at: Instant::now() })
 }
 

@@ -25,9 +25,10 @@ pub async fn serve(peers: Peers, from: NodeId, mut link: Link) {
     }
 }
 
+/// Passes a follower's commands to the sequencer and sends back their results, until the link fails.
 async fn commands(hub: Hub, link: Link) {
     let (mut sender, mut receiver) = link.split();
-    let mut running = 0;
+    let mut in_flight_count = 0;
     // Sized for every response that can be outstanding, so senders never block.
     let (responses, mut completed) = mpsc::channel(FORWARDED_MAX + FRAME_COMMANDS_MAX);
     loop {
@@ -36,7 +37,7 @@ async fn commands(hub: Hub, link: Link) {
                 let mut frame = Vec::new();
                 let mut next = Some(first);
                 while let Some((number, response)) = next {
-                    running -= 1;
+                    in_flight_count -= 1;
                     let Ok(bytes) = postcard::to_stdvec(&NumberedResponse { number, response }) else { return };
                     frame.extend_from_slice(&bytes);
                     // One commit completes many commands, so batch their responses.
@@ -46,13 +47,13 @@ async fn commands(hub: Hub, link: Link) {
                     return;
                 }
             }
-            frame = receiver.recv(), if running < FORWARDED_MAX => {
+            frame = receiver.recv(), if in_flight_count < FORWARDED_MAX => {
                 let Ok(Some(frame)) = frame else { return };
                 let Ok(commands) = items::<NumberedCommand>(&frame) else { return };
                 if commands.len() > FRAME_COMMANDS_MAX {
                     return;
                 }
-                running += commands.len();
+                in_flight_count += commands.len();
                 for NumberedCommand { number, command } in commands {
                     hub.command_for_link(command, number, &responses);
                 }

@@ -91,8 +91,9 @@ impl PeerStatuses {
         self.state().stopped.insert(node, run);
     }
 
+    /// Forgets a node's announced shutdown, unless `run` is the very process that announced it.
     pub(super) fn mark_running(&self, node: NodeId, run: RunId) {
-        self.state().stopped.retain(|stopped, last| *stopped != node || *last == run);
+        self.state().stopped.retain(|stopped_node, stopped_run| *stopped_node != node || *stopped_run == run);
     }
 
     pub(super) fn is_verified(&self, node: NodeId, run: RunId, term: Term) -> bool {
@@ -148,6 +149,7 @@ impl Peers {
     }
 }
 
+/// Keeps a follower's copy of the leader's view of the members up to date.
 async fn poll_members(Peers { hub, transport, statuses, .. }: &Peers) {
     loop {
         if let Some(leader) = hub.leader().filter(|leader| *leader != hub.node())
@@ -195,11 +197,13 @@ async fn poll_samples(peers: &Peers) {
     }
 }
 
+/// Fetches a node's samples of running tasks, page by page.
 async fn copy_samples(Peers { hub, transport, .. }: &Peers, node: NodeId) {
     let mut after = None;
     loop {
         let response = timeout(RESPONSE_TIMEOUT, request(transport, node, PeerRequest::Samples { after })).await;
         let Ok(Ok((PeerResponse::Samples(page), _))) = response else { return };
+        // Only a full page can be followed by another.
         after = page.get(SAMPLE_PAGE_MAX - 1).map(|last| last.lease);
         hub.progress().merge_samples(page, SampleSource::Peer);
         if after.is_none() {

@@ -79,6 +79,7 @@ pub(super) async fn serve(peers: &Peers, mut link: Link) -> io::Result<()> {
     timeout(RESPONSE_TIMEOUT, link.recv()).await?.map(drop)
 }
 
+/// Returns this node's answer in the first round, for a copy of the state that ends at event `last`.
 async fn offer(peers: &Peers, last: EventIndex) -> Result<Offer, String> {
     let running = Version::with_format(peers.hub.format());
     let installed = match &peers.installed {
@@ -88,6 +89,7 @@ async fn offer(peers: &Peers, last: EventIndex) -> Result<Offer, String> {
     Ok(Offer { running, installed, last })
 }
 
+/// Advances a copy of the state to event `last`, and has the installed program import it.
 async fn trial(peers: &Peers, mut state: Box<World>, last: EventIndex) -> Result<Trial, String> {
     let hub = &peers.hub;
     let program = peers.installed.as_ref().ok_or("the node cannot restart itself")?;

@@ -15,6 +15,7 @@ pub(super) struct Stream<C: Connection> {
 }
 
 impl<C: Connection> Session<'_, C> {
+    /// Opens a stream for a lease and sends its assignment: at once if flow control allows, or else in the background.
     pub(super) fn open(&mut self, lease: LeaseId) {
         let Some(assign) = self.jobs.assign(self.dispatcher, self.agent, lease) else {
             tracing::error!(%lease, "failed to build assignment");
@@ -33,7 +34,7 @@ impl<C: Connection> Session<'_, C> {
         }
     }
 
-    /// Sends the assignment in `frame_buffer`.
+    /// Sends the assignment in `frame_buffer`. What cannot be written at once is sent in the background.
     fn assign(&mut self, lease: LeaseId, mut send: C::Sender, recv: C::Receiver) {
         let since = Instant::now();
         match send.write(&self.frame_buffer).now_or_never() {
@@ -42,9 +43,9 @@ impl<C: Connection> Session<'_, C> {
                 self.push(streams::read::<C>(lease, recv));
             }
             Some(Err(_)) => {}
-            partly => {
-                let from = partly.map_or(0, |written| written.unwrap_or(0));
-                self.push(streams::write::<C>(lease, send, Some(recv), self.frame_buffer.clone(), from));
+            incomplete => {
+                let sent_bytes = incomplete.map_or(0, |written| written.unwrap_or(0));
+                self.push(streams::write::<C>(lease, send, Some(recv), self.frame_buffer.clone(), sent_bytes));
             }
         }
     }
@@ -56,9 +57,9 @@ impl<C: Connection> Session<'_, C> {
         match send.write(&self.frame_buffer).now_or_never() {
             Some(Ok(count)) if count == self.frame_buffer.len() => send.finish(),
             Some(Err(_)) => {}
-            partly => {
-                let from = partly.map_or(0, |written| written.unwrap_or(0));
-                self.push(streams::write::<C>(lease, send, None, self.frame_buffer.clone(), from));
+            incomplete => {
+                let sent_bytes = incomplete.map_or(0, |written| written.unwrap_or(0));
+                self.push(streams::write::<C>(lease, send, None, self.frame_buffer.clone(), sent_bytes));
             }
         }
     }
@@ -77,6 +78,7 @@ impl<C: Connection> Session<'_, C> {
         self.tasks.push(task.boxed());
     }
 
+    /// Takes the next step after a background operation on a stream has finished.
     pub(super) fn handle_stream(&mut self, done: StreamResult<C>) {
         match done {
             StreamResult::Opened { lease, mut send, recv, frame } => {
@@ -127,6 +129,8 @@ impl<C: Connection> Session<'_, C> {
         }
     }
 
+    /// Validates a result and passes it to the state machine. Checks that have to read blobs run in the background
+    /// first.
     fn handle_result(&mut self, lease: LeaseId, digest: Digest, bytes: Vec<u8>) {
         let intact = streams::check_size_and_digest(&digest, &bytes);
         let checks = intact.and_then(|()| self.jobs.check(self.hub, lease, &bytes).ok_or(FailureCode::NotDispatchable));
@@ -134,13 +138,14 @@ impl<C: Connection> Session<'_, C> {
             Ok(checks) => checks,
             Err(code) => return self.fail(lease, code),
         };
-        let settled = if checks.bits == 0 { self.jobs.check_task_blobs(self.hub, lease, &bytes) } else { Some(checks) };
-        let checks = settled.unwrap_or(checks);
-        if settled.is_none()
+        let final_checks =
+            if checks.bits == 0 { self.jobs.check_task_blobs(self.hub, lease, &bytes) } else { Some(checks) };
+        let checks = final_checks.unwrap_or(checks);
+        if final_checks.is_none()
             && let Some(blob_checks) = self.jobs.blob_checks(self.hub, lease)
         {
-            let checked = blob_checks.run_for(self.dispatcher.clone(), (self.agent, lease), bytes, checks);
-            self.push(checked.map(move |outcome| StreamResult::Checked { lease, outcome }));
+            let checking = blob_checks.run_for(self.dispatcher.clone(), (self.agent, lease), bytes, checks);
+            self.push(checking.map(move |outcome| StreamResult::Checked { lease, outcome }));
         } else {
             self.machine.handle_result(Delivery { lease, digest, bytes, checks });
         }

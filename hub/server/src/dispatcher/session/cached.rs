@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 impl<C: Connection> Session<'_, C> {
+    /// Tells the agent which of the cached blobs that it lists to evict. Requests that come too often are ignored.
     pub(super) async fn handle_cached(&mut self, cached: CachedBlobs) {
         let CachedBlobs { write_query, mut blobs, mut outputs } = cached;
         if blobs.len() + outputs.len() > CACHED_BLOBS_MAX {

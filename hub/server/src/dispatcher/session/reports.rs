@@ -29,6 +29,8 @@ pub(super) struct LastReport {
 }
 
 impl<C: Connection> Session<'_, C> {
+    /// Records an agent's load and progress, and renews the leases that it reports as running. `shards` pairs each
+    /// lease with its progress in permille.
     pub(super) async fn handle_report(
         &mut self,
         load_permille: u16,
@@ -89,9 +91,9 @@ impl<C: Connection> Session<'_, C> {
             .hub
             .read(|world| shards.iter().filter_map(|(lease, _)| Some((*lease, world.raised_time(*lease)?))).collect());
         let sent = std::mem::replace(&mut self.raised_times, raised.clone());
-        let news = Vec::from_iter(raised.into_iter().filter(|(lease, time)| sent.get(lease) != Some(time)));
-        if !news.is_empty() {
-            self.send_control(&HubToAgent::TimeRaised(news)).await;
+        let unsent = Vec::from_iter(raised.into_iter().filter(|(lease, time)| sent.get(lease) != Some(time)));
+        if !unsent.is_empty() {
+            self.send_control(&HubToAgent::TimeRaised(unsent)).await;
         }
     }
 

@@ -64,7 +64,7 @@ impl RetiredJobs {
 
     /// Writes a dump, and fails at the first damage.
     pub(crate) fn export_intact(&self, out: &mut dyn Write) -> io::Result<()> {
-        self.write(false)?;
+        self.write_for_readers()?;
         self.watched(|| dump::export(&self.reader()?.transaction, out, &mut Err))
     }
 
@@ -82,7 +82,7 @@ impl RetiredJobs {
     /// If the replacement lacks changes that are no longer queued, or on I/O errors.
     pub(crate) fn replace(&self, new: &RetiredJobs) -> io::Result<()> {
         let (Some(from), Some(to)) = (&new.0.path, &self.0.path) else { return Err(ErrorKind::Unsupported.into()) };
-        new.write(true)?;
+        new.write_durably()?;
         let _writing = lock(&self.0.writing);
         let position = lock(&new.0.queue).position;
         if position.head.events < lock(&self.0.queue).dropped_upto {

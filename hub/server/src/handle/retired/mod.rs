@@ -167,6 +167,7 @@ impl RetiredJobs {
         RetiredJobs::open_file(dir.join(FILE))
     }
 
+    /// Opens or creates the database at `path`, moving a corrupt one aside, and starts its writer thread.
     fn open_file(path: PathBuf) -> io::Result<RetiredJobs> {
         let open = || {
             let database = builder().create(&path).map_err(|error| open_error(&path, error))?;
@@ -212,6 +213,7 @@ impl RetiredJobs {
         })))
     }
 
+    /// Returns the database, opening it if it is closed.
     fn database(&self) -> io::Result<Arc<Database>> {
         let mut slot = lock(&self.0.database);
         if let Some(database) = &*slot {
@@ -231,7 +233,7 @@ impl RetiredJobs {
     /// # Errors
     /// See [`RetiredJobs`].
     pub fn get(&self, id: JobId) -> io::Result<Option<RetiredJob>> {
-        let concerns = |change: &&RetiredChange| match change {
+        let concerns_job = |change: &&RetiredChange| match change {
             RetiredChange::Add(record) => record.id == id,
             RetiredChange::Relabel(change) => change.job == id,
             RetiredChange::RemoveJob(job) => *job == id,
@@ -240,16 +242,16 @@ impl RetiredJobs {
         // Read the queue before the database. A change leaves the queue only once it is in the database, so it is
         // certain to be found in one of the two.
         let queued: Vec<_> =
-            lock(&self.0.queue).changes.iter().map(|(_, change)| change).filter(concerns).cloned().collect();
-        let mut known = self.watched(|| self.reader()?.get(id))?;
+            lock(&self.0.queue).changes.iter().map(|(_, change)| change).filter(concerns_job).cloned().collect();
+        let mut latest = self.watched(|| self.reader()?.get(id))?;
         for change in queued {
-            known = match change {
+            latest = match change {
                 RetiredChange::Add(record) => Some(Arc::unwrap_or_clone(record)),
-                RetiredChange::Relabel(change) => known.map(|record| record.relabelled(&change)),
+                RetiredChange::Relabel(change) => latest.map(|record| record.relabelled(&change)),
                 _ => None,
             };
         }
-        Ok(known)
+        Ok(latest)
     }
 
     fn reader(&self) -> io::Result<Reader> {
@@ -319,7 +321,7 @@ impl RetiredJobs {
     /// Any error from `query`, or see [`RetiredJobs`].
     pub fn scan<T>(&self, query: impl FnOnce(&Reader) -> io::Result<T>) -> io::Result<T> {
         if self.queued_count() > 0 {
-            self.write(false)?;
+            self.write_for_readers()?;
         }
         self.watched(|| query(&self.reader()?))
     }
@@ -349,9 +351,11 @@ impl RetiredJobs {
         }
         let mut queue = lock(&self.0.queue);
         let Position { cluster, head } = queue.position;
-        let ends_here =
+        let ends_in_batch =
             head.events == world.head.events || (before.events + 1..world.head.events).contains(&head.events);
-        if (head.events > 0 && cluster != world.genesis) || (ends_here && head != world.head) {
+        let is_other_cluster = head.events > 0 && cluster != world.genesis;
+        let has_diverged = ends_in_batch && head != world.head;
+        if is_other_cluster || has_diverged {
             let text = format!("{FILE} was built from a different log; delete it, and the node will rebuild it");
             return Err(io::Error::new(ErrorKind::InvalidData, text));
         }
@@ -365,7 +369,7 @@ impl RetiredJobs {
     /// Removes the jobs that retired after `position`, which reads all of them, and the rows that were added after it.
     /// Jobs deleted or relabelled since then stay so.
     fn rewind(&self, position: Position) -> io::Result<()> {
-        self.write(true)?;
+        self.write_durably()?;
         let _writing = lock(&self.0.writing);
         self.change(|database| tables::rewind(database, position))?;
         lock(&self.0.queue).position = position;
@@ -378,16 +382,20 @@ impl RetiredJobs {
     /// # Errors
     /// As for [`RetiredJobs::record`].
     pub(super) fn adopt(&self, world: &World) -> io::Result<()> {
-        let own = lock(&self.0.queue).position.head;
-        let is_irrelevant = !world.has_records_on_disk() && own.events < world.head.events;
+        let own_head = lock(&self.0.queue).position.head;
+        let can_skip_ahead = !world.has_records_on_disk() && own_head.events < world.head.events;
         // A state that was loaded has no changes, so this only checks or advances the position.
-        self.record(if is_irrelevant { own } else { world.head }, world)
+        self.record(if can_skip_ahead { own_head } else { world.head }, world)
     }
 
     /// Writes the queued changes if there are too many of them.
     pub(super) fn flush_if_full(&self) -> io::Result<()> {
         let row_bytes = lock(&self.0.queue).row_bytes;
-        if self.queued_count() >= QUEUED_MAX || row_bytes >= QUEUED_ROW_BYTES_MAX { self.write(true) } else { Ok(()) }
+        if self.queued_count() >= QUEUED_MAX || row_bytes >= QUEUED_ROW_BYTES_MAX {
+            self.write_durably()
+        } else {
+            Ok(())
+        }
     }
 
     /// Makes the projection durable up to `head` at least.
@@ -395,7 +403,17 @@ impl RetiredJobs {
         if self.event_count() < head.events {
             return Err(io::Error::other(format!("{FILE} is behind the log and has not been rebuilt yet")));
         }
+        self.write_durably()
+    }
+
+    /// Makes the queued changes durable, and drops them from the queue.
+    fn write_durably(&self) -> io::Result<()> {
         self.write(true)
+    }
+
+    /// Makes the queued changes visible in the database, without syncing the disk.
+    fn write_for_readers(&self) -> io::Result<()> {
+        self.write(false)
     }
 
     /// Writes the queued changes. Unless the write `is_durable`, they stay queued, since an I/O error would undo it.
@@ -434,7 +452,7 @@ impl RetiredJobs {
     pub(super) fn close(&self) {
         if self.0.path.is_some()
             && self.queued_count() > 0
-            && let Err(error) = self.write(true)
+            && let Err(error) = self.write_durably()
         {
             error!(%error, "failed to write retired jobs; they will be recovered from the log at the next start");
         }
@@ -470,7 +488,7 @@ fn write_regularly(shared: &Weak<Shared>) {
         if jobs.queued_count() == 0 {
             continue;
         }
-        let written = jobs.write(true);
+        let written = jobs.write_durably();
         match &written {
             Err(error) if !is_failing => error!(%error, "failed to write retired jobs; keeping them in memory"),
             Ok(()) if is_failing => info!("writing retired jobs again"),

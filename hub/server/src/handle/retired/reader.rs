@@ -212,7 +212,7 @@ impl Reader {
         let classes = entries.map(|entry| {
             let (key, _) = entry.map_err(failure)?;
             let (project, kind, state, _) = key.value();
-            let state = JobState::ALL.into_iter().find(|known| *known as u8 == state);
+            let state = JobState::ALL.into_iter().find(|candidate| *candidate as u8 == state);
             let state = state.ok_or_else(|| corrupt("unknown job state"))?;
             Ok(Class { project: ProjectId(project), kind: kind.into(), state })
         });
@@ -230,7 +230,11 @@ impl Reader {
         }
         let of_class = |class: &Class| -> io::Result<Ids<'static>> {
             let entries = table.range(class.key(ids.start)..class.key(ids.end)).map_err(failure)?;
-            let found = entries.map(|entry| entry.map(|(key, _)| JobId(key.value().3)).map_err(failure));
+            let found = entries.map(|entry| -> io::Result<JobId> {
+                let (key, _) = entry.map_err(failure)?;
+                let (.., id) = key.value();
+                Ok(JobId(id))
+            });
             Ok(if descending { Box::new(found.rev()) } else { Box::new(found) })
         };
         classes.iter().map(of_class).collect()
@@ -242,6 +246,7 @@ impl Reader {
     /// If `jobs.redb` is unreadable or corrupt.
     pub fn first_id_since(&self, time: Timestamp) -> io::Result<u64> {
         let last = self.jobs.last().map_err(failure)?.map_or(0, |(id, _)| id.value());
+        // A binary search. Ids have gaps, so each step looks at the first job at or after the middle.
         let mut low = 0;
         let mut high = last + 1;
         while low < high {
@@ -264,6 +269,7 @@ impl Reader {
         let mut totals = BTreeMap::new();
         for class in classes {
             let (count, charged) = if ids.start == 0 {
+                // Start from the class's total, which is a single entry, and subtract the jobs after the range.
                 let (all_count, all_charged) = self.sum(CLASSES, &class, 0..1)?;
                 let (later_count, later_charged) = self.sum_ids(&class, ids.end..u64::MAX)?;
                 (all_count - later_count, all_charged - later_charged)
@@ -298,6 +304,7 @@ impl Reader {
         Ok((count_before + count + count_after, charged_before + charged + charged_after))
     }
 
+    /// Adds up the job counts and charges of a class's entries whose keys end in one of `numbers`.
     fn sum(&self, table: TableDefinition<ClassKey, Sums>, class: &Class, numbers: Range<u64>) -> io::Result<Sums> {
         if numbers.is_empty() {
             return Ok((0, 0));

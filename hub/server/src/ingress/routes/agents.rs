@@ -2,7 +2,7 @@
 
 use crate::bodies;
 use crate::handle::Hub;
-use crate::ingress::pagination::PageRequest;
+use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiResult};
 use axum::body::Body;
@@ -36,7 +36,7 @@ pub async fn list(request: ApiRequest) -> ApiResult {
     let paging = PageRequest::parse(
         &request,
         &["state", "provider", "trust_level", "class", "region", "slow", "host", "enrolment"],
-        false,
+        Direction::Ascending,
     )?;
     let provider = request.parse_parameter("provider", str::parse::<ProviderId>)?;
     let states = request.parameter_list_of("state", &AgentState::ALL.map(AgentState::name))?;
@@ -131,10 +131,10 @@ pub async fn enrol(request: ApiRequest, body: Body) -> ApiResult {
     let fact = requests::enrolment(&body, now, token.digest())?;
     let committed = request.commit(&body, fact.clone()).await.map_err(|error| error.at_field("provider"))?;
     let id = committed.index;
-    let known = hub.read(|world| world.agents.enrolments().get(id).map(|e| bodies::enrolment(id, e, world, now)));
+    let applied = hub.read(|world| world.agents.enrolments().get(id).map(|e| bodies::enrolment(id, e, world, now)));
     // If this node has not applied the committed event yet, build the response from the fact instead of the state.
     let mut enrolment =
-        known.unwrap_or_else(|| hub.read(|world| bodies::enrolment(id, &EnrolmentRecord::new(fact), world, now)));
+        applied.unwrap_or_else(|| hub.read(|world| bodies::enrolment(id, &EnrolmentRecord::new(fact), world, now)));
     enrolment.token = if committed.replayed { None } else { Some(token.encode()) };
     Ok(request.created(&committed, None, &enrolment))
 }
@@ -183,7 +183,7 @@ pub async fn drain(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
     let reason = requests::reason(&body)?;
     let agent: AgentId = id.parse().map_err(|_| Problem::not_found(format!("agent {id}")))?;
     let committed = request.commit(&body, AgentDrained { agent, reason }).await?;
-    changed(&request, agent, committed.replayed)
+    respond_with_agent(&request, agent, committed.replayed)
 }
 
 /// Lifts the drain of an agent.
@@ -194,11 +194,11 @@ pub async fn drain(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
 pub async fn undrain(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let agent: AgentId = id.parse().map_err(|_| Problem::not_found(format!("agent {id}")))?;
     let committed = request.commit(&serde_json::Value::Null, AgentUndrained { agent }).await?;
-    changed(&request, agent, committed.replayed)
+    respond_with_agent(&request, agent, committed.replayed)
 }
 
 /// Responds with the agent's state after a change.
-fn changed(request: &ApiRequest, agent: AgentId, replayed: bool) -> ApiResult {
+fn respond_with_agent(request: &ApiRequest, agent: AgentId, replayed: bool) -> ApiResult {
     let (index, body) = request
         .hub()
         .read(|world| (world.head.events, world.agents.get(agent).map(|a| bodies::agent(agent, a, world))));
@@ -240,5 +240,5 @@ async fn change_trust_level(request: &ApiRequest, id: &str, body: Body, to: Trus
     let body = request.json_body(body).await?;
     let reason = requests::trust_level(&body)?;
     let committed = request.commit(&body, TrustLevelRequested { agent, to, reason }).await?;
-    changed(request, agent, committed.replayed)
+    respond_with_agent(request, agent, committed.replayed)
 }

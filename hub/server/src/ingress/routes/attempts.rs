@@ -48,15 +48,15 @@ pub async fn read(request: &ApiRequest, view: &View, job: JobId, shards: Run) ->
 
 /// Returns the index to start from so that at most [`EVENTS_MAX`] events up to `end` are scanned.
 fn first_event(rest: &RestState, job: JobId, end: u64) -> u64 {
-    let mut left = EVENTS_MAX;
+    let mut events_left = EVENTS_MAX;
     for range in rest.history.event_ranges(EventIndex(job.0 - 1), Search::default().and([IndexKey::Job(job)])).rev() {
         let first = *range.start();
         let last = end.min(*range.end());
         let count = (last + 1).saturating_sub(first);
-        if count > left {
-            return last + 1 - left;
+        if count > events_left {
+            return last + 1 - events_left;
         }
-        left -= count;
+        events_left -= count;
     }
     job.0
 }

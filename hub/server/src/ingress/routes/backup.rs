@@ -33,6 +33,7 @@ where
 {
     let pause = request.rest.blobs.dir().ok().map(BlobDir::pause_sweeps);
     Body::from_stream(chunks.inspect(move |_| {
+        // Naming the guard moves it into the closure, so that it lives as long as the stream.
         let _held = &pause;
     }))
 }

@@ -42,15 +42,15 @@ pub async fn get(request: BlobRequest, Path(digest): Path<String>) -> ApiResult 
     if request.method == Method::GET && request.grant.as_ref().is_some_and(|g| !g.operation.allows("GET")) {
         return Err(Problem::new(Code::BadSignature, "the URL was signed for a different method").into());
     }
-    let bound = request.grant.as_ref().and_then(|grant| grant.range);
-    let asked = response::requested_range(&request.headers);
-    let range = match asked.map(|text| response::parse_range(text, bytes)) {
-        None => bound,
+    let signed_range = request.grant.as_ref().and_then(|grant| grant.range);
+    let range_header = response::requested_range(&request.headers);
+    let range = match range_header.map(|text| response::parse_range(text, bytes)) {
+        None => signed_range,
         Some(Some(range)) => Some(range),
         Some(None) => return Ok(response::range_not_satisfiable(bytes)),
     };
-    let within = |(first, last): (u64, u64)| bound.is_none_or(|(from, to)| from <= first && last <= to);
-    if range.is_some_and(|range| !within(range)) {
+    let is_allowed = |(first, last): (u64, u64)| signed_range.is_none_or(|(from, to)| from <= first && last <= to);
+    if range.is_some_and(|range| !is_allowed(range)) {
         return Err(Problem::new(Code::BadSignature, "the URL was signed for a different range").into());
     }
     let etag = format!("\"{digest}\"");
@@ -59,7 +59,7 @@ pub async fn get(request: BlobRequest, Path(digest): Path<String>) -> ApiResult 
     }
     // Redirect to the object store only if the caller may read the whole blob, because the store's URL is not limited
     // to a range. A client that wants a range sends its `Range` header to the store too.
-    if bound.is_none()
+    if signed_range.is_none()
         && let Some(redirect) = redirect_to_store(&request.blobs, &request.method, &request.headers, &digest).await
     {
         return Ok(redirect);
@@ -77,11 +77,11 @@ pub async fn get(request: BlobRequest, Path(digest): Path<String>) -> ApiResult 
     if let Some(media_type) = media_type {
         response::set_header(headers, header::CONTENT_TYPE, &media_type);
     }
-    let whole = digest_field(&digest);
+    let whole_digest = digest_field(&digest);
     if range.is_none() && !is_head {
-        response::set_header(headers, CONTENT_DIGEST, &whole);
+        response::set_header(headers, CONTENT_DIGEST, &whole_digest);
     }
-    response::set_header(headers, REPR_DIGEST, &whole);
+    response::set_header(headers, REPR_DIGEST, &whole_digest);
     if let Some((first, last)) = range {
         response::set_header(headers, header::CONTENT_RANGE, &format!("bytes {first}-{last}/{bytes}"));
     }

@@ -48,6 +48,7 @@ impl FromRequestParts<RestState> for BlobRequest {
             let origin = by_key(request.key);
             return Ok(BlobRequest { hub, blobs, method, headers, project, origin, grant: None });
         }
+        // The path starts with `/v1/blobs/DIGEST`.
         let digest = digest_in(parts.uri.path().split('/').nth(3).unwrap_or_default())?;
         let verify = || {
             blobs
@@ -59,11 +60,11 @@ impl FromRequestParts<RestState> for BlobRequest {
         let grant = verify()?;
         // Every task transfers files, and a read barrier is slow if the nodes are far apart. In that case, skip it if
         // this node knows the lease and has a working leader. A background barrier still runs twice a second.
-        let is_known = match grant.holder {
+        let knows_lease = match grant.holder {
             Holder::Agent { agent, lease } => hub.read(|world| world.has_blob_access(agent, lease)),
             Holder::Client { .. } => false,
         };
-        if !is_known || hub.quorum_delay().is_zero() || hub.working_leader().is_none() {
+        if !knows_lease || hub.quorum_delay().is_zero() || hub.working_leader().is_none() {
             hub.barrier().await?;
         }
         let origin = match grant.holder {

@@ -50,21 +50,21 @@ pub async fn put(
     body: Body,
 ) -> ApiResult {
     let digest = digest_in(&digest)?;
-    let from = byte_count(&request, UPLOAD_OFFSET)?.unwrap_or(0);
+    let offset = byte_count(&request, UPLOAD_OFFSET)?.unwrap_or(0);
     let part = part_number(&request, PART_HEADER, 0..PARTS_MAX)?;
     let join_count = part_number(&request, JOIN_HEADER, 1..PARTS_MAX + 1)?;
     let dir = request.blobs.dir().map_err(blob_error)?.clone();
     // Agents always upload, even if the blob exists. Skipping the upload would reveal that they are doing a spot check.
     if request.lease().is_none()
-        && let Some(known) = request.blob(&digest)?
+        && let Some(existing) = request.blob(&digest)?
         && !dir.is_lost(&digest)
     {
         let reused = async {
-            request.blobs.check_intact(digest, known.bytes).await?;
-            request.blobs.reuse(request.origin, record_of(&request, digest, known.bytes)).await
+            request.blobs.check_intact(digest, existing.bytes).await?;
+            request.blobs.reuse(request.origin, record_of(&request, digest, existing.bytes)).await
         };
         match reused.await {
-            Ok(_) => return Ok(stored(&request, StatusCode::OK, digest, known.bytes)),
+            Ok(_) => return Ok(stored_response(&request, StatusCode::OK, digest, existing.bytes)),
             // The blob has just been deleted, so accept the upload after all.
             Err(BlobError::Record(CommandError::Rejected(Rejection::NotFound(_)))) => {
                 request.hub.barrier().await.map(drop)?
@@ -76,7 +76,7 @@ pub async fn put(
     }
     let partial = request.partial(digest, part);
     if let Some(count) = join_count {
-        if part.is_some() || from != 0 {
+        if part.is_some() || offset != 0 {
             return Err(Problem::bad_parameter(JOIN_HEADER, "send it without a part number or an offset").into());
         }
         // Admit the upload before consuming its parts, so that a rejected `Forge-Join` can be retried.
@@ -88,19 +88,20 @@ pub async fn put(
     }
     // Check that a resumed upload continues where it left off. Skip the check while another request is uploading the
     // same blob: the offset is still moving then, and that conflict gets its own error below.
-    let at = dir.uploaded(&partial.owner(), &digest);
-    if from != 0 && from != at && !dir.is_busy(&partial.owner(), &digest) {
+    let uploaded_bytes = dir.uploaded(&partial.owner(), &digest);
+    if offset != 0 && offset != uploaded_bytes && !dir.is_busy(&partial.owner(), &digest) {
         // An empty request only queries the offset. Check the limits too, so that the client learns early if the blob
         // cannot fit.
         if byte_count(&request, header::CONTENT_LENGTH)? == Some(0) {
-            Upload::admit(request, Some(digest), partial, from)?;
+            Upload::admit(request, Some(digest), partial, offset)?;
         }
-        return Err(offset_mismatch(at));
+        return Err(offset_mismatch(uploaded_bytes));
     }
     let slot = wait_for_slot(&rest, &request).await?;
-    Upload::admit(request, Some(digest), partial, from)?.run(body, slot).await
+    Upload::admit(request, Some(digest), partial, offset)?.run(body, slot).await
 }
 
+/// Parses the header `name`, if it is present, as a number within `range`.
 fn part_number(request: &BlobRequest, name: &str, range: std::ops::Range<u64>) -> Result<Option<u64>, Problem> {
     let Some(value) = request.headers.get(name) else { return Ok(None) };
     if let Ok(text) = value.to_str()
@@ -175,7 +176,7 @@ impl Upload {
             return Err(length_mismatch(signed));
         }
         let mut reservation = request.blobs.reserve(request.project, Writer::Upload(partial));
-        allow(&request, &mut reservation, declared.unwrap_or(from))?;
+        reserve_up_to(&request, &mut reservation, declared.unwrap_or(from))?;
         let missing_bytes = declared.unwrap_or(from).saturating_sub(dir.uploaded(&partial.owner(), &partial.digest));
         if missing_bytes > dir.space().room_bytes {
             // A client sees the error, but a task just keeps retrying, so report the full disk in the node's health.
@@ -196,16 +197,17 @@ impl Upload {
         task.await.map_err(|error| blob_error(std::io::Error::other(error).into()))?
     }
 
+    /// Receives the body and, unless it is only a part, records the blob in the log.
     async fn store(mut self, body: Body, slot: Slot, abandoned: CancellationToken) -> ApiResult {
         let Some((digest, bytes)) = self.receive(body, abandoned).await? else {
             return Ok(StatusCode::NO_CONTENT.into_response());
         };
         drop(slot);
         let Upload { request, expected, .. } = &self;
-        let is_known = expected.is_none()
+        let existed = expected.is_none()
             && request.hub.read(|world| world.tenants.blobs().visible(request.project, &digest).is_some());
         request.blobs.record(request.origin, record_of(request, digest, bytes)).await.map_err(blob_error)?;
-        Ok(stored(request, if is_known { StatusCode::OK } else { StatusCode::CREATED }, digest, bytes))
+        Ok(stored_response(request, if existed { StatusCode::OK } else { StatusCode::CREATED }, digest, bytes))
     }
 
     /// Writes the body to the blob directory, and returns the blob's digest and size unless this is only a part.
@@ -218,7 +220,7 @@ impl Upload {
         let parts = chunks(body, abandoned).map(|chunk| {
             let chunk = chunk?;
             length += chunk.len() as u64;
-            denied = allow(request, reservation, length).err();
+            denied = reserve_up_to(request, reservation, length).err();
             if denied.is_some() { Err(UploadError::Cut) } else { Ok(chunk) }
         });
         let received = match *expected {
@@ -261,7 +263,7 @@ impl Upload {
 }
 
 /// Checks that the blob may grow to `bytes`, and reserves them.
-fn allow(request: &BlobRequest, reservation: &mut Reservation, bytes: u64) -> Result<(), ApiError> {
+fn reserve_up_to(request: &BlobRequest, reservation: &mut Reservation, bytes: u64) -> Result<(), ApiError> {
     if let Some(signed) = signed_length(request).filter(|signed| bytes > *signed) {
         return Err(length_mismatch(signed));
     }
@@ -317,7 +319,7 @@ async fn wait_for_slot(rest: &RestState, request: &BlobRequest) -> Result<Slot, 
     rest.uploads.acquire(request.project, uploader, request.user(), slot_count).await
 }
 
-fn stored(request: &BlobRequest, status: StatusCode, digest: Digest, bytes: u64) -> Response {
+fn stored_response(request: &BlobRequest, status: StatusCode, digest: Digest, bytes: u64) -> Response {
     let applied = *request.hub.applied().borrow();
     response::with_log_index(response::json(status, &StoredBlob { digest: digest.to_string(), bytes }), applied)
 }

@@ -1,7 +1,7 @@
 //! Listing, looking up and deleting blobs, and signed URLs.
 
 use crate::bodies;
-use crate::ingress::pagination::PageRequest;
+use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::storage::blobs::{Grant, Holder, Operation};
@@ -23,7 +23,7 @@ use std::collections::BTreeSet;
     responses((status = 200, body = Page<Blob>)), security(("key" = ["use-blobs"])))]
 pub async fn list(request: ApiRequest) -> ApiResult {
     let project = request.project()?;
-    let paging = PageRequest::parse(&request, &["job", "unused"], true)?;
+    let paging = PageRequest::parse(&request, &["job", "unused"], Direction::Descending)?;
     let job = request.parse_parameter("job", str::parse::<JobId>)?;
     let unused = request.parse_parameter("unused", str::parse::<bool>)?;
     // Search a fixed view so that a long scan does not block the log.
@@ -97,13 +97,13 @@ async fn claim_existing(request: &ApiRequest, body: &Value, digests: &[Digest]) 
 pub async fn sign(request: ApiRequest, body: Body) -> ApiResult {
     let project = request.project()?;
     let (digest, wanted, ttl) = blob::sign(&request.json_body(body).await?)?;
-    let fresh = request.wait_for_consistency().await?;
+    let view = request.wait_for_consistency().await?;
     let hub = request.hub();
-    let (index, known) = hub.read(|world| {
-        let known = world.tenants.blobs().visible(project, &digest).map(|b| b.bytes);
-        (world.head.events, known)
+    let (index, stored_bytes) = hub.read(|world| {
+        let stored_bytes = world.tenants.blobs().visible(project, &digest).map(|b| b.bytes);
+        (world.head.events, stored_bytes)
     });
-    let (operation, bytes, range) = match (wanted, known) {
+    let (operation, bytes, range) = match (wanted, stored_bytes) {
         (SignedOperation::Put { bytes }, _) => (Operation::Put, bytes, None),
         (SignedOperation::Get { range }, Some(bytes)) => (Operation::Get, bytes, range),
         (SignedOperation::Get { .. }, None) => return Err(Problem::not_found(format!("blob {digest}")).into()),
@@ -127,9 +127,9 @@ pub async fn sign(request: ApiRequest, body: Body) -> ApiResult {
         method: grant.method().into(),
         headers: Default::default(),
         expires_at: expires.to_string(),
-        exists: known.is_some() && !is_lost(&request, &digest),
+        exists: stored_bytes.is_some() && !is_lost(&request, &digest),
     };
-    Ok(fresh.mark(response::with_log_index(response::json(StatusCode::OK, &signed), EventIndex(index))))
+    Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &signed), EventIndex(index))))
 }
 
 /// Whether every copy of the blob is lost, in which case it can be uploaded again.

@@ -42,15 +42,16 @@ const LISTED_MAX: usize = 100;
 pub async fn show(request: ApiRequest) -> ApiResult {
     let peers = &request.rest.peers;
     let view = request.view().await?;
-    let seen = match (request.hub().working_leader(), peers.member_statuses()) {
+    let leader_view = match (request.hub().working_leader(), peers.member_statuses()) {
         (None, _) => None,
         (Some(_), None) => peers.current_member_statuses().await,
         (Some(_), recent) => recent,
     };
     let _ = tokio::time::timeout(REFRESH_TIMEOUT, peers.refresh()).await;
-    view.fixed().respond(|world| Ok(cluster(&request, world, seen.as_deref().unwrap_or_default())))
+    view.fixed().respond(|world| Ok(cluster(&request, world, leader_view.as_deref().unwrap_or_default())))
 }
 
+/// Describes the cluster as this node sees it. `seen` is the leader's view of the members, if it is available.
 fn cluster(request: &ApiRequest, world: &World, seen: &[MemberStatus]) -> Cluster {
     let hub = request.hub();
     let status = hub.log().status();
@@ -80,6 +81,7 @@ fn cluster(request: &ApiRequest, world: &World, seen: &[MemberStatus]) -> Cluste
     }
 }
 
+/// Returns the operator's warnings: outages, a disk that is filling up, an unfinished upgrade and a jump of the date.
 fn warnings(rest: &RestState, world: &World) -> Vec<String> {
     let outages = [Explainer(world).storage_outage(), Explainer(world).network_outage()];
     let mut warnings = Vec::from_iter(outages.into_iter().flatten().map(|outage| outage.text.to_owned()));
@@ -98,6 +100,7 @@ fn warnings(rest: &RestState, world: &World) -> Vec<String> {
     warnings
 }
 
+/// Lists this node's damaged ranges of the log and the lost blobs. Returns `None` if there are neither.
 fn damage(rest: &RestState, world: &World, status: &Status) -> Option<Damage> {
     let events: Vec<[u64; 2]> = status.damaged.iter().map(|(first, last)| [first.0, last.0]).collect();
     let blobs = rest.blobs.dir().map_or(0, |dir| dir.lost_count() as u64);
@@ -109,6 +112,7 @@ fn damage(rest: &RestState, world: &World, status: &Status) -> Option<Damage> {
     Some(Damage { events, blobs, lost })
 }
 
+/// Describes a lost blob, with the projects and jobs that hold it.
 fn lost_blob(hub: &Hub, world: &World, digest: &Digest) -> LostBlob {
     let blobs = world.tenants.blobs();
     let mut projects = BTreeSet::new();
@@ -122,6 +126,7 @@ fn lost_blob(hub: &Hub, world: &World, digest: &Digest) -> LostBlob {
         jobs.extend(blobs.holders(project, digest).take(LISTED_MAX));
     }
     // A read error is ignored here, because the status reports damaged records separately.
+    // The search visits the blob's records from tasks until the predicate says that enough jobs are listed.
     let _ = hub.retired().find_blob(digest, |blob| {
         bytes = blob.bytes;
         projects.extend(blobs.of_tasks().project(blob.job));
@@ -149,8 +154,9 @@ struct View<'v> {
 }
 
 impl View<'_> {
+    /// Describes a node, from the leader's view of it and from its own latest report.
     fn member(&self, id: NodeId, node: &Node) -> Member {
-        let here = self.status.node == id;
+        let is_this_node = self.status.node == id;
         let voter = self.status.members.iter().any(|m| m.node == id && m.voter);
         let seen = self.seen.iter().find(|m| m.node == id);
         let role = match seen {
@@ -160,7 +166,7 @@ impl View<'_> {
             Some(seen) if seen.in_reserve => MemberRole::Follower,
             _ => MemberRole::Learner,
         };
-        let peer = if here { None } else { self.rest.peers.statuses().of(id) };
+        let peer = if is_this_node { None } else { self.rest.peers.statuses().of(id) };
         let info = self.rest.peers.info_of(id);
         let state = self.rest.peers.state_of(id, self.seen, self.status);
         let info = info.as_ref();
@@ -172,7 +178,7 @@ impl View<'_> {
             role,
             voter,
             state,
-            last_log: if here { self.status.last_log } else { seen.and_then(|m| m.matched) },
+            last_log: if is_this_node { self.status.last_log } else { seen.and_then(|m| m.matched) },
             lag: seen.and_then(|m| m.lag),
             last_contact_ms: seen.and_then(|m| m.heard_ms),
             rtt_ms: peer.as_ref().map(|seen| seen.rtt.as_micros() as f64 / 1000.0),
@@ -203,11 +209,12 @@ pub async fn invite(request: ApiRequest, body: Body) -> ApiResult {
     let hub = request.hub();
     let (token, expires_at) = super::agents::new_token(hub, TokenKind::Node, ttl);
     let committed = request.commit(&body, NodeInvited { token_digest: token.digest(), expires_at }).await?;
-    let first =
-        hub.read(|world| world.cluster.invites().find(|(_, i)| i.index == committed.index).map(|(_, i)| i.expires_at));
+    let recorded_expiry = hub.read(|world| {
+        world.cluster.invites().find(|(_, sent)| sent.index == committed.index).map(|(_, sent)| sent.expires_at)
+    });
     let invite = NodeInvite {
         token: if committed.replayed { None } else { Some(token.encode()) },
-        expires_at: first.unwrap_or(expires_at).to_string(),
+        expires_at: recorded_expiry.unwrap_or(expires_at).to_string(),
     };
     Ok(request.created(&committed, None, &invite))
 }
@@ -253,53 +260,54 @@ async fn check_quorum(request: &ApiRequest, node: NodeId) -> Result<(), (Problem
     let status = request.hub().log().status();
     let mut others: Vec<NodeId> =
         hub.read(|world| world.cluster.members().map(|(id, _)| id).filter(|id| *id != node).collect());
-    let votes = |id: &NodeId| status.members.iter().any(|member| member.node == *id && member.voter);
-    let needed = others.iter().filter(|id| votes(id)).count() / 2 + 1;
+    let is_voter = |id: &NodeId| status.members.iter().any(|member| member.node == *id && member.voter);
+    let quorum_size = others.iter().filter(|id| is_voter(id)).count() / 2 + 1;
     // Wait for a standby that is still copying files, or the cluster would have fewer voters until it is done.
     let is_copying = |id: &NodeId| {
         peers
             .blob_health(*id)
             .is_some_and(|health| health.missing_count > health.blocked_count && health.error.is_none())
     };
-    let awaits_standby = votes(&node) && others.iter().any(|id| !votes(id) && is_copying(id));
-    if others.iter().any(votes) {
-        others.retain(votes);
+    let awaits_standby = is_voter(&node) && others.iter().any(|id| !is_voter(id) && is_copying(id));
+    if others.iter().any(is_voter) {
+        others.retain(is_voter);
     }
-    let seen = peers.current_member_statuses().await.unwrap_or_default();
+    let leader_view = peers.current_member_statuses().await.unwrap_or_default();
     // The leader takes a moment to notice that a node is down, so ask each node as well.
-    let asked = others.iter().map(async |other| {
+    let probes = others.iter().map(async |other| {
         let info = if *other == hub.node() {
             peers.node_info()
         } else {
             request_node_info(peers.transport(), hub.clock(), *other).await.ok()?.info
         };
-        let health = seen.iter().find(|member| member.node == *other).map_or(Health::Unknown, |member| member.health);
+        let health =
+            leader_view.iter().find(|member| member.node == *other).map_or(Health::Unknown, |member| member.health);
         Some((member_state(health, Some(&info), &status), info.blobs.blocked_count))
     });
-    let states: Vec<(MemberState, u64)> = join_all(asked).await.into_iter().flatten().collect();
+    let states: Vec<(MemberState, u64)> = join_all(probes).await.into_iter().flatten().collect();
     let count_unblocked = |wanted| states.iter().filter(|(state, blocked)| *state == wanted && *blocked == 0).count();
     let healthy = count_unblocked(MemberState::Healthy);
     let syncing = count_unblocked(MemberState::Syncing);
-    if healthy >= needed && !awaits_standby {
+    if healthy >= quorum_size && !awaits_standby {
         return Ok(());
     }
 
     let blocked =
         states.iter().filter(|(state, _)| *state == MemberState::Syncing).map(|(_, count)| *count).max().unwrap_or(0);
-    let (detail, fix) = if healthy + syncing >= needed {
+    let (detail, fix) = if healthy + syncing >= quorum_size {
         (format!("{node} is needed until the other nodes have copied all files"), "try again once they are healthy")
     } else if blocked > 0 {
         let detail = format!("{} may exist only on an unreachable node", counted(blocked, "file"));
         (detail, "start that node again, or force the removal to give up its files")
-    } else if !others.iter().any(votes) {
+    } else if !others.iter().any(is_voter) {
         (format!("{node} is the only voter, and no other node is running and caught up"), "add another node first")
     } else {
         let voters = others.len();
         let detail =
-            format!("without {node}, only {healthy} of {voters} voters would be healthy; {needed} are required");
+            format!("without {node}, only {healthy} of {voters} voters would be healthy; {quorum_size} are required");
         (detail, "restore or add another node first")
     };
-    Err((Problem::new(Code::QuorumAtRisk, detail).with_fix(fix), healthy + syncing >= needed))
+    Err((Problem::new(Code::QuorumAtRisk, detail).with_fix(fix), healthy + syncing >= quorum_size))
 }
 
 /// Switches the cluster to the next format.

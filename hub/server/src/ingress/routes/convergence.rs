@@ -25,11 +25,11 @@ const EVENTS_MAX: u64 = 200_000;
     params(("id" = String, Path)), responses((status = 200, body = Convergence)), security(("key" = ["read-jobs"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let view = request.view().await?.with_job(&id)?;
-    let (job, known, upto) = view.find(|world| {
-        let (job, known) = request.job(world, &id)?;
-        Ok((job, known.clone(), EventIndex(world.head.events)))
+    let (job, record, upto) = view.find(|world| {
+        let (job, record) = request.job(world, &id)?;
+        Ok((job, record.clone(), EventIndex(world.head.events)))
     })?;
-    let data = estimates(&request.rest, request.user, job, &known, upto).await?;
+    let data = estimates(&request.rest, request.user, job, &record, upto).await?;
     let body = Convergence { data, as_of_index: upto.0 };
     Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &body), upto)))
 }
@@ -58,17 +58,17 @@ async fn estimates(
     rest: &RestState,
     user: Option<UserId>,
     job: JobId,
-    known: &Job,
+    record: &Job,
     upto: EventIndex,
 ) -> Result<Vec<Estimate>, ApiError> {
-    let adapter = rest.hub.adapters().adapter(&known.submitted.kind, known.submitted.adapter_version);
+    let adapter = rest.hub.adapters().adapter(&record.submitted.kind, record.submitted.adapter_version);
     let Some(adapter) = adapter.and_then(|adapter| adapter.reducer()) else { return Ok(Vec::new()) };
-    let [stage] = &known.stages[..] else { return Ok(Vec::new()) };
+    let [stage] = &record.stages[..] else { return Ok(Vec::new()) };
     if job.0 <= rest.hub.horizon().0 {
         return Ok(Vec::new());
     }
     let new_fold = |known_withdrawn| Folded {
-        accumulator: adapter.new_accumulator(&known.submitted.spec, &stage.plan_body),
+        accumulator: adapter.new_accumulator(&record.submitted.spec, &stage.plan_body),
         shard_count: 0,
         accepted: HashMap::new(),
         known_withdrawn,
@@ -76,8 +76,8 @@ async fn estimates(
         received: HashMap::new(),
         estimates: Vec::new(),
     };
-    let _permit = rest.permit_long_read(Some(known.submitted.project), user).await;
-    let end = known.ended.unwrap_or(upto).0.min(job.0 + EVENTS_MAX);
+    let _permit = rest.permit_long_read(Some(record.submitted.project), user).await;
+    let end = record.ended.unwrap_or(upto).0.min(job.0 + EVENTS_MAX);
     let mut folded = new_fold(HashSet::new()).read(rest, job, end).await?;
     if !folded.withdrawn.is_empty() {
         // Fold again, without the results that turned out to be withdrawn later.
@@ -104,20 +104,21 @@ impl Folded {
             // Avoid starving other requests on this thread.
             tokio::task::yield_now().await;
         }
-        self.estimate();
+        self.record_estimate();
         Ok(self)
     }
 
-    /// Returns false if the accumulator has no estimate.
+    /// Applies one event of the log, and records an estimate whenever the number of results doubles. Returns `false` if
+    /// the accumulator has no estimate.
     fn apply(&mut self, job: JobId, event: &Event) -> bool {
         match event {
             Event::ResultReceived(e) if e.job == job => {
-                let each = e.results.iter().flat_map(|run| {
+                let results = e.results.iter().flat_map(|run| {
                     let result: Option<Arc<[u8]>> = run.inline.as_deref().map(Arc::from);
                     std::iter::repeat_n(result, run.count as usize)
                 });
                 let shards = e.shards.0.iter().flat_map(|run| run.first..=run.last);
-                let pairs = shards.zip(each).filter_map(|(shard, result)| Some(((e.attempt, shard), result?)));
+                let pairs = shards.zip(results).filter_map(|(shard, result)| Some(((e.attempt, shard), result?)));
                 self.received.extend(pairs);
             }
             Event::ResultAccepted(e) if e.job == job && e.class != Class::Recomputed => {
@@ -127,12 +128,13 @@ impl Folded {
                         continue;
                     }
                     self.accepted.insert(shard, e.attempt);
+                    // A second pass will be needed, so this one only has to find the remaining withdrawals.
                     if !self.withdrawn.is_empty() {
                         continue;
                     }
                     self.accumulator.fold(shard, &result);
                     self.shard_count += 1;
-                    if self.shard_count.is_power_of_two() && !self.estimate() {
+                    if self.shard_count.is_power_of_two() && !self.record_estimate() {
                         return false;
                     }
                 }
@@ -147,7 +149,7 @@ impl Folded {
     }
 
     /// Records the estimate for the results so far. Returns false if the accumulator has none.
-    fn estimate(&mut self) -> bool {
+    fn record_estimate(&mut self) -> bool {
         let is_new = self.estimates.last().is_none_or(|last| last.shards < self.shard_count);
         if self.shard_count == 0 || !is_new {
             return true;

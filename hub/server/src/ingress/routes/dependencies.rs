@@ -110,8 +110,9 @@ pub async fn read_submission(request: &ApiRequest, project: ProjectId, body: &Va
     Ok(submit::read(&resolved, project, adapters)?)
 }
 
+/// Collects the `JOB:PATH` strings in `value`, which is at the JSON pointer `pointer`.
 fn find_references(value: &Value, pointer: &str, found: &mut BTreeMap<JobId, References>) {
-    let below = |key: &str| format!("{pointer}/{}", key.replace('~', "~0").replace('/', "~1"));
+    let pointer_to = |key: &str| format!("{pointer}/{}", key.replace('~', "~0").replace('/', "~1"));
     match value {
         Value::String(text) => {
             if let Some((job, path)) = output_reference(text) {
@@ -121,13 +122,13 @@ fn find_references(value: &Value, pointer: &str, found: &mut BTreeMap<JobId, Ref
         // Skip overlong JSON pointers: no valid spec has them, and each reference would store a copy.
         _ if pointer.len() > limits::NAME_BYTES_MAX => {}
         Value::Array(items) => {
-            for (at, item) in items.iter().enumerate() {
-                find_references(item, &below(&at.to_string()), found);
+            for (index, item) in items.iter().enumerate() {
+                find_references(item, &pointer_to(&index.to_string()), found);
             }
         }
         Value::Object(fields) => {
             for (key, item) in fields.iter().filter(|(key, _)| key.len() <= limits::NAME_BYTES_MAX) {
-                find_references(item, &below(key), found);
+                find_references(item, &pointer_to(key), found);
             }
         }
         _ => {}
@@ -149,37 +150,40 @@ struct Resolver<'a> {
 }
 
 impl Resolver<'_> {
+    /// Looks up the referenced output files of one job, and appends each field's pointer and digest to `digests`.
     fn resolve(&self, id: JobId, references: &References, digests: &mut Vec<(String, Digest)>) -> Result<(), Problem> {
-        let first = references.values().flatten().next().map_or("/spec", String::as_str);
-        let job = self.succeeded_job(id, first)?;
+        let first_pointer = references.values().flatten().next().map_or("/spec", String::as_str);
+        let job = self.succeeded_job(id, first_pointer)?;
         let mut files = BTreeMap::new();
-        let mut listed = Vec::new();
-        let mut count = 0;
+        let mut example_paths = Vec::new();
+        let mut file_count = 0;
         let mut visit = |file: TreeEntry| {
             if !matches!(file.kind, EntryKind::File { .. }) {
                 return Ok(());
             }
-            count += 1;
-            if count <= LISTED_FILES_MAX {
-                listed.push(file.path.clone());
+            file_count += 1;
+            if file_count <= LISTED_FILES_MAX {
+                example_paths.push(file.path.clone());
             }
             if references.contains_key(&file.path)
-                && let Some(other) = files.insert(file.path.clone(), file)
+                && let Some(duplicate) = files.insert(file.path.clone(), file)
             {
                 return Err(Fault::new(
                     FailureCode::PathCollision,
-                    format!("several tasks of {id} wrote `{}`", other.path),
+                    format!("several tasks of {id} wrote `{}`", duplicate.path),
                 ));
             }
             Ok(())
         };
-        job.visit_files(self.hub, self.blobs, &mut visit).map_err(|fault| failure(first, fault))?;
+        job.visit_files(self.hub, self.blobs, &mut visit).map_err(|fault| failure(first_pointer, fault))?;
         for (path, pointers) in references {
             let Some(file) = files.get(path) else {
-                let fix = match count {
+                let fix = match file_count {
                     0 => format!("{id} has no output files at all; name another job"),
-                    1..=LISTED_FILES_MAX => suggestion(path, &listed.iter().map(String::as_str).collect::<Vec<_>>()),
-                    _ => format!("use a path such as `{}`, as when the outputs of {id} are saved", listed[0]),
+                    1..=LISTED_FILES_MAX => {
+                        suggestion(path, &example_paths.iter().map(String::as_str).collect::<Vec<_>>())
+                    }
+                    _ => format!("use a path such as `{}`, as when the outputs of {id} are saved", example_paths[0]),
                 };
                 let detail = format!("{id} has no output file `{}`", excerpt(path));
                 return Err(invalid(&pointers[0], Code::BlobMissing.name(), detail, Some(fix)));
@@ -232,9 +236,9 @@ impl Resolver<'_> {
             let detail = format!("`{path}` has to be copied to a blob of its own, which requires scope blobs");
             return Err(Problem::new(Code::Forbidden, detail).with("missing_scope", Scope::Blobs.name()));
         };
-        let mut parts = (0..file.bytes).step_by(PART_BYTES as usize).map(|at| {
-            let mut part = vec![0; (file.bytes - at).min(PART_BYTES) as usize];
-            self.blobs.read(&file.digest, file.offset + at, &mut part).map(|()| part)
+        let mut parts = (0..file.bytes).step_by(PART_BYTES as usize).map(|start| {
+            let mut part = vec![0; (file.bytes - start).min(PART_BYTES) as usize];
+            self.blobs.read(&file.digest, file.offset + start, &mut part).map(|()| part)
         });
         self.view.upload(key, Some(path), &mut parts).map_err(|fault| failure(pointer, fault))
     }

@@ -3,7 +3,7 @@
 use crate::bodies::{self, Subject};
 use crate::budget::Meter;
 use crate::handle::retired::{Ids, Reader, merge};
-use crate::ingress::pagination::PageRequest;
+use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiResult};
 use crate::ingress::view::{moment, retired_problem, state_at};
@@ -29,7 +29,7 @@ const REINSTATED_JOBS_MAX: u64 = 1024;
         ("limit" = Option<u32>, Query), ("page_token" = Option<String>, Query)),
     responses((status = 200, body = Diff)), security(("key" = ["compare-states"])))]
 pub async fn show(request: ApiRequest) -> ApiResult {
-    let mut paging = PageRequest::parse(&request, &["from", "to", "subject"], false)?;
+    let mut paging = PageRequest::parse(&request, &["from", "to", "subject"], Direction::Ascending)?;
     let from = request.parse_parameter("from", moment)?;
     let from =
         from.ok_or_else(|| Problem::bad_parameter("from", "required; expected a log index, date or timestamp"))?;
@@ -63,15 +63,15 @@ pub async fn show(request: ApiRequest) -> ApiResult {
             let mut states = States { before: &from, after: &to, reinstated: (*to).clone(), retired };
             let mut changes = Vec::new();
             let mut position = 0;
-            for one in subjects(&to, &from, retired, project, sees_agents)? {
-                let one = one?;
+            for candidate in subjects(&to, &from, retired, project, sees_agents)? {
+                let candidate = candidate?;
                 if changes.len() > paging.limit || meter.stop().is_cancelled() {
                     break;
                 }
-                if subject.as_ref().is_some_and(|subject| one.id() != *subject) {
+                if subject.as_ref().is_some_and(|subject| candidate.id() != *subject) {
                     continue;
                 }
-                for change in states.changes(one, hub.adapters())? {
+                for change in states.changes(candidate, hub.adapters())? {
                     // Both states are fixed across pages, so a change's position in the list is a stable key.
                     position += 1;
                     if paging.includes(position) {
@@ -105,6 +105,7 @@ struct States<'a> {
 }
 
 impl States<'_> {
+    /// Returns a subject's changes between the two states, loading it from disk if it is a retired job.
     fn changes(&mut self, subject: Subject, adapters: &dyn Adapters) -> io::Result<Vec<Change>> {
         let Subject::Job(id) = subject else { return Ok(subject.changes(self.before, self.after, adapters)) };
         if self.reinstated.jobs.count() >= self.after.jobs.count() + REINSTATED_JOBS_MAX {
@@ -128,17 +129,18 @@ fn subjects<'w>(
     project: Option<ProjectId>,
     sees_agents: bool,
 ) -> io::Result<Box<dyn Iterator<Item = io::Result<Subject>> + 'w>> {
-    let is_own = move |id: ProjectId| project.is_none_or(|own| own == id);
-    let projects = after.tenants.projects().map(|(id, _)| id).filter(move |id| is_own(*id));
+    let is_selected = move |id: ProjectId| project.is_none_or(|selected| selected == id);
+    let projects = after.tenants.projects().map(|(id, _)| id).filter(move |id| is_selected(*id));
     // List the jobs that are in either state, and those that were submitted and retired in between. Skip jobs that had
     // retired earlier: only their labels can have changed, and the old labels are not stored.
     let new_ids = before.head.events + 1..after.head.events + 1;
-    let mut jobs: Vec<Ids<'w>> = retired.ids(&retired.classes(project)?, new_ids, true)?;
+    let descending = true;
+    let mut jobs: Vec<Ids<'w>> = retired.ids(&retired.classes(project)?, new_ids, descending)?;
     for world in [before, after] {
-        let own = world.jobs.iter().rev().filter(move |(_, job)| is_own(job.project()));
-        jobs.push(Box::new(own.map(|(id, _)| Ok(id))));
+        let selected = world.jobs.iter().rev().filter(move |(_, job)| is_selected(job.project()));
+        jobs.push(Box::new(selected.map(|(id, _)| Ok(id))));
     }
-    let jobs = merge(jobs, true).map(|id| id.map(Subject::Job));
+    let jobs = merge(jobs, descending).map(|id| id.map(Subject::Job));
     let projects_and_jobs = projects.map(Subject::Project).map(Ok).chain(jobs);
     if !sees_agents {
         return Ok(Box::new(projects_and_jobs));

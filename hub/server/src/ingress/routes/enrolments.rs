@@ -1,7 +1,7 @@
 //! Listing and revoking enrolment tokens. They are created in [`super::agents::enrol`].
 
 use crate::bodies;
-use crate::ingress::pagination::PageRequest;
+use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::ApiResult;
 use axum::extract::Path;
@@ -20,7 +20,7 @@ use serde_json::Value;
         PageParams),
     responses((status = 200, body = Page<Enrolment>)), security(("key" = ["inspect-agents"])))]
 pub async fn list(request: ApiRequest) -> ApiResult {
-    let paging = PageRequest::parse(&request, &["state", "provider"], false)?;
+    let paging = PageRequest::parse(&request, &["state", "provider"], Direction::Ascending)?;
     let provider = request.parse_parameter("provider", str::parse::<ProviderId>)?;
     let states = request.parameter_list_of("state", &EnrolmentState::ALL.map(EnrolmentState::name))?;
     let view = request.view().await?;

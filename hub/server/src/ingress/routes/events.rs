@@ -2,6 +2,7 @@
 
 use super::stream::{self, EventFilter, EventStream};
 use crate::handle::horizon;
+use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult, history_problem};
 use crate::ingress::view::View;
@@ -56,13 +57,13 @@ pub async fn all(request: ApiRequest) -> ApiResult {
 
 /// Returns `?type=` after checking that each of its patterns matches an event type.
 fn types(request: &ApiRequest) -> Result<Option<String>, ApiError> {
-    let words = request.parameter_list("type").unwrap_or_default();
+    let patterns = request.parameter_list("type").unwrap_or_default();
     let is_unknown = |word: &&&str| !Event::TYPES.iter().any(|(name, _)| type_matches(word, name));
-    match words.iter().find(is_unknown) {
-        Some(other) => {
+    match patterns.iter().find(is_unknown) {
+        Some(unknown) => {
             let names: Vec<&str> = Event::TYPES.iter().map(|(name, _)| *name).collect();
-            let problem = Problem::bad_parameter("type", format!("unknown event type `{other}`"));
-            let near = nearest(other, &names).map(|near| format!("did you mean `{near}`?"));
+            let problem = Problem::bad_parameter("type", format!("unknown event type `{unknown}`"));
+            let near = nearest(unknown, &names).map(|near| format!("did you mean `{near}`?"));
             Err(problem
                 .with_fix(near.unwrap_or_else(|| "use a type such as job.submitted, or a prefix such as job.*".into()))
                 .into())
@@ -71,6 +72,7 @@ fn types(request: &ApiRequest) -> Result<Option<String>, ApiError> {
     }
 }
 
+/// Responds with the matching events after `start`: as a stream, as NDJSON or as a page, depending on `Accept`.
 async fn respond(request: ApiRequest, view: View, filter: EventFilter, start: EventIndex) -> ApiResult {
     let until_terminal = match request.parameter("until") {
         None => false,
@@ -87,8 +89,8 @@ async fn respond(request: ApiRequest, view: View, filter: EventFilter, start: Ev
     // Pin the view, so that one state, the one at `as_of_index`, decides which events on this page the caller may see.
     let view = view.fixed();
     let filters = ["type", "subject", "after"];
-    let paging = crate::ingress::pagination::PageRequest::parse(&request, &filters, false)?;
-    let (after, skipped) = first_after(&request, after(&request)?, start)?;
+    let paging = PageRequest::parse(&request, &filters, Direction::Ascending)?;
+    let (after, skipped_upto) = first_after(&request, after(&request)?, start)?;
     let as_of_index = view.index();
     // Treat a provider's query as a long scan, which needs a permit. Its events can be spread thinly over every archive
     // segment, so the index may not let it skip any.
@@ -104,11 +106,11 @@ async fn respond(request: ApiRequest, view: View, filter: EventFilter, start: Ev
         stream::page(&request.rest, &view, &filter, after, paging.limit).await?
     };
     let log = request.hub().log().as_ref();
-    let pruned = if filter.job.is_some() && horizon::upgrade(log).is_none() { skipped } else { None };
+    let pruned = if filter.job.is_some() && horizon::upgrade(log).is_none() { skipped_upto } else { None };
     let is_first_page = !paging.descending && paging.after.is_none();
     if data.is_empty()
         && is_first_page
-        && let Some(last) = skipped
+        && let Some(last) = skipped_upto
         && let Some(job) = filter.job
     {
         let ended = end_of(&view, job)?;
@@ -119,7 +121,7 @@ async fn respond(request: ApiRequest, view: View, filter: EventFilter, start: Ev
     }
     let has_oldest_events = is_first_page || (paging.descending && last.is_none());
     let mark = |mut response: Response| {
-        if skipped.is_some() && has_oldest_events {
+        if skipped_upto.is_some() && has_oldest_events {
             response = response::with_upgrade_warning(response, request.hub(), start);
         }
         response.headers_mut().extend(pruned.map(|last| (response::PRUNED_INDEX, HeaderValue::from(last.0))));
@@ -144,6 +146,7 @@ fn end_of(view: &View, job: JobId) -> Result<Option<EventIndex>, Problem> {
     })
 }
 
+/// Responds with a stream of server-sent events, from where the client left off or else after `start`.
 fn follow(request: &ApiRequest, filter: EventFilter, start: EventIndex, until_terminal: bool) -> ApiResult {
     // A reconnecting client repeats its original URL, so `Last-Event-ID` takes precedence over `after`.
     let resumed = request.headers.get("last-event-id").and_then(|v| v.to_str().ok());
@@ -173,13 +176,13 @@ fn first_after(
     start: EventIndex,
 ) -> Result<(EventIndex, Option<EventIndex>), ApiError> {
     let after = requested.unwrap_or(start).max(start);
-    let last = request.hub().horizon();
+    let last_unreadable = request.hub().horizon();
     match requested {
-        _ if after >= last => Ok((after, None)),
+        _ if after >= last_unreadable => Ok((after, None)),
         Some(_) => {
             Err(history_problem(&horizon::error_at(request.hub().log().as_ref(), EventIndex(after.0 + 1))).into())
         }
-        None => Ok((last, Some(last))),
+        None => Ok((last_unreadable, Some(last_unreadable))),
     }
 }
 

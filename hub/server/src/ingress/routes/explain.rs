@@ -28,7 +28,7 @@ const ATTEMPTS_MAX: usize = 10;
 pub async fn job(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let missing = || Problem::not_found(format!("job {id}"));
     let job: JobId = id.parse().map_err(|_| missing())?;
-    explained(&request, job, None, |world| {
+    respond_with_explanation(&request, job, None, |world| {
         Explainer(world).job(job, request.may_see_agents()).map(bodies::explanation).ok_or_else(missing)
     })
     .await
@@ -44,11 +44,11 @@ pub async fn shard(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let explain = |world: &World| {
         Explainer(world).shard(shard, request.may_see_agents()).map(bodies::explanation).ok_or_else(missing)
     };
-    explained(&request, shard.job, Some(shard.shard), explain).await
+    respond_with_explanation(&request, shard.job, Some(shard.shard), explain).await
 }
 
 /// Responds with the explanation of a job or shard, including the output of its last failed attempt.
-async fn explained(
+async fn respond_with_explanation(
     request: &ApiRequest,
     job: JobId,
     shard: Option<ShardIndex>,
@@ -56,12 +56,13 @@ async fn explained(
 ) -> ApiResult {
     let view = request.view().await?.fixed().with_job(&job.to_string())?;
     let now = view.now();
-    let (index, failed, mut explanation) = view.find(|world| {
-        let failed = request.job(world, &job.to_string()).map(|(_, known)| known.failed_attempt_count > 0);
+    let (index, has_failed_attempts, mut explanation) = view.find(|world| {
+        let has_failed_attempts =
+            request.job(world, &job.to_string()).map(|(_, record)| record.failed_attempt_count > 0);
         // A job in another project must be indistinguishable from one that does not exist.
         let missing =
             |_| Problem::not_found(shard.map_or(format!("job {job}"), |shard| format!("shard {job}.{shard}")));
-        let failed = failed.map_err(missing)?;
+        let has_failed_attempts = has_failed_attempts.map_err(missing)?;
         let mut explanation = explain(world)?;
         if world.is_unlimited(world.jobs[job].project()) {
             explanation.cost = None;
@@ -73,7 +74,7 @@ async fn explained(
         if explanation.reason == Reason::JobFinished {
             explanation.suggestions.extend(bodies::remedies(job, &world.jobs[job], request.hub().adapters()));
         }
-        Ok((EventIndex(world.head.events), failed, explanation))
+        Ok((EventIndex(world.head.events), has_failed_attempts, explanation))
     })?;
     if let Some(number) = shard
         && let Ok(table) = TaskTable::of(request, &view, &job.to_string())
@@ -94,7 +95,7 @@ async fn explained(
             };
             explanation.suggestions = task.suggestions;
         }
-    } else if failed {
+    } else if has_failed_attempts {
         explanation.last_failure = last_failure(request, &view, job, shard, index).await?;
     }
     let mut response = response::json(StatusCode::OK, &explanation);

@@ -33,6 +33,7 @@ pub async fn cancel(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
     // The newest jobs come first, because a job fails if its dependency is cancelled before it.
     let active = members.iter().rev().filter(|member| member.ended_at.is_none());
     let events = active.map(|member| JobCancelRequested { job: member.id, reason: reason.clone() }.into());
+    // One event beyond the limit tells `commit_all` that the change is incomplete.
     let events = events.take(CHANGED_JOBS_MAX + 1).collect();
     commit_all(&request, events, &[Code::InvalidTransition, Code::NotFound]).await
 }
@@ -47,6 +48,7 @@ pub async fn delete(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let project = request.project()?;
     let members = changeable_members(&request, &id).await?;
     check_deletable(&request.hub().read(World::clone), &id, &members)?;
+    // One job beyond the limit tells `commit_all` that the change is incomplete.
     let due = &members[..members.len().min(CHANGED_JOBS_MAX + 1)];
     let are_settled =
         |world: &World| due.iter().all(|job| world.jobs.get(job.id).is_none() || world.jobs.is_settled(job.id));
@@ -58,6 +60,7 @@ pub async fn delete(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     commit_all(&request, events, &[Code::NotFound]).await
 }
 
+/// Checks that all jobs of a group have ended, and that no job depends on one of them.
 fn check_deletable(world: &World, id: &str, members: &[Member]) -> Result<(), Rejection> {
     let active = members.iter().filter(|member| member.ended_at.is_none()).count() as u64;
     let reason = if active > 0 {

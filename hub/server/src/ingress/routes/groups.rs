@@ -61,6 +61,7 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &group), view.index())))
 }
 
+/// Builds a group's table of parameters and results. The outer error is a failure to read the retired jobs.
 fn table(
     id: GroupId,
     project: ProjectId,
@@ -81,14 +82,14 @@ fn table(
     let mut warnings = BTreeMap::new();
     for job in members.iter().map(|member| member.id) {
         // Load one retired job at a time, since each may have a large spec and result.
-        let mut shown = world.clone();
+        let mut world_with_job = world.clone();
         if world.jobs.get(job).is_none() {
             let Some(record) = retired.get(job)? else { continue };
-            shown.reinstate(record);
+            world_with_job.reinstate(record);
         }
-        let known = &shown.jobs[job];
-        let described = view.job(job, known, &shown);
-        let document = match document(job, known, blobs) {
+        let job_record = &world_with_job.jobs[job];
+        let described = view.job(job, job_record, &world_with_job);
+        let document = match document(job, job_record, blobs) {
             Ok(document) => document,
             Err(problem) => return Ok(Err(problem)),
         };

@@ -87,37 +87,37 @@ async fn set_paused(request: &ApiRequest, id: &str, body: Body, paused: bool) ->
     apply(request, id, &body, reason, |_| Ok(vec![JobChange::Paused(paused)])).await
 }
 
-/// Commits the changes returned by `read` and responds with the job.
+/// Commits the changes returned by `changes_for` and responds with the job.
 async fn apply(
     request: &ApiRequest,
     id: &str,
     body: &Value,
     reason: Option<String>,
-    read: impl Fn(&JobRecord) -> Result<Vec<JobChange>, Vec<FieldFault>>,
+    changes_for: impl Fn(&JobRecord) -> Result<Vec<JobChange>, Vec<FieldFault>>,
 ) -> ApiResult {
     let view = request.wait_for_consistency().await?.with_job(id)?;
     let mut replayed = request.earlier_commit(body)?.is_some();
-    let (project, job, etag, changes, checked) = view.find(|world| {
-        let (job, known) = request.job(world, id)?;
-        let mut changes = read(known).map_err(Problem::fields)?;
+    let (project, job, etag, changes, validation) = view.find(|world| {
+        let (job, record) = request.job(world, id)?;
+        let mut changes = changes_for(record).map_err(Problem::fields)?;
         let is_paused = world.jobs[job].paused.is_some();
         // Drop a redundant pause or resume, unless the job has finished, which is an error.
-        changes.retain(|change| known.ended.is_some() || *change != JobChange::Paused(is_paused));
-        let checked = rules::check_changes(known, &changes, world.at);
-        Ok((known.project(), job, bodies::job_etag(job, known, world), changes, checked))
+        changes.retain(|change| record.ended.is_some() || *change != JobChange::Paused(is_paused));
+        let validation = rules::check_changes(record, &changes, world.at);
+        Ok((record.project(), job, bodies::job_etag(job, record, world), changes, validation))
     })?;
     if !replayed {
         request.check_if_match(&etag)?;
         if !changes.is_empty() {
             // Enforce the check here, because the leader's state no longer has a retired job.
-            checked?;
+            validation?;
             replayed = request.commit(body, JobChanged { project, job, changes, reason }).await?.replayed;
         }
     }
-    let shown = |known: &JobRecord, world: &World| {
-        (EventIndex(world.head.events), bodies::job_etag(job, known, world), explained(job, known, world, &view))
+    let describe = |record: &JobRecord, world: &World| {
+        (EventIndex(world.head.events), bodies::job_etag(job, record, world), explained(job, record, world, &view))
     };
-    let found = view.find(|world| Ok(world.jobs.get(job).map(|known| shown(known, world))))?;
+    let found = view.find(|world| Ok(world.jobs.get(job).map(|record| describe(record, world))))?;
     let (index, etag, body) = found.ok_or_else(|| Problem::not_found(format!("job {job}")))?;
     let mut response = response::with_log_index(response::json(StatusCode::OK, &body), index);
     response::set_header(response.headers_mut(), header::ETAG, &etag);
@@ -138,40 +138,40 @@ pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
     let body = request.json_body_or_empty(body).await?;
     let view = request.wait_for_consistency().await?.with_job(&id)?;
     let adapters = request.hub().adapters();
-    let (job, known) = view.find(|world| request.job(world, &id).map(|(job, known)| (job, known.clone())))?;
-    let env = super::variables::reveal(&request, job, &known).await?;
+    let (job, original) = view.find(|world| request.job(world, &id).map(|(job, original)| (job, original.clone())))?;
+    let env = super::variables::reveal(&request, job, &original).await?;
     let mut submission = view.find(|world| {
-        check_repeatable(&request, world, job, &known, "retry")?;
-        let is_recalled = world.verification.recalled_at(&known).is_some();
-        if !matches!(known.state, JobState::Failed | JobState::Cancelled) && !is_recalled {
+        check_repeatable(&request, world, job, &original, "retry")?;
+        let is_recalled = world.verification.recalled_at(&original).is_some();
+        if !matches!(original.state, JobState::Failed | JobState::Cancelled) && !is_recalled {
             let reason =
-                format!("{job} is {}; only failed, cancelled or recalled jobs can be retried", known.state.name());
+                format!("{job} is {}; only failed, cancelled or recalled jobs can be retried", original.state.name());
             return Err(Rejection::InvalidTransition { asked: "retry".into(), reason }.into());
         }
         // The job's spec does not include the tasks that were added while it was open. Such a job can therefore be
         // retried only if the request supplies the items itself, in `spec.items`.
-        if known.additions().is_some() && body["spec"]["items"].is_null() {
+        if original.additions().is_some() && body["spec"]["items"].is_null() {
             let reason =
                 format!("tasks were added to {job} while it was open; submit those that did not succeed as a new job");
             return Err(Rejection::InvalidTransition { asked: "retry".into(), reason }.into());
         }
-        let submitted = bodies::current_submission(&known);
-        let succeeded = if known.has_tasks() { Some(known.task_counts().succeeded) } else { None };
-        let Retry { request: mut again, reused, resumes } =
+        let submitted = bodies::current_submission(&original);
+        let succeeded = if original.has_tasks() { Some(original.task_counts().succeeded) } else { None };
+        let Retry { request: mut retry_body, reused, resumes } =
             change::retry(&body, job, &submitted, succeeded).map_err(Problem::fields)?;
         if let Some(env) = &env
             && body["spec"].get("env").is_none()
         {
-            again["spec"]["env"] = env.clone();
+            retry_body["spec"]["env"] = env.clone();
         }
-        let mut submission = submit::read(&again, known.project(), adapters).map_err(Problem::fields)?;
+        let mut submission = submit::read(&retry_body, original.project(), adapters).map_err(Problem::fields)?;
         if let Some(earlier) = reused {
-            check_failed_tasks(job, &known, &submission.fact)?;
+            check_failed_tasks(job, &original, &submission.fact)?;
             depend_on(&mut submission.fact, earlier).reuse = Some(Reuse::Succeeded);
         }
         // A retry that ended before it was planned has no checkpoints, so use the checkpoints of the job that it
         // retried.
-        let resumed = if known.shard_count > 0 { Some(job) } else { known.resumed_dependency() };
+        let resumed = if original.shard_count > 0 { Some(job) } else { original.resumed_dependency() };
         if resumes && let Some(earlier) = resumed {
             depend_on(&mut submission.fact, earlier).resumes = true;
         }
@@ -231,7 +231,9 @@ pub async fn cancel(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
     let body = request.json_body_or_empty(body).await?;
     let reason = requests::reason(&body)?;
     let view = request.wait_for_consistency().await?.with_job(&id)?;
-    let read = |world: &World| request.job(world, &id).map(|(n, j)| (n, j.state, bodies::job_etag(n, j, world)));
+    let read = |world: &World| {
+        request.job(world, &id).map(|(job_id, record)| (job_id, record.state, bodies::job_etag(job_id, record, world)))
+    };
     let (job, state, etag) = view.find(read)?;
     let mut replayed = request.earlier_commit(&body)?.is_some();
     if !replayed {
@@ -258,9 +260,12 @@ pub async fn cancel(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
     Ok(mark_replayed(cancelled(&view, job)?, replayed))
 }
 
+/// Responds with the job if it was cancelled, and otherwise with the state that it is in instead.
 fn cancelled(view: &View, id: JobId) -> ApiResult {
-    let shown = |j: &JobRecord, world: &World| (world.head.events, j.state, j.ended, view.job(id, j, world));
-    let read = |world: &World| Ok(world.jobs.get(id).map(|j| shown(j, world)));
+    let describe = |record: &JobRecord, world: &World| {
+        (world.head.events, record.state, record.ended, view.job(id, record, world))
+    };
+    let read = |world: &World| Ok(world.jobs.get(id).map(|record| describe(record, world)));
     let Some((index, state, ended, job)) = view.find(read)? else {
         return Err(Problem::not_found(format!("job {id}")).into());
     };

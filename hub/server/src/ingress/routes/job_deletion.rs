@@ -25,10 +25,10 @@ pub async fn delete(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         if let Some(fact) = without_record(&request, world, &id) {
             return Ok((String::new(), fact));
         }
-        let (job, known) = request.job(world, &id)?;
+        let (job, record) = request.job(world, &id)?;
         let ended_at =
-            known.ended_at.ok_or_else(|| Problem::from(forge_projections::rules::undeletable(job, known)))?;
-        Ok((bodies::job_etag(job, known, world), JobDeleted { project: known.project(), job, ended_at }))
+            record.ended_at.ok_or_else(|| Problem::from(forge_projections::rules::undeletable(job, record)))?;
+        Ok((bodies::job_etag(job, record, world), JobDeleted { project: record.project(), job, ended_at }))
     });
     // Check whether this request repeats an earlier one only after looking up the job. In the other order, the earlier
     // request could delete the job between the two steps, and this one would get a 404.

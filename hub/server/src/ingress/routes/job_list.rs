@@ -3,7 +3,7 @@
 use super::group_members::{self, Groups, MEMBERS_MAX};
 use super::job_search::SearchText;
 use crate::handle::retired::{Class, Ids, Member, Reader, merge};
-use crate::ingress::pagination::PageRequest;
+use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::view::{View, retired_problem};
@@ -69,6 +69,7 @@ impl JobFilter {
         request.parameter_list_of("kind", &request.hub().adapters().kinds())?;
         let states = request.parameter_list_of("state", &JobState::ALL.map(JobState::name))?;
         let owner = request.parameter("owner").map(|text| super::users::owners(request, project, text)).transpose()?;
+        // A name, unlike an ID, refers to the groups of the owners in the filter, or else to the caller's own.
         let groups = request.parameter("group").map(|text| match text.parse() {
             Ok(id) => vec![id],
             Err(_) => owner
@@ -226,7 +227,7 @@ async fn respond<T: Serialize + Send + 'static>(
     responses((status = 200, body = Page<Job>)), security(("key" = ["read-jobs"])))]
 pub async fn list(request: ApiRequest) -> ApiResult {
     let filter = JobFilter::parse(&request)?;
-    let paging = PageRequest::parse(&request, &JobFilter::PARAMETERS, true)?;
+    let paging = PageRequest::parse(&request, &JobFilter::PARAMETERS, Direction::Descending)?;
     let collapses = request.parse_parameter("collapse", str::parse::<bool>)?.unwrap_or(false);
     respond(&request, filter, move |filter, view, world, retired| {
         let groups = collapses.then(|| Groups::of(world, filter.project));
@@ -258,10 +259,10 @@ impl<'a> Scan<'a> {
             if collapsed.contains(&id.0) {
                 continue;
             }
-            if let Some(shown) = self.state_with_match(id)? {
-                let mut job = view.job(id, &shown.jobs[id], &shown);
+            if let Some(world_with_job) = self.state_with_match(id)? {
+                let mut job = view.job(id, &world_with_job.jobs[id], &world_with_job);
                 if let Some(groups) = groups
-                    && let Some(group) = GroupId::of(&shown.jobs[id].submitted)
+                    && let Some(group) = GroupId::of(&world_with_job.jobs[id].submitted)
                 {
                     if seen_groups.insert(group) {
                         let members = groups.members(group, retired)?;
@@ -304,9 +305,9 @@ impl<'a> Scan<'a> {
         if !self.filter.matches(world, id, &record.job) {
             return Ok(None);
         }
-        let mut shown = world.clone();
-        shown.reinstate(record);
-        Ok(Some(Cow::Owned(shown)))
+        let mut world_with_job = world.clone();
+        world_with_job.reinstate(record);
+        Ok(Some(Cow::Owned(world_with_job)))
     }
 
     /// Returns whether an earlier page has listed a group. Returns `false` if finding out would exceed the scan limit.
@@ -329,6 +330,8 @@ pub async fn summary(request: ApiRequest) -> ApiResult {
     respond(&request, JobFilter::parse(&request)?, |filter, _, world, retired| summarize(filter, world, retired)).await
 }
 
+/// Counts the matching jobs by state, kind and reason for waiting, and totals their cost. If the filter has no index,
+/// it reads retired jobs newest first, up to [`SCANNED_JOBS_MAX`].
 fn summarize(filter: &JobFilter, world: &World, retired: &Reader) -> io::Result<JobSummary> {
     let mut summary = JobSummary { as_of_index: world.head.events, ..JobSummary::default() };
     let mut spent = Credits(0);
@@ -355,7 +358,8 @@ fn summarize(filter: &JobFilter, world: &World, retired: &Reader) -> io::Result<
         }
     } else {
         let mut scanned_count = 0;
-        for id in merge(filter.retired_ids(retired, &classes, ids, true)?, true) {
+        let descending = true;
+        for id in merge(filter.retired_ids(retired, &classes, ids, descending)?, descending) {
             let id = id?;
             let Some(record) = retired.get(id)? else { continue };
             // A job that is still in the state has been counted above.

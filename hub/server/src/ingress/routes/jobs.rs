@@ -30,9 +30,11 @@ pub async fn submit(request: ApiRequest, body: Body) -> ApiResult {
     // Check the project's limits before reading the body, so that excess submissions are rejected cheaply. Skip this if
     // there is an Idempotency-Key, because a retry must get the original response even at the limit.
     if !request.headers.contains_key("idempotency-key") {
-        request
-            .hub()
-            .read(|world| forge_projections::rules::check_project_limits(world, project, request.user, 0, true))?;
+        let accumulator_bytes = 0;
+        let may_wait = true;
+        request.hub().read(|world| {
+            forge_projections::rules::check_project_limits(world, project, request.user, accumulator_bytes, may_wait)
+        })?;
     }
     let body = request.json_body(body).await?;
     let wait = LongPoll::parse(&request)?;
@@ -83,13 +85,13 @@ pub async fn submit_fact(
     let id = JobId::from_event(committed.index);
     let mut created_at = committed.at;
     if committed.replayed
-        && let Some(first) =
+        && let Some(original) =
             View::present(request.hub()).with_job(&id.to_string())?.find(|world| Ok(world.jobs.get(id).cloned()))?
     {
-        created_at = first.created_at;
+        created_at = original.created_at;
         // A retry may carry a different `traceparent` header. Use the original request's trace label, so that both get
         // the same response.
-        trace_context::copy(&first.submitted.labels, &mut fact.labels);
+        trace_context::copy(&original.submitted.labels, &mut fact.labels);
     }
     let job = Job::at_submission(id, &fact, created_at);
     Ok((committed, job))
@@ -110,29 +112,29 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let view = request.view().await?.with_job(&id)?;
     let mut in_time = true;
     if let Some(wait) = wait {
-        let (number, known) = view.find(|w| request.job(w, &id).map(|(id, job)| (id, job.clone())))?;
+        let (job_id, record) = view.find(|w| request.job(w, &id).map(|(id, job)| (id, job.clone())))?;
         if view.is_past() {
             return Err(Problem::bad_parameter("wait", "cannot be combined with `at`").into());
         }
-        let changed = |w: &World| match (wait.since, w.jobs.get(number)) {
-            (None, _) => w.jobs.has_ended(number),
+        let changed = |w: &World| match (wait.since, w.jobs.get(job_id)) {
+            (None, _) => w.jobs.has_ended(job_id),
             (Some(since), Some(job)) => bodies::last_change(job, w).0 > since,
             // The job has retired. A recall of its result still ends the wait, but a change of its labels does not.
-            (Some(since), None) => known.ended.is_none() || bodies::last_change(&known, w).0 > since,
+            (Some(since), None) => record.ended.is_none() || bodies::last_change(&record, w).0 > since,
         };
         in_time = wait.until(&request, changed).await;
         request.recheck_key()?;
     }
     let adapters = request.hub().adapters();
-    let (index, etag, mut job, number, known) = view.find(|world| {
-        let (number, known) = request.job(world, &id)?;
-        let etag = bodies::job_etag(number, known, world);
-        let job = bodies::with_details(explained(number, known, world, &view), number, known, world, adapters);
-        Ok((world.head.events, etag, job, number, known.clone()))
+    let (index, etag, mut job, job_id, record) = view.find(|world| {
+        let (job_id, record) = request.job(world, &id)?;
+        let etag = bodies::job_etag(job_id, record, world);
+        let job = bodies::with_details(explained(job_id, record, world, &view), job_id, record, world, adapters);
+        Ok((world.head.events, etag, job, job_id, record.clone()))
     })?;
     // Omit the variables' values if their blob is unreadable, so that the job can still be watched during a storage
     // outage.
-    if let Ok(Some(env)) = super::variables::reveal(&request, number, &known).await
+    if let Ok(Some(env)) = super::variables::reveal(&request, job_id, &record).await
         && let Some(submitted) = &mut job.request
     {
         submitted["spec"]["env"] = env;
@@ -152,9 +154,10 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 }
 
 /// Like [`bodies::job`], but with the more precise waiting reason from the scheduler's explanation.
-pub fn explained(id: JobId, known: &JobRecord, world: &World, view: &View) -> Job {
-    let mut job = view.job(id, known, world);
-    if let (Some(reason), Some(why)) = (&mut job.waiting_reason, Explainer(world).job(id, false)) {
+pub fn explained(id: JobId, record: &JobRecord, world: &World, view: &View) -> Job {
+    let mut job = view.job(id, record, world);
+    let sees_agents = false;
+    if let (Some(reason), Some(why)) = (&mut job.waiting_reason, Explainer(world).job(id, sees_agents)) {
         reason.code = why.reason;
         reason.text = why.headline;
     }

@@ -1,7 +1,7 @@
 //! API keys and invitations. A key's secret is generated here and returned once; the log stores only its digest.
 
 use crate::bodies;
-use crate::ingress::pagination::PageRequest;
+use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
 use axum::body::Body;
@@ -66,10 +66,10 @@ pub async fn invite(request: ApiRequest, body: Body) -> ApiResult {
 
 /// Gives a key its secret, commits it, and responds with it.
 async fn issue(request: &ApiRequest, body: &Value, mut fact: KeyCreated) -> ApiResult {
-    let owner = if fact.provider.is_some() { "provider" } else { "project" };
+    let owner_field = if fact.provider.is_some() { "provider" } else { "project" };
     let secret = request.hub().clock().random::<{ key::SECRET_BYTES }>();
     fact.digest = key::digest(&secret);
-    let committed = request.commit(body, fact.clone()).await.map_err(|error| error.at_field(owner))?;
+    let committed = request.commit(body, fact.clone()).await.map_err(|error| error.at_field(owner_field))?;
     let id = KeyId::from_event(committed.index);
     let created = NewKey {
         id: id.to_string(),
@@ -122,7 +122,7 @@ fn manages(request: &ApiRequest, key: &KeyRecord) -> bool {
         PageParams),
     responses((status = 200, body = Page<Key>)), security(("key" = ["manage-keys"])))]
 pub async fn list(request: ApiRequest) -> ApiResult {
-    let paging = PageRequest::parse(&request, &["project", "label", "state"], false)?;
+    let paging = PageRequest::parse(&request, &["project", "label", "state"], Direction::Ascending)?;
     let label = request.parameter("label");
     let states = request.parameter_list_of("state", &KeyState::ALL.map(KeyState::name))?;
     let project = request.requested_project()?;
@@ -145,13 +145,13 @@ pub async fn list(request: ApiRequest) -> ApiResult {
 #[utoipa::path(get, path = "/v1/keys/{id}", operation_id = "getKey", tag = "keys", params(("id" = String, Path)),
     responses((status = 200, body = Key)), security(("key" = ["read-project"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
-    let number: KeyId = id.parse().map_err(|_| missing(&id))?;
+    let key_id: KeyId = id.parse().map_err(|_| missing(&id))?;
 
     let view = request.view().await?;
     let now = view.now();
     view.respond(|world| {
-        let key = world.tenants.key(number).filter(|key| number == request.key || manages(&request, key));
-        key.map(|k| bodies::key(number, k, world, now)).ok_or_else(|| missing(&id))
+        let key = world.tenants.key(key_id).filter(|key| key_id == request.key || manages(&request, key));
+        key.map(|k| bodies::key(key_id, k, world, now)).ok_or_else(|| missing(&id))
     })
 }
 
@@ -161,12 +161,12 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 #[utoipa::path(delete, path = "/v1/keys/{id}", operation_id = "revokeKey", tag = "keys", params(("id" = String, Path)),
     responses((status = 200, body = Key)), security(("key" = ["manage-keys"])))]
 pub async fn revoke(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
-    let number: KeyId = id.parse().map_err(|_| missing(&id))?;
+    let key_id: KeyId = id.parse().map_err(|_| missing(&id))?;
     request.wait_for_consistency().await?;
     let is_revoked =
-        || request.hub().read(|w| w.tenants.key(number).filter(|k| manages(&request, k)).map(|k| k.revoked.is_some()));
+        || request.hub().read(|w| w.tenants.key(key_id).filter(|k| manages(&request, k)).map(|k| k.revoked.is_some()));
     if !is_revoked().ok_or_else(|| missing(&id))? {
-        match request.commit(&Value::Null, KeyRevoked { key: number }).await {
+        match request.commit(&Value::Null, KeyRevoked { key: key_id }).await {
             Err(rejected) if rejected.0.code == Code::InvalidTransition => {
                 // It is no error if another request revoked the key first.
                 request.barrier().await?;
@@ -179,7 +179,7 @@ pub async fn revoke(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     }
     let now = request.hub().clock().now();
     let (index, key) = request.hub().read(|world| {
-        let key = world.tenants.key(number).map(|key| bodies::key(number, key, world, now.max(world.at)));
+        let key = world.tenants.key(key_id).map(|key| bodies::key(key_id, key, world, now.max(world.at)));
         (EventIndex(world.head.events), key)
     });
     let key = key.ok_or_else(|| missing(&id))?;

@@ -1,6 +1,6 @@
 //! Account balances and the trial balance.
 
-use crate::ingress::pagination::PageRequest;
+use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::ApiResult;
 use forge_api::ledger::{AccountBalance, TrialBalance};
@@ -15,7 +15,7 @@ use forge_projections::ledger::Account;
     params(("all" = Option<bool>, Query, description = "Cover the whole cluster; requires `cluster:admin` or `audit:read`"), PageParams), responses((status = 200, body = Page<AccountBalance>)),
     security(("key" = ["read-ledger"])))]
 pub async fn accounts(request: ApiRequest) -> ApiResult {
-    let paging = PageRequest::parse(&request, &["all"], false)?;
+    let paging = PageRequest::parse(&request, &["all"], Direction::Ascending)?;
     let all = request.parameter_list_of("all", &["true", "false"])?.is_some_and(|all| all == ["true"]);
     if all {
         request.require(Permission::ObserveCluster)?;
@@ -23,8 +23,8 @@ pub async fn accounts(request: ApiRequest) -> ApiResult {
     let project = if all { None } else { Some(request.project()?) };
     request
         .respond(|world| {
-            let own = |account: &Account| project.is_none_or(|p| belongs(*account, p, world));
-            let mut balances: Vec<(Account, i128)> = world.ledger.balances().filter(|(a, _)| own(a)).collect();
+            let is_listed = |account: &Account| project.is_none_or(|p| belongs(*account, p, world));
+            let mut balances: Vec<(Account, i128)> = world.ledger.balances().filter(|(a, _)| is_listed(a)).collect();
             // Always list the project's available credits, even if they are zero.
             if let Some(available) = project.map(Account::ProjectAvailable)
                 && let Err(position) = balances.binary_search_by_key(&available, |(account, _)| *account)
@@ -53,6 +53,7 @@ fn page_key(account: Account) -> u64 {
         Account::HubVerification => (6, 0),
         Account::EquityIssued => (7, 0),
     };
+    // The kind goes in the top byte, so that keys sort by kind and then by id.
     kind << 56 | id
 }
 

@@ -2,7 +2,7 @@
 
 use super::replay::{self, Replay, ReplayEnd};
 use crate::handle::{Hub, horizon};
-use crate::ingress::pagination::PageRequest;
+use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult, history_problem};
 use axum::body::Body;
@@ -28,7 +28,7 @@ const CHUNK_BYTES: usize = 256 * 1024;
     params(("from" = Option<u64>, Query), ("to" = Option<u64>, Query), PageParams),
     responses((status = 200, body = Page<LogEntry>)), security(("key" = ["read-log"])))]
 pub async fn read(request: ApiRequest) -> ApiResult {
-    let paging = PageRequest::parse(&request, &["from", "to"], false)?;
+    let paging = PageRequest::parse(&request, &["from", "to"], Direction::Ascending)?;
     let view = request.view().await?;
     let end = view.index();
     let requested = request.parse_parameter("from", str::parse::<u64>)?;
@@ -40,6 +40,7 @@ pub async fn read(request: ApiRequest) -> ApiResult {
         data.reverse();
     }
     let mut shown_to = if paging.descending { first } else { last };
+    // Fewer entries than indices means that the window reaches into the indices that a recovery skipped.
     if first <= last && data.len() as u64 <= last - first {
         shown_to = across_gap(&request, shown_to, paging.descending).await?;
     }
@@ -100,22 +101,22 @@ async fn entries(request: &ApiRequest, from: u64, to: u64) -> Result<Vec<LogEntr
         content((String = "application/octet-stream"), (String = "application/x-ndjson")))),
     security(("key" = ["read-log"])))]
 pub async fn export(request: ApiRequest) -> ApiResult {
-    let fresh = request.wait_for_index().await?;
+    let view = request.wait_for_index().await?;
     let end = *request.hub().applied().borrow();
-    let index = |name: &str| {
+    let parse_index = |name: &str| {
         request.parse_parameter(name, |t| match t.parse::<u64>() {
             Ok(0) => Err("indices start at 1".to_string()),
             other => other.map_err(|e| e.to_string()),
         })
     };
     let log = request.hub().log();
-    let requested = index("from")?;
+    let requested = parse_index("from")?;
     // Only the binary format can carry batches that this build cannot decode.
     let is_decoded = request.parameter("format") == Some("ndjson");
-    let unavailable = if is_decoded { request.hub().horizon() } else { log.pruned() };
-    let from = EventIndex(requested.unwrap_or(unavailable.0 + 1));
-    let to = EventIndex(index("to")?.unwrap_or(end.0)).min(end);
-    if from.min(to) <= unavailable {
+    let last_unavailable = if is_decoded { request.hub().horizon() } else { log.pruned() };
+    let from = EventIndex(requested.unwrap_or(last_unavailable.0 + 1));
+    let to = EventIndex(parse_index("to")?.unwrap_or(end.0)).min(end);
+    if from.min(to) <= last_unavailable {
         return Err(history_problem(&horizon::error_at(log.as_ref(), from.min(to))).into());
     }
     if from > to {
@@ -128,7 +129,7 @@ pub async fn export(request: ApiRequest) -> ApiResult {
     if let Some((first, last)) = damaged.into_iter().find(|(first, last)| *first <= to && from <= *last) {
         return Err(history_problem(&ReadError::Damaged { first, last }).into());
     }
-    let (kind, body) = match request.parameter("format") {
+    let (content_type, body) = match request.parameter("format") {
         None | Some("forge") => {
             let parts = parts(request.hub(), from, to, requested.is_none() && from.0 > 1);
             ("application/octet-stream", parts.map_err(|error| history_problem(&error))?)
@@ -138,12 +139,12 @@ pub async fn export(request: ApiRequest) -> ApiResult {
         }
         Some(_) => return Err(Problem::bad_parameter("format", "expected `forge` or `ndjson`").into()),
     };
-    let mut response = response::with_type(StatusCode::OK, kind, body);
+    let mut response = response::with_type(StatusCode::OK, content_type, body);
     response.headers_mut().insert(header::CONTENT_DISPOSITION, HeaderValue::from_static("attachment"));
     if is_decoded && requested.is_none() {
         response = response::with_upgrade_warning(response, request.hub(), EventIndex(0));
     }
-    Ok(fresh.mark(response::with_log_index(response, end)))
+    Ok(view.mark(response::with_log_index(response, end)))
 }
 
 /// Streams one archive file for each cluster format in `from..=to`, with the handover snapshot before each new format.
@@ -163,12 +164,14 @@ fn parts(hub: &Hub, from: EventIndex, to: EventIndex, starts_with_snapshot: bool
     Ok(Body::from_stream(stream::iter(parts).flatten()))
 }
 
+/// Opens the snapshot of the state after event `last`. A missing one is reported as damage.
 fn snapshot_at(log: &dyn forge_log::Log, last: EventIndex) -> Result<SnapshotBytes, ReadError> {
     let found = log.snapshot_between(EventIndex(last.0 - 1), last);
     let found = found.map_err(|source| ReadError::Io { what: "the snapshot".into(), source: Arc::new(source) })?;
     found.ok_or(ReadError::Damaged { first: EventIndex(1), last })
 }
 
+/// Streams a snapshot, reading each chunk on a blocking thread.
 fn chunks(file: SnapshotBytes) -> impl Stream<Item = io::Result<Bytes>> + Send {
     stream::try_unfold(file, |mut file| async move {
         let read = tokio::task::spawn_blocking(move || {

@@ -1,7 +1,7 @@
 //! Payouts. A provider requests its earnings, and an operator pays them outside the hub.
 
 use crate::bodies;
-use crate::ingress::pagination::PageRequest;
+use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::ApiResult;
 use axum::body::Body;
@@ -32,7 +32,7 @@ pub async fn request(request: ApiRequest, Path(id): Path<String>, body: Body) ->
     params(("provider" = Option<String>, Query), ("state" = Option<String>, Query, description = "Comma-separated states"), PageParams),
     responses((status = 200, body = Page<Payout>)), security(("key" = ["inspect-agents"])))]
 pub async fn list(request: ApiRequest) -> ApiResult {
-    let paging = PageRequest::parse(&request, &["provider", "state"], true)?;
+    let paging = PageRequest::parse(&request, &["provider", "state"], Direction::Descending)?;
     let provider = request.parse_parameter("provider", str::parse::<ProviderId>)?;
     let states = request.parameter_list_of("state", &PayoutState::ALL.map(PayoutState::name))?;
     request
@@ -70,18 +70,19 @@ pub async fn reject(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
     settle(&request, &id, &body, Settlement::Returned { reason }).await
 }
 
+/// Commits a payout's confirmation or return, and responds with the payout.
 async fn settle(request: &ApiRequest, id: &str, body: &serde_json::Value, settlement: Settlement) -> ApiResult {
     let missing = || Problem::not_found(format!("payout {id}"));
     let payout: TransferId = id.parse().map_err(|_| missing())?;
     request.wait_for_consistency().await?;
-    let mut known = request.hub().read(|world| world.ledger.payout(payout).cloned()).ok_or_else(missing)?;
-    let PayoutRecord { provider, amount, .. } = known;
+    let mut record = request.hub().read(|world| world.ledger.payout(payout).cloned()).ok_or_else(missing)?;
+    let PayoutRecord { provider, amount, .. } = record;
     // If the payout is already settled, the leader either rejects the event or recognises this request as a retry.
     let event: Event = match settlement.clone() {
         Settlement::Paid { reference } => PayoutConfirmed { payout, provider, amount, reference }.into(),
         Settlement::Returned { reason } => PayoutReturned { payout, provider, reason }.into(),
     };
     let committed = request.commit(body, event).await?;
-    known.settled.get_or_insert((committed.at, settlement));
-    Ok(request.respond_committed(StatusCode::OK, &committed, &bodies::payout(payout, &known)))
+    record.settled.get_or_insert((committed.at, settlement));
+    Ok(request.respond_committed(StatusCode::OK, &committed, &bodies::payout(payout, &record)))
 }

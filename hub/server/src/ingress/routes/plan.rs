@@ -59,6 +59,7 @@ pub async fn planned(request: &ApiRequest, submission: &Submission) -> Result<Fi
     .await
 }
 
+/// Reports an adapter's fault as an error in the spec as a whole.
 fn in_spec(adapter: &dyn Adapter, Fault { code, detail, .. }: Fault) -> Vec<SpecFault> {
     let fix = Some(adapter.advice(code).into());
     vec![SpecFault { pointer: "/spec".into(), code, detail, fix }]
@@ -125,6 +126,7 @@ pub(super) async fn with_adapter<T: Send + 'static>(
     })?)
 }
 
+/// Estimates the duration and cost of a submission's first stage with the agents that are connected now.
 fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan: &FirstStage) -> Result<Plan, Problem> {
     let fact = &submission.fact;
     let adapter = request.hub().adapters().adapter(&fact.kind, fact.adapter_version);
@@ -136,34 +138,34 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
     let matching: Vec<_> = world.agents_for(&demand).collect();
     let capacities = matching.iter().map(|id| world.scheduler.workers()[*id].capacity);
     let concurrency = capacities.map(|capacity| capacity.count_of(demand.resources())).fold(0, u32::saturating_add);
-    let measured = world.estimated_shard_ns(&fact.kind, fact.adapter_version, &demand, units);
-    let (shard_ns, duration_basis) = match (metering, measured) {
+    let measured_ns = world.estimated_shard_ns(&fact.kind, fact.adapter_version, &demand, units);
+    let (shard_ns, duration_basis) = match (metering, measured_ns) {
         (Some(metering), _) => (metering.time_limit.0.saturating_mul(1_000_000), EstimateBasis::TimeLimit),
         (None, Some(ns)) => (ns, EstimateBasis::Measured),
         (None, None) => (units, EstimateBasis::Model),
     };
     let price = world.ledger.prices().and_then(|prices| Price::of(prices, &fact.kind));
-    let of_task = |time| price.map_or(Credits(0), |price| price.of_task(demand.resources().cpus, time));
+    let task_price = |time| price.map_or(Credits(0), |price| price.of_task(demand.resources().cpus, time));
     let metered = metering.map(|metering| MeteredPrice {
-        per_second: of_task(DurationMs(1000)).to_string(),
-        per_attempt_max: of_task(DurationMs(metering.time_limit.0 + metering.grace_period.0)).to_string(),
+        per_second: task_price(DurationMs(1000)).to_string(),
+        per_attempt_max: task_price(DurationMs(metering.time_limit.0 + metering.grace_period.0)).to_string(),
     });
-    let results = match price {
+    let results_cost = match price {
         Some(price) if metering.is_none() => price.of_stage(&adapter.shard_costs(&fact.spec, plan)),
         _ => 0,
     };
     let quoted_percent = quoted_checks_percent(fact.verify, Reliance::of(adapter, &fact.spec, plan));
     // The credits that the job has to reserve before it can start.
     let cost = match metering {
-        Some(metering) => of_task(metering.time_limit.min(rules::UNOBSERVED_TIME_MAX)).0,
-        None => results + results * u128::from(quoted_percent) / 100,
+        Some(metering) => task_price(metering.time_limit.min(rules::UNOBSERVED_TIME_MAX)).0,
+        None => results_cost + results_cost * u128::from(quoted_percent) / 100,
     };
     let checks_percent = u128::from(if metering.is_some() {
         0
     } else {
         world.verification.checks_percent(fact.verify).max(quoted_percent)
     });
-    let checks = u64::try_from(u128::from(plan.shard_count) * checks_percent / 100).unwrap_or(u64::MAX / 4);
+    let check_count = u64::try_from(u128::from(plan.shard_count) * checks_percent / 100).unwrap_or(u64::MAX / 4);
     let mut warnings =
         if matching.is_empty() { no_agent_warnings(world, &demand, metering.is_some()) } else { Vec::new() };
     if duration_basis == EstimateBasis::Model && !matching.is_empty() {
@@ -191,12 +193,12 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
             expected_overhead: checks_percent as f64 / 100.0,
         },
         credits: PlannedCredits {
-            low: Credits(results).to_string(),
+            low: Credits(results_cost).to_string(),
             high: high.map(|high| high.to_string()),
             metered,
             unlimited: world.is_unlimited(fact.project),
         },
-        eta: if metering.is_none() { eta(plan.shard_count + checks, concurrency, shard_ns) } else { None },
+        eta: if metering.is_none() { eta(plan.shard_count + check_count, concurrency, shard_ns) } else { None },
         capacity: Capacity {
             matching_agents: matching.len() as u64,
             concurrency,
@@ -248,12 +250,14 @@ fn eta(shards: u64, concurrency: u32, shard_ns: u64) -> Option<DurationEstimate>
         return None;
     }
     let rounds = shards.div_ceil(u64::from(concurrency));
-    let median = (u128::from(rounds) * u128::from(shard_ns)).div_ceil(1_000_000);
-    let median = u64::try_from(median).unwrap_or(u64::MAX / 4).min(u64::MAX / 4);
-    let span = |ms: u64| text::show_duration(DurationMs(ms + OVERHEAD_MS));
-    Some(DurationEstimate { p50: span(median), p95: span(median * P95_FACTOR) })
+    let median_ms = (u128::from(rounds) * u128::from(shard_ns)).div_ceil(1_000_000);
+    // The cap leaves room to apply the factor and add the overhead without overflow.
+    let median_ms = u64::try_from(median_ms).unwrap_or(u64::MAX / 4).min(u64::MAX / 4);
+    let show_with_overhead = |ms: u64| text::show_duration(DurationMs(ms + OVERHEAD_MS));
+    Some(DurationEstimate { p50: show_with_overhead(median_ms), p95: show_with_overhead(median_ms * P95_FACTOR) })
 }
 
+/// Lists up to [`REJECTED_MAX`] agents that cannot run the job, each with its reason.
 fn rejected(world: &World, demand: &Demand, shows_ids: bool) -> Vec<RejectedAgent> {
     let rejected = world.agents.iter().filter_map(|(id, _)| Some((id, mismatch(world, id, demand)?)));
     let named = |(id, code): (AgentId, Mismatch)| RejectedAgent { agent: shows_ids.then(|| id.to_string()), code };

@@ -2,7 +2,7 @@
 
 use super::agents::new_agent_token;
 use crate::bodies;
-use crate::ingress::pagination::PageRequest;
+use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiResult};
 use axum::body::Body;
@@ -21,7 +21,7 @@ use forge_protocol::token::Token;
 #[utoipa::path(get, path = "/v1/pools", operation_id = "listPools", tag = "agents", params(PageParams),
     responses((status = 200, body = Page<Pool>)), security(("key" = ["list-agents"])))]
 pub async fn list(request: ApiRequest) -> ApiResult {
-    let paging = PageRequest::parse(&request, &[], false)?;
+    let paging = PageRequest::parse(&request, &[], Direction::Ascending)?;
     let view = request.view().await?;
     let now = view.now();
     view.respond(|world| {
@@ -47,8 +47,8 @@ pub async fn poll(request: ApiRequest, body: Body) -> ApiResult {
     let mut world = hub.read(World::clone);
     let now = hub.clock().now().max(world.at);
     let tag = report.tag(world.genesis);
-    let known = world.agents.pools().named(provider, &report.name);
-    let machine = |number| world.agents.pools().machine(known?, number);
+    let existing_pool = world.agents.pools().named(provider, &report.name);
+    let machine = |number| world.agents.pools().machine(existing_pool?, number);
     let mut poll = report.to_event(&tag, |number| machine(number).is_some_and(|machine| machine.agent.is_none()));
 
     // Not every poll is written to the log, so validate it here as the leader would.

@@ -1,7 +1,7 @@
 //! Projects, their quotas and their credits.
 
 use crate::bodies;
-use crate::ingress::pagination::PageRequest;
+use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiResult};
 use axum::body::Body;
@@ -38,7 +38,7 @@ pub async fn create(request: ApiRequest, body: Body) -> ApiResult {
 #[utoipa::path(get, path = "/v1/projects", operation_id = "listProjects", tag = "projects",
     params(("name" = Option<String>, Query), PageParams), responses((status = 200, body = Page<Project>)), security(("key" = ["read-project"])))]
 pub async fn list(request: ApiRequest) -> ApiResult {
-    let paging = PageRequest::parse(&request, &["name"], false)?;
+    let paging = PageRequest::parse(&request, &["name"], Direction::Ascending)?;
     let name = request.parameter("name");
     request
         .respond(|world| {
@@ -59,8 +59,8 @@ pub async fn list(request: ApiRequest) -> ApiResult {
 #[utoipa::path(get, path = "/v1/projects/{id}", operation_id = "getProject", tag = "projects", params(("id" = String, Path, description = "Project ID or name")),
     responses((status = 200, body = Project)), security(("key" = ["read-project"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
-    let number = visible_project(&request, &id)?;
-    request.respond(|world| project_body(world, number)).await
+    let project_id = visible_project(&request, &id)?;
+    request.respond(|world| project_body(world, project_id)).await
 }
 
 pub(super) fn project_body(world: &World, id: ProjectId) -> Result<Project, Problem> {
@@ -75,10 +75,10 @@ pub(super) fn project_body(world: &World, id: ProjectId) -> Result<Project, Prob
     params(("id" = String, Path, description = "Project ID or name")), request_body = ProjectChangeRequest, responses((status = 200, body = Project)),
     security(("key" = ["operate-cluster"])))]
 pub async fn change(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
-    let number = visible_project(&request, &id)?;
+    let project_id = visible_project(&request, &id)?;
     let body = request.json_body_or_empty(body).await?;
-    let committed = request.commit(&body, requests::project_change(&body, number)?).await?;
-    let project = request.hub().read(|world| project_body(world, number))?;
+    let committed = request.commit(&body, requests::project_change(&body, project_id)?).await?;
+    let project = request.hub().read(|world| project_body(world, project_id))?;
     Ok(request.respond_committed(StatusCode::OK, &committed, &project))
 }
 
@@ -101,11 +101,13 @@ pub async fn delete(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 #[utoipa::path(get, path = "/v1/projects/{id}/quota", operation_id = "getQuota", tag = "projects", params(("id" = String, Path, description = "Project ID or name")),
     responses((status = 200, body = api::Quota)), security(("key" = ["read-project"])))]
 pub async fn quota(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
-    let number = visible_project(&request, &id)?;
+    let project_id = visible_project(&request, &id)?;
     let view = request.view().await?;
-    let read = |world: &World| quota_of(world, number).map(|(set, quota)| (EventIndex(world.head.events), set, quota));
-    let (index, set, quota) = view.find(read)?;
-    let etag = api::Quota::etag(number, set);
+    let read = |world: &World| {
+        quota_of(world, project_id).map(|(set_index, quota)| (EventIndex(world.head.events), set_index, quota))
+    };
+    let (index, set_index, quota) = view.find(read)?;
+    let etag = api::Quota::etag(project_id, set_index);
     let response = response::conditional(&request.headers, &etag, || response::json(StatusCode::OK, &quota));
     Ok(view.mark(response::with_log_index(response, index)))
 }
@@ -121,20 +123,20 @@ fn quota_of(world: &World, id: ProjectId) -> Result<(EventIndex, api::Quota), Pr
     params(("id" = String, Path, description = "Project ID or name"), ("If-Match" = Option<String>, Header)), request_body = QuotaRequest,
     responses((status = 200, body = api::Quota)), security(("key" = ["operate-cluster"])))]
 pub async fn set_quota(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
-    let number = visible_project(&request, &id)?;
+    let project_id = visible_project(&request, &id)?;
     let body = request.json_body(body).await?;
-    let quota = requests::quota(&body, number)?;
+    let quota = requests::quota(&body, project_id)?;
     request.wait_for_consistency().await?;
-    let (set, _) = request.hub().read(|world| quota_of(world, number))?;
+    let (set_index, _) = request.hub().read(|world| quota_of(world, project_id))?;
     if request.earlier_commit(&body)?.is_none() {
-        request.check_if_match(&api::Quota::etag(number, set))?;
+        request.check_if_match(&api::Quota::etag(project_id, set_index))?;
     }
     // The leader repeats the comparison at commit time, which makes the update atomic.
-    let replaces = if request.headers.contains_key(header::IF_MATCH) { Some(set) } else { None };
+    let replaces = if request.headers.contains_key(header::IF_MATCH) { Some(set_index) } else { None };
     let committed = request.commit(&body, QuotaSet { replaces, ..quota }).await?;
-    let (set, quota) = request.hub().read(|world| quota_of(world, number))?;
+    let (set_index, quota) = request.hub().read(|world| quota_of(world, project_id))?;
     let mut response = response::with_log_index(response::json(StatusCode::OK, &quota), committed.index);
-    response::set_header(response.headers_mut(), header::ETAG, &api::Quota::etag(number, set));
+    response::set_header(response.headers_mut(), header::ETAG, &api::Quota::etag(project_id, set_index));
     Ok(response)
 }
 
@@ -157,14 +159,15 @@ pub async fn revoke(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
     transfer(&request, &id, body, reversed).await
 }
 
+/// Issues or revokes a project's credits, depending on the event that `event` builds.
 async fn transfer(request: &ApiRequest, id: &str, body: Body, event: fn(CreditIssued) -> Event) -> ApiResult {
-    let number = visible_project(request, id)?;
+    let project_id = visible_project(request, id)?;
     let body = request.json_body(body).await?;
-    let fact = requests::credits(&body, number)?;
+    let fact = requests::credits(&body, project_id)?;
     let committed = request.commit(&body, event(fact.clone())).await?;
     let transfer = Transfer {
         transfer: TransferId::from_event(committed.index).to_string(),
-        project: number.to_string(),
+        project: project_id.to_string(),
         amount: fact.amount.to_string(),
         reference: fact.reference,
     };

@@ -1,7 +1,7 @@
 //! Providers, who own agents and are paid for their work.
 
 use crate::bodies;
-use crate::ingress::pagination::PageRequest;
+use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::ApiResult;
 use axum::body::Body;
@@ -38,7 +38,7 @@ pub async fn create(request: ApiRequest, body: Body) -> ApiResult {
     params(("name" = Option<String>, Query), PageParams), responses((status = 200, body = Page<Provider>)),
     security(("key" = ["inspect-agents"])))]
 pub async fn list(request: ApiRequest) -> ApiResult {
-    let paging = PageRequest::parse(&request, &["name"], false)?;
+    let paging = PageRequest::parse(&request, &["name"], Direction::Ascending)?;
     let name = request.parameter("name");
     request
         .respond(|world| {
@@ -58,11 +58,11 @@ pub async fn list(request: ApiRequest) -> ApiResult {
     responses((status = 200, body = Provider)), security(("key" = ["inspect-agents"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let missing = || Problem::not_found(format!("provider {id}"));
-    let number = request.access.provider(&id)?;
+    let provider_id = request.access.provider(&id)?;
     request
         .respond(|world| {
-            let provider = world.agents.provider(number);
-            provider.map(|p| bodies::provider(number, &p.name, world)).ok_or_else(missing)
+            let provider = world.agents.provider(provider_id);
+            provider.map(|p| bodies::provider(provider_id, &p.name, world)).ok_or_else(missing)
         })
         .await
 }

@@ -82,14 +82,18 @@ async fn prunable(hub: &Hub, before: Timestamp) -> Result<Option<Prunable>, ApiE
     let (pruned, archived) = hub.read(|world| (world.cluster.pruned().last, world.cluster.archived_by_any()));
     let mut segments = hub.log().segments(pruned);
     segments.retain(|segment| segment.last() <= archived);
+    // A binary search for the number of segments that end before `before`.
     let mut count = 0;
     let mut limit = segments.len();
     let mut last = None;
     while count < limit {
         let middle = usize::midpoint(count, limit);
-        match end_time(hub, &segments[middle]).await? {
-            at if at < before => (count, last) = (middle + 1, Some((segments[middle].last(), at))),
-            _ => limit = middle,
+        let ended_at = end_time(hub, &segments[middle]).await?;
+        if ended_at < before {
+            count = middle + 1;
+            last = Some((segments[middle].last(), ended_at));
+        } else {
+            limit = middle;
         }
     }
     // The state that replaces the pruned events can only be replayed for a point after the last upgrade.

@@ -130,13 +130,14 @@ pub async fn ndjson(
     Ok(Body::from_stream(chunks(rest.clone(), replay, export)))
 }
 
+/// Streams a replay as chunks of NDJSON, and holds the export's permit until the stream ends.
 fn chunks(
     rest: RestState,
     replay: Replay,
-    export: OwnedSemaphorePermit,
+    export_permit: OwnedSemaphorePermit,
 ) -> impl Stream<Item = Result<Bytes, ReadError>> + Send {
-    futures::stream::unfold(Some((rest, replay, export)), |open| async move {
-        let (rest, mut replay, export) = open?;
+    futures::stream::unfold(Some((rest, replay, export_permit)), |state| async move {
+        let (rest, mut replay, export_permit) = state?;
         // The permit is released between chunks, because the client may read slowly.
         let _permit = rest.permit_long_read(None, None).await;
         let mut chunk = String::new();
@@ -152,6 +153,6 @@ fn chunks(
                 }
             }
         }
-        Some((Ok(chunk.into()), Some((rest, replay, export))))
+        Some((Ok(chunk.into()), Some((rest, replay, export_permit))))
     })
 }

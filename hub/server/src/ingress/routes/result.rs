@@ -35,16 +35,16 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 
 /// Returns the log index of the read, and the result.
 fn result(world: &World, request: &ApiRequest, id: &str) -> Result<(u64, JobResult), Problem> {
-    let (number, job) = request.job(world, id)?;
+    let (job_id, job) = request.job(world, id)?;
     match job.state {
         JobState::Succeeded => {}
         JobState::Failed | JobState::Cancelled => {
             let verb = if job.state == JobState::Cancelled { "was cancelled" } else { "failed" };
-            let cause = job.error.as_ref().map(|failure| message::of_job(number, failure)).unwrap_or_default();
+            let cause = job.error.as_ref().map(|failure| message::of_job(job_id, failure)).unwrap_or_default();
             let separator = if cause.is_empty() { "" } else { ": " };
-            return Err(Problem::new(Code::NoResult, format!("job {number} {verb}{separator}{cause}")));
+            return Err(Problem::new(Code::NoResult, format!("job {job_id} {verb}{separator}{cause}")));
         }
-        state => return Err(Problem::new(Code::NotFinished, format!("job {number} is {}", state.name()))),
+        state => return Err(Problem::new(Code::NotFinished, format!("job {job_id} is {}", state.name()))),
     }
     let result = job.result.as_ref().ok_or_else(|| Problem::new(Code::Internal, Code::Internal.example()))?;
     Ok((world.head.events, result.clone()))

@@ -2,7 +2,7 @@
 
 use super::attempts;
 use crate::bodies;
-use crate::ingress::pagination::PageRequest;
+use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiResult};
 use axum::extract::Path;
@@ -21,7 +21,7 @@ const SCAN_MAX: u64 = 20_000;
         ("begun" = Option<bool>, Query, description = "Only shards with at least one attempt"), PageParams),
     responses((status = 200, body = Page<Shard>)), security(("key" = ["read-jobs"])))]
 pub async fn list(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
-    let paging = PageRequest::parse(&request, &["state", "begun"], false)?;
+    let paging = PageRequest::parse(&request, &["state", "begun"], Direction::Ascending)?;
     let states = request.parameter_list_of("state", &ShardState::ALL.map(ShardState::name))?;
     let begun = request.parameter_list_of("begun", &["true", "false"])?.is_some_and(|begun| begun == ["true"]);
     let view = request.view().await?.fixed().with_job(&id)?;
@@ -39,18 +39,18 @@ pub async fn list(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let window = Run { first: number(first), last: number(last) };
     let history = attempts::read(&request, &view, job, window).await?;
     let page = view.read(|world| {
-        let (_, known) = request.job(world, &id)?;
+        let (_, record) = request.job(world, &id)?;
         let running = view.running_shards(job, world);
         let shards = paging.in_order(first..=last).filter_map(|key| {
             let shard = ShardId { job, shard: number(key) };
-            let shard = bodies::shard(shard, known, world, &running, &history, request.may_see_agents())?;
+            let shard = bodies::shard(shard, record, world, &running, &history, request.may_see_agents())?;
             let matches_state = states.as_ref().is_none_or(|states| states.contains(&shard.state.name()));
             let matches_begun = !begun || !shard.attempts.is_empty();
             if matches_state && matches_begun { Some((key, shard)) } else { None }
         });
         let mut page = paging.page_of(shards, upto.0);
-        let (end, more) = if paging.descending { (first, first > 1) } else { (last, last < count) };
-        if page.next_page_token.is_none() && more {
+        let (end, has_more) = if paging.descending { (first, first > 1) } else { (last, last < count) };
+        if page.next_page_token.is_none() && has_more {
             page.next_page_token = Some(paging.token(end));
         }
         Ok::<_, Problem>(page)
@@ -68,14 +68,14 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let shard: ShardId = id.parse().map_err(|_| missing())?;
     let view = request.view().await?.fixed().with_job(&shard.job.to_string())?;
     view.find(|world| match request.job(world, &shard.job.to_string()) {
-        Ok((_, known)) if u64::from(shard.shard) < known.shard_count => Ok(()),
+        Ok((_, record)) if u64::from(shard.shard) < record.shard_count => Ok(()),
         _ => Err(missing()),
     })?;
     let history = attempts::read(&request, &view, shard.job, Run { first: shard.shard, last: shard.shard }).await?;
     let shown = view.read(|world| {
-        let (_, known) = request.job(world, &shard.job.to_string()).map_err(|_| missing())?;
+        let (_, record) = request.job(world, &shard.job.to_string()).map_err(|_| missing())?;
         let running = view.running_shards(shard.job, world);
-        bodies::shard(shard, known, world, &running, &history, request.may_see_agents()).ok_or_else(missing)
+        bodies::shard(shard, record, world, &running, &history, request.may_see_agents()).ok_or_else(missing)
     })?;
     let response =
         response::with_upgrade_warning(response::json(StatusCode::OK, &shown), request.hub(), EventIndex(shard.job.0));

@@ -3,7 +3,7 @@
 use super::ledger::belongs;
 use super::stream::{self, EventFilter};
 use crate::handle::horizon;
-use crate::ingress::pagination::PageRequest;
+use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::view::View;
@@ -27,14 +27,14 @@ const STATEMENT_ENTRIES_MAX: usize = 10_000;
         ("limit" = Option<u32>, Query), ("page_token" = Option<String>, Query)),
     responses((status = 200, body = Page<LedgerEntry>)), security(("key" = ["read-statements"])))]
 pub async fn entries(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
-    let paging = PageRequest::parse(&request, &[], true)?;
+    let paging = PageRequest::parse(&request, &[], Direction::Descending)?;
     let view = request.view().await?.fixed();
-    let account = visible(&request, &view, &id)?;
+    let account = visible_account(&request, &view, &id)?;
     let head = view.index();
     let mut history =
         History::new(&request, &view, account, paging.after.map_or(head, |last| EventIndex(last.saturating_sub(1))));
     let mut found = Vec::new();
-    while found.len() <= paging.limit && history.is_open() {
+    while found.len() <= paging.limit && history.has_more() {
         found.extend(history.next().await?);
     }
     let found = found.into_iter().map(|change| (change.index.0, change.entry(None)));
@@ -56,18 +56,19 @@ pub async fn statement(request: ApiRequest) -> ApiResult {
     let format = request.parameter_list_of("format", &["json", "csv"])?;
     let view = request.view().await?.fixed();
     let account = match (request.parameter("account"), request.access.provider) {
-        (Some(id), _) => visible(&request, &view, id)?,
+        (Some(id), _) => visible_account(&request, &view, id)?,
         (None, Some(provider)) => Account::ProviderPayable(provider),
         (None, None) => Account::ProjectAvailable(request.project()?),
     };
-    let now = |world: &World| (EventIndex(world.head.events), world.ledger.balance(account));
-    let (head, mut balance) = view.read(now);
+    let read_balance = |world: &World| (EventIndex(world.head.events), world.ledger.balance(account));
+    let (head, mut balance) = view.read(read_balance);
     let mut history = History::new(&request, &view, account, head);
     let mut closing = balance;
     let mut entries = Vec::new();
-    'back: while history.is_open() {
+    // Walk back from the current balance, undoing each change. What is left is the period's opening balance.
+    'back: while history.has_more() {
         for change in history.next().await? {
-            if Some(change.at) < from {
+            if from.is_some_and(|from| change.at < from) {
                 break 'back;
             }
             if change.at < to {
@@ -140,7 +141,7 @@ fn check_not_pruned(request: &ApiRequest, time: Timestamp) -> Result<(), Problem
 ///
 /// # Errors
 /// 404 if it is malformed or the caller is not allowed to see the account.
-fn visible(request: &ApiRequest, view: &View, id: &str) -> Result<Account, ApiError> {
+fn visible_account(request: &ApiRequest, view: &View, id: &str) -> Result<Account, ApiError> {
     let missing = || Problem::not_found(format!("account {id}"));
     let account: Account = id.parse().map_err(|_| missing())?;
     if let Some(provider) = request.access.provider {
@@ -169,6 +170,7 @@ struct Change {
 }
 
 impl Change {
+    /// Returns an event's net effect on an account, or `None` if it has none.
     fn of(event: &Exported, account: &str) -> Option<Change> {
         let entries = event.data.entries().iter().filter(|entry| entry.account == account);
         let amount = entries.filter_map(|entry| text::read_signed_credits(&entry.amount)).sum();
@@ -204,6 +206,7 @@ struct History<'r> {
 }
 
 impl<'r> History<'r> {
+    /// Starts at event `upto`, with a filter for the event types that can change the account.
     fn new(request: &'r ApiRequest, view: &'r View, account: Account, upto: EventIndex) -> History<'r> {
         let mut job = None;
         let mut project = None;
@@ -235,7 +238,7 @@ impl<'r> History<'r> {
         History { request, view, account: account.to_string(), filter, upto: Some(upto) }
     }
 
-    fn is_open(&self) -> bool {
+    fn has_more(&self) -> bool {
         self.upto.is_some()
     }
 

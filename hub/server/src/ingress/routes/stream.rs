@@ -123,14 +123,14 @@ impl EventFilter {
         let incomplete = shown.iter().filter(|e| e.name == "credit.voided").map(|e| e.place.index).min();
         if let Some(first) = incomplete {
             let replay = Replay::new(rest, self.project, self.user, first, ReplayEnd::Including(batch.last())).await?;
-            let each = |events: Vec<Exported>, _: &Head, _: &Head| {
+            let replace_rendered = |events: Vec<Exported>, _: &Head, _: &Head| {
                 for event in events {
-                    if let Some(known) = shown.iter_mut().find(|e| e.place.index == event.place.index) {
-                        *known = event;
+                    if let Some(rendered) = shown.iter_mut().find(|e| e.place.index == event.place.index) {
+                        *rendered = event;
                     }
                 }
             };
-            replay.for_each(each).await?;
+            replay.for_each(replace_rendered).await?;
         }
         Ok(shown)
     }
@@ -216,14 +216,14 @@ pub async fn page_back(
     limit: usize,
 ) -> Result<(Vec<Exported>, Option<EventIndex>), ApiError> {
     let mut events = Vec::new();
-    let mut length = (limit as u64 * 2).clamp(BACK_EVENTS_MIN, BACK_EVENTS_MAX);
+    let mut window_length = (limit as u64 * 2).clamp(BACK_EVENTS_MIN, BACK_EVENTS_MAX);
     for range in rest.history.event_ranges(after, filter.search()).rev() {
         let before = EventIndex(range.start() - 1);
         let mut upto = upto.min(EventIndex(*range.end()));
         while upto > before && events.len() <= limit {
-            let from = EventIndex(upto.0.saturating_sub(length).max(before.0));
+            let from = EventIndex(upto.0.saturating_sub(window_length).max(before.0));
             let mut window = Vec::new();
-            let mut next = from;
+            let mut next_upto = from;
             let mut batches = rest.hub.log().read(EventIndex(from.0 + 1));
             while let Some(batch) = batches.next().await {
                 let ReadBatch { batch, .. } = batch.map_err(|error| history_problem(&error))?;
@@ -231,14 +231,14 @@ pub async fn page_back(
                     break;
                 }
                 // Jump over the indices that a recovery skipped.
-                next = next.min(batch.last_event());
+                next_upto = next_upto.min(batch.last_event());
                 window.extend(
                     filter.of_batch(rest, view, &batch, from).await?.into_iter().filter(|e| e.place.index <= upto),
                 );
             }
             events.extend(window.into_iter().rev());
-            upto = next;
-            length = (length * BACK_GROWTH).min(BACK_EVENTS_MAX);
+            upto = next_upto;
+            window_length = (window_length * BACK_GROWTH).min(BACK_EVENTS_MAX);
         }
         if events.len() > limit {
             break;
@@ -332,7 +332,7 @@ impl EventStream {
         };
         let (end, revoked) = self.rest.hub.read(read);
         if revoked {
-            self.bye();
+            self.say_bye();
         } else if self.cursor < end {
             let batches = self.rest.history.read(self.cursor, self.filter.search());
             self.history = Some((batches, end));
@@ -365,27 +365,29 @@ impl EventStream {
         }
     }
 
+    /// Processes one batch, unless the node shuts down or the caller's key expires first.
     async fn step_or_end(&mut self) {
         let shutdown = self.rest.shutdown.clone();
         let expired = tokio::time::sleep_until(self.expires_at);
         tokio::select! {
             biased;
-            () = shutdown.cancelled() => self.bye(),
-            () = expired => self.bye(),
+            () = shutdown.cancelled() => self.say_bye(),
+            () = expired => self.say_bye(),
             () = self.step() => {}
         }
     }
 
+    /// Processes one batch: from history while the stream is catching up, and otherwise the next live one.
     async fn step(&mut self) {
         if let Some((history, end)) = &mut self.history {
             if self.reads.is_none() {
                 self.reads = Some(self.rest.concurrency.acquire_history_read(self.project, self.user).await);
             }
             match history.next().await {
-                Some(Ok(read)) => self.take(&read.batch).await,
+                Some(Ok(read)) => self.queue_batch(&read.batch).await,
                 Some(Err(error)) => {
                     tracing::warn!(%error, "closing event stream: failed to read history");
-                    self.bye();
+                    self.say_bye();
                 }
                 None => {
                     self.cursor = self.cursor.max(*end);
@@ -401,21 +403,22 @@ impl EventStream {
         match self.live.recv().await {
             Ok(batch) if batch.batch.last() <= self.cursor => {}
             Ok(batch) if batch.batch.first().0 > self.cursor.0 + 1 => self.catch_up(),
-            Ok(batch) => self.take(&batch.batch).await,
+            Ok(batch) => self.queue_batch(&batch.batch).await,
             Err(RecvError::Lagged(_)) => self.catch_up(),
-            Err(RecvError::Closed) => self.bye(),
+            Err(RecvError::Closed) => self.say_bye(),
         }
     }
 
-    async fn take(&mut self, batch: &EventBatch) {
+    /// Queues a batch's matching events, and closes the stream if the key is revoked or the awaited job ends.
+    async fn queue_batch(&mut self, batch: &EventBatch) {
         match self.filter.of_batch(&self.rest, &View::present(&self.rest.hub), batch, self.cursor).await {
             Ok(events) => self.ready.extend(events.iter().map(frame)),
-            Err(_) => return self.bye(),
+            Err(_) => return self.say_bye(),
         }
         self.cursor = self.cursor.max(batch.last());
         let revoked = self.rest.hub.read(|world| world.tenants.key(self.key)?.revoked);
         if revoked.is_some_and(|index| index <= batch.last()) {
-            return self.bye();
+            return self.say_bye();
         }
         if self.until_terminal && self.filter.ends_in(batch) {
             self.end();
@@ -429,7 +432,7 @@ impl EventStream {
     }
 
     /// Closes the stream early and invites the client to reconnect.
-    fn bye(&mut self) {
+    fn say_bye(&mut self) {
         self.ready
             .push_back(Frame::default().event("bye").retry(RETRY_BYE).data(format!("{{\"index\":{}}}", self.cursor)));
         self.has_ended = true;

@@ -109,14 +109,14 @@ fn find(
     n: &str,
     following: Option<AttemptNumber>,
 ) -> Result<Found, Problem> {
-    let (job, known) = request.job(world, id)?;
+    let (job, record) = request.job(world, id)?;
     // A client may start to follow a task before its job has been planned.
-    let exists = |task: &u32| known.has_tasks() && (known.stages.is_empty() || u64::from(*task) < known.shard_count);
+    let exists = |task: &u32| record.has_tasks() && (record.stages.is_empty() || u64::from(*task) < record.shard_count);
     let task = n.parse().ok().filter(exists).ok_or_else(|| Problem::not_found(format!("task {n:.40} of job {id}")))?;
-    let first = world.scheduler.work(job).map_or(task, |work| work.batch_of(task).first);
-    let grants = world.scheduler.leases().of_job(job).filter(|(_, grant)| grant.shards.contains(first));
+    let batch_first = world.scheduler.work(job).map_or(task, |work| work.batch_of(task).first);
+    let grants = world.scheduler.leases().of_job(job).filter(|(_, grant)| grant.shards.contains(batch_first));
     let running = grants.min_by_key(|(_, grant)| Some(grant.number) != following).map(|(agent, grant)| Running {
-        lease: LeaseId { job, shard: first, attempt: grant.attempt },
+        lease: LeaseId { job, shard: batch_first, attempt: grant.attempt },
         number: grant.number,
         agent,
         node: world.agents.get(agent).and_then(|agent| agent.session).map(|session| session.node),
@@ -125,14 +125,14 @@ fn find(
     // that task is known only once the agent has reported where the batch ends.
     let has_logs = |lease| {
         running_task(world, lease) == task
-            && (first == task || world.scheduler.attempts().observed(lease).is_some_and(|seen| seen.is_shortened))
+            && (batch_first == task || world.scheduler.attempts().observed(lease).is_some_and(|seen| seen.is_shortened))
     };
     Ok(Found {
-        project: known.project(),
+        project: record.project(),
         job,
         task,
         running: running.filter(|running| has_logs(running.lease)),
-        is_closed: known.ended.is_some(),
+        is_closed: record.ended.is_some(),
     })
 }
 
@@ -160,6 +160,7 @@ fn recorded(reader: &Reader, found: &Found, only: Option<AttemptNumber>) -> io::
     Ok(Recorded::Nothing { is_final: true })
 }
 
+/// Returns the chunk at `cursor` of the log that a task's result refers to.
 async fn stored(request: &ApiRequest, project: ProjectId, result: &[u8], cursor: Cursor) -> Result<LogChunk, ApiError> {
     let result = TaskResult::decode(result).ok_or_else(|| Problem::new(Code::Internal, Code::Internal.example()))?;
     let log = if cursor.stream == LogStream::Stdout { result.stdout } else { result.stderr }.unwrap_or_default();
@@ -173,8 +174,11 @@ async fn stored(request: &ApiRequest, project: ProjectId, result: &[u8], cursor:
 fn slice_at(log: &Log, offset: u64) -> (u64, Slice) {
     let omitted = log.omitted_at..log.omitted_at + log.omitted_bytes;
     let part = part_at(offset, &omitted, log.written_bytes());
-    let within = if part.start < omitted.end { part.start } else { part.start - log.omitted_bytes };
-    (part.start, Slice { offset: log.kept.offset.saturating_add(within), bytes: part.end - part.start, ..log.kept })
+    let kept_offset = if part.start < omitted.end { part.start } else { part.start - log.omitted_bytes };
+    (
+        part.start,
+        Slice { offset: log.kept.offset.saturating_add(kept_offset), bytes: part.end - part.start, ..log.kept },
+    )
 }
 
 async fn read(request: &ApiRequest, project: ProjectId, slice: Slice) -> Result<Vec<u8>, ApiError> {

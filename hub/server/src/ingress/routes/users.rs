@@ -1,6 +1,6 @@
 //! Users. They are created with their first [key or invitation](super::keys).
 
-use crate::ingress::pagination::PageRequest;
+use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::ApiResult;
 use axum::body::Body;
@@ -32,9 +32,11 @@ pub(super) fn find(
         return Ok(id);
     }
 
-    let known = project.into_iter().flat_map(|project| users.of_project(project));
-    let known: Vec<&str> = known.filter(|(_, user)| user.removed.is_none()).map(|(_, user)| &*user.name).collect();
-    let fix = text::near_miss(name, &known).unwrap_or_else(|| "list the project's users to see their names".into());
+    let candidates = project.into_iter().flat_map(|project| users.of_project(project));
+    let candidates: Vec<&str> =
+        candidates.filter(|(_, user)| user.removed.is_none()).map(|(_, user)| &*user.name).collect();
+    let fix =
+        text::near_miss(name, &candidates).unwrap_or_else(|| "list the project's users to see their names".into());
     Err(Problem::not_found(format!("user `{name}`")).with_fix(fix))
 }
 
@@ -80,7 +82,7 @@ fn body_of(world: &World, id: UserId, now: Timestamp) -> User {
     params(("state" = Option<String>, Query, description = "Comma-separated states"), PageParams),
     responses((status = 200, body = Page<User>)), security(("key" = ["list-users"])))]
 pub async fn list(request: ApiRequest) -> ApiResult {
-    let paging = PageRequest::parse(&request, &["state"], false)?;
+    let paging = PageRequest::parse(&request, &["state"], Direction::Ascending)?;
     let states = request.parameter_list_of("state", &UserState::ALL.map(UserState::name))?;
     let project = request.project()?;
     let view = request.view().await?;

@@ -41,18 +41,18 @@ pub fn describe_parameters(path: &str, operation: &mut Value) {
 }
 
 /// Merges constraints into a schema.
-fn restrict(schema: &mut Value, mut values: Value) {
-    let most = match schema["format"].as_str() {
+fn restrict(schema: &mut Value, mut constraints: Value) {
+    let maximum = match schema["format"].as_str() {
         Some("int64") => Some(u64::MAX),
         Some("int32") => Some(u32::MAX.into()),
         _ => None,
     };
-    if let (Some(most), Some(schema)) = (most, schema.as_object_mut()) {
+    if let (Some(maximum), Some(schema)) = (maximum, schema.as_object_mut()) {
         // Integer parameters are unsigned, which no OpenAPI format expresses.
         schema.remove("format");
-        schema.insert("maximum".into(), most.into());
+        schema.insert("maximum".into(), maximum.into());
     }
-    for (name, value) in values.as_object_mut().into_iter().flatten() {
+    for (name, value) in constraints.as_object_mut().into_iter().flatten() {
         schema[name] = value.take();
     }
 }
@@ -71,6 +71,7 @@ fn list_of<'w>(words: impl IntoIterator<Item = &'w str>) -> Value {
     json!({"pattern": format!("^({any})(,({any}))*$")})
 }
 
+/// Returns the constraints on a path parameter of the route `path`, if it has any.
 fn path_values(path: &str, name: &str) -> Option<Value> {
     let resource = path.split('/').nth(2).unwrap_or_default();
     Some(match (name, resource) {
@@ -94,6 +95,7 @@ fn header_values(name: &str) -> Option<Value> {
     }
 }
 
+/// Returns the constraints on a query parameter of the route `path`, if it has any.
 fn query_values(path: &str, name: &str) -> Option<Value> {
     let resource = path.split('/').nth(2).unwrap_or_default();
     Some(match (name, resource) {

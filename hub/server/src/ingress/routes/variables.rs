@@ -79,6 +79,7 @@ pub async fn reveal(request: &ApiRequest, id: JobId, job: &Job) -> Result<Option
     with_view(request, &job.submitted, read).await
 }
 
+/// Runs `call` on the blobs of a submission's project, within the node's budget.
 async fn with_view<T: Send + 'static>(
     request: &ApiRequest,
     &JobSubmitted { project, .. }: &JobSubmitted,

@@ -97,7 +97,7 @@ impl RestCa {
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.distinguished_name.push(DnType::CommonName, CA_NAME);
-        validity(&mut params);
+        set_validity(&mut params);
         let key = KeyPair::generate()?;
         Ok(RestCa { certificate: params.self_signed(&key)?.pem(), key: key.serialize_pem() })
     }
@@ -112,6 +112,7 @@ impl RestCa {
         self.issue_exactly(&all, now).or_else(|_| self.issue_exactly(hosts, now))
     }
 
+    /// Issues a server certificate for `hosts`, without adding the loopback names.
     fn issue_exactly(&self, hosts: &[String], now: Timestamp) -> Result<ServerCertificate, TlsError> {
         let trusted = self.trusted()?;
         let signer = KeyPair::from_pem(&self.key).map_err(|_| TlsError::CaKey)?;
@@ -130,7 +131,7 @@ impl RestCa {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         params.use_authority_key_identifier_extension = ca.key_identifier.is_some();
-        validity(&mut params);
+        set_validity(&mut params);
         let draft = params.signed_by(&key, &Issuer::new(authority, &signer))?;
         let leaf = x509::with_issuer(draft.der(), &ca.subject, &signer).ok_or(TlsError::Malformed(SERVER))?;
         // Clients may trust only the root above an intermediate CA.
@@ -168,6 +169,7 @@ impl RestCa {
         Ok(ServerCertificate { config: server_config(chain, key, &trusted, hosts, now)?, expires_at })
     }
 
+    /// Parses the CA certificates, after checking that they are fit to be sent to agents.
     fn trusted(&self) -> Result<Vec<Certificate>, TlsError> {
         if self.certificate.contains("PRIVATE KEY") {
             return Err(TlsError::KeyInCa);
@@ -197,7 +199,7 @@ fn check_dates(certificate: &Certificate, what: &'static str, now: Timestamp) ->
 
 /// Makes a certificate valid for twenty years, because a generated CA is never renewed. Nodes get a new certificate on
 /// every start.
-fn validity(params: &mut CertificateParams) {
+fn set_validity(params: &mut CertificateParams) {
     params.not_before = rcgen::date_time_ymd(2026, 1, 1);
     params.not_after = rcgen::date_time_ymd(2046, 1, 1);
 }

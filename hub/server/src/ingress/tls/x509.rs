@@ -49,6 +49,8 @@ impl Certificate {
             octets(all.find(|parts| parts.first().is_some_and(|first| first == id))?.last()?)
         };
         let constraints = extension(BASIC_CONSTRAINTS).and_then(|value| elements(&value)).unwrap_or_default();
+        // The bits follow the tag, the length and the count of unused bits. Without the extension, any usage is
+        // allowed.
         let usage = extension(KEY_USAGE).and_then(|bits| bits.get(3).copied()).unwrap_or(SIGNS_CERTIFICATES);
         let validity = elements(validity)?;
         Some(Certificate {
@@ -91,6 +93,7 @@ fn octets(der: &[u8]) -> Option<Vec<u8>> {
     parse_der(der, |reader| reader.read_bytes()).ok()
 }
 
+/// Parses either of X.509's two time formats. A time before 1970 becomes the Unix epoch.
 fn time(der: &[u8]) -> Option<Timestamp> {
     let seconds = parse_der(der, |reader| match der.first() {
         Some(&UTC_TIME) => reader.read_utctime().map(|time| time.datetime().unix_timestamp()),

@@ -185,11 +185,11 @@ impl Log for ExportedLog {
         let file = self.file.clone();
         let batches = self.batches.clone();
         let first = batches.partition_point(|(last, _)| *last < from.0);
-        let read = move |at: usize| {
-            let start = batches[at].1;
+        let read = move |index: usize| {
+            let (_, start) = batches[index];
             let decoded = decode_with_spans(&file[start..]);
             let (batch, spans, length) =
-                decoded.map_err(|_| ReadError::Corrupt { what: format!("batch {}", at + 1) })?;
+                decoded.map_err(|_| ReadError::Corrupt { what: format!("batch {}", index + 1) })?;
             let frame = file.slice(start..start + length);
             let head = batch.expected.after(&frame, batch.len());
             Ok(ReadBatch { batch, frame, spans, head })

@@ -55,9 +55,9 @@ pub async fn open(file: Bytes, mut world: World) -> std::io::Result<(Services, S
     let id = KeyId(world.head.events + 1);
     let scopes = SCOPES.to_vec();
     let digest = key::digest(&secret);
-    let own = forge_event::KeyCreated { label: label.into(), scopes, digest, ..Default::default() };
+    let key_created = forge_event::KeyCreated { label: label.into(), scopes, digest, ..Default::default() };
     world.begin_batch(world.clocks(), [0; 32]);
-    world.apply(None, &own.into(), &Registry);
+    world.apply(None, &key_created.into(), &Registry);
     let transport: Arc<dyn Transport> = Arc::new(NoPeers);
     let (forwarder, _) = peers::forwarder(transport.clone(), log.role());
     let committed = Arc::new(CommittedWorld::of(world));

@@ -55,6 +55,7 @@ pub(super) fn split_off<'a>(export: &mut &'a [u8]) -> io::Result<(&'a [u8], &'a 
         SnapshotReader::open(&mut *export)?.section(|_| ())?;
     }
     let (snapshot, rest) = part.split_at(part.len() - export.len());
+    // Skip the archive file's frames, up to and including its trailer.
     while read_frame(export)?.first().is_some_and(|version| *version != TRAILER_VERSION) {}
     Ok((snapshot, &rest[..rest.len() - export.len()]))
 }
@@ -85,12 +86,13 @@ fn read_frame(input: &mut dyn Read) -> io::Result<Vec<u8>> {
     Ok(frame)
 }
 
+/// Reads one snapshot of an export. A state that cannot be decoded is reported in the [`Snapshot`], not as an error.
 fn read_snapshot(input: impl Read, own_format: u8) -> io::Result<Snapshot> {
     let mut reader = SnapshotReader::open(input)?;
     let format = reader.version().format;
-    let readable = reader.check_readable(own_format);
+    let format_check = reader.check_readable(own_format);
     let state = reader.section(|state| {
-        readable?;
+        format_check?;
         if format == own_format { decode_exactly(state) } else { committed::decode(state) }
     })?;
     Ok(Snapshot { format, head: reader.head(), state: state.map_err(|error| error.to_string()) })

@@ -42,14 +42,14 @@ pub enum BackupError {
 }
 
 /// Converts an I/O error on `path`.
-pub(super) fn at(path: &Path) -> impl Fn(io::Error) -> BackupError + '_ {
+pub(super) fn cannot_access(path: &Path) -> impl Fn(io::Error) -> BackupError + '_ {
     move |source| BackupError::File { path: path.into(), source }
 }
 
 /// Returns the sorted paths in a directory.
 fn list(dir: &Path) -> Result<Vec<PathBuf>, BackupError> {
     let paths = fs::read_dir(dir).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
-    let mut paths: Vec<PathBuf> = paths.map_err(at(dir))?;
+    let mut paths: Vec<PathBuf> = paths.map_err(cannot_access(dir))?;
     paths.sort_unstable();
     Ok(paths)
 }
@@ -60,7 +60,7 @@ fn read_sequence(dir: &Path) -> Result<u64, BackupError> {
     if !path.exists() {
         return Ok(0);
     }
-    let contents = fs::read(&path).map_err(at(&path))?;
+    let contents = fs::read(&path).map_err(cannot_access(&path))?;
     let sequence = String::from_utf8_lossy(&contents).trim().parse::<u64>();
     let reason = "it is not a number; delete it to make this backup count as the oldest";
     sequence.map_err(|_| BackupError::Corrupt { path, reason: reason.into() })
@@ -106,26 +106,28 @@ impl Backup {
     /// # Errors
     /// If there is no backup, or one of its files is unreadable or corrupt.
     pub fn open(path: &Path) -> Result<Backup, BackupError> {
-        let path = path.canonicalize().map_err(at(path))?;
+        let path = path.canonicalize().map_err(cannot_access(path))?;
         let newest = if path.join(MANIFEST_FILE).exists() { Some(path.clone()) } else { backups(&path)?.pop() };
         let backup = Backup::describe(newest.ok_or(BackupError::NoBackup(path))?)?;
         backup.manifest.files.keys().try_for_each(|name| backup.check_file(name))?;
         Ok(backup)
     }
 
+    /// Reads the manifest of the backup in `dir`, without checking its files.
     fn describe(dir: PathBuf) -> Result<Backup, BackupError> {
         let path = dir.join(MANIFEST_FILE);
-        let manifest = serde_json::from_slice(&fs::read(&path).map_err(at(&path))?);
+        let manifest = serde_json::from_slice(&fs::read(&path).map_err(cannot_access(&path))?);
         Ok(Backup { manifest: manifest.map_err(|e| BackupError::Corrupt { path, reason: e.to_string() })?, dir })
     }
 
+    /// Checks one of the backup's own files against its digest in the manifest.
     fn check_file(&self, name: &str) -> Result<(), BackupError> {
         if !is_backup_file(name) {
             let reason = format!("it lists {name:?}, which is not a file of a backup");
             return Err(BackupError::Corrupt { path: self.dir.join(MANIFEST_FILE), reason });
         }
         let path = self.dir.join(name);
-        let found = digest_of(&path).map_err(at(&path))?.to_string();
+        let found = digest_of(&path).map_err(cannot_access(&path))?.to_string();
         if self.manifest.files.get(name) != Some(&found) {
             return Err(BackupError::Corrupt { path, reason: "checksum mismatch".into() });
         }
@@ -138,9 +140,9 @@ impl Backup {
     /// If the list cannot be read.
     pub fn objects(&self) -> Result<impl Iterator<Item = Result<Object, BackupError>> + use<>, BackupError> {
         let path = self.dir.join(OBJECTS_FILE);
-        let lines = BufReader::new(File::open(&path).map_err(at(&path))?).lines();
+        let lines = BufReader::new(File::open(&path).map_err(cannot_access(&path))?).lines();
         Ok(lines.map(move |line| {
-            let object = Object::parse(&line.map_err(at(&path))?);
+            let object = Object::parse(&line.map_err(cannot_access(&path))?);
             object.ok_or_else(|| BackupError::Corrupt { path: path.clone(), reason: "invalid line".into() })
         }))
     }
@@ -175,11 +177,11 @@ impl BackupFolder {
     /// # Errors
     /// [`BackupError::Busy`], or an I/O error.
     pub fn lock(root: &Path) -> Result<BackupFolder, BackupError> {
-        private_folder(root).and_then(|()| private_folder(&root.join(OBJECTS_DIR))).map_err(at(root))?;
+        private_folder(root).and_then(|()| private_folder(&root.join(OBJECTS_DIR))).map_err(cannot_access(root))?;
         let path = root.join(LOCK_FILE);
-        let lock = File::create(&path).map_err(at(&path))?;
+        let lock = File::create(&path).map_err(cannot_access(&path))?;
         match lock.try_lock() {
-            Ok(()) => Ok(BackupFolder { root: root.canonicalize().map_err(at(root))?, _lock: lock }),
+            Ok(()) => Ok(BackupFolder { root: root.canonicalize().map_err(cannot_access(root))?, _lock: lock }),
             Err(TryLockError::WouldBlock) => Err(BackupError::Busy(root.into())),
             Err(TryLockError::Error(source)) => Err(BackupError::File { path, source }),
         }
@@ -209,7 +211,7 @@ impl BackupFolder {
     pub fn receive(&self) -> Result<Receiver, BackupError> {
         self.discard()?;
         let dir = self.root.join(INCOMPLETE_DIR);
-        private_folder(&dir).map_err(at(&dir))?;
+        private_folder(&dir).map_err(cannot_access(&dir))?;
         Ok(Receiver::new(dir))
     }
 
@@ -219,7 +221,7 @@ impl BackupFolder {
     /// On I/O errors.
     pub fn discard(&self) -> Result<(), BackupError> {
         let dir = self.root.join(INCOMPLETE_DIR);
-        if dir.exists() { fs::remove_dir_all(&dir).map_err(at(&dir)) } else { Ok(()) }
+        if dir.exists() { fs::remove_dir_all(&dir).map_err(cannot_access(&dir)) } else { Ok(()) }
     }
 
     /// Checks a received backup. Fetch its objects next, and then [publish](BackupFolder::publish) it.
@@ -249,14 +251,14 @@ impl BackupFolder {
             Some(dir) => read_sequence(dir)?,
             None => 0,
         };
-        write_sequence(&backup.dir, previous.saturating_add(1)).map_err(at(&backup.dir))?;
+        write_sequence(&backup.dir, previous.saturating_add(1)).map_err(cannot_access(&backup.dir))?;
         let objects = self.root.join(OBJECTS_DIR);
         for dir in list(&objects)?.iter().chain([&objects, &backup.dir]) {
-            sync_folder(dir).map_err(at(dir))?;
+            sync_folder(dir).map_err(cannot_access(dir))?;
         }
         let dir = self.root.join(backup.manifest.time.replace([':', '/'], "-"));
-        fs::rename(&backup.dir, &dir).map_err(at(&dir))?;
-        sync_folder(&self.root).map_err(at(&dir))?;
+        fs::rename(&backup.dir, &dir).map_err(cannot_access(&dir))?;
+        sync_folder(&self.root).map_err(cannot_access(&dir))?;
         Ok(Backup { dir, ..backup })
     }
 
@@ -279,7 +281,7 @@ impl BackupFolder {
         }
         for dir in &expired {
             // Rename the backup before deleting it, so that an interruption does not leave half a backup.
-            fs::rename(dir, self.root.join(INCOMPLETE_DIR)).map_err(at(dir))?;
+            fs::rename(dir, self.root.join(INCOMPLETE_DIR)).map_err(cannot_access(dir))?;
             self.discard()?;
         }
         for dir in list(&self.root.join(OBJECTS_DIR))?.into_iter().filter(|dir| dir.is_dir()) {
@@ -287,7 +289,7 @@ impl BackupFolder {
                 let digest = digest_in_name(&path);
                 let is_partial = path.extension().is_some_and(|extension| extension == "part");
                 if is_partial || digest.is_some_and(|digest| !needed.contains(&digest)) {
-                    fs::remove_file(&path).map_err(at(&path))?;
+                    fs::remove_file(&path).map_err(cannot_access(&path))?;
                 }
             }
         }

@@ -136,6 +136,7 @@ impl BackupSource {
         Some(receiver)
     }
 
+    /// Writes a whole backup: the node's files, the log, the list of objects and the manifest. Returns its last event.
     fn write(&self, out: &mut Sender<impl FnMut(Bytes) -> io::Result<()>>) -> io::Result<EventIndex> {
         for name in NODE_FILES {
             out.start_file(name)?;
@@ -144,7 +145,7 @@ impl BackupSource {
         let damaged_records = super::job_records::check_before_backup(self.hub.retired());
         let mut world = World::default();
         let segments = self.hub.log().backup(out, &mut |head| {
-            let state = self.hub.read(|now| if now.head == head { Some(now.clone()) } else { None });
+            let state = self.hub.read(|current| if current.head == head { Some(current.clone()) } else { None });
             let Some(state) = state else { return Ok(None) };
             let Some(projection) = self.hub.retired().freeze_at(head)? else { return Ok(None) };
             world = state.clone();

@@ -2,7 +2,7 @@
 //!
 //! Each record is a kind byte, a little-endian `u32` length and that many bytes.
 
-use super::folder::{BackupError, at};
+use super::folder::{BackupError, cannot_access};
 use super::is_backup_file;
 use bytes::{Buf, Bytes, BytesMut};
 use forge_event::Digest;
@@ -64,7 +64,8 @@ impl<F: FnMut(Bytes) -> io::Result<()>> Write for Sender<F> {
             self.flush()?;
         }
         let piece = &bytes[..bytes.len().min(RECORD_BYTES_MAX - self.pending.len())];
-        self.hashers.last_mut().expect("a file has been started").1.update(piece);
+        let (_, hasher) = self.hashers.last_mut().expect("a file has been started");
+        hasher.update(piece);
         self.pending.extend_from_slice(piece);
         Ok(piece.len())
     }
@@ -117,17 +118,23 @@ impl Receiver {
         Ok(())
     }
 
+    /// Handles one record. Data is appended to the open file, and any other record first syncs and closes it.
     fn record(&mut self, kind: u8, body: &[u8]) -> Result<(), BackupError> {
         if let (DATA, Some((path, file))) = (kind, &mut self.file) {
-            return file.write_all(body).map_err(at(path));
+            return file.write_all(body).map_err(cannot_access(path));
         }
         if let Some((path, file)) = self.file.take() {
-            file.sync_all().map_err(at(&path))?;
+            file.sync_all().map_err(cannot_access(&path))?;
         }
         match (kind, String::from_utf8_lossy(body)) {
             (FILE, name) if is_backup_file(&name) => {
                 let path = self.dir.join(&*name);
-                let file = File::options().write(true).create_new(true).mode(0o600).open(&path).map_err(at(&path))?;
+                let file = File::options()
+                    .write(true)
+                    .create_new(true)
+                    .mode(0o600)
+                    .open(&path)
+                    .map_err(cannot_access(&path))?;
                 self.file = Some((path, file));
             }
             (END, _) => self.is_complete = true,

@@ -46,6 +46,7 @@ async fn trim_cache(dir: &Arc<BlobDir>, bucket: &Bucket, now: Timestamp) -> Resu
         for (digest, age) in listing.list(now)? {
             files.push((age, digest, listing.bytes(&digest)?.unwrap_or(0)));
         }
+        // Oldest first.
         files.sort_by(|a, b| b.cmp(a));
         Ok(files)
     };
@@ -71,8 +72,8 @@ pub(super) async fn upload_local_blobs(hub: &Hub, dir: &Arc<BlobDir>, bucket: &B
     let now = hub.clock().uncorrected();
     let files = tokio::task::spawn_blocking(move || listing.list(now)).await.map_err(std::io::Error::other)??;
     for (digest, _) in files {
-        let named = Owner::Cluster.bytes_of(hub, &digest)?.is_some();
-        if named && !bucket.has(&digest).await? {
+        let is_recorded = Owner::Cluster.bytes_of(hub, &digest)?.is_some();
+        if is_recorded && !bucket.has(&digest).await? {
             bucket.put(dir, digest).await?;
             info!(%digest, "migrated local blob to the object store");
         }

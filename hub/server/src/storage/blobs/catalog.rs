@@ -22,6 +22,7 @@ pub enum Owner {
 }
 
 impl Owner {
+    /// Returns the size of a blob if the state records it for this owner. The blobs of tasks are not in the state.
     fn bytes_in_state(self, world: &World, digest: &Digest) -> Option<u64> {
         let blobs = world.tenants.blobs();
         match self {
@@ -38,6 +39,7 @@ impl Owner {
         }
     }
 
+    /// Returns whether this owner has a task's blob as of `world`, which the blob's record may be ahead of.
     fn has(self, world: &World, blob: &TaskBlob) -> bool {
         let blobs = world.tenants.blobs().of_tasks();
         match self {
@@ -61,13 +63,13 @@ impl Owner {
     /// # Errors
     /// If `jobs.redb` cannot be read.
     pub fn bytes_of(self, hub: &Hub, digest: &Digest) -> io::Result<Option<u64>> {
-        match hub.read(|world| (self.bytes_in_state(world, digest), world.tenants.blobs().of_tasks().is_empty())) {
-            (None, false) => Ok(hub
-                .retired()
-                .find_blob(digest, |blob| hub.read(|world| self.has(world, blob)))?
-                .map(|blob| blob.bytes)),
-            (found, _) => Ok(found),
+        let (in_state, has_no_task_blobs) =
+            hub.read(|world| (self.bytes_in_state(world, digest), world.tenants.blobs().of_tasks().is_empty()));
+        if in_state.is_some() || has_no_task_blobs {
+            return Ok(in_state);
         }
+        let task_blob = hub.retired().find_blob(digest, |blob| hub.read(|world| self.has(world, blob)))?;
+        Ok(task_blob.map(|blob| blob.bytes))
     }
 }
 
@@ -84,14 +86,14 @@ pub fn visit_all(
 ) -> io::Result<()> {
     let blobs = world.tenants.blobs();
     let mut previous = None;
-    let mut once =
+    let mut visit_unless_repeated =
         |(digest, bytes)| if previous.replace(digest) == Some(digest) { Ok(()) } else { visit(digest, bytes) };
-    blobs.from(Digest::default()).try_for_each(&mut once)?;
+    blobs.from(Digest::default()).try_for_each(&mut visit_unless_repeated)?;
     if blobs.of_tasks().is_empty() {
         return Ok(());
     }
     retired.visit_blobs(|blob| {
         let is_new = Owner::Cluster.has(world, &blob) && blobs.bytes_of(&blob.digest).is_none();
-        if is_new { once((blob.digest, blob.bytes)) } else { Ok(()) }
+        if is_new { visit_unless_repeated((blob.digest, blob.bytes)) } else { Ok(()) }
     })
 }

@@ -32,6 +32,7 @@ impl Partial {
 
     /// The inverse of [`Partial::owner`].
     pub(super) fn parse(owner: &str, digest: Digest) -> Option<Partial> {
+        // The form is `PROJECT[-USER | -AGENT-LEASE][-PART]`. An optional field is present if it parses.
         let fields = Vec::from_iter(owner.split('-'));
         let uploader = match fields[..] {
             [_, agent, lease, ..] => agent.parse().ok().zip(lease.parse().ok()),
@@ -124,14 +125,14 @@ impl Claims {
         let Some(uploads) = self.interrupted.get_mut(&project) else { return Vec::new() };
         let mut evicted = Vec::new();
         while uploads.len() > INTERRUPTED_MAX
-            && let Some(at) = oldest_of_busiest_sender(uploads)
+            && let Some(index) = oldest_of_busiest_sender(uploads)
         {
-            evicted.extend(uploads.remove(at).map(|(upload, _)| upload));
+            evicted.extend(uploads.remove(index).map(|(upload, _)| upload));
         }
         let mut total: u64 = uploads.iter().filter(|(upload, _)| selected(upload)).map(|(_, bytes)| bytes).sum();
         while total > bytes_max
-            && let Some(at) = uploads.iter().position(|(upload, _)| selected(upload))
-            && let Some((upload, bytes)) = uploads.remove(at)
+            && let Some(index) = uploads.iter().position(|(upload, _)| selected(upload))
+            && let Some((upload, bytes)) = uploads.remove(index)
         {
             total -= bytes;
             evicted.push(upload);
@@ -143,9 +144,9 @@ impl Claims {
 /// Returns the position of the oldest upload of the user or agent that has the most.
 fn oldest_of_busiest_sender(uploads: &VecDeque<(Partial, u64)>) -> Option<usize> {
     let mut senders = BTreeMap::new();
-    for (at, (upload, _)) in uploads.iter().enumerate() {
+    for (index, (upload, _)) in uploads.iter().enumerate() {
         let sender = (upload.user, upload.uploader.map(|(agent, _)| agent));
-        let (count, _) = senders.entry(sender).or_insert((0_usize, Reverse(at)));
+        let (count, _) = senders.entry(sender).or_insert((0_usize, Reverse(index)));
         *count += 1;
     }
     senders.into_values().max().map(|(_, Reverse(oldest))| oldest)

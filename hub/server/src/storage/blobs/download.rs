@@ -110,6 +110,7 @@ struct Download {
 }
 
 impl Download {
+    /// Reads the next chunk, and returns it with the rest of the download. A corrupt copy is fetched again.
     async fn next(mut self) -> Result<(Bytes, Download), BlobError> {
         for _ in 0..COPIES_MAX {
             let file = match self.file.take() {

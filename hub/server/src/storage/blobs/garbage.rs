@@ -40,19 +40,19 @@ const CONCURRENT_DELETES_MAX: usize = 16;
 pub(super) type IsRecorded<'a> = dyn Fn(Digest) -> BoxFuture<'a, bool> + Send + Sync + 'a;
 
 impl Bucket {
-    fn mark(&self, digest: &Digest) -> Path {
+    fn mark_key(&self, digest: &Digest) -> Path {
         self.root.clone().join("doomed").join(digest.hex())
     }
 
     /// Checks a finished upload for a race with the collector. Returns how long to wait before uploading again, or
     /// `None` if the blob is safe.
     pub(super) async fn reupload_delay(&self, digest: &Digest) -> Result<Option<Duration>, StoreError> {
-        let Some(mark) = self.meta(&self.mark(digest)).await? else { return Ok(None) };
+        let Some(mark) = self.meta(&self.mark_key(digest)).await? else { return Ok(None) };
         let Some(blob) = self.meta(&self.key(digest)).await? else { return Ok(Some(Duration::ZERO)) };
-        let later = (blob.last_modified - mark.last_modified).to_std().unwrap_or_default();
-        let early = DELETE_GRACE.saturating_sub(later);
+        let uploaded_after_mark = (blob.last_modified - mark.last_modified).to_std().unwrap_or_default();
+        let grace_left = DELETE_GRACE.saturating_sub(uploaded_after_mark);
         // The margin covers timestamp rounding.
-        Ok(if early.is_zero() { None } else { Some(early + TIMESTAMP_RESOLUTION) })
+        Ok(if grace_left.is_zero() { None } else { Some(grace_left + TIMESTAMP_RESOLUTION) })
     }
 
     /// Lists up to [`REMOVED_MAX`] blobs that are not `is_known`, and deletes old marks.
@@ -63,6 +63,7 @@ impl Bucket {
         &self,
         is_known: impl Fn(&Digest) -> bool,
     ) -> Result<Vec<(Digest, ObjectMeta)>, StoreError> {
+        // Write an object to learn the store's own time from its timestamp.
         let clock = self.root.clone().join("clock");
         within(REQUEST_TIMEOUT, self.store.put(&clock, "forge".into())).await?;
         let now = self.meta(&clock).await?.ok_or(StoreError::Missing)?;
@@ -105,6 +106,7 @@ impl Bucket {
         Ok(removed)
     }
 
+    /// Marks a blob and deletes it, unless it has been recorded or uploaded again. Returns whether it was deleted.
     async fn remove(
         &self,
         digest: Digest,
@@ -118,7 +120,7 @@ impl Bucket {
         let started = Instant::now();
         let key = self.key(&digest);
         let work = async {
-            self.store.put(&self.mark(&digest), "forge".into()).await?;
+            self.store.put(&self.mark_key(&digest), "forge".into()).await?;
             let Some(meta) = self.meta(&key).await? else { return Ok(false) };
             // Spare the blob if it has been uploaded again or recorded since it was listed. Compare with `>` rather
             // than `!=`, because a HEAD request may round down the timestamp that the listing gave.

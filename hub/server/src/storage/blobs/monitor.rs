@@ -21,6 +21,7 @@ pub(super) async fn run(store: &BlobStore) {
     }
 }
 
+/// Keeps the disk's state in the node's health up to date, and logs each change.
 async fn watch_disk(BlobStore { hub, bucket, .. }: &BlobStore, dir: &BlobDir) {
     loop {
         // With an object store, local files are a cache that evicts as needed, so they do not count as stored.
@@ -38,19 +39,20 @@ async fn watch_disk(BlobStore { hub, bucket, .. }: &BlobStore, dir: &BlobDir) {
     }
 }
 
+/// Probes the object store regularly, and in every interval while it is suspect or failing.
 async fn watch_bucket(hub: &Hub, bucket: &Bucket) {
-    let mut waited = PROBE_INTERVALS_IDLE;
+    let mut intervals_waited = PROBE_INTERVALS_IDLE;
     loop {
         sleep(INTERVAL).await;
-        waited += 1;
+        intervals_waited += 1;
         let is_suspect = bucket.is_suspect.load(Ordering::Relaxed);
         let was_failing = hub.blob_health().store_error.is_some();
         let is_busy = hub.read(|world| world.jobs.count() > world.jobs.settled_count());
         let probe_intervals = if is_busy { PROBE_INTERVALS_BUSY } else { PROBE_INTERVALS_IDLE };
-        if !is_suspect && !was_failing && waited < probe_intervals {
+        if !is_suspect && !was_failing && intervals_waited < probe_intervals {
             continue;
         }
-        waited = 0;
+        intervals_waited = 0;
         let probed = if is_suspect {
             bucket.within(&hub.cluster()).check_blobs(hub.clock().random()).await
         } else {

@@ -40,6 +40,7 @@ fn leaving_nodes(hub: &Hub) -> BTreeSet<NodeId> {
     hub.log().status().members.iter().map(|member| member.node).filter(is_removed).collect()
 }
 
+/// Verifies all local files from the start, and quarantines the corrupt ones.
 async fn verify(store: &BlobStore) -> io::Result<()> {
     // With an object store, local files are only a cache.
     if store.bucket.is_some() {

@@ -64,7 +64,7 @@ enum BlobResponse {
     Busy,
 }
 
-fn bad(what: &'static str) -> io::Error {
+fn invalid_data(what: &'static str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
@@ -79,7 +79,7 @@ async fn recv_frame(link: &mut Link) -> io::Result<Bytes> {
 
 async fn recv_response(link: &mut Link, wait: Duration) -> io::Result<BlobResponse> {
     let frame = timeout(wait, link.recv()).await??.ok_or(io::ErrorKind::UnexpectedEof)?;
-    postcard::from_bytes(&frame).map_err(|_| bad("invalid response"))
+    postcard::from_bytes(&frame).map_err(|_| invalid_data("invalid response"))
 }
 
 /// Handles an inbound blob link.
@@ -90,7 +90,7 @@ pub async fn serve(store: BlobStore, mut link: Link) {
         if request == job_records::DUMP_REQUEST {
             return job_records::send_dump(&store.hub, link).await;
         }
-        match postcard::from_bytes(&request).map_err(|_| bad("invalid request"))? {
+        match postcard::from_bytes(&request).map_err(|_| invalid_data("invalid request"))? {
             BlobRequest::Get { digest } => serve_get(&dir, &mut link, digest).await,
             BlobRequest::Put { digest, bytes, is_repeat } => serve_put(&dir, &mut link, digest, bytes, is_repeat).await,
         }
@@ -100,6 +100,7 @@ pub async fn serve(store: BlobStore, mut link: Link) {
     }
 }
 
+/// Tells a peer whether this node has a blob, and sends it if the peer then asks for it.
 async fn serve_get(dir: &Arc<BlobDir>, link: &mut Link, digest: Digest) -> io::Result<()> {
     let Some(file) = super::dir::if_exists(transfer::open(dir, digest).await)? else {
         return send_message(link, &BlobResponse::NotFound).await;
@@ -107,17 +108,18 @@ async fn serve_get(dir: &Arc<BlobDir>, link: &mut Link, digest: Digest) -> io::R
     send_message(link, &BlobResponse::Has { bytes: file.bytes() }).await?;
     // The peer asks all nodes at once, and closes this link if another was faster.
     let BlobResponse::Send { from } = recv_response(link, FRAME_TIMEOUT).await? else {
-        return Err(bad("invalid request"));
+        return Err(invalid_data("invalid request"));
     };
     send(&file, link, from).await?;
     // Wait for the peer to close the link, which it does once it has received everything.
     timeout(SEND_TIMEOUT, link.recv()).await?.map(drop)
 }
 
-async fn send(file: &Arc<BlobFile>, link: &mut Link, mut at: u64) -> io::Result<()> {
-    while at < file.bytes() {
-        let frame = transfer::read(file, at..file.bytes(), FRAME_BYTES).await?;
-        at += frame.len() as u64;
+/// Sends a blob in frames, from `offset` to its end.
+async fn send(file: &Arc<BlobFile>, link: &mut Link, mut offset: u64) -> io::Result<()> {
+    while offset < file.bytes() {
+        let frame = transfer::read(file, offset..file.bytes(), FRAME_BYTES).await?;
+        offset += frame.len() as u64;
         timeout(SEND_TIMEOUT, link.send(frame)).await??;
     }
     Ok(())
@@ -126,23 +128,26 @@ async fn send(file: &Arc<BlobFile>, link: &mut Link, mut at: u64) -> io::Result<
 /// Waits for any concurrent transfer of this blob to finish or to stall. After a stall, the blob is still busy.
 pub(super) async fn wait_for_transfer(dir: &Arc<BlobDir>, digest: &Digest) {
     let mut received = 0;
-    let mut since = Instant::now();
-    while dir.is_busy(OWNER, digest) && since.elapsed() < FRAME_TIMEOUT {
+    let mut progressed_at = Instant::now();
+    while dir.is_busy(OWNER, digest) && progressed_at.elapsed() < FRAME_TIMEOUT {
         tokio::time::sleep(BUSY_POLL_INTERVAL).await;
-        if std::mem::replace(&mut received, dir.uploaded(OWNER, digest)) != received {
-            since = Instant::now();
+        let uploaded = dir.uploaded(OWNER, digest);
+        if uploaded != received {
+            received = uploaded;
+            progressed_at = Instant::now();
         }
     }
 }
 
+/// Receives a blob that a peer offers, unless this node has an intact copy, and confirms that it is stored.
 async fn serve_put(dir: &Arc<BlobDir>, link: &mut Link, digest: Digest, bytes: u64, is_repeat: bool) -> io::Result<()> {
     let _pin = dir.pin(digest);
     wait_for_transfer(dir, &digest).await;
     // Verify an existing copy before confirming it, because a corrupt one must not count towards a quorum. A repeated
     // offer skips this, since the copy was verified a moment ago.
     let local = dir.clone();
-    let is_intact = transfer::blocking(move || local.is_intact(&digest));
-    if dir.bytes(&digest)?.is_some() && (is_repeat || matches!(is_intact.await, Ok(Some(true)))) {
+    let verification = transfer::blocking(move || local.is_intact(&digest));
+    if dir.bytes(&digest)?.is_some() && (is_repeat || matches!(verification.await, Ok(Some(true)))) {
         return send_message(link, &BlobResponse::Stored).await;
     }
     let from = dir.uploaded(OWNER, &digest);
@@ -162,17 +167,18 @@ async fn receive(
     from: u64,
     bytes: u64,
 ) -> Result<(), UploadError> {
-    let frames = futures::stream::try_unfold((link, from), |(link, at)| async move {
-        if at >= bytes {
+    let frames = futures::stream::try_unfold((link, from), |(link, offset)| async move {
+        if offset >= bytes {
             return Ok(None);
         }
         let frame = recv_frame(link).await.map_err(|_| UploadError::Cut)?;
-        let at = at + frame.len() as u64;
-        if frame.is_empty() || at > bytes { Err(UploadError::Cut) } else { Ok(Some((frame, (link, at)))) }
+        let offset = offset + frame.len() as u64;
+        if frame.is_empty() || offset > bytes { Err(UploadError::Cut) } else { Ok(Some((frame, (link, offset)))) }
     });
     transfer::receive(dir, OWNER, digest, from, frames).await.map(drop)
 }
 
+/// Offers a blob to a node, sends whatever that lacks, and waits for its confirmation.
 async fn push(store: BlobStore, to: NodeId, digest: Digest, bytes: u64, is_repeat: bool) -> io::Result<()> {
     let dir = store.dir().map_err(io::Error::other)?.clone();
     let mut link = timeout(FRAME_TIMEOUT, store.transport.open(to, LinkKind::Blob)).await??;
@@ -184,11 +190,11 @@ async fn push(store: BlobStore, to: NodeId, digest: Digest, bytes: u64, is_repea
         BlobResponse::Send { from } if from <= bytes => {
             send(&transfer::open(&dir, digest).await?, &mut link, from).await?
         }
-        _ => return Err(bad("peer cannot accept the blob right now")),
+        _ => return Err(invalid_data("peer cannot accept the blob right now")),
     }
     match recv_response(&mut link, SEND_TIMEOUT).await? {
         BlobResponse::Stored => Ok(()),
-        _ => Err(bad("peer did not store the blob")),
+        _ => Err(invalid_data("peer did not store the blob")),
     }
 }
 
@@ -200,10 +206,12 @@ async fn keep_pushing(
     outcomes: mpsc::Sender<(NodeId, Option<Instant>)>,
 ) {
     for round in 0.. {
-        let pushed = push(store.clone(), voter, digest, bytes, round > 0).await;
+        let is_repeat = round > 0;
+        let pushed = push(store.clone(), voter, digest, bytes, is_repeat).await;
         let pushed = pushed.inspect_err(|error| tracing::debug!(%digest, %error, "failed to replicate blob to peer"));
         let confirmed = pushed.ok().map(|()| Instant::now());
         let is_wanted = outcomes.send((voter, confirmed)).await.is_ok() && confirmed.is_some();
+        // The timeout is the pause before the next round. It ends early once nobody waits for confirmations.
         if !is_wanted || timeout(CONFIRM_INTERVAL, outcomes.closed()).await.is_ok() {
             return;
         }
@@ -216,10 +224,10 @@ pub(super) async fn replicate(store: &BlobStore, digest: Digest, bytes: u64) -> 
     let hub = &store.hub;
     let node = hub.node();
     let voters: Vec<NodeId> = hub.log().status().members.into_iter().filter(|m| m.voter).map(|m| m.node).collect();
-    let needed = voters.len() / 2 + 1;
+    let quorum_size = voters.len() / 2 + 1;
     let own_copies = if voters.contains(&node) { 1 } else { 0 };
-    let mut possible = voters.len();
-    let (sender, mut outcomes) = mpsc::channel(needed);
+    let mut voters_left = voters.len();
+    let (sender, mut outcomes) = mpsc::channel(quorum_size);
     for voter in voters.iter().copied().filter(|voter| *voter != node) {
         tokio::spawn(keep_pushing(store.clone(), voter, (digest, bytes), sender.clone()));
     }
@@ -227,19 +235,20 @@ pub(super) async fn replicate(store: &BlobStore, digest: Digest, bytes: u64) -> 
     let members: Vec<NodeId> = hub.read(|world| world.cluster.members().map(|(id, _)| id).collect());
     // Standbys get the blob too, so that they stay ready for promotion, but the quorum does not wait for them.
     for standby in members.into_iter().filter(|member| *member != node && !voters.contains(member)) {
-        tokio::spawn(push(store.clone(), standby, digest, bytes, false));
+        let is_repeat = false;
+        tokio::spawn(push(store.clone(), standby, digest, bytes, is_repeat));
     }
 
     let mut confirmed: BTreeMap<NodeId, Instant> = BTreeMap::new();
-    while own_copies + confirmed.values().filter(|at| at.elapsed() < CONFIRMATION_AGE_MAX).count() < needed {
+    while own_copies + confirmed.values().filter(|at| at.elapsed() < CONFIRMATION_AGE_MAX).count() < quorum_size {
         let (voter, confirmed_at) = outcomes.recv().await.ok_or(BlobError::NoMajority)?;
         if let Some(at) = confirmed_at {
             confirmed.insert(voter, at);
         } else {
             confirmed.remove(&voter);
-            possible -= 1;
+            voters_left -= 1;
         }
-        if possible < needed {
+        if voters_left < quorum_size {
             return Err(BlobError::NoMajority);
         }
     }
@@ -272,6 +281,7 @@ pub(super) async fn fetch(store: &BlobStore, digest: Digest) -> Result<u64, Blob
                 tries.remove(&node);
                 continue;
             };
+            // Drop the requests to the other nodes. If this transfer fails, the outer loop asks them again.
             answers.clear();
             *tries.entry(node).or_default() += 1;
             let from = dir.uploaded(OWNER, &digest).min(bytes);

@@ -47,8 +47,8 @@ pub(super) async fn run(store: &BlobStore, metrics: &Metrics, verified: watch::R
         // Only a comparison that starts after a verification counts all the corrupt files as missing.
         let verified_for = verified.borrow().clone();
         let health = BlobHealth { voters: voters.clone(), verified_for: verified_for.clone(), ..BlobHealth::default() };
-        let passed = repair.pass(health).await;
-        let pause = passed.inspect_err(|error| dir.report_failure(error)).unwrap_or(RETRY_PAUSE);
+        let outcome = repair.pass(health).await;
+        let pause = outcome.inspect_err(|error| dir.report_failure(error)).unwrap_or(RETRY_PAUSE);
         let incidents = dir.take_incidents();
         metrics.blobs_damaged.inc_by(incidents.quarantined_count);
         report(hub, incidents.failure);
@@ -60,6 +60,7 @@ pub(super) async fn run(store: &BlobStore, metrics: &Metrics, verified: watch::R
     }
 }
 
+/// Records the disk's latest failure, or its absence, in the node's health, and logs a change.
 fn report(hub: &Hub, failure: Option<String>) {
     match (&failure, hub.blob_health().error) {
         (Some(error), None) => error!(error, "this node cannot store or read files; check its disk"),
@@ -165,6 +166,7 @@ impl Repair<'_> {
         copied
     }
 
+    /// Tries to fetch the next [`LOST_MAX`] lost blobs again, and stops at a transient error.
     async fn ask_for_lost(&mut self) {
         for digest in self.dir.lost_blobs(self.lost_cursor.take(), LOST_MAX) {
             self.lost_cursor = Some(digest);

@@ -127,30 +127,32 @@ impl Reservation {
         }
         let hub = &self.store.hub;
         let project = self.project;
-        let error = |denied, too_large| if denied == Denied::Contended { LimitError::Contended } else { too_large };
+        let limit_error =
+            |denied, too_large| if denied == Denied::Contended { LimitError::Contended } else { too_large };
         // Lock the claims before reading the remaining quota from the state. Otherwise another blob could be recorded
         // and release its claim between the two steps, and would be counted in neither.
         let mut claims = self.store.claims();
         let is_part = matches!(self.writer, Writer::Upload(Partial { part: Some(_), .. }));
-        let new = UploadLimit { blobs: (!is_part).into(), bytes };
+        let full_claim = UploadLimit { blobs: if is_part { 0 } else { 1 }, bytes };
         let mut attempt = None;
         if let Writer::Upload(Partial { uploader: uploader @ Some((agent, lease)), digest, .. }) = self.writer {
             let room = hub.read(|world| world.upload_allowance(agent, lease, &digest, hub.adapters()));
             let room = room.ok_or(LimitError::LeaseEnded)?;
-            let claimed = claims.claim(Account::Attempt(lease), self.write, new, room);
-            let free_bytes = claimed.map_err(|denied| error(denied, LimitError::Attempt { lease, bytes, room }))?;
+            let claimed = claims.claim(Account::Attempt(lease), self.write, full_claim, room);
+            let free_bytes =
+                claimed.map_err(|denied| limit_error(denied, LimitError::Attempt { lease, bytes, room }))?;
             attempt = Some((uploader, free_bytes));
         }
         let room = hub.read(|world| world.tenants.blob_quota_left(project));
         let wanted = match self.recorded_bytes {
             Some(recorded) => UploadLimit { bytes: bytes.saturating_sub(recorded), blobs: 0 },
-            None => new,
+            None => full_claim,
         };
         let claimed = claims.claim(Account::Project(project), self.write, wanted, room);
-        let free_bytes = claimed.map_err(|denied| error(denied, LimitError::Quota { project, bytes, room }))?;
-        let own = attempt
+        let free_bytes = claimed.map_err(|denied| limit_error(denied, LimitError::Quota { project, bytes, room }))?;
+        let evicted_of_attempt = attempt
             .map(|(uploader, free_bytes)| claims.evict(project, free_bytes, |upload| upload.uploader == uploader));
-        let evicted = [own.unwrap_or_default(), claims.evict(project, free_bytes, |_| true)].concat();
+        let evicted = [evicted_of_attempt.unwrap_or_default(), claims.evict(project, free_bytes, |_| true)].concat();
         drop(claims);
         self.store.delete_interrupted(&evicted);
         self.reserved_bytes = Some(bytes);

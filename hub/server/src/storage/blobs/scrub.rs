@@ -31,13 +31,14 @@ pub async fn run(store: BlobStore, kv: Option<Arc<Kv>>, metrics: Arc<Metrics>, s
     );
 }
 
+/// Verifies all files about once an hour, and maintains the object store's cache in every round.
 async fn scrub(store: BlobStore, kv: Option<Arc<Kv>>, metrics: Arc<Metrics>, stop: CancellationToken) {
     let Ok(dir) = store.dir().cloned() else { return };
     for number in 0u64.. {
         // The first pass verifies every file, because a disk fault may have caused the restart. It starts at once, before
         // there are new files, which are hashed on arrival. An interrupted verification resumes where it left off.
-        let full = number % ROUNDS_PER_FULL_SCRUB == 0;
-        if full && let Err(error) = remove_damaged(&store.hub, &dir, kv.clone(), &metrics, &stop).await {
+        let is_full = number % ROUNDS_PER_FULL_SCRUB == 0;
+        if is_full && let Err(error) = remove_damaged(&store.hub, &dir, kv.clone(), &metrics, &stop).await {
             warn!(%error, "blob scrub failed");
         }
         tokio::select! { biased;
@@ -45,7 +46,7 @@ async fn scrub(store: BlobStore, kv: Option<Arc<Kv>>, metrics: Arc<Metrics>, sto
             () = tokio::time::sleep(ROUND_INTERVAL) => {}
         }
         if let Some(bucket) = store.bucket()
-            && let Err(error) = bucket_maintenance::round(&store.hub, &dir, &bucket, full).await
+            && let Err(error) = bucket_maintenance::round(&store.hub, &dir, &bucket, is_full).await
         {
             warn!(%error, "maintenance of the object store's cache failed");
         }

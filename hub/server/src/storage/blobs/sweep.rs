@@ -59,13 +59,14 @@ async fn catch_up(hub: &Hub) -> bool {
         && hub.barrier().await.is_ok()
 }
 
+/// Deletes unrecorded files and abandoned uploads from this node's disk periodically.
 async fn sweep_disk(store: &BlobStore, dir: &Arc<BlobDir>) {
     let mut pause = PAUSE_MIN;
     loop {
         sleep(pause).await;
         store.delete_abandoned_uploads();
         match remove_files(&store.hub, dir).await {
-            Ok(listing) => pause = PAUSE_MIN.max(listing * PAUSE_FACTOR),
+            Ok(listing_time) => pause = PAUSE_MIN.max(listing_time * PAUSE_FACTOR),
             Err(error) => warn!(%error, "failed to delete unreferenced blobs"),
         }
     }
@@ -103,16 +104,18 @@ async fn sweep_bucket(store: &BlobStore, dir: &BlobDir) {
     loop {
         sleep(pause).await;
         let Some(bucket) = store.bucket() else { return };
-        let count = hub.read(|world| world.tenants.blobs().removed_count());
+        let removal_count = hub.read(|world| world.tenants.blobs().removed_count());
         let started = Instant::now();
-        let is_clean = swept.is_some_and(|(seen, at)| seen == count && started < at + BUCKET_INTERVAL);
+        let is_clean = swept.is_some_and(|(swept_count, swept_at)| {
+            swept_count == removal_count && started < swept_at + BUCKET_INTERVAL
+        });
         if !hub.is_leader() || is_clean || dir.is_sweep_paused() {
             continue;
         }
         match remove_objects(hub, &bucket).await {
-            Ok((listing, was_clean)) => {
-                pause = PAUSE_MIN.max(listing * PAUSE_FACTOR);
-                swept = if was_clean { Some((count, started)) } else { None };
+            Ok((listing_time, was_clean)) => {
+                pause = PAUSE_MIN.max(listing_time * PAUSE_FACTOR);
+                swept = if was_clean { Some((removal_count, started)) } else { None };
             }
             Err(error) => warn!(%error, "failed to delete unreferenced blobs from the object store"),
         }
@@ -123,9 +126,9 @@ async fn sweep_bucket(store: &BlobStore, dir: &BlobDir) {
 async fn remove_objects(hub: &Hub, bucket: &Bucket) -> Result<(Duration, bool), super::StoreError> {
     let started = Instant::now();
     let mut unrecorded = bucket.list_unrecorded(|digest| is_known(hub, digest)).await?;
-    let listing = started.elapsed();
+    let listing_time = started.elapsed();
     if unrecorded.is_empty() {
-        return Ok((listing, true));
+        return Ok((listing_time, true));
     }
     sleep(SWEEP_GRACE).await;
     let reader = hub.clone();
@@ -135,10 +138,11 @@ async fn remove_objects(hub: &Hub, bucket: &Bucket) -> Result<(Duration, bool), 
     let hub = hub.clone();
     let removed = bucket.remove_unrecorded(unrecorded, &move |digest| is_recorded(hub.clone(), digest)).await?;
     debug!(removed, "deleted unreferenced blobs from the object store");
-    Ok((listing, false))
+    Ok((listing_time, false))
 }
 
 /// Returns whether the log references a blob. Errs on the side of `true` if that cannot be determined.
 fn is_recorded(hub: Hub, digest: Digest) -> BoxFuture<'static, bool> {
+    // An unknown blob may only be too new for this node, so look again after catching up.
     async move { is_known(&hub, &digest) || !catch_up(&hub).await || is_known(&hub, &digest) }.boxed()
 }

@@ -104,6 +104,8 @@ pub async fn receive_unnamed(
     received
 }
 
+/// Writes `parts` to an upload on a blocking thread, starting at offset `from`, and calls `finish` once they have all
+/// arrived.
 async fn write<T: Send + 'static>(
     dir: &Arc<BlobDir>,
     owner: &str,
@@ -115,6 +117,7 @@ async fn write<T: Send + 'static>(
     // Each upload occupies a blocking thread, and the rest of the node needs those too.
     let slot = timeout(UPLOAD_PERMIT_TIMEOUT, UPLOADS.acquire()).await.map_err(|_| UploadError::Cut)?;
     let _slot = slot.map_err(io::Error::other)?;
+    // `None` tells the writer that the upload is complete. If the channel closes without it, the upload was cut off.
     let (to_disk, mut queue) = mpsc::channel::<Option<Vec<u8>>>(1);
     let is_replica = owner == super::peers::OWNER;
     let target = dir.clone();
@@ -131,6 +134,7 @@ async fn write<T: Send + 'static>(
     });
     let mut parts = pin!(parts);
     let mut rest = Bytes::new();
+    // This error is returned only if the writer reports that it was cut off.
     let failure = loop {
         let (batch, end) = next_batch(&mut parts, &mut rest).await;
         if to_disk.send(Some(batch)).await.is_err() {

@@ -55,12 +55,14 @@ pub fn verify_files(
         let Some(meta) = if_exists(fs::metadata(dir.path(&digest)))? else { continue };
         let bytes = meta.len();
         let changed = changed_at(&meta);
-        let known = with_kv(&mut kv, |kv| kv.verified(&digest)).flatten();
-        let is_known = |v: Verified| (v.bytes, v.changed) == (bytes, changed) && v.at >= started && v.at <= clock.now();
-        if known.is_some_and(is_known) {
+        let last_verified = with_kv(&mut kv, |kv| kv.verified(&digest)).flatten();
+        let is_still_valid =
+            |v: Verified| (v.bytes, v.changed) == (bytes, changed) && v.at >= started && v.at <= clock.now();
+        if last_verified.is_some_and(is_still_valid) {
             stats.skipped += 1;
             continue;
         }
+        // A failed read is tried once more.
         let is_intact = match dir.is_intact(&digest).or_else(|_| dir.is_intact(&digest)) {
             Err(error) if is_shortage(&error) => return Err(error),
             // A bad sector counts as corruption. No read error may prevent the remaining files from being verified.

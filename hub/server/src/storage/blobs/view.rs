@@ -70,23 +70,25 @@ impl<'h> View<'h> {
     /// Returns a blob's size after checking that the view's owner has it. Merely knowing a digest must not grant
     /// access.
     fn owned_bytes(&self, digest: &Digest) -> Result<u64, Fault> {
-        let bytes =
-            self.owner.bytes_of(&self.store.hub, digest).map_err(|error| unreadable(self.noted(error.into())))?;
+        let bytes = self
+            .owner
+            .bytes_of(&self.store.hub, digest)
+            .map_err(|error| unreadable(self.interrupt_if_transient(error.into())))?;
         bytes.ok_or_else(|| Fault::new(FailureCode::BlobMissing, format!("the project has no blob {digest}")))
     }
 
     /// Fills `buffer` from the local copy of a blob. Fails with `NotFound` if there is no intact one.
-    fn read_local(&self, digest: &Digest, mut at: u64, mut buffer: &mut [u8]) -> io::Result<()> {
+    fn read_local(&self, digest: &Digest, mut offset: u64, mut buffer: &mut [u8]) -> io::Result<()> {
         let mut open = self.open.borrow_mut();
-        let file = match open.iter().rposition(|(known, _)| known == digest).and_then(|at| open.remove(at)) {
+        let file = match open.iter().rposition(|(opened, _)| opened == digest).and_then(|index| open.remove(index)) {
             Some((_, file)) => file,
             None => BlobFile::open(self.store.dir().map_err(io::Error::other)?, *digest)?,
         };
         while !buffer.is_empty() {
-            let (part, rest) = buffer.split_at_mut(buffer.len().min((BLOCK_BYTES - at % BLOCK_BYTES) as usize));
-            let end = at.saturating_add(part.len() as u64);
-            part.copy_from_slice(&file.read(at..end)?);
-            at = end;
+            let (part, rest) = buffer.split_at_mut(buffer.len().min((BLOCK_BYTES - offset % BLOCK_BYTES) as usize));
+            let end = offset.saturating_add(part.len() as u64);
+            part.copy_from_slice(&file.read(offset..end)?);
+            offset = end;
             buffer = rest;
         }
         if open.len() == OPEN_MAX {
@@ -98,11 +100,11 @@ impl<'h> View<'h> {
 
     /// Blocks until a transfer or a command has ended.
     fn wait_for<T>(&self, operation: impl Future<Output = Result<T, BlobError>>) -> Result<T, BlobError> {
-        self.meter.wait_for(|| block_on(&self.runtime, operation)).map_err(|error| self.noted(error))
+        self.meter.wait_for(|| block_on(&self.runtime, operation)).map_err(|error| self.interrupt_if_transient(error))
     }
 
     /// Interrupts the work if the error is transient, and returns the error.
-    fn noted(&self, error: BlobError) -> BlobError {
+    fn interrupt_if_transient(&self, error: BlobError) -> BlobError {
         if error.is_transient() {
             self.meter.interrupt(error.to_string());
         }
@@ -136,7 +138,7 @@ impl<'h> View<'h> {
         let dir = self.store.dir().map_err(|e| unwritable(&e))?;
         let failed = |error: io::Error| {
             dir.report_new_blob_failure(&error);
-            unwritable(&self.noted(error.into()))
+            unwritable(&self.interrupt_if_transient(error.into()))
         };
         let mut blob = dir.create().map_err(failed)?;
         let (part, fault) = loop {
@@ -199,6 +201,7 @@ impl<'h> View<'h> {
         self.store.hub.read(|world| world.tenants.blobs().bytes_of(digest))
     }
 
+    /// Ensures that a blob is on the local disk, and returns its size.
     fn fetch(&self, digest: &Digest) -> Result<u64, Fault> {
         let dir = self.store.dir().map_err(|e| Fault::new(FailureCode::BlobMissing, e.to_string()))?;
         match dir.bytes(digest) {
@@ -207,7 +210,7 @@ impl<'h> View<'h> {
                 BlobError::Missing { unreachable: 0, .. } => Fault::new(FailureCode::BlobLost, error.to_string()),
                 other => Fault::new(FailureCode::BlobUnreadable, other.to_string()),
             }),
-            Err(error) => Err(unreadable(self.noted(error.into()))),
+            Err(error) => Err(unreadable(self.interrupt_if_transient(error.into()))),
         }
     }
 }
@@ -218,7 +221,7 @@ impl Blobs for View<'_> {
     }
 
     fn read(&self, digest: &Digest, first: u64, buffer: &mut [u8]) -> Result<(), Fault> {
-        if self.open.borrow().iter().all(|(known, _)| known != digest) {
+        if self.open.borrow().iter().all(|(opened, _)| opened != digest) {
             self.owned_bytes(digest)?;
             if self.read_head(digest, first, buffer).map_err(unreadable)? {
                 return Ok(());
@@ -227,7 +230,9 @@ impl Blobs for View<'_> {
         for _ in 0..COPIES_MAX {
             match self.read_local(digest, first, buffer) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => self.fetch(digest)?,
-                Err(error) if error.raw_os_error().is_some() => return Err(unreadable(self.noted(error.into()))),
+                Err(error) if error.raw_os_error().is_some() => {
+                    return Err(unreadable(self.interrupt_if_transient(error.into())));
+                }
                 read => return read.map_err(unreadable),
             };
         }
@@ -250,7 +255,7 @@ impl Blobs for View<'_> {
         let (digest, bytes) = self.write(project, &mut reservation, parts)?;
         if Owner::KeptBy(project, job)
             .bytes_of(&self.store.hub, &digest)
-            .map_err(|error| unreadable(self.noted(error.into())))?
+            .map_err(|error| unreadable(self.interrupt_if_transient(error.into())))?
             .is_none()
         {
             let blob = BlobRecorded { project, digest, bytes, job: Some(job), ..BlobRecorded::default() };

@@ -99,6 +99,7 @@ impl Counts {
         counts
     }
 
+    /// Counts the jobs in the state by kind and state, and the shards and waiting reasons of the active ones.
     fn add_jobs(&mut self, world: &World) {
         let mut reasons = Explainer(world).waiting_reasons();
         // Borrow the kinds to avoid allocating a string per job.
@@ -130,6 +131,8 @@ impl Counts {
         Ok(())
     }
 
+    /// Counts the agents by trust level and state, and the CPUs of connected ones. A draining agent's all count as
+    /// busy.
     fn add_agents(&mut self, world: &World) {
         for (id, agent) in world.agents.iter() {
             let reputation = &world.verification.trust()[id];

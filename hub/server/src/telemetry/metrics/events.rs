@@ -62,8 +62,8 @@ impl Default for EventCounters {
         for reason in RequeueReason::ALL {
             drop(counters.requeued.get_or_create(&[("reason", reason.name().into())]));
         }
-        CHECKS.iter().for_each(|outcome| counters.check(outcome, 0));
-        FLOWS.iter().for_each(|flow| counters.credit(flow, Credits(0)));
+        CHECKS.iter().for_each(|outcome| counters.count_checks(outcome, 0));
+        FLOWS.iter().for_each(|flow| counters.count_credits(flow, Credits(0)));
         counters
     }
 }
@@ -94,11 +94,11 @@ impl EventCounters {
         self.jobs.get_or_create(&[("kind", kind.into()), ("state", state.name().into())]).clone()
     }
 
-    fn check(&self, outcome: &str, count: u64) {
+    fn count_checks(&self, outcome: &str, count: u64) {
         self.checks.get_or_create(&[("outcome", outcome.into())]).inc_by(count);
     }
 
-    fn credit(&self, flow: &str, amount: Credits) {
+    fn count_credits(&self, flow: &str, amount: Credits) {
         self.credits.get_or_create(&[("flow", flow.into())]).inc_by(amount.0 as f64 / 1e6);
     }
 
@@ -111,8 +111,8 @@ impl EventCounters {
 
     /// Counts the credits that were refunded or taken back because results were voided.
     pub fn count_voided(&self, voided: Voided) {
-        self.credit("refunded", voided.refunded);
-        self.credit("voided", voided.unearned);
+        self.count_credits("refunded", voided.refunded);
+        self.count_credits("voided", voided.unearned);
     }
 
     fn count_event(&self, now: Timestamp, event: &Event, world: &World) {
@@ -128,26 +128,26 @@ impl EventCounters {
             Event::JobSucceeded(e) => self.job_finished(e.job, JobState::Succeeded, now, world),
             Event::JobFailed(e) => self.job_finished(e.job, JobState::Failed, now, world),
             Event::JobCancelled(e) => self.job_finished(e.job, JobState::Cancelled, now, world),
-            Event::ShardVerified(e) => self.check("confirmed", e.shards.count()),
-            Event::AgentProvenWrong(_) => self.check("wrong", 1),
-            Event::AgentQuarantined(e) if e.reason.is_dispute() => self.check("disputed", 1),
-            Event::SpotCheckAbandoned(e) => self.check("abandoned", e.shards.count()),
-            Event::CreditIssued(e) => self.credit("issued", e.amount),
-            Event::CreditRevoked(e) => self.credit("revoked", e.amount),
-            Event::CreditReserved(e) => self.credit("reserved", e.amount),
-            Event::CreditReleased(e) => self.credit("released", e.amount),
+            Event::ShardVerified(e) => self.count_checks("confirmed", e.shards.count()),
+            Event::AgentProvenWrong(_) => self.count_checks("wrong", 1),
+            Event::AgentQuarantined(e) if e.reason.is_dispute() => self.count_checks("disputed", 1),
+            Event::SpotCheckAbandoned(e) => self.count_checks("abandoned", e.shards.count()),
+            Event::CreditIssued(e) => self.count_credits("issued", e.amount),
+            Event::CreditRevoked(e) => self.count_credits("revoked", e.amount),
+            Event::CreditReserved(e) => self.count_credits("reserved", e.amount),
+            Event::CreditReleased(e) => self.count_credits("released", e.amount),
             Event::CreditAccrued(e) => {
                 if let Some((charge, payout)) = world.ledger.charge_of(e) {
-                    self.credit("earned", payout);
+                    self.count_credits("earned", payout);
                     if e.purpose == Purpose::Result {
-                        self.credit("charged", charge);
+                        self.count_credits("charged", charge);
                     }
                 }
             }
-            Event::CreditRefunded(e) => self.credit("refunded", e.amount),
-            Event::CreditShared(e) => self.credit("shared", e.amount),
-            Event::CreditForfeited(e) => self.credit("forfeited", e.amount),
-            Event::PayoutConfirmed(e) => self.credit("paid", e.amount),
+            Event::CreditRefunded(e) => self.count_credits("refunded", e.amount),
+            Event::CreditShared(e) => self.count_credits("shared", e.amount),
+            Event::CreditForfeited(e) => self.count_credits("forfeited", e.amount),
+            Event::PayoutConfirmed(e) => self.count_credits("paid", e.amount),
             _ => {}
         }
     }

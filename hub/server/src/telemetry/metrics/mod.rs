@@ -258,7 +258,7 @@ impl Metrics {
     pub async fn render_public(&self, hub: &Hub) -> Bytes {
         let mut last = self.public_text.lock().await;
         match &*last {
-            Some((made, text)) if made.elapsed() < PUBLIC_TEXT_AGE_MAX => text.clone(),
+            Some((rendered_at, text)) if rendered_at.elapsed() < PUBLIC_TEXT_AGE_MAX => text.clone(),
             _ => {
                 let text = Bytes::from(self.text(NodeState::of(hub, self.data_dir.as_deref()).readings(), None));
                 *last = Some((Instant::now(), text.clone()));

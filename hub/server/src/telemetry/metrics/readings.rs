@@ -30,7 +30,8 @@ impl Readings {
         labels: [&'static str; N],
         values: impl IntoIterator<Item = ([String; N], f64)>,
     ) {
-        let values = values.into_iter().map(|(of, value)| (labels.into_iter().zip(of).collect(), value));
+        let values =
+            values.into_iter().map(|(label_values, value)| (labels.into_iter().zip(label_values).collect(), value));
         self.0.push((name, help, Values::ByLabels(values.collect())));
     }
 }

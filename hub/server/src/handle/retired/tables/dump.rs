@@ -60,7 +60,7 @@ pub fn blobs(
 /// # Errors
 /// On I/O errors, or with the first error that `on_damage` returns.
 pub fn export(transaction: &ReadTransaction, out: &mut dyn Write, on_damage: OnDamage<'_>) -> io::Result<()> {
-    let end = frame(VERSION, &[]);
+    let end_of_table = frame(VERSION, &[]);
     out.write_all(&encode(&position_in(&transaction.open_table(POSITION).map_err(failure)?)?))?;
     let by_end = transaction.open_table(BY_END).map_err(failure)?;
     let by_class = transaction.open_table(BY_CLASS).map_err(failure)?;
@@ -71,14 +71,14 @@ pub fn export(transaction: &ReadTransaction, out: &mut dyn Write, on_damage: OnD
         ensure(by_class.get(class).map_err(failure)?.is_some_and(|sums| sums.value() == (1, record.job.charged)))?;
         ensure(id == record.id.0 && by_end.get(end_key(&record)).map_err(failure)?.is_some())
     })?;
-    out.write_all(&end)?;
+    out.write_all(&end_of_table)?;
 
     let sources = transaction.open_table(SOURCES).map_err(failure)?;
     walk(transaction, USERS, on_damage, |(source, job), ()| {
         out.write_all(&encode(&(source, job)))?;
         ensure(sources.get((job, source)).map_err(failure)?.is_some())
     })?;
-    out.write_all(&end)?;
+    out.write_all(&end_of_table)?;
 
     let garbage = transaction.open_table(GARBAGE).map_err(failure)?;
     let is_garbage = |job: u64| garbage.get(job).map(|found| found.is_some()).map_err(failure);
@@ -92,7 +92,7 @@ pub fn export(transaction: &ReadTransaction, out: &mut dyn Write, on_damage: OnD
         let indexed = by_sequence.get((job, row.sequence)).map_err(failure)?.map(|task| task.value());
         ensure((job, task) == (row.job.0, row.task.into()) && indexed == Some(task))
     })?;
-    out.write_all(&end)?;
+    out.write_all(&end_of_table)?;
 
     walk(transaction, ATTEMPTS, on_damage, |key, bytes| {
         if is_garbage(key.0)? {
@@ -102,7 +102,7 @@ pub fn export(transaction: &ReadTransaction, out: &mut dyn Write, on_damage: OnD
         out.write_all(bytes)?;
         ensure(key == attempt_key(&attempt))
     })?;
-    out.write_all(&end)?;
+    out.write_all(&end_of_table)?;
 
     walk(transaction, ADDITIONS, on_damage, |key, bytes| {
         if is_garbage(key.0)? {
@@ -112,10 +112,10 @@ pub fn export(transaction: &ReadTransaction, out: &mut dyn Write, on_damage: OnD
         out.write_all(bytes)?;
         ensure(key == addition_key(&addition))
     })?;
-    out.write_all(&end)?;
+    out.write_all(&end_of_table)?;
 
     blobs(transaction, on_damage, |blob| if is_garbage(blob.job.0)? { Ok(()) } else { out.write_all(&encode(&blob)) })?;
-    out.write_all(&end)
+    out.write_all(&end_of_table)
 }
 
 /// Replaces the contents with a dump, unless they are at least as new, and returns the resulting position.
@@ -126,6 +126,7 @@ pub fn import(database: &Database, dump: &mut dyn Read) -> io::Result<Position> 
     let position: Position = parse(&read_frame(dump)?).map_err(malformed)?;
     let (transaction, stored) = begin(database, true)?;
     if stored.cluster == position.cluster && stored.head.events >= position.head.events {
+        // The dump is not needed, but is still read to its end.
         io::copy(dump, &mut io::sink())?;
         commit(transaction, stored)?;
         return Ok(stored);
@@ -167,6 +168,7 @@ fn read_entries<T: DeserializeOwned>(
 fn read_frame(dump: &mut dyn Read) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; FRAME_HEADER_BYTES];
     dump.read_exact(&mut bytes)?;
+    // The payload's length follows the version byte.
     let length = u32::from_le_bytes([bytes[1], bytes[2], bytes[3], bytes[4]]);
     dump.take(length.into()).read_to_end(&mut bytes)?;
     Ok(bytes)

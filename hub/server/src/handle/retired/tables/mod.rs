@@ -152,6 +152,7 @@ fn position_in(table: &impl ReadableTable<(), &'static [u8]>) -> io::Result<Posi
     table.get(()).map_err(failure)?.map_or(Ok(Position::default()), |bytes| decode(bytes.value()))
 }
 
+/// Starts a write transaction, and returns it with the position that the database has stored.
 fn begin(database: &Database, is_durable: bool) -> io::Result<(WriteTransaction, Position)> {
     let mut transaction = database.begin_write().map_err(failure)?;
     if is_durable {
@@ -228,6 +229,7 @@ pub fn purge(database: &Database, count_max: usize) -> io::Result<bool> {
     let mut tables = Tables::open(&transaction)?;
     for _ in 0..count_max {
         let Some(job) = tables.garbage.first().map_err(failure)?.map(|(job, _)| job.value()) else { break };
+        // Each round removes one record, rows first. A job leaves the garbage list once it has none left.
         match tables.last_row(job)? {
             Some((sequence, task)) => tables.remove_row(job, sequence, task)?,
             None if tables.remove_one_blob(job)?
@@ -244,14 +246,14 @@ pub fn purge(database: &Database, count_max: usize) -> io::Result<bool> {
 pub fn rewind(database: &Database, position: Position) -> io::Result<()> {
     let (transaction, _) = begin(database, true)?;
     let mut tables = Tables::open(&transaction)?;
-    let mut later = Vec::new();
+    let mut retired_later = Vec::new();
     for entry in tables.jobs.iter().map_err(failure)? {
         let record: RetiredJob = decode(entry.map_err(failure)?.1.value())?;
         if record.retired.0 > position.head.events {
-            later.push(record.id.0);
+            retired_later.push(record.id.0);
         }
     }
-    for id in later {
+    for id in retired_later {
         tables.remove(id)?;
     }
 
@@ -321,6 +323,7 @@ impl<'t> Tables<'t> {
         })
     }
 
+    /// Stores a retired job's record, and adds it to the indexes and totals.
     fn add(&mut self, record: &RetiredJob, encoded: &[u8]) -> io::Result<()> {
         self.jobs.insert(record.id.0, encoded).map_err(failure)?;
         self.by_end.insert(end_key(record), ()).map_err(failure)?;
@@ -339,6 +342,7 @@ impl<'t> Tables<'t> {
         self.add(&record, &encode(&record))
     }
 
+    /// Removes a retired job's record, if there is one, along with its part in the indexes and totals.
     fn remove(&mut self, id: u64) -> io::Result<()> {
         let removed = self.jobs.remove(id).map_err(failure)?.map(|bytes| decode::<RetiredJob>(bytes.value()));
         let record = match removed {
@@ -353,7 +357,7 @@ impl<'t> Tables<'t> {
         self.adjust_sums(class_key(&record), |(count, charged)| (count - 1, charged - record.job.charged))
     }
 
-    /// Searches the indexes for a job whose record is corrupt.
+    /// Removes a job whose record is corrupt from the indexes and totals. Its keys are unknown, so this scans them.
     fn remove_from_indexes(&mut self, id: u64) -> io::Result<()> {
         self.by_end.retain(|(_, _, job), ()| job != id).map_err(failure)?;
         self.by_group.retain(|(_, _, _, job), _| job != id).map_err(failure)?;
@@ -361,8 +365,8 @@ impl<'t> Tables<'t> {
             let (project, kind, state, job) = key.value();
             if job == id { Some((project, kind.to_owned(), state, sums.value().1)) } else { None }
         });
-        let Some((project, kind, state, own)) = found else { return Ok(()) };
-        self.adjust_sums((project, &kind, state, id), |(count, charged)| (count - 1, charged - own))
+        let Some((project, kind, state, job_charged)) = found else { return Ok(()) };
+        self.adjust_sums((project, &kind, state, id), |(count, charged)| (count - 1, charged - job_charged))
     }
 
     fn add_row(&mut self, row: &TaskRow, encoded: &[u8]) -> io::Result<()> {
@@ -432,6 +436,7 @@ impl<'t> Tables<'t> {
         self.by_sequence.remove((job, sequence)).map(drop).map_err(failure)
     }
 
+    /// Records that `job` uses the rows and blobs of `source`, which keeps them from being purged.
     fn add_source(&mut self, job: u64, source: u64) -> io::Result<()> {
         if self.sources.get((job, source)).map_err(failure)?.is_none() {
             self.sources.insert((job, source), ()).map_err(failure)?;
@@ -463,8 +468,12 @@ impl<'t> Tables<'t> {
         let tables = [(&mut self.by_class, id), (&mut self.buckets, id / BUCKET_IDS), (&mut self.classes, 0)];
         for (table, number) in tables {
             let key = (project, kind, state, number);
-            let sums = change(table.get(key).map_err(failure)?.map_or((0, 0), |sums| sums.value()));
-            if sums.0 == 0 { table.remove(key) } else { table.insert(key, sums) }.map_err(failure)?;
+            let (count, charged) = change(table.get(key).map_err(failure)?.map_or((0, 0), |sums| sums.value()));
+            if count == 0 {
+                table.remove(key).map_err(failure)?;
+            } else {
+                table.insert(key, (count, charged)).map_err(failure)?;
+            }
         }
         Ok(())
     }

@@ -87,7 +87,7 @@ async fn check_first(
 ) -> Result<Option<Response>, ApiError> {
     let name = id.to_string();
     let view = View::present(request.hub()).with_job(&name)?;
-    let (project, next, room) = view.find(|world| {
+    let (project, next, room_check) = view.find(|world| {
         let (_, job) = request.job(world, &name)?;
         Ok((job.project(), job.shard_count, job.require_room_for_tasks()))
     })?;
@@ -100,7 +100,7 @@ async fn check_first(
             return Ok(Some(response::mark_replayed(created(id, added, addition.recorded), true)));
         }
     }
-    room?;
+    room_check?;
     if u64::from(first) == next {
         return Ok(None);
     }

@@ -64,6 +64,7 @@ fn has_resumed(rows: Rows<'_>, table: &TaskTable, entry: &Entry) -> Result<bool,
     Ok(last.map_err(retired_problem)?.delivered.is_some())
 }
 
+/// Lists what differs between two runs of a task: their stdout or value, their fields and their files.
 fn between(rows: Rows<'_>, first: &Entry, second: &Entry) -> Result<Vec<ProductDifference>, Problem> {
     let is_command = rows.table.job.submitted.kind == command::KIND;
     let result = if is_command { Product::Stdout } else { Product::Value };
@@ -144,6 +145,7 @@ fn returned_digest(value: &TaskValue, mut position: u32, blobs: &dyn Blobs) -> R
         }
         TaskValue::Stored(slice, ..) => blobs.read(&slice.digest, slice.offset + offset, buffer),
     };
+    // Each record is a status byte, a length and a payload. Only those of returned values count towards `position`.
     let mut offset = 0;
     while value.bytes() - offset >= HEADER_BYTES as u64 {
         let mut header = [0; HEADER_BYTES];

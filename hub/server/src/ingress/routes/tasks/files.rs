@@ -131,6 +131,7 @@ impl Download {
         Some(Download { path: Some(path), digest, slices: vec![stored] })
     }
 
+    /// Responds with the contents or the requested range of them, or with a redirect to the object store.
     pub(super) async fn send(self, request: ApiRequest, view: View, project: ProjectId) -> ApiResult {
         let etag = format!("\"{}\"", self.digest);
         let bytes = self.slices.iter().map(|slice| slice.bytes).sum();
@@ -180,7 +181,7 @@ fn reads(slices: &[Slice], wanted: &Range<u64>) -> Vec<Slice> {
     let mut reads = Vec::<Slice>::new();
     let mut start = 0;
     for slice in slices {
-        let [from, to] = [wanted.start, wanted.end].map(|at| at.saturating_sub(start).min(slice.bytes));
+        let [from, to] = [wanted.start, wanted.end].map(|bound| bound.saturating_sub(start).min(slice.bytes));
         let next = Slice { offset: slice.offset + from, bytes: to - from, ..*slice };
         match reads.last_mut() {
             _ if next.bytes == 0 => {}
@@ -212,10 +213,10 @@ async fn body(
     let rest = request.rest.clone();
     let Some(first) = slices.next() else { return Ok(Body::empty()) };
     let first = read_slice(&rest, project, first).await?;
-    let broken = |error: ApiError| io::Error::other(error.0.detail);
+    let io_error = |error: ApiError| io::Error::other(error.0.detail);
     let others = stream::iter(slices).then(move |slice| {
         let rest = rest.clone();
-        async move { read_slice(&rest, project, slice).await.map_err(broken) }
+        async move { read_slice(&rest, project, slice).await.map_err(io_error) }
     });
     let mut hasher = blake3::Hasher::new();
     let mut verify = move |chunk: Bytes| match expected {
@@ -225,7 +226,7 @@ async fn body(
         _ => Ok(chunk),
     };
     let chunks = first.chain(others.try_flatten()).map(move |chunk| {
-        request.recheck_key().map_err(broken)?;
+        request.recheck_key().map_err(io_error)?;
         verify(chunk?)
     });
     Ok(Body::from_stream(chunks))

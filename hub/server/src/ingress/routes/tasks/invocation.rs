@@ -57,14 +57,15 @@ struct Found {
     project: ProjectId,
 }
 
+/// Works out the invocation and the inputs of task `n` of job `id`.
 async fn look_up(request: &ApiRequest, id: &str, n: &str) -> Result<(View, Found), ApiError> {
     let (view, table) = TaskTable::open(request, id).await?;
     let task = task_number(&table, n)?;
-    let named = table.id;
+    let requested_job = table.id;
     let row = table.query(request, move |rows| Ok(rows.entry(task)?.row)).await?;
     // A retry reuses the original job's results even if it has other inputs, so describe the task from the job that
     // defined it.
-    let source = row.map_or(named, |row| row.described_by());
+    let source = row.map_or(requested_job, |row| row.described_by());
     let (_, table) = TaskTable::open(request, &source.to_string()).await.map_err(|error| match error.0.code {
         Code::NotFound => {
             Problem::new(Code::NotFound, format!("task {task} ran in job {source}, which has been deleted")).into()
@@ -77,6 +78,7 @@ async fn look_up(request: &ApiRequest, id: &str, n: &str) -> Result<(View, Found
     Ok((view, table.query_as(request, owner, move |rows| describe(&hub, rows, task, caller)).await?))
 }
 
+/// Rebuilds what a task runs from its spec and plan. Only its submitter sees the values of its variables.
 fn describe(hub: &Hub, rows: Rows<'_>, task: ShardIndex, caller: Option<UserId>) -> Result<Found, Problem> {
     let TaskTable { id, job, .. } = rows.table;
     let unreadable = || Problem::new(Code::NotFound, format!("this build cannot read the plan of task {task} of {id}"));

@@ -13,7 +13,7 @@ mod value_page;
 
 use super::blob_request::read_slice;
 use crate::ingress::long_poll::LongPoll;
-use crate::ingress::pagination::PageRequest;
+use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
 use axum::body::Body;
@@ -43,7 +43,7 @@ use value_page::{Cursor, LINGER, ValuePage};
         PageParams),
     responses((status = 200, body = Page<Task>)), security(("key" = ["read-jobs"])))]
 pub async fn list(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
-    let paging = PageRequest::parse(&request, &["state", "cause", "sort"], false)?;
+    let paging = PageRequest::parse(&request, &["state", "cause", "sort"], Direction::Ascending)?;
     let states = request.parameter_list_of("state", &TaskState::ALL.map(TaskState::name))?;
     let causes = request.parameter_list_of("cause", &Cause::ALL.map(Cause::name))?;
     let filter = Filter {
@@ -90,6 +90,7 @@ fn wants_checkpoint(request: &ApiRequest) -> Result<bool, ApiError> {
     Ok(request.parse_parameter("checkpoint", str::parse::<bool>)? == Some(true))
 }
 
+/// Parses the number of one of the job's tasks. A task that the job skips counts as not found.
 fn task_number(table: &TaskTable, text: &str) -> Result<ShardIndex, Problem> {
     let number = text.parse().ok().filter(|number: &ShardIndex| u64::from(*number) < table.count());
     let number = number.filter(|number| !table.job.submitted.skips(*number));
@@ -110,15 +111,15 @@ fn task_number(table: &TaskTable, text: &str) -> Result<ShardIndex, Problem> {
         headers(("Forge-Next-Page-Token" = String, description = "Absent if no more frames can follow")))),
     security(("key" = ["read-jobs"])))]
 pub async fn values(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
-    let mut paging = PageRequest::parse(&request, &[], false)?;
+    let mut paging = PageRequest::parse(&request, &[], Direction::Ascending)?;
     let wait = LongPoll::parse(&request)?;
     let cursor = Cursor { sequence: paging.after.unwrap_or(0), task_count: paging.moment.unwrap_or(0) };
     let view = request.wait_for_consistency().await?.with_job(&id)?;
     let (job, project) = view.find(|world| match request.job(world, &id)? {
-        (job, known) if known.submitted.kind == python::KIND => Ok((job, known.project())),
-        (job, known) => {
-            let detail = format!("job {job} has no values, because its kind is `{}`", known.submitted.kind);
-            let route = if known.has_tasks() { "tasks" } else { "result" };
+        (job, record) if record.submitted.kind == python::KIND => Ok((job, record.project())),
+        (job, record) => {
+            let detail = format!("job {job} has no values, because its kind is `{}`", record.submitted.kind);
+            let route = if record.has_tasks() { "tasks" } else { "result" };
             Err(Problem::new(Code::NotFound, detail).with_fix(format!("use /v1/jobs/{job}/{route}")))
         }
     })?;

@@ -58,8 +58,8 @@ impl Order {
             return Ok(Order::By(Column::Common(common)));
         }
         let name = sort.strip_prefix("params.").unwrap_or(sort);
-        if let Some(at) = table.parameters().iter().position(|known| known.name == name) {
-            return Ok(Order::By(Column::Parameter(at)));
+        if let Some(index) = table.parameters().iter().position(|known| known.name == name) {
+            return Ok(Order::By(Column::Parameter(index)));
         }
         if let Some(field) = sort.strip_prefix("fields.") {
             return Ok(Order::By(Column::Field(field.into())));
@@ -100,10 +100,11 @@ enum Rank {
 }
 
 impl Column {
+    /// Returns the value by which this column sorts a task, or `None` if the task has none.
     fn key(&self, rows: Rows<'_>, entry: &Entry) -> Result<Option<Key>, Problem> {
         Ok(match self {
-            Column::Parameter(at) => {
-                let value = rows.values(entry.task)?.swap_remove(*at);
+            Column::Parameter(index) => {
+                let value = rows.values(entry.task)?.swap_remove(*index);
                 match number(&value) {
                     Some(number) => Some(Key::number(number)),
                     None if value.is_empty() => None,
@@ -267,20 +268,20 @@ impl Listing {
             _ => None,
         };
         // The heap keeps the smallest positions, because it drops its largest whenever it is too full.
-        let mut first = BinaryHeap::new();
+        let mut smallest = BinaryHeap::new();
         for entry in rows.entries(0..count, false)? {
             let entry = entry?;
             if self.filter.admits(rows, &entry) {
                 let position = position(&entry)?;
                 if after.as_ref().is_none_or(|after| position > *after) {
-                    first.push(position);
+                    smallest.push(position);
                 }
             }
-            if first.len() > self.paging.limit + 1 {
-                first.pop();
+            if smallest.len() > self.paging.limit + 1 {
+                smallest.pop();
             }
         }
-        Ok(first.into_sorted_vec().into_iter().map(|(_, task)| task).collect())
+        Ok(smallest.into_sorted_vec().into_iter().map(|(_, task)| task).collect())
     }
 }
 

@@ -90,8 +90,11 @@ fn columns(rows: Rows<'_>, fields: Fields) -> Vec<TaskColumn> {
     let mut fields: Vec<_> = fields.into_iter().collect();
     fields.sort_by_key(|(_, (position, _))| *position);
     let column = |source, name, numeric| TaskColumn { source, name, numeric };
-    let parameters =
-        rows.table.parameters().iter().map(|known| column(ColumnSource::Params, known.name.clone(), known.is_numeric));
+    let parameters = rows
+        .table
+        .parameters()
+        .iter()
+        .map(|parameter| column(ColumnSource::Params, parameter.name.clone(), parameter.is_numeric));
     let fields =
         fields.into_iter().map(|(name, (_, is_numeric))| column(ColumnSource::Fields, name, is_numeric == Some(true)));
     parameters.chain(fields).collect()
@@ -108,6 +111,7 @@ struct Discards {
 }
 
 impl Discards {
+    /// Counts a task's discarded files, and keeps the first successful task, or else the first, as the example.
     fn add(&mut self, task: u32, has_succeeded: bool, discarded: &Discarded) {
         if discarded.is_empty() {
             return;
@@ -117,7 +121,9 @@ impl Discards {
             self.example = DiscardedFiles::of(discarded).map(|files| (task, files));
         }
         let is_alike = self.example.as_ref().is_some_and(|(_, files)| files.names.len() == discarded.names.len());
-        self.alike_count += u64::from(has_succeeded && is_alike);
+        if has_succeeded && is_alike {
+            self.alike_count += 1;
+        }
     }
 
     fn summarize(self, rows: Rows<'_>, succeeded_count: u64) -> Result<Option<DiscardedSummary>, Problem> {

@@ -56,11 +56,11 @@ pub async fn submit(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
         );
     }
 
-    let mut again = request_for(id, &original);
+    let mut recheck_body = request_for(id, &original);
     if let Some(env) = variables::reveal(&request, id, &original).await? {
-        again["spec"]["env"] = env;
+        recheck_body["spec"]["env"] = env;
     }
-    let mut submission = forge_api::submit::read(&again, original.project(), request.hub().adapters())?;
+    let mut submission = forge_api::submit::read(&recheck_body, original.project(), request.hub().adapters())?;
     if submission.fact.adapter_version != original.submitted.adapter_version {
         return Err(refusal(format!("{id} ran with another version of its kind")).into());
     }
@@ -107,6 +107,7 @@ fn file_sources(job: &JobRecord) -> Vec<Dependency> {
     sources.map(plain).collect()
 }
 
+/// Rejects a recheck if running the job's tasks again could have side effects.
 fn check_side_effects(world: &World, id: JobId, job: &JobRecord) -> Result<(), Problem> {
     let options: TaskOptions = serde_json::from_slice(&job.submitted.spec).expect("the spec has just been validated");
     let may_run = |agent| job.stages.iter().any(|stage| world.scheduler.workers().meets(agent, &stage.demand));

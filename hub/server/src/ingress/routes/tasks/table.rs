@@ -226,9 +226,10 @@ impl<'a> Rows<'a> {
         tasks: Range<u64>,
         descending: bool,
     ) -> Result<impl Iterator<Item = Result<Entry, Problem>> + 'a, Problem> {
-        let mut rows = self.known(self.reader.rows(self.table.id, tasks.clone(), descending))?.peekable();
+        let mut rows = self.visible_rows(self.reader.rows(self.table.id, tasks.clone(), descending))?.peekable();
         let Range { start, end } = tasks;
-        let numbers = (start..end).map(move |at| (if descending { end - 1 - (at - start) } else { at }) as ShardIndex);
+        let numbers =
+            (start..end).map(move |index| (if descending { end - 1 - (index - start) } else { index }) as ShardIndex);
         Ok(numbers.filter(move |task| !self.table.job.submitted.skips(*task)).map(move |task| {
             self.blobs.ensure_wanted().map_err(blob_problem)?;
             // Only finished tasks have a row. Take the next one if it is this task's, or an error.
@@ -239,7 +240,7 @@ impl<'a> Rows<'a> {
 
     /// Returns the rows of the finished tasks, ordered by task.
     pub fn finished(self) -> Result<impl Iterator<Item = Result<TaskRow, Problem>> + 'a, Problem> {
-        self.known(self.reader.rows(self.table.id, 0..self.table.count(), false))
+        self.visible_rows(self.reader.rows(self.table.id, 0..self.table.count(), false))
     }
 
     /// Returns the rows with these sequence numbers, in order of completion.
@@ -250,7 +251,7 @@ impl<'a> Rows<'a> {
     ) -> Result<impl Iterator<Item = Result<TaskRow, Problem>> + 'a, Problem> {
         // A job can have reused results before it is planned. Hide them until then.
         let sequences = if self.table.tasks.is_some() { sequences } else { 0..0 };
-        self.known(self.reader.rows_by_completion(self.table.id, sequences, descending))
+        self.visible_rows(self.reader.rows_by_completion(self.table.id, sequences, descending))
     }
 
     /// Returns the stored rows after a sequence number. A row that a batch of tasks shares is returned once.
@@ -260,12 +261,12 @@ impl<'a> Rows<'a> {
             if self.table.tasks.is_some() { sequence.saturating_add(1)..u64::MAX } else { 0..0 },
         );
         Ok(self
-            .known(rows.map(|rows| rows as _))?
+            .visible_rows(rows.map(|rows| rows as _))?
             .filter(move |row| !matches!(row, Ok(row) if row.sequence <= sequence)))
     }
 
     /// Filters out the rows that are newer than the table's state, and fails once the request has been cancelled.
-    fn known(
+    fn visible_rows(
         self,
         rows: io::Result<crate::handle::retired::Rows>,
     ) -> Result<impl Iterator<Item = Result<TaskRow, Problem>> + 'a, Problem> {
@@ -302,8 +303,8 @@ impl<'a> Rows<'a> {
         if let Some((agent, number, _)) = self.table.leases.get(&entry.task) {
             return Ok(Some((*agent, *number)));
         }
-        let is_known = |ended: &EndedAttempt| ended.recorded <= self.table.index;
-        let last = self.reader.last_attempt(self.table.id, entry.task, is_known).map_err(retired_problem)?;
+        let is_visible = |ended: &EndedAttempt| ended.recorded <= self.table.index;
+        let last = self.reader.last_attempt(self.table.id, entry.task, is_visible).map_err(retired_problem)?;
         Ok(last.map(|last| (last.agent, last.number)))
     }
 
@@ -338,6 +339,7 @@ impl<'a> Rows<'a> {
         entry.result().unwrap_or_default().outputs.load(self.blobs).map_err(blob_problem)
     }
 
+    /// Looks up a task's last checkpoint. The result is empty if its plan has no checkpoints.
     fn checkpoint(self, entry: &Entry) -> Result<LastCheckpoint, Problem> {
         if !self.plan_of(entry.task)?.has_checkpoints() {
             return Ok(LastCheckpoint::default());

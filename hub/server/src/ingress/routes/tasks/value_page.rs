@@ -49,12 +49,13 @@ impl Cursor {
     fn backlog(self, id: JobId, world: &World) -> Option<(u64, u64)> {
         let job = world.jobs.get(id).filter(|job| job.ended.is_none())?;
         if job.stages.is_empty() {
+            // The job has not been planned, so any number of tasks may follow.
             return Some((0, u64::MAX));
         }
-        Some((
-            job.folded_count.saturating_sub(self.task_count),
-            job.shard_count - job.folded_count + u64::from(job.accepts_tasks()),
-        ))
+        let unsent = job.folded_count.saturating_sub(self.task_count);
+        // An open job may get more tasks, so it always counts one more as unfinished.
+        let unfinished = job.shard_count - job.folded_count + u64::from(job.accepts_tasks());
+        Some((unsent, unfinished))
     }
 }
 

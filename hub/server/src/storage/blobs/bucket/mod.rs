@@ -171,9 +171,9 @@ impl Bucket {
         if let Some(endpoint) = &settings.endpoint {
             builder = builder.with_endpoint(endpoint).with_allow_http(is_plain(endpoint)?);
         }
-        let wrong = |error: &dyn std::fmt::Display| StoreError::Settings(error.to_string());
-        let store = Arc::new(builder.build().map_err(|e| wrong(&e))?);
-        let root = Path::parse(&settings.prefix).map_err(|e| wrong(&e))?;
+        let bad_settings = |error: &dyn std::fmt::Display| StoreError::Settings(error.to_string());
+        let store = Arc::new(builder.build().map_err(|e| bad_settings(&e))?);
+        let root = Path::parse(&settings.prefix).map_err(|e| bad_settings(&e))?;
         let endpoint = settings.endpoint.as_deref().unwrap_or("Amazon S3");
         let name = format!("bucket {} of {endpoint}", settings.bucket);
         Ok(Bucket::of(store.clone(), Some(store), root, settings.cache_bytes, &name))
@@ -315,6 +315,8 @@ impl Bucket {
         Err(StoreError::Busy)
     }
 
+    /// Uploads a blob once: in one request if it fits into a part, and otherwise in parts, followed by its block
+    /// hashes.
     async fn send(&self, dir: &Arc<BlobDir>, digest: Digest) -> Result<(), StoreError> {
         let window_bytes = dir.bytes(&digest)?.unwrap_or(0).min((CONCURRENT_PARTS_MAX * PART_BYTES) as u64);
         let _permit = self.while_responsive(async { Ok(self.in_flight.admit(window_bytes).await) }).await?;
@@ -331,8 +333,8 @@ impl Bucket {
         let upload = within(REQUEST_TIMEOUT, self.store.put_multipart_opts(&key, options)).await?;
         let mut upload = WriteMultipart::new_with_chunk_size(upload, PART_BYTES);
         let sent = async {
-            for at in (0..bytes).step_by(PART_BYTES) {
-                let part = transfer::read(&file, at..bytes, PART_BYTES as u64).await?;
+            for offset in (0..bytes).step_by(PART_BYTES) {
+                let part = transfer::read(&file, offset..bytes, PART_BYTES as u64).await?;
                 self.while_responsive(upload.wait_for_capacity(CONCURRENT_PARTS_MAX)).await?;
                 upload.put(part);
             }
@@ -354,11 +356,12 @@ impl Bucket {
         }
     }
 
+    /// Starts a download of a blob or a range of it. Returns the size of the whole blob, and the stream.
     async fn get(&self, digest: &Digest, range: Option<Range<u64>>) -> Result<(u64, Parts), StoreError> {
         let options = GetOptions::new().with_range(range);
-        let got = within(REQUEST_TIMEOUT, self.store.get_opts(&self.key(digest), options)).await?;
-        let bytes = got.meta.size;
-        let parts = futures::stream::try_unfold(got.into_stream(), |mut parts| async move {
+        let response = within(REQUEST_TIMEOUT, self.store.get_opts(&self.key(digest), options)).await?;
+        let bytes = response.meta.size;
+        let parts = futures::stream::try_unfold(response.into_stream(), |mut parts| async move {
             match timeout(READ_TIMEOUT, parts.next()).await {
                 Ok(Some(Ok(part))) => Ok(Some((part, parts))),
                 Ok(Some(Err(error))) => Err(io::Error::other(error)),
@@ -397,27 +400,27 @@ impl Bucket {
         }
         let blocks = aligned(&range, bytes);
         let reader = match self.get(&digest, Some(blocks.clone())).await {
-            Ok((found, parts)) if found == bytes => tokio_util::io::StreamReader::new(parts),
+            Ok((stored_bytes, parts)) if stored_bytes == bytes => tokio_util::io::StreamReader::new(parts),
             Ok(_) | Err(StoreError::Missing) => return Ok(None),
             Err(error) => return Err(error),
         };
         let Range { start, end } = range;
         let steps = futures::stream::try_unfold(
             (reader, blocks.start, hashes, dir.clone()),
-            move |(mut reader, at, hashes, dir)| async move {
-                if at >= end {
+            move |(mut reader, offset, hashes, dir)| async move {
+                if offset >= end {
                     return Ok(None);
                 }
-                let mut block = vec![0; (bytes - at).min(BLOCK_BYTES) as usize];
+                let mut block = vec![0; (bytes - offset).min(BLOCK_BYTES) as usize];
                 reader.read_exact(&mut block).await?;
-                if !are_blocks_of(&hashes, at, &block) {
+                if !are_blocks_of(&hashes, offset, &block) {
                     // The client resumes its download, which then looks for a copy in the other nodes' caches.
                     dir.mark_lost(digest);
                     tracing::error!(%digest, "checksum mismatch in blob from the object store");
                     return Err(io::Error::other(StoreError::Damaged));
                 }
-                let wanted = start.saturating_sub(at) as usize..(end - at).min(BLOCK_BYTES) as usize;
-                Ok(Some((Bytes::from(block).slice(wanted), (reader, at + BLOCK_BYTES, hashes, dir))))
+                let wanted = start.saturating_sub(offset) as usize..(end - offset).min(BLOCK_BYTES) as usize;
+                Ok(Some((Bytes::from(block).slice(wanted), (reader, offset + BLOCK_BYTES, hashes, dir))))
             },
         );
         Ok(Some(steps.boxed()))

@@ -42,6 +42,7 @@ impl Indexer {
         let mut indexer = Indexer::default();
         while !reader.fill_buf()?.is_empty() {
             indexer.update(reader.buffer());
+            // `consume` stops at the end of the buffer, so this is also right after a short read.
             reader.consume(BLOCK_BYTES as usize);
         }
         Ok(indexer)
@@ -119,8 +120,8 @@ impl IndexFile {
     pub fn open(path: &Path, digest: Digest, blob_bytes: u64) -> Option<IndexFile> {
         let checksums_at = HASH_BYTES * (1 + blob_bytes.div_ceil(BLOCK_BYTES));
         let index = IndexFile { file: File::open(path).ok()?, digest, checksums_at };
-        let bytes = checksums_at + CHECKSUM_BYTES * blob_bytes.div_ceil(PAGE_BYTES);
-        if index.file.metadata().ok()?.len() != bytes || index.read(0, HASH_BYTES)? != digest.0 {
+        let expected_bytes = checksums_at + CHECKSUM_BYTES * blob_bytes.div_ceil(PAGE_BYTES);
+        if index.file.metadata().ok()?.len() != expected_bytes || index.read(0, HASH_BYTES)? != digest.0 {
             return None;
         }
         Some(index)
@@ -140,8 +141,8 @@ impl IndexFile {
     /// Returns whether `contents` are whole pages of the blob, starting at the page boundary `offset`.
     pub fn matches(&self, offset: u64, contents: &[u8]) -> bool {
         let pages = contents.chunks(PAGE_BYTES as usize);
-        let found = Vec::from_iter(pages.map(|page| crc32fast::hash(page).to_le_bytes())).into_flattened();
-        let at = self.checksums_at + offset / PAGE_BYTES * CHECKSUM_BYTES;
-        self.read(at, found.len() as u64) == Some(found)
+        let computed = Vec::from_iter(pages.map(|page| crc32fast::hash(page).to_le_bytes())).into_flattened();
+        let checksums_offset = self.checksums_at + offset / PAGE_BYTES * CHECKSUM_BYTES;
+        self.read(checksums_offset, computed.len() as u64) == Some(computed)
     }
 }

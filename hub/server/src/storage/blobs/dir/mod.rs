@@ -173,12 +173,12 @@ impl BlobDir {
         let lock = UploadLock { dir: self, name };
         self.upload_dir()?;
         let file = OpenOptions::new().create(true).truncate(false).read(true).write(true).open(&path)?;
-        let at = file.metadata()?.len();
-        if from == 0 && at > 0 {
+        let uploaded_bytes = file.metadata()?.len();
+        if from == 0 && uploaded_bytes > 0 {
             // Uploading from byte 0 restarts the upload.
             file.set_len(0)?;
-        } else if from != at {
-            return Err(UploadError::Offset { at });
+        } else if from != uploaded_bytes {
+            return Err(UploadError::Offset { at: uploaded_bytes });
         }
         let indexer = Indexer::of_file(&file)?;
         let file = GrowingFile::for_blob(file, self.space().margin_bytes)?;
@@ -260,6 +260,7 @@ impl BlobDir {
         let mut found = Vec::new();
         for subdir in fs::read_dir(&self.root)? {
             let subdir = subdir?;
+            // Blobs are in folders that are named after the first two hex digits of their digests.
             if subdir.file_name().len() != 2 {
                 continue;
             }
@@ -403,6 +404,8 @@ impl Upload<'_> {
         self.publish(None)
     }
 
+    /// Publishes the blob and returns its digest and size. If it does not have the `expected` digest, deletes it
+    /// instead.
     fn publish(self, expected: Option<Digest>) -> Result<(Digest, u64), UploadError> {
         let bytes = self.indexer.bytes();
         let index = self.indexer.finish();

@@ -48,6 +48,7 @@ impl BlobFile {
         Ok(blob)
     }
 
+    /// Reads and verifies a blob of one block. For a larger one, opens its index, rebuilding that if necessary.
     fn load(&mut self) -> io::Result<()> {
         if self.bytes <= BLOCK_BYTES {
             let whole = self.read_raw(0..self.bytes)?;
@@ -131,8 +132,8 @@ impl BlobFile {
         let bytes = (range.end - range.start) as usize;
         let mut buffer = Vec::<u8>::with_capacity(bytes);
         while buffer.len() < bytes {
-            let at = range.start + buffer.len() as u64;
-            if retry_on_intr(|| pread(&self.file, spare_capacity(&mut buffer), at))? == 0 {
+            let offset = range.start + buffer.len() as u64;
+            if retry_on_intr(|| pread(&self.file, spare_capacity(&mut buffer), offset))? == 0 {
                 return Err(ErrorKind::UnexpectedEof.into());
             }
         }
