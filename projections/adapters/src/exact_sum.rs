@@ -48,12 +48,12 @@ impl<const LIMBS: usize> Default for Superaccumulator<LIMBS> {
 }
 
 impl<const LIMBS: usize> Superaccumulator<LIMBS> {
-    /// Adds `± size · 2^bit` units.
-    pub fn add_scaled(&mut self, negative: bool, size: u128, bit: u32) {
+    /// Adds `± magnitude · 2^bit` units.
+    pub fn add_scaled(&mut self, negative: bool, magnitude: u128, bit: u32) {
         let limb = (bit / 32) as usize;
         let shift = bit % 32;
-        let low = size << shift;
-        let high = if shift == 0 { 0 } else { (size >> (128 - shift)) as u32 };
+        let low = magnitude << shift;
+        let high = if shift == 0 { 0 } else { (magnitude >> (128 - shift)) as u32 };
         let pieces = [low as u32, (low >> 32) as u32, (low >> 64) as u32, (low >> 96) as u32, high];
         for (i, piece) in pieces.into_iter().enumerate().filter(|(_, piece)| *piece != 0) {
             self.add_to_limb(limb + i, negative, piece);
@@ -78,14 +78,14 @@ impl<const LIMBS: usize> Superaccumulator<LIMBS> {
         carry(&mut limbs);
         let negative = limbs[LIMBS - 1] < 0;
         if negative {
-            for l in limbs.iter_mut() {
-                *l = -*l;
+            for limb in limbs.iter_mut() {
+                *limb = -*limb;
             }
             carry(&mut limbs);
         }
-        let used = limbs.iter().rposition(|l| *l != 0).map_or(0, |top| top + 1);
-        let lowest = limbs.iter().position(|l| *l != 0).unwrap_or(0);
-        let limbs = limbs[lowest..used].iter().map(|l| (*l as u32).to_le_bytes()).collect();
+        let end = limbs.iter().rposition(|limb| *limb != 0).map_or(0, |top| top + 1);
+        let lowest = limbs.iter().position(|limb| *limb != 0).unwrap_or(0);
+        let limbs = limbs[lowest..end].iter().map(|limb| (*limb as u32).to_le_bytes()).collect();
         CanonicalSum { negative, lowest: lowest as u16, limbs }
     }
 
@@ -94,6 +94,7 @@ impl<const LIMBS: usize> Superaccumulator<LIMBS> {
         self.limbs[limb] += if negative { -piece } else { piece };
     }
 
+    /// Counts an addition, and propagates the carries before a limb can overflow.
     fn count_addition(&mut self) {
         self.additions += 1;
         if self.additions == ADDITIONS_MAX {
@@ -220,39 +221,39 @@ pub fn total_of_products(pairs: impl Iterator<Item = (f64, f64)>) -> f64 {
 /// # Panics
 /// If the denominator is zero.
 pub fn rounded_quotient(numerator: IBig, denominator: &UBig, exponent: i32) -> f64 {
-    let (sign, size) = numerator.into_parts();
-    if size.is_zero() {
+    let (sign, magnitude) = numerator.into_parts();
+    if magnitude.is_zero() {
         return 0.0;
     }
     // Scale so that the quotient has 62 or 63 bits. The remainder then serves only as a sticky bit.
-    let shift = 62 + denominator.bit_len() as i32 - size.bit_len() as i32;
-    let (quotient, rest) = if shift >= 0 {
-        (size << shift as usize).div_rem(denominator)
+    let shift = 62 + denominator.bit_len() as i32 - magnitude.bit_len() as i32;
+    let (quotient, remainder) = if shift >= 0 {
+        (magnitude << shift as usize).div_rem(denominator)
     } else {
-        size.div_rem(denominator << -shift as usize)
+        magnitude.div_rem(denominator << -shift as usize)
     };
     let quotient = u64::try_from(quotient).expect("the quotient has at most 63 bits");
-    let value = round(quotient, !rest.is_zero(), exponent - shift);
+    let value = round(quotient, !remainder.is_zero(), exponent - shift);
     if sign == Sign::Negative { -value } else { value }
 }
 
 /// Rounds `quotient · 2^exponent` to a double, with `inexact` as the sticky bit. `quotient` has at least 54 bits.
 fn round(quotient: u64, inexact: bool, exponent: i32) -> f64 {
-    let top = exponent + 63 - quotient.leading_zeros() as i32;
-    if top > 1023 {
+    let top_exponent = exponent + 63 - quotient.leading_zeros() as i32;
+    if top_exponent > 1023 {
         return f64::INFINITY;
     }
-    let last = (top - 52).max(SUM_UNIT);
-    let dropped = last - exponent;
-    if dropped > 63 {
+    let ulp_exponent = (top_exponent - 52).max(SUM_UNIT);
+    let dropped_bits = ulp_exponent - exponent;
+    if dropped_bits > 63 {
         return 0.0;
     }
-    let kept = quotient >> dropped;
-    let low = quotient & ((1u64 << dropped) - 1);
-    let half = 1u64 << (dropped - 1);
-    let up = low > half || (low == half && (inexact || kept & 1 == 1));
+    let kept = quotient >> dropped_bits;
+    let remainder = quotient & ((1u64 << dropped_bits) - 1);
+    let half = 1u64 << (dropped_bits - 1);
+    let rounds_up = remainder > half || (remainder == half && (inexact || kept & 1 == 1));
     // A carry out of the fraction increments the exponent, overflowing to infinity if need be.
-    f64::from_bits(kept + u64::from(up) + (((last - SUM_UNIT) as u64) << 52))
+    f64::from_bits(kept + u64::from(rounds_up) + (((ulp_exponent - SUM_UNIT) as u64) << 52))
 }
 
 #[cfg(test)]

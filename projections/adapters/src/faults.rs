@@ -44,19 +44,19 @@ pub fn nearest<'a>(word: &str, candidates: &[&'a str]) -> Option<&'a str> {
 fn distance(a: &str, b: &str) -> usize {
     let a: Vec<char> = a.chars().collect();
     let b: Vec<char> = b.chars().collect();
-    let mut before: Vec<usize> = Vec::new();
+    let mut previous_row: Vec<usize> = Vec::new();
     let mut row: Vec<usize> = (0..=b.len()).collect();
     for i in 0..a.len() {
-        let mut next = Vec::from([i + 1]);
+        let mut next_row = Vec::from([i + 1]);
         for j in 0..b.len() {
-            let mut best = (row[j] + usize::from(a[i] != b[j])).min(row[j + 1] + 1).min(next[j] + 1);
+            let mut best = (row[j] + usize::from(a[i] != b[j])).min(row[j + 1] + 1).min(next_row[j] + 1);
             if i > 0 && j > 0 && (a[i], a[i - 1]) == (b[j - 1], b[j]) {
-                best = best.min(before[j - 1] + 1);
+                best = best.min(previous_row[j - 1] + 1);
             }
-            next.push(best);
+            next_row.push(best);
         }
-        before = row;
-        row = next;
+        previous_row = row;
+        row = next_row;
     }
     row[b.len()]
 }

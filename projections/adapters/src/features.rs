@@ -78,6 +78,7 @@ fn collect(kind: &str, parent: &[&'static str], fields: Vec<&Field>, options: &m
     }
 }
 
+/// Returns the fields of the objects that a value of this type can be or list.
 fn nested_fields(value: &Type) -> Vec<&Field> {
     match value {
         Type::Object(fields) | Type::Choice(fields) => fields.iter().collect(),

@@ -209,10 +209,11 @@ impl Header {
 /// Fills a buffer from a given offset.
 type Part<'a> = &'a mut dyn FnMut(u64, &mut [u8]) -> Result<(), FileFault>;
 
-fn read(bytes: u64, part: Part<'_>) -> Result<Header, FileFault> {
+/// Parses a file's header, and checks that the file has the size that it implies.
+fn read(file_bytes: u64, read_at: Part<'_>) -> Result<Header, FileFault> {
     let mut prefix = [0; PREFIX_BYTES_MAX as usize];
-    let first = &mut prefix[..bytes.min(PREFIX_BYTES_MAX) as usize];
-    part(0, first)?;
+    let first = &mut prefix[..file_bytes.min(PREFIX_BYTES_MAX) as usize];
+    read_at(0, first)?;
     if first.starts_with(b"PK\x03\x04") {
         return Err(FileFault::new(
             FailureCode::NotNpy,
@@ -224,6 +225,7 @@ fn read(bytes: u64, part: Part<'_>) -> Result<Header, FileFault> {
         let detail = "not a .npy file: it does not start with \\x93NUMPY";
         return Err(FileFault::new(FailureCode::NotNpy, detail, SAVE));
     }
+    // The magic is followed by the major and the minor version, and then by the length of the header's text.
     let (start, length) = match first {
         [_, _, _, _, _, _, 1, _, low, high, ..] => (10, u64::from(u16::from_le_bytes([*low, *high]))),
         [_, _, _, _, _, _, 2 | 3, _, a, b, c, d] => (12, u64::from(u32::from_le_bytes([*a, *b, *c, *d]))),
@@ -237,22 +239,23 @@ fn read(bytes: u64, part: Part<'_>) -> Result<Header, FileFault> {
         let detail = format!("the header is {length} bytes; the limit is {HEADER_BYTES_MAX}");
         return Err(FileFault::new(FailureCode::NpyHeaderTooLong, detail, SAVE));
     }
-    if bytes < start + length {
+    if file_bytes < start + length {
         return Err(truncated());
     }
     let mut text = alloc::vec![0; length as usize];
-    part(start, &mut text)?;
+    read_at(start, &mut text)?;
     let header = parse(&text, start + length)?;
-    let data = header.shape.iter().try_fold(header.number.bytes(), |product, n| product.checked_mul(*n));
+    let data_bytes = header.shape.iter().try_fold(header.number.bytes(), |product, n| product.checked_mul(*n));
     // Also check the product of the nonzero dimensions, since a zero would mask an overflow.
-    let others = header.shape.iter().filter(|n| **n > 0).try_fold(header.number.bytes(), |p, n| p.checked_mul(*n));
-    let (Some(data), Some(_)) = (data, others.filter(|p| *p <= i64::MAX as u64)) else {
+    let nonzero_product =
+        header.shape.iter().filter(|n| **n > 0).try_fold(header.number.bytes(), |p, n| p.checked_mul(*n));
+    let (Some(data_bytes), Some(_)) = (data_bytes, nonzero_product.filter(|p| *p <= i64::MAX as u64)) else {
         let detail = "the array's size overflows a 64-bit integer";
         return Err(FileFault::new(FailureCode::NpyShapeOverflow, detail, "split the array into several files"));
     };
-    let expected = header.data_start + data;
-    if bytes != expected {
-        let detail = format!("the header implies a file of {expected} bytes, but it is {bytes} bytes");
+    let expected = header.data_start + data_bytes;
+    if file_bytes != expected {
+        let detail = format!("the header implies a file of {expected} bytes, but it is {file_bytes} bytes");
         return Err(FileFault::new(FailureCode::NpyLength, detail, "upload the complete file again"));
     }
     Ok(header)

@@ -64,38 +64,40 @@ pub fn store(
     is_symmetric: bool,
     blobs: &dyn Blobs,
 ) -> Result<(Digest, u64), Fault> {
-    let entry = dtype.bytes();
+    let entry_bytes = dtype.bytes();
     let header = Header::c_order(dtype, shape);
-    let line = cols * entry;
-    let buffer = if is_symmetric { SYMMETRIC_BUFFER_BYTES } else { BUFFER_BYTES };
+    let row_bytes = cols * entry_bytes;
+    let buffer_bytes = if is_symmetric { SYMMETRIC_BUFFER_BYTES } else { BUFFER_BYTES };
     let tile_count: u64 = bands.iter().map(|band| band.tiles.len() as u64).sum();
-    blobs.reserve(2 * buffer.min(header.file_bytes()) + TILE_BYTES * tile_count, OUTPUT)?;
-    if line > buffer {
-        return header.store(wide_rows(entry, bands, blobs), blobs);
+    blobs.reserve(2 * buffer_bytes.min(header.file_bytes()) + TILE_BYTES * tile_count, OUTPUT)?;
+    if row_bytes > buffer_bytes {
+        return header.store(wide_rows(entry_bytes, bands, blobs), blobs);
     }
     let chunks = with_tops(bands)
-        .flat_map(|(top, band)| pieces(0..band.height, buffer / line).map(move |rows| (top, band, rows)));
-    let mut held = Vec::new();
+        .flat_map(|(top, band)| pieces(0..band.height, buffer_bytes / row_bytes).map(move |rows| (top, band, rows)));
+    let mut tile_rows = Vec::new();
     let chunks = chunks.map(|(top, band, rows)| {
-        let mut out = vec![0; (length(&rows) * line) as usize];
+        let mut out = vec![0; (length(&rows) * row_bytes) as usize];
         for (blob, cols) in &band.tiles {
-            let width = length(cols) * entry;
-            if width == line {
-                blobs.read(blob, rows.start * width, &mut out)?;
+            let tile_row_bytes = length(cols) * entry_bytes;
+            if tile_row_bytes == row_bytes {
+                blobs.read(blob, rows.start * tile_row_bytes, &mut out)?;
                 continue;
             }
-            held.resize((length(&rows) * width) as usize, 0);
-            blobs.read(blob, rows.start * width, &mut held)?;
-            for (line, row) in out.chunks_exact_mut(line as usize).zip(held.chunks_exact(width as usize)) {
-                line[(cols.start * entry) as usize..][..row.len()].copy_from_slice(row);
+            tile_rows.resize((length(&rows) * tile_row_bytes) as usize, 0);
+            blobs.read(blob, rows.start * tile_row_bytes, &mut tile_rows)?;
+            for (out_row, row) in
+                out.chunks_exact_mut(row_bytes as usize).zip(tile_rows.chunks_exact(tile_row_bytes as usize))
+            {
+                out_row[(cols.start * entry_bytes) as usize..][..row.len()].copy_from_slice(row);
             }
         }
         let rows = top + rows.start..top + rows.end;
-        let filled = band.tiles.last().map_or(0, |(_, cols)| cols.end);
+        let filled_cols = band.tiles.last().map_or(0, |(_, cols)| cols.end);
         match dtype {
             _ if !is_symmetric => {}
-            Dtype::F32 => mirror::<4>(bands, rows, filled, out.as_chunks_mut().0, blobs)?,
-            Dtype::F64 => mirror::<8>(bands, rows, filled, out.as_chunks_mut().0, blobs)?,
+            Dtype::F32 => mirror::<4>(bands, rows, filled_cols, out.as_chunks_mut().0, blobs)?,
+            Dtype::F64 => mirror::<8>(bands, rows, filled_cols, out.as_chunks_mut().0, blobs)?,
         }
         Ok(out)
     });
@@ -107,13 +109,13 @@ fn with_tops(bands: &[Band]) -> impl Iterator<Item = (u64, &Band)> {
     bands.iter().scan(0, |top, band| Some((core::mem::replace(top, *top + band.height), band)))
 }
 
-/// Reads the rows of `bands` in pieces of at most one buffer. `entry` is the size of an entry.
-fn wide_rows(entry: u64, bands: &[Band], blobs: &dyn Blobs) -> impl Iterator<Item = Result<Vec<u8>, Fault>> {
+/// Reads the rows of `bands` in pieces of at most one buffer. `entry_bytes` is the size of an entry.
+fn wide_rows(entry_bytes: u64, bands: &[Band], blobs: &dyn Blobs) -> impl Iterator<Item = Result<Vec<u8>, Fault>> {
     let rows = bands.iter().flat_map(|band| (0..band.height).map(move |row| (row, &band.tiles)));
     let ranges = rows.flat_map(move |(row, tiles)| {
         tiles.iter().flat_map(move |(blob, cols)| {
-            let width = length(cols) * entry;
-            pieces(row * width..(row + 1) * width, BUFFER_BYTES).map(move |range| (blob, range))
+            let tile_row_bytes = length(cols) * entry_bytes;
+            pieces(row * tile_row_bytes..(row + 1) * tile_row_bytes, BUFFER_BYTES).map(move |range| (blob, range))
         })
     });
     ranges.map(move |(blob, range)| {
@@ -139,19 +141,19 @@ fn mirror<const N: usize>(
             let shared = cols.start.max(rows.start)..cols.end.min(rows.end);
             let width = length(&shared) as usize;
             for group in pieces(top.max(filled)..top + band.height, GROUP) {
-                let mut held = vec![[0; N]; length(&group) as usize * width];
+                let mut source_rows = vec![[0; N]; length(&group) as usize * width];
                 // If all of the tile's columns are needed, the rows of the group are contiguous in the blob, and one
                 // read fetches them all. Otherwise each row takes its own read.
-                let per_read = if shared == *cols { held.len() } else { width };
-                for (below, part) in group.clone().zip(held.chunks_exact_mut(per_read)) {
-                    let first = (below - top) * length(cols) + shared.start - cols.start;
+                let per_read = if shared == *cols { source_rows.len() } else { width };
+                for (source_row, part) in group.clone().zip(source_rows.chunks_exact_mut(per_read)) {
+                    let first = (source_row - top) * length(cols) + shared.start - cols.start;
                     blobs.read(blob, first * N as u64, part.as_flattened_mut())?;
                 }
                 let lines = out.chunks_exact_mut(order).skip((shared.start - rows.start) as usize);
-                for (at, line) in lines.take(width).enumerate() {
+                for (source_col, line) in lines.take(width).enumerate() {
                     let places = line[group.start as usize..].iter_mut();
-                    for (entry, row) in places.zip(held.chunks(width)) {
-                        *entry = row[at];
+                    for (entry, row) in places.zip(source_rows.chunks(width)) {
+                        *entry = row[source_col];
                     }
                 }
             }

@@ -32,18 +32,20 @@ struct EntryStatistics {
 }
 
 impl EntryStatistics {
+    /// Scans every entry of an array.
     fn of(view: MatrixView, blobs: &dyn Blobs) -> Result<EntryStatistics, Fault> {
         let [count, rows, cols] = view.shape();
         let mut reader = view.reader();
         let mut statistics = EntryStatistics { non_finite: 0, first: [u64::MAX; 3], largest: 0.0 };
         for matrix in 0..count {
             reader.scan(matrix, [&(0..rows), &(0..cols)], blobs, &mut |run| {
-                for (at, entry) in run.values.iter().enumerate() {
+                for (offset, entry) in run.values.iter().enumerate() {
                     if entry.is_finite() {
                         statistics.largest = statistics.largest.max(entry.abs());
                         continue;
                     }
-                    let (row, col) = if run.is_column { (run.row + at, run.col) } else { (run.row, run.col + at) };
+                    let (row, col) =
+                        if run.is_column { (run.row + offset, run.col) } else { (run.row, run.col + offset) };
                     statistics.first = statistics.first.min([matrix, row as u64, col as u64]);
                     statistics.non_finite += 1;
                 }
@@ -58,9 +60,9 @@ impl EntryStatistics {
             return None;
         }
         let [matrix, row, col] = self.first;
-        let of = if view.shape()[0] > 1 { format!(" of matrix {matrix}") } else { String::new() };
+        let of_matrix = if view.shape()[0] > 1 { format!(" of matrix {matrix}") } else { String::new() };
         let count = counted(self.non_finite, "NaN or infinite value");
-        Some(format!("{name} has {count} (the first at row {row}, column {col}{of})"))
+        Some(format!("{name} has {count} (the first at row {row}, column {col}{of_matrix})"))
     }
 }
 
@@ -171,15 +173,20 @@ pub fn of_product(
 ///
 /// # Errors
 /// If `a` cannot be read.
-pub fn of_factor(a: MatrixView, dtype: Dtype, found: Conditioning, blobs: &dyn Blobs) -> Result<Vec<String>, Fault> {
+pub fn of_factor(
+    a: MatrixView,
+    dtype: Dtype,
+    conditioning: Conditioning,
+    blobs: &dyn Blobs,
+) -> Result<Vec<String>, Fault> {
     let mut warnings = Vec::from_iter(asymmetry("A", a, blobs)?.map(|fault| fault.detail));
     let precision = Dtype::of(a.number).map_or(dtype, |input| input.min(dtype));
-    if found.condition_min * precision.epsilon() > SOLVE_ERROR_MAX {
+    if conditioning.condition_min * precision.epsilon() > SOLVE_ERROR_MAX {
         warnings.push(format!(
             "A is ill-conditioned for {}: its condition number is at least {:.1e}, even with its diagonal scaled to 1, \
              so solves with the factor may have few correct digits",
             dtype_name(precision),
-            found.condition_min
+            conditioning.condition_min
         ));
     }
     Ok(warnings)

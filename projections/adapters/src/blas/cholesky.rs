@@ -54,10 +54,10 @@ impl CholeskyStage {
         done: &[FinishedStage<'_>],
     ) -> Result<CholeskyStage, Fault> {
         let [_, order, _] = a.shape();
-        let usual = order.div_ceil(TILES_ACROSS).next_multiple_of(64).clamp(SIDES[0], SIDES[1]);
+        let default_side = order.div_ceil(TILES_ACROSS).next_multiple_of(64).clamp(SIDES[0], SIDES[1]);
         let side = match tile {
             Some([side, _]) => side.min(order),
-            None => usual.max(order.div_ceil(TILES_ACROSS_MAX)).min(order),
+            None => default_side.max(order.div_ceil(TILES_ACROSS_MAX)).min(order),
         };
         if side.saturating_mul(side) > TILE_ENTRIES_MAX {
             let detail = format!("a {side}×{side} tile exceeds the limit of {TILE_ENTRIES_MAX} entries");
@@ -72,9 +72,9 @@ impl CholeskyStage {
         let tiles = Tiles::of(done);
         let col = done.len() as u64 / 2;
         let is_below_diagonal = done.len() % 2 == 1;
-        let last_row = if is_below_diagonal { order.div_ceil(side) } else { col + 1 };
+        let row_end = if is_below_diagonal { order.div_ceil(side) } else { col + 1 };
         let mut left = Vec::new();
-        for row in col..last_row {
+        for row in col..row_end {
             left.extend((0..col).map(|earlier| tiles.get(row, earlier)));
         }
         let diagonal = if is_below_diagonal { Some(tiles.get(col, col)) } else { None };
@@ -103,16 +103,16 @@ impl CholeskyStage {
 
     /// Returns the payload for tile `index`.
     pub fn work(&self, index: u64) -> FactorTile {
-        let of_row = |row: u64| self.left[(row * self.col) as usize..((row + 1) * self.col) as usize].to_vec();
-        let below = if self.diagonal.is_some() { index + 1 } else { 0 };
+        let finished_in_row = |row: u64| self.left[(row * self.col) as usize..((row + 1) * self.col) as usize].to_vec();
+        let rows_below_diagonal = if self.diagonal.is_some() { index + 1 } else { 0 };
         FactorTile {
             index,
             dtype: self.dtype,
             a: self.a,
-            rows: self.range(self.col + below),
+            rows: self.range(self.col + rows_below_diagonal),
             cols: self.range(self.col),
-            left: of_row(below),
-            above: of_row(0),
+            left: finished_in_row(rows_below_diagonal),
+            above: finished_in_row(0),
             diagonal: self.diagonal,
         }
     }

@@ -14,13 +14,13 @@ const MATRIX_PS: u64 = 1_000_000;
 /// Returns the picoseconds per entry of a product. Operands are shared out evenly, so that tiling has no effect.
 pub fn product_entry_ps(product: &Product) -> u64 {
     let [_, rows, cols] = product.shape();
-    let per_term = |ps: u64| product.inner.saturating_mul(ps);
-    let read = |number: Number| number.bytes() * BYTE_PS;
+    let for_all_terms = |ps: u64| product.inner.saturating_mul(ps);
+    let read_ps = |number: Number| number.bytes() * BYTE_PS;
     let parts = [
-        per_term(TERM_PS),
-        per_term(read(product.a.number)) / cols,
-        per_term(read(product.b.number)) / rows,
-        product.c.map_or(0, |c| read(c.number)),
+        for_all_terms(TERM_PS),
+        for_all_terms(read_ps(product.a.number)) / cols,
+        for_all_terms(read_ps(product.b.number)) / rows,
+        product.c.map_or(0, |c| read_ps(c.number)),
         product.dtype.bytes() * BYTE_PS,
         MATRIX_PS / (rows * cols),
     ];

@@ -44,7 +44,7 @@ pub struct Findings {
     pub magnitude: f64,
 }
 
-/// Checks that `output` is the part `tile` of `product`, and calls `wrong` with the matrix and row of each error.
+/// Checks that `output` is the part `tile` of `product`, and calls `report_wrong` with each error's matrix and row.
 ///
 /// # Errors
 /// If a blob cannot be read.
@@ -53,7 +53,7 @@ pub fn product(
     tile: &Tile,
     output: MatrixView,
     blobs: &dyn Blobs,
-    wrong: &mut dyn FnMut(u64, u64),
+    report_wrong: &mut dyn FnMut(u64, u64),
 ) -> Result<Findings, Fault> {
     let dtype = product.dtype;
     let mut findings = Findings::default();
@@ -61,8 +61,9 @@ pub fn product(
         let cols = row.cols as f64;
         let magnitude = row.sum_size.max(row.expected_size);
         let is_checked = row.sum_size < CEILING && row.expected_size < CEILING.min(dtype.max_finite() / 2.0);
-        if is_checked && !row.agrees(dtype.epsilon() * (row.found_size + 4.0 * cols * dtype.min_normal())) {
-            wrong(matrix, index);
+        let output_rounding = dtype.epsilon() * (row.found_size + 4.0 * cols * dtype.min_normal());
+        if is_checked && !row.agrees(output_rounding) {
+            report_wrong(matrix, index);
         }
         if is_balanced {
             return;
@@ -157,10 +158,10 @@ struct Row {
 }
 
 impl Row {
-    /// Returns whether both sides agree within rounding error. `stored` bounds the effect of rounding the output to its
-    /// dtype.
-    fn agrees(&self, stored: f64) -> bool {
-        let tolerance = self.rounding + stored;
+    /// Returns whether both sides agree within rounding error. `output_rounding` bounds the effect of rounding the
+    /// output to its dtype.
+    fn agrees(&self, output_rounding: f64) -> bool {
+        let tolerance = self.rounding + output_rounding;
         tolerance.is_finite() && (self.expected - self.found).abs() <= tolerance
     }
 }
@@ -290,6 +291,7 @@ impl Probe {
         let mut rng = CheckRng::new(&output.blob, 0, 0);
         let mut values = vec![0.0; output.shape()[2].min(SIDE_MAX) as usize];
         for value in &mut values {
+            // Draw from (-1, 1), and then move 1 away from zero, which gives a magnitude between 1 and 2.
             let uniform = (f64::from(rng.next_u32().cast_signed()) + 0.5) / f64::from(1u32 << 31);
             *value = uniform + uniform.signum();
         }
@@ -308,6 +310,7 @@ impl Probe {
         Probe { sizes: values.iter().map(|value| value.abs()).collect(), values, skipped: Vec::new() }
     }
 
+    /// Makes this a zero vector with one entry per index, and sets each of its sizes to `size`.
     fn reset(&mut self, indices: &Range<u64>, size: f64) {
         for (entries, value) in [(&mut self.values, 0.0), (&mut self.sizes, size)] {
             entries.clear();

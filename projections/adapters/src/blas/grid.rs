@@ -55,8 +55,9 @@ impl Grid {
             let detail = format!("a {height}×{width} tile exceeds the limit of {TILE_ENTRIES_MAX} entries");
             return Err(Fault::new(FailureCode::TileTooLarge, detail));
         }
-        let group = if (height, width) == (rows, cols) { (entries / (rows * cols)).clamp(1, count) } else { 1 };
-        let grid = Grid { product, lower_only: spec.op == Op::Syrk, tile_shape: [group, height, width] };
+        let matrices_per_tile =
+            if (height, width) == (rows, cols) { (entries / (rows * cols)).clamp(1, count) } else { 1 };
+        let grid = Grid { product, lower_only: spec.op == Op::Syrk, tile_shape: [matrices_per_tile, height, width] };
         if grid.counts().iter().product::<u64>() > TILES_MAX {
             let detail = format!("tile size {height}×{width} exceeds the limit of {TILES_MAX} tiles");
             return Err(Fault::new(FailureCode::TooManyTiles, detail));
@@ -170,11 +171,12 @@ fn choose_tile(product: &Product, entries: u64) -> [u64; 2] {
     // A shard holds only a limited number of entries of A and B at a time, so the longer its tile, the less of the
     // inner dimension it can read at once. Cap the tile's length to keep those reads efficient.
     let longest = PANEL_ENTRIES_MAX / (2 * product.inner.clamp(1, SIDE_MIN));
-    let along = |length: u64, other: u64| {
-        let wanted = (entries / other.min(side)).min(longest).max(side);
+    let tile_length = |length: u64, other_length: u64| {
+        let wanted = (entries / other_length.min(side)).min(longest).max(side);
+        // Keep the number of tiles, but even out their lengths.
         length.div_ceil(length.div_ceil(wanted))
     };
-    [along(rows, cols), along(cols, rows)]
+    [tile_length(rows, cols), tile_length(cols, rows)]
 }
 
 #[cfg(test)]

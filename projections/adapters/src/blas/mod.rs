@@ -97,7 +97,7 @@ fn operands(spec: &Spec, blobs: &dyn Blobs) -> Result<Operands, Fault> {
 }
 
 /// Returns what a `strict` job rejects about an operand, if anything.
-fn problem(name: &str, view: MatrixView, blobs: &dyn Blobs) -> Result<Option<FileFault>, Fault> {
+fn strict_fault(name: &str, view: MatrixView, blobs: &dyn Blobs) -> Result<Option<FileFault>, Fault> {
     match caveats::non_finite(name, view, blobs)? {
         None => caveats::asymmetry(name, view, blobs),
         found => Ok(found),
@@ -119,7 +119,7 @@ impl Adapter for Blas {
 
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {
         let mut faults = Faults::default();
-        let read = Spec::read(spec, &mut faults);
+        let parsed = Spec::read(spec, &mut faults);
         if shard_cells.is_some() {
             let detail = "`shard_cells` does not apply to matrix jobs, which are split into tiles";
             faults.add(
@@ -129,8 +129,8 @@ impl Adapter for Blas {
                 "remove it, and set `tile` in the spec instead",
             );
         }
-        let read = faults.finish(read)?;
-        Ok(CheckedSpec { spec: canonical(&read), inputs: read.inputs() })
+        let parsed = faults.finish(parsed)?;
+        Ok(CheckedSpec { spec: canonical(&parsed), inputs: parsed.inputs() })
     }
 
     fn check_inputs(&self, spec: &[u8], blobs: &dyn Blobs) -> Result<(), Vec<SpecFault>> {
@@ -146,7 +146,7 @@ impl Adapter for Blas {
             }
             if spec.strict {
                 for (name, view) in operands.used(&spec) {
-                    if let Some(fault) = problem(name, view, blobs).unwrap_or_else(|fault| Some(fault.into())) {
+                    if let Some(fault) = strict_fault(name, view, blobs).unwrap_or_else(|fault| Some(fault.into())) {
                         faults.add_file(&format!("/spec/{name}"), fault);
                     }
                 }
@@ -185,22 +185,22 @@ impl Adapter for Blas {
 
     fn metadata(&self, spec: &[u8], plans: &[&[u8]]) -> Metadata {
         let spec: Spec = parse_checked(spec);
-        let mut known = json::object([("op", spec.op.name().into())]);
+        let mut metadata = json::object([("op", spec.op.name().into())]);
         let (dtype, shape, inner, tile) = match plans.last().map(|plan| Stage::decode(plan)) {
-            None => return known,
+            None => return metadata,
             Some(Stage::Product(grid)) => {
                 let Grid { product, tile_shape: [_, height, width], .. } = grid;
                 (product.dtype, product.shape(), product.a.shape()[2], [height, width])
             }
-            Some(Stage::Factor(level)) => (level.dtype, level.a.shape(), level.order, [level.side; 2]),
+            Some(Stage::Factor(stage)) => (stage.dtype, stage.a.shape(), stage.order, [stage.side; 2]),
         };
-        known.extend(json::object([
+        metadata.extend(json::object([
             ("dtype", spec::dtype_name(dtype).into()),
             ("shape", spec.op.shape(shape).into()),
             ("inner", inner.into()),
             ("tile", tile.to_vec().into()),
         ]));
-        known
+        metadata
     }
 
     fn is_permanent(&self, code: FailureCode) -> bool {
@@ -255,6 +255,7 @@ impl Adapter for Blas {
         if blobs.bytes(&result.blob)? != work.tile_bytes() {
             return Ok(verify::CHECK_LENGTH);
         }
+        // A large product is only sampled here. It is checked in full once its tiles have been assembled.
         let is_deferred = matches!(&stage, Stage::Product(grid) if !grid.is_small());
         match work {
             Payload::Product(work) if is_deferred => verify::sample(&work, result.blob, stage.tile_count(), blobs),

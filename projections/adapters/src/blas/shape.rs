@@ -97,6 +97,7 @@ impl Operands {
     /// Returns the operands that the job reads, with the names of their fields.
     pub fn used(&self, spec: &Spec) -> Vec<(&'static str, MatrixView)> {
         let all = [("A", Some(self.a)), ("B", self.b), ("C", self.c)].into_iter();
+        // A and B are not read if their product is multiplied by 0.
         all.skip(if spec.alpha == 0.0 { 2 } else { 0 }).filter_map(|(name, view)| Some((name, view?))).collect()
     }
 }
@@ -111,6 +112,7 @@ impl Op {
         }
     }
 
+    /// Returns the number of dimensions that the operand `name` must have.
     fn axes(self, name: &str) -> usize {
         match self {
             Op::GemmBatched => 3,

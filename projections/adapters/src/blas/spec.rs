@@ -87,29 +87,29 @@ impl Spec {
     /// Adds faults for operands that are missing or do not apply to the operation.
     fn check_operands(&self, faults: &mut Faults) {
         let op = self.op.name();
-        let mut unused = |name: &str, used: bool, why: &str| {
-            if used {
+        let mut reject_if = |name: &str, is_given: bool, why: &str| {
+            if is_given {
                 let detail = format!("`{name}` does not apply to {op}: {why}");
                 faults.add(format!("/spec/{name}"), FailureCode::NotApplicable, detail, "remove it");
             }
         };
-        let factor = self.op == Op::Cholesky;
-        let one_operand = factor || self.op == Op::Syrk;
-        unused("B", one_operand && self.b.is_some(), "A is its only factor");
-        unused("transB", (one_operand || self.op == Op::Gemv) && self.trans_b, "there is no B to transpose");
-        unused("transA", factor && self.trans_a, "A is symmetric");
-        unused("alpha", factor && self.alpha != 1.0, "nothing is scaled");
-        unused("beta", factor && self.beta() != 0.0, "nothing is added");
-        unused("C", factor && self.c.is_some(), "nothing is added");
-        if !one_operand && self.b.is_none() {
+        let is_cholesky = self.op == Op::Cholesky;
+        let has_one_operand = is_cholesky || self.op == Op::Syrk;
+        reject_if("B", has_one_operand && self.b.is_some(), "A is its only factor");
+        reject_if("transB", (has_one_operand || self.op == Op::Gemv) && self.trans_b, "there is no B to transpose");
+        reject_if("transA", is_cholesky && self.trans_a, "A is symmetric");
+        reject_if("alpha", is_cholesky && self.alpha != 1.0, "nothing is scaled");
+        reject_if("beta", is_cholesky && self.beta() != 0.0, "nothing is added");
+        reject_if("C", is_cholesky && self.c.is_some(), "nothing is added");
+        if !has_one_operand && self.b.is_none() {
             let fix = "add `B=@b.npy`, or set `op=syrk` or `op=cholesky`, which take only A";
             faults.add("/spec/B", FailureCode::MissingField, format!("`B` is required for {op}"), fix);
         }
-        if !factor && self.beta() != 0.0 && self.c.is_none() {
+        if !is_cholesky && self.beta() != 0.0 && self.c.is_none() {
             let detail = "`C` is required when `beta` is nonzero";
             faults.add("/spec/C", FailureCode::MissingField, detail, "add `C=@c.npy`, or omit `beta`");
         }
-        if factor && self.tile.is_some_and(|[rows, cols]| rows != cols) {
+        if is_cholesky && self.tile.is_some_and(|[rows, cols]| rows != cols) {
             let detail = "cholesky requires square tiles";
             faults.add("/spec/tile", FailureCode::OutOfRange, detail, "use the same height and width");
         }

@@ -40,10 +40,10 @@ const SAMPLES_MIN: u64 = 8;
 /// # Errors
 /// If a blob cannot be read, which does not imply that the result is wrong.
 pub fn product(work: &ProductTile, blob: Digest, tile_count: u64, blobs: &dyn Blobs) -> Result<u32, Fault> {
-    let mut bits = sample(work, blob, tile_count, blobs)?;
+    let mut failed_checks = sample(work, blob, tile_count, blobs)?;
     let view = MatrixView::tile(blob, work.product.dtype, work.tile.shape());
-    freivalds::product(&work.product, &work.tile, view, blobs, &mut |_, _| bits |= CHECK_RESIDUAL)?;
-    Ok(bits)
+    freivalds::product(&work.product, &work.tile, view, blobs, &mut |_, _| failed_checks |= CHECK_RESIDUAL)?;
+    Ok(failed_checks)
 }
 
 /// Samples one of the `tile_count` tiles of a product, and returns a bit mask of the failed checks.
@@ -55,12 +55,12 @@ pub fn sample(work: &ProductTile, blob: Digest, tile_count: u64, blobs: &dyn Blo
     let rng = &mut CheckRng::new(&blob, work.index, 0);
     let shape @ [count, height, width] = tile.shape();
     let chances = (count * height * width).max(ENTRIES_PER_SAMPLE * SAMPLES_MIN / tile_count);
-    if below(rng, ENTRIES_PER_SAMPLE) >= chances {
+    if random_below(rng, ENTRIES_PER_SAMPLE) >= chances {
         return Ok(0);
     }
-    let matrix = below(rng, count);
+    let matrix = random_below(rng, count);
     let [rows, cols] = [height, width].map(|side| {
-        let start = below(rng, side.div_ceil(SAMPLE_SIDE)) * SAMPLE_SIDE;
+        let start = random_below(rng, side.div_ceil(SAMPLE_SIDE)) * SAMPLE_SIDE;
         start..side.min(start + SAMPLE_SIDE)
     });
     let found = MatrixView::tile(blob, product.dtype, shape).reader().block(matrix, [&rows, &cols], blobs)?;
@@ -102,8 +102,8 @@ pub fn factor(work: &FactorTile, blob: Digest, blobs: &dyn Blobs) -> Result<u32,
     let rng = &mut CheckRng::new(&blob, work.index, 0);
     let mut entries = Vec::new();
     for _ in 0..SAMPLE_SIDE {
-        let row = below(rng, height);
-        let col = below(rng, if is_diagonal { row + 1 } else { width });
+        let row = random_below(rng, height);
+        let col = random_below(rng, if is_diagonal { row + 1 } else { width });
         entries.push((row, col));
     }
     match freivalds::factor(work, tile, blobs)? {
@@ -146,7 +146,8 @@ fn largest_entry(tile: MatrixView, blobs: &dyn Blobs) -> Result<(u64, u64), Faul
             }
         }
     })?;
-    Ok((place.0 as u64, place.1 as u64))
+    let (row, col) = place;
+    Ok((row as u64, col as u64))
 }
 
 /// Returns whether a square tile has a positive, finite diagonal and `+0` above it.
@@ -161,11 +162,12 @@ fn is_triangular(tile: MatrixView, blobs: &dyn Blobs) -> Result<bool, Fault> {
     Ok(is_valid)
 }
 
+/// Returns whether `found` has the bits of `exact` rounded to `dtype`, or both are NaN.
 fn is_rounded(found: f64, exact: f64, dtype: Dtype) -> bool {
     found.to_bits() == dtype.round(exact).to_bits() || (found.is_nan() && exact.is_nan())
 }
 
-fn below(rng: &mut CheckRng, end: u64) -> u64 {
+fn random_below(rng: &mut CheckRng, end: u64) -> u64 {
     rng.next_below(end as usize) as u64
 }
 

@@ -62,6 +62,7 @@ impl MatrixView {
 
     /// Returns a view of the transposed matrix, without copying it.
     pub fn transpose(self) -> MatrixView {
+        // Flip the order, unless the matrix is symmetric and so its own transpose.
         MatrixView { is_column_major: self.is_column_major == self.is_symmetric, ..self }
     }
 
@@ -138,9 +139,9 @@ impl Reader {
                 };
                 let origin = (index * view.lines + line) * view.line_length;
                 for run in pieces(stored.clone(), RUN_ENTRIES_MAX) {
-                    let needed =
+                    let read_ahead_end =
                         if is_dense { view.count * view.lines * view.line_length } else { origin + stored.end };
-                    let values = self.decode(origin + run.start..origin + run.end, needed, blobs)?;
+                    let values = self.decode(origin + run.start..origin + run.end, read_ahead_end, blobs)?;
                     let line = (line - lines.start) as usize;
                     let start = (run.start - along.start) as usize;
                     let (row, col) = if is_column { (start, line) } else { (line, start) };
@@ -151,13 +152,14 @@ impl Reader {
         Ok(())
     }
 
-    /// Decodes a range of the stored entries, reading ahead as far as entry `needed`.
-    fn decode(&mut self, entries: Range<u64>, needed: u64, blobs: &dyn Blobs) -> Result<&[f64], Fault> {
+    /// Decodes a range of the stored entries, reading ahead as far as entry `read_ahead_end`.
+    fn decode(&mut self, entries: Range<u64>, read_ahead_end: u64, blobs: &dyn Blobs) -> Result<&[f64], Fault> {
         let offset = |entry: u64| self.view.first + entry * self.view.number.bytes();
         let start = offset(entries.start);
         let end = offset(entries.end);
         if start < self.held.start || end > self.held.end {
-            let wanted = start..offset(needed).min(start + WINDOW_BYTES);
+            let wanted = start..offset(read_ahead_end).min(start + WINDOW_BYTES);
+            // A failed read may leave the window partly overwritten.
             self.held = 0..0;
             blobs.read(&self.view.blob, start, prefix(&mut self.window, length(&wanted)))?;
             self.held = wanted;

@@ -233,6 +233,7 @@ pub struct Track {
     pub is_usable: bool,
 }
 
+/// Turns the sorted rows of the storm that starts on `line` into a track, and warns about what had to be repaired.
 fn track(line: u64, records: &[Record], wind: Wind, warnings: &mut Warnings) -> Result<Track, Fault> {
     if records.len() > TRACK_NODES_MAX {
         let detail = format!("track has {} track points, which exceeds the limit of {TRACK_NODES_MAX}", records.len());
@@ -279,16 +280,16 @@ fn track(line: u64, records: &[Record], wind: Wind, warnings: &mut Warnings) -> 
 /// Computes the time steps of rows that are sorted by time, and drops duplicates.
 fn with_time_steps(records: &[Record], warnings: &mut Warnings) -> Result<Vec<ParsedNode>, Fault> {
     let mut parsed = Vec::with_capacity(records.len());
-    let mut last = None;
+    let mut latest_seconds = None;
     for record in records {
         let line = u64::from(record.line);
-        let before = last.replace(record.seconds);
-        if before == last {
+        let previous_seconds = latest_seconds.replace(record.seconds);
+        if previous_seconds == Some(record.seconds) {
             let what = ("track point", "skipped because of a duplicate time");
             warnings.count(FailureCode::NotAscending, what, format_args!("on line {line}"));
             continue;
         }
-        let node = Node::new(before.map_or(0, |before| record.seconds - before), record.fields);
+        let node = Node::new(previous_seconds.map_or(0, |previous| record.seconds - previous), record.fields);
         if node.dt_h > STEP_H_MAX {
             let detail = format!("time step of {:?} hours exceeds the limit of {STEP_H_MAX}", node.dt_h);
             return Err(fault(line, FailureCode::OutOfRange, &detail));

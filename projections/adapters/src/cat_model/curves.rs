@@ -39,9 +39,10 @@ impl Exceedance {
         Exceedance { events, prefix_sums }
     }
 
-    /// Returns the smallest loss, possibly 0, whose exceedance rate satisfies `rare`.
-    fn smallest(&self, rare: impl Fn(f64) -> bool) -> f64 {
-        let count = largest_fit(self.events.len() as u64 + 1, |count| rare(self.rate_of_first(count as usize)));
+    /// Returns the smallest loss, possibly 0, whose exceedance rate satisfies `is_rare_enough`.
+    fn smallest(&self, is_rare_enough: impl Fn(f64) -> bool) -> f64 {
+        let count =
+            largest_fit(self.events.len() as u64 + 1, |count| is_rare_enough(self.rate_of_first(count as usize)));
         // The `count` largest events are together still rare enough, and one more would not be. The answer is therefore
         // the loss of the next largest event, which only those events can exceed.
         self.events.get(count as usize).map_or(0.0, |(loss, _)| *loss)
@@ -49,9 +50,9 @@ impl Exceedance {
 
     /// Returns the correctly rounded total rate of the `count` largest events.
     fn rate_of_first(&self, count: usize) -> f64 {
-        let mark = count / PREFIX_STRIDE;
-        let mut sum = self.prefix_sums[mark].clone();
-        for (_, rate) in self.events[mark * PREFIX_STRIDE..count].iter() {
+        let prefix = count / PREFIX_STRIDE;
+        let mut sum = self.prefix_sums[prefix].clone();
+        for (_, rate) in self.events[prefix * PREFIX_STRIDE..count].iter() {
             sum.add(*rate);
         }
         sum.rounded()
@@ -132,17 +133,18 @@ fn exceedance_count(count: usize, period: f64) -> usize {
     libm::floor(count as f64 / period) as usize
 }
 
+/// Returns the loss with this return period, given annual losses in descending order.
 fn quantile(sorted: &[f64], period: f64) -> f64 {
     sorted.get(exceedance_count(sorted.len(), period)).copied().unwrap_or(0.0)
 }
 
 /// Averages the quantile function over the worst `1/period` of years.
 fn tail_mean(sorted: &[f64], period: f64) -> f64 {
-    let whole = exceedance_count(sorted.len(), period);
-    let fraction = sorted.len() as f64 / period;
-    let top = total(sorted[..whole].iter().copied());
-    let rest = (fraction - whole as f64) * sorted.get(whole).copied().unwrap_or(0.0);
-    (top + rest) / fraction
+    let whole_years = exceedance_count(sorted.len(), period);
+    let tail_years = sorted.len() as f64 / period;
+    let whole_loss = total(sorted[..whole_years].iter().copied());
+    let partial_loss = (tail_years - whole_years as f64) * sorted.get(whole_years).copied().unwrap_or(0.0);
+    (whole_loss + partial_loss) / tail_years
 }
 
 /// Returns the 2.5% and 97.5% quantiles of the binomial distribution.
@@ -173,16 +175,16 @@ pub fn binomial_range(n: usize, p: f64) -> (usize, usize) {
     }
     let first = mode + 1 - down.len();
     let terms: Vec<f64> = down.into_iter().rev().chain(up).collect();
-    let all: f64 = terms.iter().sum();
-    let at = |fraction: f64| {
+    let term_sum: f64 = terms.iter().sum();
+    let quantile_at = |fraction: f64| {
         let mut sum = 0.0;
         let position = terms.iter().position(|term| {
             sum += term;
-            sum >= fraction * all
+            sum >= fraction * term_sum
         });
         first + position.unwrap_or(terms.len() - 1)
     };
-    (at(0.025), at(0.975))
+    (quantile_at(0.025), quantile_at(0.975))
 }
 
 #[cfg(test)]

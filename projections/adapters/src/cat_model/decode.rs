@@ -45,21 +45,21 @@ impl Decoder {
                 if let Some((_, what)) = BINARY_FORMATS.iter().find(|(start, _)| chunk.starts_with(start)) {
                     return Err(fault(1, FailureCode::NotText, &format!("expected CSV, found {what}")));
                 }
-                let (encoding, mark) = match chunk {
+                let (encoding, mark_bytes) = match chunk {
                     [0xef, 0xbb, 0xbf, ..] => (Encoding::Bytes, 3),
                     [0xff, 0xfe, ..] => (Encoding::Utf16(u16::from_le_bytes), 2),
                     [0xfe, 0xff, ..] => (Encoding::Utf16(u16::from_be_bytes), 2),
                     _ => (Encoding::Bytes, 0),
                 };
-                chunk = &chunk[mark..];
+                chunk = &chunk[mark_bytes..];
                 self.encoding = Some(encoding);
                 encoding
             }
         };
         let bytes = match encoding {
             Encoding::Bytes => Cow::Borrowed(chunk),
-            Encoding::Utf16(unit) => {
-                let units = chunk.as_chunks().0.iter().map(|pair| unit(*pair));
+            Encoding::Utf16(decode_unit) => {
+                let units = chunk.as_chunks().0.iter().map(|pair| decode_unit(*pair));
                 let mut units: Vec<u16> = self.half.take().into_iter().chain(units).collect();
                 self.half = units.pop_if(|last| (0xd800..0xdc00).contains(last));
                 Cow::Owned(String::from_utf16_lossy(&units).into_bytes())

@@ -30,7 +30,7 @@ struct Perspective {
 /// # Errors
 /// A blob cannot be read or written.
 pub fn document(
-    given: &Spec,
+    given_spec: &Spec,
     stage: &Events,
     events: &FinishedStage<'_>,
     years: Option<&FinishedStage<'_>>,
@@ -38,8 +38,8 @@ pub fn document(
 ) -> Result<Vec<u8>, Fault> {
     let parsed = &stage.parsed;
     let cells = stage.shards.cells;
-    memory::reserve_document(given, cells, parsed, blobs)?;
-    let spec = &given.with_span(parsed.span());
+    memory::reserve_document(given_spec, cells, parsed, blobs)?;
+    let spec = &given_spec.with_span(parsed.span());
     let empty = || Perspective {
         events: Vec::with_capacity(cells as usize),
         years: Vec::with_capacity(spec.years_simulated.unwrap_or(0) as usize),
@@ -82,7 +82,7 @@ pub fn document(
     let (gross, rate_of_largest) = statistics.next().expect("there are always gross losses");
     let ground_up = statistics.next();
     let mut warnings = parsed.warnings.clone();
-    warnings.extend(record_warning(given, parsed));
+    warnings.extend(record_warning(given_spec, parsed));
     if rate_of_largest.is_none() {
         warnings.push(why_zero(spec, wind_max, ground_up.as_ref().is_some_and(|(_, largest)| largest.is_some())));
     }
@@ -158,6 +158,7 @@ fn record_warning(spec: &Spec, parsed: &Parsed) -> Option<String> {
     }
 }
 
+/// Returns the warning that explains why no event has a gross loss.
 fn why_zero(spec: &Spec, wind_max: f64, has_damage: bool) -> String {
     if has_damage {
         "all gross losses are zero because of the policy terms; see `ground_up`".into()
@@ -171,12 +172,12 @@ fn why_zero(spec: &Spec, wind_max: f64, has_damage: bool) -> String {
 /// Warns of parts of the vulnerability curve and of return periods that the job does not cover.
 fn range_warnings(spec: &Spec, rate_of_largest: Option<f64>) -> Vec<String> {
     let mut warnings = Vec::new();
-    let ignored = spec.vulnerability.ratio_max(spec.wind_threshold);
-    if spec.wind_threshold > 0.0 && ignored > 0.0 {
+    let ignored_damage = spec.vulnerability.ratio_max(spec.wind_threshold);
+    if spec.wind_threshold > 0.0 && ignored_damage > 0.0 {
         warnings.push(format!(
             "winds below {} m/s are ignored although they damage up to {}; set `wind_threshold=0` to include them",
             spec.wind_threshold,
-            percent(ignored)
+            percent(ignored_damage)
         ));
     }
     if let Some(rate) = rate_of_largest

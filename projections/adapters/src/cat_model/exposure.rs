@@ -43,6 +43,7 @@ const LABELS: [&str; 16] = [
 /// Parts of the names of columns that hold policy terms.
 const TERMS: [&str; 9] = ["ded", "lim", "cover", "attach", "excess", "layer", "share", "partici", "isaggregate"];
 
+/// Returns whether a column's name suggests that it holds a policy term.
 fn is_term(column: &str) -> bool {
     TERMS.iter().any(|part| column.contains(part))
 }
@@ -240,6 +241,7 @@ impl Reader {
         Ok(Reader { header, lat, lon, terms, key, perils, currency, first_currency, ignored, steps })
     }
 
+    /// Adds a row's location and policy terms to the exposure, or skips the row with a warning if it is incomplete.
     fn row(&mut self, row: &Row<'_>, exposure: &mut Exposure) -> Result<(), Fault> {
         if self.header.is_repeated(row) {
             return Ok(());
@@ -248,6 +250,7 @@ impl Reader {
         let lat = row.optional("lat", self.lat, -90.0, 90.0)?;
         let lon = row.optional("lon", self.lon, -180.0, 360.0)?;
         let scope = Scope::read(&self.header, row, self.perils)?;
+        // Warnings about terms that do not apply to wind are discarded.
         let warnings = if scope == Scope::Terms { &mut exposure.warnings } else { &mut Warnings::default() };
         let value = self.terms.read(&self.header, row, &mut self.steps, warnings)?;
         let mut warn = |code, what| exposure.warnings.count(code, what, format_args!("on line {}", row.line));
@@ -259,9 +262,9 @@ impl Reader {
             self.steps.clear();
         }
         if scope != Scope::Uncovered
-            && let Some(at) = self.currency
+            && let Some(column) = self.currency
         {
-            let currency = row.field(at);
+            let currency = row.field(column);
             if self.first_currency.is_empty() {
                 self.first_currency.push_str(currency);
             } else if !currency.is_empty() && !currency.eq_ignore_ascii_case(&self.first_currency) {
@@ -269,11 +272,11 @@ impl Reader {
                 warn(FailureCode::MixedCurrencies, what);
             }
         }
-        for (at, has_value) in self.ignored.iter_mut().filter(|(_, has_value)| !has_value) {
-            let text = row.field(*at);
+        for (column, has_value) in self.ignored.iter_mut().filter(|(_, has_value)| !has_value) {
+            let text = row.field(*column);
             *has_value = !is_missing(text)
                 && !text.bytes().all(|byte| b"0.,".contains(&byte))
-                && (scope == Scope::Terms || !is_term(&self.header.names()[*at]));
+                && (scope == Scope::Terms || !is_term(&self.header.names()[*column]));
         }
         let Exposure { locations, steps, .. } = exposure;
         if locations.len() == POINTS_MAX || steps.len() + self.steps.len() > STEPS_MAX {
@@ -289,17 +292,20 @@ impl Reader {
         Ok(())
     }
 
+    /// Returns a hash of the columns that identify an OED location, or the line number if there is no location number.
     fn key(&self, row: &Row<'_>) -> u64 {
-        if self.key.first().is_none_or(|at| row.field(*at).is_empty()) {
+        if self.key.first().is_none_or(|column| row.field(*column).is_empty()) {
             return row.line;
         }
-        let parts: Vec<&str> = self.key.iter().map(|at| row.field(*at)).collect();
+        let parts: Vec<&str> = self.key.iter().map(|column| row.field(*column)).collect();
         u64::from_le_bytes(Digest::of(parts.join("\n").as_bytes()).0.as_chunks().0[0])
     }
 
+    /// Warns about the columns that have values but were not read.
     fn report_ignored(&self, warnings: &mut Warnings) {
-        let ignored = self.ignored.iter().filter(|(_, has_value)| *has_value).map(|(at, _)| *at);
-        let (terms, others): (Vec<usize>, Vec<usize>) = ignored.partition(|at| is_term(&self.header.names()[*at]));
+        let ignored = self.ignored.iter().filter(|(_, has_value)| *has_value).map(|(column, _)| *column);
+        let (terms, others): (Vec<usize>, Vec<usize>) =
+            ignored.partition(|column| is_term(&self.header.names()[*column]));
         if !terms.is_empty() {
             let names = self.header.listed(&terms);
             warnings.add(

@@ -18,6 +18,7 @@ use forge_event::FailureCode;
 const FACTOR: f64 = 6.7;
 const EXPONENT: f64 = 0.644;
 
+/// Returns the central pressure in hPa that is typical of this wind, but at least the lowest valid pressure.
 fn pressure_from_wind(vmax_kn: f64, penv: f64) -> f64 {
     (penv - core_math::pow(vmax_kn / FACTOR, 1.0 / EXPONENT)).max(PRESSURE.0)
 }
@@ -104,7 +105,11 @@ fn same(difference: f64) -> f64 {
 }
 
 /// Interpolates a field linearly in time. Returns the line numbers of the nodes it filled.
-fn interpolate(parsed: &mut [ParsedNode], field: fn(&mut Node) -> &mut f64, difference: fn(f64) -> f64) -> Vec<u64> {
+fn interpolate(
+    parsed: &mut [ParsedNode],
+    field: fn(&mut Node) -> &mut f64,
+    wrap_difference: fn(f64) -> f64,
+) -> Vec<u64> {
     let mut filled = Vec::new();
     let mut before: Option<usize> = None;
     for next in 0..parsed.len() {
@@ -115,12 +120,12 @@ fn interpolate(parsed: &mut [ParsedNode], field: fn(&mut Node) -> &mut f64, diff
         if let Some(before) = before {
             let from = *field(&mut parsed[before].node);
             let gap = &mut parsed[before + 1..=next];
-            let hours: f64 = gap.iter().map(|s| s.node.dt_h).sum();
-            let mut passed = 0.0;
-            let inner = gap.len() - 1;
-            for ParsedNode { line, node, .. } in &mut gap[..inner] {
-                passed += node.dt_h;
-                *field(node) = from + difference(to - from) * (passed / hours);
+            let gap_hours: f64 = gap.iter().map(|s| s.node.dt_h).sum();
+            let mut elapsed_hours = 0.0;
+            let missing_count = gap.len() - 1;
+            for ParsedNode { line, node, .. } in &mut gap[..missing_count] {
+                elapsed_hours += node.dt_h;
+                *field(node) = from + wrap_difference(to - from) * (elapsed_hours / gap_hours);
                 filled.push(*line);
             }
         }
@@ -130,18 +135,18 @@ fn interpolate(parsed: &mut [ParsedNode], field: fn(&mut Node) -> &mut f64, diff
 }
 
 /// Removes matching nodes, carrying their time steps over to the next node. Returns their line numbers.
-fn remove_nodes(parsed: &mut Vec<ParsedNode>, is_out: fn(&Node) -> bool) -> Vec<u64> {
+fn remove_nodes(parsed: &mut Vec<ParsedNode>, should_remove: fn(&Node) -> bool) -> Vec<u64> {
     let mut removed = Vec::new();
-    let mut hours = 0.0;
+    let mut carried_hours = 0.0;
     let mut is_first = true;
     parsed.retain_mut(|ParsedNode { line, node, .. }| {
-        if is_out(node) {
-            hours += node.dt_h;
+        if should_remove(node) {
+            carried_hours += node.dt_h;
             removed.push(*line);
             return false;
         }
-        node.dt_h = if is_first { 0.0 } else { node.dt_h + hours };
-        hours = 0.0;
+        node.dt_h = if is_first { 0.0 } else { node.dt_h + carried_hours };
+        carried_hours = 0.0;
         is_first = false;
         true
     });

@@ -48,10 +48,10 @@ impl FormatReader for Reader {
             let detail = format!("expected at least {FIELDS_MIN} fields, found {}", row.len());
             return Err(fault(row.line, FailureCode::BadLine, &detail));
         }
-        let Some(at) = compact(row.field(0), row.field(1)) else {
+        let Some(seconds) = compact(row.field(0), row.field(1)) else {
             return Err(fault(row.line, FailureCode::BadTime, "expected a date and time such as `19920816, 1800`"));
         };
-        let found = [
+        let fields = [
             Some(degrees(row, "lat", 4, 'N', 'S', 90.0)?),
             Some(degrees(row, "lon", 5, 'E', 'W', 360.0)?),
             row.optional("wind", 6, 0.0, VMAX_KN_MAX)?,
@@ -60,9 +60,9 @@ impl FormatReader for Reader {
             row.optional("radius of maximum wind", RMAX_FIELD, 0.0, RMAX_NM_MAX)?,
         ];
         if self.found == 1 {
-            builder.starts_in(year(at));
+            builder.starts_in(year(seconds));
         }
-        builder.node(row.line, Time::At(at), found)
+        builder.node(row.line, Time::At(seconds), fields)
     }
 
     fn end(&mut self, builder: &mut Builder) -> Result<(), Fault> {
@@ -74,17 +74,18 @@ impl FormatReader for Reader {
     }
 }
 
-fn degrees(row: &Row<'_>, name: &str, at: usize, plus: char, minus: char, max: f64) -> Result<f64, Fault> {
-    let text = row.field(at);
-    let (size, sign) = match (text.strip_suffix(plus), text.strip_suffix(minus)) {
-        (Some(size), _) => (size, 1.0),
-        (_, Some(size)) => (size, -1.0),
+/// Parses a coordinate such as `35.5W`, whose last letter is `plus` or `minus` and gives the sign.
+fn degrees(row: &Row<'_>, name: &str, column: usize, plus: char, minus: char, max: f64) -> Result<f64, Fault> {
+    let text = row.field(column);
+    let (magnitude, sign) = match (text.strip_suffix(plus), text.strip_suffix(minus)) {
+        (Some(magnitude), _) => (magnitude, 1.0),
+        (_, Some(magnitude)) => (magnitude, -1.0),
         _ => {
             row.number(name, text)?;
             return Err(fault(row.line, FailureCode::BadNumber, &format!("`{name}` must end with {plus} or {minus}")));
         }
     };
-    let value = sign * row.within(name, row.number(name, size)?, 0.0, max)?;
+    let value = sign * row.within(name, row.number(name, magnitude)?, 0.0, max)?;
     // The official file contains longitudes such as 185W.
     Ok(if value < -180.0 { value + 360.0 } else { value })
 }

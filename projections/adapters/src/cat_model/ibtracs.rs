@@ -133,6 +133,7 @@ pub struct Reader {
 }
 
 impl Columns {
+    /// Finds the columns to read, and warns about those that are ignored or ambiguous.
     fn new(header: Header, builder: &mut Builder) -> Result<Columns, Fault> {
         let lat = header.require(&["lat", "latitude", "cgps_lat", "usa_lat"])?;
         let lon = header.require(&["lon", "longitude", "cgps_lon", "usa_lon"])?;
@@ -180,10 +181,12 @@ impl Columns {
             builder.warnings.add(FailureCode::IgnoredColumn, format!("ignored track column {name}; {fix}"));
         }
         let Columns { id, basin, season, agency, track_type, .. } = columns;
-        let mut known = Vec::from([time, lat, lon]);
-        known.extend([id, basin, season, agency, track_type, rate, radius].into_iter().flatten());
-        known.extend(columns.quantities.iter().flatten().map(|column| column.at));
-        columns.header.report_unknown(&mut builder.warnings, |at, name| known.contains(&at) || is_published(name));
+        let mut known_columns = Vec::from([time, lat, lon]);
+        known_columns.extend([id, basin, season, agency, track_type, rate, radius].into_iter().flatten());
+        known_columns.extend(columns.quantities.iter().flatten().map(|column| column.at));
+        columns
+            .header
+            .report_unknown(&mut builder.warnings, |at, name| known_columns.contains(&at) || is_published(name));
         Ok(columns)
     }
 
@@ -223,9 +226,9 @@ impl Columns {
     }
 
     /// Warns if a value is in a unit that neither the file nor the column's name states.
-    fn check_unit(&self, found: Option<(f64, &Column)>, unit: &str, line: u64, builder: &mut Builder) {
+    fn check_unit(&self, found: Option<(f64, &Column)>, warning: &str, line: u64, builder: &mut Builder) {
         if found.is_some_and(|(_, column)| column.unit.is_none() && UNITLESS.contains(&column.base)) {
-            builder.warnings.count(FailureCode::UnknownUnit, ("track point", unit), format_args!("on line {line}"));
+            builder.warnings.count(FailureCode::UnknownUnit, ("track point", warning), format_args!("on line {line}"));
         }
     }
 }
@@ -330,8 +333,9 @@ impl FormatReader for Reader {
         let columns = &self.columns;
         if is_new {
             let season = columns.season.and_then(|at| row.field(at).trim_end_matches(".0").parse::<u32>().ok());
-            let dated = if let (Time::At(seconds), Clock::Date) = (time, columns.clock) { year(seconds) } else { None };
-            builder.starts_in(season.and_then(|season| season.try_into().ok()).or(dated));
+            let year_of_date =
+                if let (Time::At(seconds), Clock::Date) = (time, columns.clock) { year(seconds) } else { None };
+            builder.starts_in(season.and_then(|season| season.try_into().ok()).or(year_of_date));
         }
 
         let vmax = columns.first(0, row)?;
@@ -339,11 +343,12 @@ impl FormatReader for Reader {
         let penv = columns.first(2, row)?;
         let rmax = columns.first(3, row)?;
         if builder.wind.needs_vmax() || pcen.is_none() {
-            let unit = "assumed to have a 1-minute wind in knots; name the column `vmax_kn` or, say, `vmax_10min_ms`";
-            columns.check_unit(vmax, unit, row.line, builder);
+            let warning =
+                "assumed to have a 1-minute wind in knots; name the column `vmax_kn` or, say, `vmax_10min_ms`";
+            columns.check_unit(vmax, warning, row.line, builder);
         }
-        let unit = "assumed to have a radius in nautical miles; name the column `rmax_nm` or `rmax_km`";
-        columns.check_unit(rmax, unit, row.line, builder);
+        let warning = "assumed to have a radius in nautical miles; name the column `rmax_nm` or `rmax_km`";
+        columns.check_unit(rmax, warning, row.line, builder);
         let vmax = vmax.map(|found| columns.one_minute(row, found, lat.zip(lon)));
         let [pcen, penv, rmax] = [pcen, penv, rmax].map(|found| found.map(|(value, _)| value));
         let penv = penv.or_else(|| columns.basin.and_then(|at| basin_pressure(plain(row.field(at)))));

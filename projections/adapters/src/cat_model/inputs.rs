@@ -84,16 +84,18 @@ impl Blobs for Watched<'_> {
     }
 
     fn put(&self, parts: Pieces<'_>) -> Result<(Digest, u64), Fault> {
-        let mut is_invalid = false;
-        let stored = self.blobs.put(&mut parts.inspect(|part| is_invalid |= part.is_err()));
+        let mut has_invalid_input = false;
+        let stored = self.blobs.put(&mut parts.inspect(|part| has_invalid_input |= part.is_err()));
+        // An error that came from `parts` is not a failure of the store.
         stored.inspect_err(|fault| {
-            if !is_invalid {
+            if !has_invalid_input {
                 self.record(fault);
             }
         })
     }
 }
 
+/// Parses the first `bytes_max` bytes of both files, and passes the encoding of each to `store`.
 fn read(
     files: &Files,
     blobs: &dyn Blobs,
@@ -256,6 +258,7 @@ fn detected(first: &Row<'_>, header: &Header) -> Format {
     if is_storm || storm::NUMBER.iter().any(|name| header.has(name)) {
         Format::Storm
     } else if !is_number(0) && !is_number(1) && is_number(2) && !is_number(3) {
+        // A storm header, such as `AL041992, ANDREW, 66,`.
         Format::Hurdat2
     } else if header.has("dt_h") {
         Format::Csv

@@ -36,22 +36,23 @@ fn role(name: &str) -> Option<&str> {
 /// Checks a mapping without its file.
 pub fn check(mapping: &Mapping, faults: &mut Faults) {
     const POINTER: &str = "/spec/tracks_columns";
-    for (at, (ours, theirs)) in mapping.iter().enumerate() {
-        let clashes =
-            |(name, column): &(&String, &String)| role(name) == role(ours) || normalized(column) == normalized(theirs);
-        if role(ours).is_none() {
+    for (at, (key, file_column)) in mapping.iter().enumerate() {
+        let clashes = |(name, column): &(&String, &String)| {
+            role(name) == role(key) || normalized(column) == normalized(file_column)
+        };
+        if role(key).is_none() {
             let detail = format!(
                 "unknown key `{}`; expected track, node, time, dt_h, step_1h, step_3h, step_6h, year, basin, lat, lon, \
                  or vmax, pcen, penv or rmax with a unit",
-                excerpt(ours)
+                excerpt(key)
             );
             let fix = "give the file's column name as the value, as in `tracks_columns.vmax_ms=Wind`";
             faults.add(POINTER, FailureCode::UnknownField, detail, fix);
-        } else if theirs.len() > NAME_BYTES_MAX {
-            let detail = format!("the column name for `{ours}` exceeds {NAME_BYTES_MAX} bytes");
+        } else if file_column.len() > NAME_BYTES_MAX {
+            let detail = format!("the column name for `{key}` exceeds {NAME_BYTES_MAX} bytes");
             faults.add(POINTER, FailureCode::OutOfRange, detail, "rename the column in the file");
-        } else if let Some((other, _)) = mapping.iter().take(at).find(clashes) {
-            let detail = format!("`{}` and `{ours}` refer to the same quantity or column", excerpt(other));
+        } else if let Some((earlier_key, _)) = mapping.iter().take(at).find(clashes) {
+            let detail = format!("`{}` and `{key}` refer to the same quantity or column", excerpt(earlier_key));
             faults.add(POINTER, FailureCode::Conflict, detail, "remove one of them");
         }
     }
@@ -62,10 +63,10 @@ pub fn check(mapping: &Mapping, faults: &mut Faults) {
 /// # Errors
 /// See [`Header::renamed`].
 pub fn apply(mapping: &Mapping, header: Header) -> Result<Header, Fault> {
-    let is_iris = IRIS.iter().all(|(_, theirs)| header.has(theirs));
-    let is_default = |(ours, theirs): &(&str, &str)| {
-        is_iris && mapping.iter().all(|(name, column)| role(name) != role(ours) && normalized(column) != *theirs)
+    let is_iris = IRIS.iter().all(|(_, file_column)| header.has(file_column));
+    let is_default = |(key, file_column): &(&str, &str)| {
+        is_iris && mapping.iter().all(|(name, column)| role(name) != role(key) && normalized(column) != *file_column)
     };
-    let given = mapping.iter().map(|(ours, theirs)| (ours.as_str(), theirs.as_str()));
+    let given = mapping.iter().map(|(key, file_column)| (key.as_str(), file_column.as_str()));
     header.renamed(given.chain(IRIS.into_iter().filter(is_default)))
 }

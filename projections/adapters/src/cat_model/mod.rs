@@ -79,16 +79,16 @@ impl Adapter for CatModel {
 
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {
         let mut faults = Faults::default();
-        let read = Spec::read(spec, &mut faults);
+        let parsed = Spec::read(spec, &mut faults);
         faults.check_shard_cells(shard_cells);
-        let read = faults.finish(read)?;
-        let mut inputs = alloc::vec![read.tracks, read.exposure];
-        if let Some(Rates::Blob(blob)) = read.rates {
+        let parsed = faults.finish(parsed)?;
+        let mut inputs = alloc::vec![parsed.tracks, parsed.exposure];
+        if let Some(Rates::Blob(blob)) = parsed.rates {
             inputs.push(blob);
         }
         inputs.sort();
         inputs.dedup();
-        Ok(CheckedSpec { spec: canonical(&read), inputs })
+        Ok(CheckedSpec { spec: canonical(&parsed), inputs })
     }
 
     fn check_inputs(&self, spec: &[u8], blobs: &dyn Blobs) -> Result<(), Vec<SpecFault>> {
@@ -128,10 +128,10 @@ impl Adapter for CatModel {
 
     fn metadata(&self, spec: &[u8], plans: &[&[u8]]) -> Metadata {
         let spec: Spec = parse_checked(spec);
-        let mut known =
+        let mut metadata =
             json::object([("wind", spec.wind.name().into()), ("events_per_track", spec.cells_per_track().into())]);
         for stage in plans.iter().map(|plan| plan::stage(plan)) {
-            known.extend(match stage {
+            metadata.extend(match stage {
                 Stage::Parse { .. } => Metadata::new(),
                 Stage::Events(stage) => json::object([
                     ("tracks", stage.grid.tracks.into()),
@@ -148,7 +148,7 @@ impl Adapter for CatModel {
                 Stage::Part { .. } => panic!("partial plans are only used to resume shards"),
             });
         }
-        known
+        metadata
     }
 
     fn is_permanent(&self, code: FailureCode) -> bool {

@@ -46,11 +46,12 @@ const DRAW_NS: u64 = 300;
 /// # Errors
 /// Returns every error, each pointing at its spec field.
 pub fn check_inputs(spec: &Spec, blobs: &dyn Blobs) -> Result<(), Vec<SpecFault>> {
-    let stopped = |fault| vec![FileFault::from(fault).at("/spec")];
-    memory::reserve_inputs(spec, blobs).map_err(stopped)?;
+    let to_spec_faults = |fault| vec![FileFault::from(fault).at("/spec")];
+    memory::reserve_inputs(spec, blobs).map_err(to_spec_faults)?;
     let parsed = inputs::check(&Files::of(spec), blobs)?;
-    check_limits(spec, &parsed, blobs.bytes(&spec.tracks).map_err(stopped)? <= HUB_BYTES_MAX)?;
-    reserve_document(spec, &parsed, blobs).map_err(stopped)
+    let is_whole = blobs.bytes(&spec.tracks).map_err(to_spec_faults)? <= HUB_BYTES_MAX;
+    check_limits(spec, &parsed, is_whole)?;
+    reserve_document(spec, &parsed, blobs).map_err(to_spec_faults)
 }
 
 /// Returns a lower bound on the number of tracks when only the start of the file may have been parsed. There is one
@@ -68,22 +69,23 @@ fn reserve_document(spec: &Spec, parsed: &Parsed, blobs: &dyn Blobs) -> Result<(
 /// violations that the remaining tracks cannot fix are reported.
 fn check_limits(spec: &Spec, parsed: &Parsed, is_whole: bool) -> Result<(), Vec<SpecFault>> {
     let are_rates_known = is_whole || spec.years.is_some() || spec.rates.is_some();
-    let count = if is_whole { parsed.tracks.count as usize } else { tracks_min(spec, parsed) as usize };
+    let track_count = if is_whole { parsed.tracks.count as usize } else { tracks_min(spec, parsed) as usize };
     let mut faults = Faults::default();
     let spec = spec.with_span(parsed.span());
     let at_least = if is_whole { "" } else { "at least " };
-    if count as u64 * spec.cells_per_track() > CELLS_MAX {
-        let most = (CELLS_MAX / count as u64).saturating_sub(u64::from(spec.include_original));
-        let detail = format!("{at_least}{count} tracks with their members exceed the limit of {CELLS_MAX} events");
-        faults.add("/spec/members", FailureCode::OutOfRange, detail, &format!("use `members={most}` or fewer"));
+    if track_count as u64 * spec.cells_per_track() > CELLS_MAX {
+        let members_max = (CELLS_MAX / track_count as u64).saturating_sub(u64::from(spec.include_original));
+        let detail =
+            format!("{at_least}{track_count} tracks with their members exceed the limit of {CELLS_MAX} events");
+        faults.add("/spec/members", FailureCode::OutOfRange, detail, &format!("use `members={members_max}` or fewer"));
     }
     if let Some(Rates::Each(rates)) = &spec.rates
-        && rates.len() != count
+        && rates.len() != track_count
     {
-        let detail = format!("got {} rates for {at_least}{count} tracks", rates.len());
+        let detail = format!("got {} rates for {at_least}{track_count} tracks", rates.len());
         faults.add("/spec/rates", FailureCode::LengthMismatch, detail, "provide one rate per track, in file order");
     } else if spec.years_simulated.is_some() && are_rates_known {
-        let rate = total((0..count).map(|track| spec.cell_rate(track) * spec.cells_per_track() as f64));
+        let rate = total((0..track_count).map(|track| spec.cell_rate(track) * spec.cells_per_track() as f64));
         if rate > RATE_MAX {
             let pointer = if spec.years.is_some() { "/spec/years" } else { "/spec/rates" };
             let detail = format!(
@@ -138,7 +140,8 @@ pub fn after_parsing(spec: &Spec, parsed: Parsed, hints: PlanHints, blobs: &dyn 
 
 /// Plans the ELT stage, unless the tracks exceed a limit.
 fn events(spec: &Spec, parsed: Parsed, hints: PlanHints) -> Result<Plan, Fault> {
-    check_limits(spec, &parsed, true).map_err(|faults| {
+    let is_whole = true;
+    check_limits(spec, &parsed, is_whole).map_err(|faults| {
         let SpecFault { pointer, code, detail, fix } = &faults[0];
         Fault::new(*code, format!("{pointer}: {detail}; {}", fix.as_deref().unwrap_or_default()))
     })?;
@@ -200,6 +203,7 @@ pub fn records<const BYTES: usize>(
     })
 }
 
+/// Estimates the mean time to compute one event.
 fn event_ns(spec: &Spec, parsed: &Parsed) -> u64 {
     // An agent may have reported these counts, so they are limited to what the tracks and the exposure allow.
     let nodes = parsed.work.nodes;
@@ -210,10 +214,12 @@ fn event_ns(spec: &Spec, parsed: &Parsed) -> u64 {
     (parts.into_iter().fold(0, u64::saturating_add) / u64::from(parsed.tracks.count)).saturating_add(EVENT_NS)
 }
 
+/// Estimates the time to simulate a year with `rate` events on average.
 fn year_ns(rate: f64) -> u64 {
     DRAW_NS + (rate * DRAW_NS as f64) as u64
 }
 
+/// Splits cells into shards of the preferred size, or larger ones if there would be more than [`SHARDS_MAX`].
 fn equal_shards(cells: u64, cell_ns: u64, hints: PlanHints) -> EqualShards {
     let wanted = cells_per_shard(cells, cell_ns, hints).min(SHARD_CELLS_MAX);
     EqualShards { cells, cells_per_shard: wanted.max(cells.div_ceil(SHARDS_MAX)) }

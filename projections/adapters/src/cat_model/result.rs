@@ -67,6 +67,7 @@ pub struct TailLoss {
     pub stderr: Float,
 }
 
+/// Serializes a whole number of years as `100` rather than `100.0`.
 fn integer_if_whole<S: Serializer>(years: &f64, serializer: S) -> Result<S::Ok, S::Error> {
     let whole = *years as u64;
     if whole as f64 == *years { serializer.serialize_u64(whole) } else { serializer.serialize_f64(*years) }
@@ -128,9 +129,9 @@ impl Document for CatModelResult {
         for (prefix, losses) in [("", Some(&self.gross)), ("ground_up_", self.ground_up.as_ref())] {
             let Some(Losses { aal, aal_stderr, oep, aep, tvar, .. }) = losses else { continue };
             numbers.extend([(format!("{prefix}aal"), aal.0), (format!("{prefix}aal_stderr"), aal_stderr.0)]);
-            numbers.extend(oep.iter().map(|at| (format!("{prefix}oep_{}", at.return_period), at.loss.0)));
-            numbers.extend(aep.iter().map(|at| (format!("{prefix}aep_{}", at.return_period), at.loss.0)));
-            numbers.extend(tvar.iter().map(|at| (format!("{prefix}tvar_{}", at.return_period), at.loss.0)));
+            numbers.extend(oep.iter().map(|point| (format!("{prefix}oep_{}", point.return_period), point.loss.0)));
+            numbers.extend(aep.iter().map(|point| (format!("{prefix}aep_{}", point.return_period), point.loss.0)));
+            numbers.extend(tvar.iter().map(|point| (format!("{prefix}tvar_{}", point.return_period), point.loss.0)));
         }
         numbers
     }
@@ -168,6 +169,7 @@ impl Losses {
         Summary::estimate(self.aal.0, self.aal_stderr.finite())
     }
 
+    /// Draws the AEP and OEP curves against the return period.
     fn chart(&self, events: u64) -> Chart {
         let aep = Series {
             name: "AEP (annual total), with 95% CI".into(),
@@ -194,6 +196,7 @@ impl Losses {
         }
     }
 
+    /// Tabulates the losses, with one row per return period.
     fn table(&self) -> Table {
         let mut rows = Vec::new();
         for (index, oep) in self.oep.iter().enumerate() {

@@ -51,6 +51,7 @@ pub struct Screening<'a> {
     warnings: Warnings,
 }
 
+/// Returns the index of the 1° cell that contains a position. Rows run from south to north.
 fn cell(lat: f64, lon: f64) -> usize {
     ((lat + 90.0) as usize).min(179) * 360 + ((wrapped(lon) + 180.0) as usize).min(359)
 }
@@ -59,10 +60,11 @@ fn cell(lat: f64, lon: f64) -> usize {
 fn around(cell: usize, degrees: f64) -> impl Iterator<Item = usize> {
     let row = cell / 360;
     let column = cell % 360;
-    let rows = (degrees + 0.5) as usize;
-    (row.saturating_sub(rows)..(row + rows + 1).min(180)).flat_map(move |row| {
-        let columns = ((degrees / core_math::sinpi((row as f64 + 0.5) / 180.0) + 0.5) as usize).min(179);
-        (column + 360 - columns..=column + 360 + columns).map(move |column| row * 360 + column % 360)
+    let row_reach = (degrees + 0.5) as usize;
+    (row.saturating_sub(row_reach)..(row + row_reach + 1).min(180)).flat_map(move |row| {
+        // Cells narrow toward the poles, so the same distance spans more of them.
+        let column_reach = ((degrees / core_math::sinpi((row as f64 + 0.5) / 180.0) + 0.5) as usize).min(179);
+        (column + 360 - column_reach..=column + 360 + column_reach).map(move |column| row * 360 + column % 360)
     })
 }
 
@@ -121,6 +123,7 @@ impl<'a> Screening<'a> {
         }
     }
 
+    /// Adds the work between two nodes, which it samples about once per cell, and warns if the step is implausible.
     fn add_segment(&mut self, line: u64, from: &Node, to: &Node) {
         let (km, radii) = wind::travelled(from, to);
         let steps = match self.files.dt_h {
@@ -131,24 +134,24 @@ impl<'a> Screening<'a> {
         let north = to.lat - from.lat;
         let east = wrapped(to.lon - from.lon);
         let samples = north.abs().max(east.abs()) as u32 + 1;
-        let mut reached = 0.0;
-        let mut near = 0.0;
+        let mut points_reached = 0.0;
+        let mut near_samples = 0.0;
         for sample in 0..samples {
             let fraction = (f64::from(sample) + 0.5) / f64::from(samples);
-            let at = cell(from.lat + fraction * north, from.lon + fraction * east);
-            self.is_visited[at] = true;
-            reached += f64::from(self.reached[at]);
-            near += f64::from(self.reached[at] > 0);
+            let cell_index = cell(from.lat + fraction * north, from.lon + fraction * east);
+            self.is_visited[cell_index] = true;
+            points_reached += f64::from(self.reached[cell_index]);
+            near_samples += f64::from(self.reached[cell_index] > 0);
         }
-        let share = |sum: f64| (sum * steps / f64::from(samples) + 0.5) as u64;
-        self.work.near_steps = self.work.near_steps.saturating_add(share(near));
-        self.work.pairs = self.work.pairs.saturating_add(share(reached));
+        let scale_to_steps = |sum: f64| (sum * steps / f64::from(samples) + 0.5) as u64;
+        self.work.near_steps = self.work.near_steps.saturating_add(scale_to_steps(near_samples));
+        self.work.pairs = self.work.pairs.saturating_add(scale_to_steps(points_reached));
         let mut warn = |code, what| {
             self.warnings.count(code, ("track segment", what), format_args!("in the track on line {line}"));
         };
         if km > SPEED_KMH_MAX * to.dt_h {
             warn(FailureCode::TooFast, "faster than 200 km/h; check the positions, times and storm IDs");
-        } else if self.files.dt_h.is_some() && near > 0.0 && radii > STEP_RADII_MAX * steps {
+        } else if self.files.dt_h.is_some() && near_samples > 0.0 && radii > STEP_RADII_MAX * steps {
             let what = "with time steps longer than the eyewall is wide, which underestimates winds; omit `dt_h`";
             warn(FailureCode::LongStep, what);
         }

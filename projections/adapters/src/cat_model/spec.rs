@@ -166,6 +166,7 @@ impl Spec {
     }
 }
 
+/// Adds a fault if the curve's wind speeds are out of order, or do not each have a damage ratio.
 fn check_vulnerability(vulnerability: &Vulnerability, faults: &mut Faults) {
     match vulnerability {
         Vulnerability::Analytic { v_threshold, v_half } if v_half <= v_threshold => {

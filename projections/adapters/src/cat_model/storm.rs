@@ -171,24 +171,24 @@ impl FormatReader for Reader {
             return Ok(());
         }
         let indexes = *self.indexes.get_or_insert_with(|| data_indexes(row));
-        let first = shift(row, indexes);
-        if row.len() < first + FIELDS_MIN {
-            let detail = format!("expected at least {} fields, found {}", first + FIELDS_MIN, row.len());
+        let offset = shift(row, indexes);
+        if row.len() < offset + FIELDS_MIN {
+            let detail = format!("expected at least {} fields, found {}", offset + FIELDS_MIN, row.len());
             return Err(fault(row.line, FailureCode::BadLine, &detail));
         }
         if self.previous.is_none() {
-            self.report_unknown(row, first + FIELDS_MIN, builder);
+            self.report_unknown(row, offset + FIELDS_MIN, builder);
         }
         let integer =
             |name, at: usize, max| row.within(name, row.number(name, row.field(at))?, 0.0, max).map(|n| n as i32);
-        if first > indexes {
+        if offset > indexes {
             // Validate the month, or an index column and a year could be mistaken for a year and a month.
             integer("month", indexes + 1, 12.0)?;
         }
         let year = integer("year", indexes, YEAR_MAX)?;
-        let basin = integer("basin", first + 4, 5.0)?;
-        let id = [basin, year, integer("storm number", first + 2, 1e9)?];
-        let step = integer("time step", first + 3, 1e9)?;
+        let basin = integer("basin", offset + 4, 5.0)?;
+        let id = [basin, year, integer("storm number", offset + 2, 1e9)?];
+        let step = integer("time step", offset + 3, 1e9)?;
         let continues_track = self.previous.is_some_and(|(last_id, last_step)| last_id == id && last_step < step);
         self.previous = Some((id, step));
         if !continues_track {
@@ -202,20 +202,22 @@ impl FormatReader for Reader {
             self.starts.push(Start { id, step, restarts: *restarts });
         }
         let fields = [
-            row.optional("lat", first + 5, -90.0, 90.0)?,
-            row.optional("lon", first + 6, -360.0, 540.0)?,
-            row.optional("wind", first + 8, 0.0, VMAX_KN_MAX * KNOT_MS)?.map(|ms| ms / KNOT_MS / TEN_MINUTES),
-            row.optional("pressure", first + 7, PRESSURE.0, PRESSURE.1)?,
+            row.optional("lat", offset + 5, -90.0, 90.0)?,
+            row.optional("lon", offset + 6, -360.0, 540.0)?,
+            row.optional("wind", offset + 8, 0.0, VMAX_KN_MAX * KNOT_MS)?.map(|ms| ms / KNOT_MS / TEN_MINUTES),
+            row.optional("pressure", offset + 7, PRESSURE.0, PRESSURE.1)?,
             Some(PENV[basin as usize]),
-            row.optional("radius of maximum wind", first + 9, 0.0, RMAX_NM_MAX)?.map(|km| km / NAUTICAL_KM),
+            row.optional("radius of maximum wind", offset + 9, 0.0, RMAX_NM_MAX)?.map(|km| km / NAUTICAL_KM),
         ];
         builder.node(row.line, Time::At(i64::from(step) * STEP_S), fields)
     }
 
     fn end(&mut self, builder: &mut Builder) -> Result<(), Fault> {
         let files = self.file_count()? as i32;
-        let last = |(first, last): (i32, i32)| (last - first + 1).saturating_mul(files).saturating_add(first - 1);
-        builder.starts_in(builder.years.map(last));
+        // Extend the record, so that it has the span of years once for each concatenated file.
+        let extended_last_year =
+            |(first, last): (i32, i32)| (last - first + 1).saturating_mul(files).saturating_add(first - 1);
+        builder.starts_in(builder.years.map(extended_last_year));
         Ok(())
     }
 }

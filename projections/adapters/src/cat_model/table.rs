@@ -99,23 +99,24 @@ impl Default for Rows {
 }
 
 impl Rows {
+    /// Parses the next chunk of the file, and calls `on_row` for each row that it completes.
     fn feed(&mut self, chunk: &[u8], on_row: RowHandler<'_>) -> Result<(), Fault> {
         let text = self.decoder.decode(chunk)?;
         let mut rest = &text[..];
         let mut reader = match self.reader.take() {
             Some(reader) => reader,
             None => {
-                let (separator, skipped) = separator(rest);
+                let (separator, sep_line_bytes) = separator(rest);
                 self.separator = separator;
-                rest = &rest[skipped..];
+                rest = &rest[sep_line_bytes..];
                 let mut reader = ReaderBuilder::new().delimiter(separator).build();
-                reader.set_line(if skipped > 0 { 2 } else { 1 });
+                reader.set_line(if sep_line_bytes > 0 { 2 } else { 1 });
                 reader
             }
         };
         while !rest.is_empty() {
-            let read = self.advance(&mut reader, rest, on_row)?;
-            rest = &rest[read..];
+            let consumed = self.advance(&mut reader, rest, on_row)?;
+            rest = &rest[consumed..];
         }
         self.reader = Some(reader);
         Ok(())
@@ -217,6 +218,7 @@ impl Rows {
 /// Trims whitespace and quotes. RFC 4180 does not allow a space before the opening quote, but it is common.
 fn trimmed(field: &str) -> &str {
     match field.as_bytes() {
+        // A shortcut for the usual field: this range of ASCII has neither whitespace nor `"`.
         [b'#'..=b'~', .., b'#'..=b'~'] | [b'#'..=b'~'] => field,
         _ => field.trim().trim_matches('"').trim(),
     }

@@ -66,9 +66,9 @@ impl Step {
 /// Returns the gross loss of a location, given its policy terms and its damage ratio. `steps` must not be empty.
 #[inline]
 pub fn gross(steps: &[Step], ratio: f64) -> f64 {
-    steps.iter().fold(0.0, |before, step| {
-        let (inside, outside) = if step.is_cumulative { (before, 0.0) } else { (0.0, before) };
-        outside + ((inside + step.value * ratio) * step.kept - step.deductible).max(0.0).min(step.limit)
+    steps.iter().fold(0.0, |loss_so_far, step| {
+        let (subject_to_terms, exempt) = if step.is_cumulative { (loss_so_far, 0.0) } else { (0.0, loss_so_far) };
+        exempt + ((subject_to_terms + step.value * ratio) * step.kept - step.deductible).max(0.0).min(step.limit)
     })
 }
 

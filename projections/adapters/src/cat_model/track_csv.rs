@@ -32,6 +32,7 @@ pub struct Reader {
 }
 
 impl Columns {
+    /// Finds the columns to read, and warns about the unknown ones.
     fn new(header: Header, builder: &mut Builder) -> Result<Columns, Fault> {
         let mut needed = [0; 5];
         for (column, name) in needed.iter_mut().zip(["track", "node", "dt_h", "lat", "lon"]) {
@@ -75,8 +76,8 @@ impl FormatReader for Reader {
         let Ok(number) = row.field(node).trim_end_matches(".0").parse::<u64>() else {
             return Err(fault(row.line, FailureCode::BadNumber, "`node` must be a non-negative integer"));
         };
-        let first = !builder.is_current(track);
-        if first {
+        let starts_track = !builder.is_current(track);
+        if starts_track {
             builder.start(row.line, track)?;
             let year = year.map_or(Ok(None), |at| row.optional("year", at, 0.0, 1e9))?;
             builder.starts_in(year.map(|year| year as i32));
@@ -88,11 +89,15 @@ impl FormatReader for Reader {
             return Err(fault(row.line, FailureCode::NotAscending, &detail));
         }
         self.node = number;
-        let step = if first { Some(0.0) } else { row.optional("dt_h", dt_h, 0.0, STEP_H_MAX)? };
+        let step = if starts_track { Some(0.0) } else { row.optional("dt_h", dt_h, 0.0, STEP_H_MAX)? };
         let Some(step) = step else { return Err(fault(row.line, FailureCode::BadNumber, "`dt_h` is missing")) };
-        let other = |at: usize| others[at].map_or(Ok(None), |column| column.read(header, row));
+        let optional_field = |at: usize| others[at].map_or(Ok(None), |column| column.read(header, row));
         let lat = row.optional("lat", lat, -90.0, 90.0)?;
         let lon = row.optional("lon", lon, -180.0, 360.0)?;
-        builder.node(row.line, Time::Step(step), [lat, lon, other(0)?, other(1)?, other(2)?, other(3)?])
+        builder.node(
+            row.line,
+            Time::Step(step),
+            [lat, lon, optional_field(0)?, optional_field(1)?, optional_field(2)?, optional_field(3)?],
+        )
     }
 }

@@ -54,6 +54,7 @@ pub struct ParsedNode {
     pub node: Node,
 }
 
+/// Rounds half away from zero. NaN becomes [`MISSING`].
 fn nearest(value: f64) -> i32 {
     if value.is_nan() { MISSING } else { (value + 0.5f64.copysign(value)) as i32 }
 }

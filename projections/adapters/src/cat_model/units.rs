@@ -77,6 +77,7 @@ impl Quantity {
         for base in bases {
             for (at, name) in header.names().iter().enumerate() {
                 if let Some(column) = self.column(at, name, base) {
+                    // This fails if two columns have the name.
                     header.find(&[name])?;
                     found.push(column);
                 }

@@ -83,47 +83,49 @@ pub fn check_blob(spec: &Spec, plan: &[u8], shard: ShardIndex, result: &[u8], bl
     if blobs.bytes(&part.blob)? != count * stage.cell_bytes() {
         return Ok(LENGTH);
     }
-    let mut bits = 0;
+    let mut failed_checks = 0;
     match stage.whole() {
         Stage::Events(stage) => {
             for piece in pieces::<ROW_BYTES>(blobs, part.blob, count) {
                 for row in piece? {
-                    bits |= row_bits(spec, stage, cell, &Row::decode(&row));
+                    failed_checks |= row_bits(spec, stage, cell, &Row::decode(&row));
                     cell += 1;
                 }
             }
         }
         Stage::Years(stage) => {
             for piece in pieces::<YEAR_BYTES>(blobs, part.blob, count) {
-                bits = piece?.iter().fold(bits, |bits, year| bits | year_bits(stage, floats(year)));
+                failed_checks = piece?.iter().fold(failed_checks, |bits, year| bits | year_bits(stage, floats(year)));
             }
         }
         Stage::Parse { .. } | Stage::Part { .. } => panic!("only events and years have partial plans"),
     }
-    Ok(bits)
+    Ok(failed_checks)
 }
 
+/// Checks the row of one event, and returns a bit mask of the failed checks.
 fn row_bits(spec: &Spec, stage: &Events, cell: u64, row: &Row) -> u32 {
     let Parsed { tracks, exposure, .. } = &stage.parsed;
-    let mut bits = 0;
-    let mut hold = |bit: u32, holds: bool| bits |= if holds { 0 } else { bit };
-    hold(CELLS, stage.grid.cell(cell) == (row.track, row.member));
-    hold(LOSS, is_non_negative(row.ground_up) && row.ground_up <= exposure.total_value);
-    hold(LOSS, is_non_negative(row.loss) && row.loss <= row.ground_up);
-    hold(LOSS, exposure.steps > 0 || row.loss == row.ground_up);
-    hold(WIND, is_non_negative(row.max_wind) && row.max_wind <= tracks.wind_max);
-    let hit = row.points_hit > 0;
-    hold(HITS, row.points_hit <= exposure.points);
-    hold(HITS, hit == (row.max_wind > 0.0) && (!hit || row.max_wind >= spec.wind_threshold));
-    hold(HITS, hit || row.ground_up == 0.0);
+    let mut failed_checks = 0;
+    let mut require = |bit: u32, holds: bool| failed_checks |= if holds { 0 } else { bit };
+    require(CELLS, stage.grid.cell(cell) == (row.track, row.member));
+    require(LOSS, is_non_negative(row.ground_up) && row.ground_up <= exposure.total_value);
+    require(LOSS, is_non_negative(row.loss) && row.loss <= row.ground_up);
+    require(LOSS, exposure.steps > 0 || row.loss == row.ground_up);
+    require(WIND, is_non_negative(row.max_wind) && row.max_wind <= tracks.wind_max);
+    let has_hits = row.points_hit > 0;
+    require(HITS, row.points_hit <= exposure.points);
+    require(HITS, has_hits == (row.max_wind > 0.0) && (!has_hits || row.max_wind >= spec.wind_threshold));
+    require(HITS, has_hits || row.ground_up == 0.0);
     if is_non_negative(row.max_wind) {
         // No point's damage ratio can exceed that of the peak wind. The margin covers rounding and underflow.
-        let most = spec.vulnerability.ratio_max(row.max_wind) * exposure.total_value;
-        hold(DAMAGE, row.ground_up <= most * (1.0 + 1e-12) + f64::MIN_POSITIVE);
+        let loss_max = spec.vulnerability.ratio_max(row.max_wind) * exposure.total_value;
+        require(DAMAGE, row.ground_up <= loss_max * (1.0 + 1e-12) + f64::MIN_POSITIVE);
     }
-    bits
+    failed_checks
 }
 
+/// Returns [`YEAR`] if a simulated year cannot have these losses, and otherwise 0.
 fn year_bits(stage: &Years, [gross, ground_up]: [f64; 2]) -> u32 {
     let is_possible = ground_up == 0.0 || (stage.loss_min > 0.0 && ground_up >= stage.loss_min);
     if is_non_negative(gross) && is_non_negative(ground_up) && gross <= ground_up && is_possible { 0 } else { YEAR }

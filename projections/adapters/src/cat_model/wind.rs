@@ -59,16 +59,16 @@ pub fn steps_in_hour(radii: f64) -> f64 {
 
 /// Returns an upper bound in m/s on the winds of these nodes, valid after resampling and perturbation too.
 pub fn bound(wind: Wind, nodes: &[Node]) -> f64 {
-    let most = |of: fn(&Node) -> f64, least: f64| nodes.iter().map(of).fold(least, f64::max);
+    let max_over_nodes = |quantity: fn(&Node) -> f64, least: f64| nodes.iter().map(quantity).fold(least, f64::max);
     let rotation = match wind {
         Wind::H80 | Wind::H08 | Wind::H10 => {
-            let drop = most(|n| n.penv - n.pcen, 0.0) * 100.0;
+            let deficit_pa = max_over_nodes(|n| n.penv - n.pcen, 0.0) * 100.0;
             let (_, b_max) = if wind == Wind::H80 { B_1980 } else { B_2008 };
-            libm::sqrt(b_max / (RHO * core::f64::consts::E) * drop)
+            libm::sqrt(b_max / (RHO * core::f64::consts::E) * deficit_pa)
         }
         Wind::ER11 => {
-            let radius = most(|n| n.rmax_nm, DEFAULT_RMAX_NM[3].1) * NAUTICAL_KM * 1000.0;
-            most(|n| n.vmax_kn, 0.0) * KNOT_MS + OMEGA * radius
+            let radius_m = max_over_nodes(|n| n.rmax_nm, DEFAULT_RMAX_NM[3].1) * NAUTICAL_KM * 1000.0;
+            max_over_nodes(|n| n.vmax_kn, 0.0) * KNOT_MS + OMEGA * radius_m
         }
     };
     // The last factor is a margin for rounding errors, so that no honest result exceeds the bound.

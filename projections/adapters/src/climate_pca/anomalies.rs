@@ -89,9 +89,9 @@ impl<'a> Anomalies<'a> {
         let index = self.starts.partition_point(|start| *start <= sample) - 1;
         let piece = &self.matrix.pieces[index];
         let span = self.catalog.spans[self.catalog.member_of(sample)];
-        let at = (sample - self.starts[index]) * self.matrix.size.points + first;
+        let first_entry = (sample - self.starts[index]) * self.matrix.size.points + first;
         bytes.resize(out.len() * piece.dtype.bytes() as usize, 0);
-        blobs.read(&piece.blob, at * piece.dtype.bytes(), bytes)?;
+        blobs.read(&piece.blob, first_entry * piece.dtype.bytes(), bytes)?;
         let convert = |value: f64| value * span.scale + span.offset;
         match piece.dtype {
             Dtype::F32 => {
@@ -146,13 +146,13 @@ impl<'a> Anomalies<'a> {
             }
         }
         let weights = &self.catalog.weights[points.start as usize..];
-        let all = self.matrix.size.samples as f64;
+        let sample_count = self.matrix.size.samples as f64;
         for (coefficient, (sums, divisor)) in sums.chunks_exact_mut(width).zip(divisors).enumerate() {
-            for (at, sum) in sums.iter_mut().enumerate() {
-                *sum = match present[at] {
+            for (point, sum) in sums.iter_mut().enumerate() {
+                *sum = match present[point] {
                     0.0 => f64::NAN,
-                    present if present < all || weights[at].is_nan() => PARTLY_MISSING,
-                    _ if coefficient < groups => origin[at] + *sum / divisor,
+                    present if present < sample_count || weights[point].is_nan() => PARTLY_MISSING,
+                    _ if coefficient < groups => origin[point] + *sum / divisor,
                     _ => *sum / divisor,
                 };
             }
@@ -206,15 +206,15 @@ impl<'a> Anomalies<'a> {
     ) -> Result<(), Fault> {
         let weights = &self.catalog.weights[points.start as usize..points.end as usize];
         out.resize((samples.end - samples.start) as usize * weights.len(), 0.0);
-        let mut loaded = None;
+        let mut loaded_group = None;
         let mut means = Vec::new();
         let mut bytes = Vec::new();
         let mut loaded_slope = None;
         let mut slopes = Vec::new();
         for (sample, row) in samples.zip(out.chunks_exact_mut(weights.len())) {
             let group = self.catalog.groups[sample as usize];
-            if loaded != Some(group) {
-                loaded = Some(group);
+            if loaded_group != Some(group) {
+                loaded_group = Some(group);
                 means = self.means(blobs, group, points.clone())?;
             }
             self.values(blobs, sample, points.start, &mut bytes, row)?;

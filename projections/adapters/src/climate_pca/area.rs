@@ -165,14 +165,14 @@ fn axes_of(field: &Grid, areas: &Grid) -> Option<Vec<usize>> {
     let horizontal = |grid: &Grid| [&grid.latitude, &grid.longitude].map(|found| found.as_ref()?.axis());
     // Match axes by position only if the coordinates can confirm the match, or if the field has no coordinates.
     let by_position = (field.latitude.is_some() && areas.latitude.is_some()) || field.coordinates().next().is_none();
-    let skipped = field.axes.len().checked_sub(areas.axes.len())?;
+    let leading_axes = field.axes.len().checked_sub(areas.axes.len())?;
     let mut axes = Vec::new();
-    for (at, (name, length)) in areas.axes.iter().enumerate() {
+    for (area_axis, (name, length)) in areas.axes.iter().enumerate() {
         let named = field.axes.iter().position(|(other, _)| other == name);
-        let role = horizontal(areas).iter().position(|axis| *axis == Some(at));
+        let role = horizontal(areas).iter().position(|axis| *axis == Some(area_axis));
         let axis = match named.or_else(|| horizontal(field)[role?]) {
             Some(axis) => axis,
-            None if by_position => skipped + at,
+            None if by_position => leading_axes + area_axis,
             None => return None,
         };
         if field.axes[axis].1 != *length || axes.contains(&axis) {

@@ -244,22 +244,22 @@ fn packing(variable: &Variable, stored: Number) -> Result<Option<Packing>, FileF
     };
     let scale = number("scale_factor")?;
     let offset = number("add_offset")?;
-    let narrow = |a| matches!(a, Number::BigI8 | Number::BigU8 | Number::BigI16 | Number::BigU16 | Number::BigF32);
-    let single = |a, b| narrow(a) && narrow(b) && (a == Number::BigF32 || b == Number::BigF32);
+    let fits_single = |a| matches!(a, Number::BigI8 | Number::BigU8 | Number::BigI16 | Number::BigU16 | Number::BigF32);
+    let yields_single = |a, b| fits_single(a) && fits_single(b) && (a == Number::BigF32 || b == Number::BigF32);
     if scale.is_none() && offset.is_none() {
         return Ok(None);
     }
     let scale_factor = scale.map_or(1.0, |(_, value)| value);
     let add_offset = offset.map_or(0.0, |(_, value)| value);
-    let product = match scale {
+    let product_type = match scale {
         None => stored,
-        Some((kind, _)) if single(stored, kind) => Number::BigF32,
+        Some((kind, _)) if yields_single(stored, kind) => Number::BigF32,
         // With scale 1 and offset 0, netCDF4-python does no arithmetic, and only casts to the type of `scale_factor`.
         // The result is then in single precision whatever the stored type is.
         Some((Number::BigF32, _)) if scale_factor == 1.0 && add_offset == 0.0 && offset.is_some() => Number::BigF32,
         Some(_) => Number::BigF64,
     };
-    let single_product = scale.is_some() && product == Number::BigF32;
-    let single_sum = offset.is_some_and(|(kind, _)| single(product, kind));
+    let single_product = scale.is_some() && product_type == Number::BigF32;
+    let single_sum = offset.is_some_and(|(kind, _)| yields_single(product_type, kind));
     Ok(Some(Packing { scale: scale_factor, offset: add_offset, single_product, single_sum }))
 }

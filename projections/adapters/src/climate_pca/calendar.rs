@@ -70,6 +70,7 @@ impl Calendar {
         // Leap days before this month, counting every `period`th year from year 0.
         let leaps = |period: i64| (year - i64::from(month <= 2)).div_euclid(period) + 1;
         let common = 365 * year + DAYS_BEFORE_MONTH[month as usize - 1] + day - 1;
+        // The Julian year 0 starts two days before the Gregorian one.
         let julian = common + leaps(4) - 2;
         let gregorian = common + leaps(4) - leaps(100) + leaps(400);
         DAY * match self {
@@ -84,6 +85,7 @@ impl Calendar {
 
     /// Returns the year, month and day of a time.
     pub fn date(self, time: i64) -> (i64, i64, i64) {
+        // Estimate the year from the mean length of a year, and then correct it.
         let mut year = time / (self.start_of(2400, 1, 1) / 2400);
         while self.start_of(year, 1, 1) > time {
             year -= 1;

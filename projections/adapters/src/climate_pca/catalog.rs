@@ -77,37 +77,39 @@ impl Catalog {
             let detail = format!("2 to {SAMPLES_MAX} samples are required, got {samples}");
             return Err(field_fault(members.pointer(), code, detail, fix));
         }
-        let held: u64 = files.iter().map(Member::memory_bytes).sum();
-        memory::reserve(blobs, held + memory::members_bytes(members) + memory::catalog_bytes(samples, points))
+        let held_bytes: u64 = files.iter().map(Member::memory_bytes).sum();
+        memory::reserve(blobs, held_bytes + memory::members_bytes(members) + memory::catalog_bytes(samples, points))
             .map_err(|fault| FileFault::from(fault).at(members.pointer()))?;
         let (spans, mut warnings) = spans(members, files);
         let times = timeline::join(members, files, &mut warnings);
         let (groups, group_count) = timeline::groups(spec, members, files, &mut warnings)?;
         let size = size(spec, members, samples, points, group_count)?;
         let trend_times = timeline::trend_times(size, members, files, times.as_ref(), &groups, &mut warnings)?;
-        let lost = spec.ddof * if spec.center == Center::Member { files.len() as u64 } else { 1 };
-        if lost >= samples {
+        let lost_degrees = spec.ddof * if spec.center == Center::Member { files.len() as u64 } else { 1 };
+        if lost_degrees >= samples {
             let detail = format!("{samples} samples leave no degrees of freedom with `ddof` {}", spec.ddof);
             return Err(field_fault("/spec/ddof", FailureCode::OutOfRange, detail, "set `ddof=1`, or add samples"));
         }
-        let given = match &spec.lat {
+        let given_latitudes = match &spec.lat {
             Some(Latitude::Blob(blob)) => Some(latitudes_of(blob, &grid, blobs).map_err(|f| f.at("/spec/lat"))?),
             _ => None,
         };
         let is_netcdf = !files[0].variable.is_empty();
         let weights = match areas {
             Some(areas) => area::weights(areas),
-            None => weights(spec, &grid, given.as_ref().or(grid.latitude.as_ref()), is_netcdf, &mut warnings)?,
+            None => {
+                weights(spec, &grid, given_latitudes.as_ref().or(grid.latitude.as_ref()), is_netcdf, &mut warnings)?
+            }
         };
         let order = grid.order(false);
-        grid.latitude = given.or(grid.latitude);
+        grid.latitude = given_latitudes.or(grid.latitude);
         if spec.strict
             && let Some(warning) = warnings.first()
         {
             return Err(strict_fault(members, warning));
         }
         let resolution = files.iter().zip(&spans).map(|(file, span)| file.resolution * span.scale).fold(0.0, f64::max);
-        let divisor = samples - lost;
+        let divisor = samples - lost_degrees;
         let units = files[0].units.clone();
         Ok(Catalog {
             size,
@@ -157,7 +159,7 @@ fn spans(members: &Members, files: &[Member]) -> (Vec<Span>, Vec<String>) {
     let reference = &files[0];
     let mut seen = BTreeSet::new();
     // Each warning, the first member that it applies to, and the number of further ones.
-    let mut found: Vec<(String, usize, u64)> = Vec::new();
+    let mut distinct_warnings: Vec<(String, usize, u64)> = Vec::new();
     let mut spans = Vec::with_capacity(files.len());
     let mut first = 0;
     for (index, file) in files.iter().enumerate() {
@@ -184,17 +186,17 @@ fn spans(members: &Members, files: &[Member]) -> (Vec<Span>, Vec<String>) {
             warnings.push("an identical file is listed earlier, so its samples count again".into());
         }
         for warning in warnings {
-            if let Some((.., more)) = found.iter_mut().find(|(known, ..)| *known == warning) {
+            if let Some((.., more)) = distinct_warnings.iter_mut().find(|(known, ..)| *known == warning) {
                 *more += 1;
-            } else if found.len() < FILE_WARNINGS_MAX {
-                found.push((warning, index, 0));
+            } else if distinct_warnings.len() < FILE_WARNINGS_MAX {
+                distinct_warnings.push((warning, index, 0));
             }
         }
         let (scale, offset) = conversion.unwrap_or((1.0, 0.0));
         spans.push(Span { first, samples: file.samples, scale, offset });
         first += file.samples;
     }
-    let warnings = found.into_iter().map(|(warning, index, more)| match more {
+    let warnings = distinct_warnings.into_iter().map(|(warning, index, more)| match more {
         0 => format!("{}: {warning}", members.name(index)),
         _ => format!("{} and {more} more: {warning}", members.name(index)),
     });
@@ -219,11 +221,12 @@ fn size(spec: &Spec, members: &Members, samples: u64, points: u64, groups: u64) 
             "add samples, or set `detrend=false`",
         ));
     }
-    let most = (samples - coefficients).min(points);
-    let size = Size { samples, points, groups, trends, modes: spec.modes.unwrap_or(MODES_DEFAULT.min(most)) };
-    if size.modes > most {
-        let detail = format!("{samples} samples and {points} grid points allow at most {most} modes after centering");
-        return Err(field_fault("/spec/modes", FailureCode::OutOfRange, detail, format!("set `modes={most}`")));
+    let modes_max = (samples - coefficients).min(points);
+    let size = Size { samples, points, groups, trends, modes: spec.modes.unwrap_or(MODES_DEFAULT.min(modes_max)) };
+    if size.modes > modes_max {
+        let detail =
+            format!("{samples} samples and {points} grid points allow at most {modes_max} modes after centering");
+        return Err(field_fault("/spec/modes", FailureCode::OutOfRange, detail, format!("set `modes={modes_max}`")));
     }
     if coefficients * points > MEANS_MAX {
         let detail = format!(
@@ -232,10 +235,11 @@ fn size(spec: &Spec, members: &Members, samples: u64, points: u64, groups: u64) 
         let fix = "use a coarser grid, `center=grand` or `deseasonalize=monthly`";
         return Err(field_fault(members.pointer(), FailureCode::TooLarge, detail, fix));
     }
-    let needed = memory::solver_bytes(size) >> 20;
-    let limit = memory::SOLVER_BYTES_MAX >> 20;
-    if needed > limit {
-        let detail = format!("{} modes of this field need {needed} MiB of memory; the limit is {limit}", size.modes);
+    let needed_mib = memory::solver_bytes(size) >> 20;
+    let limit_mib = memory::SOLVER_BYTES_MAX >> 20;
+    if needed_mib > limit_mib {
+        let detail =
+            format!("{} modes of this field need {needed_mib} MiB of memory; the limit is {limit_mib}", size.modes);
         return Err(field_fault(
             "/spec/modes",
             FailureCode::TooLarge,

@@ -111,12 +111,14 @@ pub(super) fn is_bounds(name: &str) -> bool {
     ["_bnds", "_bounds"].iter().any(|suffix| name.ends_with(suffix))
 }
 
+/// Returns whether a variable's units are those of a time coordinate, such as `days since 1970-01-01`.
 fn has_dates(variable: &Variable) -> bool {
     let units = text(variable, "units").to_ascii_lowercase();
     units.contains(" since ") || units.contains(" as %y")
 }
 
 impl Role {
+    /// Returns whether a variable's attributes, as opposed to its name, give it this role.
     fn is_declared_by(&self, variable: &Variable) -> bool {
         is_among(text(variable, "units"), self.units)
             || text(variable, "standard_name") == self.standard_name
@@ -146,6 +148,7 @@ pub fn open(
     Ok((header, source))
 }
 
+/// Describes a `.npy` array as a NetCDF file with one unnamed variable, whose first axis counts the samples.
 fn open_npy(array: npy::Header) -> Result<(Header, Source), SpecFault> {
     let rank = array.shape.len();
     if !(2..=1 + AXES_MAX).contains(&rank) || array.shape.contains(&0) {
@@ -216,9 +219,9 @@ pub fn describe(file: &dyn Dataset, name: Option<&str>) -> Result<Source, SpecFa
     let name = excerpt(&variable.name);
     let wrong_rank =
         |what: &str, fix| file_fault(FailureCode::WrongRank, format!("`{name}` has shape {shape:?}: {what}"), fix);
-    let other = "choose a variable with dimensions such as (time, lat, lon), as in `var=sst`";
+    let choose_another = "choose a variable with dimensions such as (time, lat, lon), as in `var=sst`";
     if !(1..=RANK_MAX).contains(&shape.len()) || shape.contains(&0) || has_repeats(&variable.dimensions) {
-        return Err(wrong_rank("it is not a field", other));
+        return Err(wrong_rank("it is not a field", choose_another));
     }
     let (decoding, mut warnings) = Decoding::of(variable).map_err(|fault| fault.at(""))?;
 
@@ -238,15 +241,15 @@ pub fn describe(file: &dyn Dataset, name: Option<&str>) -> Result<Source, SpecFa
     let is_spatial = |at: &usize| Some(*at) != sample && field.length(*at) > 1 && !is_versions(field.dimension(*at));
     let space: Vec<usize> = variable.dimensions.iter().copied().filter(is_spatial).collect();
     if !(1..=AXES_MAX).contains(&space.len()) {
-        return Err(wrong_rank(&format!("expected 1 to {AXES_MAX} spatial dimensions"), other));
+        return Err(wrong_rank(&format!("expected 1 to {AXES_MAX} spatial dimensions"), choose_another));
     }
     for dimension in &space {
         let axis = field.name(*dimension);
-        if field.plays(*dimension, &ENSEMBLE) || field.is_time(*dimension) {
+        if field.has_role(*dimension, &ENSEMBLE) || field.is_time(*dimension) {
             let what = format!("`{axis}` is a second sample dimension");
             return Err(wrong_rank(&what, "store each ensemble member or forecast in its own file"));
         }
-        if field.plays(*dimension, &VERTICAL) || (space.len() == AXES_MAX && field.is_extra(*dimension, &spanned)) {
+        if field.has_role(*dimension, &VERTICAL) || (space.len() == AXES_MAX && field.is_extra(*dimension, &spanned)) {
             let count = field.length(*dimension);
             warnings.push(format!("all {count} levels of `{axis}` were analysed together, with equal weights"));
         }
@@ -261,7 +264,8 @@ pub fn describe(file: &dyn Dataset, name: Option<&str>) -> Result<Source, SpecFa
     grid.latitude = latitude.map(read).transpose()?.map(|found| in_degrees(found, "degrees_north"));
     grid.longitude = longitude.map(read).transpose()?.map(|found| in_degrees(found, "degrees_east"));
     let others = space.iter().filter(|dimension| !spanned.contains(dimension));
-    grid.others = others.filter_map(|dimension| field.own(*dimension)).map(read).collect::<Result<_, _>>()?;
+    grid.others =
+        others.filter_map(|dimension| field.coordinate_variable(*dimension)).map(read).collect::<Result<_, _>>()?;
     warnings.extend(repeated_meridian(&grid));
 
     // Read the level and the times of the samples.
@@ -307,6 +311,7 @@ fn has_repeats(dimensions: &[usize]) -> bool {
     dimensions.iter().collect::<BTreeSet<_>>().len() < dimensions.len()
 }
 
+/// Converts a coordinate to degrees if it is in radians, and labels it with `units`.
 fn in_degrees(mut coordinate: Coordinate, units: &str) -> Coordinate {
     if coordinate.units.starts_with("rad") {
         for angle in coordinate.values.iter_mut() {
@@ -416,22 +421,24 @@ impl<'a> Field<'a> {
         self.dimension(dimension).length
     }
 
+    /// Yields the possible coordinates that have only this dimension.
     fn along(&self, dimension: usize) -> impl Iterator<Item = &'a Variable> {
         self.candidates.iter().copied().filter(move |other| other.dimensions == [dimension])
     }
 
     /// Returns a dimension's coordinate variable, which has the same name.
-    fn own(&self, dimension: usize) -> Option<&'a Variable> {
+    fn coordinate_variable(&self, dimension: usize) -> Option<&'a Variable> {
         self.along(dimension).find(|other| base_name(other) == self.dimension(dimension).name)
     }
 
-    fn plays(&self, dimension: usize, role: &Role) -> bool {
+    /// Returns whether a dimension has this role, by its name or by the attributes of its coordinate.
+    fn has_role(&self, dimension: usize, role: &Role) -> bool {
         is_among(&self.dimension(dimension).name, role.names)
-            || self.own(dimension).is_some_and(|own| role.is_declared_by(own))
+            || self.coordinate_variable(dimension).is_some_and(|own| role.is_declared_by(own))
     }
 
     fn is_time(&self, dimension: usize) -> bool {
-        self.plays(dimension, &TIME) || self.own(dimension).is_some_and(has_dates)
+        self.has_role(dimension, &TIME) || self.coordinate_variable(dimension).is_some_and(has_dates)
     }
 
     /// Whether nothing suggests that a dimension is horizontal. `spanned` lists the dimensions of latitude and
@@ -451,19 +458,19 @@ impl<'a> Field<'a> {
         let all = || self.variable.dimensions.iter().copied().filter(|at| !is_versions(self.dimension(*at)));
         let is_long = |dimension: &usize| self.length(*dimension) > 1;
         let times = || all().filter(|dimension| self.is_time(*dimension));
-        let free =
-            || all().filter(|dimension| self.is_extra(*dimension, spanned) && !self.plays(*dimension, &VERTICAL));
+        let unassigned =
+            || all().filter(|dimension| self.is_extra(*dimension, spanned) && !self.has_role(*dimension, &VERTICAL));
         // In order of preference: several times, ensemble members or dates; a single time; the record dimension.
-        let known = times()
+        let recognized = times()
             .find(is_long)
-            .or_else(|| all().filter(is_long).find(|dimension| self.plays(*dimension, &ENSEMBLE)))
-            .or_else(|| free().filter(is_long).find(|dimension| self.along(*dimension).any(has_dates)))
+            .or_else(|| all().filter(is_long).find(|dimension| self.has_role(*dimension, &ENSEMBLE)))
+            .or_else(|| unassigned().filter(is_long).find(|dimension| self.along(*dimension).any(has_dates)))
             .or_else(|| times().next())
-            .or_else(|| free().find(|dimension| self.dimension(*dimension).record));
-        if known.is_some() || AREA.matches(self.variable) {
-            return known;
+            .or_else(|| unassigned().find(|dimension| self.dimension(*dimension).record));
+        if recognized.is_some() || AREA.matches(self.variable) {
+            return recognized;
         }
-        let guess = free().next()?;
+        let guess = unassigned().next()?;
         warnings.push(format!("there is no time axis, so `{}` was taken to count samples", self.name(guess)));
         Some(guess)
     }
@@ -480,6 +487,7 @@ impl<'a> Field<'a> {
         Ok(values)
     }
 
+    /// Reads a coordinate at the first sample. `space` lists the dimensions that are the grid's axes.
     fn coordinate(&self, variable: &Variable, sample: Option<usize>, space: &[usize]) -> Result<Coordinate, FileFault> {
         let axes = variable.dimensions.iter().filter_map(|dimension| space.iter().position(|axis| axis == dimension));
         let name = excerpt(base_name(variable));
@@ -499,11 +507,11 @@ impl<'a> Field<'a> {
     }
 
     /// Decodes the time coordinate.
-    fn times(&self, found: Option<&Variable>, warnings: &mut Vec<String>) -> Result<Option<Times>, FileFault> {
-        let Some(found) = found else { return Ok(None) };
-        let units = text(found, "units");
-        let calendar = text(found, "calendar");
-        let times = Times::decode(units, calendar, &self.values(found, None)?);
+    fn times(&self, coordinate: Option<&Variable>, warnings: &mut Vec<String>) -> Result<Option<Times>, FileFault> {
+        let Some(coordinate) = coordinate else { return Ok(None) };
+        let units = text(coordinate, "units");
+        let calendar = text(coordinate, "calendar");
+        let times = Times::decode(units, calendar, &self.values(coordinate, None)?);
         if times.is_none() {
             warnings.push(format!(
                 "ignored the time coordinate, which has missing values or unsupported units (`{}`) or calendar (`{}`)",

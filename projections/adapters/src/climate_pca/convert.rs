@@ -157,31 +157,31 @@ pub fn check_headers(spec: &Spec, blobs: &dyn Blobs) -> Result<(), SpecFault> {
     let members = Members::of(spec, blobs)?;
     let selection = spec.selection();
     sizes(&members, blobs)?;
-    let mut first: Option<Grid> = None;
+    let mut first_grid: Option<Grid> = None;
     let mut files: Vec<Member> = Vec::new();
     let metered = Metered { blobs, read_bytes: Cell::new(0) };
-    let mut held = memory::members_bytes(&members);
+    let mut held_bytes = memory::members_bytes(&members);
     for (index, (blob, _)) in members.files.iter().enumerate() {
         let format = Format::of(blobs, blob, spec.layout).map_err(unreadable(&members, index))?;
         if format == Format::Hdf5 || metered.read_bytes.get() > CHECKED_BYTES_MAX {
             return Ok(());
         }
         let (_, source) = cf::open(&metered, blob, format, &selection).map_err(|fault| members.blame(index, fault))?;
-        held += source.member.memory_bytes();
+        held_bytes += source.member.memory_bytes();
         let grid_bytes = memory::POINT_BYTES * source.grid.points();
-        memory::reserve(blobs, held + grid_bytes).map_err(unreadable(&members, index))?;
-        match &first {
-            Some(first) => first.check_matches(&source.grid).map_err(|fault| members.blame(index, fault))?,
-            None => first = Some(source.grid),
+        memory::reserve(blobs, held_bytes + grid_bytes).map_err(unreadable(&members, index))?;
+        match &first_grid {
+            Some(first_grid) => first_grid.check_matches(&source.grid).map_err(|fault| members.blame(index, fault))?,
+            None => first_grid = Some(source.grid),
         }
         files.push(source.member);
     }
-    let grid = first.expect("a spec has members");
-    let at_area = |fault| FileFault::from(fault).at(area::POINTER);
-    let areas = match AreaFile::of(spec, &members, blobs).map_err(at_area)? {
+    let grid = first_grid.expect("a spec has members");
+    let blame_area = |fault| FileFault::from(fault).at(area::POINTER);
+    let areas = match AreaFile::of(spec, &members, blobs).map_err(blame_area)? {
         Some(file) if file.input.format == Format::Hdf5 => return Ok(()),
         Some(file) => {
-            memory::reserve(blobs, held + 2 * memory::POINT_BYTES * grid.points()).map_err(at_area)?;
+            memory::reserve(blobs, held_bytes + 2 * memory::POINT_BYTES * grid.points()).map_err(blame_area)?;
             Some(file.read(&grid, None, blobs)?)
         }
         None => None,
@@ -245,29 +245,29 @@ pub struct Combined {
 /// If the members do not match each other or the spec, or exceed a limit.
 pub fn combine(spec: &Spec, results: &[ShardResult], blobs: &dyn Blobs) -> Result<Combined, Fault> {
     let members = Members::of(spec, blobs).map_err(job_fault)?;
-    let mut first: Option<Grid> = None;
+    let mut first_grid: Option<Grid> = None;
     let mut files: Vec<Member> = Vec::new();
     let mut pieces: Vec<Piece> = Vec::new();
-    let mut held = memory::members_bytes(&members);
+    let mut held_bytes = memory::members_bytes(&members);
     let mut areas = None;
     let mut annotations = Annotations::default();
     for ShardResult(result) in results {
-        let listing = Listing::read(blobs, &result[0], held + memory::annotations_bytes(annotations.bytes()))?
+        let listing = Listing::read(blobs, &result[0], held_bytes + memory::annotations_bytes(annotations.bytes()))?
             .expect("stored results passed their checks");
-        match &first {
-            Some(first) => {
+        match &first_grid {
+            Some(first_grid) => {
                 let blame = |fault| job_fault(members.blame(files.len(), fault));
-                first.check_matches(&listing.grid).map_err(blame)?;
-                annotations.append(first, &listing.annotations, &listing.grid).map_err(blame)?;
+                first_grid.check_matches(&listing.grid).map_err(blame)?;
+                annotations.append(first_grid, &listing.annotations, &listing.grid).map_err(blame)?;
             }
             None => {
-                held += memory::POINT_BYTES * listing.grid.points();
-                first = Some(listing.grid);
+                held_bytes += memory::POINT_BYTES * listing.grid.points();
+                first_grid = Some(listing.grid);
                 areas = listing.areas;
                 annotations = listing.annotations;
             }
         }
-        held += listing.members.iter().map(Member::memory_bytes).sum::<u64>();
+        held_bytes += listing.members.iter().map(Member::memory_bytes).sum::<u64>();
         files.extend(listing.members);
         pieces.extend(listing.pieces);
         if pieces.len() > PIECES_MAX {
@@ -275,8 +275,8 @@ pub fn combine(spec: &Spec, results: &[ShardResult], blobs: &dyn Blobs) -> Resul
             return Err(Fault::new(FailureCode::TooLarge, detail));
         }
     }
-    let catalog =
-        Catalog::new(spec, &members, first.expect("a stage has shards"), &files, areas, blobs).map_err(job_fault)?;
+    let catalog = Catalog::new(spec, &members, first_grid.expect("a stage has shards"), &files, areas, blobs)
+        .map_err(job_fault)?;
     Ok(Combined { catalog, pieces, annotations })
 }
 

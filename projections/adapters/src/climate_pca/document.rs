@@ -80,16 +80,16 @@ fn statistics(solution: &Solution<'_>, size: Size, divisor: u64, mask: &[f64]) -
     let pairs = (0..solution.modes).map(|mode| solution.eigenvalue(mode)).collect::<Result<Vec<_>, _>>()?;
     let values: Vec<f64> = pairs.iter().map(|(value, _)| value / divisor as f64).collect();
     let total = solution.total()? / divisor as f64;
-    let north: Vec<f64> = values.iter().map(|value| value * libm::sqrt(2.0 / size.samples as f64)).collect();
+    let north_errors: Vec<f64> = values.iter().map(|value| value * libm::sqrt(2.0 / size.samples as f64)).collect();
     // North's rule of thumb: adjacent eigenvalues that differ by less than their sampling error are degenerate.
-    let degenerate = (1..values.len()).filter(|k| values[k - 1] - values[*k] < north[k - 1]).map(|k| [k, k + 1]);
+    let degenerate = (1..values.len()).filter(|k| values[k - 1] - values[*k] < north_errors[k - 1]).map(|k| [k, k + 1]);
     Ok(ClimatePcaResult {
         n: size.samples,
         p: size.points,
         p_valid: mask.iter().filter(|mean| mean.is_finite()).count() as u64,
         eigenvalues: values.iter().copied().map(Float).collect(),
         variance_fraction: values.iter().map(|value| Float(value / total)).collect(),
-        north_error: north.iter().copied().map(Float).collect(),
+        north_error: north_errors.iter().copied().map(Float).collect(),
         residual: pairs.iter().map(|(value, residual)| Float(residual / value)).collect(),
         total_variance: Float(total),
         degenerate: degenerate.collect(),

@@ -159,7 +159,8 @@ impl Grid {
     /// Returns, for each point in canonical order, its index in a sample in the file's order.
     pub fn order(&self, is_fortran: bool) -> Vec<u32> {
         let axes = 0..self.axes.len();
-        self.indices(&if is_fortran { axes.rev().collect::<Vec<_>>() } else { axes.collect() })
+        let slowest_first: Vec<usize> = if is_fortran { axes.rev().collect() } else { axes.collect() };
+        self.indices(&slowest_first)
     }
 
     /// Checks that another file's grid has the same points in canonical order.
@@ -200,13 +201,13 @@ impl Grid {
     }
 
     /// Whether two coordinates agree to single precision or to 1% of the grid spacing.
-    fn are_near(&self, ours: &Coordinate, other: &Grid, theirs: &Coordinate, is_periodic: bool) -> bool {
+    fn are_near(&self, ours: &Coordinate, their_grid: &Grid, theirs: &Coordinate, is_periodic: bool) -> bool {
         let low = ours.values.iter().copied().fold(f64::NAN, f64::min);
         let high = ours.values.iter().copied().fold(f64::NAN, f64::max);
         let cells = ours.axes.iter().map(|axis| self.axes[*axis].1).max().unwrap_or(1);
         let precision = f64::from(f32::EPSILON) * 360f64.max(high).max(-low);
         let tolerance = (0.01 * (high - low) / cells as f64).max(precision);
-        self.indices(&ours.axes).into_iter().zip(other.indices(&theirs.axes)).all(|(a, b)| {
+        self.indices(&ours.axes).into_iter().zip(their_grid.indices(&theirs.axes)).all(|(a, b)| {
             let a = ours.values[a as usize];
             let b = theirs.values[b as usize];
             let distance = if is_periodic { wrap(a - b + 180.0) - 180.0 } else { a - b };

@@ -124,10 +124,10 @@ impl Adapter for ClimatePca {
 
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {
         let mut faults = Faults::default();
-        let read = Spec::read(spec, &mut faults);
+        let parsed = Spec::read(spec, &mut faults);
         faults.check_shard_cells(shard_cells);
-        let read = faults.finish(read)?;
-        Ok(CheckedSpec { spec: canonical(&read), inputs: read.inputs() })
+        let parsed = faults.finish(parsed)?;
+        Ok(CheckedSpec { spec: canonical(&parsed), inputs: parsed.inputs() })
     }
 
     fn check_inputs(&self, spec: &[u8], blobs: &dyn Blobs) -> Result<(), Vec<SpecFault>> {
@@ -161,17 +161,17 @@ impl Adapter for ClimatePca {
 
     fn metadata(&self, spec: &[u8], plans: &[&[u8]]) -> Metadata {
         let spec: Spec = parse_checked(spec);
-        let mut known =
+        let mut metadata =
             json::object([("stage", plans.last().map_or("convert", |plan| Stage::decode(plan).name()).into())]);
         if let Some(members) = &spec.members {
-            known.insert("members".into(), members.len().into());
+            metadata.insert("members".into(), members.len().into());
         }
         // Search only the last two plans for the solve stage, since at most a reconstruction follows it.
         for plan in plans.iter().rev().take(2) {
             let Stage::Compute(matrix, step) = Stage::decode(plan) else { continue };
             let size = matrix.size;
             let route = if size.is_dual() { "dual" } else { "primal" };
-            known.extend(json::object([
+            metadata.extend(json::object([
                 ("samples", size.samples.into()),
                 ("points", size.points.into()),
                 ("modes", size.modes.into()),
@@ -180,10 +180,10 @@ impl Adapter for ClimatePca {
             if spec.wants(Output::Eofs)
                 && let Step::Solve { outline, .. } = step
             {
-                known.insert("grid".into(), serde_json::to_value(outline).expect("an outline is JSON"));
+                metadata.insert("grid".into(), serde_json::to_value(outline).expect("an outline is JSON"));
             }
         }
-        known
+        metadata
     }
 
     fn is_permanent(&self, code: FailureCode) -> bool {

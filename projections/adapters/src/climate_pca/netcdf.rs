@@ -185,8 +185,8 @@ impl Header {
             records
         } else {
             let begins = self.variables.iter().filter(|v| self.has_records(v)).map(|v| v.begin);
-            let headroom = self.file_bytes.saturating_sub(begins.min().unwrap_or(self.file_bytes));
-            headroom.checked_div(self.record_bytes).unwrap_or(0)
+            let all_records_bytes = self.file_bytes.saturating_sub(begins.min().unwrap_or(self.file_bytes));
+            all_records_bytes.checked_div(self.record_bytes).unwrap_or(0)
         };
         for d in self.dimensions.iter_mut().filter(|d| d.record) {
             d.length = count;
@@ -194,15 +194,16 @@ impl Header {
         Ok(())
     }
 
+    /// Checks that the data of every variable ends within the file.
     fn check_ends(&self) -> Result<(), FileFault> {
         for variable in &self.variables {
-            let part = self.part_bytes(variable).ok_or_else(truncated)?;
+            let part_bytes = self.part_bytes(variable).ok_or_else(truncated)?;
             let records = if self.has_records(variable) { self.shape(variable)[0] } else { 1 };
             if records == 0 {
                 continue;
             }
-            let last = (records - 1).checked_mul(self.record_bytes).and_then(|at| at.checked_add(variable.begin));
-            let end = last.and_then(|last| last.checked_add(part)).ok_or_else(truncated)?;
+            let last_start = (records - 1).checked_mul(self.record_bytes).and_then(|at| at.checked_add(variable.begin));
+            let end = last_start.and_then(|last_start| last_start.checked_add(part_bytes)).ok_or_else(truncated)?;
             if end > self.file_bytes {
                 return Err(truncated());
             }
@@ -223,6 +224,7 @@ struct HeaderReader<'a> {
 }
 
 impl HeaderReader<'_> {
+    /// Consumes the next `count` bytes, and reads more of the blob if necessary.
     fn take(&mut self, count: usize) -> Result<&[u8], FileFault> {
         let end = self.at.checked_add(count).filter(|end| *end as u64 <= self.file_bytes);
         let end = end.ok_or_else(truncated)?;
@@ -234,9 +236,10 @@ impl HeaderReader<'_> {
             if end as u64 > SMALL_HEADER_BYTES_MAX {
                 self.blobs.reserve(HEADER_MEMORY_BYTES, HEADER)?;
             }
-            let known = self.bytes.len() as u64;
-            let mut piece = vec![0; PIECE_BYTES.max(end as u64 - known).min(self.file_bytes - known) as usize];
-            self.blobs.read(self.blob, known, &mut piece)?;
+            let loaded_bytes = self.bytes.len() as u64;
+            let mut piece =
+                vec![0; PIECE_BYTES.max(end as u64 - loaded_bytes).min(self.file_bytes - loaded_bytes) as usize];
+            self.blobs.read(self.blob, loaded_bytes, &mut piece)?;
             self.bytes.extend_from_slice(&piece);
         }
         let taken = &self.bytes[self.at..end];
@@ -296,9 +299,10 @@ impl HeaderReader<'_> {
         Ok(items)
     }
 
+    /// Consumes `count` bytes and their padding to a multiple of 4, and returns them without it.
     fn padded(&mut self, count: u64) -> Result<&[u8], FileFault> {
-        let whole = count.checked_next_multiple_of(4).and_then(|n| usize::try_from(n).ok());
-        let taken = self.take(whole.ok_or_else(truncated)?)?;
+        let padded_count = count.checked_next_multiple_of(4).and_then(|n| usize::try_from(n).ok());
+        let taken = self.take(padded_count.ok_or_else(truncated)?)?;
         Ok(&taken[..count as usize])
     }
 
@@ -314,12 +318,13 @@ impl HeaderReader<'_> {
         KINDS.get(code.wrapping_sub(1)).copied().ok_or_else(|| malformed("unknown data type"))
     }
 
+    /// Reads the name and the value of an attribute.
     fn attribute(&mut self) -> Result<(String, AttributeValue), FileFault> {
         let name = self.name()?;
         let kind = self.kind()?;
         let count = self.count()?;
         let bytes = self.padded(count.checked_mul(kind.map_or(1, Number::bytes)).ok_or_else(truncated)?)?;
-        let text = match kind {
+        let value = match kind {
             None => AttributeValue::Text(String::from_utf8_lossy(bytes).trim_end_matches('\0').to_string()),
             Some(number) => {
                 let mut numbers = vec![0.0; count as usize];
@@ -327,19 +332,20 @@ impl HeaderReader<'_> {
                 AttributeValue::Numbers(number, numbers)
             }
         };
-        Ok((name, text))
+        Ok((name, value))
     }
 
-    fn variable(&mut self, dimensions: usize) -> Result<Variable, FileFault> {
+    /// Reads the description of a variable, in a file that has `dimension_count` dimensions.
+    fn variable(&mut self, dimension_count: usize) -> Result<Variable, FileFault> {
         let name = self.name()?;
-        let count = self.count()?;
-        if count > RANK_MAX {
+        let rank = self.count()?;
+        if rank > RANK_MAX {
             return Err(malformed("a variable has too many dimensions"));
         }
         let mut ids = Vec::new();
-        for _ in 0..count {
+        for _ in 0..rank {
             let index = self.count()?;
-            if index >= dimensions as u64 {
+            if index >= dimension_count as u64 {
                 return Err(malformed("a variable refers to an undefined dimension"));
             }
             ids.push(index as usize);

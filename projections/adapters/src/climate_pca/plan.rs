@@ -95,7 +95,7 @@ fn matrix(spec: &Spec, past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blo
     let unpaid_ns: u64 = files.map(|(input, span)| unpaid_ns(&input, span.samples * size.points)).sum();
     let (catalog, _) = blobs.put(&mut core::iter::once(Ok(encode(&catalog))))?;
     let mean_points = cells_per_shard(size.points, size.samples * READ_NS, hints)
-        .max(least(MEAN_POINTS_MIN, size, hints))
+        .max(shard_size_min(MEAN_POINTS_MIN, size, hints))
         .min(SHARD_MEANS_MAX / size.coefficients())
         .clamp(size.points.div_ceil(MEAN_SHARDS_MAX), size.points);
     Ok(Matrix {
@@ -109,10 +109,11 @@ fn matrix(spec: &Spec, past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blo
 }
 
 /// Returns the minimum shard size: `usual`, or 1 if the client has chosen a shard size and the problem is small.
-fn least(usual: u64, size: Size, hints: PlanHints) -> u64 {
+fn shard_size_min(usual: u64, size: Size, hints: PlanHints) -> u64 {
     if hints.shard_cells.is_some() && size.samples * size.points <= SMALL_ENTRIES_MAX { 1 } else { usual }
 }
 
+/// Plans the stage that follows the step `done`, whose shards stored `results`.
 fn next(
     spec: &Spec,
     mut matrix: Matrix,
@@ -133,7 +134,7 @@ fn next(
         Step::Mean => {
             check_mask(spec, &anomalies, blobs)?;
             let cells = cells_per_shard(order * (order + 1) / 2, size.terms().div_ceil(TERMS_PER_NS), hints);
-            let edge = cells.isqrt().max(least(EDGE_MIN, size, hints)).min(EDGE_MAX);
+            let edge = cells.isqrt().max(shard_size_min(EDGE_MIN, size, hints)).min(EDGE_MAX);
             let tiles = order.div_ceil(edge).min(TILES_MAX);
             if order <= ORDER_MAX { Step::Gram { edge: order.div_ceil(tiles) } } else { solve(None) }
         }
@@ -215,6 +216,7 @@ pub fn costs(stage: &Stage) -> ShardCosts {
     }
 }
 
+/// Estimates the time to convert these files, from their sizes alone.
 fn conversion_ns<'a>(inputs: impl Iterator<Item = &'a Input>) -> u64 {
     let file_ns = |input: &Input| match input.format {
         Format::Hdf5 => HDF5_FILE_NS + input.bytes * HDF5_BYTE_NS,

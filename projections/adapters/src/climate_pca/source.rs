@@ -193,8 +193,8 @@ impl Dataset for PlainFile<'_> {
 
     fn read(&self, variable: &Variable, slab: Option<(usize, Range<u64>)>) -> Result<Vec<u8>, FileFault> {
         let shape = self.header.shape(variable);
-        let width = variable.kind.map_or(1, |kind| kind.bytes());
-        let bytes_from = |axis: usize| shape[axis..].iter().product::<u64>() * width;
+        let value_bytes = variable.kind.map_or(1, |kind| kind.bytes());
+        let bytes_from = |axis: usize| shape[axis..].iter().product::<u64>() * value_bytes;
         // The values are `runs` contiguous ranges of bytes, `stride` apart, of which `run` is the first.
         let (runs, stride, run) = match slab {
             Some((axis, range)) => {
@@ -203,23 +203,26 @@ impl Dataset for PlainFile<'_> {
             }
             None => (1, 0, 0..bytes_from(0)),
         };
-        let count = runs * (run.end - run.start) / width;
+        let count = runs * (run.end - run.start) / value_bytes;
         if count > SMALL_COORDINATE_MAX {
             memory::reserve(self.blobs, HEADER_MEMORY_BYTES + memory::POINT_BYTES * count)?;
         }
         // Records of different variables are interleaved.
         let is_interleaved = self.header.has_records(variable) && bytes_from(1) != self.header.record_bytes;
-        let record = if is_interleaved { bytes_from(1) } else { u64::MAX };
-        let mut bytes = vec![0; (count * width) as usize];
+        let contiguous_bytes = if is_interleaved { bytes_from(1) } else { u64::MAX };
+        let mut bytes = vec![0; (count * value_bytes) as usize];
         let mut rest = &mut bytes[..];
         for index in 0..runs {
-            let mut at = index * stride + run.start;
+            let mut position = index * stride + run.start;
             let end = index * stride + run.end;
-            while at < end {
-                let (part, after) = rest.split_at_mut((end - at).min(record - at % record) as usize);
-                let offset = variable.begin + at / record * self.header.record_bytes + at % record;
+            while position < end {
+                let (part, after) =
+                    rest.split_at_mut((end - position).min(contiguous_bytes - position % contiguous_bytes) as usize);
+                let offset = variable.begin
+                    + position / contiguous_bytes * self.header.record_bytes
+                    + position % contiguous_bytes;
                 self.blobs.read(self.blob, offset, part)?;
-                at += part.len() as u64;
+                position += part.len() as u64;
                 rest = after;
             }
         }

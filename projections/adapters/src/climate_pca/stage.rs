@@ -225,7 +225,7 @@ pub struct Payload {
 pub struct ShardResult(pub Vec<Digest>);
 
 impl ShardResult {
-    /// Encodes the payload for an agent.
+    /// Encodes the result for the hub.
     pub fn encode(&self) -> Vec<u8> {
         encode(self)
     }

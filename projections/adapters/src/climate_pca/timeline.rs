@@ -34,32 +34,34 @@ pub fn join(members: &Members, files: &[Member], warnings: &mut Vec<String>) -> 
 
 /// Returns warnings about repeated times, backward steps and gaps.
 fn irregularities(members: &Members, files: &[Member], times: &Times) -> Vec<String> {
-    let all = &times.seconds;
+    let seconds = &times.seconds;
     // The index of the file that each sample comes from.
     let owners: Vec<u32> = (0..).zip(files).flat_map(|(index, file)| (0..file.samples).map(move |_| index)).collect();
     // The runs of an ensemble all have the same times, which is no irregularity. If a later file starts again at the
     // first time and the whole sequence repeats exactly, check only its first occurrence.
-    let restart = (1..all.len()).find(|at| all[*at] == all[0] && owners[*at] != owners[at - 1]);
-    let length = restart.filter(|length| all.chunks(*length).all(|run| *run == all[..*length])).unwrap_or(all.len());
+    let restart =
+        (1..seconds.len()).find(|sample| seconds[*sample] == seconds[0] && owners[*sample] != owners[sample - 1]);
+    let length =
+        restart.filter(|length| seconds.chunks(*length).all(|run| *run == seconds[..*length])).unwrap_or(seconds.len());
     let mut sorted: Vec<usize> = (0..length).collect();
-    sorted.sort_by_key(|at| all[*at]);
+    sorted.sort_by_key(|sample| seconds[*sample]);
     // Yields the length of each step in time, and the sample at which it ends.
-    let steps = || sorted.windows(2).map(|pair| (all[pair[1]] - all[pair[0]], pair[1]));
-    let mut positive: Vec<i64> = steps().map(|(step, _)| step).filter(|step| *step > 0).collect();
-    positive.sort_unstable();
-    let usual = positive.get(positive.len().saturating_sub(1) / 2).copied().unwrap_or(0);
+    let steps = || sorted.windows(2).map(|pair| (seconds[pair[1]] - seconds[pair[0]], pair[1]));
+    let mut positive_steps: Vec<i64> = steps().map(|(step, _)| step).filter(|step| *step > 0).collect();
+    positive_steps.sort_unstable();
+    let median_step = positive_steps.get(positive_steps.len().saturating_sub(1) / 2).copied().unwrap_or(0);
 
     let report = |found: &mut dyn Iterator<Item = usize>, noun: &str, consequence: &str| {
         let first = found.next()?;
         let count = counted(1 + found.count() as u64, noun);
         let name = members.name(owners[first] as usize);
-        let date = times.calendar.format(all[first]);
+        let date = times.calendar.format(seconds[first]);
         Some(format!("the time axis has {count} (the first at {date} in {name}); {consequence}"))
     };
-    let mut repeats = steps().filter(|(step, _)| *step == 0).map(|(_, at)| at);
-    let mut reversals = (1..length).filter(|at| all[*at] < all[at - 1]);
+    let mut repeats = steps().filter(|(step, _)| *step == 0).map(|(_, sample)| sample);
+    let mut reversals = (1..length).filter(|sample| seconds[*sample] < seconds[sample - 1]);
     // Months differ in length, so only a step of more than 1.5 times the median is a gap.
-    let mut gaps = steps().filter(|(step, _)| 2 * step > 3 * usual).map(|(_, at)| at);
+    let mut gaps = steps().filter(|(step, _)| 2 * step > 3 * median_step).map(|(_, sample)| sample);
     let reports = [
         report(&mut repeats, "repeated time", "every copy counts as a sample"),
         report(&mut reversals, "backward step", "the PCs are in the order of the files"),
@@ -79,7 +81,7 @@ pub fn groups(
     warnings: &mut Vec<String>,
 ) -> Result<(Vec<u32>, u64), SpecFault> {
     // The number and size of each group, by member, month and day.
-    let mut known: BTreeMap<(u32, u8, u8), (u32, u32)> = BTreeMap::new();
+    let mut groups_by_key: BTreeMap<(u32, u8, u8), (u32, u32)> = BTreeMap::new();
     let mut groups = Vec::new();
     for (index, file) in files.iter().enumerate() {
         let member = if spec.center == Center::Member { index as u32 } else { 0 };
@@ -98,18 +100,19 @@ pub fn groups(
                     );
                 }
             };
-            let next = known.len() as u32;
-            let (group, size) = known.entry((member, month, day)).or_insert((next, 0));
+            let next = groups_by_key.len() as u32;
+            let (group, size) = groups_by_key.entry((member, month, day)).or_insert((next, 0));
             *size += 1;
             groups.push(*group);
         }
     }
-    let alone = known.iter().filter(|((_, month, day), (_, size))| *size == 1 && (*month, *day) != (2, 29)).count();
-    if alone > 0 {
-        let samples = counted(alone as u64, "sample");
+    let singleton_count =
+        groups_by_key.iter().filter(|((_, month, day), (_, size))| *size == 1 && (*month, *day) != (2, 29)).count();
+    if singleton_count > 0 {
+        let samples = counted(singleton_count as u64, "sample");
         warnings.push(format!("the anomalies are zero in {samples}, whose mean has no other sample"));
     }
-    Ok((groups, known.len() as u64))
+    Ok((groups, groups_by_key.len() as u64))
 }
 
 /// Returns the time of each sample minus the mean time of its group, or nothing if no trend is removed.

@@ -36,10 +36,10 @@ const VARIANCE_MIN: f64 = 1e-100;
 /// Runs the checks that need no blobs.
 pub fn check_result(stage: &Stage, result: &[u8]) -> u32 {
     let counts = if matches!(stage, Stage::Convert(_)) { 2..=1 + RUN_PIECES_MAX } else { 1..=1 };
-    fails(ShardResult::decode(result).is_some_and(|result| counts.contains(&result.0.len())), CHECK_FORM)
+    bit_unless(ShardResult::decode(result).is_some_and(|result| counts.contains(&result.0.len())), CHECK_FORM)
 }
 
-fn fails(holds: bool, bit: u32) -> u32 {
+fn bit_unless(holds: bool, bit: u32) -> u32 {
     if holds { 0 } else { bit }
 }
 
@@ -109,7 +109,7 @@ impl Check<'_> {
     }
 
     /// Reads the result if it has this many doubles.
-    fn whole(&self, count: u64) -> Result<Option<Vec<f64>>, Fault> {
+    fn read_exactly(&self, count: u64) -> Result<Option<Vec<f64>>, Fault> {
         if self.blobs.bytes(&self.blob)? != 8 * count {
             return Ok(None);
         }
@@ -119,36 +119,38 @@ impl Check<'_> {
     /// Checks the means of some points, and returns a bit mask of the failed checks.
     fn means(&mut self, points: Range<u64>) -> Result<u32, Fault> {
         let width = points.end - points.start;
-        let Some(means) = self.whole(self.anomalies.matrix.size.coefficients() * width)? else {
+        let Some(means) = self.read_exactly(self.anomalies.matrix.size.coefficients() * width)? else {
             return Ok(CHECK_LENGTH);
         };
         let start = self.draw(0..width) as usize;
         let width = width as usize;
         // Every coefficient must mask the same points as the first.
         let mut masks = means.iter().zip(means[..width].iter().cycle());
-        let mut bits = fails(masks.all(|(mean, first)| mean.is_finite() == first.is_finite()), CHECK_FINITE);
+        let mut failed_checks =
+            bit_unless(masks.all(|(mean, first)| mean.is_finite() == first.is_finite()), CHECK_FINITE);
         // Later stages ignore masked points, so recompute one valid, one missing and one partly missing point.
-        for sort in [f64::is_finite, f64::is_nan, |mean: f64| mean.abs() == PARTLY_MISSING] {
-            let Some(at) = (start..width).chain(0..start).find(|at| sort(means[*at])) else { continue };
+        for is_of_class in [f64::is_finite, f64::is_nan, |mean: f64| mean.abs() == PARTLY_MISSING] {
+            let Some(at) = (start..width).chain(0..start).find(|at| is_of_class(means[*at])) else { continue };
             let point = points.start + at as u64;
             let expected =
                 self.anomalies.compute_means::<Fault, _>(point..point + 1, &mut self.blobs, |b, _| Ok(*b))?;
             let mut pairs = means[at..].iter().step_by(width).zip(expected);
-            bits |= fails(pairs.all(|(found, expected)| found.to_bits() == bits_of(expected)), CHECK_RECOMPUTED);
+            failed_checks |=
+                bit_unless(pairs.all(|(found, expected)| found.to_bits() == bits_of(expected)), CHECK_RECOMPUTED);
         }
-        Ok(bits)
+        Ok(failed_checks)
     }
 
     /// Checks that a tile of the Gram matrix is finite, and recomputes one random entry. Returns the failed checks.
     fn tile(&mut self, [rows, columns]: &[Range<u64>; 2]) -> Result<u32, Fault> {
         let width = columns.end - columns.start;
-        let Some(tile) = self.whole((rows.end - rows.start) * width)? else { return Ok(CHECK_LENGTH) };
+        let Some(tile) = self.read_exactly((rows.end - rows.start) * width)? else { return Ok(CHECK_LENGTH) };
         let row = self.draw(rows.clone());
         let column = self.draw(columns.clone());
         let line = |index| self.anomalies.line(self.blobs, self.anomalies.matrix.size.is_dual(), index);
         let entry = tile[((row - rows.start) * width + column - columns.start) as usize];
-        Ok(fails(tile.iter().all(|entry| entry.is_finite()), CHECK_FINITE)
-            | fails(is_dot(entry, &line(row)?, &line(column)?, 0.0), CHECK_RECOMPUTED))
+        Ok(bit_unless(tile.iter().all(|entry| entry.is_finite()), CHECK_FINITE)
+            | bit_unless(is_dot(entry, &line(row)?, &line(column)?, 0.0), CHECK_RECOMPUTED))
     }
 
     /// Checks `PC = Y v` at one sample and `Yᵀ PC = λ v`, within the claimed residual, at one point, and that
@@ -164,10 +166,10 @@ impl Check<'_> {
         let row = self.anomalies.line(self.blobs, true, sample)?;
         let column = self.anomalies.line(self.blobs, false, point)?;
         let total = solution.total()?;
-        let mut previous = f64::INFINITY;
+        let mut previous_value = f64::INFINITY;
         let mut sum = 0.0;
-        let mut earlier = vec![0.0; row.len()];
-        let mut bits = fails(total.is_finite(), CHECK_FINITE);
+        let mut earlier_eofs_sum = vec![0.0; row.len()];
+        let mut failed_checks = bit_unless(total.is_finite(), CHECK_FINITE);
         // The variance that the modes do not explain, in the sample and at the point.
         let mut row_rest = dot(&row, &row);
         let mut column_rest = dot(&column, &column);
@@ -176,16 +178,19 @@ impl Check<'_> {
             let (value, residual) = solution.eigenvalue(mode)?;
             let pc = solution.pc(mode)?;
             let eof = solution.eof(mode)?;
-            bits |= fails(pc.iter().chain(&eof).chain([&value, &residual]).all(|x| x.is_finite()), CHECK_FINITE);
-            let is_orthonormal = is_dot(1.0, &eof, &eof, NORM_TOLERANCE) && is_dot(0.0, &eof, &earlier, NORM_TOLERANCE);
+            failed_checks |=
+                bit_unless(pc.iter().chain(&eof).chain([&value, &residual]).all(|x| x.is_finite()), CHECK_FINITE);
+            let is_orthonormal =
+                is_dot(1.0, &eof, &eof, NORM_TOLERANCE) && is_dot(0.0, &eof, &earlier_eofs_sum, NORM_TOLERANCE);
             let is_variance = is_dot(value, &pc, &pc, 0.0);
-            bits |= fails(is_orthonormal && is_variance && value <= previous, CHECK_MODES);
+            failed_checks |= bit_unless(is_orthonormal && is_variance && value <= previous_value, CHECK_MODES);
             let is_eigenvector = is_dot(value * eof[point as usize], &column, &pc, residual * (1.0 + NORM_TOLERANCE));
-            bits |= fails(is_dot(pc[sample as usize], &row, &eof, 0.0) && is_eigenvector, CHECK_RECOMPUTED);
-            for (sum, entry) in earlier.iter_mut().zip(&eof) {
+            failed_checks |=
+                bit_unless(is_dot(pc[sample as usize], &row, &eof, 0.0) && is_eigenvector, CHECK_RECOMPUTED);
+            for (sum, entry) in earlier_eofs_sum.iter_mut().zip(&eof) {
                 *sum += entry;
             }
-            previous = value;
+            previous_value = value;
             sum += value;
             row_rest -= pc[sample as usize] * pc[sample as usize];
             column_rest -= value * eof[point as usize] * eof[point as usize];
@@ -193,15 +198,16 @@ impl Check<'_> {
         }
         // Check that these are the leading modes. If so, no omitted eigenvalue exceeds the last reported one or, if
         // there are fewer modes than requested, a negligible level. That bounds the unexplained variance.
-        let omitted_max = if solution.modes == size.modes { previous } else { 2.0 * NEGLIGIBLE * sum };
+        let omitted_max = if solution.modes == size.modes { previous_value } else { 2.0 * NEGLIGIBLE * sum };
         let is_leading = total - sum <= (size.order() - solution.modes) as f64 * omitted_max + slack
             && row_rest.max(column_rest) <= omitted_max.min(total - sum) + slack;
-        bits |= fails(is_leading, CHECK_MODES);
+        failed_checks |= bit_unless(is_leading, CHECK_MODES);
         // The eigenvalues must not add up to more than the total variance. `MIN_POSITIVE` allows for squares that
         // underflow, whose error the relative tolerance does not cover.
-        Ok(bits | fails(sum <= total * (1.0 + NORM_TOLERANCE) + f64::MIN_POSITIVE, CHECK_MODES))
+        Ok(failed_checks | bit_unless(sum <= total * (1.0 + NORM_TOLERANCE) + f64::MIN_POSITIVE, CHECK_MODES))
     }
 
+    /// Checks the header of a member's reconstruction, and recomputes one random entry. Returns the failed checks.
     fn reconstruction(&mut self, solution: Digest, member: usize) -> Result<u32, Fault> {
         let size = self.anomalies.matrix.size;
         let span = self.anomalies.catalog.spans[member];
@@ -212,13 +218,14 @@ impl Check<'_> {
         if self.blobs.bytes(&self.blob)? != header.file_bytes() {
             return Ok(CHECK_LENGTH);
         }
-        let mut start = vec![0; header.data_start as usize];
-        self.blobs.read(&self.blob, 0, &mut start)?;
+        let mut stored_header = vec![0; header.data_start as usize];
+        self.blobs.read(&self.blob, 0, &mut stored_header)?;
         let anomaly = Solution::open(self.blobs, solution, size)?.anomaly(span.first + row, point)?;
         let mean = self.anomalies.baseline(self.blobs, span.first + row, point..point + 1)?[0];
         let expected = restored(anomaly, mean, catalog.weights[point as usize]);
-        let at = header.data_start / 8 + row * size.points + u64::from(catalog.order[point as usize]);
-        let found = doubles(self.blobs, &self.blob, at, 1)?[0];
-        Ok(fails(start == header.encode(), CHECK_FORM) | fails(found.to_bits() == bits_of(expected), CHECK_RECOMPUTED))
+        let entry_index = header.data_start / 8 + row * size.points + u64::from(catalog.order[point as usize]);
+        let found = doubles(self.blobs, &self.blob, entry_index, 1)?[0];
+        Ok(bit_unless(stored_header == header.encode(), CHECK_FORM)
+            | bit_unless(found.to_bits() == bits_of(expected), CHECK_RECOMPUTED))
     }
 }

@@ -32,22 +32,24 @@ pub fn trailer(lease: LeaseId, entries: Vec<TreeEntry>) -> Vec<u8> {
 /// Returns the entries of a checkpoint, whose paths have yet to be validated.
 pub(super) fn load(digest: &Digest, blobs: &dyn Blobs) -> Result<Vec<TreeEntry>, Fault> {
     let invalid = || Fault::new(FailureCode::BadCheckpoint, alloc::format!("blob {digest} is not a checkpoint"));
-    let end = blobs.bytes(digest)?.checked_sub(8).ok_or_else(invalid)?;
+    let index_end = blobs.bytes(digest)?.checked_sub(8).ok_or_else(invalid)?;
     let mut offset = [0; 8];
-    blobs.read(digest, end, &mut offset)?;
-    let length =
-        end.checked_sub(u64::from_le_bytes(offset)).filter(|length| *length <= TREE_BYTES_MAX).ok_or_else(invalid)?;
-    blobs.reserve(TREE_FACTOR * length, INDEX)?;
-    let mut index = alloc::vec![0; length as usize];
-    blobs.read(digest, end - length, &mut index)?;
+    blobs.read(digest, index_end, &mut offset)?;
+    let index_bytes = index_end
+        .checked_sub(u64::from_le_bytes(offset))
+        .filter(|index_bytes| *index_bytes <= TREE_BYTES_MAX)
+        .ok_or_else(invalid)?;
+    blobs.reserve(TREE_FACTOR * index_bytes, INDEX)?;
+    let mut index = alloc::vec![0; index_bytes as usize];
+    blobs.read(digest, index_end - index_bytes, &mut index)?;
     let Index { mut entries, .. } = extensible::decode(&index).ok_or_else(invalid)?;
-    let mut next = 0u64;
+    let mut next_offset = 0u64;
     for entry in &mut entries {
         if let EntryKind::File { stored, .. } = &mut entry.kind {
             stored.digest = *digest;
-            stored.offset = next;
-            next = next.saturating_add(stored.bytes);
+            stored.offset = next_offset;
+            next_offset = next_offset.saturating_add(stored.bytes);
         }
     }
-    if next == end - length { Ok(entries) } else { Err(invalid()) }
+    if next_offset == index_end - index_bytes { Ok(entries) } else { Err(invalid()) }
 }

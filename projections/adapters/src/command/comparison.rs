@@ -183,11 +183,11 @@ fn changed_input(new: &[InputFile], old: &[InputFile]) -> Option<Change> {
         }
         other => other,
     };
-    let same = new
+    let unchanged_count = new
         .iter()
         .zip(old)
         .take_while(|(a, b)| (a.path(), a.is_writable, contents(a)) == (b.path(), b.is_writable, contents(b)))
         .count();
-    let path = [new, old].into_iter().filter_map(|files| files.get(same)).map(InputFile::path).min()?;
+    let path = [new, old].into_iter().filter_map(|files| files.get(unchanged_count)).map(InputFile::path).min()?;
     Some((TaskChange::Input, Some(path.into())))
 }

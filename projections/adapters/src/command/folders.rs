@@ -30,21 +30,21 @@ pub(super) struct Folders {
 impl Folders {
     /// Adds as many of the first `parameters` of an axis as it takes to tell its rows apart.
     pub fn add_axis(&mut self, parameters: Range<usize>, rows: Range<u64>, values: impl Fn(u64) -> Vec<String>) {
-        let are_distinct = |width: &usize| {
+        let are_distinct = |column_count: &usize| {
             let hash = |row| {
-                let words: Vec<String> = values(row).iter().take(*width).map(|value| word(value)).collect();
+                let words: Vec<String> = values(row).iter().take(*column_count).map(|value| word(value)).collect();
                 Digest::of(words.join("/").to_lowercase().as_bytes()).0.first_chunk::<8>().copied()
             };
             let mut hashes: Vec<_> = rows.clone().map(hash).collect();
             hashes.sort_unstable();
             hashes.windows(2).all(|pair| pair[0] != pair[1])
         };
-        let mut widths = 1..=parameters.len().min(COLUMNS_MAX);
-        let width = if rows.end <= COMPARED_ROWS_MAX { widths.find(are_distinct) } else { None };
-        if width.is_none() {
+        let mut column_counts = 1..=parameters.len().min(COLUMNS_MAX);
+        let column_count = if rows.end <= COMPARED_ROWS_MAX { column_counts.find(are_distinct) } else { None };
+        if column_count.is_none() {
             self.are_numbered = true;
         }
-        self.parameters.extend(parameters.take(width.unwrap_or(1)));
+        self.parameters.extend(parameters.take(column_count.unwrap_or(1)));
     }
 
     /// Returns the name of a task's folder, given all of the plan's `parameters` and the task's `values` of them.

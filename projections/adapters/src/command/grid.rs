@@ -123,12 +123,15 @@ impl<'a> Grid<'a> {
     /// Returns a stride and a count: these `parameters` stay the same for `stride` combinations, and repeat after `count`
     /// strides.
     pub fn period(&self, parameters: impl Iterator<Item = usize>) -> (u64, u64) {
-        let dimension_of = |parameter| self.dimensions.partition_point(|one| one.parameters.end <= parameter);
+        let dimension_of =
+            |parameter| self.dimensions.partition_point(|dimension| dimension.parameters.end <= parameter);
         let used: BTreeSet<usize> = parameters.map(dimension_of).collect();
         let first = used.first().copied().unwrap_or(0);
         let end = used.last().map_or(0, |last| last + 1);
-        let rows = |some: &[Dimension<'_>]| some.iter().map(|one| one.rows).fold(1, u64::saturating_mul);
-        (rows(&self.dimensions[end..]), rows(&self.dimensions[first..end]))
+        let combinations = |dimensions: &[Dimension<'_>]| {
+            dimensions.iter().map(|dimension| dimension.rows).fold(1, u64::saturating_mul)
+        };
+        (combinations(&self.dimensions[end..]), combinations(&self.dimensions[first..end]))
     }
 
     /// Returns the rows from which a combination takes these `parameters`, as in ``row 3 of `sample`: ``.
@@ -278,12 +281,13 @@ pub(super) fn check(
     ) {
         faults.add_file("/spec/volumes", fault);
     }
-    let own = (0..spec.task_inputs.len()).filter_map(|at| checker.check_task_input(at, files, &mut faults));
-    let shared = files.iter().filter(|file| file.is_shared).filter_map(|file| match file.entry.kind {
+    let task_input_sizes =
+        (0..spec.task_inputs.len()).filter_map(|at| checker.check_task_input(at, files, &mut faults));
+    let shared_sizes = files.iter().filter(|file| file.is_shared).filter_map(|file| match file.entry.kind {
         super::EntryKind::File { digest, stored, .. } => Some((digest, stored.bytes)),
         _ => None,
     });
-    let inputs = Inputs::new(shared, own.collect());
+    let inputs = Inputs::new(shared_sizes, task_input_sizes.collect());
     let is_distinct = (0..spec.all_outputs().count() + spec.checkpoint.len())
         .map(|at| checker.check_output(at, &mut faults) == Some(true))
         .collect();
@@ -309,7 +313,7 @@ pub(super) fn check(
 fn check_command(spec: &Spec, grid: &Grid<'_>, faults: &mut Faults) {
     let arguments = spec.argv.iter().enumerate().map(|(at, text)| (format!("/spec/argv/{at}"), text));
     for (pointer, text) in arguments.chain(spec.env.iter().map(|(name, text)| (format!("/spec/env/{name}"), text))) {
-        known(Template::parse(text, &grid.names), &pointer, faults);
+        report_unknown(Template::parse(text, &grid.names), &pointer, faults);
     }
     if spec.argv.first().is_none_or(String::is_empty) {
         faults.add(
@@ -337,11 +341,13 @@ fn check_output_globs(spec: &Spec, grid: &Grid<'_>, first: &Values, faults: &mut
     }
 }
 
-fn known<T>(parsed: Result<T, Unknown>, pointer: &str, faults: &mut Faults) -> Option<T> {
+/// Returns what was parsed, or adds a fault about its unknown placeholder.
+fn report_unknown<T>(parsed: Result<T, Unknown>, pointer: &str, faults: &mut Faults) -> Option<T> {
     parsed.map_err(|Unknown { detail, fix }| faults.add(pointer, FailureCode::UnknownPlaceholder, detail, &fix)).ok()
 }
 
 impl Checker<'_> {
+    /// Checks that parameters have distinct names, and that the grid is within the limits.
     fn check_axes(&self, faults: &mut Faults) {
         let Grid { dimensions, names } = self.grid;
         for (at, name) in self.grid.duplicates() {
@@ -390,6 +396,7 @@ impl Checker<'_> {
         position
     }
 
+    /// Reads each task's CPUs, memory and time limit, where the spec takes them from parameters.
     fn needs(&self, faults: &mut Faults) -> TaskNeeds {
         let mut column = |name: &Option<String>, need| self.column(name.as_ref()?, need, faults);
         let needs = TaskNeeds {
@@ -414,7 +421,7 @@ impl Checker<'_> {
         let parameter = self.parameter(name, need.pointer, faults)?;
         let mut dimensions = self.grid.dimensions.iter();
         let dimension = dimensions.find(|dimension| dimension.parameters.contains(&parameter))?;
-        let mut rows = Vec::new();
+        let mut amounts = Vec::new();
         for row in 0..dimension.rows {
             self.poll(row, faults)?;
             let text = &dimension.row(row)[parameter - dimension.parameters.start];
@@ -423,20 +430,20 @@ impl Checker<'_> {
                 faults.add(need.pointer, FailureCode::OutOfRange, detail, need.fix);
                 return None;
             };
-            rows.push(amount);
+            amounts.push(amount);
         }
         let stride = dimensions.map(|later| later.rows as u32).product();
-        Some(Column::new(stride, rows))
+        Some(Column::new(stride, amounts))
     }
 
     /// Checks that a task input exists for every task, and returns its sizes in KiB.
     fn check_task_input(&self, at: usize, files: &[InputFile], faults: &mut Faults) -> Option<Column> {
         let pointer = format!("/spec/task_inputs/{at}");
-        let input = known(TaskInput::parse(&self.spec.task_inputs[at], &self.grid.names), &pointer, faults)?;
+        let input = report_unknown(TaskInput::parse(&self.spec.task_inputs[at], &self.grid.names), &pointer, faults)?;
         let (stride, count) = self.grid.period(input.parameters());
-        // To bound the size of the column, each `group` of consecutive rows gets its mean.
-        let group = count.div_ceil(needs::SIZES_MAX.div_ceil(self.spec.task_inputs.len()) as u64);
-        let mut groups = alloc::vec![(0u64, 0u64); count.div_ceil(group) as usize];
+        // To bound the size of the column, each group of consecutive rows gets its mean.
+        let group_rows = count.div_ceil(needs::SIZES_MAX.div_ceil(self.spec.task_inputs.len()) as u64);
+        let mut groups = alloc::vec![(0u64, 0u64); count.div_ceil(group_rows) as usize];
         let mut sizes = BTreeMap::new();
         for (row, (index, path)) in (0..).zip(self.grid.paths(&input)) {
             self.poll(row, faults)?;
@@ -450,12 +457,12 @@ impl Checker<'_> {
                 faults.add(pointer, FailureCode::InputMissing, detail, "correct the path, or leave that task out; an earlier job provides only the files of its tasks that succeeded");
                 return None;
             }
-            let own = named.iter().filter(|file| !file.is_shared).map(|file| file.entry.bytes());
+            let unshared_sizes = named.iter().filter(|file| !file.is_shared).map(|file| file.entry.bytes());
             // Cache the total size of these files, because many rows may name the same large folder.
             let bytes = *sizes
                 .entry((named.first().map(InputFile::path), named.len()))
-                .or_insert_with(|| own.fold(0, u64::saturating_add));
-            let (kib, rows) = &mut groups[(row / group) as usize];
+                .or_insert_with(|| unshared_sizes.fold(0, u64::saturating_add));
+            let (kib, rows) = &mut groups[(row / group_rows) as usize];
             *kib += (bytes >> 10).min(u32::MAX.into());
             *rows += 1;
         }
@@ -473,7 +480,7 @@ impl Checker<'_> {
     fn check_output(&self, at: usize, faults: &mut Faults) -> Option<bool> {
         let pointer = self.spec.output_pointer(at);
         let text = self.spec.all_outputs().chain(&self.spec.checkpoint).nth(at)?;
-        let output = known(OutputTemplate::parse(text, &self.grid.names), &pointer, faults)?;
+        let output = report_unknown(OutputTemplate::parse(text, &self.grid.names), &pointer, faults)?;
         // Returns a short hash of one task's pattern, or adds a fault if that is unsafe.
         let hash = |values: &Values, place: &dyn Fn() -> String, faults: &mut Faults| match output.pattern(values) {
             Ok(pattern) => Digest::of(pattern.as_str().as_bytes()).0.first_chunk::<8>().copied(),

@@ -20,9 +20,12 @@ pub(super) fn copy_targets(files: &mut [InputFile], trees: &[usize], named: &BTr
     }
 }
 
-fn replacement(at: usize, files: &[InputFile], trees: &[usize], named: &BTreeMap<String, bool>) -> Option<TreeEntry> {
-    let mut target = follow(at, files, trees)?;
-    let path = files[at].path();
+/// Returns a copy of the file that `files[link]` leads to, under the link's path, if the link is selected without its
+/// target.
+fn replacement(link: usize, files: &[InputFile], trees: &[usize], named: &BTreeMap<String, bool>) -> Option<TreeEntry> {
+    let mut target = follow(link, files, trees)?;
+    let path = files[link].path();
+    // Find the innermost named path that selects the link.
     let mut selection = path;
     while !named.contains_key(selection) {
         selection = selection.rsplit_once('/')?.0;

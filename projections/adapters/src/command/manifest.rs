@@ -140,20 +140,24 @@ impl InputFile {
 
     /// Checks that the file lies within a blob of the project.
     pub(crate) fn check_blob(&self, blobs: &dyn Blobs) -> Result<(), FileFault> {
-        let EntryKind::File { digest: own, stored: Slice { digest, offset, bytes: bytes @ 1.. }, .. } =
+        let EntryKind::File { digest: file_digest, stored: Slice { digest, offset, bytes: bytes @ 1.. }, .. } =
             &self.entry.kind
         else {
             return Ok(());
         };
         let path = self.path();
-        let size = blobs.bytes(digest).map_err(|Fault { code, detail, .. }| {
+        let blob_bytes = blobs.bytes(digest).map_err(|Fault { code, detail, .. }| {
             FileFault::new(code, format!("input `{path}`: {detail}"), "upload the file before submitting the job")
         })?;
-        if offset.checked_add(*bytes).is_some_and(|end| end <= size) && (own == digest) == (*bytes == size) {
+        let is_within_blob = offset.checked_add(*bytes).is_some_and(|end| end <= blob_bytes);
+        let is_whole_blob = *bytes == blob_bytes;
+        let has_digest_of_blob = file_digest == digest;
+        if is_within_blob && has_digest_of_blob == is_whole_blob {
             return Ok(());
         }
-        let detail =
-            format!("input `{path}` has {bytes} bytes at offset {offset}, which does not match its blob of {size}");
+        let detail = format!(
+            "input `{path}` has {bytes} bytes at offset {offset}, which does not match its blob of {blob_bytes}"
+        );
         Err(FileFault::new(FailureCode::OutOfRange, detail, "correct its `bytes`, `blob` or `offset` in the manifest"))
     }
 }

@@ -104,7 +104,7 @@ impl Adapter for Command {
 
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {
         let mut faults = Faults::default();
-        let read = Spec::read(spec, &mut faults);
+        let parsed = Spec::read(spec, &mut faults);
         if shard_cells.is_some() {
             faults.add(
                 "/shard_cells",
@@ -113,13 +113,17 @@ impl Adapter for Command {
                 "remove it",
             );
         }
-        if let Some(read) = &read {
-            read.options.check(&read.env, &mut faults);
+        if let Some(parsed) = &parsed {
+            parsed.options.check(&parsed.env, &mut faults);
         }
-        let read = faults.finish(read)?;
-        let inputs: BTreeSet<Digest> =
-            read.tables().chain(read.inputs).chain(read.env_values).chain(read.options.software_blobs()).collect();
-        Ok(CheckedSpec { spec: canonical(&read), inputs: inputs.into_iter().collect() })
+        let parsed = faults.finish(parsed)?;
+        let inputs: BTreeSet<Digest> = parsed
+            .tables()
+            .chain(parsed.inputs)
+            .chain(parsed.env_values)
+            .chain(parsed.options.software_blobs())
+            .collect();
+        Ok(CheckedSpec { spec: canonical(&parsed), inputs: inputs.into_iter().collect() })
     }
 
     fn check_inputs(&self, spec: &[u8], blobs: &dyn Blobs) -> Result<(), Vec<SpecFault>> {

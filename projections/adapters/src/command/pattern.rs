@@ -98,6 +98,7 @@ impl Pattern {
         is_reached || self.matches(folder)
     }
 
+    /// Appends text in which wildcards have their special meaning.
     fn push_glob(&mut self, mut rest: &str) {
         self.text.push_str(rest);
         while let Some(next) = rest.chars().next() {
@@ -147,6 +148,7 @@ fn class(text: &str) -> Option<(Token, usize)> {
     Some((Token::Class { ranges, is_negated: inner.starts_with('!') }, inner.len() + 2))
 }
 
+/// Returns the positions at which a match of no tokens ends: only the start of `path`.
 fn start(path: &[char]) -> Vec<bool> {
     let mut ends = vec![false; path.len() + 1];
     ends[0] = true;
@@ -198,12 +200,12 @@ impl OutputTemplate {
     /// The pattern, possibly truncated, and why it is not a safe path.
     pub fn pattern(&self, values: &Values) -> Result<Pattern, (String, &'static str)> {
         let mut pattern = Pattern::default();
-        let mut is_here = false;
+        let mut ends_with_dot_folder = false;
         for part in &self.0.0 {
             match part {
                 _ if pattern.text.len() > PATH_BYTES_MAX => break,
                 // `{file.dir}/` stands for nothing if the file is in no folder.
-                Part::Text(text) if is_here && text.starts_with('/') => {
+                Part::Text(text) if ends_with_dot_folder && text.starts_with('/') => {
                     pattern.text.pop();
                     pattern.tokens.pop();
                     pattern.push_glob(&text[1..]);
@@ -211,7 +213,7 @@ impl OutputTemplate {
                 Part::Text(text) => pattern.push_glob(text),
                 Part::Placeholder(..) => {
                     let value = part.render(values);
-                    is_here = value == "." && (pattern.text.is_empty() || pattern.text.ends_with('/'));
+                    ends_with_dot_folder = value == "." && (pattern.text.is_empty() || pattern.text.ends_with('/'));
                     pattern.text.push_str(&value);
                     pattern.tokens.extend(value.chars().map(Token::Char));
                 }

@@ -62,6 +62,7 @@ struct Checked {
 }
 
 impl Checked {
+    /// Checks a spec against its tables, its own `files` and those `provided` by earlier jobs.
     fn new(
         spec: &Spec,
         tables: impl Iterator<Item = Result<Table, FileFault>>,
@@ -89,18 +90,20 @@ impl Checked {
         Ok(Checked { tables, files, layout })
     }
 
-    /// Reads the spec's tables and manifest, and adds `more` to the latter.
-    fn read(spec: &Spec, more: Vec<Vec<TreeEntry>>, blobs: &dyn Blobs) -> Result<Checked, Vec<SpecFault>> {
+    /// Reads the spec's tables and manifest, and adds `provided` to the latter.
+    fn read(spec: &Spec, provided: Vec<Vec<TreeEntry>>, blobs: &dyn Blobs) -> Result<Checked, Vec<SpecFault>> {
         // A missing blob counts as empty here. The error is reported below, when the blob is read.
         let size = |digest: Digest| blobs.bytes(&digest).unwrap_or(0);
         let table_bytes = spec.tables().map(size).fold(0, u64::saturating_add);
         check_table_bytes(table_bytes)?;
         let listed_bytes = spec.inputs.map_or(0, size).min(TREE_BYTES_MAX);
-        let more_bytes: usize = more.iter().flatten().map(|file| size_of::<InputFile>() + file.path().len()).sum();
+        let provided_bytes: usize =
+            provided.iter().flatten().map(|file| size_of::<InputFile>() + file.path().len()).sum();
         // The first two terms cover the tables: two copies of their text, and an offset and a hash for each row. A row
         // has at least 2 bytes, which bounds the number of rows. The last term covers the list of input files.
-        let bytes =
-            4 * table_bytes + 12 * (table_bytes / 2).min(TASKS_MAX) + TREE_FACTOR * (listed_bytes + more_bytes as u64);
+        let bytes = 4 * table_bytes
+            + 12 * (table_bytes / 2).min(TASKS_MAX)
+            + TREE_FACTOR * (listed_bytes + provided_bytes as u64);
         blobs.reserve(bytes, FILES).map_err(|fault| vec![FileFault::from(fault).at("/spec")])?;
 
         let files = spec.inputs.map_or(Ok(Vec::new()), |digest| manifest::read(&digest, blobs)).and_then(|files| {
@@ -110,7 +113,7 @@ impl Checked {
             Ok(files)
         });
         let tables = spec.tables().map(|digest| Table::parse(&blobs.whole(&digest, TABLE_BYTES_MAX)?));
-        Checked::new(spec, tables, files, more, blobs)
+        Checked::new(spec, tables, files, provided, blobs)
     }
 
     fn task_count(&self) -> u64 {
@@ -140,15 +143,15 @@ pub(super) fn listed_inputs(digest: &Digest, blobs: &dyn Blobs) -> Result<Vec<Di
     Ok(digests.into_iter().collect())
 }
 
-/// Plans a job from its canonical spec. `more` is added to its manifest: the outputs of the jobs that it runs after,
+/// Plans a job from its canonical spec. `provided` is added to its manifest: the outputs of its dependencies,
 /// whose blobs the job must already hold.
 ///
 /// # Errors
-/// The first fault in the spec's files or in `more`, such as `path_collision` or `too_many_inputs`, or any from
+/// The first fault in the spec's files or in `provided`, such as `path_collision` or `too_many_inputs`, or any from
 /// `blobs`.
-pub fn plan(spec: &[u8], more: Vec<Vec<TreeEntry>>, blobs: &dyn Blobs) -> Result<Plan, Fault> {
+pub fn plan(spec: &[u8], provided: Vec<Vec<TreeEntry>>, blobs: &dyn Blobs) -> Result<Plan, Fault> {
     let spec: Spec = parse_checked(spec);
-    let checked = Checked::read(&spec, more, blobs).map_err(|mut faults| {
+    let checked = Checked::read(&spec, provided, blobs).map_err(|mut faults| {
         let SpecFault { code, detail, fix, .. } = faults.swap_remove(0);
         match fix {
             Some(fix) => Fault::new(code, [detail, fix].join("; ")),

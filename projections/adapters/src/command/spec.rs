@@ -81,12 +81,12 @@ impl Spec {
     }
 
     /// Returns the JSON pointer of one of [`Spec::all_outputs`], or of the checkpoint paths that follow them.
-    pub(super) fn output_pointer(&self, at: usize) -> String {
-        match at.checked_sub(self.outputs.len()) {
-            None => format!("/spec/outputs/{at}"),
-            _ if let Some(at) = at.checked_sub(self.all_outputs().count()) => format!("/spec/checkpoint/{at}"),
+    pub(super) fn output_pointer(&self, index: usize) -> String {
+        match index.checked_sub(self.outputs.len()) {
+            None => format!("/spec/outputs/{index}"),
+            _ if let Some(index) = index.checked_sub(self.all_outputs().count()) => format!("/spec/checkpoint/{index}"),
             Some(0) if self.stdout.is_some() => "/spec/stdout".into(),
-            Some(at) => format!("/spec/optional_outputs/{}", at - self.stdout.iter().len()),
+            Some(index) => format!("/spec/optional_outputs/{}", index - self.stdout.iter().len()),
         }
     }
 

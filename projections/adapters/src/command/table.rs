@@ -91,6 +91,7 @@ impl Table {
         self.text[self.starts[row] as usize..self.starts[row + 1] as usize].split(SEPARATOR)
     }
 
+    /// Appends a row, without the fields of the unnamed columns, which must be empty.
     fn push(&mut self, line: usize, names: &[Option<String>], fields: &[&str]) -> Result<(), FileFault> {
         if fields.len() != names.len() {
             let detail =
@@ -102,15 +103,15 @@ impl Table {
             let detail = format!("the table has more than {}", counted(TASKS_MAX, "row"));
             return Err(fault(line, FailureCode::TooManyTasks, &detail, "split it into several jobs"));
         }
-        for (at, (name, field)) in names.iter().zip(fields).enumerate() {
+        for (column, (name, field)) in names.iter().zip(fields).enumerate() {
             if name.is_some() {
                 // Column 0 always has a name and is always stored, so every later field needs a separator before it.
-                if at > 0 {
+                if column > 0 {
                     self.text.push(SEPARATOR);
                 }
                 self.text.push_str(field);
             } else if !field.is_empty() {
-                let detail = format!("column {} has a value but no name", at + 1);
+                let detail = format!("column {} has a value but no name", column + 1);
                 return Err(fault(line, FailureCode::BadColumn, &detail, "name the column in the header"));
             }
         }
@@ -123,15 +124,16 @@ fn fault(line: usize, code: FailureCode, detail: &str, fix: &'static str) -> Fil
     FileFault::new(code, format!("line {line}: {detail}"), fix)
 }
 
+/// Returns a table's text without its byte order mark, unless it is too large, is not UTF-8 or contains NUL.
 fn decode(csv: &[u8]) -> Result<&str, FileFault> {
     if csv.len() as u64 > TABLE_BYTES_MAX {
         let detail = format!("the table is larger than {} MiB", TABLE_BYTES_MAX >> 20);
         return Err(FileFault::new(FailureCode::BlobTooLarge, detail, "split it into several jobs"));
     }
     let text = csv.utf8_chunks().next().map_or("", |chunk| chunk.valid());
-    let end = text.find('\0').unwrap_or(text.len());
-    if end < csv.len() {
-        let line = 1 + text[..end].matches('\n').count();
+    let valid_bytes = text.find('\0').unwrap_or(text.len());
+    if valid_bytes < csv.len() {
+        let line = 1 + text[..valid_bytes].matches('\n').count();
         return Err(fault(line, FailureCode::NotText, "the table is not UTF-8 text", "save it as \"CSV UTF-8\""));
     }
     Ok(text.strip_prefix('\u{feff}').unwrap_or(text))
@@ -146,9 +148,9 @@ pub(super) fn parameter_name(heading: &str) -> String {
 /// Returns the parameter of each column, or `None` for a column that has no heading and must be empty.
 fn column_names(line: usize, header: &[&str]) -> Result<Vec<Option<String>>, FileFault> {
     let mut names: Vec<Option<String>> = Vec::new();
-    for (at, heading) in header.iter().enumerate() {
+    for (column, heading) in header.iter().enumerate() {
         let name = match heading.trim() {
-            "" if at == 0 => Some(INDEX.into()),
+            "" if column == 0 => Some(INDEX.into()),
             "" => None,
             heading => Some(parameter_name(heading)),
         };
@@ -164,8 +166,8 @@ fn column_names(line: usize, header: &[&str]) -> Result<Vec<Option<String>>, Fil
                 "rename the column, or add a header if the table has none",
             ));
         }
-        if let (Some(name), Some(first)) = (&name, names.iter().position(|known| *known == name)) {
-            let detail = format!("columns {} and {} are both named `{name}`", first + 1, at + 1);
+        if let (Some(name), Some(first)) = (&name, names.iter().position(|earlier| *earlier == name)) {
+            let detail = format!("columns {} and {} are both named `{name}`", first + 1, column + 1);
             return Err(fault(line, FailureCode::DuplicateParameter, &detail, "rename one of them"));
         }
         names.push(name);
@@ -207,16 +209,16 @@ impl<'t> Records<'t> {
 
     /// Returns the next record and the line on which it starts.
     fn next_record(&mut self) -> Result<Option<(usize, Vec<&str>)>, FileFault> {
-        let blank = &self.rest[..self.rest.len() - self.rest.trim_start_matches(['\r', '\n']).len()];
-        let line = self.line + blank.matches('\n').count();
-        let mut read = 0;
+        let blank_lines = &self.rest[..self.rest.len() - self.rest.trim_start_matches(['\r', '\n']).len()];
+        let line = self.line + blank_lines.matches('\n').count();
+        let mut consumed = 0;
         let mut written = 0;
         let mut count = 0;
         loop {
-            let input = &self.rest.as_bytes()[read..];
+            let input = &self.rest.as_bytes()[consumed..];
             let (status, bytes_in, bytes_out, field_count) =
                 self.reader.read_record(input, &mut self.fields[written..], &mut self.ends[count..]);
-            read += bytes_in;
+            consumed += bytes_in;
             written += bytes_out;
             count += field_count;
             match status {
@@ -234,7 +236,7 @@ impl<'t> Records<'t> {
                 }
             }
         }
-        let (raw, rest) = self.rest.split_at(read);
+        let (raw, rest) = self.rest.split_at(consumed);
         self.rest = rest;
         self.line += raw.matches('\n').count();
         let text = core::str::from_utf8(&self.fields[..written]).expect("only ASCII was removed from UTF-8 text");

@@ -121,6 +121,7 @@ impl Outcome {
         let cut = |text: &mut String| !text.split_off(text.floor_char_boundary(PATH_BYTES_MAX)).is_empty();
         match self {
             Outcome::MissingOutput { pattern, written, .. } | Outcome::MissingCheckpoint { pattern, written, .. } => {
+                // `||` would leave the second string uncut.
                 cut(pattern) | cut(written)
             }
             Outcome::UnsafeOutput(text) | Outcome::Raised(text) | Outcome::NotStored(text) => cut(text),
@@ -320,9 +321,9 @@ pub fn fields_of(stdout: &[u8]) -> Option<String> {
     let mut is_quoted = false;
     let mut is_escaped = false;
     while let Some(next) = rest.chars().next() {
-        let word = ["NaN", "Infinity", "-Infinity"].into_iter().find(|word| !is_quoted && rest.starts_with(word));
-        let (taken, after) = rest.split_at(word.map_or(next.len_utf8(), str::len));
-        fields.push_str(if word.is_some() { "null" } else { taken });
+        let non_finite = ["NaN", "Infinity", "-Infinity"].into_iter().find(|word| !is_quoted && rest.starts_with(word));
+        let (token, after) = rest.split_at(non_finite.map_or(next.len_utf8(), str::len));
+        fields.push_str(if non_finite.is_some() { "null" } else { token });
         if next == '"' && !is_escaped {
             is_quoted = !is_quoted;
         }

@@ -175,6 +175,7 @@ impl Tasks {
         self
     }
 
+    /// Parses the spec's output and checkpoint patterns. Returns `None` if one has an unknown placeholder.
     pub(super) fn new(spec: Spec, layout: Layout, blob: Digest) -> Option<Tasks> {
         let mut tasks = Tasks { spec, layout, blob, outputs: Vec::new(), checkpoint: Vec::new() };
         let names = tasks.names();
@@ -219,6 +220,7 @@ impl Tasks {
         if values.len() == self.parameters().len() { Ok(values) } else { Err(self.corrupt()) }
     }
 
+    /// Reads the text of one row of a table from the job's blob.
     fn row(&self, extent: &Extent, row: u64, blobs: &dyn Blobs) -> Result<String, Fault> {
         let mut bounds = [[0; 4]; 2];
         blobs.read(&self.blob, extent.starts + 4 * row, bounds.as_flattened_mut())?;

@@ -89,15 +89,15 @@ impl Template {
         let mut parts = Vec::new();
         let mut literal = String::new();
         let mut rest = text;
-        let mut escapes = 0usize;
+        let mut open_escapes = 0usize;
         while let Some(next) = rest.chars().next() {
-            let mut bytes = next.len_utf8();
+            let mut consumed_bytes = next.len_utf8();
             if rest.starts_with("{{") {
-                bytes = 2;
-                escapes += 1;
-            } else if rest.starts_with("}}") && escapes > 0 {
-                bytes = 2;
-                escapes -= 1;
+                consumed_bytes = 2;
+                open_escapes += 1;
+            } else if rest.starts_with("}}") && open_escapes > 0 {
+                consumed_bytes = 2;
+                open_escapes -= 1;
             } else if next == '{'
                 && !literal.ends_with('$')
                 && let Some(end) = rest.bytes().take(PLACEHOLDER_BYTES_MAX).position(|byte| byte == b'}')
@@ -111,7 +111,7 @@ impl Template {
                 continue;
             }
             literal.push(next);
-            rest = &rest[bytes..];
+            rest = &rest[consumed_bytes..];
         }
         if !literal.is_empty() {
             parts.push(Part::Text(literal));
@@ -146,14 +146,15 @@ impl Template {
 pub fn escape_braces(text: &str) -> String {
     let mut escaped = String::new();
     let mut depth = 0usize;
-    for next in text.chars() {
-        escaped.push(next);
-        match next {
+    for character in text.chars() {
+        escaped.push(character);
+        match character {
             '{' => depth += 1,
             '}' if depth > 0 => depth -= 1,
             _ => continue,
         }
-        escaped.push(next);
+        // Write the brace a second time.
+        escaped.push(character);
     }
     escaped
 }

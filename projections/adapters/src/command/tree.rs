@@ -19,9 +19,10 @@ pub(super) fn check<T>(items: &[T], entry: impl Fn(&T) -> &TreeEntry) -> Result<
     let mut previous = "";
     let mut folder_count = 0;
     for TreeEntry { path, kind, .. } in items.iter().map(&entry) {
-        let shared = path.bytes().zip(previous.bytes()).take_while(|(a, b)| a == b).count();
+        // Count only the folders that the previous path is not in.
+        let common_prefix_bytes = path.bytes().zip(previous.bytes()).take_while(|(a, b)| a == b).count();
         previous = path;
-        folder_count += path.bytes().skip(shared).filter(|byte| *byte == b'/').count();
+        folder_count += path.bytes().skip(common_prefix_bytes).filter(|byte| *byte == b'/').count();
         if folder_count > TREE_ENTRIES_MAX {
             return Err(FileFault::new(
                 FailureCode::BadManifest,

@@ -39,6 +39,7 @@ pub(crate) fn check_limits(result: &TaskResult, log_limit_bytes: u64) -> u32 {
     let log_fits = |log: &Log| {
         log.kept.bytes <= log_limit_bytes && log.omitted_at <= log.kept.bytes && log.written_bytes() < u64::MAX
     };
+    // `truncate` returns whether it had to cut anything.
     let name_fits = !result.outcome.clone().truncate();
     let paths_fit = match &result.outputs {
         Outputs::Inline(_) => true,
@@ -61,11 +62,11 @@ fn check_slices<'s>(slices: impl Iterator<Item = &'s Slice>, blobs: &dyn Blobs) 
         let end = ends.entry(digest).or_insert(0);
         *end = offset.saturating_add(*bytes).max(*end);
     }
-    let mut bits = 0;
+    let mut failed_checks = 0;
     for (digest, end) in ends {
-        bits |= unless(end <= blobs.bytes(digest)?, CHECK_SLICE);
+        failed_checks |= unless(end <= blobs.bytes(digest)?, CHECK_SLICE);
     }
-    Ok(bits)
+    Ok(failed_checks)
 }
 
 fn check_tree(entries: &[TreeEntry]) -> u32 {
@@ -76,10 +77,10 @@ fn check_tree(entries: &[TreeEntry]) -> u32 {
 /// which may be in a blob.
 pub(super) fn check_result(plan: &[u8], result: &[u8]) -> u32 {
     let Some(result) = TaskResult::decode(result) else { return CHECK_DECODE };
-    let bits = check_limits(&result, PlanHead::of(plan).log_limit_bytes)
+    let failed_checks = check_limits(&result, PlanHead::of(plan).log_limit_bytes)
         | unless(result.value.is_none() && result.earlier.is_none(), CHECK_UNDECLARED)
         | unless(result.checkpoint().is_none() || PlanHead::of(plan).has_checkpoint, CHECK_UNDECLARED);
-    if bits == 0 { check_inline_tree(&result) } else { bits }
+    if failed_checks == 0 { check_inline_tree(&result) } else { failed_checks }
 }
 
 pub(crate) fn check_inline_tree(result: &TaskResult) -> u32 {
@@ -100,9 +101,9 @@ pub(crate) fn check_blobs(
         // This fails if the blob is missing.
         blobs.bytes(&checkpoint)?;
     }
-    let bits = check_slices(result.slices(), blobs)?;
-    if bits != 0 || result.outputs.count() == 0 {
-        return Ok(bits);
+    let failed_checks = check_slices(result.slices(), blobs)?;
+    if failed_checks != 0 || result.outputs.count() == 0 {
+        return Ok(failed_checks);
     }
     let stored_digest = if let Outputs::Stored { digest, .. } = result.outputs { Some(digest) } else { None };
     let entries = match result.outputs.load(blobs) {
@@ -111,12 +112,12 @@ pub(crate) fn check_blobs(
     };
     let slices = || entries.iter().filter_map(TreeEntry::stored);
     if let Some(digest) = stored_digest {
-        let bits = check_tree(&entries)
+        let failed_checks = check_tree(&entries)
             | unless(tree::tree_digest(&entries) == digest, CHECK_DECODE)
             | unless(are_disjoint(slices()), CHECK_SLICE)
             | check_slices(slices(), blobs)?;
-        if bits != 0 {
-            return Ok(bits);
+        if failed_checks != 0 {
+            return Ok(failed_checks);
         }
     }
 

@@ -30,27 +30,27 @@ pub fn holds_video(
         return Ok(end == Some(file.bytes) && head.windows(8).any(|bytes| matroska_frame(bytes) == Some(size)));
     }
     // A box that is missing has an empty body.
-    let find = |range: Range<u64>, path: &str| {
+    let find_box = |range: Range<u64>, path: &str| {
         path.split('/').try_fold(range, |range, name| {
             let found = boxes(&file.digest, range, blobs)?.into_iter().find(|(found, _)| found == name.as_bytes());
             Ok::<_, Fault>(found.map_or(0..0, |(_, body)| body))
         })
     };
-    let word = |body: Range<u64>, offset: u64| {
+    let read_u32 = |body: Range<u64>, offset: u64| {
         let mut bytes = [0; 4];
         if body.start + offset + 4 <= body.end {
             blobs.read(&file.digest, body.start + offset, &mut bytes)?;
         }
         Ok::<_, Fault>(u32::from_be_bytes(bytes))
     };
-    if find(0..file.bytes, "ftyp")?.is_empty() || find(0..file.bytes, "mdat")?.is_empty() {
+    if find_box(0..file.bytes, "ftyp")?.is_empty() || find_box(0..file.bytes, "mdat")?.is_empty() {
         return Ok(false);
     }
-    for (_, track) in boxes(&file.digest, find(0..file.bytes, "moov")?, blobs)? {
+    for (_, track) in boxes(&file.digest, find_box(0..file.bytes, "moov")?, blobs)? {
         // Source: ISO/IEC 14496-12, `VisualSampleEntry` and `SampleSizeBox`.
-        let tables = find(track, "mdia/minf/stbl")?;
-        let sides = word(find(tables.clone(), "stsd")?, 40)?;
-        let count = word(find(tables, "stsz")?, 8)?;
+        let tables = find_box(track, "mdia/minf/stbl")?;
+        let sides = read_u32(find_box(tables.clone(), "stsd")?, 40)?;
+        let count = read_u32(find_box(tables, "stsz")?, 8)?;
         if (sides >> 16, sides & 0xffff) == size && u64::from(count) >= frame_count {
             return Ok(true);
         }

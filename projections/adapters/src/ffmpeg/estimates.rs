@@ -136,7 +136,7 @@ fn video_bytes(files: &[SegmentFile]) -> u64 {
 
 /// Estimates the run time of each shard of a stage.
 pub fn costs(video: &Video, stage: &Stage) -> ShardCosts {
-    let single = match stage {
+    let single_shard_ns = match stage {
         Stage::Probe(source) => PROBE_NS + source.bytes * BYTE_NS,
         Stage::Encode { summary, segments, group_len } | Stage::Analyse { summary, segments, group_len } => {
             let mut runs = 1 + u64::from(video.args.two_pass);
@@ -147,15 +147,16 @@ pub fn costs(video: &Video, stage: &Stage) -> ShardCosts {
             }
             // The transfer time per frame has a factor of 2 for download and upload, assuming that the output is as
             // large as the source.
-            let transfer = 2 * BYTE_NS * summary.source_bytes / summary.frame_count;
-            let frame = runs * frame_ns(&video, &summary.source, &summary.output);
+            let transfer_ns = 2 * BYTE_NS * summary.source_bytes / summary.frame_count;
+            let encode_frame_ns = runs * frame_ns(&video, &summary.source, &summary.output);
             // Each segment starts ffmpeg and ffprobe, and decodes from the previous keyframe.
-            let decoding = FRAME_NS + summary.source.pixels() * DECODE_PIXEL_NS;
-            let preroll = (summary.preroll_frames / summary.segment_count).saturating_mul(decoding);
-            let start = preroll.saturating_add(2 * PROCESS_NS + START_FRAMES * frame);
-            let segment =
-                |own: &Segment| (frame + transfer).saturating_mul(own.frame_count.into()).saturating_add(start);
-            return segments.chunks(*group_len as usize).map(|group| total(group.iter().map(segment))).collect();
+            let decode_frame_ns = FRAME_NS + summary.source.pixels() * DECODE_PIXEL_NS;
+            let preroll_ns = (summary.preroll_frames / summary.segment_count).saturating_mul(decode_frame_ns);
+            let startup_ns = preroll_ns.saturating_add(2 * PROCESS_NS + START_FRAMES * encode_frame_ns);
+            let segment_ns = |segment: &Segment| {
+                (encode_frame_ns + transfer_ns).saturating_mul(segment.frame_count.into()).saturating_add(startup_ns)
+            };
+            return segments.chunks(*group_len as usize).map(|group| total(group.iter().map(segment_ns))).collect();
         }
         Stage::Mux { summary, .. } => {
             // The segments are downloaded, and uploaded again as the output. Agents could pad them to raise the price,
@@ -165,12 +166,12 @@ pub fn costs(video: &Video, stage: &Stage) -> ShardCosts {
             summary.audio_ns.saturating_add(copying + 2 * PROCESS_NS)
         }
     };
-    ShardCosts::even(1, 1, single)
+    ShardCosts::even(1, 1, single_shard_ns)
 }
 
 /// Returns the size of a decoded frame.
 fn frame_bytes((width, height): (u32, u32), format: &str) -> u64 {
-    let half_bytes = if format.starts_with("yuva") {
+    let samples_per_two_pixels = if format.starts_with("yuva") {
         8
     } else if ["420", "gray", "nv12", "p010"].iter().any(|name| format.contains(name)) {
         3
@@ -181,8 +182,8 @@ fn frame_bytes((width, height): (u32, u32), format: &str) -> u64 {
     } else {
         8
     };
-    let depth = if format.ends_with("le") || format.ends_with("be") { 2 } else { 1 };
-    (u64::from(width) + PADDING) * (u64::from(height) + PADDING) * half_bytes * depth / 2
+    let bytes_per_sample = if format.ends_with("le") || format.ends_with("be") { 2 } else { 1 };
+    (u64::from(width) + PADDING) * (u64::from(height) + PADDING) * samples_per_two_pixels * bytes_per_sample / 2
 }
 
 fn bytes_of(format: &FrameFormat) -> u64 {
@@ -244,34 +245,37 @@ pub fn resources(video: &Video, stage: &Stage) -> Resources {
             let height = video.height.or(video.width.map(|w| 2 * w));
             let sizes: Vec<_> = video.scaled_sizes().chain(width.zip(height)).collect();
             let encoded = frame_bytes(sizes.last().copied().unwrap_or(size), ASSUMED_FORMAT);
-            let held = encoder_frames(video);
-            let held = if matches!(video.codec, VideoCodec::SvtAv1 | VideoCodec::Ffv1) {
-                held
+            let buffered_frames = encoder_frames(video);
+            let buffered_frames = if matches!(video.codec, VideoCodec::SvtAv1 | VideoCodec::Ffv1) {
+                buffered_frames
             } else {
-                held.min(TRIAL_FRAMES)
+                buffered_frames.min(TRIAL_FRAMES)
             };
-            let frames = DECODER_FRAMES * decoded + filter_bytes(video, size) + held * encoded;
+            let frame_memory = DECODER_FRAMES * decoded + filter_bytes(video, size) + buffered_frames * encoded;
             // ffmpeg's index of the source, our list of its packets and its attachments all grow with the file. Allow
             // 16 times the file's size for them, with one cap for memory and another for disk space.
-            let tables = 16 * source.bytes;
-            (frames + tables.min(768 * MIB), tables.min(2048 * MIB) + 16 * encoded + 2 * remuxed_bytes(source))
+            let table_bytes = 16 * source.bytes;
+            (
+                frame_memory + table_bytes.min(768 * MIB),
+                table_bytes.min(2048 * MIB) + 16 * encoded + 2 * remuxed_bytes(source),
+            )
         }
         Stage::Encode { summary, segments, .. } | Stage::Analyse { summary, segments, .. } => {
-            let frames = DECODER_FRAMES * bytes_of(&summary.source)
+            let frame_memory = DECODER_FRAMES * bytes_of(&summary.source)
                 + filter_bytes(video, (summary.source.width, summary.source.height))
                 + encoder_frames(video) * bytes_of(&summary.output);
-            let tables = PACKET_BYTES * summary.packet_count + FRAME_ENTRY_BYTES * summary.frame_count;
+            let table_bytes = PACKET_BYTES * summary.packet_count + FRAME_ENTRY_BYTES * summary.frame_count;
             let longest = segments.iter().map(|segment| segment.frame_count).max().unwrap_or(0);
-            (frames + tables, 2 * segment_bytes(video, summary, longest))
+            (frame_memory + table_bytes, 2 * segment_bytes(video, summary, longest))
         }
         Stage::Mux { summary, files } => {
             let inputs = (summary.track_count + 1) * (INPUT_BYTES + PACKET_BYTES * summary.packet_count);
-            let frames = DECODER_FRAMES * bytes_of(&summary.source).max(bytes_of(&summary.output));
+            let frame_memory = DECODER_FRAMES * bytes_of(&summary.source).max(bytes_of(&summary.output));
             let output = output_bytes(summary, files);
             // The muxer buffers up to 10 s of all tracks while it waits for a sparse one, such as subtitles. Allow for
             // 20 s of output at the average bitrate, plus 256 MiB for attachments.
             let queued = output.min(output / (summary.duration_us / 20_000_000).max(1) + 256 * MIB).min(2048 * MIB);
-            (inputs + frames + queued, 2 * output + FRAME_ENTRY_BYTES * summary.frame_count)
+            (inputs + frame_memory + queued, 2 * output + FRAME_ENTRY_BYTES * summary.frame_count)
         }
     };
     Resources { disk_bytes: BASE_FILE_BYTES + scratch, ..Resources::one_cpu(BASE_MEMORY_BYTES + memory) }
@@ -284,9 +288,9 @@ pub fn uploads(video: &Video, stage: &Stage, shard: ShardIndex) -> UploadLimit {
             UploadLimit { bytes: OUTLINE_BYTES_MAX + INDEX_BYTES_MAX + remuxed_bytes(source), blobs: 3 }
         }
         Stage::Encode { summary, segments, group_len } => {
-            let own = group(segments, *group_len, shard);
-            let bytes = total(own.iter().map(|segment| segment_bytes(video, summary, segment.frame_count)));
-            UploadLimit { bytes, blobs: own.len() as u64 }
+            let shard_segments = group(segments, *group_len, shard);
+            let bytes = total(shard_segments.iter().map(|segment| segment_bytes(video, summary, segment.frame_count)));
+            UploadLimit { bytes, blobs: shard_segments.len() as u64 }
         }
         Stage::Analyse { .. } => UploadLimit::default(),
         Stage::Mux { summary, files } => UploadLimit::one_blob(output_bytes(summary, files)),

@@ -112,6 +112,7 @@ fn filters() -> Vec<Field> {
     ]
 }
 
+/// Describes the fields of `video.args` for one codec.
 fn args(codec: VideoCodec) -> Variant {
     let mut fields = Vec::new();
     if let Some((default, max)) = codec.crf() {

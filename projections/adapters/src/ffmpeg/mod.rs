@@ -115,10 +115,10 @@ impl Adapter for Ffmpeg {
 
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {
         let mut faults = Faults::default();
-        let read = Spec::read(spec, &mut faults);
+        let parsed = Spec::read(spec, &mut faults);
         faults.check_shard_cells(shard_cells);
-        let read = faults.finish(read)?;
-        Ok(CheckedSpec { spec: canonical(&read), inputs: Vec::from([read.input]) })
+        let parsed = faults.finish(parsed)?;
+        Ok(CheckedSpec { spec: canonical(&parsed), inputs: Vec::from([parsed.input]) })
     }
 
     fn check_inputs(&self, spec: &[u8], blobs: &dyn Blobs) -> Result<(), Vec<SpecFault>> {
@@ -143,14 +143,14 @@ impl Adapter for Ffmpeg {
 
     fn metadata(&self, spec: &[u8], plans: &[&[u8]]) -> Metadata {
         let spec = parse_checked::<Spec>(spec);
-        let mut known =
+        let mut metadata =
             json::object([("codec", spec.video.codec.name().into()), ("container", spec.container.name().into())]);
         if let Some(Stage::Encode { summary, group_len, .. } | Stage::Analyse { summary, group_len, .. }) =
             plans.get(1).map(|plan| Stage::of(plan))
         {
             let seconds = summary.duration_us as f64 / 1e6;
             let names = |codecs: &[Word]| codecs.iter().map(Word::as_str).collect::<Value>();
-            known.extend(json::object([
+            metadata.extend(json::object([
                 ("frames", summary.frame_count.into()),
                 ("fps", (summary.frame_count as f64 / seconds).into()),
                 ("seconds", seconds.into()),
@@ -163,7 +163,7 @@ impl Adapter for Ffmpeg {
                 ("agent_class", summary.agent_class.into()),
             ]));
         }
-        known
+        metadata
     }
 
     fn payload(&self, spec: &[u8], plan: &[u8], shard: ShardIndex) -> Vec<u8> {

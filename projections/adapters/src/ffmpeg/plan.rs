@@ -68,6 +68,7 @@ pub fn plan(past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Resu
     {
         let trials = match past.stages.get(1) {
             Some(analysis) => results::<Vec<TrialSizes>>(analysis).concat(),
+            // A single segment shares the budget with no other, so it needs no analysis.
             None if segments.len() == 1 => Vec::from([[OUTPUT_BYTES_MAX; 3]]),
             None => {
                 let body = Stage::Analyse { summary, segments, group_len: group_len as u32 }.encode();
@@ -150,11 +151,11 @@ fn summarize(probed: ProbeResult, outline: &Outline, source_bytes: u64) -> Summa
 /// Checks the size of the video and the PCM tracks. The video's is extrapolated from the segments encoded so far, or
 /// else follows from its target bitrate.
 fn check_size(spec: &Spec, outline: &Outline, encoded: &BTreeMap<usize, EncodedSegment>) -> Result<(), Fault> {
-    let frames: u128 = encoded.keys().map(|position| u128::from(outline.segments[*position])).sum();
+    let encoded_frames: u128 = encoded.keys().map(|position| u128::from(outline.segments[*position])).sum();
     let bytes: u128 = encoded.values().filter_map(|segment| segment.file).map(|file| u128::from(file.blob.bytes)).sum();
-    let target = bytes_at(spec.video.args.bitrate.unwrap_or(0), outline.duration_us).into();
-    let video = (bytes * u128::from(outline.frame_count())).checked_div(frames).unwrap_or(target);
-    let bytes = u64::try_from(video).unwrap_or(u64::MAX).saturating_add(estimates::pcm_bytes(outline));
+    let target_bytes = bytes_at(spec.video.args.bitrate.unwrap_or(0), outline.duration_us).into();
+    let video_bytes = (bytes * u128::from(outline.frame_count())).checked_div(encoded_frames).unwrap_or(target_bytes);
+    let bytes = u64::try_from(video_bytes).unwrap_or(u64::MAX).saturating_add(estimates::pcm_bytes(outline));
     if bytes <= OUTPUT_BYTES_MAX {
         return Ok(());
     }

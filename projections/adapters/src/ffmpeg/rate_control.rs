@@ -68,12 +68,17 @@ impl Buffer {
     pub fn of(args: &Args, outline: &Outline) -> Option<Buffer> {
         let rate = args.maxrate?;
         let bits = args.bufsize?;
+        // The last segment is left out, because none follows it. A single segment has nothing to repay.
         let Some(shortest_us) = outline.segment_us.iter().rev().skip(1).min().map(|us| u128::from(*us)) else {
             return Some(Buffer { rate, bits, initial_bits: bits / 4 * 3 });
         };
         let initial_bits = u128::from(bits / 3).min(u128::from(rate / 20) * shortest_us / 1_000_000);
-        let repaid = initial_bits * 1_000_000 / shortest_us;
-        Some(Buffer { rate: rate - repaid as u32, bits: bits - initial_bits as u32, initial_bits: initial_bits as u32 })
+        let repayment_rate = initial_bits * 1_000_000 / shortest_us;
+        Some(Buffer {
+            rate: rate - repayment_rate as u32,
+            bits: bits - initial_bits as u32,
+            initial_bits: initial_bits as u32,
+        })
     }
 }
 

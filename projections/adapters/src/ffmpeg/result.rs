@@ -91,13 +91,13 @@ impl Document for FfmpegResult {
 
     fn report(&self, spec: &Value, metadata: &Metadata) -> Report {
         let mut report = Report { warnings: self.warnings.clone(), ..Report::default() };
-        let known = |name: &str| metadata.get(name).unwrap_or(&Value::Null);
-        let codec = known("codec").as_str().unwrap_or("unknown codec");
+        let metadata_field = |name: &str| metadata.get(name).unwrap_or(&Value::Null);
+        let codec = metadata_field("codec").as_str().unwrap_or("unknown codec");
         report.caption = format!("Transcoded with {codec} to {}", self.container);
         report.statistic("Video", format!("{codec}, {}", self.summary()));
         report.statistic("Container", &self.container);
         for (label, name, unit) in [("Duration", "seconds", "s"), ("Frame rate", "fps", "fps")] {
-            if let Some(value) = known(name).as_f64() {
+            if let Some(value) = metadata_field(name).as_f64() {
                 report.statistic(label, format!("{} {unit}", rounded_to(value, 4)));
             }
         }

@@ -53,6 +53,8 @@ pub(super) fn boxes(input: &Digest, mut range: Range<u64>, blobs: &dyn Blobs) ->
     let mut header = [0; 16];
     while found.len() < BOXES_MAX && range.end - range.start >= header.len() as u64 {
         blobs.read(input, range.start, &mut header)?;
+        // A header has a 32-bit size and a 4-byte type. A size of 0 means that the box extends to the end, and 1 that a
+        // 64-bit size follows the type.
         let fields = u128::from_be_bytes(header);
         let remaining = range.end - range.start;
         let (header_bytes, size) = match (fields >> 96) as u64 {
@@ -63,7 +65,8 @@ pub(super) fn boxes(input: &Digest, mut range: Range<u64>, blobs: &dyn Blobs) ->
         if size < header_bytes {
             break;
         }
-        found.push((((fields >> 64) as u32).to_be_bytes(), range.start + header_bytes..range.start + size));
+        let box_type = ((fields >> 64) as u32).to_be_bytes();
+        found.push((box_type, range.start + header_bytes..range.start + size));
         range.start += size;
     }
     Ok(found)
@@ -99,6 +102,10 @@ pub(super) fn matroska_frame(bytes: &[u8]) -> Option<(u32, u32)> {
             _ => None,
         }
     }
-    let (width, rest) = side(bytes, 0xb0)?;
-    Some((width, side(rest, 0xba)?.0))
+    const PIXEL_WIDTH: u8 = 0xb0;
+    const PIXEL_HEIGHT: u8 = 0xba;
+
+    let (width, rest) = side(bytes, PIXEL_WIDTH)?;
+    let (height, _) = side(rest, PIXEL_HEIGHT)?;
+    Some((width, height))
 }

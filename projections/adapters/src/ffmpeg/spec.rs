@@ -136,6 +136,7 @@ impl Spec {
         Some(spec)
     }
 
+    /// Rejects a track that is listed twice, and a bitrate for a codec that takes none.
     fn check_audio(&self, faults: &mut Faults) {
         let listed = self.audio.as_deref().unwrap_or_default();
         for (i, Audio { track, codec, bitrate }) in listed.iter().enumerate() {
@@ -155,6 +156,7 @@ impl Spec {
         }
     }
 
+    /// Rejects the video and audio codecs that the container cannot hold.
     fn check_container(&self, faults: &mut Faults) {
         let is_royalty_free = matches!(self.video.codec, VideoCodec::Vp9 | VideoCodec::SvtAv1);
         let fix = match self.container {
@@ -241,6 +243,7 @@ impl Video {
         }
     }
 
+    /// Rejects an empty crop, and scaling to a larger frame than ffmpeg allows.
     fn check_filters(&self, faults: &mut Faults) {
         for (i, filter) in self.filters.iter().enumerate() {
             let pointer = |name| format!("/spec/video/filters/{i}/{name}");

@@ -68,14 +68,14 @@ fn find_fault(input: &Digest, blobs: &dyn Blobs) -> Result<Option<(FailureCode, 
     Ok(None)
 }
 
-fn bit(broken: bool, bit: u32) -> u32 {
+fn bit_if(broken: bool, bit: u32) -> u32 {
     if broken { bit } else { 0 }
 }
 
 /// Runs the checks that need no blobs.
 pub fn check_result(stage: &Stage, shard: ShardIndex, result: &[u8]) -> u32 {
     match stage {
-        Stage::Probe(_) => bit(decode::<ProbeResult>(result).is_none(), CHECK_FORM),
+        Stage::Probe(_) => bit_if(decode::<ProbeResult>(result).is_none(), CHECK_FORM),
         Stage::Encode { segments, group_len, .. } => {
             let Some(encoded) = decode::<Vec<EncodedSegment>>(result) else { return CHECK_FORM };
             let planned = group(segments, *group_len, shard);
@@ -89,17 +89,17 @@ pub fn check_result(stage: &Stage, shard: ShardIndex, result: &[u8]) -> u32 {
                     && accounted >= i64::from(planned.frame_count)
             };
             let is_too_large = encoded.iter().filter_map(|s| s.file).any(|file| file.blob.bytes > OUTPUT_BYTES_MAX);
-            bit(encoded.len() != planned.len() || !encoded.iter().zip(planned).all(adds_up), CHECK_FRAMES)
-                | bit(is_too_large, CHECK_SIZE)
+            bit_if(encoded.len() != planned.len() || !encoded.iter().zip(planned).all(adds_up), CHECK_FRAMES)
+                | bit_if(is_too_large, CHECK_SIZE)
         }
         Stage::Analyse { segments, group_len, .. } => {
             let count = decode::<Vec<TrialSizes>>(result).map(|trials| trials.len());
-            bit(count != Some(group(segments, *group_len, shard).len()), CHECK_FORM)
+            bit_if(count != Some(group(segments, *group_len, shard).len()), CHECK_FORM)
         }
         Stage::Mux { files, .. } => {
             let Some(muxed) = decode::<MuxResult>(result) else { return CHECK_FORM };
             let media: u64 = files.iter().map(|file| file.blob.bytes.saturating_sub(SEGMENT_HEADER_BYTES)).sum();
-            bit(muxed.first_pts > muxed.last_pts, CHECK_FRAMES) | bit(muxed.output.bytes <= media / 2, CHECK_SIZE)
+            bit_if(muxed.first_pts > muxed.last_pts, CHECK_FRAMES) | bit_if(muxed.output.bytes <= media / 2, CHECK_SIZE)
         }
     }
 }
@@ -142,7 +142,7 @@ pub fn check_blobs(container: Container, stage: &Stage, result: &[u8], blobs: &d
     if let Some(probed) = probe_result(stage, result) {
         let index_bytes = blobs.bytes(&probed.index)?;
         let fits_index = |outline: Outline| (outline.frame_count()..=INDEX_BYTES_MAX).contains(&index_bytes);
-        return Ok(bit(!Outline::read(&probed.outline, blobs)?.is_some_and(fits_index), CHECK_OUTLINE));
+        return Ok(bit_if(!Outline::read(&probed.outline, blobs)?.is_some_and(fits_index), CHECK_OUTLINE));
     }
     let (Stage::Encode { summary, .. } | Stage::Mux { summary, .. }) = stage else { return Ok(0) };
     for (file, frame_count) in files(stage, result) {

@@ -118,6 +118,7 @@ impl<'a> Node<'a> {
         None
     }
 
+    /// Converts the value with `cast`, or adds a fault that says which type was `expected`.
     fn cast<T>(&self, expected: &str, cast: impl Fn(&'a Value) -> Option<T>, faults: &mut Faults) -> Option<T> {
         cast(self.value).or_else(|| {
             let found = match self.value {
@@ -137,6 +138,7 @@ impl<'a> Node<'a> {
         })
     }
 
+    /// Accepts a whole number in `range`. Otherwise it adds a fault that suggests what to write instead.
     fn integer(&self, range: &RangeInclusive<u64>, faults: &mut Faults) -> Option<Value> {
         let float = self.cast("an integer", Value::as_f64, faults)?;
         let name = self.name();
@@ -187,12 +189,13 @@ impl<'a> Node<'a> {
         self.reject(FailureCode::OutOfRange, detail, fix, faults)
     }
 
-    fn number(&self, min: f64, max: f64, above: bool, faults: &mut Faults) -> Option<Value> {
+    /// Accepts a number from `min` to `max`.
+    fn number(&self, min: f64, max: f64, excludes_min: bool, faults: &mut Faults) -> Option<Value> {
         let number = self.cast("a number", Value::as_f64, faults)?;
-        if (min..=max).contains(&number) && !(above && number == min) {
+        if (min..=max).contains(&number) && !(excludes_min && number == min) {
             return Some(number.into());
         }
-        let mut rule = match (above, max.is_finite()) {
+        let mut rule = match (excludes_min, max.is_finite()) {
             (false, true) => format!("between {min} and {max}"),
             (false, false) => format!("at least {min}"),
             (true, true) => format!("greater than {min} and at most {max}"),
@@ -214,6 +217,7 @@ impl<'a> Node<'a> {
         self.reject(FailureCode::OutOfRange, detail, &format!("use a value such as \"{}\"", format.example), faults)
     }
 
+    /// Returns the position of the value among the allowed `values`, or adds a fault.
     fn index_in(&self, values: &[&str], faults: &mut Faults) -> Option<usize> {
         // Numeric values, such as an encoder's presets, need no quotes.
         let text = if self.value.is_number() && values.iter().all(|value| value.parse::<u32>().is_ok()) {
@@ -239,28 +243,30 @@ impl<'a> Node<'a> {
         self.reject(FailureCode::BadDigest, detail, "upload the file, and use its digest", faults)
     }
 
-    fn list(&self, items: &Type, count: &RangeInclusive<usize>, faults: &mut Faults) -> Option<Value> {
+    /// Validates an array's length against `count`, and then each of its items.
+    fn list(&self, item_type: &Type, count: &RangeInclusive<usize>, faults: &mut Faults) -> Option<Value> {
         let list = self.cast("an array", Value::as_array, faults)?;
         let min = *count.start();
         let max = *count.end();
-        let found = list.len();
-        let code = match items {
+        let length = list.len();
+        let code = match item_type {
             // A list of numbers is rejected here only if it is too long, in which case it belongs in a blob. The
             // adapter reports one that is too short, because it knows the length that the other fields imply.
-            Type::Number { .. } if found > max => Some(FailureCode::TooLargeInline),
+            Type::Number { .. } if length > max => Some(FailureCode::TooLargeInline),
             Type::Number { .. } => None,
-            _ if count.contains(&found) => None,
+            _ if count.contains(&length) => None,
             _ if min == max => Some(FailureCode::WrongType),
             _ => Some(FailureCode::OutOfRange),
         };
         if let Some(code) = code {
             let rule = if min == max { format!("exactly {max}") } else { format!("{min} to {max}") };
-            let detail = format!("`{}` must have {rule} items, got {found}", self.name());
-            return self.reject(code, detail, if found > max { "remove items" } else { "add items" }, faults);
+            let detail = format!("`{}` must have {rule} items, got {length}", self.name());
+            return self.reject(code, detail, if length > max { "remove items" } else { "add items" }, faults);
         }
-        collect_all(list.iter().enumerate().map(|(i, value)| self.child(&i.to_string(), value).read(items, faults)))
+        collect_all(list.iter().enumerate().map(|(i, value)| self.child(&i.to_string(), value).read(item_type, faults)))
     }
 
+    /// Validates the size, the keys and the values of an object with arbitrary keys.
     fn map(&self, entries: &Entries, faults: &mut Faults) -> Option<Value> {
         let map = self.cast("an object", Value::as_object, faults)?;
         if map.len() > entries.count_max {
@@ -278,6 +284,7 @@ impl<'a> Node<'a> {
         }))
     }
 
+    /// Validates an object's fields, fills in their defaults, and adds a fault for each unknown one.
     fn object(&self, fields: &[Field], faults: &mut Faults) -> Option<Value> {
         let map = self.cast("an object", Value::as_object, faults)?;
         let names: Vec<&str> = fields.iter().map(|field| field.name).collect();
@@ -319,12 +326,14 @@ impl<'a> Node<'a> {
         entries.into_iter().collect()
     }
 
+    /// Validates an object that must set exactly one of `fields`.
     fn choice(&self, fields: &[Field], faults: &mut Faults) -> Option<Value> {
-        let given = self.cast("an object", Value::as_object, faults)?.values().filter(|value| !value.is_null()).count();
+        let given_count =
+            self.cast("an object", Value::as_object, faults)?.values().filter(|value| !value.is_null()).count();
         let valid = self.object(fields, faults);
-        if given != 1 {
+        if given_count != 1 {
             let names: Vec<&str> = fields.iter().map(|field| field.name).collect();
-            let detail = format!("expected exactly one of the fields {}, got {given}", names.join(", "));
+            let detail = format!("expected exactly one of the fields {}, got {given_count}", names.join(", "));
             return self.reject(FailureCode::WrongType, detail, "use one field per object", faults);
         }
         valid.filter(|valid| valid.as_object().is_some_and(|map| !map.is_empty()))
@@ -371,6 +380,7 @@ impl<'a> Node<'a> {
             }
             _ => None,
         });
+        // Reversed, because `max_by_key` returns the last of several maxima.
         matches.rev().max_by_key(|(_, given)| *given).map(|(alternative, _)| alternative)
     }
 }

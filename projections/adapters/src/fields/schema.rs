@@ -78,6 +78,7 @@ fn schema(value: &Type, variants: &[Variant]) -> Value {
     }
 }
 
+/// Returns the schema of an object that has these fields and no others.
 fn object(fields: &[Field], variants: &[Variant]) -> Value {
     let required = fields.iter().filter(|field| matches!(field.presence, Presence::Required)).map(|field| field.name);
     let required: Vec<&str> = required.collect();
@@ -89,6 +90,7 @@ fn object(fields: &[Field], variants: &[Variant]) -> Value {
     schema
 }
 
+/// Returns the schema of a field, with its default and its description.
 fn property(field: &Field, variants: &[Variant]) -> Value {
     let mut schema = schema(&field.value, variants);
     if !matches!(field.presence, Presence::Required) {
@@ -107,6 +109,7 @@ fn property(field: &Field, variants: &[Variant]) -> Value {
     schema
 }
 
+/// Extends a schema so that it also accepts `null`.
 fn nullable(mut schema: Value) -> Value {
     for (keyword, none) in [("anyOf", json!({"type": "null"})), ("enum", Value::Null), ("type", json!("null"))] {
         match schema.get_mut(keyword) {

@@ -56,18 +56,24 @@ impl SampleAccumulator {
         SampleAccumulator { spec: Arc::new(spec), merged, sum: Sum::default(), squares: SquareSum::default(), tails }
     }
 
+    /// Decodes an accumulator, or returns `None` unless the encoding is canonical and fits the spec.
     pub(super) fn decode(spec: Spec, bytes: &[u8]) -> Option<Self> {
         let summary = Summary::decode(bytes)?;
         let mut accumulator = SampleAccumulator::new(spec);
         let bins = |hist: &Option<Histogram>| hist.as_ref().map(|h| h.counts.len());
-        let parts = bins(&summary.hist) == bins(&accumulator.merged.hist)
+        let has_requested_parts = bins(&summary.hist) == bins(&accumulator.merged.hist)
             && summary.sketch.is_some() == accumulator.merged.sketch.is_some();
-        let sums = summary.sum.is_canonical(SUM_LIMBS) && summary.squares.is_canonical(SQUARE_LIMBS);
+        let has_canonical_sums = summary.sum.is_canonical(SUM_LIMBS) && summary.squares.is_canonical(SQUARE_LIMBS);
         // Each value must be counted exactly once, which also keeps later sums from overflowing.
         let finite = verify::finite_count(&summary)?;
-        let counts = summary.hist.as_ref().is_none_or(|h| h.total() == Some(summary.count - summary.nan))
-            && summary.sketch.as_ref().is_none_or(|s| s.total() == Some(finite));
-        if !parts || !sums || !counts || summary.count > accumulator.spec.samples {
+        let has_consistent_counts =
+            summary.hist.as_ref().is_none_or(|h| h.total() == Some(summary.count - summary.nan))
+                && summary.sketch.as_ref().is_none_or(|s| s.total() == Some(finite));
+        if !has_requested_parts
+            || !has_canonical_sums
+            || !has_consistent_counts
+            || summary.count > accumulator.spec.samples
+        {
             return None;
         }
         accumulator.add(&summary);
@@ -83,6 +89,7 @@ impl SampleAccumulator {
         }
     }
 
+    /// Returns the statistics so far. A fine sketch with a single bucket is omitted, since it can be reconstructed.
     fn summary(&self) -> Summary {
         Summary {
             sum: self.sum.canonical(),

@@ -92,29 +92,30 @@ pub fn triangle_index(i: usize, j: usize) -> usize {
 /// # Errors
 /// The index of the first asset at which the matrix is not positive semidefinite.
 pub fn factor(covariance: &[f64], count: usize) -> Result<Vec<f64>, usize> {
-    let share = count as f64 * (1.0 / (1u64 << 50) as f64);
+    let tolerance = count as f64 * (1.0 / (1u64 << 50) as f64);
     let mut l = covariance.to_vec();
-    let rest = |l: &[f64], i: usize, j: usize| {
+    let residual = |l: &[f64], i: usize, j: usize| {
         covariance[triangle_index(i, j)] - dot(&l[triangle_index(i, 0)..][..j], &l[triangle_index(j, 0)..][..j])
     };
     for j in 0..count {
         let variance = covariance[triangle_index(j, j)];
-        let pivot = rest(&l, j, j);
-        let positive = pivot > share * variance;
-        let is_zero = (-share * variance..=share * variance).contains(&pivot);
+        let pivot = residual(&l, j, j);
+        let is_positive = pivot > tolerance * variance;
+        let is_zero = (-tolerance * variance..=tolerance * variance).contains(&pivot);
         // A NaN pivot is neither positive nor zero, so it is rejected here.
-        if !positive && !is_zero {
+        if !is_positive && !is_zero {
             return Err(j);
         }
-        let root = if positive { libm::sqrt(pivot) } else { 0.0 };
+        let root = if is_positive { libm::sqrt(pivot) } else { 0.0 };
         l[triangle_index(j, j)] = root;
         for i in j + 1..count {
-            let entry = rest(&l, i, j);
-            let size = libm::sqrt(share) * libm::sqrt(variance) * libm::sqrt(covariance[triangle_index(i, i)]);
-            if is_zero && !(-size..=size).contains(&entry) {
+            let entry = residual(&l, i, j);
+            let negligible_max =
+                libm::sqrt(tolerance) * libm::sqrt(variance) * libm::sqrt(covariance[triangle_index(i, i)]);
+            if is_zero && !(-negligible_max..=negligible_max).contains(&entry) {
                 return Err(i);
             }
-            l[triangle_index(i, j)] = if positive { entry / root } else { 0.0 };
+            l[triangle_index(i, j)] = if is_positive { entry / root } else { 0.0 };
         }
     }
     Ok(l)

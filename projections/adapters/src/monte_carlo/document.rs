@@ -39,13 +39,13 @@ pub fn document(spec: &Spec, summary: &Summary) -> MonteCarloResult {
 
 /// The mean of all samples, rounded once. NaN and infinite samples propagate.
 pub fn mean(summary: &Summary) -> f64 {
-    let up = summary.positive_infinite > 0;
-    let down = summary.negative_infinite > 0;
-    if summary.nan > 0 || (up && down) {
+    let has_positive_infinity = summary.positive_infinite > 0;
+    let has_negative_infinity = summary.negative_infinite > 0;
+    if summary.nan > 0 || (has_positive_infinity && has_negative_infinity) {
         return f64::NAN;
     }
-    if up || down {
-        return if up { f64::INFINITY } else { f64::NEG_INFINITY };
+    if has_positive_infinity || has_negative_infinity {
+        return if has_positive_infinity { f64::INFINITY } else { f64::NEG_INFINITY };
     }
     summary.sum.rounded_mean(summary.count)
 }

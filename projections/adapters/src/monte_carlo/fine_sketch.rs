@@ -41,24 +41,24 @@ impl FineSketch {
         }
         let count = summary.count - summary.nan;
         let one = FineSketch { shift: FINEST, buckets: alloc::vec![(one_bucket(summary)?, count)] };
-        if count > 0 && one.is_close() { Some(one) } else { None }
+        if count > 0 && one.is_clustered() { Some(one) } else { None }
     }
 
     /// Adds the counts of `other`. Returns `None` if the values are too far apart.
     pub fn merged(mut self, other: &FineSketch) -> Option<FineSketch> {
         let shift = self.shift.max(other.shift);
-        let down = shift - other.shift;
+        let extra_shift = shift - other.shift;
         self.coarsen(shift);
-        self.buckets.extend(other.buckets.iter().map(|(key, count)| (key >> down, *count)));
+        self.buckets.extend(other.buckets.iter().map(|(key, count)| (key >> extra_shift, *count)));
         self.buckets.sort_unstable_by_key(|(key, _)| *key);
         self.join();
         while self.buckets.len() > BUCKETS_MAX {
-            if !self.is_close() {
+            if !self.is_clustered() {
                 return None;
             }
             self.coarsen(self.shift + 1);
         }
-        if self.is_close() { Some(self) } else { None }
+        if self.is_clustered() { Some(self) } else { None }
     }
 
     /// Adds finite values. Returns `None` if they are too far apart.
@@ -81,10 +81,11 @@ impl FineSketch {
         self.merged(&FineSketch { shift: FINEST, buckets })
     }
 
+    /// Widens the buckets so that they ignore the lowest `shift` bits of a value.
     fn coarsen(&mut self, shift: u8) {
-        let down = shift - self.shift;
+        let extra_shift = shift - self.shift;
         for (key, _) in self.buckets.iter_mut() {
-            *key >>= down;
+            *key >>= extra_shift;
         }
         self.shift = shift;
         self.join();
@@ -101,7 +102,7 @@ impl FineSketch {
     }
 
     /// Returns whether the values are normal numbers that lie within [`SPAN`] coarse buckets.
-    fn is_close(&self) -> bool {
+    fn is_clustered(&self) -> bool {
         let coarse = |bucket: Option<&(u64, u64)>| bucket.map_or(0, |(key, _)| key >> (COARSE - self.shift));
         let first = coarse(self.buckets.first());
         let last = coarse(self.buckets.last());
@@ -137,30 +138,31 @@ impl FineSketch {
     /// Returns whether a summary must include a fine sketch: its values are clustered but span several fine buckets.
     pub fn is_needed(summary: &Summary, sketch: &Sketch) -> bool {
         let side = if sketch.positive.is_empty() { &sketch.negative } else { &sketch.positive };
-        let one_side = sketch.zero == 0 && (sketch.positive.is_empty() || sketch.negative.is_empty());
-        let close = summary.positive_infinite + summary.negative_infinite == 0
+        let has_one_sign = sketch.zero == 0 && (sketch.positive.is_empty() || sketch.negative.is_empty());
+        let is_clustered = summary.positive_infinite + summary.negative_infinite == 0
             && side.first().zip(side.last()).is_some_and(|((first, _), (last, _))| {
-                one_side && u64::from(last - first) < SPAN && is_normal(super::sketch::midpoint(*first).to_bits())
+                has_one_sign && u64::from(last - first) < SPAN && is_normal(super::sketch::midpoint(*first).to_bits())
             });
-        close && one_bucket(summary).is_none()
+        is_clustered && one_bucket(summary).is_none()
     }
 
     /// Returns whether a summary's fine sketch is consistent with the coarse one.
     pub fn fits(summary: &Summary, sketch: &Sketch) -> bool {
-        let Some(found) = &summary.fine_sketch else { return true };
-        let sorted = found.buckets.is_sorted_by(|a, b| a.0 < b.0) && found.buckets.iter().all(|(_, count)| *count > 0);
-        let is_finest = found.len() <= BUCKETS_MAX && (found.shift == FINEST || found.len() > BUCKETS_MAX / 2);
-        if !FineSketch::is_needed(summary, sketch) || !sorted || !is_finest || !found.is_close() {
+        let Some(fine) = &summary.fine_sketch else { return true };
+        let is_well_formed =
+            fine.buckets.is_sorted_by(|a, b| a.0 < b.0) && fine.buckets.iter().all(|(_, count)| *count > 0);
+        let is_finest = fine.len() <= BUCKETS_MAX && (fine.shift == FINEST || fine.len() > BUCKETS_MAX / 2);
+        if !FineSketch::is_needed(summary, sketch) || !is_well_formed || !is_finest || !fine.is_clustered() {
             return false;
         }
         let side = if sketch.positive.is_empty() { &sketch.negative } else { &sketch.positive };
-        let mut coarse = found.clone();
+        let mut coarse = fine.clone();
         coarse.coarsen(COARSE);
-        let negative = sketch.positive.is_empty();
+        let is_negative = sketch.positive.is_empty();
         coarse.len() == side.len()
             && coarse.buckets.iter().zip(side).all(|((key, count), expected)| {
                 let value = f64::from_bits(key << COARSE);
-                value.is_sign_negative() == negative && (super::sketch::key(value), *count) == *expected
+                value.is_sign_negative() == is_negative && (super::sketch::key(value), *count) == *expected
             })
     }
 }

@@ -24,16 +24,17 @@ impl Histogram {
     /// Counts `values`, ignoring NaN.
     #[inline]
     pub fn add(&mut self, edges: &[f64], values: &[f64]) {
-        let last = edges[edges.len() - 1];
+        let last_edge = edges[edges.len() - 1];
         for value in values {
             // Search the edges for the bin. Computing it as `(value - first) / width` would sometimes be off by one.
-            let reached = edges.partition_point(|edge| edge <= value);
-            if reached == 0 {
+            let edges_reached = edges.partition_point(|edge| edge <= value);
+            if edges_reached == 0 {
                 self.under += u64::from(!value.is_nan());
-            } else if reached < edges.len() {
-                self.counts[reached - 1] += 1;
-            } else if *value == last {
-                self.counts[reached - 2] += 1;
+            } else if edges_reached < edges.len() {
+                self.counts[edges_reached - 1] += 1;
+            } else if *value == last_edge {
+                // The last bin includes its right edge.
+                self.counts[edges_reached - 2] += 1;
             } else {
                 self.over += 1;
             }

@@ -65,31 +65,31 @@ impl Adapter for MonteCarlo {
 
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {
         let mut faults = Faults::default();
-        let read = Spec::read(spec, &mut faults);
+        let parsed = Spec::read(spec, &mut faults);
         faults.check_shard_cells(shard_cells);
         if faults.is_empty()
-            && let Some(read) = &read
+            && let Some(parsed) = &parsed
         {
-            plan::check_sizes(read, shard_cells, &mut faults);
-            if matches!(read.model(), Model::PortfolioVar { .. }) && read.canonical().len() > INLINE_BYTES_MAX {
+            plan::check_sizes(parsed, shard_cells, &mut faults);
+            if matches!(parsed.model(), Model::PortfolioVar { .. }) && parsed.canonical().len() > INLINE_BYTES_MAX {
                 let detail = format!("the covariance makes the spec exceed {INLINE_BYTES_MAX} bytes");
                 let fix = "save it with numpy.save, upload the file, and pass its digest instead";
                 faults.add("/spec/params/covariance", FailureCode::TooLargeInline, detail, fix);
             }
-            if read.strict {
-                for warning in warnings::of_spec(read) {
+            if parsed.strict {
+                for warning in warnings::of_spec(parsed) {
                     let fix = format!("{}; to run the job as it is, use `strict=false`", warning.fix);
                     faults.add(format!("/spec{}", warning.field), warning.code, warning.detail, &fix);
                 }
             }
         }
-        let read = faults.finish(read)?;
-        let inputs = read.model().blob().copied().into_iter().collect();
-        Ok(CheckedSpec { spec: read.canonical(), inputs })
+        let parsed = faults.finish(parsed)?;
+        let inputs = parsed.model().blob().copied().into_iter().collect();
+        Ok(CheckedSpec { spec: parsed.canonical(), inputs })
     }
 
     fn check_inputs(&self, spec: &[u8], blobs: &dyn Blobs) -> Result<(), Vec<SpecFault>> {
-        let fault = match &parse_checked::<Spec>(spec).model() {
+        let checked = match &parse_checked::<Spec>(spec).model() {
             Model::Bootstrap { column, .. } => bootstrap::check(blobs, column).map_err(|f| f.at("/spec/params/column")),
             Model::PortfolioVarBlob { weights, covariance, .. } => {
                 let read = covariance::of_blob(blobs, covariance, weights.len());
@@ -97,16 +97,16 @@ impl Adapter for MonteCarlo {
             }
             _ => Ok(()),
         };
-        fault.map_err(|fault| alloc::vec![fault])
+        checked.map_err(|fault| alloc::vec![fault])
     }
 
     fn plan(&self, past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, Fault> {
         let spec = parse_checked::<Spec>(past.spec);
-        let values = match &spec.model() {
+        let column_length = match &spec.model() {
             Model::Bootstrap { column, .. } => bootstrap::header(blobs, column)?.1,
             _ => 0,
         };
-        Ok(plan::plan(&spec, values, hints))
+        Ok(plan::plan(&spec, column_length, hints))
     }
 
     fn shard_cost_ns(&self, spec: &[u8], plan: &Plan) -> u64 {
@@ -130,18 +130,18 @@ impl Adapter for MonteCarlo {
 
     fn metadata(&self, spec: &[u8], plans: &[&[u8]]) -> Metadata {
         let spec = parse_checked::<Spec>(spec);
-        let mut known = json::object([
+        let mut metadata = json::object([
             ("model", spec.params.name()),
             ("samples", spec.samples.into()),
             ("antithetic", spec.antithetic.into()),
         ]);
         if let Some(ShardLayout { cells, values, .. }) = plans.first().map(|plan| layout(plan)) {
-            known.insert("shard_cells".into(), cells.into());
+            metadata.insert("shard_cells".into(), cells.into());
             if values > 0 {
-                known.insert("column_values".into(), values.into());
+                metadata.insert("column_values".into(), values.into());
             }
         }
-        known
+        metadata
     }
 
     fn payload(&self, spec: &[u8], plan: &[u8], shard: ShardIndex) -> Vec<u8> {

@@ -152,6 +152,7 @@ impl Params {
     }
 }
 
+/// Fills in the default number of steps, and rejects too few for the QE scheme.
 fn check_heston(heston: &mut Heston, faults: &mut Faults) {
     if heston.steps == 0 {
         heston.steps = heston.default_steps();
@@ -168,6 +169,7 @@ fn check_heston(heston: &mut Heston, faults: &mut Faults) {
     }
 }
 
+/// Checks the bounds of the domain and then the integrand, and reports the first problem.
 fn check_integral(expression: &str, lower: &[f64], upper: &[f64], faults: &mut Faults) {
     const UPPER: &str = "/spec/params/upper";
     if !(1..=expr::VARIABLES_MAX as usize).contains(&lower.len()) {
@@ -179,6 +181,7 @@ fn check_integral(expression: &str, lower: &[f64], upper: &[f64], faults: &mut F
             "provide a bound for each variable in the expression",
         );
     } else if !lengths_agree(faults, UPPER, "bounds", lower.len(), upper.len()) {
+        // `lengths_agree` has added the fault.
     } else if let Some(i) = lower.iter().zip(upper).position(|(lower, upper)| lower >= upper) {
         let detail =
             format!("the upper bound of x{i} must exceed the lower bound, got [{:?}, {:?}]", lower[i], upper[i]);
@@ -191,6 +194,7 @@ fn check_integral(expression: &str, lower: &[f64], upper: &[f64], faults: &mut F
     }
 }
 
+/// Checks the names of the constants, and then the expression.
 fn check_expression(expression: &str, constants: &BTreeMap<String, f64>, faults: &mut Faults) {
     const CONSTANTS: &str = "/spec/params/constants";
     let bad_name = constants.keys().find_map(|name| Some((name, expr::check_name(name).err()?)));
@@ -203,11 +207,12 @@ fn check_expression(expression: &str, constants: &BTreeMap<String, f64>, faults:
     }
 }
 
+/// Adds a fault if the expression does not compile.
 fn compile(expression: &str, names: Names<'_>, faults: &mut Faults) {
     if let Err(fault) = Program::compile(expression, names) {
         let detail = format!("at character {}: {}", fault.position, fault.detail);
-        let usual = "use an arithmetic expression such as max(exp(0.2*z0) - 1, 0)";
-        let fix = if fault.fix.is_empty() { usual } else { &fault.fix };
+        let default_fix = "use an arithmetic expression such as max(exp(0.2*z0) - 1, 0)";
+        let fix = if fault.fix.is_empty() { default_fix } else { &fault.fix };
         faults.add("/spec/params/expression", fault.code, detail, fix);
     }
 }

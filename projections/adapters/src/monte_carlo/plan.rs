@@ -173,8 +173,8 @@ pub fn cells_max(spec: &Spec) -> Option<u64> {
 /// Adds a fault if a shard result might not fit inline, or if there would be too many shards.
 pub fn check_sizes(spec: &Spec, shard_cells: Option<u64>, faults: &mut Faults) {
     let inline = INLINE_BYTES_MAX;
-    let most = cells_max(spec).filter(|cells| spec.samples.div_ceil(*cells) <= SHARDS_PLANNED_MAX);
-    let Some(most) = most else {
+    let shard_cells_max = cells_max(spec).filter(|cells| spec.samples.div_ceil(*cells) <= SHARDS_PLANNED_MAX);
+    let Some(shard_cells_max) = shard_cells_max else {
         let (pointer, fix) = match (keep(spec) != [0; 2], spec.edges()) {
             (true, _) => ("/spec/exact_tail", "use `exact_tail=false`, or request quantiles closer to 0 or 1"),
             (false, Some(_)) => ("/spec/hist/edges", "use fewer bins or fewer samples"),
@@ -185,13 +185,18 @@ pub fn check_sizes(spec: &Spec, shard_cells: Option<u64>, faults: &mut Faults) {
         return;
     };
     let Some(cells) = shard_cells else { return };
-    let least = spec.samples.div_ceil(JOB_SHARDS_MAX).max(1);
-    if cells < least {
+    let shard_cells_min = spec.samples.div_ceil(JOB_SHARDS_MAX).max(1);
+    if cells < shard_cells_min {
         let detail = format!("{cells} cells per shard would exceed the limit of {JOB_SHARDS_MAX} shards");
-        faults.add("/shard_cells", FailureCode::OutOfRange, detail, &format!("use at least {least}"));
-    } else if cells.min(spec.samples) > most {
+        faults.add("/shard_cells", FailureCode::OutOfRange, detail, &format!("use at least {shard_cells_min}"));
+    } else if cells.min(spec.samples) > shard_cells_max {
         let detail = format!("the result of a shard with {cells} cells could exceed {inline} bytes");
-        faults.add("/shard_cells", FailureCode::TooLargeInline, detail, &format!("use at most {most}, or omit it"));
+        faults.add(
+            "/shard_cells",
+            FailureCode::TooLargeInline,
+            detail,
+            &format!("use at most {shard_cells_max}, or omit it"),
+        );
     }
 }
 
@@ -206,23 +211,24 @@ pub fn result_bytes_max(spec: &Spec, cells: u64) -> u64 {
     fixed + hist + sketch + tails[0] + tails[1]
 }
 
+/// Returns an upper bound on the encoded size of the sketches of `cells` samples.
 fn sketch_bytes_max(model: &Model, cells: u64) -> u64 {
     let keys = if model.is_payoff() { 1 } else { 2 } * u64::from(KEYS);
     let buckets = cells.min(if *model == Model::Pi { 2 } else { BUCKETS_MAX as u64 });
     // A key delta takes one byte below 128, two below 16384, and three otherwise.
-    let gaps = buckets + (keys / 128).min(buckets) + (keys / 16_384).min(buckets);
+    let gap_bytes = buckets + (keys / 128).min(buckets) + (keys / 16_384).min(buckets);
     // The counts sum to `cells`. In the worst case, as many as possible need an extra varint byte.
-    let mut counts = buckets;
-    let mut left = cells - buckets;
+    let mut count_bytes = buckets;
+    let mut samples_left = cells - buckets;
     for bits in [7, 14, 21, 28, 35] {
-        let price = (1u64 << bits) - (1u64 << (bits - 7));
-        let longer = (left / price).min(buckets);
-        counts += longer;
-        left -= longer * price;
+        let samples_per_extra_byte = (1u64 << bits) - (1u64 << (bits - 7));
+        let longer_counts = (samples_left / samples_per_extra_byte).min(buckets);
+        count_bytes += longer_counts;
+        samples_left -= longer_counts * samples_per_extra_byte;
     }
     // Clustered values have few coarse buckets, but also have a fine sketch, whose key deltas take up to six bytes.
-    let clustered = cells.min(fine_sketch::BUCKETS_MAX as u64 + fine_sketch::SPAN) * (6 + number_bytes(cells));
-    32 + clustered.max(gaps + counts)
+    let clustered_bytes = cells.min(fine_sketch::BUCKETS_MAX as u64 + fine_sketch::SPAN) * (6 + number_bytes(cells));
+    32 + clustered_bytes.max(gap_bytes + count_bytes)
 }
 
 /// Returns the size of a postcard varint that can hold values up to `most`.

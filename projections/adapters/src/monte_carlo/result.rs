@@ -171,6 +171,7 @@ impl Document for MonteCarloResult {
 }
 
 impl MonteCarloResult {
+    /// Presents a histogram as a chart of densities and a table of counts.
     fn histogram(&self, hist: &Histogram) -> Content {
         let share = |count: u64| count as f64 / self.samples as f64;
         let bins = || hist.edges.windows(2).map(|bin| (bin[0].0, bin[1].0)).zip(hist.counts.iter().copied());

@@ -33,13 +33,14 @@ pub(super) fn is_normal(bits: u64) -> bool {
 /// Returns the bucket key of a finite, nonzero double.
 #[inline]
 pub fn key(value: f64) -> u32 {
-    let size = value.to_bits() & (u64::MAX >> 1);
-    let shifted = size >> (52 - FRACTION_BITS);
-    if is_normal(size) {
+    let magnitude_bits = value.to_bits() & (u64::MAX >> 1);
+    let shifted = magnitude_bits >> (52 - FRACTION_BITS);
+    if is_normal(magnitude_bits) {
         return shifted as u32 + (OCTAVE_OF_FIELD << FRACTION_BITS);
     }
-    let octave = 63 - size.leading_zeros();
-    let fraction = size ^ 1 << octave;
+    // A subnormal has no exponent, so its highest set bit gives the octave.
+    let octave = 63 - magnitude_bits.leading_zeros();
+    let fraction = magnitude_bits ^ 1 << octave;
     let fraction = match octave.checked_sub(FRACTION_BITS) {
         Some(down) => fraction >> down,
         None => fraction << (FRACTION_BITS - octave),
@@ -148,12 +149,13 @@ impl Sketch {
     }
 }
 
+/// Adds the counts of `other` to `into`. Both are sorted by key.
 fn merge_side(into: &mut Vec<(u32, u64)>, other: &[(u32, u64)]) {
-    let mut at = 0;
+    let mut position = 0;
     let mut missing = Vec::new();
     for (key, count) in other {
-        at += into[at..].iter().take_while(|(k, _)| k < key).count();
-        match into.get_mut(at) {
+        position += into[position..].iter().take_while(|(k, _)| k < key).count();
+        match into.get_mut(position) {
             Some((k, sum)) if k == key => *sum += count,
             _ => missing.push((*key, *count)),
         }

@@ -111,6 +111,7 @@ impl Spec {
         matches!(self.params, Params::Bootstrap { .. })
     }
 
+    /// Rejects antithetic sampling for the models that it does not apply to.
     fn check_antithetic(&self, faults: &mut Faults) {
         let detail = match self.params {
             Params::Bootstrap { .. } => "antithetic sampling does not apply to the bootstrap",
@@ -151,6 +152,7 @@ impl Spec {
         outputs.sort_unstable();
     }
 
+    /// Validates the histogram's edges, and drops them if no histogram was requested.
     fn check_edges(&mut self, faults: &mut Faults) {
         match self.edges() {
             None if self.wants(Output::Hist) => {
@@ -169,6 +171,7 @@ impl Spec {
         }
     }
 
+    /// Requires quantiles if they are among the outputs, and otherwise clears their settings.
     fn check_quantiles(&mut self, faults: &mut Faults) {
         let is_wanted = self.wants(Output::Quantiles);
         if is_wanted && self.quantiles().is_empty() {

@@ -68,8 +68,8 @@ impl Summary {
     /// Merges another summary, except for its sums and tails.
     pub(super) fn merge(&mut self, more: &Summary) {
         // Whether each side has any non-NaN values.
-        let before = self.count > self.nan;
-        let new = more.count > more.nan;
+        let had_values = self.count > self.nan;
+        let adds_values = more.count > more.nan;
         self.count += more.count;
         self.nan += more.nan;
         self.positive_infinite += more.positive_infinite;
@@ -83,8 +83,8 @@ impl Summary {
         }
         if let (Some(sketch), Some(more_sketch)) = (&mut self.sketch, &more.sketch) {
             self.fine_sketch = match (self.fine_sketch.take(), FineSketch::of(more)) {
-                (fine, _) if !new => fine,
-                (_, fine) if !before => fine,
+                (fine, _) if !adds_values => fine,
+                (_, fine) if !had_values => fine,
                 (Some(fine), Some(more)) => fine.merged(&more),
                 _ => None,
             };

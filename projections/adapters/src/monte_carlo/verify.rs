@@ -49,8 +49,8 @@ pub fn check(spec: &Spec, layout: ShardLayout, shard: ShardIndex, result: &[u8])
     if !summary.sum.is_canonical(SUM_LIMBS) || !summary.squares.is_canonical(SQUARE_LIMBS) {
         return CHECK_SUM_FORM;
     }
-    let mut bits = 0;
-    let mut check = |bit: u32, passed: bool| bits |= if passed { 0 } else { bit };
+    let mut failed_checks = 0;
+    let mut check = |bit: u32, passed: bool| failed_checks |= if passed { 0 } else { bit };
     check(CHECK_HIST, hist_is_consistent(spec, &summary));
     check(CHECK_SKETCH, sketch_is_consistent(spec, &summary, finite));
     let is_fine_sketch_missing = summary.fine_sketch.is_none()
@@ -61,7 +61,7 @@ pub fn check(spec: &Spec, layout: ShardLayout, shard: ShardIndex, result: &[u8])
     check(CHECK_CAUCHY_SCHWARZ, cauchy_schwarz_holds(&summary, finite));
     check(CHECK_TAIL, tails_are_consistent(spec, &summary, first));
     check(CHECK_MODEL, model_allows(&spec.model(), &summary));
-    bits
+    failed_checks
 }
 
 /// Returns the number of finite values, or `None` if the non-finite counts exceed the sample count.
@@ -70,6 +70,7 @@ pub(super) fn finite_count(summary: &Summary) -> Option<u64> {
     others.into_iter().try_fold(summary.count, u64::checked_sub)
 }
 
+/// Checks that there is a histogram only if it was requested, and that it counts every value but NaN.
 fn hist_is_consistent(spec: &Spec, summary: &Summary) -> bool {
     match (spec.edges(), &summary.hist) {
         (None, None) => true,
@@ -80,6 +81,7 @@ fn hist_is_consistent(spec: &Spec, summary: &Summary) -> bool {
     }
 }
 
+/// Checks that there is a sketch only if it was requested, and that it counts the `finite` values.
 fn sketch_is_consistent(spec: &Spec, summary: &Summary, finite: u64) -> bool {
     match &summary.sketch {
         None => !spec.wants(Output::Quantiles) && summary.fine_sketch.is_none(),
@@ -92,39 +94,44 @@ fn sketch_is_consistent(spec: &Spec, summary: &Summary, finite: u64) -> bool {
     }
 }
 
+/// Checks the minimum and the maximum against each other, the counts of infinities and the sketch.
 fn range_is_consistent(summary: &Summary, finite: u64) -> bool {
     let min = summary.min.value();
     let max = summary.max.value();
     if summary.count == summary.nan {
         return min.is_nan() && max.is_nan();
     }
-    let ordered = !min.is_nan() && !max.is_nan() && order::key(min.to_bits()) <= order::key(max.to_bits());
+    let is_ordered = !min.is_nan() && !max.is_nan() && order::key(min.to_bits()) <= order::key(max.to_bits());
     // An extreme is infinite if and only if that infinity was counted. With no finite values, both must be infinite.
-    let low = (min == f64::NEG_INFINITY) == (summary.negative_infinite > 0);
-    let high = (max == f64::INFINITY) == (summary.positive_infinite > 0);
-    let inner = finite > 0
+    let min_matches_count = (min == f64::NEG_INFINITY) == (summary.negative_infinite > 0);
+    let max_matches_count = (max == f64::INFINITY) == (summary.positive_infinite > 0);
+    let extremes_are_possible = finite > 0
         || ((min.is_infinite() && max.is_infinite())
             && (min > 0.0) == (summary.negative_infinite == 0)
             && (max < 0.0) == (summary.positive_infinite == 0));
-    ordered && low && high && inner && summary.sketch.as_ref().is_none_or(|s| extremes_match(s, min, max, finite))
+    is_ordered
+        && min_matches_count
+        && max_matches_count
+        && extremes_are_possible
+        && summary.sketch.as_ref().is_none_or(|s| extremes_match(s, min, max, finite))
 }
 
 /// Checks that the outermost buckets contain the minimum and the maximum, where these are finite.
 fn extremes_match(sketch: &Sketch, min: f64, max: f64, finite: u64) -> bool {
-    let fits = |value: f64, lowest: bool| {
+    let fits = |value: f64, is_minimum: bool| {
         if !value.is_finite() || finite == 0 {
             return true;
         }
         let (near, far) =
-            if lowest { (&sketch.negative, &sketch.positive) } else { (&sketch.positive, &sketch.negative) };
+            if is_minimum { (&sketch.negative, &sketch.positive) } else { (&sketch.positive, &sketch.negative) };
         // The outermost bucket on this side; failing that zero; failing that the innermost bucket on the other side.
         let outermost = match (near.last(), sketch.zero, far.first()) {
-            (Some((key, _)), _, _) => Some((lowest, *key)),
-            (None, 0, Some((key, _))) => Some((!lowest, *key)),
+            (Some((key, _)), _, _) => Some((is_minimum, *key)),
+            (None, 0, Some((key, _))) => Some((!is_minimum, *key)),
             _ => None,
         };
-        let own = if value == 0.0 { None } else { Some((value < 0.0, sketch.key_of(value))) };
-        own == outermost
+        let bucket_of_value = if value == 0.0 { None } else { Some((value < 0.0, sketch.key_of(value))) };
+        bucket_of_value == outermost
     };
     fits(min, true) && fits(max, false)
 }
@@ -142,13 +149,14 @@ fn sum_is_bounded(summary: &Summary, finite: u64) -> bool {
     !is_too_low && !is_too_high
 }
 
+/// Checks that the sum of squares is no larger than the extremes allow, and no smaller than the sum requires.
 fn cauchy_schwarz_holds(summary: &Summary, finite: u64) -> bool {
     let sum = summary.sum.integer();
     let squares = summary.squares.integer();
     if squares < IBig::ZERO {
         return false;
     }
-    let bounded = match (summary.min.value(), summary.max.value()) {
+    let is_within_extremes = match (summary.min.value(), summary.max.value()) {
         (min, max) if min.is_finite() && max.is_finite() && finite > 0 => {
             squares <= IBig::from(integer_of(min).sqr().max(integer_of(max).sqr())) * finite
         }
@@ -156,21 +164,22 @@ fn cauchy_schwarz_holds(summary: &Summary, finite: u64) -> bool {
     };
     // Check n·Σx² ≥ (Σx)². The integers need no rescaling, because the unit of the sum of squares is the square of the
     // sum's unit.
-    bounded && squares * finite >= IBig::from(sum.sqr())
+    is_within_extremes && squares * finite >= IBig::from(sum.sqr())
 }
 
 /// Checks that each exact tail is sorted, has the planned length, and holds only samples of the shard from `first` on.
 fn tails_are_consistent(spec: &Spec, summary: &Summary, first: u64) -> bool {
-    let own = |sample: u64| sample >= first && sample - first < summary.count;
+    let is_in_shard = |sample: u64| sample >= first && sample - first < summary.count;
     let extremes = [-summary.min.value(), summary.max.value()];
     summary.tails.iter().zip(plan::keep(spec)).zip(extremes).all(|((tail, keep), extreme)| {
-        let valid = tail.iter().all(|k| !k.value().is_nan() && own(k.sample()));
-        let starts_at_extreme = tail.first().is_none_or(|k| k.value().to_bits() == extreme.to_bits());
-        let length = tail.len() as u64 == keep.min(summary.count - summary.nan);
-        valid && length && starts_at_extreme && tail.is_sorted_by(|a, b| a < b)
+        let has_valid_values = tail.iter().all(|entry| !entry.value().is_nan() && is_in_shard(entry.sample()));
+        let starts_at_extreme = tail.first().is_none_or(|entry| entry.value().to_bits() == extreme.to_bits());
+        let has_planned_length = tail.len() as u64 == keep.min(summary.count - summary.nan);
+        has_valid_values && has_planned_length && starts_at_extreme && tail.is_sorted_by(|a, b| a < b)
     })
 }
 
+/// Checks that the model can produce the minimum and the maximum.
 fn model_allows(model: &Model, summary: &Summary) -> bool {
     let min = summary.min.value();
     let max = summary.max.value();

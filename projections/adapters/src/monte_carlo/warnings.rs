@@ -48,15 +48,15 @@ pub fn of_spec(spec: &Spec) -> Vec<Warning> {
     let mut found = Found::default();
     let model = spec.model();
     if let Some(gbm) = model.gbm() {
-        found.market(gbm);
+        found.check_market(gbm);
     }
     match &spec.params {
-        Params::Heston(heston) => found.heston(heston),
-        Params::Barrier { monitoring, .. } => found.barrier(&model, monitoring.is_some()),
-        Params::PortfolioVar { covariance, .. } => found.portfolio(covariance, spec.quantiles()),
+        Params::Heston(heston) => found.check_heston(heston),
+        Params::Barrier { monitoring, .. } => found.check_barrier(&model, monitoring.is_some()),
+        Params::PortfolioVar { covariance, .. } => found.check_portfolio(covariance, spec.quantiles()),
         _ => {}
     }
-    found.outputs(spec);
+    found.check_outputs(spec);
     found.0
 }
 
@@ -65,7 +65,8 @@ impl Found {
         self.0.push(Warning { field: field.into(), code, detail: detail.into(), fix: fix.into() });
     }
 
-    fn percentage(&mut self, name: &str, value: f64, plausible_max: f64) {
+    /// Warns if a parameter that is a fraction seems to have been given in percent.
+    fn check_fraction(&mut self, name: &str, value: f64, plausible_max: f64) {
         if value.abs() > plausible_max {
             let detail = format!("`{name}` is a fraction, so {} means {}%", rounded(value), rounded(100.0 * value));
             let fix = format!("for {}%, use `params.{name}={}`", rounded(value), argument(value / 100.0));
@@ -73,10 +74,11 @@ impl Found {
         }
     }
 
-    fn market(&mut self, gbm: &Gbm) {
-        self.percentage("volatility", gbm.volatility, VOLATILITY_PLAUSIBLE_MAX);
-        self.percentage("rate", gbm.rate, RATE_PLAUSIBLE_MAX);
-        self.percentage("dividend_yield", gbm.dividend_yield, RATE_PLAUSIBLE_MAX);
+    /// Warns about market parameters that seem to be in the wrong unit.
+    fn check_market(&mut self, gbm: &Gbm) {
+        self.check_fraction("volatility", gbm.volatility, VOLATILITY_PLAUSIBLE_MAX);
+        self.check_fraction("rate", gbm.rate, RATE_PLAUSIBLE_MAX);
+        self.check_fraction("dividend_yield", gbm.dividend_yield, RATE_PLAUSIBLE_MAX);
         if gbm.maturity >= MATURITY_IMPLAUSIBLE_MIN {
             let given = rounded(gbm.maturity);
             let years = argument(gbm.maturity / 365.0);
@@ -86,9 +88,10 @@ impl Found {
         }
     }
 
-    fn heston(&mut self, heston: &Heston) {
-        self.market(&heston.option());
-        self.percentage("xi", heston.xi, XI_PLAUSIBLE_MAX);
+    /// Warns about implausible units, too few time steps, and a payoff with infinite variance.
+    fn check_heston(&mut self, heston: &Heston) {
+        self.check_market(&heston.option());
+        self.check_fraction("xi", heston.xi, XI_PLAUSIBLE_MAX);
         for (name, variance) in [("v0", heston.v0), ("theta", heston.theta)] {
             if variance > VARIANCE_PLAUSIBLE_MAX {
                 let given = rounded(variance);
@@ -98,14 +101,14 @@ impl Found {
                 self.add(&format!("/params/{name}"), FailureCode::ImplausibleUnit, detail, fix);
             }
         }
-        let steps = heston.default_steps();
+        let default_steps = heston.default_steps();
         if heston.steps < heston.accurate_steps_min() {
             let detail = format!(
                 "with {}, the discretization bias may be significant, and the standard error does not include it",
                 counted(heston.steps.into(), "time step")
             );
-            let fix = if heston.steps < steps {
-                format!("use `params.steps={steps}`")
+            let fix = if heston.steps < default_steps {
+                format!("use `params.steps={default_steps}`")
             } else {
                 "check `kappa`, `xi` and `maturity`".into()
             };
@@ -123,7 +126,8 @@ impl Found {
         }
     }
 
-    fn barrier(&mut self, model: &Model, is_monitoring_explicit: bool) {
+    /// Warns if the barrier is already breached, or if discrete monitoring was only implied.
+    fn check_barrier(&mut self, model: &Model, is_monitoring_explicit: bool) {
         let Model::Barrier { gbm, barrier } = model else { return };
         if barrier.is_hit_at(gbm.spot) {
             let worth = if barrier.knock_in {
@@ -143,7 +147,8 @@ impl Found {
         }
     }
 
-    fn portfolio(&mut self, covariance: &Covariance, quantiles: &[f64]) {
+    /// Warns if the covariance looks like a correlation matrix, or if all quantiles describe gains.
+    fn check_portfolio(&mut self, covariance: &Covariance, quantiles: &[f64]) {
         if let Covariance::Rows(rows) = covariance
             && rows.len() > 1
             && rows.iter().enumerate().all(|(i, row)| (row[i] - 1.0).abs() < 1e-6)
@@ -161,7 +166,8 @@ impl Found {
         }
     }
 
-    fn outputs(&mut self, spec: &Spec) {
+    /// Warns about outputs that the sampling settings make misleading or unreliable.
+    fn check_outputs(&mut self, spec: &Spec) {
         let describes_spread = [Output::Variance, Output::Hist, Output::Quantiles].iter().any(|o| spec.wants(*o));
         if spec.antithetic && describes_spread {
             let detail = "with antithetic sampling, the variance, histogram and quantiles describe the averages of \
@@ -173,16 +179,22 @@ impl Found {
                           than a million samples beyond them";
             self.add("/exact_tail", FailureCode::NoExactTail, detail, "use `exact_tail=false`");
         }
-        let tail = |q: &f64| q.min(1.0 - q);
-        let extreme = spec.quantiles().iter().filter(|q| tail(q) > 0.0).min_by(|a, b| tail(a).total_cmp(&tail(b)));
-        let needed = extreme.map_or(0, |q| libm::round(TAIL_SAMPLES_RELIABLE_MIN / tail(q)) as u64);
-        if spec.samples < needed.max(SAMPLES_RELIABLE_MIN) {
+        let tail_probability = |q: &f64| q.min(1.0 - q);
+        let extreme = spec
+            .quantiles()
+            .iter()
+            .filter(|q| tail_probability(q) > 0.0)
+            .min_by(|a, b| tail_probability(a).total_cmp(&tail_probability(b)));
+        let samples_needed = extreme.map_or(0, |q| libm::round(TAIL_SAMPLES_RELIABLE_MIN / tail_probability(q)) as u64);
+        if spec.samples < samples_needed.max(SAMPLES_RELIABLE_MIN) {
             let subject = match extreme {
-                Some(q) if needed > SAMPLES_RELIABLE_MIN => format!("quantile {q} and its expected shortfall are"),
+                Some(q) if samples_needed > SAMPLES_RELIABLE_MIN => {
+                    format!("quantile {q} and its expected shortfall are")
+                }
                 _ => "the estimate and its standard error are".into(),
             };
             let detail = format!("with only {}, {subject} unreliable", counted(spec.samples, "sample"));
-            let fix = format!("use at least `samples={}`", needed.max(SAMPLES_RELIABLE_MIN));
+            let fix = format!("use at least `samples={}`", samples_needed.max(SAMPLES_RELIABLE_MIN));
             self.add("/samples", FailureCode::TooFewSamples, detail, fix);
         }
     }

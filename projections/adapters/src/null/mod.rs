@@ -96,7 +96,7 @@ impl Adapter for Null {
 
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {
         let mut faults = Faults::default();
-        let read = fields::describe().read::<Spec>(spec, &mut faults);
+        let parsed = fields::describe().read::<Spec>(spec, &mut faults);
         if shard_cells.is_some() {
             let detail = "`shard_cells` does not apply to null jobs";
             faults.add(
@@ -106,8 +106,8 @@ impl Adapter for Null {
                 "remove it, and set `shards` in the spec instead",
             );
         }
-        let read = faults.finish(read)?;
-        Ok(CheckedSpec { spec: canonical(&read), inputs: Vec::new() })
+        let parsed = faults.finish(parsed)?;
+        Ok(CheckedSpec { spec: canonical(&parsed), inputs: Vec::new() })
     }
 
     fn plan(&self, past: &JobProgress<'_>, _hints: PlanHints, _blobs: &dyn Blobs) -> Result<Plan, Fault> {
@@ -135,14 +135,14 @@ impl Adapter for Null {
     }
 
     fn check_result(&self, _spec: &[u8], plan: &[u8], _shard: ShardIndex, result: &[u8]) -> u32 {
-        let mut bits = 0;
+        let mut failed_checks = 0;
         if result.len() != payload_of(plan).result_bytes as usize {
-            bits |= CHECK_LENGTH;
+            failed_checks |= CHECK_LENGTH;
         }
         if result.iter().any(|byte| *byte != 0) {
-            bits |= CHECK_ZERO;
+            failed_checks |= CHECK_ZERO;
         }
-        bits
+        failed_checks
     }
 }
 

@@ -66,16 +66,17 @@ struct PlanBody {
 }
 
 impl PlanBody {
+    /// Counts a job's items, sizes its inputs, and decides whether its spec travels as a blob.
     fn new(spec: &[u8], arguments: Vec<Digest>, blobs: &dyn Blobs) -> Result<PlanBody, Fault> {
         let parsed: Spec = parse_checked(spec);
         let has_outputs = parsed.has_outputs();
         let Spec { items, batch_size, options, function, objects, .. } = parsed;
         let item_bytes = items.bytes(blobs)?;
         let items = items::count(&items, blobs)?;
-        let sized = |digest: Digest| (digest, blobs.bytes(&digest).unwrap_or(0));
+        let with_size = |digest: Digest| (digest, blobs.bytes(&digest).unwrap_or(0));
         let mean_kib = ((item_bytes / u64::from(items.max(1))) >> 10) as u32;
         let inputs =
-            Inputs::new(objects.into_iter().chain(function.blob()).map(sized), vec![Column::new(1, [mean_kib])]);
+            Inputs::new(objects.into_iter().chain(function.blob()).map(with_size), vec![Column::new(1, [mean_kib])]);
         let is_spec_stored = u64::from(items.div_ceil(batch_size)) * spec.len() as u64 > SPEC_COPIES_BYTES_MAX;
         Ok(PlanBody {
             items,
@@ -113,7 +114,7 @@ impl Adapter for Python {
 
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {
         let mut faults = Faults::default();
-        let read: Option<Spec> = fields::describe().read(spec, &mut faults);
+        let parsed: Option<Spec> = fields::describe().read(spec, &mut faults);
         if shard_cells.is_some() {
             faults.add(
                 "/shard_cells",
@@ -122,7 +123,7 @@ impl Adapter for Python {
                 "remove it",
             );
         }
-        if read.as_ref().is_some_and(|read| read.has_outputs() && read.batch_size > 1) {
+        if parsed.as_ref().is_some_and(|parsed| parsed.has_outputs() && parsed.batch_size > 1) {
             faults.add(
                 "/spec/batch_size",
                 FailureCode::NotApplicable,
@@ -130,10 +131,10 @@ impl Adapter for Python {
                 "remove it",
             );
         }
-        if let Some(read) = &read {
-            read.options.check(&read.env, &mut faults);
+        if let Some(parsed) = &parsed {
+            parsed.options.check(&parsed.env, &mut faults);
         }
-        if read.as_ref().is_some_and(|read| read.packages.is_some() && read.options.software().is_some()) {
+        if parsed.as_ref().is_some_and(|parsed| parsed.packages.is_some() && parsed.options.software().is_some()) {
             faults.add(
                 "/spec/packages",
                 FailureCode::NotApplicable,
@@ -142,7 +143,10 @@ impl Adapter for Python {
             );
         }
         // Reject duplicates, because the hub copies the values of every job that is listed.
-        if read.as_ref().is_some_and(|read| BTreeSet::from_iter(&read.argument_jobs).len() < read.argument_jobs.len()) {
+        if parsed
+            .as_ref()
+            .is_some_and(|parsed| BTreeSet::from_iter(&parsed.argument_jobs).len() < parsed.argument_jobs.len())
+        {
             faults.add(
                 "/spec/argument_jobs",
                 FailureCode::OutOfRange,
@@ -150,16 +154,17 @@ impl Adapter for Python {
                 "list each job once",
             );
         }
-        let read = faults.finish(read)?;
-        read.tasks(1).map_err(|fault| vec![fault])?;
-        let sources = [&read.function, &read.items].into_iter().filter_map(Source::blob);
+        let parsed = faults.finish(parsed)?;
+        // Building one task validates the output patterns.
+        parsed.tasks(1).map_err(|fault| vec![fault])?;
+        let sources = [&parsed.function, &parsed.items].into_iter().filter_map(Source::blob);
         let inputs: BTreeSet<Digest> = sources
-            .chain(read.modules)
-            .chain(read.env_values)
-            .chain(read.options.software_blobs())
-            .chain(read.objects.iter().copied())
+            .chain(parsed.modules)
+            .chain(parsed.env_values)
+            .chain(parsed.options.software_blobs())
+            .chain(parsed.objects.iter().copied())
             .collect();
-        Ok(CheckedSpec { spec: canonical(&read), inputs: inputs.into_iter().collect() })
+        Ok(CheckedSpec { spec: canonical(&parsed), inputs: inputs.into_iter().collect() })
     }
 
     fn check_inputs(&self, spec: &[u8], blobs: &dyn Blobs) -> Result<(), Vec<SpecFault>> {
@@ -254,7 +259,8 @@ impl Adapter for Python {
         blobs: &dyn Blobs,
     ) -> Result<u32, Fault> {
         let patterns = || Ok(parse_checked::<Spec>(spec).output_patterns(PlanBody::of(plan).first + shard));
-        verify::check_blobs(result, patterns, || false, blobs)
+        let keeps_undeclared = || false;
+        verify::check_blobs(result, patterns, keeps_undeclared, blobs)
     }
 
     fn tasks(&self) -> Option<&dyn TaskAdapter> {

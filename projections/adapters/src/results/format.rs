@@ -73,6 +73,7 @@ pub fn round_step(value: f64) -> f64 {
     steps.into_iter().find(|step| *step >= value).unwrap_or(value)
 }
 
+/// Returns the divisor and the word with which to abbreviate a number, from ten million on.
 fn unit_of(value: f64) -> (f64, &'static str) {
     match value.abs() {
         1e12..1e18 => (1e12, " trillion"),
@@ -93,6 +94,7 @@ fn places(value: f64, digits: i32) -> usize {
     (digits - 1 - exponent(value, digits)).clamp(0, 15) as usize
 }
 
+/// Formats a number with thousands separators and this many decimals. One that rounds to zero has no sign.
 fn decimal(value: f64, places: usize) -> String {
     let text = format!("{:.places$}", value.abs());
     let (whole, fraction) = text.split_at(text.find('.').unwrap_or(text.len()));
@@ -101,6 +103,7 @@ fn decimal(value: f64, places: usize) -> String {
     format!("{sign}{}{fraction}", with_commas(whole))
 }
 
+/// Separates digits into groups of three, from the right.
 fn with_commas(digits: &str) -> String {
     let mut out = String::with_capacity(digits.len() + digits.len() / 3);
     for (at, digit) in digits.chars().enumerate() {

@@ -86,6 +86,7 @@ enum Reason {
 struct Omissions(#[serde(deserialize_with = "at_most::<_, _, OMISSIONS_MAX>")] Vec<(Reason, String)>);
 
 impl Omissions {
+    /// Records an omission, unless its name is already listed or the list is full.
     fn add(&mut self, reason: Reason, name: &str) {
         let name = excerpt(name);
         if self.0.len() < OMISSIONS_MAX && self.0.iter().all(|(_, known)| *known != name) {

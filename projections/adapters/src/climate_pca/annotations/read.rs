@@ -45,14 +45,14 @@ impl Annotations {
     pub fn read(file: &dyn Dataset, source: &Source) -> Result<Annotations, FileFault> {
         let header = file.header();
         let field = &header.variables[source.variable];
-        let mut found = Annotations::default();
+        let mut annotations = Annotations::default();
         if field.name.is_empty() {
-            return Ok(found);
+            return Ok(annotations);
         }
-        let mut described = vec![("name".into(), AttributeValue::Text(base_name(field).into()))];
-        described.extend(field.attributes.iter().cloned());
-        found.field = found.attributes("input", &described, true);
-        found.global = found.attributes("", &header.attributes, false);
+        let mut field_attributes = vec![("name".into(), AttributeValue::Text(base_name(field).into()))];
+        field_attributes.extend(field.attributes.iter().cloned());
+        annotations.field = annotations.attributes("input", &field_attributes, true);
+        annotations.global = annotations.attributes("", &header.attributes, false);
         let time = source.time_variable.map(|at| &header.variables[at]);
         let reader = Reader { file, source, field, time };
         for (at, (variable, role)) in reader.related().into_iter().enumerate() {
@@ -66,16 +66,19 @@ impl Annotations {
                 reader.contents(variable, role)?.map(|(axes, values)| (axes, Some(values)))
             };
             let companion = contents.map(|(axes, values)| {
-                let attributes = found.attributes(&name, &variable.attributes, is_analysed || role == Role::TimeBounds);
+                let attributes =
+                    annotations.attributes(&name, &variable.attributes, is_analysed || role == Role::TimeBounds);
                 Companion { name: name.clone(), role, axes, attributes, values }
             });
             match companion {
-                Ok(companion) if companion.is_consistent(&source.grid, source.member.samples) => found.keep(companion),
-                Ok(_) => found.omissions.add(Reason::Unsupported, &name),
-                Err(reason) => found.omissions.add(reason, &name),
+                Ok(companion) if companion.is_consistent(&source.grid, source.member.samples) => {
+                    annotations.keep(companion)
+                }
+                Ok(_) => annotations.omissions.add(Reason::Unsupported, &name),
+                Err(reason) => annotations.omissions.add(reason, &name),
             }
         }
-        Ok(found)
+        Ok(annotations)
     }
 
     /// Returns the attributes to copy. `is_decoded` says whether the output has the variable's values in another form.

@@ -94,60 +94,61 @@ pub fn header(
     mut begin: u64,
 ) -> Vec<u8> {
     let mut out = Vec::from(*b"CDF\x02");
-    words(&mut out, &[0, TAG_DIMENSION, dimensions.len() as u32]);
+    write_words(&mut out, &[0, TAG_DIMENSION, dimensions.len() as u32]);
     for (name, length) in dimensions {
-        text(&mut out, name);
-        words(&mut out, &[*length as u32]);
+        write_text(&mut out, name);
+        write_words(&mut out, &[*length as u32]);
     }
-    attributes(&mut out, global, None);
-    words(&mut out, &[TAG_VARIABLE, variables.len() as u32]);
+    write_attributes(&mut out, global, None);
+    write_words(&mut out, &[TAG_VARIABLE, variables.len() as u32]);
     for variable in variables {
-        text(&mut out, &variable.name);
-        words(&mut out, &[variable.dimensions.len() as u32]);
+        write_text(&mut out, &variable.name);
+        write_words(&mut out, &[variable.dimensions.len() as u32]);
         for dimension in variable.dimensions.iter() {
-            words(&mut out, &[*dimension as u32]);
+            write_words(&mut out, &[*dimension as u32]);
         }
         let kind = variable.kind();
-        attributes(&mut out, &variable.attributes, kind);
+        write_attributes(&mut out, &variable.attributes, kind);
         let count: u64 = variable.dimensions.iter().map(|dimension| dimensions[*dimension].1).product();
         // The size fits the format's 32-bit field, because the limit on the solver's memory keeps every variable below
         // 4 GiB.
         let bytes = (count * kind.map_or(1, Number::bytes)).next_multiple_of(4);
-        words(&mut out, &[nc_type(kind), bytes as u32]);
+        write_words(&mut out, &[nc_type(kind), bytes as u32]);
         out.extend(begin.to_be_bytes());
         begin += bytes;
     }
     out
 }
 
-fn words(out: &mut Vec<u8>, words: &[u32]) {
+fn write_words(out: &mut Vec<u8>, words: &[u32]) {
     out.extend(words.iter().flat_map(|word| word.to_be_bytes()));
 }
 
-fn text(out: &mut Vec<u8>, text: &str) {
-    words(out, &[text.len() as u32]);
+/// Writes a string's length, and then its bytes padded to a multiple of 4.
+fn write_text(out: &mut Vec<u8>, text: &str) {
+    write_words(out, &[text.len() as u32]);
     out.extend(text.as_bytes());
     out.resize(out.len().next_multiple_of(4), 0);
 }
 
 /// Writes a list of attributes. `owner` is the type of their variable, which its fill value must have too.
-fn attributes(out: &mut Vec<u8>, all: &[(String, AttributeValue)], owner: Kind) {
-    words(out, &[if all.is_empty() { 0 } else { TAG_ATTRIBUTE }, all.len() as u32]);
+fn write_attributes(out: &mut Vec<u8>, all: &[(String, AttributeValue)], owner: Kind) {
+    write_words(out, &[if all.is_empty() { 0 } else { TAG_ATTRIBUTE }, all.len() as u32]);
     for (name, value) in all {
         let suffix = if RESERVED_ATTRIBUTES.contains(&name.as_str()) { "_" } else { "" };
-        text(out, &[name.as_str(), suffix].concat());
+        write_text(out, &[name.as_str(), suffix].concat());
         match value {
             AttributeValue::UserDefined => unreachable!("annotations hold no user-defined values"),
             AttributeValue::Text(value) => {
-                words(out, &[nc_type(None)]);
-                text(out, value);
+                write_words(out, &[nc_type(None)]);
+                write_text(out, value);
             }
             AttributeValue::Numbers(kind, values) => {
                 let kind = match owner {
                     Some(owner) if name == "_FillValue" => owner,
                     _ => supported(*kind, values.iter()),
                 };
-                words(out, &[nc_type(Some(kind)), values.len() as u32]);
+                write_words(out, &[nc_type(Some(kind)), values.len() as u32]);
                 out.extend(numbers(kind, values));
             }
         }

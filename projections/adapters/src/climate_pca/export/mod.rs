@@ -45,6 +45,7 @@ pub fn store(
 
     let global = global_attributes(annotations);
     let header = |begin| classic::header(&file.dimensions, &global, &file.variables, begin);
+    // The header holds the offsets of the values that follow it, so it is encoded once just to learn its length.
     let head = header(header(0).len() as u64);
     let values = file.variables.iter().map(|variable| Ok(variable.encode()));
     let eofs = eofs.map(|eof| Ok(classic::numbers(Number::BigF64, &eof?)));
@@ -93,6 +94,7 @@ impl<'a> Builder<'a> {
         }
     }
 
+    /// Adds the dimension of the samples, their times if known, and their members unless they form one time series.
     fn add_samples(&mut self) {
         let catalog = self.catalog;
         // Name the dimension `time` only if the times strictly increase, as the CF conventions require of a dimension's
@@ -121,6 +123,7 @@ impl<'a> Builder<'a> {
         }
     }
 
+    /// Adds the dimensions and the coordinates of the grid.
     fn add_grid(&mut self) {
         let grid = &self.catalog.grid;
         for (name, length) in &grid.axes {
@@ -183,6 +186,7 @@ impl<'a> Builder<'a> {
         }
     }
 
+    /// Copies a variable that describes the input field, unless it has no values of its own.
     fn add_companion(&mut self, companion: &Companion) {
         let Some(mut values) = companion.values.clone() else { return };
         if let (Role::TimeBounds, AttributeValue::Numbers(_, seconds)) = (companion.role, &mut values) {
@@ -207,6 +211,7 @@ impl<'a> Builder<'a> {
         self.variables.push(Variable { name, dimensions, attributes, values });
     }
 
+    /// Removes the attributes that refer to bounds that the output lacks.
     fn remove_dangling_bounds(&mut self) {
         for variable in &mut self.variables {
             variable.attributes.retain(|(name, value)| match (name.as_str(), value) {
@@ -216,6 +221,7 @@ impl<'a> Builder<'a> {
         }
     }
 
+    /// Adds the variables of the analysis itself.
     fn add_results(&mut self, result: &ClimatePcaResult, pcs: Vec<f64>) {
         let catalog = self.catalog;
         let doubles = |name: &str, dimensions: &[usize], long_name: &str, values: Vec<f64>| {
@@ -230,14 +236,15 @@ impl<'a> Builder<'a> {
         };
         let of_points = self.of_points.join(" ");
         let on_grid = |variable: Variable| variable.with("coordinates", &of_points).with("grid_mapping", mapping);
-        let squared = if catalog.units.is_empty() { String::new() } else { format!("({})^2", catalog.units) };
+        let squared_units = if catalog.units.is_empty() { String::new() } else { format!("({})^2", catalog.units) };
         let space: Vec<usize> = (GRID..GRID + catalog.grid.axes.len()).collect();
         let weights = catalog.in_output_order(catalog.weights.iter().copied());
         let pc = doubles("pc", &[SAMPLE, MODE], "principal component", pcs).with("units", &catalog.units);
         self.variables.extend([
-            per_mode("eigenvalue", "variance of the mode", &result.eigenvalues).with("units", &squared),
+            per_mode("eigenvalue", "variance of the mode", &result.eigenvalues).with("units", &squared_units),
             per_mode("variance_fraction", "fraction of the total variance", &result.variance_fraction),
-            per_mode("north_error", "sampling error of the eigenvalue", &result.north_error).with("units", &squared),
+            per_mode("north_error", "sampling error of the eigenvalue", &result.north_error)
+                .with("units", &squared_units),
             on_grid(doubles("weight", &space, "weight of the anomalies", weights)),
             pc.with("coordinates", &self.of_samples.join(" ")),
             // The EOFs come last, because their values are streamed.

@@ -63,17 +63,18 @@ impl<'a> Lexer<'a> {
         Err(self.fault(start, format!("unexpected `{shown}`"), &fix))
     }
 
+    /// Reads the number at the start of `rest`, which is the text from byte offset `start` on.
     fn number(&mut self, rest: &'a str, start: usize) -> Result<(Token<'a>, usize), ExprFault> {
-        let digits = |from: usize| rest[from..].bytes().take_while(u8::is_ascii_digit).count();
-        let mut length = digits(0);
+        let count_digits = |from: usize| rest[from..].bytes().take_while(u8::is_ascii_digit).count();
+        let mut length = count_digits(0);
         if rest[length..].starts_with('.') {
-            length += 1 + digits(length + 1);
+            length += 1 + count_digits(length + 1);
         }
         if rest[length..].starts_with(['e', 'E']) {
-            let sign = usize::from(rest[length + 1..].starts_with(['+', '-']));
-            match digits(length + 1 + sign) {
+            let sign_length = usize::from(rest[length + 1..].starts_with(['+', '-']));
+            match count_digits(length + 1 + sign_length) {
                 0 => return Err(self.fault(start, "exponent has no digits".into(), "add digits, as in 1e-3")),
-                count => length += 1 + sign + count,
+                count => length += 1 + sign_length + count,
             }
         }
         if rest[length..].starts_with(|c: char| c.is_ascii_alphanumeric() || c == '_' || c == '.') {

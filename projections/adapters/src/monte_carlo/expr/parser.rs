@@ -143,10 +143,11 @@ impl<'a> Parser<'a> {
             _ => return None,
         };
         // The absolute value of `i32::MIN` is out of range.
-        let small = exponent.abs() <= f64::from(i32::MAX);
-        if small && f64::from(exponent as i32) == exponent { Some(exponent as i32) } else { None }
+        let fits_i32 = exponent.abs() <= f64::from(i32::MAX);
+        if fits_i32 && f64::from(exponent as i32) == exponent { Some(exponent as i32) } else { None }
     }
 
+    /// Parses a number, a name, a call, a negation or an expression in parentheses, and returns its type.
     fn operand(&mut self) -> Result<Type, ExprFault> {
         match self.next {
             Token::Number(number) => {
@@ -227,14 +228,14 @@ impl<'a> Parser<'a> {
             }
             Names::Box(dimensions) => (numbered(name, "x").map(|i| (i, Variable::Coordinate as _)), dimensions),
         };
-        let Some((number, variable)) = variable else { return Err(self.unknown(name, at)) };
+        let Some((number, make_variable)) = variable else { return Err(self.unknown(name, at)) };
         if number >= u64::from(limit) {
             let letter = &name[..1];
             let detail = format!("variable `{}` is out of range", excerpt(name));
             let fix = format!("the last variable is {letter}{}", limit - 1);
             return Err(self.lexer.fault_of(FailureCode::UnknownName, at, detail, &fix));
         }
-        let variable = variable(number as u32);
+        let variable = make_variable(number as u32);
         let place = self.variables.iter().position(|known| *known == variable).unwrap_or(self.variables.len());
         if place == self.variables.len() {
             self.variables.push(variable);
@@ -243,6 +244,7 @@ impl<'a> Parser<'a> {
         Ok(Type::Number)
     }
 
+    /// Returns the error for a name at byte offset `at` that is neither a variable nor a constant.
     fn unknown(&self, name: &str, at: usize) -> ExprFault {
         if FUNCTIONS.iter().any(|(function, _)| *function == name) {
             return self.lexer.fault(at, format!("`{name}` is a function"), &format!("call it as {name}(…)"));
@@ -275,6 +277,7 @@ impl<'a> Parser<'a> {
         Ok(())
     }
 
+    /// Consumes a closing parenthesis.
     fn close(&mut self) -> Result<(), ExprFault> {
         if self.next != Token::Symbol(")") {
             return Err(self.fault(&format!("expected `)`, found {}", self.describe_next()), ""));
@@ -282,6 +285,7 @@ impl<'a> Parser<'a> {
         self.advance()
     }
 
+    /// Checks the type of the operand at byte offset `at`. `place` describes its position for the message.
     fn expect_type(&self, wanted: Type, found: Type, place: &str, at: usize) -> Result<(), ExprFault> {
         if wanted == found {
             return Ok(());
