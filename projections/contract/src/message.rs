@@ -75,6 +75,7 @@ pub fn of_job(id: JobId, failure: &Failure) -> String {
     }
 }
 
+/// Says which limit on credits an expense exceeds.
 fn of_credits(expense: Expense, cost: Credits, limit: CreditLimit) -> String {
     let why = match limit {
         CreditLimit::Job { max, spent: Credits(0) } => format!("limits.max_credits is {max}"),

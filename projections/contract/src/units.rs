@@ -16,9 +16,9 @@ pub fn size(bytes: u64) -> String {
 
 /// Formats a duration using its two largest units: `600 ms`, `44 s`, `3 min 30 s`, `2 h 50 min`.
 pub fn span(ms: u64) -> String {
-    let pair = |large: u64, unit: &str, small: u64, rest: &str| match small {
-        0 => format!("{large} {unit}"),
-        small => format!("{large} {unit} {small} {rest}"),
+    let pair = |large: u64, large_unit: &str, small: u64, small_unit: &str| match small {
+        0 => format!("{large} {large_unit}"),
+        small => format!("{large} {large_unit} {small} {small_unit}"),
     };
     let seconds = ms / 1000;
     match ms {

@@ -109,7 +109,8 @@ impl Column {
 
     /// Returns a task's value, and the number of tasks from it to the end of its run.
     fn run_of(&self, task: ShardIndex) -> (u32, u64) {
-        let row = task / self.stride % self.runs[self.runs.len() - 1].0;
+        let (row_count, _) = self.runs[self.runs.len() - 1];
+        let row = task / self.stride % row_count;
         let (end, value) = self.runs[self.runs.partition_point(|(end, _)| *end <= row)];
         (value, u64::from(end - row) * u64::from(self.stride) - u64::from(task % self.stride))
     }

@@ -125,7 +125,7 @@ pub struct TaskUsage {
 impl TaskUsage {
     pub const NONE: TaskUsage = TaskUsage { duration: DurationMs(0), cpu_time: DurationMs(0), peak_memory_bytes: 0 };
 
-    /// Adds an attempt that went on where this one stopped.
+    /// Adds the usage of the attempt that resumed from this one's checkpoint.
     pub fn followed_by(self, later: TaskUsage) -> TaskUsage {
         TaskUsage {
             duration: DurationMs(self.duration.0.saturating_add(later.duration.0)),

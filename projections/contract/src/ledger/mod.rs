@@ -73,6 +73,7 @@ impl FromStr for Account {
                 _ => return None,
             })
         };
+        // Accept only the canonical spelling.
         parse().filter(|account| account.to_string() == text).ok_or("unknown account")
     }
 }
