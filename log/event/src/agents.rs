@@ -140,7 +140,9 @@ impl CommandConsent {
         name: &'a str,
     ) -> impl Iterator<Item = &'a String> {
         wanted.iter().filter(move |wanted| {
-            !offered.iter().any(|(entry, known)| known == *wanted && CommandConsent::is_entry_for(entry, project, name))
+            !offered.iter().any(|(entry, offered_name)| {
+                offered_name == *wanted && CommandConsent::is_entry_for(entry, project, name)
+            })
         })
     }
 

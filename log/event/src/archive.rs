@@ -182,6 +182,7 @@ impl Cursor {
     /// # Errors
     /// If the frame is invalid or does not extend the hash chain.
     pub fn step<'a>(&mut self, bytes: &'a [u8]) -> Result<Option<ArchivedBatch<'a>>, ArchiveError> {
+        // Advance a copy, so that the cursor stays where it is if the batch cannot be decoded.
         let mut next = *self;
         let Some(OpaqueBatch { frame, head, offset, .. }) = next.skip(bytes)? else {
             *self = next;
@@ -199,7 +200,7 @@ impl Cursor {
     pub fn skip<'a>(&mut self, bytes: &'a [u8]) -> Result<Option<OpaqueBatch<'a>>, ArchiveError> {
         let (version, payload, rest) = codec::unframe(bytes, BATCH_BYTES_MAX).map_err(ArchiveError::Frame)?;
         if version == TRAILER_VERSION {
-            return self.trailer(payload, rest).map(|()| None);
+            return self.read_trailer(payload, rest).map(|()| None);
         }
         let (header, _) = codec::split_header(version, payload).map_err(ArchiveError::Frame)?;
         if header.expected != self.head {
@@ -212,7 +213,8 @@ impl Cursor {
         Ok(Some(batch))
     }
 
-    fn trailer(&mut self, payload: &[u8], rest: &[u8]) -> Result<(), ArchiveError> {
+    /// Reads the trailer, and checks that it matches the batches before it and ends the file.
+    fn read_trailer(&mut self, payload: &[u8], rest: &[u8]) -> Result<(), ArchiveError> {
         let trailer: Trailer = match postcard::take_from_bytes(payload) {
             Ok((trailer, [])) => trailer,
             _ => return Err(ArchiveError::Frame(DecodeError::Malformed)),

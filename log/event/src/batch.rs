@@ -102,8 +102,8 @@ impl EventBatch {
 
     /// Iterates over the events and their indices, facts first.
     pub fn events(&self) -> impl Iterator<Item = (EventIndex, &Event)> {
-        let events = self.facts.iter().map(|f| &f.event).chain(&self.decisions);
+        let events = self.facts.iter().map(|fact| &fact.event).chain(&self.decisions);
         // Saturate, because an untrusted file can claim any starting head.
-        (0..).map(|at| EventIndex(self.first().0.saturating_add(at))).zip(events)
+        (0..).map(|offset| EventIndex(self.first().0.saturating_add(offset))).zip(events)
     }
 }

@@ -68,6 +68,7 @@ pub fn frame(version: u8, payload: &[u8]) -> Vec<u8> {
 /// If `bytes` is shorter than a header, or the payload exceeds 4 GiB.
 pub fn frame_in_place(version: u8, bytes: &mut [u8]) {
     let (head, payload) = bytes.split_at_mut(FRAME_HEADER_BYTES);
+    // The header is the version (1 byte), the payload's length (4) and a checksum of both and the payload (4).
     head[0] = version;
     head[1..5].copy_from_slice(&u32::try_from(payload.len()).expect("frame exceeds 4 GiB").to_le_bytes());
     let crc = checksum(&head[..5], payload);
@@ -87,6 +88,7 @@ fn checksum(head: &[u8], payload: &[u8]) -> u32 {
 /// [`DecodeError::Truncated`], [`DecodeError::TooLong`] or [`DecodeError::Checksum`].
 pub fn unframe(bytes: &[u8], payload_bytes_max: usize) -> Result<(u8, &[u8], &[u8]), DecodeError> {
     let (head, rest) = bytes.split_at_checked(FRAME_HEADER_BYTES).ok_or(DecodeError::Truncated)?;
+    // The header is the version (1 byte), the payload's length (4) and the checksum (4).
     let length = u32::from_le_bytes([head[1], head[2], head[3], head[4]]) as usize;
     if length > payload_bytes_max {
         return Err(DecodeError::TooLong);
@@ -207,6 +209,7 @@ pub(crate) fn split_header(format: u8, payload: &[u8]) -> Result<(BatchHeader, &
     Ok((BatchHeader { version: Version { format, release }, expected, at, rules_version, len }, body))
 }
 
+/// Decodes a batch and finds each event's bytes. Accepts only the canonical encoding.
 fn decode_payload(format: u8, payload: &[u8]) -> Result<(EventBatch, EventSpans), DecodeError> {
     let (BatchHeader { version, expected, at, rules_version, .. }, body) = split_header(format, payload)?;
     let Ok(((elapsed, salt, facts, decisions), [])) = postcard::take_from_bytes(body) else {
@@ -229,9 +232,10 @@ fn decode_payload(format: u8, payload: &[u8]) -> Result<(EventBatch, EventSpans)
     if is_canonical && encoded == payload { Ok((batch, EventSpans(spans))) } else { Err(DecodeError::NotCanonical) }
 }
 
+/// Returns whether a batch lists only facts as facts, and only decisions as decisions.
 fn lists_are_separate(batch: &EventBatch) -> bool {
-    let facts = batch.facts.iter().all(|f| f.event.category() == Category::Fact);
-    facts && batch.decisions.iter().all(|e| e.category() == Category::Decision)
+    let are_all_facts = batch.facts.iter().all(|fact| fact.event.category() == Category::Fact);
+    are_all_facts && batch.decisions.iter().all(|e| e.category() == Category::Decision)
 }
 
 /// Returns the encoded size of a value in bytes.

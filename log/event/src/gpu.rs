@@ -27,6 +27,7 @@ impl Amount {
         let permille = match (whole, fraction.trim_end_matches('0')) {
             (_, "") => whole.parse::<u32>().ok()?.checked_mul(WHOLE_PERMILLE)?,
             ("" | "0", digits) if digits.len() <= 3 => {
+                // Pad the fraction to three digits, so that `.25` is 250 thousandths.
                 let permille = digits.parse::<u32>().ok()? * 10u32.pow(3 - digits.len() as u32);
                 if !SHARES_PERMILLE.contains(&permille) {
                     return None;
@@ -63,7 +64,7 @@ pub struct Gpus<'a> {
 impl<'a> Gpus<'a> {
     pub const ANY: &'static str = "any";
 
-    /// Returns `None` if `text` is malformed.
+    /// Parses `MODEL[:COUNT[:MEMORY]]`, in which the model is optional. Returns `None` if `text` is malformed.
     pub fn parse(text: &'a str) -> Option<Gpus<'a>> {
         // A number that is too large to be a count is a model, such as `4090`.
         let is_model = |part: &&str| {
@@ -79,8 +80,8 @@ impl<'a> Gpus<'a> {
             Some(memory) => memory.strip_suffix(GIB)?.parse().ok()?,
             None => 0,
         };
-        let is_name = !model.contains(char::is_control) && text.len() <= NAME_BYTES_MAX;
-        if is_name && parts.next().is_none() { Some(Gpus { model, permille, memory_gib }) } else { None }
+        let is_valid_name = !model.contains(char::is_control) && text.len() <= NAME_BYTES_MAX;
+        if is_valid_name && parts.next().is_none() { Some(Gpus { model, permille, memory_gib }) } else { None }
     }
 
     /// Parses leniently, since agents may report any string: a malformed one is taken as the model of a single GPU.

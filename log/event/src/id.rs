@@ -23,9 +23,9 @@ pub struct IdError {
 }
 
 /// Parses a decimal number with no sign or leading zeros.
-fn plain<T: FromStr<Err = ParseIntError>>(text: &str) -> Option<T> {
-    let plain = text.bytes().all(|b| b.is_ascii_digit()) && (text.len() == 1 || !text.starts_with('0'));
-    if plain { text.parse().ok() } else { None }
+fn parse_plain<T: FromStr<Err = ParseIntError>>(text: &str) -> Option<T> {
+    let is_plain = text.bytes().all(|b| b.is_ascii_digit()) && (text.len() == 1 || !text.starts_with('0'));
+    if is_plain { text.parse().ok() } else { None }
 }
 
 macro_rules! ids {
@@ -57,7 +57,7 @@ macro_rules! ids {
             type Err = IdError;
 
             fn from_str(text: &str) -> Result<Self, IdError> {
-                let number = text.strip_prefix($character).filter(|t| !t.is_empty()).and_then(plain);
+                let number = text.strip_prefix($character).filter(|t| !t.is_empty()).and_then(parse_plain);
                 number.map($name).ok_or(IdError { expected: $like })
             }
         }
@@ -118,7 +118,7 @@ impl FromStr for LeaseId {
     fn from_str(text: &str) -> Result<Self, IdError> {
         if let Some((shard_id, attempt)) = text.rsplit_once('.')
             && let Ok(ShardId { job, shard }) = shard_id.parse()
-            && let Some(attempt) = plain(attempt)
+            && let Some(attempt) = parse_plain(attempt)
         {
             return Ok(LeaseId { job, shard, attempt });
         }
@@ -145,7 +145,7 @@ impl FromStr for ShardId {
     fn from_str(text: &str) -> Result<Self, IdError> {
         if let Some((job, shard)) = text.split_once('.')
             && let Ok(job) = job.parse()
-            && let Some(shard) = plain(shard)
+            && let Some(shard) = parse_plain(shard)
         {
             return Ok(ShardId { job, shard });
         }

@@ -42,7 +42,8 @@ impl JobLimit {
 
     /// Returns the amounts that admission accepts.
     pub fn range(self) -> RangeInclusive<u128> {
-        match self.describe().0 {
+        let (unit, _) = self.describe();
+        match unit {
             LimitUnit::MicroCredits => 0..=u128::MAX,
             LimitUnit::Milliseconds => 0..=u64::MAX.into(),
             LimitUnit::Count(range) => (*range.start()).into()..=(*range.end()).into(),
@@ -57,7 +58,8 @@ pub struct Limits(pub Vec<(JobLimit, u128)>);
 impl Limits {
     /// Returns the amount of a limit, as any type that can hold its [`JobLimit::range`].
     pub fn get<T: TryFrom<u128>>(&self, limit: JobLimit) -> Option<T> {
-        self.0.iter().find(|(known, _)| *known == limit)?.1.try_into().ok()
+        let (_, amount) = self.0.iter().find(|(listed, _)| *listed == limit)?;
+        T::try_from(*amount).ok()
     }
 
     /// Sets a limit, or removes it if the amount is `None`.

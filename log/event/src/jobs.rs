@@ -144,7 +144,8 @@ impl Recheck {
     /// Returns the agent that has run a task before, or `None` if the task is not in the sample.
     pub fn first_agent(&self, task: ShardIndex) -> Option<AgentId> {
         let position = self.tasks.binary_search_by_key(&task, |(task, _)| *task).ok()?;
-        Some(self.tasks[position].1)
+        let (_, agent) = self.tasks[position];
+        Some(agent)
     }
 }
 

@@ -139,6 +139,7 @@ impl Credential<'_> {
         matches!(self, Credential::User(_, scopes) if scopes.contains(&scope))
     }
 
+    /// Returns how far a permission that is given to `grantee` extends for this key.
     fn reach_as(self, grantee: Grantee) -> Reach {
         let is_admin = matches!(self, Credential::User(UserRole::Admin, _)) || self.has(Scope::ClusterAdmin);
         match grantee {

@@ -42,6 +42,7 @@ impl Resources {
 
     /// Returns how many times `each` fits into these resources, at most `u32::MAX`.
     pub fn count_of(self, each: Resources) -> u32 {
+        // A resource of which `each` needs nothing sets no limit.
         let counts = self.amounts().into_iter().zip(each.amounts()).filter_map(|(all, each)| all.checked_div(each));
         counts.fold(u32::MAX.into(), u64::min) as u32
     }
@@ -83,6 +84,7 @@ impl Resources {
         [self.cpus.into(), self.memory_bytes, self.gpu_permille.into(), self.disk_bytes]
     }
 
+    /// Applies `operation` to the two amounts of each resource. CPUs and GPUs saturate at `u32::MAX`.
     #[inline]
     fn combine(self, other: Resources, operation: impl Fn(u64, u64) -> u64) -> Resources {
         let left = self.amounts();

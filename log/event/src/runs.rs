@@ -122,8 +122,8 @@ impl Runs {
 
     /// Whether the set contains `shard`. The set must be canonical.
     pub fn contains(&self, shard: ShardIndex) -> bool {
-        let at = self.0.partition_point(|run| run.last < shard);
-        self.0.get(at).is_some_and(|run| run.first <= shard)
+        let index = self.0.partition_point(|run| run.last < shard);
+        self.0.get(index).is_some_and(|run| run.first <= shard)
     }
 
     /// Iterates over the shards in ascending order.
@@ -133,15 +133,16 @@ impl Runs {
 
     /// Removes the shards in `other` and returns how many were removed.
     pub fn subtract(&mut self, other: &Runs) -> u64 {
-        let before = self.count();
+        let count_before = self.count();
         if self == other {
             self.0.clear();
-            return before;
+            return count_before;
         }
         let mut kept = Vec::new();
         let mut cuts = other.0.as_slice();
         for run in &self.0 {
             cuts = &cuts[cuts.partition_point(|cut| cut.last < run.first)..];
+            // The start of what is left of the run. It is a `u64` because it can pass the highest shard index.
             let mut first = u64::from(run.first);
             for cut in cuts.iter().take_while(|cut| cut.first <= run.last) {
                 if first < u64::from(cut.first) {
@@ -154,14 +155,14 @@ impl Runs {
             }
         }
         self.0 = kept;
-        before - self.count()
+        count_before - self.count()
     }
 
     /// Returns whether the set is non-empty and its ranges are ascending and non-adjacent.
     pub fn is_canonical(&self) -> bool {
-        let ordered = self.0.iter().all(|run| run.first <= run.last);
-        let apart = self.0.windows(2).all(|w| u64::from(w[0].last) + 1 < u64::from(w[1].first));
-        !self.0.is_empty() && ordered && apart
+        let are_ordered = self.0.iter().all(|run| run.first <= run.last);
+        let are_apart = self.0.windows(2).all(|pair| u64::from(pair[0].last) + 1 < u64::from(pair[1].first));
+        !self.0.is_empty() && are_ordered && are_apart
     }
 }
 

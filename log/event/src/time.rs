@@ -93,10 +93,10 @@ impl Clocks {
 impl fmt::Display for Timestamp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let days = self.0 / 86_400_000;
-        let ms = self.0 % 86_400_000;
+        let ms_of_day = self.0 % 86_400_000;
         let (year, month, day) = civil(days);
-        let seconds = ms / 1000;
-        let ms = ms % 1000;
+        let seconds = ms_of_day / 1000;
+        let ms = ms_of_day % 1000;
         write!(
             f,
             "{year:04}-{month:02}-{day:02}T{:02}:{:02}:{:02}.{ms:03}Z",
@@ -112,14 +112,15 @@ impl fmt::Display for Timestamp {
 ///
 /// Source: H. Hinnant, "chrono-Compatible Low-Level Date Algorithms", `civil_from_days`.
 fn civil(days: u64) -> (u64, u64, u64) {
-    let z = days + 719_468;
-    let era = z / 146_097;
-    let day_of_era = z % 146_097;
+    // Years start on 1 March here, so that a leap day comes last. An era is 400 years, or 146,097 days.
+    let days_since_year_0 = days + 719_468;
+    let era = days_since_year_0 / 146_097;
+    let day_of_era = days_since_year_0 % 146_097;
     let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
     let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let shifted = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * shifted + 2) / 5 + 1;
-    let month = if shifted < 10 { shifted + 3 } else { shifted - 9 };
+    let month_from_march = (5 * day_of_year + 2) / 153;
+    let day = day_of_year - (153 * month_from_march + 2) / 5 + 1;
+    let month = if month_from_march < 10 { month_from_march + 3 } else { month_from_march - 9 };
     (year_of_era + era * 400 + u64::from(month <= 2), month, day)
 }
 

@@ -54,15 +54,15 @@ impl core::str::FromStr for Credits {
     type Err = AmountError;
 
     fn from_str(text: &str) -> Result<Self, AmountError> {
-        let (whole, places) = text.split_once('.').unwrap_or((text, "0"));
-        let is_number = |t: &str| !t.is_empty() && t.bytes().all(|b| b.is_ascii_digit());
-        if !is_number(whole) || !is_number(places) || places.len() > 6 {
+        let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
+        let is_number = |digits: &str| !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
+        if !is_number(whole) || !is_number(fraction) || fraction.len() > 6 {
             return Err(AmountError::Syntax);
         }
         let whole: u128 = whole.parse().map_err(|_| AmountError::TooLarge)?;
-        let scale = 10u128.pow(6 - places.len() as u32);
-        let places: u128 = places.parse().map_err(|_| AmountError::Syntax)?;
-        let amount = Credits(whole.saturating_mul(1_000_000).saturating_add(places * scale));
+        let scale = 10u128.pow(6 - fraction.len() as u32);
+        let fraction: u128 = fraction.parse().map_err(|_| AmountError::Syntax)?;
+        let amount = Credits(whole.saturating_mul(1_000_000).saturating_add(fraction * scale));
         if amount <= CREDITS_MAX { Ok(amount) } else { Err(AmountError::TooLarge) }
     }
 }

@@ -25,6 +25,7 @@ impl GpuSet {
         self.end() <= device_count(capacity)
     }
 
+    /// Returns one more than the highest GPU number in the set, or 0 if it is empty.
     fn end(self) -> usize {
         (u64::BITS - self.0.leading_zeros()) as usize
     }
