@@ -303,6 +303,7 @@ impl Agents {
         ensure(!self.by_key.contains(key), || Rejection::internal("another agent already has this public key"))
     }
 
+    /// Checks that a new session has the agent's next epoch, and that what the agent declares is within the limits.
     fn admit_session(&self, e: &AgentJoined) -> Admitted {
         let current = self.require(e.agent)?.epoch;
         ensure(e.epoch == current + 1, || Rejection::StaleEpoch { agent: e.agent, current })?;
@@ -428,6 +429,7 @@ impl Agents {
         *self.agent_counts.get_or_default(agent.provider) -= 1;
     }
 
+    /// Sets or lifts an agent's drain. An agent that is shutting down keeps draining either way.
     fn set_drain(&mut self, id: AgentId, drain: Option<Drain>) {
         let agent = self.agent_mut(id);
         if let Some(session) = &mut agent.session {
@@ -462,8 +464,12 @@ fn are_bounded<'a>(
     commands: &'a CommandConsent,
 ) -> bool {
     let lists = [software, kinds, &commands.projects[..]];
-    let pairs = commands.secrets.iter().chain(&commands.volumes).flat_map(|(project, name)| [project, name]);
+    let secret_and_volume_names =
+        commands.secrets.iter().chain(&commands.volumes).flat_map(|(project, name)| [project, name]);
     commands.secrets.len().max(commands.volumes.len()) <= WORDS_MAX
         && lists.iter().all(|list| list.len() <= WORDS_MAX && list.is_sorted_by(|a, b| a < b))
-        && names.chain(lists.into_iter().flatten()).chain(pairs).all(|name| name.len() <= NAME_BYTES_MAX)
+        && names
+            .chain(lists.into_iter().flatten())
+            .chain(secret_and_volume_names)
+            .all(|name| name.len() <= NAME_BYTES_MAX)
 }

@@ -172,9 +172,10 @@ impl Cluster {
     /// Returns the last event that a majority of `voters` has archived.
     pub fn archived_by_majority(&self, voters: &[NodeId]) -> EventIndex {
         let archived = |id| self.nodes.get(id).map_or(EventIndex(0), |node| node.archived_upto);
-        let mut upto: Vec<EventIndex> = voters.iter().map(archived).collect();
-        upto.sort_unstable_by(|a, b| b.cmp(a));
-        upto.get(upto.len() / 2).copied().unwrap_or_default()
+        let mut archive_ends: Vec<EventIndex> = voters.iter().map(archived).collect();
+        // In descending order, the middle entry and those before it make up a majority.
+        archive_ends.sort_unstable_by(|a, b| b.cmp(a));
+        archive_ends.get(archive_ends.len() / 2).copied().unwrap_or_default()
     }
 
     /// Returns the last event that any member has archived.
@@ -253,6 +254,7 @@ impl Cluster {
         self.storage_fault() != Some(StorageFault::LogFull)
     }
 
+    /// Starts, updates or ends the storage outage. An outage keeps its start when its cause changes.
     pub(crate) fn set_storage_fault(&mut self, fault: Option<StorageFault>, now: Now) {
         self.storage_outage = fault.map(|fault| match self.storage_outage {
             Some(outage) => StorageOutage { fault, ..outage },
@@ -326,6 +328,7 @@ impl Cluster {
         })
     }
 
+    /// Checks that a joining node has the next ID, a new key and, unless it is the first, an unused invite.
     fn admit_node(&self, e: &NodeAdmitted, at: Timestamp) -> Admitted {
         ensure(e.node == self.next_node(), || Rejection::internal("node ids must be consecutive"))?;
         let is_new_key = self.members().all(|(_, node)| node.public_key != e.public_key);
@@ -334,7 +337,8 @@ impl Cluster {
             return ensure(self.nodes.is_empty(), || Rejection::internal("only the first node needs no invite"));
         };
         let invite = self.invites().find(|(_, invite)| invite.index == index && at < invite.expires_at);
-        ensure(invite.ok_or(Rejection::TokenUnknown)?.1.spent.is_none(), || Rejection::EnrolmentSpent)
+        let (_, invite) = invite.ok_or(Rejection::TokenUnknown)?;
+        ensure(invite.spent.is_none(), || Rejection::EnrolmentSpent)
     }
 
     /// Applies an event about the cluster.
@@ -393,6 +397,7 @@ impl Cluster {
         }
     }
 
+    /// Adds an admitted node, and marks its invite as spent.
     fn add_node(&mut self, e: &NodeAdmitted, index: EventIndex) {
         let node = Node {
             admitted: index,

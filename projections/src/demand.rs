@@ -79,7 +79,9 @@ impl Demand {
         if estimate.gpu_permille > required.resources().gpu_permille {
             required.gpu = Some(Gpus { permille: estimate.gpu_permille, ..gpus }.to_string());
         }
-        demand.sharing = demand.sharing_if(shard_cost_ns <= SHORT_SHARD_NS_MAX && demand.consent.is_none());
+        let are_tasks = demand.consent.is_some();
+        let are_short = shard_cost_ns <= SHORT_SHARD_NS_MAX && !are_tasks;
+        demand.sharing = demand.sharing_if(are_short);
         demand
     }
 
@@ -125,7 +127,8 @@ impl From<Requirements> for Demand {
 
 /// Rounds up to three significant bits, so that similar jobs have equal demands.
 fn round_up(bytes: u64) -> u64 {
-    let step = 1 << bytes.checked_ilog2().unwrap_or(0).saturating_sub(2);
+    let highest_bit = bytes.checked_ilog2().unwrap_or(0);
+    let step = 1 << highest_bit.saturating_sub(2);
     bytes.checked_next_multiple_of(step).unwrap_or(u64::MAX)
 }
 

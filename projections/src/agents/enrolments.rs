@@ -114,7 +114,8 @@ impl Enrolments {
         self.by_end.first_key().map(|(end, id)| (end.after(ENDED_KEPT), *id))
     }
 
-    pub(super) fn admit_new(&self, e: &EnrolmentCreated, at: Timestamp) -> Admitted {
+    /// Checks that a token which is being created is unique and can be used.
+    pub(super) fn admit_new(&self, e: &EnrolmentCreated, now: Timestamp) -> Admitted {
         if let Some(name) = &e.name {
             check_name("/name", name)?;
         }
@@ -123,7 +124,7 @@ impl Enrolments {
         ensure(!e.anchor || e.uses_max == Some(1), || {
             Rejection::out_of_range("/anchor", "a reusable token cannot enrol anchors; create a token for each anchor")
         })?;
-        let is_usable = e.expires_at.is_none_or(|expiry| expiry > at) && e.uses_max != Some(0);
+        let is_usable = e.expires_at.is_none_or(|expiry| expiry > now) && e.uses_max != Some(0);
         ensure(is_usable && !self.by_token.contains(&e.token_digest), || {
             Rejection::internal("an enrolment needs a new token that can still be used")
         })
@@ -165,14 +166,14 @@ impl Enrolments {
         if enrolment.is_spent() {
             self.end_by(id, at);
         }
-        self.schedule(id);
+        self.schedule_removal(id);
         is_reusable
     }
 
     /// Notes that an agent which enrolled with a reusable token has been forgotten.
     pub(super) fn forget_agent(&mut self, id: EventIndex) {
         self.enrolment_mut(id).agent_count -= 1;
-        self.schedule(id);
+        self.schedule_removal(id);
     }
 
     pub(super) fn revoke(&mut self, id: EventIndex, at: Timestamp) {
@@ -198,11 +199,11 @@ impl Enrolments {
         if let Some(old) = enrolment.ends_at.replace(end) {
             self.by_end.remove(&(old, id));
         }
-        self.schedule(id);
+        self.schedule_removal(id);
     }
 
     /// Schedules a token's removal from the state, if it has an end time and none of its agents remain.
-    fn schedule(&mut self, id: EventIndex) {
+    fn schedule_removal(&mut self, id: EventIndex) {
         let Enrolment { ends_at, agent_count, .. } = *self.enrolment_mut(id);
         if let Some(end) = ends_at {
             self.by_end.set_member((end, id), agent_count == 0);

@@ -62,11 +62,12 @@ impl Losses {
         self.recent.last().map(|((index, _), _)| *index)
     }
 
-    /// Returns whether leases have to be paused.
+    /// Returns whether leases have to be paused, because most agents have just been lost and some of them had work.
     pub(crate) fn calls_for_pause(&self, connected_count: u64, now: Deadline) -> bool {
-        let is_fresh = self.recent.last().is_some_and(|(_, (since, _))| now.0 < since.0 + WINDOW_MS);
+        let is_last_loss_recent = self.recent.last().is_some_and(|(_, (since, _))| now.0 < since.0 + WINDOW_MS);
         let is_allowed = connected_count == 0 || now >= self.cooldown_until;
-        self.pause.is_none() && is_fresh && is_allowed && self.missing_count > 0 && self.recent.len() > connected_count
+        let are_most_lost = self.recent.len() > connected_count;
+        self.pause.is_none() && is_last_loss_recent && is_allowed && self.missing_count > 0 && are_most_lost
     }
 
     /// Returns when the pause ends, if there is one.
@@ -80,6 +81,7 @@ impl Losses {
         })
     }
 
+    /// Records the loss of an agent, and forgets the losses that are too old to count as simultaneous with it.
     pub(crate) fn add(&mut self, agent: AgentId, lost: Lost, has_work: bool) {
         self.remove_while(|_, since| since.0 + WINDOW_MS <= lost.since.0);
         self.recent.insert((lost.index, agent), (lost.since, has_work));
@@ -113,6 +115,7 @@ impl Losses {
         self.cooldown_until = Deadline(now.lease.0 + COOLDOWN_MS);
     }
 
+    /// Removes losses, oldest first, while `is_old` holds for their event and time.
     fn remove_while(&mut self, is_old: impl Fn(EventIndex, Deadline) -> bool) {
         while let Some(&(lost_by, agent)) = self.recent.first_key()
             && self.recent.get(&(lost_by, agent)).is_some_and(|(since, _)| is_old(lost_by, *since))

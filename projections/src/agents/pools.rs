@@ -27,7 +27,8 @@ const HEARTBEAT_TIMEOUT: DurationMs = DurationMs(300_000);
 /// A pool is forgotten this long after its last recorded poll.
 const ABSENCE_MAX: DurationMs = DurationMs(86_400_000);
 /// A pool's initial and maximum backoff. The backoff doubles with each setback.
-const BACKOFF_MS: (u64, u64) = (5_000, 300_000);
+const BACKOFF_MS_MIN: u64 = 5_000;
+const BACKOFF_MS_MAX: u64 = 300_000;
 
 /// What one of a pool's agents has offered. The pool's next machines are expected to offer the same.
 #[derive(Clone, Serialize, Deserialize, Debug)]
@@ -53,7 +54,8 @@ impl Sample {
     /// Returns the properties that distinguish one machine type from another.
     fn key(&self) -> impl PartialEq {
         let Capabilities { cpu_class, gpu, memory_bytes, software, commands, features, .. } = &self.capabilities;
-        (self.cpus, memory_bytes >> 30, cpu_class, gpu, software, commands, features)
+        let memory_gib = memory_bytes >> 30;
+        (self.cpus, memory_gib, cpu_class, gpu, software, commands, features)
     }
 }
 
@@ -160,22 +162,26 @@ impl Pool {
         self.polled_at.after(if self.is_live() { HEARTBEAT_TIMEOUT } else { ABSENCE_MAX })
     }
 
+    /// Records that a machine was of no use, and starts or doubles the pool's backoff.
     fn set_back(&mut self, machine: EventIndex, trouble: Trouble, now: Now) {
         match &mut self.setback {
+            // A machine's ID is the event that requested it, so this one was requested under an earlier spec.
             _ if machine < self.declared => {}
-            Some(known) if machine < known.since => {
-                if known.trouble == Trouble::NoWork || matches!(trouble, Trouble::Engine(_)) {
-                    known.trouble = trouble;
+            // A machine from before the current setback can only supply a more specific reason for it.
+            Some(current) if machine < current.since => {
+                if current.trouble == Trouble::NoWork || matches!(trouble, Trouble::Engine(_)) {
+                    current.trouble = trouble;
                 }
             }
             earlier => {
                 let doubled_ms = earlier.as_ref().map_or(0, |earlier| earlier.backoff.0 * 2);
-                let backoff = DurationMs(doubled_ms.clamp(BACKOFF_MS.0, BACKOFF_MS.1));
+                let backoff = DurationMs(doubled_ms.clamp(BACKOFF_MS_MIN, BACKOFF_MS_MAX));
                 *earlier = Some(Setback { trouble, since: now.index, backoff, retry_at: now.elapsed.after(backoff) });
             }
         }
     }
 
+    /// Remembers what a machine's agent offers, or records a setback if that is less than the pool has declared.
     fn learn(&mut self, machine: EventIndex, mut sample: Sample, now: Now) {
         // A machine that lacks the declared GPU counts as a failure, and not as evidence that the pool has no GPUs.
         if self.spec.gpu.is_some() && sample.capabilities.gpu.is_none() {
@@ -188,11 +194,11 @@ impl Pool {
             self.setback.take_if(|setback| machine > setback.since && setback.trouble != Trouble::NoWork);
             // Free disk space varies between machines. One full disk must not make the pool seem too small for the
             // waiting work.
-            if let Some(known) = self.samples.iter().find(|known| known.key() == sample.key()) {
+            if let Some(earlier) = self.samples.iter().find(|earlier| earlier.key() == sample.key()) {
                 let offer = &mut sample.capabilities;
-                offer.disk_bytes = offer.disk_bytes.max(known.capabilities.disk_bytes);
+                offer.disk_bytes = offer.disk_bytes.max(earlier.capabilities.disk_bytes);
             }
-            self.samples.retain(|known| known.key() != sample.key());
+            self.samples.retain(|earlier| earlier.key() != sample.key());
             self.samples.insert(0, sample);
             self.samples.truncate(SAMPLES_MAX);
         }
@@ -260,6 +266,7 @@ impl Pools {
         self.by_expiry.first_key().copied()
     }
 
+    /// Checks a poll: a new pool must be within its provider's limit, and a live one must keep its runner.
     pub(super) fn admit(&self, e: &PoolPolled) -> Admitted {
         check_bounds(e)?;
         let Some(pool) = self.named(e.provider, &e.name).map(|id| &self[id]) else {
@@ -283,6 +290,7 @@ impl Pools {
     /// Creates or updates a pool, and returns its ID.
     pub(crate) fn record_poll(&mut self, e: &PoolPolled, now: Now) -> EventIndex {
         let id = *self.by_name.get_or_insert_with((e.provider, e.name.clone()), || now.index);
+        // A new pool starts as an empty record, which the update fills in.
         self.pools.get_or_default(id);
         self.update(id, |pool| {
             if pool.spec != e.spec {
@@ -385,18 +393,20 @@ impl Pools {
     }
 }
 
+/// Checks that a poll's names, lists and texts are within their limits.
 fn check_bounds(e: &PoolPolled) -> Admitted {
     let PoolSpec { runner, engine, fingerprint, gpu, region, kinds, commands, .. } = &e.spec;
     check_name("/name", &e.name)?;
     check_name("/runner", runner)?;
     let are_names_valid =
         super::are_bounded([engine, fingerprint].into_iter().chain(gpu).chain(region), &[], kinds, commands);
-    let is_list = |ids: &[EventIndex]| ids.len() <= PoolPolled::MACHINES_MAX as usize && ids.is_sorted_by(|a, b| a < b);
+    let is_valid_list =
+        |ids: &[EventIndex]| ids.len() <= PoolPolled::MACHINES_MAX as usize && ids.is_sorted_by(|a, b| a < b);
     let mut texts = [&e.failure, &e.note, &e.error].into_iter().flatten();
     let is_valid = are_names_valid
         && e.spec.machines_max <= PoolPolled::MACHINES_MAX
-        && e.listed.as_deref().is_none_or(is_list)
-        && is_list(&e.failed)
+        && e.listed.as_deref().is_none_or(is_valid_list)
+        && is_valid_list(&e.failed)
         && e.token_digests.len() <= PoolPolled::STARTS_MAX as usize
         && texts.all(|text| text.len() <= PoolPolled::TEXT_BYTES_MAX);
     ensure(is_valid, || Rejection::internal("a poll's lists must be sorted, and within their limits"))

@@ -117,12 +117,13 @@ impl ResultChain {
         self.unsigned().filter(|(_, result)| result.outcome.is_accepted())
     }
 
+    /// Converts a position in the chain to an index into `unsigned`. Returns `None` for a signed result.
     fn offset(&self, position: u64) -> Option<usize> {
         usize::try_from(position.checked_sub(self.signed + 1)?).ok()
     }
 
     fn result_mut(&mut self, position: u64) -> &mut UnsignedResult {
-        self.offset(position).and_then(|at| self.unsigned.get_mut(at)).expect("the result is unsigned")
+        self.offset(position).and_then(|index| self.unsigned.get_mut(index)).expect("the result is unsigned")
     }
 }
 
@@ -164,6 +165,7 @@ impl ResultChains {
         Arc::make_mut(self.chains.get_or_insert_with(agent, || Arc::new(EMPTY.clone())))
     }
 
+    /// Adds one undecided result per shard to the agent's chain. The agent has until `deadline` to sign them.
     pub(crate) fn append(&mut self, e: &ResultReceived, deadline: Deadline, now: Now) {
         let chain = self.chain_mut(e.agent);
         let mut shards = e.shards.iter();
@@ -194,7 +196,9 @@ impl ResultChains {
             let result = chain.result_mut(position);
             assert!(result.outcome == Outcome::Undecided, "a result must be decided only once");
             result.outcome = outcome;
-            result.inline.take_if(|_| outcome != Outcome::Accepted);
+            if outcome != Outcome::Accepted {
+                result.inline = None;
+            }
         }
         let UnsignedResult { received, deadline, .. } = *chain.result_mut(first);
         if outcome.is_accepted() && chain.deadline.is_none_or(|earliest| deadline < earliest) {
@@ -210,9 +214,9 @@ impl ResultChains {
     pub(crate) fn mark_paid(&mut self, job: JobId, paid: &PaidResults, accrual: TransferId) {
         let newest_first = self.chain_mut(paid.agent).unsigned.iter_mut().rev();
         let unpaid = newest_first.filter(|result| {
-            let LeaseId { job: of, shard, attempt } = result.lease;
-            (of, attempt) == (job, paid.attempt)
-                && paid.shards.contains(shard)
+            result.lease.job == job
+                && result.lease.attempt == paid.attempt
+                && paid.shards.contains(result.lease.shard)
                 && result.outcome.is_accepted()
                 && result.accrual.is_none()
         });

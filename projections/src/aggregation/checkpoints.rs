@@ -71,6 +71,7 @@ impl PartialShards {
         self.of_job(job).filter(|(_, partial)| partial.cells_done > 0).map(|(shard, _)| shard)
     }
 
+    /// Stores a shard's checkpoint in place of any earlier one.
     pub(crate) fn set_checkpoint(&mut self, e: &CheckpointReceived, received: EventIndex) {
         self.take_checkpoint(e.job, e.shard);
         *self.bytes.get_or_default(e.job) += e.inline.len() as u64;
@@ -79,6 +80,7 @@ impl PartialShards {
         self.shards.get_or_default((e.job, e.shard)).checkpoint = Some(checkpoint);
     }
 
+    /// Removes and returns a shard's checkpoint. The shard's entry stays only if it has folded cells.
     fn take_checkpoint(&mut self, job: JobId, shard: ShardIndex) -> Option<Checkpoint> {
         let partial = self.shards.get_mut(&(job, shard))?;
         let checkpoint = partial.checkpoint.take()?;

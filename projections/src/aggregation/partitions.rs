@@ -101,10 +101,13 @@ impl StageAccumulators {
 /// Returns how many partitions fit into `free_bytes`, at least 1, and an upper bound on their memory.
 fn partitioning(free_bytes: u64, shard_count: u64, accumulator_bytes: u64) -> (u16, u64) {
     let index_bytes = shard_count * SHARD_BYTES;
-    let each = accumulator_bytes.saturating_add(PARTITION_BYTES);
-    match ((free_bytes / MEMORY_DIVISOR).saturating_sub(index_bytes) / each).min(shard_count).min(PARTITIONS_MAX) {
+    let bytes_per_partition = accumulator_bytes.saturating_add(PARTITION_BYTES);
+    let budget_bytes = (free_bytes / MEMORY_DIVISOR).saturating_sub(index_bytes);
+    let affordable_count = budget_bytes / bytes_per_partition;
+    match affordable_count.min(shard_count).min(PARTITIONS_MAX) {
+        // The stage then uses only its shared accumulator, which needs no further memory.
         0 | 1 => (1, 0),
-        count => (count as u16, count * each + index_bytes),
+        count => (count as u16, count * bytes_per_partition + index_bytes),
     }
 }
 
@@ -140,46 +143,53 @@ impl Accumulators {
     /// Returns the agents that have unconfirmed results in a stage, possibly with duplicates.
     pub(crate) fn unchecked_agents(&self, stage: StageId) -> impl Iterator<Item = AgentId> {
         let contributions = self.contributions.range_from(&((stage, 0), AgentId::default()));
-        let contributions = contributions.take_while(move |(((of, _), _), _)| *of == stage);
+        let contributions = contributions.take_while(move |(((entry_stage, _), _), _)| *entry_stage == stage);
         contributions.filter(|(_, contribution)| contribution.unchecked_count > 0).map(|((_, agent), _)| *agent)
     }
 
     /// Records that an agent's result for a whole shard was confirmed, or that its confirmation was withdrawn.
     pub(crate) fn set_checked(&mut self, stage: StageId, agent: AgentId, is_checked: bool) {
-        let own = self.agents.get(&(stage, agent)).copied();
-        let contribution = own.and_then(|own| self.contributions.get_mut(&((stage, own), agent)));
+        let partition = self.agents.get(&(stage, agent)).copied();
+        let contribution = partition.and_then(|partition| self.contributions.get_mut(&((stage, partition), agent)));
         let unchecked = &mut contribution.expect("only results in an accumulator are checked").unchecked_count;
         *unchecked = if is_checked { *unchecked - 1 } else { *unchecked + 1 };
     }
 
     /// Returns an accumulator that holds results of other agents, to compare an agent's results with.
     pub(crate) fn of_others(&self, stage: StageId, agent: AgentId) -> Option<&StoredAccumulator> {
-        let own = self.agents.get(&(stage, agent)).copied();
+        let own_number = self.agents.get(&(stage, agent)).copied();
         // Take the partition after the agent's own, and wrap around at the end of the stage.
-        let (number, partition) = match self.partitions.range_from(&(stage, own.map_or(0, |own| own + 1))).next() {
-            Some(((of, number), partition)) if *of == stage => (number, partition),
-            _ => self.partitions.of(stage).next()?,
-        };
-        if own == Some(*number) { None } else { Some(&partition.accumulator) }
+        let (number, partition) =
+            match self.partitions.range_from(&(stage, own_number.map_or(0, |own_number| own_number + 1))).next() {
+                Some(((entry_stage, number), partition)) if *entry_stage == stage => (number, partition),
+                _ => self.partitions.of(stage).next()?,
+            };
+        if own_number == Some(*number) { None } else { Some(&partition.accumulator) }
     }
 
     /// Adds a stage with as many partitions as fit into what its project has left of `free_bytes`.
     pub(crate) fn add_stage(&mut self, project: ProjectId, id: StageId, stage: BoundStage<'_>, free_bytes: u64) {
-        let each = if stage.adapter.accumulators_are_small() { 0 } else { stage.stage.accumulator_bytes };
-        let reserved = self.reserved_bytes.get_or_default(project);
-        let (partition_count, reserved_bytes) =
-            partitioning(free_bytes.saturating_sub(*reserved), stage.stage.shards.count(), each);
-        *reserved += reserved_bytes;
+        let bytes_per_accumulator =
+            if stage.adapter.accumulators_are_small() { 0 } else { stage.stage.accumulator_bytes };
+        let project_reserved_bytes = self.reserved_bytes.get_or_default(project);
+        let (partition_count, reserved_bytes) = partitioning(
+            free_bytes.saturating_sub(*project_reserved_bytes),
+            stage.stage.shards.count(),
+            bytes_per_accumulator,
+        );
+        *project_reserved_bytes += reserved_bytes;
         let shared = StoredAccumulator::new(stage.new_accumulator());
         self.stages.insert(id, StageResults { shared, partition_count, agent_count: 0, reserved_bytes });
     }
 
+    /// Drops a stage's accumulators, and returns how many shards each agent had contributed.
     pub(crate) fn remove_stage(&mut self, project: ProjectId, id: StageId) -> Authors {
         let Some(stage) = self.stages.remove(&id) else { return Authors::new() };
         *self.reserved_bytes.get_or_default(project) -= stage.reserved_bytes;
         self.agents.take_of(id);
         self.vacant.take_of(id);
         let partitions = self.partitions.take_of(id).into_iter().map(|(number, _)| number);
+        // A stage without partitions records its contributions under number 0.
         self.take_contributions(id, partitions.chain([0]))
     }
 
@@ -200,14 +210,14 @@ impl Accumulators {
         is_resumed: bool,
         result: &[u8],
     ) {
-        let mut home = self.partition_of(id, agent);
+        let mut partition_number = self.partition_of(id, agent);
         if is_resumed
             && let Some((earlier, _)) =
                 self.partitions.of(id).find(|(_, partition)| partition.shards.contains(shards[0]))
         {
-            home = *earlier;
+            partition_number = *earlier;
         }
-        let contribution = self.contributions.get_or_default(((id, home), agent));
+        let contribution = self.contributions.get_or_default(((id, partition_number), agent));
         if !is_resumed {
             contribution.shard_count += shards.len() as u64;
         }
@@ -215,7 +225,7 @@ impl Accumulators {
         let accumulator = if self.stages.get(&id).is_some_and(|stage| stage.partition_count == 1) {
             &mut self.stage_mut(id).shared
         } else {
-            let partition = Arc::make_mut(self.partitions.get_or_insert_with((id, home), || {
+            let partition = Arc::make_mut(self.partitions.get_or_insert_with((id, partition_number), || {
                 let accumulator = StoredAccumulator::new(stage.new_accumulator());
                 Arc::new(Partition { accumulator, shards: ShardSet::default() })
             }));
@@ -255,11 +265,11 @@ impl Accumulators {
         agent: AgentId,
         is_leaving: bool,
     ) -> (Option<ShardSet>, Authors) {
-        let Some(own) = self.agents.get(&(id, agent)).copied() else {
+        let Some(own_partition) = self.agents.get(&(id, agent)).copied() else {
             return (Some(ShardSet::default()), Authors::new());
         };
         if is_leaving {
-            self.vacant.insert((id, own), ());
+            self.vacant.insert((id, own_partition), ());
         }
         let results = self.stage_mut(id);
         if results.partition_count == 1 {

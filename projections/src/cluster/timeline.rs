@@ -55,7 +55,8 @@ impl Timeline {
 
     /// Like [`Timeline::time_of`], but returns `None` if a pause keeps the deadline from passing.
     pub(crate) fn passes_at(&self, deadline: Deadline) -> Option<Timestamp> {
-        Some(self.time_of(deadline)).filter(|at| !self.is_paused || *at <= self.now.at)
+        let at = self.time_of(deadline);
+        if self.is_paused && at > self.now.at { None } else { Some(at) }
     }
 
     /// Returns the confirmed date at the date `at`.

@@ -19,8 +19,8 @@ impl<T> Default for Interner<T> {
 impl<T: PartialEq> Interner<T> {
     /// Returns the number of `value` and adds a reference to it.
     pub fn acquire(&mut self, value: T) -> u32 {
-        let known = self.0.iter().position(|(known, _)| **known == value);
-        let slot = known.or_else(|| self.0.iter().position(|(_, references)| *references == 0));
+        let existing = self.0.iter().position(|(existing, _)| **existing == value);
+        let slot = existing.or_else(|| self.0.iter().position(|(_, references)| *references == 0));
         let Some(slot) = slot else {
             self.0.push((Arc::new(value), 1));
             return self.0.len() as u32 - 1;

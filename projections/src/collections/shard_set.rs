@@ -21,20 +21,21 @@ impl ShardSet {
     /// Adds a run, and returns how many of its shards were new.
     pub fn insert(&mut self, run: Run) -> u64 {
         let mut merged = run;
-        let mut known = 0;
+        let mut already_present_count = 0;
         // Absorb the runs that touch the new one, from right to left.
         while let Some(old) =
             self.floor(run.last.saturating_add(1)).filter(|old| old.last.saturating_add(1) >= run.first)
         {
-            known += overlap(old, run);
+            already_present_count += overlap(old, run);
             merged = Run { first: merged.first.min(old.first), last: merged.last.max(old.last) };
+            // This run starts where the merged one does, so the insertion below overwrites it.
             if old.first <= run.first {
                 break;
             }
             self.0.remove(&old.first);
         }
         self.0.insert(merged.first, merged.last);
-        run.count() - known
+        run.count() - already_present_count
     }
 
     /// Removes a run, and returns how many of its shards were in the set.
@@ -93,6 +94,7 @@ impl FromIterator<Run> for ShardSet {
     }
 }
 
+/// Returns the number of shards that are in both runs.
 fn overlap(a: Run, b: Run) -> u64 {
     Run { first: a.first.max(b.first), last: a.last.min(b.last) }.count()
 }

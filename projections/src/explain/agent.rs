@@ -92,6 +92,7 @@ impl Explainer<'_> {
         }
     }
 
+    /// Returns the first reason that keeps an agent from receiving work, from the most lasting to the least.
     fn why_agent(&self, id: AgentId, agent: &Agent, sees_agents: bool) -> Why {
         let reputation = &self.verification.trust()[id];
         let worker = &self.scheduler.workers()[id];
@@ -156,18 +157,18 @@ impl Explainer<'_> {
     /// Explains why an agent is not given any of the pending shards.
     fn why_idle(&self, id: AgentId, sees_agents: bool) -> Why {
         let workers = self.scheduler.workers();
-        let required = |job: JobId| {
+        let demand_of = |job: JobId| {
             let work = self.scheduler.work(job).expect("a pending job is unfinished");
             work.demand(&self.jobs[job], work.next_shard().expect("a pending job has a next shard"))
         };
         let worker = &workers[id];
         let pending: Vec<JobId> = self.pending_jobs().collect();
-        let fits: Vec<JobId> = pending.iter().copied().filter(|job| workers.meets(id, &required(*job))).collect();
-        let has_room = fits.iter().any(|job| worker.room_for(&required(*job)) > 0);
+        let matching: Vec<JobId> = pending.iter().copied().filter(|job| workers.meets(id, &demand_of(*job))).collect();
+        let has_room = matching.iter().any(|job| worker.room_for(&demand_of(*job)) > 0);
         // Blame the trust level's lease limit only if the agent has room for none of the matching jobs. Tasks are
         // exempt from that limit, so reaching it does not always stop the agent.
         if !has_room
-            && !fits.is_empty()
+            && !matching.is_empty()
             && worker.lease_room(false) == 0
             && let Some(why) = self.why_limited_agent(id)
         {
@@ -178,37 +179,41 @@ impl Explainer<'_> {
         let window = worker.window;
         let is_building = |job: &JobId| self.scheduler.is_building(id, *job);
         let builds_any = self.scheduler.leases().of(id).iter().any(|grant| !grant.set_aside.is_empty());
-        let (code, headline) = match (pending.len(), fits.len()) {
-            _ if builds_any && fits.iter().all(is_building) => {
+        let (code, headline) = match (pending.len(), matching.len()) {
+            _ if builds_any && matching.iter().all(is_building) => {
                 (Reason::BuildingSoftware, "The agent is building software for the tasks that it will run".into())
             }
             (0, _) => {
                 (Reason::NothingPending, format!("No shards are pending; the agent holds {leases} of {window} leases"))
             }
-            (n, 0) => {
-                let lacks = match self.first_unmet(id, &required(pending[0])) {
+            (job_count, 0) => {
+                let lacks = match self.first_unmet(id, &demand_of(pending[0])) {
                     Some(unmet) => format!("; it does not meet the first job's {unmet} requirement"),
                     None => String::new(),
                 };
                 (
                     Reason::NoMatchingWork,
-                    format!("{} pending shards, but none that this agent can run{lacks}", jobs_have(n)),
+                    format!("{} pending shards, but none that this agent can run{lacks}", jobs_have(job_count)),
                 )
             }
-            (_, n) if !has_room => (
+            (_, job_count) if !has_room => (
                 Reason::ResourcesReserved,
-                format!("{} pending shards that need more than the agent has free", jobs_have(n)),
+                format!("{} pending shards that need more than the agent has free", jobs_have(job_count)),
             ),
-            (_, n) => (Reason::NextInLine, format!("{} pending shards that this agent can run", jobs_have(n))),
+            (_, job_count) => {
+                (Reason::NextInLine, format!("{} pending shards that this agent can run", jobs_have(job_count)))
+            }
         };
         let mut why = Why::new(code, worker.freed_by, headline);
-        why.funnel =
-            alloc::vec![step("jobs with pending shards", pending.len()), step("that this agent can run", fits.len())];
-        if sees_agents && let Some(first) = fits.first() {
+        why.funnel = alloc::vec![
+            step("jobs with pending shards", pending.len()),
+            step("that this agent can run", matching.len())
+        ];
+        if sees_agents && let Some(first) = matching.first() {
             why.headline = format!("{}, starting with {first}", why.headline);
         }
         why.headline += &reservations(worker);
-        if !has_room && fits.iter().any(|job| worker.has_fragmented_gpus(&required(*job))) {
+        if !has_room && matching.iter().any(|job| worker.has_fragmented_gpus(&demand_of(*job))) {
             why.headline += super::FRAGMENTED_GPUS;
         }
         why

@@ -30,24 +30,26 @@ impl Explainer<'_> {
     /// Builds the funnel for `required`. `avoid` lists the agents that have already failed the shard.
     pub(super) fn funnel(&self, required: &Demand, avoid: &[AgentId], sees_agents: bool) -> Funnel {
         let conditions = self.scheduler.workers().conditions_of(required);
-        let after = ["not draining", "with no prior failure", "with a free CPU"];
-        // The filters are "enrolled" and "connected", then the conditions at `first..last`, and then those in `after`.
-        let first = 2;
-        let last = 2 + conditions.len();
-        let mut counts = alloc::vec![0u64; last + after.len()];
+        let final_filters = ["not draining", "with no prior failure", "with a free CPU"];
+        // The filters are "enrolled" and "connected", then the conditions, and then `final_filters`.
+        let conditions_start = 2;
+        let conditions_end = 2 + conditions.len();
+        let mut counts = alloc::vec![0u64; conditions_end + final_filters.len()];
         let mut listed = Vec::new();
         let mut lost_but_matching = false;
         for (id, agent) in self.agents.iter() {
             let has_room = self.scheduler.workers()[id].room_for(required) > 0;
-            let passed = self.passes(id, required, &conditions, avoid.contains(&id), has_room);
-            for n in counts[..=passed].iter_mut() {
-                *n += 1;
+            let last_passed = self.last_passed_filter(id, required, &conditions, avoid.contains(&id), has_room);
+            for count in counts[..=last_passed].iter_mut() {
+                *count += 1;
             }
-            let is_lost = passed == 0 && agent.epoch > 0 && !self.verification.trust().is_removed(id);
+            let is_lost = last_passed == 0 && agent.epoch > 0 && !self.verification.trust().is_removed(id);
             lost_but_matching |= is_lost && self.scheduler.workers().meets(id, required);
-            if sees_agents && (passed >= first || agent.session.is_none()) {
-                let by = conditions.get((passed + 1).wrapping_sub(first)).map(|g| g.name.as_str());
-                listed.push((passed, id, self.agent_verdict(id, agent, passed, last, by)));
+            if sees_agents && (last_passed >= conditions_start || agent.session.is_none()) {
+                let unmet = (last_passed + 1).checked_sub(conditions_start).and_then(|index| conditions.get(index));
+                let excluded_by = unmet.map(|condition| condition.name.as_str());
+                listed.push((last_passed, id, self.agent_verdict(id, agent, last_passed, conditions_end, excluded_by)));
+                // Trim the list now and then, so that it stays small in a large cluster.
                 if listed.len() >= AGENTS_MAX * 4 {
                     shorten(&mut listed);
                 }
@@ -55,27 +57,30 @@ impl Explainer<'_> {
         }
         shorten(&mut listed);
 
-        let names_of = ["enrolled", "connected"].into_iter().map(String::from);
-        let names_of = names_of.chain(conditions.iter().map(|g| g.name.clone())).chain(after.map(String::from));
-        let steps: Vec<Step> = names_of.zip(&counts).map(|(filter, n)| Step { filter, remaining: *n }).collect();
+        let filter_names = ["enrolled", "connected"].into_iter().map(String::from);
+        let filter_names = filter_names
+            .chain(conditions.iter().map(|condition| condition.name.clone()))
+            .chain(final_filters.map(String::from));
+        let steps: Vec<Step> =
+            filter_names.zip(&counts).map(|(filter, count)| Step { filter, remaining: *count }).collect();
         // The first filter that leaves no agent is the reason for waiting.
-        let empty = counts.iter().position(|n| *n == 0);
-        let stop = empty.map(|at| match at {
+        let first_empty = counts.iter().position(|count| *count == 0);
+        let stop = first_empty.map(|index| match index {
             0 => Reason::NoAgents,
-            _ if at < last && lost_but_matching => Reason::AllAgentsLost,
+            _ if index < conditions_end && lost_but_matching => Reason::AllAgentsLost,
             1 => Reason::AllAgentsLost,
-            _ if at < last => Reason::NoMatchingAgent,
-            _ if at == last => Reason::AllAgentsDraining,
-            _ if at == last + 1 => Reason::AvoidingAgents,
+            _ if index < conditions_end => Reason::NoMatchingAgent,
+            _ if index == conditions_end => Reason::AllAgentsDraining,
+            _ if index == conditions_end + 1 => Reason::AvoidingAgents,
             _ => Reason::NoFreeCpu,
         });
-        let unmet = empty.and_then(|at| conditions.get(at.checked_sub(first)?));
+        let unmet = first_empty.and_then(|index| conditions.get(index.checked_sub(conditions_start)?));
         Funnel {
-            by: empty.map(|at| steps[at].filter.clone()),
+            by: first_empty.map(|index| steps[index].filter.clone()),
             missing_feature: unmet.and_then(Condition::feature).map(String::from),
             lacks_consent: unmet.is_some_and(|condition| matches!(condition.test, Test::Lacks(_))),
-            matching: counts[last],
-            draining: counts[last - 1] - counts[last],
+            matching: counts[conditions_end],
+            draining: counts[conditions_end - 1] - counts[conditions_end],
             stop,
             steps,
             agents: listed.into_iter().map(|(.., verdict)| verdict).collect(),
@@ -97,25 +102,42 @@ impl Explainer<'_> {
         })
     }
 
-    /// Returns the index of the last filter that the agent passes. `failed` is true if it has already failed the shard.
-    fn passes(&self, id: AgentId, demand: &Demand, conditions: &[Condition], failed: bool, has_room: bool) -> usize {
+    /// Returns the index of the last filter that the agent passes, given whether it `has_failed` the shard before.
+    fn last_passed_filter(
+        &self,
+        id: AgentId,
+        demand: &Demand,
+        conditions: &[Condition],
+        has_failed: bool,
+        has_room: bool,
+    ) -> usize {
         let Some(session) = self.agents[id].session else { return 0 };
-        let met = self.scheduler.workers().passed_count(id, demand, conditions);
-        if met != conditions.len() {
-            return 1 + met;
+        // Filter 0 is "enrolled" and filter 1 is "connected". The conditions follow.
+        let met_count = self.scheduler.workers().passed_count(id, demand, conditions);
+        if met_count != conditions.len() {
+            return 1 + met_count;
         }
-        let further = [!session.draining, !failed, has_room];
-        1 + met + further.into_iter().take_while(|passes| *passes).count()
+        let final_filters = [!session.draining, !has_failed, has_room];
+        1 + met_count + final_filters.into_iter().take_while(|passes| *passes).count()
     }
 
-    fn agent_verdict(&self, id: AgentId, agent: &Agent, passed: usize, last: usize, by: Option<&str>) -> AgentVerdict {
-        let verdict = match passed {
+    /// Describes an agent by the first filter that it fails. `last_passed` and `conditions_end` are indexes of filters;
+    /// those from `conditions_end` on test for draining, a prior failure and a free CPU.
+    fn agent_verdict(
+        &self,
+        id: AgentId,
+        agent: &Agent,
+        last_passed: usize,
+        conditions_end: usize,
+        unmet_condition: Option<&str>,
+    ) -> AgentVerdict {
+        let verdict = match last_passed {
             0 if self.verification.trust().is_removed(id) => Verdict::Removed,
             0 => Verdict::Offline,
-            _ if passed + 1 < last => Verdict::Excluded,
-            _ if passed + 1 == last => Verdict::Draining,
-            _ if passed == last => Verdict::Avoided,
-            _ if passed == last + 1 => Verdict::Busy,
+            _ if last_passed + 1 < conditions_end => Verdict::Excluded,
+            _ if last_passed + 1 == conditions_end => Verdict::Draining,
+            _ if last_passed == conditions_end => Verdict::Avoided,
+            _ if last_passed == conditions_end + 1 => Verdict::Busy,
             _ => Verdict::Free,
         };
         let oldest = self.scheduler.leases().of(id).first();
@@ -125,7 +147,11 @@ impl Explainer<'_> {
             id,
             provider: agent.provider,
             verdict,
-            excluded_by: if verdict == Verdict::Excluded { Some(by.unwrap_or_default().to_string()) } else { None },
+            excluded_by: if verdict == Verdict::Excluded {
+                Some(unmet_condition.unwrap_or_default().to_string())
+            } else {
+                None
+            },
             until,
             lease,
         }
@@ -134,6 +160,6 @@ impl Explainer<'_> {
 
 /// Keeps the agents that passed the most filters, breaking ties by age.
 fn shorten(listed: &mut Vec<(usize, AgentId, AgentVerdict)>) {
-    listed.sort_by_key(|(passed, id, _)| (usize::MAX - passed, *id));
+    listed.sort_by_key(|(passed, id, _)| (core::cmp::Reverse(*passed), *id));
     listed.truncate(AGENTS_MAX);
 }

@@ -17,6 +17,7 @@ impl Explainer<'_> {
         Some(Explanation { cost: self.cost_of(id, job), ..explanation })
     }
 
+    /// Returns what a job has been charged and may cost in all, or `None` if that is not known yet.
     fn cost_of(&self, id: JobId, job: &Job) -> Option<Cost> {
         if job.has_tasks() && job.ended.is_none() {
             let planned = job.hold?.amount;
@@ -38,6 +39,7 @@ impl Explainer<'_> {
         Some(Cost { charged: Some(Credits(job.charged)), planned, max, is_metered: job.has_tasks() })
     }
 
+    /// Returns the main reason for a job's current state.
     pub(super) fn why_job(&self, id: JobId, job: &Job, sees_agents: bool) -> Why {
         if let Some(ended) = job.ended {
             return self.why_finished(id, job, ended);
@@ -61,7 +63,7 @@ impl Explainer<'_> {
         }
         if job.stages.is_empty() || (job.is_complete() && job.has_next_stage()) {
             let since = if job.stages.is_empty() { EventIndex(id.0) } else { job.updated };
-            let since = job.running.map_or(since, |r| r.started);
+            let since = job.running.map_or(since, |effect| effect.started);
             let what = match job.valid_stages().count() {
                 0 => "The job".into(),
                 done => format!("Stage {done} is complete; the next stage"),
@@ -78,7 +80,7 @@ impl Explainer<'_> {
             return self.why_unpaid(id, job);
         }
         if job.is_complete() {
-            let since = job.running.map(|r| r.started);
+            let since = job.running.map(|effect| effect.started);
             return Why::new(Reason::Reducing, since, "All results are in; the result document is being built");
         }
         self.why_unfinished(id, job, sees_agents)
@@ -143,6 +145,7 @@ impl Explainer<'_> {
         Some(why)
     }
 
+    /// Explains a job that has all its results and is waiting for spot checks.
     fn why_verifying(&self, id: JobId, sees_agents: bool) -> Why {
         let spot_checks = self.verification.spot_checks();
         let count = spot_checks.of_job(id).count();
@@ -158,6 +161,7 @@ impl Explainer<'_> {
         Why::new(Reason::Verifying, since, headline)
     }
 
+    /// Explains a job whose next stage or task has not been funded.
     pub(super) fn why_unpaid(&self, id: JobId, job: &Job) -> Why {
         let since = job.stages.last().map(|stage| stage.planned);
         let first = self.jobs.first_unfunded(job.project());
@@ -210,6 +214,7 @@ impl Explainer<'_> {
             return None;
         }
         let balance = self.ledger.balance(Account::ProjectAvailable(job.project()));
+        // The cost minus the balance, which is negative if the project is overdrawn.
         Some(Credits(cost.0.saturating_add_signed(-balance)))
     }
 

@@ -16,7 +16,7 @@ impl Explainer<'_> {
     /// Returns the pools that `are_visible`, each with the condition that keeps it from serving a waiting shard, if
     /// any.
     ///
-    /// The default is the job's next shard. Returns nothing if the shard is not waiting for an agent.
+    /// `shard` defaults to the job's next one. Returns nothing if the shard is not waiting for an agent.
     pub fn pools(
         &self,
         id: JobId,
@@ -33,6 +33,7 @@ impl Explainer<'_> {
                 pools.push((id, self.pool_excluded_by(pool, &demand, work.history(shard).stay_min)));
             }
         }
+        // Suitable pools come first, and within each group the stopped ones come last.
         pools.sort_by_key(|(id, excluded_by)| {
             (excluded_by.is_some(), self.agents.pools()[*id].state() == PoolState::Stopped)
         });
@@ -68,7 +69,7 @@ impl Explainer<'_> {
         // An unrelated provider's pool can run a built-in kind, but the job's project must not see its name or
         // messages.
         let headline = if self.is_pool_of(pool, job.project()) {
-            awaited(pool)
+            describe_wait_for(pool)
         } else {
             "Waiting for a pool to start a machine".into()
         };
@@ -94,7 +95,7 @@ impl Explainer<'_> {
 }
 
 /// Returns a sentence about the pool that a shard is waiting for.
-fn awaited(pool: &Pool) -> String {
+fn describe_wait_for(pool: &Pool) -> String {
     let name = &pool.name;
     let note = pool.note.as_ref().map(|note| format!(" ({note})")).unwrap_or_default();
     match (pool.error(), pool.pending_count) {

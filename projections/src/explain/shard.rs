@@ -38,6 +38,7 @@ impl Explainer<'_> {
         Some(Explanation { cost, ..self.explanation(id, state, why) })
     }
 
+    /// Returns the name of a shard's state, and the reason for it.
     fn why_shard(&self, id: ShardId, job: &Job, sees_agents: bool) -> (&'static str, Why) {
         let Some(work) = self.scheduler.work(id.job) else {
             let why = self.why_job(id.job, job, sees_agents);
@@ -50,9 +51,9 @@ impl Explainer<'_> {
             }
             return self.why_done(id);
         }
-        let first = work.batch_of(id.shard).first;
-        if let Some((agent, grant)) = self.grant_of(ShardId { shard: first, ..id }) {
-            return ("running", self.why_leased(agent, first, grant, sees_agents));
+        let first_of_batch = work.batch_of(id.shard).first;
+        if let Some((agent, grant)) = self.grant_of(ShardId { shard: first_of_batch, ..id }) {
+            return ("running", self.why_leased(agent, first_of_batch, grant, sees_agents));
         }
         let mut why = self.why_pending(id, job, work, sees_agents);
         if self.verification.recalls().of_job(id.job).is_some_and(|recall| recall.contains(id.shard)) {
@@ -65,10 +66,11 @@ impl Explainer<'_> {
         self.scheduler.leases().of_job(id.job).find(|(_, grant)| grant.shards.contains(id.shard))
     }
 
+    /// Explains a shard that `agent` holds under `grant`.
     fn why_leased(&self, agent: AgentId, shard: ShardIndex, grant: &Grant, sees_agents: bool) -> Why {
         let lease = LeaseId { job: grant.job, shard, attempt: grant.attempt };
         let who = if sees_agents { agent.to_string() } else { "an agent".to_string() };
-        let deadline = time_left(self.at, self.cluster.time_of(grant.deadline));
+        let term_left = time_left(self.at, self.cluster.time_of(grant.deadline));
         let reservation = match grant.reserved {
             _ if grant.set_aside.contains(shard) => ", and holds no CPU".to_string(),
             Resources::NONE => String::new(),
@@ -85,7 +87,7 @@ impl Explainer<'_> {
             None if self.cluster.timeline().passes_at(grant.deadline).is_none() => {
                 format!("Leased to {who}, which is offline; leases are paused while the hub waits for its agents")
             }
-            None => format!("Leased to {who}, which is offline and has {deadline} left to reconnect"),
+            None => format!("Leased to {who}, which is offline and has {term_left} left to reconnect"),
             Some(_) => format!(
                 "Attempt {} is {doing} {who}{reservation}. The lease is renewed while the {} runs, for up to {} more",
                 grant.number,
@@ -94,8 +96,8 @@ impl Explainer<'_> {
             ),
         };
         let mut why = Why::new(Reason::Leased, grant.assigned, headline);
-        if sees_agents && let Some(known) = self.agents.get(agent) {
-            why.agents.push(holder(agent, known, lease, self.cluster.time_of(grant.deadline)));
+        if sees_agents && let Some(record) = self.agents.get(agent) {
+            why.agents.push(holder_verdict(agent, record, lease, self.cluster.time_of(grant.deadline)));
         }
         why
     }
@@ -115,12 +117,13 @@ impl Explainer<'_> {
         let mut why = Why::new(Reason::Verifying, grant.assigned, headline);
         let lease = LeaseId { job: grant.job, shard: id.shard, attempt: grant.attempt };
         let deadline = self.cluster.time_of(grant.deadline);
-        if let Some(known) = self.agents.get(agent) {
-            why.agents.push(holder(agent, known, lease, deadline));
+        if let Some(record) = self.agents.get(agent) {
+            why.agents.push(holder_verdict(agent, record, lease, deadline));
         }
         why
     }
 
+    /// Returns the state's name and the reason for a shard whose result has been accepted.
     fn why_done(&self, id: ShardId) -> (&'static str, Why) {
         match self.aggregation.chains().awaiting_signature(id.job).find(|result| result.lease.shard == id.shard) {
             Some(result) => {
@@ -148,8 +151,9 @@ impl Explainer<'_> {
         }
         let retry = work.wait(id.shard);
         let since = retry.map(|wait| wait.origin).or(work.untouched().run_of(id.shard).map(|run| run.origin));
-        let done = self.aggregation.partial_shards().cells_done(id.job, id.shard);
-        let resumed = if done > 0 { format!(", resuming after {done} completed cells") } else { String::new() };
+        let cells_done = self.aggregation.partial_shards().cells_done(id.job, id.shard);
+        let resumed =
+            if cells_done > 0 { format!(", resuming after {cells_done} completed cells") } else { String::new() };
         let demand = work.demand(job, id.shard);
         let funnel = self.funnel(&demand, &[], sees_agents);
         if let Some(why) = self.why_building(id.job, job, funnel.stop.is_none()) {
@@ -174,11 +178,11 @@ impl Explainer<'_> {
         let unit = unit_of(job);
         let funnel = if avoid.is_empty() { funnel } else { self.funnel(&demand, avoid, sees_agents) };
         let matching = funnel.matching;
-        let by = funnel.by.clone().unwrap_or_default();
+        let unmet_filter = funnel.by.clone().unwrap_or_default();
         let is_unmatched = funnel.stop == Some(Reason::NoMatchingAgent);
         let obstacle = if is_unmatched { Obstacle::find(self, &demand, self.agents.connected()) } else { None };
-        let others = obstacle.as_ref().and_then(|obstacle| obstacle.alternatives.as_ref());
-        let available = others.map(|others| format!(" (available: {others})")).unwrap_or_default();
+        let alternatives = obstacle.as_ref().and_then(|obstacle| obstacle.alternatives.as_ref());
+        let available = alternatives.map(|alternatives| format!(" (available: {alternatives})")).unwrap_or_default();
         let obstacle = if funnel.lacks_consent { obstacle } else { None };
         let (code, headline) = match funnel.stop {
             Some(Reason::NoAgents) => (Reason::NoAgents, "No agents are enrolled".to_string()),
@@ -187,7 +191,7 @@ impl Explainer<'_> {
                 Some(obstacle) => {
                     (Reason::NoMatchingAgent, format!("No connected agent may run it: {}", obstacle.detail))
                 }
-                None => (Reason::NoMatchingAgent, format!("No connected agent matches {by}{available}")),
+                None => (Reason::NoMatchingAgent, format!("No connected agent matches {unmet_filter}{available}")),
             },
             Some(Reason::AvoidingAgents) => {
                 let until = retry.map_or(self.at, |wait| self.clocks().date_of(wait.avoids_until));
@@ -289,6 +293,7 @@ impl Explainer<'_> {
         }
     }
 
+    /// Says what is ahead of a shard while all of the `matching` agents are busy.
     fn why_behind(&self, id: ShardId, job: &Job, work: &JobWork, is_retry: bool, matching: u64) -> (Reason, String) {
         let busy = format!("{} busy", all_matching(matching));
         let unit = unit_of(job);
@@ -338,7 +343,8 @@ fn all_matching(count: u64) -> String {
     if count == 1 { "The only matching agent is".into() } else { format!("All {count} matching agents are") }
 }
 
-fn holder(id: AgentId, agent: &Agent, lease: LeaseId, deadline: Timestamp) -> AgentVerdict {
+/// Describes the agent that holds a shard's lease.
+fn holder_verdict(id: AgentId, agent: &Agent, lease: LeaseId, deadline: Timestamp) -> AgentVerdict {
     AgentVerdict {
         id,
         provider: agent.provider,

@@ -15,11 +15,11 @@ impl Explainer<'_> {
     /// Suggests requirements to relax. Only what the client `required` can be relaxed, not what the job's shards add to
     /// that in their `demand`.
     pub(super) fn suggestions(&self, required: &Requirements, demand: &Demand, funnel: &Funnel) -> Vec<Remedy> {
-        let mut tries: Vec<(String, Demand)> = Vec::new();
+        let mut candidates: Vec<(String, Demand)> = Vec::new();
         let mut relax = |change: String, edit: &dyn Fn(&mut Requirements)| {
             let mut relaxed = demand.clone();
             edit(&mut relaxed.required);
-            tries.push((change, relaxed));
+            candidates.push((change, relaxed));
         };
         if required.cpu_class.is_some() {
             relax("remove requirements.cpu_class".to_string(), &|r| r.cpu_class = None);
@@ -54,10 +54,10 @@ impl Explainer<'_> {
         }
 
         let mut remedies = Vec::new();
-        for (change, relaxed) in tries.into_iter().take(SUGGESTIONS_MAX) {
-            let adds = self.matching_count(&relaxed).saturating_sub(funnel.matching);
-            if adds > 0 {
-                remedies.push(Remedy::Relax(change, adds));
+        for (change, relaxed) in candidates.into_iter().take(SUGGESTIONS_MAX) {
+            let added_agent_count = self.matching_count(&relaxed).saturating_sub(funnel.matching);
+            if added_agent_count > 0 {
+                remedies.push(Remedy::Relax(change, added_agent_count));
             }
         }
         if let Some(feature) = &funnel.missing_feature {
@@ -71,6 +71,7 @@ impl Explainer<'_> {
         remedies
     }
 
+    /// Returns the number of agents that accept work and meet a demand.
     fn matching_count(&self, required: &Demand) -> u64 {
         self.agents
             .connected()
@@ -81,12 +82,12 @@ impl Explainer<'_> {
     /// Returns the two regions outside `named` that have the most connected agents.
     fn other_regions(&self, named: &[String]) -> Vec<String> {
         let mut regions: BTreeMap<&String, u64> = BTreeMap::new();
-        for (_, agent) in self.agents.iter().filter(|(_, a)| a.session.is_some()) {
+        for (_, agent) in self.agents.iter().filter(|(_, agent)| agent.session.is_some()) {
             *regions.entry(&agent.capabilities.region).or_default() += 1;
         }
         let mut regions: Vec<(&String, u64)> =
-            regions.into_iter().filter(|(r, _)| !r.is_empty() && !named.contains(r)).collect();
-        regions.sort_by_key(|(region, n)| (u64::MAX - n, *region));
+            regions.into_iter().filter(|(name, _)| !name.is_empty() && !named.contains(name)).collect();
+        regions.sort_by_key(|(region, count)| (core::cmp::Reverse(*count), *region));
         regions.into_iter().take(2).map(|(region, _)| region.clone()).collect()
     }
 }

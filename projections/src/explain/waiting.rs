@@ -93,11 +93,12 @@ impl WaitingReasons<'_> {
         self.of_next_shard(id, job, work)
     }
 
+    /// Returns why a job's next pending shard is waiting, or `None` if it has none.
     fn of_next_shard(&mut self, id: JobId, job: &Job, work: &JobWork) -> Option<Reason> {
         let world = self.world;
         let shard = work.next_shard()?;
         let retry = work.wait(shard);
-        let required = &*work.demand(job, shard);
+        let demand = &*work.demand(job, shard);
         if world.scheduler.is_only_building(id, job) {
             return Some(Reason::BuildingSoftware);
         }
@@ -105,8 +106,9 @@ impl WaitingReasons<'_> {
             return Some(Reason::ConcurrencyLimit);
         }
 
+        let sees_agents = false;
         let supply =
-            *self.supplies.entry(required.clone()).or_insert_with(|| Supply::of(&world.funnel(required, &[], false)));
+            *self.supplies.entry(demand.clone()).or_insert_with(|| Supply::of(&world.funnel(demand, &[], sees_agents)));
         if let Some(why) = world.why_building(id, job, supply.stop.is_none()) {
             return Some(why.code);
         }
@@ -117,12 +119,12 @@ impl WaitingReasons<'_> {
             return Some(Reason::BackingOff);
         }
         let avoid = world.avoided(work, shard);
-        Some(match supply.without(avoid, required, &world) {
+        Some(match supply.without(avoid, demand, &world) {
             Some(stop) if stop != Reason::NoFreeCpu => stop,
             _ if retry.is_none() && world.scheduler.queue().is_throttled(job.project()) => Reason::ProjectLimit,
             _ if retry.is_none() && work.is_backlogged() => Reason::NoFreeCpu,
             Some(_) => world.served_before(id, job),
-            None if super::shard::may_be_held_back(required) => Reason::NoFreeCpu,
+            None if super::shard::may_be_held_back(demand) => Reason::NoFreeCpu,
             None => Reason::NextInLine,
         })
     }

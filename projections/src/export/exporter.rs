@@ -62,7 +62,8 @@ impl Exporter {
         }
         let first = events[0].place.index;
         let last = events[events.len() - 1].place.index;
-        self.seen = Some((self.seen.map_or(first, |(first, _)| first), last));
+        let first_of_export = self.seen.map_or(first, |(earlier, _)| earlier);
+        self.seen = Some((first_of_export, last));
         self.head = recorded.head.digest;
         self.batches += 1;
         self.ready.append(&mut events);

@@ -49,10 +49,11 @@ pub struct AdditionSummary {
 }
 
 impl AdditionSummary {
+    /// Adds new columns. An existing column stays numeric only if its new values are numeric too.
     pub(crate) fn add_parameters(&mut self, parameters: Vec<Parameter>) {
         for parameter in parameters {
-            match self.parameters.iter_mut().find(|known| known.name == parameter.name) {
-                Some(known) => known.is_numeric &= parameter.is_numeric,
+            match self.parameters.iter_mut().find(|existing| existing.name == parameter.name) {
+                Some(existing) => existing.is_numeric &= parameter.is_numeric,
                 None => self.parameters.push(parameter),
             }
         }

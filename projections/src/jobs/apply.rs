@@ -42,20 +42,21 @@ pub(crate) enum Progress {
 }
 
 impl ProjectLoad {
+    /// Returns what one job contributes to its project's load.
     fn of(job: &Job) -> ProjectLoad {
         if job.ended.is_some() {
             return ProjectLoad::default();
         }
-        let is_new = job.hold.is_none() && job.awaited.is_empty();
+        let awaits_admission = job.hold.is_none() && job.awaited.is_empty();
         ProjectLoad {
             unfinished_count: 1,
-            unplanned_count: (is_new && job.stages.is_empty()).into(),
+            unplanned_count: (awaits_admission && job.stages.is_empty()).into(),
             dependency_count: job.submitted.after.len() as u64,
             remaining_count: job.shard_count - job.accepted_count,
             started_count: job.started_count,
             running_count: job.running_count(),
             accumulator_bytes: job.accumulator_bytes,
-            expected_accumulator_bytes: if is_new { job.expected_accumulator_bytes } else { 0 },
+            expected_accumulator_bytes: if awaits_admission { job.expected_accumulator_bytes } else { 0 },
         }
     }
 
@@ -94,6 +95,7 @@ impl Jobs {
         self.jobs.get_mut(&id).expect("events refer only to existing jobs")
     }
 
+    /// Adds a submitted job and indexes it. `prices` is the version of the current price table.
     pub(crate) fn submit(
         &mut self,
         e: &JobSubmitted,
@@ -170,6 +172,7 @@ impl Jobs {
         job.updated_at = now.at;
     }
 
+    /// Applies a client's changes to a job, and indexes its deadline again, since that may be among them.
     pub(crate) fn change(&mut self, e: &JobChanged, index: EventIndex) {
         self.set_deadline_indexed(e.job, false);
         self.job_mut(e.job).change(&e.changes, index);
@@ -194,6 +197,7 @@ impl Jobs {
         self.effects.remove(&(self[id].project(), id));
     }
 
+    /// Adds a planned stage, which then waits for funding. Reused and skipped tasks count as done from the start.
     pub(crate) fn add_stage(&mut self, id: JobId, stage: Stage) {
         self.end_effect(id);
         self.update(id, |job| {
@@ -238,9 +242,11 @@ impl Jobs {
         }
     }
 
+    /// Adds a job to its project's funding queue, or removes it. Either way, the job is no longer capped.
     fn set_unfunded(&mut self, id: JobId, is_unfunded: bool) {
         let job = &self[id];
-        self.unfunded.set_member((job.project(), (job.hold.is_none(), id)), is_unfunded);
+        let is_new = job.hold.is_none();
+        self.unfunded.set_member((job.project(), (is_new, id)), is_unfunded);
         self.capped.remove(&id);
     }
 
@@ -260,9 +266,10 @@ impl Jobs {
     pub(crate) fn fund_stage(&mut self, id: JobId, price: Credits, index: EventIndex) {
         self.set_unfunded(id, false);
         self.update(id, |job| {
-            let first = Hold { transfer: TransferId::from_event(index), amount: Credits(0), admitted: index };
-            job.hold.get_or_insert(first).amount.0 += price.0;
-            job.accumulator_bytes += job.current_stage().1.accumulator_bytes;
+            let empty_hold = Hold { transfer: TransferId::from_event(index), amount: Credits(0), admitted: index };
+            job.hold.get_or_insert(empty_hold).amount.0 += price.0;
+            let (_, stage) = job.current_stage();
+            job.accumulator_bytes += stage.accumulator_bytes;
         });
     }
 
@@ -377,11 +384,13 @@ impl Jobs {
     /// Makes the end of a job with tasks due, if all of them have finished or too many have failed.
     pub(crate) fn conclude_tasks(&mut self, id: JobId, index: EventIndex) {
         let job = &self[id];
-        let is_stopped = job
+        let has_too_many_failures = job
             .tasks()
             .and_then(|tasks| tasks.policy.max_failures)
             .is_some_and(|max| job.task_counts().failed >= max.max(1));
-        if is_stopped || (job.is_complete() && job.task_counts().succeeded + job.skipped_count() < job.shard_count) {
+        let is_complete_without_success =
+            job.is_complete() && job.task_counts().succeeded + job.skipped_count() < job.shard_count;
+        if has_too_many_failures || is_complete_without_success {
             self.with_failed_tasks.get_or_insert_with(id, || index);
         } else if job.is_complete() {
             self.finish_stage(id);
@@ -396,8 +405,8 @@ impl Jobs {
     /// Keeps a job's tasks away from an agent, or lets it have them again.
     pub(crate) fn set_excluded(&mut self, id: JobId, agent: AgentId, is_excluded: bool) {
         self.change_demand(id, |Demand { excluded, .. }| match excluded.binary_search(&agent) {
-            Err(at) if is_excluded => excluded.insert(at, agent),
-            Ok(at) if !is_excluded => drop(excluded.remove(at)),
+            Err(index) if is_excluded => excluded.insert(index, agent),
+            Ok(index) if !is_excluded => drop(excluded.remove(index)),
             _ => panic!("an exclusion must start and end only once"),
         });
     }
@@ -456,7 +465,9 @@ impl Jobs {
             job.started_count = 0;
             job.execution.close();
             job.awaited = Arc::default();
-            job.result.take_if(|_| error.is_some());
+            if error.is_some() {
+                job.result = None;
+            }
             job.error = error;
         });
     }
@@ -490,7 +501,10 @@ impl Jobs {
 
 /// Moves a median estimate one step towards a sample. Unlike a mean, it barely moves when a few slow agents respond.
 fn track_median(median: u64, sample: u64, sample_count: u64) -> u64 {
-    let step = median / if sample_count < 128 { 16 } else { 64 } + 1;
+    // Early steps are larger, so that the estimate settles quickly.
+    let step_divisor = if sample_count < 128 { 16 } else { 64 };
+    let step = median / step_divisor + 1;
+    // 0 stands for "no estimate yet", so the result is always at least 1.
     match median {
         0 => sample + 1,
         _ if sample > median => median + step,

@@ -177,13 +177,14 @@ impl Job {
         self.submitted.project
     }
 
+    /// Applies a client's changes, which the event `index` has recorded.
     pub(crate) fn change(&mut self, changes: &[JobChange], index: EventIndex) {
         let submitted = Arc::make_mut(&mut self.submitted);
         for change in changes {
             match change {
                 JobChange::Name(name) => submitted.name = name.clone(),
                 JobChange::Label(name, value) => {
-                    submitted.labels.retain(|(known, _)| known != name);
+                    submitted.labels.retain(|(existing, _)| existing != name);
                     if let Some(value) = value {
                         submitted.labels.push((name.clone(), value.clone()));
                     }
@@ -352,9 +353,10 @@ impl Job {
         if self.running_count() == 0 || self.turnaround_16ms == 0 || self.has_next_stage() {
             return None;
         }
-        let left = self.shard_count.saturating_sub(self.accepted_count);
-        let total = u128::from(left) * u128::from(self.turnaround_16ms) / 16;
-        Some(u64::try_from(total / u128::from(self.running_count())).unwrap_or(u64::MAX))
+        let remaining_count = self.shard_count.saturating_sub(self.accepted_count);
+        // The turnaround is stored in sixteenths of a millisecond.
+        let total_ms = u128::from(remaining_count) * u128::from(self.turnaround_16ms) / 16;
+        Some(u64::try_from(total_ms / u128::from(self.running_count())).unwrap_or(u64::MAX))
     }
 
     /// Returns the typical time from assignment to acceptance, or 0 before the first result.
@@ -404,11 +406,11 @@ impl Job {
     pub fn time_limit(&self, shard: ShardIndex) -> Option<DurationMs> {
         let tasks = self.tasks()?;
         let stage = self.stage_or_first(shard)?;
-        let submitted = match &stage.needs.time_limit_s {
+        let submitted_limit = match &stage.needs.time_limit_s {
             Some(limits) => DurationMs(u64::from(limits.of(stage.local(shard))) * 1000),
             None => tasks.policy.metering.time_limit,
         };
-        Some(submitted.max(tasks.raised_time_limit.unwrap_or_default()))
+        Some(submitted_limit.max(tasks.raised_time_limit.unwrap_or_default()))
     }
 
     /// Returns how many more leases the job's `max_concurrency` allows, or `None` if it has no such limit.

@@ -151,10 +151,9 @@ impl Jobs {
     /// Returns the job that retires next, and when.
     pub(crate) fn next_retirement(&self) -> Option<(Timestamp, JobId)> {
         let (ended_at, id) = *self.settled.first_key()?;
-        Some((
-            if self.settled.len() > SETTLED_JOBS_MAX { Timestamp(0) } else { ended_at.after(self.retire_after()) },
-            id,
-        ))
+        let must_retire_now = self.settled.len() > SETTLED_JOBS_MAX;
+        let due = if must_retire_now { Timestamp(0) } else { ended_at.after(self.retire_after()) };
+        Some((due, id))
     }
 
     /// Returns the number of jobs that have not retired.
@@ -170,13 +169,13 @@ impl Jobs {
     /// Returns a project's jobs starting at `first`, oldest first.
     pub fn of_project_from(&self, project: ProjectId, first: JobId) -> impl Iterator<Item = JobId> {
         let keys = self.by_project.range_from(&(project, first));
-        keys.take_while(move |((of, _), ())| *of == project).map(|((_, id), ())| *id)
+        keys.take_while(move |((owner, _), ())| *owner == project).map(|((_, id), ())| *id)
     }
 
     /// Returns a project's jobs before `end`, newest first.
     pub fn of_project_before(&self, project: ProjectId, end: JobId) -> impl Iterator<Item = JobId> {
         let keys = self.by_project.before(&(project, end));
-        keys.take_while(move |((of, _), ())| *of == project).map(|((_, id), ())| *id)
+        keys.take_while(move |((owner, _), ())| *owner == project).map(|((_, id), ())| *id)
     }
 
     /// Returns the dependencies between jobs.
@@ -249,6 +248,7 @@ impl Jobs {
     pub(crate) fn next_deadline(&self, timeline: &Timeline) -> Option<(Timestamp, JobId)> {
         let by_elapsed = self.deadlines.first_key().map(|(due, job)| (timeline.now().date_of(*due), *job));
         let by_date = self.deadline_dates.first_key().map(|(due, job)| (timeline.confirmation_of(*due), *job));
+        // Both indexes hold the same jobs, so either both values are `None` or neither is.
         by_elapsed.min(by_date)
     }
 }

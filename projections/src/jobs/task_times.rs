@@ -13,8 +13,8 @@ const PREFETCHED_MS_MAX: u64 = 120_000;
 pub(crate) const ROUND_TRIPS: u64 = 8;
 /// Minimum number of results before the mean run time is used to predict other tasks.
 const KNOWN_COUNT_MIN: u64 = 4;
-/// Smoothing of the moving mean: each new sample has a weight of `1 / MEMORY`.
-const MEMORY: u64 = 4;
+/// Smoothing of the moving mean: each new sample has a weight of `1 / SMOOTHING`.
+const SMOOTHING: u64 = 4;
 /// How long a batch should take. A lease costs the hub and the agent about a millisecond.
 const BATCH_US: u64 = 50_000;
 /// Agents round times up to whole milliseconds, which adds this much on average.
@@ -53,29 +53,32 @@ impl TaskTimes {
 
     /// Returns whether an agent should get the next tasks while its CPUs are still busy.
     pub(crate) fn are_worth_prefetching(self) -> bool {
-        self.are_known() && self.mean_ms <= (OVERHEAD_FACTOR * self.overhead_ms).clamp(SHORT_MS_MAX, PREFETCHED_MS_MAX)
+        let mean_ms_max = (OVERHEAD_FACTOR * self.overhead_ms).clamp(SHORT_MS_MAX, PREFETCHED_MS_MAX);
+        self.are_known() && self.mean_ms <= mean_ms_max
     }
 
-    /// Returns how long a prefetched task may take to start.
+    /// Returns how long a prefetched task may take to start: twice a task's usual time, plus its round trips.
     pub(crate) fn prefetch_timeout(self, link: AgentLink) -> DurationMs {
         let usual_ms = if self.are_worth_prefetching() { self.mean_ms + self.overhead_ms } else { 0 };
         DurationMs(2 * usual_ms.clamp(SHORT_MS_MAX, PREFETCHED_MS_MAX) + ROUND_TRIPS * link.delay_ms())
     }
 
     pub(crate) fn add_overhead(&mut self, time: DurationMs) {
-        self.overhead_ms = (self.overhead_ms * (MEMORY - 1) + time.0.min(PREFETCHED_MS_MAX)) / MEMORY;
+        self.overhead_ms = (self.overhead_ms * (SMOOTHING - 1) + time.0.min(PREFETCHED_MS_MAX)) / SMOOTHING;
     }
 
+    /// Returns how many tasks take about [`BATCH_US`] together, or 1 unless the tasks are short.
     pub(crate) fn batch_size(self) -> u32 {
         if self.are_short() { (BATCH_US / self.task_us.max(1)).max(1) as u32 } else { 1 }
     }
 
     /// Adds the time of an attempt that ran `task_count` tasks.
     pub(crate) fn add(&mut self, time: DurationMs, task_count: u32) {
-        let mean = |old: u64, new: u64| if self.count == 0 { new } else { (old * (MEMORY - 1) + new) / MEMORY };
-        self.mean_ms = mean(self.mean_ms, time.0);
+        let moving_mean =
+            |old: u64, new: u64| if self.count == 0 { new } else { (old * (SMOOTHING - 1) + new) / SMOOTHING };
+        self.mean_ms = moving_mean(self.mean_ms, time.0);
         let task_us = (time.0 * 1000).saturating_sub(ROUNDING_US) / u64::from(task_count);
-        self.task_us = mean(self.task_us, task_us);
+        self.task_us = moving_mean(self.task_us, task_us);
         if !self.are_known() {
             // While there are few samples, drop straight to a faster one. A Python worker's first call also loads the
             // function, and would otherwise inflate the estimate for later calls.

@@ -44,6 +44,7 @@ impl UsageSummary {
     /// Estimates how much longer a task will run. Returns `None` before the first success, and once the task has
     /// outlasted all others.
     pub fn remaining_ms(&self, elapsed_ms: u64) -> Option<u64> {
+        // A task that has outlasted the mean is expected to take as long as the longest one.
         self.mean_ms()?.checked_sub(elapsed_ms).or(self.duration_max.0.checked_sub(elapsed_ms))
     }
 }

@@ -28,9 +28,10 @@ impl Ledger {
         }
     }
 
+    /// Checks that a price table is the next version, lists known kinds, and shares out no more than the whole charge.
     fn admit_prices(&self, e: &PricesChanged, adapters: &dyn Adapters) -> Admitted {
-        let next = self.prices().map_or(1, |table| table.version + 1);
-        ensure(e.version == next, || {
+        let next_version = self.prices().map_or(1, |table| table.version + 1);
+        ensure(e.version == next_version, || {
             Rejection::invalid_transition("set the prices", "they have just been changed; try again")
         })?;
         let is_valid = |rate: &Rate| rate.den > 0 && rate.num < 1 << 27 && rate.den < 1 << 27;
@@ -59,6 +60,7 @@ impl Ledger {
         })
     }
 
+    /// Checks that a provider has the amount that it requests, and no other pending payout.
     fn admit_payout(&self, e: &PayoutRequested) -> Admitted {
         let payable = self.payable(e.provider);
         ensure(e.amount.0 > 0 && e.amount <= payable, || {
@@ -68,11 +70,12 @@ impl Ledger {
             }
             Rejection::out_of_range("/amount", detail)
         })?;
-        let Some((open, _)) = self.pending_payout(e.provider) else { return Ok(()) };
-        let reason = format!("payout {open} of provider {} is still waiting for an operator", e.provider);
+        let Some((pending, _)) = self.pending_payout(e.provider) else { return Ok(()) };
+        let reason = format!("payout {pending} of provider {} is still waiting for an operator", e.provider);
         Err(Rejection::invalid_transition("request another payout", reason))
     }
 
+    /// Checks that a payout exists, satisfies `matches` and has not been settled.
     fn require_payout(&self, id: TransferId, matches: impl Fn(&Payout) -> bool) -> Admitted {
         let payout = self.payout(id).filter(|payout| matches(payout)).ok_or_else(|| Rejection::not_found(id))?;
         let reason = match &payout.settled {

@@ -71,6 +71,7 @@ impl Ledger {
         self.pending_payouts.remove(&payout.provider);
     }
 
+    /// Adds a transfer's entries to the balances, and to the projects' escrow totals.
     fn post(&mut self, entries: &[Entry], jobs: &Jobs) {
         assert!(entries.iter().map(|entry| entry.amount).sum::<i128>() == 0, "a transfer must balance: {entries:?}");
         for &Entry { account, amount } in entries {
@@ -120,9 +121,11 @@ impl Ledger {
         before
     }
 
+    /// Reverses the payment for results that were not signed in time, and returns the entries of the refund.
     fn void(&mut self, e: &CreditVoided, job: &Job) -> Vec<Entry> {
         let count = e.results.iter().map(|results| results.shards.count()).sum();
-        let accrual = self.resolve(e.of, count, true);
+        let are_voided = true;
+        let accrual = self.resolve(e.of, count, are_voided);
         // Reverse the difference between the payment's totals before and after voiding. Pricing the `count` voided
         // results on their own could round differently, and leave a remainder.
         let before = self.split(&accrual, accrual.count);
@@ -152,7 +155,8 @@ impl Ledger {
         is_frozen: bool,
         now: Now,
     ) {
-        let accrual = self.resolve(id, count, false);
+        let are_voided = false;
+        let accrual = self.resolve(id, count, are_voided);
         // Use the difference of two cumulative payouts, so that the rounded parts add up to the total.
         let signed_count = accrual.count - accrual.unsigned_count;
         let before = self.split(&accrual, signed_count);
@@ -183,7 +187,10 @@ impl Ledger {
         if let for_spot_checks @ 1.. = reserved.0.saturating_sub(for_results.0) {
             self.spot_check_funds.get_or_default(id).0 += for_spot_checks;
         }
-        let previous = job.valid_stages().map(|(number, _)| number).take_while(|n| *n < job.current_stage().0).last();
+
+        // Remember the cost up to the previous stage, in case the stages after that one are discarded.
+        let (current, _) = job.current_stage();
+        let previous = job.valid_stages().map(|(number, _)| number).take_while(|number| *number < current).last();
         if let (Some(hold), Some(previous)) = (job.hold, previous) {
             let charged = Credits(job.charged.saturating_sub(self.prepaid(id).unwrap_or_default().0));
             self.costs_so_far.insert((id, previous), CostSoFar { charged, price: hold.amount });
@@ -195,7 +202,13 @@ impl Ledger {
 
     /// Pays for spot checks from the funds that the client set aside, and returns whether they were sufficient.
     pub(crate) fn draw_spot_check_funds(&mut self, id: JobId, charge: u128) -> bool {
-        self.spot_check_funds.get_mut(&id).filter(|funds| funds.0 >= charge).map(|funds| funds.0 -= charge).is_some()
+        match self.spot_check_funds.get_mut(&id) {
+            Some(funds) if funds.0 >= charge => {
+                funds.0 -= charge;
+                true
+            }
+            _ => false,
+        }
     }
 
     /// Forgets a job's stages after `last_valid`, counts what it paid for them as prepaid, and returns the price of the

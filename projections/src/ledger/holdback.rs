@@ -30,6 +30,7 @@ struct Tranche {
 }
 
 impl Tranche {
+    /// Returns when the tranche is released at the latest: it is open for one period, and held for another.
     fn expiry(&self) -> Elapsed {
         self.opened.after(TRANCHE_TIME).after(TRANCHE_TIME)
     }
@@ -79,6 +80,7 @@ impl Holdback {
         self.expiries.first_key().map(|(expiry, _)| *expiry)
     }
 
+    /// Holds back an amount that an agent has earned from a project. See [`Tranche::confirmations`] for the baseline.
     pub(super) fn add(
         &mut self,
         agent: AgentId,
@@ -117,7 +119,8 @@ impl Holdback {
         let mut tranches = self.remove(agent);
         let count = tranches.iter().take_while(|tranche| tranche.is_releasable(confirmations, at)).count();
         let last = tranches.drain(..count).map(|tranche| tranche.last).max();
-        self.insert(agent, tranches, false);
+        let is_frozen = false;
+        self.insert(agent, tranches, is_frozen);
         last
     }
 
@@ -126,6 +129,7 @@ impl Holdback {
     /// # Panics
     /// If less than `amount` is held.
     pub(super) fn take(&mut self, agent: AgentId, project: ProjectId, mut amount: Credits) {
+        // A frozen agent is one that is missing from the expiry index.
         let is_frozen = self.of(agent).first().is_none_or(|oldest| !self.expiries.contains(&(oldest.expiry(), agent)));
         let mut tranches = self.remove(agent);
         for held in tranches.iter_mut().rev().filter_map(|tranche| tranche.amounts.get_mut(&project)) {
@@ -146,6 +150,7 @@ impl Holdback {
     }
 
     fn remove(&mut self, agent: AgentId) -> Vec<Tranche> {
+        // Freezing takes the agent out of the expiry index.
         self.set_frozen(agent, true);
         self.tranches.remove(&agent).unwrap_or_default()
     }

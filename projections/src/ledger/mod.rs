@@ -178,9 +178,14 @@ impl Ledger {
             return rate;
         }
         let budget = self.verification_budget(job.project()).0;
-        let share = self.table(job.prices).payout;
-        let each = budget * u128::from(share.den) / (u128::from(share.num) * u128::from(count));
-        Rate { num: u64::try_from(each).expect("the rate is below one that the budget cannot afford"), den: 1 }
+        let payout_share = self.table(job.prices).payout;
+        // The budget pays only the provider's share, so solve `budget = charge * payout_share * count`.
+        let charge_per_result =
+            budget * u128::from(payout_share.den) / (u128::from(payout_share.num) * u128::from(count));
+        Rate {
+            num: u64::try_from(charge_per_result).expect("the rate is below one that the budget cannot afford"),
+            den: 1,
+        }
     }
 
     /// Returns what an unfinished job has paid towards its next stages, or `None` if none of its stages was discarded.
@@ -291,9 +296,9 @@ impl Ledger {
         };
         let charge = |shard| price.of_shard(self.shard_cost_ns(id, job, shard));
         // Take a shortcut in the usual case, in which all shards are in one stage and cost the same.
-        let number = job.stage_number_of(first.first);
-        let is_uniform = self.shard_costs.get(&(id, number)).is_none_or(|costs| costs.runs().nth(1).is_none());
-        if is_uniform && number == job.stage_number_of(last.last) {
+        let stage_number = job.stage_number_of(first.first);
+        let is_uniform = self.shard_costs.get(&(id, stage_number)).is_none_or(|costs| costs.runs().nth(1).is_none());
+        if is_uniform && stage_number == job.stage_number_of(last.last) {
             return BTreeMap::from([(charge(first.first), shards.clone())]);
         }
         let mut groups: BTreeMap<Rate, Runs> = BTreeMap::new();

@@ -32,6 +32,7 @@ impl Rechecker<'_> {
         }
     }
 
+    /// Validates delivered results again, and compares the outcome with the recorded checks.
     fn recheck_results(&mut self, e: &ResultReceived) -> Checked {
         // There is nothing to check if the job has retired, because its late results are rejected whatever they
         // contain.
@@ -49,24 +50,24 @@ impl Rechecker<'_> {
                 // A later attempt may cover only the remaining cells of a shard. Once its lease has ended, the state no
                 // longer says which, but the result does not count then either.
                 let lease = LeaseId { job: e.job, shard, attempt: e.attempt };
-                let is_later = e.attempt > 1
+                let may_be_resumed = e.attempt > 1
                     && adapter.reducer().is_some_and(|reducer| reducer.resumable_cells(spec, plan, local).is_some());
-                if is_later && !self.report.world.scheduler.leases().holds(e.agent, lease) {
+                if may_be_resumed && !self.report.world.scheduler.leases().holds(e.agent, lease) {
                     continue;
                 }
-                let bits = match self.report.world.remaining_part(e.job, shard, self.adapters) {
-                    Some(rest) if is_later => rest.check(bytes).bits,
+                let failed_checks = match self.report.world.remaining_part(e.job, shard, self.adapters) {
+                    Some(rest) if may_be_resumed => rest.check(bytes).bits,
                     _ => adapter.check_result(spec, plan, local, bytes),
                 };
 
                 // For jobs with tasks or inputs, a recorded failure may come from a check that reads blobs, which an
                 // export lacks.
-                if bits == 0 && (job.has_tasks() || !submitted.inputs.is_empty()) && e.checks.bits != 0 {
+                if failed_checks == 0 && (job.has_tasks() || !submitted.inputs.is_empty()) && e.checks.bits != 0 {
                     continue;
                 }
-                if bits != e.checks.bits {
+                if failed_checks != e.checks.bits {
                     let detail = alloc::format!(
-                        "validating {}.{shard} yields {bits:#x}, but the log has {:#x}",
+                        "validating {}.{shard} yields {failed_checks:#x}, but the log has {:#x}",
                         e.job,
                         e.checks.bits
                     );
@@ -101,6 +102,7 @@ impl Rechecker<'_> {
         Ok(())
     }
 
+    /// Verifies a checkpoint's signature and, if results are rechecked, validates it again.
     fn recheck_checkpoint(&mut self, e: &CheckpointReceived) -> Checked {
         let lease = LeaseId { job: e.job, shard: e.shard, attempt: e.attempt };
         if self.options.recheck {
@@ -126,6 +128,7 @@ impl Rechecker<'_> {
         self.check_signature(e.agent, &message, &e.signature, || "its new key".into())
     }
 
+    /// Verifies an agent's signature, if the options ask for that. `what` names the signed thing in the error.
     fn check_signature(
         &mut self,
         agent: AgentId,

@@ -35,6 +35,7 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
+    /// Returns the snapshot's state, if it could be decoded and matches the header.
     fn world(&self) -> Result<World, BatchFault> {
         let world = self.state.clone().map_err(|reason| snapshot_fault(&reason))?;
         if world.head != self.head || world.cluster.versions().format() != self.format {
@@ -150,7 +151,7 @@ impl<'a> Verifier<'a> {
     /// lead to the verified head, and a snapshot before them is ignored.
     pub fn file(&mut self, snapshot: Option<Snapshot>, source: &mut dyn Source) -> bool {
         self.offset = 0;
-        if let Err(fault) = self.archive(snapshot, source) {
+        if let Err(fault) = self.replay_archive(snapshot, source) {
             self.fail(fault);
         }
         self.report.is_ok() && !self.is_at_end()
@@ -182,6 +183,7 @@ impl<'a> Verifier<'a> {
         self.report
     }
 
+    /// Records a fault in the batch that follows the last valid one.
     fn fail(&mut self, (code, index, detail): BatchFault) {
         let Head { events, batches, .. } = self.report.head;
         let offset = self.offset;
@@ -223,13 +225,14 @@ impl<'a> Verifier<'a> {
     }
 
     /// Replays the batches of one archive file.
-    fn archive(&mut self, mut snapshot: Option<Snapshot>, source: &mut dyn Source) -> Result<(), BatchFault> {
+    fn replay_archive(&mut self, mut snapshot: Option<Snapshot>, source: &mut dyn Source) -> Result<(), BatchFault> {
         let (mut cursor, Header { before, cluster, .. }) = Cursor::open(source.bytes_from(0)).map_err(unreadable)?;
         let is_first = self.format.is_none();
         if is_first && let Some(snapshot) = &snapshot {
             self.start_from(snapshot, cluster)?;
         }
-        if (self.report.start.events..self.report.head.events).contains(&before.events) {
+        let overlaps_earlier_file = (self.report.start.events..self.report.head.events).contains(&before.events);
+        if overlaps_earlier_file {
             self.overlap.get_or_insert(before);
             snapshot = None;
         }
@@ -250,8 +253,8 @@ impl<'a> Verifier<'a> {
         while !self.is_at_end() {
             self.offset = cursor.offset();
             match cursor.skip(source.bytes_from(self.offset)).map_err(unreadable)? {
-                Some(step) if self.overlap.is_some() => self.repeated_batch(step.head)?,
-                Some(step) => self.batch(&step, snapshot.take().as_ref())?,
+                Some(step) if self.overlap.is_some() => self.skip_repeated_batch(step.head)?,
+                Some(step) => self.check_batch(&step, snapshot.take().as_ref())?,
                 None if self.is_cluster(cluster) => break,
                 None => return Err((FaultCode::Chain, None, "the header names a different cluster".into())),
             }
@@ -263,7 +266,7 @@ impl<'a> Verifier<'a> {
     }
 
     /// Skips a batch that an earlier file has. The hash chain proves them equal once it reaches the verified head.
-    fn repeated_batch(&mut self, head: Head) -> Result<(), BatchFault> {
+    fn skip_repeated_batch(&mut self, head: Head) -> Result<(), BatchFault> {
         self.overlap = if head.events < self.report.head.events { Some(head) } else { None };
         if self.overlap.is_none() && head != self.report.head {
             return Err((FaultCode::Chain, None, "the file overlaps the previous one, but has other events".into()));
@@ -276,14 +279,14 @@ impl<'a> Verifier<'a> {
     }
 
     /// Checks a batch as thoroughly as this build can. `snapshot` is the one that directly precedes it, if any.
-    fn batch(&mut self, step: &OpaqueBatch<'_>, snapshot: Option<&Snapshot>) -> Result<(), BatchFault> {
+    fn check_batch(&mut self, step: &OpaqueBatch<'_>, snapshot: Option<&Snapshot>) -> Result<(), BatchFault> {
         let format = step.header.version.format;
         let check =
             Check::of(&step.header, self.build).map_err(|detail| (FaultCode::UnsupportedFormat, None, detail))?;
         if let Some(previous) = self.format.replace(format)
             && previous != format
         {
-            self.upgrade(previous, format, snapshot)?;
+            self.check_upgrade(previous, format, snapshot)?;
         }
         if check != Check::Hashed {
             self.replay(step, check)?;
@@ -292,7 +295,7 @@ impl<'a> Verifier<'a> {
     }
 
     /// Checks a change of the cluster format, and repeats the import if the new format is this build's.
-    fn upgrade(&mut self, previous: u8, format: u8, snapshot: Option<&Snapshot>) -> Result<(), BatchFault> {
+    fn check_upgrade(&mut self, previous: u8, format: u8, snapshot: Option<&Snapshot>) -> Result<(), BatchFault> {
         if previous.checked_add(1) != Some(format) {
             return Err((
                 FaultCode::Upgrade,
@@ -319,6 +322,7 @@ impl<'a> Verifier<'a> {
     /// Adds a batch that has passed `check` to the report.
     fn advance(&mut self, step: &OpaqueBatch<'_>, check: Check) -> Result<(), BatchFault> {
         let report = &mut self.report;
+        // Extend the last range if the same build wrote this batch. Otherwise start a new one.
         let range = report.ranges.pop_if(|range| range.has_writer_of(&step.header));
         let range = range.unwrap_or_else(|| CheckedRange::starting_at(&step.header, check));
         if report.ranges.len() == RANGES_MAX {
@@ -365,8 +369,8 @@ impl<'a> Verifier<'a> {
     fn derive(&mut self, step: &OpaqueBatch<'_>, batch: &EventBatch, spans: &EventSpans) -> Result<(), BatchFault> {
         check_compatible(&self.report.world, batch, self.adapters).map_err(|error| incompatible(&error))?;
         self.report.world.begin_batch(batch.clocks(), batch.salt);
-        let read = batch.facts.iter().zip(spans.events(step.frame));
-        for ((index, _), (fact, bytes)) in batch.events().zip(read) {
+        let encoded_facts = batch.facts.iter().zip(spans.events(step.frame));
+        for ((index, _), (fact, bytes)) in batch.events().zip(encoded_facts) {
             let admitted = self.report.world.admit(fact, batch.at, self.adapters);
             admitted.map_err(|rejection| (FaultCode::FactRejected, Some(index), rejection.to_string()))?;
             let mut rechecker = Rechecker { adapters: self.adapters, options: self.options, report: &mut self.report };
@@ -386,9 +390,9 @@ impl<'a> Verifier<'a> {
         if derived == batch.decisions {
             return Ok(());
         }
-        let same = derived.iter().zip(&batch.decisions).take_while(|(a, b)| a == b).count();
-        let index = EventIndex(batch.first().0 + (batch.facts.len() + same) as u64);
-        let (ours, theirs) = match (derived.get(same), batch.decisions.get(same)) {
+        let equal_count = derived.iter().zip(&batch.decisions).take_while(|(a, b)| a == b).count();
+        let index = EventIndex(batch.first().0 + (batch.facts.len() + equal_count) as u64);
+        let (ours, theirs) = match (derived.get(equal_count), batch.decisions.get(equal_count)) {
             (Some(ours), Some(theirs)) if ours.name() == theirs.name() => difference(ours, theirs),
             (ours, theirs) => {
                 let name = |event: Option<&Event>| event.map_or("nothing", Event::name).to_string();
@@ -403,10 +407,10 @@ impl<'a> Verifier<'a> {
 /// Returns excerpts of two events of the same type, around their first difference.
 fn difference(ours: &Event, theirs: &Event) -> (String, String) {
     let [a, b] = [ours, theirs].map(|event| alloc::format!("{event:?}"));
-    let same = a.chars().zip(b.chars()).take_while(|(a, b)| a == b).count();
-    let shown = |text: &str| -> String {
-        let around = text.chars().skip(same.saturating_sub(SHOWN_CHARS_BEFORE)).take(SHOWN_CHARS);
+    let common_prefix_chars = a.chars().zip(b.chars()).take_while(|(a, b)| a == b).count();
+    let excerpt = |text: &str| -> String {
+        let around = text.chars().skip(common_prefix_chars.saturating_sub(SHOWN_CHARS_BEFORE)).take(SHOWN_CHARS);
         alloc::format!("{} (… {} …)", ours.name(), around.collect::<String>())
     };
-    (shown(&a), shown(&b))
+    (excerpt(&a), excerpt(&b))
 }

@@ -22,6 +22,7 @@ const ABSENCE_MAX: DurationMs = DurationMs(30 * 86_400_000);
 /// Maximum number of agents, and separately of tokens, that one batch removes from the state.
 const FORGOTTEN_MAX: usize = 1024;
 
+/// Registers a newly enrolled agent with verification and the scheduler.
 pub(super) fn enrolled(world: &mut World, e: &AgentEnrolled) {
     let id = AgentId::from_event(world.batch.index);
     world.verification.trust_mut().enrol(id, e.anchor);
@@ -60,7 +61,8 @@ fn has_work(world: &World, id: AgentId) -> bool {
 
 pub(super) fn disconnect_all(world: &mut World, node: NodeId) {
     for id in world.agents.connected_to(node).collect::<Vec<_>>() {
-        disconnect(world, id, true);
+        let may_return = true;
+        disconnect(world, id, may_return);
     }
 }
 
@@ -122,6 +124,7 @@ pub(super) fn forget_expired(d: &mut Decider<'_>) {
         // if earlier decision steps have a backlog, so leave it to a later batch.
         let has_work = has_work(world, agent);
         let provider = world.agents[agent].provider;
+        // At the end of time every tranche has expired, so this is all that is held.
         let held = world.ledger.holdback().releasable(agent, 0, Elapsed(u64::MAX));
         if has_work || d.is_full() {
             break;
@@ -135,6 +138,7 @@ pub(super) fn forget_expired(d: &mut Decider<'_>) {
     }
 }
 
+/// Removes an agent from every subsystem.
 pub(super) fn forgotten(world: &mut World, id: AgentId) {
     assert!(world.ledger.holdback().held(id).is_empty(), "holdback must be released before its agent is forgotten");
     world.batch.because(world.agents[id].lost.map_or(EventIndex(id.0), |lost| lost.index));

@@ -82,6 +82,7 @@ fn takes_quota(world: &World, e: &BlobRecorded) -> bool {
     blobs.get(e.project, &e.digest).is_none()
 }
 
+/// Checks a blob against its project's quota, its job and, if an agent uploads it, the attempt's limit.
 pub(super) fn admit(world: &World, e: &BlobRecorded, adapters: &dyn Adapters) -> Admitted {
     let reject = |reason| Rejection::invalid_transition("record the blob", reason);
     if takes_quota(world, e) {
@@ -89,20 +90,19 @@ pub(super) fn admit(world: &World, e: &BlobRecorded, adapters: &dyn Adapters) ->
     }
     if let Some(id) = e.job {
         ensure(!e.is_implicit, || Rejection::internal("only a client's upload can be implicit"))?;
-        ensure(
-            world
-                .jobs
-                .get(id)
-                .is_some_and(|job| job.project() == e.project && (job.ended.is_none() || e.uploader.is_some())),
-            || reject(format!("{id} is not an unfinished job of this project")),
-        )?;
+        // An interrupted task may still upload after its job has ended.
+        let job_takes_blob = world
+            .jobs
+            .get(id)
+            .is_some_and(|job| job.project() == e.project && (job.ended.is_none() || e.uploader.is_some()));
+        ensure(job_takes_blob, || reject(format!("{id} is not an unfinished job of this project")))?;
     }
     let Some((agent, lease)) = e.uploader else { return Ok(()) };
     ensure(e.job == Some(lease.job) && e.name.is_none(), || {
         Rejection::internal("an agent uploads only unnamed blobs of its lease's job")
     })?;
-    let left = world.upload_allowance(agent, lease, &e.digest, adapters);
-    let UploadLimit { bytes, blobs } = left.ok_or_else(|| reject(format!("lease {lease} has ended")))?;
+    let allowance = world.upload_allowance(agent, lease, &e.digest, adapters);
+    let UploadLimit { bytes, blobs } = allowance.ok_or_else(|| reject(format!("lease {lease} has ended")))?;
     ensure(e.bytes <= bytes && blobs > 0, || Rejection::QuotaExceeded {
         detail: format!(
             "a blob of {} bytes would exceed the upload limit of attempt {lease}: {bytes} bytes and {blobs} blobs remain",
@@ -119,6 +119,7 @@ pub(super) fn admit_claim(world: &World, by: Option<&RequestOrigin>, e: &BlobsCl
     ensure(is_valid, || Rejection::internal("claimed blobs must be sorted, unique and not too many"))
 }
 
+/// Checks that the inputs listed for an unfinished job exist in its project.
 pub(super) fn admit_listed(world: &World, e: &JobInputsListed) -> Admitted {
     let job =
         world.jobs.unfinished(e.job).ok_or(Rejection::EffectNotCurrent(EffectId::Plan { job: e.job, stage: 0 }))?;
@@ -167,6 +168,7 @@ fn move_added_to_disk(world: &mut World, job: JobId) {
     }
 }
 
+/// Makes a job hold its listed inputs, and ends the listing with its last part.
 pub(super) fn listed(world: &mut World, e: &JobInputsListed) {
     let project = world.jobs[e.job].project();
     hold_inputs(world, e.job, &e.digests);
@@ -190,6 +192,7 @@ pub(super) fn forget_uploads(world: &mut World, end: LeaseEnd<'_>) {
     }
 }
 
+/// Records a blob from a client, the hub or an agent. The records of tasks' uploads go to disk.
 pub(super) fn recorded(world: &mut World, by: Option<&RequestOrigin>, e: &BlobRecorded) {
     let now = world.now();
     let has_tasks = e.job.is_some_and(|job| world.jobs[job].has_tasks());
@@ -209,7 +212,8 @@ pub(super) fn recorded(world: &mut World, by: Option<&RequestOrigin>, e: &BlobRe
     let assigned = assigned.expect("admitted with this lease");
     let is_new = blobs.count_upload(lease.job, (assigned, lease.shard), e, now);
     if !has_tasks {
-        blobs.record(e, owner, false, now);
+        let is_output = false;
+        blobs.record(e, owner, is_output, now);
     } else if is_new {
         blobs.record_of_task(e.project, lease.job, owner, e.bytes);
         let blob = TaskBlob {

@@ -74,6 +74,7 @@ fn check_requested_or_expired(
     })
 }
 
+/// Checks that a blob's deletion is requested or due, and that no job holds it.
 pub(super) fn admit_blob(world: &World, by: Option<&RequestOrigin>, e: &BlobDeleted, at: Timestamp) -> Admitted {
     let blobs = world.tenants.blobs();
     let action = "delete the blob";
@@ -105,6 +106,7 @@ fn describe_holders(world: &World, mut holders: impl Iterator<Item = JobId>) -> 
     reasons
 }
 
+/// Checks that a project can be deleted: it has no operator's key, unfinished job or unsettled payment.
 pub(super) fn admit_project(world: &World, e: &ProjectDeleted, at: Timestamp) -> Admitted {
     world.tenants.require(e.project)?;
     let reject = |reason| Err(Rejection::invalid_transition("delete the project", reason));

@@ -31,7 +31,7 @@ pub(super) fn faulted(world: &mut World, e: &RulesFaulted) {
 /// If they differ, because a replica that has diverged must not carry on.
 pub(super) fn assert_same_state(world: &mut World, e: &StateRooted) {
     let roots = world.roots();
-    let differing = Part::ALL.iter().enumerate().filter(|(at, _)| roots.get(*at) != e.roots.get(*at));
+    let differing = Part::ALL.iter().enumerate().filter(|(index, _)| roots.get(*index) != e.roots.get(*index));
     let names: Vec<&str> = differing.map(|(_, part)| part.name()).collect();
     assert!(
         roots == e.roots,

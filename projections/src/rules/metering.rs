@@ -91,16 +91,16 @@ pub(super) fn bill_results(world: &mut World, end: LeaseEnd<'_>, outcomes: &[Vec
     let link = world.scheduler.workers()[end.agent].link;
     let uses_network = link.delay_ms() > 0 || link.download_bytes_per_s > 0;
     let grant = end.leases().next().and_then(|lease| world.scheduler.leases().find(end.agent, lease));
-    let held = match grant {
+    let lease_age = match grant {
         Some(grant) if uses_network && grant.reserved != Resources::NONE => Some(grant.age(world.elapsed())),
         _ => None,
     };
-    world.jobs.time_tasks(end.job, |known| {
+    world.jobs.time_tasks(end.job, |task_times| {
         for (time, parts) in times.into_iter().zip(outcomes) {
-            if let Some(held) = held {
-                known.add_overhead(DurationMs(held.0.saturating_sub(time.0)));
+            if let Some(lease_age) = lease_age {
+                task_times.add_overhead(DurationMs(lease_age.0.saturating_sub(time.0)));
             }
-            known.add(time.max(DurationMs(1)), parts.iter().map(|part| part.count).sum());
+            task_times.add(time.max(DurationMs(1)), parts.iter().map(|part| part.count).sum());
         }
     });
     let job = &world.jobs[end.job];
@@ -132,11 +132,11 @@ pub(super) fn cover_unpaid(d: &mut Decider<'_>) {
     for (job, unpaid) in totals {
         d.working_on(job);
         let amount = Escrow::of(d.world, job).map(|escrow| escrow.arrears(unpaid));
-        hold(d, job, amount.unwrap_or_default());
+        reserve_credits(d, job, amount.unwrap_or_default());
     }
 }
 
-fn hold(d: &mut Decider<'_>, job: JobId, amount: Credits) {
+fn reserve_credits(d: &mut Decider<'_>, job: JobId, amount: Credits) {
     if amount.0 > 0 {
         d.emit(CreditReserved { job, project: d.world.jobs[job].project(), amount });
     }
@@ -150,14 +150,11 @@ pub(super) fn top_up_due(d: &mut Decider<'_>) {
     {
         d.working_on(job);
         let amount = Escrow::of(d.world, job).expect("only unfinished jobs are topped up").advance();
-        hold(d, job, amount);
-        let running = d
-            .world
-            .scheduler
-            .attempts()
-            .of_job(job)
-            .take_while(|_| amount.0 == 0)
-            .filter(|(_, seen)| seen.phase == Phase::Running);
+        reserve_credits(d, job, amount);
+        if amount.0 > 0 {
+            continue;
+        }
+        let running = d.world.scheduler.attempts().of_job(job).filter(|(_, seen)| seen.phase == Phase::Running);
         for (agent, lease) in Vec::from_iter(running.map(|(lease, seen)| (seen.agent, lease))) {
             if !d.is_full() {
                 revoke::stop(d, agent, lease, RevokeReason::Unfunded);
@@ -170,7 +167,7 @@ pub(super) fn top_up_due(d: &mut Decider<'_>) {
 /// prefetched tasks that the agent still holds.
 pub(super) fn handed_back(world: &mut World, id: JobId, agent: AgentId) {
     if world.jobs.unfinished(id).is_some() {
-        world.jobs.time_tasks(id, |known| known.assume_long());
+        world.jobs.time_tasks(id, |times| times.assume_long());
         world.scheduler.refresh_queue(id, &world.jobs[id]);
     }
     world.scheduler.reserve_prefetched_tasks(agent, &world.jobs);
@@ -209,7 +206,7 @@ pub(super) fn reserve_for(d: &mut Decider<'_>, job: JobId, count: u64) {
     let Some(escrow) = Escrow::of(d.world, job) else { return };
     // If more tasks are queued, fund one extra, or the job would count as out of credits until the next batch.
     let amount = escrow.top_up(count + u64::from(d.world.jobs[job].queued_count() > count));
-    hold(d, job, amount);
+    reserve_credits(d, job, amount);
 }
 
 /// Adjusts the escrow of the jobs with tasks that this batch has changed, and fails those that have run out of credits.
@@ -229,12 +226,13 @@ pub(super) fn settle(d: &mut Decider<'_>) {
         }
         // The job need not fail yet if credits may be freed when a running task ends, in this job or another of the
         // project.
-        let has_neighbours = d.world.jobs.load(project).running_count > job.running_count();
+        let are_other_jobs_running = d.world.jobs.load(project).running_count > job.running_count();
         let may_wait = job.submitted.allow_wait || job.in_flight_count > 0;
         match escrow.top_up_for_one() {
-            Ok(amount) => self::hold(d, id, amount),
+            Ok(amount) => reserve_credits(d, id, amount),
             Err(_) if may_wait => {}
-            Err(Failure::Credits { limit, .. }) if !matches!(limit, CreditLimit::Job { .. }) && has_neighbours => {}
+            Err(Failure::Credits { limit, .. })
+                if !matches!(limit, CreditLimit::Job { .. }) && are_other_jobs_running => {}
             Err(failure) => fail(d, id, failure),
         }
     }

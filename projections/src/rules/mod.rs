@@ -161,6 +161,7 @@ impl World {
             observe(self.batch.index, by, event, &metadata, self);
         }
         self.end_batch(frame, head);
+        // A recorded batch does not say whether its leader left work over, so assume that it did.
         self.batch.has_backlog = true;
         Ok(())
     }

@@ -46,6 +46,7 @@ pub(super) fn resumed(world: &mut World) {
     world.cluster.end_outage(now);
 }
 
+/// Records the start or end of a storage outage, and keeps it from using up the time of running attempts.
 pub(super) fn storage_changed(world: &mut World, e: &StorageChanged) {
     let now = world.now();
     let earlier = world.cluster.storage_outage();

@@ -49,7 +49,8 @@ pub(super) fn apply(world: &mut World, event: &Event, adapters: &dyn Adapters) {
         }
         Event::CreditForfeited(e) => {
             let verdict = world.batch.forfeits.iter().rfind(|(agent, _)| *agent == e.agent);
-            world.batch.because(verdict.expect("a forfeit follows a verdict").1);
+            let (_, cause) = *verdict.expect("a forfeit follows a verdict");
+            world.batch.because(cause);
         }
         Event::CreditShared(e) => {
             let shared =
@@ -140,23 +141,27 @@ fn split_off_reruns(world: &World, job: JobId, rate: Rate, shards: Runs) -> (Run
     if recall.is_none() && chargeable_count.is_none() {
         return (shards, Runs::default());
     }
-    let new = shards.iter().filter(|shard| recall.is_none_or(|recall| !recall.contains(*shard)));
-    let charged = Runs::ascending(new.take(chargeable_count.and_then(|n| n.try_into().ok()).unwrap_or(usize::MAX)));
+    let not_recalled = shards.iter().filter(|shard| recall.is_none_or(|recall| !recall.contains(*shard)));
+    let charged_max = chargeable_count.and_then(|count| usize::try_from(count).ok()).unwrap_or(usize::MAX);
+    let charged = Runs::ascending(not_recalled.take(charged_max));
     let reruns = Runs::ascending(shards.iter().filter(|shard| !charged.contains(*shard)));
     (charged, reruns)
 }
 
+/// Takes the results that an accrual pays for off the batch's unpaid list, and links them to the payment.
 fn mark_paid(world: &mut World, e: &CreditAccrued) {
     for paid in &e.results {
-        let at = world
+        let index = world
             .batch
             .unpaid
             .iter()
             .position(|unpaid| (unpaid.job, unpaid.purpose, &unpaid.results) == (e.job, e.purpose, paid));
-        let unpaid = at.and_then(|at| world.batch.unpaid.remove(at)).expect("only accepted results are paid for");
+        let unpaid =
+            index.and_then(|index| world.batch.unpaid.remove(index)).expect("only accepted results are paid for");
         world.batch.because(unpaid.cause);
         let accrual = TransferId::from_event(world.batch.index);
         match e.purpose {
+            // A stopped attempt has no result to sign, so its pay goes into the holdback at once.
             Purpose::Stopped => hold_back(world, paid.agent, accrual, paid.shards.count()),
             _ => world.aggregation.chains_mut().mark_paid(e.job, paid, accrual),
         }
@@ -170,7 +175,7 @@ fn void_results(world: &mut World, e: &CreditVoided) {
             let cause = world.batch.voided.remove(&(*agent, lease)).unwrap_or_else(|| {
                 let found = world.aggregation.chains()[*agent].accepted().find(|(_, result)| result.lease == lease);
                 let (position, outcome) =
-                    found.map(|(at, result)| (at, result.outcome)).expect("only unsigned results are voided");
+                    found.map(|(index, result)| (index, result.outcome)).expect("only unsigned results are voided");
                 let ended = world.jobs[e.job].ended;
                 assert!(
                     ended.is_some() || outcome != Outcome::Accepted,
@@ -205,22 +210,22 @@ pub(super) fn hold_back(world: &mut World, agent: AgentId, accrual: TransferId, 
 /// rate.
 ///
 /// Hardly any two tasks cost the same, so they share an event at their mean rate.
-pub(super) fn pay(d: &mut Decider<'_>, only: Option<JobId>) {
+pub(super) fn pay(d: &mut Decider<'_>, only_job: Option<JobId>) {
     let mut groups: BTreeMap<_, (Vec<PaidResults>, Vec<AgentId>, u64)> = BTreeMap::new();
-    for unpaid in d.world.batch.unpaid.iter().filter(|unpaid| only.is_none_or(|job| unpaid.job == job)) {
+    for unpaid in d.world.batch.unpaid.iter().filter(|unpaid| only_job.is_none_or(|job| unpaid.job == job)) {
         let provider = d.world.agents[unpaid.results.agent].provider;
         let fixed_rate = if d.world.jobs[unpaid.job].has_tasks() { None } else { Some(unpaid.rate) };
-        let (results, partners, metered) =
+        let (results, partners, metered_total) =
             groups.entry((unpaid.job, provider, unpaid.purpose, fixed_rate)).or_default();
         results.push(unpaid.results.clone());
         partners.extend(&unpaid.partners);
-        *metered = metered.saturating_add(unpaid.rate.num);
+        *metered_total = metered_total.saturating_add(unpaid.rate.num);
     }
-    for ((job, provider, purpose, fixed_rate), (results, partners, metered)) in groups {
+    for ((job, provider, purpose, fixed_rate), (results, partners, metered_total)) in groups {
         d.working_on(job);
         let count = results.iter().map(|paid| paid.shards.count()).sum();
         let escrow = || u64::try_from(d.world.ledger.balance(Account::JobEscrow(job))).unwrap_or(u64::MAX);
-        let mut rate = fixed_rate.unwrap_or_else(|| Rate { num: metered.min(escrow()), den: count });
+        let mut rate = fixed_rate.unwrap_or_else(|| Rate { num: metered_total.min(escrow()), den: count });
         if !purpose.is_charged() {
             share_shortfall(d, job, rate, count, partners);
             rate = d.world.ledger.affordable_rate(&d.world.jobs[job], rate, count);
@@ -238,6 +243,7 @@ fn share_shortfall(d: &mut Decider<'_>, job: JobId, rate: Rate, count: u64, mut 
         return;
     }
     partners.sort_unstable();
+    // An agent is listed once for each of its results, and its share is in proportion to their number.
     for results in partners.chunk_by(|a, b| a == b) {
         let agent = results[0];
         let due = Credits(shortfall.0 * results.len() as u128 / u128::from(2 * count));

@@ -108,15 +108,15 @@ fn escalation(world: &World, by: &Key, event: &Event, at: Timestamp) -> Option<S
             {
                 return Some(format!("it expires at {own_end}, and cannot create a key that lasts longer"));
             }
-            let other = if e.user == by.user { None } else { e.user };
+            let other_user = if e.user == by.user { None } else { e.user };
             // Nobody may create a key for another active user. An administrator could use it to impersonate that user,
             // even after being removed.
-            if other.is_some_and(|user| world.tenants.users().is_active(user, at)) {
+            if other_user.is_some_and(|user| world.tenants.users().is_active(user, at)) {
                 return Some(
                     "that user has a key, with which they can create others; if it is lost, revoke it first".into(),
                 );
             }
-            lacking(&e.scopes).or_else(|| lacking_for_user(other?))
+            lacking(&e.scopes).or_else(|| lacking_for_user(other_user?))
         }
         Event::KeyRevoked(e) => lacking(&world.tenants.key(e.key)?.scopes),
         Event::UserChanged(UserChanged { user, .. }) | Event::UserRemoved(UserRemoved { user }) => {

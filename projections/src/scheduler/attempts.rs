@@ -56,6 +56,7 @@ impl Meter {
         (self.base_ms + i128::from(self.running_cpus) * i128::from(at.0)).max(0).unsigned_abs()
     }
 
+    /// Adds an attempt to the meter if `sign` is 1, or takes it off again if `sign` is -1.
     fn add(&mut self, attempt: &Observed, sign: i64) {
         let cpus = sign * i64::from(attempt.cpus);
         let running_cpus = if attempt.phase == Phase::Running { cpus } else { 0 };
@@ -164,6 +165,7 @@ impl Attempts {
         self.top_ups.first_key().copied()
     }
 
+    /// Records that a job's escrow was compared with its meter at `now`, and schedules the next top-up for `due`.
     pub(crate) fn read_meter(&mut self, job: JobId, now: Deadline, due: Option<Deadline>) {
         let Some(meter) = self.meters.get_mut(&job) else { return };
         meter.read_at = now;
@@ -175,6 +177,7 @@ impl Attempts {
         }
     }
 
+    /// Replaces the last report on an attempt. An attempt that has started can no longer move.
     pub(crate) fn observe(&mut self, lease: LeaseId, seen: Observed) {
         if seen.phase >= Phase::Running {
             self.forget_move(lease);
@@ -192,12 +195,14 @@ impl Attempts {
         self.forget_report(lease);
     }
 
+    /// Drops the last report on an attempt, and its job's meter if no other attempt is on it.
     fn forget_report(&mut self, lease: LeaseId) {
         let Some(seen) = self.observed.remove(&key(lease)) else { return };
         self.fetching.remove(&key(lease));
         let meter = self.meters.get_or_default(lease.job);
         meter.add(&seen, -1);
         if meter.count == 0 {
+            // This cancels the job's next top-up.
             self.read_meter(lease.job, seen.at, None);
             self.meters.remove(&lease.job);
         }

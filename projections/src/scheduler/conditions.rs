@@ -109,7 +109,7 @@ impl Workers {
         let refusal = self.class_refusal(&AgentClass::of(offer, provider), demand);
         let fails = |condition: &Condition| match &condition.test {
             Test::Meets(part) => !self.would_meet(provider, offer, cpus, part),
-            Test::Lacks(lacked) => refusal == Some(*lacked),
+            Test::Lacks(reason) => refusal == Some(*reason),
         };
         if let Some(failed) = self.conditions_of(demand).into_iter().find(fails) {
             return Some(failed.name);

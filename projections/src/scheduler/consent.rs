@@ -43,6 +43,7 @@ impl Workers {
         }
     }
 
+    /// Returns the first consent that agents of a class lack for a demand, if any.
     pub(super) fn class_refusal(&self, class: &AgentClass, demand: &Demand) -> Option<Refusal> {
         let needed = demand.consent.as_ref()?;
         match class.commands.as_ref().filter(|(_, given)| given.allows(needed.project, &needed.project_name)) {
@@ -81,6 +82,7 @@ impl Scheduler {
         }
         self.leases.retime(agent, |grant| {
             if refused.contains(&grant.job) {
+                // A deadline of zero has already passed.
                 grant.deadline = Deadline::default();
                 grant.limit = Deadline::default();
                 grant.withdrawn.get_or_insert(cause);

@@ -39,8 +39,10 @@ impl Exclusions {
 
     /// Returns how long an agent's next exclusion from a job lasts.
     pub fn exclusion_time(&self, job: JobId, agent: AgentId) -> DurationMs {
-        let earlier = self.streaks.get(&(job, agent)).map_or(0, |streak| streak.exclusion_count);
-        DurationMs((EXCLUSION_MS << earlier.min(16)).min(EXCLUSION_MS_MAX))
+        let earlier_count = self.streaks.get(&(job, agent)).map_or(0, |streak| streak.exclusion_count);
+        // The cap keeps the shift from overflowing.
+        let doublings = earlier_count.min(16);
+        DurationMs((EXCLUSION_MS << doublings).min(EXCLUSION_MS_MAX))
     }
 
     /// Returns the exclusion that ends first.

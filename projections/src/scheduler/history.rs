@@ -154,6 +154,7 @@ impl History {
         if usage.duration >= PROGRESS_MIN {
             self.counts[AttemptLimit::Preemptions as usize] = 0;
         }
+        // An attempt that names the previous checkpoint without uploading it again still relies on that upload.
         let needs_old_upload = saved.upload.is_none() && self.checkpoint.is_some_and(|old| old.digest == saved.digest);
         if needs_old_upload { None } else { self.checkpoint.replace(saved) }
     }
@@ -182,7 +183,7 @@ impl Setbacks {
 
 /// Puts `item` first in a list of at most [`AVOID_COUNT_MAX`] distinct items.
 fn remember<T: PartialEq>(list: &mut Vec<T>, item: T) {
-    list.retain(|known| *known != item);
+    list.retain(|existing| *existing != item);
     list.insert(0, item);
     list.truncate(AVOID_COUNT_MAX);
 }

@@ -126,7 +126,7 @@ impl Leases {
     /// Returns what is left of the grant that a `shard.assigned` event created.
     pub(crate) fn granted(&self, agent: AgentId, assigned: EventIndex) -> Option<&Grant> {
         let grants = self.of(agent);
-        grants.binary_search_by_key(&assigned, |grant| grant.assigned).ok().map(|at| &grants[at])
+        grants.binary_search_by_key(&assigned, |grant| grant.assigned).ok().map(|index| &grants[index])
     }
 
     /// Returns the grants whose deadline is at or before `now`.
@@ -157,8 +157,8 @@ impl Leases {
     /// Returns a grant for a change that leaves its deadline as it is.
     pub(super) fn granted_mut(&mut self, agent: AgentId, assigned: EventIndex) -> Option<&mut Grant> {
         let grants = Arc::make_mut(self.held.get_mut(&agent)?);
-        let at = grants.binary_search_by_key(&assigned, |grant| grant.assigned).ok()?;
-        Some(&mut grants[at])
+        let index = grants.binary_search_by_key(&assigned, |grant| grant.assigned).ok()?;
+        Some(&mut grants[index])
     }
 
     pub(super) fn extend_limit(&mut self, agent: AgentId, assigned: EventIndex, limit: Deadline) {
@@ -182,9 +182,9 @@ impl Leases {
     pub(super) fn retime(&mut self, agent: AgentId, change: impl Fn(&mut Grant)) {
         let Some(grants) = self.held.get_mut(&agent).filter(|grants| !grants.is_empty()) else { return };
         for grant in Arc::make_mut(grants) {
-            let before = grant.deadline;
+            let old_deadline = grant.deadline;
             change(grant);
-            self.by_deadline.remove(&(before, grant.assigned));
+            self.by_deadline.remove(&(old_deadline, grant.assigned));
             self.by_deadline.insert((grant.deadline, grant.assigned), agent);
         }
     }
@@ -199,13 +199,13 @@ impl Leases {
         mut each: impl FnMut(&Grant, u64, u64),
     ) {
         let Some(grants) = self.held.get_mut(&agent).map(Arc::make_mut) else { return };
-        let mut left = shards.count();
+        let mut remaining_count = shards.count();
         grants.retain_mut(|grant| {
-            if left > 0
+            if remaining_count > 0
                 && (grant.job, grant.attempt) == attempt
                 && let ended @ 1.. = grant.shards.subtract(shards)
             {
-                left -= ended;
+                remaining_count -= ended;
                 let set_aside = if grant.set_aside.is_empty() { 0 } else { grant.set_aside.subtract(shards) };
                 each(grant, ended, set_aside);
                 if grant.shards.is_empty() {

@@ -160,9 +160,9 @@ impl Scheduler {
         let mut reservations = BTreeMap::new();
         for grant in self.leases.of(agent).iter().filter(|grant| grant.are_tasks && grant.reserved == Resources::NONE) {
             let Some(work) = self.work.get(&grant.job) else { continue };
-            let each = work.demand(&jobs[grant.job], grant.shards.0[0].first).resources();
-            self.workers.update(agent, |worker| worker.reserve(grant.active_count(), each));
-            reservations.insert(grant.assigned, each);
+            let per_lease = work.demand(&jobs[grant.job], grant.shards.0[0].first).resources();
+            self.workers.update(agent, |worker| worker.reserve(grant.active_count(), per_lease));
+            reservations.insert(grant.assigned, per_lease);
         }
         if !reservations.is_empty() {
             self.leases
@@ -222,8 +222,8 @@ impl Scheduler {
             // that to be known, half of the time limit is used.
             let (factor, min_ms) = STRAGGLER_AFTER;
             let usual_ms = job.task_times().typical().0.max(job.turnaround_ms());
-            let ms = if job.task_times().are_known() { usual_ms * factor } else { limit.0 / 2 };
-            return grant.assigned_at.elapsed.after(DurationMs(ms.max(min_ms)));
+            let threshold_ms = if job.task_times().are_known() { usual_ms * factor } else { limit.0 / 2 };
+            return grant.assigned_at.elapsed.after(DurationMs(threshold_ms.max(min_ms)));
         }
         let worker = &self.workers[agent];
         let cost_ns = job.stage_of(grant.shards.0[0].first).map_or(0, |stage| stage.shard_cost_ns);
@@ -233,16 +233,15 @@ impl Scheduler {
             let waves = if is_prefetched { grant.held.div_ceil(worker.cpus().unwrap_or(1)) } else { 1 };
             (modelled_ms.saturating_mul(waves.into()), EARLY_STRAGGLER_AFTER)
         } else if worker.has_been_slow() {
+            // The shards of an agent that is known to be slow are stragglers from the start.
             return grant.assigned_at.elapsed;
         } else {
             // For a long shard, expect at least the cost model's time. The job's median turnaround, which is used
             // below, may stem from an earlier stage with much shorter shards.
             (if is_prefetched { 0 } else { modelled_ms }, STRAGGLER_AFTER)
         };
-        grant
-            .assigned_at
-            .elapsed
-            .after(DurationMs(expected_ms.max(job.turnaround_ms()).saturating_mul(factor).max(min_ms)))
+        let threshold_ms = expected_ms.max(job.turnaround_ms()).saturating_mul(factor);
+        grant.assigned_at.elapsed.after(DurationMs(threshold_ms.max(min_ms)))
     }
 
     /// Removes leases from the table, and reports the events that granted them.
@@ -328,7 +327,8 @@ impl Scheduler {
                 sample.add_to(&mut self.timing, key, acceptance.now.index);
             }
         }
-        let turnaround_ms = acceptance.now.elapsed.since(released.grant.0).0;
+        let (assigned_at, _) = released.grant;
+        let turnaround_ms = acceptance.now.elapsed.since(assigned_at).0;
         self.free(end, &released, |worker| {
             if let Some(percent) = slowdown {
                 worker.record_slowdown(percent);
@@ -347,6 +347,7 @@ impl Scheduler {
         let percent =
             sample.and_then(|sample| Some(sample.percent_of(self.timing.get(&self.profile_key(job, end.agent))?)));
         self.free(end, &released, |worker| {
+            // A lower bound is news only if it is slower than both the agent's own mean and its class (100%).
             if let Some(percent) = percent
                 && percent > worker.slowdown_percent.max(100)
             {
@@ -359,8 +360,8 @@ impl Scheduler {
     fn sample(&self, end: LeaseEnd<'_>, job: &Job, (assigned_at, held): (Elapsed, u32), now: Now) -> Option<Sample> {
         let shard_cost_ns = job.stage_of(end.shards.0.last()?.last)?.shard_cost_ns;
         let cpus = self.workers[end.agent].cpus()?;
-        Some(Sample { turnaround_ms: now.elapsed.since(assigned_at).0, held, cpus, shard_cost_ns })
-            .filter(|sample| sample.is_useful() && !job.has_tasks())
+        let sample = Sample { turnaround_ms: now.elapsed.since(assigned_at).0, held, cpus, shard_cost_ns };
+        if sample.is_useful() && !job.has_tasks() { Some(sample) } else { None }
     }
 
     /// Ends leases without a result, and reports the events that granted them.
@@ -387,13 +388,14 @@ impl Scheduler {
         if job.ended.is_some() {
             return Some(Runs::default());
         }
-        let mut orphaned = Runs::default();
+        let mut to_requeue = Runs::default();
         for shard in end.shards.iter() {
             let lease = LeaseId { job: end.job, shard, attempt: end.attempt };
             let work = self.work.get_mut(&end.job).expect("the job is unfinished and admitted");
             match work.drop_out(job, shard, end.attempt) {
-                None => orphaned.push(shard),
+                None => to_requeue.push(shard),
                 Some(_) if work.is_paused => {}
+                // Another attempt carries on, and may in turn need a speculative one.
                 Some((agent, attempt)) => {
                     let grant =
                         self.leases.find(agent, LeaseId { attempt, ..lease }).expect("a running attempt has a lease");
@@ -403,6 +405,6 @@ impl Scheduler {
                 }
             }
         }
-        Some(orphaned)
+        Some(to_requeue)
     }
 }

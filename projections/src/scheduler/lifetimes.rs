@@ -16,12 +16,13 @@ impl Worker {
         self.leaves_at.is_none_or(|at| time <= at.since(now))
     }
 
+    /// Records when a connecting agent will leave, and how long its process lives in all.
     pub(super) fn set_time_left(&mut self, time_left: Option<DurationMs>, now: Elapsed) {
         // Keep the lifetime that is already known if the same process reconnects, because it then reports only the time
         // that it has left.
         let is_same_process = self.leaves_at > Some(now) || time_left == Some(DurationMs(0));
-        let earlier = if is_same_process { self.lifetime } else { None };
-        self.lifetime = time_left.map(|left| left.max(earlier.unwrap_or_default()));
+        let known_lifetime = if is_same_process { self.lifetime } else { None };
+        self.lifetime = time_left.map(|left| left.max(known_lifetime.unwrap_or_default()));
         self.leaves_at = time_left.map(|left| now.after(left));
     }
 
@@ -35,12 +36,12 @@ impl Worker {
         if leaves_at > last_seen.after(LATENESS_MAX) {
             return None;
         }
-        let had_ms = leaves_at.since(start).0;
+        let attempt_ms = leaves_at.since(start).0;
         let lifetime = self.lifetime?;
         let share_ms = |percent| round_down(lifetime.0.saturating_mul(percent) / 100);
         let whole_ms = share_ms(WHOLE_PERCENT);
-        let needed_ms = if had_ms < whole_ms {
-            round_down(had_ms.saturating_mul(2)).min(whole_ms)
+        let needed_ms = if attempt_ms < whole_ms {
+            round_down(attempt_ms.saturating_mul(2)).min(whole_ms)
         } else {
             share_ms(LONGER_PERCENT)
         };
@@ -50,6 +51,6 @@ impl Worker {
 
 /// Rounds down to five significant bits, so that similar retries share an entry of the queue.
 fn round_down(ms: u64) -> u64 {
-    let dropped = ms.checked_ilog2().unwrap_or(0).saturating_sub(4);
-    ms >> dropped << dropped
+    let dropped_bits = ms.checked_ilog2().unwrap_or(0).saturating_sub(4);
+    ms >> dropped_bits << dropped_bits
 }

@@ -229,13 +229,15 @@ impl Scheduler {
 
     /// Brings a job's entries in the queue up to date. Call it when the job's demand has changed.
     pub(crate) fn refresh_queue(&mut self, id: JobId, job: &Job) {
-        self.list_parts(id, job, false);
+        let is_arrival = false;
+        self.list_parts(id, job, is_arrival);
     }
 
     /// Gives a job new work. The job gains no advantage from having been idle.
     fn arrive(&mut self, id: JobId, job: &Job, change: impl FnOnce(&mut JobWork)) {
         change(self.work.get_mut(&id).expect("the job is unfinished and admitted"));
-        self.list_parts(id, job, true);
+        let is_arrival = true;
+        self.list_parts(id, job, is_arrival);
     }
 
     /// Replaces a job's entries in the queue with its waiting parts. A paused job has none.
@@ -271,6 +273,7 @@ impl Scheduler {
     pub(crate) fn recall(&mut self, id: JobId, job: &Job, shards: &Runs, origin: EventIndex) {
         self.update(id, job, |work| {
             for run in &shards.0 {
+                // A run can span several stages, and is queued as one piece for each.
                 let stages = job.stages[usize::from(job.stage_number_of(run.first))..].iter();
                 for stage in stages.take_while(|stage| stage.shards.first <= run.last) {
                     let first = run.first.max(stage.shards.first);
@@ -354,6 +357,7 @@ impl Scheduler {
         self.speculation.unwatch_job(id);
         self.locality.forget_job(id);
         self.exclusions.forget_job(id);
+        // This cancels the job's next top-up.
         self.attempts.read_meter(id, Default::default(), None);
         self.finished.set_member(id, self.leases.of_job(id).next().is_some());
     }

@@ -52,12 +52,12 @@ impl Locality {
         for (input, _) in stage.needs.inputs.shared() {
             // The list is an LRU cache. An input among its newer entries is far from eviction, and need not move.
             if let Some(cached) = self.cached.get(&agent)
-                && cached.iter().rev().take(CACHED_INPUTS_MAX / 2).any(|known| known == input)
+                && cached.iter().rev().take(CACHED_INPUTS_MAX / 2).any(|entry| entry == input)
             {
                 continue;
             }
             let cached = self.cached.get_or_default(agent);
-            cached.retain(|known| known != input);
+            cached.retain(|entry| entry != input);
             if cached.len() == CACHED_INPUTS_MAX {
                 self.holders.remove(&(cached.remove(0), agent));
             }
@@ -71,8 +71,8 @@ impl Locality {
     }
 
     pub fn forget_agent(&mut self, agent: AgentId) {
-        for set in self.cached.remove(&agent).unwrap_or_default() {
-            self.holders.remove(&(set, agent));
+        for input in self.cached.remove(&agent).unwrap_or_default() {
+            self.holders.remove(&(input, agent));
         }
     }
 
@@ -114,11 +114,11 @@ impl Scheduler {
         // So drop the pooled agents other than the best-ranked idle one, unless their cache saves enough time.
         let is_idle = |(.., id): &&Rank| workers[*id].is_idle_for(demand) && !workers[*id].is_slow();
         if candidates.iter().any(|(.., id)| workers[*id].is_pooled)
-            && let Some(&(.., first)) = candidates.iter().filter(is_idle).min()
+            && let Some(&(.., best_idle)) = candidates.iter().filter(is_idle).min()
         {
-            let worthwhile_us = self.download_us(job, shard, first).saturating_sub(POOLED_SAVING_US_MIN);
+            let worthwhile_us = self.download_us(job, shard, best_idle).saturating_sub(POOLED_SAVING_US_MIN);
             candidates.retain(|&(.., id)| {
-                id == first || !workers[id].is_pooled || self.download_us(job, shard, id) < worthwhile_us
+                id == best_idle || !workers[id].is_pooled || self.download_us(job, shard, id) < worthwhile_us
             });
         }
         if let [(.., only)] = candidates[..] {
@@ -159,16 +159,19 @@ impl Scheduler {
         let shard_us = shard_us * u128::from(worker.assumed_slowdown_percent()) / 100;
         // The shards that the agent already holds go first, one per CPU at a time.
         let waves = u128::from(worker.leases / worker.cpus().unwrap_or(1)) + 1;
-        let us =
+        let total_us =
             shard_us * waves + u128::from(worker.link.latency_us) + u128::from(self.download_us(job, shard, agent));
 
-        let load = u64::from(worker.load_permille.min(1000)) * LOAD_PENALTY_PERMILLE / 1000;
-        let region = self
+        let load_penalty = u64::from(worker.load_permille.min(1000)) * LOAD_PENALTY_PERMILLE / 1000;
+        let region_penalty = self
             .workers
             .region_of(agent)
             .map_or(0, |region| self.locality.region_share(id, region, REGION_PENALTY_PERMILLE));
         // Dividing by the reliability accounts for attempts that have to be repeated.
-        us.max(1) * u128::from((1000 + load + region) * 1000 / u64::from(worker.reliability_permille.max(1)))
+        let factor_permille =
+            (1000 + load_penalty + region_penalty) * 1000 / u64::from(worker.reliability_permille.max(1));
+        // Microseconds times thousandths are nanoseconds.
+        total_us.max(1) * u128::from(factor_permille)
     }
 
     /// Returns how long one of an agent's CPUs is expected to take for work that the cost model puts at `cost_ns`.

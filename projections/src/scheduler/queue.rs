@@ -51,6 +51,7 @@ impl Smallest {
         Smallest: Bound<V>,
     {
         let least = Cell::new(Resources::MAX);
+        // The search skips whatever cannot lower the minimum found so far.
         for (_, value) in map.search(range, |Smallest(size)| !size.covers(least.get())) {
             least.set(least.get().at_most(Smallest::of(value).0));
         }
@@ -90,7 +91,8 @@ impl Room {
             return;
         }
         let sizes = self.0.to_mut();
-        sizes.retain(|known| !size.covers(*known));
+        sizes.retain(|listed| !size.covers(*listed));
+        // If the list is full, its last size grows to cover the new one.
         match sizes.get_mut(ROOM_SIZES_MAX - 1) {
             Some(last) => *last = last.at_least(size),
             None => sizes.push(size),
@@ -159,6 +161,7 @@ impl<G: Ord + Copy, M: Ord + Copy + Default> Level<G, M> {
         best.map(|(_, place)| place)
     }
 
+    /// Lists a member as waiting with a shape, or moves its listing to its current virtual time.
     fn list(&mut self, shape: Shape, group: G, member: M) {
         let time = self.time(group, member);
         let key = |time| ((shape, group), (time, member));
@@ -184,6 +187,7 @@ impl<G: Ord + Copy, M: Ord + Copy + Default> Level<G, M> {
         }
     }
 
+    /// Advances a member's virtual time by `elapsed`, and the group's clock to the time at which it was served.
     fn charge(&mut self, group: G, member: M, elapsed: u128) {
         let time = self.times.get_or_default((group, member));
         let clock = self.clocks.get_or_default(group);
@@ -239,6 +243,7 @@ struct Member {
 }
 
 impl Member {
+    /// Returns the key under which one of the job's entries is stored in the queue.
     fn key(&self, job: JobId, entry: &Entry) -> Key {
         let progress = match entry.part {
             Part::Retries { .. } => Progress::Retrying,
@@ -316,6 +321,7 @@ impl Queue {
         })
     }
 
+    /// Returns the first entry that fits the search among those of a project's owners, in fair-share order.
     fn first_of_project(&self, search: &Search<'_>, project: ProjectId) -> Option<Place> {
         self.owners.first(search.shape, project, |owner_time, owner| {
             Some(Place { owner_time, ..self.first_of_owner(search, project, owner)? })
@@ -372,7 +378,8 @@ impl Queue {
     }
 
     pub(super) fn remove_job(&mut self, job: JobId) {
-        self.set_parts(job, &[], false);
+        let is_arrival = false;
+        self.set_parts(job, &[], is_arrival);
         self.jobs.remove(&job);
     }
 
@@ -473,6 +480,7 @@ impl Queue {
         *clock = time.max(*clock);
         self.owners.charge(project, owner, work * STRIDE);
         self.projects.charge((), project, work * STRIDE / u128::from(project_weight));
+        // This copy serves only to compute the entries' old keys.
         let before = Member { entries: Vec::new(), ..*member };
         member.has_had_turn = true;
         member.time += (work * STRIDE) >> priority;

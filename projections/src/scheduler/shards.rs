@@ -317,7 +317,7 @@ impl JobWork {
         let ShardState::Queued(wait) = *self.state(shard) else { panic!("only a queued shard can be retried") };
         self.edit(job, shard, |Record { state, history }| {
             let is_restored = history.setbacks.lost.contains(&(agent, attempt));
-            let expected = history.last_attempt + AttemptNumber::from(!is_restored);
+            let expected = if is_restored { history.last_attempt } else { history.last_attempt + 1 };
             assert!(attempt == expected, "attempt numbers must be consecutive");
             history.setbacks.forget_loss(agent, attempt);
             *state = ShardState::Leased;
@@ -347,10 +347,11 @@ impl JobWork {
     /// Returns the state of a shard. A shard that has not been added counts as untouched.
     pub fn state(&self, shard: ShardIndex) -> &ShardState {
         match self.records.floor(&shard) {
-            Some((own, record)) if *own == shard => &record.state,
+            Some((recorded_shard, record)) if *recorded_shard == shard => &record.state,
             Some((_, Record { state: state @ ShardState::Batched(batch), .. })) if shard <= batch.last => state,
             _ if self.done.contains(shard) => &ShardState::Done,
             _ if Some(shard) > self.last_shard || self.untouched.run_of(shard).is_some() => &ShardState::Untouched,
+            // A shard on its first attempt needs no record.
             _ => &ShardState::Leased,
         }
     }
@@ -379,6 +380,7 @@ impl JobWork {
         outcome
     }
 
+    /// Removes a shard's record and its entry in the index.
     fn take_record(&mut self, job: &Job, shard: ShardIndex) -> Option<Record> {
         let record = self.records.remove(&shard)?;
         if let Some(awaited) = record.awaited(job, shard) {
@@ -389,6 +391,7 @@ impl JobWork {
 }
 
 impl Record {
+    /// Returns what the shard is waiting for, which is its key in the index, or `None` if it is not waiting.
     fn awaited(&self, job: &Job, shard: ShardIndex) -> Option<Awaited> {
         match self.state {
             ShardState::Rerunning(_) => Some(Awaited::Requeue),

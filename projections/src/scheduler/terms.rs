@@ -15,11 +15,12 @@ use forge_event::{
 /// A lease's term is this multiple of the shard's expected run time (or its age, if that is more), within the bounds
 /// below in ms.
 const TERM_FACTOR: u64 = 16;
-const TERM_MS: (u64, u64) = (30_000, 1_800_000);
+const TERM_MS_MIN: u64 = 30_000;
+const TERM_MS_MAX: u64 = 1_800_000;
 /// The grace period after a disconnect is the shard's expected run time (or its age, if that is more) divided by this.
 const GRACE_DIVISOR: u64 = 4;
 /// A lease is renewed halfway through its term, so an agent that disconnects always has its whole grace period left.
-const _: () = assert!(GRACE_MIN.0 < TERM_MS.0 / 2 && limits::GRACE_MS_MAX < TERM_MS.1 / 2);
+const _: () = assert!(GRACE_MIN.0 < TERM_MS_MIN / 2 && limits::GRACE_MS_MAX < TERM_MS_MAX / 2);
 /// The grace period of short shards.
 pub const GRACE_MIN: DurationMs = DurationMs(10_000);
 
@@ -58,7 +59,7 @@ impl Terms {
 }
 
 fn term(size: DurationMs) -> DurationMs {
-    DurationMs(size.0.saturating_mul(TERM_FACTOR).clamp(TERM_MS.0, TERM_MS.1))
+    DurationMs(size.0.saturating_mul(TERM_FACTOR).clamp(TERM_MS_MIN, TERM_MS_MAX))
 }
 
 impl Grant {
@@ -73,6 +74,7 @@ impl Grant {
         if is_waived { Deadline(u64::MAX) } else { self.limit }
     }
 
+    /// Returns the time that terms and grace periods scale with: the expected run time, or the age if that is more.
     fn size(&self, cluster: &Cluster, at: Timestamp) -> DurationMs {
         self.expected.max(self.age(cluster.timeline().now().elapsed_at(at)))
     }
@@ -189,7 +191,8 @@ impl Scheduler {
     pub(crate) fn renew_all(&mut self, agents: impl Iterator<Item = AgentId>, cluster: &Cluster, at: Timestamp) {
         for agent in agents {
             self.leases.retime(agent, |grant| {
-                if grant.deadline > Deadline::default() {
+                let is_being_revoked = grant.deadline == Deadline::default();
+                if !is_being_revoked {
                     grant.renew(cluster, at);
                 }
             });
@@ -204,8 +207,8 @@ impl Scheduler {
                 if grant.withdrawn.is_none() {
                     // An attempt that began during the outage has lost only its own age.
                     let lost_ms = outage.min(grant.age(now)).0;
-                    grant.limit =
-                        Deadline(grant.limit.0.saturating_add(lost_ms).max(grant.deadline.0).saturating_add(slack.0));
+                    let limit_ms = grant.limit.0.saturating_add(lost_ms).max(grant.deadline.0);
+                    grant.limit = Deadline(limit_ms.saturating_add(slack.0));
                 }
             });
         }
@@ -231,16 +234,16 @@ impl Scheduler {
             return;
         };
         let age = grant.age(cluster.timeline().now().elapsed);
-        let time = match status.phase {
+        let allowance = match status.phase {
             Phase::Running => DurationMs(limit.0 + tasks.policy.metering.grace_period.0 + TASK_TRANSFERS_MS),
             // Wait at least as long as the attempt has taken so far, since giving up would mean repeating all of that
             // work.
             _ => TASK_PHASE.max(age),
         };
         let assigned = grant.assigned;
-        let limit = cluster.deadline(at.after(time));
+        let allowance_end = cluster.deadline(at.after(allowance));
         if grant.withdrawn.is_none() {
-            self.leases.extend_limit(agent, assigned, limit);
+            self.leases.extend_limit(agent, assigned, allowance_end);
         }
     }
 
@@ -256,6 +259,7 @@ impl Scheduler {
             if has_room && grant.gpus.is_within(capacity) {
                 grant.renew(cluster, now.at);
             } else {
+                // A deadline of zero has already passed, so the leases end at once.
                 grant.deadline = Deadline::default();
             }
         });
@@ -268,6 +272,7 @@ impl Scheduler {
             if may_return {
                 grant.start_grace(cluster, at);
             } else {
+                // A deadline of zero has already passed, so the leases end at once.
                 grant.deadline = Deadline::default();
             }
         });

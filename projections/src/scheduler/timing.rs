@@ -14,7 +14,7 @@ const COST_US_MIN: u64 = 20_000;
 /// Samples are clamped to this factor around the cost model, so that an outage does not distort the mean.
 const RATIO_MAX: u64 = 64;
 /// The reciprocal of a new sample's weight in the moving sums.
-const MEMORY: u64 = 8;
+const SMOOTHING: u64 = 8;
 /// Maximum number of timing profiles. Agents report their own CPU class, so nothing else bounds that number.
 const TIMING_PROFILES_MAX: u64 = 1024;
 
@@ -42,14 +42,14 @@ pub struct TimingProfile {
 
 impl TimingProfile {
     /// Returns the profile after one more sample.
-    fn after(known: Option<&TimingProfile>, took_us: u64, cost_us: u64, index: EventIndex) -> TimingProfile {
+    fn after(previous: Option<&TimingProfile>, took_us: u64, cost_us: u64, index: EventIndex) -> TimingProfile {
         let took_us = took_us.clamp((cost_us / RATIO_MAX).max(1), cost_us.saturating_mul(RATIO_MAX));
         // Decaying sums, unlike a mean of ratios, give long shards more weight than short ones.
-        let fade = |sum: u64, new: u64| (sum - sum / MEMORY).saturating_add(new);
+        let fade = |sum: u64, new: u64| (sum - sum / SMOOTHING).saturating_add(new);
         TimingProfile {
-            took_us: fade(known.map_or(0, |p| p.took_us), took_us),
-            cost_us: fade(known.map_or(0, |p| p.cost_us), cost_us),
-            grants: known.map_or(0, |p| p.grants) + 1,
+            took_us: fade(previous.map_or(0, |profile| profile.took_us), took_us),
+            cost_us: fade(previous.map_or(0, |profile| profile.cost_us), cost_us),
+            grants: previous.map_or(0, |profile| profile.grants) + 1,
             updated: index,
         }
     }
@@ -104,9 +104,9 @@ impl Sample {
     /// Adds the sample to its profile, unless that would exceed the limit on profiles.
     pub fn add_to(&self, profiles: &mut TimingProfiles, key: TimingProfileKey, index: EventIndex) {
         let took_us = self.took_us();
-        let known = profiles.get(&key);
-        if known.is_some() || profiles.len() < TIMING_PROFILES_MAX {
-            let profile = TimingProfile::after(known, took_us, self.shard_cost_ns / 1000, index);
+        let previous = profiles.get(&key);
+        if previous.is_some() || profiles.len() < TIMING_PROFILES_MAX {
+            let profile = TimingProfile::after(previous, took_us, self.shard_cost_ns / 1000, index);
             profiles.insert(key, profile);
         }
     }

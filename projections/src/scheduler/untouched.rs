@@ -88,6 +88,7 @@ impl Untouched {
             if run.first < shards.first {
                 self.insert(job, Run { first: run.first, last: shards.first - 1 }, origin);
             }
+            // Runs are keyed by their last shard, so inserting the tail replaces the old run.
             if shards.last < run.last {
                 self.insert(job, Run { first: shards.last + 1, last: run.last }, origin);
                 return origin;
@@ -105,7 +106,7 @@ impl Untouched {
         }
     }
 
-    /// Stores a run, replacing any that ends with the same shard.
+    /// Stores a run, split where its tasks' needs change. It replaces any run that ends with the same shard.
     fn insert(&mut self, job: &Job, mut rest: Run, origin: EventIndex) {
         let stage = job.stage_of(rest.first).expect("untouched shards are planned");
         loop {

@@ -31,7 +31,8 @@ const SLOWDOWN_PERCENT_MAX: u32 = 3_200;
 const SLOW_PERCENT: u32 = 200;
 /// The base delay and penalty in the rank of a pool's agent that has an idle CPU. They put it just behind idle agents
 /// outside pools.
-const POOLED_RANK: (u8, u32) = (4, 1 << 16);
+const POOLED_DELAY: u8 = 4;
+const POOLED_PENALTY: u32 = 1 << 16;
 
 /// The order in which agents with room are chosen, lowest first: expected delay in eighths of a window, penalty, id.
 pub(super) type Rank = (u8, u32, AgentId);
@@ -226,7 +227,9 @@ impl Worker {
         (self.capacity.cpus * LEASES_PER_CPU).max(1)
     }
 
+    /// Returns the agent's [`Rank`]. The penalty grows with its failures, the slowness of its link and its load.
     pub(super) fn compute_rank(&self, id: AgentId) -> Rank {
+        // The delay is how full one more lease would make the window, in eighths, scaled by the agent's slowdown.
         let delay = (u64::from(self.leases) + 1) * 8 * self.assumed_slowdown_percent() / (u64::from(self.window) * 100);
         let unreliability = u32::from(1000 - self.reliability_permille) / 16;
         let transfer_ms = (u64::from(self.link.latency_us) + self.link.download_us(RANKED_BYTES)) / 1000;
@@ -238,11 +241,12 @@ impl Worker {
         // Among a pool's agents, the fullest goes first. Spreading work evenly would keep all of the machines from
         // shutting down.
         match self.capacity.cpus.saturating_sub(self.reserved.cpus + self.prefetched) {
-            idle_cpus @ 1.. if !self.is_slow() => (POOLED_RANK.0, POOLED_RANK.1 + unreliability * 64 + idle_cpus, id),
-            _ => (delay.max(POOLED_RANK.0 + 1), penalty, id),
+            idle_cpus @ 1.. if !self.is_slow() => (POOLED_DELAY, POOLED_PENALTY + unreliability * 64 + idle_cpus, id),
+            _ => (delay.max(POOLED_DELAY + 1), penalty, id),
         }
     }
 
+    /// Discards the unpaid CPU time of an agent that has no tasks, so that it cannot bill for having been idle.
     pub(super) fn drop_idle_time(&mut self, at: Clocks) {
         if self.task_leases == 0 {
             self.cpu_time = CpuTime::empty(at);
@@ -280,6 +284,7 @@ impl Worker {
         self.freed_by = freed_by;
     }
 
+    /// Frees what some ended leases have held.
     pub(super) fn release(&mut self, released: &Released, freed_by: EventIndex) {
         let Released { count, prefetched_count, set_aside_count, reserved, are_tasks, .. } = *released;
         self.leases -= count as u32;
@@ -287,8 +292,8 @@ impl Worker {
         self.prefetched -= prefetched_count as u32;
         self.set_aside_count -= set_aside_count as u32;
         self.reserved = self.reserved.minus(reserved);
-        for (gpus, each) in released.gpus.iter() {
-            self.gpu_load.remove(*gpus, *each);
+        for (gpus, reservation) in released.gpus.iter() {
+            self.gpu_load.remove(*gpus, *reservation);
         }
         self.freed_by = freed_by;
     }
@@ -333,14 +338,17 @@ impl Worker {
             self.window = (self.window * 3 / 4).max(window_min);
         }
         self.accepted_count += count;
+        // A success restores a 64th of the missing reliability.
         self.reliability_permille += (1000 - self.reliability_permille).div_ceil(64);
     }
 
+    /// Counts attempts that failed together, and lowers the agent's reliability by an eighth.
     pub(super) fn record_failure(&mut self, count: u64) {
         self.failed_count += count;
         self.reliability_permille -= self.reliability_permille / 8;
     }
 
+    /// Adds a measurement to the moving mean of the agent's slowdown, with a weight of a quarter.
     pub(super) fn record_slowdown(&mut self, percent: u32) {
         let sample = percent.clamp(1, SLOWDOWN_PERCENT_MAX);
         self.slowdown_percent =

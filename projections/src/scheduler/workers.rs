@@ -19,6 +19,8 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum number of classes among one provider's agents, because the cost of scheduling grows with their number.
 const PROVIDER_CLASSES_MAX: usize = 256;
+/// A cap on a demand's GPUs, in thousandths, with which any free share of a suitable GPU is enough.
+const ANY_FREE_GPU: u32 = 1;
 
 /// The free and the total resources of an agent with room, or bounds on them for a group of agents.
 #[derive(Clone, Copy, Debug)]
@@ -111,9 +113,9 @@ impl Workers {
 
     /// Returns whether [`Workers::meets`] holds for any agent.
     pub fn any_meets(&self, demand: &Demand) -> bool {
-        let is_up_to_the_class = demand.resources() == Resources::one_cpu(0) && demand.consent.is_none();
+        let depends_only_on_class = demand.resources() == Resources::one_cpu(0) && demand.consent.is_none();
         self.classes().any(|class| class.meets(demand) && self.class_refusal(class, demand).is_none())
-            && (is_up_to_the_class || self.workers.keys().any(|id| self.meets(*id, demand)))
+            && (depends_only_on_class || self.workers.keys().any(|id| self.meets(*id, demand)))
     }
 
     /// Returns whether a project allows an agent to run its tasks, and the agent has had `first_job` or a newer job.
@@ -159,7 +161,7 @@ impl Workers {
 
     /// Returns whether an agent with room is in a class that could run this shape, now or once its GPUs are free.
     pub(crate) fn any_ready_for(&self, shape: &Demand) -> bool {
-        self.ready_classes(shape, 1).next().is_some()
+        self.ready_classes(shape, ANY_FREE_GPU).next().is_some()
     }
 
     /// Returns the sizes of one shape for which an agent has room now, or for which one could be withheld.
@@ -171,7 +173,7 @@ impl Workers {
         let offer =
             |bounds: &ResourceBounds| if bounds.suits_any(blocked) { bounds.free_max } else { bounds.capacity_max };
         let adds_room = |bounds: &ResourceBounds| !room.borrow().fits(offer(bounds));
-        for (.., id) in self.ready_classes(shape, 1).flat_map(|class| self.search(class, adds_room)) {
+        for (.., id) in self.ready_classes(shape, ANY_FREE_GPU).flat_map(|class| self.search(class, adds_room)) {
             let worker = &self[id];
             if worker.lease_room(shape.consent.is_some()) == 0 || shape.excludes(id) {
                 continue;
@@ -210,14 +212,15 @@ impl Workers {
             self[*id].lease_room(demand.consent.is_some()) > 0 && !demand.excludes(*id) && is_eligible(*id)
         };
         let best_of = |class| self.search(class, is_large_enough).map(|(.., id)| id).filter(is_suitable).take(seen_max);
-        let mut agents: Vec<AgentId> = self.ready_classes(demand, 1).flat_map(best_of).collect();
+        let mut agents: Vec<AgentId> = self.ready_classes(demand, ANY_FREE_GPU).flat_map(best_of).collect();
         agents.sort_by_cached_key(|id| (self[*id].reserved, *id));
+        // Keep only as many agents as it takes to hold `count` shards.
         agents.retain(|id| {
             if count == 0 {
                 return false;
             }
-            let each = self[*id].reservation_for(demand).at_least(size);
-            count = count.saturating_sub(self[*id].capacity.count_of(each).into());
+            let per_shard = self[*id].reservation_for(demand).at_least(size);
+            count = count.saturating_sub(self[*id].capacity.count_of(per_shard).into());
             true
         });
         agents
@@ -254,7 +257,11 @@ impl Workers {
     pub(crate) fn admit_class(&self, e: &AgentJoined) -> Admitted {
         let Worker { provider, class: old, .. } = &self[e.agent];
         let new = AgentClass::of(&e.capabilities, *provider);
-        let remaining = self.provider_classes.of(*provider).filter(|(class, n)| (Some(**class), **n) != (*old, 1));
+        // The agent's old class no longer counts if the agent was its only member.
+        let remaining = self
+            .provider_classes
+            .of(*provider)
+            .filter(|(class, agent_count)| Some(**class) != *old || **agent_count != 1);
         let other_count = remaining.filter(|(class, _)| self.classes[**class] != new).count();
         ensure(other_count < PROVIDER_CLASSES_MAX, || Rejection::QuotaExceeded {
             detail: alloc::format!("provider {provider} already has {PROVIDER_CLASSES_MAX} agent classes"),
@@ -272,6 +279,7 @@ impl Workers {
         }
     }
 
+    /// Starts an agent's session, with the class and the capacity that it declares now.
     pub(super) fn connect(&mut self, e: &AgentJoined, now: Now) {
         let index = now.index;
         let at = now.clocks();
@@ -286,6 +294,7 @@ impl Workers {
             worker.is_connected = true;
             worker.is_draining = false;
             worker.freed_by = index;
+            // Taking nothing accrues the time so far at the old number of CPUs, before that changes.
             worker.cpu_time.take(0, worker.capacity.cpus, at);
             worker.set_time_left(e.capabilities.time_left, now.elapsed);
             worker.capacity = e.capabilities.resources(e.cpus);

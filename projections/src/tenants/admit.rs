@@ -12,9 +12,9 @@ impl Tenants {
         if let Some(prior) = self.prior_request(scope, idempotency, now) {
             return Err(Rejection::IdempotencyKeyReuse { first: prior.index });
         }
-        let count = self.request_counts.get(&scope).copied().unwrap_or(0);
+        let scope_count = self.request_counts.get(&scope).copied().unwrap_or(0);
         let user_count = self.user_of(by.key).map_or(0, |user| self.idempotency_key_count(user));
-        let has_room = count < IDEMPOTENCY_COUNT_MAX && user_count < USER_IDEMPOTENCY_COUNT_MAX;
+        let has_room = scope_count < IDEMPOTENCY_COUNT_MAX && user_count < USER_IDEMPOTENCY_COUNT_MAX;
         ensure(has_room || self.expired_request(scope, now).is_some(), || Rejection::IdempotencyFull)
     }
 
@@ -60,6 +60,7 @@ impl Tenants {
         }
     }
 
+    /// Checks a blob's names, and that it agrees with what the project already has.
     fn admit_blob(&self, e: &BlobRecorded) -> Admitted {
         if let Some(name) = &e.name {
             check_name("/name", name)?;
@@ -67,8 +68,8 @@ impl Tenants {
         if let Some(media_type) = &e.media_type {
             check_name("/media_type", media_type)?;
         }
-        if let Some(known) = self.blobs.get(e.project, &e.digest) {
-            return ensure(known.bytes == e.bytes, || Rejection::internal("the blob is recorded with another size"));
+        if let Some(existing) = self.blobs.get(e.project, &e.digest) {
+            return ensure(existing.bytes == e.bytes, || Rejection::internal("the blob is recorded with another size"));
         }
         // A request that skipped its upload relied on the project having the blob. It has been deleted since and its
         // contents may be gone, so reject the request.

@@ -158,13 +158,13 @@ impl Blobs {
     /// Returns the blobs that a project has recorded since event `first`, oldest first.
     pub fn of_project_from(&self, project: ProjectId, first: EventIndex) -> impl Iterator<Item = Digest> {
         let found = self.of_project.range_from(&(project, first));
-        found.take_while(move |((of, _), _)| *of == project).map(|(_, digest)| *digest)
+        found.take_while(move |((owner, _), _)| *owner == project).map(|(_, digest)| *digest)
     }
 
     /// Returns the blobs that a project recorded before event `end`, newest first.
     pub fn of_project_before(&self, project: ProjectId, end: EventIndex) -> impl Iterator<Item = Digest> {
         let found = self.of_project.before(&(project, end));
-        found.take_while(move |((of, _), _)| *of == project).map(|(_, digest)| *digest)
+        found.take_while(move |((owner, _), _)| *owner == project).map(|(_, digest)| *digest)
     }
 
     /// Returns the total size and number of a project's blobs.
@@ -186,7 +186,7 @@ impl Blobs {
     pub fn footprints(&self, project: ProjectId) -> BTreeMap<JobId, Footprint> {
         let mut footprints: BTreeMap<JobId, Footprint> = BTreeMap::new();
         let holds = self.of_job.range_from(&((project, JobId(0)), Digest::default()));
-        for (((_, job), digest), _) in holds.take_while(|(((of, _), _), _)| *of == project) {
+        for (((_, job), digest), _) in holds.take_while(|(((owner, _), _), _)| *owner == project) {
             let blob = self.get(project, digest).expect("a blob exists while it is held");
             let is_shared = blob.is_uploaded || blob.claim_count > 0 || self.holders(project, digest).nth(1).is_some();
             footprints.entry(*job).or_default().add(blob.bytes, is_shared);
@@ -248,8 +248,12 @@ impl Blobs {
 
     /// Returns the digests of the blobs that an attempt has uploaded.
     fn uploads(&self, job: JobId, attempt: Attempt) -> impl Iterator<Item = Digest> + '_ {
-        let from = self.uploads.range_from(&(job, (attempt, Digest::default())));
-        from.map_while(move |((of, (by, digest)), _)| if *of == job && *by == attempt { Some(*digest) } else { None })
+        let entries = self.uploads.range_from(&(job, (attempt, Digest::default())));
+        entries.map_while(
+            move |((entry_job, (entry_attempt, digest)), _)| {
+                if *entry_job == job && *entry_attempt == attempt { Some(*digest) } else { None }
+            },
+        )
     }
 
     /// Counts a blob against the upload limit of its attempt. Returns `false` if the attempt has uploaded it before.
@@ -327,10 +331,10 @@ impl Blobs {
 
     /// Records a client's upload. It does not rename a colleague's upload of the same contents.
     pub(crate) fn record_upload(&mut self, e: &BlobRecorded, user: Option<UserId>, now: Now) {
-        let known = self.get(e.project, &e.digest).filter(|blob| blob.is_uploaded || blob.claim_count > 0);
-        let colleagues = known.filter(|blob| blob.owner != user).cloned();
+        let existing = self.get(e.project, &e.digest).filter(|blob| blob.is_uploaded || blob.claim_count > 0);
+        let colleagues_upload = existing.filter(|blob| blob.owner != user).cloned();
         self.record(e, user, e.name.is_some(), now);
-        self.update(e.project, e.digest, |blob| match colleagues {
+        self.update(e.project, e.digest, |blob| match colleagues_upload {
             None => blob.owner = user,
             Some(before) => {
                 blob.owner = if before.is_uploaded && e.is_implicit { before.owner } else { None };
@@ -356,7 +360,8 @@ impl Blobs {
     /// Has an unfinished job hold blobs that the project has.
     pub(crate) fn hold_inputs(&mut self, project: ProjectId, job: JobId, digests: &[Digest]) {
         for digest in digests {
-            self.add_holder(project, *digest, job, false);
+            let is_output = false;
+            self.add_holder(project, *digest, job, is_output);
             self.update(project, *digest, |blob| blob.claim_count = blob.claim_count.saturating_sub(1));
         }
     }
@@ -393,13 +398,18 @@ impl Blobs {
         }
     }
 
+    /// Records whether a job's manifest has yet to be read. Once it has been, removes the blobs that were spared only
+    /// for manifests that have all been read.
     pub(crate) fn set_manifest_unread(&mut self, project: ProjectId, job: JobId, is_unread: bool) {
         self.unlisted.set_member((project, job), is_unread);
         if is_unread {
             return;
         }
-        let oldest = self.unlisted.of(project).next().map(|(job, ())| *job);
-        let unneeded = self.spared.of(project).filter(|(_, newest)| oldest.is_none_or(|oldest| **newest < oldest));
+        let oldest_unread = self.unlisted.of(project).next().map(|(job, ())| *job);
+        let unneeded = self
+            .spared
+            .of(project)
+            .filter(|(_, spared_for)| oldest_unread.is_none_or(|oldest_unread| **spared_for < oldest_unread));
         for digest in Vec::from_iter(unneeded.map(|(digest, _)| *digest)) {
             self.spared.remove(&(project, digest));
             self.remove(project, digest);
@@ -445,6 +455,7 @@ impl Blobs {
         });
     }
 
+    /// Returns the blobs that a job holds, each with whether it is one of the job's outputs.
     pub(crate) fn held_by(&self, project: ProjectId, job: JobId) -> Vec<(Digest, bool)> {
         self.of_job.of((project, job)).map(|(digest, is_output)| (*digest, *is_output)).collect()
     }
@@ -476,8 +487,9 @@ impl Blobs {
             self.unused.insert((project, (used_at, digest)), ());
             return;
         }
+        // Nothing holds the blob. Spare it while the project has a job whose unread manifest may list it.
         let newest = self.unlisted.before(&(project, JobId(u64::MAX))).next().map(|(unread, ())| *unread);
-        match newest.filter(|(of, _)| *of == project) {
+        match newest.filter(|(owner, _)| *owner == project) {
             Some((_, job)) => drop(self.spared.insert((project, digest), job)),
             None => self.remove(project, digest),
         }
@@ -490,6 +502,7 @@ impl Blobs {
         self.free(project, BlobUsage { bytes, count: 1 });
     }
 
+    /// Takes removed blobs off a project's usage.
     fn free(&mut self, project: ProjectId, BlobUsage { bytes, count }: BlobUsage) {
         self.removed_count += count;
         let usage = self.usage.get_or_default(project);

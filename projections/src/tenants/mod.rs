@@ -250,6 +250,7 @@ impl Tenants {
         if *expires_at <= at { Some(*idempotency) } else { None }
     }
 
+    /// Drops an idempotency key, if it is remembered, and takes it off the counts of its scope and its user.
     fn forget(&mut self, scope: ProjectId, idempotency: Digest) {
         let Some(prior) = self.requests.remove(&(scope, idempotency)) else { return };
         self.request_expiries.remove(&(prior.expires_at, scope, idempotency));

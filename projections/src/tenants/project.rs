@@ -93,9 +93,11 @@ impl Project {
     }
 
     pub(super) fn count_submission(&mut self, at: Timestamp) {
-        (self.minute, self.minute_submissions) = (at.0 / MINUTE_MS, self.submissions_this_minute(at) + 1);
+        self.minute_submissions = self.submissions_this_minute(at) + 1;
+        self.minute = at.0 / MINUTE_MS;
     }
 
+    /// Adds reserved credits to today's total, which starts from zero on each UTC day.
     pub(super) fn spend(&mut self, amount: Credits, now: Now) {
         if self.day != now.at.0 / DAY_MS {
             self.day = now.at.0 / DAY_MS;
@@ -105,6 +107,7 @@ impl Project {
         self.day_credits.0 += amount.0;
     }
 
+    /// Takes credits off the day's total again, unless the event that `reserved` them was on an earlier day.
     pub(super) fn unspend(&mut self, amount: Credits, reserved: EventIndex) {
         if self.day_started <= reserved {
             self.day_credits.0 = self.day_credits.0.saturating_sub(amount.0);

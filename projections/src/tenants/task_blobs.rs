@@ -56,12 +56,13 @@ impl TaskBlobs {
     pub(super) fn sizes(&self, project: ProjectId) -> impl Iterator<Item = (JobId, u64)> {
         self.totals
             .iter()
-            .filter(move |(_, (of, ..))| *of == project)
+            .filter(move |(_, (source_project, ..))| *source_project == project)
             .map(|(source, (_, usage, _))| (*source, usage.bytes))
     }
 
     pub(super) fn add(&mut self, project: ProjectId, job: JobId, owner: Option<UserId>, bytes: u64) {
-        self.totals.get_or_insert_with(job, || (project, BlobUsage::default(), owner)).1.add(bytes);
+        let (_, total, _) = self.totals.get_or_insert_with(job, || (project, BlobUsage::default(), owner));
+        total.add(bytes);
         self.hold(job, job);
     }
 

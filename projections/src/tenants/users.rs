@@ -223,6 +223,7 @@ impl Users {
         }
     }
 
+    /// Checks a new key's scopes and holder, and the limits on keys. `by` is the key that creates it.
     fn admit_key(&self, e: &KeyCreated, by: Option<&Key>) -> Admitted {
         check_name("/label", &e.label)?;
         if e.provider.is_some() {
@@ -249,6 +250,7 @@ impl Users {
         })
     }
 
+    /// Checks that a user's name is valid, not reserved, and unique within the project.
     fn check_new_name(&self, pointer: &str, project: Option<ProjectId>, name: &str) -> Admitted {
         check_name(pointer, name)?;
         let is_reserved = matches!(name, "self" | "*") || name.parse::<UserId>().is_ok() || name.trim() != name;
@@ -324,6 +326,7 @@ impl Users {
         }
     }
 
+    /// Adds a key, and a new user if it names neither a user nor a provider. An invitation replaces earlier ones.
     fn create_key(&mut self, e: &KeyCreated, by: Option<KeyId>, now: Now) {
         let index = now.index;
         let creator = by.and_then(|id| self.key(id));
@@ -331,7 +334,8 @@ impl Users {
         let KeyCreated { label, mut user, role, is_invitation, scopes, project, provider, expires_at, digest } =
             e.clone();
         if user.is_none() && provider.is_none() {
-            let id = *user.insert(UserId::from_event(index));
+            let id = UserId::from_event(index);
+            user = Some(id);
             self.names.insert(name_key(project, &label), id);
             self.users.insert(id, User { name: label.clone(), project, role, removed: None });
         } else if is_invitation {

@@ -116,11 +116,15 @@ impl Recalls {
     pub(crate) fn take_replaced(&mut self, job: JobId, count: u64) -> Vec<AgentId> {
         let mut agents = Vec::new();
         while (agents.len() as u64) < count {
-            let Some((agent, left)) = self.replaced.of(job).next().map(|(agent, left)| (*agent, *left)) else { break };
+            let Some((agent, unmatched_count)) =
+                self.replaced.of(job).next().map(|(agent, unmatched_count)| (*agent, *unmatched_count))
+            else {
+                break;
+            };
             agents.push(agent);
-            match left {
+            match unmatched_count {
                 1 => self.replaced.remove(&(job, agent)),
-                _ => self.replaced.insert((job, agent), left - 1),
+                _ => self.replaced.insert((job, agent), unmatched_count - 1),
             };
         }
         agents

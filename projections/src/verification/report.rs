@@ -30,6 +30,7 @@ impl RecentChecks {
     ///
     /// The Poisson bound for k events is slightly below k + 1.7 + 1.645 √(k + 0.65).
     pub fn wrong_ppm_max(&self) -> u64 {
+        // The formula is evaluated in thousandths, so that it needs only integers.
         let root = (1_645 * 1_645 * (1_000 * self.wrong_count + 650) / 1_000).isqrt();
         let bound = 1_000 * self.wrong_count + 1_700 + root;
         (bound * 1_000).div_ceil(self.count.max(1)).min(1_000_000)

@@ -85,6 +85,7 @@ impl SpotCheck {
 
     /// Returns the number of assignments that have not led to a signed result.
     pub fn unanswered(&self) -> usize {
+        // An anchor that is asked twice counts only once, unless the check is required.
         let asked = if self.is_required { self.asked.len() } else { BTreeSet::from_iter(&self.asked).len() };
         asked - self.answers.len()
     }
@@ -182,7 +183,10 @@ impl SpotChecks {
         if sampler.reservoir.is_none() || random.below(sampler.percent) < percent {
             sampler.reservoir = Some(result);
         }
-        sampler.percent = sampler.percent.checked_sub(100)?;
+        if sampler.percent < 100 {
+            return None;
+        }
+        sampler.percent -= 100;
         sampler.reservoir.take()
     }
 
@@ -258,6 +262,8 @@ impl SpotChecks {
         Some(check.result.agent)
     }
 
+    /// Removes and returns an open check. If its result is listed as unconfirmed, a later check continues from its
+    /// attempt number.
     pub(crate) fn close(&mut self, job: JobId, shard: ShardIndex) -> Arc<SpotCheck> {
         let check = self.open.remove(&(job, shard)).expect("only open checks are closed");
         if let Some(ready_at) = check.ready_at {
@@ -287,8 +293,8 @@ impl SpotChecks {
         let mut witnesses = check.confirmations();
         let (Some(witness), None) = (witnesses.next(), witnesses.next()) else { return };
         let results = self.witnessed.get_or_default((check.result.lease.job, witness.agent));
-        let next = results.last().map_or(0, |(last, _)| last + 1);
-        results.insert(next, check.candidate());
+        let next_position = results.last().map_or(0, |(last, _)| last + 1);
+        results.insert(next_position, check.candidate());
         if results.len() > WITNESSED_MAX {
             results.pop_first();
         }

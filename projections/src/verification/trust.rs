@@ -149,6 +149,7 @@ impl Trust {
         self.reputations.insert(id, Reputation { trust_level, ..Reputation::default() });
     }
 
+    /// Changes an agent's trust level, works out whether it is suspended, and restarts its streaks.
     pub(crate) fn set_level(
         &mut self,
         id: AgentId,
@@ -167,7 +168,7 @@ impl Trust {
         let is_release = matches!(trust_level, TrustLevel::Probation | TrustLevel::Trusted);
         if is_release
             && old.is_suspended
-            && old.changed.as_ref().is_some_and(|old| old.reason == TrustReason::Suspended)
+            && old.changed.as_ref().is_some_and(|earlier| earlier.reason == TrustReason::Suspended)
         {
             // An operator has looked into the provider, so it starts with a clean record.
             self.strikes.remove(&provider);

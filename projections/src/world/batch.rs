@@ -224,9 +224,9 @@ impl BatchContext {
             causes.push(first);
         }
         if !causes.is_empty()
-            && let Err(at) = causes.binary_search(&new)
+            && let Err(position) = causes.binary_search(&new)
         {
-            causes.insert(at, new);
+            causes.insert(position, new);
         }
         *cause = (*cause).max(Some(new));
     }

@@ -99,6 +99,7 @@ impl World {
 
     /// Computes the digest of the whole state.
     pub fn state_digest(&self) -> StateDigest {
+        // Computing the roots updates cached digests, so it needs a mutable copy. Cloning is cheap.
         let roots = self.clone().roots();
         let mut hasher = blake3::Hasher::new();
         hasher.update(b"forge state v1\0").update(&self.head.events.to_le_bytes()).update(&self.head.digest.0);

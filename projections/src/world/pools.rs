@@ -19,7 +19,7 @@ impl World {
             return Vec::new();
         }
         let workers = self.scheduler.workers();
-        let mut samples = expected(pool, demand);
+        let mut samples = expected_samples(pool, demand);
         samples.retain(|sample| workers.would_meet(pool.provider, &sample.capabilities, sample.cpus, demand));
         samples
     }
@@ -29,7 +29,8 @@ impl World {
         self.agents.pools().iter().map(|(_, pool)| pool).filter(move |pool| !self.samples_for(pool, demand).is_empty())
     }
 
-    /// Names what keeps a pool from serving a demand, or returns `None` if nothing does.
+    /// Names the first condition, such as "not stopped", that a pool fails for a demand, or returns `None` if the pool
+    /// can serve it.
     pub(crate) fn pool_excluded_by(&self, pool: &Pool, demand: &Demand, stay_min: DurationMs) -> Option<String> {
         if pool.state() == PoolState::Stopped {
             return Some("not stopped".into());
@@ -44,7 +45,7 @@ impl World {
         if would_waste_gpus(pool, demand) {
             return Some("not reserved for GPU work".into());
         }
-        let newest = expected(pool, demand).swap_remove(0);
+        let newest = expected_samples(pool, demand).swap_remove(0);
         let failed = self.scheduler.workers().would_fail(pool.provider, &newest.capabilities, newest.cpus, demand);
         Some(failed.unwrap_or_else(|| "provider not suspended".into()))
     }
@@ -59,9 +60,13 @@ impl World {
     /// Existing entries are exempt, so that one project cannot stop a shared pool by withdrawing its consent.
     pub fn unmatched_project<'p>(&self, poll: &'p PoolPolled) -> Option<&'p String> {
         let pools = self.agents.pools();
-        let known = pools.named(poll.provider, &poll.name).map(|id| &pools[id].spec.commands.projects);
-        let mut added =
-            poll.spec.commands.projects.iter().filter(|entry| known.is_none_or(|known| !known.contains(entry)));
+        let existing = pools.named(poll.provider, &poll.name).map(|id| &pools[id].spec.commands.projects);
+        let mut added = poll
+            .spec
+            .commands
+            .projects
+            .iter()
+            .filter(|entry| existing.is_none_or(|existing| !existing.contains(entry)));
         added.find(|entry| {
             let given = CommandConsent { projects: vec![entry.to_string()], ..CommandConsent::default() };
             !self.tenants.projects().any(|(project, _)| self.have_agreed(poll.provider, &given, project))
@@ -93,16 +98,16 @@ fn would_waste_gpus(pool: &Pool, demand: &Demand) -> bool {
 }
 
 /// Returns the machines that a pool has had or, before the first, the best one that its settings allow for a demand.
-fn expected<'p>(pool: &'p Pool, Demand { required, .. }: &Demand) -> Vec<Cow<'p, Sample>> {
+fn expected_samples<'p>(pool: &'p Pool, Demand { required, .. }: &Demand) -> Vec<Cow<'p, Sample>> {
     if !pool.samples.is_empty() {
         return pool.samples.iter().map(Cow::Borrowed).collect();
     }
     let spec = &pool.spec;
     let wanted = Gpus::of(required.gpu.as_deref().unwrap_or(Gpus::ANY));
-    let gpu = spec.gpu.as_deref().map(Gpus::of).map(|own| Gpus {
-        model: if own.model == Gpus::ANY { wanted.model } else { own.model },
-        memory_gib: if own.memory_gib == 0 { wanted.memory_gib } else { own.memory_gib },
-        ..own
+    let gpu = spec.gpu.as_deref().map(Gpus::of).map(|declared| Gpus {
+        model: if declared.model == Gpus::ANY { wanted.model } else { declared.model },
+        memory_gib: if declared.memory_gib == 0 { wanted.memory_gib } else { declared.memory_gib },
+        ..declared
     });
     let capabilities = Capabilities {
         cpu_class: required.cpu_class.clone().unwrap_or_default(),

@@ -145,8 +145,9 @@ impl World {
         self.have_agreed(agent.provider, &agent.capabilities.commands, project)
     }
 
+    /// Returns whether a provider's `given` consent lists a project, and that project allows the provider.
     pub(super) fn have_agreed(&self, provider: ProviderId, given: &CommandConsent, project: ProjectId) -> bool {
-        self.tenants.project(project).is_some_and(|known| given.allows(project, &known.name))
+        self.tenants.project(project).is_some_and(|record| given.allows(project, &record.name))
             && self.scheduler.workers().allowed_providers(project).any(|allowed| allowed == provider)
     }
 
@@ -262,7 +263,9 @@ impl World {
         shard: ShardIndex,
         adapters: &'w dyn Adapters,
     ) -> Option<ShardPart<'w>> {
-        self.aggregation.partial_shards().get(job, shard).filter(|partial| partial.cells_done > 0)?;
+        if self.aggregation.partial_shards().cells_done(job, shard) == 0 {
+            return None;
+        }
         self.remaining_cells(job, shard, adapters).map(|(stage, cells)| ShardPart::new(stage, shard, cells))
     }
 

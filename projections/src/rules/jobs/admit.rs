@@ -92,6 +92,7 @@ pub fn submitted(world: &World, by: Option<&RequestOrigin>, e: &JobSubmitted, ad
     check_schedulable(world, &world.demand_of(e, adapter), e.allow_wait)
 }
 
+/// Checks that a spec is valid and in canonical form, and refers to exactly these `inputs`.
 fn check_spec(adapter: &dyn Adapter, spec: &[u8], inputs: &[Digest], shard_cells: Option<u64>) -> Admitted {
     ensure(spec.len() <= INLINE_BYTES_MAX, || {
         Rejection::invalid("/spec", "too_large_inline", "the spec exceeds 64 KiB")
@@ -188,15 +189,16 @@ fn check_inputs(e: &JobSubmitted, exists: impl Fn(&Digest) -> bool) -> Admitted 
 
 /// Returns the JSON pointer of the first string that equals `wanted`.
 fn pointer_to(value: &serde_json::Value, wanted: &str) -> Option<String> {
-    let within = |key: &str, value| {
+    // RFC 6901 escapes `~` and `/` in keys.
+    let search_child = |key: &str, value| {
         pointer_to(value, wanted).map(|rest| format!("/{}{rest}", key.replace('~', "~0").replace('/', "~1")))
     };
     match value {
         serde_json::Value::String(found) if found == wanted => Some(String::new()),
         serde_json::Value::Array(items) => {
-            items.iter().enumerate().find_map(|(at, item)| within(&at.to_string(), item))
+            items.iter().enumerate().find_map(|(index, item)| search_child(&index.to_string(), item))
         }
-        serde_json::Value::Object(fields) => fields.iter().find_map(|(key, item)| within(key, item)),
+        serde_json::Value::Object(fields) => fields.iter().find_map(|(key, item)| search_child(key, item)),
         _ => None,
     }
 }
@@ -263,9 +265,13 @@ pub fn check_project_limits(
 
     // A backlog stops only those users who have many unfinished jobs themselves.
     let is_backlogged = unplanned_count >= UNFINISHED_JOBS_MIN || remaining_count >= REMAINING_SHARDS_MAX;
-    let newest = world.jobs.of_project_before(id, JobId(u64::MAX)).map(|job| &world.jobs[job]);
-    let mut own = newest.filter(|job| job.ended.is_none() && world.tenants.user_of(job.by.key) == user);
-    if unfinished_count >= UNFINISHED_JOBS_MIN && is_backlogged && own.nth(USER_UNFINISHED_JOBS_MIN - 1).is_some() {
+    let newest_first = world.jobs.of_project_before(id, JobId(u64::MAX)).map(|job| &world.jobs[job]);
+    let mut own_unfinished =
+        newest_first.filter(|job| job.ended.is_none() && world.tenants.user_of(job.by.key) == user);
+    if unfinished_count >= UNFINISHED_JOBS_MIN
+        && is_backlogged
+        && own_unfinished.nth(USER_UNFINISHED_JOBS_MIN - 1).is_some()
+    {
         return too_many(format!(
             "project `{name}` has {unfinished_count} unfinished jobs, with {remaining_count} shards remaining and \
              {unplanned_count} jobs not yet planned; retry when some have finished"
@@ -364,10 +370,11 @@ fn check_description(labels: &[(String, String)], changes: &[JobChange]) -> Admi
             JobChange::Name(Some(name)) => check_name("/name", name)?,
             JobChange::Label(name, value) => {
                 check_label(name, value.as_deref().unwrap_or_default())?;
+                // A change drops any existing label of that name, and adds one if it has a value.
                 if value.is_some() {
                     label_count += 1;
                 }
-                label_count -= labels.iter().filter(|(known, _)| known == name).count();
+                label_count -= labels.iter().filter(|(existing, _)| existing == name).count();
             }
             _ => {}
         }

@@ -179,17 +179,17 @@ pub fn failed(world: &mut World, e: &JobFailed) {
     // Find the event that caused the failure. Only state that is built by applying events is used, so a follower, which
     // makes no decisions, reports the same cause as the leader.
     let pending = world.batch.pending_failures.iter().find(|pending| pending.job == e.job);
-    let requeued = world.batch.requeued.filter(|(job, _)| *job == e.job).map(|(_, ended)| ended);
+    let attempt_end = world.batch.requeued.filter(|(job, _)| *job == e.job).map(|(_, ended)| ended);
     let cause = pending.map(|pending| pending.cause).or_else(|| match *e.failure {
         Failure::Deadline(_) => None,
         Failure::Unconfirmed => Some(world.jobs[e.job].updated),
-        Failure::Tasks { .. } | Failure::TasksNotStarted { .. } => world.jobs.tasks_failed_at(e.job).or(requeued),
+        Failure::Tasks { .. } | Failure::TasksNotStarted { .. } => world.jobs.tasks_failed_at(e.job).or(attempt_end),
         Failure::Dependency { .. } => world.jobs.dependencies().unmet(e.job).map(|unmet| unmet.ended),
         Failure::Credits { .. }
         | Failure::NoPrice(_)
         | Failure::TaskTooLarge(..)
         | Failure::AccumulatorQuota { .. } => world.jobs[e.job].stages.last().map(|stage| stage.planned),
-        _ => requeued,
+        _ => attempt_end,
     });
     world.batch.because(cause.unwrap_or(EventIndex(e.job.0)));
     finish(world, e.job, JobState::Failed, Some(Failure::clone(&e.failure)));

@@ -93,6 +93,7 @@ pub fn admissions(d: &mut Decider<'_>) {
         }
         match reservation(d.world, id) {
             Ok(amount) => fund(d, id, amount),
+            // The job waits until the project's other jobs have freed their accumulator memory.
             Err(Failure::AccumulatorQuota { others: Some(_), .. }) => {}
             Err(failure) if job.submitted.allow_wait && !matches!(failure, Failure::NoPrice(_)) => {}
             Err(failure) => fail(d, id, failure),
@@ -112,6 +113,7 @@ pub fn fund_waiting(d: &mut Decider<'_>) {
     }
 }
 
+/// Reserves credits for a job, and admits the job if this is its first reservation.
 fn fund(d: &mut Decider<'_>, job: JobId, amount: Credits) {
     let is_new = d.world.jobs[job].hold.is_none();
     d.emit(CreditReserved { job, project: d.world.jobs[job].project(), amount });

@@ -85,8 +85,9 @@ pub fn admit(world: &World, user: Option<UserId>, e: &JobSubmitted, adapter: &dy
 /// Checks that the user and the project have room for the dependencies of a submitted job.
 fn check_totals(world: &World, user: Option<UserId>, e: &JobSubmitted) -> Admitted {
     let added = e.after.len() as u64;
-    let count = world.jobs.load(e.project).dependency_count;
-    if added == 0 || count + added <= USER_DEPENDENCIES_MAX {
+    let project_count = world.jobs.load(e.project).dependency_count;
+    // If the whole project stays within one user's limit, there is no need to count the user's own.
+    if added == 0 || project_count + added <= USER_DEPENDENCIES_MAX {
         return Ok(());
     }
     let jobs = world.jobs.of_project_before(e.project, JobId(u64::MAX)).map(|job| &world.jobs[job]);
@@ -98,9 +99,9 @@ fn check_totals(world: &World, user: Option<UserId>, e: &JobSubmitted) -> Admitt
              retry when some have finished"
         ),
     })?;
-    ensure(count + added <= PROJECT_DEPENDENCIES_MAX, || Rejection::TooManyJobs {
+    ensure(project_count + added <= PROJECT_DEPENDENCIES_MAX, || Rejection::TooManyJobs {
         detail: format!(
-            "the unfinished jobs of project {} already have {count} dependencies, and the limit is \
+            "the unfinished jobs of project {} already have {project_count} dependencies, and the limit is \
              {PROJECT_DEPENDENCIES_MAX}; retry when some have finished",
             e.project
         ),

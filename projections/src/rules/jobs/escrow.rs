@@ -13,8 +13,9 @@ use forge_event::{CreditLimit, Credits, DurationMs, Expense, Failure, JobId};
 /// An agent reports on a task within this time, so the task's deposit has to cover only this much run time.
 pub const UNOBSERVED_TIME_MAX: DurationMs = DurationMs(3_000);
 /// How much future run time a top-up of the escrow pays for: the usual amount, and the minimum when credits are scarce.
-const ADVANCE_MS: (u128, u128) = (30_000, 1_000);
-/// Within the bounds of `ADVANCE_MS`, a top-up takes the remaining credits divided by this, so that all of a project's
+const ADVANCE_MS_MAX: u128 = 30_000;
+const ADVANCE_MS_MIN: u128 = 1_000;
+/// Within the bounds of an advance, a top-up takes the remaining credits divided by this, so that all of a project's
 /// jobs run out together.
 const HEADROOM_DIVISOR: u128 = 4;
 
@@ -77,11 +78,11 @@ impl<'w> Escrow<'w> {
         let held = self.job.hold.map_or(0, |hold| hold.amount.0);
         let available = world.spendable(id);
         let reserved = world.ledger.escrow(id);
-        let own = self.job.submitted.limits.max_credits();
+        let job_max = self.job.submitted.limits.max_credits();
         let spent = Credits(self.job.charged);
         let limits = [
             Some((available.0, CreditLimit::Balance { available, reserved })),
-            own.map(|max| (max.0.saturating_sub(held), CreditLimit::Job { max, spent })),
+            job_max.map(|max| (max.0.saturating_sub(held), CreditLimit::Job { max, spent })),
             project.credits_left_today(world.at).map(|left| (left.0, CreditLimit::Today(left))),
             project.quota.credits.map(|max| (max.0.saturating_sub(reserved.0), CreditLimit::Quota { max, reserved })),
         ];
@@ -90,7 +91,9 @@ impl<'w> Escrow<'w> {
 
     /// Returns how many more tasks can start, if the escrow is raised as far as possible.
     pub fn affordable_count(&self) -> u64 {
-        let count = (self.balance + self.headroom().0).saturating_sub(self.needed_for(0)).checked_div(self.per_task);
+        let (headroom, _) = self.headroom();
+        let count = (self.balance + headroom).saturating_sub(self.needed_for(0)).checked_div(self.per_task);
+        // There is no count if tasks cost nothing, and then no limit either.
         count.and_then(|count| u64::try_from(count).ok()).unwrap_or(u64::MAX)
     }
 
@@ -98,7 +101,9 @@ impl<'w> Escrow<'w> {
     ///
     /// The amount is rounded up, so that short tasks are paid from the surplus instead of each needing a top-up event.
     pub fn top_up(&self, count: u64) -> Credits {
-        Credits(self.shortfall(count).next_multiple_of(self.step().max(1)).min(self.headroom().0))
+        let wanted = self.shortfall(count).next_multiple_of(self.step().max(1));
+        let (headroom, _) = self.headroom();
+        Credits(wanted.min(headroom))
     }
 
     /// Returns the credits to add to the escrow for one more task.
@@ -115,40 +120,43 @@ impl<'w> Escrow<'w> {
         Err(Failure::Credits { project, expense: Expense::Task, cost, limit })
     }
 
+    /// Returns the amount to whose multiples top-ups are rounded.
     fn step(&self) -> u128 {
-        self.per_task.max(self.price.of_cpu_ms(ADVANCE_MS.1))
+        self.per_task.max(self.price.of_cpu_ms(ADVANCE_MS_MIN))
     }
 
+    /// Returns what it costs for all running tasks to go on for `ms`.
     fn price_of_running(&self, ms: u128) -> u128 {
         self.price.of_cpu_ms(ms * u128::from(self.meter.running_cpus.unsigned_abs()))
     }
 
     /// Returns when the running tasks will have used up the escrow, or `None` if they cost nothing.
     pub fn runs_out_at(&self, now: Deadline) -> Option<Deadline> {
-        let left = self.price.cpu_ms_for(self.balance)?.saturating_sub(self.meter.cpu_ms(now));
-        let ms = left.checked_div(self.meter.running_cpus.unsigned_abs().into())?;
-        Some(Deadline(now.0 + ms.min(u32::MAX.into()) as u64))
+        let cpu_ms_left = self.price.cpu_ms_for(self.balance)?.saturating_sub(self.meter.cpu_ms(now));
+        let ms_left = cpu_ms_left.checked_div(self.meter.running_cpus.unsigned_abs().into())?;
+        Some(Deadline(now.0 + ms_left.min(u32::MAX.into()) as u64))
     }
 
     /// Returns the credits to add to the escrow, as far as the limits allow, to pay `unpaid` and for all running tasks
     /// up to now.
     pub fn arrears(&self, unpaid: u128) -> Credits {
         let owed = unpaid + self.price.of_cpu_ms(self.meter.cpu_ms(self.world.cluster.deadline(self.world.at)));
-        Credits(owed.saturating_sub(self.balance).min(self.headroom().0))
+        let (headroom, _) = self.headroom();
+        Credits(owed.saturating_sub(self.balance).min(headroom))
     }
 
     /// Returns the credits to add to the escrow so that the running tasks can continue, as far as the limits allow.
     pub fn advance(&self) -> Credits {
         let headroom = self.headroom().0;
         let ahead = (headroom / HEADROOM_DIVISOR)
-            .clamp(self.price_of_running(ADVANCE_MS.1), self.price_of_running(ADVANCE_MS.0));
+            .clamp(self.price_of_running(ADVANCE_MS_MIN), self.price_of_running(ADVANCE_MS_MAX));
         Credits((self.arrears(0).0 + ahead).min(headroom))
     }
 
     /// Returns the credits that a job which is starting no tasks can give back, or `None` unless it holds several times
     /// what it needs.
     pub fn surplus(&self) -> Option<Credits> {
-        let margin = self.step() + self.price_of_running(ADVANCE_MS.0);
+        let margin = self.step() + self.price_of_running(ADVANCE_MS_MAX);
         let spare = self.balance.saturating_sub(self.needed_for(0));
         let is_idle = self.job.queued_count() == 0 || self.job.paused.is_some();
         if is_idle && spare > 4 * margin { Some(Credits(spare - margin)) } else { None }

@@ -79,12 +79,13 @@ pub(crate) fn reservation(world: &World, id: JobId) -> Result<Credits, Failure> 
 fn check_accumulator_quota(world: &World, job: &Job) -> Result<(), Failure> {
     let id = job.project();
     let quota = world.tenants[id].accumulator_bytes_max();
-    let own = job.accumulator_bytes + job.current_stage().1.accumulator_bytes;
+    let own_bytes = job.accumulator_bytes + job.current_stage().1.accumulator_bytes;
     let others = world.jobs.load(id).accumulator_bytes - job.accumulator_bytes;
-    let counted = if job.hold.is_some() { others } else { others + own };
-    if own > quota || counted > quota {
-        let others = if own <= quota { Some(others) } else { None };
-        return Err(Failure::AccumulatorQuota { project: id, bytes: own, quota, others });
+    let counted_bytes = if job.hold.is_some() { others } else { others + own_bytes };
+    if own_bytes > quota || counted_bytes > quota {
+        // Blame the other jobs only if this one would fit without them.
+        let others = if own_bytes <= quota { Some(others) } else { None };
+        return Err(Failure::AccumulatorQuota { project: id, bytes: own_bytes, quota, others });
     }
     Ok(())
 }

@@ -35,15 +35,16 @@ impl Obstacle {
     pub fn find(world: &World, demand: &Demand, agents: impl Iterator<Item = AgentId>) -> Option<Obstacle> {
         let workers = world.scheduler.workers();
         let conditions = workers.conditions_of(demand);
-        let passed: Vec<(AgentId, usize)> =
+        let passed_counts: Vec<(AgentId, usize)> =
             agents.map(|id| (id, workers.passed_count(id, demand, &conditions))).collect();
-        let most = passed.iter().map(|(_, count)| *count).max().unwrap_or(0);
-        let closest: Vec<AgentId> = passed.iter().filter(|(_, count)| *count == most).map(|(id, _)| *id).collect();
-        let condition = conditions.get(most)?;
+        let passed_max = passed_counts.iter().map(|(_, count)| *count).max().unwrap_or(0);
+        let closest: Vec<AgentId> =
+            passed_counts.iter().filter(|(_, count)| *count == passed_max).map(|(id, _)| *id).collect();
+        let condition = conditions.get(passed_max)?;
         Some(match &condition.test {
             Test::Lacks(refusal) => refused(world, *refusal, demand.consent.as_ref()?, &closest),
             Test::Meets(part) => {
-                let agent = if closest.len() == passed.len() { "agent" } else { "otherwise eligible agent" };
+                let agent = if closest.len() == passed_counts.len() { "agent" } else { "otherwise eligible agent" };
                 let unit = if demand.consent.is_some() { "task" } else { "shard" };
                 let detail = unmet(world, condition, &closest, agent, unit);
                 let alternatives = alternatives(world, condition, &closest);
@@ -58,10 +59,13 @@ impl Obstacle {
     }
 }
 
+/// Describes the consent that the `closest` agents lack, and how to give it.
 fn refused(world: &World, refusal: Refusal, needed: &crate::demand::ConsentNeeded, closest: &[AgentId]) -> Obstacle {
     let project = needed.project;
     let name = &needed.project_name;
-    let lacking = |what: &str, missing: &dyn Fn(&CommandConsent) -> Vec<String>, remedy: fn(String) -> Remedy| {
+    let describe_missing = |what: &str,
+                            missing: &dyn Fn(&CommandConsent) -> Vec<String>,
+                            remedy: fn(String) -> Remedy| {
         let names = closest
             .iter()
             .map(|id| missing(&world.agents[*id].capabilities.commands))
@@ -103,12 +107,17 @@ fn refused(world: &World, refusal: Refusal, needed: &crate::demand::ConsentNeede
             format!("the job needs the network, but no agent that runs the commands of project `{name}` allows it"),
             vec![Remedy::AllowNetwork(name.clone())],
         ),
-        Refusal::Secret => {
-            lacking("secrets", &|given| needed.missing_secrets(given).cloned().collect(), Remedy::ProvideSecret)
-        }
+        Refusal::Secret => describe_missing(
+            "secrets",
+            &|given| needed.missing_secrets(given).cloned().collect(),
+            Remedy::ProvideSecret,
+        ),
         Refusal::Volume => {
-            let (detail, remedies) =
-                lacking("volumes", &|given| needed.missing_volumes(given).cloned().collect(), Remedy::ProvideVolume);
+            let (detail, remedies) = describe_missing(
+                "volumes",
+                &|given| needed.missing_volumes(given).cloned().collect(),
+                Remedy::ProvideVolume,
+            );
             let offered = closest.iter().flat_map(|id| &world.agents[*id].capabilities.commands.volumes);
             let offered = offered
                 .filter(|(entry, _)| CommandConsent::is_entry_for(entry, project, name))
@@ -212,7 +221,7 @@ pub fn check_schedulable(world: &World, demand: &Demand, may_wait: bool) -> Admi
 
 /// Finds a task whose row asks for more than any known agent has, and that would hold up all later ones.
 pub fn too_large_task(world: &World, job: &Job, stage: &Stage) -> Option<Failure> {
-    let mut largest = stage.needs.columns().map(|column| stage.shards.first + column.largest_task());
-    let task = largest.find(|task| !job.submitted.allow_wait && !could_run(world, &stage.demand_of(*task)))?;
+    let mut largest_tasks = stage.needs.columns().map(|column| stage.shards.first + column.largest_task());
+    let task = largest_tasks.find(|task| !job.submitted.allow_wait && !could_run(world, &stage.demand_of(*task)))?;
     Some(Failure::TaskTooLarge(task, stage.demand_of(task).resources()))
 }

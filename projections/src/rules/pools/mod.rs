@@ -54,7 +54,7 @@ impl World {
 fn answer(world: &World, id: EventIndex, poll: &PoolPolled, now: Elapsed) -> Answer {
     let pool = &world.agents.pools()[id];
     let Some(listed) = &poll.listed else { return Answer::default() };
-    let is_listed = |number: &EventIndex| listed.binary_search(number).is_ok();
+    let is_listed = |machine_id: &EventIndex| listed.binary_search(machine_id).is_ok();
     let need = need::of(world, id, now);
 
     let mut ended = Vec::new();
@@ -62,26 +62,26 @@ fn answer(world: &World, id: EventIndex, poll: &PoolPolled, now: Elapsed) -> Ans
     // Counts the machines that are kept in order to take waiting work. The loop visits the oldest first, so if there
     // are too many, those that have queued longest at the engine (such as Slurm) are kept.
     let mut coming_count = 0;
-    for (number, machine) in world.agents.pools().machines(id) {
-        let is_missing =
-            !is_listed(&number) && (machine.agent.is_some() || now >= machine.requested_at.after(LISTING_DELAY_MAX));
-        let is_gone = is_missing || poll.failed.binary_search(&number).is_ok();
-        let is_needless = coming_count >= need.alone || number < pool.declared;
-        if machine.agent.is_none() && !can_enrol(world, number) {
-            ended.push((number, MachineEnd::Withdrawn));
+    for (machine_id, machine) in world.agents.pools().machines(id) {
+        let is_missing = !is_listed(&machine_id)
+            && (machine.agent.is_some() || now >= machine.requested_at.after(LISTING_DELAY_MAX));
+        let is_gone = is_missing || poll.failed.binary_search(&machine_id).is_ok();
+        let is_needless = coming_count >= need.alone || machine_id < pool.declared;
+        if machine.agent.is_none() && !can_enrol(world, machine_id) {
+            ended.push((machine_id, MachineEnd::Withdrawn));
         } else if let Some(reason) = end_of(world, machine, is_gone) {
-            ended.push((number, reason));
-        } else if machine.agent.is_none() && is_needless && is_listed(&number) {
-            ended.push((number, MachineEnd::Withdrawn));
+            ended.push((machine_id, reason));
+        } else if machine.agent.is_none() && is_needless && is_listed(&machine_id) {
+            ended.push((machine_id, MachineEnd::Withdrawn));
         } else {
             if awaits_work(world, machine) {
                 coming_count += 1;
             }
-            kept.push(number);
+            kept.push(machine_id);
         }
     }
 
-    let present_count = listed.len() + kept.iter().filter(|number| !is_listed(number)).count();
+    let present_count = listed.len() + kept.iter().filter(|machine_id| !is_listed(machine_id)).count();
     let room = pool.spec.machines_max.saturating_sub(present_count as u32);
     let lacking = |needed: u32| needed.saturating_sub(coming_count).min(room);
     // The deferral timer runs until the need is met. Otherwise another pool could reset it by dropping its machines for
@@ -109,6 +109,7 @@ fn end_of(world: &World, machine: Machine, is_gone: bool) -> Option<MachineEnd> 
     match world.agents.get(id) {
         None => Some(MachineEnd::Exited),
         Some(agent) if agent.session.is_some() || !is_gone => None,
+        // The agent has enrolled, but never connected.
         Some(agent) if agent.epoch == 0 => Some(MachineEnd::Failed),
         Some(_) if world.scheduler.workers()[id].has_had_work() => Some(MachineEnd::Exited),
         Some(_) => Some(MachineEnd::Unused),
@@ -128,6 +129,7 @@ fn start_limit(world: &World, pool: &Pool, machines: &[EventIndex], now: Elapsed
         return 0;
     }
     match pool.unproven_since() {
+        // An unproven pool tries one machine, and starts no other while that one exists.
         Some(since) => u32::from(machines.iter().all(|number| *number < since)),
         // A pool at most doubles with each poll, which leaves time to find out that the tasks are short.
         None => (machines.len() as u32).clamp(1, PoolPolled::STARTS_MAX),
@@ -175,6 +177,7 @@ pub(super) fn polled(world: &mut World, e: &PoolPolled) {
     world.batch.polls.insert(id, Arc::new(e.clone()));
 }
 
+/// Lets a pool learn what its machines offer, if the agent that has connected runs on one of them.
 pub(super) fn agent_joined(world: &mut World, e: &AgentJoined) {
     let now = world.now();
     let token = world.agents[e.agent].enrolment;
@@ -201,6 +204,7 @@ pub(super) fn apply(world: &mut World, pool: EventIndex, event: &Event) {
     }
 }
 
+/// Removes a machine, and gives up on its agent.
 fn machine_ended(world: &mut World, e: &MachineEnded) {
     let now = world.now();
     let agent = world.agents.pools().machine(e.pool, e.machine).and_then(|machine| machine.agent);
@@ -213,6 +217,7 @@ fn machine_ended(world: &mut World, e: &MachineEnded) {
         && world.agents.get(id).is_some()
     {
         world.agents.end_loss(id);
-        world.scheduler.disconnect(id, false, &world.cluster, world.at);
+        let may_return = false;
+        world.scheduler.disconnect(id, may_return, &world.cluster, world.at);
     }
 }

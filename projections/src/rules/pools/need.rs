@@ -85,6 +85,7 @@ struct Count<'w> {
     shared: Slots,
 }
 
+/// Estimates how many more machines of pool `id` the waiting work could use.
 pub(super) fn of(world: &World, id: EventIndex, now: Elapsed) -> Need {
     let pool = &world.agents.pools()[id];
     let others = world.agents.pools().iter().filter(|(other, _)| *other != id).map(|(_, pool)| pool);
@@ -92,7 +93,7 @@ pub(super) fn of(world: &World, id: EventIndex, now: Elapsed) -> Need {
     let competitors = others
         .filter(|pool| pool.pending_count > 0 && pool.state() == PoolState::Active && is_of_known_size(pool))
         .map(|pool| Competitor { pool, spare: u64::from(pool.pending_count) * WHOLE, samples: Vec::new() });
-    let mut count = Count {
+    let mut estimate = Count {
         world,
         now,
         worthwhile_ms: pool.spec.idle_timeout.0.clamp(WORTHWHILE_MS_MIN, WORTHWHILE_MS_MAX),
@@ -103,9 +104,12 @@ pub(super) fn of(world: &World, id: EventIndex, now: Elapsed) -> Need {
         alone: Slots::default(),
         shared: Slots::default(),
     };
-    count.add_queue(pool);
-    let least = if could_end_pause(world, pool, now) || could_confirm(world, pool) { 1 } else { 0 };
-    Need { alone: count.alone.machine_count().max(least), shared: count.shared.machine_count().max(least) }
+    estimate.add_queue(pool);
+    let machines_min = if could_end_pause(world, pool, now) || could_confirm(world, pool) { 1 } else { 0 };
+    Need {
+        alone: estimate.alone.machine_count().max(machines_min),
+        shared: estimate.shared.machine_count().max(machines_min),
+    }
 }
 
 /// Returns whether work that a pool could run is stuck on lost agents, for which the hub would wait for days.
@@ -141,6 +145,7 @@ fn could_confirm(world: &World, pool: &Pool) -> bool {
 }
 
 impl Count<'_> {
+    /// Counts the queued shards that the pool's machines could run, as far as the search limits allow.
     fn add_queue(&mut self, pool: &Pool) {
         let world = self.world;
         let queue = world.scheduler.queue();
@@ -190,9 +195,9 @@ impl Count<'_> {
             self.alone.add(per_machine, slots);
             for competitor in &mut self.competitors {
                 if let Some(per_machine) = slots_per_machine(&competitor.samples, job, part, &demand) {
-                    let taken = slots.min(competitor.spare * per_machine);
-                    competitor.spare -= taken / per_machine;
-                    slots -= taken;
+                    let covered = slots.min(competitor.spare * per_machine);
+                    competitor.spare -= covered / per_machine;
+                    slots -= covered;
                 }
             }
             self.shared.add(per_machine, slots);
@@ -203,20 +208,20 @@ impl Count<'_> {
     /// job and their project are still allowed.
     fn take_slots(&mut self, id: JobId, part: Part, count: u64) -> u64 {
         let world = self.world;
-        let of_job = self.job_slots.entry(id).or_insert_with(|| {
+        let job_allowance = self.job_slots.entry(id).or_insert_with(|| {
             let allowed = startable_count(world, id).saturating_mul(WHOLE);
             allowed.min(worthwhile_slots(world, id, self.worthwhile_ms, self.now))
         });
-        let mut slots = (count * WHOLE).min(*of_job);
+        let mut slots = (count * WHOLE).min(*job_allowance);
         // Only first attempts are limited by the project's quota of running shards. Retries already count towards it.
         if part == Part::Untouched {
             let project = world.jobs[id].project();
             let allowed = || startable_shards(world, project).saturating_mul(WHOLE);
-            let of_project = self.project_slots.entry(project).or_insert_with(allowed);
-            slots = slots.min(*of_project);
-            *of_project -= slots;
+            let project_allowance = self.project_slots.entry(project).or_insert_with(allowed);
+            slots = slots.min(*project_allowance);
+            *project_allowance -= slots;
         }
-        *of_job -= slots;
+        *job_allowance -= slots;
         slots
     }
 }
@@ -285,5 +290,6 @@ fn worthwhile_slots(world: &World, id: JobId, worthwhile_ms: u64, now: Elapsed) 
         return u64::MAX;
     }
     let lease_count = job.queued_count().div_ceil(job.batch_size().max(1).into()) + busy_count;
-    (lease_count * (lease_ms.max(1) * WHOLE / worthwhile_ms)).saturating_sub(busy_count * WHOLE)
+    let parallelism_per_lease = lease_ms.max(1) * WHOLE / worthwhile_ms;
+    (lease_count * parallelism_per_lease).saturating_sub(busy_count * WHOLE)
 }

@@ -70,10 +70,10 @@ pub fn checkpoint(world: &World, e: &CheckpointReceived, adapters: &dyn Adapters
     let (_, remaining) =
         world.remaining_cells(e.job, e.shard, adapters).ok_or_else(|| reject("the shard cannot be resumed"))?;
     let partial = world.aggregation.partial_shards();
-    let left = remaining.end - remaining.start;
-    let previous = partial.checkpoint(e.job, e.shard).map_or(0, |checkpoint| checkpoint.cells);
-    let cells_min = previous.saturating_add(left.div_ceil(CHECKPOINT_STEPS_MAX));
-    ensure((cells_min..left).contains(&e.cells), || {
+    let cells_left = remaining.end - remaining.start;
+    let previous_cells = partial.checkpoint(e.job, e.shard).map_or(0, |checkpoint| checkpoint.cells);
+    let cells_min = previous_cells.saturating_add(cells_left.div_ceil(CHECKPOINT_STEPS_MAX));
+    ensure((cells_min..cells_left).contains(&e.cells), || {
         reject("it is too close to the previous one, or not before the end of the shard")
     })?;
     ensure(e.checks.bits == 0, || reject("it failed validation"))?;
@@ -87,11 +87,11 @@ pub fn failure(world: &World, e: &ShardReportedFailed) -> Admitted {
     world.agents.require_session(e.agent, e.epoch)?;
     let grant = |shard| world.scheduler.leases().find(e.agent, LeaseId { job: e.job, shard, attempt: e.attempt });
     let mut roles = e.shards.iter().map(|shard| grant(shard).map(|grant| grant.role));
-    let first = roles.next().flatten();
+    let first_role = roles.next().flatten();
     // A finished job's tasks cannot be reported as failed: its escrow is released only when the hub revokes the last
     // lease.
     let is_being_stopped = world.jobs.get(e.job).is_some_and(|job| job.ended.is_some() && job.has_tasks());
-    ensure(first.is_some() && !is_being_stopped && roles.all(|role| role == first), || {
+    ensure(first_role.is_some() && !is_being_stopped && roles.all(|role| role == first_role), || {
         Rejection::internal("a failure must refer to live leases of the agent that have the same role")
     })
 }

@@ -32,10 +32,11 @@ pub fn received(world: &mut World, e: &ResultReceived) {
 
 /// Sets the outcome of the oldest undecided results, and returns the event that received them.
 fn set_outcome(world: &mut World, agent: AgentId, first: LeaseId, count: u64, outcome: Outcome) -> EventIndex {
-    let (from, position) =
+    // The drain removes all `count` entries, although only the first is read.
+    let (sender, position) =
         world.batch.undecided.drain(..count as usize).next().expect("only results of this batch are decided");
     let is_next =
-        from == agent && world.aggregation.chains()[agent].get(position).is_some_and(|result| result.lease == first);
+        sender == agent && world.aggregation.chains()[agent].get(position).is_some_and(|result| result.lease == first);
     assert!(is_next, "results must be decided in order of arrival");
     let received = world.aggregation.chains_mut().decide(agent, position, count, outcome);
     world.batch.because(received);
@@ -167,8 +168,8 @@ pub fn signed(world: &mut World, e: &ResultsSigned, adapters: &dyn Adapters) {
     // A result that covers only part of a shard cannot be confirmed, so a shard that needs confirmation is computed
     // again in full.
     let shards = work.iter().map(|(result, _)| (result.lease.job, result.lease.shard));
-    let parts = shards.filter(|(job, shard)| world.aggregation.partial_shards().cells_done(*job, *shard) > 0);
-    let unconfirmable = Vec::from_iter(parts.filter(|shard| outsiders::needs_confirmation(world, *shard, agent)));
+    let resumed = shards.filter(|(job, shard)| world.aggregation.partial_shards().cells_done(*job, *shard) > 0);
+    let unconfirmable = Vec::from_iter(resumed.filter(|shard| outsiders::needs_confirmation(world, *shard, agent)));
     sampling::sample(world, &work, adapters);
     for answer in answers {
         spot_checks::answered(world, answer);
@@ -199,6 +200,7 @@ pub fn resumed(world: &mut World, e: &ShardResumed, adapters: &dyn Adapters) {
     world.batch.because(checkpoint.received);
 }
 
+/// Folds the same result into a job's accumulators once for each of `shards`.
 fn fold(world: &mut World, id: JobId, agent: AgentId, shards: &[ShardIndex], result: &[u8], adapters: &dyn Adapters) {
     let job = &world.jobs[id];
     // Group the shards by stage, because shards that are rerun after a recall may belong to earlier stages.

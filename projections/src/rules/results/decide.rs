@@ -36,7 +36,8 @@ pub fn accept_or_reject(d: &mut Decider<'_>) {
     }
 }
 
-/// A result counts only while its agent holds the lease.
+/// Returns the class in which a result is accepted, or why it is rejected. It counts only while its agent holds the
+/// lease.
 fn judge(
     world: &World,
     agent: AgentId,
@@ -85,7 +86,8 @@ pub fn void_unsigned(d: &mut Decider<'_>) {
         for (_, result) in d.world.aggregation.chains()[agent].accepted().filter(|(_, result)| result.deadline <= now) {
             let LeaseId { job, shard, attempt } = result.lease;
             let accrual = result.accrual.expect("a result is paid for in the batch that accepts it");
-            groups.entry((job, attempt, result.outcome == Outcome::Accepted)).or_default().insert(shard, accrual);
+            let is_requeued = result.outcome == Outcome::Accepted;
+            groups.entry((job, attempt, is_requeued)).or_default().insert(shard, accrual);
         }
         for ((job, attempt, is_requeued), accruals) in groups {
             d.working_on(job);

@@ -44,6 +44,7 @@ impl FreedCpus {
     }
 }
 
+/// Returns whether `job` may keep the CPUs that it has freed on an agent, although another job is `first` in line.
 fn may_keep(world: &World, agent: AgentId, job: JobId, first: JobId) -> bool {
     let queue = world.scheduler.queue();
     if job == first || !queue.has_untouched_next(job) || !may_overtake(world, agent, job, first) {
@@ -65,6 +66,8 @@ fn may_keep(world: &World, agent: AgentId, job: JobId, first: JobId) -> bool {
     siblings.all(|sibling| may_overtake(world, agent, job, sibling))
 }
 
+/// Returns whether job `id` may go ahead of a competitor: it uses no more CPUs, and its lead in fair share is worth at
+/// most [`LEAD_MS_MAX`] of its running time.
 fn may_overtake(world: &World, agent: AgentId, id: JobId, competitor_id: JobId) -> bool {
     if id == competitor_id {
         return true;

@@ -67,6 +67,7 @@ pub fn end_without_result(world: &mut World, end: LeaseEnd<'_>, reason: RequeueR
             let requeue = ShardRequeued { job, shards, reason, attempt };
             world.batch.ended_leases.push_back(EndedLease { agent, requeue, reported, cause: now.index });
         }
+        // The leases were for spot checks, which are reopened instead of requeued.
         None => {
             for shard in shards.iter() {
                 world.verification.spot_checks_mut().reopen(LeaseId { job, shard, attempt }, DurationMs(0), now);
@@ -118,11 +119,13 @@ pub fn revoked(world: &mut World, e: &LeaseRevoked) {
     end_without_result(world, end, reason, None);
 }
 
+/// Ends leases of shards for which another attempt's result was accepted in this batch.
 fn lost_race(world: &mut World, end: LeaseEnd<'_>) {
     for lease in end.shards.iter().map(|shard| LeaseId { job: end.job, shard, attempt: end.attempt }) {
-        let at = world.batch.lost_races.iter().position(|lost| (lost.agent, lost.lease) == (end.agent, lease));
-        let lost =
-            at.and_then(|at| world.batch.lost_races.remove(at)).expect("another attempt was accepted in this batch");
+        let index = world.batch.lost_races.iter().position(|lost| (lost.agent, lost.lease) == (end.agent, lease));
+        let lost = index
+            .and_then(|index| world.batch.lost_races.remove(index))
+            .expect("another attempt was accepted in this batch");
         world.batch.because(lost.cause);
     }
     let now = world.now();
@@ -133,9 +136,9 @@ fn lost_race(world: &mut World, end: LeaseEnd<'_>) {
 
 /// Ends the leases of shards that their agent has failed or handed back.
 pub fn reported_failed(world: &mut World, e: &ShardReportedFailed) {
-    let is_own =
+    let is_of_failed_lease =
         |(lease, _): &(LeaseId, _)| (lease.job, lease.attempt) == (e.job, e.attempt) && e.shards.contains(lease.shard);
-    let mut text = world.batch.attempt_log.take().filter(is_own).map(|(_, log)| log).unwrap_or_default();
+    let mut text = world.batch.attempt_log.take().filter(is_of_failed_lease).map(|(_, log)| log).unwrap_or_default();
     if text.len() > QUOTED_BYTES_MAX {
         text.truncate(text.floor_char_boundary(QUOTED_BYTES_MAX));
         text.push('…');
@@ -150,14 +153,14 @@ pub fn reported_failed(world: &mut World, e: &ShardReportedFailed) {
     };
     let end =
         LeaseEnd { agent: e.agent, job: e.job, attempt: e.attempt, shards: &e.shards, freed_by: world.batch.index };
-    let built = Vec::from_iter(end.leases().filter(|lease| world.scheduler.is_set_aside(e.agent, *lease)));
+    let set_aside_leases = Vec::from_iter(end.leases().filter(|lease| world.scheduler.is_set_aside(e.agent, *lease)));
     end_without_result(world, end, reason, Some(Diagnostic { code: e.code, text }));
     if let Some(target) = move_target {
         prefer_agent(world, e.job, e.shards.0[0].first, target);
     }
     if reason == RequeueReason::HandedBack {
         metering::handed_back(world, e.job, e.agent);
-        for lease in built {
+        for lease in set_aside_leases {
             record_build(world, e.agent, lease);
         }
     }
@@ -206,14 +209,14 @@ fn raise_reservation(world: &mut World, e: &ShardReportedFailed) -> bool {
             break;
         }
         let mut resources = work.demand(&world.jobs[e.job], shard).resources();
-        let most =
+        let bytes_max =
             outsiders::confirmable_capacity(world, (e.job, shard), e.agent, |mut capacity| *resource(&mut capacity));
         let bytes = resource(&mut resources);
         // The failure may come from a spot check whose result has since been recalled. Such a shard has no history to
         // amend.
         let is_recalled = *work.state(shard) == ShardState::Untouched;
-        if (1..most).contains(bytes) && !is_recalled {
-            *bytes = bytes.saturating_mul(2).min(most);
+        if (1..bytes_max).contains(bytes) && !is_recalled {
+            *bytes = bytes.saturating_mul(2).min(bytes_max);
             amend_history(world, e.job, shard, |history| history.raised = Some(resources));
             is_raised = true;
         }
@@ -228,9 +231,10 @@ pub fn requeued(world: &mut World, e: &ShardRequeued) {
     } else if e.reason.follows_result() {
         tasks::rows::withdraw(world, e)
     } else {
-        let at = world.batch.ended_leases.iter().position(|ended| ended.requeue == *e);
-        let ended =
-            at.and_then(|at| world.batch.ended_leases.remove(at)).expect("the shards' leases ended in this batch");
+        let index = world.batch.ended_leases.iter().position(|ended| ended.requeue == *e);
+        let ended = index
+            .and_then(|index| world.batch.ended_leases.remove(index))
+            .expect("the shards' leases ended in this batch");
         world.batch.because(ended.cause);
         trust::count_failure(world, &ended);
         ended.agent

@@ -20,7 +20,8 @@ const WITHHELD_SEEN_MAX: usize = 256;
 
 /// Leases shards to an agent.
 pub fn assign(d: &mut Decider<'_>, job: JobId, agent: AgentId, shards: Runs, attempt: AttemptNumber, role: Role) {
-    assign_batches(d, job, agent, (shards, 1), attempt, role);
+    let batch_size = 1;
+    assign_batches(d, job, agent, (shards, batch_size), attempt, role);
 }
 
 /// Leases batches of one size to an agent, given the first shard of each.

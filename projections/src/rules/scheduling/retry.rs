@@ -84,8 +84,12 @@ fn is_exhausted(world: &World, e: &ShardRequeued, shard: ShardIndex, is_permanen
                 job.has_tasks() && matches!(e.reason, RequeueReason::Failed | RequeueReason::Rejected);
             // Unless the failure depends on the agent, a limit set by the client applies exactly, and a permanent error
             // only needs corroboration.
-            let is_certain = is_at_limit && own_limit.is_some() || is_hopeless && is_corroborated(world, e.job, shard);
-            is_certain && !depends_on_agent || (is_at_limit || is_hopeless) && is_widely_tried(world, e.job, shard)
+            let is_certain =
+                (is_at_limit && own_limit.is_some()) || (is_hopeless && is_corroborated(world, e.job, shard));
+            if is_certain && !depends_on_agent {
+                return true;
+            }
+            (is_at_limit || is_hopeless) && is_widely_tried(world, e.job, shard)
         }
         // The other limits are checked before an attempt ends, where they determine the reason for its end.
         _ => false,
@@ -167,9 +171,9 @@ pub fn candidates_for<'w>(world: &'w World, demand: Cow<'w, Demand>) -> impl Ite
 /// These agents' reports are then not enough, because they could collude to fail other people's jobs.
 pub(super) fn uncorroborated(world: &World, job: JobId, shard: ShardIndex, agents: &[AgentId]) -> Option<ProviderId> {
     let provider = world.agents[*agents.first()?].provider;
-    let is_of_another = |id: AgentId| world.agents[id].provider != provider;
-    let is_alone = !agents.iter().copied().any(is_of_another);
-    if is_alone && candidates(world, job, shard).any(is_of_another) { Some(provider) } else { None }
+    let has_other_provider = |id: AgentId| world.agents[id].provider != provider;
+    let have_one_provider = !agents.iter().copied().any(has_other_provider);
+    if have_one_provider && candidates(world, job, shard).any(has_other_provider) { Some(provider) } else { None }
 }
 
 fn is_corroborated(world: &World, job: JobId, shard: ShardIndex) -> bool {

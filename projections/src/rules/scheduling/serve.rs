@@ -61,15 +61,17 @@ enum Offer {
 /// `cut_in` assigns spot checks and speculative attempts, which have no place in the queue. They must not be starved by
 /// new work, but may not take the agents that the work at the head of the line is waiting for.
 pub fn serve_queue(d: &mut Decider<'_>, cut_in: impl FnOnce(&mut Decider<'_>)) {
-    let is_complete = pass(d, false);
+    let assigns_untouched = false;
+    let is_complete = pass(d, assigns_untouched);
     let withheld_for_queue = d.withheld.clone();
-    let index = d.world.batch.index;
+    let index_before_cut_in = d.world.batch.index;
     cut_in(d);
-    if !is_complete || d.world.batch.index != index {
+    if !is_complete || d.world.batch.index != index_before_cut_in {
         // Release the agents that the first pass kept free for large shards. The second pass starts from the head of
         // the queue, and withholds them again when it reaches those shards.
         d.withheld.retain(|id| !withheld_for_queue.contains(id));
-        pass(d, true);
+        let assigns_untouched = true;
+        pass(d, assigns_untouched);
     }
 }
 
@@ -105,11 +107,11 @@ fn pass(d: &mut Decider<'_>, assigns_untouched: bool) -> bool {
         let Place { job, part, .. } = next;
         d.working_on(job);
         let offer = offer(d, lane, job, part);
-        let kept = match offer {
+        let affinity_offer = match offer {
             Offer::Leases { agent, .. } if assigns_untouched => offer_freed_cpus(d, &mut freed, agent, job),
             _ => None,
         };
-        let (job, offer) = kept.unwrap_or((job, offer));
+        let (job, offer) = affinity_offer.unwrap_or((job, offer));
         match offer {
             Offer::Leases { .. } if part == Part::Untouched && !assigns_untouched => return false,
             Offer::Leases { agent, shards, batch_size, attempt } => {
@@ -143,6 +145,7 @@ fn pass(d: &mut Decider<'_>, assigns_untouched: bool) -> bool {
     true
 }
 
+/// Works out what one entry of the queue gets, within the limits of its job and of the batch.
 fn offer(d: &Decider<'_>, lane: &Lane, job: JobId, part: Part) -> Offer {
     match (startable_count(d.world, job).min(d.assignable), part) {
         (0, _) => Offer::Nothing,
@@ -195,14 +198,18 @@ fn offer_untouched(
         return Offer::Withhold { agents, size: demand.resources(), resume_at };
     };
 
+    // The agent gets at most its even share of the shards, in batches small enough to spread over its CPUs.
     let share = even_share(world, demand, work.untouched().shard_count());
-    let alike = share.min(run.count()).min(stage.needs.alike_count(stage.local(first)));
-    let per_cpu = share.div_ceil(world.scheduler.workers()[agent].capacity.cpus.into());
-    let batch_size = alike.min(per_cpu).min(job.batch_size().into()) as u32;
-    let count = (alike / u64::from(batch_size)).min(room).min(count_max).min(startable_shards(world, job.project()));
+    let alike_count = share.min(run.count()).min(stage.needs.alike_count(stage.local(first)));
+    let shards_per_cpu = share.div_ceil(world.scheduler.workers()[agent].capacity.cpus.into());
+    let batch_size = alike_count.min(shards_per_cpu).min(job.batch_size().into()) as u32;
+    let lease_count =
+        (alike_count / u64::from(batch_size)).min(room).min(count_max).min(startable_shards(world, job.project()));
     let shards = match batch_size {
-        1 => Runs::span(first, first + (count - 1) as u32),
-        _ => Runs::ascending((0..count.min(BATCHES_MAX) as u32).map(|at| first + at * batch_size)),
+        1 => Runs::span(first, first + (lease_count - 1) as u32),
+        _ => Runs::ascending(
+            (0..lease_count.min(BATCHES_MAX) as u32).map(|batch_index| first + batch_index * batch_size),
+        ),
     };
     let attempt = world.verification.recalls().attempt_offset(id, first) + 1;
     Offer::Leases { agent, shards, batch_size, attempt }

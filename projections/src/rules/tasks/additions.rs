@@ -36,7 +36,7 @@ pub fn admit(world: &World, by: Option<&RequestOrigin>, e: &TasksAdded, adapters
 
     let by = by.copied().unwrap_or_default();
     let adapter = job.adapter(adapters).tasks().expect("only jobs with tasks are open");
-    let summary = summary(world, by, e, adapter);
+    let summary = summary_after(world, by, e, adapter);
     // A task's agent can read every blob of the job, so one submitter's tasks could read another's variables.
     ensure(!(summary.has_variables && summary.has_several_submitters), || {
         let reason = "if a job sets environment variables, all of its tasks must come from one API key";
@@ -47,7 +47,7 @@ pub fn admit(world: &World, by: Option<&RequestOrigin>, e: &TasksAdded, adapters
         Rejection::out_of_range("/spec/each", detail)
     })?;
 
-    let stage = stage(world, by, e, adapter)?;
+    let stage = build_stage(world, by, e, adapter)?;
     if stage.demand != job.stages[0].demand {
         check_schedulable(world, &stage.demand, job.submitted.allow_wait)?;
     }
@@ -56,6 +56,7 @@ pub fn admit(world: &World, by: Option<&RequestOrigin>, e: &TasksAdded, adapters
     Err(Rejection::Unschedulable { detail, remedies: Vec::new() })
 }
 
+/// Checks an addition against a job's limits on tasks and on unfinished additions.
 fn check_limits(job: &Job, e: &TasksAdded) -> Admitted {
     ensure(e.count > 0, || Rejection::internal("an addition must have tasks"))?;
     ensure(job.shard_count + u64::from(e.count) <= OPEN_JOB_TASKS_MAX, || {
@@ -72,7 +73,7 @@ fn check_limits(job: &Job, e: &TasksAdded) -> Admitted {
 }
 
 /// Returns the job's summary as it is after an addition.
-fn summary(world: &World, by: RequestOrigin, e: &TasksAdded, adapter: &dyn TaskAdapter) -> AdditionSummary {
+fn summary_after(world: &World, by: RequestOrigin, e: &TasksAdded, adapter: &dyn TaskAdapter) -> AdditionSummary {
     let job = &world.jobs[e.job];
     let is_private =
         |digest: &Digest| world.tenants.blobs().get(job.project(), digest).is_some_and(|blob| blob.is_private);
@@ -88,7 +89,12 @@ fn summary(world: &World, by: RequestOrigin, e: &TasksAdded, adapter: &dyn TaskA
 }
 
 /// Builds the stage of an addition, unless its spec is invalid or does not fit its job.
-fn stage(world: &World, by: RequestOrigin, e: &TasksAdded, adapter: &dyn TaskAdapter) -> Result<Stage, Rejection> {
+fn build_stage(
+    world: &World,
+    by: RequestOrigin,
+    e: &TasksAdded,
+    adapter: &dyn TaskAdapter,
+) -> Result<Stage, Rejection> {
     let job = &world.jobs[e.job];
     let patched = patched_spec(&job.submitted.spec, &e.spec_patch);
     let patched = patched.ok_or_else(|| Rejection::internal("the patch of a spec must be a JSON object"))?;
@@ -143,8 +149,8 @@ fn stage(world: &World, by: RequestOrigin, e: &TasksAdded, adapter: &dyn TaskAda
 pub fn added(world: &mut World, by: Option<&RequestOrigin>, e: &TasksAdded, adapters: &dyn Adapters) {
     let by = by.copied().unwrap_or_default();
     let adapter = world.jobs[e.job].adapter(adapters).tasks().expect("only jobs with tasks are open");
-    let summary = summary(world, by, e, adapter);
-    let stage = stage(world, by, e, adapter).expect("admitted with this spec");
+    let summary = summary_after(world, by, e, adapter);
+    let stage = build_stage(world, by, e, adapter).expect("admitted with this spec");
     let tasks = stage.shards;
     let record = Addition {
         job: e.job,

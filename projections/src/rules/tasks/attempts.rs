@@ -98,7 +98,8 @@ pub fn abandoned(world: &mut World, e: &ShardAbandoned) {
         world.batch.because(wait.expect("an abandoned task has been requeued").origin);
         let attempt = world.scheduler.history(e.job, shard).last_attempt;
         let outcome = RowOutcome::Abandoned(e.cause.clone());
-        rows::finish(world, e.agent, LeaseId { job: e.job, shard, attempt }, 1, false, outcome);
+        let has_succeeded = false;
+        rows::finish(world, e.agent, LeaseId { job: e.job, shard, attempt }, 1, has_succeeded, outcome);
     }
 }
 

@@ -76,14 +76,14 @@ pub fn cancel_requested(d: &mut Decider<'_>) {
 
 /// Returns the leases that are running a task which is to be cancelled.
 fn stoppable(world: &World, job: JobId) -> Vec<(AgentId, LeaseId)> {
-    let is_alone = |lease: LeaseId| {
+    let stops_no_other_task = |lease: LeaseId| {
         world.scheduler.work(job).is_some_and(|work| work.batch_of(lease.shard).count() == 1)
             || world.scheduler.attempts().observed(lease).is_some_and(|seen| seen.is_shortened)
     };
     let mut leases = Vec::new();
     for (agent, grant) in world.scheduler.leases().of_job(job) {
         for lease in grant.leases() {
-            if request_for(world, job, lease.shard).is_some() && is_alone(lease) {
+            if request_for(world, job, lease.shard).is_some() && stops_no_other_task(lease) {
                 leases.push((agent, lease));
             }
         }
@@ -97,13 +97,9 @@ pub fn cancelled(world: &mut World, TasksCancelled { job, tasks }: &TasksCancell
         world.batch.because(request_for(world, *job, task));
         let were_started = world.scheduler.work(*job).is_some_and(|work| work.wait(task).is_some());
         advance(world, *job, Progress::Settled { were_started }, 1);
-        rows::finish(
-            world,
-            AgentId::default(),
-            LeaseId { job: *job, shard: task, attempt: 0 },
-            1,
-            false,
-            RowOutcome::Cancelled,
-        );
+        // A cancelled task's row has 0 for its agent and its attempt.
+        let lease = LeaseId { job: *job, shard: task, attempt: 0 };
+        let has_succeeded = false;
+        rows::finish(world, AgentId::default(), lease, 1, has_succeeded, RowOutcome::Cancelled);
     }
 }

@@ -138,7 +138,7 @@ fn adopt_checkpoint(world: &mut World, e: &AttemptSalvaged, assigned: EventIndex
         && work.history(e.shard).last_attempt == e.attempt
         && let Some(outcome @ TaskOutcome { verdict: TaskVerdict::Checkpointed(digest), .. }) =
             outcome_of(world, e.job, &e.result[..].into(), adapters)
-        && let upload @ Some(_) = world.tenants.blobs().other_uploads(e.job, (assigned, e.shard), digest).1
+        && let (_, upload @ Some(_)) = world.tenants.blobs().other_uploads(e.job, (assigned, e.shard), digest)
     {
         let saved = SavedState { digest, upload };
         super::rows::save_checkpoint(world, e.job, e.shard, saved, outcome.usage());
@@ -184,6 +184,8 @@ pub fn restore(d: &mut Decider<'_>) {
     }
 }
 
+/// Returns whether an agent can get back an attempt that was revoked while it was away: the task is still waiting, has
+/// had no later attempt, and could start on that agent now.
 fn is_restorable(world: &World, agent: AgentId, lease: LeaseId) -> bool {
     let (Some(work), Some(attempt)) =
         (world.scheduler.work(lease.job), world.scheduler.attempts().interrupted(agent, lease))

@@ -36,8 +36,12 @@ pub fn require_ordinary(id: JobId, job: &Job, action: &str) -> Admitted {
 ///
 /// Once an attempt has been lost, only the rules for retries apply. Together, the two could rule out every agent.
 pub fn avoided_agent(world: &World, job: JobId, task: ShardIndex) -> Option<AgentId> {
-    let first = world.jobs[job].submitted.recheck.as_ref()?.first_agent(task)?;
+    let original_agent = world.jobs[job].submitted.recheck.as_ref()?.first_agent(task)?;
     let history = world.scheduler.history(job, task);
     let is_unhindered = history.setbacks == Setbacks::default() && history.stay_min.0 == 0;
-    if is_unhindered && candidates(world, job, task).any(|agent| agent != first) { Some(first) } else { None }
+    if is_unhindered && candidates(world, job, task).any(|agent| agent != original_agent) {
+        Some(original_agent)
+    } else {
+        None
+    }
 }

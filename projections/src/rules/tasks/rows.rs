@@ -43,10 +43,11 @@ impl Finished {
             world.aggregation.chains()[e.agent].unsigned_from(*position).take(e.shards.count() as usize)
         {
             let mut parts = adapter.outcomes(inline.as_ref().expect("an undecided result is inline"));
-            let mut left = work.batch_of(lease.shard).count() as u32;
+            let mut tasks_left = work.batch_of(lease.shard).count() as u32;
+            // Cut off the outcomes beyond the tasks that the lease covers.
             parts.retain_mut(|part| {
-                part.count = part.count.min(left);
-                left -= part.count;
+                part.count = part.count.min(tasks_left);
+                tasks_left -= part.count;
                 part.count > 0
             });
             if let (Some(digest), Some(assigned)) = (parts[0].checkpoint, world.upload_grant(e.agent, *lease)) {
@@ -81,6 +82,7 @@ impl Finished {
                 work.shorten_batch(job, lease.shard, count, world.batch.index);
                 work.end_batch(job, lease.shard);
             });
+            // Accepting the result has already counted the first task of the batch.
             world.jobs.advance(end.job, Progress::Settled { were_started: false }, u64::from(count - 1));
             for part in parts {
                 let has_succeeded = part.verdict == TaskVerdict::Succeeded;
@@ -133,11 +135,11 @@ impl Finished {
     /// Returns what a task that has run out of memory reserves next, or `None` if it cannot get more.
     fn with_more_memory(world: &World, lease: LeaseId) -> Option<Resources> {
         let mut demand = world.scheduler.work(lease.job)?.demand(&world.jobs[lease.job], lease.shard);
-        let before = demand.required.memory_bytes;
+        let previous_bytes = demand.required.memory_bytes;
         demand.to_mut().required.memory_bytes =
-            before.saturating_mul(2).min(world.jobs[lease.job].tasks()?.policy.max_memory_bytes?);
+            previous_bytes.saturating_mul(2).min(world.jobs[lease.job].tasks()?.policy.max_memory_bytes?);
         let raised = demand.resources();
-        if raised.memory_bytes <= before {
+        if raised.memory_bytes <= previous_bytes {
             return None;
         }
         // Raise the memory only if a live pool or a connected agent can provide it. An offline agent may never return,
@@ -196,6 +198,7 @@ pub(super) fn save_checkpoint(world: &mut World, job: JobId, task: ShardIndex, s
     drop_checkpoint(world, job, replaced);
 }
 
+/// Releases the blob of a checkpoint that is no longer needed, if this job has uploaded it.
 fn drop_checkpoint(world: &mut World, job: JobId, checkpoint: Option<SavedState>) {
     if let Some(SavedState { digest, upload: Some(Upload { bytes, recorded }) }) = checkpoint {
         world.tenants.blobs_mut().remove_of_task(world.jobs[job].project(), job, bytes);

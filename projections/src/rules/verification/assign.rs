@@ -39,6 +39,7 @@ struct Pending {
 }
 
 impl Pending {
+    /// Emits the pending assignments, and empties the list.
     fn flush(&mut self, d: &mut Decider<'_>) {
         for ((job, _, agent, attempt), shards) in core::mem::take(self).shards {
             let role = if d.world.agents[agent].anchor { Role::Anchor } else { Role::SpotCheck };
@@ -100,9 +101,10 @@ pub fn assign_spot_checks(d: &mut Decider<'_>) {
                     pending.flush(d);
                 }
             }
-            no_agent => {
+            Some((_, Checker::None)) | None => {
                 pending.flush(d);
-                abandon(d, &check, if no_agent.is_some() { AbandonReason::NoAgent } else { AbandonReason::Unanswered });
+                let reason = if attempt.is_some() { AbandonReason::NoAgent } else { AbandonReason::Unanswered };
+                abandon(d, &check, reason);
             }
         }
         d.defer_if(ready.len() >= d.world.scheduler.search_limit(CHECKS_SEEN_MAX));
@@ -131,6 +133,7 @@ impl<'w> Eligibility<'w> {
         self.world.agents[id].accepts_work() && self.allows_once_connected(id)
     }
 
+    /// Like [`Eligibility::allows`], but ignores whether the agent is offline or draining.
     fn allows_once_connected(&self, id: AgentId) -> bool {
         let Eligibility { world, check, demand, wants_fresh } = self;
         if check.is_required {
@@ -190,16 +193,14 @@ fn choose(d: &Decider<'_>, eligibility: &mut Eligibility<'_>, pending: &Pending)
             return found;
         }
     }
+    // No agent can take the check now. Wait for an absent one that could, unless an anchor already has a result.
     let has_anchor = check.results().any(|result| world.agents.is_anchor(result.agent));
     let absent = available(world, job, &eligibility.demand).find(|(id, _)| !has_anchor && eligibility.can_vote(*id));
     if let Some((_, Some(until))) = absent {
         d.wake_at(until);
     }
-    if absent.is_some() || world.jobs[job].is_critical() && !check.is_disputed() {
-        Checker::Busy
-    } else {
-        Checker::None
-    }
+    let must_wait = absent.is_some() || (world.jobs[job].is_critical() && !check.is_disputed());
+    if must_wait { Checker::Busy } else { Checker::None }
 }
 
 /// Searches for an eligible agent with room for a check. Providers that have not computed the shard yet are preferred.

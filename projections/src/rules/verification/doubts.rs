@@ -53,6 +53,8 @@ pub fn investigate(d: &mut Decider<'_>, id: JobId, failure: &Failure) -> bool {
         suspects.map(|result| result.lease.shard).filter(|shard| !under_way.contains(shard)).take(room),
     );
     if shards.is_empty() {
+        // There is nothing new to check. A failed shard still waits for the checks of earlier stages that are under
+        // way.
         return !matches!(failure, Failure::Effect(..)) && under_way.first().is_some_and(|shard| *shard < end);
     }
     d.emit(ResultsDoubted { job: id, shards });

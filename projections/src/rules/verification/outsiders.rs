@@ -97,14 +97,14 @@ pub fn acceptable_builds<'d>(d: &'d Decider<'_>, id: JobId, demand: &Demand) -> 
         }
     }
     let rank = |(providers, has_anchor): &(BTreeSet<ProviderId>, bool)| {
-        let needed = if !has_anchor {
+        let providers_needed = if !has_anchor {
             3
         } else if job.is_critical() {
             2
         } else {
             1
         };
-        if providers.len() >= needed || job.submitted.verify == Some(Verify::None) {
+        if providers.len() >= providers_needed || job.submitted.verify == Some(Verify::None) {
             BuildRank::SettlesDisputes
         } else if providers.len() >= 2 {
             BuildRank::TwoProviders
@@ -126,14 +126,14 @@ pub fn confirmable_capacity(
     reporter: AgentId,
     resource: impl Fn(Resources) -> u64,
 ) -> u64 {
-    let mut of_anchors = 0;
+    let mut anchor_capacity = 0;
     let mut by_provider = BTreeMap::new();
     for (agent, _) in available(world, id, &demand_of_check(world, id, shard)) {
         let capacity = resource(world.scheduler.workers()[agent].capacity);
-        let most = by_provider.entry(world.agents[agent].provider).or_default();
-        *most = capacity.max(*most);
+        let provider_capacity = by_provider.entry(world.agents[agent].provider).or_default();
+        *provider_capacity = capacity.max(*provider_capacity);
         if world.agents[agent].anchor && !world.jobs[id].is_critical() {
-            of_anchors = capacity.max(of_anchors);
+            anchor_capacity = capacity.max(anchor_capacity);
         }
     }
     let is_believed = world.agents[reporter].anchor
@@ -143,5 +143,6 @@ pub fn confirmable_capacity(
     }
     let mut capacities = Vec::from_iter(by_provider.into_values());
     capacities.sort_unstable();
-    capacities.into_iter().rev().take(2).min().unwrap_or(0).max(of_anchors)
+    // Two providers can supply the second largest capacity. If there is only one provider, its own counts.
+    capacities.into_iter().rev().take(2).min().unwrap_or(0).max(anchor_capacity)
 }

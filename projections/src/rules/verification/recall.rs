@@ -42,24 +42,25 @@ pub fn recall_results(world: &mut World, agent: AgentId, id: JobId, adapters: &d
     for grant in world.scheduler.leases().of(agent).iter().filter(|grant| grant.job == id) {
         world.aggregation.partial_shards_mut().drop_checkpoints(id, &grant.shards);
     }
-    for (at, &stage) in stages.iter().enumerate() {
+    for (position, &stage) in stages.iter().enumerate() {
         if !world.aggregation.accumulators().has_results_of((id, stage), agent) {
             continue;
         }
         // If a later stage was planned from this one, keep its current results to compare them with the rerun. Do so
         // only at the first recall, after which the accumulators no longer hold what that plan was based on.
-        let is_first_doubt = at + 1 < stages.len()
+        let is_first_doubt = position + 1 < stages.len()
             && world.verification.recalls().doubted_stages(id).all(|(doubted, _)| doubted != stage);
-        let before = if is_first_doubt { world.aggregation.accumulators().of_stage(id, stage) } else { None };
+        let earlier_results = if is_first_doubt { world.aggregation.accumulators().of_stage(id, stage) } else { None };
         let is_leaving = world.verification.trust()[agent].lease_limit() == 0;
-        let bound = world.jobs[id].bind(stage, adapters);
-        let (dropped, authors) = world.aggregation.accumulators_mut().recall((id, stage), bound, agent, is_leaving);
+        let bound_stage = world.jobs[id].bind(stage, adapters);
+        let (dropped, authors) =
+            world.aggregation.accumulators_mut().recall((id, stage), bound_stage, agent, is_leaving);
         world.verification.recalls_mut().add_replaced(id, authors);
-        let dropped = dropped.unwrap_or_else(|| folded_shards(world, id, bound.stage.shards));
+        let dropped = dropped.unwrap_or_else(|| folded_shards(world, id, bound_stage.stage.shards));
         if !dropped.is_empty()
-            && let Some(before) = before
+            && let Some(earlier_results) = earlier_results
         {
-            world.verification.recalls_mut().doubt((id, stage), Some(digest_of_results(bound, &before)));
+            world.verification.recalls_mut().doubt((id, stage), Some(digest_of_results(bound_stage, &earlier_results)));
         }
         rerun(world, id, dropped);
     }
@@ -122,6 +123,7 @@ fn rerun(world: &mut World, id: JobId, mut dropped: ShardSet) {
     }
 }
 
+/// Notes that shards have to be requeued, and drops the spot checks of their results.
 fn mark_recalled(world: &mut World, id: JobId, shards: &Runs) {
     let last_attempt = world.scheduler.work(id).expect("the job is unfinished and admitted").last_attempt;
     world.verification.recalls_mut().add(id, shards, last_attempt, world.batch.index);
@@ -194,10 +196,12 @@ pub fn compare_stages(d: &mut Decider<'_>) {
             continue;
         }
         let world = &*d.world;
-        let has_changed = |&(stage, before): &(u16, Option<Digest>)| {
+        let has_changed = |&(stage, earlier_digest): &(u16, Option<Digest>)| {
             let results =
                 world.aggregation.accumulators().of_stage(id, stage).expect("a valid stage keeps its results");
-            before.is_none_or(|before| digest_of_results(world.jobs[id].bind(stage, d.adapters), &results) != before)
+            earlier_digest.is_none_or(|earlier_digest| {
+                digest_of_results(world.jobs[id].bind(stage, d.adapters), &results) != earlier_digest
+            })
         };
         let changed = world.verification.recalls().doubted_stages(id).find(has_changed).map(|(stage, _)| stage);
         d.emit(StagesCompared { job: id, changed });

@@ -46,20 +46,21 @@ pub fn sample(world: &mut World, signed: &[(SignedResult, &[u8])], adapters: &dy
     }
 }
 
+/// Chooses which of one agent's results in one stage are checked. `results` must not be empty.
 fn sample_stage(world: &mut World, results: &[(SignedResult, &[u8])], random: &mut Random) {
-    let SignedResult { agent, lease: LeaseId { job, shard, .. }, .. } = results[0].0;
+    let (SignedResult { agent, lease: LeaseId { job, shard, .. }, .. }, _) = results[0];
     // A result that continues from a checkpoint covers only part of its shard, so no other result is comparable.
     let partial = world.aggregation.partial_shards();
-    let whole =
+    let whole_results =
         results.iter().map(|(result, _)| result).filter(|result| partial.cells_done(job, result.lease.shard) == 0);
     if needs_confirmation(world, (job, shard), agent) {
         return world
             .batch
             .chosen
-            .extend(whole.map(|result| Candidate { is_required: true, ..Candidate::from(*result) }));
+            .extend(whole_results.map(|result| Candidate { is_required: true, ..Candidate::from(*result) }));
     }
     if world.jobs[job].stage_of(shard).is_some_and(|stage| stage.reliance != Reliance::Summed) {
-        for result in whole.clone() {
+        for result in whole_results.clone() {
             world.verification.spot_checks_mut().add_unconfirmed(*result);
         }
     }
@@ -71,7 +72,7 @@ fn sample_stage(world: &mut World, results: &[(SignedResult, &[u8])], random: &m
     if percent == 0 && !needs_check && !verification.trust().has_probes(job) {
         return;
     }
-    for result in whole {
+    for result in whole_results {
         let chosen = if verification.trust().is_probe(job, result.lease.shard) {
             Some(*result)
         } else {
@@ -84,15 +85,15 @@ fn sample_stage(world: &mut World, results: &[(SignedResult, &[u8])], random: &m
 
 /// Returns the first result whose estimate is far from that of another partition, or that repeats the previous one.
 fn find_implausible(world: &World, results: &[(SignedResult, &[u8])], adapters: &dyn Adapters) -> Option<SignedResult> {
-    let SignedResult { agent, lease: LeaseId { job: id, .. }, .. } = results[0].0;
+    let (SignedResult { agent, lease: LeaseId { job: id, .. }, .. }, _) = results[0];
     let job = &world.jobs[id];
     let (number, stage) = job.current_stage();
     let others = world.aggregation.accumulators().of_others((id, number), agent)?;
-    let bound = job.bind(number, adapters);
-    let decode = |bytes: &[u8]| bound.decode_accumulator(bytes);
+    let bound_stage = job.bind(number, adapters);
+    let decode = |bytes: &[u8]| bound_stage.decode_accumulator(bytes);
     let expected = others.estimate(decode)?;
     let is_far = |shard, bytes| {
-        let mut alone = bound.new_accumulator();
+        let mut alone = bound_stage.new_accumulator();
         alone.fold(stage.local(shard), bytes);
         let Some(Estimate { value, error, .. }) = alone.estimate() else {
             // This result yields no estimate on its own, as when it has a single sample. It is then implausible only if

@@ -22,6 +22,8 @@ pub fn open_chosen(d: &mut Decider<'_>) {
     while let Some(first) = d.world.batch.chosen.front().map(|chosen| chosen.result) {
         let agent = first.agent;
         let LeaseId { job, shard, attempt } = first.lease;
+        // One event covers the following results of the same agent, job and attempt. Applying it takes them off the
+        // list.
         let mut shards = Runs::one(shard);
         let mut last = shard;
         for Candidate { result: next, .. } in d.world.batch.chosen.iter().skip(1) {
@@ -101,7 +103,8 @@ pub fn verified(world: &mut World, e: &ShardVerified) {
             set_checked(world, &check.result, true);
             world.verification.spot_checks_mut().take_unconfirmed(e.job, shard);
         }
-        world.verification.record_outcome(&check.result, false);
+        let is_wrong = false;
+        world.verification.record_outcome(&check.result, is_wrong);
         world.verification.spot_checks_mut().record_witness(&check);
         world.verification.trust_mut().record_confirmation(agent, is_independent);
         trust::sync_lease_limit(world, agent);
@@ -181,7 +184,9 @@ pub fn recheck_witnessed(world: &mut World, witness: AgentId) {
         }
         let room = RECHECKS_MAX.saturating_sub(world.batch.chosen.len());
         world.batch.chosen.extend(results.iter().take(room));
-        world.verification.tally(job, -(results.len() as i64), results.len().saturating_sub(room) as u64);
+        let withdrawn_count = results.len() as i64;
+        let missed_count = results.len().saturating_sub(room) as u64;
+        world.verification.tally(job, -withdrawn_count, missed_count);
         if world.jobs[job].is_complete() && is_awaiting_checks(world, job) {
             world.jobs.await_verification(job);
         }

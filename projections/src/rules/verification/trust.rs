@@ -49,8 +49,8 @@ pub fn set_level(world: &mut World, agent: AgentId, level: TrustLevel, reason: T
     let last_dispute = || world.verification.spot_checks().last_dispute(agent);
     let cause = if let Some((requested, _)) = request {
         Some(*requested)
-    } else if let Some((failed, found)) = batch.failing.get(&agent)
-        && *found == reason
+    } else if let Some((failed, failing_reason)) = batch.failing.get(&agent)
+        && *failing_reason == reason
     {
         Some(*failed)
     } else if reason == TrustReason::Suspended
@@ -98,7 +98,8 @@ pub fn proven_wrong(world: &mut World, e: &AgentProvenWrong) {
     if let Some(result) = sampled
         && result.received == e.result
     {
-        world.verification.record_outcome(&result, true);
+        let is_wrong = true;
+        world.verification.record_outcome(&result, is_wrong);
     }
     world.verification.trust_mut().set_strikes(world.agents[e.agent].provider, e.strike);
     spot_checks::recheck_witnessed(world, e.agent);
@@ -130,7 +131,8 @@ pub fn quarantined(world: &mut World, e: &AgentQuarantined, adapters: &dyn Adapt
 pub fn removed(world: &mut World, e: &AgentRemoved, adapters: &dyn Adapters) {
     set_level(world, e.agent, TrustLevel::Removed, e.reason);
     world.agents.retire_anchor(e.agent);
-    disconnect(world, e.agent, false);
+    let may_return = false;
+    disconnect(world, e.agent, may_return);
     recall::recall_everything(world, e.agent, adapters);
 }
 
@@ -189,6 +191,7 @@ pub fn joined(world: &mut World, agent: AgentId) {
     }
 }
 
+/// Returns whether an agent of a suspended provider can still get work. Anchors are exempt.
 fn is_due_for_suspension(world: &World, id: AgentId) -> bool {
     let agent = &world.agents[id];
     let trust = world.verification.trust();
@@ -240,17 +243,17 @@ pub(super) fn suspect_siblings(d: &mut Decider<'_>, culprit: AgentId, strikes: u
     let is_sibling = |other: &Agent| other.provider == provider && !other.anchor;
     let connected = || world.agents.connected().filter(|id| is_sibling(&world.agents[*id]));
     let confirmed_count = connected().filter(|id| trust[*id].confirmed_count > 0).take(SUSPECTS_MAX).count();
-    let is_repeat = strikes as usize >= STRIKES_MAX + confirmed_count / AGENTS_PER_STRIKE;
-    let is_affected = |id: &AgentId| !trust[*id].is_suspect() || is_repeat && trust[*id].lease_limit() > 0;
+    let has_too_many_strikes = strikes as usize >= STRIKES_MAX + confirmed_count / AGENTS_PER_STRIKE;
+    let is_affected = |id: &AgentId| !trust[*id].is_suspect() || has_too_many_strikes && trust[*id].lease_limit() > 0;
     // Accomplices must not be able to escape by disconnecting for the moment of the verdict.
     let is_recent = |lost: Lost| world.cluster.time_of(lost.since).after(ABSENT_MAX) > world.at;
     let absent = world.agents.iter().filter(|(_, other)| is_sibling(other) && other.lost.is_some_and(is_recent));
     let absent = absent.map(|(id, _)| id).filter(is_affected).take(SUSPECTS_MAX);
     let siblings: Vec<AgentId> = connected().filter(is_affected).take(SUSPECTS_MAX).chain(absent).collect();
-    if is_repeat && trust.suspension(provider).is_none() {
+    if has_too_many_strikes && trust.suspension(provider).is_none() {
         d.emit(ProviderSuspended { provider });
     }
-    let reason = if is_repeat { TrustReason::Suspended } else { TrustReason::Provider };
+    let reason = if has_too_many_strikes { TrustReason::Suspended } else { TrustReason::Provider };
     for agent in siblings {
         d.emit(AgentQuarantined { agent, reason });
     }

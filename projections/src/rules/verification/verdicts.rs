@@ -66,7 +66,7 @@ fn verdict(world: &World, check: &SpotCheck) -> Verdict {
     let mut counts: Vec<(usize, Digest)> = votes.iter().map(|(digest, voters)| (voters.len(), *digest)).collect();
     counts.sort_unstable();
     match counts[..] {
-        [.., (second, _), (first, correct)] if first >= agree.max(second + 2) => {
+        [.., (runner_up_votes, _), (leader_votes, correct)] if leader_votes >= agree.max(runner_up_votes + 2) => {
             // Where there are anchors, only they can prove a result wrong. Otherwise a client could require something
             // that no anchor has, and have its accomplices outvote a rival.
             let providers: BTreeSet<ProviderId> = votes[&correct].iter().map(|id| world.agents[*id].provider).collect();
@@ -124,6 +124,8 @@ fn confirm(d: &mut Decider<'_>, mut checks: Vec<Arc<SpotCheck>>) {
     }
 }
 
+/// Ends a dispute in favour of the `correct` result: removes or quarantines the agents that returned another, and
+/// closes the check.
 fn settle(d: &mut Decider<'_>, check: &Arc<SpotCheck>, correct: Digest, is_proven: bool) {
     let LeaseId { job, shard, .. } = check.result.lease;
     let (right, wrong): (Vec<&SignedResult>, Vec<&SignedResult>) =
@@ -161,8 +163,9 @@ fn settle(d: &mut Decider<'_>, check: &Arc<SpotCheck>, correct: Digest, is_prove
     if d.world.verification.spot_checks().get(job, shard).is_none() {
         return;
     }
-    let counts = |witness: &SignedResult| !check.is_required || is_outsider(d.world, witness.agent, check.result.agent);
-    if check.result.digest == correct && check.confirmations().any(counts) {
+    let is_valid_witness =
+        |witness: &SignedResult| !check.is_required || is_outsider(d.world, witness.agent, check.result.agent);
+    if check.result.digest == correct && check.confirmations().any(is_valid_witness) {
         confirm(d, alloc::vec![check.clone()]);
     } else {
         // The check is still open but cannot confirm its result, so close it as abandoned. Either the result is an
@@ -176,20 +179,22 @@ fn settle(d: &mut Decider<'_>, check: &Arc<SpotCheck>, correct: Digest, is_prove
 /// In a dispute an anchor is believed, and in a required check a majority of providers. Failing that, no one is.
 pub(super) fn abandon(d: &mut Decider<'_>, check: &Arc<SpotCheck>, reason: AbandonReason) {
     let is_disputed = check.is_disputed();
+    let is_proven = false;
     if is_disputed && let Some(anchor) = check.results().find(|result| d.world.agents.is_anchor(result.agent)) {
-        return settle(d, check, anchor.digest, false);
+        return settle(d, check, anchor.digest, is_proven);
     }
     let world = &*d.world;
     let LeaseId { job, shard, .. } = check.result.lease;
     let (_, agree) = quorum(world, job);
-    let needed = agree.max(check.results().count() / 2 + 1);
-    let has_majority =
-        |result: &&SignedResult| check.results().filter(|other| other.digest == result.digest).count() >= needed;
+    let majority_count = agree.max(check.results().count() / 2 + 1);
+    let has_majority = |result: &&SignedResult| {
+        check.results().filter(|other| other.digest == result.digest).count() >= majority_count
+    };
     if is_disputed
         && check.is_required
         && let Some(majority) = check.results().find(has_majority)
     {
-        return settle(d, check, majority.digest, false);
+        return settle(d, check, majority.digest, is_proven);
     }
     // Unanswered checks suggest that the shard cannot be recomputed only if an anchor or several providers were asked.
     // Otherwise a single provider could fail a job just by staying silent.

@@ -85,6 +85,7 @@ impl JobWork {
 
     /// Returns the requeued shards: first those that are `Queued`, and then those in `Backoff`.
     pub fn requeued(&self) -> impl Iterator<Item = ShardIndex> {
+        // In the index, the shards in backoff come before this key, and the queued ones after it.
         let boundary = (Awaited::Time(Elapsed(u64::MAX)), ShardIndex::MAX);
         let queued = self.waiting.range_from(&boundary);
         let from_first_backoff = self.waiting.range_from(&(Awaited::Time(Elapsed(0)), 0));
@@ -159,6 +160,7 @@ impl JobWork {
     }
 }
 
+/// Returns the index keys of a part's retries from a position on.
 fn keys_of(part: Part, (ready_at, shard): Position) -> RangeInclusive<(Awaited, ShardIndex)> {
     (Awaited::Agent(part, ready_at), shard)..=(Awaited::Agent(part, Elapsed(u64::MAX)), ShardIndex::MAX)
 }
