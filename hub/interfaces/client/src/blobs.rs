@@ -49,18 +49,20 @@ pub fn partial_path(file: &Path) -> Result<PathBuf> {
 
 /// Opens a file to append a download to: what an interrupted one has left, or else the `unused` path.
 fn open_partial(unused: PathBuf, file: &Path, digest: &Digest) -> std::io::Result<(PathBuf, File)> {
-    let name = Digest::of(&[file.file_name().unwrap_or_default().as_encoded_bytes(), &digest.0].concat());
-    let kept = file.with_file_name(format!(".forge-{:.16}.part", name.hex()));
+    let name_hash = Digest::of(&[file.file_name().unwrap_or_default().as_encoded_bytes(), &digest.0].concat());
+    let resumable = file.with_file_name(format!(".forge-{:.16}.part", name_hash.hex()));
     let open = |path: &Path, is_new| File::options().read(true).append(true).create_new(is_new).open(path);
-    let fresh = open(&unused, true)?;
+    let is_new = true;
+    let fresh = open(&unused, is_new)?;
+
     // Resume only from this user's own regular file, because another user can predict the name.
     let user = fresh.metadata()?.uid();
-    let is_own = kept.symlink_metadata().is_ok_and(|found| found.is_file() && found.uid() == user);
-    if let Ok(out) = open(&kept, !is_own)
+    let is_own = resumable.symlink_metadata().is_ok_and(|found| found.is_file() && found.uid() == user);
+    if let Ok(out) = open(&resumable, !is_own)
         && out.try_lock().is_ok()
     {
         std::fs::remove_file(unused)?;
-        return Ok((kept, out));
+        return Ok((resumable, out));
     }
     Ok((unused, fresh))
 }
@@ -120,21 +122,23 @@ impl Client {
     /// # Errors
     /// If the request fails, the contents do not match `digest`, or the file cannot be written.
     pub async fn download(&self, path: &str, digest: &Digest, file: &Path) -> Result<u64> {
-        let failed = Error::file(file);
-        let (partial, out) = open_partial(partial_path(file)?, file, digest).map_err(failed)?;
+        let file_error = Error::file(file);
+        let (partial, out) = open_partial(partial_path(file)?, file, digest).map_err(file_error)?;
         let saved = async {
-            let is_resumed = out.metadata().map_err(failed)?.len() > 0;
+            let is_resumed = out.metadata().map_err(file_error)?.len() > 0;
             let bytes = match self.download_rest(path, digest, &out, file).await {
+                // The wrong bytes may be from the object store or from the earlier download, so start over once.
                 Err(Error::DigestMismatch(_)) if self.avoid_store() || is_resumed => {
-                    out.set_len(0).map_err(failed)?;
+                    out.set_len(0).map_err(file_error)?;
                     self.download_rest(path, digest, &out, file).await?
                 }
                 done => done?,
             };
-            tokio::fs::File::from_std(out.try_clone().map_err(failed)?).sync_all().await.map_err(failed)?;
-            tokio::fs::rename(&partial, file).await.map(|()| bytes).map_err(failed)
+            tokio::fs::File::from_std(out.try_clone().map_err(file_error)?).sync_all().await.map_err(file_error)?;
+            tokio::fs::rename(&partial, file).await.map(|()| bytes).map_err(file_error)
         };
         saved.await.inspect_err(|error| {
+            // Keep the partial file only if a later download can resume from it.
             let is_outage = matches!(error, Error::Unavailable(_) | Error::ConnectionLost(_));
             if !is_outage || out.metadata().is_ok_and(|found| found.len() == 0) {
                 drop(std::fs::remove_file(&partial));
@@ -178,6 +182,7 @@ impl Client {
     }
 }
 
+/// Reads a blob's description from the response to a `HEAD` request. Returns `None` if it was not found.
 fn stat(digest: Digest, response: &Response) -> Result<Option<BlobStat>> {
     // A HEAD response has no body, so there is no problem document to report.
     let problem = match response.status() {

@@ -159,23 +159,24 @@ impl Client {
         let Config { nodes, prefers_nearest, timeouts, .. } = &self.config;
         let search = || {
             let candidates = if *prefers_nearest && nodes.len() > 1 { &nodes[..] } else { &[] };
-            let checks = FuturesUnordered::from_iter(candidates.iter().enumerate().map(|(at, node)| {
+            let checks = FuturesUnordered::from_iter(candidates.iter().enumerate().map(|(index, node)| {
                 let is_ready = self.is_up(node, "/readyz", timeouts.unreachable);
                 // Earlier nodes get a head start, so a later one wins only if it is clearly nearer.
-                let delay = tokio::time::sleep(NEARER_BY * at as u32);
+                let delay = tokio::time::sleep(NEARER_BY * index as u32);
                 async move {
                     delay.await;
-                    if is_ready.await { Some(at) } else { None }
+                    if is_ready.await { Some(index) } else { None }
                 }
             }));
             let current = self.current.clone();
             let adopt =
-                checks.filter_map(std::future::ready).take(1).map(move |at| current.store(at, Ordering::Relaxed));
+                checks.filter_map(std::future::ready).take(1).map(move |index| current.store(index, Ordering::Relaxed));
             tokio::spawn(adopt.collect::<()>()).map(drop).boxed().shared()
         };
         self.search.get_or_init(search).clone()
     }
 
+    /// Like [`Client::raw_request`], on the given HTTP client.
     pub(crate) fn request_on(&self, http: &reqwest::Client, node: &str, method: Method, path: &str) -> RequestBuilder {
         // The `at` parameter asks for the state at an earlier point in the log. Blobs are immutable, so it is left out
         // for them.
@@ -202,6 +203,7 @@ impl Client {
                     count => format!("{}.{count}", self.idempotency_key),
                 });
             }
+            // The search runs in the background, so this request need not wait for it.
             drop(self.choose_node());
             let mut failed = FailedAttempts::default();
             match self.try_nodes(&request, &mut failed).await {
@@ -217,6 +219,7 @@ impl Client {
         })
     }
 
+    /// Repeats rounds over all nodes, with growing pauses. Returns `None` if it gives up without a definitive answer.
     async fn try_nodes(&self, request: &Request, failed: &mut FailedAttempts) -> Option<Answer> {
         let started = Instant::now();
         let mut backoff = BACKOFF_MIN;
@@ -229,7 +232,8 @@ impl Client {
             };
             let limit = if failed.problem.is_none() { self.config.timeouts.unreachable } else { Duration::MAX };
             let remaining = self.time_until(started + request.retry_for.min(limit));
-            if matches!(answer, Some(Ok(_))) || (failed.is_outcome_unknown && request.method != Method::GET) {
+            let may_have_written = failed.is_outcome_unknown && request.method != Method::GET;
+            if matches!(answer, Some(Ok(_))) || may_have_written {
                 self.outage.accepted();
             }
             if answer.is_some() {
@@ -256,30 +260,31 @@ impl Client {
         let first = self.current.load(Ordering::Relaxed);
         let mut untried = (first..nodes.len()).chain(0..first).peekable();
         let mut attempts = FuturesUnordered::new();
-        let mut delay = std::pin::pin!(tokio::time::sleep(EXPLAIN_AFTER + request.wait));
-        let mut next_at = Instant::now();
+        let mut explain_timer = std::pin::pin!(tokio::time::sleep(EXPLAIN_AFTER + request.wait));
+        let mut next_attempt_at = Instant::now();
         loop {
-            if let Some(at) = untried.next_if(|_| Instant::now() >= next_at) {
-                next_at = Instant::now() + hedge_after + request.wait;
-                failed.add_no_response(&nodes[at], TIMEOUT_CAUSE.into(), false);
-                attempts.push(async move { (at, self.attempt(&nodes[at], request).await) });
+            if let Some(index) = untried.next_if(|_| Instant::now() >= next_attempt_at) {
+                next_attempt_at = Instant::now() + hedge_after + request.wait;
+                // The node counts as timed out until its attempt ends.
+                failed.add_no_response(&nodes[index], TIMEOUT_CAUSE.into(), false);
+                attempts.push(async move { (index, self.attempt(&nodes[index], request).await) });
             }
-            let (at, result) = tokio::select! { biased;
+            let (index, result) = tokio::select! { biased;
                 Some(result) = attempts.next() => result,
-                () = tokio::time::sleep_until(next_at), if untried.peek().is_some() => continue,
-                () = &mut delay, if !delay.is_elapsed() && !attempts.is_empty() => {
+                () = tokio::time::sleep_until(next_attempt_at), if untried.peek().is_some() => continue,
+                () = &mut explain_timer, if !explain_timer.is_elapsed() && !attempts.is_empty() => {
                     self.explain_delay(failed, attempts.len(), self.time_until(Instant::now() + request.retry_for));
                     continue;
                 }
                 else => return None,
             };
-            next_at = Instant::now();
-            let node = &nodes[at];
+            next_attempt_at = Instant::now();
+            let node = &nodes[index];
             match result {
                 Ok(Ok(response)) => {
                     // Send the next request to the node that has responded, unless the current node was changed
                     // meanwhile, for example by the background search for the nearest one.
-                    let _ = self.current.compare_exchange(first, at, Ordering::Relaxed, Ordering::Relaxed);
+                    let _ = self.current.compare_exchange(first, index, Ordering::Relaxed, Ordering::Relaxed);
                     self.read_headers(&response);
                     return Some(Ok(response));
                 }
@@ -331,6 +336,7 @@ impl Client {
         }))
     }
 
+    /// Stores the node URLs that a response advertises, and passes its warnings and log position to the observer.
     fn read_headers(&self, response: &Response) {
         if let Some(nodes) = response.header(NODES) {
             let nodes = nodes.split(',').map(|url| url.trim().to_owned()).collect();

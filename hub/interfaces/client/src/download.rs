@@ -62,24 +62,26 @@ impl Client {
             if rest.end == WHOLE.end || (is_large && link.delay().is_none()) {
                 // Splitting the download requires the file's size and the link's latency. One of them is unknown, so
                 // first request a small range, whose response reveals both.
-                let first = Piece { until: rest.start + SMALL_BYTES_MAX, ..Piece::new(rest, false, caches) };
+                let first = Piece { until: rest.start + SMALL_BYTES_MAX, rest, is_measured: false, caches };
                 rest = first.download(self, path, sink).await?;
             }
             let bytes = rest.end - rest.start;
             let end = rest.end;
-            let idle_count = link.downloads.available_permits().max(1) as u64;
-            let step = bytes.div_ceil(idle_count).clamp(PIECE_BYTES_MIN, PIECE_BYTES_MAX);
+            let idle_connections = link.downloads.available_permits().max(1) as u64;
+            let piece_bytes = bytes.div_ceil(idle_connections).clamp(PIECE_BYTES_MIN, PIECE_BYTES_MAX);
             let piece = |range| Piece::new(range, bytes >= MEASURED_BYTES_MIN, caches);
             // Use a single request if the latency is low, or the size is small or unknown. Do so for a refresh too,
             // because an HTTP cache would fetch its copy again for each range that overlaps it.
-            if !link.is_long() || bytes <= step || end == WHOLE.end || caches == Caches::Refresh {
+            if !link.is_long() || bytes <= piece_bytes || end == WHOLE.end || caches == Caches::Refresh {
                 return Ok(piece(rest).download(self, path, sink).await?.start - range.start);
             }
             let mut received = rest.start - range.start;
             // Each piece holds a permit for its memory until it is delivered. Acquire the permits in file order: if
             // later pieces took them all while waiting for an earlier one, the download would deadlock.
-            let pieces = stream::iter(rest.step_by(step as usize)).then(|start| {
-                link.pieces.acquire().map(move |permit| piece(start..end.min(start + step)).buffer(self, path, permit))
+            let pieces = stream::iter(rest.step_by(piece_bytes as usize)).then(|start| {
+                link.pieces
+                    .acquire()
+                    .map(move |permit| piece(start..end.min(start + piece_bytes)).buffer(self, path, permit))
             });
             let mut pieces = pieces.buffered(DOWNLOAD_CONNECTIONS_MAX).boxed();
             while let Some((buffer, _permit)) = pieces.try_next().await? {
@@ -150,6 +152,8 @@ impl Piece {
         Ok(self.rest)
     }
 
+    /// Requests the piece once, following a redirect to the object store. If the store fails, this returns `Ok` with
+    /// the piece unfinished, and the caller tries again.
     async fn attempt(&mut self, transfer: &Transfer<'_>, sink: Sink<'_>) -> Result<()> {
         let link = &transfer.client.link;
         let range = format!("bytes={}-{}", self.rest.start, self.until - 1);
@@ -164,9 +168,9 @@ impl Piece {
             Some(url) if is_direct && response.status().is_redirection() => url,
             _ => return self.read(transfer, response, sink).await,
         };
-        let stored =
+        let store_response =
             async { timeout(STALL_TIMEOUT, link.store()?.get(url).header("range", range).send()).await.ok()?.ok() };
-        if let Some(response) = stored.await.filter(|response| response.status().is_success()) {
+        if let Some(response) = store_response.await.filter(|response| response.status().is_success()) {
             let start = self.rest.start;
             match self.read(transfer, response, sink).await {
                 // The object store made real progress before the connection broke, so it is worth trying again.
@@ -179,33 +183,35 @@ impl Piece {
         Ok(())
     }
 
+    /// Passes the wanted part of a response's body to `sink`, and advances `rest` past it.
     async fn read(&mut self, transfer: &Transfer<'_>, response: Response, sink: Sink<'_>) -> Result<()> {
-        let mut skip = 0;
+        let mut bytes_to_skip = 0;
         let is_whole = response.status() == StatusCode::OK;
         let size = header(&response, "content-range").and_then(|range| range.rsplit_once('/')?.1.parse().ok());
         if response.status() == StatusCode::RANGE_NOT_SATISFIABLE {
             self.cut_off(0);
             return Ok(());
         } else if is_whole {
-            skip = self.rest.start;
+            // The server has ignored the range, and sends the file from its start.
+            bytes_to_skip = self.rest.start;
             self.until = self.rest.end;
         }
         let mut chunks = with_idle_timeout(successful(response).await?.bytes_stream(), STALL_TIMEOUT);
         self.cut_off(size.unwrap_or(WHOLE.end));
-        let mut since = Instant::now();
+        let mut waiting_since = Instant::now();
         // Reading to the end lets the connection be used again.
         while let Some(chunk) = chunks.try_next().await?
             && self.rest.start < self.until
         {
             if self.is_measured {
                 let now = Instant::now();
-                transfer.client.link.record_download(chunk.len() as u64, since..now);
-                since = now;
+                transfer.client.link.record_download(chunk.len() as u64, waiting_since..now);
+                waiting_since = now;
             }
-            let skipped = skip.min(chunk.len() as u64);
+            let skipped = bytes_to_skip.min(chunk.len() as u64);
             let count = (chunk.len() as u64 - skipped).min(self.until - self.rest.start);
             sink(&chunk[skipped as usize..][..count as usize])?;
-            skip -= skipped;
+            bytes_to_skip -= skipped;
             self.rest.start += count;
         }
         if is_whole {
@@ -218,6 +224,7 @@ impl Piece {
         }
     }
 
+    /// Shortens the piece to fit a file of `size` bytes. A size of 0 leaves nothing more to download.
     fn cut_off(&mut self, size: u64) {
         self.rest.end = size.clamp(self.rest.start, self.rest.end);
         self.until = self.until.min(self.rest.end);

@@ -60,8 +60,9 @@ impl EventStream {
                 let Some(chunk) = self.chunks.try_next().await? else { return Ok(None) };
                 self.unread = chunk;
             }
-            let line = self.unread.iter().position(|byte| *byte == b'\n').map_or(self.unread.len(), |end| end + 1);
-            self.partial.extend_from_slice(&self.unread.split_to(line));
+            let line_bytes =
+                self.unread.iter().position(|byte| *byte == b'\n').map_or(self.unread.len(), |end| end + 1);
+            self.partial.extend_from_slice(&self.unread.split_to(line_bytes));
             if self.partial.ends_with(b"\n\n")
                 && let Some(frame) = frame(&std::mem::take(&mut self.partial))
             {
@@ -72,6 +73,7 @@ impl EventStream {
     }
 }
 
+/// Parses the lines of one frame. Returns `None` if it has neither a type nor data, like a comment.
 fn frame(block: &[u8]) -> Option<Frame> {
     let mut frame = Frame::default();
     for line in String::from_utf8_lossy(block).lines() {
@@ -91,10 +93,10 @@ impl Client {
     /// # Errors
     /// If the stream cannot be opened or reopened, or is malformed.
     pub async fn follow(&self, path: &str, handle: &mut dyn FnMut(&Body<LogEntry>)) -> Result<()> {
-        let mut last: Option<String> = None;
+        let mut last_event_id: Option<String> = None;
         loop {
             let mut headers = vec![("accept", "text/event-stream")];
-            if let Some(id) = &last {
+            if let Some(id) = &last_event_id {
                 headers.push(("last-event-id", id));
             }
             let mut frames = EventStream::new(self.stream(path, &headers, IDLE_TIMEOUT).await?);
@@ -105,7 +107,7 @@ impl Client {
                         // The hub says how far it has read, which may be well past the last matching event.
                         let bye: serde_json::Value = serde_json::from_str(&frame.data).unwrap_or_default();
                         if let Some(index) = bye["index"].as_u64() {
-                            last = Some(index.to_string());
+                            last_event_id = Some(index.to_string());
                         }
                         break;
                     }
@@ -115,7 +117,7 @@ impl Client {
                 };
                 if let Ok(event) = frame.json() {
                     if let Some(id) = frame.id {
-                        last = Some(id.to_string());
+                        last_event_id = Some(id.to_string());
                     }
                     handle(&event);
                 }

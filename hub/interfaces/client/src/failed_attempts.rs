@@ -21,6 +21,7 @@ pub struct FailedAttempts {
 }
 
 impl FailedAttempts {
+    /// Records an error response, which replaces the previous one unless that is more informative.
     pub(crate) fn add_problem(&mut self, problem: Problem) {
         // A problem with the request is more useful than a missing leader, which is more useful than one node's state.
         let rank = |problem: &Problem| match problem.code {
@@ -34,8 +35,8 @@ impl FailedAttempts {
         }
     }
 
-    pub(crate) fn add_no_response(&mut self, url: &str, cause: String, unknown: bool) {
-        self.is_outcome_unknown |= unknown;
+    pub(crate) fn add_no_response(&mut self, url: &str, cause: String, may_have_applied: bool) {
+        self.is_outcome_unknown |= may_have_applied;
         self.no_response.insert(url.to_owned(), cause);
     }
 
@@ -48,18 +49,18 @@ impl FailedAttempts {
 
     /// Describes why there is no response yet, or returns `None` if no node has failed. `pending` is the number of
     /// attempts still in flight.
-    pub(crate) fn summary(&self, nodes: usize, pending: usize) -> Option<String> {
-        let missing = self.no_response.len().saturating_sub(pending);
+    pub(crate) fn summary(&self, node_count: usize, pending: usize) -> Option<String> {
+        let unreachable_count = self.no_response.len().saturating_sub(pending);
         // The remaining nodes cannot form a quorum, even if they have not reported that yet.
-        let no_majority = missing < nodes && missing * 2 > nodes;
+        let no_majority = unreachable_count < node_count && unreachable_count * 2 > node_count;
         let mut parts = Vec::new();
         match &self.problem {
             Some(problem) if problem.code != Code::NoLeader => parts.push(problem.detail.clone()),
             None if !no_majority => {}
             _ => parts.push("no leader".to_owned()),
         }
-        if missing > 0 {
-            parts.push(format!("{missing} of {nodes} nodes unreachable"));
+        if unreachable_count > 0 {
+            parts.push(format!("{unreachable_count} of {node_count} nodes unreachable"));
         }
         if parts.is_empty() { None } else { Some(parts.join(": ")) }
     }
@@ -76,7 +77,11 @@ impl FailedAttempts {
     pub fn is_leaderless(&self) -> bool {
         match &self.problem {
             Some(problem) => problem.code == Code::NoLeader,
-            None => self.misconfiguration().is_none() && (1..self.no_response.len()).contains(&(2 * self.timed_out())),
+            None if self.misconfiguration().is_some() => false,
+            None => {
+                let silent_count = self.timed_out_count();
+                silent_count > 0 && 2 * silent_count < self.no_response.len()
+            }
         }
     }
 
@@ -85,21 +90,25 @@ impl FailedAttempts {
         self.no_response.iter().map(|(url, cause)| format!("{url}: {cause}")).collect::<Vec<_>>().join("; ")
     }
 
-    fn timed_out(&self) -> usize {
+    fn timed_out_count(&self) -> usize {
         self.no_response.values().filter(|cause| *cause == TIMEOUT_CAUSE).count()
     }
 }
 
 impl fmt::Display for FailedAttempts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let each = self.causes();
+        let causes = self.causes();
         match (&self.problem, self.misconfiguration()) {
             (Some(problem), _) => problem.fmt(f),
             (_, Some((url, why))) => write!(f, "cannot connect to {url}: {why}"),
             _ if self.is_leaderless() => {
-                write!(f, "{} ({each})", self.summary(self.no_response.len(), self.timed_out()).unwrap_or_default())
+                write!(
+                    f,
+                    "{} ({causes})",
+                    self.summary(self.no_response.len(), self.timed_out_count()).unwrap_or_default()
+                )
             }
-            _ => write!(f, "could not reach the hub: {each}"),
+            _ => write!(f, "could not reach the hub: {causes}"),
         }
     }
 }
@@ -120,13 +129,13 @@ pub enum Misconfiguration {
 impl Misconfiguration {
     /// Recognises a misconfiguration by its error message, which is the only way in which `reqwest` exposes it.
     fn of(cause: &str) -> Option<Misconfiguration> {
-        let known = [
+        let patterns = [
             ("UnknownIssuer", Self::UntrustedCa),
             ("certificate not valid for name", Self::WrongHostName),
             ("invalid HTTP version parsed", Self::TlsRequired),
             ("InvalidContentType", Self::TlsUnsupported),
         ];
-        known.into_iter().find(|(pattern, _)| cause.contains(pattern)).map(|(_, found)| found)
+        patterns.into_iter().find(|(pattern, _)| cause.contains(pattern)).map(|(_, found)| found)
     }
 }
 

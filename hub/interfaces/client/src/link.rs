@@ -55,12 +55,16 @@ pub struct Link {
 struct Observations {
     delay: Option<Duration>,
     bandwidth: Option<u64>,
-    /// The current sample of the bandwidth: its bytes, its time, and when that was last extended.
-    sample: (u64, Duration, Option<Instant>),
+    /// The size and duration of the current sample of the bandwidth.
+    sample_bytes: u64,
+    sample_time: Duration,
+    /// The end of the last wait that was added to a sample.
+    counted_until: Option<Instant>,
     has_used_store: bool,
     store_failed_at: Option<Instant>,
 }
 
+/// Returns a builder with the settings that all HTTP clients have in common.
 fn builder() -> ClientBuilder {
     // An object store needs other root certificates, so a download follows that redirect itself.
     let redirects = Policy::custom(|redirect| match redirect.status() {
@@ -130,7 +134,8 @@ impl Link {
         if is_small && let Ok(permit) = self.shared_bytes.try_acquire_many(bytes as u32) {
             return (&self.shared, permit);
         }
-        (&self.pool, if is_small { &self.small } else { limit }.acquire().await.expect("the semaphore is never closed"))
+        let connections = if is_small { &self.small } else { limit };
+        (&self.pool, connections.acquire().await.expect("the semaphore is never closed"))
     }
 
     /// Returns the time of the quickest recent response.
@@ -147,7 +152,7 @@ impl Link {
     pub fn record_delay(&self, time: Duration) {
         let delay = &mut self.observations().delay;
         // The estimate rises slowly, because a response can be late for reasons other than latency.
-        *delay = Some(delay.map_or(time, |known| time.min(known * 5 / 4)));
+        *delay = Some(delay.map_or(time, |previous| time.min(previous * 5 / 4)));
     }
 
     /// Returns the recent rate of all downloads together, in bytes per second.
@@ -157,16 +162,16 @@ impl Link {
 
     /// Records bytes that arrived during `wait`. Waits that overlap count once.
     pub fn record_download(&self, bytes: u64, wait: std::ops::Range<Instant>) {
-        let Observations { sample: (sum, time, counted_until), bandwidth, .. } = &mut *self.observations();
+        let Observations { sample_bytes, sample_time, counted_until, bandwidth, .. } = &mut *self.observations();
         let start = counted_until.unwrap_or(wait.start).max(wait.start);
         *counted_until = Some(wait.end);
-        *time += wait.end - start;
-        *sum += bytes;
-        if *time >= SAMPLE_TIME || *sum >= SAMPLE_BYTES {
-            let rate = (*sum as f64 / time.as_secs_f64()) as u64;
-            *sum = 0;
-            *time = Duration::ZERO;
-            *bandwidth = Some(bandwidth.map_or(rate, |known| known.midpoint(rate)));
+        *sample_time += wait.end - start;
+        *sample_bytes += bytes;
+        if *sample_time >= SAMPLE_TIME || *sample_bytes >= SAMPLE_BYTES {
+            let rate = (*sample_bytes as f64 / sample_time.as_secs_f64()) as u64;
+            *sample_bytes = 0;
+            *sample_time = Duration::ZERO;
+            *bandwidth = Some(bandwidth.map_or(rate, |previous| previous.midpoint(rate)));
         }
     }
 

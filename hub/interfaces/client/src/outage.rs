@@ -75,6 +75,7 @@ impl<'a> Wait<'a> {
         if client.retry_policy() != RetryPolicy::Unlimited || client.deadline().is_some_and(|at| at <= Instant::now()) {
             return false;
         }
+        // Of all the calls that wait through one outage, only the first reports it.
         if !self.is_counted && self.first_failure.get_or_insert_with(Instant::now).elapsed() >= REPORTED_AFTER {
             self.is_counted = true;
             let mut state = client.outage.state();

@@ -76,12 +76,15 @@ impl<'a> Transfer<'a> {
     /// If the connection fails or stalls before a response arrives.
     pub async fn send(&self, request: RequestBuilder, sent: impl Fn() -> u64) -> Result<Response> {
         let stalled = async {
-            let mut before = sent();
+            let mut sent_before = sent();
             let mut moved_at = Instant::now();
             while moved_at.elapsed() < RESPONSE_TIMEOUT {
                 sleep(LIVENESS_INTERVAL).await;
-                let is_alive = sent() != before || self.client.is_alive(self.url()).await;
-                if std::mem::replace(&mut before, sent()) != before {
+                let is_alive = sent() != sent_before || self.client.is_alive(self.url()).await;
+                // More may have been sent during the liveness check.
+                let sent_now = sent();
+                if sent_now != sent_before {
+                    sent_before = sent_now;
                     moved_at = Instant::now();
                 } else if !is_alive {
                     return;
@@ -134,6 +137,8 @@ impl<'a> Transfer<'a> {
             if must_wait || was_interrupted { OUTAGE_MAX } else { self.client.config.timeouts.unreachable };
         let current = &self.client.current;
         let node_count = self.client.config.nodes.len();
+
+        // A node that does not respond must not hide what the earlier attempts found out.
         let error = match (self.problem.take(), error) {
             (Some(Error::Unavailable(mut all)), Error::Unavailable(last)) => {
                 all.no_response.extend(last.no_response);
@@ -142,14 +147,17 @@ impl<'a> Transfer<'a> {
             (Some(problem @ Error::Problem(_)), Error::Unavailable(_)) => problem,
             (_, error) => error,
         };
-        let (since, count) = self.failures.get_or_insert((Instant::now(), 0));
-        *count += 1;
-        let may_be_crowded = *count < self.client.config.transfer_attempts_min && since.elapsed() < OUTAGE_MAX;
-        let is_exhausted = since.elapsed() >= retry_timeout && *count >= node_count && !may_be_crowded;
+        let (failing_since, failure_count) = self.failures.get_or_insert((Instant::now(), 0));
+        *failure_count += 1;
+        let needs_more_attempts =
+            *failure_count < self.client.config.transfer_attempts_min && failing_since.elapsed() < OUTAGE_MAX;
+        let is_exhausted =
+            failing_since.elapsed() >= retry_timeout && *failure_count >= node_count && !needs_more_attempts;
         if !is_transient || (!self.wait.should_retry(&error) && is_exhausted) {
             return Err(error);
         }
-        let pause = backoff(&error, *count);
+
+        let pause = backoff(&error, *failure_count);
         self.problem = Some(error);
         if !must_wait && Instant::now() >= self.stay_until {
             let next = (self.node + 1) % node_count;

@@ -94,12 +94,12 @@ impl Client {
             }
             let transfer = Transfer::new(self, path);
             let started = Instant::now();
-            let mut reached = 0;
+            let mut most_sent = 0;
             let mut upload = Uploading { transfer, contents, options, is_split: None };
             while let Err(error) = upload.attempt().await {
                 let sent = upload.options.sent.swap(0, Relaxed);
-                if sent > reached && contents.bytes() >= RESUMED_BYTES_MIN {
-                    reached = sent;
+                if sent > most_sent && contents.bytes() >= RESUMED_BYTES_MIN {
+                    most_sent = sent;
                     upload.transfer.progress(started.elapsed());
                 }
                 match error {
@@ -110,7 +110,7 @@ impl Client {
                             && upload.is_split == Some(true) =>
                     {
                         upload.is_split = Some(false);
-                        reached = 0;
+                        most_sent = 0;
                     }
                     error => upload.transfer.retry(error).await?,
                 }
@@ -129,13 +129,16 @@ struct Uploading<'a> {
 }
 
 impl Uploading<'_> {
+    /// Sends what the node still lacks, either in one request or in parts that the node then joins.
     async fn attempt(&mut self) -> Result<()> {
         let bytes = self.contents.bytes();
         let link = &self.transfer.client.link;
         if self.is_split != Some(true) {
             let offset = if bytes < RESUMED_BYTES_MIN { Some(0) } else { self.offset(None, bytes).await? };
             let Some(offset) = offset else { return Ok(()) };
-            if !*self.is_split.get_or_insert(offset == 0 && bytes >= SPLIT_BYTES_MIN && link.is_long()) {
+            let is_worth_splitting = offset == 0 && bytes >= SPLIT_BYTES_MIN && link.is_long();
+            let is_split = *self.is_split.get_or_insert(is_worth_splitting);
+            if !is_split {
                 return self.send(None, 0..bytes, offset).await;
             }
         }
@@ -166,6 +169,7 @@ impl Uploading<'_> {
 
     /// Asks the node how much it already has. Returns the offset to resume from, or `None` if the upload is complete.
     async fn offset(&self, part: Option<u64>, bytes: u64) -> Result<Option<u64>> {
+        // Send an empty body at the very end. A node that has less rejects it, and names its own offset.
         let request = self.request(&self.transfer.client.link.shared, part, bytes..bytes);
         let offset = match successful(self.transfer.ask(request).await?).await {
             Err(Error::Problem(problem)) if problem.code == Code::OffsetMismatch => {
@@ -190,9 +194,9 @@ impl Uploading<'_> {
         // The body holds only a weak reference to its source. The HTTP connection's background task outlives a
         // cancelled request, and would otherwise go on uploading.
         let weak = Arc::downgrade(&source);
-        let chunks = stream::iter((start + offset..end).step_by(READ_BYTES as usize)).then(move |at| {
+        let chunks = stream::iter((start + offset..end).step_by(READ_BYTES as usize)).then(move |chunk_start| {
             let source = weak.upgrade().ok_or(io::ErrorKind::ConnectionAborted);
-            async move { source?.read(at..end.min(at + READ_BYTES)).await }
+            async move { source?.read(chunk_start..end.min(chunk_start + READ_BYTES)).await }
         });
         let request = self.request(http, part, offset..end - start).body(reqwest::Body::wrap_stream(chunks));
         let response = self.transfer.send(request, || source.sent.load(Relaxed)).await;
@@ -214,6 +218,7 @@ struct Source {
 }
 
 impl Source {
+    /// Reads a range without blocking the runtime, counts it as sent, and remembers the first error.
     async fn read(&self, range: Range<u64>) -> io::Result<Bytes> {
         self.sent.fetch_add(range.end - range.start, Relaxed);
         let read = match self.contents.clone() {
