@@ -64,6 +64,7 @@ pub struct LocalNode {
     pub process: Option<Process>,
 }
 
+/// Returns the settings of a node that listens on free loopback ports.
 fn settings(advertise: Option<&str>) -> Settings {
     let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let listen = Listen { rest: any, agents: any, peers: any };
@@ -310,7 +311,8 @@ impl LocalCluster {
     /// # Errors
     /// Fails if an agent does not connect.
     pub async fn start_agents(&mut self, count: usize, cpus: u32) -> Result<Vec<String>> {
-        self.start_several(count, cpus, false).await
+        let runs_commands = false;
+        self.start_several(count, cpus, runs_commands).await
     }
 
     /// Like [`LocalCluster::start_agents`], with the consent of both sides to run the default project's commands.
@@ -318,7 +320,8 @@ impl LocalCluster {
     /// # Errors
     /// Fails if an agent does not connect.
     pub async fn start_command_agents(&mut self, count: usize, cpus: u32) -> Result<Vec<String>> {
-        self.start_several(count, cpus, true).await
+        let runs_commands = true;
+        self.start_several(count, cpus, runs_commands).await
     }
 
     async fn start_several(&mut self, count: usize, cpus: u32, runs_commands: bool) -> Result<Vec<String>> {
@@ -351,6 +354,7 @@ impl LocalCluster {
             arguments.push("--lie");
         }
         let mut process = Process::start(&self.program, &arguments, &directory)?;
+        // The agent prints its first line once it has connected.
         process.read(WAIT).await.with_context(|| format!("starting {agent}"))?;
         self.agents.insert(agent.clone(), process);
         Ok(agent)

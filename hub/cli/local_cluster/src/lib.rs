@@ -31,6 +31,7 @@ pub async fn wait_until<T>(what: &str, mut probe: impl AsyncFnMut() -> Option<T>
     let started = Instant::now();
     let deadline = started + WAIT;
     loop {
+        // Pause for 5% of the time waited so far.
         let pause = (started.elapsed() / 20).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
         match tokio::time::timeout_at(deadline, probe()).await {
             Ok(Some(found)) => return Ok(found),
