@@ -45,9 +45,9 @@ pub fn corrected(kind: &Kind, pairs: &[String], errors: &[FieldError]) -> Option
             "missing_field" => {
                 let is_below = |key: &Key| key.pointer.strip_prefix(pointer).is_some_and(|rest| rest.starts_with('/'));
                 let is_required = |key: &Key| matches!(key.field.presence, Presence::Required);
-                let count = missing.len();
+                let count_before = missing.len();
                 missing.extend(keys.iter().filter(|key| key.pointer == pointer || is_below(key) && is_required(key)));
-                if missing.len() == count {
+                if missing.len() == count_before {
                     return None;
                 }
             }
@@ -75,9 +75,10 @@ struct Key<'k> {
     field: &'k Field,
 }
 
-fn add_keys<'k>(fields: &'k [Field], at: &str, prefix: &str, keys: &mut Vec<Key<'k>>) {
+/// Appends a key for each field, with the fields of nested objects under dotted names that start with `prefix`.
+fn add_keys<'k>(fields: &'k [Field], parent_pointer: &str, prefix: &str, keys: &mut Vec<Key<'k>>) {
     for field in fields {
-        let pointer = format!("{at}/{}", field.name);
+        let pointer = format!("{parent_pointer}/{}", field.name);
         let name = format!("{prefix}{}", field.name);
         match &field.value {
             Type::Object(inner) => add_keys(inner, &pointer, &format!("{name}."), keys),

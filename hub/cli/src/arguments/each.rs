@@ -53,6 +53,7 @@ impl Each {
 /// What is wrong, and the fix.
 type Invalid = (String, String);
 
+/// Parses what follows `NAME=`: a file pattern, `-` for stdin, a range, or a list of values and ranges.
 fn parameter(name: String, values: &str) -> Result<Each, Invalid> {
     if name.is_empty() {
         return Err(("the parameter has no name".into(), FORMS.into()));
@@ -67,6 +68,7 @@ fn parameter(name: String, values: &str) -> Result<Each, Invalid> {
     if values.contains('*') && matches(Path::new(values)).is_ok() {
         return Err(("a file pattern must start with `@`".into(), format!("use `--each '{name}=@{values}'`")));
     }
+    // A range of plain integers is passed on without listing its values.
     if let Some(Range { from, to, step, decimals: 0, width: 0 }) = Range::parse(values)? {
         return Ok(Each::Inline(Axis::Range { name, from, to, step: step.unsigned_abs() }));
     }
@@ -105,6 +107,7 @@ fn check_count(count: usize) -> Result<(), Invalid> {
 /// Reads a file, which may be a pipe, or stdin for `-`.
 fn read(path: &str) -> Result<Vec<u8>, Invalid> {
     let mut bytes = Vec::new();
+    // One byte beyond the limit reveals an input that is too large.
     let read = match path {
         "-" => std::io::stdin().take(TEXT_BYTES_MAX + 1).read_to_end(&mut bytes),
         _ => std::fs::File::open(path).and_then(|file| file.take(TEXT_BYTES_MAX + 1).read_to_end(&mut bytes)),
@@ -116,6 +119,7 @@ fn read(path: &str) -> Result<Vec<u8>, Invalid> {
     }
 }
 
+/// Splits the text from stdin into values, one for each line that is not empty.
 fn lines(text: Vec<u8>) -> Result<Vec<String>, Invalid> {
     let text =
         String::from_utf8(text).map_err(|_| ("stdin is not valid UTF-8".into(), "convert it with `iconv`".into()))?;
@@ -184,13 +188,17 @@ impl Range {
         Ok(Some(Range { from, to, step, decimals, width: if is_padded { numbers[0].len() } else { 0 } }))
     }
 
+    /// Formats each number in the range, with its decimal point and padding restored.
     fn values(self) -> impl Iterator<Item = String> {
         let Range { from, to, step, decimals, width } = self;
-        let numbers = std::iter::successors(Some(from), move |at| at.checked_add(step).filter(|next| *next <= to));
+        let numbers =
+            std::iter::successors(Some(from), move |previous| previous.checked_add(step).filter(|next| *next <= to));
         numbers.map(move |number| {
             let digits = format!("{:0width$}", number.unsigned_abs(), width = width.max(decimals + 1));
             let (whole, fraction) = digits.split_at(digits.len() - decimals);
-            format!("{}{whole}{}{fraction}", if number < 0 { "-" } else { "" }, if decimals > 0 { "." } else { "" })
+            let sign = if number < 0 { "-" } else { "" };
+            let point = if decimals > 0 { "." } else { "" };
+            format!("{sign}{whole}{point}{fraction}")
         })
     }
 }
@@ -215,7 +223,8 @@ pub fn matches(path: &Path) -> Result<Vec<String>, String> {
     let mut left_out = Vec::new();
     for found in glob::glob_with(&pattern, options).map_err(|error| error.to_string())? {
         let found = found.map_err(|error| error.to_string())?;
-        if if wants_folders { found.is_dir() } else { found.is_file() } {
+        let is_wanted = if wants_folders { found.is_dir() } else { found.is_file() };
+        if is_wanted {
             let not_utf8 = |name| format!("the file name {name:?} is not valid UTF-8");
             match filter.check_match(&found, path)? {
                 Some(reason) => left_out.push((reason, found.display().to_string())),

@@ -89,6 +89,7 @@ fn flags(description: Type, object: Option<&'static str>) -> Vec<Flag> {
 }
 
 impl Flag {
+    /// Builds the clap argument, whose help is the first sentence of the field's description.
     fn into_argument(self) -> Arg {
         let Flag { name, object, field, removes } = &self;
         let mut help = if *removes {
@@ -136,6 +137,7 @@ impl Flag {
         self.name == "disk" || self.name.ends_with("memory")
     }
 
+    /// Converts one occurrence of the flag to the JSON value of its field.
     fn parse(&self, text: &str) -> Result<Value, Box<dyn std::error::Error + Send + Sync>> {
         if text == "none" && self.object == Some("limits") {
             return Ok(Value::Null);
@@ -189,6 +191,7 @@ impl<R: Request> FromArgMatches for Flags<R> {
                     Some(object) => &mut self.given[object],
                     None => &mut self.given,
                 };
+                // A repeated flag adds to its list or map.
                 match (&mut parent[field.name], value) {
                     (Value::Array(items), Value::Array(more)) => items.extend(more),
                     (Value::Object(entries), Value::Object(more)) => entries.extend(more),

@@ -31,14 +31,15 @@ pub struct InputFilter {
 impl InputFilter {
     /// Returns why an entry is left out of the folder `root`, which the user has named.
     pub fn check(&mut self, path: &Path, root: &Path) -> Result<Option<Reason>, String> {
-        let own = self.check_name(&absolute(path))?;
-        if own.is_some() || !path.is_symlink() || is_annexed(path) {
-            return Ok(own);
+        let own_reason = self.check_name(&absolute(path))?;
+        if own_reason.is_some() || !path.is_symlink() || is_annexed(path) {
+            return Ok(own_reason);
         }
+        // A link is also left out if its target is, or lies in a folder that is.
         let Ok(target) = path.canonicalize() else { return Ok(None) };
         let root = root.canonicalize().map_err(|error| error.to_string())?;
-        for step in target.ancestors().take_while(|step| !root.starts_with(step)) {
-            let reason = if step.starts_with(&root) { self.check_name(step)? } else { well_known(step) };
+        for ancestor in target.ancestors().take_while(|ancestor| !root.starts_with(ancestor)) {
+            let reason = if ancestor.starts_with(&root) { self.check_name(ancestor)? } else { well_known(ancestor) };
             if reason.is_some() {
                 return Ok(reason);
             }
@@ -49,16 +50,18 @@ impl InputFilter {
     /// Returns why a path that matches `pattern` is left out, if it is. Components that the pattern spells out count as
     /// named by the user.
     pub fn check_match(&mut self, path: &Path, pattern: &Path) -> Result<Option<Reason>, String> {
-        let is_unnamed = |step: &&Path| step.file_name().is_some_and(|name| pattern.iter().all(|part| part != name));
+        let is_unnamed =
+            |ancestor: &&Path| ancestor.file_name().is_some_and(|name| pattern.iter().all(|part| part != name));
         let mut reasons = Vec::new();
-        for step in path.ancestors().filter(is_unnamed) {
-            if let Some(reason) = self.check(step, &step.with_file_name("."))? {
+        for ancestor in path.ancestors().filter(is_unnamed) {
+            if let Some(reason) = self.check(ancestor, &ancestor.with_file_name("."))? {
                 reasons.push(reason);
             }
         }
         Ok(reasons.into_iter().min())
     }
 
+    /// Returns why an absolute path is left out: for its well-known name, or by a `.forgeignore` above it.
     fn check_name(&mut self, path: &Path) -> Result<Option<Reason>, String> {
         if let Some(reason) = well_known(path) {
             return Ok(Some(reason));
@@ -107,6 +110,7 @@ pub fn report(mut left_out: Vec<(Reason, String)>) {
     output::warn(&format!("not sending {groups}; to send one, name it as an input"));
 }
 
+/// Returns the reason to leave out a path that is known to hold version control data or credentials.
 fn well_known(path: &Path) -> Option<Reason> {
     if is_version_control(&path.file_name()?.to_string_lossy()) {
         return Some(Reason::VersionControl);
@@ -137,6 +141,7 @@ struct Rule {
 impl Rule {
     fn parse(line: &str) -> Rule {
         let text = line.strip_prefix('!').unwrap_or(line).trim_end_matches('/');
+        // A pattern without a slash matches at any depth. `folder/**` matches the contents, but not the folder itself.
         let anywhere = if text.contains('/') { "" } else { "**/" };
         let contents = if text.ends_with("/**") { "/*" } else { "" };
         let glob = format!("{anywhere}{}{contents}", unescape(&text.trim_start_matches('/').replace("[^", "[!")));
@@ -153,6 +158,7 @@ fn unescape(text: &str) -> String {
     text.replace(r"\[", "[[]").replace(r"\*", "[*]").replace(r"\?", "[?]").replace('\\', "")
 }
 
+/// Parses an ignore file, skipping a byte order mark, blank lines and comments. A missing file has no rules.
 fn read_rules(file: &Path) -> Result<Vec<Rule>, String> {
     let text = match std::fs::read_to_string(file) {
         Ok(text) => text,

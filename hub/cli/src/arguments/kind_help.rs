@@ -36,10 +36,12 @@ pub fn text(kind: &Kind, pairs: &[String]) -> String {
     sections.join("\n\n") + "\n"
 }
 
+/// Returns the argument that selects a variant, such as `model=heston`.
 fn selection(variant: &Variant) -> String {
     format!("{}={}", variant.selector[1..].replace('/', "."), variant.value)
 }
 
+/// Formats fields as a table, without duplicate rows.
 fn fields(fields: &[Field]) -> String {
     let mut rows = Vec::new();
     add_rows(fields, "", true, &mut rows);
@@ -61,6 +63,7 @@ fn add_rows(fields: &[Field], prefix: &str, is_parent_required: bool, rows: &mut
             }
             value => rows.push([format!("{key}={}", placeholder(value)), description(field, is_required)]),
         }
+        // Among alternative objects, no single one is required.
         let is_required = is_required && objects.len() == 1;
         for inner in objects {
             add_rows(inner, &format!("{key}."), is_required, rows);
@@ -72,6 +75,7 @@ fn object_fields(value: &Type) -> Option<&Vec<Field>> {
     if let Type::Object(fields) = value { Some(fields) } else { None }
 }
 
+/// Returns a field's help text, followed by its choices, unit and default in brackets.
 fn description(field: &Field, is_required: bool) -> String {
     let mut text = field.description.to_owned();
     let item = if let Type::List(item, _) = &field.value { item } else { &field.value };
@@ -107,9 +111,10 @@ fn layout<const N: usize>(rows: impl Iterator<Item = [String; N]>, indent: u16) 
     let width = table.width().map_or(WIDTH_MAX, |width| width.min(WIDTH_MAX));
     table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Dynamic).set_width(width);
     table.add_rows(rows.map(Vec::from));
-    for (at, column) in table.column_iter_mut().enumerate() {
+    for (index, column) in table.column_iter_mut().enumerate() {
         column.set_padding((indent, 0));
-        if at + 1 < N {
+        let is_last = index + 1 == N;
+        if !is_last {
             column.set_constraint(comfy_table::ColumnConstraint::ContentWidth);
         }
     }

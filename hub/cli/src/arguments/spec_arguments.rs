@@ -130,29 +130,29 @@ fn pairs_of(kind: &str, shown: &Value, spec: &Value) -> Vec<String> {
     pairs
 }
 
-/// Removes each field below JSON pointer `at` that the hub would fill in, which covers the defaults that depend
+/// Removes each field below JSON pointer `pointer` that the hub would fill in, which covers the defaults that depend
 /// on other fields.
-fn remove_implied(spec: &mut Value, at: &str, is_same: &dyn Fn(&Value) -> bool) {
-    let Some(Value::Object(fields)) = spec.pointer(at) else { return };
+fn remove_implied(spec: &mut Value, pointer: &str, is_equivalent: &dyn Fn(&Value) -> bool) {
+    let Some(Value::Object(fields)) = spec.pointer(pointer) else { return };
     let names: Vec<String> = fields.keys().cloned().collect();
     for name in names {
         let mut without = spec.clone();
-        if let Some(fields) = without.pointer_mut(at).and_then(Value::as_object_mut) {
+        if let Some(fields) = without.pointer_mut(pointer).and_then(Value::as_object_mut) {
             fields.retain(|other, _| *other != name);
         }
-        if is_same(&without) {
+        if is_equivalent(&without) {
             *spec = without;
         } else {
-            remove_implied(spec, &format!("{at}/{name}"), is_same);
+            remove_implied(spec, &format!("{pointer}/{name}"), is_equivalent);
         }
     }
 }
 
-/// Appends the fields of the object at JSON pointer `at`.
+/// Appends the fields of the object at JSON pointer `pointer`.
 fn add_pairs(
     kind: &Kind,
     fields: &[Field],
-    at: &str,
+    pointer: &str,
     object: &Map<String, Value>,
     spec: &Value,
     pairs: &mut Vec<String>,
@@ -163,24 +163,28 @@ fn add_pairs(
             Presence::Default(default) => Some(default),
             _ => None,
         });
+        // Numbers are also compared as floats, so that 1 equals 1.0.
         let is_default = default
             .is_some_and(|default| default == value || default.as_f64().is_some_and(|d| value.as_f64() == Some(d)));
         if is_default || value.is_null() {
             continue;
         }
-        let place = format!("{at}/{name}");
+        let field_pointer = format!("{pointer}/{name}");
         let variant = kind.variants.iter().find(|variant| {
-            variant.object == place && spec.pointer(variant.selector).and_then(Value::as_str) == Some(variant.value)
+            variant.object == field_pointer
+                && spec.pointer(variant.selector).and_then(Value::as_str) == Some(variant.value)
         });
         match (value, field.map(|field| &field.value), variant) {
-            (Value::Object(inner), _, Some(variant)) => add_pairs(kind, &variant.fields, &place, inner, spec, pairs),
+            (Value::Object(inner), _, Some(variant)) => {
+                add_pairs(kind, &variant.fields, &field_pointer, inner, spec, pairs)
+            }
             (Value::Object(inner), Some(Type::Object(fields)), _) => {
-                add_pairs(kind, fields, &place, inner, spec, pairs)
+                add_pairs(kind, fields, &field_pointer, inner, spec, pairs)
             }
             _ => {
                 // Variant fields are written without a prefix.
-                let is_variant = kind.variants.iter().any(|variant| variant.object == at);
-                let key = if is_variant { name.clone() } else { place[1..].replace('/', ".") };
+                let is_variant = kind.variants.iter().any(|variant| variant.object == pointer);
+                let key = if is_variant { name.clone() } else { field_pointer[1..].replace('/', ".") };
                 pairs.push(argument(&key, value));
             }
         }
@@ -202,6 +206,7 @@ pub fn with_files(example: &Value) -> Value {
     }
 }
 
+/// Returns what stands for a value of this type in the help, such as `NUMBER`.
 pub fn placeholder(value: &Type) -> String {
     match value {
         Type::List(item, _) if matches!(**item, Type::Object(_) | Type::Choice(_) | Type::List(..)) => "JSON".into(),
@@ -219,7 +224,7 @@ pub fn value_text(value: &Value) -> String {
     match value {
         Value::String(text) => digest(text).unwrap_or_else(|| text.clone()),
         Value::Number(number) => match number.as_u64().or_else(|| whole(number)) {
-            // Write large round numbers in scientific notation: `1e8`.
+            // Write large numbers with at most two significant digits in scientific notation: `1e8`.
             Some(whole) if whole >= 100_000 && whole % (10u64.pow(whole.ilog10() - 1)) == 0 => {
                 format!("{:e}", whole as f64)
             }
@@ -247,6 +252,7 @@ fn whole(number: &Number) -> Option<u64> {
     if float.fract() == 0.0 && (0.0..1e15).contains(&float) { Some(float as u64) } else { None }
 }
 
+/// Sets a nested field, creating the objects on its `path`. Fails if that conflicts with an earlier value.
 fn insert(map: &mut Map<String, Value>, path: &[&str], value: Value) -> Result<(), ()> {
     match path {
         [] => Err(()),

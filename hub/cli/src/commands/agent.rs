@@ -116,6 +116,7 @@ fn host_name(text: &str) -> Result<String, &'static str> {
     if (1..=NAME_BYTES_MAX).contains(&text.len()) { Ok(text.into()) } else { Err("expected 1 to 255 bytes") }
 }
 
+/// Parses `--gpu`, which must name a model and whole devices, and returns it in its normal form.
 fn gpus(text: &str) -> Result<String, &'static str> {
     let is_whole = |gpus: &Gpus<'_>| gpus.permille == gpus.device_count().max(1) * forge_event::gpu::WHOLE_PERMILLE;
     let gpus = Gpus::parse(text).filter(|gpus| is_whole(gpus) && gpus.model != Gpus::ANY);
@@ -170,12 +171,13 @@ fn allow_open_files() {
     }
 }
 
+/// Claims a data directory, and runs an agent until it stops or loses the directory's lock.
 fn run_agent(options: Options) -> CommandResult {
     allow_open_files();
     let mut lifecycle = options.lifecycle.options(options.data.as_deref())?;
-    if let Some(left) = Allocation::this().and_then(|allocation| allocation.time_left()) {
-        tracing::info!(seconds_left = left.as_secs(), "this allocation has a time limit");
-        lifecycle.time_limit = Some(lifecycle.time_limit.map_or(left, |limit| limit.min(left)));
+    if let Some(time_left) = Allocation::this().and_then(|allocation| allocation.time_left()) {
+        tracing::info!(seconds_left = time_left.as_secs(), "this allocation has a time limit");
+        lifecycle.time_limit = Some(lifecycle.time_limit.map_or(time_left, |limit| limit.min(time_left)));
     }
     let runtime = Runtime::new().map_err(anyhow::Error::from)?;
     let stop_requests = runtime.block_on(async { signal::stop_requests() }).map_err(anyhow::Error::from)?;
@@ -193,7 +195,7 @@ fn run_agent(options: Options) -> CommandResult {
     let outcome = runtime.block_on(async {
         tokio::select! { biased;
             ended = agent::run(config, lifecycle, stop_requests) => ended.map_err(|error| run_failure(error, &data)),
-            taken = data.keep_locked() => Err(agent::claim_failure(taken)),
+            lock_error = data.keep_locked() => Err(agent::claim_failure(lock_error)),
         }
     });
     // A DNS lookup that hangs must not hold up the exit.

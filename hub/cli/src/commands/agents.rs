@@ -178,11 +178,13 @@ pub const STATUS: &[Column<AgentStatus>] = &[
     wide(column("speed", |status| speeds(&status.agent))),
 ];
 
+/// Formats an agent's state, and adds that it is drained if being offline would hide that.
 fn state(agent: &Agent) -> String {
-    let is_hidden = agent.drain.is_some() && agent.node.is_none();
-    format!("{}{}", agent.state.name(), if is_hidden { ", drained" } else { "" })
+    let is_drained_and_offline = agent.drain.is_some() && agent.node.is_none();
+    format!("{}{}", agent.state.name(), if is_drained_and_offline { ", drained" } else { "" })
 }
 
+/// Formats since when and why an agent is drained, or nothing if it is not.
 fn drain(agent: &Agent) -> String {
     join(&agent.drain, "", |drain| {
         format!("{}{}", drain.since, join(&drain.reason, "", |reason| format!(": {reason}")))

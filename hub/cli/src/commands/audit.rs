@@ -161,6 +161,7 @@ async fn show_event(session: &Session, index: u64) -> CommandResult {
     Ok(0)
 }
 
+/// Prints the events after `--after-event`, or else the most recent ones, and then follows the log if asked to.
 async fn list_events(session: &Session, options: Events) -> CommandResult {
     let Events { after_event, types, subject, limit, follow, .. } = options;
     let format = session.global.format;
@@ -186,6 +187,7 @@ async fn list_events(session: &Session, options: Events) -> CommandResult {
     watch::events(session, &events_after(page.as_of_index), &mut print).await
 }
 
+/// Prints how the state differs between the points of `--diff`.
 async fn show_changes(session: &Session, options: Events) -> CommandResult {
     let from = options.diff.first().cloned();
     let to = options.diff.get(1).cloned();

@@ -132,11 +132,12 @@ struct Downloads {
     bytes: u64,
 }
 
+/// Adds a backup to `dir` and, if it is complete, deletes all but `keep` backups.
 pub async fn create(session: &Session, dir: &Path, keep: Option<NonZeroUsize>, local: bool) -> CommandResult {
     let folder = BackupFolder::lock(dir)?;
     let mut downloads = Downloads::default();
-    let taken = take(session, &folder, local, &mut downloads).await;
-    let (backup, lost) = taken.inspect_err(|_| drop(folder.discard()))?;
+    let outcome = take(session, &folder, local, &mut downloads).await;
+    let (backup, lost) = outcome.inspect_err(|_| drop(folder.discard()))?;
     let backup = folder.publish(backup)?;
     let is_complete = lost.is_empty() && backup.manifest.is_intact();
     let mut deleted = 0;
@@ -151,11 +152,11 @@ pub async fn create(session: &Session, dir: &Path, keep: Option<NonZeroUsize>, l
         "downloaded": downloads.count, "downloaded_bytes": downloads.bytes, "backups_deleted": deleted,
     });
     report(&session.global, &backup, fields, &lines)?;
-    let Some(first) = lost.first() else {
+    let Some(first_lost) = lost.first() else {
         return Ok(if backup.manifest.is_intact() { 0 } else { VERIFICATION });
     };
     let detail = format!(
-        "the backup lacks {} that the cluster has lost, among them {first}",
+        "the backup lacks {} that the cluster has lost, among them {first_lost}",
         counted(lost.len() as u64, "blob")
     );
     Err(Failure::new(VERIFICATION, "backup_incomplete", detail)
@@ -202,7 +203,7 @@ async fn download(
     backup: &Backup,
     corrupt: &BTreeSet<Digest>,
     query: &str,
-    done: &mut Downloads,
+    totals: &mut Downloads,
 ) -> Result<BTreeSet<Digest>, Failure> {
     let is_stored = |object: &Object| backup.has(object) && !corrupt.contains(&object.digest);
     let wanted = backup.objects()?.filter(|object| !object.as_ref().is_ok_and(is_stored));
@@ -227,8 +228,13 @@ async fn download(
     let mut gone = BTreeSet::new();
     while let Some(downloaded) = downloads.next().await {
         match downloaded? {
-            (_, Some(bytes)) => (done.count, done.bytes) = (done.count + 1, done.bytes + bytes),
-            (digest, None) => drop(gone.insert(digest)),
+            (_, Some(bytes)) => {
+                totals.count += 1;
+                totals.bytes += bytes;
+            }
+            (digest, None) => {
+                gone.insert(digest);
+            }
         }
     }
     Ok(gone)

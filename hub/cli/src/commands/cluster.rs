@@ -115,6 +115,7 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     }
 }
 
+/// Prints the cluster's members and, in a table, any warnings and lost data.
 async fn status(session: &Session, local: bool) -> CommandResult {
     let local_view = || Request::get("/v1/cluster?consistency=local");
     let request = if local { local_view() } else { Request { retry_for: LEADER_WAIT, ..Request::get("/v1/cluster") } };
@@ -171,7 +172,7 @@ async fn remove(session: &Session, node: &str, force: bool) -> Result<Body<NodeR
     let url = path(&format!("/v1/cluster/members/{node}"), &[("force_i_understand", force.then(|| "true".into()))]);
     let client = &session.client;
     let mut progress = Progress::new(session.global.format);
-    let look = async || {
+    let fetch_status = async || {
         client
             .json::<Cluster>(Request { retry_for: LEADER_WAIT, ..Request::get("/v1/cluster?consistency=local") })
             .await
@@ -180,13 +181,14 @@ async fn remove(session: &Session, node: &str, force: bool) -> Result<Body<NodeR
     let removed = loop {
         match client.json(Request::delete(&url)).await {
             Err(forge_client::Error::Problem(problem)) if problem.more.get("syncing") == Some(&true.into()) => {
-                show_copying(&mut progress, &look().await?)
+                show_copying(&mut progress, &fetch_status().await?)
             }
             done => break done,
         }
     };
+    // The node stays a member until it has handed over its files.
     while removed.is_ok() && !force {
-        match look().await {
+        match fetch_status().await {
             Ok(cluster) if cluster.members.iter().all(|member| member.id != node) => break,
             Ok(cluster) => show_copying(&mut progress, &cluster),
             // The removal was accepted, so this is only a warning. The status request can fail simply because the
@@ -209,10 +211,7 @@ fn show_copying(progress: &mut Progress, cluster: &Cluster) {
     let nodes = cluster.members.iter().filter_map(|member| Some((&member.id, member.files.as_ref()?)));
     if let Some((id, files)) = nodes.filter(|(_, files)| files.missing > 0).max_by_key(|(_, files)| files.missing_bytes)
     {
-        progress.show_line(
-            100 * (files.total - files.missing) / files.total,
-            id,
-            &format!("copying files: {}", files.progress()),
-        );
+        let percent = 100 * (files.total - files.missing) / files.total;
+        progress.show_line(percent, id, &format!("copying files: {}", files.progress()));
     }
 }

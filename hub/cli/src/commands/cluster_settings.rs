@@ -89,6 +89,7 @@ pub async fn show(session: &Session) -> CommandResult {
 /// Applies the changes one after another, and prints the outcome of each.
 pub async fn set(session: &Session, changes: Changes) -> CommandResult {
     let Changes { retention, retire_after, verification, leader } = changes;
+    // `None` leaves the period unchanged, and `Some(None)` removes it.
     let period = retention.map(|period| if period == "none" { None } else { Some(period) });
     if let Some(Some(period)) = &period {
         let question = format!("Delete the finished jobs and unused uploads of every project after {period}");

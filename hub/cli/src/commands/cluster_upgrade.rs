@@ -26,10 +26,13 @@ const NODES: &[Column<NodeReleases>] =
     &[field!("NODE", id), field!("RUNNING", running), field!("INSTALLED", installed)];
 
 pub async fn run(session: &Session, is_dry_run: bool) -> CommandResult {
-    let mut upgrade = request(session, is_dry_run || is_interactive(session.global.yes)).await?;
+    // If the user will be asked to confirm, the first request must not start the upgrade.
+    let only_checks = is_dry_run || is_interactive(session.global.yes);
+    let mut upgrade = request(session, only_checks).await?;
     if upgrade.state == UpgradeState::Ready && !is_dry_run {
         confirm(session.global.yes, &format!("All checks passed. Upgrade the cluster to {}", upgrade.release))?;
-        upgrade = request(session, false).await?;
+        let only_checks = false;
+        upgrade = request(session, only_checks).await?;
     }
     let format = session.global.format;
     if upgrade.state == UpgradeState::Switching && !is_dry_run {
@@ -37,7 +40,8 @@ pub async fn run(session: &Session, is_dry_run: bool) -> CommandResult {
             output::err(&format!("Waiting for the nodes to restart with {}", upgrade.release));
         }
         wait_for_nodes(session, &upgrade).await?;
-        upgrade = request(session, true).await?;
+        let only_checks = true;
+        upgrade = request(session, only_checks).await?;
     }
     output::list(format, &upgrade, &upgrade.nodes, NODES);
     if format.is_table() {

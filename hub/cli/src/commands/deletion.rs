@@ -85,24 +85,24 @@ pub async fn jobs(session: &Session, targets: &[String], with_inputs: bool) -> C
         client.select_project(&job.project);
     }
 
-    let mut listed = join(jobs.iter().take(NAMED_JOBS_MAX), ", ", |job| match &job.name {
+    let mut job_names = join(jobs.iter().take(NAMED_JOBS_MAX), ", ", |job| match &job.name {
         _ if job.collapsed().is_some() => group::describe(job),
         Some(name) => format!("{} \"{name}\"", job.id),
         None => job.id.clone(),
     });
     if jobs.len() > NAMED_JOBS_MAX {
-        listed += &format!(" and {} more", jobs.len() - NAMED_JOBS_MAX);
+        job_names += &format!(" and {} more", jobs.len() - NAMED_JOBS_MAX);
     }
-    let named = files.iter().filter(|input| input.bytes.is_some());
-    let mut inputs: BTreeSet<String> = named.clone().map(|input| input.digest.clone()).collect();
-    let mut files = "results, outputs and the files that were submitted with them".to_string();
+    let stored_inputs = files.iter().filter(|input| input.bytes.is_some());
+    let mut inputs: BTreeSet<String> = stored_inputs.clone().map(|input| input.digest.clone()).collect();
+    let mut contents = "results, outputs and the files that were submitted with them".to_string();
     if with_inputs {
-        for input in named {
+        for input in stored_inputs {
             inputs.extend(input_files::listed_in(session, input).await?);
         }
-        files = format!("results, outputs and {}", counted(inputs.len() as u64, "input file"));
+        contents = format!("results, outputs and {}", counted(inputs.len() as u64, "input file"));
     }
-    confirm(session.global.yes, &format!("Delete {listed}, including {files}"))?;
+    confirm(session.global.yes, &format!("Delete {job_names}, including {contents}"))?;
 
     for job in &jobs {
         match job.collapsed() {

@@ -84,6 +84,8 @@ pub fn run(global: &Global, Options { agent: options }: Options) -> CommandResul
     Ok(exit_code(&checks))
 }
 
+/// Returns the exit code for the findings. An error on this machine has the lower code, and so outranks a network
+/// error.
 fn exit_code(checks: &[Check]) -> u8 {
     let errors = checks.iter().filter(|check| check.finding.level == Level::Error);
     errors.map(|check| if check.subject == Subject::Network { UNAVAILABLE } else { OTHER }).min().unwrap_or(0)
@@ -107,7 +109,7 @@ async fn check_connectivity(
             format!("{} belongs to another cluster than the token", data.display()),
             "choose another data directory",
         ),
-        (Some((data, Ok(stored))), _) => as_enrolled(data, stored, hub).await,
+        (Some((data, Ok(stored))), _) => check_as_enrolled(data, stored, hub).await,
         (None | Some((_, Err(StoreError::NotEnrolled { .. }))), Some(token)) => {
             network::as_agent(token.hubs, hub).await
         }
@@ -120,10 +122,10 @@ async fn check_connectivity(
             "run this as the agent's user; if the file is damaged, delete it and enrol the agent again",
         ),
         (None, None) => {
-            let mut checks = as_client(global).await.unwrap_or_else(|failure| vec![failed(&failure)]);
+            let mut checks = check_as_client(global).await.unwrap_or_else(|failure| vec![failed(&failure)]);
             for data in DataDir::enrolled(&agent::state_root()) {
                 if let Ok(stored) = Stored::load(&data) {
-                    checks.extend(as_enrolled(&data, stored, hub).await);
+                    checks.extend(check_as_enrolled(&data, stored, hub).await);
                 }
             }
             checks
@@ -131,9 +133,10 @@ async fn check_connectivity(
     }
 }
 
-async fn as_enrolled(data: &Path, stored: Stored, hub: Option<&PreferredHub>) -> Vec<Check> {
-    let (checks, known) = futures::future::join(network::as_agent(stored.hubs, hub), enrolment(data)).await;
-    checks.into_iter().chain(known.map(about_network)).collect()
+/// Checks that an enrolled agent can reach its hub, and that the hub still accepts it.
+async fn check_as_enrolled(data: &Path, stored: Stored, hub: Option<&PreferredHub>) -> Vec<Check> {
+    let (checks, acceptance) = futures::future::join(network::as_agent(stored.hubs, hub), enrolment(data)).await;
+    checks.into_iter().chain(acceptance.map(about_network)).collect()
 }
 
 /// Asks the hub whether it still accepts the agent. Returns `None` if it is unreachable, which other findings explain.
@@ -155,7 +158,8 @@ async fn enrolment(data: &Path) -> Option<Finding> {
     })
 }
 
-async fn as_client(global: &Global) -> Result<Vec<Check>, Failure> {
+/// Checks the current context's hub, API key and clock. Returns no checks if no hub is configured.
+async fn check_as_client(global: &Global) -> Result<Vec<Check>, Failure> {
     if global.url.is_empty() && global.context.is_none() && global.key.is_none() && Contexts::load()?.current.is_none()
     {
         return Ok(Vec::new());
@@ -170,6 +174,7 @@ async fn as_client(global: &Global) -> Result<Vec<Check>, Failure> {
     Ok([reached].into_iter().chain(network::clock(&client.current_url("")).await).collect())
 }
 
+/// Turns a failed request into a finding about the network.
 fn failed(failure: &Failure) -> Check {
     let remedy = match failure.fixes() {
         [] => "check the URL and the key with `forge context list`".into(),

@@ -28,9 +28,9 @@ impl Journal {
     /// Returns the transactions for all lines that `chunk` completes.
     pub fn convert(&mut self, chunk: &[u8]) -> Vec<u8> {
         self.rest.extend_from_slice(chunk);
-        let Some(end) = self.rest.iter().rposition(|byte| *byte == b'\n') else { return Vec::new() };
-        let next = self.rest.split_off(end + 1);
-        let lines = std::mem::replace(&mut self.rest, next);
+        let Some(last_newline) = self.rest.iter().rposition(|byte| *byte == b'\n') else { return Vec::new() };
+        let incomplete_line = self.rest.split_off(last_newline + 1);
+        let lines = std::mem::replace(&mut self.rest, incomplete_line);
         let events =
             lines.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice::<LogEntry>(line).ok());
         let mut text = String::new();
@@ -49,6 +49,7 @@ impl Journal {
         let mut text = String::new();
         let indented = transactions.lines().filter_map(|line| line.strip_prefix("    ")?.split(' ').next());
         for account in indented.filter(|word| *word != ";") {
+            // The set is either full or still empty, so the commodity is also declared before the very first account.
             if self.declared.len().is_multiple_of(DECLARED_MAX) {
                 self.declared.clear();
                 text += "commodity 1.000000 credits\n";

@@ -98,14 +98,14 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
             session.print(Request::delete(format!("/v1/keys/{id}")), COLUMNS).await?;
             // Errors are ignored: if the user has just revoked the key that this command uses, all further requests
             // fail.
-            let _ = name_what_remains(session, &key).await;
+            let _ = warn_of_what_remains(session, &key).await;
             Ok(0)
         }
     }
 }
 
 /// Warns of the keys and jobs that outlast a revoked key.
-async fn name_what_remains(session: &Session, key: &Key) -> Result<(), Failure> {
+async fn warn_of_what_remains(session: &Session, key: &Key) -> Result<(), Failure> {
     let keys = session.client.list::<Key>("/v1/keys?state=active", usize::MAX).await?.data;
     let created = keys.iter().filter(|other| other.created_with.as_ref() == Some(&key.id));
     let created =

@@ -103,11 +103,11 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
                 Some(name) if name.contains(':') => Some(name),
                 owner => ids::subject(client, owner).await?.as_deref().map(main_account),
             };
-            let csv = format == Format::Csv;
-            let kind = if csv { Some("csv".to_string()) } else { None };
+            let is_csv = format == Format::Csv;
+            let kind = if is_csv { Some("csv".to_string()) } else { None };
             let path =
                 path("/v1/ledger/statements", &[("account", account), ("from", from), ("to", to), ("format", kind)]);
-            if csv {
+            if is_csv {
                 output::raw(&client.send(Request::get(path)).await?.bytes);
                 return Ok(0);
             }
@@ -118,14 +118,14 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
             }
         }
         Verb::Statement { journal: Some(file), .. } => {
-            let start = client.json::<Body<Pruning>>(Request::get("/v1/log/pruning")).await?.unreadable_index;
+            let last_unreadable = client.json::<Body<Pruning>>(Request::get("/v1/log/pruning")).await?.unreadable_index;
             let mut journal = Journal::default();
-            if start > 0 {
-                let balances = format!("/v1/ledger/accounts?all=true&at={start}");
+            if last_unreadable > 0 {
+                let balances = format!("/v1/ledger/accounts?all=true&at={last_unreadable}");
                 let balances = client.list::<AccountBalance>(&balances, usize::MAX).await?.data;
                 journal = Journal::opening_with(balances.iter().map(|balance| &**balance));
             }
-            export(session, &file, (Some(start + 1), None), "ndjson", |chunk| journal.convert(chunk)).await?;
+            export(session, &file, (Some(last_unreadable + 1), None), "ndjson", |chunk| journal.convert(chunk)).await?;
         }
         Verb::Prices { set, kind: kinds } => {
             let request = match set {

@@ -119,10 +119,12 @@ pub enum HubVerb {
     },
 }
 
+/// Runs `work` to completion on a new multi-threaded runtime.
 pub(super) fn block<T>(work: impl Future<Output = T>) -> Result<T, Failure> {
     block_on(tokio::runtime::Builder::new_multi_thread().enable_all().build(), work)
 }
 
+/// Runs `work` to completion, and then gives the runtime up to [`EXIT_TIMEOUT`] to shut down.
 fn block_on<T>(runtime: io::Result<Runtime>, work: impl Future<Output = T>) -> Result<T, Failure> {
     let runtime =
         runtime.map_err(|e| Failure::new(OTHER, "runtime", format!("failed to start the async runtime: {e}")))?;
@@ -131,9 +133,10 @@ fn block_on<T>(runtime: io::Result<Runtime>, work: impl Future<Output = T>) -> R
     Ok(outcome)
 }
 
+/// Runs a development hub with its agents, saved as a context, until it is stopped, fails or is upgraded.
 pub fn run_dev(global: &Global, options: DevOptions) -> CommandResult {
     init_logging("warn", global.verbose);
-    let output = global.format;
+    let output_format = global.format;
     let mut policy = agent::base_policy();
     let pythons = agent::pythons(&options.python, &mut policy)?;
     let program = Program::locate()?;
@@ -156,7 +159,7 @@ pub fn run_dev(global: &Global, options: DevOptions) -> CommandResult {
             ..Context::default()
         };
         Contexts::save_context(&context_name, context)?;
-        if output.is_json() {
+        if output_format.is_json() {
             output::json(ready);
         } else {
             ready.print_banner(options.agents);
@@ -171,7 +174,7 @@ pub fn run_dev(global: &Global, options: DevOptions) -> CommandResult {
             () = shutdown => false,
             () = running.ready_to_switch() => true,
         };
-        if !output.is_json() {
+        if !output_format.is_json() {
             output::err(" Shutting down; waiting up to 5 s for running shards");
         }
         running.stop().await;
@@ -261,7 +264,7 @@ pub fn run_hub(global: &Global, verb: HubVerb) -> CommandResult {
             output::object(global.format, &node, if join.is_some() { JOINED } else { INITIALIZED });
             let mut next = vec![run_command(&data)];
             if join.is_none() {
-                next.extend(["then, in another terminal:".into(), add_context(&data, &cluster_name)?]);
+                next.extend(["then, in another terminal:".into(), context_command(&data, &cluster_name)?]);
                 // Jobs fail if their project has no credits.
                 next.push(format!("forge project credits {DEFAULT_PROJECT} 1000"));
             }
@@ -320,18 +323,18 @@ pub(super) fn run_command(data: &Path) -> String {
 }
 
 /// Returns the command that saves a new cluster's URL and admin key as a context.
-fn add_context(data: &Path, name: &str) -> Result<String, Failure> {
+fn context_command(data: &Path, name: &str) -> Result<String, Failure> {
     let file = NodeFile::load(data).map_err(anyhow::Error::from)?;
     let host = file.addresses().map_err(anyhow::Error::from)?.rest;
     let name = output::shell_word(name);
     let directory = data.to_string_lossy();
-    let of = |file: &str| output::shell_word(&format!("{directory}/{file}")).into_owned();
+    let quoted_path = |file: &str| output::shell_word(&format!("{directory}/{file}")).into_owned();
     let url = if file.plain_rest {
         output::shell_word(&format!("http://{host}")).into_owned()
     } else {
-        format!("{} --ca {}", output::shell_word(&format!("https://{host}")), of(CA_FILE))
+        format!("{} --ca {}", output::shell_word(&format!("https://{host}")), quoted_path(CA_FILE))
     };
-    Ok(format!("forge context set {name} --url {url} --key \"$(cat {})\"", of(ADMIN_KEY_FILE)))
+    Ok(format!("forge context set {name} --url {url} --key \"$(cat {})\"", quoted_path(ADMIN_KEY_FILE)))
 }
 
 pub(super) fn init_failure(error: anyhow::Error) -> Failure {

@@ -113,6 +113,7 @@ fn affects_all_projects(command: &TopLevel) -> bool {
     )
 }
 
+/// Runs a command against the selected context's hub, and adds advice to a missing key or an unreachable hub.
 async fn run_with_client(global: Global, command: TopLevel) -> CommandResult {
     let (name, context) = contexts::resolve(&global)?;
     let session = Session::new(&context, global)?;

@@ -129,6 +129,7 @@ pub struct QuotaChanges {
 }
 
 impl QuotaChanges {
+    /// Returns `quota` with the limits changed whose options were given.
     fn apply(&self, quota: &QuotaRequest) -> Result<QuotaRequest, Failure> {
         let amount = |text: &str| Ok(text.to_owned());
         Ok(QuotaRequest {

@@ -35,6 +35,7 @@ pub struct Args {
     dry_run: bool,
 }
 
+/// Exports and prunes the old events, unless this is a dry run, and prints where the log now starts.
 pub async fn run(session: &Session, args: Args) -> CommandResult {
     let format = session.global.format;
     let mut status = wait_until_pruned(session, Some(args.older_than)).await?;
@@ -101,11 +102,11 @@ async fn export(session: &Session, dir: &Path, prunable: &Prunable) -> Result<(P
     // Without `from`, the export begins with the snapshot that it can be verified from.
     super::export::export(session, &file, (None, Some(last)), "forge", |chunk| chunk.to_vec()).await?;
     forge_log::files::sync_folder(dir).with_context(|| format!("syncing {}", dir.display()))?;
-    let checked = file.clone();
-    let report = tokio::task::spawn_blocking(move || offline::check(&checked, None));
+    let file_to_check = file.clone();
+    let report = tokio::task::spawn_blocking(move || offline::check(&file_to_check, None));
     let report = report.await.context("verifying the export")??;
-    let start = report.start.events + 1;
-    let end = report.head.events;
+    let exported_first = report.start.events + 1;
+    let exported_last = report.head.events;
     if report.is_ok()
         && let Some(work) = offline::remaining_work(&report)
     {
@@ -114,7 +115,9 @@ async fn export(session: &Session, dir: &Path, prunable: &Prunable) -> Result<(P
     let reason = match report.fault {
         Some(fault) => format!("failed verification at event {}: {}", fault.index, fault.detail),
         // The export starts earlier if an upgrade kept this node from carrying out the previous pruning.
-        None if start > first || end != last => format!("has events {start} to {end} instead of {first} to {last}"),
+        None if exported_first > first || exported_last != last => {
+            format!("has events {exported_first} to {exported_last} instead of {first} to {last}")
+        }
         None => return Ok((file, report.head.digest)),
     };
     Err(Failure::new(VERIFICATION, "unverified", format!("{} {reason}; nothing was pruned", file.display())))

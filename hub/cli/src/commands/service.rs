@@ -63,6 +63,7 @@ pub fn print_commands(uninstall: &str, service: &Service) {
     output::err(&format!("\n  {}\n", service.log_command()));
 }
 
+/// Creates a team's hub if there is none, starts it as a user service, and prints how to join it.
 pub fn install_hub(format: Format, name: &Name, data: Option<PathBuf>, addresses: ListenFlags) -> CommandResult {
     let service = Service::hub(name.name.as_deref())?;
     let data = match data.or(service.data()) {
@@ -97,24 +98,28 @@ pub fn install_hub(format: Format, name: &Name, data: Option<PathBuf>, addresses
     Ok(0)
 }
 
+/// Installs or replaces an agent's user service, and waits for the agent to connect.
 pub fn install_agent(format: Format, name: &Name, given: Options) -> CommandResult {
     if given.ephemeral || location::is_batch_allocation() {
         return Err(Failure::usage("an ephemeral agent, or one in a batch allocation, cannot be a service")
             .with_fix("use `forge agent run`"));
     }
     let service = Service::agent(name.name.as_deref())?;
-    let installed = service.data();
+    let installed_data = service.data();
     let chosen = match &given.data {
         Some(data) => Some(absolute(data)?),
-        None => installed.clone(),
+        None => installed_data.clone(),
     };
     let lifecycle = given.lifecycle.options(chosen.as_deref())?;
     let token = lifecycle.token.as_ref();
     service::enable_linger()?;
     let data = match chosen {
         // When reinstalling, the running service holds the lock on this directory, so use it without trying to lock it.
-        Some(chosen) if Some(&chosen) == installed.as_ref() && chosen.exists() => chosen,
-        chosen => agent::data_directory(chosen, false, token)?.path().to_owned(),
+        Some(chosen) if Some(&chosen) == installed_data.as_ref() && chosen.exists() => chosen,
+        chosen => {
+            let is_ephemeral = false;
+            agent::data_directory(chosen, is_ephemeral, token)?.path().to_owned()
+        }
     };
     if let Some(token) = token
         && let Ok(stored) = Stored::load(&data)
@@ -138,7 +143,7 @@ pub fn install_agent(format: Format, name: &Name, given: Options) -> CommandResu
     }
     let role = Role::Agent { drain_timeout: lifecycle.drain_timeout.unwrap_or(DRAIN_TIMEOUT) };
     let variables = variables(|name| needed.iter().any(|needed| needed == name));
-    match installed {
+    match installed_data {
         Some(_) => output::note(format, &format!("restarting {}, once it has drained", service.name)),
         None => output::note(format, &format!("starting {}, and waiting for it to connect", service.name)),
     }
@@ -237,16 +242,16 @@ pub fn given_options<T: Args>(matches: &ArgMatches) -> Result<Vec<String>, Failu
 
 /// Makes the path in an option's value absolute, if it has one.
 fn with_absolute_path(flag: &str, value: &str) -> Result<String, Failure> {
-    let start = match flag {
+    let path_start = match flag {
         "sandbox-read" | "patch" => Some(0),
         // A bare name is looked up on the PATH.
         "python" if value.contains('/') => Some(0),
-        "volume" => value.find('=').map(|at| at + 1),
-        "secret" => value.find("=@").map(|at| at + 2),
+        "volume" => value.find('=').map(|separator| separator + 1),
+        "secret" => value.find("=@").map(|separator| separator + 2),
         _ => None,
     };
-    let Some(start) = start else { return Ok(value.into()) };
-    let (prefix, path) = value.split_at(start);
+    let Some(path_start) = path_start else { return Ok(value.into()) };
+    let (prefix, path) = value.split_at(path_start);
     Ok(format!("{prefix}{}", absolute(Path::new(path))?.display()))
 }
 

@@ -83,12 +83,13 @@ pub async fn unfinished_jobs(client: &Client, user: &User) -> Result<Vec<String>
     Ok(jobs.iter().map(|job| job.id.clone() + &join(&job.name, "", |name| format!(" \"{name}\""))).collect())
 }
 
+/// Says what removing a user ends and what stays valid, and then removes them unless this is a dry run.
 async fn remove(session: &Session, name: &str, is_dry_run: bool) -> CommandResult {
     let client = &session.client;
     let user: User = client.json(Request::get(path_of(name)?)).await?;
     let User { id, name, .. } = &user;
     let keys = client.list::<Key>("/v1/keys?state=active,invited", usize::MAX).await?.data;
-    let issued = |state| {
+    let issued_to_others = |state| {
         let is_issued = |key: &&Body<Key>| key.issued_by.as_ref() == Some(id) && key.user.as_ref() != Some(id);
         let keys = keys.iter().filter(is_issued).filter(|key| key.state == state);
         Vec::from_iter(keys.map(|key| format!("{} ({})", key.id, key.user_name.as_ref().unwrap_or(&key.label))))
@@ -97,11 +98,11 @@ async fn remove(session: &Session, name: &str, is_dry_run: bool) -> CommandResul
     output::err(&format!("Removing {name} ({id}) keeps their results, and ends:"));
     output::err(&format!("  {}", some_of(&user.keys, "API key")));
     output::err(&format!("  {}", some_of(&jobs, "unfinished job")));
-    let invitations = issued(KeyState::Invited);
+    let invitations = issued_to_others(KeyState::Invited);
     if !invitations.is_empty() {
         output::err(&format!("  {}", some_of(&invitations, "open invitation")));
     }
-    let remaining = issued(KeyState::Active);
+    let remaining = issued_to_others(KeyState::Active);
     if !remaining.is_empty() {
         output::err(&format!("What they issued to others stays valid: {}", some_of(&remaining, "API key")));
     }

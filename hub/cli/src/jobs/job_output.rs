@@ -264,6 +264,7 @@ fn eta(job: &Job) -> Option<String> {
     Some(format!("ETA {}", about(job.progress.remaining_ms?)))
 }
 
+/// Formats the time from a job's submission to its end or `now`, or nothing if it has no shards yet.
 fn elapsed(job: &Job, now: Timestamp) -> String {
     if job.progress.total == 0 {
         return String::new();
@@ -272,6 +273,7 @@ fn elapsed(job: &Job, now: Timestamp) -> String {
     format!("{}{}", span(ms_since(&job.created_at, end)), join(eta(job), "", |eta| format!(" ({eta})")))
 }
 
+/// Formats the counts of a job's shards, or nothing if it has none yet or shows tasks instead.
 fn shards(job: &Job) -> String {
     let progress = &job.progress;
     if progress.total == 0 || job.tasks().is_some() {
@@ -330,6 +332,7 @@ fn inputs(view: &View) -> String {
 /// Formats the dependencies as values of `--after` or of `--after-any`.
 fn dependencies(view: &View, accepts_failure: bool) -> String {
     let dependencies = view.job.after.iter().filter(|dependency| dependency.accepts_failure == accepts_failure);
+    // A job that is only reused has a row of its own.
     let dependencies = dependencies.filter(|dependency| !dependency.reuse || dependency.folder.is_some());
     let dependencies = dependencies.map(|dependency| match &dependency.folder {
         Some(folder) if *folder != dependency.job => format!("{}={folder}", dependency.job),
@@ -341,15 +344,17 @@ fn dependencies(view: &View, accepts_failure: bool) -> String {
 /// Joins `words` into lines of at most [`WIDTH`] characters.
 fn wrapped(words: &[String]) -> String {
     let mut lines = String::new();
-    let mut length = 0;
+    let mut line_chars = 0;
     for word in words {
-        let chars = word.chars().count() + 1;
-        if length > 0 {
-            lines.push(if length + chars > WIDTH { '\n' } else { ' ' });
-            length = if length + chars > WIDTH { 0 } else { length };
+        let chars_with_space = word.chars().count() + 1;
+        if line_chars > 0 && line_chars + chars_with_space > WIDTH {
+            lines.push('\n');
+            line_chars = 0;
+        } else if line_chars > 0 {
+            lines.push(' ');
         }
         lines += word;
-        length += chars;
+        line_chars += chars_with_space;
     }
     lines
 }
@@ -400,6 +405,7 @@ pub fn outcome(job: &Job) -> String {
     eta(job).unwrap_or_else(|| NONE.into())
 }
 
+/// Describes how a job's result was checked, with any doubts about it first.
 fn verification(job: &Job) -> String {
     let wrong = job.wrong_results.filter(|count| *count > 0);
     let wrong = wrong.map(|count| format!("{} caught and discarded", counted(count, "wrong result")));

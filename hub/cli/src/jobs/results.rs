@@ -54,9 +54,12 @@ pub fn warn_if_recalled(job: &Job) {
 
 /// Puts each file on its own line, and abbreviates a long list.
 pub fn file_list(files: impl ExactSizeIterator<Item = String>) -> String {
-    let more = files.len().checked_sub(LISTED_FILES_MAX).filter(|more| *more > 0);
-    let lines = files.take(LISTED_FILES_MAX).chain(more.map(|more| format!("and {more} more")));
-    lines.collect::<Vec<_>>().join("\n")
+    let more = files.len().saturating_sub(LISTED_FILES_MAX);
+    let mut lines = Vec::from_iter(files.take(LISTED_FILES_MAX));
+    if more > 0 {
+        lines.push(format!("and {more} more"));
+    }
+    lines.join("\n")
 }
 
 /// Lists a report's statistics, tables, files and warnings.
@@ -99,6 +102,7 @@ fn aligned(table: &Table) -> String {
         for (column, (cell, &width)) in row.iter().zip(&widths).enumerate() {
             line += &if column == 0 { format!("{cell:<width$}  ") } else { format!("{cell:>width$}  ") };
         }
+        // Row 0 is the header, which has no bar.
         if number > 0
             && let Some(bar) = table.bars.get(number - 1)
         {

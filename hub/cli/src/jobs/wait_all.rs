@@ -48,24 +48,25 @@ async fn until_finished(session: &Session, jobs: &mut [Body<Job>]) -> Result<(),
     let total = jobs.len();
     let mut progress = Progress::new(session.global.format);
     let active = jobs.iter().enumerate().filter(|(_, job)| exit_of_state(job.state).is_none());
-    let active: Vec<(usize, String)> = active.map(|(at, job)| (at, job.id.clone())).collect();
-    let mut left = active.len();
+    let active: Vec<(usize, String)> = active.map(|(index, job)| (index, job.id.clone())).collect();
+    let mut active_count = active.len();
     let waits = active
         .into_iter()
-        .map(|(at, id)| async move { (at, poll_until_finished(session, &id, LONG_POLL, |_| {}).await) });
+        .map(|(index, id)| async move { (index, poll_until_finished(session, &id, LONG_POLL, |_| {}).await) });
     let mut waits = futures::stream::iter(waits).buffer_unordered(WAITS_MAX);
     loop {
-        let done = total - left;
+        let done = total - active_count;
         let line = format!("{done}/{total} jobs finished, elapsed {}", span(started.elapsed().as_secs() * 1000));
         progress.show_line(100 * done as u64 / total.max(1) as u64, "waiting", &line);
         tokio::select! { biased;
             finished = waits.next() => match finished {
-                Some((at, job)) => {
-                    jobs[at] = job?;
-                    left -= 1;
+                Some((index, job)) => {
+                    jobs[index] = job?;
+                    active_count -= 1;
                 }
                 None => break,
             },
+            // Wake up to redraw the elapsed time.
             () = tokio::time::sleep(Duration::from_secs(1)) => {}
         }
     }

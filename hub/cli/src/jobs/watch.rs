@@ -108,18 +108,21 @@ pub async fn until_finished(session: &Session, id: &str) -> Result<Body<Job>, Fa
     job.unwrap_or_else(|| Err(detached(session, id)))
 }
 
-/// Long-polls a job, for at most `poll` per request, until it finishes or the command times out.
+/// Long-polls a job, for at most `wait_max` per request, until it finishes or the command times out.
 pub async fn poll_until_finished(
     session: &Session,
     id: &str,
-    poll: Duration,
+    wait_max: Duration,
     mut on_update: impl FnMut(&Job),
 ) -> Result<Body<Job>, Failure> {
     session.stay_with_job();
     let deadline = session.client.deadline();
     loop {
-        let poll = deadline.map_or(poll, |d| d.saturating_duration_since(Instant::now())).min(poll);
-        let job = match session.client.poll_job(id, poll).await {
+        let wait = match deadline {
+            Some(deadline) => deadline.saturating_duration_since(Instant::now()).min(wait_max),
+            None => wait_max,
+        };
+        let job = match session.client.poll_job(id, wait).await {
             // With unlimited retries, the client gives up on an unavailable hub only when `--timeout` expires, so
             // report a timeout.
             Err(forge_client::Error::Unavailable(_)) if session.client.retry_policy() == RetryPolicy::Unlimited => {

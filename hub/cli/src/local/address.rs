@@ -82,6 +82,8 @@ pub struct Watcher {
 }
 
 impl Watcher {
+    /// Starts to watch a node. It follows the machine only if it listens on all addresses and issues its own
+    /// certificate.
     pub fn new(mut file: NodeFile) -> Watcher {
         let follows = file.follow_address && file.listen.rest.ip().is_unspecified() && file.tls.certificate.is_none();
         let usual = match &file.advertise {
@@ -111,6 +113,7 @@ impl Watcher {
     pub fn check(&mut self, data: &Path) -> bool {
         let Some((old, flag)) = self.address() else { return false };
         let network = Network::detect();
+        // Only a node that follows the machine has a `usual` address. Any other keeps its old one.
         let current = self.usual.and(network.choose(self.usual)).unwrap_or(old);
         if current != old {
             self.file.advertise = Some(current.to_string());

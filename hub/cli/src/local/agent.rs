@@ -179,8 +179,8 @@ pub fn pythons(programs: &[PathBuf], policy: &mut SandboxPolicy) -> Result<Pytho
 impl Commands {
     /// Returns the names of the environment variables that an agent with these options reads.
     pub fn variable_names(&self, policy: &SandboxPolicy) -> Vec<String> {
-        let named = self.secret.iter().filter(|secret| !secret.contains('='));
-        let secrets = named.filter_map(|secret| secret.rsplit(':').next()).map(String::from);
+        let from_environment = self.secret.iter().filter(|secret| !secret.contains('='));
+        let secrets = from_environment.filter_map(|secret| secret.rsplit(':').next()).map(String::from);
         secrets.chain(forge_agent::executors::variable_names(policy)).collect()
     }
 
@@ -203,6 +203,7 @@ impl Commands {
         for volume in &self.volume {
             let name = full_name(volume)?;
             volumes.push(name.clone());
+            // A writable volume is offered both ways.
             if volume.ends_with(WRITABLE) {
                 volumes.push(name + WRITABLE);
             }
@@ -252,7 +253,12 @@ pub fn data_directory(chosen: Option<PathBuf>, is_ephemeral: bool, token: Option
         (None, None) if is_ephemeral => {
             return Err(Failure::usage("an ephemeral agent needs an enrolment token").with_fix(TOKEN_FIX));
         }
-        (chosen, None) => DataDir::open(&enrolled_directory(chosen.inspect(|path| DataDir::restore_access(path)))?),
+        (chosen, None) => {
+            if let Some(path) = &chosen {
+                DataDir::restore_access(path);
+            }
+            DataDir::open(&enrolled_directory(chosen)?)
+        }
     };
     claimed.map_err(claim_failure)
 }

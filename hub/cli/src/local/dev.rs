@@ -155,11 +155,14 @@ impl Dev {
     }
 }
 
+/// Returns the addresses of node `number`, counting from 0. Port 0 is not shifted, since it stands for any free port.
 fn listen_of(options: &DevOptions, number: usize) -> Listen {
     let base = options.flags.apply_to(Listen::default());
     let shift = PORT_STEP * number as u16;
-    let moved = |at: SocketAddr| SocketAddr::new(at.ip(), if at.port() == 0 { 0 } else { at.port() + shift });
-    Listen { rest: moved(base.rest), agents: moved(base.agents), peers: moved(base.peers) }
+    let shifted = |address: SocketAddr| {
+        SocketAddr::new(address.ip(), if address.port() == 0 { 0 } else { address.port() + shift })
+    };
+    Listen { rest: shifted(base.rest), agents: shifted(base.agents), peers: shifted(base.peers) }
 }
 
 /// Starts a node, initializing it on first use: without `cluster` it creates a new cluster, otherwise it joins.
@@ -212,6 +215,7 @@ async fn dev_state(data: &Path, client: &Client) -> Result<DevState> {
     Ok(state)
 }
 
+/// Starts the agents, enrolling those that are new, and waits until all have connected.
 async fn start_agents(
     options: &DevOptions,
     client: &Client,

@@ -126,7 +126,7 @@ impl ListenFlags {
     /// Applies the flags to `base`. `--listen` moves all three ports, so one flag is enough to run a second node on
     /// the same machine.
     pub fn apply_to(&self, base: Listen) -> Listen {
-        let other = |given: Option<SocketAddr>, base: SocketAddr, offset: u16| {
+        let next_to_rest = |given: Option<SocketAddr>, base: SocketAddr, offset: u16| {
             given.unwrap_or_else(|| match self.listen {
                 Some(rest) if rest.port() == 0 => rest,
                 Some(rest) => SocketAddr::new(rest.ip(), rest.port().checked_add(offset).unwrap_or(0)),
@@ -135,8 +135,8 @@ impl ListenFlags {
         };
         Listen {
             rest: self.listen.unwrap_or(base.rest),
-            agents: other(self.listen_agents, base.agents, AGENTS_PORT - REST_PORT),
-            peers: other(self.listen_peers, base.peers, PEERS_PORT - REST_PORT),
+            agents: next_to_rest(self.listen_agents, base.agents, AGENTS_PORT - REST_PORT),
+            peers: next_to_rest(self.listen_peers, base.peers, PEERS_PORT - REST_PORT),
         }
     }
 }
@@ -221,7 +221,7 @@ pub fn settings(data: &Path, flags: &RunFlags) -> Result<NodeFile> {
 /// Converts a startup error into a failure, adding recovery advice if the node's data is damaged.
 pub fn startup_failure(error: anyhow::Error, node: &str, data: &Path) -> Failure {
     let advice = match error.downcast_ref::<NodeError>() {
-        Some(known) => RecoveryAdvice::for_start_error(known, node, data),
+        Some(node_error) => RecoveryAdvice::for_start_error(node_error, node, data),
         None => match error.downcast::<ConfigError>() {
             Ok(config) => return startup_failure(NodeError::Config(config).into(), node, data),
             Err(other) => return other.into(),
@@ -276,7 +276,7 @@ pub async fn run(data: &Path, flags: &RunFlags, output: Format, is_for_team: boo
         set_up = team::set_up(data, node.listen.rest, node.url()), if is_for_team => set_up?,
         else => None,
     };
-    let line = Ready {
+    let ready = Ready {
         context: set_up.as_ref().map_or(&node.name, |set_up| &set_up.context).clone(),
         agent_command: set_up.as_ref().map(|set_up| set_up.agent_command.clone()),
         url: node.url(),
@@ -289,12 +289,13 @@ pub async fn run(data: &Path, flags: &RunFlags, output: Format, is_for_team: boo
     };
     systemd::set_status(systemd::READY);
     if output.is_json() {
-        output::json(&line);
+        output::json(&ready);
     } else if is_for_team {
-        team::print_banner(&line.url, data, set_up.as_ref());
+        team::print_banner(&ready.url, data, set_up.as_ref());
     } else {
         output::err(&format!(" node {}  REST {}  agents {}/udp", node.hub.node(), node.url(), node.listen.agents));
     }
+
     let mut is_removed = false;
     let mut is_upgrading = false;
     tokio::select! { biased;
@@ -317,11 +318,11 @@ pub async fn run(data: &Path, flags: &RunFlags, output: Format, is_for_team: boo
         }
         never = keep_current(&node, data, flags, watcher, hangups) => match never {},
     }
-    let again = signal::shutdown().context("installing signal handlers")?;
+    let second_signal = signal::shutdown().context("installing signal handlers")?;
     tokio::select! { biased;
         // A second signal skips the drain and exits at once. A node that was removed from the cluster began to drain
         // without any signal, so one signal does not cut its drain short.
-        () = again, if !is_removed => exit_now(INTERRUPTED),
+        () = second_signal, if !is_removed => exit_now(INTERRUPTED),
         () = node.drain() => tracing::info!("stopped"),
     }
     if is_upgrading { Err(program.exec()) } else { Ok(0) }

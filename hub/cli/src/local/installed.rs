@@ -47,6 +47,7 @@ pub fn answer_node() -> Option<ExitCode> {
     }
 }
 
+/// Prints this release's answer to a node's question as JSON.
 fn answer(question: &str) -> Result<()> {
     let json = match question {
         "version" => serde_json::to_vec(&Version::CURRENT)?,
@@ -98,6 +99,7 @@ impl Program {
             .with_fix("start the new release with the same arguments; the data directory is ready for it")
     }
 
+    /// Runs the installed program with one question of the upgrade interface, and parses its answer.
     async fn ask<T: DeserializeOwned>(&self, question: &str, input: Stdio) -> Result<T, String> {
         let path = self.path.display();
         let running = Command::new(&self.path).args([INTERFACE, question]).stdin(input).kill_on_drop(true).output();

@@ -27,6 +27,7 @@ impl FinalState {
     }
 }
 
+/// Returns the labelled lines of a report: its fault, or else what was and was not checked.
 fn describe(report: &Report) -> Vec<(&'static str, String)> {
     if let Some(fault) = &report.fault {
         return vec![
@@ -65,10 +66,12 @@ fn describe(report: &Report) -> Vec<(&'static str, String)> {
         lines.push(("trial balance", forge_api::text::signed_credits(report.ledger_sum())));
     }
     lines.push(("head", head.digest.to_string()));
-    if let Some(at) = report.expected_head_at {
-        let verdict = match head.events - at.0 {
+    if let Some(matched_index) = report.expected_head_at {
+        let verdict = match head.events - matched_index.0 {
             0 => "✓ matches".into(),
-            later => format!("✓ matches at event {at}, and does not cover {}", counted(later, "later event")),
+            later => {
+                format!("✓ matches at event {matched_index}, and does not cover {}", counted(later, "later event"))
+            }
         };
         lines.push(("expected head", verdict));
     }
@@ -106,14 +109,14 @@ fn describe_upgrade(upgrade: &CheckedUpgrade) -> String {
 
 /// Lists what verification does not establish, even for a valid log.
 fn not_checked(report: &Report) -> Vec<String> {
-    let mut open = vec!["the contents of files, and whether plausible shard results are correct".to_owned()];
+    let mut caveats = vec!["the contents of files, and whether plausible shard results are correct".to_owned()];
     if report.not_recomputed > 0 {
-        open.push(format!("{} made from files or tasks", counted(report.not_recomputed, "job result")));
+        caveats.push(format!("{} made from files or tasks", counted(report.not_recomputed, "job result")));
     }
     if report.expected_head_at.is_none() {
-        open.push("that this is the hub's own log; pass a head that you trust to `audit verify --head`".into());
+        caveats.push("that this is the hub's own log; pass a head that you trust to `audit verify --head`".into());
     }
-    open
+    caveats
 }
 
 /// Verifies an export: its encoding, hashes, decisions, signatures and balances.
@@ -121,23 +124,26 @@ fn not_checked(report: &Report) -> Vec<String> {
 /// # Errors
 /// Fails if the file cannot be read.
 pub fn check(file: &Path, until: Option<EventIndex>) -> Result<Report, Failure> {
-    check_all(&[file.to_owned()], None, until, false)
+    let keep_results = false;
+    check_all(&[file.to_owned()], None, until, keep_results)
 }
 
-/// Like [`check`], for consecutive exports that must contain `head`. With `replay`, the report keeps every job's result.
+/// Like [`check`], for consecutive exports that must contain `head`. With `keep_results`, the report keeps every job's
+/// result.
 fn check_all(
     files: &[PathBuf],
     head: Option<Digest>,
     until: Option<EventIndex>,
-    replay: bool,
+    keep_results: bool,
 ) -> Result<Report, Failure> {
     let options = Options { until, recheck: true, signature_check: Some(&forge_network::verify) };
     let mut verifier = Verifier::new(&Registry, options, head);
-    if replay {
+    if keep_results {
         verifier.keep_results();
     }
     for file in files {
-        if !export_file::replay(&mut verifier, file)? {
+        let can_continue = export_file::replay(&mut verifier, file)?;
+        if !can_continue {
             let mut report = verifier.finish();
             if files.len() > 1
                 && let Some(fault) = &mut report.fault
@@ -160,15 +166,15 @@ fn check_all(
     Ok(report)
 }
 
-/// Verifies an export and prints the report. With `replay`, also prints the final state.
+/// Verifies an export and prints the report. With `show_results`, also prints the final state.
 pub fn run(
     format: Format,
     files: &[PathBuf],
     head: Option<Digest>,
     until: Option<EventIndex>,
-    replay: bool,
+    show_results: bool,
 ) -> CommandResult {
-    let report = check_all(files, head, until, replay)?;
+    let report = check_all(files, head, until, show_results)?;
     if let Some(until) = until
         && until.0 < report.start.events
     {
@@ -178,10 +184,10 @@ pub fn run(
         )));
     }
     if format.is_json() {
-        output::out(&format!("{}\n", if replay { report.replay_json() } else { report.verify_json() }));
+        output::out(&format!("{}\n", if show_results { report.replay_json() } else { report.verify_json() }));
     } else {
         let mut lines = describe(&report);
-        if replay && let Some(world) = report.state() {
+        if show_results && let Some(world) = report.state() {
             if world.head != report.head {
                 lines.push(("as of", format!("event {}, the last in this build's format", world.head.events)));
             }

@@ -34,8 +34,9 @@ pub fn check_not_missing(data: &Path) -> Result<(), Failure> {
         return Ok(());
     }
     let data = std::path::absolute(data).context("finding the data directory")?;
-    let known = Contexts::load()?.contexts.into_iter().find(|(_, context)| context.hub_data.as_ref() == Some(&data));
-    let Some((name, _)) = known else { return Ok(()) };
+    let context_of_hub =
+        Contexts::load()?.contexts.into_iter().find(|(_, context)| context.hub_data.as_ref() == Some(&data));
+    let Some((name, _)) = context_of_hub else { return Ok(()) };
     Err(Failure::new(UNAVAILABLE, "data_missing", format!("the hub that was in {} is missing", data.display()))
         .with_fix("if its disk is not mounted, mount it and run this command again")
         .with_fix(format!("to create a new hub there, first run `forge context remove {name}`")))
@@ -84,11 +85,13 @@ pub async fn set_up(data: &Path, listen: SocketAddr, url: String) -> Result<Opti
         ..Default::default()
     };
     let client = forge_client::Client::new(config)?;
+
     let project: Project = client.json(Request::get(format!("/v1/projects/{PROJECT}"))).await?;
     let machines = invitation::for_machines(&client, &project, None).await?;
     let unlimited = ProjectChangeRequest { name: None, weight: None, unlimited: Some(true) };
     client.send(Request::patch(format!("/v1/projects/{PROJECT}"), &unlimited)).await?;
     let key = adopt_first_user(&client).await?;
+
     let mut context = Invitation { urls, ca_pem: Some(ca_pem), key }.into_context()?;
     context.discovered = vec![url];
     // Record a custom data directory, so that a later start can detect that its disk is not mounted. The default

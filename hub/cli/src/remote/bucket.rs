@@ -46,7 +46,8 @@ fn client_options() -> ClientOptions {
     let defaults =
         ClientOptions::new().with_allow_http(true).with_timeout_disabled().with_read_timeout(RESPONSE_TIMEOUT);
     let given = std::env::vars_os().filter_map(|(name, value)| {
-        Some((name.to_str()?.strip_prefix("AWS_")?.to_lowercase().parse().ok()?, value.into_string().ok()?))
+        let setting = name.to_str()?.strip_prefix("AWS_")?.to_lowercase();
+        Some((setting.parse().ok()?, value.into_string().ok()?))
     });
     given.fold(defaults, |options, (key, value)| options.with_config(key, value))
 }
@@ -82,19 +83,19 @@ impl Bucket {
     /// Returns the object at the URL, or all objects below it if it is a prefix. See [`files`](super::url::files).
     pub(super) async fn files(&self) -> Result<Vec<(String, RemoteFile)>, Failure> {
         let file = |ObjectMeta { location, e_tag, last_modified, .. }| {
-            let below = location
+            let subpath = location
                 .as_ref()
                 .strip_prefix(self.key.as_ref())
                 .unwrap_or_default()
                 .trim_start_matches('/')
                 .to_owned();
             let store = self.store.clone();
-            let name = format!("{}/{below}", self.url).trim_end_matches('/').to_owned();
+            let name = format!("{}/{subpath}", self.url).trim_end_matches('/').to_owned();
             let version = e_tag.as_ref().map(|tag| format!("{name} {tag} {}", last_modified.timestamp()));
             let open = async move || {
                 Ok(store.get_opts(&location, GetOptions::new().with_if_match(e_tag)).await?.into_stream())
             };
-            (below, RemoteFile::new(name, version, open))
+            (subpath, RemoteFile::new(name, version, open))
         };
         Ok(self.objects().await.map_err(|error| failure(&self.url, error))?.into_iter().map(file).collect())
     }
@@ -110,6 +111,7 @@ impl Bucket {
         Ok(listed.iter().filter(|object| object.size > 0).map(name).collect())
     }
 
+    /// Returns the object with this exact key, or else all objects below it. Fails if there are none or too many.
     async fn objects(&self) -> anyhow::Result<Vec<ObjectMeta>> {
         if let Some(object) = self.find(&self.key).await? {
             return Ok(vec![object]);
@@ -128,6 +130,7 @@ impl Bucket {
         Ok(objects)
     }
 
+    /// Returns an object's metadata, or `None` if no object has this key.
     async fn find(&self, key: &Key) -> object_store::Result<Option<ObjectMeta>> {
         if key.as_ref().is_empty() {
             return Ok(None);

@@ -31,6 +31,7 @@ impl Digests {
         Some(blob)
     }
 
+    /// Stores a version's blob as the newest entry of its set. A failure is ignored, since this is only a cache.
     pub fn remember(&self, version: &str, blob: Slice) {
         let (key, path) = self.locate(version);
         let mut entries = read(&path);

@@ -78,8 +78,8 @@ impl RemoteFile {
         RemoteFile::new(path.display().to_string(), version, async move || {
             let mut file = File::open(path)?;
             file.seek(SeekFrom::Start(range.start))?;
-            Ok(stream::iter(range.clone().step_by(PART_BYTES as usize)).map(move |at| {
-                let mut part = vec![0; (range.end - at).min(PART_BYTES) as usize];
+            Ok(stream::iter(range.clone().step_by(PART_BYTES as usize)).map(move |offset| {
+                let mut part = vec![0; (range.end - offset).min(PART_BYTES) as usize];
                 file.read_exact(&mut part).map(|()| part.into())
             }))
         })
@@ -91,6 +91,7 @@ impl RemoteFile {
         RemoteFile { version: sha256.clone().or(self.version), sha256, ..self }
     }
 
+    /// Downloads the file to `path`, with a few retries unless the server refuses it or its contents are wrong.
     async fn download(&self, path: &Path, received: &AtomicU64) -> anyhow::Result<Slice> {
         let is_refused =
             |error: &reqwest::Error| error.status().is_some_and(|status| matches!(status.as_u16(), 400..=404));
@@ -121,13 +122,12 @@ impl RemoteFile {
             received.fetch_add(part.len() as u64, Ordering::Relaxed);
         }
         let blob = Slice { digest: Digest(blake3.finalize().into()), offset: 0, bytes: blake3.count() };
-        Ok(if sha256.map(|sha256| hex(&sha256.finalize())) == self.sha256 {
-            Ok(blob)
-        } else {
-            Err(anyhow!("checksum mismatch"))
-        })
+        // If no checksum is expected, both are `None`.
+        let actual_sha256 = sha256.map(|sha256| hex(&sha256.finalize()));
+        Ok(if actual_sha256 == self.sha256 { Ok(blob) } else { Err(anyhow!("checksum mismatch")) })
     }
 
+    /// Downloads the file to a temporary folder, remembers its digest, and uploads it unless the project has it.
     async fn copy(&self, session: &Session, received: &AtomicU64, sent: Arc<AtomicU64>) -> Result<Slice, Failure> {
         let folder = private_folder()?;
         let path = folder.path().join(Path::new(&self.name).file_name().unwrap_or("download".as_ref()));
@@ -135,7 +135,8 @@ impl RemoteFile {
         if let (Some(digests), Some(version)) = (Digests::of_user(), &self.version) {
             digests.remember(version, blob);
         }
-        if blob.bytes > 0 && !session.missing_blobs(&[blob.digest], true).await?.is_empty() {
+        let claim = true;
+        if blob.bytes > 0 && !session.missing_blobs(&[blob.digest], claim).await?.is_empty() {
             session.client.put_file(blob.digest, &path, Keep::WithJobs, sent).await?;
         }
         Ok(blob)
@@ -166,23 +167,28 @@ pub fn private_folder() -> Result<tempfile::TempDir, Failure> {
 /// `noun`.
 pub async fn copy_all(session: &Session, files: &[RemoteFile], noun: &str) -> Result<Vec<Slice>, Failure> {
     let mut blobs = Vec::from_iter(files.iter().map(|file| Digests::of_user()?.recall(file.version.as_ref()?)));
-    let missing = session.missing_blobs(&Vec::from_iter(blobs.iter().flatten().map(|blob| blob.digest)), true).await?;
-    let needed =
-        Vec::from_iter((0..files.len()).filter(|at| blobs[*at].is_none_or(|blob| missing.contains(&blob.digest))));
+    let remembered = Vec::from_iter(blobs.iter().flatten().map(|blob| blob.digest));
+    let claim = true;
+    let missing = session.missing_blobs(&remembered, claim).await?;
+    let needed = Vec::from_iter(
+        (0..files.len()).filter(|index| blobs[*index].is_none_or(|blob| missing.contains(&blob.digest))),
+    );
     if !needed.is_empty() {
         output::note(session.global.format, &format!("copying {} to the hub", counted(needed.len() as u64, noun)));
     }
+
     let received = AtomicU64::new(0);
     let sent = Vec::from_iter(files.iter().map(|_| Arc::<AtomicU64>::default()));
-    let copies =
-        stream::iter(&needed).map(async |at| (*at, files[*at].copy(session, &received, sent[*at].clone()).await));
+    let copies = stream::iter(&needed)
+        .map(async |index| (*index, files[*index].copy(session, &received, sent[*index].clone()).await));
     let mut copies = copies.buffer_unordered(TRANSFERS_MAX);
     let mut progress = Progress::new(session.global.format);
     let mut done = 0;
     while done < needed.len() {
-        if let Ok(Some((at, copied))) = tokio::time::timeout(PROGRESS_INTERVAL, copies.next()).await {
+        // A timeout only means that it is time to redraw. The copies go on in the next iteration.
+        if let Ok(Some((index, copied))) = tokio::time::timeout(PROGRESS_INTERVAL, copies.next()).await {
             progress.clear();
-            blobs[at] = Some(copied?);
+            blobs[index] = Some(copied?);
             done += 1;
         } else if std::io::stderr().is_terminal() {
             let sent = sent.iter().map(|sent| sent.load(Ordering::Relaxed)).sum();

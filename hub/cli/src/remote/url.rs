@@ -50,6 +50,7 @@ pub async fn files(url: &str) -> Result<Vec<(String, RemoteFile)>, Failure> {
     // GET. If the URL is really broken, the download reports that.
     let head = client(url)?.head(url).send().await.and_then(reqwest::Response::error_for_status).ok();
     let version = head.and_then(|head| {
+        // A weak ETag does not promise the same bytes.
         let tag = head.headers().get(header::ETAG).filter(|tag| !tag.as_bytes().starts_with(b"W/"))?;
         Some(format!("{url} {} {tag:?}", location(head.url().as_str())))
     });

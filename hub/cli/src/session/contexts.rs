@@ -65,10 +65,10 @@ pub struct Contexts {
 impl Contexts {
     /// Returns the configuration directory: `$FORGE_CONFIG_DIR`, `$XDG_CONFIG_HOME/forge` or `~/.config/forge`.
     pub fn directory() -> Result<PathBuf, Failure> {
-        let set = |name: &str| std::env::var_os(name).filter(|v| !v.is_empty()).map(PathBuf::from);
-        set("FORGE_CONFIG_DIR")
-            .or_else(|| set("XDG_CONFIG_HOME").map(|d| d.join("forge")))
-            .or_else(|| set("HOME").map(|d| d.join(".config/forge")))
+        let path_in = |name: &str| std::env::var_os(name).filter(|v| !v.is_empty()).map(PathBuf::from);
+        path_in("FORGE_CONFIG_DIR")
+            .or_else(|| path_in("XDG_CONFIG_HOME").map(|d| d.join("forge")))
+            .or_else(|| path_in("HOME").map(|d| d.join(".config/forge")))
             .ok_or_else(|| Failure::usage("could not determine the configuration directory; set FORGE_CONFIG_DIR"))
     }
 
@@ -93,7 +93,7 @@ impl Contexts {
         let write = || -> anyhow::Result<()> {
             std::fs::create_dir_all(&directory)?;
             let temporary = directory.join(format!("contexts.toml.{}", std::process::id()));
-            private(&temporary)?.write_all(toml::to_string(self)?.as_bytes())?;
+            create_private(&temporary)?.write_all(toml::to_string(self)?.as_bytes())?;
             std::fs::rename(&temporary, &path)?;
             Ok(())
         };
@@ -104,7 +104,7 @@ impl Contexts {
     pub fn change(change: impl FnOnce(&mut Contexts) -> bool) -> Result<(), Failure> {
         let lock = Contexts::directory().ok().and_then(|directory| {
             std::fs::create_dir_all(&directory).ok()?;
-            private(&directory.join("contexts.lock")).ok()
+            create_private(&directory.join("contexts.lock")).ok()
         });
         // Best effort: some file systems do not support locking.
         let _ = lock.as_ref().map(std::fs::File::lock);
@@ -126,7 +126,7 @@ impl Contexts {
         let mut name = base.to_owned();
         let mut number = 1;
         Contexts::change(|contexts| {
-            while contexts.contexts.get(&name).is_some_and(|known| known.key != context.key) {
+            while contexts.contexts.get(&name).is_some_and(|existing| existing.key != context.key) {
                 number += 1;
                 name = format!("{base}-{number}");
             }
@@ -164,18 +164,19 @@ impl Contexts {
 
     pub fn named(&self, name: &str) -> Result<&Context, Failure> {
         self.contexts.get(name).ok_or_else(|| {
-            let known = self.contexts.keys().cloned().collect::<Vec<_>>().join(", ");
+            let available = self.contexts.keys().cloned().collect::<Vec<_>>().join(", ");
             let failure = Failure::not_found(format!("context `{name}` not found"));
-            if known.is_empty() {
+            if available.is_empty() {
                 failure.with_fix("create one with `forge context set NAME --url …`")
             } else {
-                failure.with_fix(format!("available contexts: {known}"))
+                failure.with_fix(format!("available contexts: {available}"))
             }
         })
     }
 }
 
-fn private(path: &Path) -> std::io::Result<std::fs::File> {
+/// Creates a file that only this user can read, or truncates an existing one.
+fn create_private(path: &Path) -> std::io::Result<std::fs::File> {
     use std::os::unix::fs::OpenOptionsExt;
     std::fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)
 }
@@ -192,7 +193,7 @@ pub fn resolve(global: &Global) -> Result<(String, Context), Failure> {
         },
         None => ("default".into(), Context::default()),
     };
-    let known = context.nodes();
+    let saved_urls = context.nodes();
     let urls: Vec<String> = global.url.iter().filter(|u| !u.trim().is_empty()).cloned().collect();
     if !urls.is_empty() {
         // These URLs may belong to a different cluster than the discovered ones.
@@ -203,8 +204,8 @@ pub fn resolve(global: &Global) -> Result<(String, Context), Failure> {
         context.urls.push(DEFAULT_URL.into());
     }
     // An empty environment variable counts as unset.
-    let own_key = global.key.as_ref().filter(|k| !k.trim().is_empty());
-    if let Some(key) = own_key {
+    let given_key = global.key.as_ref().filter(|k| !k.trim().is_empty());
+    if let Some(key) = given_key {
         context.key = Some(key.trim().to_string());
     }
     for url in &mut context.urls {
@@ -215,10 +216,10 @@ pub fn resolve(global: &Global) -> Result<(String, Context), Failure> {
     // both a key and `http` URLs that the context does not know, which indicates another hub.
     let is_foreign = |url: &String| {
         url.starts_with("http://")
-            && !known.contains(url)
-            && !known.contains(&url.replace("//localhost:", "//127.0.0.1:"))
+            && !saved_urls.contains(url)
+            && !saved_urls.contains(&url.replace("//localhost:", "//127.0.0.1:"))
     };
-    if own_key.is_some() && context.urls.iter().all(is_foreign) {
+    if given_key.is_some() && context.urls.iter().all(is_foreign) {
         context.ca = None;
     }
     if let Some(ca) = global.ca.as_ref().filter(|c| !c.is_empty()) {

@@ -154,6 +154,7 @@ pub async fn provider(client: &Client, text: Option<&str>) -> Result<String, Fai
     if let Some(text) = text {
         return PROVIDER.find(client, text).await;
     }
+    // Two are enough to tell whether there is only one.
     match client.list::<Named>("/v1/providers", 2).await?.data.as_slice() {
         [only] => Ok(only.id.clone()),
         [] => Err(Failure::not_found("no providers found").with_fix("create one with `forge provider create NAME`")),

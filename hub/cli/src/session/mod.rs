@@ -80,14 +80,8 @@ impl Session {
         for digests in digests.chunks(DIGESTS_MAX) {
             let request =
                 Request::post("/v1/blobs/exists", &ExistsRequest { digests: digests.to_vec(), claim: Some(claim) });
-            missing.extend(
-                self.client
-                    .json::<MissingBlobs>(request)
-                    .await?
-                    .missing
-                    .iter()
-                    .flat_map(|digest| digest.parse::<Digest>()),
-            );
+            let response: MissingBlobs = self.client.json(request).await?;
+            missing.extend(response.missing.iter().flat_map(|digest| digest.parse::<Digest>()));
         }
         Ok(missing)
     }

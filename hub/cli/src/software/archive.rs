@@ -64,7 +64,8 @@ impl Archive {
         let mut path = path.canonicalize()?;
         let mut magic = [0; 2];
         File::open(&path)?.read_exact_at(&mut magic, 0)?;
-        if magic == [0x1f, 0x8b] {
+        let is_gzip = magic == [0x1f, 0x8b];
+        if is_gzip {
             let compressed = File::open(&path)?;
             path = temporary.join("image.tar");
             let mut plain = flate2::read::MultiGzDecoder::new(compressed).take(BLOB_BYTES_MAX);
@@ -98,6 +99,7 @@ impl Archive {
         self.members.get(name).cloned().with_context(|| format!("it has no `{name}`"))
     }
 
+    /// Returns the contents of a small member, such as a manifest.
     fn read(&self, name: &str) -> Result<Vec<u8>> {
         let Range { start, end } = self.range(name)?;
         ensure!(end - start <= CONFIG_BYTES_MAX, "`{name}` exceeds {} MiB", CONFIG_BYTES_MAX >> 20);

@@ -100,6 +100,7 @@ pub async fn find(given: &[String], architecture: &str, format: Format) -> Resul
             // The URL serves as the version, because a channel never changes a published package.
             None => url::web_file(url, &name, Some(line.clone()))?,
         };
+        // A SHA-256 has 64 hex digits. Any other checksum, such as an MD5, is not verified.
         let sha256 = fragment.rsplit(['#', ':']).next().filter(|checksum| checksum.len() == 64);
         archives.push(file.with_sha256(sha256));
         list.packages.push(format!("{name}{fragment}"));
@@ -166,6 +167,7 @@ async fn wheels(
         .await
 }
 
+/// Returns whether a path names a conda archive in a channel's folder for this architecture, or for all.
 fn is_package(path: &Path, architecture: &str) -> bool {
     let is_archive = [".conda", ".tar.bz2"].iter().any(|end| path.to_string_lossy().ends_with(end));
     is_archive
@@ -248,6 +250,7 @@ fn in_install_order(packages: Vec<Package>) -> Vec<Package> {
     ordered
 }
 
+/// Moves a package from `remaining` to the end of `ordered`, after its dependencies that are still remaining.
 fn move_with_dependencies(name: &str, remaining: &mut BTreeMap<String, Package>, ordered: &mut Vec<Package>) {
     let Some(package) = remaining.remove(name) else { return };
     let names = package.depends.iter().filter_map(|spec| spec.split([' ', '=', '<', '>', '!', '~', '[']).next());

@@ -34,6 +34,7 @@ impl EnvironmentFile {
         }
     }
 
+    /// Parses an `@EXPLICIT` list of package URLs, with the pip requirements that conda-lock adds as comments.
     fn parse_explicit(text: &str) -> anyhow::Result<EnvironmentFile> {
         let CondaList { packages, wheels, variables } = CondaList::parse(text).context("invalid variables")?;
         ensure!(
@@ -64,6 +65,7 @@ impl EnvironmentFile {
         Ok(file)
     }
 
+    /// Collects the `pip:` section among the dependencies, and rejects sections that cannot be installed.
     fn add_sections(&mut self, dependencies: &[Value]) -> anyhow::Result<()> {
         for (key, value) in dependencies.iter().filter_map(Value::as_mapping).flatten() {
             match scalar(key).unwrap_or_default().as_str() {

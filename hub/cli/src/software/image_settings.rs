@@ -29,6 +29,7 @@ pub fn warnings(config: &Value) -> Vec<String> {
     warnings
 }
 
+/// Returns why a task does not get an image's setting, or `None` if there is nothing to warn about.
 fn why_ignored(key: &str, value: &Value) -> Option<&'static str> {
     match key {
         "Env" => None,

@@ -67,6 +67,7 @@ struct Found {
 }
 
 impl Found {
+    /// Checks that an image is for a supported platform, and warns about its settings that have no effect.
     fn image(name: String, config: Vec<u8>, archives: Vec<RemoteFile>) -> anyhow::Result<Found> {
         let parsed: Value = serde_json::from_slice(&config)?;
         let [os, architecture] = ["os", "architecture"].map(|field| parsed[field].as_str().unwrap_or("unknown"));
@@ -100,11 +101,11 @@ impl SoftwareOptions {
     pub fn check_files(&self) -> Result<bool, Failure> {
         let image = self.image.iter().filter_map(|image| archive::path(image));
         for path in image.chain(self.conda.iter().filter(|text| conda::is_file(text)).map(Path::new)) {
-            let mut first = [0];
+            let mut first_byte = [0];
             File::open(path)
-                .and_then(|mut file| file.read(&mut first))
+                .and_then(|mut file| file.read(&mut first_byte))
                 .map_err(|error| Failure::usage(format!("cannot read {}: {error}", path.display())))?;
-            let is_json = first == *b"{";
+            let is_json = first_byte == *b"{";
             if is_json {
                 if self.conda.len() > 1 {
                     let detail = format!("{} has been resolved, so nothing can be added to it", path.display());
@@ -122,8 +123,8 @@ impl SoftwareOptions {
         session: &Session,
         architecture: &str,
     ) -> Result<Option<(&'static str, Software)>, Failure> {
-        let (field, noun, given) =
-            if self.image.is_some() { ("image", "layer", self.given()) } else { ("conda", "package", self.given()) };
+        let given = self.given();
+        let (field, noun) = if self.image.is_some() { ("image", "layer") } else { ("conda", "package") };
         let found = match &self.image {
             None if self.conda.is_empty() => return Ok(None),
             _ if self.check_files()? => return read_resolved(&given).map(|software| Some((field, software))),

@@ -67,10 +67,11 @@ impl StagingEnvironment<'_> {
         Ok(glob::glob(&format!("{folder}/{pattern}"))?.collect::<Result<_, _>>()?)
     }
 
+    /// Installs the conda packages with these URLs, which must include a recent enough pip.
     async fn create(&self, urls: &[String]) -> anyhow::Result<()> {
-        let pip = urls.iter().find_map(|url| version(url.rsplit('/').next()?.strip_prefix("pip-")?));
+        let pip_version = urls.iter().find_map(|url| version(url.rsplit('/').next()?.strip_prefix("pip-")?));
         let (major, minor) = PIP_VERSION_MIN;
-        ensure!(pip >= Some(PIP_VERSION_MIN), "the conda packages must include pip {major}.{minor} or later");
+        ensure!(pip_version >= Some(PIP_VERSION_MIN), "the conda packages must include pip {major}.{minor} or later");
 
         // PEP 600 lets this module rule out wheels that only this machine's glibc could load.
         let glibc = version(self.glibc).context("CONDA_OVERRIDE_GLIBC must be a version such as 2.17")?;
@@ -148,6 +149,8 @@ fn package_name(requirement: &str) -> String {
     name.unwrap_or_default().to_ascii_lowercase().replace(['_', '.'], "-")
 }
 
+/// Converts a package's `direct_url.json` to a URL that pip can install.
+///
 /// Source: the Direct URL Data Structure of the Python packaging specifications.
 fn direct_url(origin: &Value) -> Option<String> {
     let mut url = origin["url"].as_str()?.to_owned();
@@ -160,6 +163,7 @@ fn direct_url(origin: &Value) -> Option<String> {
     Some(url)
 }
 
+/// Runs one step with a time limit. If it fails, the error quotes the end of its stderr.
 async fn run(name: &str, command: &mut Command) -> anyhow::Result<()> {
     let output = tokio::time::timeout(STEP_TIME_MAX, command.stdin(Stdio::null()).kill_on_drop(true).output())
         .await

@@ -10,6 +10,7 @@ use oci_client::manifest::{ImageIndexEntry, OciDescriptor, Platform};
 use oci_client::secrets::RegistryAuth;
 use oci_client::{Client, Reference};
 
+/// Looks up an image for an architecture in its registry.
 pub async fn find(image: &str, architecture: &str) -> Result<Found, Failure> {
     let reference: Reference =
         image.trim_start_matches("docker://").trim_start_matches("http://").parse().map_err(|error| {
@@ -37,6 +38,7 @@ pub async fn find(image: &str, architecture: &str) -> Result<Found, Failure> {
     })
 }
 
+/// Fetches an image's manifest and configuration. Its layers are not downloaded yet.
 async fn pull(reference: &Reference, architecture: &str, protocol: ClientProtocol) -> anyhow::Result<Found> {
     let wanted = format!("linux/{architecture}");
     let choose = move |entries: &[ImageIndexEntry]| {
@@ -64,6 +66,7 @@ async fn pull(reference: &Reference, architecture: &str, protocol: ClientProtoco
     Found::image(name, config.into(), manifest.layers.into_iter().map(layer).collect())
 }
 
+/// Returns the password that Docker or Podman has stored for an image's registry, or else anonymous access.
 fn credentials(reference: &Reference) -> RegistryAuth {
     let registry = reference.registry();
     let server = if registry == "docker.io" { "https://index.docker.io/v1/" } else { registry };

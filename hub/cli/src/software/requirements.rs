@@ -51,6 +51,7 @@ impl Requirements {
         Ok(())
     }
 
+    /// Adds the lines of the file that a `-r` line names.
     fn include(&mut self, name: &str, folder: &Path) -> anyhow::Result<()> {
         // pip could read a URL, but the indexes that it names would not apply to the wheels.
         let path = folder.join(local_path(name).context("`-r` must name a local file; download it first")?);
@@ -61,6 +62,7 @@ impl Requirements {
     }
 }
 
+/// Returns the unquoted value of a line that starts with this option, in either spelling.
 fn value_of<'a>(line: &'a str, short: &str, long: &str) -> Option<&'a str> {
     let value = line.strip_prefix(long).or_else(|| line.strip_prefix(short))?;
     Some(value.trim_start_matches('=').trim().trim_matches(['"', '\'']))

@@ -72,9 +72,9 @@ pub async fn check_can_succeed(client: &Client, id: &str) -> Result<(), Failure>
     if !is_unsuccessful(job.state) || job.recheck_of.is_some() {
         return Ok(());
     }
-    let failed = if job.tasks().is_some_and(|tasks| tasks.succeeded < tasks.total) { " --failed" } else { "" };
+    let failed_flag = if job.tasks().is_some_and(|tasks| tasks.succeeded < tasks.total) { " --failed" } else { "" };
     Err(dependency_failed(id, job.state)
-        .with_fix(format!("`forge job retry {id}{failed}` runs it again as a new job, and prints the new ID"))
+        .with_fix(format!("`forge job retry {id}{failed_flag}` runs it again as a new job, and prints the new ID"))
         .with_fix(format!("then repeat this command with that ID in place of {id}"))
         .with_fix(format!("or go on with what has succeeded: `--after-any {id}`")))
 }
@@ -94,6 +94,7 @@ fn split(text: &str) -> (&str, Option<&str>) {
     (name, Some(if plain.is_empty() { folder } else { plain }))
 }
 
+/// Returns where one job of a group puts its files. An empty `folder` stays empty, which means no files.
 fn subfolder(folder: &str, job: &str) -> String {
     match folder {
         "" => String::new(),

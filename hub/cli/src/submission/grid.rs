@@ -24,8 +24,12 @@ impl Combination {
     pub fn values(&self) -> impl Iterator<Item = (String, String)> {
         self.0.iter().map(|(name, value)| {
             let value = value.strip_prefix('@').unwrap_or(value).replace(char::is_control, " ");
-            let start = value.ceil_char_boundary(value.len().saturating_sub(NAME_BYTES_MAX - '…'.len_utf8()));
-            (name.clone(), if value.len() <= NAME_BYTES_MAX { value } else { format!("…{}", &value[start..]) })
+            if value.len() <= NAME_BYTES_MAX {
+                return (name.clone(), value);
+            }
+            let kept_bytes = NAME_BYTES_MAX - '…'.len_utf8();
+            let start = value.ceil_char_boundary(value.len() - kept_bytes);
+            (name.clone(), format!("…{}", &value[start..]))
         })
     }
 

@@ -70,6 +70,7 @@ fn output_of_last(value: &Value) -> Option<&str> {
     value.as_str()?.strip_prefix("last:")
 }
 
+/// Uploads the files, and returns the digest of each.
 async fn upload_all(session: &Session, files: BTreeSet<PathBuf>) -> Result<BTreeMap<PathBuf, Digest>, Failure> {
     let hashed = files.into_iter().map(|file| hash_file(&file).map(|digest| (file, digest)));
     let digests: BTreeMap<PathBuf, Digest> = hashed.collect::<Result<_, _>>()?;
@@ -82,6 +83,7 @@ async fn upload_all(session: &Session, files: BTreeSet<PathBuf>) -> Result<BTree
     Ok(digests)
 }
 
+/// Writes a line with the digest and the name of each file.
 fn write_manifest(path: &Path, files: &[PathBuf], digests: &BTreeMap<PathBuf, Digest>) -> std::io::Result<()> {
     let mut manifest = Vec::new();
     for file in files {

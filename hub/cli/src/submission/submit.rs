@@ -88,13 +88,13 @@ impl Submit {
         }
         let kind = shared["kind"].as_str().unwrap_or_default();
         // A spec file may be untrusted, so it must not be able to upload local files.
-        let typed = |pairs: &Vec<String>| match self.spec {
+        let spec_from_arguments = |pairs: &Vec<String>| match self.spec {
             Some(_) => spec_arguments::given(kind, pairs).map(Value::Object),
             None => spec_arguments::spec(kind, &[&self.pairs[..], &pairs[..]].concat()).map(Value::Object),
         };
-        let mut specs: Vec<Value> = variations.iter().map(typed).collect::<Result<_, _>>()?;
+        let mut specs: Vec<Value> = variations.iter().map(spec_from_arguments).collect::<Result<_, _>>()?;
         input_files::upload(session, kind, &mut specs).await?;
-        let complete = |spec: Value| {
+        let body_with = |spec: Value| {
             let mut body = shared.clone();
             if self.spec.is_none() {
                 body["spec"] = spec;
@@ -103,7 +103,7 @@ impl Submit {
             }
             body
         };
-        Ok(specs.into_iter().map(complete).collect())
+        Ok(specs.into_iter().map(body_with).collect())
     }
 
     pub fn should_wait(&self) -> bool {
@@ -167,6 +167,7 @@ impl Submit {
     }
 }
 
+/// Parses the value of `--verify`.
 fn verify(text: &str) -> Result<VerifyRequest, Failure> {
     let invalid = || {
         let modes = "none, standard, high, critical, redundant:PERCENT or quorum:COPIES[:AGREE]";
@@ -218,13 +219,14 @@ fn read_json(path: &PathBuf) -> Result<Value, Failure> {
 
 /// Converts to UTF-8 without a byte order mark. Windows tools often write UTF-16, or UTF-8 with a BOM.
 fn utf8(mut bytes: Vec<u8>) -> Vec<u8> {
-    let unit: fn([u8; 2]) -> u16 = match bytes[..] {
+    let decode_unit: fn([u8; 2]) -> u16 = match bytes[..] {
         [0xef, 0xbb, 0xbf, ..] => return bytes.split_off(3),
         [0xff, 0xfe, ..] => u16::from_le_bytes,
         [0xfe, 0xff, ..] => u16::from_be_bytes,
         _ => return bytes,
     };
-    let units: Vec<u16> = bytes[2..].as_chunks().0.iter().map(|pair| unit(*pair)).collect();
+    let (pairs, _odd_byte) = bytes[2..].as_chunks::<2>();
+    let units: Vec<u16> = pairs.iter().map(|pair| decode_unit(*pair)).collect();
     String::from_utf16_lossy(&units).into_bytes()
 }
 

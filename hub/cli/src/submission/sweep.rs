@@ -67,7 +67,7 @@ async fn validate(session: &Session, request: &Submit) -> Result<Vec<Member>, Fa
         return Err(Failure::usage("Python calls run as one job with many tasks").with_fix("use `hub.map` in Python"));
     }
 
-    let check = async |(at, (combination, mut body)): (usize, (Combination, Value))| {
+    let check = async |(index, (combination, mut body)): (usize, (Combination, Value))| {
         if body["group"].is_null() {
             body["group"] = group_name(&body, session.client.idempotency_key()).into();
         }
@@ -78,7 +78,7 @@ async fn validate(session: &Session, request: &Submit) -> Result<Vec<Member>, Fa
             body["labels"][&name] = value.into();
         }
         let plan = session.client.json(Request::post("/v1/plans", &body)).await.map_err(|failure| {
-            let context = format!("job {} of {size} ({combination}) was rejected, so none was submitted", at + 1);
+            let context = format!("job {} of {size} ({combination}) was rejected, so none was submitted", index + 1);
             request.with_fixes(failure.into(), session.global.format).with_context(&context)
         })?;
         Ok(Member { params: combination.values().collect(), combination, body, plan })
@@ -136,10 +136,10 @@ async fn submit_all(
     jobs: &mut Vec<Job>,
     progress: &mut Progress,
 ) -> Result<(), Failure> {
-    for (at, member) in members.iter().enumerate() {
-        let line = format!("{at}/{} jobs submitted", members.len());
-        progress.show_line((100 * at / members.len()) as u64, "submitting", &line);
-        let idempotency_key = Some(format!("{}.job{at}", session.client.idempotency_key()));
+    for (index, member) in members.iter().enumerate() {
+        let line = format!("{index}/{} jobs submitted", members.len());
+        progress.show_line((100 * index / members.len()) as u64, "submitting", &line);
+        let idempotency_key = Some(format!("{}.job{index}", session.client.idempotency_key()));
         let request = Request { idempotency_key, retry_for: RETRY_FOR, ..Request::post("/v1/jobs", &member.body) };
         jobs.push(session.client.json(request).await?);
     }

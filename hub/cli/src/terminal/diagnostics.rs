@@ -33,6 +33,7 @@ pub fn notice(kind: Kind, detail: &str) -> Option<String> {
 pub fn with_options(mut document: Value) -> Value {
     let steps = document["suggestions"].as_array().into_iter().flatten();
     let texts = steps.map(|step| &step["change"]).chain([&document["detail"]]);
+    // Every second piece lies between two backticks.
     let quotes = texts.filter_map(Value::as_str).flat_map(|text| text.split('`').skip(1).step_by(2));
     let options: BTreeMap<String, Value> =
         quotes.filter_map(|quote| Some((format!("`{quote}`"), option(quote)?))).collect();
@@ -42,6 +43,7 @@ pub fn with_options(mut document: Value) -> Value {
     document
 }
 
+/// Splits a quoted `--name value` or `--name=value`. Returns `None` if the quote is not an option.
 fn option(quote: &str) -> Option<Value> {
     let mut words = quote.strip_prefix("--")?.splitn(2, [' ', '=']);
     let name = words.next().filter(|name| !name.is_empty())?;

@@ -176,6 +176,7 @@ impl Failure {
         }
     }
 
+    /// Returns the hub's problem document, or one of the same form, with this failure's outcome and fixes.
     fn to_json(&self) -> Value {
         let Failure { code, detail, .. } = self;
         let mut document = match &self.problem {
@@ -223,6 +224,7 @@ impl From<Error> for Failure {
     }
 }
 
+/// Converts the attempts at a request that no node has completed into a failure, with advice for the likely cause.
 fn unavailable(failed: &FailedAttempts) -> Failure {
     use Misconfiguration::*;
     let fixes: &[&str] = match failed.misconfiguration().map(|(_, wrong)| wrong) {

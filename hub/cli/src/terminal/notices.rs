@@ -23,6 +23,7 @@ impl Notices {
     /// Suppresses hints, for commands that take over the terminal.
     pub fn hide_hints(&self) {
         for hint in &self.hints {
+            // Use up the hint's only turn.
             hint.call_once(|| ());
         }
     }

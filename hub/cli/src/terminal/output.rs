@@ -159,6 +159,7 @@ fn protect_credentials(stream: impl AsFd, text: &str) {
     }
 }
 
+/// Exits if a write to stdout has failed: quietly if its reader has gone, and otherwise with an error.
 fn exit_if_closed(written: std::io::Result<()>) {
     match written {
         Err(error) if error.kind() == ErrorKind::BrokenPipe => std::process::exit(0),
@@ -256,6 +257,7 @@ impl<T> Column<T> {
     }
 }
 
+/// Returns the columns to show. Only `-o table` hides the wide ones, and those that no row needs.
 fn visible<'c, T>(format: Format, columns: &'c [Column<T>], rows: &[&T]) -> Vec<&'c Column<T>> {
     let is_needless = |column: &Column<T>| column.is_needless.is_some_and(|test| rows.iter().copied().all(test));
     columns.iter().filter(|column| format != Format::Table || !(column.is_wide || is_needless(column))).collect()
@@ -301,6 +303,7 @@ pub fn align(rows: impl Iterator<Item = Vec<String>>, widths: &mut Vec<usize>) -
     for row in &rows {
         widths.resize(widths.len().max(row.len()), 0);
         for (width, cell) in widths.iter_mut().zip(row) {
+            // A column only grows, up to the maximum.
             *width = cell.width().clamp(*width, COLUMN_WIDTH_MAX);
         }
     }

@@ -15,14 +15,14 @@ const FIRST_LINE: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub struct Progress {
     bar: Option<ProgressBar>,
-    lines: bool,
-    next_line: Instant,
+    prints_lines: bool,
+    next_line_at: Instant,
 }
 
 impl Progress {
     pub fn new(format: Format) -> Progress {
-        let terminal = std::io::stderr().is_terminal() && std::env::var("TERM").is_ok_and(|t| t != "dumb");
-        let bar = if terminal && !format.is_json() {
+        let is_terminal = std::io::stderr().is_terminal() && std::env::var("TERM").is_ok_and(|t| t != "dumb");
+        let bar = if is_terminal && !format.is_json() {
             let bar = ProgressBar::with_draw_target(Some(100), ProgressDrawTarget::stderr());
             let style = ProgressStyle::with_template(" {bar:16} {pos}%  {wide_msg}");
             bar.set_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()).progress_chars("█▌·"));
@@ -30,7 +30,7 @@ impl Progress {
         } else {
             None
         };
-        Progress { bar, lines: !terminal && !format.is_json(), next_line: Instant::now() + FIRST_LINE }
+        Progress { bar, prints_lines: !is_terminal && !format.is_json(), next_line_at: Instant::now() + FIRST_LINE }
     }
 
     pub fn has_bar(&self) -> bool {
@@ -42,8 +42,8 @@ impl Progress {
         if let Some(bar) = &self.bar {
             bar.set_position(percent);
             bar.set_message(output::escaped_line(line));
-        } else if self.lines && Instant::now() >= self.next_line {
-            self.next_line = Instant::now() + LINE_INTERVAL;
+        } else if self.prints_lines && Instant::now() >= self.next_line_at {
+            self.next_line_at = Instant::now() + LINE_INTERVAL;
             output::err(&format!("{label}: {percent}%, {line}"));
         }
     }

@@ -10,7 +10,7 @@ pub fn retry_command(idempotency_key: &str) -> String {
 /// Rebuilds a command line, adding the idempotency key and removing the API key.
 fn command_line(mut words: impl Iterator<Item = String>, idempotency_key: &str) -> String {
     let mut line = String::from("forge");
-    let mut given = false;
+    let mut has_idempotency_key = false;
     // What follows `--` belongs to the program of `forge run`.
     while let Some(word) = words.next().filter(|word| word != "--") {
         // Leave out the API key, because the printed command may end up in logs.
@@ -20,11 +20,11 @@ fn command_line(mut words: impl Iterator<Item = String>, idempotency_key: &str) 
         if word == "--key" || word.starts_with("--key=") {
             continue;
         }
-        given |= word.starts_with("--idempotency-key");
+        has_idempotency_key |= word.starts_with("--idempotency-key");
         line.push(' ');
         line.push_str(&output::shell_word(&word));
     }
-    if !given {
+    if !has_idempotency_key {
         line += &format!(" --idempotency-key {idempotency_key}");
     }
     match output::join(words, " ", |word| output::shell_word(&word).into_owned()) {

@@ -54,6 +54,7 @@ impl Buffer {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Queues a line, or drops it if the buffer is full.
     fn push(&self, line: &[u8]) {
         let mut state = self.state();
         if state.bytes + line.len() > BUFFER_BYTES_MAX {
@@ -64,6 +65,7 @@ impl Buffer {
         self.changed.notify_all();
     }
 
+    /// Waits for a line and writes it. Once the queue is empty, it reports how many lines were dropped.
     fn write_next(&self, sink: &mut impl Write, report: &impl Fn(u64)) {
         let waited = self.changed.wait_while(self.state(), |state| state.lines.is_empty());
         let line = waited.unwrap_or_else(PoisonError::into_inner).lines.pop_front().unwrap_or_default();

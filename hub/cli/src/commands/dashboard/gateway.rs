@@ -54,6 +54,7 @@ impl Gateway {
         digests_equal(&Digest::of(text.as_bytes()), &Digest::of(self.secret.as_bytes()))
     }
 
+    /// Forwards a browser's request to the current node with the API key, and streams the response back.
     async fn relay(&self, request: Request) -> reqwest::Result<Response> {
         let (parts, body) = request.into_parts();
         // Browsers share cookies across all ports of a host, so the request also has those of other local programs and
@@ -81,15 +82,19 @@ impl Gateway {
     }
 }
 
+/// Exchanges the secret link for a cookie, and relays the requests that carry that cookie.
 async fn handle(State(gateway): State<Arc<Gateway>>, request: Request) -> Response {
-    let name = format!("{COOKIE}{}=", gateway.address.port());
+    let cookie_prefix = format!("{COOKIE}{}=", gateway.address.port());
     if request.uri().path().strip_prefix(ENTRY).is_some_and(|secret| gateway.is_secret(secret)) {
         // `Lax` lets the link work from a web-based terminal. The hub itself rejects cross-site form posts.
-        let cookie = format!("{name}{}; Path=/; HttpOnly; SameSite=Lax", gateway.secret);
+        let cookie = format!("{cookie_prefix}{}; Path=/; HttpOnly; SameSite=Lax", gateway.secret);
         let headers = [(header::SET_COOKIE, cookie), (header::LOCATION, gateway.first_page.clone())];
         return (StatusCode::SEE_OTHER, headers).into_response();
     }
-    if !cookies(request.headers()).filter_map(|cookie| cookie.strip_prefix(&name)).any(|text| gateway.is_secret(text)) {
+    if !cookies(request.headers())
+        .filter_map(|cookie| cookie.strip_prefix(&cookie_prefix))
+        .any(|text| gateway.is_secret(text))
+    {
         return (StatusCode::FORBIDDEN, "Open the link that `forge dashboard` has printed.\n").into_response();
     }
     let is_read = request.method().is_safe();

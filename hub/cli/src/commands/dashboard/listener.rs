@@ -59,14 +59,15 @@ impl Listener for OwnConnections {
 fn socket_owner(table: &str, local: SocketAddr, remote: SocketAddr) -> Option<u32> {
     // Only established connections are matched. The kernel lists a closed socket as owned by root, whom we trust.
     const ESTABLISHED: &str = "01";
-    let spell = |address| match address {
+    const UID_COLUMN: usize = 7;
+    let to_hex = |address| match address {
         SocketAddr::V4(address) => {
             Some(format!("{:08X}:{:04X}", u32::from_ne_bytes(address.ip().octets()), address.port()))
         }
         SocketAddr::V6(_) => None,
     };
-    let wanted = format!(" {} {} {ESTABLISHED} ", spell(local)?, spell(remote)?);
-    table.lines().find(|row| row.contains(&wanted))?.split_whitespace().nth(7)?.parse().ok()
+    let wanted = format!(" {} {} {ESTABLISHED} ", to_hex(local)?, to_hex(remote)?);
+    table.lines().find(|row| row.contains(&wanted))?.split_whitespace().nth(UID_COLUMN)?.parse().ok()
 }
 
 #[cfg(test)]

@@ -109,8 +109,8 @@ async fn print_line(session: &Session, options: Invite) -> CommandResult {
     let client = &session.client;
     let format = session.global.format;
     let (_, context) = contexts::resolve(&session.global)?;
-    let own: User = client.json(Request::get("/v1/users/self")).await?;
-    let project = select_project(session, options.project.clone(), &own).await?;
+    let caller: User = client.json(Request::get("/v1/users/self")).await?;
+    let project = select_project(session, options.project.clone(), &caller).await?;
     let line = match options.person.as_deref() {
         None => {
             invitation::for_machines(client, &project, options.ttl).await.map_err(|failure| match failure.exit {
@@ -118,8 +118,8 @@ async fn print_line(session: &Session, options: Invite) -> CommandResult {
                 _ => failure,
             })?
         }
-        Some("self") => for_person(session, context, &options, &own.name, &own).await?,
-        Some(name) => for_person(session, context, &options, name, &own).await?,
+        Some("self") => for_person(session, context, &options, &caller.name, &caller).await?,
+        Some(name) => for_person(session, context, &options, name, &caller).await?,
     };
     if format.is_json() {
         output::json(&line);
@@ -131,39 +131,40 @@ async fn print_line(session: &Session, options: Invite) -> CommandResult {
 }
 
 /// Has the session act in the `named` project, or else in the user's own, and returns that project.
-pub async fn select_project(session: &Session, named: Option<String>, own: &User) -> Result<Project, Failure> {
+pub async fn select_project(session: &Session, named: Option<String>, caller: &User) -> Result<Project, Failure> {
     let client = &session.client;
-    let project = named.or(session.global.in_project.clone()).or(own.project.clone());
+    let project = named.or(session.global.in_project.clone()).or(caller.project.clone());
     let id = ids::PROJECT.find(client, project.as_deref().unwrap_or(DEFAULT_PROJECT)).await?;
     let project: Project = client.json(Request::get(format!("/v1/projects/{id}"))).await?;
     client.select_project(&id);
     Ok(project)
 }
 
+/// Creates a one-time invitation for the user `name`, and returns the line with which they join.
 async fn for_person(
     session: &Session,
     context: Context,
     options: &Invite,
     name: &str,
-    own: &User,
+    caller: &User,
 ) -> Result<invitation::Line, Failure> {
     let client = &session.client;
     let ca_pem = context.ca.as_ref().map(std::fs::read_to_string).transpose().context("reading the CA certificate")?;
     let users = client.list::<User>("/v1/users", usize::MAX).await?.data;
-    let known = users.iter().find(|user| user.name == name && user.state != UserState::Removed);
+    let existing = users.iter().find(|user| user.name == name && user.state != UserState::Removed);
     // Require `--again` for a name in use, so that a namesake does not get that user's account by accident.
-    if !options.again && known.is_some_and(|user| user.state == UserState::Active && user.id != own.id) {
+    if !options.again && existing.is_some_and(|user| user.state == UserState::Active && user.id != caller.id) {
         let fix = "choose another name or, for the same person, add `--again`";
         return Err(Failure::usage(format!("{name} has already joined")).with_fix(fix));
     }
-    if options.again && known.is_none() {
+    if options.again && existing.is_none() {
         return Err(
             Failure::not_found(format!("user `{name}` not found")).with_fix("`forge user list` shows the names")
         );
     }
     let scopes = if options.operator {
         Some(Scope::ALL.to_vec())
-    } else if known.is_some_and(|user| user.id == own.id) {
+    } else if existing.is_some_and(|user| user.id == caller.id) {
         // A user who invites themselves, for another computer, gets the scopes of their current key.
         let id = key::parse(context.key.as_deref().unwrap_or_default()).map_err(Failure::usage)?.id;
         Some(client.json::<Key>(Request::get(format!("/v1/keys/{id}"))).await?.scopes)
@@ -181,14 +182,15 @@ async fn for_person(
     let urls = Context { discovered: client.discovered(), ..context }.nodes();
     let encoded = Invitation::for_colleague(urls, ca_pem, key).await.encode();
     let command = format!("FORGE_INVITATION={encoded} forge join");
-    let whom = known.map_or(name.into(), |user| format!("{name} (the existing user {})", user.id));
+    let whom = existing.map_or(name.into(), |user| format!("{name} (the existing user {})", user.id));
     let notice = format!("Send this line to {whom}, privately. It works once, {}.", invitation::until(&expires_at));
     Ok(invitation::Line { command, id, expires_at, notice })
 }
 
+/// Exchanges an invitation for an API key, and saves that in a new context.
 pub async fn join(global: Global, invitation: &str) -> CommandResult {
     let format = global.format;
-    let base = global.context.clone().unwrap_or(TEAM.into());
+    let preferred_name = global.context.clone().unwrap_or(TEAM.into());
     let invitation = Invitation::decode(invitation)?;
     let id = key::parse(&invitation.key).map_err(Failure::usage)?.id;
     // An invitation works only once. Rewrite the contexts file unchanged first, to be sure that the new key can be
@@ -209,7 +211,7 @@ pub async fn join(global: Global, invitation: &str) -> CommandResult {
         accepted.map_err(explain_refusal)?;
     }
     context.project = key.as_ref().and_then(|key| key.project_name.clone());
-    let name = Contexts::add(&base, context)?;
+    let name = Contexts::add(&preferred_name, context)?;
     let url = session.client.current_node();
     let user = key.and_then(|key| key.user_name);
     let as_user = output::join(&user, "", |user| format!(" as {user}"));

@@ -41,16 +41,16 @@ pub struct Cancel {
 
 pub async fn run(session: &Session, Cancel { ids: names, task, reason, filters }: Cancel) -> CommandResult {
     let client = &session.client;
-    let mut named = Vec::new();
+    let mut resolved_ids = Vec::new();
     for name in &names {
         if ids::is_group(name) {
-            named.push(name.clone());
+            resolved_ids.push(name.clone());
         } else {
             let found = ids::job_or_shard(client, name).await;
-            named.push(ids::or_group(client, name, found).await?);
+            resolved_ids.push(ids::or_group(client, name, found).await?);
         }
     }
-    if let [id] = &named[..]
+    if let [id] = &resolved_ids[..]
         && ids::is_group(id)
         && task.is_empty()
     {
@@ -58,14 +58,15 @@ pub async fn run(session: &Session, Cancel { ids: names, task, reason, filters }
     }
     // For each job, its tasks to cancel, or `None` for all of it.
     let mut targets: BTreeMap<String, Option<Vec<u32>>> = BTreeMap::new();
-    for id in group::expand(client, &named).await? {
+    for id in group::expand(client, &resolved_ids).await? {
         let (job, tasks) = match id.parse() {
             Ok(ShardId { job, shard }) => (job.to_string(), [&task[..], &[shard]].concat()),
             Err(_) => (id, task.clone()),
         };
+        // Naming a whole job overrides any selection of its tasks, in either order.
         match targets.entry(job).or_insert(Some(Vec::new())) {
-            Some(known) if !tasks.is_empty() => known.extend(tasks),
-            whole => *whole = None,
+            Some(selected) if !tasks.is_empty() => selected.extend(tasks),
+            target => *target = None,
         }
     }
     if names.is_empty() {
@@ -109,6 +110,7 @@ pub async fn run(session: &Session, Cancel { ids: names, task, reason, filters }
     Ok(0)
 }
 
+/// Describes what would be cancelled, for the prompt: one job in detail, or the number of jobs.
 async fn describe(session: &Session, targets: &BTreeMap<String, Option<Vec<u32>>>) -> Result<String, Failure> {
     let [(id, tasks)] = Vec::from_iter(targets)[..] else { return Ok(counted(targets.len() as u64, "job")) };
     let job: Job = session.client.json(Request::get(format!("/v1/jobs/{id}"))).await?;

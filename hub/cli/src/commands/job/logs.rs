@@ -54,27 +54,32 @@ pub async fn run(session: &Session, Logs { id, task, follow, failed, raw }: Logs
     print(session, &id, Selection { task, attempt: None, follow, failed_only: failed, raw }).await
 }
 
+/// Prints the logs of the attempt, task, shard or job that `id` names.
 async fn print(session: &Session, id: &str, selection: Selection) -> CommandResult {
     let format = session.global.format;
     if let Ok(LeaseId { job, shard, attempt }) = id.parse() {
-        let known: Job = session.client.json(Request::get(format!("/v1/jobs/{job}"))).await?;
+        let job_details: Job = session.client.json(Request::get(format!("/v1/jobs/{job}"))).await?;
         let history: Shard = session.client.json(Request::get(format!("/v1/shards/{job}.{shard}"))).await?;
-        let found = history.attempts.into_iter().find(|found| found.n == attempt);
-        if known.tasks().is_some() {
+        let recorded = history.attempts.into_iter().find(|recorded| recorded.n == attempt);
+        if job_details.tasks().is_some() {
             // An attempt is missing from the history if the log has been pruned, or if the task was reused from another
             // job. Its output still exists, so also accept any number up to the task's latest attempt.
             let task: Task = session.client.json(Request::get(format!("/v1/jobs/{job}/tasks/{shard}"))).await?;
-            if found.is_none() && !(1..=task.attempt.unwrap_or(0)).contains(&attempt) {
+            if recorded.is_none() && !(1..=task.attempt.unwrap_or(0)).contains(&attempt) {
                 return Err(Failure::not_found(format!("task {shard} of {job} has had no attempt {attempt}")));
             }
-            if let Some(detail) = found.and_then(|found| found.detail) {
+            if let Some(detail) = recorded.and_then(|recorded| recorded.detail) {
                 output::note(format, &format!("attempt {attempt} ended: {detail}"));
             }
-            return logs::run(session, &known, Selection { task: Some(shard), attempt: Some(attempt), ..selection })
-                .await;
+            return logs::run(
+                session,
+                &job_details,
+                Selection { task: Some(shard), attempt: Some(attempt), ..selection },
+            )
+            .await;
         }
-        let found = found.ok_or_else(|| Failure::not_found(format!("attempt {id} not found")))?;
-        let log = found.log.unwrap_or_default();
+        let recorded = recorded.ok_or_else(|| Failure::not_found(format!("attempt {id} not found")))?;
+        let log = recorded.log.unwrap_or_default();
         if format.is_json() {
             output::json(&json!({"id": id, "log": log}));
         } else if log.is_empty() {
@@ -113,16 +118,18 @@ async fn print(session: &Session, id: &str, selection: Selection) -> CommandResu
 
 /// Collects the logs of a job or shard from the job's events, since there may be too many shards to query one by one.
 async fn attempt_logs(session: &Session, id: &str) -> Result<Vec<AttemptLog>, Failure> {
-    let only = id.parse::<ShardId>().ok();
-    if only.is_some() {
+    let wanted_shard = id.parse::<ShardId>().ok();
+    if wanted_shard.is_some() {
         // Report an unknown shard as an error, rather than as a shard without logs.
         session.client.send(Request::get(format!("/v1/shards/{id}"))).await?;
     }
-    let job = only.map_or(id.to_owned(), |shard| shard.job.to_string());
+    let job = wanted_shard.map_or(id.to_owned(), |shard| shard.job.to_string());
     let path = format!("/v1/events?subject={job}&type=attempt.logged");
     let events = session.client.list::<LogEntry>(&path, usize::MAX).await?.data;
     let logs = events.iter().filter_map(|event| match event.payload()? {
-        EventData::AttemptLogged { agent, attempt, shard, text, .. } if only.is_none_or(|only| only.shard == shard) => {
+        EventData::AttemptLogged { agent, attempt, shard, text, .. }
+            if wanted_shard.is_none_or(|wanted_shard| wanted_shard.shard == shard) =>
+        {
             Some(AttemptLog { id: format!("{job}.{shard}.{attempt}"), agent, log: text })
         }
         _ => None,

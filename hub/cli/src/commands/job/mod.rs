@@ -254,18 +254,19 @@ pub async fn submit(session: &Session, request: Submit) -> CommandResult {
     }
     output::hint(format, &format!("submitted {id}"));
     let job = watch::until_finished(session, id).await?;
-    let code = exit_of_state(job.state);
-    if code == Some(0) && request.save.is_some() {
-        return result(session, id, request.save, false).await;
+    let exit_code = exit_of_state(job.state);
+    if exit_code == Some(0) && request.save.is_some() {
+        let failed_only = false;
+        return result(session, id, request.save, failed_only).await;
     }
-    if code == Some(0) && format.is_table() {
+    if exit_code == Some(0) && format.is_table() {
         job_output::print_without_result(session, &job);
         output::out("\n");
         print_result(session, id).await?;
     } else {
         diagnosis::print(session, &job).await;
     }
-    code.ok_or_else(|| watch::timed_out(id))
+    exit_code.ok_or_else(|| watch::timed_out(id))
 }
 
 pub async fn list(session: &Session, List { filters, limit, all, expand, summary }: List) -> CommandResult {
@@ -340,6 +341,7 @@ pub async fn watch(session: &Session, id: &str) -> CommandResult {
     if session.global.format.is_json() { watch::watch(session, &id).await } else { watch::finish(session, &id).await }
 }
 
+/// Prints a job's result in the session's format, or downloads it to the folder `save`.
 async fn result(session: &Session, id: &str, save: Option<PathBuf>, failed_only: bool) -> CommandResult {
     let job = get(session, id).await?;
     let id = job.id.clone();

@@ -157,8 +157,8 @@ fn summary(report: &RecheckReport) -> String {
     let verdicts = RecheckVerdict::ALL.into_iter().filter(|verdict| count(*verdict) > 0);
     let verdicts = join(verdicts, ", ", |verdict| format!("{} {}", count(verdict), words(verdict)));
     let has_moved = |task: &&RecheckedTask| task.second_agent.as_ref().is_some_and(|agent| *agent != task.first_agent);
-    let moved = report.tasks.iter().filter(has_moved).count();
-    let moved = if moved == 0 { "none".into() } else { grouped(moved as u64) };
+    let moved_count = report.tasks.iter().filter(has_moved).count();
+    let moved = if moved_count == 0 { "none".into() } else { grouped(moved_count as u64) };
     let total = counted(report.task_count, "task");
     format!(
         "rechecked {} of {total} of {}, {moved} on another agent: {verdicts}",

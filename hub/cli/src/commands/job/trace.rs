@@ -27,6 +27,8 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(20);
 /// OTLP's `SPAN_KIND_INTERNAL` and `STATUS_CODE_ERROR`.
 const INTERNAL: u8 = 1;
 const ERROR: u8 = 2;
+const TRACE_ID_BYTES: usize = 16;
+const SPAN_ID_BYTES: usize = 8;
 
 /// Prints the trace of a job, or sends it to a collector.
 pub async fn run(session: &Session, id: &str, collector: Option<&str>) -> CommandResult {
@@ -44,14 +46,14 @@ pub async fn follow(session: &Session, collector: &str) -> CommandResult {
     let head = session.client.list::<LogEntry>("/v1/events?order=desc", 1).await?.as_of_index;
     let types = Some("job.succeeded,job.failed,job.cancelled".to_owned());
     let path = path("/v1/events", &[("after", Some(head.to_string())), ("type", types)]);
-    let (finished, mut jobs) = mpsc::channel(QUEUE_MAX);
+    let (queue, mut jobs) = mpsc::channel(QUEUE_MAX);
     let mut sending = None;
     let report_unsent = |id: &str| {
         output::err(&format!("failed to export {id}; retry with `forge job events {id} --trace-to {collector}`"))
     };
-    let mut add = |event: &Body<LogEntry>| {
+    let mut enqueue = |event: &Body<LogEntry>| {
         let id = event.subject.clone().unwrap_or_default();
-        if finished.try_send(id.clone()).is_err() {
+        if queue.try_send(id.clone()).is_err() {
             report_unsent(&id);
         }
     };
@@ -73,7 +75,7 @@ pub async fn follow(session: &Session, collector: &str) -> CommandResult {
     };
     let followed = tokio::select! {
         biased;
-        followed = watch::events(session, &path, &mut add) => followed,
+        followed = watch::events(session, &path, &mut enqueue) => followed,
         () = export => Ok(0),
     };
     // The hub is no longer reachable, so the remaining traces cannot be built.
@@ -84,6 +86,7 @@ pub async fn follow(session: &Session, collector: &str) -> CommandResult {
     followed
 }
 
+/// Fetches a job and its first shards, and builds their trace.
 async fn read(session: &Session, id: &str) -> Result<Value, Failure> {
     let job: Job = session.client.json(Request::get(format!("/v1/jobs/{id}"))).await?;
     let page = session.client.list(&format!("/v1/jobs/{id}/shards"), SHARDS_MAX).await?;
@@ -114,12 +117,12 @@ async fn send(collector: &str, trace: &Value) -> Result<(), Failure> {
 fn trace(job: &Job, shards: &[Shard], now: Timestamp) -> Value {
     // The trace context of the request that submitted the job, if it had one.
     let parent = job.labels.get(TRACEPARENT).and_then(|label| trace_and_span(label));
-    let own = id(&[&job.id, &job.created_at], 16);
-    let trace = parent.map_or(&*own, |(trace, _)| trace);
+    let derived_trace_id = id(&[&job.id, &job.created_at], TRACE_ID_BYTES);
+    let trace_id = parent.map_or(&*derived_trace_id, |(trace_id, _)| trace_id);
     // IDs are deterministic, so exporting a job twice is harmless.
-    let root = id(&[trace, &job.id], 8);
+    let root_span_id = id(&[trace_id, &job.id], SPAN_ID_BYTES);
     let mut span = json!({
-        "traceId": trace, "spanId": root, "name": format!("job {}", job.kind), "kind": INTERNAL,
+        "traceId": trace_id, "spanId": root_span_id, "name": format!("job {}", job.kind), "kind": INTERNAL,
         "startTimeUnixNano": nanoseconds(Some(&job.created_at), now),
         "endTimeUnixNano": nanoseconds(job.ended_at.as_deref(), now),
         "attributes": attributes(&[
@@ -135,7 +138,7 @@ fn trace(job: &Job, shards: &[Shard], now: Timestamp) -> Value {
     }
     let mut agents: BTreeMap<&str, Vec<Value>> = BTreeMap::new();
     for attempt in shards.iter().flat_map(|shard| &shard.attempts) {
-        agents.entry(&attempt.agent).or_default().push(attempt_span(attempt, trace, &root, now));
+        agents.entry(&attempt.agent).or_default().push(attempt_span(attempt, trace_id, &root_span_id, now));
     }
     let resource = |name: &str, instance: &str, spans: Vec<Value>| {
         json!({"resource": {"attributes": attributes(&[("service.name", name), ("service.instance.id", instance)])},
@@ -149,7 +152,7 @@ fn trace(job: &Job, shards: &[Shard], now: Timestamp) -> Value {
 fn attempt_span(attempt: &Attempt, trace: &str, parent: &str, now: Timestamp) -> Value {
     let outcome = attempt.outcome.map(AttemptOutcome::name).unwrap_or_default();
     let mut span = json!({
-        "traceId": trace, "spanId": id(&[trace, &attempt.id], 8), "parentSpanId": parent,
+        "traceId": trace, "spanId": id(&[trace, &attempt.id], SPAN_ID_BYTES), "parentSpanId": parent,
         "name": format!("shard {}", attempt.id), "kind": INTERNAL,
         "startTimeUnixNano": nanoseconds(Some(&attempt.started_at), now),
         "endTimeUnixNano": nanoseconds(attempt.finished_at.as_deref(), now),

@@ -100,6 +100,7 @@ async fn owner(session: &Session, options: &Options) -> Result<(String, Option<S
     Ok((provider, Some(project.name)))
 }
 
+/// Installs and starts a user service that runs the pool with the `given` options.
 pub fn install(global: &Global, given: &Options) -> CommandResult {
     let Prepared { report, project, .. } = block(prepare(global, given))??;
     let name = &report.name;
@@ -138,8 +139,9 @@ pub fn install(global: &Global, given: &Options) -> CommandResult {
 /// Returns the environment of a pool's service, which keeps its hub when the user switches to another context.
 fn variables(global: &Global, given: &Options) -> Result<BTreeMap<String, String>, Failure> {
     let for_agents = given.agent.commands.variable_names(&crate::local::agent::base_policy());
-    let is_for_engine = |name: &str| ENGINE_VARIABLES.split(' ').any(|start| name.starts_with(start));
-    let mut variables = service::variables(|name| is_for_engine(name) || for_agents.iter().any(|own| own == name));
+    let is_for_engine = |name: &str| ENGINE_VARIABLES.split(' ').any(|prefix| name.starts_with(prefix));
+    let mut variables =
+        service::variables(|name| is_for_engine(name) || for_agents.iter().any(|needed| needed == name));
     if let Some(ca) = &global.ca
         && !ca.is_empty()
     {

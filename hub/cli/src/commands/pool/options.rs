@@ -103,6 +103,7 @@ fn host(text: &str) -> Result<String, &'static str> {
     Ok(text.into())
 }
 
+/// Parses `--gpu`, which must be a whole number of devices, and returns it in its normal form.
 fn gpus(text: &str) -> Result<String, &'static str> {
     let gpus = Gpus::parse(text).filter(|gpus| gpus.permille == gpus.device_count().max(1) * WHOLE_PERMILLE);
     gpus.map(|gpus| gpus.to_string()).ok_or("expected 1 to 64 whole GPUs, such as 2 or a100:4")

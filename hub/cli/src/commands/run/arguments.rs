@@ -90,10 +90,11 @@ struct Checker<'a> {
 }
 
 impl Checker<'_> {
+    /// Returns the mistakes in a command's program, its arguments, and the words of a script that follows `-c`.
     fn mistakes(&self, command: &[String]) -> Vec<Mistake> {
         let Some((program, arguments)) = command.split_first() else { return Vec::new() };
         let mut mistakes = Vec::from_iter(self.program(program));
-        for (before, argument) in command.iter().zip(arguments) {
+        for (previous, argument) in command.iter().zip(arguments) {
             if let Some(mistake) = self.word(argument) {
                 mistakes.push(mistake);
             } else if let Some((_, value)) = argument.split_once('=')
@@ -102,7 +103,7 @@ impl Checker<'_> {
                 mistakes.push(mistake);
             }
             // A word in a shell script is often not a path, so folders are ignored and files cause only a warning.
-            let is_script = before.starts_with('-') && before.ends_with('c') && argument.contains(SEPARATORS);
+            let is_script = previous.starts_with('-') && previous.ends_with('c') && argument.contains(SEPARATORS);
             if is_script {
                 let words = argument.split(SEPARATORS).filter(|word| !word.starts_with('/'));
                 let found = words.filter_map(|word| self.word(word)).filter(|mistake| mistake.is_certain);
@@ -155,10 +156,10 @@ impl Checker<'_> {
         let path = placeholder(word).and_then(|name| self.first_values.get(name)).map_or(word, String::as_str);
         let local = Path::new(path);
         let name = relative(path);
-        let is_known = |name: &String| {
+        let is_visible_to_tasks = |name: &String| {
             name.is_empty() || self.inputs.contains(name) || self.outputs.iter().any(|output| output.matches(name))
         };
-        if name.as_ref().is_some_and(is_known) || !(local.is_file() || local.is_dir()) {
+        if name.as_ref().is_some_and(is_visible_to_tasks) || !(local.is_file() || local.is_dir()) {
             return None;
         }
         let quoted = shell_word(word);
@@ -175,8 +176,8 @@ impl Checker<'_> {
         }
         // An absolute path counts as a forgotten input only if it is inside the current folder. Any other, such as
         // /usr/bin/env, probably refers to a file on the agent.
-        let is_users = |folder: std::path::PathBuf| folder.parent().is_some() && local.starts_with(folder);
-        if renamed.is_empty() || local.is_absolute() && !std::env::current_dir().is_ok_and(is_users) {
+        let lies_inside = |folder: std::path::PathBuf| folder.parent().is_some() && local.starts_with(folder);
+        if renamed.is_empty() || (local.is_absolute() && !std::env::current_dir().is_ok_and(lies_inside)) {
             return None;
         }
         let fix = match name {
@@ -195,6 +196,7 @@ impl Checker<'_> {
     }
 }
 
+/// Returns the mistake of quoting a whole command line as one word.
 fn one_word(program: &str) -> Option<Mistake> {
     let fix = format!("remove the quotes, or use a shell: -- sh -c {}", shell_word(program));
     Some(Mistake { detail: format!("`{program}` would be taken as the name of a program"), fix, is_certain: true })
@@ -238,6 +240,7 @@ pub fn warn_about_script(command: &[String], file_parameters: &[String]) {
     }
 }
 
+/// Returns the first of `names` whose placeholder appears in the script of `sh -c` or a similar shell.
 fn parameter_in_script<'a>(command: &[String], names: &'a [String]) -> Option<&'a String> {
     let [program, option, script, ..] = command else { return None };
     let is_shell = matches!(program.rsplit('/').next(), Some("sh" | "bash" | "dash" | "zsh"));

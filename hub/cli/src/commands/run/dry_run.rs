@@ -36,13 +36,13 @@ struct Input {
 const DETAILS: &[Column<Preview>] = &[
     column("tasks", |job| grouped(job.tasks)),
     column("commands", |job| {
-        first(job.commands.iter().map(|argv| join(argv, " ", |word| shell_word(word).into())), job.tasks)
+        first_lines(job.commands.iter().map(|argv| join(argv, " ", |word| shell_word(word).into())), job.tasks)
     }),
     column("inputs", |job| {
         let line = |input: &Input| {
             format!("{} ({}{})", input.path, bytes(input.bytes), if input.shared { ", for every task" } else { "" })
         };
-        first(job.inputs.iter().map(line), job.inputs.len() as u64)
+        first_lines(job.inputs.iter().map(line), job.inputs.len() as u64)
     }),
     column("input size", |job| {
         format!(
@@ -51,13 +51,13 @@ const DETAILS: &[Column<Preview>] = &[
             counted(job.inputs.len() as u64, "local file")
         )
     }),
-    column("to download", |job| first(job.remote.iter().cloned(), job.remote.len() as u64)),
+    column("to download", |job| first_lines(job.remote.iter().cloned(), job.remote.len() as u64)),
     column("after", |job| job.after.join(", ")),
     column("to upload", |job| format!("{}, including tables and the list of files", bytes(job.upload_bytes))),
 ];
 
 /// Joins the first few of `count` lines, and says how many more there are.
-fn first(lines: impl Iterator<Item = String>, count: u64) -> String {
+fn first_lines(lines: impl Iterator<Item = String>, count: u64) -> String {
     let more = count.saturating_sub(SHOWN_MAX as u64);
     let mut shown = Vec::from_iter(lines.take(SHOWN_MAX));
     if more > 0 {
@@ -66,6 +66,7 @@ fn first(lines: impl Iterator<Item = String>, count: u64) -> String {
     shown.join("\n")
 }
 
+/// Prints what a job would run and upload, without submitting it.
 pub async fn print(session: &Session, options: &RunOptions, mut job: Prepared) -> CommandResult {
     options.software.check_files()?;
     if !job.inputs.files.is_empty() {
@@ -79,7 +80,10 @@ pub async fn print(session: &Session, options: &RunOptions, mut job: Prepared) -
         remote.insert(0, software);
     }
     let dependencies = job.body["after"].as_array().into_iter().flatten();
-    let after = dependencies.filter(|one| one["reuse"] != true).map(|one| output::text(&one["job"])).collect();
+    let after = dependencies
+        .filter(|dependency| dependency["reuse"] != true)
+        .map(|dependency| output::text(&dependency["job"]))
+        .collect();
 
     let grid = job.parameters.grid();
     let seed = options.seed.unwrap_or_default();
@@ -91,7 +95,8 @@ pub async fn print(session: &Session, options: &RunOptions, mut job: Prepared) -
         inputs.push(Input { path, bytes: input.bytes, shared: input.role.is_shared });
     }
     inputs.sort_by_key(|input| std::cmp::Reverse(input.bytes));
-    let upload_bytes = upload::missing(session, job.blobs, false).await?.bytes();
+    let claim = false;
+    let upload_bytes = upload::missing(session, job.blobs, claim).await?.bytes();
     let preview = Preview { tasks: job.task_count, commands, inputs, upload_bytes, remote, after };
     output::object(session.global.format, &preview, DETAILS);
     Ok(0)

@@ -101,15 +101,16 @@ impl Earlier {
         Ok(earlier)
     }
 
+    /// Marks `job` as the one whose results are reused, and makes it a dependency without files if it is none yet.
     fn reuse(&mut self, job: Option<String>) {
-        if let Some(DependencyRequest { job, .. }) = self.after.iter().find(|known| known.folder.is_none()) {
+        if let Some(DependencyRequest { job, .. }) = self.after.iter().find(|dependency| dependency.folder.is_none()) {
             warn(&format!(
                 "the files of {job} are in a folder with that name, so no run after another job can be reused; use `--after JOB=FOLDER`"
             ));
         }
         let Some(job) = job else { return };
-        match self.after.iter_mut().find(|known| known.job == job) {
-            Some(known) => known.reuse = Some(true),
+        match self.after.iter_mut().find(|dependency| dependency.job == job) {
+            Some(dependency) => dependency.reuse = Some(true),
             None => self.after.push(DependencyRequest {
                 job,
                 folder: Some(String::new()),
@@ -123,8 +124,8 @@ impl Earlier {
     /// Returns the dependency on a job, adding one that provides no files if there is none yet.
     async fn depend_on(&mut self, session: &Session, name: &str) -> Result<&mut DependencyRequest, Failure> {
         let job = ids::JOB.find(&session.client, name).await?;
-        let at = self.after.iter().position(|known| known.job == job).unwrap_or(self.after.len());
-        if at == self.after.len() {
+        let index = self.after.iter().position(|dependency| dependency.job == job).unwrap_or(self.after.len());
+        if index == self.after.len() {
             check_can_succeed(&session.client, &job).await?;
             self.after.push(DependencyRequest {
                 job,
@@ -134,7 +135,7 @@ impl Earlier {
                 assume_unchanged: None,
             });
         }
-        Ok(&mut self.after[at])
+        Ok(&mut self.after[index])
     }
 }
 
@@ -154,6 +155,7 @@ async fn previous_run(session: &Session, options: &RunOptions, name: &str) -> Re
 /// Makes a dependency provide its files, in the task's folder unless `--after` names another. Returns the prefix of
 /// their paths.
 fn folder_prefix(dependency: &mut DependencyRequest) -> String {
+    // An empty name means that the dependency provides no files.
     dependency.folder.take_if(|folder| folder.is_empty());
     match dependency.folder.get_or_insert_with(|| ".".into()).as_str() {
         "." => String::new(),
@@ -180,11 +182,13 @@ async fn succeeded_tasks(session: &Session, dependency: &DependencyRequest) -> R
     Ok(Pages::new(&dependency.job, Some(TaskState::Succeeded)))
 }
 
+/// Returns a table with the parameters of each task of a job that has succeeded.
 async fn each_task(session: &Session, dependency: &DependencyRequest) -> Result<Each, Failure> {
     let mut pages = succeeded_tasks(session, dependency).await?;
     let mut rows = Vec::new();
     while let Some(tasks) = pages.next::<Task>(&session.client).await? {
         for Task { params, .. } in tasks.into_iter().filter(|task| !task.params.is_empty()) {
+            // The first row is the header.
             if rows.is_empty() {
                 rows.push(Vec::from_iter(params.keys().cloned()));
             }
@@ -212,6 +216,7 @@ async fn each_file(
     let mut example = None;
     while let Some(tasks) = pages.next::<Task>(&session.client).await? {
         for mut task in tasks {
+            // A list of tasks may leave out some of their outputs.
             if task.outputs.len() < task.output_count as usize {
                 task = session.client.json(Request::get(format!("/v1/jobs/{job}/tasks/{}", task.task))).await?;
             }

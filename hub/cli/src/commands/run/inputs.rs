@@ -196,17 +196,20 @@ impl Inputs {
                 self.left_out.push((reason, child));
                 continue;
             }
-            let within = child[root.len()..].trim_start_matches('/');
+            let path_in_root = child[root.len()..].trim_start_matches('/');
             match fs::read_link(entry.path()).map(|target| target.into_os_string().into_string()) {
                 Ok(Ok(target))
-                    if resolve_link(within, &target).is_some() && !input_filter::is_annexed(&entry.path()) =>
+                    if resolve_link(path_in_root, &target).is_some() && !input_filter::is_annexed(&entry.path()) =>
                 {
                     self.insert(&child, Input::new(Source::Link(target), role))?
                 }
-                link => self.walk(&entry.path(), &child, if link.is_ok() { &child } else { root }, role, ancestors)?,
+                // Any other link is followed, and becomes the root of what is below it.
+                Ok(_) => self.walk(&entry.path(), &child, &child, role, ancestors)?,
+                Err(_) => self.walk(&entry.path(), &child, root, role, ancestors)?,
             }
         }
         ancestors.pop();
+        // Only an empty folder needs an entry of its own.
         if name.is_empty() || self.contains(name) {
             Ok(())
         } else {
@@ -218,6 +221,7 @@ impl Inputs {
         self.outputs.iter().any(|output| Path::new(name).starts_with(output))
     }
 
+    /// Adds one input. The same source under the same name gets both roles, and a different one is an error.
     fn insert(&mut self, name: &str, mut input: Input) -> Result<(), Failure> {
         input.role.is_writable |= self.is_output(name);
         // A parent folder was recorded as empty if all its contents were left out. It is no longer empty.
@@ -227,9 +231,9 @@ impl Inputs {
             }
         }
         match self.files.get_mut(name) {
-            Some(known) if is_same(&known.source, &input.source) => {
-                known.role.is_shared |= input.role.is_shared;
-                known.role.is_writable |= input.role.is_writable;
+            Some(existing) if is_same(&existing.source, &input.source) => {
+                existing.role.is_shared |= input.role.is_shared;
+                existing.role.is_writable |= input.role.is_writable;
             }
             Some(_) => {
                 let failure = Failure::usage(format!("two different inputs would be named `{name}`"));
@@ -255,8 +259,8 @@ impl Inputs {
 
     /// Returns the name under which tasks see a local file, if it is an input.
     pub fn name_of(&self, local: &Path) -> Option<&str> {
-        let is_it = |input: &Input| matches!(&input.source, Source::File(path) if path == local);
-        self.files.iter().find(|(_, input)| is_it(input)).map(|(name, _)| name.as_str())
+        let has_local_source = |input: &Input| matches!(&input.source, Source::File(path) if path == local);
+        self.files.iter().find(|(_, input)| has_local_source(input)).map(|(name, _)| name.as_str())
     }
 }
 
@@ -271,6 +275,7 @@ pub fn rename_url(text: &str) -> Option<(&str, &str)> {
     text.rsplit_once('#')
 }
 
+/// Returns whether two sources are equal, or are paths to the same file.
 fn is_same(one: &Source, other: &Source) -> bool {
     match (one, other) {
         (Source::File(one), Source::File(other)) => {
@@ -322,11 +327,11 @@ pub fn default_name(path: &str) -> String {
 /// Names the paths that one pattern matches. Those outside the current folder lose the folders that all of them share.
 pub fn names_of_matches(paths: &[String]) -> Vec<String> {
     let Some(first) = paths.first() else { return Vec::new() };
-    let shared = |path: &String| components(path).zip(components(first)).take_while(|(a, b)| a == b).count();
+    let shared_with_first = |path: &String| components(path).zip(components(first)).take_while(|(a, b)| a == b).count();
     let folder_count = components(first).count().saturating_sub(1);
-    let common = paths.iter().map(shared).fold(folder_count, usize::min);
-    let outside = |path| components(path).skip(common).collect::<Vec<_>>().join("/");
-    paths.iter().map(|path| relative(path).unwrap_or_else(|| outside(path.as_str()))).collect()
+    let common_count = paths.iter().map(shared_with_first).fold(folder_count, usize::min);
+    let without_common_folders = |path| components(path).skip(common_count).collect::<Vec<_>>().join("/");
+    paths.iter().map(|path| relative(path).unwrap_or_else(|| without_common_folders(path.as_str()))).collect()
 }
 
 #[cfg(test)]

@@ -27,6 +27,7 @@ use forge_client::{Body, Request};
 use request::Prepared;
 use serde_json::json;
 
+/// Checks the options, uploads the inputs and submits the job. Unless detached, it then waits for the outcome.
 pub async fn run(session: &Session, options: &RunOptions) -> CommandResult {
     let format = session.global.format;
     if options.save.is_some() && options.all_outputs().is_empty() {

@@ -58,22 +58,22 @@ impl Parameters {
         inputs: &mut Inputs,
         blobs: &mut Blobs,
     ) -> Result<Parameters, Failure> {
-        // `here` has the values as they are on this machine, and `there` has them as tasks see them.
-        let mut here = Parameters::default();
-        let mut there = Parameters::default();
+        // `as_given` has the values as they are on this machine, and `as_seen_by_tasks` has them as tasks see them.
+        let mut as_given = Parameters::default();
+        let mut as_seen_by_tasks = Parameters::default();
         let mut templated = Vec::new();
         for (axis, _) in &each {
-            here.push(axis.clone());
+            as_given.push(axis.clone());
             if let Each::Files { name, .. } = axis
                 && command::is_name(name)
             {
                 given.push((format!("{{{name}}}"), Role::SHARED));
             }
         }
-        let grid = here.grid();
+        let grid = as_given.grid();
         let has_foreign_values = each.iter().any(|(_, origin)| *origin == Origin::Job);
         for (text, role) in given {
-            let parse = |part: &str| here.parse_input(part);
+            let parse = |part: &str| as_given.parse_input(part);
             if inputs::exists(&text) || parse(&text)?.parameters().next().is_none() {
                 inputs.add_option(&text, role)?;
                 continue;
@@ -94,28 +94,28 @@ impl Parameters {
                 role: Role { is_shared: false, ..role },
                 foreign_template: if has_foreign_values { Some(local.into()) } else { None },
             });
-            if !there.task_inputs.iter().any(|known| known == name) {
-                there.task_inputs.push(name.into());
+            if !as_seen_by_tasks.task_inputs.iter().any(|existing| existing == name) {
+                as_seen_by_tasks.task_inputs.push(name.into());
             }
         }
 
         // The values of a parameter that starts an input's name are paths, which tasks may see under other names.
-        let paths = templated.iter().filter_map(|input| input.name.leading_parameter());
-        let paths = BTreeSet::from_iter(paths.map(|at| &grid.names()[at]));
+        let path_parameters = templated.iter().filter_map(|input| input.name.leading_parameter());
+        let path_parameters = BTreeSet::from_iter(path_parameters.map(|index| &grid.names()[index]));
         for (axis, origin) in each {
-            let axis = for_tasks(axis, |name| origin == Origin::User && paths.contains(name))?;
+            let axis = for_tasks(axis, |name| origin == Origin::User && path_parameters.contains(name))?;
             if let Each::Table { source, csv, .. } = &axis {
                 blobs.add(source, csv.clone().into());
             }
-            there.push(axis);
+            as_seen_by_tasks.push(axis);
         }
         // Skip a grid that exceeds the limits: validating the spec rejects it later.
-        if grid.is_bounded(&there.task_inputs) {
+        if grid.is_bounded(&as_seen_by_tasks.task_inputs) {
             for input in &templated {
-                input.add_files(&grid, &there.grid(), inputs)?;
+                input.add_files(&grid, &as_seen_by_tasks.grid(), inputs)?;
             }
         }
-        Ok(there)
+        Ok(as_seen_by_tasks)
     }
 
     pub fn parse_input(&self, text: &str) -> Result<TaskInput, Failure> {
@@ -156,15 +156,15 @@ impl Parameters {
 }
 
 impl TemplatedInput {
-    /// Adds every task's file to `inputs`. `here` has the values as the user gave them, and `there` as tasks get them.
-    fn add_files(&self, here: &Grid<'_>, there: &Grid<'_>, inputs: &mut Inputs) -> Result<(), Failure> {
-        let used = || self.local.parameters().chain(self.name.parameters());
-        let (stride, count) = here.period(used());
+    /// Adds every task's file to `inputs`. The grids have the values as the user gave them, and as tasks get them.
+    fn add_files(&self, as_given: &Grid<'_>, as_seen_by_tasks: &Grid<'_>, inputs: &mut Inputs) -> Result<(), Failure> {
+        let used_parameters = || self.local.parameters().chain(self.name.parameters());
+        let (stride, count) = as_given.period(used_parameters());
         let mut seen = BTreeSet::new();
         let mut filter = InputFilter::default();
-        for index in (0..count).map(|at| at * stride) {
-            let local = self.local.path(here.values(index));
-            let name = self.name.path(there.values(index));
+        for index in (0..count).map(|step| step * stride) {
+            let local = self.local.path(as_given.values(index));
+            let name = self.name.path(as_seen_by_tasks.values(index));
             let checked = command::check_path(&name.text);
             let is_absent = local.is_optional && (checked.is_err() || !Path::new(&local.text).is_file());
             if is_absent || !seen.insert((local.text.clone(), name.text.clone())) {
@@ -185,7 +185,9 @@ impl TemplatedInput {
                     .with_fix("for a file outside the current folder, put its whole path into a CSV file")
             };
             let added = checked.map_err(invalid).and_then(|()| inputs.add(&local.text, &name.text, self.role));
-            added.map_err(|failure| failure.with_context(here.place(index, used()).trim_end_matches(": ")))?;
+            added.map_err(|failure| {
+                failure.with_context(as_given.place(index, used_parameters()).trim_end_matches(": "))
+            })?;
         }
         Ok(())
     }
@@ -205,10 +207,11 @@ fn default_name(template: &str) -> &str {
 
 /// Returns an axis as tasks get it. `is_path` tells which parameters can name any local file.
 fn for_tasks(each: Each, is_path: impl Fn(&String) -> bool) -> Result<Each, Failure> {
-    let here = std::env::current_dir().unwrap_or_default();
+    let current_folder = std::env::current_dir().unwrap_or_default();
     let is_moved = |(name, value): (&String, &str)| is_path(name) && inputs::relative(value).is_none();
-    let cell =
-        |(name, value): (&String, &str)| if is_moved((name, value)) { inside(&here, value) } else { value.to_owned() };
+    let cell = |(name, value): (&String, &str)| {
+        if is_moved((name, value)) { make_relative(&current_folder, value) } else { value.to_owned() }
+    };
     let (values, name): (Vec<String>, _) = match each {
         Each::Files { name, paths } => (inputs::names_of_matches(&paths), name),
         Each::Inline(Axis::Values { name, values }) => {
@@ -233,20 +236,20 @@ fn for_tasks(each: Each, is_path: impl Fn(&String) -> bool) -> Result<Each, Fail
     table_of(format!("{name}.csv"), [name].into_iter().chain(values).map(|value| vec![value]))
 }
 
-/// Makes a path relative: to the folder `here` if it is inside, and otherwise to the root, as `tar` does. A URL
+/// Makes a path relative: to the folder `base` if it is inside, and otherwise to the root, as `tar` does. A URL
 /// becomes `HOST/PATH`, as with `wget --force-directories`.
-fn inside(here: &Path, path: &str) -> String {
+fn make_relative(base: &Path, path: &str) -> String {
     if is_url(path) {
         return url::location(path).into();
     }
     let mut absolute = PathBuf::new();
-    for component in here.join(path).components() {
+    for component in base.join(path).components() {
         match component {
             Component::ParentDir => drop(absolute.pop()),
             other => absolute.push(other),
         }
     }
-    let relative = absolute.strip_prefix(here).unwrap_or(&absolute).to_string_lossy();
+    let relative = absolute.strip_prefix(base).unwrap_or(&absolute).to_string_lossy();
     let relative = if relative.is_empty() { "." } else { relative.trim_start_matches('/') };
     format!("{relative}{}", if path.ends_with('/') { "/" } else { "" })
 }

@@ -30,6 +30,7 @@ pub struct Prepared {
     pub parameters: Parameters,
 }
 
+/// Finds the inputs, builds the job's request, and validates it. Nothing is uploaded yet.
 pub fn prepare(options: &RunOptions, mut earlier: Earlier) -> Result<Prepared, Failure> {
     check_options(options)?;
     let mut inputs = Inputs::new(&options.all_outputs());
@@ -85,6 +86,7 @@ pub fn prepare(options: &RunOptions, mut earlier: Earlier) -> Result<Prepared, F
     Ok(Prepared { body, blobs, task_count, inputs, parameters })
 }
 
+/// Rejects an `--output` that looks like an output format, and several options that read stdin.
 fn check_options(options: &RunOptions) -> Result<(), Failure> {
     if let Some(format) = options.outputs.iter().find(|output| Format::from_str(output, false).is_ok()) {
         let fix = format!("use `-o {format}` for the format of the table, or `--output ./{format}` for such a file");
@@ -113,12 +115,12 @@ fn inherit(options: &RunOptions, job: &Value, spec: &mut Value) -> Result<(), Fa
     if let Some(fields) = spec.as_object_mut() {
         fields.retain(|_, value| !value.is_null());
     }
-    let mut names = Vec::from_iter(TaskOptions::fields().into_iter().map(|field| field.name));
-    names.extend(["speculate", "unnumbered"]);
+    let mut inheritable = Vec::from_iter(TaskOptions::fields().into_iter().map(|field| field.name));
+    inheritable.extend(["speculate", "unnumbered"]);
     if options.seed.is_none() {
-        names.push("seed");
+        inheritable.push("seed");
     }
-    for name in names {
+    for name in inheritable {
         let given = &options.task.given[name];
         if given.is_null() || column(given).is_some() {
             forge_api::change::merge(spec, &json!({name: null}));
@@ -135,9 +137,12 @@ fn column(value: &Value) -> Option<String> {
 /// Removes `field` from the given options if its value is a `{NAME}` placeholder, and returns the name.
 fn take_column(given: Option<&mut Value>, field: &str) -> Option<String> {
     let given = given?.as_object_mut()?;
-    column(given.get(field)?).inspect(|_| drop(given.remove(field)))
+    let name = column(given.get(field)?)?;
+    given.remove(field);
+    Some(name)
 }
 
+/// Builds the command's spec. Requirements that name a column are moved from `job` into it.
 fn spec(options: &RunOptions, parameters: &Parameters, job: &mut Value) -> Result<Spec, Failure> {
     let mut task = options.task.given.clone();
     if options.each.is_empty() && task["log_limit_bytes"].is_null() {
@@ -164,6 +169,7 @@ fn spec(options: &RunOptions, parameters: &Parameters, job: &mut Value) -> Resul
     })
 }
 
+/// Parses an `--env`: either `NAME=VALUE`, or a `NAME` whose value comes from this process.
 fn variable(text: &str) -> Result<(String, String), Failure> {
     if let Some((name, value)) = text.split_once('=') {
         return Ok((name.into(), value.into()));
@@ -179,12 +185,12 @@ fn variable(text: &str) -> Result<(String, String), Failure> {
 /// Doubles every opening brace, and the closing brace that belongs to it.
 fn escape_braces(text: &str) -> String {
     let mut escaped = String::new();
-    let mut open = 0usize;
+    let mut depth = 0usize;
     for c in text.chars() {
         escaped.push(c);
-        if c == '{' || (c == '}' && open > 0) {
+        if c == '{' || (c == '}' && depth > 0) {
             escaped.push(c);
-            open = if c == '{' { open + 1 } else { open - 1 };
+            depth = if c == '{' { depth + 1 } else { depth - 1 };
         }
     }
     escaped

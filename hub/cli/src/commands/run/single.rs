@@ -101,6 +101,7 @@ pub async fn run(session: &Session, options: &RunOptions, body: &Value, save: Op
     Ok(exit)
 }
 
+/// Relays the job's only task until it ends, saves its outputs, and returns its exit code.
 async fn follow(session: &Session, options: &RunOptions, id: &str, resumes: bool, save: Option<Save>) -> CommandResult {
     let format = session.global.format;
     // Only the table formats relay the task's stdout and stderr. With `-o json` and the like, the task's row is printed
@@ -118,13 +119,15 @@ async fn follow(session: &Session, options: &RunOptions, id: &str, resumes: bool
         .await?;
         Ok::<_, Failure>(Some(task))
     };
+    // `map(Ok)` holds back a failure to save until all output has been relayed.
     let (job, task) = try_join(relay_until_finished(session, id, &mut relays), saved.map(Ok)).await?;
     if format == Format::Id {
         output::out(&format!("{id}\n"));
     }
     let task = task?.ok_or_else(|| job_failure(&job))?;
     if !format.is_table() && format != Format::Id {
-        tasks::print_rows(session, &job, false).await?;
+        let failed_only = false;
+        tasks::print_rows(session, &job, failed_only).await?;
     }
     if let Some(save) = save {
         save.finish(id).await?;
@@ -165,17 +168,19 @@ async fn follow(session: &Session, options: &RunOptions, id: &str, resumes: bool
 /// Waits for the job's only task to end. Returns `None` if the job has ended without one.
 async fn final_task(session: &Session, id: &str) -> Result<Option<Task>, Failure> {
     let path = format!("/v1/jobs/{id}/tasks/0?wait={}s", LONG_POLL.as_secs());
-    let mut has_ended = false;
+    let mut has_job_ended = false;
     loop {
         let task = match session.client.json::<Task>(Request { wait: LONG_POLL, ..Request::get(&path) }).await {
             Err(forge_client::Error::Problem(problem)) if problem.code == Code::NotFound => None,
             task => Some(task?),
         };
-        if has_ended || task.as_ref().is_some_and(|task| matches!(task.state, TaskState::Succeeded | TaskState::Failed))
+        if has_job_ended
+            || task.as_ref().is_some_and(|task| matches!(task.state, TaskState::Succeeded | TaskState::Failed))
         {
             return Ok(task);
         }
-        has_ended = session.client.poll_job(id, Duration::ZERO).await?.state.is_final();
+        // Once the job has ended, the task is read one more time, to get its last state.
+        has_job_ended = session.client.poll_job(id, Duration::ZERO).await?.state.is_final();
     }
 }
 
@@ -199,6 +204,7 @@ async fn warn_of_deleted_inputs(session: &Session, options: &RunOptions, id: &st
     Ok(())
 }
 
+/// Relays the task's output until the job has ended, then relays the rest and returns the job.
 async fn relay_until_finished(session: &Session, id: &str, relays: &mut [Relay]) -> Result<Job, Failure> {
     // A separate long poll notices the job's end at once, whichever other request is under way.
     let finished = async {
@@ -220,30 +226,31 @@ async fn relay_until_finished(session: &Session, id: &str, relays: &mut [Relay])
 async fn relay(session: &Session, job: &Job, relays: &mut [Relay]) -> Result<(), Failure> {
     let mut has_more = job.tasks().is_some_and(|tasks| tasks.total > 0);
     while has_more {
-        has_more = try_join_all(relays.iter_mut().map(|relay| relay.step(session, job.state.is_final())))
-            .await?
-            .contains(&true);
+        let steps = relays.iter_mut().map(|relay| relay.step(session, job.state.is_final()));
+        let has_more_by_stream = try_join_all(steps).await?;
+        has_more = has_more_by_stream.contains(&true);
     }
     Ok(())
 }
 
+/// Polls the job until it has ended, relaying new output and explaining a long wait.
 async fn relay_while_running(session: &Session, id: &str, relays: &mut [Relay]) -> Result<Job, Failure> {
     let usual_delay = if std::io::stderr().is_terminal() { EXPLAIN_AFTER } else { EXPLAIN_IN_SCRIPT_AFTER };
     let mut explain_at = None;
-    let mut last_news = None;
+    let mut last_wait_reason = None;
     let mut interval = POLL_INTERVAL_MIN;
     loop {
         let job = session.client.poll_job(id, interval).await?.into_inner();
         interval = (2 * interval).min(POLL_INTERVAL_MAX);
         // Tell the user why the job waits, once the same reason has lasted a while. For `WaitingForMachines`, a new
         // text also counts as a new reason, because a pool's error changes only the text.
-        let news = job.waiting_reason.as_ref().map(|reason| match reason.code {
+        let wait_reason = job.waiting_reason.as_ref().map(|reason| match reason.code {
             Reason::WaitingForMachines => (reason.code, Some(reason.text.clone())),
             code => (code, None),
         });
-        if news != last_news {
-            let is_urgent = matches!(
-                news,
+        if wait_reason != last_wait_reason {
+            let is_outage = matches!(
+                wait_reason,
                 Some((
                     Reason::WaitingForStorage
                         | Reason::WaitingForAgents
@@ -252,8 +259,8 @@ async fn relay_while_running(session: &Session, id: &str, relays: &mut [Relay]) 
                     _
                 ))
             );
-            explain_at = Some(Instant::now() + if is_urgent { EXPLAIN_OUTAGE_AFTER } else { usual_delay });
-            last_news = news;
+            explain_at = Some(Instant::now() + if is_outage { EXPLAIN_OUTAGE_AFTER } else { usual_delay });
+            last_wait_reason = wait_reason;
         }
         if let Some(reason) = &job.waiting_reason
             && explain_at.is_some_and(|at| Instant::now() >= at)
@@ -284,6 +291,7 @@ fn exit_code(job: &Job, task: &Task) -> CommandResult {
         Cause::Signal => {
             let debug = format!("debug it on this machine: forge job reproduce {}", job.id);
             failure(RUN_FAILED).with_fix(debug).print(Format::Table);
+            // Shells report a signal as 128 plus its number.
             Ok(task.signal.and_then(|signal| signal.checked_add(128)).unwrap_or(RUN_FAILED))
         }
         Cause::Timeout => Err(failure(TIMED_OUT)),
@@ -300,7 +308,8 @@ fn remedies(job: &Job, task: &Task, cause: Cause) -> Vec<Suggestion> {
         && let Some(spec) = command_output::spec(job)
         && let Some(limit) = RaisedLimit::against(cause, job, &spec)
     {
-        return vec![Suggestion::retry("go on from the checkpoint", &job.id, true, vec![limit])];
+        let failed_only = true;
+        return vec![Suggestion::retry("go on from the checkpoint", &job.id, failed_only, vec![limit])];
     }
     task.suggestions.clone()
 }
@@ -348,6 +357,7 @@ impl Relay {
         let is_at_end = is_final && !part.has_more;
         let unseen = self.shown.unseen(&part.bytes);
         let is_shorter_than_before = is_at_end && self.shown.is_replaying();
+        // If a new attempt prints something else, or less, all of its output is relayed from the start.
         let (Some(unseen), false) = (unseen, is_shorter_than_before) else {
             output::warn(&format!("the task was run again, and its {} starts over", self.stream.name()));
             self.shown = Shown::default();

@@ -141,8 +141,8 @@ pub async fn copy_remote(session: &Session, inputs: &Inputs) -> Result<Vec<Input
     let mut places = Vec::new();
     let mut files = Vec::new();
     for (name, input, found) in listed {
-        for (below, file) in found {
-            places.push((if below.is_empty() { name.clone() } else { format!("{name}/{below}") }, input));
+        for (subpath, file) in found {
+            places.push((if subpath.is_empty() { name.clone() } else { format!("{name}/{subpath}") }, input));
             files.push(file);
         }
     }
@@ -156,6 +156,7 @@ pub fn manifest_without_blobs(inputs: &Inputs) -> Vec<InputFile> {
     inputs.files.iter().map(|(path, input)| entry(path, input, digest, Slice::default())).collect()
 }
 
+/// Returns the manifest's entry for an input. `digest` and `stored` apply only to a file.
 fn entry(path: &str, input: &Input, digest: Digest, stored: Slice) -> InputFile {
     let kind = match &input.source {
         Source::File(_) | Source::Memory(_) | Source::Url(_) => {
@@ -189,12 +190,13 @@ pub async fn missing(session: &Session, Blobs(mut blobs): Blobs, claim: bool) ->
 pub async fn all(session: &Session, mut blobs: Blobs) -> Result<(), Failure> {
     // Upload a few small blobs without asking whether the hub has them, which would take as long.
     if blobs.0.len() > UPLOADS_MAX || blobs.bytes() > SMALL_BYTES_MAX {
-        blobs = missing(session, blobs, true).await?;
+        let claim = true;
+        blobs = missing(session, blobs, claim).await?;
     }
     let total = blobs.bytes();
-    let blobs = blobs.0;
+    let Blobs(blobs) = blobs;
     let sent: Vec<Arc<AtomicU64>> = blobs.keys().map(|_| Arc::default()).collect();
-    let uploads = blobs.iter().zip(&sent).map(|((digest, blob), sent)| one(session, digest, blob, sent));
+    let uploads = blobs.iter().zip(&sent).map(|((digest, blob), sent)| upload_blob(session, digest, blob, sent));
     let uploads = futures::stream::iter(uploads).buffer_unordered(UPLOADS_MAX).try_collect::<()>();
     if total < PROGRESS_BYTES_MIN || !std::io::stderr().is_terminal() {
         return uploads.await;
@@ -202,6 +204,7 @@ pub async fn all(session: &Session, mut blobs: Blobs) -> Result<(), Failure> {
     let mut progress = Progress::new(session.global.format);
     let mut uploads = std::pin::pin!(uploads);
     loop {
+        // A timeout only means that it is time to redraw. The uploads go on in the next iteration.
         if let Ok(uploaded) = tokio::time::timeout(PROGRESS_INTERVAL, &mut uploads).await {
             progress.clear();
             return uploaded;
@@ -213,7 +216,7 @@ pub async fn all(session: &Session, mut blobs: Blobs) -> Result<(), Failure> {
 }
 
 /// Uploads a blob, and counts its bytes in `sent`.
-async fn one(session: &Session, digest: &Digest, blob: &Blob, sent: &Arc<AtomicU64>) -> Result<(), Failure> {
+async fn upload_blob(session: &Session, digest: &Digest, blob: &Blob, sent: &Arc<AtomicU64>) -> Result<(), Failure> {
     let uploaded = match &blob.parts[..] {
         [Source::File(path)] if blob.bytes > PACKED_BYTES_MAX => {
             session.client.put_file(*digest, path, Keep::WithJobs, sent.clone()).await.map(drop)

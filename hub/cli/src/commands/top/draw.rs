@@ -27,8 +27,9 @@ pub fn draw(view: &View, selected: Option<usize>, height: usize) -> Vec<String> 
     let users = usage::users(&view.usage, &view.usage.users[..view.usage.users.len().min(USERS_MAX)]);
     let waiting = usage::waiting(&view.usage, REASONS_MAX);
     // Users and waiting jobs get up to a third of the height. Agents get a third of the rest, or whatever the jobs leave.
-    let below: usize = [&users, &waiting].iter().filter(|lines| !lines.is_empty()).map(|lines| lines.len() + 1).sum();
-    let room = height.saturating_sub(lines.len() + 1 + below.min(height / 3));
+    let lower_sections_height: usize =
+        [&users, &waiting].iter().filter(|lines| !lines.is_empty()).map(|lines| lines.len() + 1).sum();
+    let room = height.saturating_sub(lines.len() + 1 + lower_sections_height.min(height / 3));
     let agent_room = agents.len().min((room / 3).max(room.saturating_sub(jobs.len())));
     lines.extend(scrolled(jobs, selected.unwrap_or(0), room - agent_room));
     let agents = scrolled(agents, 0, agent_room);
@@ -58,12 +59,13 @@ pub fn details(rows: &[(String, String)], width: u16) -> Vec<String> {
 /// Fits a table into `height` lines: its heading, rows that include `row`, and a count of the rows below them.
 fn scrolled(mut table: Vec<String>, row: usize, height: usize) -> Vec<String> {
     if table.len() > height {
-        let shown = height.saturating_sub(2);
-        let above = (row + 1).saturating_sub(shown).min(table.len() - 1);
-        table.drain(1..1 + above);
-        let below = table.len().saturating_sub(1 + shown);
-        table.truncate(1 + shown);
-        table.push(if below > 0 { format!(" … {} more", grouped(below as u64)) } else { String::new() });
+        // The heading and the final count take one line each.
+        let rows_shown = height.saturating_sub(2);
+        let rows_above = (row + 1).saturating_sub(rows_shown).min(table.len() - 1);
+        table.drain(1..1 + rows_above);
+        let rows_below = table.len().saturating_sub(1 + rows_shown);
+        table.truncate(1 + rows_shown);
+        table.push(if rows_below > 0 { format!(" … {} more", grouped(rows_below as u64)) } else { String::new() });
         table.truncate(height);
     }
     table
@@ -84,8 +86,8 @@ fn counts(view: &View) -> String {
     let waiting = view.waiting_count();
     let mut text = format!("{} running, {} waiting", counted(running, "job"), grouped(waiting));
     if let Some(agents) = &view.agents {
-        let (connected, busy) =
-            agents.groups.iter().fold((0, 0), |(all, busy), group| (all + group.connected, busy + group.busy));
+        let connected: u64 = agents.groups.iter().map(|group| group.connected).sum();
+        let busy: u64 = agents.groups.iter().map(|group| group.busy).sum();
         text += &format!(", {} of {} busy", grouped(busy), counted(connected, "agent"));
     }
     text
@@ -96,12 +98,14 @@ fn throughput(view: &View) -> String {
     const BARS: [char; 9] = ['·', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
     let minutes: Vec<u64> = view.activity.data.iter().map(|minute| minute.shards).collect();
     let minutes = &minutes[minutes.len().saturating_sub(MINUTES)..];
-    let most = minutes.iter().copied().max().unwrap_or(0).max(1);
-    let bars = minutes.iter().map(|shards| BARS[(shards * 8).div_ceil(most) as usize]);
+    let peak = minutes.iter().copied().max().unwrap_or(0).max(1);
+    // The peak gets the last bar. Rounding up leaves the dot to minutes without any shard.
+    let bars = minutes.iter().map(|shards| BARS[(shards * 8).div_ceil(peak) as usize]);
     let chart: String = std::iter::repeat_n(BARS[0], MINUTES - minutes.len()).chain(bars).collect();
     format!("Last {MINUTES} min {chart}  {} results/s", rounded_to(view.shards_per_second, 3))
 }
 
+/// Renders the table of jobs, with the cursor on the `selected` row below the heading.
 fn jobs(view: &View, selected: Option<usize>) -> Vec<String> {
     if view.listed().next().is_none() {
         return vec![" No jobs yet. Start one with `forge run` or `forge submit`.".into()];
@@ -114,10 +118,11 @@ fn jobs(view: &View, selected: Option<usize>) -> Vec<String> {
     lines
 }
 
+/// Returns the cells of a job's row.
 fn job(job: &Job) -> [String; 6] {
     let progress = &job.progress;
-    let full = (progress.percent * BAR / 100) as usize;
-    let bar = format!("{}{} {:>3}%", "█".repeat(full), "·".repeat(BAR as usize - full), progress.percent);
+    let filled = (progress.percent * BAR / 100) as usize;
+    let bar = format!("{}{} {:>3}%", "█".repeat(filled), "·".repeat(BAR as usize - filled), progress.percent);
     let mut name = job.name.clone().unwrap_or_else(|| job.kind.clone());
     abbreviate(&mut name, NAME_CHARACTERS_MAX);
     let finished = job.tasks().map_or(progress.succeeded, |tasks| tasks.succeeded + tasks.failed);

@@ -92,6 +92,7 @@ async fn follow(session: &Session) -> CommandResult {
                 }
             }
         };
+        // Without an update, the user has switched to another view, which is fetched at once.
         delay = if update.is_some() { REFRESH } else { Duration::ZERO };
         error = None;
         match update {

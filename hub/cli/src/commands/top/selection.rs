@@ -18,7 +18,8 @@ impl Key {
             // An escape sequence ends with its first byte from `@` to `~`.
             let length = match bytes {
                 [0x1b, b'[' | b'O', rest @ ..] => {
-                    rest.iter().position(|byte| (b'@'..=b'~').contains(byte)).map_or(bytes.len(), |at| at + 3)
+                    // The length includes the two opening bytes and the final one.
+                    rest.iter().position(|byte| (b'@'..=b'~').contains(byte)).map_or(bytes.len(), |index| index + 3)
                 }
                 _ => 1,
             };
@@ -63,7 +64,8 @@ impl Selection {
                 self.is_open = false;
                 return true;
             }
-            Key::Back | Key::Quit => return key == Key::Back,
+            Key::Back => return true,
+            Key::Quit => return false,
             Key::Open if self.is_open => return true,
             Key::Open => row,
             Key::Up => row.saturating_sub(1),

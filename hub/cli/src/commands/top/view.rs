@@ -72,7 +72,7 @@ impl View {
         };
         let metrics = if_allowed(source.send("/metrics").await)?.map(|response| response.bytes).unwrap_or_default();
         // The last minute is still in progress, so use the one before it.
-        let minute = activity.data.iter().rev().nth(1).map_or(0, |minute| minute.shards);
+        let shards_per_minute = activity.data.iter().rev().nth(1).map_or(0, |minute| minute.shards);
         Ok(View {
             cluster: if_allowed(source.get("/v1/cluster").await)?,
             agents: if_allowed(source.get("/v1/agents/summary").await)?,
@@ -83,7 +83,7 @@ impl View {
             queued,
             finished,
             activity,
-            shards_per_second: minute as f64 / 60.0,
+            shards_per_second: shards_per_minute as f64 / 60.0,
             latencies: overview::latencies(&String::from_utf8_lossy(&metrics)),
         })
     }
@@ -157,10 +157,10 @@ impl RateWindow {
         {
             self.0.pop_front();
         }
-        let (then, before) = &self.0[0];
-        let seconds = (now - *then).as_secs_f64();
+        let (oldest_at, oldest) = &self.0[0];
+        let seconds = (now - *oldest_at).as_secs_f64();
         if seconds > 0.0 {
-            view.shards_per_second = finished_between(before, &view.activity) as f64 / seconds;
+            view.shards_per_second = finished_between(oldest, &view.activity) as f64 / seconds;
         }
         view
     }
@@ -168,9 +168,11 @@ impl RateWindow {
 
 /// Counts the shards completed between two samples.
 fn finished_between(before: &Activity, after: &Activity) -> u64 {
-    let Some(last) = before.data.last() else { return 0 };
-    let since = after.data.iter().filter(|minute| minute.at >= last.at).map(|minute| minute.shards).sum::<u64>();
-    since.saturating_sub(last.shards)
+    let Some(last_minute) = before.data.last() else { return 0 };
+    // That minute was still in progress, so both samples count some of its shards.
+    let since_its_start =
+        after.data.iter().filter(|minute| minute.at >= last_minute.at).map(|minute| minute.shards).sum::<u64>();
+    since_its_start.saturating_sub(last_minute.shards)
 }
 
 #[cfg(test)]

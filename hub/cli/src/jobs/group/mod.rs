@@ -89,6 +89,7 @@ pub async fn wait(session: &Session, id: &str, save_to: Option<&Path>) -> Comman
     Ok(code)
 }
 
+/// Polls a group and shows its progress, until no job is active or the command's deadline has passed.
 async fn until_finished(session: &Session, id: &str, progress: &mut Progress) -> Result<Body<Group>, Failure> {
     let started = Instant::now();
     let deadline = session.client.deadline();
@@ -158,21 +159,21 @@ async fn post(session: &Session, row: &GroupRow, action: &str, body: &impl Seria
 /// Retries the jobs that failed, were cancelled or have been recalled. Each retry takes over its job's row.
 pub async fn retry(session: &Session, id: &str, body: &Value, failed_only: bool, should_wait: bool) -> CommandResult {
     let group = get(&session.client, id).await?;
-    let due: Vec<&GroupRow> = group.rows.iter().filter(|row| row.can_be_retried()).collect();
-    if due.is_empty() {
+    let retryable: Vec<&GroupRow> = group.rows.iter().filter(|row| row.can_be_retried()).collect();
+    if retryable.is_empty() {
         let detail = format!("group {id} has no failed, cancelled or recalled jobs");
         return Err(Failure::new(CONFLICT, forge_api::Code::InvalidTransition.name(), detail));
     }
     // A group has a single owner, so retries of a colleague's jobs go into a group of the caller's. `joined` is the
     // group that the retries are in, which is the one to follow.
     let mut joined = None;
-    for row in &due {
+    for row in &retryable {
         let mut body = body.clone();
         body["failed_only"] = (failed_only && forge_adapters::has_tasks(&row.kind)).into();
         joined = post(session, row, "retry", &body).await?.group;
     }
     let id = joined.as_ref().map_or(id, |group| &group.id);
-    output::hint(session.global.format, &format!("retrying {}", counted(due.len() as u64, "job")));
+    output::hint(session.global.format, &format!("retrying {}", counted(retryable.len() as u64, "job")));
     if should_wait { wait(session, id, None).await } else { show(session, id, None).await }
 }
 

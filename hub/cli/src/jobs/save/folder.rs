@@ -53,7 +53,9 @@ impl Folder {
         Ok((directory, name))
     }
 
+    /// Creates a folder and its parents.
     pub fn add_folder(&self, path: &str) -> io::Result<()> {
+        // `enter` creates all but the last name, so add a dummy one.
         self.enter(&format!("{path}/-")).map(drop)
     }
 
@@ -112,6 +114,7 @@ impl Staged {
     /// Gives the file its name. This replaces an existing file instead of writing to it, so its hard links are safe.
     pub fn commit(mut self) -> io::Result<()> {
         rustix::fs::renameat(&self.directory, &self.temporary, &self.directory, &self.name)?;
+        // This leaves nothing for `drop` to remove.
         self.temporary.clear();
         Ok(())
     }

@@ -135,14 +135,15 @@ async fn find(job: &Job, save: &Save) -> Vec<PathBuf> {
         None => paths.list(&save.path),
     };
     let is_saved = |name: &str| {
-        let found = save.local_path().join(name).metadata();
-        found.is_ok_and(|found| save.tally().saved.contains(&(found.dev(), found.ino())))
+        let metadata = save.local_path().join(name).metadata();
+        metadata.is_ok_and(|metadata| save.tally().saved.contains(&(metadata.dev(), metadata.ino())))
     };
     let destination = save.path.strip_prefix(".").unwrap_or(save.path.as_path());
     let leftovers = names.iter().filter(|name| paths.contains(name) && !is_saved(name.as_str()));
     leftovers.map(|name| destination.join(name)).collect()
 }
 
+/// Returns a pattern for each output that a command or a Python job declares.
 fn declared_by(job: &Job) -> Vec<Pattern> {
     let outputs: Vec<String> = match command_output::spec(job) {
         Some(spec) => spec.all_outputs().cloned().collect(),

@@ -62,6 +62,7 @@ impl<'a> Links<'a> {
     pub fn create(mut self) {
         let save = self.save;
         let mut links = std::mem::take(&mut self.links);
+        // A link to another link may become safe only once that exists, so each pass keeps the rest for the next.
         for _ in 0..HOPS_MAX {
             links.retain(|TaskOutput { entry, saved_path }| {
                 let Some(target) = entry.target.as_ref().filter(|target| self.is_safe(saved_path, target)) else {
@@ -97,6 +98,7 @@ impl<'a> Links<'a> {
         is_output(&path) || may_dangle(&path) || is_unchanged()
     }
 
+    /// Returns whether an output of this task would be allowed at `saved_path`.
     fn may_be_output(&self, saved_path: &str) -> bool {
         let inside = self.own_folder.and_then(|folder| saved_path.strip_prefix(folder)?.strip_prefix('/'));
         let path = inside.unwrap_or(saved_path).into();
@@ -104,6 +106,7 @@ impl<'a> Links<'a> {
         self.save.admit(self.task, &output).is_ok()
     }
 
+    /// Returns the device and inode of what `path` leads to.
     fn identity(&self, path: &str) -> Option<(u64, u64)> {
         self.save.local_path().join(path).metadata().ok().map(|found| (found.dev(), found.ino()))
     }

@@ -43,6 +43,8 @@ const SEPARATE_BYTES_MIN: u64 = 1 << 20;
 const SYNCED_MAX: usize = 256;
 /// Maximum number of files that are named as not saved.
 const REPORTED_MAX: u64 = 10;
+/// Size of each read from a file that is on the disk already.
+const READ_BYTES: usize = 1 << 20;
 
 /// What happens to a local file that has the name of an output, and other contents.
 pub enum Existing<'a> {
@@ -173,6 +175,7 @@ impl Save {
             .await
     }
 
+    /// Saves a task's outputs, after fetching their full list if `task` has only a part of it.
     async fn add_task(&self, session: &Session, job: &str, task: &Task) -> Result<(), Failure> {
         let url = format!("/v1/jobs/{job}/tasks/{}", task.task);
         let mut outputs = task.outputs.clone();
@@ -196,8 +199,8 @@ impl Save {
             };
             self.add_files(session, &url, QUERY, task, &files).await
         };
-        let saved = tasks.iter().filter(|task| task.checkpoint.is_some());
-        stream::iter(saved).map(add).buffer_unordered(DOWNLOADS_MAX).try_collect().await
+        let with_checkpoint = tasks.iter().filter(|task| task.checkpoint.is_some());
+        stream::iter(with_checkpoint).map(add).buffer_unordered(DOWNLOADS_MAX).try_collect().await
     }
 
     /// Saves the tree that `query` selects among the files of the task at `url`.
@@ -227,11 +230,11 @@ impl Save {
             offset += size(group);
         }
         let download = async |(offset, group): (u64, &[&TaskOutput])| {
-            let rest = match group {
+            let one_by_one = match group {
                 [_] => group,
                 _ => self.download(session, (&format!("{url}/files{query}"), offset), group, &admit).await?,
             };
-            for file in rest {
+            for file in one_by_one {
                 self.download(session, (&own_url(file), 0), &[file], &admit).await?;
             }
             Ok::<_, Failure>(())
@@ -269,10 +272,12 @@ impl Save {
 
         let mut unpacker = Unpacker::new(self, files, admit);
         let end = offset + size(files);
+        // Writing nothing saves the empty files at the start, which need no request.
         let mut received = unpacker.write(&[]);
         while received.is_ok() && !unpacker.rest().is_empty() {
             let range = end - size(unpacker.rest())..end;
             match session.client.receive(url, range, &mut |chunk| unpacker.write(chunk)).await {
+                // Try again through the hub. The unpacker reports only its first mismatch, so this ends.
                 Err(forge_client::Error::DigestMismatch(_)) => drop(session.client.avoid_store()),
                 ended => {
                     received = ended.map(drop);
@@ -311,23 +316,25 @@ impl Save {
         Ok(())
     }
 
-    /// Saves a file without a download if its contents are there already.
+    /// Saves a file without a download if its contents are there already. Returns `None` if it has not been saved.
     fn save_from_disk(&self, file: &TaskOutput, admit: &unpack::Admit<'_>) -> Option<()> {
         if admit(file).is_err() || !self.folder.has(&file.saved_path) {
             return None;
         }
-        let existing = self.folder.stage(&file.saved_path, false).ok()?.existing().ok()??;
-        let found = existing.metadata().ok()?;
-        if found.len() != file.entry.bytes || !has_digest(&file.entry, hash(&existing).ok()?) {
+        // Staging only serves to open the existing file without following links.
+        let is_executable = false;
+        let existing = self.folder.stage(&file.saved_path, is_executable).ok()?.existing().ok()??;
+        let metadata = existing.metadata().ok()?;
+        if metadata.len() != file.entry.bytes || !has_digest(&file.entry, hash(&existing).ok()?) {
             return None;
         }
         if self.declared.is_none() {
-            self.tally().count((found.dev(), found.ino()), found.len());
+            self.tally().count((metadata.dev(), metadata.ino()), metadata.len());
             return Some(());
         }
         // The identical file is still rewritten, because `make` looks at its modification time.
         let files = [file];
-        let mut reader = io::BufReader::with_capacity(1 << 20, existing);
+        let mut reader = io::BufReader::with_capacity(READ_BYTES, existing);
         let mut unpacker = Unpacker::new(self, &files, admit);
         reader.rewind().ok()?;
         while !unpacker.rest().is_empty() {
@@ -336,16 +343,19 @@ impl Save {
                 return None;
             }
             unpacker.write(chunk).ok()?;
-            io::BufRead::consume(&mut reader, 1 << 20);
+            let chunk_bytes = chunk.len();
+            io::BufRead::consume(&mut reader, chunk_bytes);
         }
         Some(())
     }
 
     /// Writes a table or a result document, replacing an earlier version of it.
     fn write(&self, name: &str, contents: &[u8]) {
-        let written = self.folder.stage(name, false).and_then(|mut staged| {
+        let is_executable = false;
+        let may_replace = true;
+        let written = self.folder.stage(name, is_executable).and_then(|mut staged| {
             staged.file.write_all(contents)?;
-            self.tally().commit(staged, true)
+            self.tally().commit(staged, may_replace)
         });
         self.note(name, written);
     }
@@ -358,19 +368,24 @@ impl Save {
         while let Some(folder) = folders.pop() {
             for entry in std::fs::read_dir(root.join(&folder))? {
                 let entry = entry?;
-                if entry.file_type()?.is_dir() { &mut folders } else { &mut files }
-                    .push(folder.join(entry.file_name()));
+                let path = folder.join(entry.file_name());
+                if entry.file_type()?.is_dir() {
+                    folders.push(path);
+                } else {
+                    files.push(path);
+                }
             }
         }
         let put = async |path: PathBuf| {
             let name = path.to_string_lossy();
-            self.note(&name, bucket.put(&name, &root.join(&path), self.declared.is_some()).await);
+            let may_replace = self.declared.is_some();
+            self.note(&name, bucket.put(&name, &root.join(&path), may_replace).await);
         };
         stream::iter(files).for_each_concurrent(remote::TRANSFERS_MAX, put).await;
         Ok(())
     }
 
-    /// Fails if any file was not saved.
+    /// Uploads the files to the bucket, or makes them durable. Fails if any file was not saved.
     pub async fn finish(&self, job: &str) -> Result<(), Failure> {
         if let Some((bucket, temporary)) = &self.bucket {
             self.note(".", self.upload(bucket, temporary.path()).await);
@@ -391,6 +406,7 @@ impl Save {
 }
 
 impl Tally {
+    /// Counts a file that was not saved, and warns about the first few. Protected and unwanted files do not count.
     fn skip(&mut self, name: &str, folder: &Path, error: &io::Error) {
         if let Some(Protected::VersionControl(path) | Protected::Hidden(path) | Protected::Hooks(path)) =
             error.get_ref().and_then(|inner| inner.downcast_ref::<Protected>())
@@ -412,7 +428,7 @@ impl Tally {
     /// Moves a downloaded file into place and counts it. Unless it `may_replace`, a different file is an error.
     fn commit(&mut self, staged: Staged, may_replace: bool) -> io::Result<()> {
         let identity = |file: &File| file.metadata().map(|metadata| (metadata.dev(), metadata.ino()));
-        let mut saved = identity(&staged.file)?;
+        let mut saved_identity = identity(&staged.file)?;
         let bytes = staged.file.metadata()?.len();
         // Saved files must be durable, because the user may delete the job next. The first ones are synced
         // individually, and any further ones together at the end.
@@ -427,22 +443,24 @@ impl Tally {
             // Even an identical file is replaced, because `make` looks at its modification time.
             Some(existing) if may_replace && !self.saved.contains(&identity(&existing)?) => {
                 // A private file stays private.
-                let old = existing.metadata()?.mode();
-                let new = staged.file.metadata()?.mode();
-                let executable_where_readable = new & (old >> 2) & 0o111;
-                staged.file.set_permissions(Permissions::from_mode((old & 0o666) | executable_where_readable))?;
+                let old_mode = existing.metadata()?.mode();
+                let new_mode = staged.file.metadata()?.mode();
+                let executable_where_readable = new_mode & (old_mode >> 2) & 0o111;
+                staged.file.set_permissions(Permissions::from_mode((old_mode & 0o666) | executable_where_readable))?;
                 staged.commit()?;
                 self.replaced += 1;
             }
-            Some(existing) if hash(&existing)? == hash(&staged.file)? => saved = identity(&existing)?,
+            Some(existing) if hash(&existing)? == hash(&staged.file)? => saved_identity = identity(&existing)?,
             Some(_) => return Err(io::Error::other("it already exists with different contents")),
         }
-        self.count(saved, bytes);
+        self.count(saved_identity, bytes);
         Ok(())
     }
 
     fn count(&mut self, identity: (u64, u64), bytes: u64) {
-        self.bytes += if self.saved.insert(identity) { bytes } else { 0 };
+        if self.saved.insert(identity) {
+            self.bytes += bytes;
+        }
     }
 }
 

@@ -19,6 +19,7 @@ pub enum Protected {
 
 /// Checks that the hub's name for an output is one that the user can expect.
 pub fn check(declared: Option<&[Pattern]>, task: u32, output: &TaskOutput) -> io::Result<()> {
+    // A task's own folder is named after its number or its parameters, as in `7` or `rate-0.1`.
     let is_own_folder = |folder: &str| folder == task.to_string() || (folder.contains('-') && !folder.starts_with('.'));
     let is_own_name = output.saved_path == output.entry.path || output.folder().is_some_and(is_own_folder);
     let is_declared =
@@ -40,7 +41,7 @@ fn check_version_control(declared: &[Pattern], path: &str) -> Result<(), Protect
     let names = Vec::from_iter(path.split('/'));
     let spelled_out = |pattern: &Pattern| pattern.as_str().split('/').filter(|name| is_version_control(name)).count();
     let named_count = declared.iter().filter(|pattern| pattern.matches(path)).map(spelled_out).max().unwrap_or(0);
-    let mut positions = (0..names.len()).filter(|at| is_version_control(names[*at]));
+    let mut positions = (0..names.len()).filter(|index| is_version_control(names[*index]));
     match positions.nth(named_count) {
         Some(unnamed) => Err(Protected::VersionControl(names[..=unnamed].join("/"))),
         None => Ok(()),

@@ -90,6 +90,7 @@ fn parse_id(id: &str) -> Result<JobId, Failure> {
     Ok(id.parse().map_err(|_| anyhow::anyhow!("the hub sent the invalid job ID `{id}`"))?)
 }
 
+/// Downloads a job's result document, and lists the files that it names.
 async fn fetch(session: &Session, id: &str) -> Result<Outputs, Failure> {
     let job = parse_id(id)?;
     let document = session.client.send(Request::get(format!("/v1/jobs/{job}/result"))).await?.bytes.to_vec();

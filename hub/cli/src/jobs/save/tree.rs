@@ -12,11 +12,12 @@ use forge_api::task::TaskOutput;
 use forge_api::tree::{FileEntry, FileType};
 use std::io::{self, Read};
 
+/// Refuses an entry whose path has a version-control folder in it.
 fn admit(entry: &FileEntry) -> io::Result<()> {
     let names = Vec::from_iter(entry.path.split('/'));
     let position = names.iter().position(|name| is_version_control(name));
     match position {
-        Some(at) => Err(io::Error::other(Protected::Hooks(names[..=at].join("/")))),
+        Some(index) => Err(io::Error::other(Protected::Hooks(names[..=index].join("/")))),
         None => Ok(()),
     }
 }
@@ -39,16 +40,17 @@ impl Save {
     /// Saves one entry. Only a file has `contents`.
     pub fn add_entry(&self, entry: &FileEntry, contents: &mut dyn Read) {
         let path = &entry.path;
+        let may_replace = false;
         let added = admit(entry).and_then(|()| match (entry.r#type, &entry.target) {
             (FileType::Folder, _) => self.folder.add_folder(path),
             (FileType::Link, Some(target)) if resolve_link(path, target).is_some() => {
-                self.folder.add_link(path, target, false)
+                self.folder.add_link(path, target, may_replace)
             }
             (FileType::Link, _) => Err(io::Error::other("it links to something outside the folder")),
             (FileType::File, _) => {
                 let mut staged = self.folder.stage(path, entry.executable)?;
                 io::copy(contents, &mut staged.file)?;
-                self.tally().commit(staged, false)
+                self.tally().commit(staged, may_replace)
             }
         });
         self.note(path, added);

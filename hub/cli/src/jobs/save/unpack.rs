@@ -71,6 +71,7 @@ impl<'a> Unpacker<'a> {
         }
     }
 
+    /// Checks a complete file's digest, restores its modification time, and moves it into place.
     fn commit(&self, file: &TaskOutput, staged: Staged) -> io::Result<()> {
         if !has_digest(&file.entry, self.hasher.finalize()) {
             return Err(io::Error::other("checksum mismatch"));
@@ -86,6 +87,7 @@ impl<'a> Unpacker<'a> {
         let is_recent =
             |file: &File| file.metadata().and_then(|found| found.modified()).is_ok_and(|time| time > self.save.started);
         let is_stale = !is_recent(&staged.file) && staged.existing()?.is_some_and(|local| is_recent(&local));
-        self.save.tally().commit(staged, self.save.declared.is_some() && !is_stale)
+        let may_replace = self.save.declared.is_some() && !is_stale;
+        self.save.tally().commit(staged, may_replace)
     }
 }

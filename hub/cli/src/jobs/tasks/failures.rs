@@ -69,12 +69,12 @@ pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure
     let mut help = Vec::new();
     let mut examples = Vec::new();
     let settings = command_output::settings(job);
-    let raised = |group: &FailureGroup| RaisedLimit::against(group.cause, job, settings.as_ref()?);
-    let is_programs_own = |group: &FailureGroup| matches!(group.cause, Cause::Exit | Cause::Signal | Cause::Exception);
+    let raised_limit = |group: &FailureGroup| RaisedLimit::against(group.cause, job, settings.as_ref()?);
+    let is_program_error = |group: &FailureGroup| matches!(group.cause, Cause::Exit | Cause::Signal | Cause::Exception);
     for group in groups.iter().take(GROUPS_MAX) {
         failures.push(heading(group));
         // Add the hub's suggestions only if neither the stderr excerpt nor the retry command shows what helps.
-        if !is_programs_own(group) && raised(group).is_none() {
+        if !is_program_error(group) && raised_limit(group).is_none() {
             help.extend(group.suggestions.iter().map(Suggestion::for_cli));
         }
         let Some(first) = group.tasks.first() else { continue };
@@ -99,17 +99,23 @@ pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure
     if let Some(example) = examples.first() {
         help.push(format!("try one on this machine: forge job reproduce {id}.{}", example.task));
     }
-    let is_own_error = job.error.as_ref().is_some_and(|error| error.code == FailureCode::TasksFailed.name());
+    let is_caused_by_tasks = job.error.as_ref().is_some_and(|error| error.code == FailureCode::TasksFailed.name());
     let never_started = tasks.cancelled > 0 && groups.iter().all(|group| group.cause == Cause::NotStarted);
     if job.recheck_of.is_some() {
         help.push(format!("compare with the first run: forge job recheck {id}"));
-    } else if job.state == JobState::Failed && (!is_own_error || never_started) {
+    } else if job.state == JobState::Failed && (!is_caused_by_tasks || never_started) {
         // Something else has stopped the job, such as its deadline.
         help.extend(explain::remedies(job));
     } else if job.state.is_final() && tasks.failed + tasks.cancelled > 0 {
-        let retry = Suggestion::retry("run what did not succeed", id, true, groups.iter().filter_map(raised).collect());
+        let failed_only = true;
+        let retry = Suggestion::retry(
+            "run what did not succeed",
+            id,
+            failed_only,
+            groups.iter().filter_map(raised_limit).collect(),
+        );
         help.push(retry.for_cli());
-        if groups.iter().any(is_programs_own) {
+        if groups.iter().any(is_program_error) {
             help.push(match command_output::python_spec(job) {
                 Some(_) => "that calls the same code; after a change, submit it again from Python".into(),
                 None => "add `--input FILE` for each file that you have changed since".into(),
@@ -125,7 +131,7 @@ pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure
         help.push(checkpoints::help(id));
     }
     // The list of failed tasks replaces the job's error, unless the failures caused other tasks to be cancelled.
-    let replaces_error = is_own_error && tasks.failed > 0 && tasks.cancelled == 0;
+    let replaces_error = is_caused_by_tasks && tasks.failed > 0 && tasks.cancelled == 0;
     Ok(Diagnosis { checkpoints, warnings, failures, replaces_error, help, ..Diagnosis::default() })
 }
 
@@ -140,6 +146,7 @@ fn heading(group: &FailureGroup) -> String {
     }
 }
 
+/// Returns the last few lines of a task's stderr that are not blank.
 async fn end_of_stderr(session: &Session, id: &str, task: &Task) -> Result<Vec<String>, Failure> {
     let Some(bytes) = task.stderr_bytes.filter(|bytes| *bytes > 0) else { return Ok(Vec::new()) };
     let mut reader = LogReader::new(id, task.task, LogStream::Stderr);

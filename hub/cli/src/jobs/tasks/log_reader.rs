@@ -53,12 +53,13 @@ impl LogReader {
     /// Like [`LogReader::next`], but reads every attempt to its end, as if they were one run. Cancel safe.
     pub async fn next_of_all(&mut self, client: &Client) -> Result<Part, Failure> {
         let attempt = self.attempt.unwrap_or(1);
+        // Read through copies, so that a cancelled call leaves the position unchanged.
         let mut latest = self.clone();
         let mut earlier = self.clone();
         let part = latest.next(client).await?;
         match latest.attempt {
-            Some(found) if found > attempt => earlier.pin(attempt),
-            Some(found) if found == attempt => {
+            Some(latest_attempt) if latest_attempt > attempt => earlier.pin(attempt),
+            Some(latest_attempt) if latest_attempt == attempt => {
                 *self = latest;
                 return Ok(part);
             }
@@ -69,11 +70,17 @@ impl LogReader {
             Err(failure) if failure.code() == forge_api::Code::NotFound.name() => Part::default(),
             part => part?,
         };
-        (self.attempt, self.offset) =
-            if part.has_more { (Some(attempt), earlier.offset) } else { (Some(attempt + 1), 0) };
+        if part.has_more {
+            self.attempt = Some(attempt);
+            self.offset = earlier.offset;
+        } else {
+            self.attempt = Some(attempt + 1);
+            self.offset = 0;
+        }
         Ok(Part { has_more: true, is_restart: false, is_complete: false, ..part })
     }
 
+    /// Reads the next part of the stream, and moves past it.
     pub async fn next(&mut self, client: &Client) -> Result<Part, Failure> {
         let query = [("offset", Some(self.offset.to_string())), ("attempt", self.attempt.map(|n| n.to_string()))];
         let chunk: LogChunk = client.json(Request::get(path(&self.path, &query))).await?;

@@ -52,7 +52,7 @@ pub async fn run(session: &Session, job: &Job, selection: Selection) -> CommandR
     let mut printer = Printer { session, job: &job.id, style, is_empty: true, is_truncated: false };
     let state = selection.failed_only.then_some(TaskState::Failed);
     match selection.task {
-        Some(task) => printer.one(task, selection.attempt, selection.follow).await?,
+        Some(task) => printer.print_task(task, selection.attempt, selection.follow).await?,
         None if selection.follow => printer.follow(state).await?,
         None => {
             // Raw output does not name the task on each line, so the user could not see that some tasks are missing.
@@ -63,7 +63,7 @@ pub async fn run(session: &Session, job: &Job, selection: Selection) -> CommandR
             }
             let mut pages = Pages::new(&job.id, state);
             while let Some(tasks) = pages.next::<Task>(&session.client).await? {
-                printer.whole(&tasks, &mut BTreeMap::new()).await?;
+                printer.print_tasks(&tasks, &mut BTreeMap::new()).await?;
             }
         }
     }
@@ -138,8 +138,12 @@ impl StreamLog {
     /// Adds bytes, and returns the lines that they complete. With `flush`, an incomplete line counts too.
     fn lines(&mut self, bytes: &[u8], flush: bool) -> Vec<String> {
         self.partial.extend_from_slice(bytes);
-        let complete = self.partial.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
-        let end = if flush || self.partial.len() - complete > LINE_BYTES_MAX { self.partial.len() } else { complete };
+        let complete_bytes = self.partial.iter().rposition(|byte| *byte == b'\n').map_or(0, |newline| newline + 1);
+        let end = if flush || self.partial.len() - complete_bytes > LINE_BYTES_MAX {
+            self.partial.len()
+        } else {
+            complete_bytes
+        };
         let lines = text(&self.partial[..end]).lines().map(String::from).collect();
         self.partial.drain(..end);
         lines
@@ -155,7 +159,8 @@ struct Printer<'a> {
 }
 
 impl Printer<'_> {
-    async fn one(&mut self, task: u32, attempt: Option<u16>, follow: bool) -> Result<(), Failure> {
+    /// Prints one task's logs so far or, with `follow`, until they are complete.
+    async fn print_task(&mut self, task: u32, attempt: Option<u16>, follow: bool) -> Result<(), Failure> {
         let mut log = TaskLog::new(self.job, &Task { task, ..Task::default() });
         if let Some(attempt) = attempt {
             for log in &mut log.streams {
@@ -165,9 +170,12 @@ impl Printer<'_> {
         loop {
             let parts = log.read(&self.session.client).await?;
             let is_complete = parts.iter().all(|part| part.is_complete);
-            if self.print(&mut log, parts, !follow || is_complete) {
+            let is_last = !follow || is_complete;
+            let has_more = self.print(&mut log, parts, is_last);
+            if has_more {
                 continue;
-            } else if !follow || is_complete {
+            }
+            if is_last {
                 return Ok(());
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -182,7 +190,7 @@ impl Printer<'_> {
         let mut has_warned = false;
         let running = format!("/v1/jobs/{}/tasks?state=running&limit={LIVE_TASKS_MAX}", self.job);
         while let Some(tasks) = finished.next::<Task>(client).await? {
-            self.whole(&tasks, &mut live).await?;
+            self.print_tasks(&tasks, &mut live).await?;
             let mut has_more = tasks.len() == LIMIT_MAX;
             if state.is_none() {
                 let page: Page<Task> = client.json(Request::get(&running)).await?;
@@ -193,23 +201,27 @@ impl Printer<'_> {
                 }
                 for tasks in page.data.chunks(READS_MAX) {
                     for (mut log, parts) in self.read(tasks, &mut live).await? {
-                        has_more |= self.print(&mut log, parts, false);
+                        let is_last = false;
+                        has_more |= self.print(&mut log, parts, is_last);
                         live.insert(log.task, log);
                     }
                 }
             }
             if !has_more {
+                // This is a pause that ends early if the job does.
                 self.session.client.poll_job(self.job, POLL_INTERVAL).await?;
             }
         }
         for log in live.values_mut() {
-            self.print(log, vec![Part::default(), Part::default()], true);
+            // Empty parts flush the incomplete lines.
+            let is_last = true;
+            self.print(log, vec![Part::default(), Part::default()], is_last);
         }
         Ok(())
     }
 
     /// Prints what there is of these tasks, one after the other, and continues those that are `live`.
-    async fn whole(&mut self, tasks: &[Task], live: &mut BTreeMap<u32, TaskLog>) -> Result<(), Failure> {
+    async fn print_tasks(&mut self, tasks: &[Task], live: &mut BTreeMap<u32, TaskLog>) -> Result<(), Failure> {
         let tasks: Vec<Task> = tasks.iter().filter(|task| task.attempt.is_some()).cloned().collect();
         for tasks in tasks.chunks(READS_MAX) {
             for (task, (mut log, mut parts)) in tasks.iter().zip(self.read(tasks, live).await?) {
@@ -217,7 +229,8 @@ impl Printer<'_> {
                 let ends: Vec<u64> = parts.iter().map(|part| part.written_bytes).collect();
                 let is_behind =
                     |log: &TaskLog| log.streams.iter().zip(&ends).any(|(log, end)| log.reader.offset() < *end);
-                while self.print(&mut log, parts, true) && is_behind(&log) {
+                let is_last = true;
+                while self.print(&mut log, parts, is_last) && is_behind(&log) {
                     parts = log.read(&self.session.client).await?;
                 }
                 if let Some(detail) = &task.detail {
@@ -248,27 +261,35 @@ impl Printer<'_> {
     ///
     /// An incomplete line, such as a prompt or a progress bar, is printed if this `is_last` or nothing has followed it.
     fn print(&mut self, log: &mut TaskLog, parts: Vec<Part>, is_last: bool) -> bool {
-        for (at, part) in parts.iter().enumerate() {
-            let name = log.streams[at].stream.name();
+        for (stream_index, part) in parts.iter().enumerate() {
+            let name = log.streams[stream_index].stream.name();
             if part.is_restart {
-                self.write(log, at, &[], true);
+                self.flush(log, stream_index);
                 self.notice(log, &format!("the task was run again, and its {name} starts over"));
             }
             if part.omitted_bytes > 0 {
                 self.is_truncated = true;
-                self.write(log, at, &[], true);
+                self.flush(log, stream_index);
                 self.notice(log, &format!("log truncated: {} of {name} omitted", bytes(part.omitted_bytes)));
             }
-            self.write(log, at, &part.bytes, part.bytes.is_empty() || (is_last && !part.has_more));
+            let flush = part.bytes.is_empty() || (is_last && !part.has_more);
+            self.write(log, stream_index, &part.bytes, flush);
         }
         parts.iter().any(|part| part.has_more)
     }
 
-    fn write(&mut self, log: &mut TaskLog, at: usize, bytes: &[u8], flush: bool) {
+    /// Prints the incomplete line of one stream, if there is one.
+    fn flush(&mut self, log: &mut TaskLog, stream_index: usize) {
+        let flush = true;
+        self.write(log, stream_index, &[], flush);
+    }
+
+    /// Prints bytes of one stream. Styles that print lines hold back an incomplete one, unless `flush` is set.
+    fn write(&mut self, log: &mut TaskLog, stream_index: usize, bytes: &[u8], flush: bool) {
         self.is_empty &= bytes.is_empty();
         let task = log.task;
         let label = &log.label;
-        let log = &mut log.streams[at];
+        let log = &mut log.streams[stream_index];
         let stream = log.stream;
         match &mut self.style {
             Style::Plain if stream == LogStream::Stdout => output::raw(bytes),

@@ -45,23 +45,23 @@ pub async fn warn(session: &Session, job: &Job) -> Result<(), Failure> {
 
 /// Warns about discarded files as soon as the first tasks have ended, while cancelling the others is still worth it.
 pub async fn warn_early(session: &Session, id: &str, progress: Progress) -> Result<(), Failure> {
-    let mut has_failures = false;
-    let mut has_undelivered = false;
+    let mut had_failures = false;
+    let mut has_warned_of_checkpoints = false;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let job = session.client.poll_job(id, Duration::ZERO).await?;
         if job.kind != command::KIND || job.state.is_final() {
             return Ok(());
         }
-        if !has_undelivered && let Some(warning) = undelivered(&job) {
+        if !has_warned_of_checkpoints && let Some(warning) = undelivered(&job) {
             progress.warn(&warning);
-            has_undelivered = true;
+            has_warned_of_checkpoints = true;
         }
         let tasks = job.tasks().unwrap_or_default();
         // Look for discarded files after the first failed task, and again after the first successful one. The failed
         // task may have stopped before it wrote any, so only a success ends the search.
         let has_succeeded = tasks.succeeded > tasks.reused;
-        if (has_succeeded || (tasks.failed > 0 && !has_failures))
+        if (has_succeeded || (tasks.failed > 0 && !had_failures))
             && let Some(warning) = discarded(&summary(session, &job).await?)
         {
             progress.warn(&warning);
@@ -70,7 +70,7 @@ pub async fn warn_early(session: &Session, id: &str, progress: Progress) -> Resu
         if has_succeeded {
             return Ok(());
         }
-        has_failures = tasks.failed > 0;
+        had_failures = tasks.failed > 0;
     }
 }
 

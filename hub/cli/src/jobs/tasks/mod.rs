@@ -29,7 +29,8 @@ use std::path::Path;
 pub async fn finish(session: &Session, job: &Job, save: Option<Save>) -> CommandResult {
     let format = session.global.format;
     if format != Format::Id {
-        table::print(session, job, false).await?;
+        let failed_only = false;
+        table::print(session, job, failed_only).await?;
     }
     note_reuse(format, job);
     let saved = match save {

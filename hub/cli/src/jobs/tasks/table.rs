@@ -47,14 +47,14 @@ pub async fn print(session: &Session, job: &Job, failed_only: bool) -> Result<()
     let fields: BTreeSet<&String> = fields.map(|column| &column.name).collect();
     let mut rows_left = if is_abbreviated { TERMINAL_ROWS_MAX } else { usize::MAX };
     let mut has_stdout = false;
-    let mut incomplete = 0;
+    let mut incomplete_rows = 0;
     while rows_left > 0
         && let Some(mut tasks) = pages.next::<Task>(client).await?
     {
         tasks.truncate(rows_left);
         rows_left -= tasks.len();
         has_stdout |= tasks.iter().any(|task| task.stdout_bytes.is_some_and(|bytes| bytes > 0));
-        incomplete += tasks.iter().filter(|task| task.fields.keys().any(|name| !fields.contains(name))).count();
+        incomplete_rows += tasks.iter().filter(|task| task.fields.keys().any(|name| !fields.contains(name))).count();
         output::out(&printer.lines(&tasks));
     }
     if rows_left == 0 && row_count > TERMINAL_ROWS_MAX as u64 {
@@ -64,8 +64,8 @@ pub async fn print(session: &Session, job: &Job, failed_only: bool) -> Result<()
             " … and {more} more; see all with `forge job result {id}{filter} -o wide`, or `-o csv`\n"
         ));
     }
-    if incomplete > 0 && format != Format::Id {
-        let rows = counted(incomplete as u64, "row");
+    if incomplete_rows > 0 && format != Format::Id {
+        let rows = counted(incomplete_rows as u64, "row");
         output::warn(&format!("some fields of {rows} have no column; `forge job result {id} -o json` has them all"));
     }
     if has_stdout && job.kind == forge_adapters::python::KIND {

@@ -44,19 +44,19 @@ pub struct FinishedJob {
     pub line: String,
 }
 
-/// Runs one job of each kind. `second` selects the alternative shard size.
+/// Runs one job of each kind. `is_reference_run` selects the alternative shard size.
 ///
 /// # Errors
 /// Fails if a request fails, or with [`Failed`] if a result is wrong.
-pub async fn run(client: &Client, directory: &Path, second: bool) -> Result<Vec<FinishedJob>> {
+pub async fn run(client: &Client, directory: &Path, is_reference_run: bool) -> Result<Vec<FinishedJob>> {
     let mut finished = Vec::new();
     for case in cases(client, directory).await? {
-        let [first, other] = case.bodies;
-        let id = client.submit(if second { other } else { first }).await?;
+        let [main_body, reference_body] = case.bodies;
+        let id = client.submit(if is_reference_run { reference_body } else { main_body }).await?;
         succeeded(client, &id, case.kind).await?;
         let (document, digest) = result(client, &id).await?;
-        let shown = (case.check)(&document)?;
-        let line = format!("OK demo kind={} {shown} digest={digest}", case.kind);
+        let figures = (case.check)(&document)?;
+        let line = format!("OK demo kind={} {figures} digest={digest}", case.kind);
         finished.push(FinishedJob { kind: case.kind, document, line });
     }
     Ok(finished)
@@ -64,12 +64,18 @@ pub async fn run(client: &Client, directory: &Path, second: bool) -> Result<Vec<
 
 /// Checks that both clusters produced identical results.
 pub fn compare(jobs: &[FinishedJob], references: &[FinishedJob]) -> Result<(), Failed> {
-    for (one, other) in jobs.iter().zip(references) {
-        expect(one.document == other.document, one.kind, Digest::of(&one.document), Digest::of(&other.document))?;
+    for (job, reference) in jobs.iter().zip(references) {
+        expect(
+            job.document == reference.document,
+            job.kind,
+            Digest::of(&job.document),
+            Digest::of(&reference.document),
+        )?;
     }
     Ok(())
 }
 
+/// Uploads the inputs, and returns a case for each kind that this machine can run.
 async fn cases(client: &Client, directory: &Path) -> Result<Vec<Case>> {
     let upload = async |bytes: Vec<u8>| -> Result<String> {
         let digest = Digest::of(&bytes);
@@ -79,7 +85,8 @@ async fn cases(client: &Client, directory: &Path) -> Result<Vec<Case>> {
     let (m, k, n) = PRODUCT;
     let a = upload(array(&[m, k], &left())).await?;
     let b = upload(array(&[k, n], &right())).await?;
-    let field = upload(array(&[FIELD.0, FIELD.1], &waves())).await?;
+    let (samples, points) = FIELD;
+    let field = upload(array(&[samples, points], &waves())).await?;
     let tracks = upload(STORM.to_vec()).await?;
     let exposure = upload(TOWNS.to_vec()).await?;
     let mut cases = vec![blas(&a, &b), climate(&field), cat(&tracks, &exposure)];
@@ -103,12 +110,16 @@ fn array(shape: &[usize], values: &[f64]) -> Vec<u8> {
     bytes
 }
 
+/// Returns the left matrix of the product, filled with arbitrary small integers.
 fn left() -> Vec<f64> {
-    (0..PRODUCT.0 * PRODUCT.1).map(|i| ((i * 7 + 3) % 19) as f64 - 9.0).collect()
+    let (m, k, _) = PRODUCT;
+    (0..m * k).map(|i| ((i * 7 + 3) % 19) as f64 - 9.0).collect()
 }
 
+/// Returns the right matrix of the product, filled with arbitrary small integers.
 fn right() -> Vec<f64> {
-    (0..PRODUCT.1 * PRODUCT.2).map(|i| ((i * 5 + 1) % 17) as f64 - 8.0).collect()
+    let (_, k, n) = PRODUCT;
+    (0..k * n).map(|i| ((i * 5 + 1) % 17) as f64 - 8.0).collect()
 }
 
 /// Multiplies integer-valued matrices, so that the product is exact.
@@ -117,7 +128,7 @@ fn blas(a: &str, b: &str) -> Case {
     let left = left();
     let right = right();
     let entry = |i: usize, j: usize| (0..k).map(|l| left[i * k + l] * right[l * n + j]).sum::<f64>();
-    let product: Vec<f64> = (0..m * n).map(|at| entry(at / n, at % n)).collect();
+    let product: Vec<f64> = (0..m * n).map(|index| entry(index / n, index % n)).collect();
     let expected = Digest::of(&array(&[m, n], &product)).to_string();
     let body =
         |tile: Value| json!({"kind": "blas", "spec": {"op": "gemm", "dtype": "f64", "A": a, "B": b, "tile": tile}});
@@ -135,14 +146,15 @@ fn blas(a: &str, b: &str) -> Case {
 /// Generates two standing waves of known amplitude.
 fn waves() -> Vec<f64> {
     let (samples, points) = FIELD;
-    let phase = |i: usize, of: usize| 2.0 * std::f64::consts::PI * i as f64 / of as f64;
-    let value = |s: usize, p: usize| {
-        3.0 * phase(s, samples).cos() * phase(p, points).cos()
-            + (2.0 * phase(s, samples)).sin() * (3.0 * phase(p, points)).sin()
+    let phase = |i: usize, period: usize| 2.0 * std::f64::consts::PI * i as f64 / period as f64;
+    let value = |sample: usize, point: usize| {
+        3.0 * phase(sample, samples).cos() * phase(point, points).cos()
+            + (2.0 * phase(sample, samples)).sin() * (3.0 * phase(point, points)).sin()
     };
-    (0..samples * points).map(|at| value(at / points, at % points)).collect()
+    (0..samples * points).map(|index| value(index / points, index % points)).collect()
 }
 
+/// Decomposes the field of [`waves`], whose two eigenvalues are the variances of those waves.
 fn climate(field: &str) -> Case {
     let (samples, points) = FIELD;
     // The squares of a unit sinusoid over full periods sum to half its length, in both time and space.
@@ -178,6 +190,7 @@ fn cat(tracks: &str, exposure: &str) -> Case {
         bodies: bodies("cat_model", spec, 300),
         check: Box::new(move |document| {
             let aal = parse::<CatModelResult>(document)?.gross.aal.0;
+            // The average annual loss of one such storm in the spec's ten years.
             let expected = total / 10.0;
             expect((aal - expected).abs() <= 1e-9 * expected, "cat_model", aal.to_string(), expected.to_string())?;
             Ok(format!("aal={aal}"))
@@ -191,16 +204,17 @@ fn video(directory: &Path) -> Result<Option<Vec<u8>>> {
     let source = format!("testsrc2=s=160x90:r=25:d={}", FRAMES / 25);
     let mut command = Command::new("ffmpeg");
     command.args(["-nostdin", "-v", "error", "-y", "-f", "lavfi", "-i", &source, "-c:v", "ffv1"]).arg(&file);
-    let made = match command.stdin(Stdio::null()).output() {
+    let output = match command.stdin(Stdio::null()).output() {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-        made => made.context("starting ffmpeg")?,
+        output => output.context("starting ffmpeg")?,
     };
-    if !made.status.success() {
-        bail!("ffmpeg failed to generate a test video: {}", String::from_utf8_lossy(&made.stderr).trim());
+    if !output.status.success() {
+        bail!("ffmpeg failed to generate a test video: {}", String::from_utf8_lossy(&output.stderr).trim());
     }
     std::fs::read(&file).map(Some).with_context(|| format!("reading {}", file.display()))
 }
 
+/// Transcodes the test video, and checks that it keeps all its frames.
 fn ffmpeg(video: &str) -> Case {
     let spec = json!({"input": video, "video": {"codec": "ffv1", "args": {}, "filters": [], "cell_frames": 20}, "audio": [],
         "container": "mov", "subtitle": "drop"});

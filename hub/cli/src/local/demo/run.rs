@@ -62,6 +62,7 @@ pub fn print_progress(text: &str) {
     output::err(&format!(" {text}"));
 }
 
+/// Returns the submission that prices [`CALL`] by simulation.
 fn job(samples: u64, shard_cells: Option<u64>) -> Value {
     let params = json!({
         "spot": CALL.spot, "strike": CALL.strike, "rate": CALL.rate, "dividend_yield": 0.0,
@@ -82,7 +83,9 @@ fn job(samples: u64, shard_cells: Option<u64>) -> Value {
 /// Returns [`Failed`] if a check fails.
 async fn run_steps(options: &DemoOptions, directory: &Path, started: Instant) -> Result<String> {
     print_progress("starting 3 hub nodes and 4 agents as separate processes …");
-    let mut cluster = start(&directory.join("cluster"), 3, 3).await?;
+    let node_count = 3;
+    let honest_agent_count = 3;
+    let mut cluster = start(&directory.join("cluster"), node_count, honest_agent_count).await?;
     let dishonest = cluster
         .start_agent(AgentOptions { cpus: 1, is_anchor: false, is_dishonest: true, runs_commands: false })
         .await?;
@@ -93,6 +96,7 @@ async fn run_steps(options: &DemoOptions, directory: &Path, started: Instant) ->
         started.elapsed().as_secs_f64(),
         options.samples
     ));
+
     let id = client.submit(job(options.samples, None)).await?;
     let midway = wait_for(&client, &id, |job| job.progress.percent >= KILL_AT_PERCENT).await?;
     let leader = cluster.leader().await?;
@@ -106,10 +110,12 @@ async fn run_steps(options: &DemoOptions, directory: &Path, started: Instant) ->
         "{id} succeeded after {:.1} s; rerunning it on a fresh single-node cluster",
         started.elapsed().as_secs_f64()
     ));
-    let others = run_other_kinds(options, &client, directory, false).await?;
+    let is_reference_run = false;
+    let others = run_other_kinds(options, &client, directory, is_reference_run).await?;
     let export = directory.join("demo.forge");
     std::fs::write(&export, client.export_log().await?).with_context(|| format!("writing {}", export.display()))?;
     drop(cluster);
+
     let (reference, other_references) = run_again(options, directory).await?;
     kinds::compare(&others, &other_references)?;
     if let Some(fault) = options.fault {
@@ -142,16 +148,17 @@ async fn removal_reason(client: &Client, id: &str) -> Result<Option<String>> {
     Ok(proven_wrong.map(|change| change.text))
 }
 
-/// Runs the extra jobs of `--kind all`. `second` selects their alternative shard size.
+/// Runs the extra jobs of `--kind all`. `is_reference_run` selects their alternative shard size.
 async fn run_other_kinds(
     options: &DemoOptions,
     client: &Client,
     directory: &Path,
-    second: bool,
+    is_reference_run: bool,
 ) -> Result<Vec<FinishedJob>> {
-    if options.kind == "all" { kinds::run(client, directory, second).await } else { Ok(Vec::new()) }
+    if options.kind == "all" { kinds::run(client, directory, is_reference_run).await } else { Ok(Vec::new()) }
 }
 
+/// Starts a cluster that has credits, and honest agents with one CPU each.
 async fn start(directory: &Path, nodes: usize, agents: usize) -> Result<LocalCluster> {
     let mut cluster = LocalCluster::start(Executable::current()?, directory, nodes, None).await?;
     cluster.issue_credits(CREDITS).await?;
@@ -161,12 +168,16 @@ async fn start(directory: &Path, nodes: usize, agents: usize) -> Result<LocalClu
 
 /// Reruns the jobs on a fresh single-node cluster with different shard sizes, and returns their results.
 async fn run_again(options: &DemoOptions, directory: &Path) -> Result<(Vec<u8>, Vec<FinishedJob>)> {
-    let cluster = start(&directory.join("reference"), 1, 2).await?;
+    let node_count = 1;
+    let agent_count = 2;
+    let cluster = start(&directory.join("reference"), node_count, agent_count).await?;
     let client = cluster.client()?;
     let id = client.submit(job(options.samples, Some(REFERENCE_CELLS))).await?;
     wait_for_success(&client, &id, JOB_TIMEOUT).await?;
-    let others = run_other_kinds(options, &client, directory, true).await?;
-    Ok((result(&client, &id).await?.0, others))
+    let is_reference_run = true;
+    let others = run_other_kinds(options, &client, directory, is_reference_run).await?;
+    let (document, _digest) = result(&client, &id).await?;
+    Ok((document, others))
 }
 
 /// Downloads a result document, and returns it with the digest that the hub reports for it.
@@ -181,8 +192,8 @@ pub async fn result(client: &Client, id: &str) -> Result<(Vec<u8>, String)> {
 fn inject(fault: Fault, result: &mut [u8], digest: &mut String, export: &Path) -> Result<()> {
     match fault {
         Fault::Result => {
-            let at = result.len() / 2;
-            result[at] ^= 1;
+            let middle = result.len() / 2;
+            result[middle] ^= 1;
         }
         Fault::Digest => {
             let last = if digest.ends_with('0') { "1" } else { "0" };
@@ -191,8 +202,8 @@ fn inject(fault: Fault, result: &mut [u8], digest: &mut String, export: &Path) -
         }
         Fault::Flip => {
             let mut bytes = std::fs::read(export).context("reading the export")?;
-            let at = bytes.len() / 2;
-            bytes[at] ^= 1;
+            let middle = bytes.len() / 2;
+            bytes[middle] ^= 1;
             std::fs::write(export, bytes).context("writing the export")?;
         }
         Fault::Credit => {
@@ -212,10 +223,11 @@ fn check(
     export: &Path,
     (started, kinds): (Instant, usize),
 ) -> Result<String, Failed> {
-    let [computed, again] = [result, reference].map(|bytes| forge_event::Digest::of(bytes).to_string());
-    expect(result == reference, "same-bits", &computed, again)?;
+    let [computed, reference_digest] = [result, reference].map(|bytes| forge_event::Digest::of(bytes).to_string());
+    expect(result == reference, "same-bits", &computed, reference_digest)?;
     let reported = job.result.as_ref().map(|result| &result.digest);
     expect(digest == computed && reported == Some(&computed), "digest", digest, &computed)?;
+
     let estimate: MonteCarloResult = parse(result)?;
     let price = estimate.mean.0;
     let stderr = estimate.stderr.map_or(f64::NAN, |stderr| stderr.0);
@@ -227,6 +239,7 @@ fn check(
     let is_near = (price - exact).abs() <= 4.0 * stderr;
     let seen = format!("{price} ± {stderr}");
     expect(is_near, "price", seen, format!("{exact} within 4 standard errors"))?;
+
     let report =
         offline::check(export, None).map_err(|e| Failed::new("log", e.to_string(), "expected a readable export"))?;
     let events = report.world.head.events;

@@ -93,6 +93,7 @@ pub struct Engine {
 }
 
 impl Engine {
+    /// Runs the `start` command with the agent's script on its stdin. The token is removed from its error output.
     pub async fn start(&self, machine: &MachineStart) -> Result<(), EngineError> {
         let token = forge_api::readable::shell_word(&machine.token);
         let script = format!("#!/bin/sh\nexport FORGE_AGENT_TOKEN={token}\n{}\n", self.agent_script);
@@ -158,6 +159,7 @@ pub fn logged_error(log: &Path) -> Option<String> {
     Some(last_part(line).to_owned())
 }
 
+/// Returns at most the last `bytes_max` bytes of a file as text.
 fn read_end(file: &File, bytes_max: u64) -> io::Result<String> {
     let length = file.metadata()?.len();
     let mut bytes = vec![0; length.min(bytes_max) as usize];

@@ -53,6 +53,7 @@ pub async fn run(client: &Client, mut engine: Engine, report: PoolReport) -> Res
     };
 
     let stop_request = || signal::shutdown().map_err(anyhow::Error::from);
+    // This makes the process ignore SIGHUP.
     drop(signal::hangups().map_err(anyhow::Error::from)?);
     tokio::select! { biased;
         () = stop_request()? => {}
@@ -65,6 +66,7 @@ pub async fn run(client: &Client, mut engine: Engine, report: PoolReport) -> Res
     }
 }
 
+/// Sends a report to the hub, and returns its orders if their names and tokens are well-formed.
 async fn poll(client: &Client, report: &PoolReport) -> Result<PoolOrders, Failure> {
     let orders: PoolOrders = client.post("/v1/pools/poll", report).await?;
     // The names reach commands that run with the user's credentials, which the hub must not be able to misuse.
@@ -79,6 +81,7 @@ async fn poll(client: &Client, report: &PoolReport) -> Result<PoolOrders, Failur
 
 /// Returns whether the machines to `start` have new names with the pool's tag, and keep it within its maximum.
 fn may_start(start: &[MachineStart], listed: Option<&[ListedMachine]>, tag: &str, machines_max: u32) -> bool {
+    // Without a listing, the number of machines is unknown, so none may start.
     let Some(listed) = listed else { return start.is_empty() };
     let number = |name: &str| name.strip_prefix(tag)?.strip_prefix('-')?.parse::<u64>().ok();
     let mut numbers = BTreeSet::from_iter(listed.iter().filter_map(|machine| number(&machine.name)));
@@ -142,12 +145,14 @@ impl Pool<'_> {
                 changed_at = Instant::now();
                 list_at = changed_at;
             }
+            // A start that has just failed is reported without a pause.
             if orders.start.is_empty() || self.failed_starts.is_empty() {
                 sleep(Duration::from_millis(orders.poll_after_ms)).await;
             }
         }
     }
 
+    /// Reports a maximum of zero machines, and cancels those that the hub then names.
     async fn stop(&mut self) -> Result<(), Failure> {
         self.report.max = 0;
         self.list().await;
@@ -160,6 +165,7 @@ impl Pool<'_> {
         }
     }
 
+    /// Has the engine list its machines, and stores them or its error for the next report.
     async fn list(&mut self) {
         let listed = self.engine.list(&self.tag).await;
         let error = listed.as_ref().err().map(ToString::to_string);
@@ -203,6 +209,7 @@ impl Pool<'_> {
         }
     }
 
+    /// Reports the latest listing together with the failed starts, and returns the hub's orders.
     async fn send_report(&mut self) -> Result<PoolOrders, Failure> {
         let mut report = self.report.clone();
         report.error = report.error.or(self.cancel_error.clone());
@@ -225,19 +232,19 @@ impl Pool<'_> {
     async fn cancel(&mut self, names: &[String]) {
         let listed = self.report.machines.iter().flatten().map(|machine| &machine.name);
         let names = Vec::from_iter(listed.filter(|name| names.contains(name)));
-        let mut latest = None;
+        let mut latest_error = None;
         for batch in names.chunks(COMMANDS_MAX) {
             let outcomes = join_all(batch.iter().map(|name| self.engine.cancel(name))).await;
             if let Some(error) = outcomes.into_iter().find_map(Result::err) {
-                latest = Some(error.to_string());
+                latest_error = Some(error.to_string());
             }
         }
-        if latest != self.cancel_error
-            && let Some(error) = &latest
+        if latest_error != self.cancel_error
+            && let Some(error) = &latest_error
         {
             tracing::warn!("failed to cancel a machine: {error}");
         }
-        self.cancel_error = latest;
+        self.cancel_error = latest_error;
     }
 
     /// Starts machines until one fails. Those that have not been tried by then fail with the same error.
@@ -270,7 +277,9 @@ impl Pool<'_> {
 
 /// Sets `current` to `latest`, and returns whether that has changed it.
 fn replace_if_new(current: &mut String, latest: String) -> bool {
-    std::mem::replace(current, latest) != *current
+    let is_new = *current != latest;
+    *current = latest;
+    is_new
 }
 
 #[cfg(test)]

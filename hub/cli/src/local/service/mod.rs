@@ -83,6 +83,7 @@ impl Service {
         outcome.map_err(|failure| failure.with_fix(format!("`{}` shows its log", self.log_command())))
     }
 
+    /// Polls systemd until the service reports that it is ready. Fails if it stops running or takes too long.
     fn wait_until_ready(&self) -> Result<(), Failure> {
         let name = &self.name;
         let deadline = Instant::now() + READY_TIMEOUT;

@@ -49,6 +49,7 @@ impl Unit {
         if !matches!(self.role, Role::Pool) {
             options.insert(0, format!("--data={data}"));
         }
+        // systemd expands `$` and `%` unless they are doubled.
         let options = join(&options, " ", |word| quote(word).replace('$', "$$"));
         let environment_file = environment_file.to_string_lossy().replace('%', "%%");
         format!(

@@ -29,31 +29,31 @@ impl LocalBlobs {
         let mut inputs = Vec::new();
         let mut pending = children(&root)?;
         while let Some(path) = pending.pop() {
-            let found = path.symlink_metadata().with_context(|| format!("cannot read {}", path.display()))?;
-            let kind = if found.is_dir() {
+            let metadata = path.symlink_metadata().with_context(|| format!("cannot read {}", path.display()))?;
+            let kind = if metadata.is_dir() {
                 let children = children(&path)?;
                 if !children.is_empty() {
                     pending.extend(children);
                     continue;
                 }
                 EntryKind::Folder
-            } else if found.is_symlink() {
+            } else if metadata.is_symlink() {
                 EntryKind::Link { target: text(&path.read_link()?)? }
-            } else if found.is_file() {
+            } else if metadata.is_file() {
                 let digest = forge_client::hash_file(&path)?;
                 paths.insert(digest, path.clone());
-                let stored = Slice { digest, offset: 0, bytes: found.len() };
-                EntryKind::File { digest, is_executable: found.mode() & 0o100 != 0, stored }
+                let stored = Slice { digest, offset: 0, bytes: metadata.len() };
+                EntryKind::File { digest, is_executable: metadata.mode() & 0o100 != 0, stored }
             } else {
                 bail!("{} is not a file, a folder or a link", path.display());
             };
-            let mtime_ns = found.mtime().saturating_mul(1_000_000_000).saturating_add(found.mtime_nsec());
+            let mtime_ns = metadata.mtime().saturating_mul(1_000_000_000).saturating_add(metadata.mtime_nsec());
             let path = text(path.strip_prefix(&root)?)?;
-            let known = original.get(path.as_str()).copied();
+            let original_input = original.get(path.as_str()).copied();
             inputs.push(InputFile {
-                is_shared: known.is_none_or(|input| input.shared),
-                is_writable: known.is_some_and(|input| input.writable),
-                entry: TreeEntry { path, kind, mtime_ns: found.is_file().then_some(mtime_ns) },
+                is_shared: original_input.is_none_or(|input| input.shared),
+                is_writable: original_input.is_some_and(|input| input.writable),
+                entry: TreeEntry { path, kind, mtime_ns: metadata.is_file().then_some(mtime_ns) },
             });
         }
         Ok((LocalBlobs { paths: paths.into(), written: tempfile::tempdir_in(folder)? }, inputs))

@@ -53,6 +53,7 @@ pub struct Reproduce {
     pub run: Option<RunLocal>,
 }
 
+/// Downloads a task's inputs and software into a new folder, and adds the scripts that run it.
 pub async fn write(session: &Session, options: &Reproduce) -> CommandResult {
     let name = options.task.as_deref().expect("clap requires a task unless `--run` is given");
     let id = find_task(session, name).await?;
@@ -80,6 +81,7 @@ pub async fn write(session: &Session, options: &Reproduce) -> CommandResult {
     Ok(0)
 }
 
+/// Resolves a task's name. A job's name stands for its only task.
 async fn find_task(session: &Session, text: &str) -> Result<ShardId, Failure> {
     let mut id = ids::job_or_shard(&session.client, text).await?;
     if !id.contains('.') {
@@ -111,11 +113,12 @@ async fn download_software(session: &Session, spec: &Spec, folder: &Path) -> Res
     Ok(downloads.buffer_unordered(TRANSFERS_MAX).try_collect::<()>().await?)
 }
 
+/// Writes the task's description, `env.sh` and `run.sh`.
 fn write_scripts(folder: &Path, task: &TaskInvocation) -> anyhow::Result<()> {
     fs::write(folder.join(DESCRIPTION), serde_json::to_string_pretty(task)? + "\n")?;
 
-    let known = task.env.iter().filter(|(_, value)| *value != HIDDEN);
-    let exports = join(known, "", |(name, value)| format!("export {}={}\n", shell_word(name), shell_word(value)));
+    let visible = task.env.iter().filter(|(_, value)| *value != HIDDEN);
+    let exports = join(visible, "", |(name, value)| format!("export {}={}\n", shell_word(name), shell_word(value)));
     let heading = "# The task's variables, for running its command by hand in `inputs`, without a sandbox.";
     fs::write(folder.join("env.sh"), format!("{heading}\n{exports}"))?;
 

@@ -111,13 +111,13 @@ impl RunLocal {
             let (name, value) = text.split_once('=').ok_or_else(malformed)?;
             spec.env.insert(name.into(), value.into());
         }
-        let names = |given: &str, name: &str| given.split('=').next() == Some(name);
+        let has_name = |given: &str, name: &str| given.split('=').next() == Some(name);
         let provides = |given: &str, volume: &str| match volume.strip_suffix(WRITABLE) {
-            Some(name) => names(given, name) && given.ends_with(WRITABLE),
-            None => names(given, volume),
+            Some(name) => has_name(given, name) && given.ends_with(WRITABLE),
+            None => has_name(given, volume),
         };
         let mut unmet = spec.clone();
-        unmet.options.secrets.retain(|name| !self.secret.iter().any(|given| names(given, name)));
+        unmet.options.secrets.retain(|name| !self.secret.iter().any(|given| has_name(given, name)));
         unmet.options.volumes.retain(|volume| !self.volume.iter().any(|given| provides(given, volume)));
         let missing = needed_options(&unmet);
         if !missing.is_empty() {
@@ -140,6 +140,7 @@ impl RunLocal {
         Ok(spec)
     }
 
+    /// Builds an executor whose sandbox grants only what the user's options allow.
     fn executor(&self, folder: &Path, reserved: Resources) -> Result<Commands, Failure> {
         let data = folder.join(RUNNER);
         fs::create_dir_all(&data).with_context(|| format!("cannot create {}", data.display()))?;
@@ -201,7 +202,9 @@ impl RunLocal {
 
         let job = task.job.parse().map_err(|_| Failure::usage(format!("`job` in {DESCRIPTION} is not a job ID")))?;
         let gpu_count = reserved.gpu_permille.div_ceil(WHOLE_PERMILLE);
-        let placement = Placement { gpus: GpuSet(!u64::MAX.unbounded_shl(gpu_count)), ..Placement::default() };
+        // The lowest `gpu_count` bits select this machine's first GPUs.
+        let gpus = GpuSet(!u64::MAX.unbounded_shl(gpu_count));
+        let placement = Placement { gpus, ..Placement::default() };
         let attempt = Attempt::new(LeaseId { job, shard: task.task, attempt: 1 }, None).placed(placement);
         let mut host = Terminal { blobs, reserved, attempt, shown_bytes: [0; 2], is_interrupted };
         let result = executor.run(&command::Command.payload(&spec, &plan.body, 0), &mut host);
@@ -229,6 +232,7 @@ struct Terminal<'a> {
 }
 
 impl Terminal<'_> {
+    /// Prints what the task has written to stdout and stderr since the last call.
     fn show_logs(&mut self) -> Result<(), Stop> {
         let Some(logs) = self.attempt.logs() else { return Ok(()) };
         for (stream, shown) in [Stream::Stdout, Stream::Stderr].into_iter().zip(&mut self.shown_bytes) {
@@ -291,6 +295,7 @@ fn open(contents: &Contents) -> io::Result<Box<dyn Read + '_>> {
 fn exit_code(result: TaskResult) -> CommandResult {
     let exit = match result.outcome {
         Outcome::Exited(code) => return Ok(code),
+        // Shells report a signal as 128 plus its number.
         Outcome::Signalled(signal) => signal.saturating_add(128),
         Outcome::OutOfMemory => OUT_OF_MEMORY,
         _ => RUN_FAILED,
