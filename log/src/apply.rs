@@ -92,6 +92,7 @@ impl AppliedProgress {
         if machine.head() == next.head { next } else { *self.applied.borrow() }
     }
 
+    /// Announces the applied position, and wakes the archive task if it has crossed a segment boundary.
     fn publish(&self, applied: AppliedPosition) {
         let segment = applied.head.events / self.segment_events;
         let before = self.applied.send_replace(applied);
@@ -235,9 +236,9 @@ impl Applier {
     fn halt(&self, what: String) -> io::Error {
         tracing::error!(what, "failed to apply a batch; halting the node");
         self.fault.send_if_modified(|fault| {
-            let first = fault.is_none();
+            let is_first = fault.is_none();
             fault.get_or_insert_with(|| Fault { what: what.clone() });
-            first
+            is_first
         });
         io::Error::other(what)
     }
@@ -252,6 +253,7 @@ impl Applier {
         SnapshotMeta { last_log_id: self.last, last_membership: self.members.clone() }
     }
 
+    /// Replaces the state with a snapshot. A snapshot of a newer cluster format is set aside instead.
     async fn install(&mut self, file: SnapshotFile) -> io::Result<()> {
         if let Ok(header) = file.open().map(|reader| reader.header) {
             if header.version.format > self.machine.format() {
@@ -278,6 +280,7 @@ impl Applier {
         self.head = head.head;
         self.progress.handovers.send_replace(head.handovers);
         self.publish();
+        // Wake the archive task, which fetches the batches that the snapshot has skipped.
         self.progress.due.send_modify(|_| {});
         Ok(())
     }
@@ -295,35 +298,37 @@ enum LoadError {
 ///
 /// If the state was imported from the previous cluster format, the returned header lists that handover as well.
 fn load(file: &SnapshotFile, files: &Arc<dyn Files>, machine: &dyn Machine) -> Result<SnapshotHead, LoadError> {
-    let disk = |error| LoadError::Disk(file.named(error));
+    let disk_error = |error| LoadError::Disk(file.named(error));
     let open = || match SnapshotReader::open(file.bytes()) {
         Err(error) if error.kind() == io::ErrorKind::Unsupported => Err(LoadError::Machine(error)),
-        opened => opened.map_err(disk),
+        opened => opened.map_err(disk_error),
     };
     let mut reader = open()?;
     reader.check_readable(machine.format()).map_err(LoadError::Machine)?;
     let mut head = reader.header.clone();
     let is_older_format = head.version.format < machine.format();
-    let import = if is_older_format { Some(Handover { head: head.head, version: head.version }) } else { None };
-    if let Some(handover) = &import {
+    let new_handover = if is_older_format { Some(Handover { head: head.head, version: head.version }) } else { None };
+    if let Some(handover) = &new_handover {
         // A failure must not poison the store, because the previous build can still run it.
         keep_handover(file, handover, files).map_err(LoadError::Machine)?;
     }
     if !file.is_kept() {
-        reader.section(|_| ()).map_err(disk)?;
-        reader.section(|dump| machine.import_projection(dump)).map_err(disk)?.map_err(LoadError::Machine)?;
+        // Skip the state to reach the projection.
+        reader.section(|_| ()).map_err(disk_error)?;
+        reader.section(|dump| machine.import_projection(dump)).map_err(disk_error)?.map_err(LoadError::Machine)?;
     }
-    if !file.is_kept() || !std::ptr::addr_eq(Arc::as_ptr(&file.files), Arc::as_ptr(files)) {
+    let is_in_own_directory = std::ptr::addr_eq(Arc::as_ptr(&file.files), Arc::as_ptr(files));
+    if !file.is_kept() || !is_in_own_directory {
         // Copy the state to the snapshot directory only after importing the projection. A restart loads from that
         // directory, and must never find a state that Raft did not install, or that is ahead of the projection.
         let kept = SnapshotFile::write(files.clone(), &head, |out| file.copy_state(out)).map_err(LoadError::Disk)?;
         snapshot::remove_older(files, &kept).map_err(LoadError::Disk)?;
     }
-    open()?.section(|state| machine.restore(state)).map_err(disk)?.map_err(LoadError::Machine)?;
+    open()?.section(|state| machine.restore(state)).map_err(disk_error)?.map_err(LoadError::Machine)?;
     if machine.head() != head.head {
         return Err(LoadError::Machine(io::Error::other("the state does not match its header")));
     }
-    head.handovers.extend(import);
+    head.handovers.extend(new_handover);
     Ok(head)
 }
 

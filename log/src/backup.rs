@@ -96,15 +96,15 @@ pub(crate) fn write(
     let handovers: Vec<SegmentFile> =
         archive.handovers().iter().filter_map(|handover| archive.check_handover(handover)).collect();
     let damaged = archive.damaged();
-    let mut covered = None;
+    let mut snapshot_index = None;
     let mut members = StoredMembership::default();
     if let Some(file) = snapshot::newest(&archive.files)? {
         let head = file.open()?.header;
-        covered = head.log_id.map(|id| id.index);
+        snapshot_index = head.log_id.map(|id| id.index);
         members = head.members;
     }
     let (position, captured) = capture_between_batches(machine, progress, capture)?;
-    let last = position.log_id.filter(|id| covered <= Some(id.index)).ok_or_else(unavailable)?;
+    let last = position.log_id.filter(|id| snapshot_index <= Some(id.index)).ok_or_else(unavailable)?;
     let end = last.index + 1;
     out.start_file(PROJECTION_FILE)?;
     (captured.projection)(out)?;
@@ -112,7 +112,7 @@ pub(crate) fn write(
 
     // The entries after the archive complete the history, and those after the node's own snapshot may change the
     // membership.
-    let before = covered.min(segments.last().map(|last| last.sealed.raft_index));
+    let before = snapshot_index.min(segments.last().map(|last| last.sealed.raft_index));
     let header = Header {
         snapshot: snapshot::name_at(Some(last)),
         segments: segments.iter().chain(&handovers).map(|file| (file.name.clone(), file.sealed)).collect(),
@@ -131,8 +131,8 @@ pub(crate) fn write(
             if let EntryPayload::Membership(changed) = &entry.payload {
                 members = StoredMembership::new(Some(entry.log_id), changed.clone());
             }
-            let (head, rest) = entry_pieces(entry);
-            write_record(out, &head, rest)?;
+            let (head, payload) = entry_pieces(entry);
+            write_record(out, &head, payload)?;
         }
     }
     out.start_file(SNAPSHOT_FILE)?;
@@ -167,11 +167,13 @@ fn id_at(store: &LogStore, index: u64) -> io::Result<LogId> {
     held.or_else(purged).filter(|id| id.index == index).ok_or_else(unavailable)
 }
 
+/// Writes `head` and `rest` as one record, preceded by their total length.
 fn write_record(out: &mut dyn Write, head: &[u8], rest: &[u8]) -> io::Result<()> {
     let length = (head.len() + rest.len()) as u64;
     [&length.to_le_bytes()[..], head, rest].into_iter().try_for_each(|piece| out.write_all(piece))
 }
 
+/// Reads one record that [`write_record`] wrote.
 fn read_record(input: &mut impl Read) -> io::Result<Vec<u8>> {
     let mut length = [0; 8];
     let mut record = Vec::new();
@@ -218,6 +220,7 @@ fn is_restorable(name: &str) -> bool {
     is_immutable && !name.starts_with('/') && !name.contains("..")
 }
 
+/// Fills an empty store with the entries in `input`. `before` is the entry that precedes the first of them.
 async fn append(store: &mut LogStore, before: Option<LogId>, input: &mut BufReader<File>) -> io::Result<()> {
     if let Some(before) = before {
         store.purge(before).await?;

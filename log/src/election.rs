@@ -39,10 +39,12 @@ impl ElectionTimer {
 
     /// Records a heartbeat from the leader of `term`.
     pub fn heartbeat(&mut self, term: Term, now: Instant) {
-        self.enter(term, now);
+        self.enter_term(term, now);
         if term == self.term {
             let gap = self.heard_at.replace(now).map_or(Duration::ZERO, |last| now - last).min(ROUND_TRIP_MAX);
-            self.gap = self.gap.mul_f64(1.0 - gap.div_duration_f64(MEMORY)).max(gap).max(HEARTBEAT_INTERVAL);
+            // The estimate rises at once after a long gap, and falls slowly.
+            let decayed = self.gap.mul_f64(1.0 - gap.div_duration_f64(MEMORY));
+            self.gap = decayed.max(gap).max(HEARTBEAT_INTERVAL);
             self.campaign_count = 0;
             self.due = now + LEADER_LEASE + (self.gap - HEARTBEAT_INTERVAL);
         }
@@ -53,10 +55,12 @@ impl ElectionTimer {
     /// `term` is the node's current one. `jitter` is from 0 to 1, and has to be drawn again after each election.
     pub fn poll(&mut self, term: Term, jitter: f64, now: Instant) -> Option<Duration> {
         // If this node was itself stalled, missing heartbeats do not show that the leader has failed.
-        if now - std::mem::replace(&mut self.polled_at, now) > 2 * HEARTBEAT_INTERVAL {
+        let since_last_poll = now - self.polled_at;
+        self.polled_at = now;
+        if since_last_poll > 2 * HEARTBEAT_INTERVAL {
             self.postpone(now);
         }
-        self.enter(term, now);
+        self.enter_term(term, now);
         let left = (self.due + self.election_time().mul_f64(jitter)).saturating_duration_since(now);
         if !left.is_zero() {
             return Some(left.min(HEARTBEAT_INTERVAL));
@@ -66,7 +70,8 @@ impl ElectionTimer {
         None
     }
 
-    fn enter(&mut self, term: Term, now: Instant) {
+    /// Moves to `term` if it is newer, and leaves time for its election.
+    fn enter_term(&mut self, term: Term, now: Instant) {
         if term > self.term {
             self.term = term;
             self.heard_at = None;

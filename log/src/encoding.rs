@@ -152,15 +152,15 @@ pub fn entry_pieces(entry: &Entry) -> (Vec<u8>, &[u8]) {
 /// # Errors
 /// If the bytes are not exactly one entry.
 pub fn decode_entry(bytes: &Bytes) -> Result<Entry, EncodingError> {
-    const WHAT: EncodingError = EncodingError("a log entry");
-    let (head, rest): (EntryHeader, &[u8]) = postcard::take_from_bytes(bytes).map_err(|_| WHAT)?;
-    let payload = match head.kind {
+    const MALFORMED: EncodingError = EncodingError("a log entry");
+    let (header, rest): (EntryHeader, &[u8]) = postcard::take_from_bytes(bytes).map_err(|_| MALFORMED)?;
+    let payload = match header.kind {
         EntryKind::EventBatch => EntryPayload::Normal(Payload(bytes.slice_ref(rest))),
-        _ if !rest.is_empty() => return Err(WHAT),
+        _ if !rest.is_empty() => return Err(MALFORMED),
         EntryKind::Blank => EntryPayload::Blank,
         EntryKind::Membership(members) => EntryPayload::Membership(members),
     };
-    Ok(Entry::new(head.id, payload))
+    Ok(Entry::new(header.id, payload))
 }
 
 /// Checks the format version of a stored file.

@@ -124,6 +124,7 @@ impl Files for RealFiles {
     fn read_at(&self, name: &str, offset: u64, length: usize) -> io::Result<Vec<u8>> {
         let mut file = open(&self.path(name))?;
         file.seek(SeekFrom::Start(offset))?;
+        // `length` may far exceed the file's size, so at most 1 MiB is allocated up front.
         let mut bytes = Vec::with_capacity(length.min(1 << 20));
         file.take(length as u64).read_to_end(&mut bytes)?;
         Ok(bytes)
@@ -280,7 +281,7 @@ pub fn rewrite(path: &Path) -> io::Result<()> {
 /// If the directory cannot be created, or belongs to another user. A failure to change permissions is only logged.
 pub fn private_folder(folder: &Path) -> io::Result<()> {
     check_owner(folder)?;
-    let Ok(known) = fs::metadata(folder) else {
+    let Ok(metadata) = fs::metadata(folder) else {
         if let Some(above) = folder.parent() {
             fs::create_dir_all(above)?;
         }
@@ -289,9 +290,11 @@ pub fn private_folder(folder: &Path) -> io::Result<()> {
             made => made,
         };
     };
-    let mode = known.permissions().mode();
+    let mode = metadata.permissions().mode();
     // Directories with the sticky bit, such as /tmp, are shared on purpose.
-    if mode & 0o077 == 0 || mode & 0o1000 != 0 {
+    let is_sticky = mode & 0o1000 != 0;
+    let is_private = mode & 0o077 == 0;
+    if is_private || is_sticky {
         return Ok(());
     }
     match fs::set_permissions(folder, Permissions::from_mode(mode & 0o700)) {
@@ -329,10 +332,11 @@ impl GrowingFile {
     /// `StorageFull` if that is already the case.
     pub fn for_blob(file: File, left_bytes_min: u64) -> io::Result<GrowingFile> {
         let file = GrowingFile { file, unsynced: 0, unsynced_max: BLOB_UNSYNCED_BYTES_MAX, left_bytes_min };
-        file.leaves_enough().map(|()| file)
+        file.check_free_space().map(|()| file)
     }
 
-    fn leaves_enough(&self) -> io::Result<()> {
+    /// Fails with `StorageFull` if the disk reports less than `left_bytes_min` of free space.
+    fn check_free_space(&self) -> io::Result<()> {
         if self.left_bytes_min == 0 {
             return Ok(());
         }
@@ -355,7 +359,9 @@ impl GrowingFile {
 
 impl Write for GrowingFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let piece = &bytes[..bytes.len().min(STEP_BYTES - self.unsynced % STEP_BYTES)];
+        // Stop at the next multiple of `STEP_BYTES`, so that the checks below cannot be skipped.
+        let bytes_left_in_step = STEP_BYTES - self.unsynced % STEP_BYTES;
+        let piece = &bytes[..bytes.len().min(bytes_left_in_step)];
         let written = self.file.write(piece)?;
         self.unsynced += written;
         if self.unsynced == self.unsynced_max {
@@ -363,7 +369,7 @@ impl Write for GrowingFile {
             self.unsynced = 0;
         }
         if self.unsynced.is_multiple_of(STEP_BYTES) {
-            self.leaves_enough()?;
+            self.check_free_space()?;
         }
         Ok(written)
     }

@@ -83,13 +83,15 @@ pub fn check_version(files: &Arc<dyn Files>, format: u8) -> Result<Option<Versio
         None => snapshot::newest_header(files)?,
     };
     let last_run: Option<Version> = read_record(&**files, VERSION_FILE)?;
+    // The newest snapshot determines the format. Within that format, the last build to run names the release.
     let found = match (&newest, last_run) {
         (Some(newest), Some(last_run)) if newest.version.format == last_run.format => last_run,
         (Some(newest), _) => newest.version,
         (None, Some(last_run)) => last_run,
         (None, None) => own,
     };
-    match format.checked_sub(found.format) {
+    let formats_ahead = format.checked_sub(found.format);
+    match formats_ahead {
         None => Err(VersionError::Newer { found, own }),
         Some(0) => Ok(None),
         Some(1) => {

@@ -324,6 +324,7 @@ pub trait Log: Send + Sync + 'static {
             }
             (chunks, is_last)
         });
+        // End the stream after the last part, which is still sent.
         let parts = parts.take_while(move |part| {
             let is_wanted = !is_over;
             is_over = matches!(part, Ok((_, true)));

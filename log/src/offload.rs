@@ -69,6 +69,7 @@ impl Executor {
             Executor::Threads.offload(name, work).await
         };
         let failure = stream::once(produce).filter_map(|outcome| std::future::ready(outcome.err().map(Err)));
+        // Polling `failure` is what starts the thread. It yields an item only if the work fails.
         stream::select(stream::poll_fn(move |context| receiver.poll_recv(context)).map(Ok), failure).boxed()
     }
 }

@@ -103,7 +103,8 @@ impl Status {
         self.role.leads()?;
         let voters = || self.members.iter().filter(|member| member.voter);
         let healthy = voters().filter(|member| self.health(member) == Health::Healthy).count();
-        Some(healthy.saturating_sub(voters().count() / 2 + 1) as u64)
+        let majority = voters().count() / 2 + 1;
+        Some(healthy.saturating_sub(majority) as u64)
     }
 }
 

@@ -19,7 +19,8 @@ pub(crate) fn retry_on_shortage<T>(mut work: impl FnMut() -> io::Result<T>) -> i
     loop {
         match work() {
             Err(error) if is_shortage(&error) => {
-                if !std::mem::replace(&mut is_logged, true) {
+                if !is_logged {
+                    is_logged = true;
                     tracing::warn!(%error, "out of file descriptors or memory; retrying log file I/O");
                 }
                 sleep(RETRY_PAUSE);

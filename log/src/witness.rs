@@ -105,7 +105,8 @@ impl Witness {
         }
         let mut record = self.lock();
         for (node, end) in &mut held {
-            *end = record.held.get(node).map_or(*end, |known| *known.max(end));
+            let recorded_end = record.held.get(node).copied().unwrap_or(0);
+            *end = recorded_end.max(*end);
         }
         record.held = held;
     }

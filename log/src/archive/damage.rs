@@ -49,7 +49,7 @@ impl Archive {
             return ReadError::Pruned { last: held.pruned() };
         }
         let is_partial = held.partial.as_ref().is_some_and(|partial| partial.name == file.name);
-        let is_held = held.segments.iter().any(|held| held.name == file.name && held.sealed == file.sealed);
+        let is_held = held.segments.iter().any(|segment| segment.name == file.name && segment.sealed == file.sealed);
         // Only the first reader to detect the damage reports it.
         if is_partial || (is_held && held.damaged.insert(first)) {
             if is_partial {
@@ -67,15 +67,16 @@ impl Archive {
         ReadError::Damaged { first, last }
     }
 
-    /// Scrubs one segment or handover snapshot. The caller increments `at` to cycle through all of them.
-    pub(super) fn check(&self, at: usize) {
+    /// Scrubs one segment or handover snapshot. The caller increments `turn` to cycle through all of them.
+    pub(super) fn check(&self, turn: usize) {
         let handovers = self.handovers();
         let segment_count = self.held().intact_segments().count();
-        let at = at % (segment_count + handovers.len()).max(1);
-        if let Some(handover) = at.checked_sub(segment_count).and_then(|at| handovers.get(at)) {
+        // The segments are numbered first, and the handovers after them.
+        let position = turn % (segment_count + handovers.len()).max(1);
+        if let Some(handover) = position.checked_sub(segment_count).and_then(|position| handovers.get(position)) {
             self.check_handover(handover);
         }
-        let file = self.held().intact_segments().nth(at).cloned();
+        let file = self.held().intact_segments().nth(position).cloned();
         if let Some(file) = file
             && let Err(error) = read_back(&self.files, &file)
         {
@@ -90,16 +91,16 @@ impl Archive {
         let first = intact.sealed.first();
         // The segment may have been pruned in the meantime.
         let is_replaced = |segment: &SegmentFile| segment.sealed.first() == first && !segment.is_base();
-        let Some(at) = held.segments.iter().position(is_replaced) else { return };
+        let Some(position) = held.segments.iter().position(is_replaced) else { return };
         held.damaged.remove(&first);
         let name = intact.name.clone();
         let sealed = intact.sealed;
-        let lost = std::mem::replace(&mut held.segments[at], intact);
+        let lost = std::mem::replace(&mut held.segments[position], intact);
         if lost.sealed.last() > sealed.last() {
             // Consecutive missing segments are tracked as one entry, and the remainder is still missing.
             let rest = SegmentFile::lost(sealed.head, lost.sealed.head, sealed.cluster, lost.sealed.raft_index);
             held.damaged.insert(rest.sealed.first());
-            held.segments.insert(at + 1, rest);
+            held.segments.insert(position + 1, rest);
         }
         drop(held);
         tracing::warn!(file = name, first = first.0, last = sealed.last().0, "repaired a damaged segment");
@@ -112,13 +113,13 @@ impl Archive {
     pub(super) fn reseal(&self, applied: AppliedPosition) -> Result<(), ReadError> {
         // List the damaged segments, each with the Raft index at which it starts.
         let mut lost = Vec::new();
-        let mut start = 0;
+        let mut first_raft_index = 0;
         let held = self.held();
         for segment in &held.segments {
             if !segment.is_base() && held.damaged.contains(&segment.sealed.first()) {
-                lost.push((segment.clone(), start));
+                lost.push((segment.clone(), first_raft_index));
             }
-            start = segment.sealed.raft_index + 1;
+            first_raft_index = segment.sealed.raft_index + 1;
         }
         drop(held);
 
@@ -178,6 +179,7 @@ impl Archive {
         Ok(())
     }
 
+    /// Returns whether the Raft entries starting at `from` extend the hash chain from `head` to the applied head.
     fn leads_to(&self, from: u64, head: Head, applied: AppliedPosition) -> bool {
         let mut batches = RaftLogBatches::new(from, head);
         loop {

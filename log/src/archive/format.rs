@@ -70,6 +70,7 @@ impl SegmentWriter {
         if self.block.len() >= BLOCK_BYTES { self.write_block() } else { Ok(()) }
     }
 
+    /// Compresses the buffered batches and writes them as one block, if there are any.
     fn write_block(&mut self) -> io::Result<()> {
         if self.block.is_empty() {
             return Ok(());
@@ -126,13 +127,13 @@ pub fn read_back(files: &Arc<dyn Files>, segment: &SegmentFile) -> Result<(), Re
 /// If the file cannot be read.
 pub fn digest_of(files: &Arc<dyn Files>, name: &str, bytes: u64) -> Result<Digest, ReadError> {
     let mut hasher = blake3::Hasher::new();
-    let mut at = 0;
-    while at < bytes {
-        let part = files.read_at(name, at, READ_BYTES).map_err(|error| io_error(name, error))?;
+    let mut offset = 0;
+    while offset < bytes {
+        let part = files.read_at(name, offset, READ_BYTES).map_err(|error| io_error(name, error))?;
         if part.is_empty() {
             break;
         }
-        at += part.len() as u64;
+        offset += part.len() as u64;
         hasher.update(&part);
     }
     Ok(Digest(*hasher.finalize().as_bytes()))
@@ -167,12 +168,12 @@ impl SegmentReader {
         let end = Some(file.sealed.head);
         let mut reader =
             SegmentReader { files, file: file.clone(), offset: 0, buffer, block, from, head, end, done: false };
-        let header = reader.frame()?.ok_or_else(|| reader.bad())?;
-        let (version, payload, _) = unframe(&header, HEADER_BYTES_MAX).map_err(|_| reader.bad())?;
-        let read: Header = from_bytes(payload, "a header").map_err(|_| reader.bad())?;
+        let header = reader.next_frame()?.ok_or_else(|| reader.corrupt_error())?;
+        let (version, payload, _) = unframe(&header, HEADER_BYTES_MAX).map_err(|_| reader.corrupt_error())?;
+        let found: Header = from_bytes(payload, "a header").map_err(|_| reader.corrupt_error())?;
         let expected = Header { magic: MAGIC, cluster: file.sealed.cluster, before: file.sealed.before };
-        if version != SEGMENT_VERSION || read != expected {
-            return Err(reader.bad());
+        if version != SEGMENT_VERSION || found != expected {
+            return Err(reader.corrupt_error());
         }
         Ok(reader)
     }
@@ -192,9 +193,9 @@ impl SegmentReader {
             }
             self.next_block()?;
         }
-        let read = ReadFrame::first_in(&self.block).map_err(|_| self.bad())?;
+        let read = ReadFrame::first_in(&self.block).map_err(|_| self.corrupt_error())?;
         if read.header.expected != self.head {
-            return Err(self.bad());
+            return Err(self.corrupt_error());
         }
         self.block.advance(read.frame.len());
         self.head = read.head;
@@ -203,35 +204,37 @@ impl SegmentReader {
 
     /// Inflates or skips the next block, or checks the trailer.
     fn next_block(&mut self) -> Result<(), ReadError> {
-        let frame = self.frame()?.ok_or_else(|| self.bad())?;
-        let (version, payload, _) = unframe(&frame, BLOCK_BYTES_MAX).map_err(|_| self.bad())?;
+        let frame = self.next_frame()?.ok_or_else(|| self.corrupt_error())?;
+        let (version, payload, _) = unframe(&frame, BLOCK_BYTES_MAX).map_err(|_| self.corrupt_error())?;
         if version == TRAILER_VERSION {
-            let read: Trailer = from_bytes(payload, "a trailer").map_err(|_| self.bad())?;
-            let last = read == Trailer::between(&self.file.sealed.before, self.head)
+            let trailer: Trailer = from_bytes(payload, "a trailer").map_err(|_| self.corrupt_error())?;
+            let is_expected_trailer = trailer == Trailer::between(&self.file.sealed.before, self.head)
                 && self.end.is_none_or(|end| end == self.head);
-            self.done = last && self.frame()?.is_none();
-            return if self.done { Ok(()) } else { Err(self.bad()) };
+            self.done = is_expected_trailer && self.next_frame()?.is_none();
+            return if self.done { Ok(()) } else { Err(self.corrupt_error()) };
         }
-        let (head, compressed): (Head, _) = postcard::take_from_bytes(payload).map_err(|_| self.bad())?;
+        let (head, compressed): (Head, _) = postcard::take_from_bytes(payload).map_err(|_| self.corrupt_error())?;
         if version != BLOCK_VERSION || head.events <= self.head.events || head.batches <= self.head.batches {
-            return Err(self.bad());
+            return Err(self.corrupt_error());
         }
         if head.events < self.from.0 {
             self.head = head;
         } else {
-            self.block = decompress_to_vec_with_limit(compressed, BLOCK_BYTES_MAX).map_err(|_| self.bad())?.into();
+            self.block =
+                decompress_to_vec_with_limit(compressed, BLOCK_BYTES_MAX).map_err(|_| self.corrupt_error())?.into();
         }
         Ok(())
     }
 
     /// Returns the next frame, or `None` at the end of the file.
-    fn frame(&mut self) -> Result<Option<Bytes>, ReadError> {
+    fn next_frame(&mut self) -> Result<Option<Bytes>, ReadError> {
         if !self.fill(FRAME_HEADER_BYTES)? {
-            return if self.buffer.is_empty() { Ok(None) } else { Err(self.bad()) };
+            return if self.buffer.is_empty() { Ok(None) } else { Err(self.corrupt_error()) };
         }
+        // The payload's length follows the frame's version byte.
         let length = u32::from_le_bytes([self.buffer[1], self.buffer[2], self.buffer[3], self.buffer[4]]) as usize;
         if length > BLOCK_BYTES_MAX || !self.fill(FRAME_HEADER_BYTES + length)? {
-            return Err(self.bad());
+            return Err(self.corrupt_error());
         }
         Ok(Some(self.buffer.split_to(FRAME_HEADER_BYTES + length).freeze()))
     }
@@ -250,7 +253,7 @@ impl SegmentReader {
         Ok(true)
     }
 
-    fn bad(&self) -> ReadError {
+    fn corrupt_error(&self) -> ReadError {
         corrupt(&self.file.name)
     }
 }

@@ -137,9 +137,14 @@ impl Archive {
     /// Returns the Raft index at the end of the last segment that ends at or before event `archived`.
     pub(crate) fn index_of(&self, archived: EventIndex) -> Option<u64> {
         let held = self.held();
-        held.segments.iter().rev().find(|s| s.sealed.last() <= archived).map(|s| s.sealed.raft_index)
+        held.segments
+            .iter()
+            .rev()
+            .find(|segment| segment.sealed.last() <= archived)
+            .map(|segment| segment.sealed.raft_index)
     }
 
+    /// Returns the intact segments that end after event `after`, without the base.
     pub(crate) fn segments(&self, after: EventIndex) -> Vec<SealedSegment> {
         let held = self.held();
         let files = held.intact_segments().filter(|file| !file.is_base() && file.sealed.last() > after);
@@ -166,7 +171,7 @@ impl Archive {
     /// Appends a segment, which must directly follow the last one.
     fn add(&self, segment: SegmentFile) {
         let mut held = self.held();
-        let first = held.segments.last().map_or(1, |s| s.sealed.last().0 + 1);
+        let first = held.segments.last().map_or(1, |previous| previous.sealed.last().0 + 1);
         assert_eq!(segment.sealed.first().0, first, "segments must be contiguous");
         held.segments.push(segment);
         let count = held.count();

@@ -50,20 +50,23 @@ impl Archive {
         self.pruning.clone().try_acquire_owned().map_err(busy)
     }
 
-    /// Prunes the archive up to the end of `last`, given the state at that point. Blocks.
-    pub(crate) fn prune(&self, last: SealedSegment, version: Version, state: FrozenState) -> io::Result<()> {
+    /// Prunes the archive up to the end of `last_segment`, given the state at that point. Blocks.
+    pub(crate) fn prune(&self, last_segment: SealedSegment, version: Version, state: FrozenState) -> io::Result<()> {
         let _permit = self.begin_pruning()?;
-        if last.last() <= self.pruned() {
+        if last_segment.last() <= self.pruned() {
             return Ok(());
         }
-        let name = base_name(last.last());
+        let name = base_name(last_segment.last());
         let mut file = self.files.create(&name)?;
-        SnapshotWriter::new(AsWrite(&mut *file), version, last.head)?.section(state)?;
+        SnapshotWriter::new(AsWrite(&mut *file), version, last_segment.head)?.section(state)?;
         file.finish()?;
         SnapshotFile { files: self.files.clone(), name: name.clone() }.verify()?;
         let bytes = self.files.length(&name)?;
         let digest = digest_of(&self.files, &name, bytes).map_err(io::Error::other)?;
-        self.set_base(SegmentFile { name, sealed: SealedSegment { before: Head::default(), digest, bytes, ..last } })
+        self.set_base(SegmentFile {
+            name,
+            sealed: SealedSegment { before: Head::default(), digest, bytes, ..last_segment },
+        })
     }
 
     /// Installs a verified snapshot as the start of the archive (its base), and removes everything that precedes it.
@@ -73,8 +76,8 @@ impl Archive {
         let SealedSegment { cluster, head, .. } = base.sealed;
         let last = base.sealed.last();
         let mut held = self.held();
-        let count = held.segments.partition_point(|segment| segment.sealed.last() <= last);
-        let removed: Vec<SegmentFile> = held.segments.splice(..count, [base.clone()]).collect();
+        let replaced_count = held.segments.partition_point(|segment| segment.sealed.last() <= last);
+        let removed: Vec<SegmentFile> = held.segments.splice(..replaced_count, [base.clone()]).collect();
         held.damaged.retain(|first| *first > last);
         held.partial.take_if(|partial| partial.sealed.first() <= last);
         // Consecutive missing segments are tracked as one entry, which may begin before the base ends.

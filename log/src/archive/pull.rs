@@ -85,22 +85,24 @@ impl ArchiveTask {
         }
     }
 
+    /// Replaces each damaged segment of which `peer` has a copy, then fetches the lost handover snapshots.
     async fn repair_from(&self, peer: NodeId) -> io::Result<()> {
         let archive = &self.archive;
         let mut link = within(MESSAGE_DEADLINE, self.transport.open(peer, LinkKind::Archive)).await?;
-        let mut after = None;
+        let mut last_attempted = None;
         loop {
-            let lost = archive.held().damaged_segments().find(|lost| Some(lost.sealed.first()) > after).cloned();
+            let lost =
+                archive.held().damaged_segments().find(|lost| Some(lost.sealed.first()) > last_attempted).cloned();
             let Some(lost) = lost else { return fetch_handovers(&mut link, archive).await };
-            after = Some(lost.sealed.first());
+            last_attempted = Some(lost.sealed.first());
             let listing = list(&mut link, lost.sealed.before.events).await?;
-            let fits = |metadata: &SealedSegment| {
+            let starts_the_gap = |metadata: &SealedSegment| {
                 metadata.before == lost.sealed.before && metadata.head.events <= lost.sealed.head.events
             };
             if let Some(base) = listing.base {
                 self.pull_base(&mut link, base).await?;
             } else if !lost.is_base()
-                && let Some(metadata) = listing.segments.into_iter().find(fits)
+                && let Some(metadata) = listing.segments.into_iter().find(starts_the_gap)
             {
                 let intact = fetch(&mut link, archive, metadata).await?;
                 intact.write_sidecar(&archive.files)?;
@@ -150,6 +152,7 @@ impl ArchiveTask {
         sleep(PAUSE).await;
     }
 
+    /// Fetches the segments that `peer` has beyond this archive, then any batches missing before the Raft log.
     async fn pull_from(&self, peer: NodeId) -> io::Result<()> {
         let mut link = within(MESSAGE_DEADLINE, self.transport.open(peer, LinkKind::Archive)).await?;
         let archive = &self.archive;
@@ -226,14 +229,15 @@ impl ArchiveTask {
         let partial = writer.finish(&archive.files, purged).map_err(io::Error::other)?;
         archive.set_partial(Some(partial.clone()));
         // The peer may have omitted batches, so check that they chain through the Raft log to this node's head.
-        if let Err(error) = self.reaches(applied).await {
+        if let Err(error) = self.check_chain_reaches(applied).await {
             archive.set_partial(None);
             return Err(error);
         }
         partial.write_sidecar(&archive.files)
     }
 
-    async fn reaches(&self, applied: AppliedPosition) -> io::Result<()> {
+    /// Checks that the hash chain leads from the end of the archive to `applied`.
+    async fn check_chain_reaches(&self, applied: AppliedPosition) -> io::Result<()> {
         let from = EventIndex(self.archive.end().head.events + 1);
         let mut history = History::new(self.archive.clone(), from, applied);
         while history.next().map_err(io::Error::other)?.is_some() {
@@ -243,6 +247,7 @@ impl ArchiveTask {
     }
 }
 
+/// Asks the peer for its intact files that end after event `after`.
 async fn list(link: &mut Link, after: u64) -> io::Result<Listing> {
     let (sender, receiver) = link.halves();
     within(MESSAGE_DEADLINE, send_message(sender, &to_bytes(&PullRequest::List { after }))).await?;
@@ -278,6 +283,7 @@ async fn fetch_handovers(link: &mut Link, archive: &Archive) -> io::Result<()> {
     Ok(())
 }
 
+/// Sends `request` and stores the response in `file`. Fails if it exceeds `bytes_max`.
 async fn receive_file(
     link: &mut Link,
     request: PullRequest,
@@ -328,14 +334,16 @@ impl Archive {
                 PullRequest::List { after } => {
                     let listing = {
                         let held = self.held();
-                        let mut behind = held.intact_segments().filter(|s| s.sealed.last().0 > after).peekable();
-                        let base = behind.next_if(|first| first.is_base()).map(|base| base.sealed);
-                        Listing { base, segments: behind.take(LIST_MAX).map(|file| file.sealed).collect() }
+                        let mut later_files =
+                            held.intact_segments().filter(|segment| segment.sealed.last().0 > after).peekable();
+                        let base = later_files.next_if(|first| first.is_base()).map(|base| base.sealed);
+                        Listing { base, segments: later_files.take(LIST_MAX).map(|file| file.sealed).collect() }
                     };
                     respond(sender, &PullResponse::List(listing)).await?;
                 }
                 PullRequest::Segment { first } => {
-                    let found = self.held().intact_segments().find(|s| s.sealed.first().0 == first).cloned();
+                    let found =
+                        self.held().intact_segments().find(|segment| segment.sealed.first().0 == first).cloned();
                     self.send_segment(sender, found).await?;
                 }
                 PullRequest::Handover { format } => {
@@ -354,22 +362,24 @@ impl Archive {
         Ok(())
     }
 
+    /// Sends a segment's file in chunks, or a rejection if none was found.
     async fn send_segment(&self, sender: &mut dyn FrameSender, found: Option<SegmentFile>) -> io::Result<()> {
         let Some(segment) = found else {
             return respond(sender, &PullResponse::Rejected("segment not found".into())).await;
         };
-        let mut at = 0;
-        while at < segment.sealed.bytes {
-            let part = self.files.read_at(&segment.name, at, CHUNK_BYTES)?;
+        let mut offset = 0;
+        while offset < segment.sealed.bytes {
+            let part = self.files.read_at(&segment.name, offset, CHUNK_BYTES)?;
             if part.is_empty() {
                 return Err(invalid_data("segment file is truncated"));
             }
-            at += part.len() as u64;
+            offset += part.len() as u64;
             respond(sender, &PullResponse::Part(&part)).await?;
         }
         respond(sender, &PullResponse::End).await
     }
 
+    /// Sends the accepted batches that follow the head `after`, up to and including Raft entry `upto`.
     async fn send_batches(
         self: &Arc<Self>,
         sender: &mut dyn FrameSender,

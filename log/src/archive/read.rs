@@ -77,14 +77,15 @@ impl History {
                 None => None,
             };
             let Some((read, index)) = read else {
+                // This source is exhausted. The next iteration opens the one that follows it.
                 self.source = None;
                 continue;
             };
-            let was_read = self.at.is_some_and(|at| read.head.batches <= at.batches);
+            let was_read = self.at.is_some_and(|previous| read.head.batches <= previous.batches);
             if was_read || read.head.events < self.from.0 {
                 continue;
             }
-            if self.at.is_some_and(|at| at != read.header.expected) {
+            if self.at.is_some_and(|previous| previous != read.header.expected) {
                 return Err(corrupt(format!("the hash chain after batch {}", read.header.expected.batches)));
             }
             self.at = Some(read.head);
@@ -94,10 +95,13 @@ impl History {
 
     /// Opens the segment that contains the next batch, or else the Raft log.
     fn open_source(&self) -> Result<Source, ReadError> {
-        let next = self.at.map_or(self.from.0, |at| at.events + 1);
+        let next_event = self.at.map_or(self.from.0, |head| head.events + 1);
         let held = self.archive.held();
-        let file =
-            held.segments.iter().chain(&held.partial).find(|f| f.sealed.first().0 <= next && next <= f.sealed.last().0);
+        let file = held
+            .segments
+            .iter()
+            .chain(&held.partial)
+            .find(|segment| segment.sealed.first().0 <= next_event && next_event <= segment.sealed.last().0);
         if let Some(file) = file.cloned() {
             let first = file.sealed.first();
             let last = file.sealed.last();
@@ -111,7 +115,7 @@ impl History {
             let reader = SegmentReader::open(self.archive.files.clone(), &file);
             return match reader {
                 Ok(mut reader) => {
-                    reader.from = EventIndex(next);
+                    reader.from = EventIndex(next_event);
                     Ok(Source::File(Box::new(reader)))
                 }
                 Err(error) => Err(self.archive.quarantine_damaged(&file, error)),
@@ -178,9 +182,10 @@ impl Archive {
         let ReadFrame { header, frame, head } = read;
         let version = header.version;
         if version.format != format {
-            let end = self.all_handovers().into_iter().find(|handover| handover.version.format == version.format);
+            let format_end =
+                self.all_handovers().into_iter().find(|handover| handover.version.format == version.format);
             return Err(ReadError::OtherFormat {
-                last: end.map_or(EventIndex(head.events), |end| end.last()),
+                last: format_end.map_or(EventIndex(head.events), |format_end| format_end.last()),
                 version,
             });
         }

@@ -27,8 +27,8 @@ impl ArchiveTask {
     pub(crate) async fn run(mut self) {
         let mut due = self.progress.due.subscribe();
         let mut repair_at = Instant::now();
-        let mut check_at = Instant::now() + SCRUB_INTERVAL_INITIAL;
-        let mut checked = 0;
+        let mut scrub_at = Instant::now() + SCRUB_INTERVAL_INITIAL;
+        let mut scrubbed_count = 0;
         loop {
             due.mark_unchanged();
             let is_intact = self.archive.lost_handovers().is_empty() && self.archive.damaged().is_empty();
@@ -54,14 +54,15 @@ impl ArchiveTask {
                 }
                 return;
             }
+            // The timeout serves as a tick, so files are scrubbed only while no segment is due.
             match timeout(RECHECK, due.changed()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) => return,
-                Err(_) if check_at <= Instant::now() => {
-                    self.archive.check(checked);
-                    checked += 1;
-                    let is_first = checked < self.archive.held().segments.len();
-                    check_at = Instant::now() + if is_first { SCRUB_INTERVAL_INITIAL } else { SCRUB_INTERVAL };
+                Err(_) if scrub_at <= Instant::now() => {
+                    self.archive.check(scrubbed_count);
+                    scrubbed_count += 1;
+                    let is_first_pass = scrubbed_count < self.archive.held().segments.len();
+                    scrub_at = Instant::now() + if is_first_pass { SCRUB_INTERVAL_INITIAL } else { SCRUB_INTERVAL };
                 }
                 Err(_) => {}
             }

@@ -98,9 +98,9 @@ pub fn list(files: &Arc<dyn Files>) -> io::Result<HeldSegments> {
         // Fill in any preceding segments whose sidecars are missing.
         let SealedSegment { cluster, before, .. } = segment.sealed;
         while end.events < before.events {
-            let found = rebuild_sidecar(files, end, cluster, raft_index);
-            let found = found.ok().filter(|found| found.sealed.head.events <= before.events);
-            let file = found.unwrap_or_else(|| {
+            let rebuilt = rebuild_sidecar(files, end, cluster, raft_index);
+            let rebuilt = rebuilt.ok().filter(|rebuilt| rebuilt.sealed.head.events <= before.events);
+            let file = rebuilt.unwrap_or_else(|| {
                 let lost = SegmentFile::lost(end, before, cluster, raft_index);
                 held.damaged.insert(lost.sealed.first());
                 lost
@@ -128,22 +128,22 @@ pub fn list(files: &Arc<dyn Files>) -> io::Result<HeldSegments> {
 
 /// Returns the complete segments that have a valid sidecar, in log order, and the partial segments that have one.
 fn read_sidecars(files: &Arc<dyn Files>) -> io::Result<(Vec<SegmentFile>, Vec<SegmentFile>)> {
-    let mut recorded = BTreeMap::new();
+    let mut complete = BTreeMap::new();
     let mut partials = Vec::new();
     let mut base = None;
     for name in files.list(FOLDER)? {
-        let Some(data) = name.strip_suffix(".note") else { continue };
+        let Some(segment_file_name) = name.strip_suffix(".note") else { continue };
         let path = format!("{FOLDER}/{name}");
         match read_sidecar(files, &path) {
             Ok(sealed) => {
-                let file = SegmentFile { name: format!("{FOLDER}/{data}"), sealed };
-                if data.ends_with(PARTIAL_SUFFIX) {
+                let file = SegmentFile { name: format!("{FOLDER}/{segment_file_name}"), sealed };
+                if segment_file_name.ends_with(PARTIAL_SUFFIX) {
                     partials.push(file);
                 } else if file.is_base() {
                     // Names are sorted, so the last base is the newest.
                     base = Some(file);
                 } else {
-                    recorded.insert(sealed.first(), file);
+                    complete.insert(sealed.first(), file);
                 }
             }
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
@@ -156,10 +156,10 @@ fn read_sidecars(files: &Arc<dyn Files>) -> io::Result<(Vec<SegmentFile>, Vec<Se
     // Remove any files that the base snapshot replaces, in case a crash interrupted the pruning.
     if let Some(base) = base {
         remove_pruned(files, &base)?;
-        recorded.retain(|first, _| *first > base.sealed.last());
-        recorded.insert(base.sealed.first(), base);
+        complete.retain(|first, _| *first > base.sealed.last());
+        complete.insert(base.sealed.first(), base);
     }
-    Ok((recorded.into_values().collect(), partials))
+    Ok((complete.into_values().collect(), partials))
 }
 
 /// Whether the segment exists and has its recorded size. A file of the wrong size is quarantined.
@@ -202,6 +202,7 @@ fn rebuild_sidecar(
     Ok(file)
 }
 
+/// Reads a segment's metadata from the sidecar file `name`. Fails with `InvalidData` if it is corrupt.
 fn read_sidecar(files: &Arc<dyn Files>, name: &str) -> io::Result<SealedSegment> {
     let bad = |reason: String| io::Error::new(io::ErrorKind::InvalidData, format!("{name} is corrupt: {reason}"));
     let bytes = files.read_at(name, 0, SIDECAR_BYTES_MAX)?;

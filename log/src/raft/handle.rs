@@ -45,9 +45,9 @@ impl Log for RaftLog {
             return rejected(AppendRejection::TooLong);
         }
         // A malformed frame in the log would halt every node.
-        let whole =
+        let is_one_batch =
             matches!(unframe(&frame, BATCH_BYTES_MAX), Ok((format, _, [])) if format == self.core.machine.format());
-        assert!(whole, "append requires exactly one encoded batch of this node's cluster format");
+        assert!(is_one_batch, "append requires exactly one encoded batch of this node's cluster format");
         if self.core.space.is_degraded() {
             return rejected(AppendRejection::StorageDegraded);
         }
@@ -73,9 +73,9 @@ impl Log for RaftLog {
     fn read_barrier(&self, deadline: Duration) -> BoxFuture<'static, Result<(), NotReady>> {
         let log = self.core.clone();
         Box::pin(async move {
-            let mut last = NotReady::Deadline;
-            let passed = tokio::time::timeout(deadline, log.barrier(&mut last)).await;
-            passed.unwrap_or(Err(last))
+            let mut timeout_error = NotReady::Deadline;
+            let passed = tokio::time::timeout(deadline, log.barrier(&mut timeout_error)).await;
+            passed.unwrap_or(Err(timeout_error))
         })
     }
 
@@ -130,11 +130,11 @@ impl Log for RaftLog {
         let base = archive.base().filter(|(_, last)| after < *last && *last <= upto).map(|(file, _)| file);
         let handover =
             archive.handovers().into_iter().rfind(|handover| after < handover.last() && handover.last() <= upto);
-        let earliest = handover.map(|handover| handover.file(&archive.files)).or(base);
+        let fallback = handover.map(|handover| handover.file(&archive.files)).or(base);
         // Ignore snapshots from before the pruned point or a handover, because no replay could start there.
         let after = handover.map_or(after, |handover| handover.last()).max(archive.pruned());
         let newer = if after < upto { snapshot::between(&archive.files, after, upto)? } else { None };
-        let Some(file) = newer.or(earliest) else { return Ok(None) };
+        let Some(file) = newer.or(fallback) else { return Ok(None) };
         let bytes: Box<dyn Read + Send> = Box::new(file.bytes());
         Ok(Some(bytes.take(archive.files.length(&file.name)?)))
     }
@@ -160,6 +160,7 @@ impl Log for RaftLog {
 
     fn backup(&self, out: &mut dyn BackupWriter, capture: Capture<'_>) -> io::Result<BackupSegments> {
         let Core { store, archive, machine, progress, backups, .. } = &*self.core;
+        // The log is not purged while this clone exists.
         let _running = backups.clone();
         backup::write((store, archive), (&**machine, progress), out, capture)
     }
@@ -233,7 +234,9 @@ fn change(
 }
 
 impl Core {
-    pub(super) async fn barrier(&self, last: &mut NotReady) -> Result<(), NotReady> {
+    /// Waits until this node has applied all that the leader has committed, retrying until the log stops. Keeps
+    /// `timeout_error` set to what the caller should report if it gives up.
+    pub(super) async fn barrier(&self, timeout_error: &mut NotReady) -> Result<(), NotReady> {
         loop {
             if *self.stopped.borrow() {
                 return Err(NotReady::Stopped);
@@ -245,7 +248,7 @@ impl Core {
                 Err(_) => None,
             };
             let leader = leader.filter(|leader| *leader != self.node.0);
-            *last = if leader.is_some() { NotReady::Deadline } else { NotReady::NoLeader };
+            *timeout_error = if leader.is_some() { NotReady::Deadline } else { NotReady::NoLeader };
             if let Some(leader) = leader {
                 let mut client = PeerClient::new(self.transport.clone(), self.witness.clone(), NodeId(leader));
                 let mut role = self.role.subscribe();
@@ -261,6 +264,7 @@ impl Core {
         }
     }
 
+    /// Waits until Raft entry `index` has been applied, or the log stops.
     pub(super) async fn reach(&self, index: u64) -> Result<(), NotReady> {
         let mut applied = self.progress.index.subscribe();
         let mut stopped = self.stopped.subscribe();
@@ -275,19 +279,19 @@ impl Core {
     pub(super) async fn take_snapshot(&self) -> Result<u64, NotReady> {
         let mut metrics = self.raft.metrics();
         let wanted = self.progress.readable(&*self.machine).log_id.map_or(0, |id| id.index);
-        let covering = |metrics: &Metrics| {
+        let covering_snapshot = |metrics: &Metrics| {
             let newest = metrics.borrow_watched().snapshot?.index;
             if newest >= wanted { Some(newest) } else { None }
         };
         loop {
-            if let Some(index) = covering(&metrics) {
+            if let Some(index) = covering_snapshot(&metrics) {
                 return Ok(index);
             }
             self.raft.trigger().snapshot().await.map_err(|_| NotReady::Stopped)?;
             // Trigger again if no snapshot appears in time. openraft ignores the trigger while it is building an
             // earlier snapshot, and discards a snapshot that covers no entries.
             let retry_at = tokio::time::Instant::now() + SNAPSHOT_RETRY_DELAY;
-            while covering(&metrics).is_none() {
+            while covering_snapshot(&metrics).is_none() {
                 let Ok(changed) = tokio::time::timeout_at(retry_at, metrics.changed()).await else { break };
                 changed.map_err(|_| NotReady::Stopped)?;
             }

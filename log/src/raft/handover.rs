@@ -70,6 +70,7 @@ impl Core {
         self.stop().await;
     }
 
+    /// Writes a handover point at shutdown, if the cluster format has ended or this node is the only member.
     async fn write_last_snapshot(&self) -> io::Result<()> {
         if self.space.is_degraded() {
             return Err(io::ErrorKind::StorageFull.into());
@@ -90,7 +91,8 @@ impl Core {
         self.barrier(&mut NotReady::Deadline).await.map_err(io::Error::other)?;
         loop {
             self.reach(self.store.end() - 1).await.map_err(io::Error::other)?;
-            if self.take_snapshot().await.map_err(io::Error::other)? + 1 == self.store.end() {
+            let snapshot_index = self.take_snapshot().await.map_err(io::Error::other)?;
+            if snapshot_index + 1 == self.store.end() {
                 break;
             }
         }

@@ -16,6 +16,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 type Change = ChangeMembers<u64, BasicNode>;
 
+/// Values for openraft's `retain` argument: whether nodes that stop being voters remain as learners.
+const KEEP_FORMER_VOTERS: bool = true;
+const REMOVE_FORMER_VOTERS: bool = false;
+
 /// Forms a new cluster whose only member is `node`.
 ///
 /// # Errors
@@ -34,15 +38,15 @@ pub async fn bootstrap(raft: Raft<Types, Applier>, node: NodeId, address: String
 /// # Errors
 /// If Raft does not commit the change, for example because this node is not the leader.
 pub async fn add_learner(raft: Raft<Types, Applier>, node: NodeId, address: String) -> Result<(), MembershipError> {
-    let known = member(&raft.metrics(), node);
+    let existing = member(&raft.metrics(), node);
     let nodes = BTreeMap::from([(node.0, BasicNode::new(address.clone()))]);
-    let change = match known {
-        Some((known, _)) if known == address => return Ok(()),
+    let change = match existing {
+        Some((current_address, _)) if current_address == address => return Ok(()),
         // openraft warns that `SetNodes` can route messages to the wrong node. Pinned keys rule that out here.
         Some(_) => Change::SetNodes(nodes),
         None => Change::AddNodes(nodes),
     };
-    outcome(node, raft.change_membership(change, true).await)
+    outcome(node, raft.change_membership(change, KEEP_FORMER_VOTERS).await)
 }
 
 /// Replaces the set of voters. Former voters remain as learners.
@@ -57,12 +61,14 @@ pub async fn set_voters(raft: Raft<Types, Applier>, voters: BTreeSet<NodeId>) ->
         return Err(error);
     }
     let wanted: BTreeSet<u64> = voters.iter().map(|node| node.0).collect();
-    let now = raft.metrics().borrow_watched().membership_config.membership().get_joint_config().clone();
-    if matches!(&now[..], [voters] if *voters == wanted) {
+    let voter_sets = raft.metrics().borrow_watched().membership_config.membership().get_joint_config().clone();
+    // There are two sets while a change is unfinished.
+    if matches!(&voter_sets[..], [voters] if *voters == wanted) {
         return Ok(());
     }
-    let unknown = voters.iter().find(|node| member(&raft.metrics(), **node).is_none());
-    outcome(*unknown.unwrap_or(&first), raft.change_membership(Change::ReplaceAllVoters(wanted), true).await)
+    let non_member = voters.iter().find(|node| member(&raft.metrics(), **node).is_none());
+    let node_to_report = *non_member.unwrap_or(&first);
+    outcome(node_to_report, raft.change_membership(Change::ReplaceAllVoters(wanted), KEEP_FORMER_VOTERS).await)
 }
 
 /// Removes a voter or a learner from the cluster. Does nothing if `node` is not a member.
@@ -73,7 +79,7 @@ pub async fn remove(raft: Raft<Types, Applier>, node: NodeId) -> Result<(), Memb
     let Some((_, is_voter)) = member(&raft.metrics(), node) else { return not_leading(&raft).map_or(Ok(()), Err) };
     let nodes = BTreeSet::from([node.0]);
     let change = if is_voter { Change::RemoveVoters(nodes) } else { Change::RemoveNodes(nodes) };
-    outcome(node, raft.change_membership(change, false).await)
+    outcome(node, raft.change_membership(change, REMOVE_FORMER_VOTERS).await)
 }
 
 /// Starts a transfer of leadership to `node`, without waiting for it to complete.
@@ -85,7 +91,9 @@ pub async fn transfer(raft: Raft<Types, Applier>, node: NodeId) -> Result<(), Me
         return Err(error);
     }
     match member(&raft.metrics(), node) {
-        Some((_, true)) => raft.trigger().transfer_leader(node.0).await.map_err(|_| MembershipError::Stopped),
+        Some((_, is_voter)) if is_voter => {
+            raft.trigger().transfer_leader(node.0).await.map_err(|_| MembershipError::Stopped)
+        }
         _ => Err(MembershipError::UnknownNode { node }),
     }
 }
@@ -98,6 +106,7 @@ fn member(metrics: &Metrics, node: NodeId) -> Option<(String, bool)> {
     Some((address, members.voter_ids().any(|id| id == node.0)))
 }
 
+/// Returns the `NotLeader` error, or `None` if this node is the leader.
 fn not_leading(raft: &Raft<Types, Applier>) -> Option<MembershipError> {
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
@@ -109,6 +118,7 @@ fn not_leading(raft: &Raft<Types, Applier>) -> Option<MembershipError> {
 
 type Changed = Result<ClientWriteResponse<Types>, RaftError<Types, ClientWriteError<Types>>>;
 
+/// Translates Raft's response to a membership change. The error names `node` if Raft misses a member.
 fn outcome(node: NodeId, changed: Changed) -> Result<(), MembershipError> {
     match changed {
         Ok(_) => Ok(()),
@@ -143,7 +153,7 @@ impl Core {
             applied: metrics.last_applied.min(self.progress.applied.borrow().log_id).map(|id| id.index),
             snapshot: metrics.snapshot.as_ref().map(|id| id.index()),
             purged: metrics.purged.as_ref().map(|id| id.index()),
-            members: members.nodes().map(|(id, node)| peer(&metrics, &self.stall_tracker, *id, node)).collect(),
+            members: members.nodes().map(|(id, node)| peer_status(&metrics, &self.stall_tracker, *id, node)).collect(),
             changing: members.get_joint_config().len() > 1,
             incomplete: self.archive.is_incomplete(),
             repairing: self.witness.is_repairing(),
@@ -153,23 +163,28 @@ impl Core {
     }
 }
 
-fn peer(metrics: &RaftMetrics<Types>, stall_tracker: &StallTracker, id: u64, node: &BasicNode) -> PeerStatus {
+/// Describes the member `id`. Its replication progress is known only on the leader.
+fn peer_status(metrics: &RaftMetrics<Types>, stall_tracker: &StallTracker, id: u64, node: &BasicNode) -> PeerStatus {
     let voter = metrics.membership_config.membership().voter_ids().any(|voter| voter == id);
     let matched = if metrics.state == ServerState::Leader && id == metrics.id {
         metrics.last_log_index
     } else {
         metrics.replication.as_ref().and_then(|peers| *peers.get(&id)?).map(|log_id| log_id.index())
     };
-    let end = |index: Option<u64>| index.map_or(0, |index| index + 1);
-    let leads = metrics.replication.is_some();
-    let heard = metrics.heartbeat.as_ref().and_then(|peers| peers.get(&id)).cloned().flatten();
+    let entry_count = |index: Option<u64>| index.map_or(0, |index| index + 1);
+    let is_leader = metrics.replication.is_some();
+    let heard_at = metrics.heartbeat.as_ref().and_then(|peers| peers.get(&id)).cloned().flatten();
     PeerStatus {
         node: NodeId(id),
         address: node.addr.clone(),
         voter,
         matched,
-        lag: if leads { Some(end(metrics.last_log_index).saturating_sub(end(matched))) } else { None },
-        heard_ms: heard.map(|at| u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX)),
+        lag: if is_leader {
+            Some(entry_count(metrics.last_log_index).saturating_sub(entry_count(matched)))
+        } else {
+            None
+        },
+        heard_ms: heard_at.map(|at| u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX)),
         stalled_ms: stall_tracker.stalled_ms(id),
     }
 }

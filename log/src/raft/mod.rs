@@ -107,6 +107,7 @@ impl RaftLog {
         Box::pin(RaftLog::open(options, machine, transport, inbox))
     }
 
+    /// Opens the store and the archive, starts Raft, and spawns the log's background tasks.
     async fn open(
         options: Options,
         machine: Arc<dyn Machine>,
@@ -220,6 +221,7 @@ impl RaftLog {
 }
 
 impl Core {
+    /// Stops Raft and the background tasks, closes the files, and announces that the log has stopped.
     async fn stop(self: Arc<Self>) {
         // An error means that Raft has already stopped.
         let _ = self.raft.shutdown().await;

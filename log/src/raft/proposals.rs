@@ -24,12 +24,15 @@ pub fn propose(raft: &Raft<Types, Applier>, term: Term, frame: Bytes) -> impl Fu
     let write = raft.write(Payload(frame)).with_leader(term).responder(reply);
     // Raft's queue holds far more batches than the hub keeps in flight. If it is full or Raft has failed, the
     // responder is dropped and the outcome is unknown.
-    if !matches!(unconstrained(write.into_future()).now_or_never(), Some(Ok(()))) {
+    // Polling once, here, keeps the call order. `unconstrained` stops Tokio from making that poll yield.
+    let is_queued = matches!(unconstrained(write.into_future()).now_or_never(), Some(Ok(())));
+    if !is_queued {
         tracing::debug!("failed to propose a batch");
     }
     outcome_rx.map(|outcome| outcome.unwrap_or(Appended::Unknown))
 }
 
+/// Translates Raft's response to a proposal.
 fn outcome(result: ClientWriteResult<Types>) -> Appended {
     match result {
         Ok(written) => match written.data {

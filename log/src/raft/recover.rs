@@ -32,8 +32,8 @@ pub async fn make_sole_voter(options: Options, address: String) -> io::Result<()
 /// Appends a membership entry, in a new term, that makes `node` the only voter.
 async fn append(store: &mut LogStore, node: NodeId, address: String) -> io::Result<()> {
     let last = store.get_log_state().await?.last_log_id;
-    let voted = store.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
-    let term = voted.max(last.as_ref().map_or(0, term_of)) + 1;
+    let voted_term = store.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
+    let term = voted_term.max(last.as_ref().map_or(0, term_of)) + 1;
     let members = Membership::new(vec![BTreeSet::from([node.0])], BTreeMap::from([(node.0, BasicNode::new(address))]));
     let index = last.as_ref().map_or(0, |id| id.index() + 1);
     let entry = Entry::new_membership(log_id(term, index), members.map_err(io::Error::other)?);

@@ -53,6 +53,7 @@ pub async fn follow(core: Weak<Core>) {
     }
 }
 
+/// On the leader, records how many committed entries each member holds, and since when it has been stalled.
 fn sample(core: &Core) {
     let metrics = core.raft.metrics();
     let metrics = metrics.borrow_watched();
@@ -62,11 +63,12 @@ fn sample(core: &Core) {
     core.witness.learn(replication.iter().map(|(node, id)| (*node, id.next_index().min(committed))).collect());
     let written = metrics.last_log_index.map_or(0, |index| index + 1);
     let sampled = replication.iter().map(|(node, matched)| {
-        let heard = metrics.heartbeat.as_ref().and_then(|peers| peers.get(node)).cloned().flatten();
+        let heard_at = metrics.heartbeat.as_ref().and_then(|peers| peers.get(node)).cloned().flatten();
         let end = matched.next_index();
-        let is_expected_to_advance = end < written && heard.is_some_and(|at| at.elapsed() < SILENCE_MAX);
-        let unchanged = stall_tracker.get(node).copied().filter(|(before, _)| is_expected_to_advance && *before == end);
-        (*node, unchanged.unwrap_or((end, Instant::now())))
+        let is_expected_to_advance = end < written && heard_at.is_some_and(|at| at.elapsed() < SILENCE_MAX);
+        let ongoing_stall =
+            stall_tracker.get(node).copied().filter(|(previous_end, _)| is_expected_to_advance && *previous_end == end);
+        (*node, ongoing_stall.unwrap_or((end, Instant::now())))
     });
     let sampled = sampled.collect();
     *stall_tracker = sampled;

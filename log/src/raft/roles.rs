@@ -28,34 +28,35 @@ pub async fn run(
     role: watch::Sender<Role>,
     fault: watch::Sender<Option<Fault>>,
 ) {
-    let mut gone = false;
-    while !publish(&metrics, &role, &fault) && !gone {
-        gone = matches!(timeout(POLL_INTERVAL, server.changed()).await, Ok(Err(_)));
+    let mut is_channel_closed = false;
+    while !publish(&metrics, &role, &fault) && !is_channel_closed {
+        is_channel_closed = matches!(timeout(POLL_INTERVAL, server.changed()).await, Ok(Err(_)));
     }
     role.send_modify(|role| role.state = RoleState::Stopped);
 }
 
 /// Publishes the current role. Returns `true` if Raft has stopped.
 fn publish(metrics: &Metrics, role: &watch::Sender<Role>, fault: &watch::Sender<Option<Fault>>) -> bool {
-    let seen = metrics.borrow_watched();
+    let latest = metrics.borrow_watched();
     role.send_if_modified(|role| {
-        let next = next_role(role, &seen);
+        let next = next_role(role, &latest);
         std::mem::replace(role, next) != next
     });
-    match &seen.running_state {
+    match &latest.running_state {
         Ok(()) => return false,
         Err(Fatal::Stopped) => {}
         Err(fatal) => {
             fault.send_if_modified(|fault| {
-                let first = fault.is_none();
+                let is_first = fault.is_none();
                 fault.get_or_insert_with(|| Fault { what: fatal.to_string() });
-                first
+                is_first
             });
         }
     }
     true
 }
 
+/// Derives the node's role from Raft's metrics. `role` is the one that was published last.
 fn next_role(role: &Role, metrics: &RaftMetrics<Types>) -> Role {
     let term = metrics.current_term;
     let state = match metrics.state {

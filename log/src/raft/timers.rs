@@ -21,6 +21,7 @@ pub async fn run(raft: Raft<Types, Applier>, timer: SharedTimer, witness: Arc<Wi
             let metrics = metrics.borrow_watched();
             (metrics.current_term, metrics.state.is_leader())
         };
+        // `None` means that the election timer has expired.
         let wait = if is_leader { Some(HEARTBEAT_INTERVAL) } else { timer.lock().poll(term, jitter, Instant::now()) };
         let triggered = match wait {
             _ if is_leader => raft.trigger().heartbeat().await,

@@ -139,6 +139,7 @@ impl PeerClient {
         }
     }
 
+    /// Asks for a vote or a pre-vote. If the peer has seen this node hold more entries, starts the repair instead.
     async fn request_vote(&mut self, request: RaftRequest, deadline: Duration) -> io::Result<VoteResponse<Types>> {
         match self.request(request, deadline).await? {
             RaftResponse::Vote { vote, granted, last } => Ok(VoteResponse::new(Vote::from(vote), last, granted)),
@@ -159,6 +160,7 @@ impl PeerClient {
         }
     }
 
+    /// Sends one append on the heartbeat link, and waits for its response.
     async fn append_one(
         &mut self,
         request: &AppendEntriesRequest<Types>,
@@ -170,6 +172,7 @@ impl PeerClient {
         response.into_result()
     }
 
+    /// Sends a snapshot together with the projection, and returns the peer's vote.
     pub(super) async fn send_snapshot(
         &self,
         vote: Vote,
@@ -203,6 +206,7 @@ impl RaftNetworkV2<Types> for PeerClient {
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {
+        // A heartbeat client has no `ends`. It sends one request at a time, and stops after the first that fails.
         let Some(ends) = self.ends.clone() else {
             let deadline = option.hard_ttl();
             let one_by_one = stream::unfold((self, Some(input)), move |(client, input)| async move {
@@ -309,6 +313,7 @@ where
             if in_flight.send(number).await.is_err() {
                 return;
             }
+            // Only the first append on a link carries `held`.
             let message = encode_append(number, &request, std::mem::take(&mut held));
             let sent = within(APPEND_TIMEOUT, send_message(&mut *sender, &message)).await;
             drop(message);
@@ -342,11 +347,14 @@ where
 
 /// Waits until there are entries at or after `next`, or a new commit index has been pending for [`COMMIT_WAIT`].
 async fn wait_for_updates(ends: &mut watch::Receiver<LogEnds>, next: u64) {
-    let more = |ends: &LogEnds| ends.written > next;
-    let only_commit = ends.wait_for(|ends| more(ends) || ends.committed >= next).await.is_ok_and(|ends| !more(&ends));
-    if only_commit {
+    let has_new_entries = |ends: &LogEnds| ends.written > next;
+    let is_only_commit_new = ends
+        .wait_for(|ends| has_new_entries(ends) || ends.committed >= next)
+        .await
+        .is_ok_and(|ends| !has_new_entries(&ends));
+    if is_only_commit_new {
         // Wait briefly for entries to carry the new commit index. After a timeout, the index is sent alone.
-        let _ = timeout(COMMIT_WAIT, ends.wait_for(more)).await;
+        let _ = timeout(COMMIT_WAIT, ends.wait_for(has_new_entries)).await;
     }
 }
 

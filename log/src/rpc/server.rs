@@ -70,13 +70,14 @@ impl Server {
                 }
                 incoming = inbox.recv() => match incoming {
                     None => return,
-                    Some(incoming) => self.take(incoming, &hub, &mut links),
+                    Some(incoming) => self.dispatch_link(incoming, &hub, &mut links),
                 }
             }
         }
     }
 
-    fn take(&self, incoming: Incoming, hub: &mpsc::Sender<Incoming>, links: &mut JoinSet<()>) {
+    /// Passes an incoming link to the hub, or spawns a task that serves it.
+    fn dispatch_link(&self, incoming: Incoming, hub: &mpsc::Sender<Incoming>, links: &mut JoinSet<()>) {
         if incoming.kind.is_for_hub() {
             if let Err(TrySendError::Full(_)) = hub.try_send(incoming) {
                 tracing::warn!("dropped an incoming link: the hub's queue is full");
@@ -89,10 +90,10 @@ impl Server {
         let link = incoming.link;
         links.spawn(async move {
             let served = match kind {
-                LinkKind::Append => server.appends(from, link).await,
-                LinkKind::Heartbeat => server.heartbeats(from, link).await,
-                LinkKind::Vote | LinkKind::Read => server.requests(from, link).await,
-                LinkKind::Snapshot => server.snapshot(link).await,
+                LinkKind::Append => server.serve_appends(from, link).await,
+                LinkKind::Heartbeat => server.serve_heartbeats(from, link).await,
+                LinkKind::Vote | LinkKind::Read => server.serve_requests(from, link).await,
+                LinkKind::Snapshot => server.receive_snapshot(link).await,
                 LinkKind::Archive => server.archive.clone().serve(link, server.progress.applied.subscribe()).await,
                 LinkKind::Forward | LinkKind::Blob | LinkKind::Join => Ok(()),
             };
@@ -103,7 +104,7 @@ impl Server {
     }
 
     /// Responds to appends in order, each once its entries are durable, while reading ahead.
-    async fn appends(&self, from: NodeId, link: Link) -> io::Result<()> {
+    async fn serve_appends(&self, from: NodeId, link: Link) -> io::Result<()> {
         let (mut sender, receiver) = link.split();
         // Raft reads a bounded number of requests ahead, in a task that ends with this stream.
         let requests = stream::unfold((self.clone(), receiver, 0), move |(server, mut receiver, number)| async move {
@@ -159,6 +160,7 @@ impl Server {
     fn needs_snapshot_for(&self, entries: &[Entry]) -> bool {
         let is_older = |entry: &Entry| match &entry.payload {
             EntryPayload::Normal(Payload(frame)) => {
+                // A frame's first byte is its cluster format.
                 frame.first().is_some_and(|format| *format < self.network.machine.format())
             }
             _ => false,
@@ -177,6 +179,7 @@ impl Server {
         }
     }
 
+    /// Sends the newest snapshot to a node. Fails unless this node is the leader.
     async fn send_snapshot(&self, to: NodeId) -> io::Result<()> {
         let vote = {
             let metrics = self.raft.metrics();
@@ -190,7 +193,8 @@ impl Server {
         self.network.snapshot_client(to).send_snapshot(vote, file, MESSAGE_DEADLINE).await.map(drop)
     }
 
-    async fn heartbeats(&self, from: NodeId, mut link: Link) -> io::Result<()> {
+    /// Responds to heartbeats one at a time. Each of them restarts the election timer.
+    async fn serve_heartbeats(&self, from: NodeId, mut link: Link) -> io::Result<()> {
         let (sender, receiver) = link.halves();
         while let Some((number, request)) = self.next_append(from, receiver).await? {
             self.timer.lock().heartbeat(request.vote.leader_id.term, tokio::time::Instant::now());
@@ -206,7 +210,8 @@ impl Server {
         Ok(())
     }
 
-    async fn requests(&self, from: NodeId, mut link: Link) -> io::Result<()> {
+    /// Responds to each [`RaftRequest`] on a link until the peer closes it.
+    async fn serve_requests(&self, from: NodeId, mut link: Link) -> io::Result<()> {
         let (sender, receiver) = link.halves();
         while let Some(message) = recv_message(receiver).await? {
             let request: Numbered<RaftRequest> = decode_message(&message, "a request")?;
@@ -219,11 +224,13 @@ impl Server {
         Ok(())
     }
 
+    /// Handles one request. A rolled-back node neither gets a vote nor gives one.
     async fn respond(&self, from: NodeId, request: RaftRequest) -> io::Result<RaftResponse> {
         if let RaftRequest::PreVote(vote) | RaftRequest::Vote(vote) = &request {
             self.witness.check_own_log(from, vote.held);
             let held = self.witness.held_by(from);
-            if vote.last.map_or(0, |id| id.index + 1) < held {
+            let candidate_log_end = vote.last.map_or(0, |id| id.index + 1);
+            if candidate_log_end < held {
                 return Ok(RaftResponse::RolledBack { held });
             }
         }
@@ -260,7 +267,8 @@ impl Server {
         })
     }
 
-    async fn snapshot(&self, mut link: Link) -> io::Result<()> {
+    /// Receives and installs a snapshot, then responds with this node's vote.
+    async fn receive_snapshot(&self, mut link: Link) -> io::Result<()> {
         let (sender, receiver) = link.halves();
 
         // Outside the snapshot directory, so that a restart never loads a snapshot that Raft did not install.
@@ -274,11 +282,11 @@ impl Server {
     }
 
     /// Verifies a received snapshot and passes it to Raft.
-    async fn install(&self, vote: Vote, received: &str) -> io::Result<Vote> {
-        let file = SnapshotFile { files: self.files.clone(), name: received.to_owned() };
-        let read = file.clone();
+    async fn install(&self, vote: Vote, file_name: &str) -> io::Result<Vote> {
+        let file = SnapshotFile { files: self.files.clone(), name: file_name.to_owned() };
+        let unverified = file.clone();
         let verify = move || {
-            let mut reader = read.open()?;
+            let mut reader = unverified.open()?;
             let head = reader.header.clone();
             // Verify both sections: the state, then the projection.
             reader.section(|_| ())?;

@@ -42,8 +42,10 @@ pub async fn send(
         within(deadline, send_message(sender, &to_bytes(&SnapshotPart::Chunk(&chunk)))).await?;
     }
     within(deadline, send_message(sender, &to_bytes(&SnapshotPart::End))).await?;
-    let installing = deadline.saturating_mul(u32::try_from(1 + bytes / INSTALL_BYTES_PER_DEADLINE).unwrap_or(u32::MAX));
-    let message = within(installing, recv_message(receiver)).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
+
+    let install_steps = u32::try_from(1 + bytes / INSTALL_BYTES_PER_DEADLINE).unwrap_or(u32::MAX);
+    let install_deadline = deadline.saturating_mul(install_steps);
+    let message = within(install_deadline, recv_message(receiver)).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
     let response: Result<EncodedVote, String> = decode_message(&message, "a snapshot response")?;
     response.map(Vote::from).map_err(io::Error::other)
 }

@@ -25,13 +25,14 @@ const MORE: u8 = 1;
 pub async fn send_message(sender: &mut dyn FrameSender, message: &[u8]) -> io::Result<()> {
     let mut parts = message.chunks(FRAME_BYTES_MAX - 1).peekable();
     loop {
+        // An empty message still takes one frame.
         let part = parts.next().unwrap_or(&[]);
-        let last = parts.peek().is_none();
+        let is_last = parts.peek().is_none();
         let mut frame = Vec::with_capacity(part.len() + 1);
-        frame.push(if last { LAST } else { MORE });
+        frame.push(if is_last { LAST } else { MORE });
         frame.extend_from_slice(part);
         sender.send(frame.into()).await?;
-        if last {
+        if is_last {
             return Ok(());
         }
     }
@@ -42,23 +43,24 @@ pub async fn send_message(sender: &mut dyn FrameSender, message: &[u8]) -> io::R
 /// # Errors
 /// If the link is broken or the message is too large.
 pub async fn recv_message(receiver: &mut dyn FrameReceiver) -> io::Result<Option<Bytes>> {
-    let mut whole: Vec<u8> = Vec::new();
+    let mut message: Vec<u8> = Vec::new();
     loop {
         let Some(mut frame) = receiver.recv().await? else {
-            return if whole.is_empty() { Ok(None) } else { Err(io::ErrorKind::UnexpectedEof.into()) };
+            return if message.is_empty() { Ok(None) } else { Err(io::ErrorKind::UnexpectedEof.into()) };
         };
-        let kind = if frame.has_remaining() { frame.get_u8() } else { u8::MAX };
-        match kind {
-            LAST if whole.is_empty() => return Ok(Some(frame)),
+        // An empty frame gets an invalid marker, and is rejected below.
+        let marker = if frame.has_remaining() { frame.get_u8() } else { u8::MAX };
+        match marker {
+            LAST if message.is_empty() => return Ok(Some(frame)),
             LAST | MORE => {}
             _ => return Err(invalid_data("invalid frame marker")),
         }
-        if whole.len() + frame.len() > MESSAGE_BYTES_MAX {
+        if message.len() + frame.len() > MESSAGE_BYTES_MAX {
             return Err(invalid_data("message exceeds 8 MiB"));
         }
-        whole.extend_from_slice(&frame);
-        if kind == LAST {
-            return Ok(Some(whole.into()));
+        message.extend_from_slice(&frame);
+        if marker == LAST {
+            return Ok(Some(message.into()));
         }
     }
 }
@@ -195,6 +197,7 @@ pub fn decode_append(message: &Bytes) -> io::Result<(u64, AppendEntriesRequest<T
     let (head, rest): (AppendHeader, &[u8]) =
         postcard::take_from_bytes(message).map_err(|_| invalid_data("malformed append header"))?;
     let mut rest = message.slice_ref(rest);
+    // The count comes from the peer, so the allocation is capped.
     let mut entries = Vec::with_capacity(head.lengths.len().min(1024));
     for length in head.lengths {
         if rest.len() < length as usize {

@@ -68,6 +68,7 @@ impl SnapshotFile {
     pub(crate) fn verify(&self) -> io::Result<SnapshotHead> {
         let mut reader = self.open()?;
         let head = reader.header.clone();
+        // Skipping a section verifies its checksum.
         reader.section(|_| ()).and_then(|()| reader.finish()).map_err(|error| self.named(error))?;
         Ok(head)
     }
@@ -174,22 +175,22 @@ pub fn remove_older(files: &Arc<dyn Files>, keep: &SnapshotFile) -> io::Result<(
     // Pruning may remove a snapshot at any time, so a file whose size cannot be read counts as empty.
     let mut lengths: Vec<u64> = names.iter().map(|name| files.length(name).unwrap_or(0)).collect();
     while names.len() > HISTORY_MAX || lengths.iter().sum::<u64>() > HISTORY_BYTES_MAX {
-        let least = most_redundant(&names);
-        files.remove(&names.remove(least))?;
-        lengths.remove(least);
+        let position = most_redundant(&names);
+        files.remove(&names.remove(position))?;
+        lengths.remove(position);
     }
     Ok(())
 }
 
-/// Returns the snapshot whose removal leaves the smallest gap.
+/// Returns the position in `names` of the snapshot whose removal leaves the smallest gap.
 fn most_redundant(names: &[String]) -> usize {
-    let index =
+    let raft_index_of =
         |name: &String| name[FOLDER.len() + 1..].split('-').next().and_then(|digits| digits.parse::<u64>().ok());
     // Removing a snapshot leaves a gap between its two neighbours. The first one's predecessor is the start of the log.
     let mut indices = vec![0];
-    indices.extend(names.iter().map(|name| index(name).unwrap_or(0)));
+    indices.extend(names.iter().map(|name| raft_index_of(name).unwrap_or(0)));
     let gaps = indices.windows(3).map(|window| window[2] - window[0]).enumerate();
-    gaps.min_by_key(|(_, gap)| *gap).map_or(0, |(at, _)| at)
+    gaps.min_by_key(|(_, gap)| *gap).map_or(0, |(position, _)| position)
 }
 
 /// Deletes the historical snapshots if disk space would be low after writing another `bytes`.

@@ -87,7 +87,10 @@ impl<W: Write> SnapshotWriter<W> {
         let mut section =
             SectionWriter { out: &mut self.out, hasher: self.hasher.clone(), chunk: Vec::new(), failure: None };
         let written = write(&mut section);
-        section.failure.take().map_or(written, Err)?;
+        if let Some(output_error) = section.failure.take() {
+            return Err(output_error);
+        }
+        written?;
         section.write_chunk()?;
         section.out.write_all(&frame(END, section.hasher.finalize().as_bytes()))
     }
@@ -125,9 +128,9 @@ impl Write for SectionWriter<'_> {
         if let Some(failure) = &self.failure {
             return Err(copy_of(failure));
         }
-        let taken = bytes.len().min(CHUNK_BYTES - self.chunk.len());
-        self.chunk.extend_from_slice(&bytes[..taken]);
-        Ok(taken)
+        let accepted_bytes = bytes.len().min(CHUNK_BYTES - self.chunk.len());
+        self.chunk.extend_from_slice(&bytes[..accepted_bytes]);
+        Ok(accepted_bytes)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -212,7 +215,10 @@ impl<R: Read> SnapshotReader<R> {
         section.next = section.read_chunk()?;
         let value = read(&mut section);
         let skipped = io::copy(&mut section, &mut io::sink());
-        section.failure.map_or(skipped, Err).map(|_| value)
+        if let Some(input_error) = section.failure {
+            return Err(input_error);
+        }
+        skipped.map(|_| value)
     }
 
     /// Checks that the input ends here.
@@ -238,6 +244,7 @@ struct SectionReader<'a> {
 }
 
 impl SectionReader<'_> {
+    /// Returns the next chunk of data, or `None` after an end frame with the right digest.
     fn read_chunk(&mut self) -> io::Result<Option<Vec<u8>>> {
         match read_frame(self.input)? {
             (DATA, chunk) if !chunk.is_empty() => {
@@ -252,9 +259,9 @@ impl SectionReader<'_> {
 
 impl Read for SectionReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.chunk.position() == self.chunk.get_ref().len() as u64
-            && let Some(chunk) = self.next.take()
-        {
+        // Stay one frame ahead, so that the last chunk is handed out only after the digest has been verified.
+        let is_chunk_consumed = self.chunk.position() == self.chunk.get_ref().len() as u64;
+        if is_chunk_consumed && let Some(chunk) = self.next.take() {
             match self.read_chunk() {
                 Ok(next) => (self.chunk, self.next) = (io::Cursor::new(chunk), next),
                 Err(error) => self.failure = Some(error),
@@ -275,6 +282,7 @@ fn read_frame(input: &mut dyn Read) -> io::Result<(u8, Vec<u8>)> {
     };
     let mut bytes = vec![0; FRAME_HEADER_BYTES];
     fill(&mut bytes)?;
+    // The payload's length follows the frame's version byte.
     let length = u32::from_le_bytes([bytes[1], bytes[2], bytes[3], bytes[4]]) as usize;
     if length > CHUNK_BYTES {
         return Err(corrupt("invalid frame length"));

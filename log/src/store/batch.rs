@@ -72,6 +72,7 @@ impl Batch {
 
     /// The batch's sequence number in the journal, or `None` if it was not journaled.
     pub fn number(&self) -> Option<u64> {
+        // `Journal::write` fills in these bytes of the header. Until then they are zero.
         let number = u64::from_le_bytes(self.0[8..16].try_into().expect("the slice is 8 bytes long"));
         if number > 0 { Some(number) } else { None }
     }
@@ -92,20 +93,20 @@ impl Batch {
             if rest.is_empty() {
                 return None;
             }
-            let step = step(rest);
-            rest = step.as_ref().map_or(&[], |(_, _, behind)| *behind);
+            let step = split_first_step(rest);
+            rest = step.as_ref().map_or(&[], |(_, _, remaining)| *remaining);
             Some(step.map(|(step, record, _)| (step, record)))
         })
     }
 }
 
 /// Splits off the first step, returning it with its record and the remaining bytes.
-fn step(bytes: &[u8]) -> io::Result<(Step, &[u8], &[u8])> {
-    let bad = || io::Error::new(io::ErrorKind::InvalidData, "the journal contains a malformed step");
-    let (step, rest) = postcard::take_from_bytes::<Step>(bytes).map_err(|_| bad())?;
-    let length = if let Step::Put { bytes, .. } = step { bytes as usize } else { 0 };
-    let (record, behind) = rest.split_at_checked(length).ok_or_else(bad)?;
-    Ok((step, record, behind))
+fn split_first_step(bytes: &[u8]) -> io::Result<(Step, &[u8], &[u8])> {
+    let malformed = || io::Error::new(io::ErrorKind::InvalidData, "the journal contains a malformed step");
+    let (step, rest) = postcard::take_from_bytes::<Step>(bytes).map_err(|_| malformed())?;
+    let record_bytes = if let Step::Put { bytes, .. } = step { bytes as usize } else { 0 };
+    let (record, remaining) = rest.split_at_checked(record_bytes).ok_or_else(malformed)?;
+    Ok((step, record, remaining))
 }
 
 #[cfg(test)]

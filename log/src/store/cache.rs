@@ -49,10 +49,12 @@ impl LogCache {
             self.cache.clear();
             self.cache_bytes = 0;
         }
-        if self.first == self.end() {
+        let is_log_empty = self.first == self.end();
+        if is_log_empty {
             self.first = id.index;
         }
-        let bytes = ENTRY_BYTES + if let EntryPayload::Normal(p) = &entry.payload { p.0.len() } else { 0 };
+        let payload_bytes = if let EntryPayload::Normal(payload) = &entry.payload { payload.0.len() } else { 0 };
+        let bytes = ENTRY_BYTES + payload_bytes;
         self.cache_bytes += bytes;
         self.last = Some(id);
         self.cache.push_back(Cached { entry, bytes, append });
@@ -90,15 +92,15 @@ impl LogCache {
     pub fn truncate_after(&mut self, last: Option<LogId>) {
         self.last = last.or(self.purged);
         self.first = self.first.min(self.end());
-        while self.cache.back().is_some_and(|c| c.entry.index() >= self.end()) {
-            self.cache_bytes -= self.cache.pop_back().map_or(0, |c| c.bytes);
+        while self.cache.back().is_some_and(|cached| cached.entry.index() >= self.end()) {
+            self.cache_bytes -= self.cache.pop_back().map_or(0, |cached| cached.bytes);
         }
     }
 
     /// Removes the entries up to and including `upto`.
     pub fn purge(&mut self, upto: LogId) {
-        while self.cache.front().is_some_and(|c| c.entry.index() <= upto.index) {
-            self.cache_bytes -= self.cache.pop_front().map_or(0, |c| c.bytes);
+        while self.cache.front().is_some_and(|cached| cached.entry.index() <= upto.index) {
+            self.cache_bytes -= self.cache.pop_front().map_or(0, |cached| cached.bytes);
         }
         if self.end() <= upto.index {
             self.last = Some(upto);

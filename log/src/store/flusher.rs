@@ -37,9 +37,9 @@ impl Flusher {
         let run = move || {
             for pending in queue {
                 let upto = pending.upto;
-                let done = flush(&shared, pending);
-                let stop = done.is_err();
-                if results.send(done.map(|()| upto)).is_err() || stop {
+                let outcome = flush(&shared, pending);
+                let has_failed = outcome.is_err();
+                if results.send(outcome.map(|()| upto)).is_err() || has_failed {
                     break;
                 }
             }

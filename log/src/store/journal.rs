@@ -62,11 +62,11 @@ impl Journal {
         let mut journal = Journal { device, key, half_bytes, half: 0, filled: 0, next: 0 };
         let mut found = journal.scan(0)?;
         let newest = |found: &[Found]| found.iter().map(|f| f.number).max();
-        let newest_of_first = newest(&found);
+        let newest_in_first_half = newest(&found);
         found.append(&mut journal.scan(1)?);
         // Continue in the half that does not contain the newest batch. That batch must survive until a newer one is
         // durable, because it distinguishes this journal from a stale copy.
-        if newest_of_first.is_some() && newest_of_first == newest(&found) {
+        if newest_in_first_half.is_some() && newest_in_first_half == newest(&found) {
             journal.half = 1;
         }
         if let Some(written) = written
@@ -92,15 +92,15 @@ impl Journal {
         let mut bytes = vec![0; self.half_bytes];
         self.device.read((half * self.half_bytes) as u64, &mut bytes)?;
         let mut found = Vec::new();
-        let mut at = 0;
-        while at + BLOCK_BYTES <= bytes.len() {
-            match self.verified(&bytes[at..]) {
-                Some(one) => {
-                    at += padded(one.batch.written().len());
-                    found.push(one);
+        let mut offset = 0;
+        while offset + BLOCK_BYTES <= bytes.len() {
+            match self.verified(&bytes[offset..]) {
+                Some(valid) => {
+                    offset += padded(valid.batch.written().len());
+                    found.push(valid);
                 }
                 // Torn or overwritten, but a later block may still start a valid batch.
-                None => at += BLOCK_BYTES,
+                None => offset += BLOCK_BYTES,
             }
         }
         Ok(found)
@@ -159,19 +159,20 @@ impl Journal {
         assert!(self.has_room(batch), "the batch does not fit in the journal");
         let bytes = batch.bytes_mut();
         let length = u32::try_from(bytes.len() - HEADER_BYTES).expect("batch exceeds 4 GiB");
+        // The module's documentation describes the header's layout.
         bytes[..4].copy_from_slice(&MAGIC);
         bytes[4..8].copy_from_slice(&length.to_le_bytes());
         bytes[8..16].copy_from_slice(&self.next.to_le_bytes());
         let digest = self.digest(&bytes[..16], &bytes[HEADER_BYTES..]);
         bytes[16..HEADER_BYTES].copy_from_slice(&digest);
-        let end = bytes.len();
+        let unpadded_length = bytes.len();
         // Write whole blocks to avoid a read-modify-write in the file system.
-        bytes.resize(padded(end), 0);
+        bytes.resize(padded(unpadded_length), 0);
         let offset = self.half * self.half_bytes + self.filled;
         self.device.write(offset as u64, bytes)?;
         self.device.sync_data()?;
         self.filled += bytes.len();
-        bytes.truncate(end);
+        bytes.truncate(unpadded_length);
         self.next += 1;
         Ok(())
     }

@@ -166,10 +166,12 @@ impl LogStore {
     /// Whether all entries from `index` onwards are available, rather than purged or replaced by a snapshot.
     pub fn holds_from(&self, index: u64) -> bool {
         let state = self.shared.state();
-        let gone = state.log.purged.map(|id| id.index).max(state.installed);
+        let last_replaced = state.log.purged.map(|id| id.index).max(state.installed);
         // Entries up to an installed snapshot count only if the log still has all of them from `index` to the snapshot.
         // A log that stops short of the snapshot may end in entries that were never committed.
-        gone.is_none_or(|gone| gone < index || (state.log.first <= index && gone < state.log.end()))
+        last_replaced.is_none_or(|last_replaced| {
+            last_replaced < index || (state.log.first <= index && last_replaced < state.log.end())
+        })
     }
 
     /// Notes that a snapshot has replaced the entries up to `index`, which are about to be purged.
@@ -187,7 +189,7 @@ impl LogStore {
     /// # Errors
     /// If the store has failed or been closed.
     pub async fn wait_durable(&self) -> io::Result<()> {
-        self.change(|done| Command::Barrier { done }).await
+        self.queue_and_wait(|done| Command::Barrier { done }).await
     }
 
     /// Completes all queued writes, then closes the files.
@@ -203,7 +205,8 @@ impl LogStore {
         self.commands.send(command).await.map_err(|_| io::Error::other("the log store has stopped"))
     }
 
-    async fn change(&self, command: impl FnOnce(Callback) -> Command) -> io::Result<()> {
+    /// Queues the command that `command` builds around a callback, and waits until it is durable.
+    async fn queue_and_wait(&self, command: impl FnOnce(Callback) -> Command) -> io::Result<()> {
         let (done, outcome) = oneshot::channel();
         let callback = Box::new(move |result| {
             // Raft may have stopped waiting.
@@ -224,6 +227,7 @@ impl Shared {
         self.state().log.flushed(append);
     }
 
+    /// Checks the free disk space after an fsync, and reports the fsync to the observer.
     fn observe_fsync(&self, took: Duration, entries: usize) {
         self.space.check();
         if let Some(observe) = &self.on_fsync {
@@ -238,14 +242,14 @@ impl Shared {
         if self.is_closed.load(Ordering::SeqCst) {
             return tracing::debug!(what, "the log store was used after it was closed");
         }
-        let first = self.fault.send_if_modified(|fault| {
-            let first = fault.is_none();
-            if first {
+        let is_first_fault = self.fault.send_if_modified(|fault| {
+            let is_first_fault = fault.is_none();
+            if is_first_fault {
                 *fault = Some(Fault { what: what.into() });
             }
-            first
+            is_first_fault
         });
-        if first {
+        if is_first_fault {
             tracing::error!(what, "the log store failed");
             // Free the reserve in case the disk is full. If this fails, so does the next step, which logs the error.
             let _ = self.files.reserve(0);
@@ -287,7 +291,7 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let encoded = EncodedVote::from(vote);
-        self.change(|done| Command::Vote { vote: encoded, done }).await?;
+        self.queue_and_wait(|done| Command::Vote { vote: encoded, done }).await?;
         self.shared.state().log.vote = Some(*vote);
         Ok(())
     }
@@ -332,11 +336,11 @@ impl RaftLogStorage<Types> for LogStore {
             state.log.truncate_after(last);
         }
         self.shared.ends.send_modify(|ends| ends.written = first);
-        self.change(|done| Command::Truncate { first, done }).await
+        self.queue_and_wait(|done| Command::Truncate { first, done }).await
     }
 
     async fn purge(&mut self, upto: LogIdOf<Types>) -> io::Result<()> {
         self.shared.state().log.purge(upto);
-        self.change(|done| Command::Purge { upto, done }).await
+        self.queue_and_wait(|done| Command::Purge { upto, done }).await
     }
 }

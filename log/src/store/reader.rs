@@ -24,6 +24,7 @@ impl LogStore {
 }
 
 impl Shared {
+    /// Reads the first entries of `first..end` from either the cache or redb, never from both.
     fn slice(&self, first: u64, end: u64) -> io::Result<Vec<Entry>> {
         loop {
             let (first, disk_end) = {
@@ -51,6 +52,7 @@ impl Shared {
     }
 }
 
+/// Returns a range's first index and its exclusive end.
 fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let first = match range.start_bound() {
         Bound::Included(index) => *index,
@@ -70,13 +72,13 @@ impl RaftLogReader<Types> for LogStore {
         &mut self,
         range: RB,
     ) -> io::Result<Vec<Entry>> {
-        let (mut at, end) = bounds(&range);
+        let (mut next_index, end) = bounds(&range);
         let mut all = Vec::new();
         loop {
-            let entries = self.slice(at, end)?;
+            let entries = self.slice(next_index, end)?;
             match entries.last() {
                 None => return Ok(all),
-                Some(last) => at = last.log_id.index() + 1,
+                Some(last) => next_index = last.log_id.index() + 1,
             }
             all.extend(entries);
         }
@@ -96,8 +98,8 @@ impl RaftLogReader<Types> for LogStore {
         RB: RangeBounds<u64> + Clone + Debug + Send,
     {
         let (first, end) = bounds(&range);
-        let slices = stream::try_unfold((self.clone(), first), move |(store, at)| async move {
-            let entries = store.slice(at, end)?;
+        let slices = stream::try_unfold((self.clone(), first), move |(store, slice_start)| async move {
+            let entries = store.slice(slice_start, end)?;
             let next = entries.last().map(|last| last.log_id.index() + 1);
             io::Result::Ok(next.map(|next| (stream::iter(entries.into_iter().map(Ok)), (store, next))))
         });

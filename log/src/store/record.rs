@@ -36,14 +36,15 @@ pub fn length(entry_bytes: usize) -> usize {
 /// Appends a record to `out` and returns the new chain digest. The entry is passed in two pieces to avoid a copy.
 pub fn append(out: &mut Vec<u8>, before: &ChainDigest, (head, rest): (&[u8], &[u8])) -> ChainDigest {
     let start = out.len();
+    // The frame's header and the second digest depend on the entry, so they start as zeros.
     out.extend_from_slice(&[0; FRAME_HEADER_BYTES]);
     out.extend_from_slice(before);
     out.extend_from_slice(&[0; DIGESTS_BYTES / 2]);
     out.extend_from_slice(head);
     out.extend_from_slice(rest);
-    let entry = start + length(0);
-    let after = chain(before, &out[entry..]);
-    out[entry - DIGESTS_BYTES / 2..entry].copy_from_slice(&after);
+    let entry_start = start + length(0);
+    let after = chain(before, &out[entry_start..]);
+    out[entry_start - DIGESTS_BYTES / 2..entry_start].copy_from_slice(&after);
     frame_in_place(VERSION, &mut out[start..]);
     after
 }

@@ -57,7 +57,7 @@ impl Space {
 
     /// Checks free space, unless it was checked recently.
     pub fn check(&self) {
-        if self.due() {
+        if self.claim_check() {
             self.balance(false);
         }
     }
@@ -79,14 +79,14 @@ impl Space {
         let free = free_bytes();
         // The first portion of the reserve is spent without a request, so that entries in flight are stored and agents
         // keep their leases.
-        let may_spend = *left == PORTIONS || is_urgent && *left > 0;
+        let may_spend = *left == PORTIONS || (is_urgent && *left > 0);
         if free < portion_bytes / 2 && may_spend {
             *left -= 1;
             tracing::warn!(free, portions_left = *left, "the disk is full; spending a portion of the reserve");
             if let Err(error) = self.files.reserve(*left * portion_bytes) {
                 tracing::warn!(%error, "failed to release the disk reserve");
             }
-        } else if *left < PORTIONS && free >= 2 * self.reserve_bytes && self.take_reserve() {
+        } else if *left < PORTIONS && free >= 2 * self.reserve_bytes && self.allocate_reserve() {
             *left = PORTIONS;
         }
         let is_full = free_bytes() < portion_bytes / 2;
@@ -122,7 +122,7 @@ impl Space {
     }
 
     /// Allocates the reserve. Returns `false` if it does not fit.
-    fn take_reserve(&self) -> bool {
+    fn allocate_reserve(&self) -> bool {
         match self.files.reserve(self.reserve_bytes) {
             Err(error) if is_disk_full(&error) => false,
             Err(error) => {
@@ -133,7 +133,8 @@ impl Space {
         }
     }
 
-    fn due(&self) -> bool {
+    /// Returns whether it is time for another check, and if so, restarts the interval.
+    fn claim_check(&self) -> bool {
         let now = Instant::now();
         let mut checked = self.checked.lock().unwrap_or_else(PoisonError::into_inner);
         let due = checked.is_none_or(|at| now.duration_since(at) >= CHECK_INTERVAL);

@@ -110,7 +110,8 @@ impl Table {
         Ok((table, journal, recovered))
     }
 
-    /// Checks that the store belongs to this node, claiming it if it is new. Returns the recorded journal state.
+    /// Checks that the store belongs to this node, claiming it if it is new. Returns the recorded journal state,
+    /// and the sequence number of the last batch that was flushed from the journal.
     ///
     /// # Errors
     /// `InvalidData` if the store belongs to another node, or `Unsupported` if it has a different format version.
@@ -119,7 +120,7 @@ impl Table {
         let mut journaled = JournalState { key: [0; 32], flushed: 0 };
         let mut owners_key = public_key;
         let mut written = None;
-        self.with(|database| {
+        self.with_database(|database| {
             let transaction = database.begin_write().map_err(io::Error::other)?;
             {
                 transaction.open_table(LOG).map_err(io::Error::other)?;
@@ -162,10 +163,11 @@ impl Table {
         Ok((journaled, written))
     }
 
-    fn with<R>(&self, use_it: impl FnOnce(&Database) -> io::Result<R>) -> io::Result<R> {
+    /// Runs `work` on the database. Fails if the store has been closed.
+    fn with_database<R>(&self, work: impl FnOnce(&Database) -> io::Result<R>) -> io::Result<R> {
         let guard = self.0.read().unwrap_or_else(PoisonError::into_inner);
         let database = guard.as_ref().ok_or_else(|| io::Error::other("the log store is closed"))?;
-        use_it(database)
+        work(database)
     }
 
     /// Applies batches in one transaction. `upto` is the sequence number of the last one.
@@ -200,7 +202,7 @@ impl Table {
 
     /// Runs `changes` in one durable transaction.
     fn commit(&self, changes: impl FnOnce(&mut Change<'_>) -> io::Result<()>) -> io::Result<()> {
-        self.with(|database| {
+        self.with_database(|database| {
             let mut transaction = database.begin_write().map_err(io::Error::other)?;
             transaction.set_durability(Durability::Immediate).map_err(io::Error::other)?;
             {
@@ -217,14 +219,14 @@ impl Table {
     /// # Errors
     /// If the database cannot be read, or a record is corrupt.
     pub fn read(&self, first: u64, end: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
-        self.with(|database| {
+        self.with_database(|database| {
             let transaction = database.begin_read().map_err(io::Error::other)?;
             let log = transaction.open_table(LOG).map_err(io::Error::other)?;
-            let mut before = None;
+            let mut previous_digest = None;
             if let Some(index) = first.checked_sub(1)
                 && let Some(bytes) = log.get(index).map_err(io::Error::other)?
             {
-                before = Some(record::digests(index, bytes.value())?.after);
+                previous_digest = Some(record::digests(index, bytes.value())?.after);
             }
             let mut entries = Vec::new();
             let mut bytes = 0;
@@ -234,8 +236,8 @@ impl Table {
                 if index != first + entries.len() as u64 {
                     break;
                 }
-                let (entry, after) = verified(index, value.value(), before)?;
-                before = Some(after);
+                let (entry, after) = decode_and_verify(index, value.value(), previous_digest)?;
+                previous_digest = Some(after);
                 bytes += value.value().len();
                 entries.push(entry);
                 if bytes >= bytes_max {
@@ -251,7 +253,7 @@ impl Table {
     /// # Errors
     /// If the database cannot be read, or a record is corrupt.
     pub fn digest_after(&self, index: u64) -> io::Result<Option<ChainDigest>> {
-        self.with(|database| {
+        self.with_database(|database| {
             let transaction = database.begin_read().map_err(io::Error::other)?;
             let log = transaction.open_table(LOG).map_err(io::Error::other)?;
             match log.get(index).map_err(io::Error::other)? {
@@ -266,6 +268,7 @@ impl Table {
     /// # Errors
     /// `InvalidData` if there is no such record.
     pub fn end_at(&self, index: u64) -> io::Result<ChainEnd> {
+        // A read returns one record even with a limit of 0 bytes.
         let entries = self.read(index, index + 1, 0)?;
         let entry = entries.first().ok_or_else(|| corrupt(index, "record is missing"))?;
         let digest = self.digest_after(index)?.ok_or_else(|| corrupt(index, "record is missing"))?;
@@ -274,7 +277,7 @@ impl Table {
 
     /// Verifies every record and the hash chain from end to end.
     fn verify(&self) -> io::Result<Recovered> {
-        self.with(|database| {
+        self.with_database(|database| {
             let transaction = database.begin_read().map_err(io::Error::other)?;
             let meta = transaction.open_table(META).map_err(io::Error::other)?;
             let log = transaction.open_table(LOG).map_err(io::Error::other)?;
@@ -285,28 +288,29 @@ impl Table {
                 ..Recovered::default()
             };
             let tail: ChainEnd = get_meta(&meta, "tail")?.unwrap_or_default();
-            let mut at = recovered.purged;
+            let mut verified_end = recovered.purged;
             let saved_commit = recovered.committed;
-            recovered.first = at.log_id.map_or(0, |purged| purged.index + 1);
+            recovered.first = verified_end.log_id.map_or(0, |purged| purged.index + 1);
             // The commit index can be saved before its entry, so it is valid only if that entry is present or was
             // purged.
-            recovered.committed = saved_commit.filter(|n| at.log_id.is_some_and(|purged| n.index <= purged.index));
+            recovered.committed =
+                saved_commit.filter(|commit| verified_end.log_id.is_some_and(|purged| commit.index <= purged.index));
             for item in log.range::<u64>(..).map_err(io::Error::other)? {
                 let (key, value) = item.map_err(io::Error::other)?;
                 let index = key.value();
-                if at.log_id.is_some_and(|id| id.index + 1 != index) {
+                if verified_end.log_id.is_some_and(|id| id.index + 1 != index) {
                     return Err(corrupt(index, "preceding records are missing"));
                 }
-                if at.log_id.is_none() {
+                if verified_end.log_id.is_none() {
                     recovered.first = index;
                 }
-                let (entry, digest) = verified(index, value.value(), Some(at.digest))?;
-                at = ChainEnd { log_id: Some(entry.log_id), digest };
-                if saved_commit == at.log_id {
+                let (entry, digest) = decode_and_verify(index, value.value(), Some(verified_end.digest))?;
+                verified_end = ChainEnd { log_id: Some(entry.log_id), digest };
+                if saved_commit == verified_end.log_id {
                     recovered.committed = saved_commit;
                 }
             }
-            if at != tail {
+            if verified_end != tail {
                 return Err(corrupt(
                     tail.log_id.map_or(0, |id| id.index),
                     "it does not match the recorded end of the log",
@@ -389,7 +393,9 @@ pub fn create(path: &Path, node: u64, public_key: Option<PublicKey>) -> io::Resu
     sync_folder(folder)
 }
 
-fn verified(index: u64, bytes: &[u8], before: Option<ChainDigest>) -> io::Result<(Entry, ChainDigest)> {
+/// Decodes the record at `index` into its entry and the chain digest after it. The record must continue the chain from
+/// `before`, if that is given.
+fn decode_and_verify(index: u64, bytes: &[u8], before: Option<ChainDigest>) -> io::Result<(Entry, ChainDigest)> {
     let record = record::decode(index, bytes)?;
     if before.is_some_and(|before| before != record.before) {
         return Err(corrupt(index, "hash chain mismatch"));
@@ -420,6 +426,7 @@ fn get_meta<T: for<'a> Deserialize<'a>>(
     }
 }
 
+/// Decodes a value of the `META` table. `key` names it in errors.
 fn read_meta<T: for<'a> Deserialize<'a>>(bytes: &[u8], key: &'static str) -> io::Result<T> {
     let bad = |reason: &str| io::Error::new(io::ErrorKind::InvalidData, format!("log store field {key:?}: {reason}"));
     let (version, payload, rest) = unframe(bytes, META_BYTES_MAX).map_err(|error| bad(&error.to_string()))?;

@@ -156,14 +156,14 @@ impl Writer {
     fn commit(&mut self, commands: &[Command]) -> io::Result<Option<usize>> {
         let bytes: usize = commands.iter().map(|command| command.bytes() + STEP_BYTES).sum();
         let mut batch = Batch::with_capacity(bytes + BLOCK_BYTES);
-        let mut count = 0;
+        let mut entry_count = 0;
         let mut last_append = self.pending.append;
         for command in commands {
             match command {
                 Command::Vote { vote, .. } => batch.push(&Step::Vote(*vote)),
                 Command::Append { entries, append, .. } => {
                     entries.iter().for_each(|entry| self.put(&mut batch, entry));
-                    count += entries.len();
+                    entry_count += entries.len();
                     last_append = *append;
                 }
                 Command::Truncate { first, .. } => self.truncate(&mut batch, *first)?,
@@ -178,13 +178,13 @@ impl Writer {
         let committed = self.shared.state().log.committed;
         batch.push(&Step::Ends { purged: self.purged, tail: self.tail, committed });
         self.persist(batch, last_append)?;
-        Ok(Some(count))
+        Ok(Some(entry_count))
     }
 
     /// Makes a batch durable. `append` is the sequence number of its last append.
     fn persist(&mut self, mut batch: Batch, append: u64) -> io::Result<()> {
         let flushed = self.flusher.poll()?;
-        self.flushed(flushed);
+        self.forget_flushed(flushed);
         let is_due = self.pending.bytes >= FLUSH_BYTES && !self.flusher.is_busy();
         if is_due || !self.journal.has_room(&batch) {
             self.flush_half()?;
@@ -205,7 +205,7 @@ impl Writer {
         self.pending.append = append;
         let bytes = batch.written().len();
         flusher::flush(&self.shared, PendingBatches { batches: vec![batch], bytes, upto, append })?;
-        self.flushed(Some(upto));
+        self.forget_flushed(Some(upto));
         Ok(())
     }
 
@@ -220,7 +220,7 @@ impl Writer {
             // Free disk space first: unlike the journal, redb's file grows, and a failed write is fatal.
             self.shared.space.make_room();
             let flushed = self.flusher.start_flush(&self.shared, PendingBatches { batches, bytes, upto, append })?;
-            self.flushed(flushed);
+            self.forget_flushed(flushed);
             self.journal.switch_half();
         }
         Ok(())
@@ -234,11 +234,12 @@ impl Writer {
 
     fn wait_for_flush(&mut self) -> io::Result<()> {
         let upto = self.flusher.wait()?;
-        self.flushed(upto);
+        self.forget_flushed(upto);
         Ok(())
     }
 
-    fn flushed(&mut self, upto: Option<u64>) {
+    /// Forgets the chain digests of the batches up to number `upto`, which redb now has.
+    fn forget_flushed(&mut self, upto: Option<u64>) {
         while let Some((batch, _)) = self.unflushed.front()
             && Some(*batch) <= upto
         {
@@ -246,6 +247,7 @@ impl Writer {
         }
     }
 
+    /// Adds an entry's record to `batch`, and extends the hash chain.
     fn put(&mut self, batch: &mut Batch, entry: &Entry) {
         let (head, rest) = entry_pieces(entry);
         let after = batch.put(entry.index(), &self.tail.digest, (&head, rest));
@@ -253,22 +255,24 @@ impl Writer {
         self.unflushed.push_back((self.journal.next(), self.tail));
     }
 
+    /// Adds the removal of the entries from `first` onwards to `batch`, and rewinds the hash chain.
     fn truncate(&mut self, batch: &mut Batch, first: u64) -> io::Result<()> {
         if self.tail.log_id.is_none_or(|last| last.index < first) {
             return Ok(());
         }
         batch.push(&Step::Truncate { first });
-        let kept = self.first_unflushed().map_or(0, |at| first.saturating_sub(at));
-        self.unflushed.truncate(usize::try_from(kept).unwrap_or(usize::MAX));
-        let start = self.purged.log_id.map_or(0, |id| id.index + 1);
+        let kept_count = self.first_unflushed().map_or(0, |first_unflushed| first.saturating_sub(first_unflushed));
+        self.unflushed.truncate(usize::try_from(kept_count).unwrap_or(usize::MAX));
+        let log_start = self.purged.log_id.map_or(0, |id| id.index + 1);
         self.tail = match self.unflushed.back() {
             Some((_, end)) => *end,
-            None if first <= start => self.purged,
+            None if first <= log_start => self.purged,
             None => self.shared.table.end_at(first - 1)?,
         };
         Ok(())
     }
 
+    /// Adds the removal of the entries up to and including `upto` to `batch`, and moves the chain's start there.
     fn purge(&mut self, batch: &mut Batch, upto: LogId) -> io::Result<()> {
         // If a snapshot replaced the whole log, the chain continues from the current tail.
         let digest = self.digest_after(upto.index)?.unwrap_or(self.tail.digest);
@@ -290,7 +294,7 @@ impl Writer {
     /// Returns the chain digest after a record, whether or not it has been flushed.
     fn digest_after(&self, index: u64) -> io::Result<Option<ChainDigest>> {
         match self.first_unflushed().and_then(|first| index.checked_sub(first)) {
-            Some(at) => Ok(self.unflushed.get(at as usize).map(|(_, end)| end.digest)),
+            Some(offset) => Ok(self.unflushed.get(offset as usize).map(|(_, end)| end.digest)),
             None => self.shared.table.digest_after(index),
         }
     }
@@ -333,6 +337,7 @@ fn drain(first: Command, commands: &mut mpsc::Receiver<Command>) -> Vec<Command>
     batch
 }
 
+/// Reports `error` to the sender of each command.
 fn fail_all(batch: Vec<Command>, error: &io::Error) {
     for command in batch {
         match command {
