@@ -65,13 +65,15 @@ pub(crate) async fn accept(
     let mut handshakes: VecDeque<oneshot::Sender<()>> = VecDeque::new();
     while let Some(incoming) = endpoint.accept().await {
         handshakes.retain(|handshake| !handshake.is_closed());
+        // Stay below the limit, so that `admit` never refuses. The oldest handshake is evicted instead.
         let under_way = handshakes.len().min(HANDSHAKES.max - 1);
         let Some(incoming) = HANDSHAKES.admit(incoming, under_way) else { continue };
         if handshakes.len() >= HANDSHAKES.max {
             handshakes.pop_front();
         }
-        let (slot, mut replaced) = oneshot::channel();
-        handshakes.push_back(slot);
+        // Nothing is sent: dropping the sender evicts the handshake, and dropping the receiver marks it as finished.
+        let (eviction, mut evicted) = oneshot::channel();
+        handshakes.push_back(eviction);
         let directory = directory.clone();
         let inbox = inbox.clone();
         let joining = joining.clone();
@@ -86,9 +88,9 @@ pub(crate) async fn accept(
             let connected = tokio::select! {
                 biased;
                 connected = handshake => connected,
-                _ = &mut replaced => return,
+                _ = &mut evicted => return,
             };
-            drop(replaced);
+            drop(evicted);
             let Some((connection, key)) = connected else { return };
             if directory.node_of(&key).is_none() {
                 let Some(slot) = joining.enter(&connection) else {
@@ -142,6 +144,7 @@ async fn serve_joining(
 ) -> Result<(), &'static str> {
     loop {
         let Ok(opened) = timeout(KIND_DEADLINE, next_join_link(connection)).await else {
+            // Silence is fine if the node has become a member in the meantime.
             return directory.node_of(key).map(drop).ok_or("no request received in time");
         };
         let (kind, send, mut receiver) = opened.map_err(|_| "no request received")?;
@@ -197,6 +200,7 @@ impl FrameSender for JoinSender {
     }
 }
 
+/// Queues an incoming link, or drops it if the inbox is full.
 fn deliver(
     inbox: &mpsc::Sender<Incoming>,
     from: Peer,
@@ -232,6 +236,7 @@ impl JoiningNodes {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Registers a connection, evicting the longest idle one if necessary.
     /// Returns `None` if every slot is taken and none is idle.
     fn enter(&self, connection: &Connection) -> Option<Slot> {
         let mut all = self.all();
@@ -247,6 +252,7 @@ impl JoiningNodes {
 }
 
 impl Slot {
+    /// Records whether the connection is idle, and makes it the last candidate for eviction.
     fn set_idle(&self, is_idle: bool) {
         let mut all = self.nodes.all();
         let position = all.iter().position(|node| node.connection.stable_id() == self.connection_id);

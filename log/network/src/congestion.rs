@@ -41,6 +41,7 @@ struct RecentTraffic {
 }
 
 impl RecentTraffic {
+    /// Counts bytes that were delivered or lost. Halving both counters makes older traffic fade.
     fn delivered(&mut self, bytes: u64) {
         self.sent += bytes;
         if self.sent > RECENT_BYTES {

@@ -41,13 +41,14 @@ impl QuicReceiver {
     }
 
     /// Removes the first frame from the buffer, if it is complete.
-    fn buffered(&mut self) -> io::Result<Option<Bytes>> {
+    fn take_buffered_frame(&mut self) -> io::Result<Option<Bytes>> {
         let Some(length) = self.buffer.first_chunk::<LENGTH_BYTES>() else { return Ok(None) };
         let length = u32::from_le_bytes(*length) as usize;
         if length > FRAME_BYTES_MAX {
             return Err(too_long(io::ErrorKind::InvalidData));
         }
-        if let Some(missing) = (LENGTH_BYTES + length).checked_sub(self.buffer.len()).filter(|missing| *missing > 0) {
+        let missing = (LENGTH_BYTES + length).saturating_sub(self.buffer.len());
+        if missing > 0 {
             // Bounded, so that a peer cannot force large allocations by announcing large frames.
             self.buffer.reserve(missing.min(READ_BYTES));
             return Ok(None);
@@ -64,10 +65,11 @@ impl FrameReceiver for QuicReceiver {
                 return Ok(Some(frame));
             }
             loop {
-                if let Some(frame) = self.buffered()? {
+                if let Some(frame) = self.take_buffered_frame()? {
                     return Ok(Some(frame));
                 }
-                match self.stream.read_chunk(READ_BYTES, true).await.map_err(read_error)? {
+                let in_order = true;
+                match self.stream.read_chunk(READ_BYTES, in_order).await.map_err(read_error)? {
                     Some(chunk) => self.buffer.extend_from_slice(&chunk.bytes),
                     None if self.buffer.is_empty() => return Ok(None),
                     None => return Err(io::ErrorKind::UnexpectedEof.into()),

@@ -47,12 +47,12 @@ impl Versions {
         let (send, recv) = streams?;
         let peer = exchange(self.own, send, recv).await?;
         let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = peers.remove(&node).filter(|known| known.version == peer);
-        if peer.format != self.own.format && known.is_none() {
+        let same_as_before = peers.remove(&node).filter(|earlier| earlier.version == peer);
+        if peer.format != self.own.format && same_as_before.is_none() {
             let name = node.map_or_else(|| connection.remote_address().to_string(), |node| node.to_string());
             tracing::warn!(peer = name, "{}", self.own.advice(peer));
         }
-        let mut connections = known.map(|known| known.connections).unwrap_or_default();
+        let mut connections = same_as_before.map(|earlier| earlier.connections).unwrap_or_default();
         connections.retain(is_open);
         connections.push(Arc::downgrade(connection));
         peers.insert(node, Announced { version: peer, connections });
@@ -60,6 +60,7 @@ impl Versions {
     }
 }
 
+/// Sends this node's version, and returns the peer's.
 async fn exchange(own: Version, mut send: SendStream, mut recv: RecvStream) -> io::Result<Version> {
     send.write_all(&encode(own)).await?;
     let mut bytes = [0; 7];
@@ -75,8 +76,8 @@ fn encode(version: Version) -> Vec<u8> {
 }
 
 fn decode(bytes: [u8; 7]) -> Version {
-    let number = |at: usize| u16::from_le_bytes([bytes[at], bytes[at + 1]]);
-    Version { format: bytes[0], release: Release { major: number(1), minor: number(3), patch: number(5) } }
+    let u16_at = |offset: usize| u16::from_le_bytes([bytes[offset], bytes[offset + 1]]);
+    Version { format: bytes[0], release: Release { major: u16_at(1), minor: u16_at(3), patch: u16_at(5) } }
 }
 
 #[cfg(test)]

@@ -179,38 +179,41 @@ impl Dialer {
     ///
     /// Runs as a separate task so that a slow handshake can complete even after its caller has timed out.
     async fn keep_connected(self, to: NodeId, mut waiting: mpsc::Receiver<Waiting>) {
-        let mut present: Option<(Greeted, PublicKey)> = None;
-        let mut pause = BACKOFF_MIN;
-        let mut not_before = Instant::now();
-        while let Some(done) = waiting.recv().await {
+        let mut current: Option<(Greeted, PublicKey)> = None;
+        let mut backoff = BACKOFF_MIN;
+        let mut retry_at = Instant::now();
+        while let Some(reply) = waiting.recv().await {
             let pin = self.directory.public_key(to);
-            present = present.filter(|(c, key)| c.connection.close_reason().is_none() && Some(*key) == pin);
-            let result = match (&present, pin, self.directory.address(to)) {
+            // Forget a connection that has closed, or whose peer now has another key.
+            current = current.filter(|(greeted, key)| greeted.connection.close_reason().is_none() && Some(*key) == pin);
+            let result = match (&current, pin, self.directory.address(to)) {
                 (Some((connection, _)), _, _) => Ok(connection.clone()),
-                (None, Some(_), Some(_)) if Instant::now() < not_before => Err(io::ErrorKind::NotConnected.into()),
+                (None, Some(_), Some(_)) if Instant::now() < retry_at => Err(io::ErrorKind::NotConnected.into()),
                 (None, Some(pin), Some(address)) => self.find(to, &address, pin).await.inspect(|connection| {
-                    present = Some((connection.clone(), pin));
+                    current = Some((connection.clone(), pin));
                 }),
                 (None, _, _) => Err(not_in_directory(to)),
             };
             if result.is_ok() {
-                pause = BACKOFF_MIN;
-            } else if Instant::now() >= not_before {
-                not_before = Instant::now() + pause;
-                pause = (pause * 2).min(BACKOFF_MAX);
+                backoff = BACKOFF_MIN;
+            } else if Instant::now() >= retry_at {
+                retry_at = Instant::now() + backoff;
+                backoff = (backoff * 2).min(BACKOFF_MAX);
             }
             // The caller may have stopped waiting.
-            let _ = done.send(result);
+            let _ = reply.send(result);
         }
     }
 
     /// Connects to a peer at `address` or, failing that, at one of its alternative addresses.
     async fn find(&self, to: NodeId, address: &str, pin: PublicKey) -> io::Result<Greeted> {
         let mut attempts = vec![self.connect(address, pin).boxed()];
-        for other in self.directory.alternative_addresses(to).into_iter().filter(|other| other != address) {
+        for alternative in
+            self.directory.alternative_addresses(to).into_iter().filter(|alternative| alternative != address)
+        {
             attempts.push(Box::pin(async move {
                 sleep(HEAD_START).await;
-                self.connect(&other, pin).await
+                self.connect(&alternative, pin).await
             }));
         }
         select_ok(attempts).await.map(|(connection, _)| connection)
@@ -222,15 +225,15 @@ impl Dialer {
         config.transport_config(Arc::new(transport_config()));
         let connect = async {
             let mut attempts = Vec::new();
-            let mut reason = io::Error::from(io::ErrorKind::AddrNotAvailable);
+            let mut last_error = io::Error::from(io::ErrorKind::AddrNotAvailable);
             for socket in lookup_host(address).await? {
                 match self.endpoint.connect_with(config.clone(), socket, TLS_NAME) {
                     Ok(connecting) => attempts.push(connecting),
-                    Err(error) => reason = io::Error::other(error),
+                    Err(error) => last_error = io::Error::other(error),
                 }
             }
             if attempts.is_empty() {
-                return Err(reason);
+                return Err(last_error);
             }
             select_ok(attempts).await.map(|(connection, _)| connection).map_err(io::Error::from)
         };
@@ -268,12 +271,14 @@ fn not_in_directory(node: NodeId) -> io::Error {
     io::Error::new(io::ErrorKind::NotFound, format!("{node} is not in the directory"))
 }
 
+/// Opens a link as a new stream. A link for the hub requires both nodes to have the same cluster format.
 async fn open(greeted: &Greeted, kind: LinkKind) -> io::Result<Link> {
     let Greeted { connection, own, peer } = greeted;
     if kind.is_for_hub() && own.format != peer.format {
         return Err(io::Error::new(io::ErrorKind::Unsupported, own.advice(*peer)));
     }
-    let opened = timeout(if kind.is_bulk() { BULK_OPEN_DEADLINE } else { CONNECT_DEADLINE }, async {
+    let deadline = if kind.is_bulk() { BULK_OPEN_DEADLINE } else { CONNECT_DEADLINE };
+    let opened = timeout(deadline, async {
         let (mut send, recv) = connection.open_bi().await.map_err(io::Error::from)?;
         // Appends get a lower priority, so that a follower's megabytes of catch-up entries do not delay other messages.
         send.set_priority(if kind == LinkKind::Append { -1 } else { 0 })?;

@@ -63,6 +63,7 @@ pub fn application_protocol(connection: &quinn::Connection) -> Option<Vec<u8>> {
     connection.handshake_data()?.downcast::<HandshakeData>().ok()?.protocol
 }
 
+/// Extracts a certificate's Ed25519 key. Fails for any other type of key.
 fn certified_key(certificate: &CertificateDer<'_>) -> Result<PublicKey, Error> {
     let info = ParsedCertificate::try_from(certificate)?.subject_public_key_info();
     let key = info.as_ref().strip_prefix(&SPKI_PREFIX).and_then(|key| key.try_into().ok());

@@ -47,6 +47,7 @@ pub fn endpoint(
                 && arrived.send(message).await.is_ok()
             {}
         };
+        // Run until either direction ends.
         drop(futures::future::select(pin!(receive), pin!(send)).await);
         tokio::time::sleep(LINGER).await;
         drop(guard);
@@ -86,6 +87,7 @@ impl AsyncUdpSocket for Socket {
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
         let mut inbound = self.inbound.lock().unwrap_or_else(PoisonError::into_inner);
+        // Once the channel has ended, the socket stays silent until the endpoint is closed.
         let Some(datagram) = ready!(inbound.poll_recv(context)) else { return Poll::Pending };
         let len = datagram.len().min(buffers[0].len());
         buffers[0][..len].copy_from_slice(&datagram[..len]);
