@@ -31,6 +31,7 @@ fn suggestion(change: String, command: String, python: String) -> Suggestion {
 /// Suggests reserving the peak memory plus at least 25%, if the reservation was nearly used up or twice that amount.
 pub fn memory(peak_bytes: u64, reserved_bytes: u64) -> Option<Suggestion> {
     let needed = peak_bytes.checked_add(peak_bytes / 4)?.max(MEMORY_BYTES_MIN);
+    // Round up to a power of two, or to one and a half times one.
     let enough = needed.checked_next_multiple_of(1 << (needed.ilog2() - 1))?;
     let is_wasteful = enough <= reserved_bytes / 2 && reserved_bytes - enough >= SAVED_BYTES_MIN;
     if !is_wasteful && !is_tight(peak_bytes, reserved_bytes) {
@@ -45,7 +46,9 @@ pub fn memory(peak_bytes: u64, reserved_bytes: u64) -> Option<Suggestion> {
 pub fn cpus(used_permille: u64, reserved: u32) -> Option<Suggestion> {
     let reserved = u64::from(reserved);
     let enough = used_permille.saturating_sub(CPU_SLACK_PERMILLE).div_ceil(1000).max(1);
-    if enough > reserved / 2 && used_permille < reserved * 1500 {
+    let is_wasteful = enough <= reserved / 2;
+    let is_overused = used_permille >= reserved * 1500;
+    if !is_wasteful && !is_overused {
         return None;
     }
     let used = used_permille as f64 / 1000.0;
@@ -58,7 +61,8 @@ pub fn cpus(used_permille: u64, reserved: u32) -> Option<Suggestion> {
 pub fn time(longest: DurationMs, limit: DurationMs) -> Option<Suggestion> {
     let needed_ms = longest.0.saturating_mul(2).clamp(1, TIME_LIMIT_MAX.0);
     let is_tight = is_tight(longest.0, limit.0) && limit < TIME_LIMIT_MAX;
-    let enough_ms = needed_ms.next_multiple_of(if is_tight && needed_ms < HOUR_MS { MINUTE_MS } else { HOUR_MS });
+    let rounding_ms = if is_tight && needed_ms < HOUR_MS { MINUTE_MS } else { HOUR_MS };
+    let enough_ms = needed_ms.next_multiple_of(rounding_ms);
     if !is_tight && enough_ms * TIME_EXCESS_FACTOR > limit.0 {
         return None;
     }

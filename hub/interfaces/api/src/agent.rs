@@ -189,9 +189,12 @@ impl Agent {
 
     /// Formats the transport, the round-trip time and the bandwidth, or returns `None` if the agent is offline.
     pub fn link(&self) -> Option<String> {
+        const BYTES_PER_MEGABIT: u32 = 125_000;
         let transport = if self.tunnelled { "tunnel" } else { "udp" };
-        let rate =
-            self.download_bytes_per_s.map(|rate| format!(", {} Mbit/s", rate.div_ceil(125_000))).unwrap_or_default();
+        let rate = self
+            .download_bytes_per_s
+            .map(|rate| format!(", {} Mbit/s", rate.div_ceil(BYTES_PER_MEGABIT)))
+            .unwrap_or_default();
         self.node.as_ref().map(|_| format!("{transport}, {:.0} ms{rate}", self.rtt_ms.max(1.0)))
     }
 

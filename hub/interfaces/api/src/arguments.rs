@@ -11,13 +11,14 @@ pub fn value(text: &str) -> Value {
     match serde_json::from_str::<Value>(text) {
         Ok(value) => value,
         Err(_) => match text.strip_prefix('[').and_then(|text| text.strip_suffix(']')) {
-            Some(items) => items.split(',').map(|t| value(t.trim())).collect(),
-            None if text.contains(',') => text.split(',').map(|t| value(t.trim())).collect(),
+            Some(items) => items.split(',').map(|item| value(item.trim())).collect(),
+            None if text.contains(',') => text.split(',').map(|item| value(item.trim())).collect(),
             None => text.into(),
         },
     }
 }
 
+/// Parses the numbers that JSON would reject or misread. Returns `None` for anything else, even `12`.
 fn number(text: &str) -> Option<Value> {
     // JSON would reject `.2`, and read `1e8` as a float.
     let differs_from_json = text.contains(['e', 'E']) || text.trim_start_matches('-').starts_with('.');

@@ -103,16 +103,16 @@ pub fn read(body: &Value, job: &JobSubmitted) -> Result<Vec<JobChange>, Vec<Fiel
     }
     fields::finish(faults, Some(()))?;
     let time_limit = time_limit.and_then(|limit| duration::parse(limit.as_str()?).ok());
-    let mut new = Value::Object(request_of(job));
-    merge(&mut new, &patch.into());
-    let new: JobRequest = serde_json::from_value(new).expect("a valid patch leaves a request valid");
-    let labels = new.labels.unwrap_or_default();
-    let limits = new.limits.unwrap_or_default();
-    let priority = new.priority.unwrap_or(PRIORITY_DEFAULT);
+    let mut patched = Value::Object(request_of(job));
+    merge(&mut patched, &patch.into());
+    let patched: JobRequest = serde_json::from_value(patched).expect("a valid patch leaves a request valid");
+    let labels = patched.labels.unwrap_or_default();
+    let limits = patched.limits.unwrap_or_default();
+    let priority = patched.priority.unwrap_or(PRIORITY_DEFAULT);
 
     let mut changes = Vec::new();
-    if new.name != job.name {
-        changes.push(JobChange::Name(new.name));
+    if patched.name != job.name {
+        changes.push(JobChange::Name(patched.name));
     }
     let removed = job.labels.iter().filter(|(name, _)| !labels.contains_key(name));
     changes.extend(removed.map(|(name, _)| JobChange::Label(name.clone(), None)));
@@ -169,10 +169,11 @@ pub fn retry(body: &Value, id: JobId, job: &JobSubmitted, succeeded: Option<u64>
     let is_failed_only = spec.remove("failed_only") == Some(true.into());
     let is_from_start = spec.remove("from_start") == Some(true.into());
     // A value in the patch replaces the per-task values that the original job took from a parameter column.
-    let requires = |name: &str| patch.get("requirements").is_some_and(|required| required.get(name).is_some());
+    let patches_requirement =
+        |name: &str| patch.get("requirements").is_some_and(|required| required.get(name).is_some());
     let columns = [
-        ("cpus_from", requires("cpus")),
-        ("memory_from", requires("memory_bytes")),
+        ("cpus_from", patches_requirement("cpus")),
+        ("memory_from", patches_requirement("memory_bytes")),
         ("time_limit_from", spec.contains_key("time_limit")),
     ];
     spec.extend(
@@ -262,6 +263,7 @@ request! {
 
 /// Applies a JSON merge patch (RFC 7396).
 pub fn merge(target: &mut Value, patch: &Value) {
+    // Anything but an object replaces the target. If it is null, the enclosing call then removes the field.
     let Value::Object(patch) = patch else {
         *target = patch.clone();
         return;

@@ -120,6 +120,7 @@ impl JobDependency {
     }
 }
 
+/// Returns whether the job reuses this dependency's results for the tasks that have not changed.
 fn is_compared(dependency: &Dependency) -> bool {
     matches!(dependency.reuse, Some(Reuse::Unchanged | Reuse::AssumedUnchanged))
 }
@@ -136,16 +137,16 @@ fn compared_options(dependency: &Dependency, job: &JobSubmitted) -> Option<TaskO
 /// Rejects the reuse of results that depend on a volume or the network, unless these are assumed unchanged.
 pub(crate) fn check_reuse(job: &JobSubmitted) -> Result<(), Vec<FieldFault>> {
     let mut faults = Faults::default();
-    if let Some(at) = job.after.iter().position(|dependency| dependency.reuse == Some(Reuse::Unchanged))
-        && let Some(options) = compared_options(&job.after[at], job)
+    if let Some(position) = job.after.iter().position(|dependency| dependency.reuse == Some(Reuse::Unchanged))
+        && let Some(options) = compared_options(&job.after[position], job)
         && let sources = comparison::outside_data(&options)
         && !sources.is_empty()
     {
-        let earlier = job.after[at].job;
+        let earlier = job.after[position].job;
         let detail =
             format!("required to reuse {earlier}, because changes to {} cannot be detected", sources.join(" and "));
         let fix = "add it if what the tasks read there is still the same; otherwise, run them all without reuse";
-        faults.add(format!("/after/{at}/assume_unchanged"), FailureCode::MissingField, detail, fix);
+        faults.add(format!("/after/{position}/assume_unchanged"), FailureCode::MissingField, detail, fix);
     }
     crate::fields::finish(faults, Some(()))
 }

@@ -55,6 +55,7 @@ impl DiscardedFiles {
 
     /// Returns output patterns for these files, and for their likely names in tasks with other `parameters`.
     fn patterns(&self, parameters: &[String]) -> BTreeSet<String> {
+        // Only a wildcard is sure to match the files whose names are unknown.
         if self.unnamed_count > 0 {
             return ["*".into()].into();
         }
@@ -75,7 +76,8 @@ fn generalize(name: &str, parameters: &[String]) -> String {
         Some(dot) if name[dot..].contains(char::is_alphabetic) => name.split_at(dot),
         _ => (name, ""),
     };
-    let has_parameter = words(stem).any(|word| parameters.iter().any(|value| words(value).any(|other| other == word)));
+    let has_parameter = words(stem)
+        .any(|word| parameters.iter().any(|value| words(value).any(|parameter_word| parameter_word == word)));
     let may_vary = has_parameter || stem.contains(|c: char| c.is_ascii_digit());
     if !may_vary && is_plain(name) && !name.starts_with('-') {
         return name.into();

@@ -10,6 +10,7 @@ pub fn describe(event: &LogEntry) -> String {
     event.payload().and_then(details).unwrap_or_else(|| capitalize(&event.r#type.replace(['.', '_'], " ")))
 }
 
+/// Returns the sentence for an event, or `None` if it would say no more than the event's type.
 fn details(data: EventData) -> Option<String> {
     use EventData::*;
     Some(match data {

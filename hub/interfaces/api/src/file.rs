@@ -57,8 +57,8 @@ impl InputFile {
 
 /// Returns the name under which one of a report's files is saved, such as `eofs.npy` or `holiday.mp4`.
 pub fn output_name(report: &Report, output: &OutputFile, inputs: &[InputFile]) -> String {
-    let source = report.named_after.map(|digest| digest.to_string());
-    let source = inputs.iter().find(|input| Some(&input.digest) == source.as_ref());
+    let source_digest = report.named_after.map(|digest| digest.to_string());
+    let source = inputs.iter().find(|input| Some(&input.digest) == source_digest.as_ref());
     let source_name = source.and_then(|input| sanitize(input.name.as_deref()?));
     let stem = source_name.as_deref().map_or(&*output.name, |name| split_extension(name).0);
     sanitize(&format!("{stem}.{}", output.extension)).unwrap_or_else(|| "output".into())
@@ -91,10 +91,12 @@ pub fn sanitize(name: &str) -> Option<String> {
 
     let prefix = if is_windows_device(name) { "_" } else { "" };
     let (stem, extension) = split_extension(name);
-    let stem = &stem[..stem.floor_char_boundary(NAME_BYTES_MAX - prefix.len() - extension.len())];
+    let stem_bytes_max = NAME_BYTES_MAX - prefix.len() - extension.len();
+    let stem = &stem[..stem.floor_char_boundary(stem_bytes_max)];
     Some(format!("{prefix}{stem}{extension}"))
 }
 
+/// Returns whether Windows reserves the name for a device, which it does regardless of the extension.
 fn is_windows_device(name: &str) -> bool {
     let base = name.split('.').next().unwrap_or_default().trim_end().to_ascii_lowercase();
     matches!(
@@ -140,6 +142,7 @@ pub fn content_disposition(name: Option<&str>) -> String {
 
 /// Returns the sanitized file name in a `Content-Disposition` header.
 pub fn name_in(content_disposition: &str) -> Option<String> {
+    // Split at the semicolons that are outside quotes.
     let mut is_quoted = false;
     let parameters = content_disposition.split(|c: char| {
         is_quoted ^= c == '"';

@@ -208,6 +208,7 @@ impl GroupRow {
         self.recalled || matches!(self.state, JobState::Failed | JobState::Cancelled)
     }
 
+    /// Builds a job's row from its numeric results and the parameters in its labels.
     fn of(job: Job, numbers: Vec<(String, f64)>) -> GroupRow {
         let parameter = |(name, value): (String, String)| Some((name.strip_prefix(PARAMETER_PREFIX)?.into(), value));
         let elapsed_ms = match (text::time(&job.created_at), job.ended_at.as_deref().map(text::time)) {
@@ -236,8 +237,8 @@ impl Group {
     /// Builds the table from a group's jobs, oldest first, each with its numeric results.
     pub fn of(jobs: Vec<(Job, Vec<(String, f64)>)>, as_of_index: u64) -> Group {
         let mut group = Group { as_of_index, ..Group::default() };
-        let mut row_of = BTreeMap::new();
-        let mut results = BTreeSet::new();
+        let mut row_index_by_job = BTreeMap::new();
+        let mut seen_results = BTreeSet::new();
         let mut spent = Credits(0);
         for (job, numbers) in jobs {
             if group.rows.is_empty()
@@ -253,22 +254,23 @@ impl Group {
             group.size = group.size.max(size.unwrap_or(0));
             spent.0 += job.credits.spent.parse().map_or(0, |credits: Credits| credits.0);
             for (name, _) in &numbers {
-                if results.insert(name.clone()) {
+                if seen_results.insert(name.clone()) {
                     group.results.push(name.clone());
                 }
             }
 
             // A retry takes over the row of the job that it retries.
-            let retried = job.labels.get(crate::change::RETRY_OF).and_then(|earlier| row_of.get(earlier).copied());
-            let at = retried.unwrap_or(group.rows.len());
-            row_of.insert(job.id.clone(), at);
+            let retried =
+                job.labels.get(crate::change::RETRY_OF).and_then(|earlier| row_index_by_job.get(earlier).copied());
+            let row_index = retried.unwrap_or(group.rows.len());
+            row_index_by_job.insert(job.id.clone(), row_index);
             let row = GroupRow::of(job, numbers);
-            match group.rows.get_mut(at) {
+            match group.rows.get_mut(row_index) {
                 None => group.rows.push(row),
-                Some(slot) => {
-                    let earlier = std::mem::replace(slot, row);
-                    slot.replaces = earlier.replaces;
-                    slot.replaces.push(earlier.job);
+                Some(current) => {
+                    let earlier = std::mem::replace(current, row);
+                    current.replaces = earlier.replaces;
+                    current.replaces.push(earlier.job);
                 }
             }
         }

@@ -7,14 +7,14 @@ pub struct Histogram(Vec<(f64, f64)>);
 impl Histogram {
     /// Sums all series of a metric. `text` may be the concatenated output of several nodes.
     pub fn read(text: &str, metric: &str) -> Histogram {
-        let start = format!("{metric}_bucket{{");
+        let prefix = format!("{metric}_bucket{{");
         let mut buckets: Vec<(f64, f64)> = Vec::new();
-        for line in text.lines().filter_map(|line| line.strip_prefix(&start)) {
+        for line in text.lines().filter_map(|line| line.strip_prefix(&prefix)) {
             // The rest of the line has the form `…le="BOUND"…} COUNT …`.
             let bound = line.split("le=\"").nth(1).and_then(|rest| rest.split('"').next()?.parse::<f64>().ok());
             let count = line.rsplit("} ").next().and_then(|rest| rest.split(' ').next()?.parse::<f64>().ok());
             let (Some(bound), Some(count)) = (bound, count) else { continue };
-            match buckets.iter_mut().find(|(known, _)| *known == bound) {
+            match buckets.iter_mut().find(|(existing_bound, _)| *existing_bound == bound) {
                 Some((_, sum)) => *sum += count,
                 None => buckets.push((bound, count)),
             }
@@ -32,9 +32,9 @@ impl Histogram {
             return None;
         }
 
-        let at = buckets.iter().position(|(_, count)| *count >= rank)?;
-        let (lower, lower_count) = if at == 0 { (0.0, 0.0) } else { buckets[at - 1] };
-        let (upper, upper_count) = buckets[at];
+        let bucket = buckets.iter().position(|(_, count)| *count >= rank)?;
+        let (lower, lower_count) = if bucket == 0 { (0.0, 0.0) } else { buckets[bucket - 1] };
+        let (upper, upper_count) = buckets[bucket];
         if !upper.is_finite() {
             return Some(lower);
         }

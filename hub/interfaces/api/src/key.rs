@@ -43,13 +43,13 @@ pub fn digests_equal(one: &Digest, two: &Digest) -> bool {
 
 /// Formats a key. Characters of `label` that are unsafe in an HTTP header are replaced with `-`.
 pub fn compose(label: &str, id: KeyId, secret: &[u8; SECRET_BYTES]) -> String {
-    let fits = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '.';
-    let mut label: String = label.chars().take(LABEL_BYTES_MAX).map(|c| if fits(c) { c } else { '-' }).collect();
+    let is_safe = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '.';
+    let mut label: String = label.chars().take(LABEL_BYTES_MAX).map(|c| if is_safe(c) { c } else { '-' }).collect();
     if label.is_empty() {
         label.push_str("key");
     }
     let text = format!("fk_{label}_{id}_{}", base62::<SECRET_DIGITS>(*secret));
-    let sum = check(&text);
+    let sum = checksum(&text);
     text + &sum
 }
 
@@ -70,7 +70,7 @@ pub fn parse(text: &str) -> Result<ApiKey, &'static str> {
     }
 
     let (body, sum) = text.split_at(text.len() - CHECK_DIGITS);
-    if check(body) != sum {
+    if checksum(body) != sum {
         return Err(CHECKSUM);
     }
     let mut secret = [0u8; SECRET_BYTES];
@@ -82,7 +82,7 @@ pub fn parse(text: &str) -> Result<ApiKey, &'static str> {
 }
 
 /// CRC-32 in base 62, which catches typos without a lookup.
-fn check(text: &str) -> String {
+fn checksum(text: &str) -> String {
     let mut number = [0; SECRET_BYTES];
     number[SECRET_BYTES - 4..].copy_from_slice(&crc32fast::hash(text.as_bytes()).to_be_bytes());
     base62::<CHECK_DIGITS>(number)

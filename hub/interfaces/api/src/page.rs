@@ -54,6 +54,7 @@ pub fn key(filters: &str, token: &str) -> Result<u64, &'static str> {
     if sum == tag(filters, key) { Ok(key) } else { Err(INVALID_TOKEN) }
 }
 
+/// Returns the checksum that ties a token's key to the filters of its list.
 fn tag(filters: &str, key: u64) -> [u8; 8] {
     let mut hasher = blake3::Hasher::new_derive_key("forge-hub 2026-11-23 page token v1");
     hasher.update(filters.as_bytes()).update(&[0]).update(&key.to_be_bytes());

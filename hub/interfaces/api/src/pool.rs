@@ -16,9 +16,10 @@ pub use forge_contract::states::PoolState;
 
 /// The largest integer that every JSON parser reads exactly.
 const INTEGER_MAX: u64 = (1 << 53) - 1;
-/// How many times a pool polls the hub within its agents' idle timeout. `POLL_INTERVAL_MS` bounds the interval.
+/// How many times a pool polls the hub within its agents' idle timeout. The interval has the bounds below.
 const POLLS_PER_IDLE_TIMEOUT: u64 = 6;
-const POLL_INTERVAL_MS: (u64, u64) = (500, 5_000);
+const POLL_INTERVAL_MS_MIN: u64 = 500;
+const POLL_INTERVAL_MS_MAX: u64 = 5_000;
 
 fn pool_name() -> Type {
     let keywords = json!({"pattern": "^[A-Za-z0-9._-]{1,63}$"});
@@ -109,7 +110,7 @@ impl PoolReport {
 
     /// Returns how often the pool should poll the hub, which depends on its machines' idle timeout.
     pub fn poll_interval_ms(&self) -> u64 {
-        (self.offer.idle_timeout_ms / POLLS_PER_IDLE_TIMEOUT).clamp(POLL_INTERVAL_MS.0, POLL_INTERVAL_MS.1)
+        (self.offer.idle_timeout_ms / POLLS_PER_IDLE_TIMEOUT).clamp(POLL_INTERVAL_MS_MIN, POLL_INTERVAL_MS_MAX)
     }
 
     /// Converts a validated report to its event, which has no tokens yet.
@@ -141,19 +142,20 @@ impl PoolReport {
         }
     }
 
+    /// Returns the pool's settings with sorted lists. Drops the secrets and volumes of projects that are not allowed.
     fn spec(&self) -> PoolSpec {
         let PoolOffer { cpus, memory_bytes, gpu, region, kinds, commands, time_limit_ms, idle_timeout_ms } =
             self.offer.clone();
         let AllowedCommands { projects, network, unconfined, secrets, volumes } = commands;
         // A project's name can contain a colon, and so can a volume's.
-        let pair = |entry: &String| {
+        let split_project = |entry: &String| {
             projects.iter().find_map(|project| {
                 let name = entry.strip_prefix(project.as_str())?.strip_prefix(':')?;
                 Some((project.clone(), name.to_owned()))
             })
         };
-        let secrets = sorted(secrets.iter().filter_map(pair));
-        let volumes = sorted(volumes.iter().filter_map(pair));
+        let secrets = sorted(secrets.iter().filter_map(split_project));
+        let volumes = sorted(volumes.iter().filter_map(split_project));
         PoolSpec {
             runner: self.runner.clone(),
             engine: self.engine.clone(),
@@ -171,6 +173,7 @@ impl PoolReport {
     }
 }
 
+/// Sorts the items and removes duplicates.
 fn sorted<T: Ord>(items: impl IntoIterator<Item = T>) -> Vec<T> {
     BTreeSet::from_iter(items).into_iter().collect()
 }
@@ -250,6 +253,7 @@ impl Pool {
         if let Some(note) = &self.note {
             parts.push(format!("pending: {note}"));
         }
+        // Show only the time of day from the RFC 3339 timestamp.
         if let Some(retry_at) = &self.retry_at
             && let Some(time) = retry_at.split(['T', '.', 'Z']).nth(1)
         {

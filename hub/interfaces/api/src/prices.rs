@@ -85,11 +85,12 @@ pub fn read(
     adapters: &dyn Adapters,
 ) -> Result<Option<PricesChanged>, Vec<FieldFault>> {
     let PricesRequest { credits_per_cpu_hour, kinds } = Request::read(body)?;
-    let known = adapters.kinds();
+    let known_kinds = adapters.kinds();
     let mut faults = Faults::default();
-    for (at, kind) in kinds.iter().flatten().enumerate().filter(|(_, kind)| !known.contains(&kind.as_str())) {
+    for (position, kind) in kinds.iter().flatten().enumerate().filter(|(_, kind)| !known_kinds.contains(&kind.as_str()))
+    {
         let detail = format!("unknown kind `{}`", excerpt(kind));
-        faults.add(format!("/kinds/{at}"), FailureCode::UnknownKind, detail, &suggestion(kind, &known));
+        faults.add(format!("/kinds/{position}"), FailureCode::UnknownKind, detail, &suggestion(kind, &known_kinds));
     }
     fields::finish(faults, Some(()))?;
 

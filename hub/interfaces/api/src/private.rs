@@ -55,9 +55,11 @@ const DATA_DIRECTORIES: [[&str; 2]; 2] = [["node.key", "node.toml"], ["agent.key
 pub fn is_version_control(name: &str) -> bool {
     let is_invisible =
         |c| matches!(c, '\u{200c}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{206a}'..='\u{206f}' | '\u{feff}');
+    // HFS+ ignores invisible characters. NTFS ignores a `:stream` suffix and trailing dots and spaces, and gives `.git`
+    // the short name `git~1`.
     let name = name.replace(is_invisible, "").to_ascii_lowercase();
     let name = name.split(':').next().unwrap_or_default().trim_end_matches(['.', ' ']);
-    VERSION_CONTROL.iter().any(|known| name == *known || name.strip_suffix("~1") == Some(&known[1..]))
+    VERSION_CONTROL.iter().any(|folder| name == *folder || name.strip_suffix("~1") == Some(&folder[1..]))
 }
 
 /// Returns whether an absolute path is a well-known credential, or the data directory of a node or an agent.
@@ -71,7 +73,8 @@ pub fn holds_credentials(path: &Path, is_folder: bool) -> bool {
         Some(folder) => is_folder && ends_with(folder),
         None => !is_folder && ends_with(name),
     });
-    is_listed || is_folder && DATA_DIRECTORIES.iter().any(|files| files.iter().all(|file| path.join(file).exists()))
+    let is_data_directory = || DATA_DIRECTORIES.iter().any(|files| files.iter().all(|file| path.join(file).exists()));
+    is_listed || (is_folder && is_data_directory())
 }
 
 #[cfg(test)]

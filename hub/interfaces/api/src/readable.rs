@@ -42,11 +42,11 @@ pub fn ago(ms: u64) -> String {
 
 /// Formats a credit amount with two decimal places, or with two significant digits below 0.1.
 pub fn credits(amount: &str) -> String {
-    let (sign, size) = match amount.strip_prefix('-') {
-        Some(size) => ("−", size),
+    let (sign, magnitude) = match amount.strip_prefix('-') {
+        Some(magnitude) => ("−", magnitude),
         None => ("", amount),
     };
-    let Ok(Credits(micro)) = size.parse::<Credits>() else { return amount.into() };
+    let Ok(Credits(micro)) = magnitude.parse::<Credits>() else { return amount.into() };
     let whole = |micro: u128| grouped(u64::try_from(micro / 1_000_000).unwrap_or(u64::MAX));
     match micro {
         0 => "0".into(),
@@ -62,7 +62,8 @@ pub fn credits(amount: &str) -> String {
 fn small_credits(micro: u128) -> String {
     let digits = micro.to_string().len();
     let step = 10u128.pow(digits.saturating_sub(2) as u32);
-    let text = format!("{:06}", (micro + step / 2) / step * step);
+    let rounded_micro = (micro + step / 2) / step * step;
+    let text = format!("{rounded_micro:06}");
     format!("0.{}", text.trim_end_matches('0'))
 }
 
@@ -117,8 +118,8 @@ pub fn capitalize(text: &str) -> String {
 
 /// Shell-quotes `word` if necessary.
 pub fn shell_word(word: &str) -> Cow<'_, str> {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "-_.,:=/+@%".contains(c);
-    if !word.is_empty() && word.chars().all(plain) {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.,:=/+@%".contains(c);
+    if !word.is_empty() && word.chars().all(is_plain) {
         word.into()
     } else {
         format!("'{}'", word.replace('\'', r"'\''")).into()

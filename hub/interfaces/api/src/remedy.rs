@@ -93,10 +93,11 @@ impl Suggestion {
             RaisedLimit::DiskBytes(bytes) => ("disk", size(*bytes)),
             RaisedLimit::TimeLimitMs(ms) => ("time_limit", duration::show(DurationMs(*ms))),
         });
-        let flags: String = options.clone().map(|(name, to)| format!(" --{} {to}", name.replace('_', "-"))).collect();
-        let arguments = options.map(|(name, to)| format!("{name}='{to}'")).collect::<Vec<_>>().join(", ");
-        let failed = if failed_only { " --failed" } else { "" };
-        let row = row!("{change}", "forge job retry {id}{failed}{flags}", "hub.job('{id}').retry({arguments})");
+        let flags: String =
+            options.clone().map(|(name, value)| format!(" --{} {value}", name.replace('_', "-"))).collect();
+        let arguments = options.map(|(name, value)| format!("{name}='{value}'")).collect::<Vec<_>>().join(", ");
+        let failed_flag = if failed_only { " --failed" } else { "" };
+        let row = row!("{change}", "forge job retry {id}{failed_flag}{flags}", "hub.job('{id}').retry({arguments})");
         Suggestion { retry: Some(limits), ..row }
     }
 }
@@ -107,6 +108,7 @@ impl RaisedLimit {
         let doubled = |value: u64| if value > 0 { Some(value.saturating_mul(2)) } else { None };
         let (memory, disk) = job.shard_resources.map_or((0, 0), |task| (task.memory_bytes, task.disk_bytes));
         match cause {
+            // If each task takes its limit from a parameter, there is no single limit to double.
             Cause::OutOfMemory if spec.memory_from.is_some() => None,
             Cause::Timeout if spec.time_limit_from.is_some() => None,
             // With `max_memory_bytes`, a task has already been tried with more than the job reserves.

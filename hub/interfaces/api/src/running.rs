@@ -48,10 +48,10 @@ pub fn remaining_ms(
 ) -> Option<u64> {
     let elapsed_ms: u128 = reported.values().map(|shard| u128::from(shard.elapsed_ms)).sum();
     let permille: u128 = reported.values().map(|shard| u128::from(shard.permille)).sum();
-    let projected_ms = (elapsed_ms * 1000).checked_div(permille)?;
-    let shard_ms = turnaround_ms.map_or(projected_ms, u128::from);
+    let projected_shard_ms = (elapsed_ms * 1000).checked_div(permille)?;
+    let shard_ms = turnaround_ms.map_or(projected_shard_ms, u128::from);
 
-    let ends = reported.values().map(|shard| projected_ms * u128::from(1000 - shard.permille) / 1000).collect();
+    let ends = reported.values().map(|shard| projected_shard_ms * u128::from(1000 - shard.permille) / 1000).collect();
     last_end_ms(ends, running_count, left_count, shard_ms)
 }
 
@@ -65,8 +65,11 @@ pub fn last_end_ms(mut ends: Vec<u128>, running_count: u64, left_count: u64, sha
     // Queued shards start in waves, each on the CPU that is free first.
     let concurrency = ends.len() as u64;
     let last_queued = left_count.checked_sub(concurrency + 1);
-    let queue_end = last_queued
-        .map_or(0, |last| ends[(last % concurrency) as usize] + u128::from(last / concurrency + 1) * shard_ms);
+    let queue_end = last_queued.map_or(0, |position| {
+        let cpu_free_ms = ends[(position % concurrency) as usize];
+        let wave_count = u128::from(position / concurrency + 1);
+        cpu_free_ms + wave_count * shard_ms
+    });
     u64::try_from(queue_end.max(running_end)).ok()
 }
 

@@ -134,13 +134,15 @@ pub fn limit_fields() -> Vec<Field> {
 
 /// Returns the amount of a limit whose value has passed validation, or `None` for null.
 pub(crate) fn amount(limit: JobLimit, value: &Value) -> Option<u128> {
-    Some(match limit.describe().0 {
+    let (unit, _) = limit.describe();
+    Some(match unit {
         LimitUnit::MicroCredits => valid::<Credits>(value.as_str()?).0,
         LimitUnit::Milliseconds => valid_duration(value.as_str()?).0.into(),
         LimitUnit::Count(_) => value.as_u64()?.into(),
     })
 }
 
+/// Returns the type of a GPU requirement. It rejects `none` and a bare size, which would be taken for models.
 fn gpus() -> Type {
     let keywords = json!({"minLength": 1, "maxLength": limits::NAME_BYTES_MAX});
     let accepts = |text: &str| {
@@ -267,7 +269,7 @@ fn check_spec<'a>(
     };
     let spec = body.get("spec").filter(|spec| !spec.is_null())?;
     let checked = adapter.check_spec(spec, whole_number(&body["shard_cells"]).filter(|cells| *cells > 0));
-    let checked = checked.map_err(|found| found.into_iter().for_each(|fault| faults.push(fault))).ok()?;
+    let checked = checked.map_err(|spec_faults| spec_faults.into_iter().for_each(|fault| faults.push(fault))).ok()?;
     if checked.spec.len() > INLINE_BYTES_MAX {
         let detail = format!("spec is {} bytes; the limit is {INLINE_BYTES_MAX}", checked.spec.len());
         faults.add("/spec", FailureCode::TooLargeInline, detail, "split the work into several jobs");
@@ -281,7 +283,9 @@ pub fn request_of(fact: &JobSubmitted) -> Map<String, Value> {
     let mut request = Map::new();
     request.insert("kind".into(), fact.kind.as_str().into());
     request.extend(parse(&canonical_request(fact)).as_object().cloned().unwrap_or_default());
-    request["spec"].as_object_mut().and_then(|spec| spec.remove("env_values"));
+    if let Some(spec) = request["spec"].as_object_mut() {
+        spec.remove("env_values");
+    }
     if let Some(name) = &fact.name {
         request.insert("name".into(), name.as_str().into());
     }

@@ -156,15 +156,18 @@ impl<R> Table<R> {
 
     /// Renames a parameter or result column to its key, such as `params.state`, if another column has the same name.
     fn with_distinct_names(mut self) -> Table<R> {
-        let is_own = |column: &Column| matches!(column.role, Role::Parameter | Role::Result);
-        let built_in = self.columns().filter(|column| !is_own(column));
-        let mut taken: BTreeSet<_> = built_in.flat_map(|one| one.heading.iter().chain([&one.name])).cloned().collect();
-        for (Column { key, name, heading, label, .. }, _) in self.0.iter_mut().filter(|(column, _)| is_own(column)) {
-            if !taken.insert(name.clone()) {
+        let is_user_defined = |column: &Column| matches!(column.role, Role::Parameter | Role::Result);
+        let built_in = self.columns().filter(|column| !is_user_defined(column));
+        let mut used_names: BTreeSet<_> =
+            built_in.flat_map(|one| one.heading.iter().chain([&one.name])).cloned().collect();
+        for (Column { key, name, heading, label, .. }, _) in
+            self.0.iter_mut().filter(|(column, _)| is_user_defined(column))
+        {
+            if !used_names.insert(name.clone()) {
                 *name = key.clone();
                 *heading = Some(key.clone());
                 *label = key.clone();
-                taken.insert(key.clone());
+                used_names.insert(key.clone());
             }
         }
         self
@@ -174,23 +177,23 @@ impl<R> Table<R> {
 impl Table<Task> {
     /// Returns the table of a job's tasks.
     pub fn of_tasks(summary: &TaskSummary) -> Table<Task> {
-        let add_own = |table: &mut Table<Task>, source, role| {
-            for own in summary.columns.iter().filter(|own| own.source == source).cloned() {
-                let column = Column::new(role, own.key(), &own.name, own.numeric);
-                table.add(column, move |task| Cell::of(own.of(task).cloned()));
+        let add_user_columns = |table: &mut Table<Task>, source, role| {
+            for user_column in summary.columns.iter().filter(|user_column| user_column.source == source).cloned() {
+                let column = Column::new(role, user_column.key(), &user_column.name, user_column.numeric);
+                table.add(column, move |task| Cell::of(user_column.of(task).cloned()));
             }
         };
         let mut table = Self(Vec::new());
         let status = Column::status;
         let measurement = Column::measurement;
         table.add(status("task", Some("TASK")), |task| Cell::of(task.task));
-        add_own(&mut table, ColumnSource::Params, Role::Parameter);
+        add_user_columns(&mut table, ColumnSource::Params, Role::Parameter);
         table.add(status("state", Some("STATE")), |task| Some(Cell::State(task.state.name())));
         let cause_heading = if summary.counts.failed > 0 { Some("CAUSE") } else { None };
         table.add(status("cause", cause_heading), cause);
         table.add(status("exit_code", None), |task| Cell::of(task.exit_code));
         table.add(status("signal", None), |task| Cell::of(task.signal));
-        add_own(&mut table, ColumnSource::Fields, Role::Result);
+        add_user_columns(&mut table, ColumnSource::Fields, Role::Result);
         table.add(measurement("duration_ms", "DURATION", "Duration", "s"), |task| {
             task.duration_ms.map(Cell::DurationMs).or_else(|| live(task, |live| Some(live.time())))
         });
@@ -220,6 +223,7 @@ fn live(task: &Task, text: fn(&LiveUsage) -> Option<String>) -> Option<Cell> {
     Some(Cell::Worded(String::new(), text(task.live.as_ref()?)?))
 }
 
+/// Returns why a task failed. People also see its exit code or signal.
 fn cause(task: &Task) -> Option<Cell> {
     let cause = task.cause?;
     let code = match cause {
@@ -230,6 +234,7 @@ fn cause(task: &Task) -> Option<Cell> {
     Some(Cell::Worded(cause.to_string(), code.map_or(cause.to_string(), |code| format!("{cause} {code}"))))
 }
 
+/// Returns a task's output paths: all that are listed for CSV, and the first with a count for people.
 fn outputs(task: &Task) -> Option<Cell> {
     let count = crate::readable::counted(task.output_count.into(), "file");
     let mut paths: Vec<&str> = task.outputs.iter().map(|output| &*output.saved_path).collect();
@@ -263,9 +268,9 @@ impl Table<GroupRow> {
             table.add(column, move |row| Cell::of(row.params.get(&name).cloned()));
         }
         table.add(status("state", Some("STATE")), |row| Some(Cell::State(row.state.name())));
-        for (at, name) in group.results.iter().cloned().enumerate() {
+        for (position, name) in group.results.iter().cloned().enumerate() {
             let mut column = Column::new(Role::Result, format!("result.{name}"), &name, true);
-            column.is_wide = at >= RESULTS_MAX;
+            column.is_wide = position >= RESULTS_MAX;
             table.add(column, move |row| row.results.get(&name).copied().map(Cell::Result));
         }
         let spent = measurement("credits", "CREDITS", "Credits", "").wide();

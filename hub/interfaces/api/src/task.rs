@@ -186,8 +186,8 @@ pub struct Task {
 impl Task {
     /// Returns whether the task has attempts that its own fields do not describe, which are worth reading from the log.
     pub fn has_history(&self) -> bool {
-        let is_described = self.state == TaskState::Running || self.duration_ms.is_some();
-        self.attempt.is_some_and(|attempt| attempt > 1 || !is_described)
+        let describes_last_attempt = self.state == TaskState::Running || self.duration_ms.is_some();
+        self.attempt.is_some_and(|attempt| attempt > 1 || !describes_last_attempt)
     }
 
     /// Returns the phase of a task that is fetching, building or delivering, and otherwise its state.
@@ -291,8 +291,8 @@ impl TaskFailure {
 
 /// Returns whether a pattern would have matched one of the `written` paths if its brackets were not wildcards.
 fn is_unescaped(pattern: &str, written: &str) -> bool {
-    let mut rests = written.lines().filter_map(|path| path.strip_prefix(pattern));
-    pattern.contains('[') && rests.any(|rest| rest.is_empty() || rest.starts_with('/'))
+    let mut suffixes = written.lines().filter_map(|path| path.strip_prefix(pattern));
+    pattern.contains('[') && suffixes.any(|suffix| suffix.is_empty() || suffix.starts_with('/'))
 }
 
 fn escaping_advice(what: &str, pattern: &str) -> String {

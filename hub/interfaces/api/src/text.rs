@@ -43,8 +43,9 @@ pub fn read_signed_credits(text: &str) -> Option<i128> {
 /// Whether a character could be used to spoof terminal or browser output: control characters other than line feed and
 /// tab, bidirectional formatting marks, and Unicode line separators.
 pub fn is_control(c: char) -> bool {
-    let unseen = matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-    unseen || (c.is_control() && c != '\n' && c != '\t')
+    let is_invisible =
+        matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    is_invisible || (c.is_control() && c != '\n' && c != '\t')
 }
 
 /// Strips control characters and truncates to `bytes_max`, so that an agent's output is safe to store and display.

@@ -45,6 +45,7 @@ request!(@impl SettingsPatch, "New values for some settings. Null restores the d
 /// One fault per invalid field.
 pub fn read(body: &Value) -> Result<VerificationChanged, Vec<FieldFault>> {
     let SettingsPatch(values) = Request::read(body)?;
+    // An omitted setting is skipped, and a null one gets its default.
     let change =
         |setting: VerificationSetting| Some((setting, values.get(setting.name())?.unwrap_or(setting.default_value())));
     Ok(VerificationChanged { settings: VerificationSetting::ALL.into_iter().filter_map(change).collect() })

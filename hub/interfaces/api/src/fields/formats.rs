@@ -113,18 +113,24 @@ fn duration_pattern(range_ms: RangeInclusive<u64>) -> String {
 /// A regular expression for the integers in `1..=max`.
 fn up_to(max: u64) -> String {
     let digits = max.to_string();
-    let any = |count: usize| if count == 0 { String::new() } else { format!("[0-9]{{{count}}}") };
-    let mut forms: Vec<String> = (1..digits.len()).map(|length| format!("[1-9]{}", any(length - 1))).collect();
-    for (at, digit) in digits.char_indices() {
-        // Numbers that share the first `at` digits with `max` and continue with a smaller digit.
-        let lowest = if at == 0 { '1' } else { '0' };
-        let below = char::from(digit as u8 - 1);
-        if below >= lowest {
-            forms.push(format!("{}[{lowest}-{below}]{}", &digits[..at], any(digits.len() - at - 1)));
+    let any_digits = |count: usize| if count == 0 { String::new() } else { format!("[0-9]{{{count}}}") };
+    // Numbers with fewer digits than `max`.
+    let mut alternatives: Vec<String> =
+        (1..digits.len()).map(|length| format!("[1-9]{}", any_digits(length - 1))).collect();
+    for (prefix_len, digit) in digits.char_indices() {
+        // Numbers that share the first `prefix_len` digits with `max` and continue with a smaller digit.
+        let lowest = if prefix_len == 0 { '1' } else { '0' };
+        let highest = char::from(digit as u8 - 1);
+        if highest >= lowest {
+            alternatives.push(format!(
+                "{}[{lowest}-{highest}]{}",
+                &digits[..prefix_len],
+                any_digits(digits.len() - prefix_len - 1)
+            ));
         }
     }
-    forms.push(digits);
-    forms.join("|")
+    alternatives.push(digits);
+    alternatives.join("|")
 }
 
 #[cfg(test)]
