@@ -102,15 +102,15 @@ impl Api {
 
     /// Fetches every page of a list.
     pub async fn all<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>, Problem> {
-        let first = format!("{path}{}limit=500", if path.contains('?') { '&' } else { '?' });
-        let mut all = Vec::new();
-        let mut next_page = first.clone();
+        let first_page = format!("{path}{}limit=500", if path.contains('?') { '&' } else { '?' });
+        let mut items = Vec::new();
+        let mut next_page = first_page.clone();
         loop {
             let page: Page<T> = self.get(&next_page).await?;
-            all.extend(page.data);
+            items.extend(page.data);
             match page.next_page_token {
-                Some(token) => next_page = format!("{first}&page_token={token}"),
-                None => return Ok(all),
+                Some(token) => next_page = format!("{first_page}&page_token={token}"),
+                None => return Ok(items),
             }
         }
     }
@@ -162,8 +162,8 @@ impl Api {
 
     /// Returns whether a resource that has no history is known to be unchanged since [`Api::at`].
     fn is_same_as_now(&self, path: &str) -> bool {
-        let below_job = path.strip_prefix("/v1/jobs/").and_then(|rest| rest.split(['/', '?']).nth(1));
-        path.starts_with("/v1/blobs/") || (self.is_at_end && below_job == Some("tasks"))
+        let job_subresource = path.strip_prefix("/v1/jobs/").and_then(|rest| rest.split(['/', '?']).nth(1));
+        path.starts_with("/v1/blobs/") || (self.is_at_end && job_subresource == Some("tasks"))
     }
 
     /// Sends any request and returns the response with its body unread.

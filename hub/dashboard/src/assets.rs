@@ -31,10 +31,10 @@ pub fn path(name: &str) -> String {
 }
 
 pub async fn show(Path(name): Path<String>) -> PageResult {
-    let file = FILES.iter().find(|(known, ..)| *known == name);
-    let (_, kind, content) = file.ok_or_else(|| Problem::not_found(format!("file {name}")))?;
+    let file = FILES.iter().find(|(file_name, ..)| *file_name == name);
+    let (_, content_type, content) = file.ok_or_else(|| Problem::not_found(format!("file {name}")))?;
     let mut response: Response = (*content).into_response();
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
     let immutable = HeaderValue::from_static("public, max-age=31536000, immutable");
     response.headers_mut().insert(header::CACHE_CONTROL, immutable);
     Ok(response)

@@ -52,7 +52,9 @@ pub fn time_series(title: &str, note: String, values: &[f64], data: &Table) -> M
     chart(title, &Chart { x_label, bars, notes: vec![note], ..Chart::default() }, data, false)
 }
 
+/// Renders a chart's data. If the rows have bars, they are scaled to the longest.
 pub fn table(table: &Table) -> Markup {
+    // Starting above zero avoids a division by zero.
     let longest = table.bars.iter().copied().fold(f64::MIN_POSITIVE, f64::max);
     html! {
         div class="scroll" {

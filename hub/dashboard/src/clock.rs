@@ -81,12 +81,13 @@ impl Clock {
         }
     }
 
+    /// Renders an RFC 3339 timestamp, omitting today's date and the current year. Invalid input is shown as it is.
     fn render(&self, time: &str, time_format: &str) -> Markup {
         let parsed = text::time(time).ok().and_then(|time| self.local(time));
         let (Some(then), Some(now)) = (parsed, self.local(self.now)) else {
             return html! { (time) };
         };
-        let day = if then.date() == now.date() {
+        let date_format = if then.date() == now.date() {
             ""
         } else if then.year() == now.year() {
             "%-d %b "
@@ -95,7 +96,7 @@ impl Clock {
         };
         html! {
             time datetime=(time) title=(then.strftime("%A %-d %B %Y, %H:%M:%S %Z")) {
-                (then.strftime(&format!("{day}{time_format}")))
+                (then.strftime(&format!("{date_format}{time_format}")))
             }
         }
     }

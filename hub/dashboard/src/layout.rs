@@ -94,6 +94,7 @@ pub fn page(session: &Session, page: Page<'_>) -> Response {
     document(title, session.theme, is_live, body).into_response()
 }
 
+/// Wraps `body` in an HTML document that loads the dashboard's assets.
 fn document(title: &str, theme: Option<&str>, is_live: bool, body: Markup) -> Html<String> {
     let page = html! {
         (DOCTYPE)
@@ -137,9 +138,9 @@ fn menu(session: &Session) -> Markup {
                         label {
                             "Project"
                             select name="project" {
-                                @for one in projects {
-                                    option value=(one.id) selected[Some(&one.id) == selected] {
-                                        (one.name) " (" (one.id) ")"
+                                @for choice in projects {
+                                    option value=(choice.id) selected[Some(&choice.id) == selected] {
+                                        (choice.name) " (" (choice.id) ")"
                                     }
                                 }
                             }
@@ -178,10 +179,10 @@ pub fn standalone(title: &str, theme: Option<&str>, content: Markup) -> Response
 
 /// Renders an error page.
 pub fn problem(problem: &Problem, theme: Option<&str>) -> Response {
-    let is_unknown = problem.code == Code::OutcomeUnknown;
+    let is_outcome_unknown = problem.code == Code::OutcomeUnknown;
     let content = html! {
         p {
-            @if is_unknown {
+            @if is_outcome_unknown {
                 "Your change may or may not have been applied. Check before you try again."
             } @else {
                 (sentence(&problem.detail))
@@ -200,7 +201,7 @@ pub fn problem(problem: &Problem, theme: Option<&str>) -> Response {
             a class="btn" href="/jobs" { "Jobs" }
         }
     };
-    let title = if is_unknown { "Request timed out" } else { problem.title() };
+    let title = if is_outcome_unknown { "Request timed out" } else { problem.title() };
     let mut response = standalone(title, theme, content);
     *response.status_mut() = StatusCode::from_u16(problem.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     response

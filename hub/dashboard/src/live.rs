@@ -44,12 +44,14 @@ impl Throttle {
 
     /// Records the render time of a page.
     pub fn record(&self, took: Duration) {
+        // A page counts for at most 10 seconds, and has a weight of 1/16 in the average.
         let took = took.as_micros().min(10_000_000) as u32;
         let mean = self.page_us.load(Ordering::Relaxed);
         // Concurrent updates can overwrite each other, which is harmless for an average.
         self.page_us.store(mean - mean / 16 + took / 16, Ordering::Relaxed);
     }
 
+    /// Returns the refresh interval at which rendering all open pages takes [`CPU_BUDGET`], within its bounds.
     fn interval(&self) -> Duration {
         let total = Duration::from_micros(self.page_us.load(Ordering::Relaxed).into())
             * self.open_count.load(Ordering::Relaxed);
@@ -108,6 +110,7 @@ pub async fn stream(State(site): State<Arc<Site>>, session: Session) -> PageResu
         });
         // Open streams must not delay the node's shutdown.
         let changed = page.site.shutdown.run_until_cancelled(changed).await;
+        // The stream ends at shutdown, at the end of its lifetime, or when the channel closes.
         changed?.ok()?.ok()?;
         applied.mark_unchanged();
         progress.mark_unchanged();
@@ -121,6 +124,7 @@ pub async fn stream(State(site): State<Arc<Site>>, session: Session) -> PageResu
     // one.
     let heartbeat = KeepAlive::new().interval(HEARTBEAT).event(Event::default().event("heartbeat").data("alive"));
     let mut response = Sse::new(indices).keep_alive(heartbeat).into_response();
+    // Keeps a proxy such as nginx from buffering the events.
     response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
     Ok(response)
 }

@@ -79,6 +79,7 @@ async fn start_session(node: &Arc<Site>, secret: &str, next: &str, context: &Ext
     let parsed = key::parse(secret).map_err(|error| Problem::new(Code::Unauthenticated, error))?;
     let id = parsed.id;
     let api = Api::new(node.clone(), secret, context)?;
+    // The request fails unless the key is valid.
     let _: Key = api.get(format!("/v1/keys/{id}")).await?;
     let version: Version = api.get("/version").await?;
     let mut response = Redirect::to(&local_path(next)).into_response();
@@ -95,6 +96,7 @@ fn local_path(text: &str) -> String {
     if text.is_ascii() && !text.contains(|c: char| c.is_control()) { format!("/{text}") } else { "/".into() }
 }
 
+/// Renders the login form. `next` is the path to open after the login.
 fn page(headers: &HeaderMap, next: &str, error: Option<&str>) -> Response {
     layout::standalone(
         "Log in",
@@ -136,7 +138,9 @@ fn page(headers: &HeaderMap, next: &str, error: Option<&str>) -> Response {
 /// Ends the session without using its API key. Someone who has stolen the session could exhaust that key's rate limit,
 /// and so prevent the logout.
 pub async fn log_out(State(node): State<Arc<Site>>, headers: HeaderMap, context: Extensions) -> PageResult {
-    let name = Cookies::of(&Api::new(node.clone(), "", &context)?.get("/version").await?).session;
+    let anonymous = Api::new(node.clone(), "", &context)?;
+    let version: Version = anonymous.get("/version").await?;
+    let name = Cookies::of(&version).session;
     node.sessions.remove(cookie(&headers, &name).unwrap_or_default());
     let mut response = Redirect::to("/login").into_response();
     set_cookie(&node, &mut response, &name, "", Some(0));

@@ -61,8 +61,8 @@ impl Session {
 
     /// Returns whether to offer to cancel, pause or delete a job.
     pub fn may_change_job(&self, job: &Job) -> bool {
-        let covers_all = self.key.credential().reach(Permission::ChangeJobs) == Reach::Everything;
-        self.may_change(Permission::ChangeJobs) && (covers_all || job.owner_id == self.key.user)
+        let may_change_any_job = self.key.credential().reach(Permission::ChangeJobs) == Reach::Everything;
+        self.may_change(Permission::ChangeJobs) && (may_change_any_job || job.owner_id == self.key.user)
     }
 
     /// Returns whether the key has a permission, at least for what is its own.
@@ -94,21 +94,22 @@ impl FromRequestParts<Arc<Site>> for Session {
         let index = node.applied.borrow().0;
         let public = Api::new(node.clone(), "", &parts.extensions)?;
         let version: Version = public.get("/version").await?;
-        let names = Cookies::of(&version);
-        let missing = || Problem::new(Code::Unauthenticated, "not logged in");
+        let cookie_names = Cookies::of(&version);
+        let not_logged_in = || Problem::new(Code::Unauthenticated, "not logged in");
         let relayed = parts.headers.get(key::DASHBOARD_HEADER).and_then(|value| value.to_str().ok());
-        let logged_in = || node.sessions.key(cookie(&parts.headers, &names.session)?, (node.now)());
-        let secret = &relayed.map(String::from).or_else(logged_in).ok_or_else(missing)?;
+        let session_key = || node.sessions.key(cookie(&parts.headers, &cookie_names.session)?, (node.now)());
+        let secret = &relayed.map(String::from).or_else(session_key).ok_or_else(not_logged_in)?;
         let id = key::parse(secret).map_err(|error| Problem::new(Code::Unauthenticated, error))?.id;
         let mut api = Api::new(node.clone(), secret, &parts.extensions)?;
         let key: Key = api.get(format!("/v1/keys/{id}")).await?;
-        let remembered = cookie(&parts.headers, &names.project).or(key.project.as_deref());
+        let remembered = cookie(&parts.headers, &cookie_names.project).or(key.project.as_deref());
         let (project, projects) = select_project(&api, &parts.uri, remembered).await?;
         let no_project = || Problem::new(Code::NotFound, "this API key has no project; log in with a project key");
         let (collection, owner) = match (&project, &key.provider) {
             (Some(project), _) => ("projects", project.id.clone()),
             (None, provider) => ("providers", provider.clone().ok_or_else(no_project)?),
         };
+        // Requests name the project only if it is not the key's own.
         api.project = project.as_ref().map(|project| project.id.clone()).filter(|id| key.project.as_ref() != Some(id));
         let zone = cookie(&parts.headers, "forge-zone");
         let mut project = project;

@@ -42,7 +42,8 @@ pub fn fields(kind: &'static Kind, spec: &Value) -> Vec<FormField> {
     let variants: Vec<&Variant> = selected_variants(kind, spec).collect();
     let example = variants.first().map_or(&kind.example, |variant| &variant.example);
     let mut fields = Vec::new();
-    collect(&variants, "", &kind.fields, true, &mut fields);
+    let is_root_required = true;
+    collect_leaves(&variants, "", &kind.fields, is_root_required, &mut fields);
     for field in &mut fields {
         field.is_prominent |= example.pointer(&field.pointer).is_some();
     }
@@ -51,7 +52,8 @@ pub fn fields(kind: &'static Kind, spec: &Value) -> Vec<FormField> {
     fields
 }
 
-fn collect(
+/// Appends a form field to `output` for each leaf below `fields`. `parent` is their JSON pointer.
+fn collect_leaves(
     variants: &[&'static Variant],
     parent: &str,
     fields: &'static [Field],
@@ -62,12 +64,12 @@ fn collect(
         let pointer = format!("{parent}/{}", field.name);
         let is_required = is_parent_required && matches!(field.presence, Presence::Required);
         match &field.value {
-            Type::Object(inner) => collect(variants, &pointer, inner, is_required, output),
+            Type::Object(inner) => collect_leaves(variants, &pointer, inner, is_required, output),
             // The variant's fields ignore whether their enclosing object is declared optional: if one of them is
             // required, the object has to be given too.
             Type::Variants => {
                 if let Some(variant) = variants.iter().find(|variant| variant.object == pointer) {
-                    collect(variants, &pointer, &variant.fields, is_parent_required, output);
+                    collect_leaves(variants, &pointer, &variant.fields, is_parent_required, output);
                 }
             }
             _ => output.push(FormField { pointer, field, is_required, is_prominent: is_required }),
@@ -90,6 +92,7 @@ pub fn example(kind: &'static Kind, variant: &str) -> Value {
     spec
 }
 
+/// Replaces every blob digest with null. A list drops its digests, and becomes null if nothing is left.
 fn remove_blobs(value: &mut Value) {
     match value {
         Value::String(text) if text.starts_with("blake3:") => *value = Value::Null,
@@ -111,6 +114,7 @@ pub fn input_text(value: &Value) -> String {
         Value::Null => String::new(),
         Value::String(text) => text.clone(),
         Value::Number(number) => match number.as_f64() {
+            // A whole number is shown without `.0`, unless it has too many digits.
             Some(float) if number.is_f64() && float.fract() == 0.0 && float.abs() < 1e15 => format!("{float:.0}"),
             _ => number.to_string(),
         },

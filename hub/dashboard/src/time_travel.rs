@@ -45,6 +45,7 @@ pub fn at_creation(path: &str) -> Option<String> {
     let mut parts = path.split(['/', '?']).skip(1);
     let collection = parts.next()?;
     let id = parts.next()?;
+    // Skip the letter that gives the ID's type.
     let index = id.get(1..).filter(|digits| !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit()))?;
     let url = format!("/{collection}/{id}?at={index}");
     if url == path { None } else { Some(url) }
@@ -88,6 +89,7 @@ impl PointInTime {
         let at = form_urlencoded::byte_serialize(self.at.as_bytes()).collect::<String>();
         let mut output = String::with_capacity(page.0.len() * 9 / 8);
         let mut rest = &*page.0;
+        // Text and attribute values are escaped, so a quote delimits an attribute and `>` ends a tag.
         while let Some(end) = rest.find(['"', '>']) {
             let (before, after) = rest.split_at(end + 1);
             output.push_str(before);

@@ -58,6 +58,7 @@ impl Tokens {
         Tokens { entries: Mutex::new(entries), dir: Some(dir) }
     }
 
+    /// Writes a token to its file, if there is a directory and the token expires.
     fn save(&self, entry: &Entry) {
         if let Some(dir) = &self.dir
             && let Some(expires_at) = entry.expires_at
@@ -83,9 +84,9 @@ impl Tokens {
     pub fn add(&self, secret: [u8; 16], key: &str, expires_at: Option<Timestamp>) -> String {
         let mut entries = self.entries();
         let owner = key::parse(key).ok().map(|key| key.id);
-        let own = Vec::from_iter((0..entries.len()).filter(|at| entries[*at].owner == owner));
-        if own.len() >= TOKENS_PER_KEY_MAX {
-            self.erase(&entries.remove(own[0]));
+        let positions_of_key = Vec::from_iter((0..entries.len()).filter(|position| entries[*position].owner == owner));
+        if positions_of_key.len() >= TOKENS_PER_KEY_MAX {
+            self.erase(&entries.remove(positions_of_key[0]));
         } else if entries.len() >= TOKENS_MAX {
             self.erase(&entries.remove(0));
         }
@@ -104,6 +105,7 @@ impl Tokens {
         found.filter(|entry| entry.expires_at.is_none_or(|end| now < end))
     }
 
+    /// Revokes a token and returns its entry, even if it has expired.
     pub fn remove(&self, token: &str) -> Option<Entry> {
         let digest = Digest::of(token.as_bytes());
         let entry = self.entries().extract_if(.., |entry| entry.digest == digest).next()?;

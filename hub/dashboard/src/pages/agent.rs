@@ -101,6 +101,7 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
     Ok(layout::page(&session, Page { title: &title, tab: "/agents", command: &command, is_live, main }))
 }
 
+/// Renders the buttons that drain the agent or change its trust level.
 fn actions(session: &Session, agent: &Agent) -> Markup {
     html! {
         @if agent.drain.is_some() {
@@ -123,6 +124,7 @@ fn actions(session: &Session, agent: &Agent) -> Markup {
     }
 }
 
+/// Renders the agent's counters. Leases beyond its number of CPUs count as queued.
 fn stats(agent: &Agent) -> Markup {
     Properties::new()
         .add("Running shards", agent.leases.min(agent.cpus))
@@ -167,6 +169,7 @@ fn machine(agent: &Agent) -> Markup {
         .section("machine", "Machine")
 }
 
+/// Renders the measured speed of the agent's CPU class for each job kind.
 fn class_speed(rates: &[MeasuredRate]) -> Markup {
     let speed = |rate: &MeasuredRate| format!("{}×", rounded_to(rate.units_per_second as f64 / 1e9, 3));
     html! {

@@ -165,6 +165,7 @@ fn connected_and_busy(summary: &AgentSummary) -> (u64, u64) {
     summary.groups.iter().fold((0, 0), |(connected, busy), group| (connected + group.connected, busy + group.busy))
 }
 
+/// Renders the cluster's verification settings beside their defaults.
 fn verification(session: &Session, settings: &Settings) -> Markup {
     let row = |setting: &Setting| {
         html! {
@@ -228,6 +229,7 @@ fn groups(groups: &[AgentGroup]) -> Markup {
     }
 }
 
+/// Renders the filters. A text filter appears only while it has a value.
 fn filter_form(session: &Session, params: &Params, summary: &AgentSummary) -> Markup {
     let states = AgentState::ALL.map(|state| (state.name(), summary.by_state.get(&state)));
     let levels = TrustLevel::ALL.map(|level| (level.name(), summary.by_trust_level.get(&level)));
@@ -274,6 +276,7 @@ fn select(name: &str, selected: &str, options: &[(&str, Option<&u64>)]) -> Marku
     }
 }
 
+/// Renders an agent's row, with the cells in the order of [`COLUMNS`].
 fn row(session: &Session, agent: &Agent) -> Markup {
     html! {
         tr #(agent.id) {

@@ -87,6 +87,7 @@ pub async fn show(session: Session) -> PageResult {
     Ok(layout::page(&session, Page { title: "Cluster", tab: "/cluster", command, is_live: true, main }))
 }
 
+/// Lists the files of which no node has an intact copy, with the jobs that they affect.
 fn lost_files(damage: &Damage) -> Markup {
     let rows = damage.lost.iter().map(|blob| {
         html! {
@@ -114,6 +115,7 @@ fn event_links() -> Markup {
     }
 }
 
+/// Renders a node's row. With `has_actions`, it ends in a cell that can make a healthy follower the leader.
 fn row(session: &Session, member: &Member, has_actions: bool) -> Markup {
     let is_follower = member.role == MemberRole::Follower;
     html! {

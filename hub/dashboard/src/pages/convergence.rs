@@ -24,26 +24,29 @@ pub async fn show(session: &Session, job: &Job) -> Result<Option<Markup>, Proble
     }
 
     let last = &estimates[estimates.len() - 1];
-    let band = |one: &Estimate| [one.samples as f64, one.value - Z_95 * one.error, one.value + Z_95 * one.error];
+    let band =
+        |point: &Estimate| [point.samples as f64, point.value - Z_95 * point.error, point.value + Z_95 * point.error];
     let series = Series {
         name: "Estimate, with 95% CI".into(),
-        points: estimates.iter().map(|one| [one.samples as f64, one.value]).collect(),
+        points: estimates.iter().map(|point| [point.samples as f64, point.value]).collect(),
         band: estimates.iter().map(band).collect(),
     };
     // The y axis covers all confidence intervals but the first, which has few samples and can be so wide that the rest
     // of the curve would look flat.
-    let reach = estimates[1..].iter().map(|one| (one.value - last.value).abs() + Z_95 * one.error).fold(0.0, f64::max);
+    let half_range =
+        estimates[1..].iter().map(|point| (point.value - last.value).abs() + Z_95 * point.error).fold(0.0, f64::max);
     let so_far = format!("{} after {} samples", estimate(last.value, last.error), grouped(last.samples));
     let chart = Chart {
         x_label: "Samples".into(),
         is_x_log: true,
-        y_range: Some([last.value - reach, last.value + reach]),
+        y_range: Some([last.value - half_range, last.value + half_range]),
         series: vec![series],
         notes: if job.result.is_none() { vec![so_far] } else { Vec::new() },
         ..Chart::default()
     };
-    let rows =
-        estimates.iter().map(|one| vec![grouped(one.samples), estimate(one.value, Z_95 * one.error).to_string()]);
+    let rows = estimates
+        .iter()
+        .map(|point| vec![grouped(point.samples), estimate(point.value, Z_95 * point.error).to_string()]);
     let table = Table { columns: vec!["Samples", "95% CI"], rows: rows.collect(), bars: Vec::new() };
     Ok(Some(charts::chart("Convergence", &chart, &table, false)))
 }

@@ -18,16 +18,16 @@ pub async fn section(session: &Session, job: &Job) -> Result<Markup, Problem> {
     let mut rows = Vec::new();
     for dependency in dependencies.into_iter().take(ROWS_MAX) {
         let id = &dependency.job;
-        let found: Option<Job> = session.api.get_if_allowed(format!("/v1/jobs/{id}")).await?;
+        let upstream: Option<Job> = session.api.get_if_allowed(format!("/v1/jobs/{id}")).await?;
         rows.push(html! {
             tr id={ "after-" (id) } {
-                @if let Some(found) = &found {
+                @if let Some(upstream) = &upstream {
                     th scope="row" {
-                        (link(&format!("/jobs/{id}"), found.name.as_ref().unwrap_or(id)))
-                        @if found.name.is_some() { " " span class="id muted" { (id) } }
+                        (link(&format!("/jobs/{id}"), upstream.name.as_ref().unwrap_or(id)))
+                        @if upstream.name.is_some() { " " span class="id muted" { (id) } }
                     }
-                    td { (status(found.state.name())) }
-                    td class="wrap hide-sm" { (job_summary(found)) }
+                    td { (status(upstream.state.name())) }
+                    td class="wrap hide-sm" { (job_summary(upstream)) }
                 } @else {
                     th scope="row" { (id) }
                     td class="muted" { "Deleted" }
@@ -38,14 +38,14 @@ pub async fn section(session: &Session, job: &Job) -> Result<Markup, Problem> {
         });
     }
     let count = job.after.len() as u64;
-    let awaited = job.waiting_for.len() as u64;
+    let awaited_count = job.waiting_for.len() as u64;
     Ok(html! {
         @if count > 0 {
             section #dependencies {
                 h2 { "Dependencies" }
-                @if awaited > 0 {
+                @if awaited_count > 0 {
                     p {
-                        "Waiting for " (grouped(awaited)) " of " (grouped(count))
+                        "Waiting for " (grouped(awaited_count)) " of " (grouped(count))
                         "."
                         @if job.after.iter().all(|dependency| !dependency.accepts_failure) {
                             " This job starts once all have succeeded, and fails if one does not."

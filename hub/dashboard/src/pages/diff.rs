@@ -69,20 +69,21 @@ pub async fn changes(session: &Session, params: &Params) -> Result<Markup, Probl
     })
 }
 
+/// Renders one changed field, with its old value, its new value and their difference.
 fn row(session: &Session, change: &Change) -> Markup {
-    let format = |value: &str| {
+    let format_value = |value: &str| {
         if change.field.is_credits() { credits(value) } else { value.parse().map_or_else(|_| value.into(), grouped) }
     };
     let signed = |difference: &str| match difference.strip_prefix('-') {
-        Some(magnitude) => format!("−{}", format(magnitude)),
-        None => format!("+{}", format(difference)),
+        Some(magnitude) => format!("−{}", format_value(magnitude)),
+        None => format!("+{}", format_value(difference)),
     };
     html! {
         tr {
             th scope="row" { (id_link(session, &change.subject)) @if let Some(name) = &change.name { " " (name) } }
             td { (label(change.field.name())) }
-            td class="num muted wrap" { (change.before.as_deref().map_or(MISSING.into(), format)) }
-            td class="num wrap" { (change.after.as_deref().map_or(MISSING.into(), format)) }
+            td class="num muted wrap" { (change.before.as_deref().map_or(MISSING.into(), format_value)) }
+            td class="num wrap" { (change.after.as_deref().map_or(MISSING.into(), format_value)) }
             td class="num hide-sm" { (change.difference.as_deref().map(signed).unwrap_or_default()) }
         }
     }

@@ -57,6 +57,7 @@ pub async fn show(session: Session) -> PageResult {
     Ok(layout::page(&session, Page { title: "Add agents", tab: "/agents", command, is_live: false, main }))
 }
 
+/// Renders the form that creates a token. Only an operator can add a provider or enrol anchors.
 fn form(session: &Session, providers: &BTreeMap<String, Provider>) -> Markup {
     let is_operator = !session.is_provider();
     html! {

@@ -85,6 +85,7 @@ pub fn download_link(url: &str, name: &str, size: u64) -> Markup {
 
 /// Downloads a file of a job's input tree.
 pub async fn input(session: Session, Path(id): Path<String>, Query(params): Query<Params>) -> PageResult {
+    // Form encoding writes a space as `+`, which a URL's path would take literally.
     let escaped = form_urlencoded::byte_serialize(params.name.as_bytes()).collect::<String>().replace('+', "%20");
     Ok(session.api.get_raw(&format!("/v1/jobs/{id}/inputs/{escaped}")).await?)
 }
@@ -119,14 +120,14 @@ pub fn tree<'e>(entries: impl Iterator<Item = &'e FileEntry>, count: u64, url: i
 /// lists.
 pub async fn inputs(session: &Session, job: &Job) -> Markup {
     let is_manifest = |input: &InputFile| job.tasks().is_some() && matches!(&*input.field, "inputs" | "modules");
-    let listed: Option<InputTree> = if job.inputs.iter().any(is_manifest) {
+    let manifest: Option<InputTree> = if job.inputs.iter().any(is_manifest) {
         session.api.get(format!("/v1/jobs/{}/inputs?first={LISTED_MAX}", job.id)).await.ok()
     } else {
         None
     };
-    let inputs = Vec::from_iter(job.inputs.iter().filter(|input| listed.is_none() || !is_manifest(input)).cloned());
+    let inputs = Vec::from_iter(job.inputs.iter().filter(|input| manifest.is_none() || !is_manifest(input)).cloned());
     let file_url = |path: &str| with_query(&format!("/jobs/{}/input", job.id), [("name", path)]);
-    let add = |list: Properties, input: &InputFile| {
+    let add_row = |list: Properties, input: &InputFile| {
         let url = url(job, &input.digest, input.name.as_deref().unwrap_or_default());
         let deleted = || html! { (input.display_name()) " " span class="muted" { "deleted" } };
         list.add(
@@ -139,10 +140,10 @@ pub async fn inputs(session: &Session, job: &Job) -> Markup {
         @if !job.inputs.is_empty() {
             section #inputs {
                 h2 { "Input files" }
-                @if let Some(listed) = &listed { (tree(listed.files.iter(), listed.count, file_url)) }
-                @if !first.is_empty() { (first.iter().fold(Properties::new(), add)) }
+                @if let Some(manifest) = &manifest { (tree(manifest.files.iter(), manifest.count, file_url)) }
+                @if !first.is_empty() { (first.iter().fold(Properties::new(), add_row)) }
                 @if !rest.is_empty() {
-                    details { summary { (rest.len()) " more" } (rest.iter().fold(Properties::new(), add)) }
+                    details { summary { (rest.len()) " more" } (rest.iter().fold(Properties::new(), add_row)) }
                 }
             }
         }
@@ -160,6 +161,7 @@ pub fn csv(name: &str, body: Body) -> Response {
     attachment(name, "text/csv; charset=utf-8", body)
 }
 
+/// Adds the header that makes a browser save the response as the file `name`.
 fn attach(headers: &mut HeaderMap, name: &str) {
     if let Ok(value) = HeaderValue::try_from(content_disposition(Some(name))) {
         headers.insert(header::CONTENT_DISPOSITION, value);

@@ -89,18 +89,19 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
     Ok(layout::page(&session, Page { title: &title, tab: "/jobs", command: &command, is_live, main }))
 }
 
+/// Renders the buttons that retry, cancel or delete the group, if the user may do so.
 fn actions(session: &Session, group: &Group, view: &View) -> Markup {
     let url = |verb: &str| with_query(&format!("{}/{verb}", view.path), [("project", &*view.project)]);
     let active = group.active_count();
-    let due = group.rows.iter().filter(|row| row.can_be_retried()).count() as u64;
+    let retryable_count = group.rows.iter().filter(|row| row.can_be_retried()).count() as u64;
     let is_own = group.id.parse().is_ok_and(|id: GroupId| session.key.user == Some(id.owner.to_string()));
-    let covers_all = session.key.credential().reach(Permission::ChangeJobs) == Reach::Everything;
+    let may_change_any_job = session.key.credential().reach(Permission::ChangeJobs) == Reach::Everything;
     html! {
-        @if session.may_change(Permission::ChangeJobs) && (is_own || covers_all) {
+        @if session.may_change(Permission::ChangeJobs) && (is_own || may_change_any_job) {
             // Only the group's owner can retry here: anyone else's retries would not join this group.
-            @if due > 0 && is_own {
+            @if retryable_count > 0 && is_own {
                 form method="post" action=(url("retry")) {
-                    button class="primary" { "Retry " (counted(due, "unsuccessful job")) }
+                    button class="primary" { "Retry " (counted(retryable_count, "unsuccessful job")) }
                 }
             }
             @if active > 0 {
@@ -125,10 +126,12 @@ fn actions(session: &Session, group: &Group, view: &View) -> Markup {
 /// Cancels the active jobs. If that fails halfway, sending the form again cancels the rest.
 pub async fn cancel(session: Session, Path(id): Path<String>, Query(view): Query<View>, form: Form) -> PageResult {
     let request = ReasonRequest { reason: form.non_empty("reason") };
+    // One request may cancel only some of the jobs.
     while !session.api.post::<GroupChange>(format!("/v1/groups/{id}/cancel"), &request, None).await?.complete {}
     back_to(&id, &view)
 }
 
+/// Deletes the group's jobs, repeating the request until the API reports that none is left.
 pub async fn delete(session: Session, Path(id): Path<String>) -> PageResult {
     loop {
         let response =
@@ -142,8 +145,8 @@ pub async fn delete(session: Session, Path(id): Path<String>) -> PageResult {
 /// Resubmits the unsuccessful jobs. If that fails halfway, sending the form again resubmits the rest.
 pub async fn retry(session: Session, Path(id): Path<String>, Query(view): Query<View>) -> PageResult {
     let group: Group = session.api.get(format!("/v1/groups/{id}")).await?;
-    let due: Vec<&GroupRow> = group.rows.iter().filter(|row| row.can_be_retried()).collect();
-    for rows in due.chunks(REQUESTS_MAX) {
+    let retryable: Vec<&GroupRow> = group.rows.iter().filter(|row| row.can_be_retried()).collect();
+    for rows in retryable.chunks(REQUESTS_MAX) {
         try_join_all(rows.iter().map(|row| retry_job(&session, &row.job))).await?;
     }
     back_to(&id, &view)
@@ -174,6 +177,7 @@ fn row(columns: &Columns<GroupRow>, job: &GroupRow) -> Row {
     }
 }
 
+/// Plots the first [`POINTS_MAX`] jobs that have succeeded and have not been recalled.
 fn plot(group: &Group, columns: &Columns<GroupRow>, view: &View) -> Markup {
     let succeeded = || group.rows.iter().filter(|job| job.state == JobState::Succeeded && !job.recalled);
     let rows: Vec<Row> = succeeded().take(POINTS_MAX).map(|job| row(columns, job)).collect();
@@ -218,11 +222,12 @@ fn sort(rows: &mut [Row], columns: &[Column], view: &View) {
     let directed = |order: Ordering| if view.is_descending() { order.reverse() } else { order };
     let number = |cell: &Cell| cell.number.unwrap_or(f64::INFINITY);
     match columns.iter().position(|column| column.key == view.sort) {
-        Some(at) => rows.sort_by(|a, b| {
-            let a = &a.cells[at];
-            let b = &b.cells[at];
+        Some(index) => rows.sort_by(|a, b| {
+            let a = &a.cells[index];
+            let b = &b.cells[index];
             let by_value = number(a).total_cmp(&number(b)).then_with(|| a.text.cmp(&b.text));
-            a.text.is_empty().cmp(&b.text.is_empty()).then(directed(by_value))
+            let missing_last = a.text.is_empty().cmp(&b.text.is_empty());
+            missing_last.then(directed(by_value))
         }),
         None if view.sort == "state" => rows.sort_by(|a, b| directed(a.state.cmp(b.state))),
         None if view.is_descending() => rows.reverse(),

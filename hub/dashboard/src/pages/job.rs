@@ -174,6 +174,7 @@ pub fn label_links(job: &Job) -> Markup {
     }
 }
 
+/// Renders the buttons that apply in the job's current state.
 fn actions(job: &Job, command: Option<&Command<'_>>) -> Markup {
     let url = |verb: &str| format!("/jobs/{}/{verb}", job.id);
     let button = |verb: &str, class: &str| {
@@ -218,6 +219,7 @@ fn actions(job: &Job, command: Option<&Command<'_>>) -> Markup {
     }
 }
 
+/// Renders the progress of a job that has no tasks.
 fn progress(session: &Session, job: &Job) -> Markup {
     let progress = &job.progress;
     let stats = Properties::new()
@@ -247,11 +249,12 @@ fn parameters(job: &Job, request: &JobRequest, command: Option<&Command<'_>>) ->
         None => add_fields(kind, "", &request.spec, 1),
     };
     let mut requirements = request.requirements.clone().unwrap_or_default();
-    let size = |bytes: &mut Option<u64>| bytes.take().filter(|bytes| *bytes > 0).map(binary_bytes);
+    // The resources are taken out of `requirements`, so that the loop below does not list them again.
+    let take_size = |bytes: &mut Option<u64>| bytes.take().filter(|bytes| *bytes > 0).map(binary_bytes);
     rows = rows
         .add_if_some("cpus", requirements.cpus.take().filter(|cpus| *cpus > 0))
-        .add_if_some("memory_bytes", size(&mut requirements.memory_bytes))
-        .add_if_some("disk_bytes", size(&mut requirements.disk_bytes));
+        .add_if_some("memory_bytes", take_size(&mut requirements.memory_bytes))
+        .add_if_some("disk_bytes", take_size(&mut requirements.disk_bytes));
     let general = json!({"shard_cells": request.shard_cells, "priority": request.priority, "verify": request.verify});
     for fields in [json!(requirements), json!(request.limits), general] {
         rows = add_fields(rows, "", &fields, 0);
@@ -287,6 +290,7 @@ fn shard_resources(job: &Job, Resources { cpus, memory_bytes, gpus, disk_bytes }
         .section("resources", &format!("Resources per {}", unit_of(job)))
 }
 
+/// Renders the job's credits and duration, or nothing if neither applies.
 fn usage(session: &Session, job: &Job, request: &JobRequest) -> Markup {
     let limit = request.limit(JobLimit::MaxCredits);
     let is_final = job.state.is_final();
@@ -300,6 +304,7 @@ fn usage(session: &Session, job: &Job, request: &JobRequest) -> Markup {
     html! { @if !rows.is_empty() { (rows.section("usage", "Usage")) } }
 }
 
+/// Renders how the job's results were checked, and what the checks found.
 fn verification(job: &Job) -> Markup {
     let result = job.result.as_ref();
     let wrong_results = job.wrong_results.unwrap_or(0);
@@ -333,6 +338,7 @@ fn error_bound(fraction: &str) -> Option<String> {
     Some(format!("≤\u{a0}{}%", rounded_to(fraction * 100.0, 2)))
 }
 
+/// Renders the link to the result document, and its digest.
 fn download(job: &Job, result: &JobResult) -> Markup {
     let document = html! { a href={ "/jobs/" (job.id) "/result" } download { "JSON, " (bytes(result.bytes)) } };
     let digest = html! { code title=(result.digest) { (readable::digest(&result.digest).unwrap_or_default()) } };

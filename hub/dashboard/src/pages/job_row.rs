@@ -24,6 +24,7 @@ pub struct JobRow<'j> {
 }
 
 impl<'j> JobRow<'j> {
+    /// Describes the job or, if it stands for its group in a collapsed list, that group.
     pub fn of(session: &Session, job: &'j Job) -> JobRow<'j> {
         let owner = job.owner.as_deref().unwrap_or_default();
         match job.collapsed() {

@@ -92,14 +92,14 @@ impl Params {
 
     /// Resolves the submission time filter to a start and an end timestamp. An empty string means unbounded.
     pub fn period(&self, clock: &Clock) -> [String; 2] {
-        let ago = |hours: u64| Timestamp(clock.now.0.saturating_sub(hours * 3_600_000)).to_string();
+        let hours_ago = |hours: u64| Timestamp(clock.now.0.saturating_sub(hours * 3_600_000)).to_string();
         let after = match &*self.since {
-            "hour" => ago(1),
+            "hour" => hours_ago(1),
             "today" => clock.midnight(0).to_string(),
-            "yesterday" => return [1, 0].map(|days| clock.midnight(days).to_string()),
-            "day" => ago(24),
-            "week" => ago(7 * 24),
-            "month" => ago(30 * 24),
+            "yesterday" => return [clock.midnight(1).to_string(), clock.midnight(0).to_string()],
+            "day" => hours_ago(24),
+            "week" => hours_ago(7 * 24),
+            "month" => hours_ago(30 * 24),
             time => time.into(),
         };
         [after, self.until.clone()]

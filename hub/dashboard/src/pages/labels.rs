@@ -42,6 +42,7 @@ fn patch(shown: &str, edited: &str) -> Map<String, Value> {
     removed.chain(set).collect()
 }
 
+/// Parses one `name=value` per line. A line without `=` is a label with an empty value.
 fn parse(text: &str) -> Map<String, Value> {
     let lines = text.lines().filter(|line| !line.trim().is_empty());
     let pairs = lines.map(|line| line.split_once('=').unwrap_or((line, "")));

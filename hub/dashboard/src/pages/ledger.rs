@@ -66,7 +66,8 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
 
 /// Fetches one page of the project's accounts, or with an `order` of the whole cluster's.
 async fn accounts(session: &Session, order: &str) -> Result<Vec<AccountBalance>, Problem> {
-    let query = [("all", if order.is_empty() { "" } else { "true" }), ("order", order), ("limit", "500")];
+    let whole_cluster = if order.is_empty() { "" } else { "true" };
+    let query = [("all", whole_cluster), ("order", order), ("limit", "500")];
     Ok(session.api.get::<page::Page<AccountBalance>>(with_query("/v1/ledger/accounts", query)).await?.data)
 }
 

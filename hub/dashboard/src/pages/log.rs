@@ -124,6 +124,7 @@ fn time_travel_form(session: &Session) -> Markup {
     }
 }
 
+/// Renders the event filters. Types from the URL that match no category become an option of their own.
 fn filter_form(subject: &str, types: &str) -> Markup {
     let is_custom = !types.is_empty() && CATEGORIES.iter().all(|(_, value)| *value != types);
     html! {

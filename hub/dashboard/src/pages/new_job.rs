@@ -132,13 +132,13 @@ fn parse(form: &Form) -> JobRequest {
             Some((job, folder)) => (job, Some(folder.trim().into())),
             None => (entry, None),
         };
-        let known = base.after.iter().flatten().find(|known| known.job == job.trim());
+        let original = base.after.iter().flatten().find(|original| original.job == job.trim());
         DependencyRequest {
             job: job.trim().into(),
             folder,
-            accepts_failure: known.and_then(|known| known.accepts_failure),
-            reuse: known.and_then(|known| known.reuse),
-            assume_unchanged: known.and_then(|known| known.assume_unchanged),
+            accepts_failure: original.and_then(|original| original.accepts_failure),
+            reuse: original.and_then(|original| original.reuse),
+            assume_unchanged: original.and_then(|original| original.assume_unchanged),
         }
     });
     let after: Vec<_> = after.collect();
@@ -164,16 +164,17 @@ fn parse_verify(json: &str) -> Option<VerifyRequest> {
     serde_json::from_str(json).ok()
 }
 
+/// Renders the form with the draft's values, and with its estimate or error if it has one.
 fn page(session: &Session, draft: &Draft) -> Response {
     let Draft { request, form, plan, problem } = draft;
     let kind = spec_form::kind(&request.kind);
     let variant = selected_variants(kind, &request.spec).next();
     let fields = spec_form::fields(kind, &request.spec);
     let (prominent, advanced): (Vec<_>, Vec<_>) = fields.iter().partition(|field| field.is_prominent);
-    let is_unknown = problem.as_ref().is_some_and(|problem| problem.code == Code::OutcomeUnknown);
+    let is_outcome_unknown = problem.as_ref().is_some_and(|problem| problem.code == Code::OutcomeUnknown);
     // The form's hidden log index is part of its idempotency key. If the outcome of the last submission is unknown,
     // keep the old index, so that submitting again cannot create a second job.
-    let index = if is_unknown { form.get("index").into() } else { session.index.to_string() };
+    let index = if is_outcome_unknown { form.get("index").into() } else { session.index.to_string() };
     let base = json!(JobRequest { spec: json!({}), ..request.clone() });
     let main = html! {
         (page_header("New job", None, html! {}))
@@ -184,7 +185,7 @@ fn page(session: &Session, draft: &Draft) -> Response {
             @if let Some(variant) = variant { input type="hidden" name=(variant.selector) value=(variant.value); }
             @if let Some(problem) = problem {
                 div class="failure" role="alert" {
-                    @if is_unknown {
+                    @if is_outcome_unknown {
                         h2 { "Request timed out" }
                         p { "It is safe to submit again: the job is created only once." }
                     } @else {
@@ -239,6 +240,7 @@ fn tabs(kind: &Kind, selected: Option<&Variant>) -> Markup {
     }
 }
 
+/// Renders the input for one field of the spec. What the user has typed takes precedence over the prefilled value.
 fn spec_input(form_field: &FormField, draft: &Draft) -> Markup {
     let FormField { pointer, field, is_required, .. } = form_field;
     let prefilled = draft.request.spec.pointer(pointer).map(input_text).unwrap_or_default();
@@ -254,9 +256,9 @@ fn spec_input(form_field: &FormField, draft: &Draft) -> Markup {
         Type::Boolean => Some(&["false", "true"]),
         _ => None,
     };
-    let is_long = draft.is_command() && is_list && form_field.is_prominent;
+    let is_full_width = draft.is_command() && is_list && form_field.is_prominent;
     html! {
-        div class=[is_long.then_some("full")] {
+        div class=[is_full_width.then_some("full")] {
             label {
                 span { (field.name) @if !field.unit.is_empty() { span class="muted" { " (" (field.unit) ")" } } }
                 @if let Some(choices) = choices {
@@ -308,6 +310,7 @@ fn job_options(session: &Session, draft: &Draft) -> Markup {
     let after = after.as_ref().map(|after| after.iter().map(dependency).collect::<Vec<_>>().join(", "));
     let labels = labels.iter().flatten().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(", ");
     let [max_credits, deadline] = LIMITS.map(|limit| draft.request.limit(limit).map(String::from));
+    // Each input has a JSON pointer into the request, a label, a value and a description.
     let inputs = [
         ("/name", "Name", name.clone(), "Shown in the job list."),
         (
@@ -371,6 +374,7 @@ fn job_options(session: &Session, draft: &Draft) -> Markup {
 fn shard_resources(draft: &Draft) -> Markup {
     let required = draft.request.requirements.clone().unwrap_or_default();
     let gib = |bytes: Option<u64>| bytes.map(|bytes| bytes as f64 / GIB);
+    // Each input has a name, a label, an HTML `step` and a value.
     let inputs = [
         ("cpus", "CPUs", "1", required.cpus.map(f64::from)),
         ("memory_bytes", "Memory (GiB)", "any", gib(required.memory_bytes)),
@@ -378,7 +382,7 @@ fn shard_resources(draft: &Draft) -> Markup {
     ]
     .map(|(name, label, step, value)| (name, label, step, value.filter(|value| *value > 0.0)));
     html! {
-        details class="advanced" open[inputs.iter().any(|input| input.3.is_some())] {
+        details class="advanced" open[inputs.iter().any(|(.., value)| value.is_some())] {
             summary { "Resources per " @if draft.is_command() { "task" } @else { "shard" } }
             div class="fields" {
                 @for (name, label, step, value) in inputs {
@@ -399,6 +403,7 @@ fn shard_resources(draft: &Draft) -> Markup {
     }
 }
 
+/// Renders a plan's cost, time and size. The ETA is rounded down to tenths of a second.
 fn estimate(plan: &Plan) -> Markup {
     let rounded = |duration: &str| span(text::duration(duration).map_or(0, |ms| ms.0 / 100 * 100));
     let eta = plan.eta.as_ref().map(|eta| format!("{} to {}", rounded(&eta.p50), rounded(&eta.p95)));

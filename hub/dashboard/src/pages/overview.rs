@@ -51,6 +51,7 @@ fn issue(severity: &'static str, title: &'static str, detail: impl Into<String>,
 
 pub async fn show(session: Session) -> PageResult {
     let Some(project) = &session.project else {
+        // A provider key has no project. Replacing the leading slash keeps the query.
         return Ok(Redirect::to(&session.path.replacen('/', "/agents", 1)).into_response());
     };
     let api = &session.api;
@@ -199,6 +200,7 @@ fn job_table(session: &Session, jobs: &[JobRow<'_>], [summary, duration, time]: 
     html! { div class="job-list" { (table(&columns, rows)) } }
 }
 
+/// Returns what is wrong with the cluster's rules, nodes and stored data.
 fn cluster_issues(cluster: &Cluster) -> Vec<Issue> {
     let mut issues = Vec::new();
     if let Some(detail) = cluster.rules.problem() {
@@ -242,6 +244,7 @@ fn cluster_issues(cluster: &Cluster) -> Vec<Issue> {
     issues
 }
 
+/// Reports quarantined agents, a lack of connected agents, and pending payouts.
 async fn agent_issues(session: &Session, agents: Option<&AgentSummary>) -> Result<Vec<Issue>, Problem> {
     let mut issues = Vec::new();
     if agents.is_some_and(|agents| agents.by_trust_level.contains_key(&TrustLevel::Quarantined)) {
@@ -271,6 +274,7 @@ fn balance_issue(project: &Project) -> Option<Issue> {
     is_low.then(|| issue("warn", "Low balance", detail, "/ledger"))
 }
 
+/// Charts the shards per second in each complete minute.
 fn throughput(activity: &Activity, is_cluster_wide: bool) -> Markup {
     // The last minute is still in progress.
     let minutes = &activity.data[..activity.data.len().saturating_sub(1)];

@@ -124,6 +124,7 @@ fn settled_payout(session: &Session, payout: &Payout) -> Markup {
     }
 }
 
+/// Renders the form that requests a payout, if there are payable credits and the user may request them.
 fn request_form(session: &Session, provider: &Provider) -> Markup {
     let may_request = session.may_change(Permission::ManageAgents);
     html! {

@@ -39,6 +39,7 @@ pub struct ResultView {
 }
 
 impl ResultView {
+    /// Fetches and renders the job's report. Without a report, only the job's own summary is shown.
     pub async fn load(session: &Session, job: &Job) -> Result<ResultView, Problem> {
         let Some(mut report) = report(session, job).await? else {
             let summary = job.result.as_ref().and_then(|result| result.summary.clone());
@@ -99,6 +100,7 @@ fn unavailable(title: &str, problem: &Problem) -> Markup {
     html! { section { h2 { (title) } p class="muted" { (sentence(&problem.detail)) } } }
 }
 
+/// Renders the result's main number and its warnings.
 fn headline(report: &Report) -> Markup {
     let Summary { number, error, unit, .. } = &report.summary;
     html! {
@@ -120,16 +122,20 @@ fn headline(report: &Report) -> Markup {
     }
 }
 
+/// Renders the result's statistics, and links to its output files.
 fn sidebar(job: &Job, report: &Report) -> Markup {
     let statistics = report.statistics.iter().fold(Properties::new(), |list, (label, value)| list.add(label, value));
-    let download = |list: Properties, one: &OutputFile| {
-        let name = output_name(report, one, &job.inputs);
-        list.add(&one.label, files::download_link(&files::url(job, one.file.digest, &name), &name, one.file.bytes))
+    let add_download = |list: Properties, output: &OutputFile| {
+        let name = output_name(report, output, &job.inputs);
+        list.add(
+            &output.label,
+            files::download_link(&files::url(job, output.file.digest, &name), &name, output.file.bytes),
+        )
     };
     html! {
         section { h2 { "Result" } (statistics) }
         @if !report.files.is_empty() {
-            section { h2 { "Output files" } (report.files.iter().fold(Properties::new(), download)) }
+            section { h2 { "Output files" } (report.files.iter().fold(Properties::new(), add_download)) }
         }
     }
 }
@@ -194,7 +200,12 @@ async fn read_array<T: Send + 'static>(
     let permit = session.api.array_permit().await?;
     let chunks = session.api.get_raw(&format!("/v1/blobs/{}", file.digest)).await?.into_body().into_data_stream();
     let npy = BlockingBody { chunks, unread: Bytes::new(), runtime: Handle::current() };
-    let read = spawn_blocking(move || (parse(npy), permit).0).await;
+    let parse_with_permit = move || {
+        // The thread holds the permit, because it keeps running if the request is cancelled.
+        let _permit = permit;
+        parse(npy)
+    };
+    let read = spawn_blocking(parse_with_permit).await;
     read.unwrap_or_else(|error| Err(error.to_string())).map_err(|detail| Problem::new(Code::Internal, detail))
 }
 

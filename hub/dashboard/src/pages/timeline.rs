@@ -33,11 +33,14 @@ pub async fn section(session: &Session, job: &Job) -> Result<Option<Markup>, Pro
     Ok(shards.and_then(|shards| render(session, job, &shards.data)))
 }
 
+/// Draws one lane of attempts per agent. Returns `None` if there are no attempts.
 fn render(session: &Session, job: &Job, shards: &[Shard]) -> Option<Markup> {
     let attempts: Vec<&Attempt> = shards.iter().flat_map(|shard| &shard.attempts).collect();
     let end_ms = |attempt: &&Attempt| attempt.finished_at.as_deref().map_or(session.clock.now.0, epoch_ms);
     let start = attempts.iter().map(|attempt| epoch_ms(&attempt.started_at)).min()?;
-    let period = start..attempts.iter().map(end_ms).max()?.max(start + 1);
+    let end = attempts.iter().map(end_ms).max()?;
+    // Positions are fractions of the period, so it must not be empty.
+    let period = start..end.max(start + 1);
     let mut by_agent: BTreeMap<&str, Vec<&Attempt>> = BTreeMap::new();
     for attempt in &attempts {
         by_agent.entry(&attempt.agent).or_default().push(attempt);
@@ -45,6 +48,7 @@ fn render(session: &Session, job: &Job, shards: &[Shard]) -> Option<Markup> {
     let hosts =
         BTreeMap::from_iter(shards.iter().filter_map(|shard| shard.agent.as_deref().zip(shard.host.as_deref())));
     let mut agents: Vec<_> = by_agent.into_iter().collect();
+    // Agents with failures come first, then the busiest.
     agents.sort_by_key(|(_, attempts)| Reverse((failed_count(attempts) > 0, attempts.len())));
     let stats = Properties::new()
         .add(format!("{} latency (p50)", label(unit_of(job))), format_ms(median_ms(&attempts)))
@@ -95,6 +99,7 @@ fn render(session: &Session, job: &Job, shards: &[Shard]) -> Option<Markup> {
     })
 }
 
+/// Places an attempt within the timeline's period. An unfinished attempt extends to its end.
 fn segment(attempt: &Attempt, period_ms: &Range<u64>) -> Segment {
     let position = |ms: u64| ms.saturating_sub(period_ms.start) as f64 / (period_ms.end - period_ms.start) as f64;
     let class = match attempt.outcome {

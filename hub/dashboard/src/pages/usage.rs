@@ -89,6 +89,7 @@ pub fn capacity(usage: &ProjectUsage) -> Markup {
     }
 }
 
+/// Renders how much of one resource is free, with a stacked bar of who has the rest.
 fn gauge(usage: &ProjectUsage, measure: Measure, shares: &[Share]) -> Markup {
     let shares = Vec::from_iter(shares.iter().filter(|share| measure.of(share.total()) > 0.0));
     let width = |share: &&Share| measure.of(share.total()) / measure.of(usage.capacity);
@@ -97,8 +98,8 @@ fn gauge(usage: &ProjectUsage, measure: Measure, shares: &[Share]) -> Markup {
             h2 { "Free " (measure.name()) }
             p { strong { (measure.show(usage.free)) } " of " (measure.show(usage.capacity)) }
             svg aria-hidden="true" {
-                @for (at, share) in shares.iter().enumerate() {
-                    @let start: f64 = shares[..at].iter().map(width).sum();
+                @for (index, share) in shares.iter().enumerate() {
+                    @let start: f64 = shares[..index].iter().map(width).sum();
                     rect class=(share.color) x=(percent(start)) width=(percent(width(share))) height="100%" {}
                 }
             }
@@ -145,7 +146,7 @@ pub fn waiting(session: &Session, usage: &ProjectUsage, rows_max: usize) -> Mark
             section #waiting class="job-list" {
                 h2 { "Waiting" }
                 (table(&columns, rows))
-                (more(omitted, "more job", url))
+                (more_link(omitted, "more job", url))
             }
         }
     }
@@ -192,7 +193,7 @@ pub fn users(usage: &ProjectUsage, rows_max: Option<usize>) -> Markup {
         section #users {
             div class="row between" { h2 { "Users" } @if !is_full { (link("/usage", "All usage")) } }
             (table(&columns, rows))
-            (more((usage.users.len() - shown.len()) as u64, "more user", "/usage#users"))
+            (more_link((usage.users.len() - shown.len()) as u64, "more user", "/usage#users"))
         }
     }
 }
@@ -224,13 +225,13 @@ pub fn machines(usage: &ProjectUsage, rows_max: usize) -> Markup {
             section #machines {
                 div class="row between" { h2 { "Agents" } (link("/agents", "All agents")) }
                 (table(&columns, rows))
-                (more(usage.agent_count - shown.len() as u64, "more agent", "/agents"))
+                (more_link(usage.agent_count - shown.len() as u64, "more agent", "/agents"))
             }
         }
     }
 }
 
 /// Renders a link to the rows that a table omits, if there are any.
-fn more(count: u64, noun: &str, url: &str) -> Markup {
+fn more_link(count: u64, noun: &str, url: &str) -> Markup {
     html! { @if count > 0 { p class="intro" { (link(url, counted(count, noun))) } } }
 }

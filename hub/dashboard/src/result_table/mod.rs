@@ -102,6 +102,7 @@ impl Cell {
         Cell { text: text::clean(written, CELL_BYTES_MAX) + ellipsis, number: number(written) }
     }
 
+    /// Formats a value and extracts the number to plot: durations in seconds, and sizes in MiB.
     fn of(cell: table::Cell) -> Cell {
         let number = match &cell {
             table::Cell::Json(value @ Value::Number(_)) => {
@@ -166,15 +167,18 @@ pub struct Table<'t> {
 impl Table<'_> {
     pub fn render(&self, view: &View) -> Markup {
         // Show only the first few columns of each role. A column's rank is its position among those of its role.
-        let rank = |at: usize| self.columns[..at].iter().filter(|other| other.role == self.columns[at].role).count();
-        let shown: Vec<usize> = (0..self.columns.len()).filter(|at| rank(*at) < COLUMNS_MAX).collect();
-        let class = |at: usize| if self.columns[at].is_numeric { "num" } else { "text" };
+        let rank =
+            |index: usize| self.columns[..index].iter().filter(|other| other.role == self.columns[index].role).count();
+        let shown: Vec<usize> = (0..self.columns.len()).filter(|index| rank(*index) < COLUMNS_MAX).collect();
+        let class = |index: usize| if self.columns[index].is_numeric { "num" } else { "text" };
         let table = html! {
             thead {
                 tr {
                     (self.heading(view, self.noun, &label(self.noun), ""))
                     (self.heading(view, "state", "State", ""))
-                    @for &at in &shown { (self.heading(view, &self.columns[at].key, &self.columns[at].label, class(at))) }
+                    @for &index in &shown {
+                        (self.heading(view, &self.columns[index].key, &self.columns[index].label, class(index)))
+                    }
                 }
             }
             tbody {
@@ -185,7 +189,7 @@ impl Table<'_> {
                             (status(row.state))
                             @if let Some(note) = &row.note { small class="note" title=(note) { (note) } }
                         }
-                        @for &at in &shown { (cell(&row.cells[at], class(at))) }
+                        @for &index in &shown { (cell(&row.cells[index], class(index))) }
                     }
                 }
             }
@@ -221,12 +225,12 @@ impl Table<'_> {
         let sort_key = if view.sort.is_empty() { self.noun } else { view.sort.as_str() };
         let is_sorted = key == sort_key;
         let direction = if view.is_descending() { "descending" } else { "ascending" };
-        let order = if is_sorted && !view.is_descending() { "desc" } else { "" };
+        let order_on_click = if is_sorted && !view.is_descending() { "desc" } else { "" };
         html! {
             th scope="col" class=(class) aria-sort=[is_sorted.then_some(direction)] {
                 @let name = if name.trim().is_empty() { "(unnamed)" } else { name };
                 @if self.is_sortable || key == self.noun {
-                    (link(&view.url(&[("sort", key), ("order", order)]), name))
+                    (link(&view.url(&[("sort", key), ("order", order_on_click)]), name))
                 } @else {
                     (name)
                 }

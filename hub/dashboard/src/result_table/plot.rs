@@ -72,6 +72,7 @@ impl<'s> Sample<'s> {
         }
     }
 
+    /// Returns the indices of the parameter columns.
     fn parameters(&self) -> Vec<usize> {
         (0..self.columns.len()).filter(|at| self.columns[*at].role == Role::Parameter).collect()
     }
@@ -95,30 +96,33 @@ impl<'s> Sample<'s> {
     /// Returns the columns that the view names. The defaults are the first result, the first numeric parameter that
     /// varies, and the first other parameter with few enough values.
     fn axes(&self, view: &View) -> Option<Axes> {
-        let named = |among: &[usize], key: &str| among.iter().copied().find(|at| self.columns[*at].key == key);
+        let find_by_key =
+            |among: &[usize], key: &str| among.iter().copied().find(|column| self.columns[*column].key == key);
         let mut parameters = self.parameters();
         let outcomes = self.outcomes();
-        let y = named(&outcomes, &view.y).or(outcomes.first().copied())?;
-        let unsuitability = |at: &usize| (self.values(*at).len() < 2, !self.columns[*at].is_numeric);
-        let x = named(&parameters, &view.x).or_else(|| parameters.iter().copied().min_by_key(unsuitability))?;
-        parameters.retain(|at| *at != x);
+        let y = find_by_key(&outcomes, &view.y).or(outcomes.first().copied())?;
+        // `false` sorts first, so a parameter that varies wins, and among those a numeric one.
+        let unsuitability = |column: &usize| (self.values(*column).len() < 2, !self.columns[*column].is_numeric);
+        let x = find_by_key(&parameters, &view.x).or_else(|| parameters.iter().copied().min_by_key(unsuitability))?;
+        parameters.retain(|column| *column != x);
         let series = match view.series.as_str() {
-            "" => parameters.into_iter().find(|at| (2..=Scatter::SERIES_MAX).contains(&self.values(*at).len())),
-            key => named(&parameters, key),
+            "" => parameters.into_iter().find(|column| (2..=Scatter::SERIES_MAX).contains(&self.values(*column).len())),
+            key => find_by_key(&parameters, key),
         };
         Some(Axes { x, y, series })
     }
 
+    /// Sorts the rows into series of points, and notes which ones cannot be drawn. `scale` names the log axes.
     fn figure(&self, Axes { x, y, series }: Axes, scale: &str) -> Figure<'s> {
         let categories = if self.columns[x].is_numeric { Vec::new() } else { self.values(x) };
         let is_x_log = scale.contains('x') && categories.is_empty();
         let is_y_log = scale.contains('y');
-        let mut names = series.map_or_else(|| vec![""], |at| self.values(at));
+        let mut names = series.map_or_else(|| vec![""], |column| self.values(column));
         let mut notes = Vec::new();
-        if let Some(at) = series
+        if let Some(column) = series
             && names.len() > Scatter::SERIES_MAX
         {
-            let label = &self.columns[at].label;
+            let label = &self.columns[column].label;
             notes.push(format!("Showing the first {} of {} values of {label}.", Scatter::SERIES_MAX, names.len()));
             names.truncate(Scatter::SERIES_MAX);
         }
@@ -126,10 +130,10 @@ impl<'s> Sample<'s> {
         let mut missing = 0;
         let mut not_positive = 0;
         for Row { cells, .. } in self.rows {
-            let name = series.map_or("", |at| cells[at].text.as_str());
-            let Some(index) = names.iter().position(|known| *known == name) else { continue };
-            let category = categories.iter().position(|known| *known == cells[x].text);
-            let x_value = category.map(|at| at as f64).or(cells[x].number);
+            let name = series.map_or("", |column| cells[column].text.as_str());
+            let Some(index) = names.iter().position(|candidate| *candidate == name) else { continue };
+            let category = categories.iter().position(|candidate| *candidate == cells[x].text);
+            let x_value = category.map(|position| position as f64).or(cells[x].number);
             match (x_value, cells[y].number) {
                 (Some(x), Some(y)) if (is_x_log && x <= 0.0) || (is_y_log && y <= 0.0) => not_positive += 1,
                 (Some(x), Some(y)) => points[index].push([x, y]),
@@ -137,7 +141,8 @@ impl<'s> Sample<'s> {
             }
         }
         points.iter_mut().for_each(|points| points.sort_by(|a, b| a[0].total_cmp(&b[0])));
-        if categories.is_empty() && points.iter().any(|points| points.windows(2).any(|pair| pair[0][0] == pair[1][0])) {
+        let has_repeated_x = points.iter().any(|points| points.windows(2).any(|pair| pair[0][0] == pair[1][0]));
+        if categories.is_empty() && has_repeated_x {
             notes.push("Lines join the means.".into());
         }
         let omitted = [(missing, "without a value"), (not_positive, "at or below zero on a log scale")];
@@ -155,11 +160,15 @@ impl<'s> Sample<'s> {
         Figure { chart, names, notes }
     }
 
+    /// Renders the menus that choose the axes. Hidden fields preserve the rest of the view.
     fn form(&self, view: &View, axes: Axes) -> Markup {
         let options = |columns: Vec<usize>| -> Vec<(&str, &str)> {
-            columns.into_iter().map(|at| (self.columns[at].key.as_str(), self.columns[at].label.as_str())).collect()
+            columns
+                .into_iter()
+                .map(|column| (self.columns[column].key.as_str(), self.columns[column].label.as_str()))
+                .collect()
         };
-        let key = |at: usize| self.columns[at].key.as_str();
+        let key = |column: usize| self.columns[column].key.as_str();
         let series = [vec![(NO_SERIES, "None")], options(self.parameters())].concat();
         html! {
             form class="form" action={ (view.path) "#plot" } {
@@ -179,7 +188,7 @@ impl<'s> Sample<'s> {
 
     /// Renders a row for each position of each series.
     fn data_table(&self, axes: Axes, Figure { chart, names, .. }: &Figure<'_>) -> Markup {
-        let position = |x: f64| chart.categories.get(x as usize).cloned().unwrap_or_else(|| rounded(x));
+        let x_text = |x: f64| chart.categories.get(x as usize).cloned().unwrap_or_else(|| rounded(x));
         let content = html! {
             thead {
                 tr {
@@ -190,13 +199,13 @@ impl<'s> Sample<'s> {
             }
             tbody {
                 @for (name, points) in names.iter().zip(&chart.series) {
-                    @for same in points.chunk_by(|a, b| a[0] == b[0]) {
-                        @let values = || same.iter().map(|point| point[1]);
+                    @for same_x in points.chunk_by(|a, b| a[0] == b[0]) {
+                        @let values = || same_x.iter().map(|point| point[1]);
                         tr {
-                            th scope="row" { (position(same[0][0])) }
+                            th scope="row" { (x_text(same_x[0][0])) }
                             @if axes.series.is_some() { td { (or_missing(name)) } }
-                            td class="num" { (same.len()) }
-                            @for value in [mean(same), values().fold(f64::NAN, f64::min), values().fold(f64::NAN, f64::max)] {
+                            td class="num" { (same_x.len()) }
+                            @for value in [mean(same_x), values().fold(f64::NAN, f64::min), values().fold(f64::NAN, f64::max)] {
                                 td class="num" { (rounded(value)) }
                             }
                         }

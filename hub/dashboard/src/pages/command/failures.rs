@@ -17,11 +17,11 @@ const EXAMPLES_MAX: usize = 5;
 
 /// Renders each cause with its tasks, what helps against it, and the end of one task's stderr.
 pub async fn section(session: &Session, job: &Job, summary: &TaskSummary, retry: &Retry<'_>, view: &View) -> Markup {
-    let of_cause = |cause: Cause| summary.failures.iter().filter(|group| group.cause == cause).collect::<Vec<_>>();
-    let count = |groups: &[&FailureGroup]| groups.iter().map(|group| group.count).sum::<u64>();
-    let mut causes: Vec<_> = Cause::ALL.into_iter().map(|cause| (cause, of_cause(cause))).collect();
+    let groups_of = |cause: Cause| summary.failures.iter().filter(|group| group.cause == cause).collect::<Vec<_>>();
+    let task_count = |groups: &[&FailureGroup]| groups.iter().map(|group| group.count).sum::<u64>();
+    let mut causes: Vec<_> = Cause::ALL.into_iter().map(|cause| (cause, groups_of(cause))).collect();
     causes.retain(|(_, groups)| !groups.is_empty());
-    causes.sort_by_key(|(_, groups)| Reverse(count(groups)));
+    causes.sort_by_key(|(_, groups)| Reverse(task_count(groups)));
     let may_retry = job.state.is_final() && session.may_change_job(job) && job.recheck_of.is_none();
     let mut items = Vec::new();
     for (cause, groups) in &causes {
@@ -36,9 +36,11 @@ pub async fn section(session: &Session, job: &Job, summary: &TaskSummary, retry:
             li id={ "cause-" (cause.name()) } {
                 div {
                     strong class="status error" { (task::cause_label(job, *cause)) } " "
-                    (link(&view.url(&[("state", ""), ("cause", cause.name())]), counted(count(groups), "task")))
+                    (link(&view.url(&[("state", ""), ("cause", cause.name())]), counted(task_count(groups), "task")))
                     @for group in groups.iter().take(GROUPS_MAX) { (group_line(&job.id, group)) }
-                    @if groups.len() > GROUPS_MAX { p { (counted(count(&groups[GROUPS_MAX..]), "more task")) "." } }
+                    @if groups.len() > GROUPS_MAX {
+                        p { (counted(task_count(&groups[GROUPS_MAX..]), "more task")) "." }
+                    }
                     @if let Some((task, text)) = excerpt {
                         pre tabindex="0" title={ "The end of stderr of task " (task) } { (text) }
                     }
@@ -70,11 +72,13 @@ pub async fn section(session: &Session, job: &Job, summary: &TaskSummary, retry:
     }
 }
 
+/// Renders how a group of tasks failed, with links to the first few of them.
 fn group_line(job: &str, group: &FailureGroup) -> Markup {
     let examples = &group.tasks[..group.tasks.len().min(EXAMPLES_MAX)];
     let more = group.count.saturating_sub(examples.len() as u64);
     html! {
         p {
+            // `sentence` adds no period after code, but another sentence follows here.
             (sentence(&group.detail)) @if group.detail.ends_with('`') { "." }
             @if group.count == 1 { " Task " } @else { " Tasks " }
             @for (index, task) in examples.iter().enumerate() {

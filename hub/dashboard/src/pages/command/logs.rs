@@ -32,14 +32,15 @@ fn api_path(job: &str, task: u32) -> String {
     format!("/v1/jobs/{job}/tasks/{task}/log")
 }
 
+/// Reads about the last `bytes_max` bytes of a stream, and never returns more than twice that.
 async fn tail(api: &Api, path: &str, stream: LogStream, bytes_max: u64) -> Result<Tail, Problem> {
-    let from = |offset: u64| format!("{path}?stream={}&offset={offset}", stream.name());
-    let mut last: LogChunk = api.get(from(0)).await?;
+    let url_at = |offset: u64| format!("{path}?stream={}&offset={offset}", stream.name());
+    let mut last: LogChunk = api.get(url_at(0)).await?;
     // If the first chunk is too long to show, skip to the end of the log. A short first chunk is either the whole log
     // or the part before the gap that `log_limit_bytes` has cut out, so it is shown along with what follows.
     let is_cut = last.next_offset > bytes_max;
     if is_cut {
-        last = api.get(from(last.written_bytes.saturating_sub(bytes_max))).await?;
+        last = api.get(url_at(last.written_bytes.saturating_sub(bytes_max))).await?;
     }
     let mut written = contents(&last)?;
     if !is_cut && last.has_more() {
@@ -63,12 +64,14 @@ fn contents(chunk: &LogChunk) -> Result<Vec<u8>, Problem> {
 
 /// Returns roughly what a terminal would show: no colors, and only the last state of a line that redraws itself.
 fn displayed(written: &str) -> String {
+    // An ANSI escape sequence is `ESC [`, any characters from space to `?`, and a final one from `@` to `~`.
     let mut parts = written.split("\u{1b}[");
     let mut plain = String::from(parts.next().unwrap_or_default());
     for part in parts {
         let rest = part.trim_start_matches(|c: char| (' '..='?').contains(&c));
         plain += rest.strip_prefix(|c: char| ('@'..='~').contains(&c)).unwrap_or(rest);
     }
+    // A carriage return redraws the line, so keep what follows the last one.
     let lines = plain.split('\n').map(|line| line.trim_end_matches('\r').rsplit('\r').next().unwrap_or_default());
     text::clean(&lines.collect::<Vec<_>>().join("\n"), usize::MAX)
 }
@@ -89,28 +92,29 @@ pub async fn section(session: &Session, job: &str, task: &Task, stream: LogStrea
     let tail = tail(&session.api, &api_path(job, task.task), stream, TAIL_BYTES_MAX).await;
     let name = stream.name();
     let is_running = task.state == TaskState::Running;
-    let written = tail.as_ref().map_or(0, |tail| tail.last.written_bytes);
+    let written_bytes = tail.as_ref().map_or(0, |tail| tail.last.written_bytes);
     html! {
         // Printing produces no event, so `live.js` polls.
         section id=(name) data-poll[is_running] {
             div class="row between" {
                 h2 { (name) @if is_running { " " span class="status active small" { "Live" } } }
-                @if written > 0 {
-                    span { (files::download_link(&format!("/jobs/{job}/tasks/{}/logs/{name}", task.task), &format!("Download {name}"), written)) }
+                @if written_bytes > 0 {
+                    span { (files::download_link(&format!("/jobs/{job}/tasks/{}/logs/{name}", task.task), &format!("Download {name}"), written_bytes)) }
                 }
             }
             @match &tail {
                 Err(problem) => { p class="muted" { (sentence(&problem.detail)) } }
-                Ok(Tail { last, .. }) if written == 0 => { p class="muted" { (why_empty(task, last.source)) } }
+                Ok(Tail { last, .. }) if written_bytes == 0 => { p class="muted" { (why_empty(task, last.source)) } }
                 Ok(Tail { text, is_cut, .. }) => {
                     div class="log" role="group" aria-label={ "Contents of " (name) } tabindex="0" { pre { (text) } }
-                    @if *is_cut { p class="muted small" { "Showing the end of " (bytes(written)) "." } }
+                    @if *is_cut { p class="muted small" { "Showing the end of " (bytes(written_bytes)) "." } }
                 }
             }
         }
     }
 }
 
+/// Returns the sentence that is shown in place of an empty log.
 fn why_empty(task: &Task, source: LogSource) -> &'static str {
     match (source, task.state) {
         (LogSource::Unreachable, _) => "The agent is not responding. The log is kept with the task’s result.",
@@ -138,20 +142,20 @@ pub async fn download(
     let path = api_path(&id, task);
     let path = path + &params.attempt.map_or("?".into(), |attempt| format!("?of_attempt={attempt}&"));
     let first: LogChunk = session.api.get(format!("{path}stream={}", stream.name())).await?;
-    let start = contents(&first)?;
-    let end = first.written_bytes;
-    let rest = stream::try_unfold((session.api, path, first), move |(mut api, path, last)| async move {
-        if last.next_offset >= end {
+    let first_bytes = contents(&first)?;
+    let end_offset = first.written_bytes;
+    let rest = stream::try_unfold((session.api, path, first), move |(mut api, path, previous)| async move {
+        if previous.next_offset >= end_offset {
             return Ok(None);
         }
         api.renew_deadline();
-        let next: LogChunk = api.get(format!("{path}{}", last.next_query())).await?;
-        if next.restarted || next.next_offset <= last.next_offset {
+        let next: LogChunk = api.get(format!("{path}{}", previous.next_query())).await?;
+        if next.restarted || next.next_offset <= previous.next_offset {
             return Err(Problem::new(Code::NotFound, "the rest of the log is unavailable"));
         }
         Ok::<_, Problem>(Some((contents(&next)?, (api, path, next))))
     });
-    let chunks = stream::iter([Ok(start)]).chain(rest).map_err(|problem| io::Error::other(problem.detail));
+    let chunks = stream::iter([Ok(first_bytes)]).chain(rest).map_err(|problem| io::Error::other(problem.detail));
     Ok(files::attachment(&format!("{id}.{task}.{name}.txt"), "text/plain; charset=utf-8", Body::from_stream(chunks)))
 }
 

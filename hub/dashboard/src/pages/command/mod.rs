@@ -56,7 +56,7 @@ impl<'j> Command<'j> {
         }
         html! {
             div #command {
-                pre tabindex="0" { (shown(&command_line(&self.spec.argv))) }
+                pre tabindex="0" { (display_text(&command_line(&self.spec.argv))) }
                 @if !self.spec.each.is_empty() {
                     ul class="row muted small" aria-label="Parameters" { @for one in &self.spec.each { li { (axis(one)) } } }
                 }
@@ -68,7 +68,7 @@ impl<'j> Command<'j> {
     pub fn progress(&self, view: &View, elapsed: String) -> Markup {
         let TaskProgress { total, queued, running, succeeded, failed, cancelled, reused } = self.counts;
         let is_final = self.job.state.is_final();
-        let filter = |state: &str, class: &str, count: u64| {
+        let count_link = |state: &str, class: &str, count: u64| {
             let url = view.url(&[("state", state), ("cause", "")]);
             html! {
                 span class={ "key " (class) } {
@@ -79,11 +79,11 @@ impl<'j> Command<'j> {
         let remaining_ms = if is_final { None } else { self.job.progress.remaining_ms };
         let stats = Properties::new()
             .add("Tasks", grouped(total))
-            .add("Succeeded", filter("succeeded", "f-ok", succeeded))
-            .add("Failed", filter("failed", "f-bad", failed))
-            .add_if(!is_final, "Running", filter("running", "f", running))
-            .add_if(!is_final, "Queued", filter("queued", "f-rest", queued))
-            .add_if(cancelled > 0, "Cancelled", filter("cancelled", "f-rest", cancelled))
+            .add("Succeeded", count_link("succeeded", "f-ok", succeeded))
+            .add("Failed", count_link("failed", "f-bad", failed))
+            .add_if(!is_final, "Running", count_link("running", "f", running))
+            .add_if(!is_final, "Queued", count_link("queued", "f-rest", queued))
+            .add_if(cancelled > 0, "Cancelled", count_link("cancelled", "f-rest", cancelled))
             .add(if is_final { "Duration" } else { "Elapsed" }, elapsed)
             .add_if_some("ETA", remaining_ms.map(about));
         let mut segments = Vec::new();
@@ -185,7 +185,7 @@ impl<'j> Command<'j> {
             if lines.is_empty() {
                 return None;
             }
-            let text = shown(&lines.join("\n"));
+            let text = display_text(&lines.join("\n"));
             Some(html! { @for line in text.lines() { code { (line) } br; } })
         };
         let packages = self.python.as_ref().and_then(|python| lines(python.packages.clone()?));
@@ -224,13 +224,15 @@ fn unavailable(id: &str, heading: &str, problem: &Problem, view: &View) -> Marku
     }
 }
 
-fn shown(written: &str) -> String {
+/// Makes a user's text safe to display, and cuts it off with an ellipsis if it is too long.
+fn display_text(written: &str) -> String {
     text::clean(written, TEXT_BYTES_MAX) + if written.len() > TEXT_BYTES_MAX { "…" } else { "" }
 }
 
 /// Quotes the arguments for a shell, which leaves the braces of a placeholder alone.
 fn command_line(argv: &[String]) -> String {
-    let word = |word: &String| {
+    let quote = |word: &String| {
+        // A shell expands braces only around a comma or `..`.
         let without_braces = word.replace(['{', '}'], "_");
         let is_plain = shell_word(&without_braces) == without_braces && !word.contains(',') && !word.contains("..");
         if is_plain {
@@ -241,13 +243,14 @@ fn command_line(argv: &[String]) -> String {
             shell_word(word).into_owned()
         }
     };
-    argv.iter().map(word).collect::<Vec<_>>().join(" ")
+    argv.iter().map(quote).collect::<Vec<_>>().join(" ")
 }
 
+/// Renders a Python job's function, and the code that fetches its values.
 fn function(job: &Job, spec: &python::Spec) -> Markup {
     html! {
         div #command {
-            pre tabindex="0" { (shown(spec.name.as_deref().unwrap_or("unnamed function"))) }
+            pre tabindex="0" { (display_text(spec.name.as_deref().unwrap_or("unnamed function"))) }
             ul class="row muted small" aria-label="Function" {
                 li { "Python " (spec.python) }
                 @if spec.batch_size > 1 { li { (grouped(spec.batch_size.into())) " calls per task" } }
@@ -257,10 +260,11 @@ fn function(job: &Job, spec: &python::Spec) -> Markup {
     }
 }
 
+/// Renders a parameter with the values that it takes.
 fn axis(axis: &Axis) -> Markup {
     html! {
         @match axis {
-            Axis::Values { name, values } => { code { (name) } " = " (shown(&readable::value(&json!(values)))) }
+            Axis::Values { name, values } => { code { (name) } " = " (display_text(&readable::value(&json!(values)))) }
             Axis::Range { name, from, to, step } => {
                 code { (name) } " = " (from) " to " (to) @if *step > 1 { " in steps of " (step) }
             }

@@ -58,10 +58,10 @@ pub async fn show(session: Session, Path((id, number)): Path<(String, String)>) 
     };
     let next = Some(number + 1).filter(|next| job.tasks().is_some_and(|tasks| u64::from(*next) < tasks.total));
     let neighbours = html! {
-        @for (name, other) in [("Previous task", number.checked_sub(1)), ("Next task", next)] {
+        @for (name, neighbour) in [("Previous task", number.checked_sub(1)), ("Next task", next)] {
             // A recheck has only a sample of the task numbers, so it gets no links to neighbours, which may not exist.
-            @if job.recheck_of.is_none() && let Some(other) = other {
-                a class="btn" href={ "/jobs/" (id) "/tasks/" (other) } { (name) }
+            @if job.recheck_of.is_none() && let Some(neighbour) = neighbour {
+                a class="btn" href={ "/jobs/" (id) "/tasks/" (neighbour) } { (name) }
             }
         }
     };
@@ -202,8 +202,8 @@ fn live_stats(live: &LiveUsage) -> Properties {
 async fn checkpoint(session: &Session, job: &Job, task: &Task) -> Markup {
     let Some(last) = &task.checkpoint else { return html! {} };
     let page = format!("/jobs/{}/tasks/{}", job.id, task.task);
-    let listed = session.api.get::<Task>(format!("/v1{page}?checkpoint=true")).await;
-    let listed = listed.map(|task| task.checkpoint.map(|last| last.files).unwrap_or_default());
+    let saved_files = session.api.get::<Task>(format!("/v1{page}?checkpoint=true")).await;
+    let saved_files = saved_files.map(|task| task.checkpoint.map(|last| last.files).unwrap_or_default());
     let url = |path: &str| with_query(&format!("{page}/file"), [("path", path), ("checkpoint", "true")]);
     html! {
         section #checkpoint {
@@ -212,7 +212,7 @@ async fn checkpoint(session: &Session, job: &Job, task: &Task) -> Markup {
                 "Saved " (session.clock.seconds(&last.saved_at)) "."
                 @if task.checkpoint_undelivered { " A newer one has not arrived." }
             }
-            @match &listed {
+            @match &saved_files {
                 Ok(saved) => { (files::tree(saved.iter().map(|file| &file.entry), saved.len() as u64, url)) }
                 Err(problem) => { p { (sentence(&problem.detail)) } }
             }
@@ -237,6 +237,7 @@ fn values(id: &str, heading: &str, values: &Map<String, Value>) -> Markup {
     html! { @if !rows.is_empty() { (rows.section(id, heading)) } }
 }
 
+/// Returns the media type of a file that can be shown as an image, judging by its extension.
 fn image_type(path: &str) -> Option<&'static str> {
     let (_, extension) = path.rsplit_once('.')?;
     IMAGE_TYPES.into_iter().find(|(known, _)| known.eq_ignore_ascii_case(extension)).map(|(_, media_type)| media_type)
@@ -272,6 +273,7 @@ pub async fn file(
     if path.is_empty() {
         return Err(Problem::bad_parameter("path", "expected the path of an output file").into());
     }
+    // Form encoding writes a space as `+`, which a URL's path would take literally.
     let escaped = form_urlencoded::byte_serialize(path.as_bytes()).collect::<String>().replace('+', "%20");
     let mut forwarded = HeaderMap::new();
     forwarded.extend(headers.get(header::RANGE).map(|range| (header::RANGE, range.clone())));

@@ -63,6 +63,7 @@ impl<'s> Listing<'s> {
             ("cancelled", tasks.cancelled),
         ];
         let failures = self.summary.failures.iter().filter(|group| group.cause.name() == view.cause);
+        // The filter is `[state, cause]`. The count for a cause is known only if the summary is complete.
         let total = match filter(view).map(|(_, value)| value) {
             ["", ""] => Some(tasks.total),
             [state, ""] => counts.iter().find(|(name, _)| *name == state).map(|(_, count)| *count),
@@ -113,16 +114,16 @@ impl<'s> Listing<'s> {
         let is_random = succeeded > POINTS_MAX as u64 && total <= SCAN_TASKS_MAX;
         let sort = if is_random { "random" } else { "finished" };
         let limit = LIMIT_MAX.to_string();
-        let wanted = succeeded.min(POINTS_MAX as u64) as usize;
+        let wanted_count = succeeded.min(POINTS_MAX as u64) as usize;
         let load = async {
             let mut rows = Vec::new();
             let mut token = String::new();
             for _ in 0..PLOT_PAGES_MAX {
                 let query = vec![("state", "succeeded"), ("sort", sort), ("limit", &limit), ("page_token", &token)];
                 let page = page(&session.api, self.job, query).await?;
-                rows.extend(page.data.iter().take(wanted - rows.len()).map(|task| self.row(task)));
+                rows.extend(page.data.iter().take(wanted_count - rows.len()).map(|task| self.row(task)));
                 match page.next_page_token {
-                    Some(next) if rows.len() < wanted => token = next,
+                    Some(next) if rows.len() < wanted_count => token = next,
                     _ => break,
                 }
             }
@@ -131,13 +132,13 @@ impl<'s> Listing<'s> {
         let timed_out = |_| Problem::new(Code::Overloaded, "loading the tasks timed out; the CSV file has all of them");
         let rows = timeout(PLOT_TIMEOUT, load).await.map_err(timed_out)??;
         let count = rows.len() as u64;
-        let all = counted(succeeded, "succeeded task");
+        let all_succeeded = counted(succeeded, "succeeded task");
         let description = if count == succeeded {
-            format!("All {all}.")
+            format!("All {all_succeeded}.")
         } else if is_random {
-            format!("A random sample of {} of the {all}. The CSV file has all of them.", grouped(count))
+            format!("A random sample of {} of the {all_succeeded}. The CSV file has all of them.", grouped(count))
         } else {
-            format!("The first {} of the {all} to finish. The CSV file has all of them.", grouped(count))
+            format!("The first {} of the {all_succeeded} to finish. The CSV file has all of them.", grouped(count))
         };
         Ok(Sample { noun: "task", columns: &self.columns.all, rows: &rows, description }.section(view))
     }
