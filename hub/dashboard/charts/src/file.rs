@@ -52,6 +52,7 @@ pub fn heatmaps(title: &str, Panels { panels, notes, warnings }: &Panels) -> Str
     document(title, &[&notes[..], warnings].concat(), size, content)
 }
 
+/// Wraps `content` of the given size in an SVG document, below the title and one line for each note.
 fn document(title: &str, notes: &[String], (width, height): (f64, f64), content: Markup) -> String {
     let baseline = |line: usize| MARGIN + 12.0 + line as f64 * LINE_HEIGHT;
     let top = baseline(notes.len() + 1);

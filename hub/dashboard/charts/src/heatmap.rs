@@ -55,24 +55,24 @@ impl Panels {
 
         // The element that each pixel shows, in the order of the file.
         let elements = raster.rows.iter().flat_map(|row| raster.columns.iter().map(move |column| row + column));
-        let mut shown: Vec<(usize, usize)> = elements.zip(0..).collect();
-        shown.sort_unstable();
+        let mut element_pixels: Vec<(usize, usize)> = elements.zip(0..).collect();
+        element_pixels.sort_unstable();
         let drawn_len = (labels.len() * raster.slice_len) as u64;
-        let fits = shown.last().is_some_and(|(element, _)| *element < raster.slice_len);
-        if header.fortran || !fits || header.count() < drawn_len {
+        let is_within_slice = element_pixels.last().is_some_and(|(element, _)| *element < raster.slice_len);
+        if header.fortran || !is_within_slice || header.count() < drawn_len {
             return Err(format!("array `{}` does not have the expected layout", array.name));
         }
 
         let mut panels = Vec::new();
         let mut statistics = Statistics::default();
         for label in labels {
-            let mut pixels = vec![0.0; shown.len()];
+            let mut pixels = vec![0.0; element_pixels.len()];
             let mut limit = 0.0f64;
-            let mut next = shown.iter().peekable();
+            let mut unfilled = element_pixels.iter().peekable();
             let scanned = scan(&mut data, &header, raster.slice_len as u64, |first, values| {
                 statistics.add(values);
                 limit = values.iter().filter(|value| value.is_finite()).fold(limit, |max, value| value.abs().max(max));
-                while let Some((element, pixel)) = next.next_if(|(element, _)| *element < first + values.len()) {
+                while let Some((element, pixel)) = unfilled.next_if(|(element, _)| *element < first + values.len()) {
                     pixels[*pixel] = values[element - first];
                 }
             });
@@ -81,6 +81,7 @@ impl Panels {
             let width = if labels.len() == 1 { 480.0 } else { 400.0 };
             panels.push(Panel { label: label.clone(), pixels, columns, limit, bounds: raster.bounds, width });
         }
+        // The slices that are not drawn still count towards the statistics.
         scan(&mut data, &header, header.count() - drawn_len, |_, values| statistics.add(values)).map_err(unreadable)?;
 
         let Statistics { range, nan_count, infinite_count } = statistics;
@@ -158,6 +159,7 @@ impl Statistics {
 impl Panel {
     /// Encodes the pixels as a PNG image.
     pub fn png(&self) -> Vec<u8> {
+        // Avoid dividing by zero if all values are zero.
         let limit = self.limit.max(f64::MIN_POSITIVE);
         let rgba: Vec<u8> = self.pixels.iter().flat_map(|value| colour(value / limit)).collect();
         let mut out = Vec::new();
@@ -201,13 +203,15 @@ impl Panel {
     }
 
     pub(crate) fn height(&self) -> f64 {
-        ABOVE + self.image_size().1 + BELOW
+        let (_, image_height) = self.image_size();
+        ABOVE + image_height + BELOW
     }
 
     /// The largest size with the data's aspect ratio that fits a square of the panel's width.
     fn image_size(&self) -> (f64, f64) {
         let aspect = match self.bounds {
             Some([west, south, east, north]) => (east - west) / (north.min(90.0) - south.max(-90.0)),
+            // This is columns divided by rows, limited to 8:1 either way so that a thin array stays visible.
             None => (self.columns.pow(2) as f64 / self.pixels.len() as f64).clamp(0.125, 8.0),
         };
         (self.width * aspect.min(1.0), self.width / aspect.max(1.0))
@@ -234,6 +238,7 @@ fn map([west, bottom, east, top]: [f64; 4], width: f64, image_url: &str, coast_u
     html! {
         image href=(image_url) y=(y(top)) width="100%" height=(px((top - bottom) * scale)) preserveAspectRatio="none" {}
         @for centre in copies {
+            // The coastlines' coordinates are tenths of a degree.
             @let transform = format!("translate({} {}) scale({:.4})", x(centre), y(0.0), scale / 10.0);
             use class="coast" href={ (coast_url) "#coast" } transform=(transform) stroke-width=(format!("{:.3}", 8.0 / scale)) {}
         }
@@ -252,12 +257,15 @@ fn map([west, bottom, east, top]: [f64; 4], width: f64, image_url: &str, coast_u
 
 /// Returns round degrees between two edges, leaving out those too close to an edge to be labelled.
 fn graticule(first: f64, last: f64) -> impl Iterator<Item = f64> {
+    // Take the smallest step that gives at most six intervals.
     let step = [1.0, 2.0, 5.0, 10.0, 20.0, 30.0].into_iter().find(|step| (last - first) / step <= 6.0).unwrap_or(60.0);
     let margin = (last - first) * 0.08;
-    (((first + margin) / step).ceil() as i32..=((last - margin) / step).floor() as i32)
-        .map(move |n| f64::from(n) * step)
+    let first_multiple = ((first + margin) / step).ceil() as i32;
+    let last_multiple = ((last - margin) / step).floor() as i32;
+    (first_multiple..=last_multiple).map(move |n| f64::from(n) * step)
 }
 
+/// Formats a latitude or longitude with the letter of its hemisphere. 0° and 180° have none.
 fn degrees(value: f64, negative: &str, positive: &str) -> String {
     let hemisphere = if value % 180.0 == 0.0 {
         ""

@@ -14,7 +14,8 @@ const BOTTOM: f64 = 40.0;
 
 /// Draws a chart as an `<svg class="plot">` that is `height` pixels high. `title` is its accessible name.
 pub fn plot(title: &str, chart: &Chart, height: f64) -> Markup {
-    let axes = Axes::of(chart, height - if chart.x_label.is_empty() { 6.0 } else { BOTTOM });
+    let bottom_margin = if chart.x_label.is_empty() { 6.0 } else { BOTTOM };
+    let axes = Axes::of(chart, height - bottom_margin);
     let Axes { x, y, baseline } = axes;
     let named = chart.series.iter().enumerate().filter(|(_, series)| !series.name.is_empty());
     html! {
@@ -70,6 +71,7 @@ struct Axes {
 }
 
 impl Axes {
+    /// Fits the axes to the chart's data. By default, the y axis runs from 0 to 5% above the highest value.
     fn of(chart: &Chart, baseline: f64) -> Axes {
         let mut points = Vec::new();
         for [from, to, height] in finite(&chart.bars) {
@@ -93,6 +95,7 @@ impl Axes {
         px(self.baseline - self.y.share(value) * (self.baseline - TOP))
     }
 
+    /// Draws a series as a line over its band. A named series also gets a dot at each point.
     fn series(&self, series: &Series) -> Markup {
         let upper = finite(&series.band).map(|[at, _, high]| (at, high));
         let lower = finite(&series.band).rev().map(|[at, low, _]| (at, low));

@@ -17,6 +17,7 @@ impl Scale {
     /// Returns the smallest scale that contains all finite `values`.
     pub fn spanning(values: impl Iterator<Item = f64>, is_log: bool) -> Scale {
         let finite = values.filter(|value| value.is_finite());
+        // `min` and `max` ignore NaN, so it remains only if there are no values.
         let (first, last) = finite.fold((f64::NAN, f64::NAN), |(min, max), value| (min.min(value), max.max(value)));
         Scale { first, last, is_log }
     }
@@ -55,6 +56,7 @@ impl Scale {
 
 /// Formats a tick, abbreviating large round numbers: `1.5M`.
 pub(crate) fn tick_label(value: f64) -> String {
+    // Each unit has the least value that uses it, its scale and its suffix. Four digits are written in full.
     let units = [(1e12, 1e12, "T"), (1e9, 1e9, "B"), (1e6, 1e6, "M"), (1e4, 1e3, "k")];
     match units.into_iter().find(|(least, ..)| value.abs() >= *least) {
         Some((_, scale, suffix)) if value.abs() < 1e15 => rounded_to(value / scale, 7) + suffix,

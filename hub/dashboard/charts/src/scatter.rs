@@ -90,9 +90,12 @@ impl Scatter {
     /// Returns how far a series is moved aside within each category, so that it does not cover the others.
     fn offset(&self, index: usize) -> f64 {
         let count = self.series.len() as f64;
-        if self.categories.is_empty() { 0.0 } else { (index as f64 - (count - 1.0) / 2.0) * 0.5 / count }
+        let steps_from_middle = index as f64 - (count - 1.0) / 2.0;
+        // Together, the series take half of a category's width.
+        if self.categories.is_empty() { 0.0 } else { steps_from_middle * 0.5 / count }
     }
 
+    /// Returns the position and label of each tick. Of many categories, only evenly spaced ones get a tick.
     fn x_ticks(&self, scale: &Scale) -> Vec<(f64, String)> {
         if self.categories.is_empty() {
             return scale.ticks().into_iter().map(|tick| (tick, tick_label(tick))).collect();

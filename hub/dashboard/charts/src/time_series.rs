@@ -43,12 +43,15 @@ impl Lines {
             }
             _ => return Err(format!("array `{}` does not have the expected layout", array.name)),
         };
-        let width = rows.div_ceil(POINTS_MAX);
+        let rows_per_bin = rows.div_ceil(POINTS_MAX);
         let empty = Bin { sum: 0.0, min: f64::INFINITY, max: f64::NEG_INFINITY };
-        let mut bins = vec![vec![empty; labels.len()]; rows.div_ceil(width) as usize];
+        let mut bins = vec![vec![empty; labels.len()]; rows.div_ceil(rows_per_bin) as usize];
         let scanned = scan(&mut data, &header, header.count(), |first, values| {
             for (index, &value) in (first..).zip(values) {
-                if let Some(bin) = bins[index / columns / width as usize].get_mut(index % columns) {
+                let row = index / columns;
+                let column = index % columns;
+                // A column without a label has no bin.
+                if let Some(bin) = bins[row / rows_per_bin as usize].get_mut(column) {
                     *bin = Bin { sum: bin.sum + value, min: bin.min.min(value), max: bin.max.max(value) };
                 }
             }
@@ -57,16 +60,16 @@ impl Lines {
 
         let mut lines = vec![Series::default(); labels.len()];
         let mut table = Table { columns: [&[X_LABEL][..], &labels[..]].concat(), ..Table::default() };
-        for (first, bins) in (0..rows).step_by(width as usize).zip(&bins) {
-            let last = (first + width).min(rows) - 1;
+        for (first, bins) in (0..rows).step_by(rows_per_bin as usize).zip(&bins) {
+            let last = (first + rows_per_bin).min(rows) - 1;
             let mut cells =
                 vec![if last == first { grouped(first) } else { format!("{}–{}", grouped(first), grouped(last)) }];
             for (line, bin) in lines.iter_mut().zip(bins) {
-                let at = (first + last) as f64 / 2.0;
+                let middle_row = (first + last) as f64 / 2.0;
                 let mean = bin.sum / (last - first + 1) as f64;
-                line.points.push([at, mean]);
-                if width > 1 {
-                    line.band.push([at, bin.min, bin.max]);
+                line.points.push([middle_row, mean]);
+                if rows_per_bin > 1 {
+                    line.band.push([middle_row, bin.min, bin.max]);
                 }
                 cells.push(rounded(mean));
             }
@@ -85,8 +88,8 @@ impl Lines {
             }
         };
         let mut notes = series.notes.clone();
-        if width > 1 {
-            notes.push(format!("Mean and range of every {} time steps", grouped(width)));
+        if rows_per_bin > 1 {
+            notes.push(format!("Mean and range of every {} time steps", grouped(rows_per_bin)));
         }
         Ok(Lines { charts: lines.into_iter().enumerate().map(chart).collect(), table, notes })
     }
