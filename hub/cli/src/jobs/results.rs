@@ -81,10 +81,10 @@ pub fn describe(report: &Report, inputs: &[InputFile]) -> Lines {
 
 /// Converts a label from sentence case, leaving acronyms such as `AAL` intact.
 fn lower_case(mut label: String) -> String {
-    if label.chars().nth(1).is_some_and(char::is_lowercase) {
-        if let Some(first) = label.get_mut(..1) {
-            first.make_ascii_lowercase();
-        }
+    if label.chars().nth(1).is_some_and(char::is_lowercase)
+        && let Some(first) = label.get_mut(..1)
+    {
+        first.make_ascii_lowercase();
     }
     label
 }

@@ -363,10 +363,10 @@ async fn result(session: &Session, id: &str, save: Option<PathBuf>, failed_only:
     }
     // These formats print the raw result document. It contains most warnings, but not this one, which is derived from
     // the job and so goes to stderr.
-    if matches!(session.global.format, Format::Json | Format::Ndjson | Format::Wide) {
-        if let Some(warning) = forge_api::report::unsent_warning(&job) {
-            output::warn(&warning);
-        }
+    if matches!(session.global.format, Format::Json | Format::Ndjson | Format::Wide)
+        && let Some(warning) = forge_api::report::unsent_warning(&job)
+    {
+        output::warn(&warning);
     }
     match session.global.format {
         Format::Json | Format::Ndjson => {
