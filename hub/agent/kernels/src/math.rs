@@ -130,6 +130,8 @@ pub fn exp(x: f64) -> f64 {
     let vanishes = x < -745.2;
     let x = if vanishes { 0.0 } else { x };
     let x = if x > 710.0 { 710.0 } else { x };
+
+    // Write x as k·ln 2 + r. Adding `ROUND` rounds to the integer k, and leaves it in the low bits.
     let rounded = x * LOG2_E + ROUND;
     let k = rounded - ROUND;
     let r = (x - k * LN_2_HIGH) - k * LN_2_LOW;
@@ -151,6 +153,8 @@ pub fn ln(x: f64) -> f64 {
     // A subnormal number is multiplied by 2⁵⁴ to make it normal, and `ln_scaled` corrects for that.
     let subnormal = x < f64::MIN_POSITIVE;
     let result = ln_scaled(x * if subnormal { (1u64 << 54) as f64 } else { 1.0 }, if subnormal { 54.0 } else { 0.0 });
+
+    // +∞ and NaN are their own logarithms.
     let result = if x < f64::INFINITY { result } else { x };
     let result = if x == 0.0 { f64::NEG_INFINITY } else { result };
     if x < 0.0 { f64::NAN } else { result }
@@ -166,14 +170,16 @@ pub fn ln_positive(x: f64) -> f64 {
 #[inline(always)]
 fn ln_scaled(x: f64, scale: f64) -> f64 {
     const LOWEST: u64 = FRAC_1_SQRT_2.to_bits();
+
+    // Offset the bits so that the exponent steps up at √2 instead of 2. It then gives k, and the mantissa gives f.
     let shifted = x.to_bits().wrapping_add(1f64.to_bits() - LOWEST);
     let k = f64::from_bits(ROUND.to_bits() | (shifted >> 52)) - (ROUND + 1023.0 + scale);
     let f = f64::from_bits((shifted & ((1 << 52) - 1)).wrapping_add(LOWEST)) - 1.0;
     let s = f / (2.0 + f);
     let square = s * s;
-    let half = 0.5 * f * f;
-    let correction = s * (half + square * polynomial(&LN, square)) + k * LN_2_LOW;
-    k * LN_2_HIGH + (f - (half - correction))
+    let half_f_squared = 0.5 * f * f;
+    let correction = s * (half_f_squared + square * polynomial(&LN, square)) + k * LN_2_LOW;
+    k * LN_2_HIGH + (f - (half_f_squared - correction))
 }
 
 /// Returns the sine and cosine of 2π·`turns`, with an absolute error below 3·10⁻¹⁶, for |`turns`| < 2⁴⁹.
@@ -181,6 +187,7 @@ fn ln_scaled(x: f64, scale: f64) -> f64 {
 /// Divide degrees by 360 to get turns. Infinities and NaN give NaN.
 #[inline(always)]
 pub fn sin_cos_turns(turns: f64) -> (f64, f64) {
+    // Adding `ROUND` rounds to a whole number of quarter turns. `q` is the remainder, also in quarter turns.
     let rounded = 4.0 * turns + ROUND;
     let q = 4.0 * turns - (rounded - ROUND);
     let square = q * q;

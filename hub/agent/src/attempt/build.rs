@@ -49,7 +49,7 @@ impl BuildWait {
     /// Records that the software is ready.
     ///
     /// # Errors
-    /// `not_started_in_time`, which hands the task back, if it has given up its CPU.
+    /// `not_started_in_time` if the task gave up its CPU while it waited. This hands the task back to the hub.
     pub fn end(&self) -> Result<(), Stop> {
         let mut state = self.state();
         if *state == State::SetAside {

@@ -25,7 +25,7 @@ struct Period {
 }
 
 impl Gauge {
-    /// Adds what the program has used between the last measurement and the time `ran`.
+    /// Adds what the program has used since the last measurement. `ran` is its total running time so far.
     pub fn add(&mut self, ran: Duration, cpu_time: Duration, peak_memory_bytes: u64) {
         let length = ran.saturating_sub(self.whole.length);
         for period in [&mut self.whole, &mut self.open] {
@@ -38,7 +38,7 @@ impl Gauge {
         }
     }
 
-    /// Returns `None` until the first period is complete.
+    /// Returns the task's use of CPU and memory, or `None` until the first measuring period is complete.
     pub fn sample(&self, lease: LeaseId, ran: Duration) -> Option<TaskSample> {
         let recent = self.recent?;
         Some(TaskSample {

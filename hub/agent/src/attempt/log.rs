@@ -110,7 +110,7 @@ impl Log {
         Ok(())
     }
 
-    /// Returns the bytes that were kept from `offset` on, up to the omitted ones and to the size limit of a part.
+    /// Returns the next part of the log from `offset` on. A part has a limited size, and ends where bytes were omitted.
     ///
     /// # Errors
     /// `scratch_unreadable`.

@@ -19,6 +19,8 @@ impl Mask {
         let parts =
             secrets.flat_map(|secret| secret.lines().map(str::trim).filter(|line| line.len() >= 8).chain([secret]));
         let mut secrets = Vec::from_iter(parts.filter(|part| !part.is_empty()).map(Vec::from));
+
+        // Try the longest first, so that a secret is masked in full even if it starts with another.
         secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
         secrets.dedup();
         Mask { secrets, ..Mask::default() }

@@ -230,18 +230,19 @@ impl Attempt {
 
     /// Records that the program has ended, and returns whether that coincides with a signal to the agent.
     ///
-    /// A batch system signals one process after another, and a program may exit with 0 before it is the agent's turn.
+    /// A batch system signals one process after another, so a program may exit, even with 0, before the agent gets its
+    /// own signal. This function therefore may sleep a little, to let that signal arrive.
     pub(crate) fn end(&self, outcome: &Outcome) -> bool {
         let ended = *self.state().ended.insert(Instant::now());
-        let hold = match *outcome {
+        let signal_wait = match *outcome {
             Outcome::Signalled(SIGTERM) => HOLD.end,
             // A shell exits with this code if SIGTERM has killed its child.
             Outcome::Exited(code) if code == 128 + SIGTERM => HOLD.end,
             Outcome::Timeout | Outcome::OutOfMemory | Outcome::OutOfDisk => return false,
             _ => self.state().started.map_or(Duration::ZERO, |started| (ended - started) / HOLD_DIVISOR),
         };
-        if hold >= HOLD.start && !self.shutdown.has_begun() && !self.is_revoked() {
-            std::thread::sleep(hold.min(HOLD.end));
+        if signal_wait >= HOLD.start && !self.shutdown.has_begun() && !self.is_revoked() {
+            std::thread::sleep(signal_wait.min(HOLD.end));
         }
         self.shutdown.coincides_with(ended)
     }
@@ -321,6 +322,8 @@ impl Attempt {
     /// down or the lease was revoked, returns how long it may take to exit.
     pub(crate) fn stop_within(&self, grace_period: Duration, can_checkpoint: bool) -> Option<Duration> {
         let state = *self.state();
+
+        // After a revocation the grace period is capped, but not below the running time that a checkpoint would save.
         let revoked_grace = grace_period.min(REVOKED_GRACE_MAX.max(state.unsaved_time));
         match self.shutdown.stop_within(Instant::now(), grace_period, can_checkpoint) {
             None if state.is_revoked => Some(revoked_grace),

@@ -118,6 +118,8 @@ impl ShardBlobs {
             let grant = self.ask_for_grant(&digest).await?;
             let (entry, file) = self.open_as(&digest, || Ok(grant.bytes))?;
             for range in merged(ranges) {
+                // A prefetch downloads only missing ranges that fit in its budget. An ordinary fetch has no such
+                // condition.
                 let reserve_prefetch = |prefetched: &Prefetched| {
                     range.end <= entry.bytes
                         && entry.next_download(&range).is_some()

@@ -111,6 +111,8 @@ impl Blobs {
     /// Returns the next cached blobs to ask the hub about, if any are due.
     pub(crate) fn inventory(&self) -> Option<CachedBlobs> {
         let (cursor, due) = &mut *self.round.lock().unwrap_or_else(PoisonError::into_inner);
+
+        // Without a cursor, the last pass over the cache is complete, and the next must wait until it is due.
         if cursor.is_none() {
             if Instant::now() < *due {
                 return None;
@@ -267,7 +269,8 @@ impl ShardBlobs {
         self.block_on(self.ask_for_grant(digest))
     }
 
-    /// Returns the permission to read a blob. A task's assignment lists few sizes, so it asks the cache or else a node.
+    /// Returns the permission to read a blob, which includes its size. If the assignment does not list the blob, the
+    /// size comes from the cache, or else from a node.
     async fn ask_for_grant(&self, digest: &Digest) -> Result<BlobGrant, Fault> {
         if let Some(grant) = self.access().read.iter().find(|grant| grant.digest == *digest) {
             return Ok(grant.clone());
@@ -421,7 +424,8 @@ impl adapter::Blobs for ShardBlobs {
         file.read_exact_at(buffer, first).map_err(disk_error)
     }
 
-    /// A single part is uploaded from memory, where it already is. Several are streamed through the scratch space.
+    /// Uploads the parts as one blob, and caches it. A single part is sent from memory, and several through a scratch
+    /// file.
     fn put(&self, parts: &mut dyn Iterator<Item = Result<Vec<u8>, Fault>>) -> Result<(Digest, u64), Fault> {
         let first = parts.next().transpose()?.unwrap_or_default();
         let (digest, upload) = match parts.next() {

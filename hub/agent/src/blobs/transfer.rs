@@ -71,6 +71,8 @@ impl Transfers {
     /// Returns a client for the nodes in `access`, with the preferred URL first. Recent clients are reused.
     fn client(&self, access: &BlobAccess) -> Result<Arc<Client>, Error> {
         let Clients { preferred_url, returned_at, cached } = &mut *self.clients();
+
+        // Clients may have failed over to other nodes, so send them back to the preferred one from time to time.
         if preferred_url.is_some() && returned_at.is_none_or(|at| at.elapsed() >= RETURN_INTERVAL) {
             *returned_at = Some(Instant::now());
             for (.., client) in cached.iter() {

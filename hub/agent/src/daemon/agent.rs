@@ -113,6 +113,7 @@ impl AgentHandle {
 
     /// Stops accepting shards, finishes and delivers the current ones, and disconnects.
     pub async fn drain(&self) -> Stopped {
+        // Never replace an earlier order to stop at once.
         self.orders.send_if_modified(|order| {
             let modified = *order == Order::Run;
             if modified {
@@ -173,6 +174,8 @@ pub(crate) fn spawn(fleet: Fleet, key: Identity, mut stored: Stored, mut config:
         let commands = &capabilities.commands;
         tracing::info!(projects = commands.projects.join(","), network = commands.network, "accepting commands");
         let environments = crate::executors::register_tasks(&mut registry, &config.tasks(), sandbox);
+
+        // This probe and the next only clean up periodically, so they report no findings.
         monitor.add(Subject::Scratch, move |_, _| {
             environments.prune();
             Vec::new()
@@ -284,6 +287,8 @@ async fn serve_sessions(
         if wanted == Order::Drain {
             agent.host.draining();
         }
+
+        // A draining agent's deadline for reaching the hub does not start until all its shards have finished.
         if agent.machine.unfinished().next().is_some() {
             unreached_since = Instant::now();
         }
@@ -328,6 +333,8 @@ async fn serve_sessions(
             pause = PAUSE_MIN;
             duplicate_since = None;
         }
+
+        // Return to `Connecting`, and notify the watchers only if the agent was ready.
         agent.host.phase.send_if_modified(|phase| std::mem::replace(phase, Phase::Connecting) == Phase::Ready);
         if let Some(reason) = stop_after(&end) {
             return reason;

@@ -12,6 +12,7 @@ pub(crate) const FMA_KINDS: [&str; 2] = ["blas", "climate_pca"];
 
 /// Returns the kinds that an agent accepts on a CPU without fused multiply-add, or `None` if there are none.
 pub(crate) fn kinds_without_fma(config: &AgentConfig) -> Option<Vec<String>> {
+    // An empty `config.kinds` means all kinds, which have to be spelled out before some can be removed.
     let mut kinds = if config.kinds.is_empty() { config.registry.kinds() } else { config.kinds.clone() };
     if config.kinds.is_empty() && !config.commands.projects.is_empty() {
         kinds.extend(forge_adapters::TASK_KINDS.map(String::from));

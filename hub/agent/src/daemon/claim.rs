@@ -114,6 +114,8 @@ impl DataDir {
         let mut opened = paths.clone().filter(|path| !reserved.contains(path)).map(|path| DataDir::open(&path));
         let first_free = opened.find(|opened| !matches!(opened, Err(ClaimError::InUse(_))));
         let claimed = first_free.ok_or_else(|| ClaimError::TooMany(host_folder.clone()))??;
+
+        // Any directory before the claimed one was skipped because it belongs to another agent.
         if let Some(occupied) = paths.take_while(|path| *path != claimed.path).last() {
             tracing::warn!(
                 "this machine already has an agent of this hub, in {}; each offers the whole machine, unless you \

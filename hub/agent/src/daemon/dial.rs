@@ -117,6 +117,7 @@ impl Dialer {
         while let Some((dialled, hub)) = attempts.next().await {
             match dialled {
                 Ok(connection) => return Ok((connection, hub)),
+                // If all attempts fail, report a preferred node's error. Those of the other nodes are dropped.
                 Err(error) if !has_preference || is_preferred(hub) => failure = Some(error),
                 Err(_) => {}
             }
@@ -142,6 +143,7 @@ impl Dialer {
         HubAddress { address, url, .. }: &HubAddress,
     ) -> Result<Connection, DialError> {
         match (address.is_empty(), url.is_empty()) {
+            // A node without a UDP address is reached only by tunnel, and one without a URL only by UDP.
             (true, _) => return self.tunnel(config, url).await,
             (_, true) => return self.udp(config, address).await,
             _ => {}
@@ -223,6 +225,7 @@ impl Dialer {
 
     /// Closes all connections, and waits until their hubs have been told.
     pub async fn close(&self) {
+        // Ask each tunnel's task to close. It drops its receiver when done, which `closed` waits for below.
         self.tunnels.send_replace(());
         let take = |slot: &Mutex<Option<Endpoint>>| slot.lock().unwrap_or_else(PoisonError::into_inner).take();
         for endpoint in [take(&self.v4), take(&self.v6)].into_iter().flatten() {

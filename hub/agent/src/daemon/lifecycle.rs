@@ -153,6 +153,7 @@ fn needs_enrolment(data: &Path, token: Option<&Token>) -> Result<bool, RunError>
     match (Stored::load(data), token) {
         (_, Some(token)) if token.kind != TokenKind::Agent => Err(EnrolError::NodeToken.into()),
         (Ok(stored), Some(token)) if stored.cluster != token.cluster => Err(RunError::OtherCluster(data.into())),
+        // An agent that has lost its key enrols anew, if there is a token to do so with.
         (Ok(_), token) => Ok(token.is_some() && !data.join(KEY_FILE).exists()),
         (Err(StoreError::NotEnrolled { .. }), Some(_)) => Ok(true),
         (Err(error), _) => Err(StartError::from(error).into()),
@@ -231,6 +232,7 @@ async fn drain(
         tokio::select! { biased;
             stopped = agent.drain() => break stopped,
             Some(()) = stop_requests.next() => {
+                // The first request during a drain stops tasks gracefully, if there are any. The next abandons them.
                 if is_evicting || !agent.shard_counts().has_tasks {
                     break abandon(agent).await;
                 }

@@ -121,6 +121,8 @@ impl Host for LocalHost {
         self.work.drain();
     }
 
+    /// Saves the session's epoch. If the cluster was recovered or restored, which changes its incarnation, also adopts
+    /// the hub's record of this agent's hash chain.
     fn save_session(&mut self, welcome: &Welcome) {
         epoch_file::save(&self.folder, welcome.epoch);
         self.work.incarnation = welcome.incarnation;
@@ -143,6 +145,7 @@ impl Host for LocalHost {
         self.phase.send_replace(Phase::Ready);
     }
 
+    /// Saves the hub's new list of addresses, together with the fallback and the preferred one. Ignores an empty list.
     fn hubs_changed(&mut self, hubs: &[HubAddress]) {
         let mut hubs = self.stored.with_fallback(hubs);
         if hubs.is_empty() {

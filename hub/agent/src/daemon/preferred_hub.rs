@@ -19,6 +19,7 @@ pub struct PreferredHub {
 impl FromStr for PreferredHub {
     type Err = &'static str;
 
+    /// Parses a URL or a `host:port`, optionally followed by `/` and the node's public key in hex.
     fn from_str(text: &str) -> Result<PreferredHub, &'static str> {
         const INVALID_ADDRESS: &str =
             "expected a URL such as https://hub.example.org, or a UDP address such as hub.example.org:7401";

@@ -48,7 +48,9 @@ impl Fleet {
         let new_key = Identity::load(&new_path)?;
         let signature = old_key.sign(&signing::key_message(stored.agent, &new_key.public_key()));
         let request = AgentToHub::ReplaceKey { agent: stored.agent, signature };
-        let response = try_hubs(self, &new_key, &request, &stored.hubs, &mut false).await;
+        // The new key's file is kept after any failure, so this flag is not needed afterwards.
+        let mut may_be_enrolled = false;
+        let response = try_hubs(self, &new_key, &request, &stored.hubs, &mut may_be_enrolled).await;
         let enrolled = response.map_err(|failure| match failure {
             EnrolError::Rejected(EnrolRejection::Connected) => ReplaceKeyError::Running,
             EnrolError::Rejected(rejection) => ReplaceKeyError::Rejected(rejection),

@@ -72,6 +72,7 @@ fn own_root_in(shared: &Path) -> PathBuf {
     let candidates = entries.filter(|path| path.with_extension("") == usual).chain([usual.clone()]);
     match candidates.filter(|path| is_own_folder(path)).min() {
         Some(existing) => existing,
+        // Nothing exists under the usual name, so it is free.
         None if usual.symlink_metadata().is_err() => usual,
         None => usual.with_extension(format!("{:016x}", rand::random::<u64>())),
     }

@@ -122,6 +122,8 @@ impl Stored {
     /// keys are ignored, because it may predate the removal of a node.
     pub(crate) fn add_addresses(folder: &Path, token: &Token) -> Result<(), StoreError> {
         let before = Stored::load(folder)?;
+
+        // The new addresses are paired with a key that the agent already trusts.
         let Some(public_key) = before.hubs.first().map(|hub| hub.public_key) else { return Ok(()) };
         let mut stored = before.clone();
         for hub in &token.hubs {

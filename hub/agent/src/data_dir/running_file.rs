@@ -80,6 +80,8 @@ impl RunningFile {
     /// Sets one record, in memory and in the file. `None` frees it.
     fn write(&mut self, index: usize, lease: Option<LeaseId>) {
         self.records[index] = lease;
+
+        // A free record is all zeros. No lease has attempt 0.
         let LeaseId { job, shard, attempt } = lease.unwrap_or(LeaseId { job: JobId(0), shard: 0, attempt: 0 });
         let record = [&job.0.to_le_bytes()[..], &shard.to_le_bytes(), &attempt.to_le_bytes()].concat();
         if let Some(file) = &self.file {

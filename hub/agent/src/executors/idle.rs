@@ -49,6 +49,7 @@ impl<T: Send + 'static> Idle<T> {
             state.has_sweeper = thread.spawn(move || Self::sweep(&pool)).is_ok();
         }
         if state.entries.len() > self.count_max {
+            // `retain` takes the lock itself. The newest values come first, so this keeps those.
             drop(state);
             let mut count = 0;
             self.retain(|_, _| {

@@ -118,6 +118,8 @@ impl Volumes {
         let found = Vec::from_iter(
             self.declared.iter().zip(sources).map(|(volume, source)| volume.approve(source?, &writable, policy)),
         );
+
+        // Each volume is offered read-only as `NAME`, and a writable one also as `NAME:rw`.
         let mut available = Available::new();
         for (declared, volume) in self.declared.iter().zip(&found) {
             let Ok(mut volume) = volume.as_ref().cloned() else { continue };
@@ -227,6 +229,9 @@ impl Declared {
         {
             return Err(Withheld::Software(software));
         }
+
+        // Once its path has led through a writable volume, this one stays withheld: a task may have redirected it
+        // since.
         if self.is_nested.load(Ordering::Relaxed) || can_be_redirected(path, writable) {
             self.is_nested.store(true, Ordering::Relaxed);
             return Err(Withheld::Nested);

@@ -96,6 +96,8 @@ fn memory_limit(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let mut files = Vec::new();
     for line in groups.lines() {
         let [_, controllers, group] = Vec::from_iter(line.splitn(3, ':'))[..] else { continue };
+
+        // The line for cgroup v2 names no controllers. In v1, only the memory controller's line matters.
         let (mount, file) = if controllers.is_empty() {
             ("/sys/fs/cgroup", "memory.max")
         } else if controllers.split(',').any(|name| name == "memory") {

@@ -42,6 +42,8 @@ fn answers_within(path: &Path, deadline: Duration, ask: impl FnOnce(&Path) + Sen
     }
     let asked_at = *pending.entry(path.into()).or_insert_with(Instant::now);
     let left = deadline.saturating_sub(asked_at.elapsed());
+
+    // The call has ended once its entry is gone, or has been replaced by that of a later call.
     let waited = ANSWERED.wait_timeout_while(pending, left, |pending| pending.get(path) == Some(&asked_at));
     let (_pending, outcome) = waited.unwrap_or_else(PoisonError::into_inner);
     !outcome.timed_out()
@@ -116,13 +118,15 @@ impl Location {
 
     /// Returns the file system of the path, which need not exist. Without `/proc`, its fields are empty.
     ///
-    /// A bare mount point looks like any folder. It is recognised if `/etc/fstab` lists it, or if it was mounted before.
+    /// Fails if the file system hangs or is not mounted. An unused mount point looks like any folder, so it is
+    /// recognised only if `/etc/fstab` lists it, or if an earlier call saw it mounted.
     pub fn file_system(&self) -> Result<FileSystem, Unavailable> {
         if !responds(&self.path) {
             return Err(Unavailable::Hung);
         }
         // Resolve the links in as much of the path as exists.
-        let resolved = |step: &Path| Some(step.canonicalize().ok()?.join(self.path.strip_prefix(step).ok()?));
+        let resolved =
+            |ancestor: &Path| Some(ancestor.canonicalize().ok()?.join(self.path.strip_prefix(ancestor).ok()?));
         let real = self.path.ancestors().find_map(resolved).unwrap_or_default();
         let read = |table: &str| String::from_utf8_lossy(&fs::read(table).unwrap_or_default()).into_owned();
         self.find_in(&real, &read("/proc/self/mounts"), &read("/etc/fstab"))

@@ -111,6 +111,8 @@ pub fn findings() -> Vec<Finding> {
 /// Returns the cgroup beneath which this process can create those of its runners.
 fn claim() -> io::Result<Cgroup> {
     let groups = fs::read_to_string("/proc/self/cgroup").context("find this process's cgroup")?;
+
+    // The v2 hierarchy is listed with an empty controller name. Use it unless the memory controller is in v1.
     let mut parent = match own_group(&groups, "") {
         Some(own) if own_group(&groups, "memory").is_none() => claim_v2(own)?,
         _ => {
@@ -180,8 +182,8 @@ fn check_delegation(group: &str) -> io::Result<()> {
 fn remove_stale(parent: &Path) {
     let Ok(entries) = fs::read_dir(parent) else { return };
     for entry in entries.flatten() {
-        let is_runners = entry.file_name().to_string_lossy().starts_with(PREFIX);
-        if is_runners && crate::machine::is_older_than(&entry.path(), STALE_AFTER) {
+        let belongs_to_runner = entry.file_name().to_string_lossy().starts_with(PREFIX);
+        if belongs_to_runner && crate::machine::is_older_than(&entry.path(), STALE_AFTER) {
             let _ = fs::remove_dir(entry.path());
         }
     }

@@ -24,7 +24,8 @@ const BACKGROUND_INTERVAL: Duration = Duration::from_millis(5);
 const BACKGROUND_NOTE: &str = "forge: killing the processes that the program has left running. If they write its outputs, \
     those are incomplete: wait for them in the program, or raise the job's grace period.\n";
 
-/// Starts in the base of the scratch directory, and runs until the supervisor kills it.
+/// Confines this process, and then carries out the supervisor's orders until the supervisor kills it. The process
+/// starts in the base of the scratch directory.
 pub fn main() -> io::Result<()> {
     let supervisor = message::parent_socket()?;
     let profile: Profile = message::receive(&supervisor)?;
@@ -101,6 +102,8 @@ fn run(
     if is_signalled.load(Ordering::Relaxed) {
         return Ok(Report::last(await_orphans(End::of(status))));
     }
+
+    // Reap the children that have exited. `Ok(None)` means that some still run, and an error that none is left.
     let has_children = loop {
         match wait(WaitOptions::NOHANG) {
             Ok(Some(_)) => {}
@@ -120,6 +123,7 @@ fn run(
 fn await_group(group: Pid, time_max: Duration) {
     let start = Instant::now();
     while start.elapsed() < time_max {
+        // `Ok(Some(_))` has reaped a process, `Ok(None)` means that some still run, and an error that none is left.
         match waitpgid(group, WaitOptions::NOHANG) {
             Ok(Some(_)) => {}
             Ok(None) => std::thread::sleep(BACKGROUND_INTERVAL),
@@ -137,6 +141,8 @@ fn await_orphans(mut end: End) -> End {
         match wait(WaitOptions::empty()) {
             Ok(Some((_, status))) if end == terminated && End::of(status) == checkpointed => end = End::of(status),
             Ok(_) | Err(Errno::INTR) => {}
+
+            // No child is left.
             Err(_) => return end,
         }
     }
@@ -169,7 +175,9 @@ fn spawn(program: &ProcessSpec, stdin: Option<OwnedFd>, is_group_leader: bool) -
     };
     for _ in 0..BUSY_RETRIES_MAX {
         match start(Command::new(&path).arg0(&program.name)) {
+            // Some process still has the program's file open for writing.
             Err(Errno::TXTBSY) => std::thread::sleep(BUSY_INTERVAL),
+            // A script without a `#!` line is run by the shell.
             Err(Errno::NOEXEC) if is_text(&path) => return start(Command::new("/bin/sh").arg(&path)),
             started => return started,
         }

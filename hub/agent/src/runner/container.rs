@@ -35,6 +35,7 @@ impl SharedFolders {
 }
 
 impl Drop for SharedFolders {
+    /// If this was the last user of the shared folders, deletes whatever tasks have left in them.
     fn drop(&mut self) {
         let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
         shared.user_count -= 1;

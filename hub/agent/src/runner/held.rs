@@ -50,7 +50,7 @@ impl Held {
     /// Inspects processes. Deleted files count if they are on the file system of the working directory and not `inputs`.
     pub fn scan(processes: impl Iterator<Item = Pid>, inputs: &BTreeSet<u64>) -> Held {
         let mut held = Held::default();
-        let mut network = None;
+        let mut net_folder = None;
         for pid in processes {
             let Ok(threads) = fs::read_dir(format!("/proc/{}/task", pid.as_raw_pid())) else { continue };
             let threads = Vec::from_iter(threads.flatten());
@@ -60,6 +60,8 @@ impl Held {
             let is_alive =
                 |thread: &Path| read_proc(thread.join("statm")).is_some_and(|sizes| !sizes.starts_with("0 "));
             let Some(thread) = threads.iter().map(fs::DirEntry::path).find(|thread| is_alive(thread)) else { continue };
+
+            // A live process that denies inspection could be hiding any amount of data, so assume the worst.
             if held.add(&thread).is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
                 && is_alive(&thread)
             {
@@ -69,15 +71,15 @@ impl Held {
             let counters = read_proc(thread.join("../../io")).unwrap_or_default();
             let written = counters.lines().find_map(|line| line.strip_prefix("write_bytes: ")?.parse().ok());
             held.written_bytes = held.written_bytes.saturating_add(written.unwrap_or(0));
-            network = Some(thread.join("net"));
+            net_folder = Some(thread.join("net"));
         }
         // If the task has many sockets, charge its TCP connections for the bytes that they actually have queued. The
         // kernel's TCP tables are slow to read, so for a few sockets the flat estimate is kept.
         if held.sockets.len() > 8
-            && let Some(network) = network
+            && let Some(net_folder) = net_folder
         {
             let tables =
-                String::from_iter(["tcp", "tcp6"].into_iter().filter_map(|name| read_proc(network.join(name))));
+                String::from_iter(["tcp", "tcp6"].into_iter().filter_map(|name| read_proc(net_folder.join(name))));
             for (inode, queued) in tables.lines().filter_map(connection) {
                 held.sockets.entry(inode).and_modify(|bytes| *bytes = ENTRY_BYTES + queued);
             }
@@ -112,6 +114,8 @@ impl Held {
                     let bytes = self.shared.entry(inode).or_default();
                     *bytes = end.max(*bytes);
                 }
+
+                // A deleted file that is only mapped is recorded with an unknown size, `None`.
                 Some((inode, _, path)) if !NOT_SCRATCH.iter().any(|prefix| path.starts_with(prefix)) => {
                     self.deleted.entry(inode).or_default();
                 }
@@ -130,9 +134,10 @@ impl Held {
         }
     }
 
-    /// Returns a task's disk usage, given that of its folders, and how much the free space has shrunk since it started.
+    /// Returns a task's disk usage. `visible_bytes` is the size of its folders, and `lost_bytes` returns how much the
+    /// disk's free space has shrunk since it started.
     ///
-    /// Files that cannot be measured are bounded both by that and by what the task has written.
+    /// Files that cannot be measured are bounded both by `lost_bytes` and by what the task has written.
     pub fn disk_bytes(&self, visible_bytes: u64, lost_bytes: impl FnOnce() -> u64) -> u64 {
         let measured = self
             .deleted

@@ -76,7 +76,7 @@ impl Sandbox {
         self.isolation
     }
 
-    /// Checks that this level works on this machine, by running an empty task in `folder`.
+    /// Checks that this isolation level works on this machine, by running an empty task in `folder`.
     ///
     /// # Errors
     /// A message that says why the level does not work.

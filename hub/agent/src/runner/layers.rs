@@ -58,11 +58,13 @@ pub fn resolve(root: &Path, path: &Path) -> io::Result<PathBuf> {
             Component::ParentDir => _ = resolved.pop(),
             Component::Normal(name) => match fs::read_link(root.join(&resolved).join(name)) {
                 Ok(_) if link_count == LINKS_MAX => return Err(rustix::io::Errno::LOOP.into()),
+                // A link's target takes its place at the front of what is left to resolve.
                 Ok(target) => {
                     next_rest = target;
                     link_count += 1;
                 }
                 Err(error) if error.kind() == io::ErrorKind::InvalidFilename => return Err(error),
+                // The name is not a link, or does not exist yet.
                 Err(_) => resolved.push(name),
             },
             _ => {}
@@ -116,6 +118,7 @@ fn clear(folder: &Path, added: &BTreeSet<PathBuf>) -> io::Result<()> {
 
 /// Removes what earlier layers have put at `path`, and keeps what the current layer has `added` there.
 fn white_out(path: &Path, added: &BTreeSet<PathBuf>) -> io::Result<()> {
+    // In sorted order, `path` is directly followed by whatever lies below it.
     let has_additions = added.range(path.to_owned()..).next().is_some_and(|next| next.starts_with(path));
     if !has_additions {
         tree::remove(CWD, path)
@@ -156,6 +159,8 @@ fn create(entry: &mut tar::Entry<'_, impl Read>, path: &Path, root: &Path) -> io
                 UNIX_EPOCH + Duration::from_secs(entry.header().mtime().unwrap_or(0).min(u32::MAX.into())),
             )
         }
+
+        // Other entries, such as devices and named pipes, are left out.
         _ => Ok(()),
     }
 }
@@ -167,6 +172,8 @@ struct Zstandard<R> {
 }
 
 impl<R: BufRead> Read for Zstandard<R> {
+    /// Decompresses the next bytes. The stream may have several frames, and the skippable ones among them are
+    /// discarded.
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let Zstandard { source, frame } = self;
         while frame.can_collect() == 0 {
@@ -175,6 +182,7 @@ impl<R: BufRead> Read for Zstandard<R> {
             } else if source.fill_buf()?.is_empty() {
                 return Ok(0);
             } else {
+                // Start the next frame.
                 frame.reset(&mut *source)
             };
             match step {

@@ -247,7 +247,7 @@ pub fn receive<T: Serialize + DeserializeOwned>(mut socket: &UnixStream) -> io::
     decode(&body).ok_or_else(|| io::Error::other("malformed message"))
 }
 
-/// Sends an order, and the socket of a worker, which this process then no longer has.
+/// Sends an order. A worker's socket, `channel`, is passed along with it, and closed in this process.
 pub fn send_order(socket: &UnixStream, order: &Order, channel: Option<OwnedFd>) -> io::Result<()> {
     send(socket, &Request::Run(order))?;
     let Some(channel) = channel else { return Ok(()) };

@@ -62,14 +62,14 @@ pub(super) fn main(variable: Option<&str>, first: u64) -> i32 {
 
 /// Writes the [`Source`] of a variable, and the slab that starts at sample `first`.
 fn extract(variable: Option<&str>, first: u64) -> Result<(), Fault> {
-    let with_fix = |fault: FileFault| job_fault(fault.at(""));
-    let file = Netcdf4::open(INPUT).map_err(|error| with_fix(unreadable(error)))?;
+    let to_job_fault = |fault: FileFault| job_fault(fault.at(""));
+    let file = Netcdf4::open(INPUT).map_err(|error| to_job_fault(unreadable(error)))?;
     let mut source = cf::describe(&file, variable).map_err(job_fault)?;
     if first == 0 {
-        source.inspect(&file).map_err(with_fix)?;
+        source.inspect(&file).map_err(to_job_fault)?;
     }
     let end = source.member.samples.min(first + slab_samples(&file.header, &source));
-    let slab = source.read(&file, first..end).map_err(with_fix)?;
+    let slab = source.read(&file, first..end).map_err(to_job_fault)?;
     let written = fs::write(SOURCE, encode(&source)).and_then(|()| fs::write(SLAB, slab));
     written.map_err(|error| disk::fault(FailureCode::ScratchUnwritable, "the scratch directory", &error))
 }
@@ -109,31 +109,36 @@ impl Netcdf4 {
             record_bytes: 0,
             file_bytes,
         };
-        let mut indices = BTreeMap::new();
+        let mut dimension_indices = BTreeMap::new();
         let mut groups = vec![(String::new(), file.root_group()?)];
         while let Some((prefix, group)) = groups.pop() {
             groups.extend(group.groups.iter().map(|group| (format!("{prefix}{}/", group.name), group)));
-            let stored = hdf5.as_ref().and_then(|hdf5| hdf5.group(&prefix).ok()?.attributes().ok());
+            let hdf5_attributes = hdf5.as_ref().and_then(|hdf5| hdf5.group(&prefix).ok()?.attributes().ok());
             header.attributes.extend(attributes(
                 &group.attributes,
-                &stored.unwrap_or_default(),
+                &hdf5_attributes.unwrap_or_default(),
                 &prefix.replace('/', "_"),
             ));
             for variable in &group.variables {
                 let mut dimensions = Vec::new();
-                for found in variable.dimensions() {
-                    let index = indices.entry((found.name.clone(), found.size)).or_insert_with(|| {
-                        let name = found.name.clone();
-                        header.dimensions.push(Dimension { name, length: found.size, record: found.is_unlimited });
-                        header.dimensions.len() - 1
-                    });
+                for dimension in variable.dimensions() {
+                    let index =
+                        dimension_indices.entry((dimension.name.clone(), dimension.size)).or_insert_with(|| {
+                            let name = dimension.name.clone();
+                            header.dimensions.push(Dimension {
+                                name,
+                                length: dimension.size,
+                                record: dimension.is_unlimited,
+                            });
+                            header.dimensions.len() - 1
+                        });
                     dimensions.push(*index);
                 }
                 let name = format!("{prefix}{}", variable.name);
                 let kind = kind(variable.dtype());
                 let dataset = hdf5.as_ref().and_then(|hdf5| hdf5.dataset(&name).ok());
-                let stored = dataset.map(|dataset| dataset.attributes()).unwrap_or_default();
-                let attributes = attributes(variable.attributes(), &stored, "");
+                let hdf5_attributes = dataset.map(|dataset| dataset.attributes()).unwrap_or_default();
+                let attributes = attributes(variable.attributes(), &hdf5_attributes, "");
                 header.variables.push(Variable { name, dimensions, kind, begin: 0, attributes });
             }
         }
@@ -212,6 +217,8 @@ fn open(input: &str) -> Result<(NcFile, bool), Error> {
         };
         let blocks = BlockCacheStorage::new(Arc::new(ranges), BLOCK_BYTES, BLOCKS_MAX);
         let file = NcFile::from_storage_with_options(Arc::new(blocks), options)?;
+
+        // Parse the metadata now, so that an error in it leads to the fallback.
         file.root_group()?;
         Ok(file)
     };

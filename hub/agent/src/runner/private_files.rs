@@ -36,7 +36,8 @@ struct Search {
     expires: Instant,
 }
 
-/// Returns the value for [`Profile::private`](super::message::Profile::private), and logs each finding once.
+/// Returns the paths of the credentials to hide from a task, for
+/// [`Profile::private`](super::message::Profile::private). Logs each finding once.
 ///
 /// # Errors
 /// If a path cannot be searched, so that tasks must not be given it.
@@ -91,9 +92,11 @@ pub fn log_findings(sandbox: &Sandbox, volumes: &[Mount]) {
     }
 }
 
-/// Returns the private paths in `root`, or `root` itself. None of these paths contains a link.
+/// Returns the private paths in `root`, or `root` itself if it is in a private place. None contains a link. `in_home`
+/// lists the owner's known credentials, and `is_granted` says whether the owner has shared `root` explicitly.
 fn find_below(root: &Path, is_granted: bool, in_home: &[PathBuf]) -> io::Result<Vec<PathBuf>> {
-    let is_private = |step: &Path| in_home.iter().any(|own| own == step) || holds_credentials(step, step.is_dir());
+    let is_private =
+        |ancestor: &Path| in_home.iter().any(|own| own == ancestor) || holds_credentials(ancestor, ancestor.is_dir());
     if root.ancestors().any(is_private) {
         return Ok(vec![root.into()]);
     }
@@ -160,10 +163,14 @@ fn search(root: &Path, entries_max: usize) -> io::Result<Search> {
                 folders.push_back(path);
             }
         }
+
+        // The listing may have been cut short, so at least look up the well-known credentials in this folder by name.
         if entries_left == 0 {
             found.extend(listed_in(&folder));
         }
     }
+
+    // The longer the search took, the longer its result is reused.
     Ok(Search { found, is_complete: entries_left > 0, expires: started + started.elapsed() * REUSE_FACTOR })
 }
 

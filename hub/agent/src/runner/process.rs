@@ -157,7 +157,7 @@ impl Runner {
     /// Sends an order, and relays the observer's requests until the task's report arrives.
     fn exchange(&mut self, order: &Order, observer: &mut dyn Observer) -> Result<Report, Stop> {
         self.backoff.note_activity();
-        // Only an interactive command gets here as a worker.
+        // Python workers do not use this method. Here, `is_worker` marks an interactive command, which needs our stdin.
         let stdin = if order.is_worker { Some(forward_stdin().map_err(lost)?) } else { None };
         message::send_order(&self.socket, order, stdin).map_err(lost)?;
         let mut extra_time = Duration::ZERO;
@@ -224,6 +224,8 @@ impl Runner {
     /// Waits for one tick at most, and returns whether the supervisor has sent a message or exited.
     fn poll(&mut self, observer: &mut dyn Observer) -> Result<bool, Stop> {
         let has_input = message::await_input(&Vec::from_iter(self.sources()), self.backoff.interval()).map_err(lost)?;
+
+        // The first source is the supervisor's socket, and the others are the task's output pipes.
         let has_answer = has_input[0];
         if !has_answer {
             self.read_pipes(&has_input[1..], observer)?;

@@ -166,7 +166,7 @@ fn is_personal(folder: &Path) -> bool {
 }
 
 /// Returns what to grant so that the system's programs and `paths` can be read, but nothing that is hidden. All of it
-/// exists, and none of it lies beneath another.
+/// exists, and no path lies beneath another.
 ///
 /// If the folder `job_software` is among the `paths`, it is granted even though it lies beneath a hidden one.
 pub fn resolve(policy: &SandboxPolicy, paths: Vec<PathBuf>, job_software: Option<&Path>) -> Vec<String> {

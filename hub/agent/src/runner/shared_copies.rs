@@ -45,6 +45,7 @@ impl SharedCopies {
         space: &InputSpace,
         host: &mut dyn Host,
     ) -> Result<Arc<SharedCopy>, Stop> {
+        // The lock is held while copying, so that other workspaces wait for this copy instead of making their own.
         let slot = self.slot(&input.entry);
         let mut existing = slot.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(copy) = existing.upgrade() {

@@ -35,6 +35,8 @@ pub fn fetch<'e>(entries: impl IntoIterator<Item = &'e TreeEntry>, host: &dyn Ho
 pub fn link(entry: &TreeEntry, path: &Path, host: &dyn Host) -> Result<bool, Stop> {
     let EntryKind::File { digest, is_executable: false, stored } = &entry.kind else { return Ok(false) };
     let Some(blobs) = ShardBlobs::of(host) else { return Ok(false) };
+
+    // Only a file that is a whole blob can be linked, unlike one that is packed with others.
     if stored.digest != *digest || stored.bytes < SHARED_BYTES_MIN {
         return Ok(false);
     }

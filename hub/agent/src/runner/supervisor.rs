@@ -134,8 +134,10 @@ impl Confined {
         let duration = start.elapsed();
         let is_out_of_memory = self.is_out_of_memory();
         let is_reusable = is_reusable && self.stopping.is_none() && !is_out_of_memory;
-        let total = if is_reusable { usage::reaped_cpu_time(self.pid) } else { usage::cpu_time(self.pid) };
-        let cpu_time = self.unreported(total);
+        let total_cpu_time = if is_reusable { usage::reaped_cpu_time(self.pid) } else { usage::cpu_time(self.pid) };
+        let cpu_time = self.unreported(total_cpu_time);
+
+        // A successful program may have left background processes. Note what they are writing before they are killed.
         let may_have_writers = !is_reusable && end == End::Exited(0);
         let unfinished_files =
             if may_have_writers { files_being_written(&usage::descendants()) } else { BTreeSet::new() };
@@ -225,6 +227,7 @@ impl Confined {
                 self.terminate(Duration::MAX, StopCause::Interruption);
             }
             if has_report {
+                // If no report can be read, the confined process has died, so report how.
                 return message::receive(&self.socket).or_else(|_| Ok(Report::last(self.reap()?)));
             }
             match request {
@@ -311,6 +314,7 @@ impl Confined {
                 let _ = kill_process(pid, Signal::KILL);
             }
             loop {
+                // Reap those that have died. `Ok(None)` means that some still run, and an error that no child is left.
                 match wait(WaitOptions::NOHANG) {
                     Ok(Some(_)) => {}
                     Ok(None) => break std::thread::sleep(REAP_INTERVAL),

@@ -62,6 +62,8 @@ pub fn peak_memory_bytes(peak_bytes: u64, shm_owner: Option<Pid>, held: super::h
             private += own_private;
             shared += own_shared;
         }
+
+        // Mapped shared memory is in both measures, so take the larger instead of their sum.
         private.saturating_add(file_bytes.saturating_add(held.shared_bytes).max(shared))
     };
     let resident = |pid| memory_of(pid, "status", RESIDENT_FIELDS);
@@ -109,6 +111,8 @@ fn cpu_times(pid: Pid) -> [Duration; 2] {
     let stat = read_proc(format!("/proc/{}/stat", pid.as_raw_pid())).unwrap_or_default();
     // The second field is the process's name in parentheses, and may contain anything.
     let fields = stat.rsplit(')').next().unwrap_or_default();
+
+    // `fields` starts at field 3, so skipping 11 leads to field 14.
     let mut times = fields.split_whitespace().skip(11).map(|ticks| TICK * ticks.parse::<u32>().unwrap_or(0));
     // Each is the sum of a user time and a system time.
     let own = times.by_ref().take(2).sum();

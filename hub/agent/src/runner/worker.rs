@@ -81,6 +81,8 @@ impl Worker {
     /// Discards what an idle program has printed, and returns whether it is still waiting for a request.
     pub fn wake(&mut self) -> bool {
         let now = Instant::now();
+
+        // Postpone the next measurement by the time that the worker has been idle.
         self.measure_at += now - self.polled_at;
         self.polled_at = now;
         if self.end.is_some() {
@@ -89,7 +91,8 @@ impl Worker {
         let Some(channel) = &self.channel else { return false };
         let sources = Vec::from_iter([channel.as_fd()].into_iter().chain(self.runner.sources()));
         match message::await_input(&sources, Duration::ZERO).as_deref() {
-            // Neither an idle program nor its supervisor sends anything.
+            // The first two sources are the sockets of the program and its supervisor, which are silent while it is
+            // idle.
             Ok([false, false, pipes @ ..]) => !pipes.contains(&true) || self.runner.drain(&mut || Ok(())).is_ok(),
             _ => false,
         }
@@ -132,6 +135,8 @@ impl Worker {
                 match channel.read(buffer) {
                     Ok(count @ 1..) => return Ok(count),
                     Err(error) if is_transient(&error) => {}
+
+                    // The socket is closed. Keep waiting until the supervisor reports how the program has ended.
                     _ => self.channel = None,
                 }
             }

@@ -205,6 +205,7 @@ impl Workspace {
         writable_folders: Option<&BTreeSet<String>>,
         host: &mut dyn Host,
     ) -> Result<Identity, Stop> {
+        // This only checks for cancellation.
         host.progress(0, 1)?;
         let path = input.path();
         let incoming = self.path.join(INCOMING);
@@ -287,6 +288,7 @@ impl Workspace {
     pub fn add_folder(&self, path: &str) -> Result<(), Stop> {
         // The trailing slash makes `parents` include the folder itself.
         match self.create_folders(parents(&format!("{path}/")).filter(|path| !path.is_empty()), |_| true) {
+            // `NOTDIR` and `LOOP` mean that an input file or link is in the way, which is no error.
             Err(error) if !matches!(Errno::from_io_error(&error), Some(Errno::NOTDIR | Errno::LOOP)) => {
                 Err(unwritable(error))
             }
@@ -317,13 +319,14 @@ impl Workspace {
     fn seal(&mut self, inputs: SharedInputs<'_>) -> io::Result<Vec<String>> {
         let is_sealed = |path: &&str| !inputs.writable_folders.contains(*path);
         let paths = || inputs.files.iter().map(InputFile::path);
-        let empty = inputs.files.iter().filter(|file| file.entry.kind == EntryKind::Folder).map(InputFile::path);
+        let empty_folders =
+            inputs.files.iter().filter(|file| file.entry.kind == EntryKind::Folder).map(InputFile::path);
         // A task's copies and archives of a folder inherit its mode, so a read-only mode gets in its way. Use one only
         // where nothing else, such as another owner or a read-only mount, protects the inputs for the next task.
         let isolation = self.profile.isolation;
         let mode =
             if is_root() || isolation.has_namespaces() || isolation == Isolation::Container { 0o755 } else { 0o555 };
-        let sealed_folders = BTreeSet::from_iter(paths().flat_map(parents).chain(empty).filter(is_sealed));
+        let sealed_folders = BTreeSet::from_iter(paths().flat_map(parents).chain(empty_folders).filter(is_sealed));
         for folder in sealed_folders {
             fchmod(tree::open_folders(self.work.as_fd(), folder)?, Mode::from_raw_mode(mode))?;
         }
@@ -415,6 +418,8 @@ impl Workspace {
     /// Fails if there is no such file.
     pub fn open_file(&self, path: &str) -> io::Result<File> {
         let file = tree::open_file(self.work(), path)?;
+
+        // Outside the sandbox, a mounted input is only an empty mount point, so open the copy that is mounted on it.
         if !self.mounted_inputs.is_empty()
             && let Some((_, copy)) = self.mounted_inputs.get(&file.metadata()?.ino())
         {
@@ -502,6 +507,8 @@ fn readable_paths(sandbox: &Sandbox, access: &Access) -> Vec<String> {
         wanted.extend(readable::USERS.map(PathBuf::from));
     }
     let mut readable = readable::resolve(sandbox.policy(), wanted, access.job_software.as_deref());
+
+    // An image brings its own software, and needs only this machine's hardware details and network settings.
     if access.image.is_some() {
         readable.retain(|path| path.starts_with("/sys/") || readable::NETWORK.contains(&path.as_str()));
     }

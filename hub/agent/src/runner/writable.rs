@@ -59,8 +59,9 @@ fn bins_behind(link: &Path) -> Vec<PathBuf> {
 /// Returns whether a path passes through one of the `writable` folders, where a task could put a link to anywhere.
 pub fn can_be_redirected(path: &Path, writable: &[PathBuf]) -> bool {
     let mut paths = vec![path.to_owned()];
-    let mut links = BTreeSet::new();
+    let mut followed_links = BTreeSet::new();
     while let Some(path) = paths.pop() {
+        // Check each component of the path by its real parent folder. If it is a link, its target is checked later.
         let steps = path.ancestors().filter_map(|step| Some((step.parent()?.canonicalize().ok()?, step.file_name()?)));
         for (folder, name) in steps {
             if writable.iter().any(|writable| folder.starts_with(writable)) {
@@ -68,8 +69,8 @@ pub fn can_be_redirected(path: &Path, writable: &[PathBuf]) -> bool {
             }
             let link = folder.join(name);
             if let Ok(target) = link.read_link()
-                && links.len() < LINKS_MAX
-                && links.insert(link)
+                && followed_links.len() < LINKS_MAX
+                && followed_links.insert(link)
             {
                 paths.push(folder.join(target));
             }

@@ -78,6 +78,7 @@ impl<H: Host> AgentState<H> {
             tokio::select! {
                 biased;
                 output = &mut future => return output,
+                // Outcomes are kept for the next session. Other events, such as checkpoints, are dropped.
                 event = self.host.next() => if let ShardEvent::Ended(lease, outcome) = event {
                     self.machine.handle_finished(lease, outcome);
                 },
@@ -210,6 +211,8 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
         // An order from before this session still applies, so have the loop handle it.
         order.mark_changed();
         let mut readiness = self.agent.host.readiness();
+
+        // Likewise, if the agent is not ready for work, have the loop tell the hub.
         if !*readiness.borrow() {
             readiness.mark_changed();
         }
@@ -293,6 +296,8 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
             self.send_control(&AgentToHub::Leaving).await?;
             self.leaving = Leaving::Left(Instant::now() + LEAVE_DEADLINE);
         }
+
+        // An agent that has shards reports more often.
         if self.agent.machine.leases().next().is_some() {
             let soon = self.agent.started + Duration::from_millis(now.0) + PROGRESS_INTERVAL;
             self.report_at = self.report_at.min(soon);
@@ -390,18 +395,22 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
                             self.agent.machine.handle_finished(lease, outcome);
                             self.send_outcome(lease, send);
                         }
+
+                        // The shard is queued or running, so keep its stream for the outcome.
                         None => drop(self.streams.insert(lease, send)),
                     },
                     AssignAction::AlreadyRunning => {
                         self.agent.host.renew(assign);
-                        self.write(lease, send, frame::encode(&AgentToHub::AlreadyRunning), false);
+                        let finish = false;
+                        self.write(lease, send, frame::encode(&AgentToHub::AlreadyRunning), finish);
                     }
                     AssignAction::SendOutcome => self.send_outcome(lease, send),
                 }
             }
             StreamResult::ReadLog { send, request } => {
                 let part = frame::encode(&AgentToHub::Log(self.agent.host.read_log(request)));
-                self.write(request.lease, send, part, true);
+                let finish = true;
+                self.write(request.lease, send, part, finish);
             }
             StreamResult::RetireWorkers { send, group } => {
                 let exited = self.agent.host.retire_workers(group);
@@ -444,6 +453,7 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
                 self.streams.remove(&lease);
                 if self.agent.machine.handle_cancel(lease) {
                     match reason {
+                        // Unlike `cancel`, `suspend` lets the task save a checkpoint first.
                         CancelReason::Revoked(Unfunded | Cancelled) => self.agent.host.suspend(lease),
                         _ => self.agent.host.cancel(lease),
                     }
@@ -465,7 +475,8 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
             }
             None => return,
         };
-        self.write(lease, send, bytes, true);
+        let finish = true;
+        self.write(lease, send, bytes, finish);
     }
 
     /// Writes as much as possible immediately, and the rest in the background. Then ends the stream if `finish` is set,
@@ -473,6 +484,7 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
     fn write(&mut self, lease: LeaseId, mut send: C::Sender, bytes: Vec<u8>, finish: bool) {
         let written = match send.write(&bytes).now_or_never() {
             Some(Ok(count)) => count,
+            // The stream has been stopped or lost, which its reading half or the control stream reports.
             Some(Err(_)) => return,
             None => 0,
         };
@@ -483,7 +495,7 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
         }
     }
 
-    /// Signs and sends a checkpoint.
+    /// Signs and sends a checkpoint, unless the agent has lost the lease or the checkpoint is too large for a message.
     async fn send_checkpoint(&mut self, lease: LeaseId, cells: u64, bytes: Vec<u8>) -> Result<(), End> {
         if !self.agent.machine.holds(lease) || bytes.len() > INLINE_BYTES_MAX {
             return Ok(());

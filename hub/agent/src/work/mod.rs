@@ -134,6 +134,7 @@ impl Work {
 
     /// Queues a shard. Returns its outcome instead if it is rejected, or is short enough to run inline.
     fn accept(&mut self, assign: Assign) -> Option<AttemptOutcome> {
+        // An earlier run of this lease is still stopping, so hold the assignment until that has ended.
         if self.running.contains_key(&assign.lease) {
             self.successors.insert(assign.lease, assign);
             return None;
@@ -158,8 +159,8 @@ impl Work {
 
         let lease = assign.lease;
         let now = Instant::now();
-        let is_waiting = self.queue.waiting().next().is_some() || !self.queue.free().covers(assign.resources);
-        let prefetch = Prefetch::start(&assign, is_waiting, executor.clone(), &self.blobs, &self.pool);
+        let must_wait = self.queue.waiting().next().is_some() || !self.queue.free().covers(assign.resources);
+        let prefetch = Prefetch::start(&assign, must_wait, executor.clone(), &self.blobs, &self.pool);
         let hand_back_at = assign.hand_back_after.and_then(|time| now.checked_add(Duration::from_millis(time.0)));
         let is_task = assign.task.is_some() || hand_back_at.is_some();
         if let Err(error) = self.queue.push(assign) {
@@ -214,6 +215,7 @@ impl Work {
 
     /// Raises a task's time limit to `time_left`, whether it is running or waiting.
     pub(crate) fn raise_time(&mut self, lease: LeaseId, time_left: DurationMs) {
+        // A successor is a new assignment of this lease, which is waiting for the earlier run to stop.
         if let Some(terms) = self.successors.get_mut(&lease).and_then(|assign| assign.task.as_mut()) {
             terms.time_left = terms.time_left.max(time_left);
         } else if let Some(attempt) = self.running.get(&lease).and_then(ShardHost::attempt) {
@@ -236,7 +238,8 @@ impl Work {
         self.running_file.disable();
         let is_signalled = false;
         self.shutdown.begin(std::time::Instant::now(), None, is_signalled);
-        // End the idle workers now, because a drain that reaches its deadline leaves no time to do so afterwards.
+        // End the idle workers now, because a drain that reaches its deadline leaves no time to do so afterwards. That
+        // goes on in the background although the future is dropped.
         drop(self.retire_workers(None));
         for lease in
             Vec::from_iter(self.queue.waiting().filter(|assign| assign.task.is_some()).map(|assign| assign.lease))
@@ -278,12 +281,14 @@ impl Work {
                 return event;
             }
             let now = Instant::now();
+
+            // `affinity` may hold queued shards back for a while. Once such a hold has ended, try to start them.
             if self.affinity.next_due().is_some_and(|due| self.created + due <= now) {
                 self.start_waiting();
             }
             let hold_end = self.affinity.next_due().map(|due| self.created + due);
-            let hand_back = self.waiting_tasks.iter().filter_map(|(lease, (_, at))| Some(((*at)?, *lease))).min();
-            if let Some((at, lease)) = hand_back
+            let next_hand_back = self.waiting_tasks.iter().filter_map(|(lease, (_, at))| Some(((*at)?, *lease))).min();
+            if let Some((at, lease)) = next_hand_back
                 && at <= now
             {
                 self.hand_back(lease, "the agent had no free CPU in time");
@@ -293,7 +298,7 @@ impl Work {
                 self.pool.upload(job, members, self.report_sender.clone());
             }
             // Wait for a report, but wake up for the next hand-back, pack upload or end of a hold.
-            let due = hand_back.map(|(at, _)| at).into_iter().chain(self.packs.next_due()).chain(hold_end).min();
+            let due = next_hand_back.map(|(at, _)| at).into_iter().chain(self.packs.next_due()).chain(hold_end).min();
             let report = match due {
                 Some(due) => tokio::time::timeout_at(due, self.reports.recv()).await.ok().flatten(),
                 None => self.reports.recv().await,
@@ -358,6 +363,8 @@ impl Work {
             if let Some(result) = salvage(&host, result) {
                 self.events.push_back(ShardEvent::Salvaged(lease, result.encode()));
             }
+
+            // If the lease was granted again while this run was stopping, that assignment can start now.
             if let Some(successor) = self.successors.remove(&lease)
                 && let Some(outcome) = self.start(successor)
             {
@@ -383,6 +390,7 @@ impl Work {
     /// Gives a task back to the hub, unless its program has started. It then never starts under this lease.
     pub(crate) fn hand_back(&mut self, lease: LeaseId, why: &str) {
         let is_unstarted = match self.running.get(&lease) {
+            // `forbid_start` also acts: if the program has not started yet, it now never will.
             Some(host) => host.is_task() && !host.is_cancelled() && host.attempt().is_some_and(Attempt::forbid_start),
             None => self.waiting_tasks.contains_key(&lease),
         };

@@ -130,6 +130,7 @@ fn finish(shard: &ReadyShard, result: Vec<u8>, started: tokio::time::Instant) ->
             Ok(Report::Packed(Box::new(finished.into_member()?)))
         }
         Some(finished) => {
+            // Have the shard's resources freed before the upload, which may take long.
             let _ = shard.reports.blocking_send(Report::Uploading(shard.lease));
             Ok(Report::Ended(shard.lease, Ok(finished.upload_alone()?)))
         }

@@ -33,8 +33,10 @@ impl Prefetch {
         let mut blobs = ShardBlobs::new(blobs.clone(), access.clone())
             .of_job(assign.project, lease.job)
             .cancelled_by(cancelled.clone());
+        // A waiting shard's downloads count towards a budget for as long as this value lives.
         let _prefetched = if is_waiting { Some(blobs.limit_to_prefetch()) } else { None };
         pool.prefetch(move || {
+            // Errors are ignored, because the shard downloads whatever is missing when it runs.
             if blobs.fetch_listed().is_ok() && is_waiting {
                 let _ = executor.prefetch(&payload, lease.shard, &blobs);
             }

@@ -324,6 +324,7 @@ impl LocalCluster {
         self.start_several(count, cpus, runs_commands).await
     }
 
+    /// Starts `count` honest agents, and returns their IDs. The cluster's first agent is an anchor.
     async fn start_several(&mut self, count: usize, cpus: u32, runs_commands: bool) -> Result<Vec<String>> {
         let mut started = Vec::new();
         for _ in 0..count {

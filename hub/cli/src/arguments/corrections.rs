@@ -29,6 +29,9 @@ pub fn corrected(kind: &Kind, pairs: &[String], errors: &[FieldError]) -> Option
                 let (written, _) = pair?;
                 let names = keys.iter().map(|key| key.name.as_str()).collect::<Vec<_>>();
                 let is_namesake = |key: &&str| key.rsplit('.').next().is_some_and(|end| end.eq_ignore_ascii_case(name));
+
+                // Prefer a key with the same last part, such as the same field in another object, to a similar
+                // spelling.
                 let meant = names.iter().copied().find(is_namesake).or_else(|| nearest(written, &names))?;
                 if meant == *written {
                     return None;
@@ -43,6 +46,7 @@ pub fn corrected(kind: &Kind, pairs: &[String], errors: &[FieldError]) -> Option
                 *value = nearest(value, values)?;
             }
             "missing_field" => {
+                // If a whole object is missing, all of its required fields are.
                 let is_below = |key: &Key| key.pointer.strip_prefix(pointer).is_some_and(|rest| rest.starts_with('/'));
                 let is_required = |key: &Key| matches!(key.field.presence, Presence::Required);
                 let count_before = missing.len();

@@ -78,6 +78,7 @@ fn parameter(name: String, values: &str) -> Result<Each, Invalid> {
     let mut listed = Vec::new();
     for item in split(values) {
         match Range::parse(&item)? {
+            // One value beyond the limit is enough for `check_count` to reject the range.
             Some(range) => listed.extend(range.values().take(VALUES_MAX + 1)),
             None if item.is_empty() => return Err(("a value is empty".into(), FORMS.into())),
             None => listed.push(item),
@@ -194,6 +195,7 @@ impl Range {
         let numbers =
             std::iter::successors(Some(from), move |previous| previous.checked_add(step).filter(|next| *next <= to));
         numbers.map(move |number| {
+            // Pad with zeros, so that at least one digit comes before the point.
             let digits = format!("{:0width$}", number.unsigned_abs(), width = width.max(decimals + 1));
             let (whole, fraction) = digits.split_at(digits.len() - decimals);
             let sign = if number < 0 { "-" } else { "" };
@@ -218,7 +220,7 @@ pub fn matches(path: &Path) -> Result<Vec<String>, String> {
     let pattern = if path.is_dir() { format!("{}/*", glob::Pattern::escape(text)) } else { text.to_owned() };
     let options = glob::MatchOptions { require_literal_leading_dot: true, ..glob::MatchOptions::new() };
     let mut paths = Vec::new();
-    let mut has_folders = false;
+    let mut has_skipped_folders = false;
     let mut filter = InputFilter::default();
     let mut left_out = Vec::new();
     for found in glob::glob_with(&pattern, options).map_err(|error| error.to_string())? {
@@ -231,7 +233,7 @@ pub fn matches(path: &Path) -> Result<Vec<String>, String> {
                 None => paths.push(found.into_os_string().into_string().map_err(not_utf8)?),
             }
         } else {
-            has_folders |= found.is_dir();
+            has_skipped_folders |= found.is_dir();
         }
         if paths.len() > VALUES_MAX {
             return Err(format!("more than {VALUES_MAX} files match"));
@@ -239,7 +241,7 @@ pub fn matches(path: &Path) -> Result<Vec<String>, String> {
     }
     let has_left_out = !left_out.is_empty();
     input_filter::report(left_out);
-    match (paths.is_empty(), has_folders) {
+    match (paths.is_empty(), has_skipped_folders) {
         (false, _) => Ok(paths),
         (true, _) if has_left_out => Err("every match is private or listed in a `.forgeignore`".into()),
         (true, true) => Err(format!("only folders match; to select them, write `@{pattern}/`")),

@@ -73,6 +73,7 @@ struct Flag {
 }
 
 /// Returns a flag for each field of an object and of the objects in it. A map whose entries can be removed gets two.
+/// `object` is the name of the field that contains this object, if it is nested.
 fn flags(description: Type, object: Option<&'static str>) -> Vec<Flag> {
     let Type::Object(fields) = description else { return Vec::new() };
     let of_field = |field: Field| {
@@ -184,6 +185,7 @@ impl<R: Request> FromArgMatches for Flags<R> {
         flags.update_from_arg_matches(matches).map(|()| flags)
     }
 
+    /// Stores the value of each flag that was given in its field of the JSON object `self.given`.
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
         for Flag { name, object, field, .. } in flags(R::describe(), None) {
             for value in matches.get_many::<Value>(&name).unwrap_or_default().cloned() {

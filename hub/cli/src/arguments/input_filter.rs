@@ -35,7 +35,8 @@ impl InputFilter {
         if own_reason.is_some() || !path.is_symlink() || is_annexed(path) {
             return Ok(own_reason);
         }
-        // A link is also left out if its target is, or lies in a folder that is.
+        // A link is also left out if its target, or a folder above the target, would be. `root` and the folders above
+        // it are not checked, and outside `root` only well-known names count.
         let Ok(target) = path.canonicalize() else { return Ok(None) };
         let root = root.canonicalize().map_err(|error| error.to_string())?;
         for ancestor in target.ancestors().take_while(|ancestor| !root.starts_with(ancestor)) {
@@ -47,13 +48,13 @@ impl InputFilter {
         Ok(None)
     }
 
-    /// Returns why a path that matches `pattern` is left out, if it is. Components that the pattern spells out count as
-    /// named by the user.
+    /// Returns why a path that matches `pattern` is left out, if it is. Only the components that a wildcard has matched
+    /// are checked, because the user has asked for the others by name.
     pub fn check_match(&mut self, path: &Path, pattern: &Path) -> Result<Option<Reason>, String> {
-        let is_unnamed =
+        let is_from_wildcard =
             |ancestor: &&Path| ancestor.file_name().is_some_and(|name| pattern.iter().all(|part| part != name));
         let mut reasons = Vec::new();
-        for ancestor in path.ancestors().filter(is_unnamed) {
+        for ancestor in path.ancestors().filter(is_from_wildcard) {
             if let Some(reason) = self.check(ancestor, &ancestor.with_file_name("."))? {
                 reasons.push(reason);
             }
@@ -73,8 +74,9 @@ impl InputFilter {
             if !self.rules.contains_key(folder) {
                 self.rules.insert(folder.into(), read_rules(&folder.join(IGNORE_FILE))?);
             }
-            let below = &names[names.len() - depth..];
-            let applies = |rule: &&Rule| matches(&rule.parts, below) && (!rule.is_for_folders || path.is_dir());
+            let relative_names = &names[names.len() - depth..];
+            let applies =
+                |rule: &&Rule| matches(&rule.parts, relative_names) && (!rule.is_for_folders || path.is_dir());
             if let Some(rule) = self.rules[folder].iter().rfind(applies) {
                 return Ok(if rule.is_negated { None } else { Some(Reason::Ignored) });
             }
@@ -139,6 +141,7 @@ struct Rule {
 }
 
 impl Rule {
+    /// Parses a line of an ignore file, in the syntax of `.gitignore`.
     fn parse(line: &str) -> Rule {
         let text = line.strip_prefix('!').unwrap_or(line).trim_end_matches('/');
         // A pattern without a slash matches at any depth. `folder/**` matches the contents, but not the folder itself.

@@ -54,19 +54,20 @@ fn add_rows(fields: &[Field], prefix: &str, is_parent_required: bool, rows: &mut
     for field in fields {
         let key = format!("{prefix}{}", field.name);
         let is_required = is_parent_required && matches!(field.presence, Presence::Required);
-        let mut objects = Vec::new();
+        let mut nested_field_lists = Vec::new();
         match &field.value {
+            // The fields of variants have their own section of the help.
             Type::Variants => {}
-            Type::Object(inner) | Type::Choice(inner) => objects.push(inner),
+            Type::Object(nested_fields) | Type::Choice(nested_fields) => nested_field_lists.push(nested_fields),
             Type::AnyOf(types) if types.iter().all(|one| matches!(one, Type::Object(_))) => {
-                objects.extend(types.iter().filter_map(object_fields));
+                nested_field_lists.extend(types.iter().filter_map(object_fields));
             }
             value => rows.push([format!("{key}={}", placeholder(value)), description(field, is_required)]),
         }
         // Among alternative objects, no single one is required.
-        let is_required = is_required && objects.len() == 1;
-        for inner in objects {
-            add_rows(inner, &format!("{key}."), is_required, rows);
+        let is_required = is_required && nested_field_lists.len() == 1;
+        for nested_fields in nested_field_lists {
+            add_rows(nested_fields, &format!("{key}."), is_required, rows);
         }
     }
 }

@@ -22,11 +22,12 @@ pub fn spec(kind: &str, pairs: &[String]) -> Result<Map<String, Value>, Failure>
     Ok(spec)
 }
 
-/// Like [`spec`], but with only the fields that `pairs` set.
+/// Parses `KEY=VALUE` pairs into a job's spec. Unlike [`spec`], it returns only the fields that `pairs` set.
 pub fn given(kind: &str, pairs: &[String]) -> Result<Map<String, Value>, Failure> {
     let mut spec = Map::new();
     let described = describe(kind);
-    // Top-level fields, plus the fields of variant objects such as `params`.
+    // Each field is paired with the JSON pointer of its object: empty at the top level, or a variant's, such as
+    // `/params`.
     let mut fields: Vec<(&str, &Field)> = Vec::new();
     if let Some(kind) = &described {
         fields.extend(kind.fields.iter().map(|field| ("", field)));
@@ -148,7 +149,8 @@ fn remove_implied(spec: &mut Value, pointer: &str, is_equivalent: &dyn Fn(&Value
     }
 }
 
-/// Appends the fields of the object at JSON pointer `pointer`.
+/// Appends a `key=value` pair for each field of `object` that is neither null nor its default. `object` is at JSON
+/// pointer `pointer` in the whole `spec`, and `fields` describes it.
 fn add_pairs(
     kind: &Kind,
     fields: &[Field],

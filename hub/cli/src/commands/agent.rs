@@ -124,6 +124,7 @@ fn gpus(text: &str) -> Result<String, &'static str> {
         .ok_or("expected MODEL or MODEL:COUNT:MEMORY with 1 to 64 whole GPUs, such as a100:4:80GiB")
 }
 
+/// Runs the agent subcommands that act on this machine, and so need no API client.
 pub fn run(global: &Global, verb: Verb) -> CommandResult {
     init_logging(if matches!(verb, Verb::Run { .. }) { "info" } else { "warn" }, global.verbose);
     match verb {
@@ -242,6 +243,7 @@ fn has_only_local_hubs(agent: &Path) -> Result<bool, Failure> {
     Ok(stored.hubs.iter().all(|hub| is_local(&hub.address)))
 }
 
+/// Converts the reason why an agent has stopped into the CLI's failure, with its exit code and any fix.
 fn run_failure(error: RunError, data: &DataDir) -> Failure {
     let detail = error.to_string();
     match error {
@@ -260,6 +262,7 @@ fn run_failure(error: RunError, data: &DataDir) -> Failure {
     }
 }
 
+/// Converts an enrolment error into the CLI's failure, whose message includes all of the error's causes.
 fn enrol_failure(error: EnrolError) -> Failure {
     let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
     let detail = causes.map(ToString::to_string).collect::<Vec<_>>().join(": ");

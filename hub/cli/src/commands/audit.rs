@@ -166,14 +166,14 @@ async fn list_events(session: &Session, options: Events) -> CommandResult {
     let Events { after_event, types, subject, limit, follow, .. } = options;
     let format = session.global.format;
     let subject = ids::subject(&session.client, subject).await?;
-    let events = path("/v1/events", &[("type", types), ("subject", subject)]);
-    let events_after = |index: u64| path(&events, &[("after", Some(index.to_string()))]);
+    let events_path = path("/v1/events", &[("type", types), ("subject", subject)]);
+    let events_after = |index: u64| path(&events_path, &[("after", Some(index.to_string()))]);
     let mut print = |event: &Body<LogEntry>| watch::print_event(format, event);
     let page = match after_event {
         Some(index) if !follow => session.client.list(&events_after(index), limit.unwrap_or(LIMIT_MAX)).await?,
         Some(index) => return watch::events(session, &events_after(index), &mut print).await,
         None => {
-            let newest_first = path(&events, &[("order", Some("desc".into()))]);
+            let newest_first = path(&events_path, &[("order", Some("desc".into()))]);
             let mut page = session.client.list(&newest_first, limit.unwrap_or(RECENT_EVENTS)).await?;
             page.data.reverse();
             page

@@ -20,6 +20,8 @@ use forge_event::FailureCode;
 /// If a pivot is not positive or out of range, or any [`Stop`] from the host.
 pub fn run(work: &FactorTile, host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     let [_, height, width] = work.shape().map(|side| side as usize);
+
+    // The tile is held transposed, so that each of its columns is contiguous.
     let mut columns = transposed(&work.a.reader().block(0, [&work.rows, &work.cols], host.blobs())?, width);
 
     // Subtract the contribution of the finished tiles, by adding their negated products.
@@ -73,15 +75,17 @@ impl Solver<'_> {
         let first = cols.start..middle;
         let second = middle..cols.end;
         self.solve(first.clone(), host)?;
+
+        // A tile on the diagonal has no separate diagonal tile, and takes the factors from its own columns.
         let diagonal = self.diagonal.as_ref().unwrap_or(&self.columns);
-        let mut factors = Vec::with_capacity(second.len() * first.len());
+        let mut negated_factors = Vec::with_capacity(second.len() * first.len());
         for row in second.clone() {
-            factors.extend(first.clone().map(|col| -diagonal[col * self.width + row]));
+            negated_factors.extend(first.clone().map(|col| -diagonal[col * self.width + row]));
         }
-        let both = &mut self.columns[cols.start * self.height..cols.end * self.height];
-        let (finished, open) = both.split_at_mut(first.len() * self.height);
-        SimdGemm::default().f64([second.len(), first.len(), self.height], &factors, finished, open);
-        drop(factors);
+        let both_halves = &mut self.columns[cols.start * self.height..cols.end * self.height];
+        let (finished, unfinished) = both_halves.split_at_mut(first.len() * self.height);
+        SimdGemm::default().f64([second.len(), first.len(), self.height], &negated_factors, finished, unfinished);
+        drop(negated_factors);
         self.solve(second, host)
     }
 
@@ -90,7 +94,9 @@ impl Solver<'_> {
         let dtype = self.work.dtype;
         let column = &mut self.columns[col * self.height..][..self.height];
         let (divisor, below) = match &self.diagonal {
+            // Below the diagonal, the finished diagonal tile already holds the root.
             Some(diagonal) => (diagonal[col * self.width + col], column),
+            // On the diagonal, the pivot is in this column, and is replaced by its root.
             None => {
                 let pivot = column[col];
                 let row = self.work.cols.start + col as u64;

@@ -67,15 +67,15 @@ impl Product<'_> {
         let misalignment = buffer.as_ptr().addr() / size_of::<f64>() % LINE;
         let (b_panels, rest) = buffer[LINE - misalignment..].split_at_mut(b_entries);
         let (edge, a_panels) = rest.split_at_mut(HEIGHT * width);
-        for down in pieces(0..rows, ROWS) {
+        for a_rows in pieces(0..rows, ROWS) {
             // Visit the inner dimension in ascending order. Each block continues the sums of the previous one, so
             // another order would round differently from the reference implementation.
-            for along in pieces(0..inner, DEPTH) {
-                self.pack_a(a_panels, down.clone(), along.clone());
-                for across in pieces(0..cols, PANELS * width) {
-                    self.pack_b(b_panels, along.clone(), across.clone(), width);
-                    for (rows, a) in pieces(down.clone(), HEIGHT).zip(a_panels.chunks_exact(along.len() * HEIGHT)) {
-                        for (cols, b) in pieces(across.clone(), width).zip(b_panels.chunks_exact(along.len() * width)) {
+            for terms in pieces(0..inner, DEPTH) {
+                self.pack_a(a_panels, a_rows.clone(), terms.clone());
+                for b_cols in pieces(0..cols, PANELS * width) {
+                    self.pack_b(b_panels, terms.clone(), b_cols.clone(), width);
+                    for (rows, a) in pieces(a_rows.clone(), HEIGHT).zip(a_panels.chunks_exact(terms.len() * HEIGHT)) {
+                        for (cols, b) in pieces(b_cols.clone(), width).zip(b_panels.chunks_exact(terms.len() * width)) {
                             self.block::<S, VECTORS>(simd, a, b, rows.clone(), cols, edge);
                         }
                     }
@@ -86,11 +86,11 @@ impl Product<'_> {
 
     /// Packs `HEIGHT` rows at a time, column by column. The last row is repeated as padding.
     #[inline(always)]
-    fn pack_a(&self, panels: &mut [f64], down: Range<usize>, along: Range<usize>) {
-        for (rows, panel) in pieces(down, HEIGHT).zip(panels.chunks_exact_mut(along.len() * HEIGHT)) {
+    fn pack_a(&self, panels: &mut [f64], a_rows: Range<usize>, terms: Range<usize>) {
+        for (rows, panel) in pieces(a_rows, HEIGHT).zip(panels.chunks_exact_mut(terms.len() * HEIGHT)) {
             let mut lines = [self.a; HEIGHT];
             for (row, line) in (rows.start..).zip(&mut lines) {
-                *line = &self.a[row.min(rows.end - 1) * self.shape[1]..][along.clone()];
+                *line = &self.a[row.min(rows.end - 1) * self.shape[1]..][terms.clone()];
             }
             for (term, column) in panel.as_chunks_mut::<HEIGHT>().0.iter_mut().enumerate() {
                 for (entry, line) in column.iter_mut().zip(&lines) {
@@ -103,10 +103,10 @@ impl Product<'_> {
     /// Copies a block of B into contiguous panels of `width` columns, each stored row by row. If the last panel is
     /// narrower, its unused columns keep stale values, whose products are discarded.
     #[inline(always)]
-    fn pack_b(&self, panels: &mut [f64], along: Range<usize>, across: Range<usize>, width: usize) {
-        let panel_entries = along.len() * width;
-        for (line, row) in along.enumerate() {
-            let mut full_chunks = self.b[row * self.shape[2]..][across.clone()].chunks_exact(width);
+    fn pack_b(&self, panels: &mut [f64], terms: Range<usize>, b_cols: Range<usize>, width: usize) {
+        let panel_entries = terms.len() * width;
+        for (line, row) in terms.enumerate() {
+            let mut full_chunks = self.b[row * self.shape[2]..][b_cols.clone()].chunks_exact(width);
             let mut offset = line * width;
             for entries in &mut full_chunks {
                 panels[offset..][..width].copy_from_slice(entries);
@@ -153,6 +153,8 @@ fn microkernel<S: Simd, const VECTORS: usize>(simd: S, a: &[f64], b: &[f64], acc
     for (row, sums) in sums.iter_mut().enumerate() {
         sums.copy_from_slice(S::as_simd_f64s(&acc[row * stride..][..width]).0);
     }
+
+    // For each term, add the outer product of a column of A and a row of B.
     for (column, row) in a.as_chunks::<HEIGHT>().0.iter().zip(S::as_simd_f64s(b).0.as_chunks::<VECTORS>().0) {
         for (sums, entry) in sums.iter_mut().zip(column) {
             let entry = simd.splat_f64s(*entry);

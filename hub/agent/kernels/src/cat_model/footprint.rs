@@ -68,6 +68,7 @@ impl<'a> Footprint<'a> {
             if !self.passes_near(from, to) {
                 continue;
             }
+            // A track with a fixed time step is not subdivided any further.
             let steps = if self.hazard.dt_h.is_none() { steps_in_hour(travelled(from, to).1) } else { 1.0 };
             let mut before = *from;
             for step in 1..=steps as u32 {
@@ -116,6 +117,8 @@ impl<'a> Footprint<'a> {
     /// that are too weak everywhere in its bounding box are not passed on to its children.
     fn descend(&mut self, tree: &Subtree, storms: &[Storm], first: usize, progress: Progress<'_>) -> Result<(), Stop> {
         let area = self.portfolio.area(tree);
+
+        // `candidates` is a stack: push the fields that are strong enough here, and pop them before returning.
         let own_start = self.candidates.len();
         for position in first..own_start {
             let (_, index) = self.candidates[position];
@@ -185,7 +188,10 @@ impl<'a> Footprint<'a> {
                 if damage > 0.0 {
                     ground_up.add(damage);
                     match &steps[leaf.steps[lane] as usize..leaf.steps[lane + 1] as usize] {
+                        // No point has policy terms, so the ground-up total serves as the insured loss below.
                         _ if steps.is_empty() => {}
+
+                        // This point has no policy terms, so it is insured in full.
                         [] => insured.add(damage),
                         // The insured loss is a sum over the policy's coverages, which rounding can push above the
                         // total damage, so it is capped at the damage.

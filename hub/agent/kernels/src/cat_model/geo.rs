@@ -20,7 +20,7 @@ pub fn offset_km((from_lat, from_lon): (f64, f64), (to_lat, to_lon): (f64, f64))
     (east, DEGREE_KM * (to_lat - from_lat))
 }
 
-/// Returns the initial great-circle bearing, clockwise from north.
+/// Returns the initial great-circle bearing, clockwise from north. Positions are (latitude, longitude) in degrees.
 pub fn bearing(from: (f64, f64), to: (f64, f64)) -> f64 {
     let lat1 = radians(from.0);
     let lat2 = radians(to.0);
@@ -42,12 +42,12 @@ pub fn arc((from_lat, from_lon): (f64, f64), (to_lat, to_lon): (f64, f64)) -> f6
 
 /// Returns the position reached by traveling `arc` from `from` along `bearing`.
 pub fn destination(from: (f64, f64), bearing: f64, arc: f64) -> (f64, f64) {
-    let (sin1, cos1) = core_math::sincos(radians(from.0));
-    let (sin_a, cos_a) = core_math::sincos(arc);
-    let (sin_b, cos_b) = core_math::sincos(bearing);
-    let sin2 = (sin1 * cos_a + cos1 * sin_a * cos_b).clamp(-1.0, 1.0);
-    let turn = core_math::atan2(sin_b * sin_a * cos1, cos_a - sin1 * sin2);
-    (core_math::asin(sin2) / RADIANS, wrapped(from.1 + turn / RADIANS))
+    let (sin_from_lat, cos_from_lat) = core_math::sincos(radians(from.0));
+    let (sin_arc, cos_arc) = core_math::sincos(arc);
+    let (sin_bearing, cos_bearing) = core_math::sincos(bearing);
+    let sin_to_lat = (sin_from_lat * cos_arc + cos_from_lat * sin_arc * cos_bearing).clamp(-1.0, 1.0);
+    let lon_change = core_math::atan2(sin_bearing * sin_arc * cos_from_lat, cos_arc - sin_from_lat * sin_to_lat);
+    (core_math::asin(sin_to_lat) / RADIANS, wrapped(from.1 + lon_change / RADIANS))
 }
 
 #[cfg(test)]

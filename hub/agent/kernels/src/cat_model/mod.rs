@@ -88,6 +88,7 @@ impl Blobs for Reporting<'_> {
         self.host.borrow().blobs().bytes(digest)
     }
 
+    /// Reads from a blob, after reporting the bytes read so far as progress, which also detects cancellation.
     fn read(&self, digest: &Digest, first: u64, buffer: &mut [u8]) -> Result<(), Fault> {
         let done = self.done.replace(self.done.get() + buffer.len() as u64);
         self.host

@@ -70,6 +70,7 @@ impl Walk {
 
     /// Returns the track of one ensemble member, or no nodes if it starts beyond [`LAT_MAX`]. Only positions change.
     pub fn member(&self, generator: &Generator, track: u32, member: u32) -> Vec<Node> {
+        // Each (track, member, node) has its own counter, so its random numbers do not depend on any other's.
         let uniforms = |node: u64| generator.uniforms(u64::from(track) << 40 | u64::from(member) << 20 | node);
         let mut moved = Vec::with_capacity(self.legs.len() + 1);
         let Some(first) = self.first else { return moved };
@@ -84,13 +85,15 @@ impl Walk {
         let mut directions = CorrelatedUniforms::default();
         let mut speeds = CorrelatedUniforms::default();
         let mut heading_change = 0.0;
-        for (Leg { to, bearing, arc, correlations: [direction, speed] }, node) in self.legs.iter().zip(1..) {
+        for (Leg { to, bearing, arc, correlations: [direction_correlation, speed_correlation] }, node) in
+            self.legs.iter().zip(1..)
+        {
             let fresh = normals(uniforms(node));
-            let turn = directions.uniform(fresh[0], *direction);
-            let stretch = speeds.uniform(fresh[1], *speed);
+            let turn = directions.uniform(fresh[0], *direction_correlation);
+            let stretch = speeds.uniform(fresh[1], *speed_correlation);
             heading_change += to.dt_h * self.perturb.max_ddirection * (2.0 * turn - 1.0);
-            let longer = 1.0 + self.perturb.max_dspeed_rel * (2.0 * stretch - 1.0);
-            (lat, lon) = geo::destination((lat, lon), bearing + heading_change, arc * longer);
+            let length_factor = 1.0 + self.perturb.max_dspeed_rel * (2.0 * stretch - 1.0);
+            (lat, lon) = geo::destination((lat, lon), bearing + heading_change, arc * length_factor);
             if lat.abs() > LAT_MAX {
                 break;
             }

@@ -109,6 +109,8 @@ impl Portfolio {
                     return Err(unreadable("the points"));
                 }
                 if leaves.last().is_none_or(|leaf: &Leaf| leaf.count == LEAF_POINTS) {
+                    // Fill the new leaf with worthless copies of this point, so that unused lanes do not widen its
+                    // bounding box.
                     let [lat, lon, value] = [lat, lon, 0.0].map(|number| [number; LEAF_POINTS]);
                     leaves.push(Leaf { lat, lon, value, steps: [steps_end; LEAF_POINTS + 1], count: 0 });
                 }
@@ -129,6 +131,7 @@ impl Portfolio {
         let mut steps = Vec::with_capacity(step_count);
         let mut piece = Vec::new();
         while steps.len() < step_count {
+            // This only checks for cancellation.
             host.progress(0, 1)?;
             piece.resize((step_count - steps.len()).min(8192), [0; STEP_BYTES]);
             let offset = exposure.steps_start() + (steps.len() * STEP_BYTES) as u64;

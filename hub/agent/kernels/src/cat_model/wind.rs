@@ -131,6 +131,8 @@ impl Storm {
             // The exponent is not finite if the radius equals `REACH_KM` or there is no wind.
             storm.exponent = if exponent.is_finite() { exponent } else { EXPONENT_CORE };
         }
+
+        // Tabulate an upper bound on the wind from each ring around the eye outwards.
         let mut bounds = [0.0; RINGS];
         specialized!(storm, simd, wind => {
             for (bound, r_km) in bounds.iter_mut().zip(&RING_STARTS) {
@@ -171,26 +173,28 @@ impl Storm {
     #[inline(always)]
     fn at(&self, wind: Wind, lat: f64, lon: f64) -> f64 {
         let east = lon - self.lon;
+
+        // Wrap the difference in longitude into [-180, 180).
         let east = east + if east >= 180.0 { -360.0 } else { 0.0 } + if east < -180.0 { 360.0 } else { 0.0 };
         let dx = DEGREE_KM * east * self.cos_lat;
         let dy = DEGREE_KM * (lat - self.lat);
         let distance = sqrt(dx * dx + dy * dy);
         let r_km = lesser(greater(distance, EYE_KM), REACH_KM);
-        let inverse = 1.0 / r_km;
-        let ratio = self.radius_km * inverse;
-        let near = lesser(ratio, 1.0);
+        let inverse_r = 1.0 / r_km;
+        let ratio = self.radius_km * inverse_r;
+        let translation_share = lesser(ratio, 1.0);
         let rotation = match wind {
-            Wind::H08 => self.holland(ratio, r_km) - self.speed * near,
+            Wind::H08 => self.holland(ratio, r_km) - self.speed * translation_share,
             Wind::H80 => SURFACE * self.holland(ratio, r_km),
-            Wind::H10 => self.holland_2010(ratio, self.exponent_2010(r_km)) - self.speed * near,
+            Wind::H10 => self.holland_2010(ratio, self.exponent_2010(r_km)) - self.speed * translation_share,
             Wind::ER11 => self.emanuel(r_km),
         };
         // The rotational wind blows at right angles to the offset (dx, dy) from the eye. Adding the storm's own motion
         // gives the east and north components, `u` and `v`.
-        let scale = rotation * inverse * self.turn;
+        let scale = rotation * inverse_r * self.turn;
         let (motion_east, motion_north) = self.translation;
-        let u = motion_east * near - scale * dy;
-        let v = motion_north * near + scale * dx;
+        let u = motion_east * translation_share - scale * dy;
+        let v = motion_north * translation_share + scale * dx;
         let speed = sqrt(u * u + v * v);
         // The distance was clamped if the position is in the eye or out of reach, where there is no wind.
         if distance == r_km { speed } else { 0.0 }

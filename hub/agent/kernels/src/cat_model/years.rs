@@ -15,7 +15,7 @@ use forge_event::Digest;
 /// Number of years between progress reports.
 const BATCH: u64 = 1024;
 
-/// Runs a shard.
+/// Simulates `years` years, starting at year `first`, and stores the losses of each.
 ///
 /// # Errors
 /// Fails if the host does, or with `blob_unreadable` if the events do not match the payload.
@@ -39,18 +39,18 @@ pub fn run(
         }
     }
     let table = Table::new(losses, rates).ok_or_else(|| unreadable("the events"))?;
-    let mut losses = Vec::with_capacity(years as usize * YEAR_BYTES);
+    let mut year_losses = Vec::with_capacity(years as usize * YEAR_BYTES);
     for year in first..first + years {
         if (year - first).is_multiple_of(BATCH) {
             host.progress(year - first, years)?;
             if year > first {
-                checkpoint(host, year - first, years, &losses)?;
+                checkpoint(host, year - first, years, &year_losses)?;
             }
         }
-        losses.extend_from_slice(table.year(&generator, year).map(f64::to_le_bytes).as_flattened());
+        year_losses.extend_from_slice(table.year(&generator, year).map(f64::to_le_bytes).as_flattened());
     }
     host.progress(years, years)?;
-    let blob = host.put(&losses)?;
+    let blob = host.put(&year_losses)?;
     Ok(encode(&ShardResult { cells: years, blob }))
 }
 
@@ -79,9 +79,13 @@ impl Table {
 
     /// Returns one year's aggregate gross and ground-up loss, summed in sampling order.
     pub fn year(&self, generator: &Generator, year: u64) -> [f64; 2] {
+        // Each year has its own range of the generator's counters. The top bit keeps them apart from those that perturb
+        // tracks.
         let first_block = 1 << 63 | year << 20;
         let [u, first_event] = generator.uniforms(first_block);
         let later_events = (1..).flat_map(|block| generator.uniforms(first_block | block));
+
+        // Draw the number of events by inverting the Poisson CDF in `counts`.
         let count = self.counts.partition_point(|p| *p < u).min(self.counts.len() - 1);
         let total_rate = self.rates.last().copied().unwrap_or(0.0);
         let mut sum = [0.0; 2];

@@ -42,7 +42,7 @@ pub fn run(
     host: &mut dyn Host,
     hdf5: Hdf5Reader<'_>,
 ) -> Result<ShardResult, Stop> {
-    let (first, inputs) = &conversion.runs[shard];
+    let (first_member, inputs) = &conversion.runs[shard];
     let mut output = Output {
         grid: None,
         annotations: Annotations::default(),
@@ -57,10 +57,11 @@ pub fn run(
         match output.add(input, &conversion.selection, part, host, hdf5) {
             Ok(member) => members.push(member),
             Err(Stop::Failed { code, detail }) => {
-                let named = conversion.manifest.and_then(|manifest| Members::of_manifest(&manifest, host.blobs()).ok());
-                let name = match named {
-                    Some(named) => named.name(first + index),
-                    None => unnamed(first + index),
+                let manifest_members =
+                    conversion.manifest.and_then(|manifest| Members::of_manifest(&manifest, host.blobs()).ok());
+                let name = match manifest_members {
+                    Some(manifest_members) => manifest_members.name(first_member + index),
+                    None => unnamed(first_member + index),
                 };
                 return Err(Stop::failed(code, format!("{name}: {detail}")));
             }
@@ -106,6 +107,7 @@ fn open<'a>(
     if input.format == Format::Hdf5 {
         let (source, mut slab) = hdf5(input, selection, 0, host)?;
         let slabs = move |first, host: &mut dyn Host| match first {
+            // The first slab came with the description.
             0 => Ok(core::mem::take(&mut slab)),
             _ => Ok(hdf5(input, selection, first, host)?.1),
         };
@@ -153,10 +155,14 @@ impl Output {
             self.grid = Some(source.grid.clone());
             self.annotations = annotations;
         }
+
+        // A piece has one type, so finish the current piece before switching to double precision.
         if self.dtype == Dtype::F32 && !source.decoding.is_single() {
             self.flush(host)?;
             self.dtype = Dtype::F64;
         }
+
+        // Unless fill values are masked, they become infinite, so that the range check below rejects them.
         let fill_marker = if selection.mask == Mask::Fill { f64::NAN } else { f64::INFINITY };
         let order = source.grid.order(source.is_fortran);
         let (file_index, file_count) = part;
@@ -172,6 +178,8 @@ impl Output {
             let slab_samples = slab.len() / source.sample_bytes() as usize;
             for in_slab in 0..slab_samples {
                 host.progress(file_index * samples + sample, file_count * samples)?;
+
+                // The slab has `source.runs` sections, each with one part of every sample. Gather this sample's parts.
                 for (out, run) in stored.chunks_exact_mut(run_points).zip(slab.chunks_exact(slab_samples * run_bytes)) {
                     source.decoding.decode(&run[in_slab * run_bytes..][..run_bytes], fill_marker, out);
                 }
@@ -229,6 +237,7 @@ impl Output {
 
 /// Widens a range to include all values but NaN.
 fn extremes(values: &[f64], low: f64, high: f64) -> (f64, f64) {
+    // Independent lanes let the compiler vectorize the loop.
     const LANES: usize = 8;
     let mut lows = [low; LANES];
     let mut highs = [high; LANES];

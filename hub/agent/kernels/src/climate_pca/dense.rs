@@ -63,6 +63,7 @@ pub fn product(gemm: &dyn Gemm, a: &[f64], inner: usize, b: &[f64]) -> Vec<f64> 
 ///
 /// Uses Gram-Schmidt twice, since the second round removes the rounding error of the first.
 pub fn orthonormalize(gemm: &dyn Gemm, vectors: &mut Vec<f64>, length: usize, basis: &[f64]) {
+    // A vector counts as independent if more than this fraction of its norm survives the round.
     for independent_min in [INDEPENDENT_MIN, 0.5] {
         let norms: Vec<f64> = vectors.chunks_exact(length).map(norm).collect();
         if !basis.is_empty() && !vectors.is_empty() {

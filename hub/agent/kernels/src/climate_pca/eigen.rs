@@ -26,17 +26,19 @@ pub fn leading(
     count: usize,
     host: &mut dyn Host,
 ) -> Result<(Vec<f64>, Vec<f64>), Stop> {
+    // Mirror the lower triangle into the upper one.
     for row in 0..order {
         (0..row).for_each(|column| matrix[column * order + row] = matrix[row * order + column]);
     }
     let mut reduced = Tridiagonal::of(matrix, order, host)?;
-    let rotated = reduced.diagonalize(host)?;
-    let mut indices: Vec<usize> = (0..order).collect();
-    indices.sort_by(|a, b| reduced.diagonal[*b].total_cmp(&reduced.diagonal[*a]));
-    indices.truncate(count);
-    let mut vectors: Vec<f64> = indices.iter().flat_map(|index| &rotated[index * order..][..order]).copied().collect();
+    let reduced_eigenvectors = reduced.diagonalize(host)?;
+    let mut largest_first: Vec<usize> = (0..order).collect();
+    largest_first.sort_by(|a, b| reduced.diagonal[*b].total_cmp(&reduced.diagonal[*a]));
+    largest_first.truncate(count);
+    let mut vectors: Vec<f64> =
+        largest_first.iter().flat_map(|index| &reduced_eigenvectors[index * order..][..order]).copied().collect();
     vectors.chunks_exact_mut(order).for_each(|vector| reduced.back_transform(vector));
-    Ok((indices.into_iter().map(|index| reduced.diagonal[index]).collect(), vectors))
+    Ok((largest_first.into_iter().map(|index| reduced.diagonal[index]).collect(), vectors))
 }
 
 /// The factorization Q T Qᵀ, where T is tridiagonal and Q is a product of Householder reflections.
@@ -60,18 +62,20 @@ impl Tridiagonal {
                 break;
             }
             let mut v = full[k * n + k + 1..(k + 1) * n].to_vec();
-            let rest = dot(&v[1..], &v[1..]);
-            if rest < f64::MIN_POSITIVE {
+            let tail_squares = dot(&v[1..], &v[1..]);
+
+            // If the row is already tridiagonal, record a factor of 0, which means no reflection.
+            if tail_squares < f64::MIN_POSITIVE {
                 subdiagonal[k] = v[0];
                 reflections.push((0.0, Vec::new()));
                 continue;
             }
-            let length = libm::sqrt(v[0] * v[0] + rest);
+            let length = libm::sqrt(v[0] * v[0] + tail_squares);
             // Choose the sign that avoids cancellation.
             let alpha = if v[0] > 0.0 { -length } else { length };
             v[0] -= alpha;
             subdiagonal[k] = alpha;
-            let factor = 2.0 / (v[0] * v[0] + rest);
+            let factor = 2.0 / (v[0] * v[0] + tail_squares);
             let m = v.len();
             // p = factor · A v, accumulated row by row since A is symmetric.
             let mut p = vec![0.0; m];
@@ -128,6 +132,9 @@ impl Tridiagonal {
                     let b = c * e[i];
                     let r = libm::sqrt(f * f + g * g);
                     e[i + 1] = r;
+
+                    // A zero off-diagonal entry splits the block, so abandon this sweep and look for the block's new
+                    // end.
                     if r == 0.0 {
                         d[i + 1] -= p;
                         e[m] = 0.0;

@@ -41,40 +41,43 @@ pub fn leading(
     let [order, modes, block, basis_max] =
         [size.order(), size.modes, size.block(), size.basis_max()].map(|n| n as usize);
     // A small matrix is solved in one iteration, with the identity matrix as a basis of the whole space.
-    let mut next: Vec<f64> = if order <= basis_max {
+    let mut next_block: Vec<f64> = if order <= basis_max {
         (0..order * order).map(|index| if index % (order + 1) == 0 { 1.0 } else { 0.0 }).collect()
     } else {
         (0..(block * order) as u64).map(noise).collect()
     };
     let capacity = basis_max.min(order) * order;
     let mut basis: Vec<f64> = Vec::with_capacity(capacity);
+
+    // `image` holds the product of the matrix with each vector of `basis`.
     let mut image: Vec<f64> = Vec::with_capacity(capacity);
     let mut scale = None;
     let mut leading = Vec::new();
     for iteration in 0..stopping.iterations_max {
         // The number of iterations is not known in advance, so progress is reported as if six more were always left.
         host.progress(iteration, iteration + 6)?;
-        orthonormalize(gemm, &mut next, order, &basis);
-        if next.is_empty() {
+        orthonormalize(gemm, &mut next_block, order, &basis);
+        if next_block.is_empty() {
             break;
         }
-        let products = multiply(&next, host)?;
+        let products = multiply(&next_block, host)?;
         // Scale the products to about 1, so that their squares neither overflow nor underflow.
         let scale =
             *scale.get_or_insert_with(|| products.iter().fold(f64::MIN_POSITIVE, |largest, x| x.abs().max(largest)));
         image.extend(products.into_iter().map(|entry| entry / scale));
-        basis.append(&mut next);
+        basis.append(&mut next_block);
 
         // Rayleigh-Ritz: solve the problem within the basis. The residuals are the next block.
-        let count = basis.len() / order;
-        let is_full = count + block > basis_max;
+        let basis_size = basis.len() / order;
+        let is_full = basis_size + block > basis_max;
         let projected = product(gemm, &basis, order, &transposed(&image, order));
         let kept = if is_full { (2 * block).max(basis_max / 2) } else { block };
-        let (values, rotation) = eigen::leading(projected, count, kept.min(count), host)?;
-        let ritz = product(gemm, &rotation, count, &basis);
-        let ritz_image = product(gemm, &rotation, count, &image);
-        next = ritz_image[..block.min(count) * order].to_vec();
-        for ((residual, vector), value) in next.chunks_exact_mut(order).zip(ritz.chunks_exact(order)).zip(&values) {
+        let (values, rotation) = eigen::leading(projected, basis_size, kept.min(basis_size), host)?;
+        let ritz = product(gemm, &rotation, basis_size, &basis);
+        let ritz_image = product(gemm, &rotation, basis_size, &image);
+        next_block = ritz_image[..block.min(basis_size) * order].to_vec();
+        for ((residual, vector), value) in next_block.chunks_exact_mut(order).zip(ritz.chunks_exact(order)).zip(&values)
+        {
             add_scaled(residual, -value, vector);
         }
 
@@ -82,8 +85,9 @@ pub fn leading(
         let floor = NEGLIGIBLE * values[0].abs();
         let rank = values.iter().take(modes).take_while(|value| **value > floor).count();
         leading = ritz[..rank * order].to_vec();
-        let mut wanted = next.chunks_exact(order).zip(&values).take(modes);
-        if count == order || wanted.all(|(residual, value)| norm(residual) <= stopping.tolerance * value + floor / 16.0)
+        let mut wanted = next_block.chunks_exact(order).zip(&values).take(modes);
+        if basis_size == order
+            || wanted.all(|(residual, value)| norm(residual) <= stopping.tolerance * value + floor / 16.0)
         {
             break;
         }

@@ -39,7 +39,7 @@ pub fn gram_tile(
     let size = y.matrix.size;
     let mut tile = vec![0.0; len(rows) * len(columns)];
     let mut block = Vec::new();
-    let mut flipped = Vec::new();
+    let mut transposed_block = Vec::new();
     for terms in split(size.terms(), TILE_TERMS) {
         host.progress(terms.start, size.terms())?;
         let read = |lines: &Range<u64>, out: &mut Vec<f64>| {
@@ -53,12 +53,12 @@ pub fn gram_tile(
         let (first, second, width) =
             if size.is_dual() { (columns, rows, len(&terms)) } else { (rows, columns, len(rows)) };
         read(first, &mut block)?;
-        transpose(&block, width, &mut flipped);
+        transpose(&block, width, &mut transposed_block);
         // On the diagonal, both operands are the block that has just been read.
         if first != second {
             read(second, &mut block)?;
         }
-        let (left, right) = if size.is_dual() { (&block, &flipped) } else { (&flipped, &block) };
+        let (left, right) = if size.is_dual() { (&block, &transposed_block) } else { (&transposed_block, &block) };
         gemm.f64([len(rows), len(&terms), len(columns)], left, right, &mut tile);
     }
     Ok(tile)
@@ -95,13 +95,13 @@ impl Products<'_> {
         let right = transposed(patterns, size.points as usize);
         let panels: Vec<&[f64]> = right.chunks(BLOCK_POINTS as usize * count).collect();
         let mut out = vec![0.0; size.samples as usize * count];
-        let mut total = 0.0;
+        let mut sum_of_squares = 0.0;
         self.scan(host, |samples, panel, block| {
             let shape = [samples.len(), block.len() / samples.len(), count];
             self.gemm.f64(shape, block, panels[panel], &mut out[samples.start * count..samples.end * count]);
-            total += dot(block, block);
+            sum_of_squares += dot(block, block);
         })?;
-        Ok((transposed(&out, count), total))
+        Ok((transposed(&out, count), sum_of_squares))
     }
 
     /// Returns Yᵀ u for each vector u over the samples.
@@ -118,6 +118,8 @@ impl Products<'_> {
             let left: Vec<f64> = rows.flat_map(|row| &row[samples.clone()]).copied().collect();
             self.gemm.f64([count, samples.len(), block.len() / samples.len()], &left, block, &mut panels[panel]);
         })?;
+
+        // Join the panels side by side.
         let mut out = Vec::with_capacity(count * size.points as usize);
         for row in 0..count {
             panels.iter().for_each(|panel| out.extend(&panel[row * (panel.len() / count)..][..panel.len() / count]));

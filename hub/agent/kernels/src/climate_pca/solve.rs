@@ -58,6 +58,7 @@ pub fn run(
     let mut eofs = if series.is_empty() { series } else { products.patterns(&series, host)? };
     orthonormalize(gemm, &mut eofs, points, &[]);
     if eofs.is_empty() {
+        // There are no modes, so store only the header, a total sum of squares of 0.
         return host.put(&bytes_of(&[0.0]));
     }
     eofs.chunks_exact_mut(points).for_each(fix_sign);
@@ -68,12 +69,12 @@ pub fn run(
     // Sort the modes by eigenvalue again. The eigenvalues were just recomputed from the principal components, more
     // accurately than by the solver, so nearly equal ones may be out of order.
     modes.sort_by(|(one, ..), (other, ..)| other.total_cmp(one));
-    let modes = modes.into_iter().map(|(value, pc, eof, residual)| {
-        add_scaled(residual, -value, eof);
+    let modes = modes.into_iter().map(|(eigenvalue, pc, eof, residual)| {
+        add_scaled(residual, -eigenvalue, eof);
         // Scale the residual before taking its norm, so that the squares cannot underflow.
-        let scale = value.max(f64::MIN_POSITIVE);
+        let scale = eigenvalue.max(f64::MIN_POSITIVE);
         residual.iter_mut().for_each(|entry| *entry /= scale);
-        Ok([&[value, norm(residual) * scale], pc, eof].map(bytes_of).concat())
+        Ok([&[eigenvalue, norm(residual) * scale], pc, eof].map(bytes_of).concat())
     });
     let header = core::iter::once(Ok(bytes_of(&[total])));
     let (digest, _) = host.blobs().put(&mut header.chain(modes))?;

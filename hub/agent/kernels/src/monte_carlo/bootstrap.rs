@@ -27,7 +27,8 @@ pub struct Resample {
 }
 
 impl Resample {
-    /// `column` must not be empty.
+    /// Prepares to resample `column`, which must not be empty. Each resample yields its median if `median` is set, and
+    /// otherwise its mean.
     pub fn new(mut column: Vec<f64>, median: bool) -> Resample {
         assert!(!column.is_empty(), "the column is not empty");
         if !median {
@@ -39,6 +40,7 @@ impl Resample {
 }
 
 impl Engine for Resample {
+    /// Sets each value to the median of one resample if there are `counts`, and otherwise to its mean.
     fn evaluate(&mut self, draws: &mut Draws, values: &mut [f64]) {
         let count = u32::try_from(self.column.len()).expect("a column's length is limited");
         for (i, value) in values.iter_mut().enumerate() {
@@ -106,6 +108,8 @@ fn draw_indices(draws: &Draws, sample: u64, count: u32, mut visit: impl FnMut(&[
 fn median(sorted: &[f64], counts: &[u32]) -> f64 {
     let mut next = 0;
     let mut cumulative_count = 0;
+
+    // Find the two middle values. The search for the second continues where the first one stopped.
     let [lower, upper] = [(sorted.len() - 1) / 2, sorted.len() / 2].map(|rank| {
         while cumulative_count <= rank {
             cumulative_count += counts[next] as usize;

@@ -51,6 +51,8 @@ impl Draws {
         let offset = (self.first % 2) as usize;
         let blocks = (offset + self.count).div_ceil(2);
         let [low, high] = &mut self.words;
+
+        // Each variable has two ranges of the generator's positions: one for uniform draws and one for normal ones.
         let position = SAMPLES_MAX * (2 * variable + u64::from(NORMAL)) + self.first / 2;
         self.generator.fill(self.simd, position, &mut low[..blocks], high);
         let (plain, mirrored) = lanes.split_at_mut(self.count);

@@ -75,6 +75,8 @@ impl Evaluator {
             self.draws.count = values.len();
             return self.engine.evaluate(&mut self.draws, values);
         }
+
+        // Given twice as many lanes as samples, the engine fills the second half with the antithetic values.
         let mut lanes = [0.0; LANES];
         for (i, values) in values.chunks_mut(LANES / 2).enumerate() {
             let count = values.len();

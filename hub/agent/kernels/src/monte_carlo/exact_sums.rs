@@ -113,6 +113,8 @@ impl ExactSums {
             return self.add_by_exponent(values);
         };
         self.sum.add_scaled(sum < 0, sum.unsigned_abs(), bit);
+
+        // The sum of squares comes in a low and a high part, two limbs apart.
         for (part, shift) in squares.into_iter().zip([0, 2 * LIMB_BITS]) {
             self.squares.add_scaled(part < 0, part.unsigned_abs(), 2 * bit + shift);
         }

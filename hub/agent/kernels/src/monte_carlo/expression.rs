@@ -30,8 +30,8 @@ impl Machine {
         for op in self.program.ops() {
             // The result replaces the first operand.
             let place = height - op.arity();
-            let (low, high) = self.stack.split_at_mut(place + 1);
-            vectorized!(simd, step(*op, &mut low[place][..count], high, inputs));
+            let (up_to_first, other_operands) = self.stack.split_at_mut(place + 1);
+            vectorized!(simd, step(*op, &mut up_to_first[place][..count], other_operands, inputs));
             height = place + 1;
         }
         values.copy_from_slice(&self.stack[0][..count]);

@@ -55,6 +55,8 @@ impl Engine for Formula {
             }
         }
         self.machine.run(draws.simd, &self.inputs, values);
+
+        // Scale an integrand by the volume of its domain. A plain expression has no bounds, and a volume of 1.
         for value in values {
             *value *= self.volume;
         }

@@ -11,7 +11,7 @@ const ROUND: f64 = 6_755_399_441_055_744.0;
 /// π/2 in three parts. The first two have 33 significant bits, so their products with an integer below 2²⁰ are exact.
 const HALF_PI: [f64; 3] = [1.570_796_326_734_125_6, 6.077_100_506_303_966e-11, 2.022_266_248_795_950_6e-21];
 
-/// Returns sin(x + π·`shift`) for |x| < 10⁶, by Cody–Waite reduction. `shift` is 0 or ½.
+/// Returns sin(x + π·`shift`) for |x| < 10⁶, by Cody–Waite reduction. `shift` is 0 or ½. Returns NaN for any other x.
 #[inline(always)]
 fn shifted_sine(x: f64, shift: f64) -> f64 {
     let rounded = (x * FRAC_1_PI + shift) + ROUND;

@@ -34,6 +34,7 @@ struct Step {
 }
 
 impl Step {
+    /// Precomputes the coefficients of one time step of Andersen's quadratic-exponential scheme.
     fn new(heston: &Heston) -> Step {
         let Heston { kappa, theta, rho, .. } = *heston;
         let dt = heston.maturity / f64::from(heston.steps);

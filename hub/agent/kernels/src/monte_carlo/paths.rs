@@ -60,6 +60,8 @@ impl Step {
 pub struct Pi;
 
 impl Engine for Pi {
+    /// Draws a point in the unit square for each sample. Its value is 4 inside the unit circle and 0 outside, which
+    /// averages to π. `values` holds the x coordinates at first.
     fn evaluate(&mut self, draws: &mut Draws, values: &mut [f64]) {
         let ys = &mut [0.0; LANES][..values.len()];
         draws.uniforms(0, values);
@@ -114,6 +116,8 @@ impl Asian {
 }
 
 impl Engine for Asian {
+    /// Simulates a path in each lane. `sums` accumulates its prices relative to the start, or their logarithms for a
+    /// geometric average, and ends up with the payoffs.
     fn evaluate(&mut self, draws: &mut Draws, sums: &mut [f64]) {
         let normals = &mut [0.0; LANES][..sums.len()];
         let returns = &mut [0.0; LANES];
@@ -124,14 +128,14 @@ impl Engine for Asian {
                 draws.normals(i, normals);
                 let paths = sums.iter_mut().zip(returns.iter_mut()).zip(normals.iter());
                 if geometric {
-                    for ((sum, x), z) in paths {
-                        *x += step.log_return(*z);
-                        *sum += *x;
+                    for ((sum, log_price), z) in paths {
+                        *log_price += step.log_return(*z);
+                        *sum += *log_price;
                     }
                 } else {
-                    for ((sum, x), z) in paths {
-                        *x += step.log_return(*z);
-                        *sum += exp(*x);
+                    for ((sum, log_price), z) in paths {
+                        *log_price += step.log_return(*z);
+                        *sum += exp(*log_price);
                     }
                 }
             }
@@ -167,6 +171,8 @@ impl Barrier {
 }
 
 impl Engine for Barrier {
+    /// Simulates a path in each lane. `survivals` holds the probability that it has not touched the barrier, and ends
+    /// up with the payoffs.
     fn evaluate(&mut self, draws: &mut Draws, survivals: &mut [f64]) {
         let normals = &mut [0.0; LANES][..survivals.len()];
         let returns = &mut [0.0; LANES];
@@ -176,22 +182,22 @@ impl Engine for Barrier {
             let side = if terms.up { 1.0 } else { -1.0 };
             for i in 0..u64::from(terms.steps()) {
                 draws.normals(i, normals);
-                for ((survival, x), z) in survivals.iter_mut().zip(returns.iter_mut()).zip(normals.iter()) {
-                    *x += step.log_return(*z);
-                    *survival = if side * (level - *x) <= 0.0 { 0.0 } else { *survival };
+                for ((survival, log_price), z) in survivals.iter_mut().zip(returns.iter_mut()).zip(normals.iter()) {
+                    *log_price += step.log_return(*z);
+                    *survival = if side * (level - *log_price) <= 0.0 { 0.0 } else { *survival };
                 }
             }
             if terms.monitoring == Monitoring::Continuous {
                 // Weight each path by the probability that a Brownian bridge to its end stays clear of the barrier.
                 let slope = -2.0 * level / (step.deviation * step.deviation);
-                for (survival, x) in survivals.iter_mut().zip(returns.iter()) {
-                    let stays_clear = 1.0 - exp(slope * (level - x));
+                for (survival, log_price) in survivals.iter_mut().zip(returns.iter()) {
+                    let stays_clear = 1.0 - exp(slope * (level - log_price));
                     *survival = if *survival == 0.0 { 0.0 } else { stays_clear };
                 }
             }
-            for (value, x) in survivals.iter_mut().zip(returns.iter()) {
+            for (value, log_price) in survivals.iter_mut().zip(returns.iter()) {
                 let weight = if terms.knock_in { 1.0 - *value } else { *value };
-                let weighted = weight * payoff.at(exp(*x));
+                let weighted = weight * payoff.at(exp(*log_price));
                 *value = if weight == 0.0 { 0.0 } else { weighted };
             }
         });

@@ -21,6 +21,8 @@ impl Portfolio {
     pub fn new(weights: &[f64], mean: &[f64], covariance: &[f64]) -> Option<Portfolio> {
         let count = weights.len();
         let factor = factor(covariance, count).ok()?;
+
+        // With the covariance factored as L Lᵀ, the variance is the sum of the squares of the entries of Lᵀ · weights.
         let loading = |k: usize| (k..count).map(|i| weights[i] * factor[triangle_index(i, k)]).sum::<f64>();
         let variance = (0..count).map(loading).map(|loading| loading * loading).sum();
         let mean = weights.iter().zip(mean).fold(0.0, |sum, (weight, mean)| sum + weight * mean);

@@ -26,15 +26,17 @@ impl Default for Counters {
 }
 
 impl Counters {
+    /// Counts a value in its bucket.
     #[inline(always)]
     fn add(&mut self, value: f64) {
-        let place = &mut self.places[(value.to_bits() >> 52) as usize];
-        if *place == 0 {
+        // Each sign and exponent gets a page of buckets on first use. Pages are numbered from 1, and 0 means none yet.
+        let page_number = &mut self.places[(value.to_bits() >> 52) as usize];
+        if *page_number == 0 {
             self.pages.push([0; BUCKETS_PER_OCTAVE]);
-            *place = self.pages.len() as u16;
+            *page_number = self.pages.len() as u16;
         }
         let bucket = (value.to_bits() >> IGNORED_BITS) as usize % BUCKETS_PER_OCTAVE;
-        self.pages[usize::from(*place) - 1][bucket] += 1;
+        self.pages[usize::from(*page_number) - 1][bucket] += 1;
     }
 
     /// Returns the value of least magnitude and the count of each nonempty bucket, in the order of their bit patterns.

@@ -52,7 +52,8 @@ impl Entry {
         self.excerpts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the excerpt for the files in `range`, or `None` if their blocks are present or worth downloading.
+    /// Returns the excerpt (a download that is not aligned to blocks) that covers `range`. Returns `None` if the blocks
+    /// around `range` are present, or are worth downloading whole.
     pub fn excerpt_for(&self, range: &Range<u64>) -> Option<Arc<Excerpt>> {
         if self.bytes <= BLOCK_BYTES || range.end > self.bytes || self.next_download(range).is_none() {
             return None;
@@ -83,8 +84,8 @@ impl Entry {
     pub async fn write_excerpt(&self, file: &File, start: u64, contents: &[u8]) -> io::Result<()> {
         let _download_lock = self.download.lock().await;
         let end = start + contents.len() as u64;
-        for block in blocks(&(start..end)).map(|block| block as u64 * BLOCK_BYTES) {
-            let overlap = start.max(block)..end.min(block + BLOCK_BYTES);
+        for block_start in blocks(&(start..end)).map(|block| block as u64 * BLOCK_BYTES) {
+            let overlap = start.max(block_start)..end.min(block_start + BLOCK_BYTES);
             if self.next_download(&overlap).is_some() {
                 file.write_all_at(
                     &contents[(overlap.start - start) as usize..(overlap.end - start) as usize],

@@ -150,9 +150,10 @@ impl Cache {
     fn entry(&self, digest: Digest, bytes: u64) -> io::Result<(Arc<Entry>, Arc<File>)> {
         let mut index = self.index();
         if let Some((_, entry)) = index.entries.get(&digest).filter(|(_, entry)| entry.bytes == bytes).cloned() {
+            // Inserting the entry again marks it as recently opened.
             index.insert(SystemTime::now(), entry.clone());
             match entry.file() {
-                // The agent's owner may delete cached files at any time.
+                // The agent's owner may delete cached files at any time. The blob is then created anew below.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 file => return Ok((entry, file?)),
             }
@@ -171,7 +172,7 @@ impl Cache {
         Ok((entry, file))
     }
 
-    /// Makes room for a download.
+    /// Counts the download of `range` towards the cache's size, and evicts other blobs to make room for it.
     pub fn reserve(&self, entry: &Entry, range: &Range<u64>) {
         let present_blocks =
             entry.partial().iter().flat_map(|partial| &partial.is_present).filter(|is_present| **is_present).count()
@@ -179,7 +180,8 @@ impl Cache {
         let bytes = range.end - range.start;
         let charged = entry.bytes.min(present_blocks * BLOCK_BYTES + entry.excerpts().bytes + bytes);
         let mut index = self.index();
-        let added = charged.saturating_sub(entry.charged_bytes.fetch_max(charged, Ordering::Relaxed));
+        let charged_before = entry.charged_bytes.fetch_max(charged, Ordering::Relaxed);
+        let added = charged.saturating_sub(charged_before);
         // If the blob's file was deleted meanwhile, the index may have a new entry for the same digest. Add to the
         // cache's total only if `entry` is still the indexed one.
         if index.entries.get(&entry.digest).is_some_and(|(_, indexed)| std::ptr::eq(&**indexed, entry)) {
@@ -239,17 +241,17 @@ impl Entry {
     /// Opens the blob's file. That of a partial blob is writable, and is shared by all shards that use it.
     fn file(&self) -> io::Result<Arc<File>> {
         let mut partial = self.partial();
-        let path = self.path.with_extension(PARTIAL);
+        let partial_path = self.path.with_extension(PARTIAL);
         let Some(partial) = &mut *partial else { return File::open(&self.path).map(Arc::new) };
         if let Some(file) = partial.file.upgrade() {
             // Fail if the open file has been deleted.
-            fs::metadata(path)?;
+            fs::metadata(partial_path)?;
             return Ok(file);
         }
         // Tasks see the file through hard links, so its mode allows writing only while it is being opened.
-        fs::set_permissions(&path, Permissions::from_mode(0o644))?;
-        let file = File::options().read(true).write(true).open(&path).map(Arc::new);
-        fs::set_permissions(&path, Permissions::from_mode(0o444))?;
+        fs::set_permissions(&partial_path, Permissions::from_mode(0o644))?;
+        let file = File::options().read(true).write(true).open(&partial_path).map(Arc::new);
+        fs::set_permissions(&partial_path, Permissions::from_mode(0o444))?;
         file.inspect(|file| partial.file = Arc::downgrade(file))
     }
 
@@ -283,7 +285,7 @@ impl Entry {
         Some(first_missing as u64 * BLOCK_BYTES..self.bytes.min((first_missing + count) as u64 * BLOCK_BYTES))
     }
 
-    /// Records a verified download.
+    /// Records a verified download. Once all blocks are present, the file gets its final name.
     pub fn add(&self, range: &Range<u64>) -> io::Result<()> {
         let mut partial = self.partial();
         let Some(Partial { is_present, .. }) = &mut *partial else { return Ok(()) };

@@ -74,6 +74,8 @@ impl Cache {
     /// Returns the entry of a blob and its file, for a job. Whatever the file contains has been verified.
     pub fn entry_for(&self, user: &Arc<User>, digest: Digest, bytes: u64) -> io::Result<(Arc<Entry>, Arc<File>)> {
         let (entry, file) = self.entry(digest, bytes)?;
+
+        // The file is checked once for each job that uses it. Only the latest jobs are remembered.
         let mut verified_for = entry.uses.verified_for.lock().unwrap_or_else(PoisonError::into_inner);
         if !verified_for.contains(&user.job) {
             if !entry.is_intact(&file) {
@@ -109,6 +111,8 @@ impl Cache {
         if page.len() < remaining.len() {
             *cursor = page.last().map(|(key, _)| *key);
         }
+
+        // The request carries the signed query of the newest job on the page.
         let write_query = page.iter().map(|(_, user)| user).max_by_key(|user| user.job)?.write_query.clone();
         let list = |is_output: bool| {
             let listed = page.iter().filter(|(_, user)| user.is_producer == is_output);

@@ -33,11 +33,14 @@ impl Logged {
 
     /// Replaces this probe's findings, and returns the ones that are new to this process.
     fn exchange(&mut self, checks: Vec<Check>) -> Vec<Check> {
+        // For each finding, this counts the probes that currently report it.
         let mut holders = HOLDERS.lock().unwrap_or_else(PoisonError::into_inner);
         let new = checks.iter().filter(|check| !holders.contains_key(*check)).cloned().collect();
         for check in &checks {
             *holders.entry(check.clone()).or_default() += 1;
         }
+
+        // Count down the previous findings, and forget those that no probe reports any more.
         let previous = std::mem::replace(&mut self.0, checks);
         for check in previous {
             if let Some(count) = holders.remove(&check)

@@ -94,14 +94,15 @@ struct Probe {
 impl Probe {
     /// Runs the probe and stores its outcome.
     async fn run(&mut self, config: &Arc<AgentConfig>) {
+        // If an earlier run missed its deadline, keep waiting for it instead of starting another thread.
         let mut running = self.overdue.take().unwrap_or_else(|| self.start(config.clone()));
         match tokio::time::timeout(PROBE_DEADLINE, &mut running).await {
             Ok(Ok(outcome)) => self.outcome = outcome,
-            Ok(Err(_)) => {
+            Ok(Err(_thread_gone)) => {
                 let remedy = "check that the agent's user has not reached its limit on processes (`ulimit -u`)";
                 self.outcome.findings = vec![Finding::warning("a probe could not be completed", remedy)];
             }
-            Err(_) => {
+            Err(_timed_out) => {
                 let summary = format!("a probe did not finish within {} s", PROBE_DEADLINE.as_secs());
                 let remedy = "look in `dmesg` for a hung driver, or a hung file system that is on the PATH";
                 self.outcome = Outcome { findings: vec![Finding::error(summary, remedy)], software: Vec::new() };

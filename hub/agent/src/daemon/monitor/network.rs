@@ -29,10 +29,11 @@ pub async fn as_agent(mut hubs: Vec<HubAddress>, preferred: Option<&PreferredHub
     {
         preferred.add_to(&mut hubs);
     }
-    // A fallback URL repeats the UDP address of its node, so only its tunnel is left to try.
-    let mut addresses = BTreeSet::new();
+    // The entry for a fallback URL repeats its node's UDP address, which would be tested twice. Clear the repeat: an
+    // entry with an empty address skips UDP, and is dialled through its URL's tunnel.
+    let mut seen_addresses = BTreeSet::new();
     for hub in &mut hubs {
-        let is_repeat = !addresses.insert(hub.address.clone());
+        let is_repeat = !seen_addresses.insert(hub.address.clone());
         if is_repeat && !hub.url.is_empty() {
             hub.address.clear();
         }
@@ -101,6 +102,8 @@ async fn over_http(urls: &[String]) -> Vec<Check> {
         ),
     });
     let mut checks = any_suffices(findings.collect());
+
+    // The first response that has a date is enough to check the clock.
     if let Some(clock) = answers.into_iter().find_map(|answer| answer.ok()?) {
         checks.push(clock);
     }

@@ -29,7 +29,8 @@ impl Storage {
         Storage { data: Location::new(data), is_usable: watch::Sender::new(true) }
     }
 
-    /// Reports on the directory and its disk. It writes nothing, so an idle disk can sleep.
+    /// Reports on the directory and its disk, and publishes whether it is usable. It writes nothing, so an idle disk
+    /// can sleep.
     pub fn examine(&self) -> Vec<Finding> {
         let examined = match self.data.file_system() {
             Ok(file_system) => match obstacle(&self.data) {
@@ -113,6 +114,7 @@ fn describe(data: &Location, file_system: &FileSystem) -> Vec<Finding> {
 
 /// Writes a running agent's key and state again if they have been deleted. Its other files are created on demand.
 pub fn restore_identity(data: &Location, key: &Identity, stored: &Stored) -> Option<Finding> {
+    // Write nothing while the directory's disk is unavailable.
     data.file_system().ok()?;
     let folder = &data.path;
     let lacks_key = !folder.join(KEY_FILE).try_exists().ok()?;

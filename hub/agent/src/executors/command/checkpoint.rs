@@ -24,6 +24,8 @@ pub fn save(workspace: &Workspace, invocation: &Invocation, attempt: &Attempt) -
         }
         (_, Some(problem)) => return Ok(problem),
     };
+
+    // The checkpoint is one blob: the files' contents, and then a trailer that lists each file with its digest.
     let mut entries = Vec::new();
     for file in &found {
         let mut entry = file.entry.clone();

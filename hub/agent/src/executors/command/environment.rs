@@ -170,6 +170,8 @@ impl Environment {
                 *paths = format!("{paths}:{}", gpus::DRIVER_MOUNT).trim_start_matches(':').into();
             }
         }
+
+        // An empty list hides all GPUs. Only a task that runs directly on the host keeps its own setting in that case.
         if !is_host || !visible_gpus.is_empty() {
             variables.insert(gpus::VARIABLE.into(), visible_gpus);
         }
@@ -194,15 +196,15 @@ impl Environment {
             return Stop::failed(FailureCode::LauncherFailed, detail);
         }
         let relative = name.trim_start_matches("./");
-        let input = check_path(relative).ok().and_then(|()| workspace.open_file(relative).ok());
+        let input_file = check_path(relative).ok().and_then(|()| workspace.open_file(relative).ok());
         let is_bare_name = !name.contains('/');
         let code = match errno {
-            Errno::NOENT if input.is_some() && !is_bare_name => FailureCode::InterpreterNotFound,
+            Errno::NOENT if input_file.is_some() && !is_bare_name => FailureCode::InterpreterNotFound,
             Errno::NOENT => FailureCode::ProgramNotFound,
             Errno::TOOBIG => FailureCode::ArgumentsTooLong,
             _ => FailureCode::ProgramNotStarted,
         };
-        let why = match (errno, input) {
+        let why = match (errno, input_file) {
             (Errno::NOENT, None) if workspace.has_image() => {
                 "the image does not have it, or lacks its interpreter".into()
             }

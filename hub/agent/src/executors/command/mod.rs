@@ -124,7 +124,7 @@ impl Commands {
         host: &mut dyn Host,
     ) -> Result<Workspace, Stop> {
         if let Some((_, workspace, ..)) =
-            self.idle.take(|(idle_key, .., earlier)| idle_key == key && provided.is_same_as(earlier))
+            self.idle.take(|(idle_key, .., idle_provided)| idle_key == key && provided.is_same_as(idle_provided))
         {
             return Ok(workspace);
         }
@@ -157,6 +157,7 @@ impl Commands {
         let mut final_checkpoint = None;
         if has_checkpoint {
             match checkpoint::save(workspace, invocation, attempt)? {
+                // A task that has timed out keeps that outcome, and its checkpoint is reported separately.
                 Outcome::Checkpointed(digest) if outcome == Outcome::Timeout => final_checkpoint = Some(digest),
                 saved => outcome = saved,
             }
@@ -210,6 +211,7 @@ impl Executor for Commands {
         Ok(blobs.fetch_files(shared.iter().chain(&own).filter_map(|file| file.entry.stored().copied()))?)
     }
 
+    /// Runs one task: prepares its workspace, runs its program, collects its outputs, and returns its encoded result.
     fn run(&self, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
         let payload = Payload::decode(payload).ok_or(Stop::BadPayload)?;
         let lease = attempt_of(host)?.lease();
@@ -265,8 +267,8 @@ impl Executor for Commands {
         // If the program could not even be started, the workspace is untouched and can be reused. A misspelt program
         // name fails every task of a job, and should not cost a new sandbox each time.
         let is_untouched = matches!(report.end, End::NotExecuted(_));
-        let mut found = Vec::new();
-        let mut concluded = self.conclude(report, &invocation, &workspace, attempt_of(host)?, &mut found);
+        let mut found_outputs = Vec::new();
+        let mut concluded = self.conclude(report, &invocation, &workspace, attempt_of(host)?, &mut found_outputs);
         if let Ok(result) = &mut concluded
             && !matches!(result.outcome, Outcome::Interrupted | Outcome::Checkpointed(_))
         {
@@ -277,10 +279,10 @@ impl Executor for Commands {
                 &invocation,
                 &result.outcome,
                 &secrets,
-                &mut found,
+                &mut found_outputs,
             );
         }
-        let (files, workspace) = outputs::open(found, workspace)?;
+        let (files, workspace) = outputs::open(found_outputs, workspace)?;
         attempt_of(host)?.attach(files);
         if (concluded.is_ok() || is_untouched)
             && let Some(workspace) = workspace.and_then(Workspace::reset)
@@ -383,6 +385,8 @@ pub(super) fn writable_folders<'p>(shared: &[InputFile], paths: impl Iterator<It
     let is_shared_folder = |folder: &&str| {
         let prefix = format!("{folder}/");
         let is_empty_folder = |index: usize| shared[index].entry.kind == command::EntryKind::Folder;
+
+        // In sorted order, any contents of the folder start at the first path that is not less than `prefix`.
         let first_inside = shared.get(shared.partition_point(|file| file.entry.path < prefix));
         let has_contents = first_inside.is_some_and(|file| file.path().starts_with(&prefix));
         has_contents || shared.binary_search_by_key(folder, InputFile::path).is_ok_and(is_empty_folder)

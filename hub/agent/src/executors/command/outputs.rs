@@ -49,7 +49,8 @@ impl Found {
     }
 }
 
-/// Returns what matches `patterns`, sorted by path, and what is wrong with that, if anything.
+/// Returns what matches `patterns`, sorted by path, and what is wrong with that, if anything. Each of the `required`
+/// patterns must match something.
 ///
 /// # Errors
 /// `scratch_unreadable` for an error that the task cannot have caused.
@@ -63,6 +64,8 @@ pub fn collect(
         return Ok((Vec::new(), Some(Outcome::TooManyOutputs)));
     }
     let mut outputs = Vec::new();
+
+    // `tree_bytes` bounds the size of the listing of the outputs, and `total_bytes` counts their contents.
     let mut tree_bytes = 0;
     let mut total_bytes = 0u64;
     for (path, kind) in search.matches.clone() {
@@ -88,7 +91,8 @@ pub fn collect(
     Ok((outputs, problem))
 }
 
-/// Returns the outcome for the first output that is among `open_files`, which a killed process had open for writing.
+/// Returns the outcome for the first output that is unfinished: a killed process had it open for writing.
+/// `open_files` has the device and inode numbers of such files.
 ///
 /// The file that receives `stdout` is exempt, because every process inherits it, even a server that prints nothing.
 pub(super) fn unfinished(
@@ -130,10 +134,12 @@ fn missing(workspace: &Workspace, pattern: &Pattern) -> Result<Outcome, Fault> {
 /// `scratch_unreadable`.
 pub fn open(outputs: Vec<Found>, workspace: Workspace) -> Result<(Vec<OutputFile>, Option<Workspace>), Fault> {
     let folder = Arc::new(Mutex::new(workspace));
-    let is_kept = outputs.len() > OPEN_MAX;
+
+    // If there are too many files to hold open, they stay in the workspace until they are uploaded.
+    let opens_later = outputs.len() > OPEN_MAX;
     let open = |Found { entry, source, is_declared }| {
         let contents = match (source, entry.bytes()) {
-            (Some(path), bytes) if is_kept => Contents::Closed { folder: folder.clone(), path, bytes },
+            (Some(path), bytes) if opens_later => Contents::Closed { folder: folder.clone(), path, bytes },
             (Some(path), bytes) if bytes > READ_BYTES_MAX => Contents::File { file: folder.open(&path)?, bytes },
             (source, bytes) => {
                 let mut contents = vec![0; bytes as usize];
@@ -219,6 +225,9 @@ impl<'a> Search<'a> {
                     }
                     self.matches.insert(path, kind);
                 }
+
+                // Reject a match that is a special file or has an unsafe name, and a link on the way to an output that
+                // is named exactly.
                 _ if is_match || kind == FileType::Symlink && leads_to_literal() => self.reject(&path),
                 _ => {}
             }
@@ -283,7 +292,8 @@ impl<'a> Search<'a> {
         self.unsafe_path.get_or_insert_with(printable);
     }
 
-    /// Blames the task if it has made `path` unreadable or is still changing it, and the agent for any other error.
+    /// Returns the result of accessing `path`. If the task caused the error, by making `path` unreadable or by still
+    /// changing it, rejects the path and returns `None`. Any other error is the agent's fault.
     fn check<T>(&mut self, result: io::Result<T>, path: &str) -> Result<Option<T>, Fault> {
         match result {
             Ok(value) => Ok(Some(value)),

@@ -153,6 +153,8 @@ impl Sandboxes {
                     access.mounts.extend(gpus::driver_files());
                 }
             }
+
+            // Without an image, the task uses this machine's software, and its conda environment if it has one.
             conda => {
                 access.readable.extend(self.environment.readable(name, self.sandbox.policy()));
                 if let Some(conda) = conda {

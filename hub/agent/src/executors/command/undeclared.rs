@@ -62,6 +62,8 @@ fn keep_small(workspace: &Workspace, paths: &mut Vec<String>, outputs: &mut Vec<
     let is_log = |path: &str| ["log", "err", ".out"].iter().any(|word| path.to_ascii_lowercase().contains(word));
     paths.sort_by_cached_key(|path| (!is_log(path), path.matches('/').count(), path.clone()));
     let mut allowance = Allowance::default();
+
+    // Empty `paths`, and put back those that are not kept.
     for path in std::mem::take(paths) {
         if check_path(&path).is_ok()
             && !holds_credentials(&Path::new("/").join(&path), false)

@@ -108,6 +108,8 @@ impl Builder {
         let installed = Installed::new(parent.keep());
         fs::create_dir(installed.prefix())?;
         fs::set_permissions(installed.prefix(), Permissions::from_mode(0o755))?;
+
+        // Under an agent that runs as root, the installer runs as `nobody`, and has to write here.
         if geteuid().is_root() {
             chown(installed.prefix(), Some(NOBODY), Some(NOBODY))?;
         }
@@ -129,8 +131,9 @@ impl Builder {
         let archives = Vec::from_iter(archives);
         // Fetch the first byte of every archive concurrently, which also caches their sizes. Asking for each size below
         // would otherwise take one round trip after another.
-        let starts = Vec::from_iter(archives.iter().map(|(_, digest)| TreeEntry::of_blob(String::new(), *digest, 1)));
-        staging::fetch(&starts, host)?;
+        let first_bytes =
+            Vec::from_iter(archives.iter().map(|(_, digest)| TreeEntry::of_blob(String::new(), *digest, 1)));
+        staging::fetch(&first_bytes, host)?;
         let file = |(path, digest)| Ok(TreeEntry::of_blob(path, digest, host.blobs().bytes(&digest)?).into());
         let files = archives.into_iter().map(file).collect::<Result<Vec<InputFile>, Stop>>()?;
         let space = InputSpace::new(self.bytes_max);

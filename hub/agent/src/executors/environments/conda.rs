@@ -54,9 +54,9 @@ pub fn install(builder: &Builder, conda: &Software, has_network: bool, host: &mu
     build.variables.push(("MAMBA_EXTRACT_THREADS".into(), CPUS.to_string()));
     build.variables.push(("MAMBA_SKIP_RUN_LINK_SCRIPTS".into(), "true".into()));
     let create = [&*micromamba.to_string_lossy(), "create", "--no-rc", "--no-pyc", "--offline", "--yes", "--quiet"];
-    let places =
+    let path_options =
         ["--root-prefix", &format!("{work}/cache"), "--prefix", &prefix, "--file", &format!("{home}/list.txt")];
-    build.step("micromamba create", build.program(&[&create[..], &places].concat()), host)?;
+    build.step("micromamba create", build.program(&[&create[..], &path_options].concat()), host)?;
     // Starting a new runner is unsafe: it would create its mount points in folders that a package may have changed.
     if !build.workspace.has_runner() {
         return Err(failed("micromamba left processes or shared memory behind"));

@@ -40,8 +40,9 @@ pub fn install(builder: &Builder, image: &Software, host: &mut dyn Host) -> Resu
 
     let mut installed = builder.create().map_err(unwritable)?;
     build.move_out(layers::ROOT, installed.prefix()).map_err(unwritable)?;
-    let merged = MERGED_FOLDERS.iter().flat_map(|name| layers::resolve(installed.prefix(), name.as_ref())?.read_dir());
-    if merged.flatten().nth(MERGED_ENTRIES_MAX).is_some() {
+    let merged_listings =
+        MERGED_FOLDERS.iter().flat_map(|name| layers::resolve(installed.prefix(), name.as_ref())?.read_dir());
+    if merged_listings.flatten().nth(MERGED_ENTRIES_MAX).is_some() {
         return Err(failed(&format!(
             "the image has more than {MERGED_ENTRIES_MAX} entries in {}",
             MERGED_FOLDERS.join(", ")

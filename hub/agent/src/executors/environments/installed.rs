@@ -89,6 +89,7 @@ impl Installed {
 
     /// Returns the environment that an earlier process has saved in `folder`. Deletes one that is incomplete or stale.
     pub(super) fn load(folder: PathBuf, isolation: Isolation) -> Option<(Key, Installed)> {
+        // Until `is_saved` is set, dropping `installed` deletes the folder, as each early return does.
         let mut installed = Installed::new(folder);
         let record = decode::<Record>(&fs::read(installed.folder.join(RECORD)).ok()?)?;
         if record.origin != installed.origin(isolation) {
@@ -151,6 +152,9 @@ impl Installed {
             *condition = Condition::Damaged;
             return false;
         }
+
+        // Trust the result for a multiple of the time that the check took, which bounds the share of time spent on
+        // checks.
         *condition = Condition::IntactUntil(began + began.elapsed() * reuse_factor);
         true
     }

@@ -92,7 +92,7 @@ impl Cache {
         Some(Err(failure.error.clone()))
     }
 
-    /// Starts a build, unless it is under way already or has to wait for others.
+    /// Registers a build and returns `true`, unless it is under way already or has to wait for others.
     ///
     /// A project can always run one build, so that no other project can block it.
     fn try_start(&mut self, key: &Key, agent_cpus: u32) -> bool {
@@ -118,6 +118,8 @@ impl Cache {
                     error: failure.clone(),
                 });
             }
+
+            // A cancellation or a fault of this machine is not remembered, so the next task tries again.
             Err(_) => {}
         }
     }
@@ -293,6 +295,8 @@ impl Environments {
             if has_permit {
                 break BuildPermit { environments: self, key: key.clone() };
             }
+
+            // Check for cancellation, and look again shortly.
             host.progress(0, 1)?;
             std::thread::sleep(POLL_INTERVAL);
         };

@@ -101,23 +101,23 @@ fn each_segment<T: Serialize>(
     let source: Option<SourceVideo> = encoding::decode(&host.blobs().whole(&probed.index, INDEX_BYTES_MAX)?);
     let source = source.filter(|source| source.index.is_valid()).ok_or(Stop::BadPayload)?;
     let encoder = Encoder::new(spec, outline, &source);
-    let is_outlined = |segment: &Segment| outline.segments.get(segment.position) == Some(&segment.frame_count);
-    if encoder.times.len() as u64 != outline.frame_count() || !segments.iter().all(is_outlined) {
+    let matches_outline = |segment: &Segment| outline.segments.get(segment.position) == Some(&segment.frame_count);
+    if encoder.times.len() as u64 != outline.frame_count() || !segments.iter().all(matches_outline) {
         return Err(Stop::BadPayload);
     }
     let scratch = Scratch::for_shard(host)?;
     let input = probed.remuxed.unwrap_or(spec.input);
-    let mut encoded = Vec::new();
+    let mut results = Vec::new();
     let count = segments.len() as u64;
     for (done, segment) in (0..).zip(segments) {
         let first = outline.segments[..segment.position].iter().sum::<u32>() as usize;
         let frames = first..first + segment.frame_count as usize;
-        let total = frames.len() as u64 * u64::from(spec.video.frames_per_frame());
+        let output_frames = frames.len() as u64 * u64::from(spec.video.frames_per_frame());
         // The segments have equal shares of the first 950 permille of the shard's progress.
-        let meter = Meter::frames(total, 950 * done / count..950 * (done + 1) / count);
-        encoded.push(process(&encoder, &Work { segment: *segment, frames, input, meter, scratch: &scratch }, host)?);
+        let meter = Meter::frames(output_frames, 950 * done / count..950 * (done + 1) / count);
+        results.push(process(&encoder, &Work { segment: *segment, frames, input, meter, scratch: &scratch }, host)?);
     }
-    Ok(encoding::encode(&encoded))
+    Ok(encoding::encode(&results))
 }
 
 /// Runs ffmpeg to encode segments of one source video.
@@ -180,6 +180,8 @@ impl<'a> Encoder<'a> {
         if attempt.written.times.is_empty() {
             return Ok(attempt);
         }
+
+        // Run the passes that are still missing: both for VP9, none for SVT-AV1, and the second for the others.
         if codec == VideoCodec::Vp9 {
             self.attempt(work, attempt.seek_us, rate.in_pass(1), host)?;
         }
@@ -230,6 +232,7 @@ impl<'a> Encoder<'a> {
             // the whole file before blaming the source.
             Err(Stop::Failed { .. }) => ranges.is_some(),
             Err(_) => false,
+            // Likewise, a partial download may explain damage, and either that or the seek may explain missing frames.
             Ok(attempt) if attempt.missing.is_empty() => attempt.is_damaged && ranges.is_some(),
             Ok(_) => ranges.is_some() || seek_us.is_some(),
         };
@@ -258,14 +261,14 @@ impl<'a> Encoder<'a> {
                 times_hash: hash_times(&written.times),
             }),
         };
-        let decoded = written.times.len().div_ceil(self.spec.video.frames_per_frame() as usize);
-        let time = self.output_time(missing.first().copied().unwrap_or(frames.start));
+        let decoded_count = written.times.len().div_ceil(self.spec.video.frames_per_frame() as usize);
+        let first_loss_time = self.output_time(missing.first().copied().unwrap_or(frames.start));
         Ok(EncodedSegment {
             file,
             headers_hash: written.headers_hash,
-            frames_lost: (frames.len() - paired) as i32 - decoded as i32,
+            frames_lost: (frames.len() - paired) as i32 - decoded_count as i32,
             is_damaged,
-            time_ms: rescale(time, (1, self.outline.timescale), (1, 1000)).unsigned_abs(),
+            time_ms: rescale(first_loss_time, (1, self.outline.timescale), (1, 1000)).unsigned_abs(),
         })
     }
 
@@ -363,8 +366,8 @@ impl<'a> Encoder<'a> {
         let SourceVideo { index, properties, .. } = self.source;
         // Builds the filter that keeps only `frames`. It has no lower bound at the start of the video and no upper
         // bound at its end, so that no frame falls outside all segments.
-        let trim = |frames: Range<usize>, factor: i64| {
-            let bound = |name, frame| format!("{name}={}", self.filter_time(frame).saturating_mul(factor));
+        let trim = |frames: Range<usize>, time_factor: i64| {
+            let bound = |name, frame| format!("{name}={}", self.filter_time(frame).saturating_mul(time_factor));
             let mut bounds = Vec::new();
             if frames.start > 0 {
                 bounds.push(bound("start_pts", frames.start));
@@ -379,6 +382,9 @@ impl<'a> Encoder<'a> {
             mode => {
                 let mode = if mode == Deinterlace::Frame { "frame" } else { "field" };
                 let (num, den) = index.time_base;
+
+                // The deinterlacer needs the neighbouring frames, so the exact trim comes after it. By then a tick is
+                // half as long, hence the factor of 2.
                 let deinterlace = format!("bwdif=mode=send_{mode},settb={num}/{}", 2 * u64::from(den));
                 let with_neighbours = trim(self.first_filtered(frames)..self.times.len(), 1);
                 vec![with_neighbours, properties.conform(), deinterlace, trim(frames.clone(), 2)]

@@ -131,7 +131,9 @@ impl Index {
     /// Unless `is_exact`, there is no cut long after a keyframe, and a short remainder joins the last segment.
     pub fn segments(&self, length: usize, is_exact: bool) -> Vec<u32> {
         let times = self.times();
-        let position = |time: i64| times.partition_point(|other| *other < time);
+        let first_frame_at = |time: i64| times.partition_point(|other| *other < time);
+
+        // A cut's preroll is the number of frames since the previous keyframe, which are decoded only to be dropped.
         let preroll = self.preroll(&times);
         let is_worthwhile =
             |cut: &usize| times.len() - cut > length / 4 && preroll(*cut) <= PREROLL_SEGMENTS_MAX * length;
@@ -139,7 +141,7 @@ impl Index {
         if self.access != Access::Sequential {
             let cuts = (length..times.len()).step_by(length).filter(|cut| is_exact || is_worthwhile(cut));
             // Segments are spans of time, so frames with the same timestamp stay together.
-            bounds.extend(cuts.take(SEGMENTS_MAX - 1).map(|cut| position(times[cut])));
+            bounds.extend(cuts.take(SEGMENTS_MAX - 1).map(|cut| first_frame_at(times[cut])));
         }
         bounds.push(times.len());
         bounds.dedup();
@@ -179,7 +181,9 @@ impl Index {
     pub fn seek_us(&self, time: i64) -> Option<i64> {
         let key = self.entries[self.keyframe_before(time)?];
         match self.access {
+            // Add 1 µs, so that rounding cannot put the time before the keyframe.
             Access::Ranges | Access::Seek => Some(self.us(key.time) + 1),
+            // A search is inexact, so aim somewhat before the keyframe's decoding time.
             Access::Search => Some(self.us(key.time - i64::from(key.lead)) - LEAD_US),
             Access::Sequential => None,
         }
@@ -197,6 +201,8 @@ impl Index {
             return None;
         }
         let slack = rescale(SEEK_SLACK_US, MICROSECONDS, self.time_base) + 1;
+
+        // The seek may land up to `slack` before the wanted keyframe, so start at the keyframe before that point.
         let first_packet =
             self.keyframe_before(first).and_then(|key| self.keyframe_before(self.entries[key].time - slack));
         let end_packet = self.entries.iter().rposition(|entry| entry.time <= last)? + DELAY_FRAMES;

@@ -71,6 +71,8 @@ fn try_in(folder: &Path, policy: &SandboxPolicy) -> Result<Arc<Build>, Missing> 
         let class = format!("ffmpeg-{version}/{hash}/{}/threads-1", cpu_class());
         Ok(Arc::new(Build { version_text, class, demuxers: OnceLock::new() }))
     };
+
+    // A cached success is reused while the programs are unchanged, and a failure only for `RETRY_INTERVAL`.
     BUILD.get(&programs, |build, age| build.is_ok() || age < RETRY_INTERVAL, probe)
 }
 

@@ -82,10 +82,11 @@ pub fn of_video(source: (&Stream, &Frame), output: (&Stream, &Frame), spec: &Spe
     // converts the pixel values to limited range.
     let is_scaled = (video.width.or(video.height).is_some() || video.scaled_sizes().next().is_some())
         && u64::from(before.width) * u64::from(before.height) != u64::from(after.width) * u64::from(after.height);
-    let side_data = SIDE_DATA.iter().filter(|(name, _)| has_side_data(source, name) && !has_side_data(output, name));
+    let lost_side_data =
+        SIDE_DATA.iter().filter(|(name, _)| has_side_data(source, name) && !has_side_data(output, name));
     let is_specified = |value: &str| !["", "unknown", "reserved"].contains(&value);
     let is_lost = |before: &str, after: &str| is_specified(before) && !is_specified(after);
-    let mut lost = Vec::from_iter(side_data.map(|(_, name)| *name));
+    let mut lost = Vec::from_iter(lost_side_data.map(|(_, name)| *name));
     if loses_range && from == to && !is_scaled {
         lost.push("full-range flag");
     }

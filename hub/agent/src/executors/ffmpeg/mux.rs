@@ -43,7 +43,7 @@ pub fn run(
         host.progress(200 * done / files.len() as u64, 1000)?;
     }
     let muxer = Muxer { container: spec.container, outline, tracks: &outline.tracks, origin_us: outline.origin_us };
-    let video = muxer.video_position();
+    let video_position = muxer.video_position();
     let mut options = if spec.container.is_matroska() { String::new() } else { "-movflags +faststart".into() };
     if let Some((start_us, duration_us)) = outline.last_frame_us {
         // Restore the duration of the last frame, which the filter selects by its start time. Subtract 1 ms from that
@@ -51,7 +51,7 @@ pub fn run(
         let from = start_us as f64 / 1e6 - 0.001;
         let duration = duration_us as f64 / 1e6;
         options += &format!(
-            " -bsf:{video} setts=pts=PTS:dts=DTS:duration=if(gte(PTS*TB\\,{from})\\,{duration}/TB\\,DURATION)"
+            " -bsf:{video_position} setts=pts=PTS:dts=DTS:duration=if(gte(PTS*TB\\,{from})\\,{duration}/TB\\,DURATION)"
         );
     }
     let meter = Meter::frames(files.iter().map(|file| u64::from(file.frame_count)).sum(), 200..850);
@@ -62,7 +62,7 @@ pub fn run(
     if has_decoding_errors && spec.strict {
         return Err(Stop::failed(FailureCode::AudioUnreadable, tool::summarize_log(&scratch)));
     }
-    let times = Written::read(OUTPUT, video, &scratch, host)?.times;
+    let times = Written::read(OUTPUT, video_position, &scratch, host)?.times;
     let (first_pts, last_pts) = check_times(&times, files, outline.timescale)?;
     host.progress(900, 1000)?;
     let output = tool::upload(OUTPUT, &scratch, host)?;
@@ -147,6 +147,8 @@ impl Muxer<'_> {
                 None => format!("file {name}\n"),
             });
         scratch.write(LIST, entries.map(|entry| Ok(entry.into_bytes())))?;
+
+        // Covers that become attachments are first extracted to files by a separate run, and follow all mapped streams.
         let mut extract_args = String::new();
         let mut attach_args = String::new();
         let covers = self.tracks.iter().filter(|track| self.is_attached(track));
@@ -189,6 +191,8 @@ impl Muxer<'_> {
             if has_packets {
                 input_count += 1;
             }
+
+            // Input 0 is the encoded video. Tracks that read no packets from the source share its first copy, input 1.
             let source = if has_packets { input_count } else { 1 };
             args += &format!(" -map_metadata:s:{position} {source}:s:{stream} ");
             args += &match role {

@@ -71,21 +71,21 @@ impl StreamPackets {
         let duration = us(packet.duration);
         self.duration_us = self.duration_us.saturating_add(duration);
         let Some(time) = packet.dts.or(packet.pts).map(us) else { return };
-        let (start, latest, latest_duration) = self.seen_us.unwrap_or((time, time, 0));
-        let step = time - latest;
-        let gap = step - latest_duration;
+        let (first_time, previous_time, previous_duration) = self.seen_us.unwrap_or((time, time, 0));
+        let step = time - previous_time;
+        let gap = step - previous_duration;
         let lead = packet.pts.map_or(0, |pts| us(pts) - time);
         // Count a discontinuity if the time jumps forwards or backwards, or if the packet's presentation time (PTS) is
         // so far from its decoding time (DTS) that it must be corrupt.
         let has_corrupt_pts = lead.abs() > JUMP_US && lead.abs() / 16 > duration;
         if gap > JUMP_US || step < -GAP_US || has_corrupt_pts {
-            self.jumps.add(latest - start);
+            self.jumps.add(previous_time - first_time);
         }
-        if latest_duration > 0 && gap > GAP_US {
-            self.gaps.add(latest + latest_duration - start);
+        if previous_duration > 0 && gap > GAP_US {
+            self.gaps.add(previous_time + previous_duration - first_time);
         }
         self.duration_us = self.duration_us.saturating_add(gap.max(0));
-        self.seen_us = Some((start, time, duration));
+        self.seen_us = Some((first_time, time, duration));
     }
 }
 

@@ -45,6 +45,8 @@ pub fn run(spec: &Spec, agent_class: &str, host: &mut dyn Host) -> Result<Vec<u8
     let mut source = Source::read(&scratch, host)?;
     let start_us = source.media.start_us();
     let Listing { is_truncated, has_corrupt_packets, .. } = source.listing;
+
+    // Fail early if the source has no video stream.
     source.video()?;
     tracks::retain_usable(&mut source.media.streams, spec, &source.listing, &mut findings)?;
     let remuxed = source.remove_discontinuities(&mut findings, &scratch, host)?;
@@ -135,6 +137,7 @@ struct Source {
 }
 
 impl Source {
+    /// Probes the streams of the input file, and lists their packets.
     fn read(scratch: &Scratch, host: &mut dyn Host) -> Result<Source, Stop> {
         let demuxers = tool::demuxers(scratch, host)?;
         let media = match Media::probe((INPUT, &demuxers), "-show_streams -show_format", scratch, host)? {
@@ -169,8 +172,8 @@ impl Source {
         scratch: &Scratch,
         host: &mut dyn Host,
     ) -> Result<Option<Digest>, Stop> {
-        let is_continuous = |stream: &&Stream| stream.is_video() || stream.codec_type == "audio";
-        let jumps = self.media.streams.iter().filter(is_continuous).map(|stream| self.listing.of(stream).jumps);
+        let is_video_or_audio = |stream: &&Stream| stream.is_video() || stream.codec_type == "audio";
+        let jumps = self.media.streams.iter().filter(is_video_or_audio).map(|stream| self.listing.of(stream).jumps);
         let jumps = jumps.max_by_key(|jumps| jumps.count).unwrap_or_default();
         if jumps.count == 0 || !["mpegts", "mpeg"].contains(&self.media.demuxer()) {
             return Ok(None);
@@ -178,7 +181,7 @@ impl Source {
         let problem = format!("the source has {}", located(jumps, "timestamp jump"));
         findings.defect(FailureCode::NonMonotonicTimestamps, &problem, "the output is continuous")?;
         let is_kept = |stream: &&Stream| {
-            self.listing.of(stream).count > 0 && (is_continuous(stream) || stream.codec_type == "subtitle")
+            self.listing.of(stream).count > 0 && (is_video_or_audio(stream) || stream.codec_type == "subtitle")
         };
         let (kept, dropped): (Vec<&Stream>, Vec<&Stream>) = self.media.streams.iter().partition(is_kept);
         for stream in dropped {
@@ -261,6 +264,7 @@ fn encode_trial(
 
 /// Returns the duration of each of the outline's segments, given the time of every frame in ticks.
 fn segment_durations_us(outline: &Outline, index: &Index, times: &[i64]) -> Vec<u64> {
+    // One past the last frame, this returns the end of the video.
     let start_us =
         |frame: usize| times.get(frame).map_or(outline.duration_us, |time| index.us(time - times[0]).unsigned_abs());
     let mut durations_us = Vec::new();
@@ -317,6 +321,8 @@ fn timescale(spec: &Spec, index: &Index) -> u32 {
     }
     let (_, source_timescale) = index.time_base;
     let mut timescale = source_timescale.max(1);
+
+    // If each field becomes a frame, the output needs twice as many ticks.
     if timescale <= TIMESCALE_MAX / 2 {
         timescale *= spec.video.frames_per_frame();
     }
@@ -361,6 +367,7 @@ fn segments(spec: &Spec, outline: &Outline, index: &Index, frames: u64, findings
         }
         Some(length) => length,
         None => {
+            // A segment must be long enough to be worth its overhead, and to meet a bitrate if there is one.
             let by_cost = SEGMENT_NS_MIN / frame_ns(video, &outline.source, &outline.output);
             let has_rate = video.args.bitrate.is_some() || video.args.maxrate.is_some();
             let by_rate = if has_rate { frames * BITRATE_SEGMENT_US_MIN / outline.duration_us } else { 0 };

@@ -39,7 +39,8 @@ impl<'a> Rate<'a> {
 
     /// Returns these settings for a video whose segments have different targets, up to `bitrate_max`.
     ///
-    /// x264 and x265 derive the level in their headers from the target unless there is a cap, so they get a loose one.
+    /// Segments can be joined only if their headers are equal. Without a bitrate cap, x264 and x265 derive the level in
+    /// the headers from each segment's target, so they all get the same cap, eight times the highest target.
     pub fn up_to(mut self, bitrate_max: u32) -> Rate<'a> {
         let rate = bitrate_max.saturating_mul(8).min(BITRATE_MAX);
         let has_level = matches!(self.codec, VideoCodec::X264 | VideoCodec::X265);

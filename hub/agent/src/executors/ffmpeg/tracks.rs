@@ -41,13 +41,15 @@ pub fn retain_usable(
     listing: &Listing,
     findings: &mut Findings,
 ) -> Result<(), Stop> {
-    let mut listed = spec.audio.iter().flatten().filter(|audio| audio.codec != AudioCodec::Drop);
+    let mut requested_audio = spec.audio.iter().flatten().filter(|audio| audio.codec != AudioCodec::Drop);
     let mut kept = Vec::new();
     for stream in streams.drain(..) {
         let is_readable = listing.of(&stream).count > 0 && !["", "unknown"].contains(&stream.codec_name.as_str());
-        let is_listed = listed.clone().any(|audio| stream.number == u16::from(audio.track));
+        let is_requested = requested_audio.clone().any(|audio| stream.number == u16::from(audio.track));
+
+        // Every arm but the last drops the stream.
         match stream.codec_type.as_str() {
-            "audio" if spec.audio.is_some() && !is_listed => {}
+            "audio" if spec.audio.is_some() && !is_requested => {}
             "audio" if !is_readable || stream.sample_rate() == 0 || stream.channels == 0 => {
                 let problem = format!("{} is empty or cannot be decoded", stream.label());
                 findings.defect(FailureCode::AudioUnreadable, &problem, "it was dropped")?;
@@ -63,7 +65,7 @@ pub fn retain_usable(
     }
     *streams = kept;
     let exists = |track: u8| streams.iter().any(|s| s.codec_type == "audio" && s.number == u16::from(track));
-    match listed.find(|audio| !exists(audio.track)) {
+    match requested_audio.find(|audio| !exists(audio.track)) {
         Some(audio) => {
             Err(Stop::failed(FailureCode::NoSuchTrack, format!("audio track {} is absent or empty", audio.track)))
         }
@@ -90,6 +92,7 @@ pub fn wanted<'a>(
     let mut audio = audio.into_iter();
     let mut wanted = Vec::new();
     for mut stream in streams {
+        // These are the ways to write the stream, in order of preference.
         let roles = match stream.codec_type.as_str() {
             _ if stream.index == video.index => {
                 let enabled = stream.disposition.iter().filter(|(_, value)| **value == 1);
@@ -172,6 +175,7 @@ pub fn negotiate(
         // role, so that a file with hundreds of attached fonts does not take hundreds of runs.
         let mut verdicts: Vec<(Track, Result<(), String>)> = Vec::new();
         for wanted in wanted {
+            // Keep the first role that ffmpeg accepts. `error` stays set only if it accepts none.
             let mut error = None;
             for track in wanted.roles.iter().map(|role| wanted.track(role)) {
                 let remembered =
@@ -200,6 +204,8 @@ pub fn negotiate(
         try_mux(&tracks)?.map_err(|error| error.into_stop(FailureCode::MuxFailed))?;
     }
     for wanted in wanted {
+        // Warn about tracks that the user may expect to be re-encoded: audio that the spec does not name, and extra
+        // video.
         let is_copied = |track: &Track| match &track.role {
             Role::Audio(audio) => audio.codec == AudioCodec::Copy && !wanted.is_required,
             role => *role == Role::Other && wanted.stream.is_video(),

@@ -122,17 +122,17 @@ impl Properties {
 
 /// Returns an HDR display's chromaticities in units of 1/50,000, and then its luminance range in 1/10,000 cd/m².
 fn mastering_display(data: &SideData) -> Option<[u64; 10]> {
-    let value = |name: String, unit: u64| {
+    let rounded_value = |name: String, unit: u64| {
         let (num, den) = ratio(data.get(&name)?.as_str()?)?;
         (u64::from(num) * unit + u64::from(den / 2)).checked_div(den.into())
     };
     let mut values = Vec::new();
     for point in ["green", "blue", "red", "white_point"] {
-        values.push(value(format!("{point}_x"), 50_000)?);
-        values.push(value(format!("{point}_y"), 50_000)?);
+        values.push(rounded_value(format!("{point}_x"), 50_000)?);
+        values.push(rounded_value(format!("{point}_y"), 50_000)?);
     }
     for bound in ["max", "min"] {
-        values.push(value(format!("{bound}_luminance"), 10_000)?);
+        values.push(rounded_value(format!("{bound}_luminance"), 10_000)?);
     }
     values.try_into().ok()
 }

@@ -110,7 +110,7 @@ impl Machine {
         if folders.is_empty() {
             return None;
         }
-        let mut unmatched = listed.to_vec();
+        let mut unmatched_rows = listed.to_vec();
         let mut gpus = Vec::new();
         let mut failures = Vec::new();
         for folder in folders {
@@ -127,10 +127,12 @@ impl Machine {
                 (Some(listed), Some(own)) => listed == own,
                 _ => row.model == gpu.model,
             };
-            let row = match unmatched.iter().position(is_same) {
-                Some(position) => unmatched.remove(position),
+            let row = match unmatched_rows.iter().position(is_same) {
+                Some(position) => unmatched_rows.remove(position),
                 None => gpu.clone(),
             };
+
+            // Number the GPU among all that were ever `seen`, so that losing one does not renumber the others.
             let index = seen.iter().filter(|seen_folder| **seen_folder < folder).count();
             seen.insert(folder);
             gpus.push(Gpu { index, device: gpu.device, uuid: gpu.uuid.or(row.uuid), ..row });

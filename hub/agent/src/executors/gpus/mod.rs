@@ -118,8 +118,8 @@ impl Inventory {
             gpus = selection::visible(&gpus, variable, &mut findings);
         }
         let mut gpus = selection::alike(gpus, self.declared(), &mut findings);
-        let before = lock(&self.offered).clone();
-        selection::keep_numbers(&mut gpus, &before);
+        let offered_before = lock(&self.offered).clone();
+        selection::keep_numbers(&mut gpus, &offered_before);
         if !gpus.is_empty() && isolation == Some(Isolation::Landlock) && machine.has_token_argument {
             gpus.clear();
             findings.push(Finding::error(
@@ -133,7 +133,7 @@ impl Inventory {
                 Verdict::Passed(_) | Verdict::Skipped(_) => {}
                 // Keep offering the same GPUs as before if the self-test has only timed out. The machine may just be
                 // busy, and withdrawing the GPUs would stop their tasks.
-                Verdict::TimedOut if gpus == before => {}
+                Verdict::TimedOut if gpus == offered_before => {}
                 Verdict::TimedOut | Verdict::Failed(..) => gpus.clear(),
             }
             findings.push(verdict.into());
@@ -168,6 +168,8 @@ impl Inventory {
                 "check that `nvidia-smi` works for the agent's user; after a driver upgrade, reboot",
             )),
         }
+
+        // Where the driver lists no GPUs in `/proc`, rely on `nvidia-smi` alone.
         machine.accessible(&probe.listed, &mut probe.seen, findings).or(listed.ok()).unwrap_or_default()
     }
 }

@@ -175,9 +175,11 @@ impl<'a> Batch<'a> {
 
     /// Runs the calls from the current one on, until the batch ends.
     fn run_in(&mut self, process: &mut Process) -> Result<(), Stop> {
-        let started = if process.job.is_none() { self.await_start(process) } else { Ok(()) };
+        // A process that has not had a job yet is still starting up.
+        let readiness = if process.job.is_none() { self.await_start(process) } else { Ok(()) };
         let start = Instant::now();
-        let served = started.and_then(|()| {
+        let served = readiness.and_then(|()| {
+            // Discard what the worker has used before this batch.
             process.worker.take_usage();
             self.serve(process)
         });
@@ -247,6 +249,7 @@ impl<'a> Batch<'a> {
 
     /// Tells a job, once for each worker, that it writes files which are not outputs.
     fn report_discarded(&mut self, process: &mut Process) -> Result<(), Fault> {
+        // `process.files` lists the files from before the job's first call. It is `None` once the job has been told.
         let Some(before) = &process.files else { return Ok(()) };
         let after = files::list(&process.worker.workspace);
         let written = after.difference(before).map(|(path, ..)| path);
@@ -278,15 +281,15 @@ impl<'a> Batch<'a> {
         let job = Some((self.lease.job, self.payload.spec));
         let calls = &self.calls[usize::from(self.earlier.count)..];
         let task = self.lease.shard + u32::from(self.earlier.count);
-        let first = calls[0].pickle.start;
-        let end = calls[calls.len() - 1].pickle.end;
+        let items_start = calls[0].pickle.start;
+        let items_end = calls[calls.len() - 1].pickle.end;
         // Small items are sent with the request. The worker asks for larger ones itself.
         let mut items = None;
-        if let Some(bytes) = end.checked_sub(first)
+        if let Some(bytes) = items_end.checked_sub(items_start)
             && bytes <= READ_BYTES_MAX
         {
             let mut buffer = vec![0; bytes as usize];
-            self.spec.items.read(first, &mut buffer, self.capture.host.blobs())?;
+            self.spec.items.read(items_start, &mut buffer, self.capture.host.blobs())?;
             items = Some(buffer);
         }
         let is_new_job = process.job != job;
@@ -330,6 +333,8 @@ impl<'a> Batch<'a> {
             if attempt_of(self.capture.host)?.is_batch_final() {
                 return self.refuse_next(process);
             }
+
+            // The call has succeeded and another follows, so add it to the batch's earlier calls.
             self.sums = CallSums { earlier: self.sums.earlier + self.sums.last, ..CallSums::default() };
             self.earlier = EarlierCalls {
                 count,
@@ -350,8 +355,8 @@ impl<'a> Batch<'a> {
 
     /// Serves the worker's reads until it has sent the record of the next call.
     fn receive_call(&mut self, process: &mut Process, cutoff: Cutoff) -> Result<Outcome, Interruption> {
-        let last_call_has_read = std::mem::take(&mut self.has_read);
-        if !last_call_has_read && self.earlier.count > 0 {
+        let previous_call_has_read = std::mem::take(&mut self.has_read);
+        if !previous_call_has_read && self.earlier.count > 0 {
             process.coalesce_replies(self.calls.len() as u32 - u32::from(self.earlier.count));
         }
         let mut deadline = Instant::now() + self.time_limit;
@@ -378,6 +383,8 @@ impl<'a> Batch<'a> {
                     self.suspects_leftovers = true;
                     continue;
                 }
+
+                // These two have a body, which is read below.
                 Tag::Note | Tag::Read if bytes <= MESSAGE_BYTES_MAX => {}
                 _ => return Err(Interruption::InvalidReply),
             }
@@ -425,6 +432,8 @@ impl<'a> Batch<'a> {
     fn read(&self, request: &[u8]) -> Result<Option<Vec<u8>>, Interruption> {
         let (name, offset, length): (String, u64, u64) =
             serde_json::from_slice(request).map_err(|_| Interruption::InvalidReply)?;
+
+        // `name` is "function", "items", the digest of one of the job's objects, or a job whose result is an argument.
         let object = name.parse::<Digest>().ok().filter(|digest| self.spec.objects.contains(digest));
         let argument = self.spec.argument_jobs.iter().zip(&self.payload.arguments).find(|(job, _)| **job == name);
         let object = object.or(argument.map(|(_, digest)| *digest)).map(Source::Blob);

@@ -49,6 +49,7 @@ pub fn copy(
     let folder = Arc::new(folder);
     let mut files = Vec::new();
     for Found { entry, source, is_declared } in found {
+        // The copies are simply numbered. `entry` keeps the real path.
         let path = files.len().to_string();
         let bytes = entry.bytes();
         let mut copy = File::create_new(folder.path().join(&path)).map_err(unwritable)?;

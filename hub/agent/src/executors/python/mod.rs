@@ -139,6 +139,7 @@ impl Executor for Calls {
         python::Python.version()
     }
 
+    /// Downloads the pickled item of the task's first call, if the items are in a blob.
     fn prefetch(&self, payload: &[u8], _: u32, blobs: &ShardBlobs) -> Result<(), Stop> {
         let payload = Payload::decode(payload).ok_or(Stop::BadPayload)?;
         let spec = self.spec(&payload, blobs)?;
@@ -159,6 +160,7 @@ impl Executor for Calls {
         self.warm.retire(group);
     }
 
+    /// Runs a batch of calls in a warm or a new worker, and returns its encoded result.
     fn run(&self, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
         let payload = Payload::decode(payload).ok_or(Stop::BadPayload)?;
         let spec = self.spec(&payload, host.blobs())?;

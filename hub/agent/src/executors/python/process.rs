@@ -116,6 +116,7 @@ impl Process {
             if contents.len() <= BUFFER_BYTES {
                 bytes.extend_from_slice(contents);
             } else {
+                // Send what has been gathered, and then the large message without copying it.
                 self.worker.send(&std::mem::take(&mut bytes), deadline, observer)?;
                 self.worker.send(contents, deadline, observer)?;
             }
@@ -141,7 +142,8 @@ impl Process {
         observer: &mut dyn Observer,
     ) -> Result<bool, Halt> {
         loop {
-            // The clock has to be read before the socket is examined.
+            // Read the clock first. Otherwise a message could arrive between the two checks, just before the cutoff,
+            // and the worker would wrongly count as silent.
             let has_passed = cutoff.has_passed();
             if !self.unread.is_empty() || !self.worker.is_silent() {
                 return Ok(false);

@@ -77,6 +77,8 @@ impl Warm {
         loop {
             let loaded = self.0.take(|(idle_key, process)| idle_key.matches(key) && process.job == Some(job));
             let (_, mut process) = loaded.or_else(|| self.0.take(|(idle_key, _)| idle_key.matches(key)))?;
+
+            // A process that is dead, or whose software is damaged, is dropped, and the next is tried.
             if process.interpreter.is_intact() && process.wake() {
                 return Some(process);
             }
@@ -90,7 +92,8 @@ impl Warm {
         }
     }
 
-    /// Keeps the newest processes that together fit beside a shard, and that are not on its GPUs. They need no CPUs.
+    /// Retires idle processes to make room for a shard. Keeps the newest that together fit in the `room` that the shard
+    /// leaves, and that are not on its GPUs. An idle process needs no CPUs.
     pub fn make_room(&self, Placement { mut room, gpus, .. }: Placement) {
         self.0.retain(|(key, process), _| {
             let held = Resources { cpus: 0, ..key.reserved };
@@ -119,7 +122,8 @@ fn retire_unless(stays: bool, process: &mut Process) -> bool {
     stays
 }
 
-/// Whether a process is alive, is really idle and has not been idle for too long.
+/// Returns whether an unused process may be kept: it is alive, has not waited too long, and uses next to no CPU. That
+/// last check is waived for the first `SETTLE_TIME`.
 fn may_stay(process: &mut Process, idle: Duration) -> bool {
     let deadline = Instant::now() + MEASURE_DEADLINE;
     let mut check_deadline = || if Instant::now() < deadline { Ok(()) } else { Err(Stop::Cancelled) };

@@ -218,7 +218,8 @@ fn enter_private_network() -> io::Result<()> {
     let up = (libc::IFF_UP as u32).to_ne_bytes();
     let kind = libc::RTM_NEWLINK.to_ne_bytes();
     let flags = (libc::NLM_F_REQUEST as u16).to_ne_bytes();
-    // A `nlmsghdr` and an `ifinfomsg`, of 16 bytes each.
+    // The request has 32 bytes. A `nlmsghdr` has the length, the type, the flags, and a zero sequence number and port.
+    // An `ifinfomsg` has a zero family and type, the interface, its new flags, and the mask of the flags to change.
     let request: [&[u8]; 8] = [&32u32.to_ne_bytes(), &kind, &flags, &[0; 8], &[0; 4], &loopback_index, &up, &up];
     rustix::io::write(rustix::net::socket(AddressFamily::NETLINK, SocketType::RAW, None)?, &request.concat())?;
     Ok(())

@@ -135,6 +135,7 @@ fn add_image(folder: &Path, into: &Path) -> io::Result<()> {
         let target = into.join(entry.file_name());
         let kind = entry.file_type()?;
         match target.symlink_metadata() {
+            // Merge into a folder of the new root itself. Anything else that exists, such as a mount, takes precedence.
             Ok(existing) if existing.is_dir() && existing.dev() == device && kind.is_dir() => {
                 add_image(&source, &target)?
             }

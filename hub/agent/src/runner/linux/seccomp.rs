@@ -123,6 +123,8 @@ pub fn apply(allowed: Allowed) -> Result<(), seccompiler::Error> {
     let when = |argument, operator, value| SeccompRule::new(vec![condition(argument, operator, value)?]);
     let always = |calls: &[i64]| BTreeMap::from_iter(calls.iter().map(|call| (*call, Vec::new())));
     let new_user = libc::CLONE_NEWUSER as u64;
+
+    // `rules` lists what is denied. A call is denied if any of its rules matches, or always if it has none.
     let mut rules = always(DENIED);
     if allowed.tracing {
         rules.remove(&libc::SYS_ptrace);
@@ -146,6 +148,7 @@ pub fn apply(allowed: Allowed) -> Result<(), seccompiler::Error> {
         deny(calls, if allowed.permissions == Permissions::Ignored { 0 } else { libc::EPERM })?;
     }
     if !allowed.pinning {
+        // With an error number of 0, the call does nothing but appears to succeed.
         deny(always(&[libc::SYS_sched_setaffinity]), 0)?;
     }
     if allowed.internet_sockets || allowed.unix_sockets {
@@ -203,6 +206,7 @@ fn setuid_rules(allowed: Allowed) -> Result<BTreeMap<i64, Vec<SeccompRule>>, sec
         }
         for &(call, mode_argument) in OPENING {
             for flags in [libc::O_CREAT, libc::O_TMPFILE] {
+                // These calls take their flags just before the mode, which matters only if they create a file.
                 let conditions = vec![has_bits(mode_argument - 1, flags as u32)?, has_bits(mode_argument, bits)?];
                 rules.entry(call).or_default().push(SeccompRule::new(conditions)?);
             }
@@ -214,7 +218,8 @@ fn setuid_rules(allowed: Allowed) -> Result<BTreeMap<i64, Vec<SeccompRule>>, sec
 /// Installs a filter under which the matching calls do nothing, and return `errno`. With 0, they appear to succeed.
 fn deny(mut rules: BTreeMap<i64, Vec<SeccompRule>>, errno: i32) -> Result<(), seccompiler::Error> {
     if cfg!(target_arch = "x86_64") {
-        // The x32 ABI offers the same calls with this bit set, some of them under numbers of their own.
+        // The x32 ABI offers the same calls with this bit set, some of them under the numbers 512 to 547. Deny those
+        // too, or they would bypass the filter.
         const X32: i64 = 1 << 30;
         let aliases: Vec<i64> = rules.keys().copied().chain(512..=547).collect();
         rules.extend(aliases.into_iter().map(|call| (call | X32, Vec::new())));

@@ -107,6 +107,7 @@ impl Finished {
         self.value = None;
         self.result = not_stored(self.result, refusal);
         match self.upload_all() {
+            // Even the logs were refused, so report the result without them.
             Err(fault) if is_refusal(&fault) => Ok(self.result.encode()),
             uploaded => uploaded,
         }
@@ -140,7 +141,8 @@ impl Finished {
         Ok(TaskResult { outputs, ..self.result.clone() }.encode())
     }
 
-    /// Uploads some pieces as one blob, and notes in each where it is.
+    /// Uploads some pieces as one blob, and notes in each where it is. `uploaded` collects the digests of this result's
+    /// blobs.
     fn store(&self, mut pieces: Vec<&mut Piece<'_>>, uploaded: &mut BTreeSet<Digest>) -> Result<(), Fault> {
         let (mut digest, mut upload) = match &mut pieces[..] {
             // A single file is uploaded in place, without a copy.
@@ -199,6 +201,7 @@ impl Finished {
         });
         let mut entries = Vec::from_iter(self.outputs.drain(..).map(|output| output.entry));
         for entry in &mut entries {
+            // Every entry has a piece, even a folder or a link, so its place has to be consumed.
             let place = next_place();
             if let EntryKind::File { digest, stored, .. } = &mut entry.kind {
                 (*digest, *stored) = place;

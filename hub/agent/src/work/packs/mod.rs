@@ -71,6 +71,7 @@ impl Packs {
     }
 
     /// Returns a pack that is full or due, or to which nothing more can be added. Call [`Packs::uploaded`] afterwards.
+    /// `has_more` says whether a job has other shards on this agent, whose results could join its pack.
     pub fn take_ready(&mut self, now: Instant, has_more: impl Fn(JobId) -> bool) -> Option<(JobId, Vec<Member>)> {
         let (job, waiting) = self.jobs.iter_mut().find(|(job, waiting)| {
             let is_ready = |due| due <= now || waiting.bytes >= FULL_BYTES || !has_more(**job);

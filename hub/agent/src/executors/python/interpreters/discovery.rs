@@ -76,21 +76,21 @@ impl Python {
             return Err(error(format!("is {implementation} {major}.{minor}; expected CPython 3.{oldest} or later")));
         }
         let base_readable = readable::installation(&base_prefix.join("bin"));
-        let mut own = base_readable.clone();
+        let mut own_readable = base_readable.clone();
         if let Some(bin) = Path::new(&executable).parent() {
-            own.extend(readable::installation(bin));
+            own_readable.extend(readable::installation(bin));
         }
-        own.extend(readable::for_program(executable.clone().into()));
+        own_readable.extend(readable::for_program(executable.clone().into()));
         // Of the entries of `sys.path`, grant only the package folders. Others can be the source trees of editable
         // installs, which may hold secrets. Clients send such code with their jobs instead.
-        own.extend(
+        own_readable.extend(
             path.into_iter().filter(|entry| entry.ends_with("site-packages") || entry.ends_with("dist-packages")),
         );
         Ok(Python {
             version: format!("{major}.{minor}"),
             stamp: Stamp::of(&executable),
             executable,
-            readable: own,
+            readable: own_readable,
             base_readable,
         })
     }
@@ -142,6 +142,8 @@ impl Pythons {
             }
         }
         let pythons = Pythons { named: programs.into(), ..Pythons::on(&Pythons::default().search_path) };
+
+        // Probing a program on a mount that does not respond would hang, so skip the check.
         if !programs.iter().all(|program| mounts::responds(program)) {
             return Ok(pythons);
         }
@@ -180,6 +182,7 @@ impl Pythons {
         };
         let mut probed = self.probed.get(&programs, |all, age| all.iter().all(|one| is_current(one, age)), probe_all);
 
+        // Reject each interpreter whose version an earlier one has.
         for (index, program) in programs.into_iter().enumerate() {
             let Ok(Python { version, .. }) = &probed[index] else { continue };
             if let Some(Python { executable, .. }) =
@@ -206,6 +209,8 @@ impl Pythons {
         }
         let candidates = Vec::from_iter(paths.iter().filter(|uv| uv.exists()).flat_map(std::path::absolute));
         let works = |uv: &&PathBuf| tool::run(tool::command(uv).arg("--version"), PROBE_TIME_MAX).is_ok();
+
+        // The first candidate that works is cached. If none does, they are tried again after `RETRY_INTERVAL`.
         self.uv.get(
             &candidates,
             |uv, age| uv.is_some() || age < RETRY_INTERVAL,

@@ -105,6 +105,8 @@ impl Interpreters {
             .uv(&pythons)
             .ok_or_else(|| Stop::failed(FailureCode::UvNotFound, "this agent does not have uv"))?;
         let packages = Vec::from_iter(std::collections::BTreeSet::from_iter(packages.iter().cloned()));
+
+        // A change to the interpreter or to uv's settings gives another cache key, and so a new environment.
         let tools = Digest::of(&encode(&(version, &python.executable, python.stamp, Settings::read())));
         let key = (project, Recipe::Wheels { tools, packages: packages.clone() });
         let installed = self
