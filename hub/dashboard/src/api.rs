@@ -185,6 +185,7 @@ impl Api {
         request.headers_mut().insert(header::AUTHORIZATION, self.key.clone());
         *request.extensions_mut() = self.context.clone();
         let Ok(mut response) = self.node.api.clone().oneshot(request).await;
+        // The API runs in this process, and attaches its `Problem` to the response, so the body need not be parsed.
         match response.extensions_mut().remove::<Problem>() {
             Some(problem) => Err(problem),
             None if response.status().is_client_error() || response.status().is_server_error() => {

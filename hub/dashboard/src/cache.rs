@@ -35,6 +35,7 @@ impl ResponseCache {
             entries.retain(|_, entry| now < entry.expires);
         }
         if entries.len() < ENTRIES_MAX {
+            // The longer a request took, the longer its response stays in the cache.
             let expires = started + ((now - started) * TTL_FACTOR).min(TTL_MAX);
             entries.insert(key, Entry { expires, body });
         }

@@ -46,6 +46,7 @@ pub fn time_series(title: &str, note: String, values: &[f64], data: &Table) -> M
     let mut newest_first = values.iter().rev();
     for minutes_ago in 0..values.len().max(MINUTES_MIN) {
         let end = -(minutes_ago as f64);
+        // A bar is `[from, to, height]`. Minutes before the first value get an empty one.
         bars.push([end - 1.0, end, *newest_first.next().unwrap_or(&0.0)]);
     }
     let x_label = "Minutes relative to now".into();

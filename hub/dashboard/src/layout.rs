@@ -52,6 +52,7 @@ pub fn page(session: &Session, page: Page<'_>) -> Response {
             }
             span class="log-index" title={ "Log index on node " (session.version.node) } {
                 @if is_live {
+                    // Both states are rendered. The browser shows the one that fits its connection to the hub.
                     span class="status live" { "Live" }
                     span class="status warn" role="status" { "Waiting for the hub" }
                 } @else {

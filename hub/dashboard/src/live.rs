@@ -66,15 +66,16 @@ struct OpenPage {
 }
 
 impl OpenPage {
-    /// Returns `None` if the API key has reached [`STREAMS_PER_KEY_MAX`].
+    /// Counts one more live page for the API key with the ID `key`, until the result is dropped. Returns `None` if the
+    /// key has reached [`STREAMS_PER_KEY_MAX`].
     fn new(site: Arc<Site>, key: String) -> Option<OpenPage> {
-        let mut open = site.throttle.open();
-        let count = open.entry(key.clone()).or_insert(0);
+        let mut pages_by_key = site.throttle.open();
+        let count = pages_by_key.entry(key.clone()).or_insert(0);
         if *count >= STREAMS_PER_KEY_MAX {
             return None;
         }
         *count += 1;
-        drop(open);
+        drop(pages_by_key);
         site.throttle.open_count.fetch_add(1, Ordering::Relaxed);
         Some(OpenPage { site, key })
     }
@@ -83,11 +84,11 @@ impl OpenPage {
 impl Drop for OpenPage {
     fn drop(&mut self) {
         self.site.throttle.open_count.fetch_sub(1, Ordering::Relaxed);
-        let mut open = self.site.throttle.open();
-        if let Some(count) = open.get_mut(&self.key) {
+        let mut pages_by_key = self.site.throttle.open();
+        if let Some(count) = pages_by_key.get_mut(&self.key) {
             *count -= 1;
             if *count == 0 {
-                open.remove(&self.key);
+                pages_by_key.remove(&self.key);
             }
         }
     }
@@ -115,8 +116,8 @@ pub async fn stream(State(site): State<Arc<Site>>, session: Session) -> PageResu
         applied.mark_unchanged();
         progress.mark_unchanged();
         sleep(page.site.throttle.interval()).await;
-        // Use `borrow`, which does not mark the events of the sleep as seen. The page may refresh from a cached
-        // response that lacks them, so they have to trigger one more refresh.
+        // Events that arrived during the sleep must trigger one more refresh, because this one may be served from a
+        // cached response that lacks them. So use `borrow`, which does not mark them as seen.
         let index = applied.borrow().0;
         Some((Ok::<_, Infallible>(Event::default().data(index.to_string())), (applied, progress, page)))
     });

@@ -152,6 +152,7 @@ pub async fn change_settings(State(node): State<Arc<Site>>, session: Session, fo
     let mut response = Redirect::to(&local_path(form.get("back"))).into_response();
     for (field, cookie) in [("theme", "forge-theme"), ("project", &Cookies::of(&session.version).project)] {
         if let Some(value) = form.find(field) {
+            // Any other character could inject attributes into the cookie, so such a value clears the setting.
             let value = if value.bytes().all(|b| b.is_ascii_alphanumeric()) { value } else { "" };
             set_cookie(&node, &mut response, cookie, value, Some(SETTINGS_MAX_AGE_S));
         }

@@ -82,8 +82,13 @@ Examples:
     },
 }
 
-/// Describes a backup, followed by `fields` in JSON and by `lines` otherwise.
-fn report(global: &Global, backup: &Backup, fields: Value, lines: &[(&str, String)]) -> Result<(), Failure> {
+/// Prints a summary of a backup. JSON output also gets `extra_fields`, and text output gets `extra_lines`.
+fn report(
+    global: &Global,
+    backup: &Backup,
+    extra_fields: Value,
+    extra_lines: &[(&str, String)],
+) -> Result<(), Failure> {
     let mut blobs = 0;
     let mut blob_bytes = 0;
     for object in backup.objects()? {
@@ -99,7 +104,7 @@ fn report(global: &Global, backup: &Backup, fields: Value, lines: &[(&str, Strin
             "backup": path, "cluster": cluster, "node": node, "time": time, "last_index": last_index, "head": head,
             "blobs": blobs, "blob_bytes": blob_bytes,
         });
-        for (name, value) in fields.as_object().into_iter().flatten() {
+        for (name, value) in extra_fields.as_object().into_iter().flatten() {
             document[name] = value.clone();
         }
         output::json(&document);
@@ -114,7 +119,7 @@ fn report(global: &Global, backup: &Backup, fields: Value, lines: &[(&str, Strin
             ("head", head.clone()),
             ("blobs", format!("{blobs} ({})", bytes(blob_bytes))),
         ];
-        output::lines(&[&summary[..], lines].concat());
+        output::lines(&[&summary[..], extra_lines].concat());
     }
     if let Some(damage) = &backup.manifest.damaged_records {
         output::warn(&format!("the backup lacks records of finished jobs that {node} had lost: {damage}"));
@@ -137,9 +142,9 @@ pub async fn create(session: &Session, dir: &Path, keep: Option<NonZeroUsize>, l
     let folder = BackupFolder::lock(dir)?;
     let mut downloads = Downloads::default();
     let outcome = take(session, &folder, local, &mut downloads).await;
-    let (backup, lost) = outcome.inspect_err(|_| drop(folder.discard()))?;
+    let (backup, lost_blobs) = outcome.inspect_err(|_| drop(folder.discard()))?;
     let backup = folder.publish(backup)?;
-    let is_complete = lost.is_empty() && backup.manifest.is_intact();
+    let is_complete = lost_blobs.is_empty() && backup.manifest.is_intact();
     let mut deleted = 0;
     let mut lines =
         vec![("downloaded", format!("{} ({})", counted(downloads.count, "object"), bytes(downloads.bytes)))];
@@ -152,18 +157,19 @@ pub async fn create(session: &Session, dir: &Path, keep: Option<NonZeroUsize>, l
         "downloaded": downloads.count, "downloaded_bytes": downloads.bytes, "backups_deleted": deleted,
     });
     report(&session.global, &backup, fields, &lines)?;
-    let Some(first_lost) = lost.first() else {
+    let Some(first_lost) = lost_blobs.first() else {
         return Ok(if backup.manifest.is_intact() { 0 } else { VERIFICATION });
     };
     let detail = format!(
         "the backup lacks {} that the cluster has lost, among them {first_lost}",
-        counted(lost.len() as u64, "blob")
+        counted(lost_blobs.len() as u64, "blob")
     );
     Err(Failure::new(VERIFICATION, "backup_incomplete", detail)
         .with_fix("upload the lost files again or delete them, then repeat this command"))
 }
 
-/// Takes backups until one has all its objects, apart from those that the cluster has lost, which it returns.
+/// Takes a backup, and starts over if objects were deleted before they could be downloaded. Returns the backup and the
+/// objects that it lacks because the cluster has lost them.
 async fn take(
     session: &Session,
     folder: &BackupFolder,
@@ -171,7 +177,8 @@ async fn take(
     downloads: &mut Downloads,
 ) -> Result<(Backup, BTreeSet<Digest>), Failure> {
     let query = if local { "?consistency=local" } else { "" };
-    // This check comes first because it can take long, and the node keeps deleted blobs only while it serves a backup.
+    // Looking for corrupt objects can take long, so do it before requesting the backup. The node keeps deleted blobs
+    // only while it serves a backup, and a pause before the downloads could let them disappear.
     let corrupt = folder.corrupt_objects()?;
     if !corrupt.is_empty() {
         let found = counted(corrupt.len() as u64, "corrupt object");
@@ -207,6 +214,7 @@ async fn download(
 ) -> Result<BTreeSet<Digest>, Failure> {
     let is_stored = |object: &Object| backup.has(object) && !corrupt.contains(&object.digest);
     let wanted = backup.objects()?.filter(|object| !object.as_ref().is_ok_and(is_stored));
+    // Returns the object's digest and size, or no size if the cluster no longer has the object.
     let fetch = async |object: Result<Object, BackupError>| {
         let digest = object?.digest;
         let file = backup.object_path(&digest);
@@ -240,6 +248,7 @@ async fn download(
     Ok(gone)
 }
 
+/// Checks a backup by restoring it into a temporary directory.
 pub fn verify(global: &Global, path: &Path) -> CommandResult {
     init_logging("error", global.verbose);
     let backup = Backup::open(path)?;
@@ -280,8 +289,11 @@ pub fn restore(global: &Global, path: &Path, data: &Path, settings: Settings, al
     if restored.had_object_store {
         output::warn("blobs are now on this node's disk; add `[blobs]` to node.toml once the old cluster is gone");
     }
-    let agents = "then, on each agent, if the address has changed:".into();
-    output::next_steps(global.format, &[run_command(data), agents, format!("forge agent run --data DIR --hub {hub}")]);
+    let agents_heading = "then, on each agent, if the address has changed:".into();
+    output::next_steps(
+        global.format,
+        &[run_command(data), agents_heading, format!("forge agent run --data DIR --hub {hub}")],
+    );
     Ok(0)
 }
 

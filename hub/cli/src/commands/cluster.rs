@@ -178,7 +178,7 @@ async fn remove(session: &Session, node: &str, force: bool) -> Result<Body<NodeR
             .await
     };
     // Repeat the request for as long as the hub rejects it because files are still being copied.
-    let removed = loop {
+    let removal_result = loop {
         match client.json(Request::delete(&url)).await {
             Err(forge_client::Error::Problem(problem)) if problem.more.get("syncing") == Some(&true.into()) => {
                 show_copying(&mut progress, &fetch_status().await?)
@@ -187,7 +187,7 @@ async fn remove(session: &Session, node: &str, force: bool) -> Result<Body<NodeR
         }
     };
     // The node stays a member until it has handed over its files.
-    while removed.is_ok() && !force {
+    while removal_result.is_ok() && !force {
         match fetch_status().await {
             Ok(cluster) if cluster.members.iter().all(|member| member.id != node) => break,
             Ok(cluster) => show_copying(&mut progress, &cluster),
@@ -203,7 +203,7 @@ async fn remove(session: &Session, node: &str, force: bool) -> Result<Body<NodeR
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     progress.clear();
-    Ok(removed?)
+    Ok(removal_result?)
 }
 
 /// Shows the progress of the node that has the most left to copy.

@@ -25,6 +25,7 @@ For a release with the same cluster format, restart the nodes one at a time inst
 const NODES: &[Column<NodeReleases>] =
     &[field!("NODE", id), field!("RUNNING", running), field!("INSTALLED", installed)];
 
+/// Checks that the nodes are ready and, unless `is_dry_run`, upgrades the cluster and waits for them to restart.
 pub async fn run(session: &Session, is_dry_run: bool) -> CommandResult {
     // If the user will be asked to confirm, the first request must not start the upgrade.
     let only_checks = is_dry_run || is_interactive(session.global.yes);

@@ -78,6 +78,7 @@ pub fn run(global: &Global, verb: Verb) -> CommandResult {
             output::object(global.format, &view, DETAILS);
         }
         Verb::Use { name } => {
+            // Fails if there is no such context.
             contexts.named(&name)?;
             Contexts::change(|contexts| {
                 contexts.current = Some(name);
@@ -127,8 +128,8 @@ fn set_urls(global: &Global, contexts: &Contexts) -> Result<(), Failure> {
             .with_fix("run `forge context set NAME --url URL --key KEY`"));
     };
     let urls = global.url.iter().map(|url| url.trim_end_matches('/').to_owned()).collect();
-    let moved = Context { urls, discovered: Vec::new(), ..contexts.named(&name)?.clone() };
-    Contexts::change(|contexts| contexts.contexts.insert(name.clone(), moved).is_some())?;
+    let updated_context = Context { urls, discovered: Vec::new(), ..contexts.named(&name)?.clone() };
+    Contexts::change(|contexts| contexts.contexts.insert(name.clone(), updated_context).is_some())?;
     output::note(global.format, &format!("context \"{name}\" now uses {}", global.url.join(", ")));
     Ok(())
 }

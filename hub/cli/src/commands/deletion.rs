@@ -45,7 +45,7 @@ pub async fn jobs(session: &Session, targets: &[String], with_inputs: bool) -> C
     // `jobs` has one entry for each job or group to delete. A group's entry is the summary row that stands for it in
     // job lists.
     let mut jobs: Vec<Body<Job>> = Vec::new();
-    let mut files = Vec::new();
+    let mut job_inputs = Vec::new();
     let mut seen = BTreeSet::new();
     for id in targets.iter().filter(|id| seen.insert(*id)) {
         if !ids::is_group(id) {
@@ -57,7 +57,7 @@ pub async fn jobs(session: &Session, targets: &[String], with_inputs: bool) -> C
                 }
                 found => found?,
             };
-            files.extend(job.inputs.clone());
+            job_inputs.extend(job.inputs.clone());
             let goes_with_group = job.group.as_ref().is_some_and(|group| targets.contains(&group.id));
             if !goes_with_group {
                 jobs.push(job);
@@ -67,7 +67,7 @@ pub async fn jobs(session: &Session, targets: &[String], with_inputs: bool) -> C
         jobs.extend(group::row(client, id).await?.data);
         if with_inputs {
             for member in client.list::<Job>(&format!("/v1/jobs?group={id}"), usize::MAX).await?.data {
-                files.extend(get(&member.id).await?.into_inner().inputs);
+                job_inputs.extend(get(&member.id).await?.into_inner().inputs);
             }
         }
     }
@@ -85,6 +85,7 @@ pub async fn jobs(session: &Session, targets: &[String], with_inputs: bool) -> C
         client.select_project(&job.project);
     }
 
+    // Ask for confirmation, saying what will be deleted.
     let mut job_names = join(jobs.iter().take(NAMED_JOBS_MAX), ", ", |job| match &job.name {
         _ if job.collapsed().is_some() => group::describe(job),
         Some(name) => format!("{} \"{name}\"", job.id),
@@ -93,7 +94,7 @@ pub async fn jobs(session: &Session, targets: &[String], with_inputs: bool) -> C
     if jobs.len() > NAMED_JOBS_MAX {
         job_names += &format!(" and {} more", jobs.len() - NAMED_JOBS_MAX);
     }
-    let stored_inputs = files.iter().filter(|input| input.bytes.is_some());
+    let stored_inputs = job_inputs.iter().filter(|input| input.bytes.is_some());
     let mut inputs: BTreeSet<String> = stored_inputs.clone().map(|input| input.digest.clone()).collect();
     let mut contents = "results, outputs and the files that were submitted with them".to_string();
     if with_inputs {

@@ -42,6 +42,7 @@ const COLUMNS: &[Column<Check>] = &[
     column("REMEDY", |check| check.finding.remedy.clone().unwrap_or_default()),
 ];
 
+/// Checks this machine and its connection to the hub, and prints the findings.
 pub fn run(global: &Global, Options { agent: options }: Options) -> CommandResult {
     let data = options.data.clone();
     let token = options.lifecycle.options(data.as_deref())?.token;
@@ -77,7 +78,7 @@ pub fn run(global: &Global, Options { agent: options }: Options) -> CommandResul
         checks.push(Check { subject: Subject::Clock, finding });
     }
     checks.sort_by_key(|check| check.subject);
-    // Several agents may have the same hub.
+    // Drop duplicate findings, which arise when several agents have the same hub.
     let mut seen = BTreeSet::new();
     checks.retain(|check| seen.insert(check.clone()));
     print(global.format, &checks);

@@ -58,7 +58,8 @@ pub fn command() -> Command {
     let globals: Vec<Arg> = root.get_arguments().filter(|argument| argument.is_global_set()).cloned().collect();
     let template = overview(&root);
     root.help_template(template).mut_subcommands(|command| {
-        // Clap passes a global option down only to commands that have none with its ID, so these hidden copies win.
+        // Keep the global options off each subcommand's help page by giving it hidden copies of them. Clap passes a
+        // global option down only to commands that have none with its ID, so the copies take their place.
         let is_inherited = |global: &&Arg| command.get_arguments().all(|own| own.get_id() != global.get_id());
         let hidden: Vec<Arg> = globals.iter().filter(is_inherited).map(|global| global.clone().hide(true)).collect();
         with_footer(command.args(hidden))
@@ -73,8 +74,8 @@ fn with_footer(mut command: Command) -> Command {
     if let Some(text) = command.get_after_long_help().cloned() {
         command = command.after_long_help(format!("{text}\n\n{GLOBAL_OPTIONS}"));
     }
-    let own = command.get_after_help().map(|text| format!("{}\n\n", text.to_string().trim_end()));
-    command.after_help(own.unwrap_or_default() + GLOBAL_OPTIONS)
+    let existing_footer = command.get_after_help().map(|text| format!("{}\n\n", text.to_string().trim_end()));
+    command.after_help(existing_footer.unwrap_or_default() + GLOBAL_OPTIONS)
 }
 
 #[cfg(test)]

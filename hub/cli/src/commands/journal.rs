@@ -35,6 +35,7 @@ impl Journal {
             lines.split(|byte| *byte == b'\n').filter_map(|line| serde_json::from_slice::<LogEntry>(line).ok());
         let mut text = String::new();
         for event in events {
+            // Opening balances are written once, before the first event and with its date.
             if !self.opening.is_empty() {
                 let date = event.at.split('T').next().unwrap_or_default();
                 text += &format!("{date} * opening balances\n{}\n", std::mem::take(&mut self.opening));
@@ -47,9 +48,11 @@ impl Journal {
     /// Declares the commodity and the accounts that these transactions are the first to use.
     fn declarations(&mut self, transactions: &str) -> String {
         let mut text = String::new();
-        let indented = transactions.lines().filter_map(|line| line.strip_prefix("    ")?.split(' ').next());
-        for account in indented.filter(|word| *word != ";") {
-            // The set is either full or still empty, so the commodity is also declared before the very first account.
+        // An indented line is either a posting, which starts with its account, or a comment, which starts with `;`.
+        let first_words = transactions.lines().filter_map(|line| line.strip_prefix("    ")?.split(' ').next());
+        for account in first_words.filter(|word| *word != ";") {
+            // This holds for an empty set, so the commodity is declared before the first account. It also holds for a
+            // full set, which is cleared to bound memory, after which everything is declared again.
             if self.declared.len().is_multiple_of(DECLARED_MAX) {
                 self.declared.clear();
                 text += "commodity 1.000000 credits\n";

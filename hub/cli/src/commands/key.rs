@@ -82,9 +82,9 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
             if let Some(provider) = &mut provider {
                 *provider = ids::PROVIDER.find(&session.client, provider).await?;
             }
-            let is_of_project = |name: &String| Scope::OF_PROJECT.iter().any(|scope| scope.name() == name);
-            let is_own = project.is_none() && provider.is_none() && scopes.iter().all(is_of_project);
-            let user = if user.is_none() && is_own { Some("self".into()) } else { user };
+            let is_project_scope = |name: &String| Scope::OF_PROJECT.iter().any(|scope| scope.name() == name);
+            let defaults_to_caller = project.is_none() && provider.is_none() && scopes.iter().all(is_project_scope);
+            let user = if user.is_none() && defaults_to_caller { Some("self".into()) } else { user };
             let scopes = if scopes.is_empty() { None } else { Some(scopes) };
             let request = Request::post("/v1/keys", &KeyRequest { project, provider, user, label, scopes, expires_at });
             session.print::<NewKey>(request, &[field!("id", id), field!("key", key)]).await?;
@@ -107,11 +107,12 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
 /// Warns of the keys and jobs that outlast a revoked key.
 async fn warn_of_what_remains(session: &Session, key: &Key) -> Result<(), Failure> {
     let keys = session.client.list::<Key>("/v1/keys?state=active", usize::MAX).await?.data;
-    let created = keys.iter().filter(|other| other.created_with.as_ref() == Some(&key.id));
-    let created =
-        Vec::from_iter(created.map(|key| format!("{} ({})", key.id, key.user_name.as_ref().unwrap_or(&key.label))));
-    if !created.is_empty() {
-        output::warn(&format!("what {} has created stays valid: {}", key.id, some_of(&created, "API key")));
+    let child_keys = keys.iter().filter(|other| other.created_with.as_ref() == Some(&key.id));
+    let child_names = Vec::from_iter(
+        child_keys.map(|child| format!("{} ({})", child.id, child.user_name.as_ref().unwrap_or(&child.label))),
+    );
+    if !child_names.is_empty() {
+        output::warn(&format!("what {} has created stays valid: {}", key.id, some_of(&child_names, "API key")));
     }
     let Some(id) = &key.user else { return Ok(()) };
     let user: User = session.client.json(Request::get(format!("/v1/users/{id}"))).await?;

@@ -120,6 +120,7 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
         Verb::Statement { journal: Some(file), .. } => {
             let last_unreadable = client.json::<Body<Pruning>>(Request::get("/v1/log/pruning")).await?.unreadable_index;
             let mut journal = Journal::default();
+            // Pruned events cannot be exported, so the journal opens with the balances that they left behind.
             if last_unreadable > 0 {
                 let balances = format!("/v1/ledger/accounts?all=true&at={last_unreadable}");
                 let balances = client.list::<AccountBalance>(&balances, usize::MAX).await?.data;

@@ -207,6 +207,7 @@ async fn is_taken(contexts: &Contexts, name: &str) -> bool {
     if context.key.as_ref().is_some_and(|key| !key.starts_with("fk_dev_")) {
         return true;
     }
+    // The context is a dev hub's, so it may be reused unless that hub still responds.
     let Ok(Session { client, .. }) = Session::new(context, Global::default()) else { return false };
     client.set_timeout(Some(DEV_TIMEOUT));
     client.send(Request { retry_for: Duration::ZERO, ..Request::get("/v1/cluster?consistency=local") }).await.is_ok()
@@ -297,6 +298,7 @@ fn start(global: &Global, data: Option<PathBuf>, no_create: bool, mut flags: Run
         Some(data) => data,
         None => team::default_directory()?,
     };
+    // A team's hub always has the cluster name `TEAM`. Any other name means that an operator initialised the node.
     let is_from_init = NodeFile::load(&data).is_ok_and(|file| file.cluster_name != TEAM);
     let is_for_team = !no_create && !is_from_init;
     // A cluster's operator needs to see elections and membership changes. A team's hub logs only warnings, so that the

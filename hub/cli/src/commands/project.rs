@@ -129,7 +129,7 @@ pub struct QuotaChanges {
 }
 
 impl QuotaChanges {
-    /// Returns `quota` with the limits changed whose options were given.
+    /// Returns a copy of `quota` in which each limit that has an option on the command line is replaced.
     fn apply(&self, quota: &QuotaRequest) -> Result<QuotaRequest, Failure> {
         let amount = |text: &str| Ok(text.to_owned());
         Ok(QuotaRequest {
@@ -201,8 +201,8 @@ const QUOTA: &[Column<Quota>] = &[
 /// Lists the limits that differ from the defaults.
 fn overrides(quota: &QuotaRequest) -> String {
     let quota = output::to_json(quota);
-    let set = quota.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null());
-    let listed = output::join(set, ", ", |(name, value)| match value.as_u64() {
+    let overridden_limits = quota.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null());
+    let listed = output::join(overridden_limits, ", ", |(name, value)| match value.as_u64() {
         Some(size) if name.ends_with("_bytes") => format!("{name}={}", bytes(size)),
         _ => format!("{name}={}", text(value)),
     });

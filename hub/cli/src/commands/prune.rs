@@ -57,9 +57,9 @@ pub async fn run(session: &Session, args: Args) -> CommandResult {
         return Ok(0);
     }
     let scope = if status.unreadable_index > status.pruned_index { "after the last upgrade and " } else { "" };
-    let nothing = format!("nothing: no segment ends {scope}before {}", args.older_than);
-    let what = status.prunable.as_ref().map_or(nothing, describe);
-    let mut lines = vec![(if args.dry_run { "would prune" } else { "pruned" }, what)];
+    let nothing_text = format!("nothing: no segment ends {scope}before {}", args.older_than);
+    let pruned_text = status.prunable.as_ref().map_or(nothing_text, describe);
+    let mut lines = vec![(if args.dry_run { "would prune" } else { "pruned" }, pruned_text)];
     if let Some(file) = file {
         lines.push(("export", file));
     }
@@ -114,7 +114,8 @@ async fn export(session: &Session, dir: &Path, prunable: &Prunable) -> Result<(P
     }
     let reason = match report.fault {
         Some(fault) => format!("failed verification at event {}: {}", fault.index, fault.detail),
-        // The export starts earlier if an upgrade kept this node from carrying out the previous pruning.
+        // An export that starts before `first` is accepted. That happens if an upgrade kept this node from carrying out
+        // the previous pruning.
         None if exported_first > first || exported_last != last => {
             format!("has events {exported_first} to {exported_last} instead of {first} to {last}")
         }

@@ -134,13 +134,15 @@ pub fn in_place_of_sbatch_flag(flag: &str) -> Vec<&'static str> {
         "--gpus" => vec!["--gpu"],
         "--output" | "-o" => vec!["--stdout"],
         _ => {
+            // Each counterpart is an example command line, from which the first long flag is taken.
             let lines = counterparts(FLAGS, flag).into_iter();
             lines.filter_map(|line| line.split(' ').find(|word| word.starts_with("--") && *word != "--")).collect()
         }
     }
 }
 
-/// Returns a tip for each command of `forge` or `forge job` that is named `word`, or has a flag of that name.
+/// Returns a tip for each top-level or job command named `word`. If there is none, returns one for each such command
+/// that has a flag of that name.
 fn namesakes(root: &Command, word: &str) -> Vec<String> {
     let job = root.find_subcommand("job").expect("`forge job` exists");
     let mut commands = Vec::new();

@@ -84,9 +84,9 @@ pub fn install_hub(format: Format, name: &Name, data: Option<PathBuf>, addresses
 
     // The team is set up here rather than in the service, which would print the agents' enrolment token to the system
     // journal.
-    let file = hub::settings(&data, &flags)?;
-    let url = file.url().map_err(anyhow::Error::from)?;
-    let set_up = block(team::set_up(&data, file.listen.rest, url.clone()))??;
+    let node_settings = hub::settings(&data, &flags)?;
+    let url = node_settings.url().map_err(anyhow::Error::from)?;
+    let set_up = block(team::set_up(&data, node_settings.listen.rest, url.clone()))??;
     if format.is_json() {
         let agent_command = set_up.map(|set_up| set_up.agent_command);
         output::json(&json!({"service": service.name, "data": data, "url": url, "agent_command": agent_command}));
@@ -106,19 +106,19 @@ pub fn install_agent(format: Format, name: &Name, given: Options) -> CommandResu
     }
     let service = Service::agent(name.name.as_deref())?;
     let installed_data = service.data();
-    let chosen = match &given.data {
+    let chosen_data = match &given.data {
         Some(data) => Some(absolute(data)?),
         None => installed_data.clone(),
     };
-    let lifecycle = given.lifecycle.options(chosen.as_deref())?;
+    let lifecycle = given.lifecycle.options(chosen_data.as_deref())?;
     let token = lifecycle.token.as_ref();
     service::enable_linger()?;
-    let data = match chosen {
+    let data = match chosen_data {
         // When reinstalling, the running service holds the lock on this directory, so use it without trying to lock it.
-        Some(chosen) if Some(&chosen) == installed_data.as_ref() && chosen.exists() => chosen,
-        chosen => {
+        Some(chosen_data) if Some(&chosen_data) == installed_data.as_ref() && chosen_data.exists() => chosen_data,
+        chosen_data => {
             let is_ephemeral = false;
-            agent::data_directory(chosen, is_ephemeral, token)?.path().to_owned()
+            agent::data_directory(chosen_data, is_ephemeral, token)?.path().to_owned()
         }
     };
     if let Some(token) = token
@@ -128,8 +128,8 @@ pub fn install_agent(format: Format, name: &Name, given: Options) -> CommandResu
         return Err(Failure::usage(format!("{} belongs to another hub than the token", data.display()))
             .with_fix("add a second service with `--name NAME`, or run `forge uninstall agent` first"));
     }
-    let needed = given.commands.variable_names(&given.lifecycle.policy());
-    // A mistake in the options must not replace a service that works.
+    let needed_variables = given.commands.variable_names(&given.lifecycle.policy());
+    // Build the configuration only to validate the options, so that a mistake cannot replace a service that works.
     configure(given, &data)?;
 
     let token_file = data.join(TOKEN_FILE);
@@ -142,7 +142,7 @@ pub fn install_agent(format: Format, name: &Name, given: Options) -> CommandResu
         options.push(format!("--drain-timeout={}", humantime::format_duration(DRAIN_TIMEOUT)));
     }
     let role = Role::Agent { drain_timeout: lifecycle.drain_timeout.unwrap_or(DRAIN_TIMEOUT) };
-    let variables = variables(|name| needed.iter().any(|needed| needed == name));
+    let variables = variables(|name| needed_variables.iter().any(|needed| needed == name));
     match installed_data {
         Some(_) => output::note(format, &format!("restarting {}, once it has drained", service.name)),
         None => output::note(format, &format!("starting {}, and waiting for it to connect", service.name)),

@@ -44,11 +44,13 @@ pub fn mark(root: Command) -> Command {
     root.mut_subcommands(|command| mark_command(command, ""))
 }
 
-/// Marks a command and its subcommands. `prefix` is the path of its group followed by a space, or empty.
+/// Labels the unstable ones among a command, its subcommands and their flags in the help. `prefix` is the path of the
+/// parent command followed by a space, or empty.
 fn mark_command(command: Command, prefix: &str) -> Command {
     let path = format!("{prefix}{} ", command.get_name());
     let command = command.mut_subcommands(|inner| mark_command(inner, &path));
-    // A group is marked only if none of its commands is stable.
+    // A command counts as stable if it is listed, is below a listed command, or has a listed command below it. Then
+    // only its flags may need the label.
     let mut stable_paths = STABLE_COMMANDS.iter().map(|stable| format!("{stable} "));
     if stable_paths.any(|stable| path.starts_with(&stable) || stable.starts_with(&path)) {
         return command.mut_args(mark_flag);

@@ -46,8 +46,9 @@ pub fn free(usage: &ProjectUsage) -> String {
 
 /// Renders what is free on each agent, and who is using it.
 fn agents(usage: &ProjectUsage) -> Vec<String> {
-    let free = Vec::from_iter(usage.measures().map(|measure| format!("FREE {}", measure.name().to_uppercase())));
-    let heading = ["AGENT", "HOST"].into_iter().chain(free.iter().map(String::as_str)).chain(["USED BY"]);
+    let free_headings =
+        Vec::from_iter(usage.measures().map(|measure| format!("FREE {}", measure.name().to_uppercase())));
+    let heading = ["AGENT", "HOST"].into_iter().chain(free_headings.iter().map(String::as_str)).chain(["USED BY"]);
     let rows = usage.agents.iter().map(|agent| {
         let mut row = vec![agent.id.clone(), agent.host.clone()];
         row.extend(
@@ -59,22 +60,22 @@ fn agents(usage: &ProjectUsage) -> Vec<String> {
     table(heading.collect(), rows.collect(), usage.agent_count - usage.agents.len() as u64, "more agent")
 }
 
-/// Renders what these users are using and have used, followed by what is not the project's.
+/// Renders a table of these users' current and past usage, with a last row for work from outside the project.
 pub fn users(usage: &ProjectUsage, users: &[UserUsage]) -> Vec<String> {
-    let in_use = Vec::from_iter(usage.measures().map(|measure| measure.name().to_uppercase()));
+    let measure_headings = Vec::from_iter(usage.measures().map(|measure| measure.name().to_uppercase()));
     let totals = ["CPU-HOURS (30 D)", "ALL TIME", "STORAGE"];
-    let heading = ["USER"].into_iter().chain(in_use.iter().map(String::as_str)).chain(totals);
-    let row = |name: String, in_use: Resources| {
+    let heading = ["USER"].into_iter().chain(measure_headings.iter().map(String::as_str)).chain(totals);
+    let start_row = |name: String, in_use: Resources| {
         Vec::from_iter([name].into_iter().chain(usage.measures().map(|measure| measure.show(in_use))))
     };
     let mut rows = Vec::new();
     for user in users {
-        let mut row = row(format!("{}{}", user.name, if user.removed { " (removed)" } else { "" }), user.in_use);
+        let mut row = start_row(format!("{}{}", user.name, if user.removed { " (removed)" } else { "" }), user.in_use);
         row.extend([cpu_hours(user.recent_cpu_ms), cpu_hours(user.cpu_ms), bytes(user.storage_bytes)]);
         rows.push(row);
     }
     if usage.other_work.cpus > 0 {
-        rows.push(row("(other work)".into(), usage.other_work));
+        rows.push(start_row("(other work)".into(), usage.other_work));
     }
     table(heading.collect(), rows, (usage.users.len() - users.len()) as u64, "more user")
 }

@@ -61,7 +61,7 @@ pub fn options(job: &Job, spec: &Spec) -> Vec<String> {
     options.extend(spec.optional_outputs.iter().map(|output| ("optional-output", output.clone())));
     options.extend(spec.stdout.iter().map(|output| ("stdout", output.clone())));
     options.extend(spec.checkpoint.iter().map(|path| ("checkpoint", path.clone())));
-    // The values may be secrets, which should not appear on a shared screen.
+    // Show only the variables' names. Their values may be secrets, which should not appear on a shared screen.
     options.extend(spec.env.keys().map(|name| ("env", name.clone())));
     if spec.seed > 0 {
         options.push(("seed", spec.seed.to_string()));

@@ -48,6 +48,7 @@ pub fn remedies(job: &Job) -> Vec<String> {
     job.error.iter().flat_map(|error| &error.suggestions).map(Suggestion::for_cli).collect()
 }
 
+/// Prints the hub's explanation of the state of an agent, a shard or a job.
 pub async fn run(session: &Session, id: &str) -> CommandResult {
     let path = match id.parse::<AgentId>() {
         Ok(agent) => format!("/v1/agents/{agent}/explain"),

@@ -151,6 +151,7 @@ impl Serialize for Row {
 }
 
 impl Row {
+    /// Builds a row of the job list, for a single job or for the group that the job stands for.
     fn of(view: View) -> Row {
         let job = &view.job;
         match job.collapsed() {
@@ -300,6 +301,7 @@ fn resources(job: &Job, has_tasks: bool) -> String {
     }
 }
 
+/// Formats the credits that a job has spent and reserved, or nothing if both are zero.
 fn cost(job: &Job) -> String {
     match (&*credits(&job.credits.spent), &*credits(&job.credits.escrow)) {
         ("0", "0") => String::new(),
@@ -332,7 +334,7 @@ fn inputs(view: &View) -> String {
 /// Formats the dependencies as values of `--after` or of `--after-any`.
 fn dependencies(view: &View, accepts_failure: bool) -> String {
     let dependencies = view.job.after.iter().filter(|dependency| dependency.accepts_failure == accepts_failure);
-    // A job that is only reused has a row of its own.
+    // Leave out a job whose results are reused but whose files are not needed. It is shown in a separate row.
     let dependencies = dependencies.filter(|dependency| !dependency.reuse || dependency.folder.is_some());
     let dependencies = dependencies.map(|dependency| match &dependency.folder {
         Some(folder) if *folder != dependency.job => format!("{}={folder}", dependency.job),

@@ -41,7 +41,7 @@ pub async fn print_warnings(client: &Client, job: &Job) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Warns that a result is in doubt, which its document does not show.
+/// Warns if a job's result has been recalled. The result document itself does not say so.
 pub fn warn_if_recalled(job: &Job) {
     if job.result.as_ref().is_some_and(|result| result.recalled_index.is_some()) {
         let id = &job.id;
@@ -125,6 +125,7 @@ pub fn all_fields(document: &Value) -> Lines {
 
 /// Formats a nested value without the bits of floats. Each object in a list gets its own line.
 fn plain(value: &Value) -> String {
+    // An object with a `bits` field is the encoding of one float. Any other object is a record of named fields.
     let is_record = |value: &Value| value.is_object() && value.get("bits").is_none();
     match value {
         Value::Array(items) => {

@@ -27,8 +27,8 @@ pub async fn wait(session: &Session, mut jobs: Vec<Body<Job>>) -> CommandResult 
         }
         finished = until_finished(session, &mut jobs) => finished?,
     }
-    let codes: Vec<u8> = jobs.iter().filter_map(|job| exit_of_state(job.state)).collect();
-    let active = jobs.len() - codes.len();
+    let exit_codes_of_finished: Vec<u8> = jobs.iter().filter_map(|job| exit_of_state(job.state)).collect();
+    let active = jobs.len() - exit_codes_of_finished.len();
     let total = counted(jobs.len() as u64, "job");
     let as_of_index = jobs.iter().map(|job| job.updated_index).max().unwrap_or_default();
     job_output::print_list(session, &Page { data: jobs, next_page_token: None, as_of_index });
@@ -39,7 +39,7 @@ pub async fn wait(session: &Session, mut jobs: Vec<Body<Job>>) -> CommandResult 
             format!("timed out with {active} of {total} still active"),
         ));
     }
-    Ok([JOB_FAILED, JOB_CANCELLED].into_iter().find(|code| codes.contains(code)).unwrap_or(0))
+    Ok([JOB_FAILED, JOB_CANCELLED].into_iter().find(|code| exit_codes_of_finished.contains(code)).unwrap_or(0))
 }
 
 /// Updates each job in place with its final state, or with its latest state on timeout.

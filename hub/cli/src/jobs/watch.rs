@@ -97,7 +97,7 @@ pub async fn until_finished(session: &Session, id: &str) -> Result<Body<Job>, Fa
     // Only a progress bar needs frequent updates.
     let poll = if progress.has_bar() { POLL_INTERVAL } else { LONG_POLL };
     // While waiting, warn early about files that tasks have discarded. Errors are ignored, because the same warning is
-    // printed when the job ends.
+    // printed when the job ends. Afterwards this future stays pending, so that it never ends the `select!`.
     let warnings = tasks::losses::warn_early(session, id, progress.clone()).then(|_| std::future::pending());
     let job = tokio::select! { biased;
         _ = tokio::signal::ctrl_c() => None,
@@ -139,7 +139,8 @@ pub async fn poll_until_finished(
 
 /// Prints a job's events as JSON until it finishes.
 pub async fn watch(session: &Session, id: &str) -> CommandResult {
-    // An auditor may read the events of any ID, so a missing job would otherwise not be reported.
+    // Fetch the job only to fail if it does not exist. An auditor may query the events of any ID, so the request below
+    // would not report that.
     session.client.json::<Job>(Request::get(format!("/v1/jobs/{id}"))).await?;
     let path = format!("/v1/events?subject={id}&until=terminal");
     let mut print = |event: &Body<LogEntry>| output::json(event);

@@ -21,8 +21,9 @@ pub struct Network {
 }
 
 impl Network {
+    /// Finds this machine's usable IP addresses, and the one that its default route uses.
     pub fn detect() -> Network {
-        // Connecting a UDP socket sends nothing.
+        // Connecting a UDP socket sends nothing, but makes the kernel pick the local address of the default route.
         let socket = UdpSocket::bind("0.0.0.0:0");
         let routed = socket.and_then(|socket| socket.connect(ELSEWHERE).and_then(|()| socket.local_addr()));
         let routed = routed.ok().map(|address| address.ip()).filter(|ip| !ip.is_loopback() && !ip.is_unspecified());
@@ -53,13 +54,13 @@ impl Network {
 /// Waits until this machine has the addresses that a node is to listen on.
 pub async fn wait_for(listen: Listen) {
     for ip in [listen.rest, listen.agents, listen.peers].map(|address| address.ip()) {
-        let mut reported = String::new();
+        let mut last_message = String::new();
         while UdpSocket::bind((ip, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable) {
             let message = Network::detect().describe_missing(ip, &listen_flag(listen));
-            if message != reported {
+            if message != last_message {
                 tracing::warn!("{message}");
                 systemd::set_status(&message);
-                reported = message;
+                last_message = message;
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
@@ -82,8 +83,8 @@ pub struct Watcher {
 }
 
 impl Watcher {
-    /// Starts to watch a node. It follows the machine only if it listens on all addresses and issues its own
-    /// certificate.
+    /// Starts to watch a node's address. The advertised address follows changes of the machine's only if the node
+    /// listens on all addresses and issues its own certificate.
     pub fn new(mut file: NodeFile) -> Watcher {
         let follows = file.follow_address && file.listen.rest.ip().is_unspecified() && file.tls.certificate.is_none();
         let usual = match &file.advertise {
@@ -109,11 +110,12 @@ impl Watcher {
         Some((advertised.host.parse().ok()?, "--advertise HOST".into()))
     }
 
-    /// Logs what has changed for the node in `data`. Returns whether it has a new address to advertise.
+    /// Checks whether this machine's address has changed, gone or returned, and logs it. Returns whether the node in
+    /// `data` has a new address to advertise.
     pub fn check(&mut self, data: &Path) -> bool {
         let Some((old, flag)) = self.address() else { return false };
         let network = Network::detect();
-        // Only a node that follows the machine has a `usual` address. Any other keeps its old one.
+        // `usual` is set only if the node follows changes of the machine's address. Otherwise it keeps the old one.
         let current = self.usual.and(network.choose(self.usual)).unwrap_or(old);
         if current != old {
             self.file.advertise = Some(current.to_string());
@@ -135,6 +137,7 @@ impl Watcher {
         }
         let is_present = network.all.contains(&current) || network.routed == Some(current);
         match (self.is_present, is_present) {
+            // The machine has never had this address, which may be a NAT's, so its absence is not worth a warning.
             (None, false) => return false,
             (Some(true), false) if self.usual.is_some() => {
                 tracing::warn!("this machine has no network address; others can reach the hub once it has one");

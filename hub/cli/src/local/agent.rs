@@ -203,7 +203,7 @@ impl Commands {
         for volume in &self.volume {
             let name = full_name(volume)?;
             volumes.push(name.clone());
-            // A writable volume is offered both ways.
+            // A writable volume is listed twice, so that it matches requests for both read-only and write access.
             if volume.ends_with(WRITABLE) {
                 volumes.push(name + WRITABLE);
             }
@@ -247,8 +247,8 @@ pub fn data_directory(chosen: Option<PathBuf>, is_ephemeral: bool, token: Option
         (Some(chosen), Some(_)) => DataDir::open(&chosen),
         (None, Some(_)) if is_ephemeral => DataDir::ephemeral(&location::scratch_root()),
         (None, Some(token)) => {
-            let reserved = Vec::from_iter(service::installed().into_iter().map(|(_, data)| data));
-            DataDir::persistent(&state_root(), token.cluster, &reserved)
+            let directories_of_services = Vec::from_iter(service::installed().into_iter().map(|(_, data)| data));
+            DataDir::persistent(&state_root(), token.cluster, &directories_of_services)
         }
         (None, None) if is_ephemeral => {
             return Err(Failure::usage("an ephemeral agent needs an enrolment token").with_fix(TOKEN_FIX));
@@ -276,6 +276,7 @@ pub fn claim_failure(error: ClaimError) -> Failure {
 /// Fails if no agent has enrolled there, or if there are several to choose from.
 pub fn enrolled_directory(chosen: Option<PathBuf>) -> Result<PathBuf, Failure> {
     if let Some(chosen) = chosen {
+        // Loading only checks that an agent has enrolled there.
         Stored::load(&chosen).map_err(anyhow::Error::from)?;
         return Ok(chosen);
     }

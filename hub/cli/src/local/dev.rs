@@ -225,7 +225,7 @@ async fn start_agents(
 ) -> Result<Vec<AgentHandle>> {
     let directories = Vec::from_iter((1..=options.agents).map(|number| options.data.join(format!("a{number}"))));
     policy.hide(&options.data);
-    // An agent's directory may be a link that leads out of the cluster's.
+    // Hide each agent's directory as well, because it may be a link that leads out of the cluster's directory.
     for directory in &directories {
         policy.hide(directory);
     }

@@ -128,6 +128,7 @@ impl ListenFlags {
     pub fn apply_to(&self, base: Listen) -> Listen {
         let next_to_rest = |given: Option<SocketAddr>, base: SocketAddr, offset: u16| {
             given.unwrap_or_else(|| match self.listen {
+                // Port 0 stands for any free port, so it gets no offset.
                 Some(rest) if rest.port() == 0 => rest,
                 Some(rest) => SocketAddr::new(rest.ip(), rest.port().checked_add(offset).unwrap_or(0)),
                 None => base,
@@ -188,10 +189,8 @@ pub async fn init(data: &Path, cluster_name: &str, join: Option<&str>, settings:
     }
 }
 
-/// Creates a team's hub, unless `data` has a node already. That consumes the addresses in `flags`.
-///
-/// # Errors
-/// Fails with [`init::InitError`], or if the port is in use.
+/// Creates a team's hub, unless `data` has a node already. A new hub saves the addresses from `flags` in its
+/// configuration, so they are removed from `flags`.
 pub async fn create_if_missing(data: &Path, flags: &mut RunFlags) -> Result<()> {
     if data_dir::holds_a_node(data) {
         return Ok(());
@@ -223,6 +222,7 @@ pub fn startup_failure(error: anyhow::Error, node: &str, data: &Path) -> Failure
     let advice = match error.downcast_ref::<NodeError>() {
         Some(node_error) => RecoveryAdvice::for_start_error(node_error, node, data),
         None => match error.downcast::<ConfigError>() {
+            // The advice is looked up by `NodeError`, so wrap the error and start again.
             Ok(config) => return startup_failure(NodeError::Config(config).into(), node, data),
             Err(other) => return other.into(),
         },

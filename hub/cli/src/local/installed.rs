@@ -32,7 +32,8 @@ const VERSION_TIMEOUT: Duration = Duration::from_secs(20);
 /// How much of the program's error output is passed on.
 const REASON_BYTES_MAX: usize = 1000;
 
-/// Answers a node's question and returns the exit code, if that is what this process was started for.
+/// Handles the case that a node has started this program to ask about an upgrade: prints the answer, and returns the
+/// exit code. Returns `None` for any other command line.
 pub fn answer_node() -> Option<ExitCode> {
     if env::args_os().nth(1)? != INTERFACE {
         return None;
@@ -120,13 +121,15 @@ impl Installed for Program {
         })
     }
 
+    /// Pipes `state` to the installed program, which tries out the upgrade on it, and returns the outcome.
     fn trial(&self, state: World) -> BoxFuture<'_, Result<Trial, String>> {
         Box::pin(async move {
             let _permit = self.trials.acquire().await;
             let (reader, mut writer) = io::pipe().map_err(|error| format!("cannot create a pipe: {error}"))?;
             let writing = tokio::task::spawn_blocking(move || committed::encode(&state, &mut writer));
             let trial = self.ask("trial", reader.into()).await;
-            // If writing failed, the program has either failed first or reported the truncated input.
+            // A write error can be ignored, because `trial` already reflects it: the program has either failed first,
+            // or reported the truncated input.
             let _ = writing.await;
             trial
         })

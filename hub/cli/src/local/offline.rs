@@ -40,7 +40,7 @@ fn describe(report: &Report) -> Vec<(&'static str, String)> {
     let checked =
         [(report.signatures, "signature"), (report.rechecked, "shard result"), (report.recomputed, "job result")];
     let start = &report.start;
-    // A range, not a count, because a recovery skips indices.
+    // Show a range of events rather than a count, because a recovery skips indices.
     let mut events = format!("{} to {} in {} batches", start.events + 1, head.events, head.batches - start.batches);
     if start.events > 0 {
         events += &format!(", replayed from the snapshot at event {}", start.events);
@@ -154,6 +154,7 @@ fn check_all(
         }
     }
     let mut report = verifier.finish();
+    // Give a more specific message if the expected head is just where the export's snapshot claims to start.
     let starts_at_head = head == Some(report.start.digest) && report.start.events > 0;
     if starts_at_head
         && let Some(fault) = &mut report.fault

@@ -47,7 +47,7 @@ pub fn shutdown() -> std::io::Result<impl Future<Output = ()>> {
 /// # Errors
 /// Fails if the signal handlers cannot be installed.
 pub fn stop_requests() -> std::io::Result<impl Stream<Item = ()> + Unpin> {
-    // An agent has nothing to reload.
+    // An agent has nothing to reload, so ignore SIGHUP. The handler stays installed after its stream is dropped.
     drop(hangups()?);
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -65,7 +65,8 @@ pub fn stop_requests() -> std::io::Result<impl Stream<Item = ()> + Unpin> {
     Ok(Box::pin(stream::select(signals, stop_tasks.chain(kill_tasks))))
 }
 
-/// Resolves once systemd is rebooting the machine or powering it off. It sends the same signal for an ordinary stop.
+/// Resolves once systemd is rebooting the machine or powering it off. It has to poll for that, because systemd sends
+/// the same signal as for an ordinary stop of the service.
 async fn machine_shutdown() {
     if !Path::new("/run/systemd/system").exists() {
         return std::future::pending().await;

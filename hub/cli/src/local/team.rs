@@ -42,7 +42,7 @@ pub fn check_not_missing(data: &Path) -> Result<(), Failure> {
         .with_fix(format!("to create a new hub there, first run `forge context remove {name}`")))
 }
 
-/// Creates a hub whose set-up is pending.
+/// Creates a team's hub, with a marker file that tells [`set_up`] to finish the job once the hub is running.
 pub async fn create(data: &Path, mut settings: Settings) -> anyhow::Result<()> {
     if settings.listen.rest.ip().is_unspecified() && settings.advertise.is_none() {
         let own = Network::detect().choose(None).unwrap_or(Ipv4Addr::LOCALHOST.into());
@@ -103,7 +103,7 @@ pub async fn set_up(data: &Path, listen: SocketAddr, url: String) -> Result<Opti
     Ok(Some(SetUp { context, agent_command: machines.command, agent_notice: machines.notice }))
 }
 
-/// Gives the hub's first user the login name of whoever has started it, and returns a new key for them.
+/// Renames the hub's first user to the login name of whoever has started the hub, and returns a new key for that user.
 async fn adopt_first_user(client: &forge_client::Client) -> Result<String, Failure> {
     let name = std::env::var("USER").ok().filter(|name| !name.is_empty() && name != "self");
     // A login name such as `u1234` would be taken for an ID.

@@ -31,6 +31,7 @@ pub struct Bucket {
     key: Key,
 }
 
+/// Converts a bucket's error into a failure, with advice that depends on whether AWS credentials are set.
 fn failure(url: &str, error: impl Into<anyhow::Error>) -> Failure {
     let fix = match std::env::var_os("AWS_ACCESS_KEY_ID") {
         Some(_) => "check the path, the key's permissions, AWS_REGION and AWS_ENDPOINT_URL",
@@ -45,11 +46,11 @@ fn failure(url: &str, error: impl Into<anyhow::Error>) -> Failure {
 fn client_options() -> ClientOptions {
     let defaults =
         ClientOptions::new().with_allow_http(true).with_timeout_disabled().with_read_timeout(RESPONSE_TIMEOUT);
-    let given = std::env::vars_os().filter_map(|(name, value)| {
+    let settings_from_environment = std::env::vars_os().filter_map(|(name, value)| {
         let setting = name.to_str()?.strip_prefix("AWS_")?.to_lowercase();
         Some((setting.parse().ok()?, value.into_string().ok()?))
     });
-    given.fold(defaults, |options, (key, value)| options.with_config(key, value))
+    settings_from_environment.fold(defaults, |options, (key, value)| options.with_config(key, value))
 }
 
 impl Bucket {
@@ -82,7 +83,7 @@ impl Bucket {
 
     /// Returns the object at the URL, or all objects below it if it is a prefix. See [`files`](super::url::files).
     pub(super) async fn files(&self) -> Result<Vec<(String, RemoteFile)>, Failure> {
-        let file = |ObjectMeta { location, e_tag, last_modified, .. }| {
+        let to_remote_file = |ObjectMeta { location, e_tag, last_modified, .. }| {
             let subpath = location
                 .as_ref()
                 .strip_prefix(self.key.as_ref())
@@ -97,7 +98,7 @@ impl Bucket {
             };
             (subpath, RemoteFile::new(name, version, open))
         };
-        Ok(self.objects().await.map_err(|error| failure(&self.url, error))?.into_iter().map(file).collect())
+        Ok(self.objects().await.map_err(|error| failure(&self.url, error))?.into_iter().map(to_remote_file).collect())
     }
 
     /// Returns the paths of the first objects below the prefix. Empty ones are left out, since they may mark folders.
@@ -157,7 +158,8 @@ impl Bucket {
             let mut reader = tokio::io::BufReader::with_capacity(PART_BYTES, tokio::fs::File::open(file).await?);
             let mut writer = BufWriter::with_capacity(self.store.clone(), key, PART_BYTES).with_max_concurrency(2);
             if let Err(error) = tokio::io::copy_buf(&mut reader, &mut writer).await {
-                // The store charges for the parts until the upload is aborted. The first error is the one to report.
+                // Abort the upload, because the store charges for its parts until then. A failure to abort is ignored,
+                // so that the original error is reported.
                 let _ = writer.abort().await;
                 return Err(anyhow::Error::from(error));
             }

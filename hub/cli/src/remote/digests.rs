@@ -31,7 +31,8 @@ impl Digests {
         Some(blob)
     }
 
-    /// Stores a version's blob as the newest entry of its set. A failure is ignored, since this is only a cache.
+    /// Caches the blob for a version of a remote file. It becomes the first entry of its cache file, and the oldest
+    /// entries beyond the limit are dropped. A failure is ignored, since this is only a cache.
     pub fn remember(&self, version: &str, blob: Slice) {
         let (key, path) = self.locate(version);
         let mut entries = read(&path);

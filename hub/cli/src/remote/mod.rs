@@ -65,6 +65,7 @@ impl RemoteFile {
         S: Stream<Item = Result<Bytes, E>> + 'static,
         E: Into<anyhow::Error> + 'static,
     {
+        // Box the future and its stream, so that files from all kinds of sources have the same type.
         let open = move || open.clone()().map(|parts| Ok(parts?.err_into().boxed_local())).boxed_local();
         RemoteFile { name, version, sha256: None, open: Box::new(open) }
     }
@@ -98,6 +99,8 @@ impl RemoteFile {
         for delay in RETRY_DELAYS {
             match self.try_download(path, received).await {
                 Err(error) if !error.downcast_ref().is_some_and(is_refused) => tokio::time::sleep(delay).await,
+                // The result is nested: `?` returns a refusal, and the inner result says whether the contents are
+                // right.
                 outcome => return outcome?,
             }
         }
@@ -166,25 +169,29 @@ pub fn private_folder() -> Result<tempfile::TempDir, Failure> {
 /// Returns the blob of each file, after copying those that the project is not known to have. Messages call a file
 /// `noun`.
 pub async fn copy_all(session: &Session, files: &[RemoteFile], noun: &str) -> Result<Vec<Slice>, Failure> {
+    // Each file's blob, if the local cache knows it. The others are filled in as they are copied.
     let mut blobs = Vec::from_iter(files.iter().map(|file| Digests::of_user()?.recall(file.version.as_ref()?)));
     let remembered = Vec::from_iter(blobs.iter().flatten().map(|blob| blob.digest));
     let claim = true;
     let missing = session.missing_blobs(&remembered, claim).await?;
-    let needed = Vec::from_iter(
+    let indices_to_copy = Vec::from_iter(
         (0..files.len()).filter(|index| blobs[*index].is_none_or(|blob| missing.contains(&blob.digest))),
     );
-    if !needed.is_empty() {
-        output::note(session.global.format, &format!("copying {} to the hub", counted(needed.len() as u64, noun)));
+    if !indices_to_copy.is_empty() {
+        output::note(
+            session.global.format,
+            &format!("copying {} to the hub", counted(indices_to_copy.len() as u64, noun)),
+        );
     }
 
     let received = AtomicU64::new(0);
     let sent = Vec::from_iter(files.iter().map(|_| Arc::<AtomicU64>::default()));
-    let copies = stream::iter(&needed)
+    let copies = stream::iter(&indices_to_copy)
         .map(async |index| (*index, files[*index].copy(session, &received, sent[*index].clone()).await));
     let mut copies = copies.buffer_unordered(TRANSFERS_MAX);
     let mut progress = Progress::new(session.global.format);
     let mut done = 0;
-    while done < needed.len() {
+    while done < indices_to_copy.len() {
         // A timeout only means that it is time to redraw. The copies go on in the next iteration.
         if let Ok(Some((index, copied))) = tokio::time::timeout(PROGRESS_INTERVAL, copies.next()).await {
             progress.clear();
@@ -193,7 +200,7 @@ pub async fn copy_all(session: &Session, files: &[RemoteFile], noun: &str) -> Re
         } else if std::io::stderr().is_terminal() {
             let sent = sent.iter().map(|sent| sent.load(Ordering::Relaxed)).sum();
             let line = format!("downloaded {}, uploaded {}", bytes(received.load(Ordering::Relaxed)), bytes(sent));
-            progress.show_line((100 * done / needed.len()) as u64, &format!("{noun}s"), &line);
+            progress.show_line((100 * done / indices_to_copy.len()) as u64, &format!("{noun}s"), &line);
         }
     }
     Ok(blobs.into_iter().flatten().collect())

@@ -19,6 +19,7 @@ pub fn is_url(text: &str) -> bool {
 /// Returns `HOST/PATH`, without the user and the query, which may be credentials.
 pub fn location(url: &str) -> &str {
     let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
+    // An S3 URL has no query, so `?` and `#` are part of its key.
     let rest = if url.starts_with(bucket::SCHEME) { rest } else { rest.split(['?', '#']).next().unwrap_or_default() };
     let authority = rest.split('/').next().unwrap_or_default();
     match authority.rfind('@') {

@@ -140,6 +140,7 @@ impl Contexts {
     /// Saves the node URLs advertised by a cluster, if they have changed.
     pub fn save_nodes(name: &str, nodes: Vec<String>) -> Result<(), Failure> {
         let is_new = |context: &Context| !nodes.is_empty() && context.discovered != nodes;
+        // Check without the lock first, because usually nothing has changed.
         if !Contexts::load()?.contexts.get(name).is_some_and(is_new) {
             return Ok(());
         }
@@ -187,8 +188,10 @@ pub fn resolve(global: &Global) -> Result<(String, Context), Failure> {
     let (name, mut context) = match global.context.as_ref().or(contexts.current.as_ref()) {
         Some(name) => match contexts.contexts.get(name) {
             Some(context) => (name.clone(), context.clone()),
-            // `current` can be stale if the file was edited by hand.
+            // A missing context is tolerated if `--url` is given, or if the name is only the file's `current`, which a
+            // manual edit can leave stale.
             None if global.context.is_none() || !global.url.is_empty() => (name.clone(), Context::default()),
+            // This always fails, with an error that lists the available contexts.
             None => (name.clone(), contexts.named(name)?.clone()),
         },
         None => ("default".into(), Context::default()),
@@ -196,7 +199,7 @@ pub fn resolve(global: &Global) -> Result<(String, Context), Failure> {
     let saved_urls = context.nodes();
     let urls: Vec<String> = global.url.iter().filter(|u| !u.trim().is_empty()).cloned().collect();
     if !urls.is_empty() {
-        // These URLs may belong to a different cluster than the discovered ones.
+        // Forget the discovered nodes, because the given URLs may belong to a different cluster.
         context.urls = urls;
         context.discovered = Vec::new();
     }

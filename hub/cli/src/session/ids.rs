@@ -94,7 +94,7 @@ impl Resource {
         }
         let name = self.name;
         let is_job = self.name == JOB.name;
-        // An unset shell variable would otherwise match everything.
+        // Reject an empty name, which an unset shell variable produces, because it would match everything.
         if text.trim().is_empty() {
             return Err(Failure::usage(format!("the {name}'s name or ID is empty")));
         }
@@ -120,7 +120,8 @@ impl Resource {
                 Failure::not_found(format!("{name} `{text}` not found"))
             }
         };
-        // Jobs often share a name, which then means the newest. For anything else, a guess could misdirect credits.
+        // Jobs often share a name, so the newest one is taken. For anything else, fetch all matches in order to report
+        // an ambiguous name, because a wrong guess could send credits to the wrong account.
         let count = if is_job { 1 } else { usize::MAX };
         let mut found = newest(self.name_filter.ok_or_else(not_found)?, Some(text), count).await?;
         // Prefer connected agents and valid keys over obsolete ones of the same name. Those are common: a machine

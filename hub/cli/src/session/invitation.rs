@@ -32,8 +32,8 @@ pub struct Invitation {
 impl Invitation {
     /// Returns an invitation with those of `urls` that suit another machine.
     ///
-    /// A client trusts either the hub's CA or the system's. So if a reverse proxy has a certificate from one of the
-    /// latter, the invitation names only that proxy, and no CA.
+    /// A client trusts either the hub's CA or the system's. So if a reverse proxy has a certificate that the
+    /// system trusts, the invitation names only that proxy, and no CA.
     pub async fn for_colleague(mut urls: Vec<String>, ca_pem: Option<String>, key: String) -> Invitation {
         if let Some(ca_pem) = &ca_pem {
             let probes = urls.iter().filter(|url| url.starts_with("https://")).map(|url| async move {

@@ -122,17 +122,18 @@ impl Archive {
         }
 
         // An OCI archive has an index, which may lead through further indexes to the image's manifest.
-        let blob = |descriptor: &Value| format!("blobs/{}", text(&descriptor["digest"]).replace(':', "/"));
+        let blob_path = |descriptor: &Value| format!("blobs/{}", text(&descriptor["digest"]).replace(':', "/"));
         let mut document = parse("index.json")?;
         for _ in 0..NESTING_MAX {
             let mut entries = list(&document["manifests"]);
             entries
                 .retain(|entry| entry.get("platform").is_none_or(|platform| platform["architecture"] == architecture));
-            entries.dedup_by_key(|entry| blob(entry));
+            entries.dedup_by_key(|entry| blob_path(entry));
+            // Stop at the manifest, which has no such entries. Any other dead end is reported below.
             let [entry] = &entries[..] else { break };
-            document = parse(&blob(entry))?;
+            document = parse(&blob_path(entry))?;
         }
         ensure!(document.get("layers").is_some(), "it must have exactly one image for {architecture}");
-        Ok((blob(&document["config"]), list(&document["layers"]).iter().map(blob).collect()))
+        Ok((blob_path(&document["config"]), list(&document["layers"]).iter().map(blob_path).collect()))
     }
 }

@@ -59,25 +59,26 @@ pub fn is_file(text: &str) -> bool {
 pub async fn find(given: &[String], architecture: &str, format: Format) -> Result<Found, Failure> {
     let mut list = CondaList::default();
     let mut names = Vec::new();
-    let mut explicit = None;
-    let mut pip = None;
+    let mut explicit_urls = None;
+    let mut pip_section = None;
     for text in given {
         let file = if is_file(text) { read(text)? } else { EnvironmentFile::default() };
         if file.explicit.is_some() && given.len() > 1 {
             return Err(Failure::usage(format!("{text} is an explicit list, to which nothing can be added")));
         }
+        // Keep this file's `pip:` section, and fail if an earlier file had one too.
         if !file.pip.is_empty()
-            && let Some((first, _)) = pip.replace((text, file.pip))
+            && let Some((first, _)) = pip_section.replace((text, file.pip))
         {
             return Err(Failure::usage(format!("both {first} and {text} have a `pip:` section")).with_fix("merge them"));
         }
-        explicit = file.explicit;
+        explicit_urls = file.explicit;
         list.variables.extend(file.variables);
         let name = display_name(text);
         names.push(file.name.map_or(name.to_owned(), |own| format!("{name} ({own})")));
     }
 
-    let urls: Vec<String> = match explicit {
+    let urls: Vec<String> = match explicit_urls {
         Some(urls) => urls,
         None => solve(given, architecture).await?,
     };
@@ -106,8 +107,9 @@ pub async fn find(given: &[String], architecture: &str, format: Format) -> Resul
         list.packages.push(format!("{name}{fragment}"));
     }
 
+    // The wheels are in this temporary folder, which the result keeps alive until they have been uploaded.
     let mut folder = None;
-    if let Some((path, lines)) = pip {
+    if let Some((path, lines)) = pip_section {
         output::note(format, &format!("resolving the pip packages of {path}"));
         let scratch = folder.insert(private_folder()?).path();
         let wheels = wheels(path, &lines, &urls, architecture, scratch).await.map_err(|error| {
@@ -255,7 +257,8 @@ fn move_with_dependencies(name: &str, remaining: &mut BTreeMap<String, Package>,
     let Some(package) = remaining.remove(name) else { return };
     let names = package.depends.iter().filter_map(|spec| spec.split([' ', '=', '<', '>', '!', '~', '[']).next());
     for dependency in BTreeSet::from_iter(names) {
-        // The solver adds this dependency so that pip is installed, although it is pip that needs Python.
+        // Ignore Python's dependency on pip, which the solver adds only to get pip installed. In fact pip needs Python,
+        // and has to come after it.
         if (name, dependency) != ("python", "pip") {
             move_with_dependencies(dependency, remaining, ordered);
         }

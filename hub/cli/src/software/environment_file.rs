@@ -22,7 +22,8 @@ pub struct EnvironmentFile {
 }
 
 impl EnvironmentFile {
-    /// Parses YAML, an explicit list or a plain list of specs. As for micromamba, `path` decides what is YAML.
+    /// Parses YAML, an explicit list or a plain list of specs. Like micromamba, it recognises YAML by the extension of
+    /// `path`.
     pub fn parse(path: &str, text: &str) -> anyhow::Result<EnvironmentFile> {
         let text = text.trim_start_matches('\u{feff}');
         if text.lines().any(|line| line.trim() == "@EXPLICIT") {
@@ -30,6 +31,7 @@ impl EnvironmentFile {
         } else if path.ends_with(".yml") || path.ends_with(".yaml") {
             EnvironmentFile::parse_yaml(text)
         } else {
+            // A plain list has only specs, which micromamba reads from the file itself.
             Ok(EnvironmentFile::default())
         }
     }
@@ -46,6 +48,8 @@ impl EnvironmentFile {
         Ok(EnvironmentFile { explicit: Some(packages), pip, variables, ..EnvironmentFile::default() })
     }
 
+    /// Reads the name, the `pip:` section and the variables of an `environment.yml`, and notes the keys that have no
+    /// effect.
     fn parse_yaml(text: &str) -> anyhow::Result<EnvironmentFile> {
         let document: Value = serde_norway::from_str(text).context("invalid YAML")?;
         let keys = document.as_mapping().context("expected a YAML mapping")?;
@@ -53,6 +57,7 @@ impl EnvironmentFile {
         let mut file = EnvironmentFile::default();
         for (key, value) in keys.iter().filter(|(_, value)| !value.is_null()) {
             match scalar(key).unwrap_or_default().as_str() {
+                // micromamba reads the channels from the file itself.
                 "channels" => {}
                 "dependencies" => file.add_sections(dependencies)?,
                 "name" => file.name = Some(scalar(value).context("`name` must be a string")?),
@@ -84,7 +89,8 @@ impl EnvironmentFile {
         Ok(())
     }
 
-    /// Reads the text again, so that a value such as `1.10` is kept as it is written.
+    /// Adds the `variables` section of the YAML document `text`. It is parsed a second time, into strings, so that a
+    /// value such as `1.10` does not become the number 1.1.
     fn add_variables(&mut self, text: &str) -> anyhow::Result<()> {
         #[derive(Deserialize)]
         struct Document {
@@ -107,6 +113,7 @@ impl EnvironmentFile {
     }
 }
 
+/// Returns a YAML string, number or Boolean as text, and `None` for any other value.
 fn scalar(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()),

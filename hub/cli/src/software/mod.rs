@@ -97,7 +97,8 @@ impl SoftwareOptions {
         output::join(self.image.iter().chain(&self.conda), ", ", String::clone)
     }
 
-    /// Checks that the files which are named exist. Returns whether they are one that `forge software resolve` has written.
+    /// Checks that the files named by `--image` and `--conda` can be read. Returns `true` if the software has already
+    /// been resolved, which shows in its file being JSON.
     pub fn check_files(&self) -> Result<bool, Failure> {
         let image = self.image.iter().filter_map(|image| archive::path(image));
         for path in image.chain(self.conda.iter().filter(|text| conda::is_file(text)).map(Path::new)) {
@@ -117,7 +118,8 @@ impl SoftwareOptions {
         Ok(false)
     }
 
-    /// Returns the field of the spec and its value, once the hub has all of the software.
+    /// Finds the image or the conda environment, and copies it to the hub. Returns the name of the spec's field for it
+    /// and that field's value, or `None` if no software was requested.
     pub async fn resolve(
         &self,
         session: &Session,
@@ -127,6 +129,7 @@ impl SoftwareOptions {
         let (field, noun) = if self.image.is_some() { ("image", "layer") } else { ("conda", "package") };
         let found = match &self.image {
             None if self.conda.is_empty() => return Ok(None),
+            // The file describes software that has already been resolved.
             _ if self.check_files()? => return read_resolved(&given).map(|software| Some((field, software))),
             None => conda::find(&self.conda, architecture, session.global.format).await?,
             Some(image) if let Some(path) = archive::path(image) => archive::find(path, architecture)?,

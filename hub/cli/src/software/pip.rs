@@ -39,6 +39,7 @@ impl StagingEnvironment<'_> {
     /// Returns the wheels that pip adds to the conda packages with these URLs, sorted by name.
     pub async fn wheels(&self, urls: &[String], requirements: &Requirements) -> anyhow::Result<Vec<PathBuf>> {
         self.create(urls).await?;
+        // Install the requirements first, only to learn which packages and versions pip chooses.
         let before = self.distributions()?;
         let mut install = self.pip("install", &requirements.options, &requirements.packages)?;
         // The prefix overrides any other destination in the user's settings.
@@ -50,6 +51,7 @@ impl StagingEnvironment<'_> {
             return Ok(Vec::new());
         }
 
+        // Then have pip download or build a wheel of exactly each of those.
         let pins = Vec::from_iter(pins.into_iter().map(|pin| with_hashes(pin, &requirements.packages)));
         let mut wheel = self.pip("wheel", &requirements.options, &pins)?;
         run("pip wheel", wheel.args(["--no-deps", "--wheel-dir"]).arg(self.scratch.join("wheels"))).await?;
@@ -73,7 +75,8 @@ impl StagingEnvironment<'_> {
         let (major, minor) = PIP_VERSION_MIN;
         ensure!(pip_version >= Some(PIP_VERSION_MIN), "the conda packages must include pip {major}.{minor} or later");
 
-        // PEP 600 lets this module rule out wheels that only this machine's glibc could load.
+        // pip asks a module named `_manylinux` which wheels are compatible (PEP 600). This one rejects those that need
+        // a newer glibc than the agents have, even if this machine could load them.
         let glibc = version(self.glibc).context("CONDA_OVERRIDE_GLIBC must be a version such as 2.17")?;
         let module = format!("def manylinux_compatible(major, minor, arch):\n    return (major, minor) <= {glibc:?}\n");
         fs::write(self.scratch.join("_manylinux.py"), module)?;
@@ -122,7 +125,8 @@ fn pin(metadata: &Path) -> anyhow::Result<String> {
     let stem = metadata.file_stem().unwrap_or_default().to_string_lossy();
     let mut parts = stem.split('-');
     let (name, version) = parts.next().zip(parts.next()).with_context(|| format!("{stem} has no version"))?;
-    // A package without `.dist-info` does not record its origin, and the index may have another of the same name.
+    // Reject a package without `.dist-info`. It does not record its origin, so pinning it by name could fetch a
+    // different package from the index.
     ensure!(
         metadata.extension().is_some_and(|extension| extension == "dist-info"),
         "pip could not build a wheel of {name}; add `wheel` to the conda packages, or use a newer pip"

@@ -20,7 +20,7 @@ pub async fn find(image: &str, architecture: &str) -> Result<Found, Failure> {
     let protocol = if image.starts_with("http://") { ClientProtocol::Http } else { ClientProtocol::Https };
     let registry = reference.registry();
     let mut found = pull(&reference, architecture, protocol).await;
-    // Docker, too, accepts a registry without TLS on this machine.
+    // If a registry on this machine is unreachable, try again without TLS, as Docker does.
     let is_unreachable =
         |error: &anyhow::Error| matches!(error.downcast_ref(), Some(OciDistributionError::RequestError(_)));
     if found.as_ref().is_err_and(is_unreachable)
@@ -41,13 +41,13 @@ pub async fn find(image: &str, architecture: &str) -> Result<Found, Failure> {
 /// Fetches an image's manifest and configuration. Its layers are not downloaded yet.
 async fn pull(reference: &Reference, architecture: &str, protocol: ClientProtocol) -> anyhow::Result<Found> {
     let wanted = format!("linux/{architecture}");
-    let choose = move |entries: &[ImageIndexEntry]| {
+    let digest_for_platform = move |entries: &[ImageIndexEntry]| {
         let is_wanted = |platform: &Platform| format!("{}/{}", platform.os, platform.architecture) == wanted;
         entries.iter().find(|entry| entry.platform.as_ref().is_some_and(is_wanted)).map(|entry| entry.digest.clone())
     };
     let client = Client::try_from(ClientConfig {
         protocol,
-        platform_resolver: Some(Box::new(choose)),
+        platform_resolver: Some(Box::new(digest_for_platform)),
         connect_timeout: Some(IDLE_TIMEOUT),
         read_timeout: Some(IDLE_TIMEOUT),
         ..ClientConfig::default()

@@ -19,7 +19,7 @@ pub struct Requirements {
 }
 
 impl Requirements {
-    /// Adds the lines of a file in `folder`.
+    /// Adds the requirements in `text`. Relative paths in it are resolved against `folder`.
     pub fn add(&mut self, text: &str, folder: &Path) -> anyhow::Result<()> {
         for line in text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace("\\\n", "").lines() {
             let line = line.split(" #").next().unwrap_or_default().trim();

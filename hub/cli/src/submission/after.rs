@@ -25,8 +25,8 @@ impl After {
     /// A group stands for all of its jobs, each with a subfolder that is named after it.
     pub async fn resolve(&self, client: &Client) -> Result<Option<Vec<DependencyRequest>>, Failure> {
         let mut dependencies = Vec::new();
-        let lenient = self.after_any.iter().map(|text| (text, Some(true)));
-        for (text, accepts_failure) in self.after.iter().map(|text| (text, None)).chain(lenient) {
+        let accepting_failure = self.after_any.iter().map(|text| (text, Some(true)));
+        for (text, accepts_failure) in self.after.iter().map(|text| (text, None)).chain(accepting_failure) {
             let (name, folder) = split(text);
             let job = ids::job_or_group(client, name).await?;
             if !ids::is_group(&job) {
@@ -63,7 +63,8 @@ impl After {
 /// Rejects a job that has failed or was cancelled. The hub would too, but only after the inputs have been uploaded.
 pub async fn check_can_succeed(client: &Client, id: &str) -> Result<(), Failure> {
     let job: Job = match client.json(Request::get(format!("/v1/jobs/{id}"))).await.map_err(Failure::from) {
-        // Submitting does not require the right to read, and the hub reports an unknown job itself.
+        // Skip the check if the job cannot be read. A key may be allowed to submit but not to read, and the hub reports
+        // an unknown job when the new one is submitted.
         Err(failure) if matches!(failure.exit, AUTH | NOT_FOUND) => return Ok(()),
         job => job?,
     };

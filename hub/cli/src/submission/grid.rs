@@ -73,7 +73,7 @@ pub fn combinations(each: &[String]) -> Result<Vec<Combination>, Failure> {
         return Err(Failure::usage(detail).with_fix("use fewer values, or split it into several sweeps"));
     }
     let combination = |index| {
-        // A first column without a heading is a data frame's index.
+        // Skip a column without a heading, which is the row index that a data frame writes to its CSV file.
         let named = grid.combination(index).filter(|(name, _)| !name.is_empty());
         Combination(named.map(|(name, value)| (name.clone(), value.trim().to_owned())).collect())
     };

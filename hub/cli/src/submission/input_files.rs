@@ -29,32 +29,33 @@ const UPLOADS_MAX: usize = 4;
 pub async fn upload(session: &Session, kind: &str, specs: &mut [Value]) -> Result<(), Failure> {
     let kind = spec_arguments::describe(kind);
     let mut files = BTreeSet::new();
-    let mut manifests = Vec::new();
+    let mut long_list_of_each_spec = Vec::new();
     for spec in specs.iter_mut() {
         expand(spec)?;
-        let manifest = kind.as_ref().and_then(|kind| take_long_list(kind, spec));
+        // A list with too many files is removed from the spec here, and uploaded as a manifest at the end.
+        let long_list = kind.as_ref().and_then(|kind| take_long_list(kind, spec));
         files.extend(strings(spec).into_iter().filter_map(|value| file_of(value).map(Path::to_owned)));
-        files.extend(manifest.iter().flatten().cloned());
-        manifests.push(manifest);
+        files.extend(long_list.iter().flatten().cloned());
+        long_list_of_each_spec.push(long_list);
     }
 
-    let outputs: Vec<&mut Value> =
+    let references_to_last_job: Vec<&mut Value> =
         specs.iter_mut().flat_map(strings).filter(|value| output_of_last(value).is_some()).collect();
-    if !outputs.is_empty() {
+    if !references_to_last_job.is_empty() {
         let last = ids::JOB.find(&session.client, "last").await?;
-        for value in outputs {
+        for value in references_to_last_job {
             *value = output_of_last(value).map(|path| format!("{last}:{path}")).into();
         }
     }
 
     let digests = upload_all(session, files).await?;
-    for (spec, manifest) in specs.iter_mut().zip(manifests) {
+    for (spec, long_list) in specs.iter_mut().zip(long_list_of_each_spec) {
         for value in strings(spec) {
             if let Some(file) = file_of(value) {
                 *value = digests[file].to_string().into();
             }
         }
-        if let Some(files) = manifest {
+        if let Some(files) = long_list {
             let failure = |error| Failure::from(anyhow::Error::new(error).context("writing the manifest"));
             let directory = tempfile::tempdir().map_err(failure)?;
             let path = directory.path().join("manifest.txt");
@@ -74,7 +75,7 @@ fn output_of_last(value: &Value) -> Option<&str> {
 async fn upload_all(session: &Session, files: BTreeSet<PathBuf>) -> Result<BTreeMap<PathBuf, Digest>, Failure> {
     let hashed = files.into_iter().map(|file| hash_file(&file).map(|digest| (file, digest)));
     let digests: BTreeMap<PathBuf, Digest> = hashed.collect::<Result<_, _>>()?;
-    // The hub rejects concurrent uploads of the same contents.
+    // Upload only one file for each digest, because the hub rejects concurrent uploads of the same contents.
     let distinct: BTreeMap<&Digest, &PathBuf> = digests.iter().map(|(file, digest)| (digest, file)).collect();
     let put = async |(digest, file): (&Digest, &PathBuf)| {
         session.client.put_file(*digest, file, Keep::WithJobs, Default::default()).await
@@ -157,9 +158,9 @@ fn take_long_list(kind: &Kind, spec: &mut Value) -> Option<Vec<PathBuf>> {
         return None;
     }
     for field in &kind.fields {
-        if let Type::List(_, count) = &field.value
+        if let Type::List(_, allowed_lengths) = &field.value
             && let Some(Value::Array(items)) = spec.get(field.name)
-            && items.len() > *count.end()
+            && items.len() > *allowed_lengths.end()
             && let Some(files) = items.iter().map(|item| file_of(item).map(Path::to_owned)).collect()
         {
             spec.as_object_mut()?.remove(field.name);

@@ -87,7 +87,8 @@ impl Submit {
             shared["after"] = to_json(&after);
         }
         let kind = shared["kind"].as_str().unwrap_or_default();
-        // A spec file may be untrusted, so it must not be able to upload local files.
+        // Only the arguments are searched for `@FILE`. A spec file may be untrusted, and must not be able to upload
+        // local files, so it is merged with them only after the upload.
         let spec_from_arguments = |pairs: &Vec<String>| match self.spec {
             Some(_) => spec_arguments::given(kind, pairs).map(Value::Object),
             None => spec_arguments::spec(kind, &[&self.pairs[..], &pairs[..]].concat()).map(Value::Object),
@@ -128,6 +129,7 @@ impl Submit {
         let (axes, tables): (Vec<String>, Vec<String>) = self.each.iter().cloned().partition(|axis| axis.contains('='));
         let fixes = match corrections::corrected(&kind, &[&axes[..], &self.pairs[..]].concat(), &problem.errors) {
             Some(mut words) => {
+                // The corrected words start with the axes. Move those to the end, each as an `--each` option.
                 let tables = tables.iter().map(|table| shell_word(table).into_owned());
                 let each: Vec<String> = words.drain(..axes.len()).chain(tables).collect();
                 words.extend(each.iter().map(|axis| format!("--each {axis}")));
@@ -156,8 +158,9 @@ impl Submit {
             return Err(Failure::usage("`--spec` cannot be combined with KEY=VALUE arguments"));
         }
         let verify = self.verify.as_deref().map(verify).transpose()?;
-        let own = json!({"shard_cells": self.shard_cells, "verify": verify, "expect_plan": self.expect_plan});
-        let options = [&self.options.given, &own].into_iter().filter_map(Value::as_object).flatten();
+        let submit_only_options =
+            json!({"shard_cells": self.shard_cells, "verify": verify, "expect_plan": self.expect_plan});
+        let options = [&self.options.given, &submit_only_options].into_iter().filter_map(Value::as_object).flatten();
         for (name, value) in options {
             if !value.is_null() {
                 body[name] = value.clone();
@@ -186,7 +189,8 @@ fn verify(text: &str) -> Result<VerifyRequest, Failure> {
     })
 }
 
-/// Rejects a script in place of a kind, as `sbatch` would take it. The hub judges all other names.
+/// Parses the job's kind, and rejects a script in its place, which a user of `sbatch` might pass. Any other name is
+/// left for the hub to check.
 fn parse_kind(text: &str) -> Result<String, String> {
     let path = Path::new(text);
     let is_file = path.is_file() || (text.contains(['.', '/']) && !text.contains('='));

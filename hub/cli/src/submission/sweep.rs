@@ -94,7 +94,7 @@ pub async fn plan(session: &Session, request: &Submit) -> CommandResult {
     Ok(0)
 }
 
-/// `forge submit --each`
+/// Submits a sweep, with one job for each combination of the `--each` values. Unless detached, it waits for them.
 pub async fn submit(session: &Session, request: &Submit) -> CommandResult {
     let format = session.global.format;
     let members = validate(session, request).await?;
@@ -161,6 +161,7 @@ fn incomplete(session: &Session, failure: Failure, id: &str, members: &[Member],
     );
     let key = session.client.idempotency_key();
     let resume = format!("submit the rest with: {}", retry_command(key));
-    let others = format!("list its jobs with `forge jobs --group {id}`, or cancel them with `forge cancel {id}`");
-    failure.with_context(&context).with_fix(others).with_retry_command(key, resume)
+    let list_or_cancel =
+        format!("list its jobs with `forge jobs --group {id}`, or cancel them with `forge cancel {id}`");
+    failure.with_context(&context).with_fix(list_or_cancel).with_retry_command(key, resume)
 }

@@ -29,7 +29,8 @@ pub fn notice(kind: Kind, detail: &str) -> Option<String> {
     Some(with_options(json!({"notice": kind, "detail": detail})).to_string())
 }
 
-/// Lists the options that a document's `detail` and `suggestions` quote, so that a wrapper can use its own syntax.
+/// Adds an `options` field to a problem document. It describes each command-line option that `detail` and `suggestions`
+/// quote in backticks, so that a wrapper can rewrite them in its own syntax.
 pub fn with_options(mut document: Value) -> Value {
     let steps = document["suggestions"].as_array().into_iter().flatten();
     let texts = steps.map(|step| &step["change"]).chain([&document["detail"]]);

@@ -150,6 +150,7 @@ impl Failure {
 
     /// Prints the failure to stderr, as text or, with `-o json`, as a problem document.
     pub fn print(&self, format: Format) {
+        // An empty code marks a silent failure, which only sets the exit code.
         if self.code.is_empty() {
             return;
         }

@@ -303,7 +303,7 @@ pub fn align(rows: impl Iterator<Item = Vec<String>>, widths: &mut Vec<usize>) -
     for row in &rows {
         widths.resize(widths.len().max(row.len()), 0);
         for (width, cell) in widths.iter_mut().zip(row) {
-            // A column only grows, up to the maximum.
+            // The current width is the lower bound, so a column can grow up to the maximum but never shrinks.
             *width = cell.width().clamp(*width, COLUMN_WIDTH_MAX);
         }
     }
@@ -347,6 +347,7 @@ pub fn text(value: &impl Serialize) -> String {
     text_of(to_json(value))
 }
 
+/// Formats a JSON value for a table cell: a string without quotes, and an array joined with commas.
 fn text_of(value: Value) -> String {
     match value {
         Value::Null => NONE.into(),

@@ -20,6 +20,7 @@ pub struct Progress {
 }
 
 impl Progress {
+    /// Creates a progress display: a bar on a terminal, occasional lines elsewhere, and nothing with JSON output.
     pub fn new(format: Format) -> Progress {
         let is_terminal = std::io::stderr().is_terminal() && std::env::var("TERM").is_ok_and(|t| t != "dumb");
         let bar = if is_terminal && !format.is_json() {

@@ -11,7 +11,7 @@ pub fn retry_command(idempotency_key: &str) -> String {
 fn command_line(mut words: impl Iterator<Item = String>, idempotency_key: &str) -> String {
     let mut line = String::from("forge");
     let mut has_idempotency_key = false;
-    // What follows `--` belongs to the program of `forge run`.
+    // Stop at `--`. The words after it are the user's own command, which is appended unchanged below.
     while let Some(word) = words.next().filter(|word| word != "--") {
         // Leave out the API key, because the printed command may end up in logs.
         if word == "--key" {

@@ -135,7 +135,7 @@ pub fn flush() {
 /// Writes to stdout.
 ///
 /// # Errors
-/// If the write fails, which a detached process is never told.
+/// Fails if the write does. After [`detach`], the content is only queued, so this never fails.
 pub fn stdout(content: &[u8]) -> io::Result<()> {
     if let Some(buffer) = STDOUT.get() {
         buffer.push(content);

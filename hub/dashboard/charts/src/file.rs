@@ -38,17 +38,19 @@ pub fn time_series(title: &str, lines: &Lines) -> String {
 
 /// Returns heatmaps as an SVG document, two to a row, with their images and coastlines embedded.
 pub fn heatmaps(title: &str, Panels { panels, notes, warnings }: &Panels) -> String {
-    let (width, height) = panels.first().map_or((0.0, 0.0), |panel| (panel.width + MARGIN, panel.height() + MARGIN));
+    let (cell_width, cell_height) =
+        panels.first().map_or((0.0, 0.0), |panel| (panel.width + MARGIN, panel.height() + MARGIN));
     let draw = |panel: &Panel| panel.svg(&format!("data:image/png;base64,{}", BASE64_STANDARD.encode(panel.png())), "");
     let content = html! {
         @if panels.iter().any(|panel| panel.bounds.is_some()) { defs { (PreEscaped(COASTLINES)) } }
         @for (index, panel) in panels.iter().enumerate() {
-            @let x = (index % 2) as f64 * width;
-            @let y = (index / 2) as f64 * height;
+            @let x = (index % 2) as f64 * cell_width;
+            @let y = (index / 2) as f64 * cell_height;
             g transform={ "translate(" (px(x)) " " (px(y)) ")" } { (draw(panel)) }
         }
     };
-    let size = (panels.len().min(2) as f64 * width - MARGIN, panels.len().div_ceil(2) as f64 * height - MARGIN);
+    let size =
+        (panels.len().min(2) as f64 * cell_width - MARGIN, panels.len().div_ceil(2) as f64 * cell_height - MARGIN);
     document(title, &[&notes[..], warnings].concat(), size, content)
 }
 

@@ -53,7 +53,8 @@ impl Panels {
         let unreadable = |error: std::io::Error| format!("failed to read array `{}`: {error}", array.name);
         let (header, mut data) = open(array, npy)?;
 
-        // The element that each pixel shows, in the order of the file.
+        // Pair each pixel's index with that of the array element that it shows, as `(element, pixel)`. Sorting by
+        // element lets one pass over the file fill all pixels.
         let elements = raster.rows.iter().flat_map(|row| raster.columns.iter().map(move |column| row + column));
         let mut element_pixels: Vec<(usize, usize)> = elements.zip(0..).collect();
         element_pixels.sort_unstable();
@@ -67,13 +68,16 @@ impl Panels {
         let mut statistics = Statistics::default();
         for label in labels {
             let mut pixels = vec![0.0; element_pixels.len()];
+            // The largest finite magnitude in the slice, which sets both ends of the colour scale.
             let mut limit = 0.0f64;
             let mut unfilled = element_pixels.iter().peekable();
-            let scanned = scan(&mut data, &header, raster.slice_len as u64, |first, values| {
+            let scanned = scan(&mut data, &header, raster.slice_len as u64, |block_start, values| {
                 statistics.add(values);
                 limit = values.iter().filter(|value| value.is_finite()).fold(limit, |max, value| value.abs().max(max));
-                while let Some((element, pixel)) = unfilled.next_if(|(element, _)| *element < first + values.len()) {
-                    pixels[*pixel] = values[element - first];
+                while let Some((element, pixel)) =
+                    unfilled.next_if(|(element, _)| *element < block_start + values.len())
+                {
+                    pixels[*pixel] = values[element - block_start];
                 }
             });
             scanned.map_err(unreadable)?;
@@ -110,6 +114,7 @@ pub(crate) fn open<R: Read>(array: &OutputFile, mut npy: R) -> Result<(Header, E
     let read = npy.by_ref().take(Header::SPAN_BYTES_MAX).read_to_end(&mut start);
     read.map_err(|error| format!("failed to read array `{}`: {error}", array.name))?;
     let header = Header::of_prefix(&start, array.file.bytes).map_err(|fault| fault.detail)?;
+    // More than the header may have been read, so put those bytes back in front of the rest of the file.
     let data = Cursor::new(start.split_off(header.data_start as usize)).chain(npy);
     Ok((header, data))
 }
@@ -189,6 +194,7 @@ impl Panel {
                     }
                     rect class="grid" width="100%" height="100%" {}
                 }
+                // The colour bar, whose swatches run from -1 to 1 on the colour scale, and then its three labels.
                 @for swatch in 0..SWATCHES {
                     @let [red, green, blue, alpha] = colour(f64::from(2 * swatch) / f64::from(SWATCHES - 1) - 1.0);
                     rect x=(px(f64::from(swatch) * swatch_width)) y=(px(bar_top)) width=(px(swatch_width)) height="7"
@@ -234,10 +240,11 @@ fn map([west, bottom, east, top]: [f64; 4], width: f64, image_url: &str, coast_u
     let y = |latitude: f64| px((north - latitude) * scale);
     // The coastlines span −180° to 180°, but a map may cover other longitudes, such as 0° to 360°. They are therefore
     // drawn once for each turn of the globe that the map overlaps.
-    let copies = [-360.0, 0.0, 360.0].into_iter().filter(|centre| west < centre + 180.0 && east > centre - 180.0);
+    let coastline_centres =
+        [-360.0, 0.0, 360.0].into_iter().filter(|centre| west < centre + 180.0 && east > centre - 180.0);
     html! {
         image href=(image_url) y=(y(top)) width="100%" height=(px((top - bottom) * scale)) preserveAspectRatio="none" {}
-        @for centre in copies {
+        @for centre in coastline_centres {
             // The coastlines' coordinates are tenths of a degree.
             @let transform = format!("translate({} {}) scale({:.4})", x(centre), y(0.0), scale / 10.0);
             use class="coast" href={ (coast_url) "#coast" } transform=(transform) stroke-width=(format!("{:.3}", 8.0 / scale)) {}

@@ -17,7 +17,7 @@ pub fn plot(title: &str, chart: &Chart, height: f64) -> Markup {
     let bottom_margin = if chart.x_label.is_empty() { 6.0 } else { BOTTOM };
     let axes = Axes::of(chart, height - bottom_margin);
     let Axes { x, y, baseline } = axes;
-    let named = chart.series.iter().enumerate().filter(|(_, series)| !series.name.is_empty());
+    let legend_entries = chart.series.iter().enumerate().filter(|(_, series)| !series.name.is_empty());
     html! {
         svg class="plot" height=(height) overflow="visible" role="img" {
             title { (title) }
@@ -28,6 +28,7 @@ pub fn plot(title: &str, chart: &Chart, height: f64) -> Markup {
             }
             @if !chart.x_label.is_empty() {
                 @for tick in x.ticks() {
+                    // A centred label at the right edge would stick out of the plot.
                     @let anchor = if x.share(tick) > 0.97 { "end" } else { "middle" };
                     line class="grid" x1=(axes.x(tick)) x2=(axes.x(tick)) y1=(TOP) y2=(baseline + 4.0) {}
                     text x=(axes.x(tick)) y=(baseline + 18.0) text-anchor=(anchor) { (tick_label(tick)) }
@@ -44,12 +45,13 @@ pub fn plot(title: &str, chart: &Chart, height: f64) -> Markup {
             @for (index, series) in chart.series.iter().enumerate() {
                 g class={ "series-" (index) } fill="currentColor" { (axes.series(series)) }
             }
-            @for (row, (index, series)) in named.enumerate() {
+            @for (row, (index, series)) in legend_entries.enumerate() {
                 @let top = TOP + 10.0 + 18.0 * row as f64;
                 rect class={ "series-" (index) } x="10" y=(top) width="14" height="3" fill="currentColor" {}
                 text class="label" x="30" y=(top + 6.0) { (series.name) }
             }
             @if let Some((at, label)) = chart.marker.as_ref().filter(|(at, _)| (x.first..=x.last).contains(at)) {
+                // Put the label to the right of the marker, unless that is near the right edge.
                 @let (dx, anchor) = if x.share(*at) < 0.6 { (6, "start") } else { (-6, "end") };
                 line class="marker" x1=(axes.x(*at)) x2=(axes.x(*at)) y1=(TOP - 10.0) y2=(baseline) {}
                 text class="label" x=(axes.x(*at)) y=(TOP - 2.0) dx=(dx) text-anchor=(anchor) { (label) }

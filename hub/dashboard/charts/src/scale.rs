@@ -39,7 +39,8 @@ impl Scale {
                 let powers = (0..16).step_by(stride).map(|exponent| start * 10f64.powi(exponent));
                 powers.flat_map(|power| factors.iter().map(move |factor| factor * power)).filter(is_inside).collect()
             };
-            // Take the densest that fits: 1, 2 and 5 in each decade, each power of 10, or each power of 1000.
+            // Take the densest set that does not have too many ticks: 1, 2 and 5 times each power of 10, every power of
+            // 10, or every third one.
             let choices = [multiples(&[1.0, 2.0, 5.0], 1), multiples(&[1.0], 1), multiples(&[1.0], 3)];
             choices.into_iter().find(|ticks| ticks.len() <= TICKS_MAX).unwrap_or_default()
         } else {

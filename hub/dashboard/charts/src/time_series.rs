@@ -43,6 +43,8 @@ impl Lines {
             }
             _ => return Err(format!("array `{}` does not have the expected layout", array.name)),
         };
+
+        // Each run of consecutive rows becomes one point, and is summarised in one bin for each labelled column.
         let rows_per_bin = rows.div_ceil(POINTS_MAX);
         let empty = Bin { sum: 0.0, min: f64::INFINITY, max: f64::NEG_INFINITY };
         let mut bins = vec![vec![empty; labels.len()]; rows.div_ceil(rows_per_bin) as usize];
@@ -60,11 +62,11 @@ impl Lines {
 
         let mut lines = vec![Series::default(); labels.len()];
         let mut table = Table { columns: [&[X_LABEL][..], &labels[..]].concat(), ..Table::default() };
-        for (first, bins) in (0..rows).step_by(rows_per_bin as usize).zip(&bins) {
+        for (first, bins_by_column) in (0..rows).step_by(rows_per_bin as usize).zip(&bins) {
             let last = (first + rows_per_bin).min(rows) - 1;
             let mut cells =
                 vec![if last == first { grouped(first) } else { format!("{}–{}", grouped(first), grouped(last)) }];
-            for (line, bin) in lines.iter_mut().zip(bins) {
+            for (line, bin) in lines.iter_mut().zip(bins_by_column) {
                 let middle_row = (first + last) as f64 / 2.0;
                 let mean = bin.sum / (last - first + 1) as f64;
                 line.points.push([middle_row, mean]);
@@ -75,11 +77,14 @@ impl Lines {
             }
             table.rows.push(cells);
         }
+
         let chart = |(column, line): (usize, Series)| {
-            let magnitudes = bins.iter().flat_map(|bins| [bins[column].min.abs(), bins[column].max.abs()]);
+            let magnitudes =
+                bins.iter().flat_map(|by_column| [by_column[column].min.abs(), by_column[column].max.abs()]);
             let largest = magnitudes.filter(|value| value.is_finite()).fold(0.0, f64::max);
             let limit = if largest > 0.0 { largest * 1.05 } else { 1.0 };
             Chart {
+                // The charts are stacked, so only the lowest one labels the x axis.
                 x_label: if column + 1 == labels.len() { X_LABEL.into() } else { String::new() },
                 y_label: labels[column].into(),
                 y_range: Some([-limit, limit]),

@@ -47,6 +47,7 @@ const ACTIONS: [Action; 3] = [
     },
 ];
 
+/// Renders an agent's page.
 pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
     let agent: Agent = session.api.get(format!("/v1/agents/{id}")).await?;
     let explanation = session.api.get_if_allowed(format!("/v1/agents/{id}/explain")).await?;
@@ -85,6 +86,7 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
                 }
                 @if let Some(explanation) = &explanation { (explanation::section(explanation)) }
                 @if !agent.rates.is_empty() { (class_speed(&agent.rates)) }
+                // The machine's details go here for a user who may not inspect agents, and otherwise in the sidebar.
                 @if !may_inspect { (machine(&agent)) }
             }
             div {
@@ -153,6 +155,7 @@ fn reservations(agent: &Agent) -> Markup {
     }
 }
 
+/// Renders the section about the agent's hardware, software and connection.
 fn machine(agent: &Agent) -> Markup {
     let software = agent.software.join(", ");
     Properties::new()

@@ -70,13 +70,14 @@ impl Params {
     }
 }
 
+/// Renders the list of agents, with the pools and the cluster's capacity.
 pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult {
     let summary: AgentSummary = session.api.get("/v1/agents/summary").await?;
     let query = params.filters().into_iter().chain([("limit", PAGE_SIZE), ("page_token", &params.page)]);
     let agents: page::Page<Agent> = session.api.get(with_query("/v1/agents", query)).await?;
     let pools: Vec<Pool> = session.api.all("/v1/pools").await?;
     let shows_providers = session.shows_credits() && session.may(Permission::InspectAgents) && !session.is_provider();
-    let settings: Option<Settings> =
+    let verification_settings: Option<Settings> =
         if shows_providers { Some(session.api.get("/v1/verification").await?) } else { None };
     let (connected, busy) = connected_and_busy(&summary);
     let stats = Properties::new()
@@ -121,7 +122,7 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
                 }
                 (pagination(agents.data.len(), total, "agent", agents.next_page_token.as_deref().map(next_url)))
             }
-            @if let Some(settings) = &settings { (verification(&session, settings)) }
+            @if let Some(settings) = &verification_settings { (verification(&session, settings)) }
         }
     };
     let command = "forge agent list";

@@ -52,9 +52,9 @@ pub async fn show(session: Session) -> PageResult {
         (event_links())
     };
     let actions = html! { @if is_admin { form method="post" action="/cluster/invite" { button { "Add node…" } } } };
-    let has_actions = is_admin && cluster.members.len() > 1;
+    let has_actions_column = is_admin && cluster.members.len() > 1;
     let mut columns = COLUMNS.to_vec();
-    if has_actions {
+    if has_actions_column {
         columns.push(("Actions", "num"));
     }
     let main = html! {
@@ -73,7 +73,7 @@ pub async fn show(session: Session) -> PageResult {
             } @else if cluster.members.len() == 1 {
                 p class="muted" { "A single node has no redundancy. Run three nodes to tolerate the loss of one." }
             }
-            (table(&columns, cluster.members.iter().map(|member| row(&session, member, has_actions))))
+            (table(&columns, cluster.members.iter().map(|member| row(&session, member, has_actions_column))))
             @for member in &cluster.members {
                 @if let Some(problem) = member.files.as_ref().and_then(MemberFiles::problem) {
                     p { "Node " (member.id) " " (problem) "." }

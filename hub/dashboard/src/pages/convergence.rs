@@ -11,7 +11,8 @@ use maud::Markup;
 
 const POINTS_MIN: usize = 3;
 
-/// Returns `None` if the job's kind has no running estimate, or if there are too few results to chart.
+/// Charts how a job's estimate converges as samples come in. Returns `None` if the job's kind has no running estimate,
+/// or if there are too few results to chart.
 pub async fn show(session: &Session, job: &Job) -> Result<Option<Markup>, Problem> {
     let has_estimate = forge_adapters::result_format(&job.kind).is_some_and(|format| format.has_running_estimate);
     if !has_estimate || job.progress.succeeded < POINTS_MIN as u64 {

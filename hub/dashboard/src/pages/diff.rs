@@ -28,6 +28,7 @@ impl Params {
     }
 }
 
+/// Renders the form that picks two points in time to compare.
 pub fn form(params: &Params) -> Markup {
     html! {
         section #diff {

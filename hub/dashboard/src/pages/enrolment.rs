@@ -31,10 +31,11 @@ pub fn add_button(session: &Session) -> Markup {
     html! { @if may_invite(session) { a class="btn primary" href="/agents/new" { "Add agents" } } }
 }
 
+/// Renders the page for adding agents: the form that creates an enrolment token, and the active tokens.
 pub async fn show(session: Session) -> PageResult {
     let providers = providers::by_id(&session).await?;
-    let active = with_query("/v1/agents/enrolments", [("state", "active"), ("limit", TOKENS_MAX)]);
-    let tokens: page::Page<Enrolment> = session.api.get(active).await?;
+    let active_tokens_path = with_query("/v1/agents/enrolments", [("state", "active"), ("limit", TOKENS_MAX)]);
+    let tokens: page::Page<Enrolment> = session.api.get(active_tokens_path).await?;
     let main = html! {
         (page_header("Add agents", Some(link("/agents", "Back to agents")), html! {}))
         p class="intro" {

@@ -8,7 +8,8 @@ use maud::{Markup, html};
 
 /// Renders the reason for the current state, the candidates left after each filter, and any suggestions.
 pub fn section(explanation: &Explanation) -> Markup {
-    // The first filter that leaves no candidate is the cause, so the later ones would only mislead.
+    // Keep the steps up to the first filter that leaves no candidate. That one is the cause, and the later ones would
+    // only mislead.
     let steps = explanation.funnel.split_inclusive(|step| step.remaining == 0).next().unwrap_or_default();
     html! {
         section #scheduling {

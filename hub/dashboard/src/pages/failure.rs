@@ -50,6 +50,7 @@ pub fn steps(suggestions: &[Suggestion]) -> Markup {
 
 /// Renders the form that retries with these limits or, if a retry would not help, a link that edits the job.
 fn control(job: &Job, retry: Option<&[RaisedLimit]>) -> Markup {
+    // If some tasks have succeeded, but not all, the retry keeps their results and runs only the others.
     let keeps_results = job.tasks().is_some_and(|tasks| (1..tasks.total).contains(&tasks.succeeded));
     html! {
         @if let Some(limits) = retry {

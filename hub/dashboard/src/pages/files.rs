@@ -54,6 +54,7 @@ pub async fn blob(
     // Video players use range requests.
     forwarded.extend(headers.get(header::RANGE).map(|range| (header::RANGE, range.clone())));
     let mut response = session.api.send(Method::GET, &format!("/v1/blobs/{digest}"), forwarded, Body::empty()).await?;
+    // The API may point at the object store instead of sending the blob. The browser then fetches it from there.
     if let Some(location) = response.headers().get(header::LOCATION).and_then(|url| url.to_str().ok()) {
         return Ok(Redirect::temporary(location).into_response());
     }
@@ -102,14 +103,14 @@ pub fn tree<'e>(entries: impl Iterator<Item = &'e FileEntry>, count: u64, url: i
     };
     let entries: Vec<&FileEntry> = entries.take(LISTED_MAX).collect();
     let list = |entries: &[&FileEntry]| html! { ul class="files" { @for entry in entries { li title=[&entry.digest] { (item(entry)) } } } };
-    let (first, rest) = entries.split_at(entries.len().min(OPEN_INPUTS_MAX));
+    let (always_shown, collapsed) = entries.split_at(entries.len().min(OPEN_INPUTS_MAX));
     let unlisted = count - entries.len() as u64;
     html! {
-        (list(first))
-        @if !rest.is_empty() {
+        (list(always_shown))
+        @if !collapsed.is_empty() {
             details {
-                summary { (grouped(count - first.len() as u64)) " more" }
-                (list(rest))
+                summary { (grouped(count - always_shown.len() as u64)) " more" }
+                (list(collapsed))
                 @if unlisted > 0 { p class="muted" { (grouped(unlisted)) " are not listed." } }
             }
         }
@@ -135,15 +136,15 @@ pub async fn inputs(session: &Session, job: &Job) -> Markup {
             input.bytes.map_or_else(deleted, |size| download_link(&url, &input.display_name(), size)),
         )
     };
-    let (first, rest) = inputs.split_at(inputs.len().min(OPEN_INPUTS_MAX));
+    let (always_shown, collapsed) = inputs.split_at(inputs.len().min(OPEN_INPUTS_MAX));
     html! {
         @if !job.inputs.is_empty() {
             section #inputs {
                 h2 { "Input files" }
                 @if let Some(manifest) = &manifest { (tree(manifest.files.iter(), manifest.count, file_url)) }
-                @if !first.is_empty() { (first.iter().fold(Properties::new(), add_row)) }
-                @if !rest.is_empty() {
-                    details { summary { (rest.len()) " more" } (rest.iter().fold(Properties::new(), add_row)) }
+                @if !always_shown.is_empty() { (always_shown.iter().fold(Properties::new(), add_row)) }
+                @if !collapsed.is_empty() {
+                    details { summary { (collapsed.len()) " more" } (collapsed.iter().fold(Properties::new(), add_row)) }
                 }
             }
         }

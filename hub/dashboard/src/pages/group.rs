@@ -43,11 +43,12 @@ pub fn link_from(session: &Session, job: &Job) -> Option<Markup> {
     job.group.as_ref().map(|group| html! { "Group " (link(&url(session, job, &group.id), &group.name)) })
 }
 
+/// Renders a group's page, with its progress, a plot of a sweep's results, and the table of its jobs.
 pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Query<View>) -> PageResult {
     view.path = format!("/groups/{id}");
     let list_url = with_query("/jobs", [("group", &*id)]);
     let group: Group = match session.api.get(format!("/v1/groups/{id}")).await {
-        // The group is too large for one table.
+        // The group is too large for one table, so show it in the paged job list instead.
         Err(problem) if problem.code == Code::NotSupported => return Ok(Redirect::to(&list_url).into_response()),
         group => group?,
     };
@@ -220,6 +221,7 @@ fn table(group: &Group, columns: &Columns<GroupRow>, view: &View) -> Markup {
 /// Sorts as the API sorts tasks: numbers before text, and missing values last in either direction.
 fn sort(rows: &mut [Row], columns: &[Column], view: &View) {
     let directed = |order: Ordering| if view.is_descending() { order.reverse() } else { order };
+    // Text counts as infinity, which puts it after all numbers.
     let number = |cell: &Cell| cell.number.unwrap_or(f64::INFINITY);
     match columns.iter().position(|column| column.key == view.sort) {
         Some(index) => rows.sort_by(|a, b| {

@@ -41,6 +41,7 @@ const ESCROW_EVENT_TYPES: &str = "credit.reserved,credit.released,credit.refunde
 /// Time limit for each optional section that scans the job's history.
 pub const HISTORY_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Renders a job's page.
 pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Query<View>) -> PageResult {
     let job: Job = session.api.get(format!("/v1/jobs/{id}")).await?;
     view.path = format!("/jobs/{id}");
@@ -51,6 +52,7 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
         _ => session.api.get_if_allowed(format!("/v1/jobs/{id}/explain")).await?,
     };
     let events = recent_events(&session, &job).await?;
+    // These two sections are left out if they take too long to load.
     let convergence = timeout(HISTORY_TIMEOUT, convergence::show(&session, &job)).await.unwrap_or(Ok(None))?;
     let timeline = timeout(HISTORY_TIMEOUT, timeline::section(&session, &job)).await.unwrap_or(Ok(None))?;
     let dependencies = dependencies::section(&session, &job).await?;
@@ -67,7 +69,8 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
         Some(explanation) if !is_final => explanation::section(explanation),
         _ => html! {},
     };
-    // The reason why no task is running must not be hidden below their table.
+    // If tasks are queued but none is running, the scheduling section explains why. It then goes above their table,
+    // where it is seen, rather than below.
     let is_stalled = job.tasks().is_some_and(|tasks| tasks.queued > 0 && tasks.running == 0);
     let main = html! {
         (heading(&session, &job, command.as_ref()))
@@ -78,6 +81,7 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
             (progress(&session, &job))
         }
         @if let Some(error) = error { (failure::section(&session, &job, error, explanation.as_ref())) }
+        // Dependencies come first while they may explain why nothing has run. Otherwise they go further down.
         @if !is_final || job.progress.total == 0 { (dependencies) }
         @if job.result.as_ref().is_some_and(|result| result.recalled_index.is_some()) { (recall_notice()) }
         (result.header)
@@ -246,6 +250,7 @@ fn parameters(job: &Job, request: &JobRequest, command: Option<&Command<'_>>) ->
     let kind = Properties::new().add("kind", &job.kind);
     let mut rows = match command {
         Some(command) => command.add_settings(kind),
+        // Flatten one level of nested objects, into rows named `outer.inner`.
         None => add_fields(kind, "", &request.spec, 1),
     };
     let mut requirements = request.requirements.clone().unwrap_or_default();
@@ -273,6 +278,7 @@ fn add_fields(mut rows: Properties, prefix: &str, object: &Value, depth: u8) -> 
             Value::Null => rows,
             Value::Array(items) if items.is_empty() => rows,
             Value::Object(fields) if fields.is_empty() => rows,
+            // The fields of `params` are listed under their own names, without that prefix.
             Value::Object(_) if name == "params" => add_fields(rows, prefix, value, 0),
             Value::Object(_) if depth > 0 => add_fields(rows, &format!("{prefix}{name}."), value, depth - 1),
             _ => rows.add(format!("{prefix}{name}"), readable::value(value)),

@@ -59,14 +59,15 @@ impl Gateway {
         let (parts, body) = request.into_parts();
         // Browsers share cookies across all ports of a host, so the request also has those of other local programs and
         // the gateways' secrets. Only the dashboard's own cookies are passed to the hub.
-        let settings = cookies(&parts.headers).filter(|one| one.starts_with("forge-") && !one.starts_with(COOKIE));
-        let settings = Vec::from_iter(settings).join("; ");
+        let dashboard_cookies =
+            cookies(&parts.headers).filter(|pair| pair.starts_with("forge-") && !pair.starts_with(COOKIE));
+        let dashboard_cookies = Vec::from_iter(dashboard_cookies).join("; ");
         let mut headers = relayed(parts.headers);
         headers.insert(DASHBOARD_HEADER, self.key.clone());
         let path = parts.uri.path_and_query().map(|path| path.as_str()).filter(|path| path.starts_with('/'));
         let url = self.client.current_url(path.unwrap_or("/"));
         let mut request =
-            self.http.request(parts.method.clone(), url).headers(headers).header(header::COOKIE, settings);
+            self.http.request(parts.method.clone(), url).headers(headers).header(header::COOKIE, dashboard_cookies);
         if !parts.method.is_safe() {
             request = request.body(reqwest::Body::wrap_stream(body.into_data_stream()));
         }

@@ -55,9 +55,11 @@ impl Listener for OwnConnections {
     }
 }
 
-/// Returns the user whose socket at `local` is connected to `remote`. Source: proc_net(5).
+/// Returns the ID of the user whose socket at `local` is connected to `remote`. `table` is the text of `/proc/net/tcp`;
+/// see proc_net(5).
 fn socket_owner(table: &str, local: SocketAddr, remote: SocketAddr) -> Option<u32> {
-    // Only established connections are matched. The kernel lists a closed socket as owned by root, whom we trust.
+    // Match only established connections. The kernel lists a closed socket as owned by root, and the caller trusts
+    // root, so any user could otherwise pass as root by sending a request and closing the socket at once.
     const ESTABLISHED: &str = "01";
     const UID_COLUMN: usize = 7;
     let to_hex = |address| match address {

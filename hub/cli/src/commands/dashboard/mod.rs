@@ -36,6 +36,7 @@ pub struct Options {
     port: Option<u16>,
 }
 
+/// Serves the hub's dashboard on a local port until Ctrl-C, and opens it in a browser if there is one.
 pub async fn run(session: &Session, options: &Options) -> CommandResult {
     let client = &session.client;
     let format = session.global.format;
@@ -54,6 +55,7 @@ pub async fn run(session: &Session, options: &Options) -> CommandResult {
     client.send(Request::get("/v1/projects?limit=1")).await?;
     let listener =
         OwnConnections::bind(options.port.unwrap_or(0)).await.context("cannot listen; choose another `--port`")?;
+    // The gateway needs a client of its own, and the API key to add to the browser's requests.
     let (_, context) = contexts::resolve(&session.global)?;
     let client = Session::new(&context, session.global.clone())?.client;
     let gateway = Gateway::new(client, &context.key.unwrap_or_default(), listener.address, page)?;

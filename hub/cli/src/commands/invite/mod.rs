@@ -87,6 +87,7 @@ enum Verb {
     Revoke(revoke::Options),
 }
 
+/// Lists or revokes invitations if a subcommand says so, and otherwise creates one.
 pub async fn invite(session: &Session, mut options: Invite) -> CommandResult {
     let has_invitee = options.person.is_some() || options.agent || options.provider.is_some() || options.node;
     match (options.verb.take(), options.provider.take()) {
@@ -196,15 +197,16 @@ pub async fn join(global: Global, invitation: &str) -> CommandResult {
     // An invitation works only once. Rewrite the contexts file unchanged first, to be sure that the new key can be
     // saved.
     Contexts::change(|_| true)?;
-    let invited = invitation.into_context()?;
+    let invitation_context = invitation.into_context()?;
+    // The client chooses the new key's secret, so it knows the key without seeing the hub's response.
     let secret: [u8; key::SECRET_BYTES] = rand::random();
     let request = AcceptRequest { secret: forge_event::digest::hex(&secret) };
-    let session = Session::new(&invited, global)?;
+    let session = Session::new(&invitation_context, global)?;
     let accepted = session.client.post::<NewKey>("/v1/invitations/accept", &request).await.map_err(Failure::from);
 
     // The hub may have accepted the invitation even if its response was lost. So try the new key, and report a failure
     // of the request above only if the key does not work.
-    let mut context = Context { key: Some(key::compose(TEAM, id, &secret)), ..invited };
+    let mut context = Context { key: Some(key::compose(TEAM, id, &secret)), ..invitation_context };
     let session = Session::new(&context, session.global)?;
     let key = session.client.json::<Key>(Request::get(format!("/v1/keys/{id}"))).await.ok();
     if key.is_none() {

@@ -26,6 +26,7 @@ pub struct Options {
     dry_run: bool,
 }
 
+/// Revokes an enrolment token if the ID is a number, and otherwise a person's invitation.
 pub async fn run(session: &Session, options: Options) -> CommandResult {
     let Options { id, with_agents, dry_run } = options;
     match id.parse() {

@@ -39,6 +39,7 @@ pub struct Cancel {
     filters: Filters,
 }
 
+/// Cancels the named jobs, groups or tasks. If none is named, cancels the active jobs that match the filters.
 pub async fn run(session: &Session, Cancel { ids: names, task, reason, filters }: Cancel) -> CommandResult {
     let client = &session.client;
     let mut resolved_ids = Vec::new();
@@ -56,7 +57,8 @@ pub async fn run(session: &Session, Cancel { ids: names, task, reason, filters }
     {
         return group::cancel(session, id, reason).await;
     }
-    // For each job, its tasks to cancel, or `None` for all of it.
+
+    // Maps each job's ID to the tasks to cancel, or to `None` if the whole job is to be cancelled.
     let mut targets: BTreeMap<String, Option<Vec<u32>>> = BTreeMap::new();
     for id in group::expand(client, &resolved_ids).await? {
         let (job, tasks) = match id.parse() {
@@ -89,6 +91,7 @@ pub async fn run(session: &Session, Cancel { ids: names, task, reason, filters }
                 .map(|tasks| Request::post(format!("/v1/jobs/{id}/tasks/cancel"), &serde_json::json!({"tasks": tasks})))
                 .collect(),
         };
+        // Send every request even if one fails, and keep the first error.
         let mut outcome = Ok(());
         for request in requests {
             outcome = outcome.and(client.send(request).await.map(drop));

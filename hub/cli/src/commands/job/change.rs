@@ -57,6 +57,7 @@ pub struct Retry {
     detach: bool,
 }
 
+/// Resubmits a job or group with the given changes, and follows it unless `--detach` is set.
 pub async fn retry(session: &Session, options: &Retry) -> CommandResult {
     let Retry { id, failed, inputs, after, changes, detach } = options;
     let mut body = changes.given.clone();

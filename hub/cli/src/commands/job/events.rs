@@ -32,6 +32,7 @@ pub struct Events {
     trace_to: Option<String>,
 }
 
+/// Prints a job's events, or exports traces if the options ask for them.
 pub async fn run(session: &Session, options: Events) -> CommandResult {
     if options.follow || options.id.is_none() {
         session.stay_with_job();
@@ -46,7 +47,8 @@ pub async fn run(session: &Session, options: Events) -> CommandResult {
 
 async fn list(session: &Session, id: &str, types: Option<String>, follow: bool) -> CommandResult {
     let id = ids::JOB.find(&session.client, id).await?;
-    // An auditor may read the events of any ID, so a missing job would otherwise not be reported.
+    // Fetch the job only to fail if it does not exist. An auditor may query the events of any ID, and would otherwise
+    // just get an empty list.
     session.client.json::<Job>(Request::get(format!("/v1/jobs/{id}"))).await?;
     let events = path(&format!("/v1/events?subject={id}"), &[("type", types)]);
     if !follow {

@@ -82,7 +82,7 @@ impl Filters {
             labels.insert(name.to_owned(), value.to_owned());
         }
         let labels = labels.into_iter().map(|(name, value)| (format!("label.{}", encode(&name)), Some(value)));
-        let others = [
+        let fixed_parameters = [
             ("name", self.name.clone().filter(|name| !name.ends_with('*'))),
             ("name_prefix", self.name.as_ref().and_then(|name| name.strip_suffix('*')).map(String::from)),
             ("owner", self.owner.clone().filter(|owner| owner != "*")),
@@ -95,7 +95,7 @@ impl Filters {
             ("created_before", self.until.map(|until| until.to_string())),
             ("search", self.search.clone()),
         ];
-        let others = others.into_iter().map(|(name, value)| (name.to_owned(), value));
-        Ok(path(base, &others.chain(labels).collect::<Vec<_>>()))
+        let fixed_parameters = fixed_parameters.into_iter().map(|(name, value)| (name.to_owned(), value));
+        Ok(path(base, &fixed_parameters.chain(labels).collect::<Vec<_>>()))
     }
 }

@@ -57,6 +57,7 @@ pub async fn run(session: &Session, Logs { id, task, follow, failed, raw }: Logs
 /// Prints the logs of the attempt, task, shard or job that `id` names.
 async fn print(session: &Session, id: &str, selection: Selection) -> CommandResult {
     let format = session.global.format;
+    // A lease ID names a single attempt.
     if let Ok(LeaseId { job, shard, attempt }) = id.parse() {
         let job_details: Job = session.client.json(Request::get(format!("/v1/jobs/{job}"))).await?;
         let history: Shard = session.client.json(Request::get(format!("/v1/shards/{job}.{shard}"))).await?;
@@ -89,6 +90,7 @@ async fn print(session: &Session, id: &str, selection: Selection) -> CommandResu
         }
         return Ok(0);
     }
+
     let id = ids::job_or_shard(&session.client, id).await?;
     let shard = id.parse::<ShardId>().ok();
     let job = shard.map_or(id.clone(), |shard| shard.job.to_string());

@@ -185,6 +185,7 @@ pub async fn run(session: &Session, mut verb: Verb) -> CommandResult {
     if let Verb::Wait { .. } | Verb::Result { save: Some(_), .. } = verb {
         session.stay_with_job();
     }
+    // These verbs accept a job or a group. Replace their names with IDs first, so that the match below can tell which.
     let jobs_or_groups = match &mut verb {
         Verb::Show(IdArgument { id }) | Verb::Result { id, .. } | Verb::Pause { id, .. } | Verb::Resume { id } => {
             std::slice::from_mut(id)
@@ -314,6 +315,7 @@ async fn wait(session: &Session, names: &[String], filters: &Filters) -> Command
         let mut matching =
             session.client.list::<Job>(&filters.clone().or_own().apply("/v1/jobs")?, usize::MAX).await?.data;
         matching.retain(|job| jobs.iter().all(|named| named.id != job.id));
+        // The hub lists the newest job first, so reversing gives the order of submission.
         jobs.extend(matching.into_iter().rev());
     }
     if jobs.is_empty() {
@@ -357,12 +359,13 @@ async fn result(session: &Session, id: &str, save: Option<PathBuf>, failed_only:
         }
         return Ok(0);
     }
-    // Tables need no warning here: they are made from the result's report, which includes it.
+    // Warn if some of the job's work has been recalled. Tables are made from the result's report, which already has
+    // this warning.
     if !session.global.format.is_table() {
         results::warn_if_recalled(&job);
     }
-    // These formats print the raw result document. It contains most warnings, but not this one, which is derived from
-    // the job and so goes to stderr.
+    // These formats print the raw result document. It lacks the warning from `unsent_warning`, which is derived from
+    // the job, so print that one to stderr.
     if matches!(session.global.format, Format::Json | Format::Ndjson | Format::Wide)
         && let Some(warning) = forge_api::report::unsent_warning(&job)
     {

@@ -43,6 +43,7 @@ const COLUMNS: &[Column<RecheckedTask>] = &[
     column("FINDINGS", |task| findings(task).join("; ")),
 ];
 
+/// Submits a recheck of a job, waits for it and prints its report. If the job is itself a recheck, none is submitted.
 pub async fn run(session: &Session, options: &Recheck) -> CommandResult {
     let format = session.global.format;
     let mut id = ids::JOB.find(&session.client, &options.id).await?;
@@ -72,29 +73,29 @@ pub async fn run(session: &Session, options: &Recheck) -> CommandResult {
     if let Some(discarded) = losses::summary(session, &job).await?.discarded {
         output::warn(&output::escaped_line(&format!("only outputs were compared; {}", discarded.detail)));
     }
-    let has = |verdict| report.tasks.iter().any(|task| task.verdict == verdict);
+    let has_verdict = |verdict| report.tasks.iter().any(|task| task.verdict == verdict);
     if let Some(error) = &job.error
         && !error.detail.is_empty()
-        && has(RecheckVerdict::NotCompared)
+        && has_verdict(RecheckVerdict::NotCompared)
     {
         output::warn(&format!("{id} did not compare all of its tasks: {}", error.detail));
     }
-    if has(RecheckVerdict::Different) {
+    if has_verdict(RecheckVerdict::Different) {
         output::hint(format, &format!("get the second run's files with `forge job result {id} --save DIR`"));
     }
-    if has(RecheckVerdict::Failed) {
+    if has_verdict(RecheckVerdict::Failed) {
         output::hint(format, &format!("see why tasks failed with `forge logs {id} --failed`"));
     }
-    if has(RecheckVerdict::Different) || has(RecheckVerdict::Failed) {
+    if has_verdict(RecheckVerdict::Different) || has_verdict(RecheckVerdict::Failed) {
         return Ok(VERIFICATION);
     }
     match exit_of_state(job.state) {
-        Some(0) if has(RecheckVerdict::NotCompared) => Ok(JOB_FAILED),
+        Some(0) if has_verdict(RecheckVerdict::NotCompared) => Ok(JOB_FAILED),
         code => Ok(code.unwrap_or(JOB_FAILED)),
     }
 }
 
-/// Submits the recheck. If the hub names side effects, this takes the user's consent, which is never assumed.
+/// Submits the recheck. If the hub refuses because the tasks may have side effects, asks the user and submits it again.
 async fn submit(session: &Session, id: &str, options: &Recheck) -> Result<Job, Failure> {
     let post = async |is_allowed| {
         let body = RecheckRequest { sample: Some(options.sample), allow_side_effects: Some(is_allowed) };
@@ -102,6 +103,7 @@ async fn submit(session: &Session, id: &str, options: &Recheck) -> Result<Job, F
     };
     match post(options.allow_side_effects).await {
         Err(forge_client::Error::Problem(problem)) if problem.to_value().get(SIDE_EFFECTS).is_some() => {
+            // Passing `false` ignores `--yes`, which does not count as consent to side effects.
             if !prompt::is_interactive(false) {
                 let fix = "if it is safe to run them again, add `--allow-side-effects`";
                 return Err(Failure::usage(problem.detail.clone()).with_fix(fix));
@@ -158,10 +160,10 @@ fn summary(report: &RecheckReport) -> String {
     let verdicts = join(verdicts, ", ", |verdict| format!("{} {}", count(verdict), words(verdict)));
     let has_moved = |task: &&RecheckedTask| task.second_agent.as_ref().is_some_and(|agent| *agent != task.first_agent);
     let moved_count = report.tasks.iter().filter(has_moved).count();
-    let moved = if moved_count == 0 { "none".into() } else { grouped(moved_count as u64) };
+    let moved_count_text = if moved_count == 0 { "none".into() } else { grouped(moved_count as u64) };
     let total = counted(report.task_count, "task");
     format!(
-        "rechecked {} of {total} of {}, {moved} on another agent: {verdicts}",
+        "rechecked {} of {total} of {}, {moved_count_text} on another agent: {verdicts}",
         report.tasks.len(),
         report.recheck_of
     )

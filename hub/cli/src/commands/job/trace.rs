@@ -46,8 +46,9 @@ pub async fn follow(session: &Session, collector: &str) -> CommandResult {
     let head = session.client.list::<LogEntry>("/v1/events?order=desc", 1).await?.as_of_index;
     let types = Some("job.succeeded,job.failed,job.cancelled".to_owned());
     let path = path("/v1/events", &[("after", Some(head.to_string())), ("type", types)]);
-    let (queue, mut jobs) = mpsc::channel(QUEUE_MAX);
-    let mut sending = None;
+    let (queue, mut queued_jobs) = mpsc::channel(QUEUE_MAX);
+    // Kept outside `export`, so that the job can be reported as unsent if that future is dropped midway.
+    let mut job_being_sent = None;
     let report_unsent = |id: &str| {
         output::err(&format!("failed to export {id}; retry with `forge job events {id} --trace-to {collector}`"))
     };
@@ -58,8 +59,8 @@ pub async fn follow(session: &Session, collector: &str) -> CommandResult {
         }
     };
     let export = async {
-        while let Some(id) = jobs.recv().await {
-            let id: &String = sending.insert(id);
+        while let Some(id) = queued_jobs.recv().await {
+            let id: &String = job_being_sent.insert(id);
             let sent = async { send(collector, &read(session, id).await?).await };
             match sent.await {
                 Ok(()) => output::out(&format!("{id}\n")),
@@ -70,7 +71,7 @@ pub async fn follow(session: &Session, collector: &str) -> CommandResult {
                     report_unsent(id);
                 }
             }
-            sending = None;
+            job_being_sent = None;
         }
     };
     let followed = tokio::select! {
@@ -79,7 +80,7 @@ pub async fn follow(session: &Session, collector: &str) -> CommandResult {
         () = export => Ok(0),
     };
     // The hub is no longer reachable, so the remaining traces cannot be built.
-    let unsent = sending.into_iter().chain(std::iter::from_fn(|| jobs.try_recv().ok()));
+    let unsent = job_being_sent.into_iter().chain(std::iter::from_fn(|| queued_jobs.try_recv().ok()));
     for id in unsent {
         report_unsent(&id);
     }
@@ -121,7 +122,7 @@ fn trace(job: &Job, shards: &[Shard], now: Timestamp) -> Value {
     let trace_id = parent.map_or(&*derived_trace_id, |(trace_id, _)| trace_id);
     // IDs are deterministic, so exporting a job twice is harmless.
     let root_span_id = id(&[trace_id, &job.id], SPAN_ID_BYTES);
-    let mut span = json!({
+    let mut root_span = json!({
         "traceId": trace_id, "spanId": root_span_id, "name": format!("job {}", job.kind), "kind": INTERNAL,
         "startTimeUnixNano": nanoseconds(Some(&job.created_at), now),
         "endTimeUnixNano": nanoseconds(job.ended_at.as_deref(), now),
@@ -131,22 +132,23 @@ fn trace(job: &Job, shards: &[Shard], now: Timestamp) -> Value {
         ]),
     });
     if let Some((_, parent_span)) = parent {
-        span["parentSpanId"] = parent_span.into();
+        root_span["parentSpanId"] = parent_span.into();
     }
     if let Some(error) = &job.error {
-        span["status"] = json!({"code": ERROR, "message": format!("{}: {}", error.code, error.detail)});
+        root_span["status"] = json!({"code": ERROR, "message": format!("{}: {}", error.code, error.detail)});
     }
-    let mut agents: BTreeMap<&str, Vec<Value>> = BTreeMap::new();
+    let mut spans_by_agent: BTreeMap<&str, Vec<Value>> = BTreeMap::new();
     for attempt in shards.iter().flat_map(|shard| &shard.attempts) {
-        agents.entry(&attempt.agent).or_default().push(attempt_span(attempt, trace_id, &root_span_id, now));
+        spans_by_agent.entry(&attempt.agent).or_default().push(attempt_span(attempt, trace_id, &root_span_id, now));
     }
     let resource = |name: &str, instance: &str, spans: Vec<Value>| {
         json!({"resource": {"attributes": attributes(&[("service.name", name), ("service.instance.id", instance)])},
             "scopeSpans": [{"scope": {"name": "forge", "version": env!("CARGO_PKG_VERSION")}, "spans": spans}]})
     };
-    let agents = agents.into_iter().map(|(agent, spans)| resource("forge-agent", agent, spans));
-    let all: Vec<Value> = std::iter::once(resource("forge-hub", "", vec![span])).chain(agents).collect();
-    json!({"resourceSpans": all})
+    let agent_resources = spans_by_agent.into_iter().map(|(agent, spans)| resource("forge-agent", agent, spans));
+    let resources: Vec<Value> =
+        std::iter::once(resource("forge-hub", "", vec![root_span])).chain(agent_resources).collect();
+    json!({"resourceSpans": resources})
 }
 
 fn attempt_span(attempt: &Attempt, trace: &str, parent: &str, now: Timestamp) -> Value {

@@ -82,13 +82,15 @@ async fn prepare(global: &Global, options: &Options) -> Result<Prepared, Failure
     Ok(Prepared { session, engine, report, project })
 }
 
-/// Returns the ID of the pool's provider, and the default of `--allow-project`, if there is one.
+/// Returns the ID of the pool's provider, and the default of `--allow-project`, if there is one. Choosing that default
+/// also records the project's consent to the provider.
 async fn owner(session: &Session, options: &Options) -> Result<(String, Option<String>), Failure> {
     let client = &session.client;
     let user = match client.json::<User>(Request::get("/v1/users/self")).await.map_err(Failure::from) {
         Ok(user) if options.provider.is_none() => user,
-        // A provider key has no user, so these two errors are expected, and fall through to its own provider.
+        // A provider's key has no user, so `AUTH` and `NOT_FOUND` are expected. The next arm handles them.
         Err(failure) if !matches!(failure.exit, AUTH | NOT_FOUND) => return Err(failure),
+        // Use the provider from `--provider`, or else the key's own.
         _ => return Ok((ids::provider(client, options.provider.as_deref()).await?, None)),
     };
     let provider = invitation::team_provider(client).await?;
@@ -138,10 +140,10 @@ pub fn install(global: &Global, given: &Options) -> CommandResult {
 
 /// Returns the environment of a pool's service, which keeps its hub when the user switches to another context.
 fn variables(global: &Global, given: &Options) -> Result<BTreeMap<String, String>, Failure> {
-    let for_agents = given.agent.commands.variable_names(&crate::local::agent::base_policy());
+    let agent_variable_names = given.agent.commands.variable_names(&crate::local::agent::base_policy());
     let is_for_engine = |name: &str| ENGINE_VARIABLES.split(' ').any(|prefix| name.starts_with(prefix));
     let mut variables =
-        service::variables(|name| is_for_engine(name) || for_agents.iter().any(|needed| needed == name));
+        service::variables(|name| is_for_engine(name) || agent_variable_names.iter().any(|needed| needed == name));
     if let Some(ca) = &global.ca
         && !ca.is_empty()
     {

@@ -177,7 +177,8 @@ impl Options {
             name: self.name.clone().unwrap_or_else(|| self.engine_name()),
             runner: format!("{user}@{}", forge_agent::machine::host_name()),
             engine: self.engine_name(),
-            // The release is included, so that the hub forgets what the pool's agents lacked before an upgrade.
+            // The release is part of the fingerprint, so that an upgrade changes it. The hub then forgets what it has
+            // learned that the pool's agents lack.
             fingerprint: blake3::hash(format!("{RELEASE} {engine:?} {patch:?}").as_bytes()).to_string(),
             max: self.max.into_iter().chain(host_count).min().expect("clap requires a maximum or hosts"),
             offer: PoolOffer {

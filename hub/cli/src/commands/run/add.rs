@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 /// How often other clients may take the job's next task number before the command gives up.
 const CONFLICTS_MAX: u32 = 1000;
 
+/// Adds the tasks in `spec` to the open job `name`, and prints their numbers.
 pub async fn run(session: &Session, name: &str, spec: &Value) -> CommandResult {
     if session.global.idempotency_key.is_some() {
         let failure = Failure::usage("`--idempotency-key` does not apply to adding tasks");
@@ -36,12 +37,14 @@ async fn append(client: &Client, id: &str, spec: &Value) -> Result<AddedTasks, E
         let body = json!({"first": first, "nonce": client.idempotency_key(), "spec": spec});
         match client.json(Request::post(format!("/v1/jobs/{id}/tasks"), &body)).await {
             Err(Error::Problem(problem)) if conflict_count < CONFLICTS_MAX => {
+                // If another client added tasks first, the hub names the next free number, so retry with that. Any
+                // other problem is returned.
                 first = problem.more.get("next_task").and_then(Value::as_u64).ok_or(Error::Problem(problem))?;
                 conflict_count += 1;
             }
             Err(Error::Unavailable(mut failed)) => {
                 // The tasks may have been added, and repeating the command would add them again under new numbers.
-                // Without the idempotency key, the error message does not offer that as a safe retry.
+                // Clear the idempotency key, so that the error message does not call a retry safe.
                 failed.idempotency_key = None;
                 return Err(Error::Unavailable(failed));
             }

@@ -58,7 +58,8 @@ pub fn check(
             "`{path}` matches an output, but it is a read-only input; use `--writable-input` to change it"
         ));
     }
-    // Volumes, like outputs, exist in a task's folder without being inputs.
+    // From here on, `outputs` covers every path that may exist in a task's folder without being a local input, which
+    // includes volumes and the files of earlier jobs.
     outputs.extend(task.volume_names().map(Pattern::new));
     outputs.extend(provided_patterns(provided, first_values));
     let has_dependencies = provided.iter().any(|path| !path.is_empty());
@@ -102,7 +103,8 @@ impl Checker<'_> {
             {
                 mistakes.push(mistake);
             }
-            // A word in a shell script is often not a path, so folders are ignored and files cause only a warning.
+            // A word in a shell script is often not a path, so its mistakes are downgraded: certain ones become
+            // warnings, and uncertain ones are dropped.
             let is_script = previous.starts_with('-') && previous.ends_with('c') && argument.contains(SEPARATORS);
             if is_script {
                 let words = argument.split(SEPARATORS).filter(|word| !word.starts_with('/'));
@@ -117,6 +119,7 @@ impl Checker<'_> {
     fn program(&self, program: &str) -> Option<Mistake> {
         let mistake = |detail: String, fix: String| Some(Mistake { detail, fix, is_certain: true });
         let quoted = shell_word(program);
+        // A bare name is looked up in the PATH, never in the task's folder.
         if !program.contains('/') {
             let path = std::env::var_os("PATH").unwrap_or_default();
             let is_installed = std::env::split_paths(&path).any(|folder| folder.join(program).is_file());
@@ -153,6 +156,7 @@ impl Checker<'_> {
 
     /// Returns the mistake in a word of the command, if it names a local file that tasks will not find at that path.
     fn word(&self, word: &str) -> Option<Mistake> {
+        // For a placeholder, check the value that the first task gets. `path` differs from `word` only in that case.
         let path = placeholder(word).and_then(|name| self.first_values.get(name)).map_or(word, String::as_str);
         let local = Path::new(path);
         let name = relative(path);
@@ -163,7 +167,7 @@ impl Checker<'_> {
             return None;
         }
         let quoted = shell_word(word);
-        let renamed = default_name(path);
+        let name_as_input = default_name(path);
         if path == word
             && let Some(name) = self.inputs.name_of(local)
         {
@@ -177,12 +181,12 @@ impl Checker<'_> {
         // An absolute path counts as a forgotten input only if it is inside the current folder. Any other, such as
         // /usr/bin/env, probably refers to a file on the agent.
         let lies_inside = |folder: std::path::PathBuf| folder.parent().is_some() && local.starts_with(folder);
-        if renamed.is_empty() || (local.is_absolute() && !std::env::current_dir().is_ok_and(lies_inside)) {
+        if name_as_input.is_empty() || (local.is_absolute() && !std::env::current_dir().is_ok_and(lies_inside)) {
             return None;
         }
         let fix = match name {
             None if path == word => {
-                format!("add `--input {quoted}`, and write ./{} in the command", shell_word(&renamed))
+                format!("add `--input {quoted}`, and write ./{} in the command", shell_word(&name_as_input))
             }
             _ => format!("add `--input {quoted}`, or `--output {quoted}` if the program writes it"),
         };
@@ -222,11 +226,11 @@ fn parallel_syntax(command: &[String], axes: &[Axis]) -> Option<String> {
         Axis::Table { .. } => "NAME",
     };
     let mut words = command.iter().flat_map(|word| word.split(SEPARATORS)).flat_map(|word| word.split(['=', '>']));
-    let (theirs, ours) =
-        words.find_map(|word| REPLACEMENT_STRINGS.iter().find(|(theirs, _)| word.starts_with(*theirs)))?;
+    let (parallel_form, forge_form) = words
+        .find_map(|word| REPLACEMENT_STRINGS.iter().find(|(parallel_form, _)| word.starts_with(*parallel_form)))?;
     Some(format!(
-        "`{theirs}` reaches the program as it is; for each task's value, write `{}`",
-        ours.replace("NAME", name)
+        "`{parallel_form}` reaches the program as it is; for each task's value, write `{}`",
+        forge_form.replace("NAME", name)
     ))
 }
 

@@ -95,6 +95,7 @@ pub async fn print(session: &Session, options: &RunOptions, mut job: Prepared) -
         inputs.push(Input { path, bytes: input.bytes, shared: input.role.is_shared });
     }
     inputs.sort_by_key(|input| std::cmp::Reverse(input.bytes));
+    // Only ask which blobs the hub lacks. A dry run must not claim those that it has.
     let claim = false;
     let upload_bytes = upload::missing(session, job.blobs, claim).await?.bytes();
     let preview = Preview { tasks: job.task_count, commands, inputs, upload_bytes, remote, after };

@@ -36,7 +36,8 @@ pub fn reference(text: &str) -> Option<(&str, &str)> {
     if is_local || path.starts_with('/') { None } else { Some((job, path)) }
 }
 
-/// Warns if a job request would reuse results of the agents' own programs, unless these are assumed unchanged.
+/// Warns if a job reuses earlier results without an image, because the programs installed on the agents may have been
+/// upgraded since. `--assume-unchanged` turns the warning off.
 pub fn warn_of_unseen_upgrades(request: &serde_json::Value) {
     let mut after = request["after"].as_array().into_iter().flatten();
     let is_unconfirmed = after.any(|earlier| earlier["reuse"] == true && earlier["assume_unchanged"] != true);
@@ -79,6 +80,7 @@ impl Earlier {
             earlier.each.insert(text.clone(), each);
         }
         match &options.reuse {
+            // Reusing the name of the job being submitted means its previous run.
             Some(name) if options.job.given["name"] == **name => {
                 earlier.reuse(previous_run(session, options, name).await?)
             }
@@ -129,6 +131,7 @@ impl Earlier {
             check_can_succeed(&session.client, &job).await?;
             self.after.push(DependencyRequest {
                 job,
+                // An empty folder name means that the job provides no files.
                 folder: Some(String::new()),
                 accepts_failure: None,
                 reuse: None,
@@ -213,7 +216,7 @@ async fn each_file(
     let job = &dependency.job;
     let mut pages = succeeded_tasks(session, dependency).await?;
     let mut values = Vec::new();
-    let mut example = None;
+    let mut example_path_for_error = None;
     while let Some(tasks) = pages.next::<Task>(&session.client).await? {
         for mut task in tasks {
             // A list of tasks may leave out some of their outputs.
@@ -224,12 +227,12 @@ async fn each_file(
                 if pattern.matches(&path) {
                     values.push(format!("{prefix}{path}"));
                 }
-                example.get_or_insert(path);
+                example_path_for_error.get_or_insert(path);
             }
         }
     }
     if values.is_empty() {
-        let fix = example
+        let fix = example_path_for_error
             .map_or("keep its files with `--output`".into(), |path| format!("its files have paths such as `{path}`"));
         return Err(Failure::usage(format!("no output of {job} matches")).with_fix(fix));
     }

@@ -83,14 +83,15 @@ impl Inputs {
     /// Adds the value of one `--input`: `PATH`, `PATH=NAME` or a pattern.
     pub fn add_option(&mut self, text: &str, role: Role) -> Result<(), Failure> {
         let exists = |path: &str| Path::new(path).symlink_metadata().is_ok();
-        let renamed = if is_url(text) {
+        // The name of an existing file is taken literally, even if it contains `=`.
+        let path_and_name = if is_url(text) {
             rename_url(text)
         } else if exists(text) {
             None
         } else {
             text.rsplit_once('=')
         };
-        match renamed {
+        match path_and_name {
             Some((path, name)) => {
                 let invalid = || Failure::usage(format!("`--input {text}`: `{name}` is outside the task's folder"));
                 let name = relative(name).ok_or_else(|| invalid().with_fix("use a relative name without `..`"))?;
@@ -135,6 +136,7 @@ impl Inputs {
                 Source::File(path) => self.top_folders.iter().position(|folder| path.starts_with(folder)),
                 _ => None,
             };
+            // The flag is negated so that the groups of shared files sort first.
             groups.entry((!input.role.is_shared, top_folder)).or_default().push((name, input));
         }
         groups.into_values().collect()
@@ -185,6 +187,7 @@ impl Inputs {
         } else if ancestors.contains(&identity) {
             return Err(invalid("links to a folder that contains it"));
         }
+        // Go up one level for each folder that the walk has entered, which leads back to the one that the user named.
         let named_folder = path.ancestors().nth(ancestors.len()).unwrap_or(path).join(".");
         ancestors.push(identity);
 
@@ -198,6 +201,7 @@ impl Inputs {
             }
             let path_in_root = child[root.len()..].trim_start_matches('/');
             match fs::read_link(entry.path()).map(|target| target.into_os_string().into_string()) {
+                // A link that stays inside the root remains a link, unless it stands for a git-annex file.
                 Ok(Ok(target))
                     if resolve_link(path_in_root, &target).is_some() && !input_filter::is_annexed(&entry.path()) =>
                 {
@@ -205,6 +209,7 @@ impl Inputs {
                 }
                 // Any other link is followed, and becomes the root of what is below it.
                 Ok(_) => self.walk(&entry.path(), &child, &child, role, ancestors)?,
+                // The entry is not a link.
                 Err(_) => self.walk(&entry.path(), &child, root, role, ancestors)?,
             }
         }

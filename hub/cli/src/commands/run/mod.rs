@@ -39,7 +39,7 @@ pub async fn run(session: &Session, options: &RunOptions) -> CommandResult {
         return dry_run::print(session, options, prepared).await;
     }
     let Prepared { mut body, mut blobs, task_count, inputs, .. } = prepared;
-    // A folder that cannot be created should not be discovered after hours of computing.
+    // Create the folder for the outputs now, so that a failure does not come after hours of computing.
     let outputs = options.all_outputs();
     let save = if !outputs.is_empty() && (options.save.is_some() || options.is_single()) {
         let folder = options.save.as_deref().unwrap_or(".".as_ref());
@@ -47,12 +47,12 @@ pub async fn run(session: &Session, options: &RunOptions) -> CommandResult {
     } else {
         None
     };
-    let has_warned = options.ignores_stdin() && arguments::warn_about_stdin();
+    let has_warned_about_stdin = options.ignores_stdin() && arguments::warn_about_stdin();
     let architecture = crate::software::architecture(body["requirements"]["cpu_class"].as_str());
     if let Some((field, software)) = options.software.resolve(session, architecture).await? {
         body["spec"][field] = json!(software);
     }
-    // Other runs end with a note on what was compared.
+    // Only these runs need the warning now. The others end with a note on what was compared to reuse results.
     if options.is_detached() || format.is_json() {
         earlier::warn_of_unseen_upgrades(&body);
     }
@@ -69,7 +69,7 @@ pub async fn run(session: &Session, options: &RunOptions) -> CommandResult {
     if options.is_single() {
         let done = single::run(session, options, &body, save).await;
         // Check stdin again: a slow producer may not have written anything before the first check.
-        if options.ignores_stdin() && !has_warned {
+        if options.ignores_stdin() && !has_warned_about_stdin {
             arguments::warn_about_stdin();
         }
         return done;

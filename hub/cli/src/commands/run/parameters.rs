@@ -64,6 +64,7 @@ impl Parameters {
         let mut templated = Vec::new();
         for (axis, _) in &each {
             as_given.push(axis.clone());
+            // An axis of files implies `--input {NAME}`, so that each task gets its file.
             if let Each::Files { name, .. } = axis
                 && command::is_name(name)
             {
@@ -71,14 +72,17 @@ impl Parameters {
             }
         }
         let grid = as_given.grid();
+        // Values that come from another job are not the user's own, so they may not name private files.
         let has_foreign_values = each.iter().any(|(_, origin)| *origin == Origin::Job);
         for (text, role) in given {
             let parse = |part: &str| as_given.parse_input(part);
+            // An input without placeholders is added at once. Templates are collected, and expanded at the end.
             if inputs::exists(&text) || parse(&text)?.parameters().next().is_none() {
                 inputs.add_option(&text, role)?;
                 continue;
             }
-            // In `year={year}/part.csv`, the `=` is part of the path.
+            // The `=` may be part of the path, as in `year={year}/part.csv`. Read the text as `PATH=NAME` only if, for
+            // the first task, the whole text names no file but the part before the `=` does.
             let exists = |path| parse(path).is_ok_and(|input| Path::new(&input.path(grid.values(0)).text).exists());
             let renamed =
                 text.rsplit_once('=').filter(|(path, _)| grid.is_bounded(&[]) && !exists(&text) && exists(path));
@@ -125,6 +129,7 @@ impl Parameters {
         })
     }
 
+    /// Adds an axis and, if it is a table, keeps its contents.
     fn push(&mut self, each: Each) {
         match each {
             Each::Inline(axis) => self.axes.push(axis),
@@ -159,14 +164,15 @@ impl TemplatedInput {
     /// Adds every task's file to `inputs`. The grids have the values as the user gave them, and as tasks get them.
     fn add_files(&self, as_given: &Grid<'_>, as_seen_by_tasks: &Grid<'_>, inputs: &mut Inputs) -> Result<(), Failure> {
         let used_parameters = || self.local.parameters().chain(self.name.parameters());
+        // Many tasks have the same values of these parameters, so visit only the tasks at which they can differ.
         let (stride, count) = as_given.period(used_parameters());
         let mut seen = BTreeSet::new();
         let mut filter = InputFilter::default();
         for index in (0..count).map(|step| step * stride) {
             let local = self.local.path(as_given.values(index));
             let name = self.name.path(as_seen_by_tasks.values(index));
-            let checked = command::check_path(&name.text);
-            let is_absent = local.is_optional && (checked.is_err() || !Path::new(&local.text).is_file());
+            let name_check = command::check_path(&name.text);
+            let is_absent = local.is_optional && (name_check.is_err() || !Path::new(&local.text).is_file());
             if is_absent || !seen.insert((local.text.clone(), name.text.clone())) {
                 continue;
             }
@@ -184,7 +190,7 @@ impl TemplatedInput {
                 Failure::usage(format!("the input {:?} {why}", name.text))
                     .with_fix("for a file outside the current folder, put its whole path into a CSV file")
             };
-            let added = checked.map_err(invalid).and_then(|()| inputs.add(&local.text, &name.text, self.role));
+            let added = name_check.map_err(invalid).and_then(|()| inputs.add(&local.text, &name.text, self.role));
             added.map_err(|failure| {
                 failure.with_context(as_given.place(index, used_parameters()).trim_end_matches(": "))
             })?;
@@ -208,26 +214,26 @@ fn default_name(template: &str) -> &str {
 /// Returns an axis as tasks get it. `is_path` tells which parameters can name any local file.
 fn for_tasks(each: Each, is_path: impl Fn(&String) -> bool) -> Result<Each, Failure> {
     let current_folder = std::env::current_dir().unwrap_or_default();
-    let is_moved = |(name, value): (&String, &str)| is_path(name) && inputs::relative(value).is_none();
-    let cell = |(name, value): (&String, &str)| {
-        if is_moved((name, value)) { make_relative(&current_folder, value) } else { value.to_owned() }
+    let is_outside_path = |(name, value): (&String, &str)| is_path(name) && inputs::relative(value).is_none();
+    let value_for_tasks = |(name, value): (&String, &str)| {
+        if is_outside_path((name, value)) { make_relative(&current_folder, value) } else { value.to_owned() }
     };
     let (values, name): (Vec<String>, _) = match each {
         Each::Files { name, paths } => (inputs::names_of_matches(&paths), name),
         Each::Inline(Axis::Values { name, values }) => {
-            (values.iter().map(|value| cell((&name, value))).collect(), name)
+            (values.iter().map(|value| value_for_tasks((&name, value))).collect(), name)
         }
         Each::Table { ref source, ref table, .. } => {
             let rows = || (0..table.row_count()).map(|row| table.columns().iter().zip(table.row(row)));
-            if !rows().flatten().any(is_moved) {
+            if !rows().flatten().any(is_outside_path) {
                 return Ok(each);
             }
-            let rows = rows().map(|row| row.map(cell).collect());
+            let rows = rows().map(|row| row.map(value_for_tasks).collect());
             return table_of(source.clone(), [table.columns().to_vec()].into_iter().chain(rows));
         }
         range => return Ok(range),
     };
-    // In JSON, each value also takes two quotes and a comma.
+    // Values that are too large to go inline become a table. In JSON, each also takes two quotes and a comma.
     let json_bytes: usize = values.iter().map(|value| value.len() + 3).sum();
     // An axis with an invalid name stays inline to be rejected, because a table would silently change the name.
     if json_bytes <= INLINE_BYTES_MAX || !command::is_name(&name) {

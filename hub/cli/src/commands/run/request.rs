@@ -36,9 +36,9 @@ pub fn prepare(options: &RunOptions, mut earlier: Earlier) -> Result<Prepared, F
     let mut inputs = Inputs::new(&options.all_outputs());
     let mut blobs = Blobs::default();
     let local = options.inputs.iter().filter(|text| earlier::reference(text).is_none());
-    let mut given = Vec::from_iter(local.map(|text| (text.clone(), Role::SHARED)));
+    let mut given_inputs = Vec::from_iter(local.map(|text| (text.clone(), Role::SHARED)));
     for text in &options.writable_inputs {
-        given.push((text.clone(), Role { is_writable: true, ..Role::SHARED }));
+        given_inputs.push((text.clone(), Role { is_writable: true, ..Role::SHARED }));
     }
     let mut axes = Vec::new();
     for text in &options.each {
@@ -47,7 +47,7 @@ pub fn prepare(options: &RunOptions, mut earlier: Earlier) -> Result<Prepared, F
             None => (Each::parse(text)?, Origin::User),
         });
     }
-    let mut parameters = Parameters::new(axes, given, &options.command, &mut inputs, &mut blobs)?;
+    let mut parameters = Parameters::new(axes, given_inputs, &options.command, &mut inputs, &mut blobs)?;
     inputs.report_left_out();
 
     let after = if earlier.after.is_empty() { None } else { Some(earlier.after) };
@@ -60,11 +60,12 @@ pub fn prepare(options: &RunOptions, mut earlier: Earlier) -> Result<Prepared, F
     for text in &earlier.inputs {
         parameters.parse_input(text)?;
     }
-    let mut provided = earlier.inputs.clone();
-    provided.extend(after.iter().flatten().map(|after| after.folder.as_ref().unwrap_or(&after.job).clone()));
+    let mut provided_by_earlier_jobs = earlier.inputs.clone();
+    provided_by_earlier_jobs
+        .extend(after.iter().flatten().map(|after| after.folder.as_ref().unwrap_or(&after.job).clone()));
     parameters.task_inputs.extend(earlier.inputs);
     spec.task_inputs.clone_from(&parameters.task_inputs);
-    arguments::check(options, &spec.options, &inputs, &parameters.first_values(), &provided)?;
+    arguments::check(options, &spec.options, &inputs, &parameters.first_values(), &provided_by_earlier_jobs)?;
     arguments::warn_about_parallel_syntax(&options.command, &parameters.axes);
     arguments::warn_about_script(&options.command, &parameters.files());
     if let Some(warning) = sbatch::warning(&options.command, &inputs) {
@@ -73,6 +74,7 @@ pub fn prepare(options: &RunOptions, mut earlier: Earlier) -> Result<Prepared, F
 
     if options.stdin {
         inputs.add_pipe(std::io::stdin().lock(), "stdin", STDIN)?;
+        // Wrap the command in a shell that feeds it the uploaded file as its stdin.
         spec.argv.splice(..0, ["sh".into(), "-c".into(), format!("exec \"$@\" < {STDIN}"), "sh".into()]);
     }
     let mut body = json!({"kind": command::KIND, "name": default_name(&options.command), "spec": spec, "after": after});
@@ -80,6 +82,7 @@ pub fn prepare(options: &RunOptions, mut earlier: Earlier) -> Result<Prepared, F
     if options.add_to.is_some() {
         inherit(options, &job, &mut body["spec"])?;
     }
+    // Run the hub's own validation here, so that a mistake is reported before anything is uploaded.
     let checked = forge_api::submit::read(&body, ProjectId::default(), &forge_adapters::Registry);
     checked.map_err(|faults| rejected(options, faults))?;
 
@@ -123,6 +126,7 @@ fn inherit(options: &RunOptions, job: &Value, spec: &mut Value) -> Result<(), Fa
     for name in inheritable {
         let given = &options.task.given[name];
         if given.is_null() || column(given).is_some() {
+            // Merging a null removes the field from `spec`.
             forge_api::change::merge(spec, &json!({name: null}));
         }
     }
@@ -145,6 +149,7 @@ fn take_column(given: Option<&mut Value>, field: &str) -> Option<String> {
 /// Builds the command's spec. Requirements that name a column are moved from `job` into it.
 fn spec(options: &RunOptions, parameters: &Parameters, job: &mut Value) -> Result<Spec, Failure> {
     let mut task = options.task.given.clone();
+    // The output of a single task is relayed to the user, so by default as much of it as possible is kept.
     if options.each.is_empty() && task["log_limit_bytes"].is_null() {
         task["log_limit_bytes"] = command::LOG_BYTES_MAX.into();
     }

@@ -31,7 +31,7 @@ pub async fn update_inputs(session: &Session, id: &str, options: &[String]) -> R
         inputs.add_option(text, Role::SHARED)?;
     }
     inputs.report_left_out();
-    let earlier: Vec<InputFile> = match spec.inputs {
+    let original_inputs: Vec<InputFile> = match spec.inputs {
         Some(digest) => {
             let encoded = session.client.send(Request::get(format!("/v1/blobs/{digest}"))).await?.bytes;
             if Digest::of(&encoded) != digest {
@@ -41,11 +41,11 @@ pub async fn update_inputs(session: &Session, id: &str, options: &[String]) -> R
         }
         None => Vec::new(),
     };
-    let writable = earlier.iter().filter(|file| file.is_writable);
+    let writable = original_inputs.iter().filter(|file| file.is_writable);
     let writable_folders: BTreeSet<PathBuf> =
         writable.filter_map(|file| Some(file.path().rsplit_once('/')?.0.into())).collect();
     let mut kept: BTreeMap<String, InputFile> =
-        earlier.into_iter().map(|file| (file.entry.path.clone(), file)).collect();
+        original_inputs.into_iter().map(|file| (file.entry.path.clone(), file)).collect();
     let mut added = Vec::new();
     for (path, input) in &mut inputs.files {
         match kept.remove(path) {
@@ -56,7 +56,7 @@ pub async fn update_inputs(session: &Session, id: &str, options: &[String]) -> R
             }
         }
     }
-    // A file that was meant to replace another, but has a different name, would otherwise go unnoticed.
+    // Tell the user which files are new. Otherwise, a replacement with the wrong name would go unnoticed.
     let mut note = format!("replacing {}", counted((inputs.files.len() - added.len()) as u64, "input file"));
     match &added[..] {
         [] => {}
@@ -68,6 +68,7 @@ pub async fn update_inputs(session: &Session, id: &str, options: &[String]) -> R
     let mut blobs = Blobs::default();
     let mut manifest = blobs.add_inputs(&inputs)?;
     manifest.extend(upload::copy_remote(session, &inputs).await?);
+    // A URL can expand to several files, whose paths are known only now. They too replace the original files.
     for file in &manifest {
         kept.remove(file.path());
     }

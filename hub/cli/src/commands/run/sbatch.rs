@@ -15,7 +15,7 @@ pub fn warning(command: &[String], inputs: &Inputs) -> Option<String> {
     command.iter().find_map(|word| {
         let input = inputs.files.get(&relative(word)?)?;
         let Source::File(path) = &input.source else { return None };
-        // The upload reports a file that cannot be read.
+        // Skip a file that cannot be read. The upload will report the error.
         let header = read_header(path).ok()?;
         let flags = flags_of(&header);
         if flags.is_empty() {

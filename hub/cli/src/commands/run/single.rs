@@ -48,7 +48,7 @@ const TERMINATED: u8 = 143;
 pub async fn run(session: &Session, options: &RunOptions, body: &Value, save: Option<Save>) -> CommandResult {
     let mut interrupt = signal(SignalKind::interrupt()).context("handling signals")?;
     let mut terminate = signal(SignalKind::terminate()).context("handling signals")?;
-    let resumes = body["spec"]["checkpoint"].as_array().is_some_and(|paths| !paths.is_empty());
+    let has_checkpoints = body["spec"]["checkpoint"].as_array().is_some_and(|paths| !paths.is_empty());
     let mut signalled = async || {
         let exit = tokio::select! {
             biased;
@@ -69,11 +69,12 @@ pub async fn run(session: &Session, options: &RunOptions, body: &Value, save: Op
             let done = tokio::select! {
                 biased;
                 failure = signalled() => Err(failure),
-                done = follow(session, options, &id, resumes, save) => done,
+                done = follow(session, options, &id, has_checkpoints, save) => done,
             };
             (id, done)
         }
     };
+
     let exit = match done {
         Err(failure) if failure.exit == INTERRUPTED => return Err(watch::detached(session, &id)),
         Err(failure) if [TERMINATED, BROKEN_PIPE].contains(&failure.exit) => failure.exit,
@@ -83,6 +84,7 @@ pub async fn run(session: &Session, options: &RunOptions, body: &Value, save: Op
         done => return done,
     };
     session.client.set_retry_policy(RetryPolicy::Limited);
+    // Only SIGTERM and a closed stdout get this far, and both cancel the job.
     let reason = ReasonRequest { reason: Some("forge run was interrupted".into()) };
     let cancelled = tokio::select! { biased;
         _ = interrupt.recv() => Err(Failure::silent(INTERRUPTED)),
@@ -92,7 +94,7 @@ pub async fn run(session: &Session, options: &RunOptions, body: &Value, save: Op
     };
     match cancelled {
         Ok(_) if exit != BROKEN_PIPE => output::note(session.global.format, &format!("cancelled {id}")),
-        // A conflict means that the job has just finished.
+        // A conflict needs no warning, because it means that the job has just finished.
         Err(failure) if failure.exit != crate::terminal::fail::CONFLICT => {
             output::warn(&format!("{id} may still be running; cancel it with `forge cancel {id}`"));
         }
@@ -108,8 +110,8 @@ async fn follow(session: &Session, options: &RunOptions, id: &str, resumes: bool
     // instead.
     let streams = if format.is_table() { &LogStream::ALL[..] } else { &[] };
     let mut relays: Vec<Relay> = streams.iter().map(|stream| Relay::new(id, *stream, resumes)).collect();
-    // Each request in turn would cost a distant user a round trip, so the outputs are saved while the logs are read.
-    let saved = async {
+    // Save the outputs while the logs are still being read, which spares a distant user some round trips.
+    let wait_and_save = async {
         let Some(task) = final_task(session, id).await? else { return Ok(None) };
         let Some(save) = &save else { return Ok(Some(task)) };
         try_join(
@@ -120,7 +122,7 @@ async fn follow(session: &Session, options: &RunOptions, id: &str, resumes: bool
         Ok::<_, Failure>(Some(task))
     };
     // `map(Ok)` holds back a failure to save until all output has been relayed.
-    let (job, task) = try_join(relay_until_finished(session, id, &mut relays), saved.map(Ok)).await?;
+    let (job, task) = try_join(relay_until_finished(session, id, &mut relays), wait_and_save.map(Ok)).await?;
     if format == Format::Id {
         output::out(&format!("{id}\n"));
     }
@@ -194,6 +196,7 @@ async fn warn_of_deleted_inputs(session: &Session, options: &RunOptions, id: &st
     let declared = Inputs::new(&options.all_outputs());
     let kept = BTreeSet::from_iter(task.outputs.iter().map(|output| &output.entry.path));
     let paths = given.files.iter().filter(|file| file.r#type != FileType::Folder).map(|file| &file.path);
+    // An input that matches an output pattern comes back as an output, unless the task has deleted it.
     let deleted = Vec::from_iter(paths.filter(|path| declared.is_output(path) && !kept.contains(path)));
     if let Some(first) = deleted.first() {
         output::warn(&format!(
@@ -236,6 +239,7 @@ async fn relay(session: &Session, job: &Job, relays: &mut [Relay]) -> Result<(),
 /// Polls the job until it has ended, relaying new output and explaining a long wait.
 async fn relay_while_running(session: &Session, id: &str, relays: &mut [Relay]) -> Result<Job, Failure> {
     let usual_delay = if std::io::stderr().is_terminal() { EXPLAIN_AFTER } else { EXPLAIN_IN_SCRIPT_AFTER };
+    // When to print the current reason for waiting. It is `None` once that reason has been printed.
     let mut explain_at = None;
     let mut last_wait_reason = None;
     let mut interval = POLL_INTERVAL_MIN;
@@ -398,8 +402,10 @@ impl Shown {
         self.replay.is_some()
     }
 
-    /// Returns the part of the next bytes that is new, or `None` if the attempts have printed different things.
+    /// Records the next `bytes` of output, and returns the part that has not been shown yet. Returns `None` if a new
+    /// attempt has printed something other than the earlier one did.
     fn unseen<'b>(&mut self, mut bytes: &'b [u8]) -> Option<&'b [u8]> {
+        // A new attempt first repeats what has been shown. Skip that many bytes, and compare the two hashes.
         if let Some(replay) = &mut self.replay {
             let left_to_replay = self.bytes.count() - replay.count();
             let (repeated, rest) = bytes.split_at(left_to_replay.min(bytes.len() as u64) as usize);

@@ -79,8 +79,8 @@ impl Blobs {
         let mut manifest = Vec::new();
         for group in inputs.pack_groups() {
             let mut pack = Pack::default();
-            let mut places = BTreeMap::new();
-            let mut files = Vec::new();
+            let mut slices_by_digest = BTreeMap::new();
+            let mut packed_inputs = Vec::new();
             for (name, input) in group {
                 if let Source::File(path) = &input.source
                     && input.bytes > PACKED_BYTES_MAX
@@ -94,12 +94,12 @@ impl Blobs {
                 let contents = read(&input.source)?;
                 let digest = Digest::of(&contents);
                 let bytes = contents.len() as u64;
-                files.push((name, input, digest));
-                if bytes == 0 || places.contains_key(&digest) {
+                packed_inputs.push((name, input, digest));
+                if bytes == 0 || slices_by_digest.contains_key(&digest) {
                     continue;
                 }
                 // The placeholder keeps copies of this file out of the pack. `add_pack` replaces it.
-                places.insert(digest, Slice::default());
+                slices_by_digest.insert(digest, Slice::default());
                 pack.files.push((name.clone(), digest, Slice { digest, offset: pack.hasher.count(), bytes }));
                 pack.hasher.update(&contents);
                 pack.parts.push(input.source.clone());
@@ -108,12 +108,13 @@ impl Blobs {
                 // uploaded again.
                 let random = u64::from(u32::from_le_bytes([digest.0[0], digest.0[1], digest.0[2], digest.0[3]]));
                 if random % mean_bytes < bytes || pack.hasher.count() >= PACK_FACTOR_MAX * mean_bytes {
-                    self.add_pack(std::mem::take(&mut pack), &mut places);
+                    self.add_pack(std::mem::take(&mut pack), &mut slices_by_digest);
                 }
             }
-            self.add_pack(pack, &mut places);
-            for (name, input, digest) in files {
-                manifest.push(entry(name, input, digest, places.get(&digest).copied().unwrap_or_default()));
+            self.add_pack(pack, &mut slices_by_digest);
+            // A file's entry needs its pack's digest, which is known only now. An empty file is in no pack.
+            for (name, input, digest) in packed_inputs {
+                manifest.push(entry(name, input, digest, slices_by_digest.get(&digest).copied().unwrap_or_default()));
             }
         }
         Ok(manifest)
@@ -127,7 +128,7 @@ impl Blobs {
             _ => "inputs.pack".into(),
         };
         let digest = Digest(*hasher.finalize().as_bytes());
-        places.extend(files.into_iter().map(|(_, file, slice)| (file, Slice { digest, ..slice })));
+        places.extend(files.into_iter().map(|(_, file_digest, slice)| (file_digest, Slice { digest, ..slice })));
         self.0.insert(digest, Blob { name, parts, bytes: hasher.count() });
     }
 }
@@ -138,16 +139,20 @@ pub async fn copy_remote(session: &Session, inputs: &Inputs) -> Result<Vec<Input
     let listed = futures::stream::iter(urls)
         .map(async |(name, input, url)| url::files(url).await.map(|files| (name, input, files)));
     let listed: Vec<_> = listed.buffered(remote::TRANSFERS_MAX).try_collect().await?;
-    let mut places = Vec::new();
-    let mut files = Vec::new();
+    let mut paths_and_inputs = Vec::new();
+    let mut remote_files = Vec::new();
     for (name, input, found) in listed {
         for (subpath, file) in found {
-            places.push((if subpath.is_empty() { name.clone() } else { format!("{name}/{subpath}") }, input));
-            files.push(file);
+            paths_and_inputs.push((if subpath.is_empty() { name.clone() } else { format!("{name}/{subpath}") }, input));
+            remote_files.push(file);
         }
     }
-    let blobs = remote::copy_all(session, &files, "remote file").await?;
-    Ok(places.into_iter().zip(blobs).map(|((path, input), blob)| entry(&path, input, blob.digest, blob)).collect())
+    let blobs = remote::copy_all(session, &remote_files, "remote file").await?;
+    Ok(paths_and_inputs
+        .into_iter()
+        .zip(blobs)
+        .map(|((path, input), blob)| entry(&path, input, blob.digest, blob))
+        .collect())
 }
 
 /// Returns a manifest that can be validated before any file is read. Its files are empty.
@@ -169,6 +174,7 @@ fn entry(path: &str, input: &Input, digest: Digest, stored: Slice) -> InputFile 
     InputFile { entry, is_shared: input.role.is_shared, is_writable: input.role.is_writable }
 }
 
+/// Returns an input's contents. A folder, a link or a URL has none here.
 fn read(source: &Source) -> Result<Bytes, Failure> {
     let failure =
         |path: &Path, error: std::io::Error| Failure::new(OTHER, "file", format!("{}: {error}", path.display()));

@@ -29,10 +29,11 @@ pub fn draw(view: &View, selected: Option<usize>, height: usize) -> Vec<String> 
     // Users and waiting jobs get up to a third of the height. Agents get a third of the rest, or whatever the jobs leave.
     let lower_sections_height: usize =
         [&users, &waiting].iter().filter(|lines| !lines.is_empty()).map(|lines| lines.len() + 1).sum();
-    let room = height.saturating_sub(lines.len() + 1 + lower_sections_height.min(height / 3));
-    let agent_room = agents.len().min((room / 3).max(room.saturating_sub(jobs.len())));
-    lines.extend(scrolled(jobs, selected.unwrap_or(0), room - agent_room));
-    let agents = scrolled(agents, 0, agent_room);
+    let jobs_and_agents_height = height.saturating_sub(lines.len() + 1 + lower_sections_height.min(height / 3));
+    let agents_height =
+        agents.len().min((jobs_and_agents_height / 3).max(jobs_and_agents_height.saturating_sub(jobs.len())));
+    lines.extend(scrolled(jobs, selected.unwrap_or(0), jobs_and_agents_height - agents_height));
+    let agents = scrolled(agents, 0, agents_height);
     for section in [agents, users, waiting, latencies(view)] {
         if !section.is_empty() && lines.len() + section.len() < height {
             lines.push(String::new());
@@ -81,6 +82,7 @@ fn title(view: &View) -> String {
     }
 }
 
+/// Renders the line with the numbers of running jobs, waiting jobs and busy agents.
 fn counts(view: &View) -> String {
     let running = view.running_count();
     let waiting = view.waiting_count();
@@ -99,7 +101,7 @@ fn throughput(view: &View) -> String {
     let minutes: Vec<u64> = view.activity.data.iter().map(|minute| minute.shards).collect();
     let minutes = &minutes[minutes.len().saturating_sub(MINUTES)..];
     let peak = minutes.iter().copied().max().unwrap_or(0).max(1);
-    // The peak gets the last bar. Rounding up leaves the dot to minutes without any shard.
+    // The peak gets the tallest bar, at index 8. Rounding up means that only a minute with no shards gets the dot.
     let bars = minutes.iter().map(|shards| BARS[(shards * 8).div_ceil(peak) as usize]);
     let chart: String = std::iter::repeat_n(BARS[0], MINUTES - minutes.len()).chain(bars).collect();
     format!("Last {MINUTES} min {chart}  {} results/s", rounded_to(view.shards_per_second, 3))
@@ -130,6 +132,7 @@ fn job(job: &Job) -> [String; 6] {
     [job.id.clone(), name, state_with_symbol(job.state.name()), bar, done, job_output::outcome(job)]
 }
 
+/// Renders the table of connected agents.
 fn agents(view: &View) -> Vec<String> {
     let row = |agent: &Agent| {
         let mut host = agent.host.clone();

@@ -67,24 +67,25 @@ async fn follow(session: &Session) -> CommandResult {
     let mut error = None::<String>;
     let mut delay = REFRESH;
     loop {
-        let opened = selection.opened();
+        let opened_job = selection.opened();
         let ids: Vec<&str> = view.listed().map(|job| job.id.as_str()).collect();
         let update = {
-            let mut read = std::pin::pin!(read(session, opened.as_deref(), delay));
+            let mut read = std::pin::pin!(read(session, opened_job.as_deref(), delay));
             // The same pending request is kept while the user moves the selection. If each key press restarted it,
             // holding a key down would stop all updates.
             loop {
-                let frame = |width, height| match opened {
+                let frame = |width, height| match opened_job {
                     Some(_) => draw::details(&details, width),
                     None => draw(&view, Some(selection.row(&ids)), height),
                 };
-                let help = if opened.is_some() { DETAILS_KEYS } else { LIST_KEYS };
+                let help = if opened_job.is_some() { DETAILS_KEYS } else { LIST_KEYS };
                 screen.show(frame, error.as_deref().unwrap_or(help)).map_err(failed)?;
                 tokio::select! { biased;
                     key = keys.recv() => {
+                        // Quit if the input has ended, or if `press` returns false for a key that quits.
                         if !key.is_some_and(|key| selection.press(key, &ids)) {
                             return Ok(0);
-                        } else if selection.opened() != opened {
+                        } else if selection.opened() != opened_job {
                             break None;
                         }
                     }
@@ -96,6 +97,7 @@ async fn follow(session: &Session) -> CommandResult {
         delay = if update.is_some() { REFRESH } else { Duration::ZERO };
         error = None;
         match update {
+            // Show just the job's ID until its details arrive.
             None => details = vec![("job".to_owned(), selection.opened().unwrap_or_default())],
             Some(Ok(Update::List(next))) => view = window.add(*next),
             Some(Ok(Update::Details(next))) => details = next,

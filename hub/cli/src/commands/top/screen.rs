@@ -59,10 +59,11 @@ fn clipped(line: &str, width: usize) -> String {
     if line.width() <= width {
         return line.into();
     }
-    let mut used = 0;
+    let mut used_columns = 0;
     let fits = |c: &char| {
-        used += c.width().unwrap_or(0);
-        used < width
+        used_columns += c.width().unwrap_or(0);
+        // The comparison is strict to leave one column for the ellipsis.
+        used_columns < width
     };
     line.chars().take_while(fits).chain(['…']).collect()
 }
@@ -73,6 +74,7 @@ pub fn keys() -> mpsc::Receiver<Key> {
     std::thread::spawn(move || {
         let mut bytes = [0; 1024];
         while let Ok(count @ 1..) = stdin().read(&mut bytes) {
+            // Send each key, and stop once the receiver is gone.
             if Key::all_in(&bytes[..count]).into_iter().any(|key| sender.blocking_send(key).is_err()) {
                 break;
             }

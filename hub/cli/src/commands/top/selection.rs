@@ -23,6 +23,7 @@ impl Key {
                 }
                 _ => 1,
             };
+            // 0x1b is Escape. The sequences that end in A, B, C and D are the up, down, right and left arrows.
             match &bytes[..length] {
                 [b'k'] | [0x1b, _, b'A'] => keys.push(Key::Up),
                 [b'j'] | [0x1b, _, b'B'] => keys.push(Key::Down),

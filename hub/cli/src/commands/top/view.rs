@@ -60,14 +60,16 @@ impl View {
         let mut queued = jobs(WAITING, ROWS_MAX).await?;
         let mut running = jobs(RUNNING, ROWS_MAX).await?;
         let finished = jobs(FINISHED, FINISHED_MAX).await?;
+        // Such a job can appear in two lists, so keep only its later state.
         queued.retain(|job| running.iter().chain(&finished).all(|later| later.id != job.id));
         running.retain(|job| finished.iter().all(|later| later.id != job.id));
         let agents = source.get::<Page<Agent>>(&format!("/v1/agents?state=ready,busy,draining&limit={ROWS_MAX}")).await;
         let mut connected = if_allowed(agents)?.map(|page| page.data).unwrap_or_default();
+        // Idle agents go last.
         connected.sort_by_key(|agent| agent.leases == 0);
-        let all: Option<Activity> = if_allowed(source.get("/v1/activity?all=true").await)?;
-        let activity = match all {
-            Some(all) => all,
+        let activity_of_all_projects: Option<Activity> = if_allowed(source.get("/v1/activity?all=true").await)?;
+        let activity = match activity_of_all_projects {
+            Some(activity) => activity,
             None => source.get("/v1/activity").await?,
         };
         let metrics = if_allowed(source.send("/metrics").await)?.map(|response| response.bytes).unwrap_or_default();
@@ -150,10 +152,10 @@ impl RateWindow {
     pub fn add(&mut self, mut view: View) -> View {
         let now = Instant::now();
         self.0.push_back((now, view.activity.clone()));
-        // Keep only one snapshot from before the window.
+        // Drop the oldest snapshot for as long as the next one is also old enough to span the whole window.
         while self.0.len() > 2
-            && let Some((second_at, _)) = self.0.get(1)
-            && now - *second_at >= WINDOW
+            && let Some((second_oldest_at, _)) = self.0.get(1)
+            && now - *second_oldest_at >= WINDOW
         {
             self.0.pop_front();
         }

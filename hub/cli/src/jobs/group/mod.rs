@@ -83,8 +83,11 @@ pub async fn wait(session: &Session, id: &str, save_to: Option<&Path>) -> Comman
         let count = save::results::group(session, &group, directory).await?.len() as u64;
         output::hint(format, &format!("saved {} in {}", counted(count, "file"), directory.display()));
     }
-    let codes = [(JobState::Failed, JOB_FAILED), (JobState::Cancelled, JOB_CANCELLED)];
-    let Some((_, code)) = codes.into_iter().find(|(state, _)| group.by_state.contains_key(state)) else { return Ok(0) };
+    let exit_codes_by_precedence = [(JobState::Failed, JOB_FAILED), (JobState::Cancelled, JOB_CANCELLED)];
+    let Some((_, code)) = exit_codes_by_precedence.into_iter().find(|(state, _)| group.by_state.contains_key(state))
+    else {
+        return Ok(0);
+    };
     output::hint(format, &format!("run the unsuccessful jobs again with `forge job retry {id}`"));
     Ok(code)
 }
@@ -125,6 +128,7 @@ pub async fn change(client: &Client, request: impl Fn() -> Request) -> Result<()
     Ok(())
 }
 
+/// Cancels a group's jobs after confirmation, and prints the group.
 pub async fn cancel(session: &Session, id: &str, reason: Option<String>) -> CommandResult {
     let client = &session.client;
     confirm(session.global.yes, &format!("Cancel {}", describe(&row(client, id).await?.data[0])))?;
@@ -164,15 +168,15 @@ pub async fn retry(session: &Session, id: &str, body: &Value, failed_only: bool,
         let detail = format!("group {id} has no failed, cancelled or recalled jobs");
         return Err(Failure::new(CONFLICT, forge_api::Code::InvalidTransition.name(), detail));
     }
-    // A group has a single owner, so retries of a colleague's jobs go into a group of the caller's. `joined` is the
-    // group that the retries are in, which is the one to follow.
-    let mut joined = None;
+    // A group has a single owner, so retries of a colleague's jobs go into a group of the caller's, which is then the
+    // one to follow. All retries go into the same group, so the last response is enough.
+    let mut group_of_retries = None;
     for row in &retryable {
         let mut body = body.clone();
         body["failed_only"] = (failed_only && forge_adapters::has_tasks(&row.kind)).into();
-        joined = post(session, row, "retry", &body).await?.group;
+        group_of_retries = post(session, row, "retry", &body).await?.group;
     }
-    let id = joined.as_ref().map_or(id, |group| &group.id);
+    let id = group_of_retries.as_ref().map_or(id, |group| &group.id);
     output::hint(session.global.format, &format!("retrying {}", counted(retryable.len() as u64, "job")));
     if should_wait { wait(session, id, None).await } else { show(session, id, None).await }
 }

@@ -51,9 +51,9 @@ fn print_text(format: Format, group: &Group) {
         ("cost", if spent == "0" || group.unlimited { String::new() } else { format!("{spent} credits") }),
     ]);
     let table = Table::of_group(group);
-    let hidden = table.columns().filter(|column| column.role == Role::Result && column.is_wide).count();
+    let wide_only_count = table.columns().filter(|column| column.role == Role::Result && column.is_wide).count();
     output::out(&format!("\n{}", Printer::new(format, table, usize::MAX).lines(&group.rows)));
-    if hidden > 0 && format != Format::Wide {
-        output::hint(format, &format!("`-o wide` and `-o csv` show all results ({hidden} more)"));
+    if wide_only_count > 0 && format != Format::Wide {
+        output::hint(format, &format!("`-o wide` and `-o csv` show all results ({wide_only_count} more)"));
     }
 }

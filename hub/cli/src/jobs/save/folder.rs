@@ -33,11 +33,12 @@ impl Folder {
         Ok(Folder(rustix::fs::open(path, DIRECTORY, Mode::empty())?))
     }
 
-    /// Creates the folders of `path`, and returns the innermost one with the last name.
+    /// Creates the parent folders of `path` without following links. Returns the open parent, and the last component of
+    /// `path`.
     fn enter(&self, path: &str) -> io::Result<(OwnedFd, String)> {
         check_path(path).map_err(|why| io::Error::other(format!("the path {why}")))?;
         let mut names = path.split('/');
-        let name = names.next_back().unwrap_or_default().to_owned();
+        let last_name = names.next_back().unwrap_or_default().to_owned();
         let mut directory = self.0.try_clone()?;
         for name in names {
             match rustix::fs::mkdirat(&directory, name, MODE_ALL) {
@@ -50,7 +51,7 @@ impl Folder {
                 error => error.into(),
             })?;
         }
-        Ok((directory, name))
+        Ok((directory, last_name))
     }
 
     /// Creates a folder and its parents.
@@ -86,7 +87,8 @@ impl Folder {
         Ok(())
     }
 
-    /// Creates the folders of `path`, and an empty file that will get that path.
+    /// Creates the parent folders of `path`, and an empty temporary file that is renamed to `path` when it is
+    /// committed.
     pub fn stage(&self, path: &str, is_executable: bool) -> io::Result<Staged> {
         let (directory, name) = self.enter(path)?;
         let temporary = format!(".forge-{:016x}.part", rand::random::<u64>());
@@ -100,7 +102,7 @@ impl Folder {
 impl Staged {
     /// Opens the file that committing would replace. Fails if something other than a regular file is in the way.
     pub fn existing(&self) -> io::Result<Option<File>> {
-        // Opening a FIFO would otherwise block.
+        // Without `NONBLOCK`, opening a FIFO would block.
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         match rustix::fs::openat(&self.directory, &self.name, flags, Mode::empty()).map(File::from) {
             Ok(file) if file.metadata()?.is_file() => Ok(Some(file)),

@@ -54,9 +54,9 @@ impl OutputPaths {
     /// Lists the files of those folders below `root` that can have an output.
     fn list(&self, root: &Path) -> Vec<String> {
         let mut files = Vec::new();
-        let mut prefixes = VecDeque::from([String::new()]);
+        let mut pending_folders = VecDeque::from([String::new()]);
         let mut examined_count = 0;
-        while let Some(prefix) = prefixes.pop_front() {
+        while let Some(prefix) = pending_folders.pop_front() {
             let Ok(entries) = root.join(&prefix).read_dir() else { continue };
             for entry in entries.flatten() {
                 examined_count += 1;
@@ -70,7 +70,7 @@ impl OutputPaths {
                 if kind.is_file() {
                     files.push(path);
                 } else if is_folder && self.may_be_below(&path) {
-                    prefixes.push_back(format!("{path}/"));
+                    pending_folders.push_back(format!("{path}/"));
                 }
             }
         }
@@ -78,7 +78,8 @@ impl OutputPaths {
     }
 }
 
-/// Warns if the destination of a finished save has leftovers.
+/// Warns if the destination of a finished save has leftovers: files that match the job's output patterns, but did not
+/// come from this download.
 pub async fn warn(session: &Session, job: &Job, save: &Save) {
     let mut leftovers = find(job, save).await;
     if leftovers.is_empty() {
@@ -128,18 +129,18 @@ async fn object_names(bucket: &Bucket, save: &Save) -> Vec<String> {
 async fn find(job: &Job, save: &Save) -> Vec<PathBuf> {
     let patterns = save.declared.clone().unwrap_or_else(|| declared_by(job));
     let has_task_folders = save.tally().has_task_folders;
-    let paths = OutputPaths { patterns, has_task_folders };
+    let output_paths = OutputPaths { patterns, has_task_folders };
     let names = match &save.bucket {
         Some((bucket, _)) => object_names(bucket, save).await,
         None if save.was_empty => Vec::new(),
-        None => paths.list(&save.path),
+        None => output_paths.list(&save.path),
     };
     let is_saved = |name: &str| {
         let metadata = save.local_path().join(name).metadata();
         metadata.is_ok_and(|metadata| save.tally().saved.contains(&(metadata.dev(), metadata.ino())))
     };
     let destination = save.path.strip_prefix(".").unwrap_or(save.path.as_path());
-    let leftovers = names.iter().filter(|name| paths.contains(name) && !is_saved(name.as_str()));
+    let leftovers = names.iter().filter(|name| output_paths.contains(name) && !is_saved(name.as_str()));
     leftovers.map(|name| destination.join(name)).collect()
 }
 

@@ -30,6 +30,9 @@ impl<'a> Links<'a> {
         let own_folder = outputs.iter().find_map(TaskOutput::folder);
         let mut this = Links { save, task, own_folder, links: Vec::new(), folders: HashSet::new() };
         let admit = |output: &TaskOutput| save.admit(task, output);
+
+        // Links may lead only into folders that belong to the outputs. So if there are links, record those folders: the
+        // ones that this save creates, and the ones that the user has declared as outputs.
         let has_links = outputs.iter().any(|output| output.entry.r#type == FileType::Link);
         let mut folders = BTreeSet::new();
         for output in outputs {
@@ -47,6 +50,8 @@ impl<'a> Links<'a> {
                 this.folders.extend(this.identity(path));
             }
         }
+
+        // Create the outputs that are folders now, and keep the links for `create`.
         for output in outputs.iter().filter(|output| output.entry.r#type != FileType::File) {
             match admit(output) {
                 Ok(()) if output.entry.r#type == FileType::Link => this.links.push(output),
@@ -62,7 +67,8 @@ impl<'a> Links<'a> {
     pub fn create(mut self) {
         let save = self.save;
         let mut links = std::mem::take(&mut self.links);
-        // A link to another link may become safe only once that exists, so each pass keeps the rest for the next.
+        // Each pass creates the links that are safe, and retains the others. A link to another link may become safe
+        // only in a later pass, once its target exists.
         for _ in 0..HOPS_MAX {
             links.retain(|TaskOutput { entry, saved_path }| {
                 let Some(target) = entry.target.as_ref().filter(|target| self.is_safe(saved_path, target)) else {

@@ -92,7 +92,8 @@ struct Tally {
 struct Unwanted;
 
 impl Save {
-    /// Creates the folder, or checks the bucket.
+    /// Prepares to save to `path`. A local folder is created. A bucket is checked, and its files go to a temporary
+    /// folder first.
     pub async fn new(path: &Path, existing: Existing<'_>) -> Result<Save, Failure> {
         let mut bucket = None;
         if let Some(url) = path.to_str().filter(|path| remote::url::is_url(path)) {
@@ -203,7 +204,8 @@ impl Save {
         stream::iter(with_checkpoint).map(add).buffer_unordered(DOWNLOADS_MAX).try_collect().await
     }
 
-    /// Saves the tree that `query` selects among the files of the task at `url`.
+    /// Saves `outputs`, which belong to the task at `url`. `query` is empty for the task's outputs, or selects its
+    /// checkpoint.
     async fn add_files(
         &self,
         session: &Session,
@@ -230,6 +232,8 @@ impl Save {
             offset += size(group);
         }
         let download = async |(offset, group): (u64, &[&TaskOutput])| {
+            // A single file is fetched from its own URL. So are the files that remain if the download of a range stops
+            // at a lost file.
             let one_by_one = match group {
                 [_] => group,
                 _ => self.download(session, (&format!("{url}/files{query}"), offset), group, &admit).await?,
@@ -277,7 +281,8 @@ impl Save {
         while received.is_ok() && !unpacker.rest().is_empty() {
             let range = end - size(unpacker.rest())..end;
             match session.client.receive(url, range, &mut |chunk| unpacker.write(chunk)).await {
-                // Try again through the hub. The unpacker reports only its first mismatch, so this ends.
+                // Bypass the object store, and try again through the hub. This cannot loop for ever, because the
+                // unpacker returns this error only once.
                 Err(forge_client::Error::DigestMismatch(_)) => drop(session.client.avoid_store()),
                 ended => {
                     received = ended.map(drop);
@@ -328,6 +333,7 @@ impl Save {
         if metadata.len() != file.entry.bytes || !has_digest(&file.entry, hash(&existing).ok()?) {
             return None;
         }
+        // Without declared outputs, existing files are never replaced, so this one only has to be counted.
         if self.declared.is_none() {
             self.tally().count((metadata.dev(), metadata.ino()), metadata.len());
             return Some(());
@@ -390,6 +396,7 @@ impl Save {
         if let Some((bucket, temporary)) = &self.bucket {
             self.note(".", self.upload(bucket, temporary.path()).await);
         } else if self.tally().saved.len() >= SYNCED_MAX {
+            // Only the first `SYNCED_MAX` files were synced as they were saved, so sync the rest now.
             self.note(".", self.folder.sync());
         }
         if self.tally().skipped == 0 {
@@ -442,7 +449,8 @@ impl Tally {
             }
             // Even an identical file is replaced, because `make` looks at its modification time.
             Some(existing) if may_replace && !self.saved.contains(&identity(&existing)?) => {
-                // A private file stays private.
+                // Keep the old read and write permissions, so that a private file stays private. Shifting by two turns
+                // each read bit into its execute bit, so only those who may read the file may run it.
                 let old_mode = existing.metadata()?.mode();
                 let new_mode = staged.file.metadata()?.mode();
                 let executable_where_readable = new_mode & (old_mode >> 2) & 0o111;

@@ -28,9 +28,13 @@ pub fn check(declared: Option<&[Pattern]>, task: u32, output: &TaskOutput) -> io
         return Err(io::Error::other("it is not a declared output"));
     }
     check_version_control(declared.unwrap_or_default(), &output.entry.path).map_err(io::Error::other)?;
-    // Otherwise `--output '*'` would let a task replace `.bashrc`.
-    let names_it = |pattern: &Pattern| pattern.as_str().starts_with('.') && pattern.matches(&output.entry.path);
-    if output.saved_path.starts_with('.') && declared.is_some_and(|patterns| !patterns.iter().any(names_it)) {
+    // A hidden output needs a pattern that starts with a dot. Otherwise `--output '*'` would let a task replace
+    // `.bashrc`.
+    let matches_with_leading_dot =
+        |pattern: &Pattern| pattern.as_str().starts_with('.') && pattern.matches(&output.entry.path);
+    if output.saved_path.starts_with('.')
+        && declared.is_some_and(|patterns| !patterns.iter().any(matches_with_leading_dot))
+    {
         return Err(io::Error::other("it is hidden, and no --output that starts with a dot matches it"));
     }
     Ok(())
@@ -39,10 +43,13 @@ pub fn check(declared: Option<&[Pattern]>, task: u32, output: &TaskOutput) -> io
 /// Checks that a pattern spells out each version-control folder in a path. A hook there would run outside any sandbox.
 fn check_version_control(declared: &[Pattern], path: &str) -> Result<(), Protected> {
     let names = Vec::from_iter(path.split('/'));
-    let spelled_out = |pattern: &Pattern| pattern.as_str().split('/').filter(|name| is_version_control(name)).count();
-    let named_count = declared.iter().filter(|pattern| pattern.matches(path)).map(spelled_out).max().unwrap_or(0);
-    let mut positions = (0..names.len()).filter(|index| is_version_control(names[*index]));
-    match positions.nth(named_count) {
+    let count_named_folders =
+        |pattern: &Pattern| pattern.as_str().split('/').filter(|name| is_version_control(name)).count();
+    let named_count =
+        declared.iter().filter(|pattern| pattern.matches(path)).map(count_named_folders).max().unwrap_or(0);
+    let mut version_control_positions = (0..names.len()).filter(|index| is_version_control(names[*index]));
+    // Skip as many version-control folders as a pattern names. A further one is not spelled out, and is refused.
+    match version_control_positions.nth(named_count) {
         Some(unnamed) => Err(Protected::VersionControl(names[..=unnamed].join("/"))),
         None => Ok(()),
     }

@@ -55,7 +55,8 @@ pub async fn group(session: &Session, group: &Group, folder: &Path) -> Result<Ve
     save(session, &group.id, folder, Some((name, group.to_csv().into())), jobs).await
 }
 
-/// Saves the jobs' result documents and files in `folder`, and returns their paths. `table` is a name and contents.
+/// Saves the jobs' result documents and files in `folder`, and returns their paths. `table` is the file name and
+/// contents of a group's CSV table, if there is one to save with them.
 async fn save(
     session: &Session,
     id: &str,
@@ -106,7 +107,7 @@ async fn fetch(session: &Session, id: &str) -> Result<Outputs, Failure> {
 
 /// Moves each job's files into a subfolder, unless they are named after their inputs and all names differ.
 fn separate(jobs: &mut [Outputs]) {
-    // Some file systems ignore case.
+    // Compare the names in lower case, because some file systems ignore case.
     let mut names = BTreeSet::new();
     let mut is_new = |file: &TaskOutput| names.insert(file.saved_path.to_lowercase());
     if jobs.iter().all(|outputs| outputs.is_named_after_input && outputs.files.iter().all(&mut is_new)) {

@@ -28,6 +28,7 @@ impl Save {
         let (files, others): (Vec<_>, Vec<_>) = entries.into_iter().partition(|entry| entry.r#type == FileType::File);
         let files = Vec::from_iter(files.into_iter().map(|entry| TaskOutput { saved_path: entry.path.clone(), entry }));
         let files = Vec::from_iter(&files);
+        // `download` returns the files that it could not save, because it stopped at a lost one.
         for file in self.download(session, (url, 0), &files, &|file: &TaskOutput| admit(&file.entry)).await? {
             self.note(&file.saved_path, Err(io::Error::other("the cluster has lost it, or a file before it")));
         }

@@ -31,15 +31,15 @@ impl<'a> Unpacker<'a> {
         self.rest
     }
 
-    /// Takes the next bytes. Empty files are saved as soon as it is their turn.
-    ///
-    /// The first file with the wrong digest is an [`Error::DigestMismatch`], after which it expects that file again.
+    /// Writes the next bytes of the download to the files that they belong to, and saves each file that is complete.
+    /// The first time that a file has the wrong digest, this returns [`Error::DigestMismatch`], and the caller has to
+    /// send that file again from its start.
     pub fn write(&mut self, mut chunk: &[u8]) -> Result<(), Error> {
         while let [file, rest @ ..] = self.rest {
             let stage =
                 || (self.admit)(file).and_then(|()| self.save.folder.stage(&file.saved_path, file.entry.executable));
             let missing_bytes = file.entry.bytes - self.hasher.count();
-            let (part, after) = chunk.split_at(missing_bytes.min(chunk.len() as u64) as usize);
+            let (part, rest_of_chunk) = chunk.split_at(missing_bytes.min(chunk.len() as u64) as usize);
             // An error is kept until the file's last byte, so that the files after it can still be saved.
             let mut staged = self.staged.take().unwrap_or_else(stage);
             if let Ok(open) = &mut staged
@@ -62,7 +62,7 @@ impl<'a> Unpacker<'a> {
             self.save.note(&file.saved_path, staged.and_then(|staged| self.commit(file, staged)));
             self.hasher.reset();
             self.rest = rest;
-            chunk = after;
+            chunk = rest_of_chunk;
         }
         if chunk.is_empty() {
             Ok(())
@@ -79,11 +79,13 @@ impl<'a> Unpacker<'a> {
         if let Some(ns) = file.entry.mtime_ns {
             let epoch = SystemTime::UNIX_EPOCH;
             let distance = Duration::from_nanos(ns.unsigned_abs());
-            // An agent's clock may be ahead, and `make` would take a file from the future for up to date after an edit.
+            // Cap the time at the present, because the agent's clock may be ahead. `make` would consider a file from
+            // the future up to date even after its sources have been edited.
             let modified = if ns < 0 { epoch - distance } else { SystemTime::now().min(epoch + distance) };
             staged.file.set_modified(modified)?;
         }
-        // An input that the task has not touched must not undo what the user has edited in the meantime.
+        // An output that is older than this save is an input that the task did not change. It must not replace a local
+        // file that the user has edited since the save began.
         let is_recent =
             |file: &File| file.metadata().and_then(|found| found.modified()).is_ok_and(|time| time > self.save.started);
         let is_stale = !is_recent(&staged.file) && staged.existing()?.is_some_and(|local| is_recent(&local));

@@ -14,7 +14,7 @@ use std::path::Path;
 /// Maximum number of tasks whose checkpoints are described.
 const DESCRIBED_MAX: usize = 3;
 
-/// `forge job result --checkpoints`.
+/// Downloads the last checkpoint of each of a job's tasks into `folder`.
 pub async fn save(session: &Session, job: &Job, folder: &Path) -> CommandResult {
     let id = &job.id;
     let save = Save::new(folder, Existing::Keep).await?;

@@ -67,7 +67,7 @@ pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure
     let groups = summary.failures;
     let mut failures = Vec::new();
     let mut help = Vec::new();
-    let mut examples = Vec::new();
+    let mut example_tasks = Vec::new();
     let settings = command_output::settings(job);
     let raised_limit = |group: &FailureGroup| RaisedLimit::against(group.cause, job, settings.as_ref()?);
     let is_program_error = |group: &FailureGroup| matches!(group.cause, Cause::Exit | Cause::Signal | Cause::Exception);
@@ -80,23 +80,24 @@ pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure
         let Some(first) = group.tasks.first() else { continue };
         let task: Task = session.client.json(Request::get(format!("/v1/jobs/{id}/tasks/{first}"))).await?;
         let mut excerpt = end_of_stderr(session, id, &task).await?;
-        // A traceback ends with the exception, which is in the heading.
+        // Drop a traceback's last line if it only repeats the exception that the heading shows.
         excerpt.pop_if(|line| group.cause == Cause::Exception && group.detail.ends_with(line.as_str()));
         failures.extend(excerpt.iter().map(|line| format!("  | {line}")));
-        examples.push(task);
+        example_tasks.push(task);
     }
-    let shown: u64 = groups.iter().take(GROUPS_MAX).map(|group| group.count).sum();
-    if tasks.failed > shown {
-        failures.push(format!("and {} more; see `forge job result {id} --failed`", tasks.failed - shown));
+    let described_task_count: u64 = groups.iter().take(GROUPS_MAX).map(|group| group.count).sum();
+    if tasks.failed > described_task_count {
+        failures
+            .push(format!("and {} more; see `forge job result {id} --failed`", tasks.failed - described_task_count));
     }
 
-    if examples.iter().any(|task| task.stdout_bytes.max(task.stderr_bytes) > Some(0)) {
+    if example_tasks.iter().any(|task| task.stdout_bytes.max(task.stderr_bytes) > Some(0)) {
         help.push(format!("read their output: forge logs {id} --failed"));
     }
-    if let Some(hint) = examples.iter().find_map(|task| losses::kept_files(id, task)) {
+    if let Some(hint) = example_tasks.iter().find_map(|task| losses::kept_files(id, task)) {
         help.push(hint);
     }
-    if let Some(example) = examples.first() {
+    if let Some(example) = example_tasks.first() {
         help.push(format!("try one on this machine: forge job reproduce {id}.{}", example.task));
     }
     let is_caused_by_tasks = job.error.as_ref().is_some_and(|error| error.code == FailureCode::TasksFailed.name());

@@ -54,25 +54,27 @@ impl LogReader {
     pub async fn next_of_all(&mut self, client: &Client) -> Result<Part, Failure> {
         let attempt = self.attempt.unwrap_or(1);
         // Read through copies, so that a cancelled call leaves the position unchanged.
-        let mut latest = self.clone();
-        let mut earlier = self.clone();
-        let part = latest.next(client).await?;
-        match latest.attempt {
-            Some(latest_attempt) if latest_attempt > attempt => earlier.pin(attempt),
+        let mut latest_reader = self.clone();
+        let mut pinned_reader = self.clone();
+        let part = latest_reader.next(client).await?;
+        match latest_reader.attempt {
+            // A newer attempt has begun. Discard its part for now, and first finish reading the current attempt.
+            Some(latest_attempt) if latest_attempt > attempt => pinned_reader.pin(attempt),
             Some(latest_attempt) if latest_attempt == attempt => {
-                *self = latest;
+                *self = latest_reader;
                 return Ok(part);
             }
+            // The attempt to be read has not started yet.
             _ => return Ok(Part::default()),
         }
-        let part = match earlier.next(client).await {
+        let part = match pinned_reader.next(client).await {
             // The attempt's agent was lost before it could deliver the logs.
             Err(failure) if failure.code() == forge_api::Code::NotFound.name() => Part::default(),
             part => part?,
         };
         if part.has_more {
             self.attempt = Some(attempt);
-            self.offset = earlier.offset;
+            self.offset = pinned_reader.offset;
         } else {
             self.attempt = Some(attempt + 1);
             self.offset = 0;

@@ -38,6 +38,7 @@ pub struct Selection {
     pub raw: bool,
 }
 
+/// Prints the logs of the tasks that `selection` picks from a job.
 pub async fn run(session: &Session, job: &Job, selection: Selection) -> CommandResult {
     let format = session.global.format;
     // Followed logs have no end, so they are printed as NDJSON rather than as one JSON document.
@@ -185,25 +186,25 @@ impl Printer<'_> {
     /// Prints the tasks in the order in which they finish, and the running ones as they go, until the job has ended.
     async fn follow(&mut self, state: Option<TaskState>) -> Result<(), Failure> {
         let client = &self.session.client;
-        let mut finished = Pages::finished(self.job, state);
-        let mut live = BTreeMap::new();
+        let mut finished_pages = Pages::finished(self.job, state);
+        let mut partly_printed_logs = BTreeMap::new();
         let mut has_warned = false;
-        let running = format!("/v1/jobs/{}/tasks?state=running&limit={LIVE_TASKS_MAX}", self.job);
-        while let Some(tasks) = finished.next::<Task>(client).await? {
-            self.print_tasks(&tasks, &mut live).await?;
+        let running_tasks_path = format!("/v1/jobs/{}/tasks?state=running&limit={LIVE_TASKS_MAX}", self.job);
+        while let Some(tasks) = finished_pages.next::<Task>(client).await? {
+            self.print_tasks(&tasks, &mut partly_printed_logs).await?;
             let mut has_more = tasks.len() == LIMIT_MAX;
             if state.is_none() {
-                let page: Page<Task> = client.json(Request::get(&running)).await?;
+                let page: Page<Task> = client.json(Request::get(&running_tasks_path)).await?;
                 if page.data.len() == LIVE_TASKS_MAX && page.next_page_token.is_some() && !has_warned {
                     let note = format!("following {LIVE_TASKS_MAX} running tasks; the others appear when they finish");
                     output::note(self.session.global.format, &note);
                     has_warned = true;
                 }
                 for tasks in page.data.chunks(READS_MAX) {
-                    for (mut log, parts) in self.read(tasks, &mut live).await? {
+                    for (mut log, parts) in self.read(tasks, &mut partly_printed_logs).await? {
                         let is_last = false;
                         has_more |= self.print(&mut log, parts, is_last);
-                        live.insert(log.task, log);
+                        partly_printed_logs.insert(log.task, log);
                     }
                 }
             }
@@ -212,7 +213,7 @@ impl Printer<'_> {
                 self.session.client.poll_job(self.job, POLL_INTERVAL).await?;
             }
         }
-        for log in live.values_mut() {
+        for log in partly_printed_logs.values_mut() {
             // Empty parts flush the incomplete lines.
             let is_last = true;
             self.print(log, vec![Part::default(), Part::default()], is_last);
@@ -220,7 +221,8 @@ impl Printer<'_> {
         Ok(())
     }
 
-    /// Prints what there is of these tasks, one after the other, and continues those that are `live`.
+    /// Prints these tasks' logs so far, one task after the other. A task with an entry in `live` has been partly
+    /// printed, and continues from there.
     async fn print_tasks(&mut self, tasks: &[Task], live: &mut BTreeMap<u32, TaskLog>) -> Result<(), Failure> {
         let tasks: Vec<Task> = tasks.iter().filter(|task| task.attempt.is_some()).cloned().collect();
         for tasks in tasks.chunks(READS_MAX) {
@@ -230,6 +232,7 @@ impl Printer<'_> {
                 let is_behind =
                     |log: &TaskLog| log.streams.iter().zip(&ends).any(|(log, end)| log.reader.offset() < *end);
                 let is_last = true;
+                // `print` returns whether there is more to read.
                 while self.print(&mut log, parts, is_last) && is_behind(&log) {
                     parts = log.read(&self.session.client).await?;
                 }
@@ -241,7 +244,8 @@ impl Printer<'_> {
         Ok(())
     }
 
-    /// Reads the next parts of several tasks, taking their positions out of `live`.
+    /// Reads the next parts of several tasks' logs. A log that is in `live` is removed from it, and continues where it
+    /// stopped. Any other starts from the beginning.
     async fn read(
         &self,
         tasks: &[Task],

@@ -33,7 +33,8 @@ pub async fn finish(session: &Session, job: &Job, save: Option<Save>) -> Command
         table::print(session, job, failed_only).await?;
     }
     note_reuse(format, job);
-    let saved = match save {
+    // A failure to save is returned only at the end, so that the tasks' failures are still explained.
+    let save_result = match save {
         Some(save) => save_all(session, job, save, TaskState::Succeeded).await,
         None => {
             hint_at_outputs(format, job);
@@ -44,10 +45,10 @@ pub async fn finish(session: &Session, job: &Job, save: Option<Save>) -> Command
     if format.is_json() {
         losses::warn(session, job).await?;
     }
-    saved.map(|()| exit_of_state(job.state).unwrap_or(OTHER))
+    save_result.map(|()| exit_of_state(job.state).unwrap_or(OTHER))
 }
 
-/// Says how many results a comparison with an earlier job has kept, and what it did and did not cover.
+/// Prints how many results the job has reused from an earlier one, and what was and was not compared to decide that.
 pub fn note_reuse(format: Format, job: &Job) {
     if let Some(tasks) = job.tasks()
         && tasks.reused > 0
@@ -59,7 +60,7 @@ pub fn note_reuse(format: Format, job: &Job) {
     }
 }
 
-/// `forge job result`, which shows whatever there is so far, whichever state the job is in.
+/// Prints a job's tasks and failures so far, whichever state it is in. With `save`, also downloads their outputs.
 pub async fn result(session: &Session, job: &Job, failed_only: bool, save: Option<&Path>) -> CommandResult {
     let save = match save {
         Some(folder) => Some(Save::new(folder, Existing::Keep).await?),
@@ -98,7 +99,7 @@ async fn conclude(session: &Session, job: &Job, save: &Save, reason_if_empty: &s
     Ok(())
 }
 
-/// Says why the tasks in a state have no files, supposing that they have none.
+/// Explains why saving the outputs of the tasks in `state` would yield no files. It does not check that this is so.
 fn why_no_files(job: &Job, state: TaskState) -> String {
     let id = &job.id;
     let tasks = job.tasks().unwrap_or_default();

@@ -43,18 +43,19 @@ pub async fn print(session: &Session, job: &Job, failed_only: bool) -> Result<()
     let table =
         Table::of_tasks(&summary).filter(|one| one.key != "outputs" || format == Format::Csv || has_outputs(job));
     let mut printer = Printer::new(format, table, if is_abbreviated { TERMINAL_CELL_CHARS_MAX } else { usize::MAX });
-    let fields = summary.columns.iter().filter(|column| column.source == ColumnSource::Fields);
-    let fields: BTreeSet<&String> = fields.map(|column| &column.name).collect();
+    let field_columns = summary.columns.iter().filter(|column| column.source == ColumnSource::Fields);
+    let field_names: BTreeSet<&String> = field_columns.map(|column| &column.name).collect();
     let mut rows_left = if is_abbreviated { TERMINAL_ROWS_MAX } else { usize::MAX };
     let mut has_stdout = false;
-    let mut incomplete_rows = 0;
+    let mut rows_with_unshown_fields = 0;
     while rows_left > 0
         && let Some(mut tasks) = pages.next::<Task>(client).await?
     {
         tasks.truncate(rows_left);
         rows_left -= tasks.len();
         has_stdout |= tasks.iter().any(|task| task.stdout_bytes.is_some_and(|bytes| bytes > 0));
-        incomplete_rows += tasks.iter().filter(|task| task.fields.keys().any(|name| !fields.contains(name))).count();
+        rows_with_unshown_fields +=
+            tasks.iter().filter(|task| task.fields.keys().any(|name| !field_names.contains(name))).count();
         output::out(&printer.lines(&tasks));
     }
     if rows_left == 0 && row_count > TERMINAL_ROWS_MAX as u64 {
@@ -64,13 +65,13 @@ pub async fn print(session: &Session, job: &Job, failed_only: bool) -> Result<()
             " … and {more} more; see all with `forge job result {id}{filter} -o wide`, or `-o csv`\n"
         ));
     }
-    if incomplete_rows > 0 && format != Format::Id {
-        let rows = counted(incomplete_rows as u64, "row");
+    if rows_with_unshown_fields > 0 && format != Format::Id {
+        let rows = counted(rows_with_unshown_fields as u64, "row");
         output::warn(&format!("some fields of {rows} have no column; `forge job result {id} -o json` has them all"));
     }
     if has_stdout && job.kind == forge_adapters::python::KIND {
         output::hint(format, &format!("see what the function has printed with `forge logs {id}`"));
-    } else if has_stdout && fields.is_empty() {
+    } else if has_stdout && field_names.is_empty() {
         let columns = "to get columns, make its last line a JSON object";
         output::hint(format, &format!("see the program's output with `forge logs {id}`; {columns}"));
     }

@@ -65,6 +65,7 @@ fn normal(x: f64) -> f64 {
     let mut sum = x;
     let mut term = x;
     let mut n = 1.0;
+    // Add terms until they are too small to change the sum.
     while sum + term != sum {
         n += 2.0;
         term *= x * x / n;
@@ -83,16 +84,16 @@ pub fn tamper_with_credit(bytes: &[u8]) -> Result<Vec<u8>> {
     let mut head = header.before;
     let before = header.before;
     let mut forged = encode_header(&header);
-    let mut changed = false;
+    let mut has_altered_credit = false;
     while let Some(step) = reader.next() {
         let mut batch = step.map_err(|e| anyhow!("{e}")).context("reading the export")?.batch;
         batch.expected = head;
         for event in &mut batch.decisions {
             if let Event::CreditAccrued(accrued) = event
-                && !changed
+                && !has_altered_credit
             {
                 accrued.rate.num += 1;
-                changed = true;
+                has_altered_credit = true;
             }
         }
         let frame = codec::encode_batch(&batch);
@@ -100,7 +101,7 @@ pub fn tamper_with_credit(bytes: &[u8]) -> Result<Vec<u8>> {
         forged.extend_from_slice(&frame);
     }
     forged.extend_from_slice(&encode_trailer(&Trailer::between(&before, head)));
-    if changed { Ok(forged) } else { Err(anyhow!("the log contains no credits")) }
+    if has_altered_credit { Ok(forged) } else { Err(anyhow!("the log contains no credits")) }
 }
 
 #[cfg(test)]

@@ -177,21 +177,22 @@ fn climate(field: &str) -> Case {
     }
 }
 
-/// Every town that the storm hits is a total loss, so the expected result does not depend on the wind model.
+/// Models one storm over eight towns. Every town that it hits is a total loss, so the expected result does not depend
+/// on the wind model.
 fn cat(tracks: &str, exposure: &str) -> Case {
     let spec = json!({"tracks": tracks, "tracks_format": "csv", "exposure": exposure, "members": 0, "include_original": true,
         "perturb": {"max_shift_ini": 0.75, "max_dspeed_rel": 0.3, "max_ddirection": 0.00873, "autocorr_dspeed": 0.85,
             "autocorr_ddirection": 0.5},
         "dt_h": 1, "wind": "H08", "wind_threshold": 0.0, "vulnerability": {"kind": "table", "v": [0, 1], "mdr": [1, 1]},
         "years": 10, "rates": null, "years_simulated": 2000, "return_periods": [5, 20], "seed": 7});
-    let total: f64 = (1..=8).map(|i| 1000.0 * f64::from(i)).sum();
+    let value_of_all_towns: f64 = (1..=8).map(|i| 1000.0 * f64::from(i)).sum();
     Case {
         kind: "cat_model",
         bodies: bodies("cat_model", spec, 300),
         check: Box::new(move |document| {
             let aal = parse::<CatModelResult>(document)?.gross.aal.0;
             // The average annual loss of one such storm in the spec's ten years.
-            let expected = total / 10.0;
+            let expected = value_of_all_towns / 10.0;
             expect((aal - expected).abs() <= 1e-9 * expected, "cat_model", aal.to_string(), expected.to_string())?;
             Ok(format!("aal={aal}"))
         }),

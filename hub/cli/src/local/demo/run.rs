@@ -44,6 +44,7 @@ pub async fn run(options: &DemoOptions) -> Result<u8> {
             Ok(0)
         }
         Err(error) => {
+            // Only a failed check is reported here. Any other error is returned.
             let failed: Failed = error.downcast()?;
             print_progress(&format!("logs and exports are in {}", directory.display()));
             output::out(&format!("FAIL demo {failed}\n"));
@@ -103,36 +104,36 @@ async fn run_steps(options: &DemoOptions, directory: &Path, started: Instant) ->
     cluster.kill_node(&leader).await?;
     print_progress(&format!("{id} is at {}%; killed leader {leader} with SIGKILL", midway.progress.percent));
     let client = cluster.client()?;
-    let done = succeeded(&client, &id, "job").await?;
-    let caught = removal_reason(&client, &dishonest).await?;
+    let finished_job = succeeded(&client, &id, "job").await?;
+    let reason_for_removal = removal_reason(&client, &dishonest).await?;
     let (mut result, mut digest) = result(&client, &id).await?;
     print_progress(&format!(
         "{id} succeeded after {:.1} s; rerunning it on a fresh single-node cluster",
         started.elapsed().as_secs_f64()
     ));
     let is_reference_run = false;
-    let others = run_other_kinds(options, &client, directory, is_reference_run).await?;
+    let jobs_of_other_kinds = run_other_kinds(options, &client, directory, is_reference_run).await?;
     let export = directory.join("demo.forge");
     std::fs::write(&export, client.export_log().await?).with_context(|| format!("writing {}", export.display()))?;
     drop(cluster);
 
     let (reference, other_references) = run_again(options, directory).await?;
-    kinds::compare(&others, &other_references)?;
+    kinds::compare(&jobs_of_other_kinds, &other_references)?;
     if let Some(fault) = options.fault {
         inject(fault, &mut result, &mut digest, &export)?;
     }
-    let line = check(&done, &result, &digest, &reference, &export, (started, others.len() + 1))?;
-    match &caught {
+    let line = check(&finished_job, &result, &digest, &reference, &export, (started, jobs_of_other_kinds.len() + 1))?;
+    match &reason_for_removal {
         Some(reason) => {
             print_progress(&format!("the hub removed {dishonest}: {reason}"));
             print_progress("other agents recomputed its shards, so the result is still bit-exact");
         }
         None => print_progress(&format!("the job was too small for {dishonest} to receive any shards")),
     }
-    for other in &others {
+    for other in &jobs_of_other_kinds {
         output::out(&format!("{}\n", other.line));
     }
-    Ok(format!("{line} caught={}", u8::from(caught.is_some())))
+    Ok(format!("{line} caught={}", u8::from(reason_for_removal.is_some())))
 }
 
 /// Checks that the dishonest agent was removed, and returns the reason. Returns `None` if it never got a shard.
@@ -221,12 +222,13 @@ fn check(
     digest: &str,
     reference: &[u8],
     export: &Path,
-    (started, kinds): (Instant, usize),
+    (started, kind_count): (Instant, usize),
 ) -> Result<String, Failed> {
-    let [computed, reference_digest] = [result, reference].map(|bytes| forge_event::Digest::of(bytes).to_string());
-    expect(result == reference, "same-bits", &computed, reference_digest)?;
+    let [computed_digest, reference_digest] =
+        [result, reference].map(|bytes| forge_event::Digest::of(bytes).to_string());
+    expect(result == reference, "same-bits", &computed_digest, reference_digest)?;
     let reported = job.result.as_ref().map(|result| &result.digest);
-    expect(digest == computed && reported == Some(&computed), "digest", digest, &computed)?;
+    expect(digest == computed_digest && reported == Some(&computed_digest), "digest", digest, &computed_digest)?;
 
     let estimate: MonteCarloResult = parse(result)?;
     let price = estimate.mean.0;
@@ -257,9 +259,10 @@ fn check(
     let ledger_sum = forge_api::text::signed_credits(report.ledger_sum());
     expect(report.ledger_sum() == 0, "ledger", &ledger_sum, "0.000000")?;
     let replayed = offline::FinalState::of(&report).jobs.remove(&job.id).unwrap_or_default();
-    expect(replayed == computed, "replay", &replayed, &computed)?;
+    expect(replayed == computed_digest, "replay", &replayed, &computed_digest)?;
     Ok(format!(
-        "OK demo kinds={kinds} price={price:.6} stderr={stderr:.6} black_scholes={exact:.6} digest={computed} nodes=3 \
+        "OK demo kinds={kind_count} price={price:.6} stderr={stderr:.6} black_scholes={exact:.6} \
+         digest={computed_digest} nodes=3 \
          kills=1 events={events} rederived={rederived} differ=0 ledger_sum={ledger_sum} seconds={}",
         started.elapsed().as_secs()
     ))

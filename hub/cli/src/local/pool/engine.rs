@@ -116,7 +116,8 @@ impl Engine {
         self.run("cancel", &self.templates.cancel, machine, "").await.map(drop)
     }
 
-    /// Runs one of the commands, and returns its stdout.
+    /// Runs the engine's shell `code` with `input` on its stdin, and returns a file with its stdout. `name` says which
+    /// of the engine's commands it is.
     async fn run(&self, name: &'static str, code: &str, machine: &str, input: &str) -> Result<File, EngineError> {
         // Use files for stdio: a pipe would stay open as long as any process that the command leaves in the background.
         let unnamed_file = || tempfile::tempfile_in(forge_agent::machine::temp_dir());

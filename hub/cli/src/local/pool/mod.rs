@@ -53,7 +53,7 @@ pub async fn run(client: &Client, mut engine: Engine, report: PoolReport) -> Res
     };
 
     let stop_request = || signal::shutdown().map_err(anyhow::Error::from);
-    // This makes the process ignore SIGHUP.
+    // A signal handler stays installed after its stream is dropped, so this makes the process ignore SIGHUP.
     drop(signal::hangups().map_err(anyhow::Error::from)?);
     tokio::select! { biased;
         () = stop_request()? => {}
@@ -61,6 +61,7 @@ pub async fn run(client: &Client, mut engine: Engine, report: PoolReport) -> Res
     }
     tracing::info!("stopping: pending machines are cancelled, and running agents leave once they are idle");
     tokio::select! { biased;
+        // A second signal exits without waiting for the cancellations.
         () = stop_request()? => Ok(()),
         stopped = pool.stop() => stopped,
     }
@@ -84,9 +85,11 @@ fn may_start(start: &[MachineStart], listed: Option<&[ListedMachine]>, tag: &str
     // Without a listing, the number of machines is unknown, so none may start.
     let Some(listed) = listed else { return start.is_empty() };
     let number = |name: &str| name.strip_prefix(tag)?.strip_prefix('-')?.parse::<u64>().ok();
-    let mut numbers = BTreeSet::from_iter(listed.iter().filter_map(|machine| number(&machine.name)));
+    let mut numbers_in_use = BTreeSet::from_iter(listed.iter().filter_map(|machine| number(&machine.name)));
+    // Each accepted machine is added to the set, so it counts towards the maximum and its number cannot repeat.
     start.iter().all(|machine| {
-        numbers.len() < machines_max as usize && number(&machine.name).is_some_and(|new| numbers.insert(new))
+        numbers_in_use.len() < machines_max as usize
+            && number(&machine.name).is_some_and(|new| numbers_in_use.insert(new))
     })
 }
 
@@ -108,22 +111,22 @@ struct Pool<'a> {
 impl Pool<'_> {
     /// Follows the hub's orders until the hub rejects the pool.
     async fn serve(&mut self) -> Failure {
-        let mut status = String::new();
-        let mut is_ready = false;
+        let mut last_logged_status = String::new();
+        let mut has_printed_ready = false;
         let mut changed_at = Instant::now();
-        let mut list_at = changed_at;
+        let mut next_listing_at = changed_at;
         loop {
-            if Instant::now() >= list_at {
+            if Instant::now() >= next_listing_at {
                 self.list().await;
                 // The longer nothing has changed, the less often machines are listed, to spare a batch system that
                 // others use too.
-                list_at = Instant::now() + (changed_at.elapsed() / 4).min(LISTING_AGE_MAX);
+                next_listing_at = Instant::now() + (changed_at.elapsed() / 4).min(LISTING_AGE_MAX);
             }
             let orders = match self.send_report().await {
                 Ok(orders) => orders,
                 Err(failure) if matches!(failure.exit, USAGE | NOT_FOUND | AUTH | CONFLICT) => return failure,
                 Err(failure) => {
-                    if replace_if_new(&mut status, failure.code().into()) {
+                    if replace_if_new(&mut last_logged_status, failure.code().into()) {
                         tracing::warn!("cannot report to the hub, will keep trying: {}", failure.detail());
                     }
                     sleep(RETRY_PAUSE).await;
@@ -131,19 +134,19 @@ impl Pool<'_> {
                 }
             };
             systemd::set_status(self.report.error.as_deref().unwrap_or(systemd::READY));
-            if !is_ready {
-                is_ready = true;
+            if !has_printed_ready {
+                has_printed_ready = true;
                 output::json(&json!({"ready": true, "pool": orders.pool.id, "pid": std::process::id()}));
             }
-            let has_new_status = replace_if_new(&mut status, orders.pool.status());
+            let has_new_status = replace_if_new(&mut last_logged_status, orders.pool.status());
             if has_new_status {
-                tracing::info!("{status}");
+                tracing::info!("{last_logged_status}");
             }
             self.cancel(&orders.cancel).await;
             self.start(&orders.start).await;
             if has_new_status || !orders.start.is_empty() || !orders.cancel.is_empty() {
                 changed_at = Instant::now();
-                list_at = changed_at;
+                next_listing_at = changed_at;
             }
             // A start that has just failed is reported without a pause.
             if orders.start.is_empty() || self.failed_starts.is_empty() {
@@ -180,8 +183,8 @@ impl Pool<'_> {
         }
         self.report.machines = listed.ok();
 
-        // Unlisted machines may exist if the engine's `list` is wrong. Reporting them as failed makes the hub cancel
-        // them.
+        // `unlisted` has the machines that were started but have never been listed. They may still exist, if the
+        // engine's `list` is wrong. Report the overdue ones as failed, which makes the hub order them cancelled.
         let Some(machines) = &mut self.report.machines else { return };
         for machine in machines.iter() {
             self.unlisted.remove(&machine.name);
@@ -195,8 +198,8 @@ impl Pool<'_> {
     /// Reports the machines that are no longer `listed` as failed, if their agents have logged an error such as a
     /// rejected enrolment. Many engines forget a machine as soon as it ends.
     fn explain_missing(&mut self, listed: &[ListedMachine]) {
-        let earlier = self.report.machines.iter().flatten().filter(|machine| !machine.failed);
-        let mut missing = BTreeSet::from_iter(earlier.map(|machine| machine.name.clone()));
+        let previously_listed = self.report.machines.iter().flatten().filter(|machine| !machine.failed);
+        let mut missing = BTreeSet::from_iter(previously_listed.map(|machine| machine.name.clone()));
         missing.extend(self.unlisted.keys().cloned());
         for machine in listed {
             missing.remove(&machine.name);
@@ -222,13 +225,14 @@ impl Pool<'_> {
         if !may_start(&orders.start, report.machines.as_deref(), &self.tag, report.max) {
             return Err(anyhow::anyhow!("the hub ordered machines that exceed `--max` or have invalid names").into());
         }
+        // The failed starts are sent only as part of a listing. Without one, they are kept for the next report.
         if report.machines.is_some() {
             self.failed_starts.clear();
         }
         Ok(orders)
     }
 
-    /// Cancels those of the machines that the engine has listed.
+    /// Cancels the named machines. A name that is not in the latest listing is ignored.
     async fn cancel(&mut self, names: &[String]) {
         let listed = self.report.machines.iter().flatten().map(|machine| &machine.name);
         let names = Vec::from_iter(listed.filter(|name| names.contains(name)));

@@ -44,6 +44,7 @@ impl Service {
         Service::new("pool", Some(name))
     }
 
+    /// Works out a service's name and the paths of its files. It installs nothing.
     fn new(role: &str, suffix: Option<&str>) -> Result<Service, Failure> {
         let suffix = output::join(suffix, "", |suffix| format!("_{suffix}"));
         let name = format!("forge-{role}-{}{suffix}", host_label());
@@ -73,7 +74,8 @@ impl Service {
         let text = unit.text(program.path(), &host_name(), &Service::hub(None)?.name, &self.environment_file);
         write(&self.environment_file, &unit.environment())?;
         write(&self.unit_file, &text)?;
-        // With a path, this also works if systemd has another XDG_CONFIG_HOME than this shell.
+        // Enable the unit by its path rather than its name, so that systemd finds it even if its XDG_CONFIG_HOME
+        // differs from this shell's.
         systemctl(&["enable", &self.unit_file.to_string_lossy()])?;
         systemctl(&["restart", &self.name])?;
         let outcome = self.wait_until_ready();
@@ -109,7 +111,8 @@ impl Service {
     /// Stops the service and removes it. Its data directory stays.
     pub fn remove(&self) -> Result<(), Failure> {
         systemctl(&["stop", &self.name])?;
-        // systemd would keep listing a failed unit. For any other, this command fails.
+        // Clear the unit's failed state, or systemd would keep listing it. The error is ignored, because this command
+        // fails for a unit that has no such state.
         let _ = systemctl(&["reset-failed", &self.name]);
         systemctl(&["disable", "--no-reload", &self.name])?;
         delete(&self.environment_file)?;

@@ -32,7 +32,7 @@ pub struct Unit {
 impl Unit {
     /// Returns the unit file. `hub` is the name of the hub's service on this `host`, whether or not it is installed.
     pub(super) fn text(&self, program: &Path, host: &str, hub: &str, environment_file: &Path) -> String {
-        let (role, order, settings) = match self.role {
+        let (role, after_line, settings) = match self.role {
             // Do not restart after a conflict with another node (7) or a storage failure (74): both need an operator.
             Role::Hub => ("hub", String::new(), "ExecReload=kill -HUP $MAINPID\nRestartPreventExitStatus=7 74".into()),
             Role::Agent { drain_timeout } => ("agent", format!("After={hub}.service\n"), agent_settings(drain_timeout)),
@@ -60,7 +60,7 @@ Description=Forge Hub {role}
 ConditionHost={host}
 # Keep trying, in case a disk is mounted late.
 StartLimitIntervalSec=0
-{order}{DATA_SETTING}{data}
+{after_line}{DATA_SETTING}{data}
 
 [Service]
 ExecStart={program} {role} {verb} {options}

@@ -19,12 +19,12 @@ const EXAMPLES_MAX: usize = 5;
 pub async fn section(session: &Session, job: &Job, summary: &TaskSummary, retry: &Retry<'_>, view: &View) -> Markup {
     let groups_of = |cause: Cause| summary.failures.iter().filter(|group| group.cause == cause).collect::<Vec<_>>();
     let task_count = |groups: &[&FailureGroup]| groups.iter().map(|group| group.count).sum::<u64>();
-    let mut causes: Vec<_> = Cause::ALL.into_iter().map(|cause| (cause, groups_of(cause))).collect();
-    causes.retain(|(_, groups)| !groups.is_empty());
-    causes.sort_by_key(|(_, groups)| Reverse(task_count(groups)));
+    let mut causes_most_common_first: Vec<_> = Cause::ALL.into_iter().map(|cause| (cause, groups_of(cause))).collect();
+    causes_most_common_first.retain(|(_, groups)| !groups.is_empty());
+    causes_most_common_first.sort_by_key(|(_, groups)| Reverse(task_count(groups)));
     let may_retry = job.state.is_final() && session.may_change_job(job) && job.recheck_of.is_none();
     let mut items = Vec::new();
-    for (cause, groups) in &causes {
+    for (cause, groups) in &causes_most_common_first {
         let is_program_error = matches!(cause, Cause::Exit | Cause::Signal | Cause::Exception);
         let excerpt = match groups[0].tasks.first() {
             Some(task) if is_program_error => {
@@ -53,7 +53,7 @@ pub async fn section(session: &Session, job: &Job, summary: &TaskSummary, retry:
             }
         });
     }
-    let listed: u64 = summary.failures.iter().map(|group| group.count).sum();
+    let grouped_failure_count: u64 = summary.failures.iter().map(|group| group.count).sum();
     html! {
         @if !items.is_empty() {
             section #failures {
@@ -62,9 +62,9 @@ pub async fn section(session: &Session, job: &Job, summary: &TaskSummary, retry:
                     p class="muted" { "The other tasks go on. These can be retried once the job has ended." }
                 }
                 ul class="alerts causes" { @for item in items { (item) } }
-                @if listed < summary.counts.failed {
+                @if grouped_failure_count < summary.counts.failed {
                     p class="muted intro" {
-                        "These are the first " (grouped(listed)) " of " (counted(summary.counts.failed, "failure")) "."
+                        "These are the first " (grouped(grouped_failure_count)) " of " (counted(summary.counts.failed, "failure")) "."
                     }
                 }
             }

@@ -35,21 +35,21 @@ fn api_path(job: &str, task: u32) -> String {
 /// Reads about the last `bytes_max` bytes of a stream, and never returns more than twice that.
 async fn tail(api: &Api, path: &str, stream: LogStream, bytes_max: u64) -> Result<Tail, Problem> {
     let url_at = |offset: u64| format!("{path}?stream={}&offset={offset}", stream.name());
-    let mut last: LogChunk = api.get(url_at(0)).await?;
+    let mut last_chunk: LogChunk = api.get(url_at(0)).await?;
     // If the first chunk is too long to show, skip to the end of the log. A short first chunk is either the whole log
     // or the part before the gap that `log_limit_bytes` has cut out, so it is shown along with what follows.
-    let is_cut = last.next_offset > bytes_max;
+    let is_cut = last_chunk.next_offset > bytes_max;
     if is_cut {
-        last = api.get(url_at(last.written_bytes.saturating_sub(bytes_max))).await?;
+        last_chunk = api.get(url_at(last_chunk.written_bytes.saturating_sub(bytes_max))).await?;
     }
-    let mut written = contents(&last)?;
-    if !is_cut && last.has_more() {
-        last = api.get(format!("{path}?{}", last.next_query())).await?;
-        written.extend(contents(&last)?);
+    let mut written = contents(&last_chunk)?;
+    if !is_cut && last_chunk.has_more() {
+        last_chunk = api.get(format!("{path}?{}", last_chunk.next_query())).await?;
+        written.extend(contents(&last_chunk)?);
     }
     let excess = written.len().saturating_sub(2 * bytes_max as usize);
     let text = displayed(&String::from_utf8_lossy(&written[excess..]));
-    Ok(Tail { text, is_cut: is_cut || excess > 0, last })
+    Ok(Tail { text, is_cut: is_cut || excess > 0, last: last_chunk })
 }
 
 /// Returns a chunk's bytes, after a line that marks those that were omitted before it.
@@ -94,7 +94,8 @@ pub async fn section(session: &Session, job: &str, task: &Task, stream: LogStrea
     let is_running = task.state == TaskState::Running;
     let written_bytes = tail.as_ref().map_or(0, |tail| tail.last.written_bytes);
     html! {
-        // Printing produces no event, so `live.js` polls.
+        // A task's output adds no event to the log, so it would not refresh the page. `data-poll` makes `live.js` poll
+        // instead.
         section id=(name) data-poll[is_running] {
             div class="row between" {
                 h2 { (name) @if is_running { " " span class="status active small" { "Live" } } }
@@ -140,6 +141,7 @@ pub async fn download(
     let stream = LogStream::ALL.into_iter().find(|stream| stream.name() == name);
     let stream = stream.ok_or_else(|| Problem::not_found("stream"))?;
     let path = api_path(&id, task);
+    // From here on, `path` ends in `?` or `&`, ready for the rest of each request's query.
     let path = path + &params.attempt.map_or("?".into(), |attempt| format!("?of_attempt={attempt}&"));
     let first: LogChunk = session.api.get(format!("{path}stream={}", stream.name())).await?;
     let first_bytes = contents(&first)?;

@@ -38,7 +38,7 @@ pub struct Command<'j> {
 }
 
 impl<'j> Command<'j> {
-    /// Returns `None` if the job is of another kind.
+    /// Loads the spec and the task summary of a command or Python job. Returns `None` for a job of another kind.
     pub async fn load(session: &Session, job: &'j Job) -> Option<Command<'j>> {
         let job_counts = job.tasks()?;
         let spec = job.request.as_ref()?.get("spec")?;
@@ -174,6 +174,7 @@ impl<'j> Command<'j> {
                 }
             }
             (failures::section(session, self.job, summary, &self.retry(), view).await)
+            // The plot comes first only if there is a numeric result to show in it.
             @if listing.has_numeric_result() { (plot) (table) } @else { (table) (plot) }
         }
     }
@@ -194,6 +195,7 @@ impl<'j> Command<'j> {
         for field in TaskOptions::fields().iter() {
             let value = &options[field.name];
             if !value.is_null() {
+                // An image or a conda environment is an object, of which only the name is shown.
                 rows = rows.add(field.name, readable::field(field, value.get("name").unwrap_or(value)));
             }
         }
@@ -229,10 +231,10 @@ fn display_text(written: &str) -> String {
     text::clean(written, TEXT_BYTES_MAX) + if written.len() > TEXT_BYTES_MAX { "…" } else { "" }
 }
 
-/// Quotes the arguments for a shell, which leaves the braces of a placeholder alone.
+/// Joins the arguments into a shell command line. A placeholder such as `{n}` is not a reason to quote a word.
 fn command_line(argv: &[String]) -> String {
     let quote = |word: &String| {
-        // A shell expands braces only around a comma or `..`.
+        // A shell expands braces only around a comma or `..`. Without those, they count as ordinary characters.
         let without_braces = word.replace(['{', '}'], "_");
         let is_plain = shell_word(&without_braces) == without_braces && !word.contains(',') && !word.contains("..");
         if is_plain {

@@ -44,6 +44,8 @@ pub struct Retry<'j> {
 }
 
 impl<'j> Retry<'j> {
+    /// Prepares the limits for retrying a job: raised where one of the `failures` exceeded them, and otherwise
+    /// unchanged.
     pub fn new(job: &'j Job, spec: &Spec, failures: &[FailureGroup]) -> Retry<'j> {
         let (memory, disk) = job.shard_resources.map_or((0, 0), |task| (task.memory_bytes, task.disk_bytes));
         let current = [
@@ -98,12 +100,12 @@ impl<'j> Retry<'j> {
         if !raised().any(|limit| limit.cause == cause) {
             return None;
         }
-        let words: Vec<&str> = raised().filter_map(|limit| limit.raised_to.as_deref()).collect();
+        let raised_limit_phrases: Vec<&str> = raised().filter_map(|limit| limit.raised_to.as_deref()).collect();
         Some(html! {
             form method="post" action=(self.action()) {
                 input type="hidden" name="failed_only" value="true";
                 @for limit in raised() { input type="hidden" name=(limit.name) value=(limit.value); }
-                button { "Retry failed with " (words.join(" and ")) }
+                button { "Retry failed with " (raised_limit_phrases.join(" and ")) }
             }
         })
     }

@@ -133,7 +133,7 @@ fn measurements(session: &Session, job: &Job, task: &Task) -> Properties {
         let limit = task.memory_limit_bytes.map(binary_bytes);
         html! { (binary_bytes(peak)) @if let Some(limit) = limit { span class="muted" { " of " (limit) } } }
     };
-    let attempts = format!("/jobs/{}/shards/{}", job.id, task.task);
+    let attempts_url = format!("/jobs/{}/shards/{}", job.id, task.task);
     task.live
         .as_ref()
         .map_or_else(Properties::new, live_stats)
@@ -150,7 +150,7 @@ fn measurements(session: &Session, job: &Job, task: &Task) -> Properties {
         )
         .add_if_some(
             "Attempt",
-            task.attempt.map(|attempt| html! { a href=(attempts) title="All attempts" { (attempt) } }),
+            task.attempt.map(|attempt| html! { a href=(attempts_url) title="All attempts" { (attempt) } }),
         )
 }
 

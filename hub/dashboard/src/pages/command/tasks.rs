@@ -52,21 +52,22 @@ impl<'s> Listing<'s> {
     /// Renders one page of the tasks that the view selects.
     pub async fn table(&self, session: &Session, view: &View) -> Result<Markup, Problem> {
         let limit = PAGE_SIZE.to_string();
-        let order = [("sort", &*view.sort), ("order", &view.order), ("limit", &limit), ("page_token", &view.page)];
-        let page = page(&session.api, self.job, filter(view).into_iter().chain(order).collect()).await?;
-        let tasks = self.summary.counts;
-        let counts = [
-            ("queued", tasks.queued),
-            ("running", tasks.running),
-            ("succeeded", tasks.succeeded),
-            ("failed", tasks.failed),
-            ("cancelled", tasks.cancelled),
+        let paging_query =
+            [("sort", &*view.sort), ("order", &view.order), ("limit", &limit), ("page_token", &view.page)];
+        let page = page(&session.api, self.job, filter(view).into_iter().chain(paging_query).collect()).await?;
+        let task_counts = self.summary.counts;
+        let counts_by_state = [
+            ("queued", task_counts.queued),
+            ("running", task_counts.running),
+            ("succeeded", task_counts.succeeded),
+            ("failed", task_counts.failed),
+            ("cancelled", task_counts.cancelled),
         ];
         let failures = self.summary.failures.iter().filter(|group| group.cause.name() == view.cause);
         // The filter is `[state, cause]`. The count for a cause is known only if the summary is complete.
         let total = match filter(view).map(|(_, value)| value) {
-            ["", ""] => Some(tasks.total),
-            [state, ""] => counts.iter().find(|(name, _)| *name == state).map(|(_, count)| *count),
+            ["", ""] => Some(task_counts.total),
+            [state, ""] => counts_by_state.iter().find(|(name, _)| *name == state).map(|(_, count)| *count),
             _ if self.summary.complete => Some(failures.map(|group| group.count).sum()),
             _ => None,
         };
@@ -75,7 +76,7 @@ impl<'s> Listing<'s> {
             noun: "task",
             columns: &self.columns.all,
             rows: &rows,
-            is_sortable: tasks.total <= SCAN_TASKS_MAX,
+            is_sortable: task_counts.total <= SCAN_TASKS_MAX,
             total,
             next_page: page.next_page_token,
         };
@@ -84,7 +85,7 @@ impl<'s> Listing<'s> {
                 div class="row between" {
                     h2 { "Tasks" }
                     div class="row" {
-                        @if tasks.total > PAGE_SIZE as u64 {
+                        @if task_counts.total > PAGE_SIZE as u64 {
                             form #find-task class="row" action={ "/jobs/" (self.job) "/tasks" } {
                                 input type="number" name="task" min="0" required
                                     aria-label="Task number" placeholder="Task number";
@@ -94,7 +95,7 @@ impl<'s> Listing<'s> {
                         a href=(with_query(&format!("/jobs/{}/tasks.csv", self.job), filter(view))) download { "Download CSV" }
                     }
                 }
-                (state_tabs(view, &counts))
+                (state_tabs(view, &counts_by_state))
                 (table.render(view))
                 @if !self.summary.complete {
                     p class="muted small" { "Some result fields may have no column. Each task’s page shows all of its fields." }
@@ -110,7 +111,8 @@ impl<'s> Listing<'s> {
         if succeeded < 2 || self.columns.all.iter().all(|column| column.role != Role::Parameter) {
             return Ok(html! {});
         }
-        // The first tasks of a grid all have the same few values, so a sample has to be drawn from all of it.
+        // If there are too many points, sample at random, because the first tasks of a grid cover only a few parameter
+        // values. A job that is too large for the hub to scan falls back on the first tasks to finish.
         let is_random = succeeded > POINTS_MAX as u64 && total <= SCAN_TASKS_MAX;
         let sort = if is_random { "random" } else { "finished" };
         let limit = LIMIT_MAX.to_string();
@@ -157,7 +159,7 @@ pub async fn csv(session: Session, Path(id): Path<String>, Query(view): Query<Vi
     let table = table::Table::of_tasks(&session.api.get(format!("/v1/jobs/{id}/tasks/summary")).await?);
     let limit = LIMIT_MAX.to_string();
     let path = with_query(&format!("/v1/jobs/{id}/tasks"), filter(&view).into_iter().chain([("limit", &*limit)]));
-    // An invalid filter must be rejected before the response starts.
+    // Fetch the first page before streaming, so that an invalid filter gets an error page and not a broken download.
     let first: Page<Task> = session.api.get(&path).await?;
     let rest = stream::try_unfold((session.api, path, first.next_page_token), |(mut api, path, token)| async move {
         let Some(token) = token else { return Ok(None) };

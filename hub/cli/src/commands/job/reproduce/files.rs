@@ -23,8 +23,10 @@ impl LocalBlobs {
     /// Returns the blobs in a task's folder, and its inputs as they are now, with the user's changes.
     pub fn scan(folder: &Path, task: &TaskInvocation) -> anyhow::Result<(LocalBlobs, Vec<InputFile>)> {
         let software = task.spec.options.software_blobs();
-        let mut paths = BTreeMap::from_iter(software.map(|digest| (digest, folder.join(SOFTWARE).join(digest.hex()))));
-        let original = BTreeMap::from_iter(task.inputs.iter().map(|input| (input.entry.path.as_str(), input)));
+        let mut paths_by_digest =
+            BTreeMap::from_iter(software.map(|digest| (digest, folder.join(SOFTWARE).join(digest.hex()))));
+        let original_inputs_by_path =
+            BTreeMap::from_iter(task.inputs.iter().map(|input| (input.entry.path.as_str(), input)));
         let root = folder.join(INPUTS);
         let mut inputs = Vec::new();
         let mut pending = children(&root)?;
@@ -32,6 +34,7 @@ impl LocalBlobs {
             let metadata = path.symlink_metadata().with_context(|| format!("cannot read {}", path.display()))?;
             let kind = if metadata.is_dir() {
                 let children = children(&path)?;
+                // Only an empty folder needs an entry of its own. Any other is implied by its contents.
                 if !children.is_empty() {
                     pending.extend(children);
                     continue;
@@ -41,7 +44,7 @@ impl LocalBlobs {
                 EntryKind::Link { target: text(&path.read_link()?)? }
             } else if metadata.is_file() {
                 let digest = forge_client::hash_file(&path)?;
-                paths.insert(digest, path.clone());
+                paths_by_digest.insert(digest, path.clone());
                 let stored = Slice { digest, offset: 0, bytes: metadata.len() };
                 EntryKind::File { digest, is_executable: metadata.mode() & 0o100 != 0, stored }
             } else {
@@ -49,14 +52,14 @@ impl LocalBlobs {
             };
             let mtime_ns = metadata.mtime().saturating_mul(1_000_000_000).saturating_add(metadata.mtime_nsec());
             let path = text(path.strip_prefix(&root)?)?;
-            let original_input = original.get(path.as_str()).copied();
+            let original_input = original_inputs_by_path.get(path.as_str()).copied();
             inputs.push(InputFile {
                 is_shared: original_input.is_none_or(|input| input.shared),
                 is_writable: original_input.is_some_and(|input| input.writable),
                 entry: TreeEntry { path, kind, mtime_ns: metadata.is_file().then_some(mtime_ns) },
             });
         }
-        Ok((LocalBlobs { paths: paths.into(), written: tempfile::tempdir_in(folder)? }, inputs))
+        Ok((LocalBlobs { paths: paths_by_digest.into(), written: tempfile::tempdir_in(folder)? }, inputs))
     }
 
     fn with_file<T>(&self, digest: &Digest, read: impl FnOnce(File) -> io::Result<T>) -> Result<T, Fault> {
@@ -87,6 +90,7 @@ impl Blobs for LocalBlobs {
         self.with_file(digest, |file| file.read_exact_at(buffer, first))
     }
 
+    /// Stores `parts` as one blob in the temporary folder, and returns its digest and size.
     fn put(&self, parts: &mut dyn Iterator<Item = Result<Vec<u8>, Fault>>) -> Result<(Digest, u64), Fault> {
         let contents = parts.collect::<Result<Vec<_>, _>>()?.concat();
         let digest = Digest::of(&contents);

@@ -148,6 +148,7 @@ fn needed_options(spec: &Spec) -> Vec<String> {
     options
 }
 
+/// Prints a summary of the task that was written to `folder`, and how to run it.
 fn print(session: &Session, folder: &Path, task: &TaskInvocation) {
     let format = session.global.format;
     let mut needs = needed_options(&task.spec);

@@ -66,10 +66,11 @@ fn sandbox_mode(text: &str) -> Result<SandboxMode, &'static str> {
     text.parse().ok().filter(|mode| *mode != SandboxMode::Container).ok_or("expected `required`, `auto` or `off`")
 }
 
+/// Runs the task in a downloaded folder on this machine, and replaces the folder's outputs.
 pub async fn run(options: RunLocal) -> CommandResult {
-    let description = options.folder.join(DESCRIPTION);
-    let unreadable = || format!("cannot read {}", description.display());
-    let file = File::open(&description).with_context(unreadable)?;
+    let description_path = options.folder.join(DESCRIPTION);
+    let unreadable = || format!("cannot read {}", description_path.display());
+    let file = File::open(&description_path).with_context(unreadable)?;
     if matches!(file.try_lock(), Err(fs::TryLockError::WouldBlock)) {
         return Err(Failure::usage(format!("the task in {} is already running", options.folder.display())));
     }
@@ -83,8 +84,9 @@ pub async fn run(options: RunLocal) -> CommandResult {
 
     let interrupt = signal::shutdown().context("cannot handle signals")?;
     let is_interrupted = Arc::new(AtomicBool::new(false));
-    let flag = is_interrupted.clone();
-    let mut running = tokio::task::spawn_blocking(move || options.execute(&folder, &task, spec, &flag));
+    let executor_interrupt_flag = is_interrupted.clone();
+    let mut running =
+        tokio::task::spawn_blocking(move || options.execute(&folder, &task, spec, &executor_interrupt_flag));
     let ended = tokio::select! { biased;
         ended = &mut running => ended,
         () = interrupt => {
@@ -116,6 +118,7 @@ impl RunLocal {
             Some(name) => has_name(given, name) && given.ends_with(WRITABLE),
             None => has_name(given, volume),
         };
+        // Remove the secrets and volumes that the options provide from a copy of the spec. What remains is missing.
         let mut unmet = spec.clone();
         unmet.options.secrets.retain(|name| !self.secret.iter().any(|given| has_name(given, name)));
         unmet.options.volumes.retain(|volume| !self.volume.iter().any(|given| provides(given, volume)));
@@ -132,6 +135,7 @@ impl RunLocal {
         spec.options.log_limit_bytes = command::LOG_BYTES_MAX;
         // Nothing would resume from a checkpoint, so its files are kept like outputs.
         spec.optional_outputs.append(&mut spec.checkpoint);
+        // The user's own command, such as a shell, replaces the task's, and need not produce its outputs.
         if !self.command.is_empty() {
             spec.argv.clone_from(&self.command);
             spec.stdout = None;
@@ -164,7 +168,7 @@ impl RunLocal {
         config.commands.network = self.allow_network;
         config.secrets = Secrets::read(&self.secret, &projects, &mut policy).map_err(Failure::usage)?;
         config.volumes = Volumes::read(&self.volume, &projects, &policy).map_err(Failure::usage)?;
-        // The policy is complete only now that it hides the secrets' files.
+        // `Secrets::read` has added the secrets' files to what the policy hides, so give the sandbox the new policy.
         let sandbox = sandbox.with_policy(policy.clone());
         config.policy = policy;
         if reserved.gpu_permille > 0 {
@@ -190,14 +194,16 @@ impl RunLocal {
     ) -> Result<(Vec<u8>, Vec<OutputFile>), Failure> {
         let reserved = Resources {
             cpus: task.resources.cpus,
+            // The task's memory reservation does not apply to the user's own command, such as a debugger.
             memory_bytes: if self.command.is_empty() { task.resources.memory_bytes } else { 0 },
             gpu_permille: (task.resources.gpus * f64::from(WHOLE_PERMILLE)) as u32,
             disk_bytes: task.resources.disk_bytes,
         };
         let executor = self.executor(folder, reserved)?;
         let (blobs, inputs) = LocalBlobs::scan(folder, task)?;
-        let (inputs, _) = blobs.put(&mut std::iter::once(Ok(manifest::encode(&inputs)))).map_err(failure)?;
-        let spec = serde_json::to_vec(&Spec { inputs: Some(inputs), ..spec }).expect("a spec serializes to JSON");
+        let (manifest_digest, _) = blobs.put(&mut std::iter::once(Ok(manifest::encode(&inputs)))).map_err(failure)?;
+        let spec =
+            serde_json::to_vec(&Spec { inputs: Some(manifest_digest), ..spec }).expect("a spec serializes to JSON");
         let plan = command::plan(&spec, Vec::new(), &blobs).map_err(failure)?;
 
         let job = task.job.parse().map_err(|_| Failure::usage(format!("`job` in {DESCRIPTION} is not a job ID")))?;
@@ -281,6 +287,7 @@ async fn save_outputs(folder: &Path, files: Vec<OutputFile>) -> Result<(), Failu
     save.finish_tree()
 }
 
+/// Opens an output's contents for reading from the start.
 fn open(contents: &Contents) -> io::Result<Box<dyn Read + '_>> {
     let mut file = match contents {
         Contents::Bytes(bytes) => return Ok(Box::new(bytes.as_slice())),
