@@ -44,7 +44,7 @@ pub async fn protect(State(site): State<Arc<Site>>, request: Request, next: Next
     let fetch_site = request.headers().get(SEC_FETCH_SITE).cloned();
     let is_relayed = request.headers().contains_key(forge_api::key::DASHBOARD_HEADER);
     let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
-    let path = match request.uri().path_and_query() {
+    let return_path = match request.uri().path_and_query() {
         Some(path) if is_read => path.as_str().to_string(),
         _ => "/".to_string(),
     };
@@ -63,20 +63,21 @@ pub async fn protect(State(site): State<Arc<Site>>, request: Request, next: Next
     // Take the problem out of the response, or the node would render it as JSON.
     if let Some(problem) = response.extensions_mut().remove::<Problem>() {
         response = match problem.code {
+            // A relayed request carries its key in a header, so logging in would not help.
             Code::Unauthenticated if is_relayed => layout::problem(&problem, theme),
             // Browsers omit a `SameSite=Strict` cookie on links from other sites, but send it after our own redirect.
             Code::Unauthenticated if is_read && fetch_site.is_some_and(|site| site == "cross-site") => {
-                layout::client_redirect(&path)
+                layout::client_redirect(&return_path)
             }
             // The object did not exist at the requested time, so show it at its creation instead.
-            Code::NotYetCreated if let Some(url) = time_travel::at_creation(&path) => {
+            Code::NotYetCreated if let Some(url) = time_travel::at_creation(&return_path) => {
                 Redirect::to(&url).into_response()
             }
-            Code::Unauthenticated => Redirect::to(&login::path_to(&path)).into_response(),
+            Code::Unauthenticated => Redirect::to(&login::path_to(&return_path)).into_response(),
             _ => layout::problem(&problem, theme),
         };
     }
-    // Count only successful reads: a client could make other requests slow on purpose.
+    // The throttle counts the time of successful reads only: a client could make other requests slow on purpose.
     if is_read && response.status().is_success() {
         site.throttle.record(started.elapsed());
     }

@@ -90,20 +90,22 @@ impl Session {
 impl FromRequestParts<Arc<Site>> for Session {
     type Rejection = PageError;
 
+    /// Authenticates the request, selects its project, and moves to the point in time that it asks for, if any.
     async fn from_request_parts(parts: &mut Parts, node: &Arc<Site>) -> Result<Session, PageError> {
         let index = node.applied.borrow().0;
         let public = Api::new(node.clone(), "", &parts.extensions)?;
         let version: Version = public.get("/version").await?;
         let cookie_names = Cookies::of(&version);
         let not_logged_in = || Problem::new(Code::Unauthenticated, "not logged in");
-        let relayed = parts.headers.get(key::DASHBOARD_HEADER).and_then(|value| value.to_str().ok());
+        let relayed_key = parts.headers.get(key::DASHBOARD_HEADER).and_then(|value| value.to_str().ok());
         let session_key = || node.sessions.key(cookie(&parts.headers, &cookie_names.session)?, (node.now)());
-        let secret = &relayed.map(String::from).or_else(session_key).ok_or_else(not_logged_in)?;
+        let secret = &relayed_key.map(String::from).or_else(session_key).ok_or_else(not_logged_in)?;
         let id = key::parse(secret).map_err(|error| Problem::new(Code::Unauthenticated, error))?.id;
         let mut api = Api::new(node.clone(), secret, &parts.extensions)?;
         let key: Key = api.get(format!("/v1/keys/{id}")).await?;
-        let remembered = cookie(&parts.headers, &cookie_names.project).or(key.project.as_deref());
-        let (project, projects) = select_project(&api, &parts.uri, remembered).await?;
+
+        let preferred_project = cookie(&parts.headers, &cookie_names.project).or(key.project.as_deref());
+        let (project, projects) = select_project(&api, &parts.uri, preferred_project).await?;
         let no_project = || Problem::new(Code::NotFound, "this API key has no project; log in with a project key");
         let (collection, owner) = match (&project, &key.provider) {
             (Some(project), _) => ("projects", project.id.clone()),
@@ -111,6 +113,7 @@ impl FromRequestParts<Arc<Site>> for Session {
         };
         // Requests name the project only if it is not the key's own.
         api.project = project.as_ref().map(|project| project.id.clone()).filter(|id| key.project.as_ref() != Some(id));
+
         let zone = cookie(&parts.headers, "forge-zone");
         let mut project = project;
         let mut index = index;
@@ -124,6 +127,7 @@ impl FromRequestParts<Arc<Site>> for Session {
         if let Some(requested) = requested {
             let mut at = clock.parse_at(&requested);
             api.at = Some(at.clone());
+            // Fetch the project or provider as it was then. The response's headers give the exact index and time.
             let path = format!("/v1/{collection}/{owner}");
             let mut response = api.get_raw(&path).await;
             if let Err(problem) = &response
@@ -138,7 +142,7 @@ impl FromRequestParts<Arc<Site>> for Session {
             let headers = response.headers().clone();
             let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
             index = header("forge-log-index").parse().unwrap_or(index);
-            // The last applied event is not in the export: it creates the API key.
+            // An export ends one event before the last applied one, which was added to create the API key.
             api.is_at_end = node.is_export && index + 1 >= node.applied.borrow().0;
             let time = text::time(header("forge-log-time")).unwrap_or(clock.now);
             clock = Clock::new(time, zone);
@@ -150,7 +154,7 @@ impl FromRequestParts<Arc<Site>> for Session {
         Ok(Session {
             api,
             key,
-            is_relayed: relayed.is_some(),
+            is_relayed: relayed_key.is_some(),
             project,
             projects: if projects.len() > 1 { projects } else { Vec::new() },
             version,

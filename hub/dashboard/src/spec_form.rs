@@ -44,10 +44,11 @@ pub fn fields(kind: &'static Kind, spec: &Value) -> Vec<FormField> {
     let mut fields = Vec::new();
     let is_root_required = true;
     collect_leaves(&variants, "", &kind.fields, is_root_required, &mut fields);
+    // Besides the required fields, those that the example sets are prominent too.
     for field in &mut fields {
         field.is_prominent |= example.pointer(&field.pointer).is_some();
     }
-    // Variants are selected with the tabs above the form.
+    // The fields that select a variant get no input, because the tabs above the form set them.
     fields.retain(|field| kind.variants.iter().all(|variant| variant.selector != field.pointer));
     fields
 }
@@ -78,12 +79,13 @@ fn collect_leaves(
 }
 
 /// Returns the spec that prefills a new form: the example of the kind or variant, without its blob digests.
-pub fn example(kind: &'static Kind, variant: &str) -> Value {
-    let variant = kind.variants.iter().find(|known| known.value == variant);
+pub fn example(kind: &'static Kind, variant_name: &str) -> Value {
+    let variant = kind.variants.iter().find(|candidate| candidate.value == variant_name);
     let variant = variant.or_else(|| selected_variants(kind, &kind.example).next());
     let mut spec = variant.map_or(&kind.example, |variant| &variant.example).clone();
     remove_blobs(&mut spec);
-    // Option pricing is the first job that most users run, so give its result a chart.
+    // A spot price marks the option pricing example, the first job that most users run. Give its result a chart: a
+    // histogram with 20 bins from zero to the spot price.
     if let Some(spot) = spec.pointer("/params/spot").and_then(Value::as_f64) {
         let edges = (0..=20).map(|bin| spot / 20.0 * f64::from(bin)).collect();
         insert(&mut spec, "/hist/edges", edges);
@@ -146,17 +148,20 @@ pub fn is_text_list(field: &Field) -> bool {
 /// Builds a spec from a submitted form, omitting blank fields.
 pub fn parse(kind: &'static Kind, form: &Form) -> Value {
     let mut spec = json!({});
+    // Record the selected variants first, because they determine which fields exist.
     for variant in kind.variants.iter().filter(|variant| form.get(variant.selector) == variant.value) {
         if spec.pointer(variant.object).is_none() {
             insert(&mut spec, variant.object, json!({}));
         }
         insert(&mut spec, variant.selector, variant.value.into());
     }
+
     for FormField { pointer, field, .. } in fields(kind, &spec) {
         let Some(text) = form.non_empty(&pointer) else { continue };
         let value = match (&field.value, arguments::value(&text)) {
             (Type::String | Type::Formatted(_) | Type::Enum(_) | Type::Blob, _) => text.into(),
             _ if is_text_list(field) && !text.starts_with('[') => text.split(',').map(str::trim).collect(),
+            // A single value for a list is a list of one item.
             (Type::List(..), item) if !item.is_array() => vec![item].into(),
             (_, value) => value,
         };

@@ -68,6 +68,7 @@ impl PointInTime {
                     "Earlier: "
                     @for (name, ms) in STEPS { (step(name, self.time.0.saturating_sub(ms))) }
                 }
+                // Steps forward are offered only if the view is more than a second old.
                 @if self.time.0 + 1000 < present.0 {
                     span {
                         "Later: "
@@ -87,6 +88,7 @@ impl PointInTime {
     /// Adds the `at` parameter to every link and `GET` form of a page.
     pub fn rewrite_links(&self, page: Markup) -> Markup {
         let at = form_urlencoded::byte_serialize(self.at.as_bytes()).collect::<String>();
+        // Leave room for the added parameters.
         let mut output = String::with_capacity(page.0.len() * 9 / 8);
         let mut rest = &*page.0;
         // Text and attribute values are escaped, so a quote delimits an attribute and `>` ends a tag.
@@ -95,9 +97,9 @@ impl PointInTime {
             output.push_str(before);
             rest = after;
             if before.ends_with(" href=\"") || before.ends_with(" src=\"") {
-                let (link, after) = after.split_at(after.find('"').unwrap_or(after.len()));
+                let (link, after_link) = after.split_at(after.find('"').unwrap_or(after.len()));
                 output.push_str(&link_with_at(link, &at));
-                rest = after;
+                rest = after_link;
             } else if before.ends_with('>') && ends_with_get_form(&output) {
                 output.push_str(&html! { input type="hidden" name="at" value=(self.at); }.0);
             }

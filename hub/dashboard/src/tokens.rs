@@ -31,7 +31,8 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// Reads a saved token, unless its file is damaged.
+    /// Reads a saved token, unless its file is damaged. The file is named after the token's digest, and contains
+    /// `EXPIRY KEY`.
     fn read(path: &Path) -> Option<Entry> {
         let digest = Digest(unhex(path.file_name()?.to_str()?)?);
         let text = fs::read_to_string(path).ok()?;
@@ -80,16 +81,18 @@ impl Tokens {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns a new token. `secret` must be random.
+    /// Returns a new token that stands for `key`. `secret` must be random.
     pub fn add(&self, secret: [u8; 16], key: &str, expires_at: Option<Timestamp>) -> String {
         let mut entries = self.entries();
         let owner = key::parse(key).ok().map(|key| key.id);
         let positions_of_key = Vec::from_iter((0..entries.len()).filter(|position| entries[*position].owner == owner));
+        // At either limit, make room by dropping the oldest token: of this key, or of all keys.
         if positions_of_key.len() >= TOKENS_PER_KEY_MAX {
             self.erase(&entries.remove(positions_of_key[0]));
         } else if entries.len() >= TOKENS_MAX {
             self.erase(&entries.remove(0));
         }
+
         let token = spell(secret);
         let entry = Entry { digest: Digest::of(token.as_bytes()), owner, key: key.into(), expires_at };
         self.save(&entry);

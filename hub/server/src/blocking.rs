@@ -68,6 +68,8 @@ pub fn spawn_thread(name: &str, work: impl FnOnce() + Send + 'static) -> io::Res
 /// Waits for a future from within work that this module started.
 pub fn block_on<F: Future>(runtime: &Handle, future: F) -> F::Output {
     WAITER.with(|waiter| {
+        // Only a thread that runs in lockstep, as in simulations, has a waiter. It polls the future by hand, and hands
+        // control back to its task whenever the future is pending.
         let Some(waiter) = waiter.get() else { return runtime.block_on(future) };
         let mut future = pin!(future);
         loop {
@@ -87,8 +89,8 @@ pub fn block_on<F: Future>(runtime: &Handle, future: F) -> F::Output {
 
 /// Runs `work` on a new thread. Each poll resumes that thread, and blocks until it pauses or exits.
 async fn run_in_lockstep<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    let (paused, has_paused) = sync_channel(1);
-    let (resume, polled) = sync_channel::<Waker>(1);
+    let (paused, pause_receiver) = sync_channel(1);
+    let (waker_sender, polled) = sync_channel::<Waker>(1);
     let runtime = Handle::current();
     let thread = std::thread::spawn(move || {
         let _runtime = runtime.enter();
@@ -98,7 +100,8 @@ async fn run_in_lockstep<T: Send + 'static>(work: impl FnOnce() -> T + Send + 's
         work()
     });
     poll_fn(move |context| {
-        let is_paused = resume.send(context.waker().clone()).is_ok() && has_paused.recv().is_ok();
+        // Sending the waker resumes the thread. The channels close when it exits.
+        let is_paused = waker_sender.send(context.waker().clone()).is_ok() && pause_receiver.recv().is_ok();
         if is_paused { Poll::Pending } else { Poll::Ready(()) }
     })
     .await;

@@ -93,7 +93,7 @@ impl Params {
     /// Resolves the submission time filter to a start and an end timestamp. An empty string means unbounded.
     pub fn period(&self, clock: &Clock) -> [String; 2] {
         let hours_ago = |hours: u64| Timestamp(clock.now.0.saturating_sub(hours * 3_600_000)).to_string();
-        let after = match &*self.since {
+        let start = match &*self.since {
             "hour" => hours_ago(1),
             "today" => clock.midnight(0).to_string(),
             "yesterday" => return [clock.midnight(1).to_string(), clock.midnight(0).to_string()],
@@ -102,7 +102,7 @@ impl Params {
             "month" => hours_ago(30 * 24),
             time => time.into(),
         };
-        [after, self.until.clone()]
+        [start, self.until.clone()]
     }
 
     /// Returns the filters as parameters of `GET /v1/jobs`, with `state` first.
@@ -151,29 +151,34 @@ pub fn count(summary: &JobSummary, states: &[JobState]) -> u64 {
     states.iter().filter_map(|state| summary.by_state.get(state)).sum()
 }
 
+/// Shows one page of the jobs that match the filters, with tabs that count them by state.
 pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageResult {
     // An operator who searches for the ID of another project's job is taken to that job.
     if let Ok(id) = params.search.trim().parse::<JobId>() {
-        let selected = session.api.project.take();
+        let selected_project = session.api.project.take();
         let job: Option<Job> = session.api.get_if_allowed(format!("/v1/jobs/{id}")).await?;
         if job.is_some_and(|job| session.project.as_ref().is_some_and(|project| project.id != job.project)) {
             return Ok(Redirect::to(&format!("/jobs/{id}")).into_response());
         }
-        session.api.project = selected;
+        session.api.project = selected_project;
     }
+
     let period = params.period(&session.clock);
     let filters = params.filters(&period);
+    // The summary supplies the counts of all tabs, so it must not be filtered by state.
     let [_, filters_without_state @ ..] = filters;
     let summary: JobSummary = session.api.get(with_query("/v1/jobs/summary", filters_without_state)).await?;
     let limit = if params.limit.is_empty() { PAGE_SIZE } else { &params.limit };
+    // Each group is collapsed into one row, unless the user is searching or has opened a group.
     let collapse = if params.search.trim().is_empty() && params.group.is_empty() { "true" } else { "" };
     let query = filters.into_iter().chain([("collapse", collapse), ("limit", limit), ("page_token", &params.page)]);
     let jobs: page::Page<Job> = session.api.get(with_query("/v1/jobs", query)).await?;
     let owners = owners(&session, &params).await?;
+
     let tabs = TABS.map(|(name, states)| {
         (name, state_filter(states), if states.is_empty() { summary.total } else { count(&summary, states) })
     });
-    let total = tabs.iter().find(|(_, state, _)| *state == params.state).map(|(.., total)| *total);
+    let current_tab_total = tabs.iter().find(|(_, state, _)| *state == params.state).map(|(.., total)| *total);
     let next_url = jobs.next_page_token.as_deref().map(|token| params.next_url(&period, token));
     let details = html! {
         (counted(summary.total, "job"))
@@ -206,7 +211,7 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
         @if jobs.data.iter().any(|job| job.collapsed().is_some()) {
             (pagination(jobs.data.len(), None, "row", next_url))
         } @else {
-            (pagination(jobs.data.len(), total, "job", next_url))
+            (pagination(jobs.data.len(), current_tab_total, "job", next_url))
         }
     };
     let command = format!("forge jobs{}", cli_options(params.options(&period)));

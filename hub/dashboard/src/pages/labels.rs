@@ -11,6 +11,7 @@ use forge_api::job::Job;
 use maud::{Markup, html};
 use serde_json::{Map, Value, json};
 
+/// Renders the menu for editing a job's name and labels.
 pub fn menu(job: &Job) -> Markup {
     let lines: String = job.labels.iter().map(|(name, value)| format!("{name}={value}\n")).collect();
     let fields = html! {

@@ -31,6 +31,7 @@ pub async fn section(session: &Session) -> Result<Markup, Problem> {
             tr {
                 th scope="row" { (name) }
                 td class="wide hide-sm" { (whisker(&scale, percentiles)) }
+                // The percentiles' columns follow those of the name and the whisker.
                 @for (seconds, (_, class)) in percentiles.iter().zip(&COLUMNS[2..]) {
                     td class=(class) { (latency(*seconds)) }
                 }

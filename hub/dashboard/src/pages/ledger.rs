@@ -22,6 +22,7 @@ pub struct Params {
     page: String,
 }
 
+/// Shows the selected project's balances, and one page of the transactions on its available credits.
 pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult {
     let project = session.require_project()?;
     let path = format!("/v1/ledger/accounts/project:{}:available/entries", project.id);
@@ -29,12 +30,15 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
     let entries: page::Page<LedgerEntry> = session.api.get(with_query(&path, query)).await?;
     let next_url = entries.next_page_token.as_deref().map(|token| with_query("/ledger", [("page", token)]));
     let trial: TrialBalance = session.api.get("/v1/ledger/trial-balance").await?;
+
+    // The credits reserved for a job are in an account whose name starts with `job:` and the job's ID.
     let mut reserved = Properties::new();
     for account in accounts(&session, "").await? {
         if let ["job", id, ..] = account.account.split(':').collect::<Vec<_>>()[..] {
             reserved = reserved.add(id, link(&format!("/jobs/{id}"), credits(&account.balance)));
         }
     }
+
     let stats = Properties::new()
         .add("Available credits", credits(&project.available))
         .add("Reserved credits", credits(&project.escrow));

@@ -48,6 +48,7 @@ pub struct Params {
     comparison: diff::Params,
 }
 
+/// Shows one page of the event log, newest first, with the forms for time travel and comparison.
 pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageResult {
     if session.may(Permission::ReadLog) || params.subject.trim().parse::<JobId>().is_ok() {
         // Do not filter by the selected project. That would hide node and agent events, which have no project, and the
@@ -60,6 +61,7 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
     let (events, warning) =
         session.api.get_with_warning::<page::Page<LogEntry>>(with_query("/v1/events", query)).await?;
     let next_url = |token: &str| with_query("/log", filters.into_iter().chain([("page", token)]));
+
     let cluster: Option<Cluster> =
         if session.may(Permission::ObserveCluster) { session.api.get_if_allowed("/v1/cluster").await? } else { None };
     let pruning: Option<Pruning> = match cluster {
@@ -72,6 +74,7 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
         .add("Events", grouped(session.index))
         .add_if_some("Pruned", pruned.map(grouped))
         .add_if_some("Archived and verified", archived.filter(|index| *index > 0).map(grouped));
+
     let details = html! {
         span {
             "An append-only record of every fact and decision. Verify it offline with "

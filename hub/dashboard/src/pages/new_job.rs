@@ -73,6 +73,7 @@ impl Draft {
     }
 }
 
+/// Shows the form, prefilled with a kind's example or, if `params.from` names a job, with a copy of that job.
 pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageResult {
     let request = if params.from.is_empty() {
         let kind = spec_form::kind(&params.kind);
@@ -89,10 +90,10 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
             request.spec = follow_up.spec;
         }
         // The new job is not part of the original's trace or group.
-        let is_inherited =
+        let is_trace_or_group_label =
             |name: &str| [TRACEPARENT, group::SIZE_LABEL].contains(&name) || name.starts_with(group::PARAMETER_PREFIX);
         request.group = None;
-        request.labels.get_or_insert_default().retain(|name, _| !is_inherited(name));
+        request.labels.get_or_insert_default().retain(|name, _| !is_trace_or_group_label(name));
         request
     };
     Ok(page(&session, &Draft { request, ..Draft::default() }))
@@ -101,18 +102,20 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
 /// Submits or estimates the job, depending on which button was pressed.
 pub async fn submit(session: Session, form: Form) -> PageResult {
     let request = parse(&form);
-    let outcome = if form.get("action") == "estimate" {
+    // A successful submission redirects. An estimate or an error is shown on the form again.
+    let plan_or_problem = if form.get("action") == "estimate" {
         session.api.post::<Plan>("/v1/plans", &request, None).await
     } else {
         // Sending the same form twice creates only one job.
-        let key = format!("form-{}-{}", form.get("index"), Digest::of(json!(request).to_string().as_bytes()).hex());
-        match session.api.post::<Job>("/v1/jobs", &request, Some(&key)).await {
+        let idempotency_key =
+            format!("form-{}-{}", form.get("index"), Digest::of(json!(request).to_string().as_bytes()).hex());
+        match session.api.post::<Job>("/v1/jobs", &request, Some(&idempotency_key)).await {
             Ok(job) => return Ok(Redirect::to(&format!("/jobs/{}", job.id)).into_response()),
             Err(problem) => Err(problem),
         }
     };
-    let status = outcome.as_ref().err().and_then(|problem| StatusCode::from_u16(problem.status).ok());
-    let draft = Draft { request, form, problem: outcome.as_ref().err().cloned(), plan: outcome.ok() };
+    let status = plan_or_problem.as_ref().err().and_then(|problem| StatusCode::from_u16(problem.status).ok());
+    let draft = Draft { request, form, problem: plan_or_problem.as_ref().err().cloned(), plan: plan_or_problem.ok() };
     Ok((status.unwrap_or(StatusCode::OK), page(&session, &draft)).into_response())
 }
 
@@ -124,9 +127,13 @@ fn parse(form: &Form) -> JobRequest {
         let (name, value) = label.split_once('=').unwrap_or((label, ""));
         (name.trim().into(), value.trim().into())
     });
+
+    // The form replaces the limits that it has fields for (`LIMITS`). The cloned job's other limits stay.
     let mut limits = base.limits.clone().unwrap_or_default();
     limits.retain(|limit, _| !LIMITS.contains(limit));
     limits.extend(form.limits());
+
+    // Each dependency is written as `JOB` or `JOB=FOLDER`. Its other options come from the cloned job.
     let after = form.get("after").split(',').filter(|entry| !entry.trim().is_empty()).map(|entry| {
         let (job, folder) = match entry.split_once('=') {
             Some((job, folder)) => (job, Some(folder.trim().into())),
@@ -175,6 +182,7 @@ fn page(session: &Session, draft: &Draft) -> Response {
     // The form's hidden log index is part of its idempotency key. If the outcome of the last submission is unknown,
     // keep the old index, so that submitting again cannot create a second job.
     let index = if is_outcome_unknown { form.get("index").into() } else { session.index.to_string() };
+    // Sent back in a hidden field, to preserve the settings that the form has no inputs for.
     let base = json!(JobRequest { spec: json!({}), ..request.clone() });
     let main = html! {
         (page_header("New job", None, html! {}))
@@ -331,6 +339,7 @@ fn job_options(session: &Session, draft: &Draft) -> Markup {
     let priority = priority.unwrap_or(PRIORITY_DEFAULT);
     let is_open =
         verify.is_some() || priority != PRIORITY_DEFAULT || inputs.iter().any(|(_, _, value, _)| value.is_some());
+    // Where credits are hidden, so is the credit limit, unless it is already set.
     let inputs = inputs.into_iter().filter(|(pointer, _, value, _)| {
         *pointer != "/limits/max_credits" || value.is_some() || session.shows_credits()
     });

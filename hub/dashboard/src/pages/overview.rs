@@ -49,9 +49,10 @@ fn issue(severity: &'static str, title: &'static str, detail: impl Into<String>,
     Issue { severity, title, detail: detail.into(), url: url.into() }
 }
 
+/// Shows the home page: current issues, usage, active jobs and recent results.
 pub async fn show(session: Session) -> PageResult {
     let Some(project) = &session.project else {
-        // A provider key has no project. Replacing the leading slash keeps the query.
+        // A provider key has no project, so show its agents instead: `/?QUERY` becomes `/agents?QUERY`.
         return Ok(Redirect::to(&session.path.replacen('/', "/agents", 1)).into_response());
     };
     let api = &session.api;
@@ -61,14 +62,14 @@ pub async fn show(session: Session) -> PageResult {
     };
     let running = list(RUNNING, "100").await?;
     let waiting = list(WAITING, "100").await?;
-    let unfinished = state_filter(&[WAITING, RUNNING].concat());
-    let unfinished: JobSummary = api.get(with_query("/v1/jobs/summary", [("state", &*unfinished)])).await?;
+    let unfinished_states = state_filter(&[WAITING, RUNNING].concat());
+    let unfinished: JobSummary = api.get(with_query("/v1/jobs/summary", [("state", &*unfinished_states)])).await?;
     let last_day = load_last_day(&session).await?;
     let cluster: Option<Cluster> =
         if session.may(Permission::ObserveCluster) { api.get_if_allowed("/v1/cluster").await? } else { None };
     let is_cluster_wide = cluster.is_some();
-    let activity = if is_cluster_wide { "/v1/activity?all=true" } else { "/v1/activity" };
-    let activity: Option<Activity> = api.get_if_allowed(activity).await?;
+    let activity_path = if is_cluster_wide { "/v1/activity?all=true" } else { "/v1/activity" };
+    let activity: Option<Activity> = api.get_if_allowed(activity_path).await?;
     let agents: Option<AgentSummary> =
         if session.may(Permission::InspectAgents) { api.get_if_allowed("/v1/agents/summary").await? } else { None };
 
@@ -88,18 +89,20 @@ pub async fn show(session: Session) -> PageResult {
         span { (counted(count(&unfinished, RUNNING), "job")) " running, " (grouped(count(&unfinished, WAITING))) " waiting" }
         @if let Some(amount) = session.credits(&project.available) { span { (amount) " credits available" } }
     };
+
     // A group can have running, waiting and finished jobs, and is listed once.
-    let mut listed = BTreeSet::new();
+    let mut active_ids = BTreeSet::new();
     let mut active = Vec::from_iter(running.iter().chain(&waiting).map(|job| JobRow::of(&session, job)));
-    active.retain(|row| listed.insert(row.id));
+    active.retain(|row| active_ids.insert(row.id));
     active.truncate(ROWS_MAX);
-    let unlisted = count(&unfinished, &[WAITING, RUNNING].concat())
+    let unlisted_count = count(&unfinished, &[WAITING, RUNNING].concat())
         .saturating_sub(active.iter().map(|row| row.active_count).sum());
     let finished = list(FINISHED, FINISHED_SEEN_MAX).await?;
     let mut finished = Vec::from_iter(finished.iter().map(|job| JobRow::of(&session, job)));
-    finished.retain(|row| !listed.contains(row.id) && row.active_count == 0);
+    finished.retain(|row| !active_ids.contains(row.id) && row.active_count == 0);
     finished.sort_by(|one, other| other.ended_at.cmp(&one.ended_at));
     finished.truncate(ROWS_MAX);
+
     let main = html! {
         (page_header("Overview", Some(details), jobs::new_job_button(&session)))
         (issue_list(&issues))
@@ -112,7 +115,7 @@ pub async fn show(session: Session) -> PageResult {
         @if active.is_empty() && finished.is_empty() {
             (jobs::table(&session, &[]))
         } @else {
-            (active_section(&session, &active, unlisted))
+            (active_section(&session, &active, unlisted_count))
         }
         @if !finished.is_empty() {
             section #results {
@@ -254,6 +257,7 @@ async fn agent_issues(session: &Session, agents: Option<&AgentSummary>) -> Resul
             issues.push(issue("warn", "Agent quarantined", detail, format!("/agents/{id}")));
         }
     }
+    // The summary's groups contain only connected agents.
     if agents.is_some_and(|agents| agents.groups.is_empty()) {
         let detail = "Jobs cannot run until an agent connects.";
         issues.push(issue("error", "No connected agents", detail, "/agents"));

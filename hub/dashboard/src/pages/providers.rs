@@ -48,6 +48,7 @@ pub fn earnings(rows: Properties, provider: &Provider) -> Properties {
     amounts(provider).fold(rows, |rows, ((name, _), amount)| rows.add(name, amount))
 }
 
+/// Lists the providers' earnings and pending payouts. A provider's key gets that provider's page instead.
 pub async fn list(session: Session) -> PageResult {
     if let Some(own) = session.key.provider.clone() {
         return show(session, Path(own)).await;
@@ -86,9 +87,9 @@ pub async fn list(session: Session) -> PageResult {
 
 pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
     let provider: Provider = session.api.get(format!("/v1/providers/{id}")).await?;
-    let recent = with_query("/v1/payouts", [("provider", &*id), ("limit", PAYOUTS_MAX)]);
-    let recent = session.api.get::<page::Page<Payout>>(recent).await?.data;
-    let (payouts, history): (Vec<_>, Vec<_>) = recent.iter().partition(|payout| payout.state == PayoutState::Pending);
+    let payouts_path = with_query("/v1/payouts", [("provider", &*id), ("limit", PAYOUTS_MAX)]);
+    let recent = session.api.get::<page::Page<Payout>>(payouts_path).await?.data;
+    let (pending, history): (Vec<_>, Vec<_>) = recent.iter().partition(|payout| payout.state == PayoutState::Pending);
     let details = html! { span class="id" { (id) } (link(&format!("/agents?provider={id}"), "View agents")) };
     let main = html! {
         (page_header(&provider.name, Some(details), html! {}))
@@ -96,8 +97,8 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
         section #payout {
             h2 { "Payout" }
             p class="muted" { (HOLDBACK) }
-            @for payout in &payouts { (pending_payout(&session, payout, &provider.name)) }
-            @if payouts.is_empty() { (request_form(&session, &provider)) }
+            @for payout in &pending { (pending_payout(&session, payout, &provider.name)) }
+            @if pending.is_empty() { (request_form(&session, &provider)) }
         }
         @if !history.is_empty() {
             section #history {
@@ -173,6 +174,7 @@ pub async fn request_payout(session: Session, Path(id): Path<String>, form: Form
 
 /// Confirms or returns a payout.
 pub async fn settle_payout(session: Session, Path((id, verb)): Path<(String, String)>, form: Form) -> PageResult {
+    // The provider's ID becomes part of the redirect's URL, so drop anything that could change the path.
     let provider: String = form.get("provider").chars().filter(char::is_ascii_alphanumeric).collect();
     let path = format!("/v1/payouts/{id}/{verb}");
     let next = format!("/providers/{provider}");

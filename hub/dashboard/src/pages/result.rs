@@ -50,6 +50,7 @@ impl ResultView {
                 ..ResultView::default()
             });
         };
+
         let mut sections = Vec::new();
         for (index, Section { title, content }) in report.sections.iter().enumerate() {
             sections.push(match content {
@@ -67,12 +68,13 @@ impl ResultView {
                     Err(problem) => unavailable(title, &problem),
                 },
                 Content::TimeSeries(series) => {
-                    let owned = series.clone();
-                    let lines = read_array(session, &series.array, move |npy| Lines::read(&owned, npy)).await;
+                    let owned_series = series.clone();
+                    let lines = read_array(session, &series.array, move |npy| Lines::read(&owned_series, npy)).await;
                     lines.map_or_else(|problem| unavailable(title, &problem), |lines| charts::lines(title, &lines))
                 }
             });
         }
+
         let sections = html! {
             @for section in sections { (section) }
             @if let Some(follow_up) = &report.follow_up {
@@ -167,6 +169,7 @@ struct BlockingBody {
 }
 
 impl io::Read for BlockingBody {
+    /// Copies from the current chunk of the body, blocking for the next one once it is used up.
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.unread.is_empty() {
             let Some(chunk) = self.runtime.block_on(self.chunks.next()) else { return Ok(0) };
@@ -210,13 +213,13 @@ async fn read_array<T: Send + 'static>(
 }
 
 /// Serves one panel of a heatmap section as PNG.
-pub async fn image(session: Session, Path((id, section, panel)): Path<(String, usize, usize)>) -> PageResult {
+pub async fn image(session: Session, Path((id, section, panel_index)): Path<(String, usize, usize)>) -> PageResult {
     let job: Job = session.api.get(format!("/v1/jobs/{id}")).await?;
     let sections = report(&session, &job).await?.unwrap_or_default().sections;
     let Some(Section { content: Content::Heatmaps(heatmaps), .. }) = sections.get(section) else {
         return Err(Problem::not_found("image").into());
     };
-    let panel = panels(&session, heatmaps).await?.panels.into_iter().nth(panel);
+    let panel = panels(&session, heatmaps).await?.panels.into_iter().nth(panel_index);
     let panel = panel.ok_or_else(|| Problem::not_found("image"))?;
     let png =
         spawn_blocking(move || panel.png()).await.map_err(|error| Problem::new(Code::Internal, error.to_string()))?;

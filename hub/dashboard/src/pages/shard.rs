@@ -74,7 +74,7 @@ pub fn attempts(session: &Session, shard: &Shard) -> Markup {
 
 fn row(session: &Session, shard: &Shard, attempt: &Attempt) -> Markup {
     let (job, task) = shard.id.split_once('.').unwrap_or_default();
-    let log = |name: &str| link(&format!("/jobs/{job}/tasks/{task}/logs/{name}?attempt={}", attempt.n), name);
+    let log_link = |name: &str| link(&format!("/jobs/{job}/tasks/{task}/logs/{name}?attempt={}", attempt.n), name);
     html! {
         tr {
             th scope="row" { (attempt.n) @if attempt.is_spot_check() { small { "spot check" } } }
@@ -82,7 +82,7 @@ fn row(session: &Session, shard: &Shard, attempt: &Attempt) -> Markup {
             td {
                 (status(attempt.status()))
                 @if let Some(detail) = &attempt.detail { small { (sentence(detail)) } }
-                @if attempt.has_logs { small { (log("stdout")) " " (log("stderr")) } }
+                @if attempt.has_logs { small { (log_link("stdout")) " " (log_link("stderr")) } }
             }
             td { (session.clock.seconds(&attempt.started_at)) }
             td class="num hide-sm" { (format_ms(attempt.queue_ms)) }

@@ -27,8 +27,8 @@ pub async fn section(session: &Session, job: &Job) -> Result<Option<Markup>, Pro
     }
     // The last shards of a running job have usually not started and have nothing to draw, so ask only for those that
     // have.
-    let started_only = if job.state.is_final() { "" } else { "&begun=true" };
-    let path = format!("/v1/jobs/{}/shards?order=desc&limit={SHARDS_MAX}{started_only}", job.id);
+    let started_only_filter = if job.state.is_final() { "" } else { "&begun=true" };
+    let path = format!("/v1/jobs/{}/shards?order=desc&limit={SHARDS_MAX}{started_only_filter}", job.id);
     let shards = session.api.get_if_allowed::<page::Page<Shard>>(path).await?;
     Ok(shards.and_then(|shards| render(session, job, &shards.data)))
 }

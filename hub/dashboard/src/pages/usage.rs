@@ -50,10 +50,11 @@ impl Share {
     }
 }
 
-/// Divides all that is not free among the viewer, the busiest colleagues and the rest.
+/// Divides the resources that are not free among the viewer, the busiest colleagues and the rest.
 fn shares(usage: &ProjectUsage) -> Vec<Share> {
     let active = usage.users.iter().filter(|user| user.in_use.cpus > 0);
     let (own, mut colleagues): (Vec<&UserUsage>, Vec<&UserUsage>) = active.partition(|user| user.own);
+    // The users are listed busiest first. Those for whom no color is left are merged into one share.
     let rest = colleagues.split_off(colleagues.len().min(COLORS.len()));
     // Assign colors in order of name rather than usage, so that two colleagues do not swap colors when their usage
     // changes.
@@ -118,17 +119,17 @@ fn gauge(usage: &ProjectUsage, measure: Measure, shares: &[Share]) -> Markup {
 /// Renders up to `rows_max` sets of waiting jobs with their reasons, or nothing if none are waiting.
 pub fn waiting(session: &Session, usage: &ProjectUsage, rows_max: usize) -> Markup {
     let shown = || usage.waiting.iter().take(rows_max);
-    let rows = shown().map(|jobs| {
+    let rows = shown().map(|job_set| {
         html! {
             tr {
                 th scope="row" {
-                    (link(&format!("/jobs/{}", jobs.job), jobs.name.as_ref().unwrap_or(&jobs.job)))
-                    @if let Some(others) = jobs.others() { small { (others) } }
+                    (link(&format!("/jobs/{}", job_set.job), job_set.name.as_ref().unwrap_or(&job_set.job)))
+                    @if let Some(others) = job_set.others() { small { (others) } }
                 }
-                td { (jobs.owner) @if jobs.own { " (you)" } }
-                td class="wrap" { (sentence(&jobs.headline)) }
-                td class="num hide-md" { (grouped(jobs.queued)) }
-                td class="num hide-sm" { (session.clock.minutes(&jobs.created_at)) }
+                td { (job_set.owner) @if job_set.own { " (you)" } }
+                td class="wrap" { (sentence(&job_set.headline)) }
+                td class="num hide-md" { (grouped(job_set.queued)) }
+                td class="num hide-sm" { (session.clock.minutes(&job_set.created_at)) }
             }
         }
     });
@@ -139,7 +140,8 @@ pub fn waiting(session: &Session, usage: &ProjectUsage, rows_max: usize) -> Mark
         ("Queued", "brief num hide-md"),
         ("Submitted", "brief num hide-sm"),
     ];
-    let omitted = usage.waiting_job_count - shown().map(|jobs| jobs.job_count).sum::<u64>();
+    let omitted = usage.waiting_job_count - shown().map(|job_set| job_set.job_count).sum::<u64>();
+    // The usage page has the sets that `rows_max` cut off. Jobs that the API left out are only in the job list.
     let url = if usage.waiting.len() > rows_max { "/usage#waiting" } else { "/jobs" };
     html! {
         @if !usage.waiting.is_empty() {
@@ -168,7 +170,7 @@ pub fn users(usage: &ProjectUsage, rows_max: Option<usize>) -> Markup {
     let rows = shown.iter().map(|user| {
         let counts = [(user.running_jobs, "running"), (user.waiting_jobs, "waiting")];
         let counts = counts.iter().filter(|(count, _)| *count > 0);
-        let counts = Vec::from_iter(counts.map(|(count, state)| format!("{} {state}", grouped(*count))));
+        let count_phrases = Vec::from_iter(counts.map(|(count, state)| format!("{} {state}", grouped(*count))));
         html! {
             tr {
                 th scope="row" {
@@ -181,7 +183,7 @@ pub fn users(usage: &ProjectUsage, rows_max: Option<usize>) -> Markup {
                         None => (user.name),
                     }
                 }
-                td class="hide-sm" { @if counts.is_empty() { (MISSING) } @else { (counts.join(", ")) } }
+                td class="hide-sm" { @if count_phrases.is_empty() { (MISSING) } @else { (count_phrases.join(", ")) } }
                 @for measure in &measures { td class="num hide-md" { (measure.show(user.in_use)) } }
                 td class="num" { (cpu_hours(user.recent_cpu_ms)) }
                 @if is_full { td class="num hide-sm" { (cpu_hours(user.cpu_ms)) } }

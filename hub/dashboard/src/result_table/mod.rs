@@ -165,6 +165,7 @@ pub struct Table<'t> {
 }
 
 impl Table<'_> {
+    /// Renders the table, with notes on what it leaves out and links to the first and next pages.
     pub fn render(&self, view: &View) -> Markup {
         // Show only the first few columns of each role. A column's rank is its position among those of its role.
         let rank =
@@ -239,6 +240,7 @@ impl Table<'_> {
     }
 }
 
+/// Renders a cell. A text cell repeats its content as a tooltip.
 fn cell(Cell { text, .. }: &Cell, class: &str) -> Markup {
     html! {
         @if text.is_empty() {

@@ -93,8 +93,8 @@ impl<'s> Sample<'s> {
         cells.into_iter().map(|cell| cell.text.as_str()).collect()
     }
 
-    /// Returns the columns that the view names. The defaults are the first result, the first numeric parameter that
-    /// varies, and the first other parameter with few enough values.
+    /// Returns the columns that the view names. By default, y is the first result, x is the first numeric parameter
+    /// that varies, and the series are the first other parameter with few enough values.
     fn axes(&self, view: &View) -> Option<Axes> {
         let find_by_key =
             |among: &[usize], key: &str| among.iter().copied().find(|column| self.columns[*column].key == key);
@@ -114,9 +114,11 @@ impl<'s> Sample<'s> {
 
     /// Sorts the rows into series of points, and notes which ones cannot be drawn. `scale` names the log axes.
     fn figure(&self, Axes { x, y, series }: Axes, scale: &str) -> Figure<'s> {
+        // If x is not numeric, each of its values is a category, which is plotted at its position in this list.
         let categories = if self.columns[x].is_numeric { Vec::new() } else { self.values(x) };
         let is_x_log = scale.contains('x') && categories.is_empty();
         let is_y_log = scale.contains('y');
+        // Without a column for the series, all rows belong to one unnamed series.
         let mut names = series.map_or_else(|| vec![""], |column| self.values(column));
         let mut notes = Vec::new();
         if let Some(column) = series
@@ -126,11 +128,13 @@ impl<'s> Sample<'s> {
             notes.push(format!("Showing the first {} of {} values of {label}.", Scatter::SERIES_MAX, names.len()));
             names.truncate(Scatter::SERIES_MAX);
         }
+
         let mut points: Vec<Vec<[f64; 2]>> = vec![Vec::new(); names.len()];
         let mut missing = 0;
         let mut not_positive = 0;
         for Row { cells, .. } in self.rows {
             let name = series.map_or("", |column| cells[column].text.as_str());
+            // Skip the rows of the series that were cut off above.
             let Some(index) = names.iter().position(|candidate| *candidate == name) else { continue };
             let category = categories.iter().position(|candidate| *candidate == cells[x].text);
             let x_value = category.map(|position| position as f64).or(cells[x].number);
@@ -141,6 +145,7 @@ impl<'s> Sample<'s> {
             }
         }
         points.iter_mut().for_each(|points| points.sort_by(|a, b| a[0].total_cmp(&b[0])));
+
         let has_repeated_x = points.iter().any(|points| points.windows(2).any(|pair| pair[0][0] == pair[1][0]));
         if categories.is_empty() && has_repeated_x {
             notes.push("Lines join the means.".into());
@@ -186,7 +191,7 @@ impl<'s> Sample<'s> {
         }
     }
 
-    /// Renders a row for each position of each series.
+    /// Renders a row for each x value of each series, with statistics of the y values there.
     fn data_table(&self, axes: Axes, Figure { chart, names, .. }: &Figure<'_>) -> Markup {
         let x_text = |x: f64| chart.categories.get(x as usize).cloned().unwrap_or_else(|| rounded(x));
         let content = html! {
@@ -205,6 +210,7 @@ impl<'s> Sample<'s> {
                             th scope="row" { (x_text(same_x[0][0])) }
                             @if axes.series.is_some() { td { (or_missing(name)) } }
                             td class="num" { (same_x.len()) }
+                            // `min` and `max` ignore NaN, so it is a neutral starting value.
                             @for value in [mean(same_x), values().fold(f64::NAN, f64::min), values().fold(f64::NAN, f64::max)] {
                                 td class="num" { (rounded(value)) }
                             }

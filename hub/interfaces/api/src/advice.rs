@@ -28,10 +28,11 @@ fn suggestion(change: String, command: String, python: String) -> Suggestion {
     Suggestion { change, command: Some(command), python: Some(python), ..Suggestion::default() }
 }
 
-/// Suggests reserving the peak memory plus at least 25%, if the reservation was nearly used up or twice that amount.
+/// Suggests reserving the peak memory plus at least 25%. Returns `None` unless the reservation was nearly used up, or
+/// was at least twice the suggested amount.
 pub fn memory(peak_bytes: u64, reserved_bytes: u64) -> Option<Suggestion> {
     let needed = peak_bytes.checked_add(peak_bytes / 4)?.max(MEMORY_BYTES_MIN);
-    // Round up to a power of two, or to one and a half times one.
+    // Round up to the next size in the series 2, 3, 4, 6, 8, 12, …
     let enough = needed.checked_next_multiple_of(1 << (needed.ilog2() - 1))?;
     let is_wasteful = enough <= reserved_bytes / 2 && reserved_bytes - enough >= SAVED_BYTES_MIN;
     if !is_wasteful && !is_tight(peak_bytes, reserved_bytes) {
@@ -57,10 +58,11 @@ pub fn cpus(used_permille: u64, reserved: u32) -> Option<Suggestion> {
     Some(suggestion(change, format!("--cpus {enough}"), format!("cpus={enough}")))
 }
 
-/// Suggests twice the longest duration, if the limit was tight or far higher. It is never lowered below an hour.
+/// Suggests a time limit of twice the longest duration, if the current limit was tight or far higher than that.
 pub fn time(longest: DurationMs, limit: DurationMs) -> Option<Suggestion> {
     let needed_ms = longest.0.saturating_mul(2).clamp(1, TIME_LIMIT_MAX.0);
     let is_tight = is_tight(longest.0, limit.0) && limit < TIME_LIMIT_MAX;
+    // A limit that is being lowered is rounded up to whole hours, so it never drops below one hour.
     let rounding_ms = if is_tight && needed_ms < HOUR_MS { MINUTE_MS } else { HOUR_MS };
     let enough_ms = needed_ms.next_multiple_of(rounding_ms);
     if !is_tight && enough_ms * TIME_EXCESS_FACTOR > limit.0 {

@@ -195,6 +195,7 @@ impl Agent {
             .download_bytes_per_s
             .map(|rate| format!(", {} Mbit/s", rate.div_ceil(BYTES_PER_MEGABIT)))
             .unwrap_or_default();
+        // Only a connected agent has a node.
         self.node.as_ref().map(|_| format!("{transport}, {:.0} ms{rate}", self.rtt_ms.max(1.0)))
     }
 

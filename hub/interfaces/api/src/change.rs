@@ -71,14 +71,14 @@ fn task_fields() -> impl Iterator<Item = Field> {
     let from_start = "Start every task from the beginning instead of its last checkpoint.";
     let spec = "A merge patch of a Python job's spec, with corrected calls. With `failed_only`, its `items` must be as \
                 many as the original has tasks, including added ones.";
-    let own = [
+    let retry_only_fields = [
         optional("spec", Type::Variants, spec),
         optional("inputs", Type::Blob, inputs),
         optional("failed_only", Type::Boolean, failed),
         optional("from_start", Type::Boolean, from_start),
     ];
     // A retry cannot change the image or the conda environment, because the job's requirements are derived from them.
-    TaskOptions::fields().into_iter().filter(|field| !matches!(field.name, "image" | "conda")).chain(own)
+    TaskOptions::fields().into_iter().filter(|field| !matches!(field.name, "image" | "conda")).chain(retry_only_fields)
 }
 
 /// Describes a merge patch of an object with these fields.
@@ -96,6 +96,7 @@ fn patch(fields: impl Iterator<Item = Field>) -> Type {
 /// One fault per invalid field.
 pub fn read(body: &Value, job: &JobSubmitted) -> Result<Vec<JobChange>, Vec<FieldFault>> {
     let ChangeRequest(mut patch) = Request::read(body)?;
+    // The time limit is not a field of the job's request, so it is handled apart from the rest of the patch.
     let time_limit = patch.remove("time_limit");
     let mut faults = Faults::default();
     if time_limit == Some(Value::Null) {
@@ -103,6 +104,8 @@ pub fn read(body: &Value, job: &JobSubmitted) -> Result<Vec<JobChange>, Vec<Fiel
     }
     fields::finish(faults, Some(()))?;
     let time_limit = time_limit.and_then(|limit| duration::parse(limit.as_str()?).ok());
+
+    // Apply the patch to the job's request. The changes are the differences between the result and the job.
     let mut patched = Value::Object(request_of(job));
     merge(&mut patched, &patch.into());
     let patched: JobRequest = serde_json::from_value(patched).expect("a valid patch leaves a request valid");
@@ -116,8 +119,8 @@ pub fn read(body: &Value, job: &JobSubmitted) -> Result<Vec<JobChange>, Vec<Fiel
     }
     let removed = job.labels.iter().filter(|(name, _)| !labels.contains_key(name));
     changes.extend(removed.map(|(name, _)| JobChange::Label(name.clone(), None)));
-    let set = labels.into_iter().filter(|label| !job.labels.contains(label));
-    changes.extend(set.map(|(name, value)| JobChange::Label(name, Some(value))));
+    let new_or_changed = labels.into_iter().filter(|label| !job.labels.contains(label));
+    changes.extend(new_or_changed.map(|(name, value)| JobChange::Label(name, Some(value))));
     if priority != job.priority {
         changes.push(JobChange::Priority(priority));
     }
@@ -151,55 +154,64 @@ pub struct Retry {
 pub fn retry(body: &Value, id: JobId, job: &JobSubmitted, succeeded: Option<u64>) -> Result<Retry, Vec<FieldFault>> {
     let has_tasks = succeeded.is_some();
     let RetryRequest(mut patch) = Request::read(body)?;
-    let mut spec: Map<String, Value> = task_fields().filter_map(|field| patch.remove_entry(field.name)).collect();
+    // The fields about tasks are given at the top level, but they patch the job's spec.
+    let mut spec_patch: Map<String, Value> = task_fields().filter_map(|field| patch.remove_entry(field.name)).collect();
     let mut faults = Faults::default();
-    match spec.remove("spec").unwrap_or_default() {
+    match spec_patch.remove("spec").unwrap_or_default() {
         Value::Null => {}
-        Value::Object(corrected) if job.kind == forge_adapters::python::KIND => spec.extend(corrected),
+        Value::Object(corrected) if job.kind == forge_adapters::python::KIND => spec_patch.extend(corrected),
         _ => {
             let detail = "must be an object, and applies only to Python jobs";
             faults.add("/spec", FailureCode::NotApplicable, detail, "omit it, or submit a new job");
         }
     }
-    for (name, _) in spec.iter().filter(|(_, value)| !has_tasks && !matches!(value, Value::Null | Value::Bool(false))) {
+    // For a job without tasks, reject every such field that is set.
+    for (name, _) in
+        spec_patch.iter().filter(|(_, value)| !has_tasks && !matches!(value, Value::Null | Value::Bool(false)))
+    {
         let detail = format!("applies only to jobs with tasks, and {id} is of kind `{}`", job.kind);
         faults.add(format!("/{name}"), FailureCode::OutOfRange, detail, "omit it to retry the whole job");
     }
     fields::finish(faults, Some(()))?;
-    let is_failed_only = spec.remove("failed_only") == Some(true.into());
-    let is_from_start = spec.remove("from_start") == Some(true.into());
+
+    let is_failed_only = spec_patch.remove("failed_only") == Some(true.into());
+    let is_from_start = spec_patch.remove("from_start") == Some(true.into());
     // A value in the patch replaces the per-task values that the original job took from a parameter column.
     let patches_requirement =
         |name: &str| patch.get("requirements").is_some_and(|required| required.get(name).is_some());
     let columns = [
         ("cpus_from", patches_requirement("cpus")),
         ("memory_from", patches_requirement("memory_bytes")),
-        ("time_limit_from", spec.contains_key("time_limit")),
+        ("time_limit_from", spec_patch.contains_key("time_limit")),
     ];
-    spec.extend(
+    spec_patch.extend(
         columns.into_iter().filter(|(_, is_replaced)| *is_replaced).map(|(name, _)| (name.into(), Value::Null)),
     );
-    let has_volumes = spec.get("volumes").and_then(Value::as_array).is_some_and(|volumes| !volumes.is_empty());
-    let reads_outside_data = has_volumes || spec.get("network") == Some(&Value::Bool(true));
+    let has_volumes = spec_patch.get("volumes").and_then(Value::as_array).is_some_and(|volumes| !volumes.is_empty());
+    let reads_outside_data = has_volumes || spec_patch.get("network") == Some(&Value::Bool(true));
     if has_tasks {
-        patch.insert("spec".into(), spec.into());
+        patch.insert("spec".into(), spec_patch.into());
     }
+
     let mut job = job.clone();
     if reads_outside_data {
-        // Nobody has declared that data unchanged, so the tasks run.
+        // Data in volumes or on the network may have changed unnoticed. Cancel any reuse that relies on detecting
+        // changes, so that those tasks run again.
         for after in &mut job.after {
             after.reuse.take_if(|reuse| *reuse == Reuse::Unchanged);
         }
     }
-    // A retry that ended before its plan has no results, so those of the job that it retried still apply.
+    // If `job` is itself a retry and ended before it was planned, it has no results. The results to reuse are then
+    // those of the job that it retried.
     let retried = job.after.iter().find(|after| after.reuse == Some(Reuse::Succeeded)).map(|after| after.job);
     let job_with_results = if succeeded > Some(0) { Some(id) } else { retried };
     let reused = if is_failed_only { job_with_results } else { None };
     if reused.is_some() {
-        // The original job already holds the results that it reused, so drop the dependencies that served only for
-        // reuse.
+        // The original job already holds the results that it reused. Clear `reuse` on every dependency, and drop those
+        // that served only for reuse and supply no folder.
         job.after.retain_mut(|after| after.reuse.take().is_none() || after.folder.is_some());
     }
+
     let mut request = Value::Object(request_of(&job));
     // The retry does not belong to the original's trace.
     merge(&mut request, &json!({"labels": {TRACEPARENT: null}, "open": null}));
@@ -228,6 +240,7 @@ impl AddTasksRequest {
     pub fn as_submission(&self, job: &JobSubmitted) -> Value {
         let mut inherited: Map<String, Value> = serde_json::from_slice(&job.spec).unwrap_or_default();
         let options = TaskOptions::fields();
+        // Of the job's spec, the new tasks inherit only the task options and the settings named here.
         inherited.retain(|name, _| {
             ["batch_size", "speculate", "unnumbered", "seed", "cpus_from", "memory_from", "time_limit_from"]
                 .contains(&name.as_str())

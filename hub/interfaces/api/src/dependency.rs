@@ -45,6 +45,7 @@ fn folder() -> Type {
 impl DependencyRequest {
     /// Converts a validated request for a job of `adapter`'s kind. The hub has yet to look up the dependency.
     pub(crate) fn into_dependency(self, adapter: &dyn Adapter) -> Dependency {
+        // The folder defaults to the dependency's ID. An empty name asks for no folder.
         let mut folder = self.folder;
         if folder.is_none() && adapter.tasks().is_some_and(|tasks| tasks.accepts_files()) {
             folder = Some(self.job.clone());
@@ -65,6 +66,7 @@ impl From<&Dependency> for DependencyRequest {
     fn from(dependency: &Dependency) -> DependencyRequest {
         // Flags that are not set are omitted.
         let flag = |is_set: bool| if is_set { Some(true) } else { None };
+        // "No folder" is sent as an empty name, because an omitted folder would get the default.
         let folder = Some(dependency.folder.clone().unwrap_or_default());
         DependencyRequest {
             job: dependency.job.to_string(),

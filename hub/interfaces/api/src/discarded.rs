@@ -33,7 +33,7 @@ pub struct DiscardedSummary {
 }
 
 impl DiscardedFiles {
-    /// Returns `None` if nothing was discarded. The names are safe to print.
+    /// Lists the discarded files under names that are safe to print, or returns `None` if there are none.
     pub fn of(discarded: &Discarded) -> Option<DiscardedFiles> {
         if discarded.is_empty() {
             return None;
@@ -76,18 +76,20 @@ fn generalize(name: &str, parameters: &[String]) -> String {
         Some(dot) if name[dot..].contains(char::is_alphabetic) => name.split_at(dot),
         _ => (name, ""),
     };
+    // A name that contains a digit, or a word from the task's parameters, probably differs between tasks.
     let has_parameter = words(stem)
         .any(|word| parameters.iter().any(|value| words(value).any(|parameter_word| parameter_word == word)));
     let may_vary = has_parameter || stem.contains(|c: char| c.is_ascii_digit());
     if !may_vary && is_plain(name) && !name.starts_with('-') {
         return name.into();
     }
-    let dot = if name.starts_with('.') { "." } else { "" };
-    format!("{dot}*{}", if is_plain(extension) { extension } else { "" })
+    let hidden_prefix = if name.starts_with('.') { "." } else { "" };
+    format!("{hidden_prefix}*{}", if is_plain(extension) { extension } else { "" })
 }
 
 impl DiscardedSummary {
-    /// Describes the `files` of a task with these parameters. `is_typical` says that every task is expected to write them.
+    /// Summarizes the discarded files of `task_count` tasks, using the `files` and `parameters` of `task` as the
+    /// example. `is_typical` says that every task is expected to write such files.
     pub fn new(
         task_count: u64,
         task: u32,

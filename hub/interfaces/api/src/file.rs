@@ -106,10 +106,9 @@ fn is_windows_device(name: &str) -> bool {
 }
 
 /// Returns the media type to store with a file: the declared `Content-Type` or, failing that, that of its extension.
-///
-/// The defaults of HTTP clients say nothing about the file and are ignored. So are scripts and style sheets, which the
-/// dashboard's content security policy would trust because blobs have the same origin.
 pub fn media_type(declared: Option<&str>, name: Option<&str>) -> Option<String> {
+    // The first two are defaults of HTTP clients, which say nothing about the file. The others are scripts and style
+    // sheets: blobs have the dashboard's origin, so its content security policy would trust them.
     const IGNORED: [&str; 7] =
         [OCTET_STREAM, "x-www-form-urlencoded", "javascript", "ecmascript", "jscript", "livescript", "text/css"];
     if let Some(declared) = declared {
@@ -132,7 +131,8 @@ pub fn media_type(declared: Option<&str>, name: Option<&str>) -> Option<String> 
 /// Returns the `Content-Disposition` header (RFC 6266) of a file, in ASCII.
 pub fn content_disposition(name: Option<&str>) -> String {
     let Some(name) = name.and_then(sanitize) else { return "attachment".into() };
-    // Some browsers decode percent signs in the plain parameter.
+    // `filename` gets an ASCII fallback, without `%`, which some browsers would decode. If that alters the name,
+    // `filename*` carries the exact one.
     let plain = name.replace(|c: char| !c.is_ascii() || c == '%' || c == ';', "_");
     if plain == name {
         return format!("attachment; filename=\"{name}\"");

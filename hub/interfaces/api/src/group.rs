@@ -241,6 +241,7 @@ impl Group {
         let mut seen_results = BTreeSet::new();
         let mut spent = Credits(0);
         for (job, numbers) in jobs {
+            // The group's own details come from its first job.
             if group.rows.is_empty()
                 && let Some(Membership { id, name, .. }) = &job.group
             {
@@ -253,6 +254,7 @@ impl Group {
             let size = job.labels.get(SIZE_LABEL).and_then(|size| size.parse().ok());
             group.size = group.size.max(size.unwrap_or(0));
             spent.0 += job.credits.spent.parse().map_or(0, |credits: Credits| credits.0);
+            // List the names of the results in order of first appearance.
             for (name, _) in &numbers {
                 if seen_results.insert(name.clone()) {
                     group.results.push(name.clone());
@@ -260,9 +262,9 @@ impl Group {
             }
 
             // A retry takes over the row of the job that it retries.
-            let retried =
+            let retried_row_index =
                 job.labels.get(crate::change::RETRY_OF).and_then(|earlier| row_index_by_job.get(earlier).copied());
-            let row_index = retried.unwrap_or(group.rows.len());
+            let row_index = retried_row_index.unwrap_or(group.rows.len());
             row_index_by_job.insert(job.id.clone(), row_index);
             let row = GroupRow::of(job, numbers);
             match group.rows.get_mut(row_index) {

@@ -26,6 +26,7 @@ impl Histogram {
     /// Estimates a quantile by linear interpolation within a bucket, like Prometheus. Returns `None` if empty.
     pub fn quantile(&self, quantile: f64) -> Option<f64> {
         let Histogram(buckets) = self;
+        // Each bucket is an upper bound and a cumulative count, so the last one counts everything.
         let (_, total) = buckets.last()?;
         let rank = total * quantile;
         if rank <= 0.0 {

@@ -53,7 +53,7 @@ pub fn compose(label: &str, id: KeyId, secret: &[u8; SECRET_BYTES]) -> String {
     text + &sum
 }
 
-/// Parses a key.
+/// Parses a key of the form `fk_LABEL_ID_TAIL`, where the tail is the secret in base 62 followed by a checksum.
 ///
 /// # Errors
 /// If the key is malformed. Does not check that the key exists.
@@ -92,6 +92,7 @@ fn checksum(text: &str) -> String {
 fn base62<const COUNT: usize>(mut number: [u8; SECRET_BYTES]) -> String {
     let mut digits = [0; COUNT];
     for digit in digits.iter_mut().rev() {
+        // Divide `number` by 62 in place, by long division. The remainder is its lowest digit.
         let mut remainder = 0;
         for byte in &mut number {
             let value = remainder << 8 | usize::from(*byte);

@@ -81,7 +81,7 @@ impl core::fmt::Display for PlannedCredits {
             write!(f, "{per_second} credits per second of each task, up to {per_attempt_max} per attempt")?;
             return self.high.as_ref().map_or(Ok(()), |high| write!(f, " and {high} in total"));
         }
-        // Rounding could state a maximum that the job exceeds.
+        // The amounts are shown in full, because a rounded maximum could be less than what the job costs.
         match (&self.low, &self.high) {
             (low, None) => write!(f, "at least {low} credits"),
             (low, Some(high)) if low == high => write!(f, "{low} credits"),

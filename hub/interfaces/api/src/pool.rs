@@ -147,7 +147,7 @@ impl PoolReport {
         let PoolOffer { cpus, memory_bytes, gpu, region, kinds, commands, time_limit_ms, idle_timeout_ms } =
             self.offer.clone();
         let AllowedCommands { projects, network, unconfined, secrets, volumes } = commands;
-        // A project's name can contain a colon, and so can a volume's.
+        // An entry is `PROJECT:NAME`, but both parts can contain colons, so match it against the allowed projects.
         let split_project = |entry: &String| {
             projects.iter().find_map(|project| {
                 let name = entry.strip_prefix(project.as_str())?.strip_prefix(':')?;

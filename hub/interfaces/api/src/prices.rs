@@ -94,12 +94,13 @@ pub fn read(
     }
     fields::finish(faults, Some(()))?;
 
-    let Credits(amount) = valid(&credits_per_cpu_hour);
+    let Credits(amount_per_hour) = valid(&credits_per_cpu_hour);
     let mut prices = rates(current, adapters);
     let mut has_changed = false;
     for (_, rate) in prices.iter_mut().filter(|(kind, _)| kinds.as_ref().is_none_or(|kinds| kinds.contains(kind))) {
-        has_changed |= rate.of(HOUR_SECONDS.into()) != amount;
-        *rate = Rate { num: amount as u64 / STEP, den: HOUR_SECONDS / STEP };
+        // A rate is a fraction: the amount per CPU-second. Dividing both terms by `STEP` only reduces it.
+        has_changed |= rate.of(HOUR_SECONDS.into()) != amount_per_hour;
+        *rate = Rate { num: amount_per_hour as u64 / STEP, den: HOUR_SECONDS / STEP };
     }
     if !has_changed {
         return Ok(None);

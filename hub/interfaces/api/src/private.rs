@@ -65,13 +65,14 @@ pub fn is_version_control(name: &str) -> bool {
 /// Returns whether an absolute path is a well-known credential, or the data directory of a node or an agent.
 pub fn holds_credentials(path: &Path, is_folder: bool) -> bool {
     let text = path.as_os_str().as_encoded_bytes();
-    let ends_with = |name: &str| {
+    let has_path_suffix = |name: &str| {
         let slash = text.len().checked_sub(name.len() + 1);
         slash.is_some_and(|slash| text[slash] == b'/' && text[slash + 1..].eq_ignore_ascii_case(name.as_bytes()))
     };
+    // In the list, a trailing slash marks a folder.
     let is_listed = CREDENTIALS.iter().any(|name| match name.strip_suffix('/') {
-        Some(folder) => is_folder && ends_with(folder),
-        None => !is_folder && ends_with(name),
+        Some(folder) => is_folder && has_path_suffix(folder),
+        None => !is_folder && has_path_suffix(name),
     });
     let is_data_directory = || DATA_DIRECTORIES.iter().any(|files| files.iter().all(|file| path.join(file).exists()));
     is_listed || (is_folder && is_data_directory())

@@ -92,10 +92,12 @@ impl Problem {
     /// Returns a 422 for invalid fields, using the first error's code if it is a problem code.
     pub fn fields(faults: Vec<FieldFault>) -> Problem {
         let first = faults.first();
-        let code =
-            first.and_then(|f| Code::named(&f.code)).filter(|c| c.status() == 422).unwrap_or(Code::InvalidRequest);
+        let code = first
+            .and_then(|first_fault| Code::named(&first_fault.code))
+            .filter(|named_code| named_code.status() == 422)
+            .unwrap_or(Code::InvalidRequest);
         let detail = match first {
-            Some(f) => format!("{}: {}", fragment(&f.pointer), f.detail),
+            Some(first_fault) => format!("{}: {}", fragment(&first_fault.pointer), first_fault.detail),
             None => "invalid request".into(),
         };
         let mut problem = Problem::new(code, detail);

@@ -20,14 +20,14 @@ pub fn latency(seconds: f64) -> String {
 
 /// Formats an estimated duration, rounded coarsely enough that it does not flicker between updates.
 pub fn about(ms: u64) -> String {
-    let step = match ms {
+    let step_ms = match ms {
         0..10_000 => 1_000,
         10_000..60_000 => 5_000,
         60_000..600_000 => 30_000,
         600_000..7_200_000 => 60_000,
         _ => 600_000,
     };
-    span(ms.div_ceil(step).max(1) * step).replace(".0 s", " s")
+    span(ms.div_ceil(step_ms).max(1) * step_ms).replace(".0 s", " s")
 }
 
 /// Formats an age using its largest unit: `2 min`.
@@ -46,14 +46,14 @@ pub fn credits(amount: &str) -> String {
         Some(magnitude) => ("−", magnitude),
         None => ("", amount),
     };
-    let Ok(Credits(micro)) = magnitude.parse::<Credits>() else { return amount.into() };
-    let whole = |micro: u128| grouped(u64::try_from(micro / 1_000_000).unwrap_or(u64::MAX));
-    match micro {
+    let Ok(Credits(microcredits)) = magnitude.parse::<Credits>() else { return amount.into() };
+    let whole_credits = |microcredits: u128| grouped(u64::try_from(microcredits / 1_000_000).unwrap_or(u64::MAX));
+    match microcredits {
         0 => "0".into(),
-        1..100_000 => format!("{sign}{}", small_credits(micro)),
+        1..100_000 => format!("{sign}{}", small_credits(microcredits)),
         _ => {
-            let cents = (micro + 5_000) / 10_000;
-            format!("{sign}{}.{:02}", whole(cents * 10_000), cents % 100)
+            let cents = (microcredits + 5_000) / 10_000;
+            format!("{sign}{}.{:02}", whole_credits(cents * 10_000), cents % 100)
         }
     }
 }

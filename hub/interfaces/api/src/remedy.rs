@@ -163,15 +163,23 @@ pub fn of_job(id: JobId, failure: &Failure, job: &FailedJob<'_>, adapters: &dyn 
             let longer = RaisedLimit::DeadlineMs(limit.0.saturating_mul(2).max(1000));
             vec![retry_with("allow more time, including any wait for agents", vec![longer])]
         }
-        Failure::Dependency { job: cause, .. } => {
-            let folder =
-                job.submitted.after.iter().find(|after| after.job == *cause).and_then(|after| after.folder.as_deref());
-            let folder = folder.map_or(String::new(), |folder| format!("={}", shell_word(folder)));
+        Failure::Dependency { job: dependency, .. } => {
+            let folder = job
+                .submitted
+                .after
+                .iter()
+                .find(|after| after.job == *dependency)
+                .and_then(|after| after.folder.as_deref());
+            let folder_suffix = folder.map_or(String::new(), |folder| format!("={}", shell_word(folder)));
             vec![
-                row!("find out why {cause} did not succeed", "forge job show {cause}", "hub.job('{cause}').explain()"),
+                row!(
+                    "find out why {dependency} did not succeed",
+                    "forge job show {dependency}",
+                    "hub.job('{dependency}').explain()"
+                ),
                 row!(
                     "retry it, and run this job after the new one",
-                    "forge job retry {id} --after JOB{folder}",
+                    "forge job retry {id} --after JOB{folder_suffix}",
                     "hub.job('{id}').retry(after=JOB)"
                 ),
             ]
@@ -406,7 +414,7 @@ impl From<Remedy> for Suggestion {
                 let flag = match *required {
                     Requirements { cpus: cpus @ 2.., .. } => Some(format!("--cpus {cpus}")),
                     Requirements { memory_bytes: bytes @ 1.., .. } => Some(format!("--memory {}", size(bytes))),
-                    // A quarter of an agent's disk space caches inputs.
+                    // A quarter of an agent's disk space caches inputs, so it needs 4/3 of what the job requires.
                     Requirements { disk_bytes: bytes @ 1.., .. } => {
                         Some(format!("--disk {}", size(bytes.div_ceil(3).saturating_mul(4))))
                     }

@@ -199,8 +199,8 @@ pub struct WantedKey {
 /// One fault per invalid field.
 pub fn key(body: &Value) -> Validated<WantedKey> {
     let KeyRequest { project, provider, user, label, scopes, expires_at } = Request::read(body)?;
-    let has_default = project.is_some() || user.is_some();
-    let scopes = if scopes.is_some() || has_default { scopes_or_default(scopes) } else { Vec::new() };
+    let gets_default_scopes = project.is_some() || user.is_some();
+    let scopes = if scopes.is_some() || gets_default_scopes { scopes_or_default(scopes) } else { Vec::new() };
     let role = default_role(&scopes);
     let expires_at = expires_at.map(|time| text::time(&time).expect("the time passed validation"));
     let provider = provider.as_deref().map(valid);

@@ -47,25 +47,28 @@ pub fn remaining_ms(
     turnaround_ms: Option<u64>,
 ) -> Option<u64> {
     let elapsed_ms: u128 = reported.values().map(|shard| u128::from(shard.elapsed_ms)).sum();
-    let permille: u128 = reported.values().map(|shard| u128::from(shard.permille)).sum();
-    let projected_shard_ms = (elapsed_ms * 1000).checked_div(permille)?;
+    let done_permille: u128 = reported.values().map(|shard| u128::from(shard.permille)).sum();
+    let projected_shard_ms = (elapsed_ms * 1000).checked_div(done_permille)?;
     let shard_ms = turnaround_ms.map_or(projected_shard_ms, u128::from);
 
-    let ends = reported.values().map(|shard| projected_shard_ms * u128::from(1000 - shard.permille) / 1000).collect();
-    last_end_ms(ends, running_count, left_count, shard_ms)
+    let times_left_ms =
+        reported.values().map(|shard| projected_shard_ms * u128::from(1000 - shard.permille) / 1000).collect();
+    last_end_ms(times_left_ms, running_count, left_count, shard_ms)
 }
 
 /// Returns when the last of `left_count` shards ends, given the `ends` of some of the running ones.
 ///
 /// Each of the others takes `shard_ms`. Returns `None` if none is running.
 pub fn last_end_ms(mut ends: Vec<u128>, running_count: u64, left_count: u64, shard_ms: u128) -> Option<u64> {
+    // A running shard without a known end is assumed to need the whole `shard_ms`.
     ends.resize(ends.len().max(running_count as usize), shard_ms);
     ends.sort_unstable();
     let running_end = *ends.last()?;
-    // Queued shards start in waves, each on the CPU that is free first.
+    // The shards beyond the running ones are queued, at positions from 0. They start in waves, each on the CPU that is
+    // free first.
     let concurrency = ends.len() as u64;
-    let last_queued = left_count.checked_sub(concurrency + 1);
-    let queue_end = last_queued.map_or(0, |position| {
+    let last_queue_position = left_count.checked_sub(concurrency + 1);
+    let queue_end = last_queue_position.map_or(0, |position| {
         let cpu_free_ms = ends[(position % concurrency) as usize];
         let wave_count = u128::from(position / concurrency + 1);
         cpu_free_ms + wave_count * shard_ms

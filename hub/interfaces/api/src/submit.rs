@@ -296,7 +296,8 @@ pub fn request_of(fact: &JobSubmitted) -> Map<String, Value> {
         let labels = fact.labels.iter().map(|(name, value)| (name.clone(), Value::from(value.as_str())));
         request.insert("labels".into(), labels.collect::<Map<_, _>>().into());
     }
-    // The hub adds a retry's dependency on the original, so it is not part of the request.
+    // The hub itself makes a retry depend on the original job, to reuse its results or resume from its checkpoints.
+    // Leave out the dependencies that serve only those purposes.
     let requested = fact.after.iter().filter(|after| after.reuse != Some(Reuse::Succeeded) || after.folder.is_some());
     let after = Vec::from_iter(requested.filter(|after| !after.is_only_resumed()).map(DependencyRequest::from));
     if !after.is_empty() {

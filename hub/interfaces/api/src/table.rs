@@ -158,8 +158,10 @@ impl<R> Table<R> {
     fn with_distinct_names(mut self) -> Table<R> {
         let is_user_defined = |column: &Column| matches!(column.role, Role::Parameter | Role::Result);
         let built_in = self.columns().filter(|column| !is_user_defined(column));
-        let mut used_names: BTreeSet<_> =
-            built_in.flat_map(|one| one.heading.iter().chain([&one.name])).cloned().collect();
+        let mut used_names: BTreeSet<_> = built_in
+            .flat_map(|built_in_column| built_in_column.heading.iter().chain([&built_in_column.name]))
+            .cloned()
+            .collect();
         for (Column { key, name, heading, label, .. }, _) in
             self.0.iter_mut().filter(|(column, _)| is_user_defined(column))
         {
@@ -223,7 +225,7 @@ fn live(task: &Task, text: fn(&LiveUsage) -> Option<String>) -> Option<Cell> {
     Some(Cell::Worded(String::new(), text(task.live.as_ref()?)?))
 }
 
-/// Returns why a task failed. People also see its exit code or signal.
+/// Returns why a task failed. The cell's readable form adds the exit code or signal.
 fn cause(task: &Task) -> Option<Cell> {
     let cause = task.cause?;
     let code = match cause {
@@ -236,10 +238,11 @@ fn cause(task: &Task) -> Option<Cell> {
 
 /// Returns a task's output paths: all that are listed for CSV, and the first with a count for people.
 fn outputs(task: &Task) -> Option<Cell> {
-    let count = crate::readable::counted(task.output_count.into(), "file");
+    let file_count_text = crate::readable::counted(task.output_count.into(), "file");
     let mut paths: Vec<&str> = task.outputs.iter().map(|output| &*output.saved_path).collect();
+    // If the task does not list all its files, end the list with their total number.
     if paths.len() < task.output_count as usize {
-        paths.push(&count);
+        paths.push(&file_count_text);
     }
     match paths.split_first()? {
         (only, []) => Cell::of(*only),
@@ -254,7 +257,7 @@ impl Table<GroupRow> {
         let status = Column::status;
         let measurement = Column::measurement;
         table.add(status("job", Some("JOB")), |row| Cell::of(&*row.job));
-        // The jobs of a sweep are told apart by their parameters.
+        // Parameters tell the jobs of a sweep apart, so the name is shown only if some job has none.
         if group.rows.iter().any(|row| row.params.is_empty()) {
             let column = Column::new(Role::Parameter, "name".into(), "name", false);
             table.add(Column { heading: Some("NAME".into()), label: "Name".into(), ..column }, |row| {

@@ -246,13 +246,14 @@ impl TaskFailure {
             }
             Outcome::OutOfMemory => {
                 let [limit, peak] = [result.memory_limit_bytes, result.peak_memory_bytes].map(binary_bytes);
-                // A cgroup stops a task at its limit.
-                let peak = if result.peak_memory_bytes > result.memory_limit_bytes {
+                // Mention the peak only if it is above the limit. Under a cgroup it never is, because the task is
+                // stopped there.
+                let peak_clause = if result.peak_memory_bytes > result.memory_limit_bytes {
                     format!(", with a peak of {peak}")
                 } else {
                     String::new()
                 };
-                failure(Cause::OutOfMemory, &format!("exceeded its memory limit of {limit}{peak}"))
+                failure(Cause::OutOfMemory, &format!("exceeded its memory limit of {limit}{peak_clause}"))
             }
             Outcome::OutOfDisk => failure(Cause::OutOfDisk, "ran out of disk space"),
             Outcome::MissingOutput { pattern, written, .. } if is_unescaped(&pattern, &written) => {

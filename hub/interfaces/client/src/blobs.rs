@@ -47,24 +47,26 @@ pub fn partial_path(file: &Path) -> Result<PathBuf> {
     Ok(file.with_file_name(format!(".forge-{:016x}.part", rand::random::<u64>())))
 }
 
-/// Opens a file to append a download to: what an interrupted one has left, or else the `unused` path.
-fn open_partial(unused: PathBuf, file: &Path, digest: &Digest) -> std::io::Result<(PathBuf, File)> {
+/// Opens the partial file for a download to `file`, and returns it with its path. Its name is predictable, so that a
+/// later download can resume it. If that name is someone else's or in use, `fallback_path` is used.
+fn open_partial(fallback_path: PathBuf, file: &Path, digest: &Digest) -> std::io::Result<(PathBuf, File)> {
     let name_hash = Digest::of(&[file.file_name().unwrap_or_default().as_encoded_bytes(), &digest.0].concat());
     let resumable = file.with_file_name(format!(".forge-{:.16}.part", name_hash.hex()));
     let open = |path: &Path, is_new| File::options().read(true).append(true).create_new(is_new).open(path);
     let is_new = true;
-    let fresh = open(&unused, is_new)?;
+    let fresh = open(&fallback_path, is_new)?;
 
-    // Resume only from this user's own regular file, because another user can predict the name.
+    // Resume only from this user's own regular file, because another user can predict the name. Otherwise the file has
+    // to be created. The file that was just created reveals this user's ID.
     let user = fresh.metadata()?.uid();
     let is_own = resumable.symlink_metadata().is_ok_and(|found| found.is_file() && found.uid() == user);
     if let Ok(out) = open(&resumable, !is_own)
         && out.try_lock().is_ok()
     {
-        std::fs::remove_file(unused)?;
+        std::fs::remove_file(fallback_path)?;
         return Ok((resumable, out));
     }
-    Ok((unused, fresh))
+    Ok((fallback_path, fresh))
 }
 
 impl Client {
@@ -83,11 +85,11 @@ impl Client {
     /// # Errors
     /// If the file cannot be read or does not match `digest`, or the request fails.
     pub async fn put_file(&self, digest: Digest, file: &Path, keep: Keep, sent: Arc<AtomicU64>) -> Result<u64> {
-        let open = File::open(file).map_err(Error::file(file))?;
+        let handle = File::open(file).map_err(Error::file(file))?;
         let name = file.file_name().map(|name| name.to_string_lossy());
-        let bytes = open.metadata().map_err(Error::file(file))?.len();
+        let bytes = handle.metadata().map_err(Error::file(file))?.len();
         let options = UploadOptions { name: name.as_deref(), keep, sent };
-        self.put(&format!("/v1/blobs/{digest}"), &Upload::File { file: open.into(), bytes }, options)
+        self.put(&format!("/v1/blobs/{digest}"), &Upload::File { file: handle.into(), bytes }, options)
             .await
             .map(|()| bytes)
     }
@@ -108,6 +110,7 @@ impl Client {
     /// # Errors
     /// If the request fails, the contents do not match `digest`, or the file cannot be written.
     pub async fn get_blob(&self, digest: &Digest, file: &Path) -> Result<u64> {
+        // Skip the download if the file already has these contents, provided that the hub has the blob.
         if file.is_file()
             && hash_file(file).is_ok_and(|found| found == *digest)
             && let Ok(Some(blob)) = self.stat_blob(*digest).await
@@ -124,7 +127,7 @@ impl Client {
     pub async fn download(&self, path: &str, digest: &Digest, file: &Path) -> Result<u64> {
         let file_error = Error::file(file);
         let (partial, out) = open_partial(partial_path(file)?, file, digest).map_err(file_error)?;
-        let saved = async {
+        let download_and_rename = async {
             let is_resumed = out.metadata().map_err(file_error)?.len() > 0;
             let bytes = match self.download_rest(path, digest, &out, file).await {
                 // The wrong bytes may be from the object store or from the earlier download, so start over once.
@@ -137,7 +140,7 @@ impl Client {
             tokio::fs::File::from_std(out.try_clone().map_err(file_error)?).sync_all().await.map_err(file_error)?;
             tokio::fs::rename(&partial, file).await.map(|()| bytes).map_err(file_error)
         };
-        saved.await.inspect_err(|error| {
+        download_and_rename.await.inspect_err(|error| {
             // Keep the partial file only if a later download can resume from it.
             let is_outage = matches!(error, Error::Unavailable(_) | Error::ConnectionLost(_));
             if !is_outage || out.metadata().is_ok_and(|found| found.len() == 0) {
@@ -149,13 +152,13 @@ impl Client {
     /// Downloads the bytes that the partial file `out` still lacks, and verifies the digest of the whole file.
     async fn download_rest(&self, path: &str, digest: &Digest, mut out: &File, file: &Path) -> Result<u64> {
         let mut hasher = blake3::Hasher::new();
-        let failed = Error::file(file);
-        let start = hasher.update_reader(out).map_err(failed)?.count();
+        let file_error = Error::file(file);
+        let existing_bytes = hasher.update_reader(out).map_err(file_error)?.count();
         let mut write = |chunk: &[u8]| {
             hasher.update(chunk);
-            out.write_all(chunk).map_err(failed)
+            out.write_all(chunk).map_err(file_error)
         };
-        self.receive(path, start..WHOLE.end, &mut write).await?;
+        self.receive(path, existing_bytes..WHOLE.end, &mut write).await?;
         if hasher.finalize() == digest.0 { Ok(hasher.count()) } else { Err(Error::DigestMismatch(*digest)) }
     }
 

@@ -169,9 +169,9 @@ impl Client {
                 }
             }));
             let current = self.current.clone();
-            let adopt =
+            let adopt_first_ready =
                 checks.filter_map(std::future::ready).take(1).map(move |index| current.store(index, Ordering::Relaxed));
-            tokio::spawn(adopt.collect::<()>()).map(drop).boxed().shared()
+            tokio::spawn(adopt_first_ready.collect::<()>()).map(drop).boxed().shared()
         };
         self.search.get_or_init(search).clone()
     }
@@ -198,6 +198,7 @@ impl Client {
         Box::pin(async move {
             let needs_key = !request.method.is_safe() && request.idempotency_key.is_none();
             if needs_key {
+                // Each write needs its own idempotency key: the client's key, then `KEY.1`, `KEY.2` and so on.
                 request.idempotency_key = Some(match self.write_count.fetch_add(1, Ordering::Relaxed) {
                     0 => self.idempotency_key.clone(),
                     count => format!("{}.{count}", self.idempotency_key),
@@ -211,6 +212,9 @@ impl Client {
                 Some(answer) => return answer.map_err(Error::Problem),
                 None => {}
             }
+
+            // No node gave a definitive answer. If a write may have been applied all the same, report the idempotency
+            // key with which it can safely be repeated.
             failed.is_outcome_unknown &= request.method != Method::GET;
             if needs_key && failed.is_outcome_unknown {
                 failed.idempotency_key = Some(self.idempotency_key.clone());
@@ -230,6 +234,7 @@ impl Client {
                 Some(deadline) => tokio::time::timeout_at(deadline + GRACE, round).await.unwrap_or(None),
                 None => round.await,
             };
+            // As long as no node has responded, even with a problem, the `unreachable` timeout applies too.
             let limit = if failed.problem.is_none() { self.config.timeouts.unreachable } else { Duration::MAX };
             let remaining = self.time_until(started + request.retry_for.min(limit));
             let may_have_written = failed.is_outcome_unknown && request.method != Method::GET;
@@ -254,7 +259,8 @@ impl Client {
     /// Tries each node once, moving on when one fails or is slow. Returns `None` if another round might succeed.
     async fn round(&self, request: &Request, failed: &mut FailedAttempts) -> Option<Answer> {
         let Config { nodes, timeouts, .. } = &self.config;
-        // A DELETE is not hedged, because it can take seconds on a healthy node.
+        // After `hedge_after` without a response, the next node is tried in parallel. A DELETE gets the full timeout,
+        // because it can take seconds on a healthy node.
         let hedge_after = if request.method == Method::DELETE { timeouts.attempt } else { timeouts.hedge_after };
         let hedge_after = hedge_after + 2 * self.link.delay().unwrap_or_default();
         let first = self.current.load(Ordering::Relaxed);
@@ -278,6 +284,7 @@ impl Client {
                 }
                 else => return None,
             };
+            // An attempt has ended, so the next node need not wait any longer.
             next_attempt_at = Instant::now();
             let node = &nodes[index];
             match result {
@@ -307,6 +314,7 @@ impl Client {
     /// Sends a request to one node. Fails with `None` if the node falls silent; a large response may take as long as it
     /// keeps arriving.
     async fn attempt(&self, node: &str, request: &Request) -> std::result::Result<Answer, Option<reqwest::Error>> {
+        // The `NODES` header asks the node to list the cluster's URLs in its response.
         let mut http = self.raw_request(node, request.method.clone(), &request.path).header(NODES, "?");
         if let Some(body) = &request.body {
             http = http.json(body);

@@ -65,6 +65,7 @@ impl Client {
                 let first = Piece { until: rest.start + SMALL_BYTES_MAX, rest, is_measured: false, caches };
                 rest = first.download(self, path, sink).await?;
             }
+
             let bytes = rest.end - rest.start;
             let end = rest.end;
             let idle_connections = link.downloads.available_permits().max(1) as u64;
@@ -73,8 +74,10 @@ impl Client {
             // Use a single request if the latency is low, or the size is small or unknown. Do so for a refresh too,
             // because an HTTP cache would fetch its copy again for each range that overlaps it.
             if !link.is_long() || bytes <= piece_bytes || end == WHOLE.end || caches == Caches::Refresh {
+                // `download` returns the range that remains, so everything before its start has been received.
                 return Ok(piece(rest).download(self, path, sink).await?.start - range.start);
             }
+
             let mut received = rest.start - range.start;
             // Each piece holds a permit for its memory until it is delivered. Acquire the permits in file order: if
             // later pieces took them all while waiting for an earlier one, the download would deadlock.
@@ -135,8 +138,8 @@ impl Piece {
     async fn download(mut self, client: &Client, path: &str, sink: Sink<'_>) -> Result<Range<u64>> {
         let mut transfer = Transfer::new(client, path);
         if self.is_measured {
-            // Count as progress, which extends the retries: giving up early would lose the other pieces of a large
-            // download.
+            // A measured piece belongs to a large download. Report progress up front so that it is retried for longer,
+            // because giving up early would lose the other pieces too.
             transfer.progress(Duration::ZERO);
         }
         while self.rest.start < self.until {
@@ -179,6 +182,7 @@ impl Piece {
                 done => return done,
             }
         }
+        // The object store has failed, so make the next attempt download from the node.
         link.avoid_store();
         Ok(())
     }
@@ -187,8 +191,9 @@ impl Piece {
     async fn read(&mut self, transfer: &Transfer<'_>, response: Response, sink: Sink<'_>) -> Result<()> {
         let mut bytes_to_skip = 0;
         let is_whole = response.status() == StatusCode::OK;
-        let size = header(&response, "content-range").and_then(|range| range.rsplit_once('/')?.1.parse().ok());
+        let file_size = header(&response, "content-range").and_then(|range| range.rsplit_once('/')?.1.parse().ok());
         if response.status() == StatusCode::RANGE_NOT_SATISFIABLE {
+            // The range starts past the end of the file. Cutting off at 0 leaves nothing to download.
             self.cut_off(0);
             return Ok(());
         } else if is_whole {
@@ -197,9 +202,10 @@ impl Piece {
             self.until = self.rest.end;
         }
         let mut chunks = with_idle_timeout(successful(response).await?.bytes_stream(), STALL_TIMEOUT);
-        self.cut_off(size.unwrap_or(WHOLE.end));
+        self.cut_off(file_size.unwrap_or(WHOLE.end));
         let mut waiting_since = Instant::now();
-        // Reading to the end lets the connection be used again.
+        // Ask for the next chunk before checking for completion: only a body that is read to its end lets the
+        // connection be used again.
         while let Some(chunk) = chunks.try_next().await?
             && self.rest.start < self.until
         {
@@ -214,6 +220,7 @@ impl Piece {
             bytes_to_skip -= skipped;
             self.rest.start += count;
         }
+        // The response was the whole file, so nothing is left to download.
         if is_whole {
             self.cut_off(0);
         }

@@ -60,6 +60,7 @@ impl EventStream {
                 let Some(chunk) = self.chunks.try_next().await? else { return Ok(None) };
                 self.unread = chunk;
             }
+            // Move one line, or as much of it as has arrived, to the partial frame. A blank line ends the frame.
             let line_bytes =
                 self.unread.iter().position(|byte| *byte == b'\n').map_or(self.unread.len(), |end| end + 1);
             self.partial.extend_from_slice(&self.unread.split_to(line_bytes));
@@ -104,7 +105,8 @@ impl Client {
                 let frame = match frames.next().await {
                     Ok(Some(frame)) if frame.event == "end" => return Ok(()),
                     Ok(Some(frame)) if frame.event == "bye" => {
-                        // The hub says how far it has read, which may be well past the last matching event.
+                        // The hub asks for a reconnection. Resume from how far it has read the log, which may be well
+                        // past the last matching event.
                         let bye: serde_json::Value = serde_json::from_str(&frame.data).unwrap_or_default();
                         if let Some(index) = bye["index"].as_u64() {
                             last_event_id = Some(index.to_string());
@@ -115,6 +117,7 @@ impl Client {
                     Ok(None) | Err(Error::ConnectionLost(_)) => break,
                     Err(error) => return Err(error),
                 };
+                // Frames that do not hold a log entry are skipped.
                 if let Ok(event) = frame.json() {
                     if let Some(id) = frame.id {
                         last_event_id = Some(id.to_string());

@@ -30,7 +30,7 @@ impl FailedAttempts {
             _ => 2,
         };
         self.is_outcome_unknown |= problem.code.outcome() == "unknown";
-        if self.problem.as_ref().is_none_or(|before| rank(&problem) >= rank(before)) {
+        if self.problem.as_ref().is_none_or(|previous| rank(&problem) >= rank(previous)) {
             self.problem = Some(problem);
         }
     }
@@ -50,13 +50,14 @@ impl FailedAttempts {
     /// Describes why there is no response yet, or returns `None` if no node has failed. `pending` is the number of
     /// attempts still in flight.
     pub(crate) fn summary(&self, node_count: usize, pending: usize) -> Option<String> {
+        // `no_response` also lists the attempts in flight, which have not failed yet.
         let unreachable_count = self.no_response.len().saturating_sub(pending);
-        // The remaining nodes cannot form a quorum, even if they have not reported that yet.
-        let no_majority = unreachable_count < node_count && unreachable_count * 2 > node_count;
+        // If most nodes but not all are unreachable, the rest have no leader, even if they have not said so yet.
+        let is_quorum_lost = unreachable_count < node_count && unreachable_count * 2 > node_count;
         let mut parts = Vec::new();
         match &self.problem {
             Some(problem) if problem.code != Code::NoLeader => parts.push(problem.detail.clone()),
-            None if !no_majority => {}
+            None if !is_quorum_lost => {}
             _ => parts.push("no leader".to_owned()),
         }
         if unreachable_count > 0 {
@@ -79,6 +80,7 @@ impl FailedAttempts {
             Some(problem) => problem.code == Code::NoLeader,
             None if self.misconfiguration().is_some() => false,
             None => {
+                // `no_response` lists both the nodes that timed out and those that are down.
                 let silent_count = self.timed_out_count();
                 silent_count > 0 && 2 * silent_count < self.no_response.len()
             }

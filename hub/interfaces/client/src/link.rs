@@ -66,13 +66,15 @@ struct Observations {
 
 /// Returns a builder with the settings that all HTTP clients have in common.
 fn builder() -> ClientBuilder {
-    // An object store needs other root certificates, so a download follows that redirect itself.
+    // A temporary redirect leads to the object store, which needs other root certificates. Stop there, so that the
+    // download can follow it with another HTTP client.
     let redirects = Policy::custom(|redirect| match redirect.status() {
         StatusCode::TEMPORARY_REDIRECT => redirect.stop(),
         _ => Policy::default().redirect(redirect),
     });
     let builder = reqwest::Client::builder().connect_timeout(CONNECT_TIMEOUT).redirect(redirects);
-    // After a sleep or a change of network, every request would otherwise time out on the same dead connection.
+    // Pings detect a connection that died when the computer slept or changed networks. Without them, every request
+    // would time out on it.
     let builder = builder.http2_keep_alive_interval(PING_INTERVAL).http2_keep_alive_timeout(PING_TIMEOUT);
     builder.tls_backend_rustls().user_agent(concat!("forge/", env!("CARGO_PKG_VERSION")))
 }
@@ -124,17 +126,18 @@ impl Link {
         self.observations.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits for a connection for a body of this size. A large one counts against `limit`.
+    /// Waits for a connection for a body of this size. A large one counts against `large_connections`.
     pub async fn connection<'l>(
         &'l self,
         bytes: u64,
-        limit: &'l Semaphore,
+        large_connections: &'l Semaphore,
     ) -> (&'l reqwest::Client, SemaphorePermit<'l>) {
         let is_small = bytes <= SMALL_BYTES_MAX;
+        // Small bodies use the shared connection while it has room for their bytes.
         if is_small && let Ok(permit) = self.shared_bytes.try_acquire_many(bytes as u32) {
             return (&self.shared, permit);
         }
-        let connections = if is_small { &self.small } else { limit };
+        let connections = if is_small { &self.small } else { large_connections };
         (&self.pool, connections.acquire().await.expect("the semaphore is never closed"))
     }
 
@@ -160,13 +163,15 @@ impl Link {
         self.observations().bandwidth
     }
 
-    /// Records bytes that arrived during `wait`. Waits that overlap count once.
+    /// Updates the bandwidth estimate with bytes that arrived during `wait`. Time in which several waits overlap counts
+    /// once.
     pub fn record_download(&self, bytes: u64, wait: std::ops::Range<Instant>) {
         let Observations { sample_bytes, sample_time, counted_until, bandwidth, .. } = &mut *self.observations();
         let start = counted_until.unwrap_or(wait.start).max(wait.start);
         *counted_until = Some(wait.end);
         *sample_time += wait.end - start;
         *sample_bytes += bytes;
+        // Once the sample is large enough, average its rate into the estimate and start a new sample.
         if *sample_time >= SAMPLE_TIME || *sample_bytes >= SAMPLE_BYTES {
             let rate = (*sample_bytes as f64 / sample_time.as_secs_f64()) as u64;
             *sample_bytes = 0;

@@ -69,7 +69,7 @@ impl<'a> Wait<'a> {
         Wait { client, first_failure: None, is_counted: false }
     }
 
-    /// Returns whether to try again after a transient failure, however long that has lasted.
+    /// Returns whether the client waits through outages, and so retries a transient failure however long it has lasted.
     pub fn should_retry(&mut self, cause: &dyn std::fmt::Display) -> bool {
         let client = self.client;
         if client.retry_policy() != RetryPolicy::Unlimited || client.deadline().is_some_and(|at| at <= Instant::now()) {

@@ -75,17 +75,18 @@ impl<'a> Transfer<'a> {
     /// # Errors
     /// If the connection fails or stalls before a response arrives.
     pub async fn send(&self, request: RequestBuilder, sent: impl Fn() -> u64) -> Result<Response> {
+        // Completes if nothing is sent for `RESPONSE_TIMEOUT`, or sooner if the node also fails a liveness check.
         let stalled = async {
             let mut sent_before = sent();
-            let mut moved_at = Instant::now();
-            while moved_at.elapsed() < RESPONSE_TIMEOUT {
+            let mut last_progress_at = Instant::now();
+            while last_progress_at.elapsed() < RESPONSE_TIMEOUT {
                 sleep(LIVENESS_INTERVAL).await;
                 let is_alive = sent() != sent_before || self.client.is_alive(self.url()).await;
                 // More may have been sent during the liveness check.
                 let sent_now = sent();
                 if sent_now != sent_before {
                     sent_before = sent_now;
-                    moved_at = Instant::now();
+                    last_progress_at = Instant::now();
                 } else if !is_alive {
                     return;
                 }
@@ -126,7 +127,7 @@ impl<'a> Transfer<'a> {
     /// # Errors
     /// Returns `error` if it is final, or if time is up and every node has been tried.
     pub async fn retry(&mut self, error: Error) -> Result<()> {
-        let (is_transient, must_wait) = match &error {
+        let (is_transient, must_stay_on_node) = match &error {
             Error::Problem(problem) if problem.status == 429 || problem.code == Code::OffsetMismatch => (true, true),
             Error::Problem(problem) => (matches!(problem.status, 408 | 502..=504), false),
             Error::Unavailable(_) | Error::ConnectionLost(_) => (true, false),
@@ -134,11 +135,12 @@ impl<'a> Transfer<'a> {
         };
         let was_interrupted = self.has_progressed && !matches!(error, Error::Problem(_));
         let retry_timeout =
-            if must_wait || was_interrupted { OUTAGE_MAX } else { self.client.config.timeouts.unreachable };
-        let current = &self.client.current;
+            if must_stay_on_node || was_interrupted { OUTAGE_MAX } else { self.client.config.timeouts.unreachable };
+        let client_node = &self.client.current;
         let node_count = self.client.config.nodes.len();
 
-        // A node that does not respond must not hide what the earlier attempts found out.
+        // Choose the error to report. "No response" is merged with earlier ones, and never replaces an actual error
+        // response, which says more.
         let error = match (self.problem.take(), error) {
             (Some(Error::Unavailable(mut all)), Error::Unavailable(last)) => {
                 all.no_response.extend(last.no_response);
@@ -159,11 +161,11 @@ impl<'a> Transfer<'a> {
 
         let pause = backoff(&error, *failure_count);
         self.problem = Some(error);
-        if !must_wait && Instant::now() >= self.stay_until {
+        if !must_stay_on_node && Instant::now() >= self.stay_until {
             let next = (self.node + 1) % node_count;
             // Move the client on to the next node. If another transfer has already moved it, follow that choice
             // instead, since it may have found a node that works.
-            self.node = match current.compare_exchange(self.node, next, Ordering::Relaxed, Ordering::Relaxed) {
+            self.node = match client_node.compare_exchange(self.node, next, Ordering::Relaxed, Ordering::Relaxed) {
                 Ok(_) => next,
                 Err(chosen) => chosen,
             };
@@ -220,8 +222,9 @@ pub(crate) fn with_idle_timeout<S>(chunks: S, idle_timeout: Duration) -> ByteStr
 where
     S: Stream<Item = reqwest::Result<Bytes>> + Send + 'static,
 {
-    let chunks = futures::stream::unfold(Some(chunks.boxed()), move |open| async move {
-        let mut chunks = open?;
+    // After yielding an error, the state becomes `None`, which ends the stream.
+    let chunks = futures::stream::unfold(Some(chunks.boxed()), move |chunks_unless_failed| async move {
+        let mut chunks = chunks_unless_failed?;
         match tokio::time::timeout(idle_timeout, chunks.next()).await {
             Ok(Some(Ok(chunk))) => Some((Ok(chunk), Some(chunks))),
             Ok(Some(Err(error))) => Some((Err(Error::ConnectionLost(cause_of(&error))), None)),

@@ -98,13 +98,14 @@ impl Client {
             let mut upload = Uploading { transfer, contents, options, is_split: None };
             while let Err(error) = upload.attempt().await {
                 let sent = upload.options.sent.swap(0, Relaxed);
+                // A resumable upload that got further than ever before has made progress, which extends its retries.
                 if sent > most_sent && contents.bytes() >= RESUMED_BYTES_MIN {
                     most_sent = sent;
                     upload.transfer.progress(started.elapsed());
                 }
                 match error {
                     // These errors may be due to splitting: parts take extra space, and the node may have discarded
-                    // one.
+                    // one. Try again in one piece.
                     Error::Problem(problem)
                         if matches!(problem.code, Code::DigestMismatch | Code::QuotaExceeded)
                             && upload.is_split == Some(true) =>
@@ -133,8 +134,10 @@ impl Uploading<'_> {
     async fn attempt(&mut self) -> Result<()> {
         let bytes = self.contents.bytes();
         let link = &self.transfer.client.link;
+        // `is_split` is `None` until the first attempt has decided whether to split.
         if self.is_split != Some(true) {
             let offset = if bytes < RESUMED_BYTES_MIN { Some(0) } else { self.offset(None, bytes).await? };
+            // No offset means that the node already has the whole blob.
             let Some(offset) = offset else { return Ok(()) };
             let is_worth_splitting = offset == 0 && bytes >= SPLIT_BYTES_MIN && link.is_long();
             let is_split = *self.is_split.get_or_insert(is_worth_splitting);
@@ -142,6 +145,7 @@ impl Uploading<'_> {
                 return self.send(None, 0..bytes, offset).await;
             }
         }
+
         let this = &*self;
         let parts = (0..PARTS_MAX).map(|part| async move {
             let range = bytes * part / PARTS_MAX..bytes * (part + 1) / PARTS_MAX;

@@ -46,6 +46,7 @@ impl Affinity {
         if let Some(own_hold) = self.holds.iter().rposition(|hold| hold.job == assign.lease.job) {
             self.holds.remove(own_hold);
         }
+        // The shard may have taken resources that were held for other jobs. Drop the oldest holds until the rest fit.
         while !queue.free().covers(self.held()) {
             self.holds.pop_front();
         }
@@ -75,8 +76,10 @@ impl Affinity {
 
     /// Returns the position of the waiting shard that goes next, or `None` if the free CPUs are being held.
     fn choose(&self, queue: &RunQueue) -> Option<usize> {
+        // A hold keeps resources free for a job whose worker process is still warm.
         let has_worker = |assign: &Assign| self.holds.iter().any(|hold| hold.job == assign.lease.job);
         let first = queue.waiting().next()?;
+        // No warm worker has to go if the first shard fits beside what they hold, not counting their CPUs.
         let evicts_nothing = queue.free().covers(first.resources.plus(Resources { cpus: 0, ..self.held() }));
         if evicts_nothing || has_worker(first) || !is_prefetched(first) {
             return Some(0);
@@ -84,6 +87,7 @@ impl Affinity {
         if self.holds.iter().any(|hold| is_owed_a_cpu(queue, first.lease.job, hold.job)) {
             return Some(0);
         }
+        // Otherwise, only a shard that can use a warm worker may start.
         queue.waiting().position(|assign| has_worker(assign) && queue.free().covers(assign.resources))
     }
 }

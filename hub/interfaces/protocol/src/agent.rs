@@ -223,20 +223,24 @@ impl AgentSession {
             }
             keep
         });
+
         self.advance(now);
         if (self.position, self.chain) != (welcome.position, welcome.chain) {
-            // A restarted agent remembers its chain only up to the last save, so it adopts the hub's longer one.
+            // Adopt the hub's chain in two cases: after a recovery, or if it is longer in the agent's first session,
+            // since a restarted agent remembers its chain only up to the last save. Any other difference is a fault.
             if !is_recovered && (self.had_session || welcome.position <= self.position) {
                 return Err(ChainFault::Differs { own_position: self.position, hub_position: welcome.position });
             }
             self.position = welcome.position;
             self.chain = welcome.chain;
         }
+
         self.incarnation = welcome.incarnation;
         // Job IDs from before a recovery cannot be compared with those after it, so forget which job was the newest.
         if is_recovered {
             self.newest_job = JobId(0);
         }
+        // An agent without an epoch has opted out of the check for copies, and stays so.
         if self.epoch.is_some() {
             self.epoch = Some(welcome.epoch);
         }
@@ -314,19 +318,20 @@ impl AgentSession {
 
     /// When to call [`AgentSession::poll_signature`] next, unless another event arrives first.
     pub fn signature_time(&self) -> Option<Now> {
-        let pending = self.position - self.signed_upto;
-        if !self.up || pending == 0 {
+        let unsigned_count = self.position - self.signed_upto;
+        if !self.up || unsigned_count == 0 {
             return None;
         }
-        if pending >= SIGN_RESULTS || (self.signs_promptly && !self.holds_lease_of(self.newest_job)) {
+        if unsigned_count >= SIGN_RESULTS || (self.signs_promptly && !self.holds_lease_of(self.newest_job)) {
             // Time 0 has always passed, so the signature is due at once.
             return Some(Now(0));
         }
-        let (since, job) = self.unsigned?;
+        let (unsigned_since, oldest_unsigned_job) = self.unsigned?;
+        // Wait for more results to share the signature, but less long if the agent is idle or done with that job.
         if self.held.is_empty() {
-            return Some(since.plus(SIGN_WAIT_MS).min(self.last_ack.plus(SIGN_IDLE_MS)));
+            return Some(unsigned_since.plus(SIGN_WAIT_MS).min(self.last_ack.plus(SIGN_IDLE_MS)));
         }
-        Some(since.plus(if self.holds_lease_of(job) { SIGN_WAIT_MS } else { SIGN_JOB_MS }))
+        Some(unsigned_since.plus(if self.holds_lease_of(oldest_unsigned_job) { SIGN_WAIT_MS } else { SIGN_JOB_MS }))
     }
 
     fn holds_lease_of(&self, job: JobId) -> bool {
@@ -340,6 +345,7 @@ impl AgentSession {
             return None;
         }
         self.signed_upto = self.position;
+        // A new job gets one prompt signature, when the agent runs out of its leases. If it has, this is that one.
         self.signs_promptly &= self.holds_lease_of(self.newest_job);
         self.unsigned = None;
         Some(SignatureDue { upto: self.position, head: self.chain })
@@ -351,6 +357,7 @@ impl AgentSession {
             Some(Held::Finished(AttemptOutcome::Result { digest, .. })) => *digest,
             _ => return Err(ChainFault::NeverDelivered { lease }),
         };
+        // The position must be neither in the chain already nor claimed by another queued result.
         if position <= self.position || self.early.insert(position, (lease, digest)).is_some() {
             return Err(ChainFault::PositionTaken { lease, position });
         }

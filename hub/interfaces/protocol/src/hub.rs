@@ -147,6 +147,7 @@ impl HubSession {
         for lease in gone {
             self.cancel(lease, CancelReason::Ended);
         }
+        // `open` skips the leases that already have an attempt.
         for lease in live {
             self.open(lease);
         }
@@ -220,7 +221,7 @@ impl HubSession {
         self.others.clear();
         self.signature = None;
         self.leaving = false;
-        // A closed session submits nothing, and the leader still has to learn that the agent is lost.
+        // Reopen the session: a closed one submits nothing, but the leader still has to learn that the agent is lost.
         self.closed = false;
         self.retry_at = Now(0);
         self.others.push_back(Submission::AgentLost(reason));
@@ -391,7 +392,9 @@ impl HubSession {
         self.retry_ms = (self.retry_ms * 2).min(RETRY_MS_MAX);
         match submission {
             Submission::Deliver(batch) => {
-                for delivery in batch.into_iter().rev().filter(|d| self.attempts.contains_key(&d.lease)) {
+                for delivery in
+                    batch.into_iter().rev().filter(|undelivered| self.attempts.contains_key(&undelivered.lease))
+                {
                     self.deliveries.push_front(delivery);
                 }
             }

@@ -112,6 +112,7 @@ impl Token {
 impl FromStr for Token {
     type Err = TokenError;
 
+    /// Parses a token: its kind's prefix, then a version byte, the body and a checksum, together in base64.
     fn from_str(text: &str) -> Result<Token, TokenError> {
         let text = text.trim();
         let kinds = [TokenKind::Agent, TokenKind::Node];
@@ -122,15 +123,15 @@ impl FromStr for Token {
             return Err(TokenError::Damaged);
         }
         let bytes = URL_SAFE_NO_PAD.decode(encoded).map_err(|_| TokenError::Damaged)?;
-        let (body, crc) = bytes.split_last_chunk::<4>().ok_or(TokenError::Damaged)?;
-        if checksum(kind, body).to_le_bytes() != *crc {
+        let (versioned_body, crc) = bytes.split_last_chunk::<4>().ok_or(TokenError::Damaged)?;
+        if checksum(kind, versioned_body).to_le_bytes() != *crc {
             return Err(TokenError::Damaged);
         }
-        let (version, body) = body.split_first().ok_or(TokenError::Damaged)?;
+        let (version, body_bytes) = versioned_body.split_first().ok_or(TokenError::Damaged)?;
         if *version != VERSION {
             return Err(TokenError::Version(*version));
         }
-        let Ok((body, [])) = postcard::take_from_bytes::<Body>(body) else { return Err(TokenError::Damaged) };
+        let Ok((body, [])) = postcard::take_from_bytes::<Body>(body_bytes) else { return Err(TokenError::Damaged) };
         if body.hubs.is_empty() || body.hubs.len() > HUB_ADDRESSES_MAX {
             return Err(TokenError::Damaged);
         }

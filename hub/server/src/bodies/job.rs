@@ -91,6 +91,7 @@ pub fn current_submission(job: &JobRecord) -> Cow<'_, JobSubmitted> {
     if let Some(limit) = job.tasks().and_then(|tasks| tasks.raised_time_limit)
         && let Ok(mut spec) = serde_json::from_slice::<Map<String, Value>>(&job.submitted.spec)
     {
+        // The raised limit applies to all tasks, so it replaces any per-task limits from a parameter.
         spec.retain(|name, _| name != "time_limit_from");
         spec.insert("time_limit".into(), duration::show(limit).into());
         submission.to_mut().spec = Value::Object(spec).to_string().into_bytes();
@@ -116,6 +117,7 @@ pub fn task_progress(job: &JobRecord) -> Option<TaskProgress> {
     let failed = job.task_counts().failed;
     let unfinished = total - succeeded - failed - job.task_counts().cancelled;
     let queued = job.queued_count();
+    // Nothing runs once the job has ended. Its unfinished tasks then count as cancelled.
     let running = if job.ended.is_some() { 0 } else { unfinished - queued };
     let cancelled = total - succeeded - failed - queued - running;
     Some(TaskProgress { total, queued, running, succeeded, failed, cancelled, reused: job.reused_task_count() })
@@ -125,6 +127,7 @@ pub fn task_progress(job: &JobRecord) -> Option<TaskProgress> {
 fn shard_progress(job: &JobRecord) -> TaskProgress {
     let total = job.shard_count - job.skipped_count();
     let succeeded = job.accepted_count.min(job.shard_count).saturating_sub(job.skipped_count());
+    // A shard that fails for good ends the whole job, so at most one has failed.
     let failed = u64::from(matches!(job.error, Some(Failure::Attempts { .. } | Failure::TooManyRecalls)));
     let queued = job.queued_count();
     let running = job.running_count();
@@ -153,8 +156,8 @@ fn reservation_advice(job: &JobRecord) -> Option<Vec<Suggestion>> {
     let time_limit = tasks.policy.metering.time_limit;
     // Give no advice if a task seems to have failed at its memory or time limit, because its real need is unknown. The
     // task's failure has a remedy of its own.
-    let is_stopped = usage.memory_bytes_max >= reserved.memory_bytes || usage.duration_max >= time_limit;
-    if is_stopped && tasks.counts.failed > 0 {
+    let has_hit_limit = usage.memory_bytes_max >= reserved.memory_bytes || usage.duration_max >= time_limit;
+    if has_hit_limit && tasks.counts.failed > 0 {
         return None;
     }
     // Skip any resource that the job sets separately for each task, in a column of its parameters. One suggested value
@@ -214,14 +217,14 @@ fn progress(
 
 /// Estimates the time until a built-in job ends, from its results so far and the progress of its running shards.
 fn remaining_ms(job: &JobRecord, running: &RunningShards) -> Option<u64> {
-    let from_results = job.remaining_ms();
+    let estimate_from_results = job.remaining_ms();
     if running.is_empty() || job.has_next_stage() {
-        return from_results;
+        return estimate_from_results;
     }
     let shards_left = job.shard_count.saturating_sub(job.accepted_count);
-    // `from_results` is the time per shard, times the shards that are left, divided by the shards that run at once
-    // (Little's law). Solve that for the time per shard.
-    let turnaround_ms = from_results.and_then(|ms| ms.saturating_mul(job.running_count()).checked_div(shards_left));
+    // By Little's law, estimate = time per shard × shards left / shards running. Solve that for the time per shard.
+    let turnaround_ms =
+        estimate_from_results.and_then(|ms| ms.saturating_mul(job.running_count()).checked_div(shards_left));
     running::remaining_ms(running, job.running_count(), shards_left, turnaround_ms)
 }
 
@@ -235,6 +238,7 @@ fn percent(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters, r
         return ((job.folded_count - skipped) * 100 / (job.shard_count - skipped).max(1)).min(99);
     }
 
+    // The latest stage is the current one, and its position is the number of stages before it.
     let Some((stages_done, (_, stage))) = (0u64..).zip(world.jobs[id].valid_stages()).last() else { return 0 };
     let mut stage_count = stages_done + 1;
     if !stage.last {
@@ -267,6 +271,7 @@ fn result(id: JobId, job: &JobRecord, world: &World) -> Option<JobResult> {
     let verification = Verification { spot_checked, structural };
     let recalled = world.verification.recalled_at(job);
     let (assurance, error_bound) = if recalled.is_some() { ("none", "1".into()) } else { spot_checks.assurance(job) };
+    // Summarize the document if the state holds it. Otherwise, use the summary that was stored with the result.
     let summary = if let Some(format) = forge_adapters::result_format(&job.submitted.kind)
         && let Some(document) = result.document.as_deref()
         && let Ok(summary) = (format.summary)(document)
@@ -291,7 +296,7 @@ fn result(id: JobId, job: &JobRecord, world: &World) -> Option<JobResult> {
     })
 }
 
-/// Approximates the scheduler's explanation cheaply enough for lists.
+/// Returns why a job is waiting, if it is. This approximates the scheduler's explanation, cheaply enough for lists.
 fn waiting_reason(id: JobId, job: &JobRecord, world: &World) -> Option<WaitingReason> {
     let since = job.updated_at.to_string();
     let reason = |code: Reason, text: &str| WaitingReason { code, text: text.into(), since };
@@ -322,13 +327,14 @@ fn waiting_reason(id: JobId, job: &JobRecord, world: &World) -> Option<WaitingRe
         return Some(reason(Reason::BuildingSoftware, "Building the job's software"));
     }
     // A job that has started waits again whenever it has queued shards, but none on an agent.
-    let next = world.scheduler.work(id).and_then(|work| Some((work, work.next_shard()?)));
-    let is_stalled = job.state == JobState::Running && job.in_flight_count == 0 && next.is_some();
+    let next_queued = world.scheduler.work(id).and_then(|work| Some((work, work.next_shard()?)));
+    let is_stalled = job.state == JobState::Running && job.in_flight_count == 0 && next_queued.is_some();
     if job.state != JobState::Queued && !is_stalled {
         return None;
     }
+    // The first shard's requirements stand in for those of the whole job.
     let demand = job.demand(0);
-    let needs_longer_stay = next.is_some_and(|(work, task)| work.history(task).stay_min.0 > 0);
+    let needs_longer_stay = next_queued.is_some_and(|(work, task)| work.history(task).stay_min.0 > 0);
     Some(if needs_longer_stay {
         reason(Reason::OutlastsAgents, "A task needs an agent with a longer time limit")
     } else if world.pools_for(&demand).next().is_some() && world.agents_for(&demand).next().is_none() {
@@ -348,8 +354,10 @@ pub fn input_files(job: &JobRecord, world: &World) -> Vec<InputFile> {
     if !job.submitted.inputs.is_empty() {
         find_digests(&serde_json::from_slice(&job.submitted.spec).unwrap_or_default(), "", &mut references);
     }
+    // The blobs that hold environment variables and archives are not listed as input files.
     references.retain(|(field, _)| !field.ends_with("env_values") && !field.contains(".archives."));
     let input = |(field, digest): (String, Digest)| {
+        // `input_names` is parallel to the sorted digests in `inputs`.
         let name = job.input_names.get(job.submitted.inputs.binary_search(&digest).ok()?)?;
         let blob = world.tenants.blobs().get(job.project(), &digest);
         Some(InputFile {

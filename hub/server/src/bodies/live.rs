@@ -20,13 +20,16 @@ pub fn live_usage(
     let logged_run_time = world.run_time(lease, now)?;
     let job = world.jobs.get(lease.job)?;
     let work = world.scheduler.work(lease.job)?;
+
     let is_running = world.scheduler.attempts().phase(lease) == Phase::Running;
     let sample = if is_running { sample } else { None };
+    // The program has kept running since the sample was taken, so add the sample's age.
     let sampled_ms = sample.map_or(0, |(sample, age)| sample.ran.0.saturating_add(age.as_millis() as u64));
     let ran_ms = sampled_ms.max(logged_run_time.0);
     let sample = sample.map(|(sample, _)| sample);
-    let saved = work.history(lease.shard).saved_usage;
-    let elapsed_ms = saved.duration.0.saturating_add(ran_ms);
+    let earlier_usage = work.history(lease.shard).saved_usage;
+    let elapsed_ms = earlier_usage.duration.0.saturating_add(ran_ms);
+
     // A task that resumes from another job's checkpoint gets no estimate, because its earlier progress is unknown.
     let estimate_ms = job.tasks()?.usage.remaining_ms(elapsed_ms);
     let is_resumed = job.reused.checkpoint(lease.shard).is_some();
@@ -37,9 +40,9 @@ pub fn live_usage(
         time_left_ms: work.time_left(job, lease.shard)?.0.saturating_sub(ran_ms),
         remaining_ms: if is_running { estimate_ms } else { Some(0) },
         cpus: sample.map(|sample| f64::from(sample.cpus_permille) / 1000.0),
-        cpu_ms: sample.map(|sample| sample.cpu_time.0.saturating_add(saved.cpu_time.0)),
+        cpu_ms: sample.map(|sample| sample.cpu_time.0.saturating_add(earlier_usage.cpu_time.0)),
         memory_bytes: sample.map(|sample| sample.memory_bytes),
-        peak_memory_bytes: sample.map(|sample| sample.peak_memory_bytes.max(saved.peak_memory_bytes)),
+        peak_memory_bytes: sample.map(|sample| sample.peak_memory_bytes.max(earlier_usage.peak_memory_bytes)),
         reserved: work.demand(job, lease.shard).resources().into(),
     })
 }
@@ -54,8 +57,9 @@ pub(super) fn remaining_ms(id: JobId, job: &Job, world: &World, now: Timestamp) 
         let Some(live) = live_usage(world, lease, None, now) else { continue };
         match live.remaining_ms {
             Some(ms) => ends_in_ms.push(u128::from(ms.min(live.time_left_ms))),
-            // The job waits only for running tasks, and nothing says how long this one will take.
+            // This task has no estimate. With nothing queued, it may decide when the job ends, so give up.
             None if job.queued_count() == 0 => return None,
+            // Otherwise, assume that it is about to end.
             None => ends_in_ms.push(0),
         }
     }

@@ -25,22 +25,23 @@ pub fn shard(
     // Tasks that were added to an open job have their own entries in `job.stages`. Users see only the job's original
     // stage, so such tasks are reported as part of stage 0.
     let stage = job.stages.iter().position(|stage| stage.planned == planned && stage.added.is_none()).unwrap_or(0);
+
     let work = world.scheduler.work(id.job);
     let retry = work.and_then(|w| w.wait(id.shard));
     let work_attempts = || attempts.iter().rev().filter(|attempt| !attempt.is_spot_check());
-    let accepted = work_attempts().find(|attempt| attempt.outcome == Some(AttemptOutcome::Accepted));
+    let accepted_attempt = work_attempts().find(|attempt| attempt.outcome == Some(AttemptOutcome::Accepted));
     let is_done = match work {
         Some(work) => work.is_accepted(id.shard),
         // Tasks keep their results even if their job fails or is cancelled.
         None => {
             let is_reused = job.reused.tasks.contains(id.shard);
-            job.has_tasks() && (job.is_complete() || accepted.is_some() || is_reused)
+            job.has_tasks() && (job.is_complete() || accepted_attempt.is_some() || is_reused)
         }
     };
-    let live = work_attempts().find(|attempt| attempt.outcome.is_none());
+    let live_attempt = work_attempts().find(|attempt| attempt.outcome.is_none());
     let is_verifying = sees_spot_checks && world.verification.spot_checks().get(id.job, id.shard).is_some();
     let is_dropped = job.submitted.skips(id.shard) || job.stage_of(id.shard).is_some_and(|stage| stage.discarded);
-    let ended_without_result = is_done && job.has_tasks() && accepted.is_none() && !attempts.is_empty();
+    let ended_without_result = is_done && job.has_tasks() && accepted_attempt.is_none() && !attempts.is_empty();
     let state = if is_dropped || ended_without_result {
         ShardState::Closed
     } else if is_done && is_verifying {
@@ -49,16 +50,17 @@ pub fn shard(
         ShardState::Completed
     } else if job.state.is_final() {
         ShardState::Closed
-    } else if live.is_some() || accepted.is_some() {
-        // An accepted result counts only once the agent has signed it.
+    } else if live_attempt.is_some() || accepted_attempt.is_some() {
+        // A result counts only once the agent has signed it. Until then, the shard is still shown as running.
         ShardState::Running
     } else if retry.is_some_and(|retry| retry.ready_at > world.elapsed()) {
         ShardState::Backoff
     } else {
         ShardState::Queued
     };
-    let last = if is_done { work_attempts().next() } else { None };
-    let agent = accepted.or(live).or(last).map(|attempt| attempt.agent.clone());
+
+    let final_attempt = if is_done { work_attempts().next() } else { None };
+    let agent = accepted_attempt.or(live_attempt).or(final_attempt).map(|attempt| attempt.agent.clone());
     let shows_host = sees_spot_checks || job.has_tasks() || job.ended.is_some();
     let record = agent.as_ref().and_then(|id| world.agents.get(id.parse().ok()?));
     let host = if shows_host { record.map(|record| record.capabilities.host.clone()) } else { None };

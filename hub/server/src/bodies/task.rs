@@ -47,12 +47,12 @@ pub fn task(tasks: &TaskList, number: u32, values: Vec<String>, row: Option<&Tas
 /// Returns the result of a task whose program has run. Its measurements include the attempts that it resumed from.
 pub fn task_result(row: &TaskRow) -> Option<TaskResult> {
     let RowOutcome::Result(bytes) = &row.outcome else { return None };
-    let last = TaskResult::decode(bytes)?;
+    let last_attempt = TaskResult::decode(bytes)?;
     Some(TaskResult {
-        duration_ms: last.duration_ms.saturating_add(row.resumed.duration.0),
-        cpu_ms: last.cpu_ms.saturating_add(row.resumed.cpu_time.0),
-        peak_memory_bytes: last.peak_memory_bytes.max(row.resumed.peak_memory_bytes),
-        ..last
+        duration_ms: last_attempt.duration_ms.saturating_add(row.resumed.duration.0),
+        cpu_ms: last_attempt.cpu_ms.saturating_add(row.resumed.cpu_time.0),
+        peak_memory_bytes: last_attempt.peak_memory_bytes.max(row.resumed.peak_memory_bytes),
+        ..last_attempt
     })
 }
 

@@ -17,7 +17,7 @@ const WAITING_MAX: usize = 20;
 /// A user, or `None` for the keys that belong to no user.
 type Owner = Option<UserId>;
 
-/// Describes a project to the user `caller`, who sees the connected `agents`.
+/// Describes a project's usage to the user `caller`. `agents` are the connected agents that this user may see.
 pub fn usage(world: &World, project: ProjectId, caller: Option<UserId>, agents: &[AgentId]) -> ProjectUsage {
     let body = ProjectUsage { project: project.to_string(), as_of_index: world.head.events, ..ProjectUsage::default() };
     let mut builder = UsageBuilder { world, project, caller, users: BTreeMap::new(), body };
@@ -25,6 +25,7 @@ pub fn usage(world: &World, project: ProjectId, caller: Option<UserId>, agents: 
     builder.add_agents(agents);
     builder.add_jobs();
     let mut users = Vec::from_iter(builder.users.into_values());
+    // The busiest users come first.
     users.sort_by(|a, b| b.in_use.cpus.cmp(&a.in_use.cpus).then(b.recent_cpu_ms.total_cmp(&a.recent_cpu_ms)));
     users.truncate(USERS_MAX);
     ProjectUsage { users, ..builder.body }
@@ -106,6 +107,7 @@ impl UsageBuilder<'_> {
     fn add_totals(&mut self) {
         let world = self.world;
         for (id, _) in world.tenants.users().of_project(self.project).filter(|(_, user)| user.removed.is_none()) {
+            // Create the row, so that users without any usage are listed too.
             self.user(Some(id));
         }
         for (owner, time) in world.ledger.cpu_usage(self.project) {
@@ -181,9 +183,9 @@ impl UsageBuilder<'_> {
         }
 
         // List the caller's own jobs first, and then the oldest.
-        let mut sets = Vec::from_iter(sets);
-        sets.sort_by_key(|((owner, ..), jobs)| (*owner != self.caller, jobs[0].0));
-        for ((owner, reason, _), jobs) in sets.into_iter().take(WAITING_MAX) {
+        let mut waiting_sets = Vec::from_iter(sets);
+        waiting_sets.sort_by_key(|((owner, ..), jobs)| (*owner != self.caller, jobs[0].0));
+        for ((owner, reason, _), jobs) in waiting_sets.into_iter().take(WAITING_MAX) {
             let (id, oldest) = jobs[0];
             let user = &self.users[&owner];
             let sees_agents = false;

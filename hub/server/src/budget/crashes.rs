@@ -62,9 +62,9 @@ impl Crashes {
         fs::create_dir_all(&dir)?;
         let mut suspects = BTreeMap::new();
         for entry in fs::read_dir(&dir)? {
-            if let Some((work, crashes)) = entry?.file_name().to_str().and_then(parse) {
+            if let Some((work, crash_count)) = entry?.file_name().to_str().and_then(parse) {
                 let highest: &mut u8 = suspects.entry(work).or_default();
-                *highest = crashes.max(*highest);
+                *highest = crash_count.max(*highest);
             }
         }
         Ok(Crashes { dir: Some(dir), suspects: Mutex::new(suspects), ..Crashes::default() })

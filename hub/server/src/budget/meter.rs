@@ -81,6 +81,7 @@ impl Meter {
         self.ensure_wanted()?;
         let total = self.held_bytes.get().saturating_add(bytes);
         if total > self.granted_bytes {
+            // This makes the `ensure_wanted` below fail.
             self.shortfall.set(Some((total, cause)));
         }
         self.ensure_wanted()

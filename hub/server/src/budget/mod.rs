@@ -158,6 +158,7 @@ impl Budget {
         }
         let crashes = self.crashes.clone();
         let work = Arc::new(move |meter: &Meter| {
+            // If the process crashes during the work, this marker survives and makes the work a suspect.
             let _running = crashes.mark(id);
             work(meter)
         });
@@ -203,21 +204,21 @@ impl Budget {
             let is_waiting = meter.is_waiting.clone();
             let attempt = move || {
                 let _permit = permit;
-                let outcome = work(&meter);
-                let outcome = meter.interruption().map_or(Ok(outcome), |cause| Err(WorkError::Interrupted(cause)));
+                let output = work(&meter);
+                let outcome = meter.interruption().map_or(Ok(output), |cause| Err(WorkError::Interrupted(cause)));
                 // Discard the outcome of work that was stopped for lack of memory.
                 match meter.shortfall() {
                     Some(shortfall) => Err(shortfall),
                     None => Ok(outcome),
                 }
             };
-            let outcome = tokio::select! {
+            let outcome_or_shortfall = tokio::select! {
                 biased;
                 finished = spawn_blocking(attempt) => finished.map_err(|_| WorkError::Panicked)?,
                 () = run_out_of_time(&is_waiting) => return Err(WorkError::TimedOut),
             };
             let bytes_max = self.queue.bytes_max();
-            match outcome {
+            match outcome_or_shortfall {
                 Ok(outcome) => return outcome,
                 Err((bytes, cause)) if bytes > bytes_max => {
                     return Err(WorkError::TooLarge { bytes, bytes_max, cause });

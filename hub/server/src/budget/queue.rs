@@ -151,6 +151,7 @@ impl Queue {
     /// If `bytes` exceeds [`Queue::bytes_max`].
     pub async fn admit(&self, lane: Lane, bytes: u64) -> Option<Permit> {
         assert!(bytes <= self.bytes_max(), "work that can never fit must not queue");
+        // A user's work first takes its turn in that user's own lane, and then in the project's.
         let (_user_waiting, user_turn) = if lane.user.is_some() {
             let user_limits = self.limits(lane);
             let waiting = user_limits.waiting.clone().try_acquire_owned().ok()?;
@@ -163,6 +164,9 @@ impl Queue {
         let units = bytes.div_ceil(UNIT_BYTES);
         let _waiting = limits.waiting.try_acquire().ok()?;
         let running = acquire(&limits.running, 1).await;
+
+        // Take a thread and memory from the shared pool or, for small work, from the express reserve if that is ready
+        // sooner. Only one piece of work per lane waits for the shared pool, so the lanes take turns.
         let shared = async {
             let _first = acquire(&limits.first, 1).await;
             (acquire(&self.threads, 1).await, acquire(&self.shared, units).await)

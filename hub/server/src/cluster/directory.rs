@@ -82,6 +82,7 @@ impl Directory for NodeDirectory {
         seeds.chain(&self.hints).cloned().collect()
     }
 
+    /// Returns the node that has this key, according to the state or else the seeds.
     fn node_of(&self, public_key: &[u8; 32]) -> Option<NodeId> {
         let state = self.committed.read(|world| {
             let (id, node) = world.cluster.nodes().find(|(_, node)| node.public_key == *public_key)?;
@@ -93,7 +94,8 @@ impl Directory for NodeDirectory {
             return Some(node);
         }
         let seed = self.seeds.iter().find(|seed| seed.public_key == *public_key)?;
-        // A stale seed list must not readmit a node that has since been removed.
+        // A stale seed list must not readmit a node that has since been removed. For such a node, `public_key` is
+        // `None`.
         if self.public_key(seed.node).is_some() { Some(seed.node) } else { None }
     }
 }

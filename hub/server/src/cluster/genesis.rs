@@ -42,8 +42,9 @@ pub async fn found(
     }
     log.bootstrap(genesis.addresses.peers.clone()).await?;
     let mut role = log.role();
-    let leads = tokio::time::timeout(BOOTSTRAP_TIMEOUT, role.wait_for(|r| r.leads().is_some())).await;
-    let term = leads.ok().and_then(Result::ok).map(|r| r.term).ok_or(FoundError::Deadline)?;
+    let elected =
+        tokio::time::timeout(BOOTSTRAP_TIMEOUT, role.wait_for(|current_role| current_role.leads().is_some())).await;
+    let term = elected.ok().and_then(Result::ok).map(|current_role| current_role.term).ok_or(FoundError::Deadline)?;
     let batch = first_batch(genesis, clock.now(), clock.random(), adapters).map_err(FoundError::Rejected)?;
     match tokio::time::timeout(BOOTSTRAP_TIMEOUT, log.append(term, codec::encode_batch(&batch))).await {
         Ok(Appended::Committed { .. }) => Ok(()),

@@ -51,7 +51,7 @@ impl Peers {
             |node: &NodeId| self.hub.read(|world| world.cluster.node(*node).is_some_and(|node| !node.removed));
         let is_healthy = |node: &NodeId| self.state_of(*node, leader_view, status) == MemberState::Healthy;
         let healthy = voters().filter(is_member).filter(is_healthy).count() as u64;
-        let size = voters().count() as u64 / 2 + 1;
-        Quorum { size, healthy, failure_tolerance: healthy.saturating_sub(size) }
+        let majority = voters().count() as u64 / 2 + 1;
+        Quorum { size: majority, healthy, failure_tolerance: healthy.saturating_sub(majority) }
     }
 }

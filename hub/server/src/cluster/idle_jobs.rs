@@ -23,6 +23,7 @@ pub(super) async fn run(peers: &Peers) {
     let mut silences = BTreeMap::new();
     loop {
         tokio::time::sleep(Duration::from_millis(INTERVAL.0)).await;
+        // The map is rebuilt in each round, so the silence of any job that is skipped below starts again from zero.
         let previous_silences: BTreeMap<JobId, Silence> = std::mem::take(&mut silences);
         if !hub.is_leader() {
             continue;
@@ -33,8 +34,9 @@ pub(super) async fn run(peers: &Peers) {
         let mut timed_out = Vec::new();
         for (id, job) in world.jobs.iter().filter(|(id, job)| job.accepts_tasks() && !kept_alive.contains(id)) {
             let Some(timeout) = job.idle_timeout() else { continue };
-            let unchanged = previous_silences.get(&id).filter(|silence| silence.task_count == job.shard_count);
-            let lasted = DurationMs(unchanged.map_or(0, |silence| silence.lasted.0 + INTERVAL.0));
+            // Adding tasks is a sign of life too, so a silence continues only if the task count is unchanged.
+            let ongoing_silence = previous_silences.get(&id).filter(|silence| silence.task_count == job.shard_count);
+            let lasted = DurationMs(ongoing_silence.map_or(0, |silence| silence.lasted.0 + INTERVAL.0));
             silences.insert(id, Silence { task_count: job.shard_count, lasted });
             if lasted >= timeout {
                 timed_out.push((job.project(), id));

@@ -60,22 +60,22 @@ pub async fn decline_leadership(log: &dyn Log) -> Infallible {
 async fn maintain(peers: &Peers, metrics: &Metrics, snapshot_entries: u64) {
     let hub = &peers.hub;
     // The metrics count events from the current head onwards, which leaves out those that were replayed at startup.
-    let mut counted = hub.read(|world| world.head);
-    let mut silent = BTreeMap::new();
-    let mut stalled = BTreeSet::new();
+    let mut counted_head = hub.read(|world| world.head);
+    let mut silent_nodes = BTreeMap::new();
+    let mut stalled_nodes = BTreeSet::new();
     loop {
         tokio::time::sleep(INTERVAL).await;
         let status = hub.log().status();
-        update_metrics(hub, metrics, &mut counted);
+        update_metrics(hub, metrics, &mut counted_head);
         report_segments(hub, &status).await;
         snapshot_and_purge(hub, &status, snapshot_entries).await;
         if hub.is_leader() {
-            log_silent_nodes(peers, &status, &mut silent);
-            log_stalled_nodes(&status, &mut stalled);
+            log_silent_nodes(peers, &status, &mut silent_nodes);
+            log_stalled_nodes(&status, &mut stalled_nodes);
             report_lost_nodes(hub, &status).await;
             update_members(peers, &status).await;
         } else {
-            silent.clear();
+            silent_nodes.clear();
         }
     }
 }
@@ -98,9 +98,9 @@ fn events_between(counted: u64, last: u64, incarnation: EventIndex) -> u64 {
 async fn update_members(peers: &Peers, status: &Status) {
     let hub = &peers.hub;
     let log: &Arc<dyn Log> = hub.log();
-    let wanted: BTreeMap<NodeId, String> =
+    let member_addresses: BTreeMap<NodeId, String> =
         hub.read(|world| world.cluster.members().map(|(id, n)| (id, n.addresses.peers.clone())).collect());
-    let members: BTreeSet<NodeId> = wanted.keys().copied().collect();
+    let members: BTreeSet<NodeId> = member_addresses.keys().copied().collect();
     if !members.contains(&status.node)
         && let Some(next) = voters::successor(status, |node| members.contains(&node))
     {
@@ -110,7 +110,9 @@ async fn update_members(peers: &Peers, status: &Status) {
         }
         return;
     }
-    for (node, address) in &wanted {
+
+    // Start replicating to a member that Raft does not know, or knows under another address.
+    for (node, address) in &member_addresses {
         if !status.members.iter().any(|m| m.node == *node && m.address == *address) {
             match log.add_learner(*node, address.clone()).await {
                 Ok(()) => info!(%node, address, "started replicating to node"),
@@ -120,15 +122,16 @@ async fn update_members(peers: &Peers, status: &Status) {
         }
     }
 
-    let current = status.members.iter().filter(|m| m.voter).map(|m| m.node).collect();
+    let current_voters = status.members.iter().filter(|m| m.voter).map(|m| m.node).collect();
     let next = voters::choose(status, &peers.eligible(status));
-    if !next.is_empty() && (status.changing || next != current) {
+    if !next.is_empty() && (status.changing || next != current_voters) {
         match log.set_voters(next.clone()).await {
-            Ok(()) => info!(before = %names(&current), now = %names(&next), "voters changed"),
+            Ok(()) => info!(before = %names(&current_voters), now = %names(&next), "voters changed"),
             Err(error) => debug!(wanted = %names(&next), %error, "failed to change voters; will retry"),
         }
         return;
     }
+
     let gone = status.members.iter().find(|m| !m.voter && !members.contains(&m.node) && may_leave(peers, status, m));
     if let Some(gone) = gone {
         match log.remove(gone.node).await {
@@ -141,14 +144,14 @@ async fn update_members(peers: &Peers, status: &Status) {
 /// Returns whether a removed node has no file left to hand over, or no longer can.
 fn may_leave(peers: &Peers, status: &Status, leaving: &PeerStatus) -> bool {
     let voters = || status.members.iter().filter(|member| member.voter);
-    let complete = voters()
+    let voters_with_its_files = voters()
         .filter_map(|voter| peers.blob_health(voter.node))
         .filter(|health| health.is_complete(status) && health.verified_for.contains(&leaving.node));
     // A node that has just started may not have checked its files yet. It must stay until it has, because that check
     // moves its files to the object store, if there is one.
     let is_starting = status.health(leaving) == Health::Healthy
         && peers.blob_health(leaving.node).is_some_and(|health| health.voters.is_none() && health.error.is_none());
-    let is_handed_over = complete.count() > voters().count() / 2;
+    let is_handed_over = voters_with_its_files.count() > voters().count() / 2;
     let is_lost = leaving.silent_ms(&status.role).is_some_and(|ms| ms > LEAVING_NODE_LOST_MS);
     (is_handed_over && !is_starting) || is_lost
 }
@@ -191,7 +194,9 @@ fn log_silent_nodes(peers: &Peers, status: &Status, silent: &mut BTreeMap<NodeId
                 *is_logged = true;
                 warn!(%node, address, voter = member.voter, "node is unreachable");
             }
-        } else if let Some((since, true)) = silent.remove(&node) {
+        } else if let Some((since, was_logged)) = silent.remove(&node)
+            && was_logged
+        {
             info!(%node, seconds = since.elapsed().as_secs(), "node is reachable again");
         }
     }
@@ -223,10 +228,12 @@ async fn report_segments(hub: &Hub, status: &Status) {
         return;
     }
     let node = hub.node();
-    let Some(upto) = hub.read(|world| world.cluster.node(node).filter(|n| !n.removed).map(|n| n.archived_upto)) else {
+    let Some(reported_upto) =
+        hub.read(|world| world.cluster.node(node).filter(|n| !n.removed).map(|n| n.archived_upto))
+    else {
         return;
     };
-    if let Some(segment) = hub.log().segments(upto).first() {
+    if let Some(segment) = hub.log().segments(reported_upto).first() {
         let fact = SegmentArchived { node, first: segment.first(), last: segment.last(), digest: segment.digest };
         if let Err(error) = hub.command(Command::Fact(fact.into())).await {
             debug!(?error, "failed to report archived segment; will retry");

@@ -31,6 +31,9 @@ pub async fn wait(peers: &Peers, seeds: &[SeedNode]) {
         if is_removed && !is_needed {
             return;
         }
+
+        // The removal may never reach this node's own log, so ask the other members: all of them if it is known to have
+        // begun, and otherwise those that do not answer status polls.
         let members: Vec<NodeId> = hub.read(|world| world.cluster.members().map(|(id, _)| id).collect());
         let to_ask = members.into_iter().filter(|id| *id != node && (is_removed || peers.statuses().of(*id).is_none()));
         let to_ask: Vec<NodeId> = to_ask.collect();
@@ -65,8 +68,8 @@ async fn ask_if_removed(peers: &Peers, other: NodeId) -> io::Result<bool> {
 
 /// Tells the node with this public key whether it has been removed.
 pub async fn response(hub: &Hub, key: [u8; 32], mut link: Link) {
-    // A recovery can lose the event that admitted a node. After a recovery, a key that is not in the log therefore
-    // counts as removed, once this node has caught up and still does not know it.
+    // A recovery (incarnation above 0) can lose the event that admitted a node, so an unknown key then counts as
+    // removed. Check again after catching up with the log, in case the admission is merely recent.
     let is_unknown = || {
         hub.read(|world| world.cluster.incarnation().0 > 0 && world.cluster.nodes().all(|(_, n)| n.public_key != key))
     };

@@ -47,28 +47,28 @@ fn fault_of_quorum(peers: &Peers, status: &Status) -> Option<StorageFault> {
 /// Records the cluster's storage faults while this node is the leader. Runs until the future is dropped.
 pub(super) async fn run(peers: &Peers) {
     let hub = &peers.hub;
-    let mut healthy_at = Instant::now();
+    let mut last_healthy_at = Instant::now();
     loop {
         tokio::time::sleep(INTERVAL).await;
         let own_fault = fault_of(&peers.node_info());
         if own_fault.is_none() {
-            healthy_at = Instant::now();
+            last_healthy_at = Instant::now();
         }
         if !hub.is_leader() {
             continue;
         }
         let status = hub.log().status();
         let is_healthy = |node| peers.info_of(node).is_some_and(|node| fault_of(&node).is_none());
-        let should_hand_over = own_fault == Some(StorageFault::LogFull) || healthy_at.elapsed() > HAND_OVER_AFTER;
+        let should_hand_over = own_fault == Some(StorageFault::LogFull) || last_healthy_at.elapsed() > HAND_OVER_AFTER;
         if should_hand_over && let Some(next) = voters::successor(&status, is_healthy) {
             match hub.log().transfer(next).await {
                 Ok(()) => warn!(to = %next, fault = ?own_fault, "leader has a storage fault; transferring leadership"),
                 Err(error) => debug!(to = %next, %error, "leadership transfer failed; will retry"),
             }
         }
-        let fault = own_fault.max(fault_of_quorum(peers, &status));
-        if fault != hub.read(|world| world.cluster.storage_fault())
-            && let Err(error) = hub.command_as_leader(Command::Fact(StorageChanged { fault }.into())).await
+        let worst_fault = own_fault.max(fault_of_quorum(peers, &status));
+        if worst_fault != hub.read(|world| world.cluster.storage_fault())
+            && let Err(error) = hub.command_as_leader(Command::Fact(StorageChanged { fault: worst_fault }.into())).await
         {
             debug!(?error, "failed to record the state of the storage; will retry");
         }

@@ -27,6 +27,7 @@ pub async fn check(peers: &Peers) -> Result<Upgrade, CommandError> {
     let hub = &peers.hub;
     let running = Version::with_format(hub.format());
     hub.barrier().await?;
+    // An upgrade is already under way if the state has an upgrade barrier, or a member runs an incompatible version.
     if let Some(barrier) = hub.read(|world| world.cluster.versions().barrier().cloned()) {
         return Ok(Upgrade {
             release: barrier.release,
@@ -48,12 +49,12 @@ pub async fn check(peers: &Peers) -> Result<Upgrade, CommandError> {
             Err(reason) => obstacles.push(format!("{node}: {reason}")),
         }
     }
-    let offers: Vec<(NodeId, Offer)> = participants.iter().map(|one| (one.node, one.offer)).collect();
+    let offers: Vec<(NodeId, Offer)> = participants.iter().map(|member| (member.node, member.offer)).collect();
     let mut upgrade = compare_versions(running, &offers);
     upgrade.obstacles.append(&mut obstacles);
     if upgrade.state == UpgradeState::Ready && upgrade.obstacles.is_empty() {
-        let last = offers.iter().map(|(_, offer)| offer.last).max().unwrap_or_default();
-        let trials = join_all(participants.into_iter().map(|one| one.trial(peers, last))).await;
+        let latest_event = offers.iter().map(|(_, offer)| offer.last).max().unwrap_or_default();
+        let trials = join_all(participants.into_iter().map(|member| member.trial(peers, latest_event))).await;
         compare_trials(&mut upgrade, trials);
         // Health comes last, because the trials can take a while.
         upgrade.obstacles.extend(unhealthy_voters(peers).await);
@@ -73,6 +74,7 @@ pub fn barrier(upgrade: &Upgrade) -> UpgradeStarted {
     }
 }
 
+/// Starts a report on an upgrade to `target`, with no nodes or obstacles yet.
 fn report(state: UpgradeState, target: Version) -> Upgrade {
     Upgrade {
         state,
@@ -110,7 +112,8 @@ fn compare_versions(running: Version, offers: &[(NodeId, Offer)]) -> Upgrade {
     upgrade
 }
 
-/// Adds the outcome of the trials, which are in the order of the report's nodes.
+/// Adds an obstacle for each trial import that failed, or that differs from the first successful one. `trials` is in
+/// the order of `upgrade.nodes`.
 fn compare_trials(upgrade: &mut Upgrade, trials: Vec<Result<Trial, String>>) {
     let mut first: Option<(&str, Trial)> = None;
     for (NodeReleases { id, .. }, trial) in upgrade.nodes.iter().zip(trials) {
@@ -163,23 +166,24 @@ pub async fn ready_to_switch(peers: &Peers) {
     }
     let Some(program) = &peers.installed else { return };
     let format = peers.hub.format().saturating_add(1);
-    let mut logged = String::new();
+    let mut last_logged_reason = String::new();
     loop {
         let reason = match program.version().await {
             Ok(installed) if installed.format == format => return,
             Ok(installed) => format!("{installed} is installed"),
             Err(reason) => reason,
         };
-        if reason != logged {
+        if reason != last_logged_reason {
             warn!(reason, "this node is ready for cluster format {format}; install or start a release that has it");
-            logged = reason;
+            last_logged_reason = reason;
         }
         yield_leadership(peers).await;
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Passes leadership to a node that has switched, because a leader at the barrier blocks all writes.
+/// Passes leadership to a node that already runs the next format, because a leader that is still waiting to switch
+/// blocks all writes.
 async fn yield_leadership(peers: &Peers) {
     let log = peers.hub.log();
     let has_switched = |node| log.peer_version(node).is_some_and(|version| version.format > peers.hub.format());

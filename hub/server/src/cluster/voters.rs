@@ -52,7 +52,7 @@ pub fn choose(status: &Status, members: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         eligible.filter_map(|m| Some((priority(m, status)?, m.node))).collect();
     candidates.sort_unstable();
     if candidates.len().is_multiple_of(2) {
-        // Leave out the candidate with the lowest priority.
+        // The best candidates sort first, so this makes the number odd by leaving out the worst.
         candidates.pop();
     }
     candidates.into_iter().map(|(_, node)| node).collect()

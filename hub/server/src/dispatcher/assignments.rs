@@ -53,8 +53,9 @@ impl JobCache {
             // lease has therefore ended too, and there is nothing to assign.
             return None;
         }
+
         let mut resources = job.stage.demand_of(lease.shard).resources();
-        let terms = |world: &World| {
+        let read_task_terms = |world: &World| {
             let work = world.scheduler.work(lease.job)?;
             let job = world.jobs.get(lease.job)?;
             let task = lease.shard;
@@ -75,7 +76,8 @@ impl JobCache {
                 gpus: world.scheduler.leases().find(agent, lease).map(|grant| grant.gpus).unwrap_or_default(),
             })
         };
-        let task = if job.has_tasks { hub.read(terms) } else { None };
+        let task = if job.has_tasks { hub.read(read_task_terms) } else { None };
+
         // A retry may have been given more resources, or may have to run alone.
         let demand = |world: &World| {
             Some(world.scheduler.work(lease.job)?.demand(world.jobs.get(lease.job)?, lease.shard).into_owned())
@@ -85,9 +87,11 @@ impl JobCache {
         {
             resources = demand.resources();
             if demand.sharing == forge_projections::demand::Sharing::Exclusive {
+                // The agent caps this at its own CPU count, so the shard gets all of its CPUs.
                 resources.cpus = u32::MAX;
             }
         }
+
         let prefetch_timeout =
             |world: &World| world.scheduler.prefetch_timeout(world.jobs.get(lease.job)?, agent, lease);
         Some(Assign {
@@ -183,7 +187,7 @@ impl Blobs for Sizes<'_> {
 /// Set when a result references a blob that the agent did not upload.
 const BLOB_MISSING_BIT: u32 = 1 << 31;
 
-/// Returns the signed URLs for one attempt. `is_first` says that the job was not yet in the session's cache.
+/// Returns the signed URLs for one attempt. `is_first_of_job` says that the job was not yet in the session's cache.
 fn blob_access(
     dispatcher: &Dispatcher,
     job: &Job,
@@ -191,12 +195,13 @@ fn blob_access(
     shard: ShardIndex,
     agent: AgentId,
     lease: LeaseId,
-    is_first: bool,
+    is_first_of_job: bool,
 ) -> Option<BlobAccess> {
     let Dispatcher { hub, blobs, rest, .. } = dispatcher;
     let holder = Holder::Agent { agent, lease };
+    // A task can read any of its job's blobs with one query, so they are listed only in the job's first assignment.
     let shard_blobs =
-        if job.has_tasks && !is_first { Vec::new() } else { job.adapter.shard_blobs(&job.spec, plan, shard) };
+        if job.has_tasks && !is_first_of_job { Vec::new() } else { job.adapter.shard_blobs(&job.spec, plan, shard) };
     let ca = (rest.as_ref()?.ca_pem)();
     let scheme = if ca.is_some() { "https" } else { "http" };
     let project = job.submitted.project;
@@ -211,9 +216,10 @@ fn blob_access(
     let operation = if job.has_tasks { Operation::Task } else { Operation::Keep };
     let write_query = blobs.sign(&grant(operation, uploads.bytes), &Digest::default());
 
-    let lists_inputs = job.has_tasks && is_first && job.submitted.inputs.len() <= LISTED_BLOBS_MAX;
+    let lists_inputs = job.has_tasks && is_first_of_job && job.submitted.inputs.len() <= LISTED_BLOBS_MAX;
     let inputs = if lists_inputs { &job.submitted.inputs[..] } else { &[] };
     let mut read = Vec::new();
+    // A built-in shard gets a signature per blob. Tasks use the same query for reading as for writing.
     for &digest in shard_blobs.iter().chain(inputs) {
         if !job.has_tasks {
             let bytes = hub.read(|world| world.tenants.blobs().get(project, &digest).map_or(0, |blob| blob.bytes));
@@ -250,7 +256,7 @@ impl BlobChecks {
         Some(BlobChecks { job, id: lease.job, plan: plan.into(), shard: 0 })
     }
 
-    /// Like [`BlobChecks::run`]. The result of a task waits out a failure of storage for as long as it has its lease.
+    /// Like [`BlobChecks::run`], but retries after a storage failure for as long as the lease gives access to blobs.
     ///
     /// # Errors
     /// As for `BlobChecks::run`.
@@ -287,7 +293,7 @@ impl BlobChecks {
         let spec = job.spec.clone();
         let project = job.submitted.project;
         let holds_blobs = || job.holds_blobs_of(hub, id, &plan, &result);
-        // The agent may have uploaded the blobs through another node, so catch up first.
+        // Blobs that seem missing may have been uploaded through another node. Catch up with the log and look again.
         if !holds_blobs()? && hub.barrier().await.is_err() {
             return Err(Fault::new(FailureCode::BlobUnreadable, "this node could not catch up with the log"));
         }
@@ -303,6 +309,7 @@ impl BlobChecks {
 }
 
 impl Job {
+    /// Copies from the state what is needed to assign the shards of the lease's stage.
     fn read(hub: &Hub, lease: LeaseId) -> Option<Job> {
         hub.read(|world| {
             let job = world.jobs.get(lease.job)?;

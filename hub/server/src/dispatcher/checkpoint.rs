@@ -28,6 +28,7 @@ pub fn verify(
         return Err("checkpoint has an invalid signature");
     }
     let checks = hub.read(|world| world.checkpoint_part(lease, cells, hub.adapters()).map(|part| part.check(&inline)));
+    // Each set bit is a failed check.
     let Some(checks) = checks.filter(|checks| checks.bits == 0) else {
         tracing::warn!(%agent, %lease, cells, ?checks, "checkpoint failed validation");
         return Ok(None);

@@ -27,10 +27,10 @@ pub async fn run(
     let Dispatcher { hub, budget, .. } = &**dispatcher;
     let work_id = (job, result_digest);
 
-    let shared = dispatcher.clone();
+    let owned_dispatcher = dispatcher.clone();
     let runtime = tokio::runtime::Handle::current();
     let work = move |meter: &Meter| {
-        let mut view = View::new(&shared.blobs, runtime.clone(), meter, project, None);
+        let mut view = View::new(&owned_dispatcher.blobs, runtime.clone(), meter, project, None);
 
         view.owner = Owner::Job(project, job);
         check(&meter.watch(&view))
@@ -67,6 +67,7 @@ async fn fail_job(hub: &Hub, job: JobId) -> bool {
         return false;
     }
     let Some(running) = hub.read(|world| Some(world.jobs.unfinished(job)?.running)) else { return true };
+    // Report the crash as a failure of the job's running effect or, if there is none, of the check of a result.
     let (effect, try_number) =
         running.map_or((EffectId::Check { job }, 1), |running| (running.effect, running.try_number));
     let failed = EffectFailed { effect, try_number, failure: EffectFailure::Crashed };

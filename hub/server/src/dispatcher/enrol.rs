@@ -50,6 +50,7 @@ pub(super) async fn serve(dispatcher: &Dispatcher, connection: &Connection, key:
             let sending = async {
                 send.write_all(&frame::encode(&response)).await.ok()?;
                 send.finish().ok()?;
+                // Let the agent close first, because closing from here could discard the response.
                 connection.closed().await;
                 Some(())
             };
@@ -72,18 +73,19 @@ enum Request {
 async fn read_request(connection: &Connection) -> Option<(Request, quinn::SendStream)> {
     let (send, mut recv) = connection.accept_bi().await.ok()?;
     let bytes = recv.read_to_end(FRAME_BYTES_MAX).await.ok()?;
-    let (greeting, length) = frame::decode::<Greeting>(&bytes).ok()?.filter(|(greeting, _)| greeting.is_valid())?;
+    let (greeting, greeting_len) =
+        frame::decode::<Greeting>(&bytes).ok()?.filter(|(greeting, _)| greeting.is_valid())?;
     if let Err(mismatch) = greeting.check_against(Greeting::of_hub()) {
         return Some((Request::Incompatible(mismatch), send));
     }
-    let bytes = &bytes[length..];
-    let (message, length) = frame::decode(bytes).ok()??;
+    let rest = &bytes[greeting_len..];
+    let (message, message_len) = frame::decode(rest).ok()??;
     let request = match message {
         AgentToHub::Enrol { secret } => Request::Enrol(secret),
         AgentToHub::ReplaceKey { agent, signature } => Request::ReplaceKey(agent, signature),
         _ => return None,
     };
-    if length == bytes.len() { Some((request, send)) } else { None }
+    if message_len == rest.len() { Some((request, send)) } else { None }
 }
 
 /// Replaces an agent's key with `public_key`, provided that its current key has signed the request.
@@ -94,10 +96,11 @@ async fn replace_key(hub: &Hub, agent: AgentId, public_key: [u8; 32], signature:
         if forge_network::verify(&key, &message, &signature) { Some(key) } else { None }
     };
     let has_new_key = || hub.read(|world| super::agent_of(world, &public_key)) == Some(agent);
+    // If neither key matches, this node may be lagging. Catch up with the log before checking both again.
     if !has_new_key() && verified_old_key().is_none() && hub.barrier_for_unknown_key().await.is_err() {
         return HubToAgent::EnrolRejected(EnrolRejection::Unavailable);
     }
-    // The agent is retrying because it missed the response.
+    // If the new key is already in place, the agent has missed the response and is retrying. Repeat the response.
     if has_new_key() {
         let response = enrolled_before(hub, &public_key).await;
         return response.map_or(HubToAgent::EnrolRejected(EnrolRejection::Unavailable), HubToAgent::Enrolled);
@@ -125,7 +128,8 @@ async fn enrol(hub: &Hub, secret: &Secret, public_key: [u8; 32]) -> HubToAgent {
             world.agents.enrolments().with_token(&token).is_some() || super::agent_of(world, &public_key).is_some()
         })
     };
-    // Reject unknown tokens here, so that they never reach the sequencer.
+    // Reject unknown tokens here, so that they never reach the sequencer. This node may be lagging, so catch up with
+    // the log and look again first.
     if !is_known() {
         match hub.barrier_for_unknown_key().await {
             Err(_) => return HubToAgent::EnrolRejected(EnrolRejection::Unavailable),

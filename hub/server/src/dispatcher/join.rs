@@ -52,6 +52,7 @@ pub(super) async fn join<C: Connection>(
     if hub.read(|world| world.verification.trust().is_removed(agent)) {
         return Err(CloseCode::Removed);
     }
+
     let deadline = Instant::now() + HELLO_TIMEOUT;
     let stream = timeout_at(deadline, connection.accept_stream()).await.map_err(|_| CloseCode::Protocol)?;
     let (mut send, recv) = stream.map_err(|_| CloseCode::Done)?;
@@ -72,6 +73,7 @@ pub(super) async fn join<C: Connection>(
     if !is_valid {
         return Err(CloseCode::Protocol);
     }
+
     let index = commit_join(hub, &hello).await?;
     if !hub.wait_applied(index, APPLY_TIMEOUT).await {
         return Err(CloseCode::Unavailable);
@@ -82,7 +84,8 @@ pub(super) async fn join<C: Connection>(
     let epoch = welcome.epoch;
     let position = welcome.position;
     let bytes = frame::encode(&HubToAgent::Welcome(welcome));
-    // Even if `Welcome` is not delivered, the session is in the log and has to be closed there.
+    // Ignore a failure to send `Welcome`. The session is already in the log, so it has to run in order to record its
+    // end.
     let _ = tokio::time::timeout(HELLO_TIMEOUT, send.write_all(&bytes)).await;
     Ok(Joined { agent, epoch, index, control, send, registered, position, cpus: hello.cpus })
 }
@@ -106,6 +109,7 @@ async fn commit_join(hub: &Hub, hello: &Hello) -> Result<EventIndex, CloseCode> 
     let cpus = hello.cpus;
     let capabilities = capabilities(hello.capabilities.clone());
     let is_same_incarnation = hello.incarnation == hub.read(|world| world.cluster.incarnation());
+    // Leases from before a recovery are meaningless, so they are reported only within the same incarnation.
     let mut crashed = Vec::new();
     let mut held = Vec::new();
     if is_same_incarnation {
@@ -150,7 +154,8 @@ fn check_for_copies(hub: &Hub, hello: &Hello) -> Result<(), CloseCode> {
     Ok(())
 }
 
-/// Strips control characters from agent-supplied strings, which end up in users' terminals.
+/// Sanitizes the capabilities that an agent reports. Their strings end up in users' terminals, so control characters
+/// are stripped.
 fn capabilities(mut reported: Capabilities) -> Capabilities {
     let commands = &mut reported.commands;
     let grants = commands.secrets.iter_mut().chain(&mut commands.volumes);
@@ -164,8 +169,8 @@ fn capabilities(mut reported: Capabilities) -> Capabilities {
     for text in texts {
         *text = text::clean(text, usize::MAX).replace(['\n', '\t'], " ");
     }
-    // Video results are only compared between agents with the same ffmpeg build, so an agent that reports no build
-    // could never be spot-checked.
+    // Video results are only compared between agents with the same ffmpeg build (`ffmpeg/BUILD`). An agent that reports
+    // no build could never be spot-checked, so treat it as having no ffmpeg.
     if !reported.software.iter().any(|name| name.starts_with("ffmpeg/")) {
         reported.software.retain(|name| name != "ffmpeg");
     }

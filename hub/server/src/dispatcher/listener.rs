@@ -132,11 +132,11 @@ impl Tunnels {
         authenticate: impl FnOnce() -> G,
         stop: CancellationToken,
     ) {
-        let (endpoint, carry) = tunnel::endpoint(Some(self.config), sink, messages);
-        let served = CancellationToken::new();
+        let (endpoint, relay_packets) = tunnel::endpoint(Some(self.config), sink, messages);
+        let serving_ended = CancellationToken::new();
         let hub = self.dispatcher.hub.clone();
         let serve = async {
-            let _on_return = served.drop_guard_ref();
+            let _on_return = serving_ended.drop_guard_ref();
             let connection = Box::pin(handshake(endpoint.accept().await?)).await?;
             let key = peer_key(&connection)?;
             let hold_open = async {
@@ -150,8 +150,9 @@ impl Tunnels {
             }
             tokio::time::timeout(SHUTDOWN_GRACE, endpoint.wait_idle()).await.ok()
         };
-        // Keep serving after the tunnel breaks, because the session still has to record its end in the log.
-        futures::future::join(serve, served.run_until_cancelled(carry)).await;
+        // The relay stops when serving ends. Serving continues if the relay breaks, because the session still has to
+        // record its end in the log.
+        futures::future::join(serve, serving_ended.run_until_cancelled(relay_packets)).await;
     }
 }
 

@@ -30,7 +30,8 @@ fn differs(last: AgentLink, current: AgentLink) -> bool {
         || last.is_tunnelled != current.is_tunnelled
 }
 
-/// Periodically records what has changed.
+/// Periodically records in the log the agents whose link or load has changed. Changes in load count only once per cycle
+/// of `ROUNDS` rounds.
 pub(super) async fn run(hub: &Hub, sessions: &Sessions) {
     for round in (1..=ROUNDS).cycle() {
         tokio::time::sleep(INTERVAL).await;
@@ -40,8 +41,8 @@ pub(super) async fn run(hub: &Hub, sessions: &Sessions) {
             let recorded_link = last.map(|last| last.link).unwrap_or_default();
             // Once an agent's bandwidth is known, ignore changes to it except in the last round of each cycle. The
             // agent reports that value itself, and could otherwise cause an event in every round.
-            let is_deferred = round != ROUNDS && recorded_link.download_bytes_per_s > 0;
-            let link = if is_deferred {
+            let ignores_bandwidth = round != ROUNDS && recorded_link.download_bytes_per_s > 0;
+            let link = if ignores_bandwidth {
                 AgentLink { download_bytes_per_s: recorded_link.download_bytes_per_s, ..current.link }
             } else {
                 current.link

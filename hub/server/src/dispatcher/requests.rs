@@ -20,6 +20,8 @@ const RESPONSE_BYTES_MAX: usize = LOG_PART_BYTES_MAX as usize + 64;
 /// Sends requests to one agent. Yields `None` unless the agent answers in time.
 pub(super) type Requester = Box<dyn Fn(HubToAgent) -> BoxFuture<'static, Option<AgentToHub>> + Send>;
 
+/// Returns a function that sends a request to the agent. Each type of request has its own timeout and limit on
+/// concurrency.
 pub(super) fn requester<C: Connection>(connection: C) -> Requester {
     let log_reads = Arc::new(Semaphore::new(LOG_READS_MAX));
     let retirements = Arc::new(Semaphore::new(RETIREMENTS_MAX));
@@ -33,6 +35,7 @@ pub(super) fn requester<C: Connection>(connection: C) -> Requester {
     })
 }
 
+/// Sends a request to the agent on a new stream, and returns its response, or `None` on any failure.
 async fn ask<C: Connection>(connection: C, permits: Arc<Semaphore>, request: HubToAgent) -> Option<AgentToHub> {
     let _permit = permits.acquire().await.ok()?;
     let (mut send, mut recv) = connection.open_stream().await.ok()?;

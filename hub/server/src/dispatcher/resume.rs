@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 /// are rejected, so the returned states cannot go stale.
 pub fn lease_states(world: &World, agent: AgentId, hello: &Hello) -> Vec<(LeaseId, LeaseState)> {
     let chain = &world.aggregation.chains()[agent];
+    // Find the results that the hub has recorded beyond the end of the agent's own chain.
     let unsigned = chain.unsigned().filter(|(position, _)| *position > hello.position.min(chain.position()));
     let recorded: BTreeMap<LeaseId, (u64, Digest, ResultOutcome)> = unsigned
         .map(|(position, result)| (result.lease, (position, result.digest, result.outcome.reported())))
@@ -21,7 +22,7 @@ pub fn lease_states(world: &World, agent: AgentId, hello: &Hello) -> Vec<(LeaseI
     let states = held.chain(finished).map(|(lease, digest)| {
         let is_live = world.scheduler.leases().holds(agent, lease);
         let state = match recorded.get(&lease) {
-            Some((position, recorded, outcome)) if Some(*recorded) == digest => {
+            Some((position, recorded_digest, outcome)) if Some(*recorded_digest) == digest => {
                 LeaseState::Recorded { position: *position, outcome: *outcome }
             }
             _ if is_live => LeaseState::Live,

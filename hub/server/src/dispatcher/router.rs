@@ -243,12 +243,12 @@ pub(super) async fn route(hub: &Hub, sessions: &Sessions) {
     }
 }
 
-/// Closes all sessions while this node is stalled, by making them resynchronise, so that their agents move to other
-/// nodes.
+/// Closes all sessions while this node is stalled, so that their agents move to other nodes.
 pub(super) async fn shed_while_stalled(hub: &Hub, sessions: &Sessions) {
     loop {
         tokio::time::sleep(STALL_CHECK_INTERVAL).await;
         if hub.is_stalled() {
+            // A session that tries to resynchronise on a stalled node closes itself.
             sessions.notify_all(|| SessionEvent::Resync);
         }
     }
@@ -256,21 +256,21 @@ pub(super) async fn shed_while_stalled(hub: &Hub, sessions: &Sessions) {
 
 /// Routes batches until no sessions remain or the log shuts down.
 async fn route_while_any(hub: &Hub, sessions: &Sessions, mut batches: broadcast::Receiver<Arc<CommittedBatch>>) {
-    let mut routed_upto: Option<u64> = None;
+    let mut batch_count_after_previous: Option<u64> = None;
     while sessions.count() > 0 {
         match batches.recv().await {
             Ok(batch) => {
-                let expected = batch.batch.expected.batches;
+                let batch_count_before_this = batch.batch.expected.batches;
                 // If batches were skipped, as happens when this node installs a snapshot, every session has to reload
                 // its leases from the state.
-                if routed_upto.is_some_and(|last| last != expected) {
+                if batch_count_after_previous.is_some_and(|count| count != batch_count_before_this) {
                     sessions.notify_all(|| SessionEvent::Resync);
                 }
-                routed_upto = Some(batch.head.batches);
+                batch_count_after_previous = Some(batch.head.batches);
                 route_batch(hub, sessions, &batch);
             }
             Err(RecvError::Lagged(_)) => {
-                routed_upto = None;
+                batch_count_after_previous = None;
                 sessions.notify_all(|| SessionEvent::Resync);
             }
             Err(RecvError::Closed) => return,

@@ -160,6 +160,7 @@ impl<'a, C: Connection> Session<'a, C> {
                 event = Registration::next(&mut self.registered), if connected => Input::Session(event),
                 Some(done) = self.tasks.next(), if may_read_streams => Input::Stream(done),
                 Some((id, reply)) = self.submissions.next(), if !self.submissions.is_empty() => Input::Reply(id, reply),
+                // Always ready, but the biased order reaches it only if none of the inputs above is.
                 () = std::future::ready(()), if !flushed => Input::Flush,
                 () = self.timer.wait_until(timer_at), if timer_at.is_some() => Input::Timer,
             };
@@ -188,6 +189,7 @@ impl<'a, C: Connection> Session<'a, C> {
                     let now = self.now();
                     self.machine.handle_reply(id, reply, now);
                 }
+                // A retry that is due needs no handling here: the flush that follows sends it.
                 Input::Timer => self.release_memory(),
                 Input::Flush => {
                     self.flush().await;
@@ -281,6 +283,7 @@ impl<'a, C: Connection> Session<'a, C> {
         }
     }
 
+    /// Handles a message or an error from the agent's control stream.
     fn handle_control(&mut self, message: Result<AgentToHub, ControlError>) {
         match message {
             Ok(AgentToHub::SignResults(signed)) => self.handle_signature(signed),
@@ -346,6 +349,7 @@ impl<'a, C: Connection> Session<'a, C> {
                     self.machine.handle_assigned(index, LeaseId { job, shard, attempt });
                 }
             }
+            // The assignment is for another session of this agent.
             Some(SessionEvent::Assigned { .. }) => {}
             Some(SessionEvent::Ended { index, job, attempt, shards, reason }) => {
                 for shard in shards.iter() {
@@ -359,6 +363,7 @@ impl<'a, C: Connection> Session<'a, C> {
             Some(SessionEvent::HubsChanged) => self.send_hubs(),
             None => self.end(CloseCode::Superseded),
         }
+        // If the router had to drop events for this session, reload the leases from the state.
         if self.registered.as_ref().is_some_and(Registration::take_missed) {
             self.resync();
         }
@@ -380,11 +385,12 @@ impl<'a, C: Connection> Session<'a, C> {
         }
     }
 
+    /// Sends the agent the current addresses of the hub's nodes.
     fn send_hubs(&mut self) {
         let hubs = self.hub.read(super::hubs);
         let bytes = frame::encode(&HubToAgent::Addresses(hubs));
         // The message is short and the stream is almost always empty, so the write completes immediately. If not, the
-        // agent has stopped reading and will get the addresses when it reconnects.
+        // agent has stopped reading. Close the connection, and it will get the addresses when it reconnects.
         let written = self.control_send.write(&bytes).now_or_never();
         if !matches!(written, Some(Ok(count)) if count == bytes.len()) {
             close(&self.connection, CloseCode::Unavailable);

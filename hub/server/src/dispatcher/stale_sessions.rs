@@ -21,7 +21,8 @@ pub fn stale_sessions(world: &World, node: NodeId, is_connected: impl Fn(AgentId
     stale.filter_map(|agent| Some((agent, world.agents.get(agent)?.epoch))).collect()
 }
 
-/// Periodically reports stale sessions as lost.
+/// Periodically reports as lost the sessions that the log places on this node, but that have had no connection here for
+/// `RECONNECT_GRACE`.
 pub(super) async fn run(hub: &Hub, sessions: &Sessions) {
     let mut stale_since: BTreeMap<(AgentId, Epoch), Instant> = BTreeMap::new();
     loop {
@@ -29,6 +30,7 @@ pub(super) async fn run(hub: &Hub, sessions: &Sessions) {
         let now = Instant::now();
         let connected = sessions.agents();
         let stale = hub.read(|world| stale_sessions(world, hub.node(), |agent| connected.contains(&agent)));
+        // Keep the start time of the sessions that are still stale, and forget the others.
         stale_since =
             stale.into_iter().map(|session| (session, stale_since.get(&session).copied().unwrap_or(now))).collect();
         let due = stale_since

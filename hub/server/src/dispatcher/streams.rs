@@ -62,9 +62,9 @@ pub(super) async fn write<C: Connection>(
     mut send: C::Sender,
     recv: Option<C::Receiver>,
     frame: Vec<u8>,
-    from: usize,
+    sent_bytes: usize,
 ) -> StreamResult<C> {
-    match (send.write_all(&frame[from..]).await, recv) {
+    match (send.write_all(&frame[sent_bytes..]).await, recv) {
         (Ok(()), Some(recv)) => StreamResult::Assigned { lease, send, recv },
         (Ok(()), None) => {
             send.finish();
@@ -104,6 +104,7 @@ pub(super) fn decode_response(bytes: &[u8]) -> Result<Option<AgentToHub>, FrameE
     let mut rest = bytes;
     loop {
         match forge_protocol::frame::decode(rest)? {
+            // This notice may precede the outcome, so skip it.
             Some((AgentToHub::AlreadyRunning, length)) => rest = &rest[length..],
             Some((message, length)) if length == rest.len() => return Ok(Some(message)),
             Some(_) => return Err(FrameError::Malformed),

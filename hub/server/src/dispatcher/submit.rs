@@ -5,14 +5,21 @@ use forge_event::{AgentId, AgentLost, AgentStopping, Epoch, Event, ResultsSigned
 use forge_projections::{Command, CommandError, Rejection};
 use forge_protocol::{LeaderReply, Submission};
 
-/// Sends a submission to the leader and waits for the outcome. For `after`, see [`Command::Deliver`].
-pub async fn submit(hub: Hub, agent: AgentId, epoch: Epoch, after: u64, submission: Submission) -> LeaderReply {
+/// Sends a submission to the leader and waits for the outcome. `confirmed_position` is how far the agent has confirmed
+/// its chain of results; see [`Command::Deliver`].
+pub async fn submit(
+    hub: Hub,
+    agent: AgentId,
+    epoch: Epoch,
+    confirmed_position: u64,
+    submission: Submission,
+) -> LeaderReply {
     let fact = |event: Event| Command::Fact(event.into());
     match submission {
         Submission::Deliver(deliveries) => {
             let count = deliveries.len();
             let deliveries = deliveries.into_iter().map(delivery).collect();
-            match hub.command(Command::Deliver { agent, epoch, after, deliveries }).await {
+            match hub.command(Command::Deliver { agent, epoch, after: confirmed_position, deliveries }).await {
                 Ok(committed) if committed.recorded.len() == count => LeaderReply::Recorded(committed.recorded),
                 // The log and this session disagree about the results, so the agent must reconnect and reconcile.
                 Ok(_) => LeaderReply::Stale,

@@ -47,6 +47,7 @@ pub struct Voided {
 }
 
 impl Voided {
+    /// Adds the ledger entries of a voided payment: what clients got back, and what providers lost.
     fn add(&mut self, entries: &[Entry]) {
         for Entry { account, amount } in entries {
             match account {
@@ -172,16 +173,17 @@ impl CommittedWorld {
     /// # Errors
     /// If a retired job cannot be read from disk.
     pub fn read_jobs<R>(&self, ids: &[JobId], query: impl FnOnce(&World) -> R) -> io::Result<R> {
-        // `Err` is no failure here: it hands the query back, with a copy of the state to add the retired jobs to.
-        let answered = self.read(|world| {
+        // If a job may have retired, the query cannot run yet. `Err` then carries it out of the lock, together with a
+        // copy of the state.
+        let answer_or_deferred = self.read(|world| {
             if ids.iter().any(|id| world.jobs.may_be_retired(*id)) {
                 Err((Box::new(world.clone()), query))
             } else {
                 Ok(query(world))
             }
         });
-        // The disk is read outside the lock, or it would hold up the fold.
-        answered.or_else(|(mut world, query)| self.retired.reinstate(&mut world, ids).map(|()| query(&world)))
+        // Add the retired jobs to that copy. Reading the disk under the lock would keep new events from being applied.
+        answer_or_deferred.or_else(|(mut world, query)| self.retired.reinstate(&mut world, ids).map(|()| query(&world)))
     }
 
     /// Runs a query under the read lock. Keep it short.
@@ -260,8 +262,9 @@ impl Machine for CommittedWorld {
         self.read(|world| world.head)
     }
 
+    /// Applies committed batches to the state and to the retired jobs, and then notifies subscribers.
     fn fold(&self, batches: &[Arc<CommittedBatch>]) -> Result<(), String> {
-        let last = {
+        let last_event = {
             let mut world = self.world.write().unwrap_or_else(PoisonError::into_inner);
             for batch in batches {
                 let recorded = RecordedBatch {
@@ -286,7 +289,7 @@ impl Machine for CommittedWorld {
             // Fails only if there are no subscribers.
             let _ = self.batches.send(batch.clone());
         }
-        self.applied.send_replace(last);
+        self.applied.send_replace(last_event);
         Ok(())
     }
 

@@ -18,13 +18,14 @@ pub fn upgrade(log: &dyn Log) -> Option<Handover> {
     log.handovers().pop().filter(|handover| handover.last() >= log.pruned())
 }
 
-/// Returns why an event up to the horizon cannot be read.
+/// Returns why an event from before the readable part of the log is unavailable: it has been pruned, or it precedes an
+/// upgrade (a handover) and is in an older format.
 pub fn error_at(log: &dyn Log, index: EventIndex) -> ReadError {
-    let pruned = log.pruned();
+    let last_pruned = log.pruned();
     match log.handovers().into_iter().find(|handover| index <= handover.last()) {
-        Some(handover) if index > pruned || handover.last() == pruned => {
+        Some(handover) if index > last_pruned || handover.last() == last_pruned => {
             ReadError::OtherFormat { last: handover.last(), version: handover.version }
         }
-        _ => ReadError::Pruned { last: pruned },
+        _ => ReadError::Pruned { last: last_pruned },
     }
 }

@@ -126,7 +126,8 @@ impl Hub {
                 return result;
             }
             tokio::time::sleep(LEADER_RETRY_DELAY).await;
-            // This process is about to restart, and would have to wait for the request. The client retries instead.
+            // At an upgrade's barrier, this process is about to restart, and more retries would delay that. Give up,
+            // and leave the retry to the client.
             if self.read(World::is_at_barrier) {
                 return result;
             }

@@ -49,6 +49,7 @@ impl ProgressTable {
         let mut has_changed = false;
         for (lease, report) in reports {
             let previous = attempts.get(&lease).copied();
+            // A full table still updates the attempts that it has, but ignores new ones.
             if previous.is_some() || attempts.len() < ATTEMPTS_MAX {
                 let merged = previous.map_or(report, |previous| previous.merge(report));
                 has_changed |= attempts.insert(lease, merged) != Some(merged);

@@ -39,6 +39,7 @@ impl Samples {
         let mut has_changed = false;
         for sample in samples {
             let is_wanted = match self.0.get(&sample.lease) {
+                // The newer sample is the one at which the task had run for longer.
                 Some(known) => known.sample.ran < sample.ran,
                 None => self.0.len() < SAMPLES_MAX,
             };

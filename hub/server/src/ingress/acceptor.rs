@@ -27,13 +27,14 @@ impl<S: Send + 'static> Accept<TcpStream, S> for Acceptor {
     type Service = <Connections as Accept<TcpStream, S>>::Service;
     type Future = BoxFuture<'static, io::Result<(Self::Stream, Self::Service)>>;
 
+    /// Accepts a connection with TLS or, if that is allowed and its first byte starts no TLS handshake, without.
     fn accept(&self, tcp: TcpStream, service: S) -> Self::Future {
         let accepted = self.connections.accept(tcp, service);
         let tls = self.tls.clone();
-        let is_plain = self.is_plain;
+        let allows_plain = self.is_plain;
         Box::pin(async move {
             let (mut stream, service) = accepted.await?;
-            if is_plain && stream.peek().await? != HANDSHAKE {
+            if allows_plain && stream.peek().await? != HANDSHAKE {
                 return Ok((Either::Left(stream), service));
             }
             let (stream, _) = RustlsAcceptor::new(tls.ok_or(io::ErrorKind::Unsupported)?.0).accept(stream, ()).await?;

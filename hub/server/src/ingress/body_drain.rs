@@ -37,6 +37,7 @@ pub fn drain_unread(request: &mut Request, caller: &Caller, drains: &Arc<Semapho
     if request.body().is_end_stream() {
         return;
     }
+    // A client that waits for `100 Continue` sends no body until it is first read, so there may be nothing to drain.
     let expects = request.headers().get(header::EXPECT);
     let may_send = !expects.is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue"));
     let body = Some(std::mem::take(request.body_mut()).into_data_stream());
@@ -48,6 +49,7 @@ impl Stream for DrainedBody {
     type Item = Result<Bytes, axum::Error>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        // Reading the body sends `100 Continue` to a client that is waiting for it.
         self.may_send = true;
         let Some(body) = &mut self.body else { return Poll::Ready(None) };
         let polled = body.poll_next_unpin(context);
@@ -59,6 +61,7 @@ impl Stream for DrainedBody {
 }
 
 impl Drop for DrainedBody {
+    /// Reads and discards the rest of the body in the background, unless too many bodies are already being drained.
     fn drop(&mut self) {
         let Some(mut body) = self.body.take() else { return };
         if !self.may_send {

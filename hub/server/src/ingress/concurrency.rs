@@ -47,6 +47,7 @@ impl ConcurrencyLimits {
     pub fn new(connections: usize) -> ConcurrencyLimits {
         let waiters_per_user = connections.min(WAITERS_MAX / PROJECT_DIVISOR).div_ceil(2);
         ConcurrencyLimits {
+            // The argument is a divisor, so the node gets the full limits.
             node: Limits::new(1),
             projects: Mutex::default(),
             users: Mutex::default(),

@@ -129,7 +129,8 @@ impl BusyGuard {
 
     /// Updates the connection's count of busy guards, if this guard's state changes.
     fn set(&mut self, is_busy: bool) {
-        if std::mem::replace(&mut self.is_busy, is_busy) == is_busy {
+        let was_busy = std::mem::replace(&mut self.is_busy, is_busy);
+        if was_busy == is_busy {
             return;
         }
         let mut activity = self.connection.activity();
@@ -201,16 +202,18 @@ impl HttpBody for TrackedBody {
     type Data = Bytes;
     type Error = axum::Error;
 
+    /// Polls the response's body. The connection counts as busy while the server produces a frame, and then as waiting
+    /// for the client until that frame has been sent.
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let TrackedBody { body, busy } = &mut *self;
-        let Some(open) = body else { return Poll::Ready(None) };
+        let Some(unfinished_body) = body else { return Poll::Ready(None) };
         if let Some(busy) = busy {
             busy.set(true);
         }
-        let polled = Pin::new(open).poll_frame(context);
+        let polled = Pin::new(unfinished_body).poll_frame(context);
         if matches!(polled, Poll::Ready(None | Some(Err(_)))) {
             *body = None;
         }
@@ -245,7 +248,7 @@ impl Connections {
         let RestLimits { connections: total_max, connections_per_address: per_address_max, .. } = self.0.limits;
         let mut open = self.open();
         let address_count = open.per_address.get(&address).copied().unwrap_or(0);
-        // At a limit, try to evict another connection. The new one is surplus only if that fails.
+        // At a limit, try to evict another connection. If that fails, the new one is surplus, and only gets a 503.
         let is_surplus = if address_count >= per_address_max {
             !open.close_one(Some(address), per_address_max)
         } else {
@@ -309,10 +312,10 @@ impl Open {
 
     /// Evicts the next connection on the `candidates` list, skipping any that has been active since it was listed.
     /// Returns `false` if the list runs out.
-    fn close_candidate(&mut self, only: Option<IpAddr>) -> bool {
+    fn close_candidate(&mut self, only_address: Option<IpAddr>) -> bool {
         while let Some((since, number)) = self.candidates.pop_front() {
             if let Some(connection) = self.connections.get(&number)
-                && only.is_none_or(|address| connection.address == address)
+                && only_address.is_none_or(|address| connection.address == address)
                 && connection.waiting_since() == Some(since)
             {
                 connection.close.cancel();
@@ -323,11 +326,14 @@ impl Open {
     }
 
     /// Returns the connections that have waited longest: unauthenticated ones if there are too many, and otherwise any.
-    fn find_candidates(&self, only: Option<IpAddr>, limit: usize) -> VecDeque<(Instant, u64)> {
-        let all = self.connections.values().filter(|c| only.is_none_or(|address| c.address == address));
-        let anonymous = all.clone().filter(|c| !c.is_authenticated.load(Ordering::Relaxed));
+    fn find_candidates(&self, only_address: Option<IpAddr>, limit: usize) -> VecDeque<(Instant, u64)> {
+        let all = self
+            .connections
+            .values()
+            .filter(|connection| only_address.is_none_or(|address| connection.address == address));
+        let anonymous = all.clone().filter(|connection| !connection.is_authenticated.load(Ordering::Relaxed));
         let is_flooded = anonymous.clone().count() > limit / UNAUTHENTICATED_DIVISOR;
-        let candidate = |c: &Arc<Connection>| Some((c.waiting_since()?, c.number));
+        let candidate = |connection: &Arc<Connection>| Some((connection.waiting_since()?, connection.number));
         let mut candidates = Vec::new();
         if is_flooded {
             candidates.extend(anonymous.filter_map(candidate));

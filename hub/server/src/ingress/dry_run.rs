@@ -29,6 +29,7 @@ impl Blobs for DryRun<'_> {
         self.blobs.bytes(digest)
     }
 
+    /// Reads from the first bytes that `put` has kept of a blob, or else from the underlying blobs.
     fn read(&self, digest: &Digest, first: u64, buffer: &mut [u8]) -> Result<(), Fault> {
         let written = self.written.borrow();
         match written.get(digest).and_then(|(_, head)| head.get(first as usize..)?.get(..buffer.len())) {
@@ -38,6 +39,7 @@ impl Blobs for DryRun<'_> {
         Ok(())
     }
 
+    /// Passes a blob on, and remembers its size and its first `HEAD_BYTES_MAX` bytes for later reads.
     fn put(&self, parts: &mut dyn Iterator<Item = Result<Vec<u8>, Fault>>) -> Result<(Digest, u64), Fault> {
         let mut head = Vec::new();
         let (digest, bytes) = self.blobs.put(&mut parts.inspect(|part| {

@@ -38,8 +38,8 @@ pub struct RestLimits {
 }
 
 impl RestLimits {
-    /// By default, connections use at most half the file descriptors, leaving the rest for the log, blobs and peer
-    /// links.
+    /// Fills in the limits that `config` omits. By default, connections use at most half the file descriptors, leaving
+    /// the rest for the log, blobs and peer links.
     pub fn of(config: &LimitsConfig, descriptors: u64) -> RestLimits {
         let default = u32::try_from(descriptors / 2).unwrap_or(u32::MAX).clamp(1, CONNECTIONS_MAX);
         let connections = config.connections.map_or(default, NonZeroU32::get);

@@ -33,17 +33,19 @@ impl LongPoll {
     /// # Errors
     /// 400 for a malformed parameter.
     pub fn parse(request: &ApiRequest) -> Result<Option<LongPoll>, ApiError> {
+        // Either a duration with a unit, or a bare number of seconds.
         let wait = request.parse_parameter("wait", |t| text::duration(t).or_else(|e| seconds(t).ok_or(e)))?;
         let preferences = request.headers.get_all("prefer").iter().filter_map(|v| v.to_str().ok());
-        let preferred = preferences.flat_map(|v| v.split([',', ';'])).find_map(|p| p.trim().strip_prefix("wait="));
-        let preferred = preferred.and_then(seconds);
+        let preferred_wait = preferences.flat_map(|v| v.split([',', ';'])).find_map(|p| p.trim().strip_prefix("wait="));
+        let preferred_wait = preferred_wait.and_then(seconds);
         let since = request.parse_parameter("since", str::parse::<u64>)?;
         let since = match request.parameter("until") {
             None => since,
+            // Waiting for the job's end overrides waiting for any change after `since`.
             Some("terminal") => None,
             Some(_) => return Err(Problem::bad_parameter("until", "expected `terminal`").into()),
         };
-        let Some(timeout) = wait.or(preferred) else { return Ok(None) };
+        let Some(timeout) = wait.or(preferred_wait) else { return Ok(None) };
         Ok(Some(LongPoll { timeout: timeout.min(TIMEOUT_MAX), since }))
     }
 
@@ -62,8 +64,9 @@ impl LongPoll {
             if request.hub().read(&mut done) {
                 return true;
             }
+            // The longer the poll has lasted, the less often it checks the state.
             let pause = (started.elapsed() / PAUSE_DIVISOR).min(PAUSE_MAX);
-            // The timer rounds up to whole milliseconds.
+            // Skip a pause below one millisecond, which the timer would round up.
             if pause.as_millis() > 0 {
                 tokio::time::sleep(pause).await;
             }

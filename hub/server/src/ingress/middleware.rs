@@ -54,6 +54,7 @@ impl RequestKind {
         let mut parameters = uri.query().unwrap_or_default().split('&');
         // Backups, the files of tasks and blobs are all transfers. So is `/files`, to which the dashboard uploads.
         let is_backup = uri.path().starts_with("/v1/backup");
+        // A task's files are under `/v1/jobs/JOB/tasks/TASK/files`.
         let is_task_file = uri.path().starts_with("/v1/jobs/")
             && (uri.path().split('/').nth(6) == Some("files") || uri.path().contains("/inputs/"));
         if is_backup
@@ -160,7 +161,7 @@ impl Caller {
 #[derive(Clone, Copy)]
 pub struct Authenticated;
 
-/// Wraps every request.
+/// Wraps every request: admits it, runs it with a deadline, completes the response's headers, and records it.
 pub async fn handle(State(rest): State<RestState>, mut request: Request, next: Next) -> Response {
     let started = Instant::now();
     let connection = request.extensions_mut().remove::<Arc<Connection>>();
@@ -179,6 +180,7 @@ pub async fn handle(State(rest): State<RestState>, mut request: Request, next: N
     request.extensions_mut().insert(Deadline(deadline));
     let browser_headers = if is_from_browser(&request) { Some(request.headers().clone()) } else { None };
     let wants_nodes = request.headers().contains_key(response::NODES);
+
     let (client, admitted) = match client_version::check(request.headers(), &rest) {
         Ok(client) => (client, admit(&rest, request.uri(), kind, is_surplus)),
         Err(problem) => (None, Err(ApiError::from(problem))),
@@ -195,6 +197,7 @@ pub async fn handle(State(rest): State<RestState>, mut request: Request, next: N
             response
         }
     };
+
     if let Some(client) = client
         && let Some(problem) = response.extensions_mut().get_mut::<Problem>()
     {
@@ -202,6 +205,7 @@ pub async fn handle(State(rest): State<RestState>, mut request: Request, next: N
     }
     let caller = caller.state();
     let code = response.extensions().get::<Problem>().map(|p| p.code);
+    // Delay the response, to slow down a client that retries at once.
     if code == Some(Code::RateLimited) {
         tokio::time::sleep(RATE_LIMITED_DELAY).await;
     }
@@ -234,7 +238,7 @@ pub async fn handle(State(rest): State<RestState>, mut request: Request, next: N
     response.map(|body| Body::new(TrackedBody::new(body, busy)))
 }
 
-/// Sheds load before any of the request body is read.
+/// Sheds load before any of the request body is read. `is_surplus` says that the connection is over the node's limit.
 fn admit(rest: &RestState, uri: &Uri, kind: RequestKind, is_surplus: bool) -> Result<OwnedSemaphorePermit, ApiError> {
     if is_surplus {
         return Err(Problem::new(Code::Overloaded, "this node has reached its connection limit; try again").into());
@@ -325,6 +329,7 @@ fn framework_problem(response: &Response, method: &Method, path: &str) -> Option
         return None;
     }
     let content_type = response.headers().get(header::CONTENT_TYPE).and_then(|v| v.to_str().ok()).unwrap_or_default();
+    // These content types mean that one of our handlers wrote the body, so leave it as it is.
     if ["application/json", "application/octet-stream", "text/html"]
         .iter()
         .any(|handler_type| content_type.starts_with(handler_type))
@@ -380,6 +385,7 @@ fn record(rest: &RestState, record: AuditRecord<'_>, response: &Response) {
     let status = response.status().as_u16();
     let took = record.started.elapsed();
     let content_type = response.headers().get(header::CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
+    // A request that waits on purpose or transfers a file would distort the latency metric.
     let has_waited = record.kind != RequestKind::Short
         || record.code == Some(Code::RateLimited)
         || content_type.starts_with(b"text/event-stream");
@@ -394,7 +400,7 @@ fn record(rest: &RestState, record: AuditRecord<'_>, response: &Response) {
     let method = truncated(record.method.as_str());
     let path = record.path;
     match record.code {
-        // Anyone can trigger these lines, so they are rate-limited to keep them from filling the disk.
+        // Anyone can send requests without a key. Skip their lines beyond a rate limit, or they could fill the disk.
         _ if record.key.is_none() && rest.unauthenticated_audit.check().is_err() => {}
         Some(code @ (Code::Unauthenticated | Code::Forbidden)) => {
             tracing::warn!(target: "audit", request_id = id, method, path, status, key, code = code.name(), ms, "access denied");

@@ -130,7 +130,8 @@ async fn serve_router(
 /// Combines the API, the agents' tunnel and the dashboard behind the middleware and compression.
 fn router(routes: Router<RestState>, state: RestState) -> Router {
     let may_compress = |_: StatusCode, _: Version, headers: &HeaderMap, extensions: &Extensions| {
-        // Blobs are sent as they are, so that their length, ranges and digest apply.
+        // Compress only for authenticated callers. Blobs, which have a `repr-digest`, are sent as they are, so that
+        // their length, ranges and digest apply.
         extensions.get::<middleware::Authenticated>().is_some() && !headers.contains_key("repr-digest")
     };
     let compressible = SizeAbove::new(COMPRESS_BYTES_MIN)

@@ -42,19 +42,20 @@ impl PageRequest {
             Some(_) => return Err(Problem::bad_parameter("order", "expected `asc` or `desc`").into()),
         };
         let project = request.requested_project()?.or(request.key_project);
-        let mut list = format!("{} {descending} {project:?}", request.path);
+        // A page token is valid only for the same path, order, project and filters.
+        let mut list_identity = format!("{} {descending} {project:?}", request.path);
         for name in filters {
-            list.push_str(&format!("&{name}={:?}", request.parameter(name)));
+            list_identity.push_str(&format!("&{name}={:?}", request.parameter(name)));
         }
         for (label, value) in request.parameters_with_prefix("label.") {
-            list.push_str(&format!("&label.{label}={value:?}"));
+            list_identity.push_str(&format!("&label.{label}={value:?}"));
         }
-        let (after, moment) = match request.parse_parameter("page_token", |token| read_token(&list, token))? {
+        let (after, moment) = match request.parse_parameter("page_token", |token| read_token(&list_identity, token))? {
             Some((after, moment)) => (Some(after), moment),
             None => (None, None),
         };
         let limit = limit.unwrap_or(page::LIMIT_DEFAULT);
-        Ok(PageRequest { limit, after, descending, moment, list })
+        Ok(PageRequest { limit, after, descending, moment, list: list_identity })
     }
 
     /// Builds a page from keyed `items`, which must be in list order and start after the cursor.

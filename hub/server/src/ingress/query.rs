@@ -33,11 +33,13 @@ impl Operations {
     /// Indexes the operations in an OpenAPI document.
     pub fn of(description: &Value) -> Operations {
         let paths = description["paths"].as_object().into_iter().flatten();
-        let operations = |item: &Value| {
+        let operations_by_method = |item: &Value| {
             let operations = item.as_object().into_iter().flatten();
-            operations.filter_map(|(name, it)| Some((name.to_uppercase().parse().ok()?, operation(it)))).collect()
+            operations
+                .filter_map(|(method, described)| Some((method.to_uppercase().parse().ok()?, operation(described))))
+                .collect()
         };
-        Operations(paths.map(|(path, item)| (path.clone(), operations(item))).collect())
+        Operations(paths.map(|(path, item)| (path.clone(), operations_by_method(item))).collect())
     }
 
     /// Returns the operation that a request targets, or `None` if it is undocumented.
@@ -54,6 +56,7 @@ fn operation(described: &Value) -> Operation {
     let all_parameters = described["parameters"].as_array().into_iter().flatten();
     let parameters = all_parameters.filter(|parameter| parameter["in"] == "query").filter_map(|parameter| {
         let schema = parameter["schema"].as_object()?;
+        // Free text is a string whose schema has no other constraint.
         let is_text = schema.get("type").is_some_and(|kind| kind == "string") && schema.len() == 1;
         Some(Parameter { name: parameter["name"].as_str()?.into(), is_text })
     });
@@ -80,7 +83,7 @@ pub fn read(uri: &Uri, operation: Option<&Operation>) -> Result<Vec<(String, Str
     let Some(operation) = operation else { return Ok(pairs) };
     // `label.NAME` in the OpenAPI document matches any label name.
     let matches_name = |declared: &str, name: &str| {
-        declared == name || declared.strip_suffix("NAME").is_some_and(|s| name.starts_with(s))
+        declared == name || declared.strip_suffix("NAME").is_some_and(|prefix| name.starts_with(prefix))
     };
     let declared_names: Vec<&str> =
         operation.parameters.iter().map(|parameter| &*parameter.name).chain(COMMON).collect();

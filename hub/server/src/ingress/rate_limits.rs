@@ -53,10 +53,10 @@ impl RateLimits {
         }
     }
 
-    /// Counts a poll that is about to be recorded, by its size in whole KiB.
+    /// Counts a pool's poll against its provider's limit before it is recorded, by its size in whole KiB.
     ///
     /// # Errors
-    /// 429 if its provider's limit is exceeded.
+    /// 429 if that limit is exceeded.
     pub fn count_poll(&self, poll: &PoolPolled) -> Result<(), ApiError> {
         let kib = NonZeroU32::new(codec::encoded_len(poll).div_ceil(1024) as u32).expect("a poll is not empty");
         if matches!(self.polls.check_key_n(&poll.provider, kib), Ok(Ok(_))) {
@@ -80,6 +80,7 @@ impl RateLimits {
         user: Option<UserId>,
         project: Option<ProjectId>,
     ) -> (Remaining, Result<(), ApiError>) {
+        // A quota is the number of requests that were left before this one, so 0 means that the limit is exceeded.
         let key_quota = take_quota(&self.keys, &key);
         // A request that exceeds one limit does not count against the wider ones.
         if key_quota > 0
@@ -92,7 +93,7 @@ impl RateLimits {
             let remaining = Remaining { limits: self.limits, key: key_quota - 1, project: Some(0) };
             return (remaining, Err(Problem::new(Code::RateLimited, detail).into()));
         }
-        // If the key is over its limit, the project is not charged. A quota of 1 then reports nothing remaining.
+        // If the key is over its limit, the project is not charged. The stand-in quota of 1 is reported as 0 remaining.
         let project_quota = project.map(|project| if key_quota > 0 { take_quota(&self.projects, &project) } else { 1 });
         let remaining = Remaining {
             limits: self.limits,
@@ -123,6 +124,7 @@ impl Remaining {
         let Remaining { limits, key, project } = self;
         let per_key = limits.requests_per_key;
         let per_project = limits.requests_per_project;
+        // `q` is the quota per window of `w` seconds, and `r` is what remains of it for the next `t` seconds.
         let mut policy = format!("\"key\";q={per_key};w=1");
         let mut left = format!("\"key\";r={key};t=1");
         if let Some(project) = project {

@@ -41,6 +41,7 @@ impl ReadAhead {
             out.put_slice(&self.unread[..count]);
             self.unread.advance(count);
         }
+        // A read that has filled `out` has probably left more data behind.
         self.expects_more = out.remaining() == 0;
         Poll::Ready(Ok(()))
     }

@@ -81,6 +81,7 @@ impl FromRequestParts<RestState> for ApiRequest {
         let role = rest.hub.read(|world| world.tenants.users().role_of(&key));
         let access = Access::of(&key, role);
         let tenant = key.tenant();
+
         let (remaining, rate_check) = rest.rate_limits.count(presented.id, key.user, key_project);
         if let Some(caller) = parts.extensions.get::<Caller>() {
             caller.set_key(presented.id);
@@ -92,6 +93,7 @@ impl FromRequestParts<RestState> for ApiRequest {
         if rest.is_export && !matches!(parts.method, Method::GET | Method::HEAD) {
             return Err(Problem::new(Code::MethodNotAllowed, "this is an exported log, which is read-only").into());
         }
+
         let operation = rest.operations.find(parts);
         let segments = RawPathParams::from_request_parts(parts, rest).await;
         let target = segments.iter().flatten().find(|(name, _)| *name == "id").map(|(_, id)| id.to_owned());
@@ -339,7 +341,7 @@ impl ApiRequest {
         let Some(value) = self.headers.get(response::MIN_INDEX) else { return Ok(()) };
         let index = value.to_str().ok().and_then(|t| t.parse().ok()).map(EventIndex);
         let index = index.ok_or_else(|| Problem::bad_parameter("Forge-Min-Index", "expected an event index"))?;
-        // Waiting requests must not crowd out other requests.
+        // A request that has to wait needs a permit, so that such requests cannot crowd out others.
         let busy =
             |_| Problem::new(Code::Overloaded, "too many requests are waiting for this node to catch up; try again");
         let _waiting =
@@ -423,9 +425,9 @@ impl ApiRequest {
         let project = self.requested_project()?.or(self.key_project).map_or_else(|| "-".into(), |p| p.to_string());
         let idempotency = self.idempotency()?;
         // The log stores a hash of the request. Salt it, so that nobody can test guesses at the secret `env` values.
-        let has_values = body["spec"]["env"].as_object().is_some_and(|env| !env.is_empty());
-        let project = if has_values { format!("{project} {}", self.salt()) } else { project };
-        let request = fingerprint::request(self.method.as_str(), &self.path, &project, body);
+        let has_env_values = body["spec"]["env"].as_object().is_some_and(|env| !env.is_empty());
+        let salted_project = if has_env_values { format!("{project} {}", self.salt()) } else { project };
+        let request = fingerprint::request(self.method.as_str(), &self.path, &salted_project, body);
         Ok(RequestOrigin { key: Some(self.key), idempotency, request: Some(request) })
     }
 

@@ -218,11 +218,11 @@ pub fn range_not_satisfiable(length: u64) -> Response {
 /// `length`.
 pub fn parse_range(text: &str, length: u64) -> Option<(u64, u64)> {
     let (first, last) = text.strip_prefix("bytes=")?.split_once('-')?;
-    let end = length.checked_sub(1)?;
+    let last_byte = length.checked_sub(1)?;
     let (first, last) = match (first.trim(), last.trim()) {
-        ("", count) => (length.saturating_sub(count.parse().ok().filter(|n: &u64| *n > 0)?), end),
-        (first, "") => (first.parse().ok()?, end),
-        (first, last) => (first.parse().ok()?, last.parse::<u64>().ok()?.min(end)),
+        ("", count) => (length.saturating_sub(count.parse().ok().filter(|n: &u64| *n > 0)?), last_byte),
+        (first, "") => (first.parse().ok()?, last_byte),
+        (first, last) => (first.parse().ok()?, last.parse::<u64>().ok()?.min(last_byte)),
     };
     if first <= last { Some((first, last)) } else { None }
 }

@@ -43,15 +43,16 @@ pub(crate) fn openapi_schema(body: &Type, description: &str) -> RefOr<Schema> {
     let mut schema = body.schema();
     let mut object = Object::with_type(SchemaType::AnyValue);
     object.description = Some(description.into());
-    let mut nested = "anyOf";
+    let mut subschemas_keyword = "anyOf";
     if matches!(body, Type::Object(_)) {
+        // The default type is `object`.
         object.schema_type = SchemaType::default();
         object.required = serde_json::from_value(schema["required"].take()).unwrap_or_default();
         object.additional_properties = Some(Box::new(AdditionalProperties::FreeForm(false)));
-        nested = "properties";
+        subschemas_keyword = "properties";
     }
-    // utoipa cannot deserialize these schemas, but it serializes extensions verbatim.
-    object.extensions = Some([(nested, schema[nested].take())].into_iter().collect());
+    // utoipa cannot deserialize the nested schemas. Attach them as an extension, which it serializes verbatim.
+    object.extensions = Some([(subschemas_keyword, schema[subschemas_keyword].take())].into_iter().collect());
     RefOr::T(Schema::Object(object))
 }
 

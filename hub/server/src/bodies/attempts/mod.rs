@@ -81,6 +81,7 @@ impl AttemptHistory {
             // The shards of the first stage wait for agents only once the job has been admitted.
             Event::JobAdmitted(_) => self.stages.iter_mut().for_each(|(_, queued_at)| *queued_at = at),
             Event::ShardAssigned(e) => self.assign(index, at, e),
+            // Only the results of tasks are kept, and only if they have failed none of the hub's checks.
             Event::ResultReceived(e) if self.tasks.is_some() && e.checks.bits == 0 => self.receive(e),
             Event::ResultAccepted(e) => self.accept(at, e),
             Event::ResultRejected(e) if e.code == ResultRejection::BadResult => {
@@ -132,6 +133,7 @@ impl AttemptHistory {
             let stage = self.stages.iter().find(|(run, _)| (run.first..=run.last).contains(&shard));
             let queued_at = self.requeued.get(&shard).or(stage.map(|(_, at)| at));
             let lease = self.leases.entry((shard, e.attempt)).or_insert(Lease {
+                // Leases that ended before the task started do not count as attempts.
                 number: e.attempt.saturating_sub(self.unstarted.get(&shard).copied().unwrap_or(0)),
                 role: e.role,
                 agent: e.agent,
@@ -176,15 +178,16 @@ impl AttemptHistory {
             let Some((adapter, result)) = self.tasks.zip(lease.undecided.take()) else { continue };
             // One lease can cover a batch of tasks, and only its result says which of them have run. Record a separate
             // attempt for each task that has.
-            let batch = lease.clone();
-            let mut tasks = (first..=self.shards.last).take(batch.batch_size as usize);
+            let batch_lease = lease.clone();
+            let mut tasks = (first..=self.shards.last).take(batch_lease.batch_size as usize);
             for outcome in adapter.outcomes(&result) {
-                let mut lease = Lease { has_logs: has_logs(&outcome.result), ..batch.clone() };
+                let mut lease = Lease { has_logs: has_logs(&outcome.result), ..batch_lease.clone() };
                 if outcome.verdict != TaskVerdict::Succeeded {
                     lease.reason = Some(RequeueReason::TaskFailed);
                     lease.failure =
                         TaskResult::decode(&outcome.result).map(|result| TaskFailure::of_result(result).detail);
                 }
+                // An outcome applies to the next `count` tasks of the batch. Skip those before the history's range.
                 for task in tasks.by_ref().take(outcome.count as usize).filter(|task| *task >= self.shards.first) {
                     self.leases.insert((task, e.attempt), lease.clone());
                 }

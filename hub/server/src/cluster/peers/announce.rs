@@ -96,6 +96,7 @@ impl Peers {
             });
             nodes.remove(&this_node);
             let announcement = Announcement { run: self.run, addresses: addresses.clone(), head };
+            // Only the leader accepts an announcement, so a leader records its own addresses.
             let mut is_accepted = self.hub.is_leader() && record_addresses(&self.hub, this_node, &addresses).await;
             let ask = |node| request(&self.transport, node, PeerRequest::Announce(announcement.clone()));
             let mut responses: FuturesUnordered<_> = nodes.into_iter().map(ask).collect();
@@ -103,6 +104,7 @@ impl Peers {
                 match response {
                     Ok((PeerResponse::Announce(Verdict::Refused(refusal)), _)) => return refusal,
                     Ok((PeerResponse::Announce(Verdict::Accepted), _)) => is_accepted = true,
+                    // Followers and unreachable nodes decide nothing.
                     _ => {}
                 }
             }
@@ -167,11 +169,12 @@ impl Peers {
 async fn has_batch(hub: &Hub, head: Head) -> Option<bool> {
     hub.barrier().await.ok()?;
     let own_head = hub.read(|world| world.head);
+    // An empty log always matches. One that is at least as long as this node's must end at the same head.
     if head.events == 0 || head.events >= own_head.events {
         return Some(head.events == 0 || head == own_head);
     }
     let read = hub.log().read_frames(EventIndex(head.events)).next().await;
-    Some(read.and_then(Result::ok).is_none_or(|read| read.head == head))
+    Some(read.and_then(Result::ok).is_none_or(|batch| batch.head == head))
 }
 
 /// On the leader, records a node's addresses if they have changed. Returns whether the state now has them.

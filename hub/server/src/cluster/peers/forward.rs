@@ -31,6 +31,7 @@ pub fn forwarder(
 
 /// Forwards queued commands, opening a new link whenever the last one has failed or the leader has changed.
 async fn run(transport: Arc<dyn Transport>, mut role: watch::Receiver<Role>, mut forwards: mpsc::Receiver<Forward>) {
+    // A command for a new leader ends the exchange with the old one, and is the first to be sent on the next link.
     let mut carried_over = None;
     loop {
         let Some(forward) = (match carried_over.take() {
@@ -59,8 +60,8 @@ async fn run(transport: Arc<dyn Transport>, mut role: watch::Receiver<Role>, mut
 /// Routes the responses in a frame to their callers. Returns `None` if the frame is malformed.
 fn deliver(frame: Bytes, waiting: &mut Waiting) -> Option<()> {
     for NumberedResponse { number, response } in items::<NumberedResponse>(&frame).ok()? {
-        if let Some(waiting) = waiting.remove(&number) {
-            let _ = waiting.send(response);
+        if let Some(caller) = waiting.remove(&number) {
+            let _ = caller.send(response);
         }
     }
     Some(())
@@ -75,6 +76,7 @@ async fn drain_responses(sender: Box<dyn FrameSender>, mut receiver: Box<dyn Fra
         Some(())
     };
     let _ = tokio::time::timeout(DRAIN_TIMEOUT, responses).await;
+    // The sending half was kept only so that the link would stay open until now.
     drop(sender);
 }
 
@@ -96,13 +98,15 @@ async fn exchange(
     let (mut sender, mut receiver) = link.split();
     let mut waiting = Waiting::new();
     let mut number = 0;
-    let mut pending = Some(first);
+    let mut next_to_send = Some(first);
     loop {
+        // Pack the commands that are ready into one frame.
         let mut frame = Vec::new();
-        let mut count = 0;
-        while let Some(forward) = pending.take() {
+        let mut commands_in_frame = 0;
+        while let Some(forward) = next_to_send.take() {
             if forward.to != to {
-                // Flush the commands already in the frame first.
+                // The leader has changed. Send the old one what is already in the frame, and collect its responses in
+                // the background.
                 if frame.is_empty() || send(&mut *sender, frame).await.is_ok() {
                     tokio::spawn(drain_responses(sender, receiver, waiting));
                 }
@@ -117,22 +121,24 @@ async fn exchange(
                 }
                 Err(_) => drop(forward.response.send(Err(CommandError::Internal))),
             }
-            count += 1;
-            let has_room = count < FRAME_COMMANDS_MAX && frame.len() < FRAME_BYTES && waiting.len() < FORWARDED_MAX;
-            pending = if has_room { forwards.try_recv().ok() } else { None };
+            commands_in_frame += 1;
+            let has_room =
+                commands_in_frame < FRAME_COMMANDS_MAX && frame.len() < FRAME_BYTES && waiting.len() < FORWARDED_MAX;
+            next_to_send = if has_room { forwards.try_recv().ok() } else { None };
         }
         if !frame.is_empty() && send(&mut *sender, frame).await.is_err() {
-            // Dropping the senders fails all pending commands with `Unknown`.
+            // Dropping `waiting` fails all unanswered commands with `Unknown`.
             return None;
         }
         tokio::select! { biased;
             frame = receiver.recv() => deliver(frame.ok()??, &mut waiting)?,
             forward = forwards.recv(), if waiting.len() < FORWARDED_MAX => match forward {
-                Some(forward) => pending = Some(forward),
+                Some(forward) => next_to_send = Some(forward),
                 None if waiting.is_empty() => return None,
+                // No more commands will come, but responses are still outstanding.
                 None => {}
             },
-            // Dropping the senders fails all pending commands with `Unknown`.
+            // Dropping `waiting` fails all unanswered commands with `Unknown`.
             () = &mut deposed => return None,
         }
     }

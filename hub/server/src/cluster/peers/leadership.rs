@@ -17,13 +17,13 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
 const HANDOVER_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Peers {
-    /// Passes leadership on before a shutdown. Returns once the cluster no longer needs this node, or has no other.
-    ///
-    /// A transfer is only a request. The successor ignores it if it has not stored the whole log yet, and can lose the
-    /// election, so this checks the outcome and tries again.
+    /// Passes leadership on before a shutdown. Returns once the cluster no longer needs this node, or no other node can
+    /// take over.
     pub async fn hand_over(&self) {
         let log = self.hub.log();
         let this_node = self.hub.node();
+        // A transfer is only a request. The successor ignores it if it has not stored the whole log yet, and can lose
+        // the election, so check the outcome and try again.
         let handover = async {
             let mut unreachable = Vec::new();
             loop {

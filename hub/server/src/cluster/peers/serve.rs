@@ -13,13 +13,13 @@ use tokio::sync::mpsc;
 /// Timeout for a link's opening frame.
 const FIRST_FRAME_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Serves one link until it closes.
+/// Serves one link until it closes. Its first frame says what the link is for.
 pub async fn serve(peers: Peers, from: NodeId, mut link: Link) {
     let Ok(Ok(Some(first))) = tokio::time::timeout(FIRST_FRAME_TIMEOUT, link.recv()).await else { return };
     match &*first {
         COMMANDS => commands(peers.hub, link).await,
         REQUEST => request::serve(&peers, from, link).await,
-        // The other node reports a broken link.
+        // Ignore a broken link here, because the node that asked for the check reports it.
         UPGRADE_CHECK => drop(upgrade_check::serve(&peers, link).await),
         _ => {}
     }

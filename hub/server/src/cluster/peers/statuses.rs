@@ -110,12 +110,15 @@ impl Peers {
     pub async fn poll_nodes(&self) {
         loop {
             self.refresh().await;
-            // Correct this node's clock from the voters' reports, and then choose the next pause. Poll faster while any
-            // member has yet to confirm its files, because a promotion or a removal may be waiting for that.
+
+            // Correct this node's clock from the voters' reports.
             let status = self.hub.log().status();
             let voters = status.members.iter().filter(|member| member.voter);
             let ahead_ms = voters.filter_map(|voter| Some(self.statuses.of(voter.node)?.clock_ahead_ms));
             self.hub.clock().follow_majority(ahead_ms.collect());
+
+            // Poll faster while this node is alone or any member has yet to confirm its files, because a promotion or a
+            // removal may be waiting for that.
             let is_complete = |node| self.blob_health(node).is_some_and(|health| health.is_complete(&status));
             let is_steady = status.members.len() > 1 && status.members.iter().all(|member| is_complete(member.node));
             sleep(if is_steady { POLL_INTERVAL } else { POLL_INTERVAL / 5 }).await;
@@ -236,6 +239,7 @@ async fn poll_leader(hub: &Hub, statuses: &PeerStatuses) {
             && !statuses.is_stopped(hub.node())
             && hub.log().superseded_by().is_none()
         {
+            // Warn once per outage, but not while this node is starting, stopping or superseded.
             lost_at = Some(Instant::now());
             warn!(
                 last = %name(last_leader),

@@ -45,7 +45,8 @@ enum StateCopy {
 }
 
 impl Participant {
-    /// Runs the first round with a node, which may be this one.
+    /// Runs the first round of an upgrade check: `node`, which may be this one, copies its state and reports its
+    /// versions.
     pub async fn ask(peers: &Peers, node: NodeId) -> Result<Participant, String> {
         if node == peers.hub.node() {
             let state = Box::new(peers.hub.read(World::clone));
@@ -57,7 +58,7 @@ impl Participant {
         Ok(Participant { node, offer: offer?, state: StateCopy::Remote(link) })
     }
 
-    /// Runs the second round, on the state after event `last`.
+    /// Runs the second round of an upgrade check: the node's installed program imports the state as of event `last`.
     pub async fn trial(self, peers: &Peers, last: EventIndex) -> Result<Trial, String> {
         match self.state {
             StateCopy::Local(state) => trial(peers, state, last).await,

@@ -42,6 +42,7 @@ impl<C: Connection> Session<'_, C> {
                 self.streams.insert(lease, Stream { send, since });
                 self.push(streams::read::<C>(lease, recv));
             }
+            // The stream has failed. If the connection is lost, the control stream will report that.
             Some(Err(_)) => {}
             incomplete => {
                 let sent_bytes = incomplete.map_or(0, |written| written.unwrap_or(0));
@@ -56,6 +57,7 @@ impl<C: Connection> Session<'_, C> {
         frame::append(message, &mut self.frame_buffer);
         match send.write(&self.frame_buffer).now_or_never() {
             Some(Ok(count)) if count == self.frame_buffer.len() => send.finish(),
+            // The stream has failed, so there is nobody left to tell.
             Some(Err(_)) => {}
             incomplete => {
                 let sent_bytes = incomplete.map_or(0, |written| written.unwrap_or(0));
@@ -114,6 +116,7 @@ impl<C: Connection> Session<'_, C> {
         }
     }
 
+    /// Handles what the agent has sent on an attempt's stream: a result, a failure or nothing.
     fn handle_response(&mut self, lease: LeaseId, bytes: &[u8]) {
         match decode_response(bytes) {
             Ok(Some(AgentToHub::Result { digest, bytes })) => self.handle_result(lease, digest, bytes),
@@ -138,6 +141,9 @@ impl<C: Connection> Session<'_, C> {
             Ok(checks) => checks,
             Err(code) => return self.fail(lease, code),
         };
+
+        // The checks are final if one has failed (a bit is set), or if the blobs can be checked at once. `None` means
+        // that any blobs still have to be read.
         let final_checks =
             if checks.bits == 0 { self.jobs.check_task_blobs(self.hub, lease, &bytes) } else { Some(checks) };
         let checks = final_checks.unwrap_or(checks);

@@ -15,10 +15,12 @@ impl<C: Connection> Session<'_, C> {
         if blobs.len() + outputs.len() > CACHED_BLOBS_MAX {
             return self.protocol_error("too many cached blobs in one message");
         }
+        // `cached_at` is the earliest time at which the next request is accepted.
         if Instant::now() < self.cached_at {
             return;
         }
         self.cached_at = Instant::now() + Duration::from_millis(CACHED_INTERVAL_MS_MIN);
+        // Narrow both lists to what the hub has deleted. Without a valid grant, everything listed is evicted.
         if let Some(project) = self.dispatcher.blobs.project_granted(&write_query, self.agent) {
             // Report only on the blobs of finished jobs. An agent that could find out which blobs an unfinished job has
             // written could tell whether its own shard is a spot check.

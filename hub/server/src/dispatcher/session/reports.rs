@@ -48,15 +48,17 @@ impl<C: Connection> Session<'_, C> {
         shards.sort_unstable();
         shards.dedup_by_key(|(lease, _)| *lease);
         self.record_progress(&shards);
+        // An honest agent sends at most one sample and one status per shard.
         samples.truncate(shards.len());
         samples.retain(|sample| self.machine.holds(sample.lease));
         self.hub.progress().merge_samples(samples, SampleSource::Agent);
 
-        let extrapolated =
+        // The log's time advances only with events, so also extrapolate it from the previous report.
+        let extrapolated_log_time =
             self.last_report.map(|last| last.log_time.after(DurationMs((arrived - last.arrived).as_millis() as u64)));
         let is_running = |lease: &LeaseId| shards.binary_search_by_key(lease, |(lease, _)| *lease).is_ok();
         let (log_time, renewal) = self.hub.read(|world| {
-            let elapsed = world.elapsed().max(extrapolated.unwrap_or_default());
+            let elapsed = world.elapsed().max(extrapolated_log_time.unwrap_or_default());
             let at = world.clocks().date_of(elapsed);
             (elapsed, world.scheduler.renewal((self.agent, self.epoch), is_running, &world.cluster, at))
         });
@@ -64,6 +66,7 @@ impl<C: Connection> Session<'_, C> {
         if let Some(renewal) = renewal {
             self.record(renewal.into());
         }
+
         attempts.truncate(shards.len());
         self.hub.read(|world| attempts.retain(|status| world.is_news(self.agent, status)));
         attempts.truncate(LISTED_ATTEMPTS_MAX);
@@ -119,6 +122,7 @@ impl<C: Connection> Session<'_, C> {
     pub(super) fn handle_salvaged(&mut self, lease @ LeaseId { job, shard, attempt }: LeaseId, bytes: Vec<u8>) {
         let agent = self.agent;
         let dispatcher = self.dispatcher.clone();
+        // The lease must have ended, but so recently that the agent may still upload for it.
         if bytes.len() > SALVAGED_BYTES_MAX
             || self.machine.holds(lease)
             || self.hub.read(|world| world.upload_grant(agent, lease)).is_none()

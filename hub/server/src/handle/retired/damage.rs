@@ -84,19 +84,20 @@ impl RetiredJobs {
         let (Some(from), Some(to)) = (&new.0.path, &self.0.path) else { return Err(ErrorKind::Unsupported.into()) };
         new.write_durably()?;
         let _writing = lock(&self.0.writing);
-        let position = lock(&new.0.queue).position;
-        if position.head.events < lock(&self.0.queue).dropped_upto {
+        let new_position = lock(&new.0.queue).position;
+        if new_position.head.events < lock(&self.0.queue).dropped_upto {
             return Err(io::Error::other("the replacement is out of date"));
         }
         // Write the queued changes to the new database before the swap. A concurrent query may have just written them
         // to the old database, and will expect to find them in whichever one it reads.
         let queue = lock(&self.0.queue).clone();
-        if queue.position.head.events > position.head.events {
-            tables::write(&*new.database()?, queue.position, &queue.changes, false)?;
+        if queue.position.head.events > new_position.head.events {
+            let is_durable = false;
+            tables::write(&*new.database()?, queue.position, &queue.changes, is_durable)?;
         }
         std::fs::rename(from, to)?;
         *lock(&self.0.database) = lock(&new.0.database).take();
-        lock(&self.0.queue).advance(position);
+        lock(&self.0.queue).advance(new_position);
         self.set_condition(Condition::Intact);
         to.parent().map_or(Ok(()), forge_log::files::sync_folder)
     }

@@ -23,9 +23,11 @@ impl RetiredJobs {
         if !(stored.head.events..=queue.position.head.events).contains(&head.events) {
             return Ok(None);
         }
+        // Write only the queued changes up to `head`, and take a reader, which does not see later writes.
         queue.position.head = head;
         queue.changes.retain(|(events, _)| *events <= head.events);
-        self.change(|database| tables::write(database, queue.position, &queue.changes, true))?;
+        let is_durable = true;
+        self.change(|database| tables::write(database, queue.position, &queue.changes, is_durable))?;
         let reader = self.watched(|| self.reader())?;
         let jobs = self.clone();
         Ok(Some(Box::new(move |out| jobs.write_backup(&reader, out))))

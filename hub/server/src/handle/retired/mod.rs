@@ -144,6 +144,7 @@ fn builder() -> redb::Builder {
     builder
 }
 
+/// Converts a failure to open the database. A truncated file counts as corrupt, not as an I/O error.
 fn open_error(path: &Path, error: DatabaseError) -> io::Error {
     match error {
         DatabaseError::DatabaseAlreadyOpen => {
@@ -220,7 +221,7 @@ impl RetiredJobs {
             return Ok(database.clone());
         }
         let database = match &self.0.path {
-            // An empty database must not take the place of one that has disappeared.
+            // Use `open`, not `create`: an empty database must not take the place of one that has disappeared.
             Some(path) => builder().open(path).map_err(|error| open_error(path, error))?,
             None => builder().create_with_backend(InMemoryBackend::new()).map_err(io::Error::other)?,
         };
@@ -248,6 +249,7 @@ impl RetiredJobs {
             latest = match change {
                 RetiredChange::Add(record) => Some(Arc::unwrap_or_clone(record)),
                 RetiredChange::Relabel(change) => latest.map(|record| record.relabelled(&change)),
+                // The only other change that concerns the job is its removal.
                 _ => None,
             };
         }
@@ -267,11 +269,11 @@ impl RetiredJobs {
         digest: &Digest,
         mut is_wanted: impl FnMut(&TaskBlob) -> bool,
     ) -> io::Result<Option<TaskBlob>> {
-        let queued = |(_, change): &(u64, RetiredChange)| match change {
+        let added_blob = |(_, change): &(u64, RetiredChange)| match change {
             RetiredChange::AddBlob(blob) if blob.digest == *digest => Some(*blob),
             _ => None,
         };
-        let queued: Vec<TaskBlob> = lock(&self.0.queue).changes.iter().filter_map(queued).collect();
+        let queued: Vec<TaskBlob> = lock(&self.0.queue).changes.iter().filter_map(added_blob).collect();
         if let Some(blob) = queued.into_iter().find(&mut is_wanted) {
             return Ok(Some(blob));
         }
@@ -349,8 +351,10 @@ impl RetiredJobs {
                 self.rewind(Position { cluster, head: before })?;
             }
         }
+
         let mut queue = lock(&self.0.queue);
         let Position { cluster, head } = queue.position;
+        // `head` is where the projection ends. If that is within this batch, it must be exactly the batch's end.
         let ends_in_batch =
             head.events == world.head.events || (before.events + 1..world.head.events).contains(&head.events);
         let is_other_cluster = head.events > 0 && cluster != world.genesis;
@@ -416,8 +420,10 @@ impl RetiredJobs {
         self.write(false)
     }
 
-    /// Writes the queued changes. Unless the write `is_durable`, they stay queued, since an I/O error would undo it.
+    /// Writes the queued changes. After a write that is not durable they stay queued, because a later I/O error would
+    /// roll that write back.
     fn write(&self, is_durable: bool) -> io::Result<()> {
+        // A database without a path is in memory, where no write is rolled back.
         let is_durable = is_durable || self.0.path.is_none();
         let _writing = lock(&self.0.writing);
         let Queue { position, changes, .. } = lock(&self.0.queue).clone();
@@ -481,6 +487,7 @@ fn write_regularly(shared: &Weak<Shared>) {
         }
         for _ in 0..PURGES_MAX {
             match jobs.purge().inspect_err(|error| error!(%error, "failed to purge the rows of deleted jobs")) {
+                // There may be more to purge.
                 Ok(true) => std::thread::sleep(PURGE_PAUSE),
                 Ok(false) | Err(_) => break,
             }
@@ -489,6 +496,7 @@ fn write_regularly(shared: &Weak<Shared>) {
             continue;
         }
         let written = jobs.write_durably();
+        // Log only when writes start or stop failing.
         match &written {
             Err(error) if !is_failing => error!(%error, "failed to write retired jobs; keeping them in memory"),
             Ok(()) if is_failing => info!("writing retired jobs again"),

@@ -77,9 +77,10 @@ impl Reader {
         let table = self.transaction.open_table(BLOBS).map_err(failure)?;
         let digest = digest.0;
         let mut job = u64::MAX;
-        let mut records: Vec<TaskBlob> = Vec::new();
+        let mut unreturned_records: Vec<TaskBlob> = Vec::new();
         let mut next = move || -> io::Result<Option<TaskBlob>> {
-            if records.is_empty() {
+            if unreturned_records.is_empty() {
+                // Step back to the next older job that has the blob. Keys are ordered by digest, then by job.
                 let last = table.range((digest, 0, 0)..(digest, job, 0)).map_err(failure)?.next_back();
                 let Some(last) = last else { return Ok(None) };
                 let (key, _) = last.map_err(failure)?;
@@ -87,10 +88,10 @@ impl Reader {
                 // Read at most two records per job, because a million tasks may upload the same blob. The first two
                 // include the record of its use as an added task's input, if any, and the oldest upload by an agent.
                 for entry in table.range((digest, job, 0)..(digest, job + 1, 0)).map_err(failure)?.take(2) {
-                    records.push(decode(entry.map_err(failure)?.1.value())?);
+                    unreturned_records.push(decode(entry.map_err(failure)?.1.value())?);
                 }
             }
-            Ok(records.pop())
+            Ok(unreturned_records.pop())
         };
         Ok(std::iter::from_fn(move || next().transpose()))
     }
@@ -120,8 +121,8 @@ impl Reader {
         }
         let table = self.transaction.open_table(ROWS).map_err(failure)?;
         let stored = covering(&table, job, tasks.clone())?;
-        let key = |row: &TaskRow| row.task.into();
-        Ok(each_task(self.resolved(stored, tasks.clone(), key)?, tasks, key, descending))
+        let task_number = |row: &TaskRow| row.task.into();
+        Ok(each_task(self.resolved(stored, tasks.clone(), task_number)?, tasks, task_number, descending))
     }
 
     /// Returns a job's rows for a range of [`TaskRow::sequence`], in order of completion. A row that is added later has
@@ -158,6 +159,7 @@ impl Reader {
         let table = self.transaction.open_table(ROWS).map_err(failure)?;
         let resolve = move |row: TaskRow| -> io::Result<StoredRows> {
             let Some(origin) = row.origin else { return Ok(Box::new(std::iter::once(Ok(row)))) };
+            // Maps a bound of `wanted` to the earlier job's task number, clamped to the tasks that this row covers.
             let original_task =
                 |bound: u64| u64::from(origin.task) + bound.saturating_sub(key(&row)).min(row.batch.count());
             let originals = covering(&table, origin.job, original_task(wanted.start)..original_task(wanted.end))?;
@@ -201,7 +203,7 @@ impl Reader {
         Ok(None)
     }
 
-    /// Returns the classes that have jobs, of one project or of all.
+    /// Returns each combination of project, kind and state that has retired jobs, for one project or for all.
     ///
     /// # Errors
     /// If `jobs.redb` is unreadable or corrupt.
@@ -211,8 +213,8 @@ impl Reader {
         let entries = table.range((first, "", 0, 0)..(end, "", 0, 0)).map_err(failure)?;
         let classes = entries.map(|entry| {
             let (key, _) = entry.map_err(failure)?;
-            let (project, kind, state, _) = key.value();
-            let state = JobState::ALL.into_iter().find(|candidate| *candidate as u8 == state);
+            let (project, kind, state_number, _) = key.value();
+            let state = JobState::ALL.into_iter().find(|candidate| *candidate as u8 == state_number);
             let state = state.ok_or_else(|| corrupt("unknown job state"))?;
             Ok(Class { project: ProjectId(project), kind: kind.into(), state })
         });
@@ -265,6 +267,7 @@ impl Reader {
     /// # Errors
     /// If `jobs.redb` is unreadable or corrupt.
     pub fn totals(&self, world: &World, classes: Vec<Class>, ids: Range<u64>) -> io::Result<BTreeMap<Class, Totals>> {
+        // A job's ID is the index of its submission, so `world` knows no job beyond its last event.
         let ids = ids.start..ids.end.min(world.head.events + 1);
         let mut totals = BTreeMap::new();
         for class in classes {
@@ -333,6 +336,7 @@ impl Reader {
     ) -> io::Result<impl DoubleEndedIterator<Item = io::Result<Member>> + use<>> {
         let table = self.transaction.open_table(BY_GROUP).map_err(failure)?;
         let key = |id: u64| (project.0, group.owner.0, group.hash, id);
+        // The `max` turns a reversed range into an empty one.
         let entries = table.range(key(ids.start)..key(ids.end.max(ids.start))).map_err(failure)?;
         Ok(entries.map(|entry| decode(entry.map_err(failure)?.1.value())))
     }
@@ -402,6 +406,7 @@ pub fn merge(sequences: Vec<Ids<'_>>, descending: bool) -> impl Iterator<Item = 
         }
         let heads = sequences.iter_mut().filter_map(|ids| ids.peek()?.as_ref().ok().copied());
         let next = if descending { heads.max() } else { heads.min() }?;
+        // Advance every sequence that starts with this ID, which removes the duplicates.
         for ids in &mut sequences {
             ids.next_if(|id| id.as_ref().is_ok_and(|id| *id == next));
         }

@@ -135,6 +135,7 @@ pub async fn enrol(request: ApiRequest, body: Body) -> ApiResult {
     // If this node has not applied the committed event yet, build the response from the fact instead of the state.
     let mut enrolment =
         applied.unwrap_or_else(|| hub.read(|world| bodies::enrolment(id, &EnrolmentRecord::new(fact), world, now)));
+    // A replayed request gets no token: the log has only the original's digest, and the one made above is not valid.
     enrolment.token = if committed.replayed { None } else { Some(token.encode()) };
     Ok(request.created(&committed, None, &enrolment))
 }
@@ -142,6 +143,7 @@ pub async fn enrol(request: ApiRequest, body: Body) -> ApiResult {
 /// Creates an agent's token, which includes the address at which the caller reached the hub. Also returns the current
 /// time.
 pub fn new_agent_token(request: &ApiRequest) -> (Token, Timestamp) {
+    // With a lifetime of zero, the expiry time that comes back is the current time.
     let (mut token, now) = new_token(request.hub(), TokenKind::Agent, DurationMs(0));
     if let Some(origin) = &request.reached_at
         && !token.hubs.iter().any(|hub| origin.is_node(&hub.url))
@@ -156,7 +158,7 @@ pub fn new_agent_token(request: &ApiRequest) -> (Token, Timestamp) {
 
 /// Creates a token that carries the addresses of the cluster's nodes. Returns it with its expiry time.
 pub fn new_token(hub: &Hub, kind: TokenKind, ttl: DurationMs) -> (Token, Timestamp) {
-    let (hubs, at) = hub.read(|world| {
+    let (hubs, log_time) = hub.read(|world| {
         let members = world.cluster.members().map(|(_, node)| node).filter(|node| !node.addresses.peers.is_empty());
         let peers = members.map(|node| HubAddress {
             address: node.addresses.peers.clone(),
@@ -169,7 +171,7 @@ pub fn new_token(hub: &Hub, kind: TokenKind, ttl: DurationMs) -> (Token, Timesta
         }
     });
     let token = Token { kind, cluster: hub.cluster(), secret: Secret(hub.clock().random()), hubs };
-    (token, at.max(hub.clock().now()).after(ttl))
+    (token, log_time.max(hub.clock().now()).after(ttl))
 }
 
 /// Drains an agent.

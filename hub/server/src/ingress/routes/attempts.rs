@@ -14,7 +14,8 @@ const EVENTS_MAX: u64 = 4_000_000;
 /// Number of events scanned after a job finishes, because its leases can be revoked later.
 const AFTER_END_MAX: u64 = 100_000;
 
-/// Scans the log from a job's submission up to the index of `view`, which must be fixed and have the job.
+/// Reads the attempts of a job's `shards` from the log, up to the index of `view`. The view must have a fixed index and
+/// contain the job.
 ///
 /// # Errors
 /// If the caller cannot see the job, or if history cannot be read.
@@ -23,10 +24,13 @@ pub async fn read(request: &ApiRequest, view: &View, job: JobId, shards: Run) ->
     let (submitted, ended) =
         view.find(|world| request.job(world, &job.to_string()).map(|(_, job)| (job.submitted.clone(), job.ended)))?;
     let upto = view.index();
+    // Attempts can still change shortly after the job has ended, so read a little further.
     let end = ended.map_or(upto.0, |ended| upto.0.min(ended.0 + AFTER_END_MAX));
     let from = first_event(rest, job, end).max(rest.hub.horizon().0 + 1);
     let adapter = rest.hub.adapters().adapter(&submitted.kind, submitted.adapter_version);
-    let mut history = AttemptHistory::new(job, shards, adapter.and_then(|adapter| adapter.tasks()), from == job.0);
+    let starts_at_submission = from == job.0;
+    let mut history =
+        AttemptHistory::new(job, shards, adapter.and_then(|adapter| adapter.tasks()), starts_at_submission);
     let _permit = rest.permit_long_read(Some(submitted.project), request.user).await;
     let mut batches = rest.history.read(EventIndex(from - 1), Search::default().and([IndexKey::Job(job)]));
     while let Some(read) = batches.next().await {

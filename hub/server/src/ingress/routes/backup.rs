@@ -65,13 +65,13 @@ pub async fn stream(request: ApiRequest) -> ApiResult {
 pub async fn object(request: ApiRequest, Path(digest): Path<String>) -> ApiResult {
     let digest = digest_in(&digest)?;
     request.wait_for_consistency().await?;
-    let (bytes, segment) = find(&request, digest).await?;
+    let (bytes, log_segment_file) = find(&request, digest).await?;
     let range = match response::requested_range(&request.headers).map(|text| response::parse_range(text, bytes)) {
         Some(None) => return Ok(response::range_not_satisfiable(bytes)),
         range => range.flatten(),
     };
     let (first, length) = range.map_or((0, bytes), |(first, last)| (first, last - first + 1));
-    let body = match segment {
+    let body = match log_segment_file {
         Some(mut file) => {
             file.seek(SeekFrom::Start(first)).await.map_err(|error| blob_error(error.into()))?;
             body(&request, ReaderStream::with_capacity(tokio::io::AsyncReadExt::take(file, length), READ_BYTES))
@@ -87,10 +87,12 @@ pub async fn object(request: ApiRequest, Path(digest): Path<String>) -> ApiResul
     Ok(response)
 }
 
-/// Returns an object's size, and its file if it is a segment.
+/// Looks up an object of a backup, which is a blob or a segment of the log. Returns its size and, for a segment, its
+/// open file.
 async fn find(request: &ApiRequest, digest: Digest) -> Result<(u64, Option<File>), ApiError> {
     let source = source(request)?;
     let hub = request.hub();
+    // If the records of retired jobs are damaged, ignore the error and try the other places.
     if let Some(bytes) = Owner::Cluster
         .bytes_of(hub, &digest)
         .or_else(|error| if hub.retired().is_damaged() { Ok(None) } else { Err(blob_error(error.into())) })?

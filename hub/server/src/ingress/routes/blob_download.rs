@@ -53,6 +53,7 @@ pub async fn get(request: BlobRequest, Path(digest): Path<String>) -> ApiResult 
     if range.is_some_and(|range| !is_allowed(range)) {
         return Err(Problem::new(Code::BadSignature, "the URL was signed for a different range").into());
     }
+
     let etag = format!("\"{digest}\"");
     if response::etag_matches(&request.headers, &etag) {
         return Ok(with_cache_headers(response::not_modified(), &etag));
@@ -64,6 +65,7 @@ pub async fn get(request: BlobRequest, Path(digest): Path<String>) -> ApiResult 
     {
         return Ok(redirect);
     }
+
     let is_head = request.method == Method::HEAD;
     let body = body_of(request, digest, range, bytes).await?;
     let status = if range.is_some() { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
@@ -107,15 +109,16 @@ async fn body_of(
     bytes: u64,
 ) -> Result<Body, ApiError> {
     if request.method == Method::HEAD {
-        // Agents use HEAD only to get the size. If the blob is lost, their GET reports that, with an error body.
+        // Only clients' HEAD requests check that the blob is readable. Agents want just the size, and learn of a lost
+        // blob from their GET, which can carry an error body.
         if request.lease().is_none() {
             request.blobs.check_readable(digest).await.map_err(blob_error)?;
         }
         return Ok(Body::empty());
     }
     let chunks = request.blobs.read(digest, range, bytes).await.map_err(blob_error)?;
-    let ended = || io::Error::from(io::ErrorKind::PermissionDenied);
-    Ok(Body::from_stream(chunks.map(move |chunk| if request.has_lost_access() { Err(ended()) } else { chunk })))
+    let access_lost = || io::Error::from(io::ErrorKind::PermissionDenied);
+    Ok(Body::from_stream(chunks.map(move |chunk| if request.has_lost_access() { Err(access_lost()) } else { chunk })))
 }
 
 /// Returns the hashes with which ranges of a blob can be verified.

@@ -34,6 +34,7 @@ pub struct BlobRequest {
 impl FromRequestParts<RestState> for BlobRequest {
     type Rejection = ApiError;
 
+    /// Authenticates a blob request by its signed URL or, without a signature, by its API key.
     async fn from_request_parts(parts: &mut Parts, rest: &RestState) -> Result<BlobRequest, ApiError> {
         let hub = rest.hub.clone();
         let blobs = rest.blobs.clone();
@@ -64,10 +65,12 @@ impl FromRequestParts<RestState> for BlobRequest {
             Holder::Agent { agent, lease } => hub.read(|world| world.has_blob_access(agent, lease)),
             Holder::Client { .. } => false,
         };
+        // A quorum delay of zero means that the nodes are close together.
         if !knows_lease || hub.quorum_delay().is_zero() || hub.working_leader().is_none() {
             hub.barrier().await?;
         }
         let origin = match grant.holder {
+            // Verify again, because catching up may have revealed that the key was revoked.
             Holder::Client { key, .. } => verify().map(|_| by_key(key))?,
             Holder::Agent { .. } => None,
         };

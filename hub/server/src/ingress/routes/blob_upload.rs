@@ -128,19 +128,19 @@ pub async fn create(State(rest): State<RestState>, request: BlobRequest, body: B
     Upload::admit(request, None, partial, 0)?.run(body, slot).await
 }
 
-/// Returns the fact that records an upload. Only clients name files.
+/// Returns the fact that records an upload. The name, media type and other headers are ignored if it is from an agent.
 fn record_of(request: &BlobRequest, digest: Digest, bytes: u64) -> BlobRecorded {
     let uploader = request.lease();
-    let value = |name: HeaderName| {
+    let client_header = |name: HeaderName| {
         if uploader.is_some() {
             return None;
         }
         let value = request.headers.get(name)?;
         Some(String::from_utf8_lossy(value.as_bytes()))
     };
-    let name = value(header::CONTENT_DISPOSITION).and_then(|value| file::name_in(&value));
-    let media_type = file::media_type(value(header::CONTENT_TYPE).as_deref(), name.as_deref());
-    let is_implicit = value(HeaderName::from_static(IMPLICIT_HEADER)).is_some_and(|value| value == "1");
+    let name = client_header(header::CONTENT_DISPOSITION).and_then(|value| file::name_in(&value));
+    let media_type = file::media_type(client_header(header::CONTENT_TYPE).as_deref(), name.as_deref());
+    let is_implicit = client_header(HeaderName::from_static(IMPLICIT_HEADER)).is_some_and(|value| value == "1");
     let job = uploader.map(|(_, lease)| lease.job);
     BlobRecorded {
         project: request.project,
@@ -168,7 +168,8 @@ struct Upload {
 }
 
 impl Upload {
-    /// Checks the declared size against the limits and reserves quota for it.
+    /// Checks the declared size against the limits and reserves quota for it. `from` is the offset at which the body
+    /// starts.
     fn admit(request: BlobRequest, expected: Option<Digest>, partial: Partial, from: u64) -> Result<Upload, ApiError> {
         let dir = request.blobs.dir().map_err(blob_error)?.clone();
         let declared = byte_count(&request, header::CONTENT_LENGTH)?.map(|length| length.saturating_add(from));
@@ -216,12 +217,13 @@ impl Upload {
         let owner = partial.owner();
         let name = &partial.digest;
         let mut length = *from;
-        let mut denied = None;
+        // If a chunk exceeds a limit, the stream can only report `Cut`, so the actual reason is kept here.
+        let mut limit_error = None;
         let parts = chunks(body, abandoned).map(|chunk| {
             let chunk = chunk?;
             length += chunk.len() as u64;
-            denied = reserve_up_to(request, reservation, length).err();
-            if denied.is_some() { Err(UploadError::Cut) } else { Ok(chunk) }
+            limit_error = reserve_up_to(request, reservation, length).err();
+            if limit_error.is_some() { Err(UploadError::Cut) } else { Ok(chunk) }
         });
         let received = match *expected {
             Some(digest) if partial.part.is_some() => {
@@ -230,6 +232,7 @@ impl Upload {
             Some(digest) => blobs::receive(dir, &owner, digest, *from, parts).await.map(|bytes| Some((digest, bytes))),
             None => blobs::receive_unnamed(dir, &owner, *name, parts).await.map(Some),
         };
+
         let error = match received {
             Ok(blob) => return Ok(blob),
             Err(error) => error,
@@ -238,12 +241,12 @@ impl Upload {
         // indefinitely.
         let is_full = matches!(&error, UploadError::Io(error) if forge_log::files::is_disk_full(error));
         let is_too_large = matches!(&error, UploadError::Io(error) if error.kind() == std::io::ErrorKind::FileTooLarge);
-        let is_resumable = expected.is_some() && denied.is_none() && !is_full && !is_too_large;
+        let is_resumable = expected.is_some() && limit_error.is_none() && !is_full && !is_too_large;
         if !is_resumable {
             dir.discard_upload(&owner, name).map_err(|error| blob_error(error.into()))?;
         }
         let (code, detail) = match error {
-            _ if let Some(denied) = denied => return Err(denied),
+            _ if let Some(limit_error) = limit_error => return Err(limit_error),
             UploadError::Cut if is_resumable => return Err(offset_mismatch(dir.uploaded(&owner, name))),
             UploadError::Cut => (Code::InvalidRequest, "the upload was interrupted; nothing was stored".into()),
             UploadError::Mismatch { found } => {
@@ -301,6 +304,7 @@ fn chunks(body: Body, abandoned: CancellationToken) -> impl Stream<Item = Result
         match next {
             Some(Ok(Some(Ok(chunk)))) => Ok(Some((chunk, (body, abandoned)))),
             Some(Ok(None)) => Ok(None),
+            // Abandoned, timed out, or the connection failed.
             _ => Err(UploadError::Cut),
         }
     })

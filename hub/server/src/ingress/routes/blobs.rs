@@ -25,7 +25,7 @@ pub async fn list(request: ApiRequest) -> ApiResult {
     let project = request.project()?;
     let paging = PageRequest::parse(&request, &["job", "unused"], Direction::Descending)?;
     let job = request.parse_parameter("job", str::parse::<JobId>)?;
-    let unused = request.parse_parameter("unused", str::parse::<bool>)?;
+    let wants_unused = request.parse_parameter("unused", str::parse::<bool>)?;
     // Search a fixed view so that a long scan does not block the log.
     request.view().await?.fixed().respond(|world| {
         let blobs = world.tenants.blobs();
@@ -36,7 +36,9 @@ pub async fn list(request: ApiRequest) -> ApiResult {
         };
         let found = digests
             .filter(|digest| job.is_none_or(|job| blobs.is_held_by(project, digest, job)))
-            .filter(|digest| unused.is_none_or(|unused| unused == blobs.holders(project, digest).next().is_none()))
+            .filter(|digest| {
+                wants_unused.is_none_or(|wants_unused| wants_unused == blobs.holders(project, digest).next().is_none())
+            })
             .filter_map(|digest| {
                 Some((blobs.get(project, &digest)?.recorded.0, bodies::blob(project, &digest, world)?))
             });

@@ -42,6 +42,7 @@ const LISTED_MAX: usize = 100;
 pub async fn show(request: ApiRequest) -> ApiResult {
     let peers = &request.rest.peers;
     let view = request.view().await?;
+    // Use the leader's last view of the members, and ask for one only if there is none yet.
     let leader_view = match (request.hub().working_leader(), peers.member_statuses()) {
         (None, _) => None,
         (Some(_), None) => peers.current_member_statuses().await,
@@ -125,8 +126,8 @@ fn lost_blob(hub: &Hub, world: &World, digest: &Digest) -> LostBlob {
         projects.insert(project);
         jobs.extend(blobs.holders(project, digest).take(LISTED_MAX));
     }
-    // A read error is ignored here, because the status reports damaged records separately.
-    // The search visits the blob's records from tasks until the predicate says that enough jobs are listed.
+    // Add the jobs whose tasks uploaded the blob. The search serves as a loop, which ends once enough jobs are listed.
+    // A read error is ignored, because the status reports damaged records separately.
     let _ = hub.retired().find_blob(digest, |blob| {
         bytes = blob.bytes;
         projects.extend(blobs.of_tasks().project(blob.job));
@@ -158,12 +159,12 @@ impl View<'_> {
     fn member(&self, id: NodeId, node: &Node) -> Member {
         let is_this_node = self.status.node == id;
         let voter = self.status.members.iter().any(|m| m.node == id && m.voter);
-        let seen = self.seen.iter().find(|m| m.node == id);
-        let role = match seen {
+        let seen_by_leader = self.seen.iter().find(|m| m.node == id);
+        let role = match seen_by_leader {
             _ if self.leader == Some(id) => MemberRole::Leader,
             _ if node.removed => MemberRole::Leaving,
             _ if voter => MemberRole::Follower,
-            Some(seen) if seen.in_reserve => MemberRole::Follower,
+            Some(seen_by_leader) if seen_by_leader.in_reserve => MemberRole::Follower,
             _ => MemberRole::Learner,
         };
         let peer = if is_this_node { None } else { self.rest.peers.statuses().of(id) };
@@ -178,10 +179,10 @@ impl View<'_> {
             role,
             voter,
             state,
-            last_log: if is_this_node { self.status.last_log } else { seen.and_then(|m| m.matched) },
-            lag: seen.and_then(|m| m.lag),
-            last_contact_ms: seen.and_then(|m| m.heard_ms),
-            rtt_ms: peer.as_ref().map(|seen| seen.rtt.as_micros() as f64 / 1000.0),
+            last_log: if is_this_node { self.status.last_log } else { seen_by_leader.and_then(|m| m.matched) },
+            lag: seen_by_leader.and_then(|m| m.lag),
+            last_contact_ms: seen_by_leader.and_then(|m| m.heard_ms),
+            rtt_ms: peer.as_ref().map(|peer_status| peer_status.rtt.as_micros() as f64 / 1000.0),
             peer_rtt_ms: round_trips.map(|(to, rtt)| (to.to_string(), rtt.as_micros() as f64 / 1000.0)).collect(),
             disk_free_bytes: info.and_then(|info| info.disk_free_bytes),
             version: incompatible.map(|version| version.release.to_string()).or(info.map(|info| info.version.clone())),
@@ -209,6 +210,7 @@ pub async fn invite(request: ApiRequest, body: Body) -> ApiResult {
     let hub = request.hub();
     let (token, expires_at) = super::agents::new_token(hub, TokenKind::Node, ttl);
     let committed = request.commit(&body, NodeInvited { token_digest: token.digest(), expires_at }).await?;
+    // A replayed request gets the original invitation's expiry, and no token, because only its digest is stored.
     let recorded_expiry = hub.read(|world| {
         world.cluster.invites().find(|(_, sent)| sent.index == committed.index).map(|(_, sent)| sent.expires_at)
     });
@@ -233,7 +235,8 @@ pub async fn remove(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let mut index = *request.hub().applied().borrow();
     if !removed {
         if request.parameter("force_i_understand") != Some("true") {
-            // Nodes check their files after every change of the voters, which usually takes a moment.
+            // Nodes check their files after every change of the voters. That usually takes only a moment, so wait
+            // briefly before refusing the removal.
             let until = request.deadline.min(Instant::now() + SYNC_WAIT);
             while let Err((problem, is_syncing)) = check_quorum(&request, node).await {
                 if !is_syncing || Instant::now() >= until {
@@ -250,7 +253,7 @@ pub async fn remove(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     ))
 }
 
-/// Checks that a majority of the remaining voters is healthy, and so has every file. A standby replaces the only voter.
+/// Checks that `node` can be removed: a majority of the remaining voters must be healthy, and so have every file.
 ///
 /// # Errors
 /// 409, and whether enough nodes will be healthy once they have copied their files.
@@ -269,9 +272,11 @@ async fn check_quorum(request: &ApiRequest, node: NodeId) -> Result<(), (Problem
             .is_some_and(|health| health.missing_count > health.blocked_count && health.error.is_none())
     };
     let awaits_standby = is_voter(&node) && others.iter().any(|id| !is_voter(id) && is_copying(id));
+    // Only voters count, unless `node` is the only one. A non-voter then has to be fit to replace it.
     if others.iter().any(is_voter) {
         others.retain(is_voter);
     }
+
     let leader_view = peers.current_member_statuses().await.unwrap_or_default();
     // The leader takes a moment to notice that a node is down, so ask each node as well.
     let probes = others.iter().map(async |other| {

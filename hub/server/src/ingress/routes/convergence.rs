@@ -64,6 +64,7 @@ async fn estimates(
     let adapter = rest.hub.adapters().adapter(&record.submitted.kind, record.submitted.adapter_version);
     let Some(adapter) = adapter.and_then(|adapter| adapter.reducer()) else { return Ok(Vec::new()) };
     let [stage] = &record.stages[..] else { return Ok(Vec::new()) };
+    // A job's ID is the index of its first event. If that can no longer be read, there is nothing to replay.
     if job.0 <= rest.hub.horizon().0 {
         return Ok(Vec::new());
     }
@@ -128,7 +129,8 @@ impl Folded {
                         continue;
                     }
                     self.accepted.insert(shard, e.attempt);
-                    // A second pass will be needed, so this one only has to find the remaining withdrawals.
+                    // Once a result has been withdrawn, the caller will start over without it. The rest of this pass
+                    // then only has to find the other withdrawals.
                     if !self.withdrawn.is_empty() {
                         continue;
                     }
@@ -139,6 +141,7 @@ impl Folded {
                     }
                 }
             }
+            // Requeueing a shard withdraws its accepted result, if it has one.
             Event::ShardRequeued(e) if e.job == job => {
                 let shards = e.shards.0.iter().flat_map(|run| run.first..=run.last);
                 self.withdrawn.extend(shards.filter_map(|shard| Some((self.accepted.remove(&shard)?, shard))));

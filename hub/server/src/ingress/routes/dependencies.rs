@@ -37,6 +37,7 @@ pub async fn look_up(request: &ApiRequest, fact: &mut JobSubmitted) -> Result<()
     let ids: Vec<JobId> = fact.after.iter().map(|dependency| dependency.job).collect();
     let check = |world: &World| -> Result<(), Rejection> {
         for (position, dependency) in fact.after.iter_mut().enumerate() {
+            // Clear the mark from any earlier lookup, so that the dependency is checked in full.
             dependency.is_met = false;
             rules::check_dependency(world, fact.project, position, dependency)?;
             dependency.is_met = world.jobs[dependency.job].state.is_final();
@@ -152,9 +153,11 @@ struct Resolver<'a> {
 impl Resolver<'_> {
     /// Looks up the referenced output files of one job, and appends each field's pointer and digest to `digests`.
     fn resolve(&self, id: JobId, references: &References, digests: &mut Vec<(String, Digest)>) -> Result<(), Problem> {
+        // Errors about the job as a whole are reported on the first field that refers to it.
         let first_pointer = references.values().flatten().next().map_or("/spec", String::as_str);
         let job = self.succeeded_job(id, first_pointer)?;
-        let mut files = BTreeMap::new();
+        let mut referenced_files = BTreeMap::new();
+        // The examples and the count serve only to suggest a fix if a path is not found.
         let mut example_paths = Vec::new();
         let mut file_count = 0;
         let mut visit = |file: TreeEntry| {
@@ -166,7 +169,7 @@ impl Resolver<'_> {
                 example_paths.push(file.path.clone());
             }
             if references.contains_key(&file.path)
-                && let Some(duplicate) = files.insert(file.path.clone(), file)
+                && let Some(duplicate) = referenced_files.insert(file.path.clone(), file)
             {
                 return Err(Fault::new(
                     FailureCode::PathCollision,
@@ -176,8 +179,9 @@ impl Resolver<'_> {
             Ok(())
         };
         job.visit_files(self.hub, self.blobs, &mut visit).map_err(|fault| failure(first_pointer, fault))?;
+
         for (path, pointers) in references {
-            let Some(file) = files.get(path) else {
+            let Some(file) = referenced_files.get(path) else {
                 let fix = match file_count {
                     0 => format!("{id} has no output files at all; name another job"),
                     1..=LISTED_FILES_MAX => {
@@ -219,6 +223,7 @@ impl Resolver<'_> {
             }
             None => {}
         }
+        // The job is not in this project, or was deleted between the two reads.
         reject("unknown_job", format!("job {id} does not exist in this project"), Remedy::FindJob)
     }
 
@@ -229,6 +234,7 @@ impl Resolver<'_> {
         let file = file.stored().copied().unwrap_or_default();
         let size =
             self.hub.read(|world| world.tenants.blobs().visible(self.project, &file.digest).map(|blob| blob.bytes));
+        // A file that fills a whole visible blob needs no copy.
         if file.offset == 0 && size == Some(file.bytes) {
             return Ok(file.digest);
         }

@@ -51,20 +51,23 @@ pub async fn show(request: ApiRequest) -> ApiResult {
         return Err(Problem::bad_parameter("from", "must not be later than `to`").into());
     }
     paging.moment = Some(after.head.events);
+
     let sees_agents = request.may_see_agents();
     let subject = request.parameter("subject").map(String::from);
     let hub = request.hub().clone();
-    let from = before.clone();
-    let to = after.clone();
+    let old_state = before.clone();
+    let new_state = after.clone();
     // Each page computes the list of changes from its start, and skips those on earlier pages. Later pages are
     // therefore slower.
     let compare = move |meter: &Meter| {
         hub.retired().scan(|retired| {
-            let mut states = States { before: &from, after: &to, reinstated: (*to).clone(), retired };
+            let mut states =
+                States { before: &old_state, after: &new_state, reinstated: (*new_state).clone(), retired };
             let mut changes = Vec::new();
             let mut position = 0;
-            for candidate in subjects(&to, &from, retired, project, sees_agents)? {
+            for candidate in subjects(&new_state, &old_state, retired, project, sees_agents)? {
                 let candidate = candidate?;
+                // One change beyond the limit shows that there is another page.
                 if changes.len() > paging.limit || meter.stop().is_cancelled() {
                     break;
                 }
@@ -79,7 +82,7 @@ pub async fn show(request: ApiRequest) -> ApiResult {
                     }
                 }
             }
-            Ok(paging.page_of(changes, to.head.events))
+            Ok(paging.page_of(changes, new_state.head.events))
         })
     };
     let page = work::run(&request, request.key_project, compare).await?.map_err(retired_problem)?;
@@ -108,6 +111,7 @@ impl States<'_> {
     /// Returns a subject's changes between the two states, loading it from disk if it is a retired job.
     fn changes(&mut self, subject: Subject, adapters: &dyn Adapters) -> io::Result<Vec<Change>> {
         let Subject::Job(id) = subject else { return Ok(subject.changes(self.before, self.after, adapters)) };
+        // `reinstated` is `after` plus the retired jobs loaded so far. Reset it now and then to bound its memory.
         if self.reinstated.jobs.count() >= self.after.jobs.count() + REINSTATED_JOBS_MAX {
             self.reinstated = self.after.clone();
         }

@@ -36,9 +36,10 @@ pub fn description(derived: &OpenApi) -> Value {
     schemas::add_results(&mut description["components"]["schemas"]);
     description["paths"]["/v1/jobs/{id}/result"]["get"]["responses"]["200"]["content"]["application/json"]["schema"] =
         json!({"$ref": "#/components/schemas/ResultDocument"});
-    // OpenAPI has no syntax for a parameter that takes the rest of the path.
+    // OpenAPI has no syntax for a parameter that takes the rest of the path, so rewrite `{*name}` as `{name}`.
     let paths = description["paths"].as_object_mut().map(std::mem::take).unwrap_or_default();
     description["paths"] = paths.into_iter().map(|(path, item)| (path.replace("{*", "{"), item)).collect();
+    // Take the schemas out while the paths are being changed, so that both can be borrowed.
     let schemas = description["components"]["schemas"].take();
     for (path, item) in description["paths"].as_object_mut().into_iter().flatten() {
         for (method, operation) in item.as_object_mut().into_iter().flatten() {
@@ -71,6 +72,7 @@ fn describe_permission(operation: &mut Value) {
     if permission.grantees().contains(&Grantee::Provider) {
         schemes.push(json!({"key": ["provider"]}));
     }
+    // No scope is needed, but a key still is.
     if schemes.is_empty() {
         schemes.push(json!({"key": []}));
     }

@@ -49,6 +49,7 @@ pub async fn all(request: ApiRequest) -> ApiResult {
         view.find(|world| request.job(world, &id.to_string()).map(drop))?;
     }
     let types = types(&request)?;
+    // A job's ID is the index of its first event, so start just before that.
     let start = EventIndex(job.map_or(0, |j| j.0.saturating_sub(1)));
     let sees_spot_checks = request.may_see_agents();
     let filter = EventFilter { job, types, project, provider, subject, sees_spot_checks, user: request.user };
@@ -98,15 +99,18 @@ async fn respond(request: ApiRequest, view: View, filter: EventFilter, start: Ev
         Some(_) => Some(request.rest.permit_long_read(request.tenant, request.user).await),
         None => None,
     };
-    let (data, last) = if paging.descending {
+    let (data, next_page_cursor) = if paging.descending {
         let upto = paging.after.map_or(as_of_index, |before| EventIndex(before.saturating_sub(1)).min(as_of_index));
         stream::page_back(&request.rest, &view, &filter, after, upto, paging.limit).await?
     } else {
         let after = paging.after.map_or(after, EventIndex);
         stream::page(&request.rest, &view, &filter, after, paging.limit).await?
     };
+
+    // The events up to `skipped_upto` are unreadable, because they were pruned or precede an upgrade. Tell the client,
+    // with an error if nothing else is left of the job, and otherwise in the headers.
     let log = request.hub().log().as_ref();
-    let pruned = if filter.job.is_some() && horizon::upgrade(log).is_none() { skipped_upto } else { None };
+    let pruned_upto = if filter.job.is_some() && horizon::upgrade(log).is_none() { skipped_upto } else { None };
     let is_first_page = !paging.descending && paging.after.is_none();
     if data.is_empty()
         && is_first_page
@@ -115,27 +119,28 @@ async fn respond(request: ApiRequest, view: View, filter: EventFilter, start: Ev
     {
         let ended = end_of(&view, job)?;
         // An empty list would wrongly say that the job had no events.
-        if pruned.is_some() || ended.is_some_and(|ended| ended <= last) {
+        if pruned_upto.is_some() || ended.is_some_and(|ended| ended <= last) {
             return Err(history_problem(&horizon::error_at(log, last)).into());
         }
     }
-    let has_oldest_events = is_first_page || (paging.descending && last.is_none());
-    let mark = |mut response: Response| {
+    let has_oldest_events = is_first_page || (paging.descending && next_page_cursor.is_none());
+    let add_headers = |mut response: Response| {
         if skipped_upto.is_some() && has_oldest_events {
             response = response::with_upgrade_warning(response, request.hub(), start);
         }
-        response.headers_mut().extend(pruned.map(|last| (response::PRUNED_INDEX, HeaderValue::from(last.0))));
+        response.headers_mut().extend(pruned_upto.map(|last| (response::PRUNED_INDEX, HeaderValue::from(last.0))));
         view.mark(response::with_log_index(response, as_of_index))
     };
+
     let data = data.iter().map(LogEntry::for_client);
     if accept.contains("application/x-ndjson") {
         let lines: String = data.map(|entry| response::json_line(&entry)).collect();
         let response = response::with_type(StatusCode::OK, "application/x-ndjson", Body::from(lines));
-        return Ok(mark(response));
+        return Ok(add_headers(response));
     }
-    let next_page_token = last.map(|last| paging.token(last.0));
+    let next_page_token = next_page_cursor.map(|last| paging.token(last.0));
     let page = page::Page { data: data.collect(), next_page_token, as_of_index: as_of_index.0 };
-    Ok(mark(response::json(StatusCode::OK, &page)))
+    Ok(add_headers(response::json(StatusCode::OK, &page)))
 }
 
 /// Returns the event with which a job ended, even if it has retired.
@@ -161,12 +166,13 @@ fn follow(request: &ApiRequest, filter: EventFilter, start: EventIndex, until_te
     let follow = EventStream::new(request, filter, after, until_terminal)?;
     let stream = Sse::new(follow.frames()).keep_alive(KeepAlive::new().interval(HEARTBEAT).text("alive"));
     let mut response: Response = stream.into_response();
+    // Keep proxies such as nginx from buffering the stream.
     response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
     Ok(response::with_upgrade_warning(response, request.hub(), after))
 }
 
-/// Returns the event to start after, given that nothing matches up to `start`. Unless the caller `requested` a position,
-/// the events up to the horizon are skipped, and the last of them is returned too.
+/// Returns the event to start after, which is at least `start`, and the last unreadable event if any were skipped.
+/// Unreadable events are skipped only if the caller has not `requested` a position.
 ///
 /// # Errors
 /// 410 if events after the requested position have been pruned, or precede an upgrade.

@@ -22,7 +22,8 @@ fn ensure(holds: bool) -> io::Result<()> {
     if holds { Ok(()) } else { Err(corrupt("a record does not match its key or an index")) }
 }
 
-/// Calls `visit` with each entry of a table. A damaged page ends the walk.
+/// Calls `visit` with each entry of a table, and reports corruption to `on_damage`. If that returns `Ok`, a corrupt
+/// entry is skipped, but a damaged page still ends the walk.
 fn walk<K: Key, V: Value>(
     transaction: &ReadTransaction,
     table: TableDefinition<K, V>,
@@ -60,6 +61,8 @@ pub fn blobs(
 /// # Errors
 /// On I/O errors, or with the first error that `on_damage` returns.
 pub fn export(transaction: &ReadTransaction, out: &mut dyn Write, on_damage: OnDamage<'_>) -> io::Result<()> {
+    // Each table is written entry by entry, and ends with an empty frame. Indexes are not written, but `ensure` checks
+    // each entry against its key and its indexes, to detect damage.
     let end_of_table = frame(VERSION, &[]);
     out.write_all(&encode(&position_in(&transaction.open_table(POSITION).map_err(failure)?)?))?;
     let by_end = transaction.open_table(BY_END).map_err(failure)?;
@@ -124,7 +127,8 @@ pub fn export(transaction: &ReadTransaction, out: &mut dyn Write, on_damage: OnD
 /// If the dump is malformed, or on I/O errors.
 pub fn import(database: &Database, dump: &mut dyn Read) -> io::Result<Position> {
     let position: Position = parse(&read_frame(dump)?).map_err(malformed)?;
-    let (transaction, stored) = begin(database, true)?;
+    let is_durable = true;
+    let (transaction, stored) = begin(database, is_durable)?;
     if stored.cluster == position.cluster && stored.head.events >= position.head.events {
         // The dump is not needed, but is still read to its end.
         io::copy(dump, &mut io::sink())?;

@@ -135,7 +135,8 @@ pub fn prepare(database: &Database) -> io::Result<Position> {
     let is_new =
         matches!(database.begin_read().map_err(failure)?.open_table(POSITION), Err(TableError::TableDoesNotExist(_)));
     if is_new {
-        write(database, Position::default(), &VecDeque::new(), true)?;
+        let is_durable = true;
+        write(database, Position::default(), &VecDeque::new(), is_durable)?;
     }
     position(database)
 }
@@ -180,6 +181,8 @@ pub fn write(
     let (transaction, stored) = begin(database, is_durable)?;
     let mut tables = Tables::open(&transaction)?;
     for (_, change) in changes.iter().filter(|(events, _)| *events > stored.head.events) {
+        // Whatever stores data for a job also registers the job as its own source, so that the data is purged once
+        // neither it nor any job that reuses it is left.
         match change {
             RetiredChange::Add(record) => tables.add(record, &encode(&**record))?,
             RetiredChange::Relabel(change) => tables.relabel(change)?,
@@ -225,7 +228,8 @@ pub fn purge(database: &Database, count_max: usize) -> io::Result<bool> {
         return Ok(false);
     }
     drop(garbage);
-    let (transaction, position) = begin(database, true)?;
+    let is_durable = true;
+    let (transaction, position) = begin(database, is_durable)?;
     let mut tables = Tables::open(&transaction)?;
     for _ in 0..count_max {
         let Some(job) = tables.garbage.first().map_err(failure)?.map(|(job, _)| job.value()) else { break };
@@ -244,7 +248,8 @@ pub fn purge(database: &Database, count_max: usize) -> io::Result<bool> {
 
 /// Removes the jobs that retired and the rows that were added after `position`, and makes that the database's position.
 pub fn rewind(database: &Database, position: Position) -> io::Result<()> {
-    let (transaction, _) = begin(database, true)?;
+    let is_durable = true;
+    let (transaction, _) = begin(database, is_durable)?;
     let mut tables = Tables::open(&transaction)?;
     let mut retired_later = Vec::new();
     for entry in tables.jobs.iter().map_err(failure)? {
@@ -266,9 +271,10 @@ pub fn rewind(database: &Database, position: Position) -> io::Result<()> {
         |bytes: &[u8]| decode::<Addition>(bytes).is_ok_and(|addition| addition.recorded.0 > position.head.events);
     tables.additions.retain(|_, bytes| !is_later(bytes)).map_err(failure)?;
 
-    let pairs = tables.sources.iter().map_err(failure)?.map(|entry| entry.map(|(key, _)| key.value()));
-    let pairs: Vec<(u64, u64)> = pairs.collect::<Result<_, _>>().map_err(failure)?;
-    for (job, source) in pairs {
+    let job_sources = tables.sources.iter().map_err(failure)?.map(|entry| entry.map(|(key, _)| key.value()));
+    let job_sources: Vec<(u64, u64)> = job_sources.collect::<Result<_, _>>().map_err(failure)?;
+    for (job, source) in job_sources {
+        // A job's ID is the index of its submission, so this job did not exist yet at `position`.
         if job > position.head.events {
             tables.remove_sources(job)?;
             continue;
@@ -465,6 +471,7 @@ impl<'t> Tables<'t> {
         (project, kind, state, id): (u64, &str, u8, u64),
         change: impl Fn(Sums) -> Sums,
     ) -> io::Result<()> {
+        // The tables have one entry per job, per bucket of IDs and per class, so their keys differ in the last part.
         let tables = [(&mut self.by_class, id), (&mut self.buckets, id / BUCKET_IDS), (&mut self.classes, 0)];
         for (table, number) in tables {
             let key = (project, kind, state, number);
