@@ -95,9 +95,9 @@ impl AppliedProgress {
     /// Announces the applied position, and wakes the archive task if it has crossed a segment boundary.
     fn publish(&self, applied: AppliedPosition) {
         let segment = applied.head.events / self.segment_events;
-        let before = self.applied.send_replace(applied);
+        let previous = self.applied.send_replace(applied);
         self.index.send_replace(applied.log_id.map_or(0, |id| id.index));
-        if before.head.events / self.segment_events != segment {
+        if previous.head.events / self.segment_events != segment {
             self.due.send_replace(segment);
         }
     }
@@ -139,7 +139,8 @@ impl Applier {
         Applier { machine, store, files, executor, progress, fault, last: None, members, head }
     }
 
-    /// Accepts a batch if it extends the current head. Every node ignores any other batch.
+    /// Adds a batch to `slice`, to be applied later, if it extends the current head. Any other batch is ignored, as it
+    /// is on every node.
     ///
     /// Returns `None` if the batch starts a newer cluster format. It is then left for the next build to apply.
     fn decide(&mut self, id: &LogId, frame: &Bytes, slice: &mut Slice) -> io::Result<Option<ApplyOutcome>> {
@@ -151,6 +152,7 @@ impl Applier {
         if header.expected != self.head {
             return Ok(Some(ApplyOutcome::Ignored(self.head)));
         }
+
         let own = Version::with_format(self.machine.format());
         if header.version.format > own.format {
             self.fold(slice)?;
@@ -165,6 +167,7 @@ impl Applier {
                 found.release
             )));
         }
+
         let (batch, spans, _) = decode_as(own.format, frame).map_err(undecodable)?;
         self.head = self.head.after(frame, batch.len());
         slice.bytes += frame.len();
@@ -202,7 +205,7 @@ impl Applier {
         Ok(())
     }
 
-    /// Applies a slice, then responds to the pending appends.
+    /// Applies the batches collected in `slice`, responds to their appends, and empties the slice for reuse.
     fn fold(&mut self, slice: &mut Slice) -> io::Result<()> {
         let batches = std::mem::take(&mut slice.batches);
         self.progress.next.send_replace(self.applied());
@@ -255,12 +258,14 @@ impl Applier {
 
     /// Replaces the state with a snapshot. A snapshot of a newer cluster format is set aside instead.
     async fn install(&mut self, file: SnapshotFile) -> io::Result<()> {
+        // An unreadable header is not handled here, because `load` reports it below.
         if let Ok(header) = file.open().map(|reader| reader.header) {
             if header.version.format > self.machine.format() {
                 return self.set_aside(file, header).await;
             }
             self.progress.next.send_replace(AppliedPosition { log_id: header.log_id, head: header.head });
         }
+
         let files = self.files.clone();
         let machine = self.machine.clone();
         let name = file.name.clone();
@@ -272,6 +277,7 @@ impl Applier {
                 return Err(self.halt(format!("cannot restore {name}: {error}")));
             }
         };
+
         if let Some(id) = head.log_id {
             self.store.installed(id.index);
         }
@@ -305,13 +311,16 @@ fn load(file: &SnapshotFile, files: &Arc<dyn Files>, machine: &dyn Machine) -> R
     };
     let mut reader = open()?;
     reader.check_readable(machine.format()).map_err(LoadError::Machine)?;
-    let mut head = reader.header.clone();
-    let is_older_format = head.version.format < machine.format();
-    let new_handover = if is_older_format { Some(Handover { head: head.head, version: head.version }) } else { None };
+    let mut header = reader.header.clone();
+    let is_older_format = header.version.format < machine.format();
+    let new_handover =
+        if is_older_format { Some(Handover { head: header.head, version: header.version }) } else { None };
     if let Some(handover) = &new_handover {
         // A failure must not poison the store, because the previous build can still run it.
         keep_handover(file, handover, files).map_err(LoadError::Machine)?;
     }
+
+    // A snapshot from a peer has a second section with the projection. One that is kept on disk has only the state.
     if !file.is_kept() {
         // Skip the state to reach the projection.
         reader.section(|_| ()).map_err(disk_error)?;
@@ -321,15 +330,16 @@ fn load(file: &SnapshotFile, files: &Arc<dyn Files>, machine: &dyn Machine) -> R
     if !file.is_kept() || !is_in_own_directory {
         // Copy the state to the snapshot directory only after importing the projection. A restart loads from that
         // directory, and must never find a state that Raft did not install, or that is ahead of the projection.
-        let kept = SnapshotFile::write(files.clone(), &head, |out| file.copy_state(out)).map_err(LoadError::Disk)?;
+        let kept = SnapshotFile::write(files.clone(), &header, |out| file.copy_state(out)).map_err(LoadError::Disk)?;
         snapshot::remove_older(files, &kept).map_err(LoadError::Disk)?;
     }
+
     open()?.section(|state| machine.restore(state)).map_err(disk_error)?.map_err(LoadError::Machine)?;
-    if machine.head() != head.head {
+    if machine.head() != header.head {
         return Err(LoadError::Machine(io::Error::other("the state does not match its header")));
     }
-    head.handovers.extend(new_handover);
-    Ok(head)
+    header.handovers.extend(new_handover);
+    Ok(header)
 }
 
 /// Keeps a copy of the state that is about to be imported, and makes sure that a restart imports it again.
@@ -365,6 +375,8 @@ impl RaftStateMachine<Types> for Applier {
         let mut slice = Slice::default();
         while let Some(item) = entries.next().await {
             let (entry, responder) = item?;
+            // Once a batch of a newer cluster format has appeared, it and all later entries are left for the next
+            // build.
             if self.progress.is_superseded() {
                 continue;
             }
@@ -396,7 +408,8 @@ impl RaftStateMachine<Types> for Applier {
         let mut version = Version::with_format(self.machine.format());
         let mut handovers = self.progress.handovers.borrow().clone();
         let freeze: FrozenState = match handovers.pop_if(|handover| handover.head == self.head) {
-            // Until the first batch of this format, snapshots keep the previous one, so that its build can resume.
+            // No batch has been written since the upgrade. Write the snapshot in the previous format, by copying the
+            // handover's state, so that the previous build can still resume from it.
             Some(handover) => {
                 version = handover.version;
                 let file = handover.file(&self.files);

@@ -96,6 +96,7 @@ pub(crate) fn write(
     let handovers: Vec<SegmentFile> =
         archive.handovers().iter().filter_map(|handover| archive.check_handover(handover)).collect();
     let damaged = archive.damaged();
+
     let mut snapshot_index = None;
     let mut members = StoredMembership::default();
     if let Some(file) = snapshot::newest(&archive.files)? {
@@ -110,8 +111,8 @@ pub(crate) fn write(
     (captured.projection)(out)?;
     drop(captured.projection);
 
-    // The entries after the archive complete the history, and those after the node's own snapshot may change the
-    // membership.
+    // Back up the Raft entries after the end of the archive or after the node's own snapshot, whichever is earlier. The
+    // former complete the history, and the latter are needed to work out the current membership.
     let before = snapshot_index.min(segments.last().map(|last| last.sealed.raft_index));
     let header = Header {
         snapshot: snapshot::name_at(Some(last)),
@@ -120,13 +121,13 @@ pub(crate) fn write(
     };
     out.start_file(ENTRIES_FILE)?;
     write_record(out, &to_bytes(&header), &[])?;
-    let mut next = before.map_or(0, |index| index + 1);
-    while next < end {
-        let entries = store.slice(next, end)?;
-        if entries.first().is_none_or(|first| first.log_id.index != next) {
+    let mut next_index = before.map_or(0, |index| index + 1);
+    while next_index < end {
+        let entries = store.slice(next_index, end)?;
+        if entries.first().is_none_or(|first| first.log_id.index != next_index) {
             return Err(unavailable());
         }
-        next += entries.len() as u64;
+        next_index += entries.len() as u64;
         for entry in &entries {
             if let EntryPayload::Membership(changed) = &entry.payload {
                 members = StoredMembership::new(Some(entry.log_id), changed.clone());
@@ -135,6 +136,7 @@ pub(crate) fn write(
             write_record(out, &head, payload)?;
         }
     }
+
     out.start_file(SNAPSHOT_FILE)?;
     let head = SnapshotHead::new(Version::with_format(machine.format()), position.head, Some(last), members)
         .with_handovers(archive.all_handovers());
@@ -203,7 +205,7 @@ pub async fn restore(options: Options, machine: &dyn Machine, backup: &Path) -> 
     let mut file = options.files.create(&header.snapshot)?;
     io::copy(&mut open(SNAPSHOT_FILE)?, &mut AsWrite(&mut *file))?;
     file.finish()?;
-    // The snapshot covers every entry of the backup.
+    // Mark the snapshot as a handover point. It covers every entry of the backup, so 0 skips the check for that.
     snapshot::mark_if_complete(&options.files, 0)?;
     for (name, sealed) in &header.segments {
         SegmentFile { name: name.clone(), sealed: *sealed }.write_sidecar(&options.files)?;
@@ -223,6 +225,7 @@ fn is_restorable(name: &str) -> bool {
 /// Fills an empty store with the entries in `input`. `before` is the entry that precedes the first of them.
 async fn append(store: &mut LogStore, before: Option<LogId>, input: &mut BufReader<File>) -> io::Result<()> {
     if let Some(before) = before {
+        // Purging an empty store removes nothing, but makes its log start after `before`.
         store.purge(before).await?;
     }
     while !input.fill_buf()?.is_empty() {

@@ -41,11 +41,12 @@ impl ElectionTimer {
     pub fn heartbeat(&mut self, term: Term, now: Instant) {
         self.enter_term(term, now);
         if term == self.term {
-            let gap = self.heard_at.replace(now).map_or(Duration::ZERO, |last| now - last).min(ROUND_TRIP_MAX);
-            // The estimate rises at once after a long gap, and falls slowly.
-            let decayed = self.gap.mul_f64(1.0 - gap.div_duration_f64(MEMORY));
-            self.gap = decayed.max(gap).max(HEARTBEAT_INTERVAL);
+            let observed_gap = self.heard_at.replace(now).map_or(Duration::ZERO, |last| now - last).min(ROUND_TRIP_MAX);
+            // `self.gap` estimates the time between heartbeats. It rises at once after a long gap, and falls slowly.
+            let decayed = self.gap.mul_f64(1.0 - observed_gap.div_duration_f64(MEMORY));
+            self.gap = decayed.max(observed_gap).max(HEARTBEAT_INTERVAL);
             self.campaign_count = 0;
+            // The later heartbeats tend to be, the longer this node waits before it starts an election.
             self.due = now + LEADER_LEASE + (self.gap - HEARTBEAT_INTERVAL);
         }
     }

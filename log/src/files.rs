@@ -286,6 +286,7 @@ pub fn private_folder(folder: &Path) -> io::Result<()> {
             fs::create_dir_all(above)?;
         }
         return match DirBuilder::new().mode(0o700).create(folder) {
+            // Someone else has just created it, so check its owner and mode after all.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => private_folder(folder),
             made => made,
         };
@@ -340,6 +341,7 @@ impl GrowingFile {
         if self.left_bytes_min == 0 {
             return Ok(());
         }
+        // Some file systems report no size (zero blocks). If the free space is unknown, the check passes.
         match rustix::fs::fstatvfs(&self.file) {
             Ok(disk) if disk.f_blocks > 0 && disk.f_bavail.saturating_mul(disk.f_frsize) < self.left_bytes_min => {
                 Err(io::ErrorKind::StorageFull.into())

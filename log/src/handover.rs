@@ -95,6 +95,7 @@ pub fn check_version(files: &Arc<dyn Files>, format: u8) -> Result<Option<Versio
         None => Err(VersionError::Newer { found, own }),
         Some(0) => Ok(None),
         Some(1) => {
+            // The previous format can be imported only if its build marked the newest snapshot as the handover point.
             let marker: Option<Handover> = read_record(&**files, MARKER_FILE)?;
             let is_marked = marker.zip(newest).is_some_and(|(marker, newest)| marker.head == newest.head);
             if is_marked { Ok(Some(found)) } else { Err(VersionError::NotHandedOver { found, own }) }

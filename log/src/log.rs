@@ -308,8 +308,9 @@ pub trait Log: Send + Sync + 'static {
         from: EventIndex,
         to: EventIndex,
     ) -> BoxStream<'static, Result<Bytes, ReadError>> {
+        // The log's head before the first batch. It is set by that batch, and goes in the header and the trailer.
         let mut before = None;
-        let mut is_over = false;
+        let mut has_sent_last = false;
         let parts = self.read_frames(from).map_ok(move |read| {
             let is_first = before.is_none();
             let before = *before.get_or_insert(read.header.expected);
@@ -326,8 +327,8 @@ pub trait Log: Send + Sync + 'static {
         });
         // End the stream after the last part, which is still sent.
         let parts = parts.take_while(move |part| {
-            let is_wanted = !is_over;
-            is_over = matches!(part, Ok((_, true)));
+            let is_wanted = !has_sent_last;
+            has_sent_last = matches!(part, Ok((_, true)));
             ready(is_wanted)
         });
         parts.map_ok(|(chunks, _)| stream::iter(chunks).map(Ok)).try_flatten().boxed()

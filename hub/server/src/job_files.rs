@@ -122,6 +122,7 @@ impl FinishedJob {
             let paths = tasks.provided_paths(task, &tasks.values(task, blobs)?, &outputs);
             paths.into_iter().zip(outputs).try_for_each(|(path, output)| visit(TreeEntry { path, ..output }))
         };
+        // The outer error is a failure to read the rows. The inner one comes from `visit_row`.
         let scanned = hub.retired().scan(|reader| {
             let plans = TaskPlans::new(self.id, &self.job, tasks, reader);
             let mut succeeded_count = 0;

@@ -31,9 +31,11 @@ pub async fn run(hub: Hub) {
     loop {
         let started = Instant::now();
         match delete_expired(&hub).await {
+            // Pause in proportion to the time taken, so that fruitless passes use only a small share of a CPU.
             Ok(0) => sleep(PAUSE_MIN.max(started.elapsed() * PAUSE_FACTOR)).await,
             Ok(deleted) => {
                 debug!(deleted, "deleted expired jobs and blobs");
+                // A pass that reached the limit may have left more to delete, so the next one starts at once.
                 if deleted < EXPIRED_MAX {
                     sleep(PAUSE_MIN).await;
                 }
@@ -53,6 +55,7 @@ async fn delete_expired(hub: &Hub) -> io::Result<usize> {
     }
     let world = hub.read(World::clone);
     let now = world.cluster.timeline().confirmed(hub.clock().now().max(world.at));
+    // A project's cutoff is the time up to which its jobs and uploads have expired, if any can have.
     let cutoff = |project| {
         if world.tenants.project(project).is_none() {
             // The project has been deleted, so everything that it owns has expired.
@@ -63,12 +66,14 @@ async fn delete_expired(hub: &Hub) -> io::Result<usize> {
         if world.has_expired(project, cutoff, now) { Some((project, cutoff)) } else { None }
     };
     let cutoffs: BTreeMap<ProjectId, Timestamp> = world.tenants.project_ids().filter_map(cutoff).collect();
+
     let unclaimed = world.tenants.blobs().unclaimed().take_while(|(since, _)| since.after(UNCLAIMED_TIME_MAX) <= now);
     let unclaimed: Vec<Event> =
         unclaimed.take(EXPIRED_MAX).map(|(_, (project, digest))| BlobDeleted { project, digest }.into()).collect();
     if cutoffs.is_empty() && unclaimed.is_empty() {
         return Ok(0);
     }
+
     let reader = hub.clone();
     let expired = spawn_blocking(move || expired(&reader, &world, &cutoffs)).await.map_err(io::Error::other)??;
     let deletions = futures::stream::iter([expired, unclaimed].concat())

@@ -34,12 +34,14 @@ pub fn find(
         let delivered = Some(TaskCheckpoint { task, digest, source, saved_at: *at });
         return Ok(LastCheckpoint { delivered, has_undelivered: false });
     }
+
     let delivered_by = |attempt: &EndedAttempt| match attempt.checkpoint? {
         AttemptCheckpoint::Delivered(digest) => {
             Some(TaskCheckpoint { task, digest, source, saved_at: attempt.ended_at })
         }
         AttemptCheckpoint::Undelivered => None,
     };
+    // If the newest checkpoint never reached the hub, fall back to the newest one that did.
     let mut last = reader.last_attempt(source, number, |attempt| attempt.checkpoint.is_some())?;
     let has_undelivered = last.as_ref().is_some_and(|attempt| delivered_by(attempt).is_none());
     if has_undelivered {

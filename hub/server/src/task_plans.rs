@@ -20,6 +20,7 @@ pub fn tasks_of(job: &Job) -> Option<TaskList> {
         python::KIND => serde_json::from_slice::<python::Spec>(spec).ok()?.tasks(job.shard_count).ok()?,
         _ => return None,
     };
+    // If tasks have been added, use the parameters merged across the additions instead of the submission's own.
     let merged = job.additions().map(|summary| &summary.parameters[..]).filter(|merged| !merged.is_empty());
     let parameters = merged.unwrap_or(tasks.parameters()).to_vec();
     TaskList::new(tasks, 0, parameters, job.submitted.is_open)
@@ -50,6 +51,7 @@ impl<'a> TaskPlans<'a> {
         if self.submitted.contains(task) {
             return Ok(self.submitted.clone());
         }
+        // The list of the most recently read addition is cached.
         let mut latest = self.latest.borrow_mut();
         if !latest.contains(task) {
             let addition = self.reader.addition(self.id, task)?;

@@ -137,11 +137,11 @@ impl CommandConsent {
         wanted: &'a [String],
         offered: &'a [(String, String)],
         project: ProjectId,
-        name: &'a str,
+        project_name: &'a str,
     ) -> impl Iterator<Item = &'a String> {
         wanted.iter().filter(move |wanted| {
-            !offered.iter().any(|(entry, offered_name)| {
-                offered_name == *wanted && CommandConsent::is_entry_for(entry, project, name)
+            !offered.iter().any(|(project_entry, offered_name)| {
+                offered_name == *wanted && CommandConsent::is_entry_for(project_entry, project, project_name)
             })
         })
     }

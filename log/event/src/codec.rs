@@ -267,6 +267,7 @@ impl postcard::ser_flavors::Flavor for AppendFlavor<'_> {
 
     #[inline]
     fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+        // For a few bytes, such as a varint, pushing them one by one avoids the cost of a call to `memcpy`.
         if bytes.len() > VARINT_BYTES_MAX {
             self.0.extend_from_slice(bytes);
         } else {

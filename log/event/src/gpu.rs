@@ -114,7 +114,7 @@ fn words(model: &str) -> impl Iterator<Item = &str> {
     model.split(|letter: char| !letter.is_alphanumeric()).filter(|word| !word.is_empty())
 }
 
-/// Returns whether `text` consists of the first one or more of `words`.
+/// Returns whether `text` is the first one or more of `words` joined without separators, ignoring ASCII case.
 fn spells<'w>(mut text: &str, words: impl Iterator<Item = &'w str>) -> bool {
     for word in words {
         match text.split_at_checked(word.len()).filter(|(head, _)| head.eq_ignore_ascii_case(word)) {

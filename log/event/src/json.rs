@@ -69,11 +69,13 @@ macro_rules! named {
 
         impl<'de> serde::Deserialize<'de> for $type {
             fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> core::result::Result<Self, D::Error> {
+                // A local twin of the enum, without `Unknown`, provides the derived decoder for binary formats.
                 #[derive(serde::Deserialize)]
                 enum $type {
                     $(#[serde(rename = $name)] $value,)*
                 }
 
+                // Text may come from a newer build, so an unrecognised name becomes `Unknown`.
                 if deserializer.is_human_readable() {
                     let name = $crate::deserialize_name(deserializer)?;
                     return Ok(Self::ALL.into_iter().find(|value| value.name() == name).unwrap_or(Self::Unknown));

@@ -88,6 +88,7 @@ impl Runs {
     /// Returns the shards of `all` that are not in this set. `all` must contain the whole set.
     pub fn complement(&self, all: Run) -> Runs {
         let mut gaps = Vec::new();
+        // The first shard after the runs seen so far, where the next gap would start.
         let mut first = all.first;
         for run in &self.0 {
             if first < run.first {
@@ -141,6 +142,7 @@ impl Runs {
         let mut kept = Vec::new();
         let mut cuts = other.0.as_slice();
         for run in &self.0 {
+            // Both sets ascend, so the cuts that end before this run can be dropped for good.
             cuts = &cuts[cuts.partition_point(|cut| cut.last < run.first)..];
             // The start of what is left of the run. It is a `u64` because it can pass the highest shard index.
             let mut first = u64::from(run.first);

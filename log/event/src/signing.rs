@@ -11,11 +11,15 @@ pub const START: [u8; 32] = [0; 32];
 pub fn extend(before: &[u8; 32], lease: LeaseId, digest: &Digest) -> [u8; 32] {
     let mut prefixed = [0; 33];
     prefixed[1..].copy_from_slice(&digest.0);
-    let root = Digest::of(&prefixed);
+    let digest_hash = Digest::of(&prefixed);
+
     let mut numbers = [itoa::Buffer::new(), itoa::Buffer::new(), itoa::Buffer::new()];
     let [job, shard, attempt] = &mut numbers;
-    let lease = [job.format(lease.job.0), shard.format(lease.shard), attempt.format(lease.attempt)].map(str::as_bytes);
-    let pieces: [&[u8]; 10] = [before, b"j", lease[0], b".", lease[1], b".", lease[2], &[0], &digest.0, &root.0];
+    let [job_text, shard_text, attempt_text] =
+        [job.format(lease.job.0), shard.format(lease.shard), attempt.format(lease.attempt)].map(str::as_bytes);
+    let pieces: [&[u8]; 10] =
+        [before, b"j", job_text, b".", shard_text, b".", attempt_text, &[0], &digest.0, &digest_hash.0];
+
     // Copy the pieces into one buffer, because a single hash call is faster than incremental updates. The buffer holds
     // three 32-byte hashes, a zero byte and the lease's ID. That ID has at most 38 bytes: `j`, two dots, and numbers of
     // up to 20, 10 and 5 digits.

@@ -116,11 +116,14 @@ fn civil(days: u64) -> (u64, u64, u64) {
     let days_since_year_0 = days + 719_468;
     let era = days_since_year_0 / 146_097;
     let day_of_era = days_since_year_0 % 146_097;
+    // Take out the leap days (every 4 years, except every 100, but again every 400), so that each year has 365.
     let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
     let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
+    // From March on, the lengths of the months repeat every 5 months, which have 153 days.
     let month_from_march = (5 * day_of_year + 2) / 153;
     let day = day_of_year - (153 * month_from_march + 2) / 5 + 1;
     let month = if month_from_march < 10 { month_from_march + 3 } else { month_from_march - 9 };
+    // January and February belong to the next calendar year.
     (year_of_era + era * 400 + u64::from(month <= 2), month, day)
 }
 

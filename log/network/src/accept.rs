@@ -154,9 +154,11 @@ async fn serve_joining(
             (_, Some(node)) => Peer::Member(node),
             _ => return Err(NOT_A_MEMBER),
         };
+
         let (closed, link_closed) = oneshot::channel();
         receiver.closed = Some(closed);
         slot.set_idle(false);
+        // The peer has become a member, so the caller serves its further links.
         if node.is_some() {
             deliver(inbox, from, kind, QuicSender(send), receiver);
             return Ok(());

@@ -53,6 +53,7 @@ impl RecentTraffic {
     /// Records a loss. Returns `true`, and resets the loss counter, if the threshold is exceeded.
     fn lost(&mut self, bytes: u64) -> bool {
         self.lost += bytes;
+        // Lost bytes count as recent traffic too.
         self.delivered(bytes);
         let is_too_much = self.lost > RECENT_BYTES / TOLERATED_OF;
         if is_too_much {

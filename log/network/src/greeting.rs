@@ -46,8 +46,10 @@ impl Versions {
             if connection.side().is_client() { connection.open_bi().await } else { connection.accept_bi().await };
         let (send, recv) = streams?;
         let peer = exchange(self.own, send, recv).await?;
+
         let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
         let same_as_before = peers.remove(&node).filter(|earlier| earlier.version == peer);
+        // Warn once for each version that a node announces, not on every reconnection.
         if peer.format != self.own.format && same_as_before.is_none() {
             let name = node.map_or_else(|| connection.remote_address().to_string(), |node| node.to_string());
             tracing::warn!(peer = name, "{}", self.own.advice(peer));

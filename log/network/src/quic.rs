@@ -161,6 +161,8 @@ impl QuicTransport {
     fn connection(&self, to: NodeId, kind: LinkKind) -> io::Result<oneshot::Receiver<io::Result<Greeted>>> {
         let queue = {
             let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+            // Each peer has two connections, one for bulk links and one for the rest. A task per connection serves a
+            // queue of requests for it.
             let queue = peers.entry((to, kind.is_bulk())).or_insert_with(|| {
                 let (queue, waiting) = mpsc::channel(WAITING_MAX);
                 self.dialer.runtime.spawn(self.dialer.clone().keep_connected(to, waiting));
@@ -194,9 +196,11 @@ impl Dialer {
                 }),
                 (None, _, _) => Err(not_in_directory(to)),
             };
+
             if result.is_ok() {
                 backoff = BACKOFF_MIN;
             } else if Instant::now() >= retry_at {
+                // A request that was refused during the backoff does not get here, so it cannot prolong the backoff.
                 retry_at = Instant::now() + backoff;
                 backoff = (backoff * 2).min(BACKOFF_MAX);
             }

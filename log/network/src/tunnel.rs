@@ -49,6 +49,7 @@ pub fn endpoint(
         };
         // Run until either direction ends.
         drop(futures::future::select(pin!(receive), pin!(send)).await);
+        // Give the endpoint time to process the last datagrams before the guard closes it.
         tokio::time::sleep(LINGER).await;
         drop(guard);
     };

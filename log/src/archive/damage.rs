@@ -76,6 +76,7 @@ impl Archive {
         if let Some(handover) = position.checked_sub(segment_count).and_then(|position| handovers.get(position)) {
             self.check_handover(handover);
         }
+        // This is `None` if the position was that of a handover.
         let file = self.held().intact_segments().nth(position).cloned();
         if let Some(file) = file
             && let Err(error) = read_back(&self.files, &file)
@@ -146,6 +147,7 @@ impl Archive {
         let mut batches = RaftLogBatches::new(from, before);
         while let NextBatch::EventBatch(batch, raft_index) = batches.next(self, applied)? {
             writer.push(&batch).map_err(write_error)?;
+            // A segment ends with the first batch that reaches the next multiple of `segment_events`.
             if batch.head.events / self.segment_events > before.events / self.segment_events {
                 return writer.finish(&self.files, raft_index).map(Some);
             }
@@ -157,20 +159,22 @@ impl Archive {
     /// peers whose Raft log does not reach back to the end of its archive.
     pub(super) fn accept_loss(&self, applied: AppliedPosition) -> io::Result<()> {
         let Some(purged) = self.store.purged() else { return Ok(()) };
-        let end = self.sealed_end().head;
+        let archive_end = self.sealed_end().head;
         let entries = self.store.slice(purged + 1, u64::MAX)?;
         let frames = entries.iter().filter_map(|entry| match &entry.payload {
             EntryPayload::Normal(payload) => Some(&payload.0),
             _ => None,
         });
         let batches = frames.take(CANDIDATES_MAX).filter_map(|frame| decode_header(frame).ok());
-        let mut heads = batches.map(|(header, _)| header.expected).filter(|head| head.events > end.events);
+        let mut batch_starts =
+            batches.map(|(header, _)| header.expected).filter(|head| head.events > archive_end.events);
         // The gap ends where the first applied batch in the Raft log begins. That log can also hold batches that were
         // ignored, so take the first one from which the hash chain leads to the current head.
-        let Some(head) = heads.find(|head| self.leads_to(purged + 1, *head, applied)) else { return Ok(()) };
+        let Some(head) = batch_starts.find(|head| self.leads_to(purged + 1, *head, applied)) else { return Ok(()) };
+
         // All zeros if there is no segment to read the cluster ID from.
         let cluster = self.held().segments.first().map_or(Digest::default(), |segment| segment.sealed.cluster);
-        let lost = SegmentFile::lost(end, head, cluster, purged);
+        let lost = SegmentFile::lost(archive_end, head, cluster, purged);
         let first = lost.sealed.first().0;
         let last = lost.sealed.last().0;
         tracing::error!(first, last, "events are missing from the archive, and there is no peer to fetch them from");

@@ -213,10 +213,12 @@ impl SegmentReader {
             self.done = is_expected_trailer && self.next_frame()?.is_none();
             return if self.done { Ok(()) } else { Err(self.corrupt_error()) };
         }
+
         let (head, compressed): (Head, _) = postcard::take_from_bytes(payload).map_err(|_| self.corrupt_error())?;
         if version != BLOCK_VERSION || head.events <= self.head.events || head.batches <= self.head.batches {
             return Err(self.corrupt_error());
         }
+        // A block starts with the head after its last batch, so one that ends before `from` is skipped unread.
         if head.events < self.from.0 {
             self.head = head;
         } else {

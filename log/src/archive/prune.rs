@@ -80,17 +80,20 @@ impl Archive {
         let removed: Vec<SegmentFile> = held.segments.splice(..replaced_count, [base.clone()]).collect();
         held.damaged.retain(|first| *first > last);
         held.partial.take_if(|partial| partial.sealed.first() <= last);
-        // Consecutive missing segments are tracked as one entry, which may begin before the base ends.
+        // Consecutive missing segments are tracked as one entry, which may overlap the new base. Trim that entry so
+        // that it starts right after the base.
         if let Some(lost) = held.segments.get_mut(1).filter(|next| next.sealed.first() <= last) {
             *lost = SegmentFile::lost(head, lost.sealed.head, cluster, lost.sealed.raft_index);
             held.damaged.insert(EventIndex(last.0 + 1));
         }
         self.count.send_replace(held.count());
         drop(held);
+
         remove_pruned(&self.files, &base)?;
         removed.iter().try_for_each(|segment| self.files.remove_quarantined(&segment.name))?;
         self.remove_handovers(last)?;
         snapshot::remove_before(&self.files, last)?;
+
         let segments = removed.iter().filter(|segment| !segment.is_base());
         let bytes = segments.clone().map(|segment| segment.sealed.bytes).sum::<u64>();
         let segments = segments.count();

@@ -91,6 +91,8 @@ impl ArchiveTask {
         let mut link = within(MESSAGE_DEADLINE, self.transport.open(peer, LinkKind::Archive)).await?;
         let mut last_attempted = None;
         loop {
+            // Try each damaged segment once, in order. `None` is less than any index, so the search starts at the
+            // first.
             let lost =
                 archive.held().damaged_segments().find(|lost| Some(lost.sealed.first()) > last_attempted).cloned();
             let Some(lost) = lost else { return fetch_handovers(&mut link, archive).await };
@@ -99,6 +101,7 @@ impl ArchiveTask {
             let starts_the_gap = |metadata: &SealedSegment| {
                 metadata.before == lost.sealed.before && metadata.head.events <= lost.sealed.head.events
             };
+            // A peer that has pruned these events offers the snapshot that replaces them (its base) instead.
             if let Some(base) = listing.base {
                 self.pull_base(&mut link, base).await?;
             } else if !lost.is_base()
@@ -115,6 +118,7 @@ impl ArchiveTask {
     async fn pull_base(&self, link: &mut Link, sealed: SealedSegment) -> io::Result<()> {
         let archive = &self.archive;
         let _permit = archive.begin_pruning()?;
+        // A base that ends at the same event as this node's is useful only if the local one is damaged.
         if sealed.last() < archive.pruned() || archive.base().is_some_and(|(_, last)| last == sealed.last()) {
             return Err(io::Error::other("the peer has not pruned further than this node"));
         }
@@ -171,6 +175,7 @@ impl ArchiveTask {
                 let segment = fetch(&mut link, archive, metadata).await?;
                 segment.write_sidecar(&archive.files)?;
                 archive.add(segment);
+                // The complete segment supersedes any partial one.
                 if let Some(partial) = archive.set_partial(None) {
                     partial.discard(&archive.files)?;
                 }
@@ -194,6 +199,7 @@ impl ArchiveTask {
             send_message(sender, &to_bytes(&PullRequest::Batches { after: after.head, upto: purged })),
         )
         .await?;
+
         let mut head = after.head;
         let mut writer: Option<SegmentWriter> = None;
         loop {
@@ -217,6 +223,7 @@ impl ArchiveTask {
             let writer = match &mut writer {
                 Some(writer) => writer,
                 None => {
+                    // The cluster's ID is the digest of its first batch. Without any segment, this is that batch.
                     let cluster = archive.held().segments.first().map(|first| first.sealed.cluster);
                     let cluster = cluster.unwrap_or_else(|| Digest::of(&frame));
                     let name = partial_name(EventIndex(after.head.events + 1));
@@ -225,6 +232,7 @@ impl ArchiveTask {
             };
             writer.push(&read)?;
         }
+
         let Some(writer) = writer else { return Err(invalid_data("the peer returned no batches for the gap")) };
         let partial = writer.finish(&archive.files, purged).map_err(io::Error::other)?;
         archive.set_partial(Some(partial.clone()));
@@ -390,6 +398,7 @@ impl Archive {
         if applied.log_id.is_none_or(|id| id.index < upto) {
             return Err(io::Error::other("the requested entries have not been applied yet"));
         }
+        // A partial segment does not record the Raft index of each batch, so sending cannot stop in the middle of one.
         let partial_end = self.held().partial.as_ref().map(|partial| partial.sealed.raft_index);
         if partial_end > Some(upto) {
             return Err(io::Error::other("the requested entries precede this node's snapshot; try another peer"));

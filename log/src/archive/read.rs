@@ -51,7 +51,7 @@ impl History {
     /// # Errors
     /// If this node does not have the next batch, or the batch is unreadable or corrupt.
     pub fn next(&mut self) -> Result<Option<(ReadFrame, Option<u64>)>, ReadError> {
-        let mut was_gone = false;
+        let mut has_retried = false;
         loop {
             if self.at == Some(self.end.head) || self.from.0 > self.end.head.events {
                 return Ok(None);
@@ -68,8 +68,8 @@ impl History {
                 Some(Source::RaftLog(batches)) => match batches.next(&self.archive, self.end)? {
                     NextBatch::EventBatch(batch, index) => Some((*batch, Some(index))),
                     // The entry has left the Raft log, so it may have just been archived. Look for it once more.
-                    NextBatch::Gone if !was_gone => {
-                        was_gone = true;
+                    NextBatch::Gone if !has_retried => {
+                        has_retried = true;
                         None
                     }
                     NextBatch::Gone => return Err(ReadError::Incomplete { from: self.from }),
@@ -81,6 +81,8 @@ impl History {
                 self.source = None;
                 continue;
             };
+
+            // A newly opened source may start too early. Skip batches that were already returned or not requested.
             let was_read = self.at.is_some_and(|previous| read.head.batches <= previous.batches);
             if was_read || read.head.events < self.from.0 {
                 continue;

@@ -52,9 +52,11 @@ impl ArchiveTask {
                     Err(ReadError::Io { source, .. }) if is_disk_full(&source) => break,
                     Err(error) => self.archive.store.fail(&format!("cannot seal a segment: {error}")),
                 }
+                // Reached only after the fatal error above.
                 return;
             }
-            // The timeout serves as a tick, so files are scrubbed only while no segment is due.
+
+            // Wait for the next segment to become due. A timeout means that the task is idle, so it may scrub a file.
             match timeout(RECHECK, due.changed()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) => return,
@@ -85,18 +87,19 @@ impl Archive {
         let cluster = self.cluster(applied)?;
         let mut writer = SegmentWriter::create(&self.files, name.clone(), cluster, before).map_err(write_error)?;
         let mut history = History::new(self.clone(), EventIndex(before.events + 1), applied);
-        let mut batches = 0;
+        let mut batch_count = 0;
         let raft_index = loop {
             let (read, index) = history.next()?.ok_or_else(|| corrupt("the log (it ends unexpectedly)"))?;
             writer.push(&read).map_err(write_error)?;
             if read.head.events / self.segment_events > before.events / self.segment_events {
                 break index.ok_or_else(|| corrupt("the partial segment (it crosses a segment boundary)"))?;
             }
-            batches += 1;
-            if batches % BATCHES_PER_SLICE == 0 {
+            batch_count += 1;
+            if batch_count % BATCHES_PER_SLICE == 0 {
                 tokio::task::yield_now().await;
             }
         };
+
         let segment = writer.finish(&self.files, raft_index)?;
         segment.write_sidecar(&self.files).map_err(write_error)?;
         self.add(segment);

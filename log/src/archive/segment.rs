@@ -76,6 +76,7 @@ pub fn base_name(last: EventIndex) -> String {
 /// If the archive cannot be listed, or a file cannot be removed.
 pub fn remove_pruned(files: &Arc<dyn Files>, base: &SegmentFile) -> io::Result<()> {
     for name in files.list(FOLDER)? {
+        // A file's name starts with an event index. The base and its sidecar, which shares its name as a prefix, stay.
         let event = name.split('.').next().and_then(|digits| digits.parse::<u64>().ok());
         let path = format!("{FOLDER}/{name}");
         if event.is_some_and(|event| event <= base.sealed.head.events) && !path.starts_with(&base.name) {
@@ -193,6 +194,7 @@ fn rebuild_sidecar(
     let sealed = SealedSegment { cluster, before, head: before, raft_index, digest: Digest::default(), bytes };
     let mut file = SegmentFile { name, sealed };
     let mut reader = SegmentReader::open(files.clone(), &file)?;
+    // The segment's end is unknown, so disable that check and read all batches to find it.
     reader.end = None;
     while reader.next()?.is_some() {}
     file.sealed.head = reader.head;

@@ -130,6 +130,8 @@ impl Log for RaftLog {
         let base = archive.base().filter(|(_, last)| after < *last && *last <= upto).map(|(file, _)| file);
         let handover =
             archive.handovers().into_iter().rfind(|handover| after < handover.last() && handover.last() <= upto);
+        // Prefer the newest regular snapshot in the range, then that of the last upgrade, and then the one that
+        // replaces the pruned events (the base).
         let fallback = handover.map(|handover| handover.file(&archive.files)).or(base);
         // Ignore snapshots from before the pruned point or a handover, because no replay could start there.
         let after = handover.map_or(after, |handover| handover.last()).max(archive.pruned());
@@ -241,6 +243,7 @@ impl Core {
             if *self.stopped.borrow() {
                 return Err(NotReady::Stopped);
             }
+            // The leader gets the index to wait for from its own Raft. Any other node learns who leads, and asks it.
             let response = read_index(&self.raft).await;
             let leader = match response {
                 Ok(Ok(index)) => return self.reach(index).await,
@@ -305,6 +308,7 @@ impl Core {
         let Some(purgeable) = snapshot.checked_sub(self.purge_keep_entries) else { return Ok(()) };
         let Some(archived) = self.archive.index_of(archived) else { return Ok(()) };
         let upto = purgeable.min(archived);
+        // A running backup holds a clone of `backups`, and needs the entries to stay.
         let is_backing_up = Arc::strong_count(&self.backups) > 1;
         if self.store.purged() >= Some(upto) || is_backing_up {
             return Ok(());

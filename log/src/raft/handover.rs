@@ -31,7 +31,8 @@ pub(super) async fn conclude_import(raft: Raft<Types, Applier>, progress: Applie
 }
 
 impl Core {
-    /// See [`Log::handover`](crate::Log::handover).
+    /// Waits until this build's cluster format has ended and a snapshot is marked for the next build to import. See
+    /// [`Log::handover`](crate::Log::handover).
     pub(super) async fn wait_for_handover(&self) -> Result<(), NotReady> {
         while !*self.stopped.borrow() {
             if self.progress.has_format_ended(&*self.machine) && self.snapshot_and_mark().await.is_ok() {
@@ -49,7 +50,8 @@ impl Core {
         let index = self.take_snapshot().await?;
         if has_ended {
             let files = self.archive.files.clone();
-            // With a pending snapshot, this node's own state is outdated and is not handed over.
+            // A pending snapshot came from a peer in the newer format. The next build installs that one, so this node's
+            // own, older state is not marked.
             let mark = move || if handover::pending(&files)?.is_some() { Ok(()) } else { point.mark(&*files) };
             let marked = self.executor.offload("forge-handover", mark).await;
             marked.map_err(|error| NotReady::Storage { reason: error.to_string() })?;
@@ -87,8 +89,11 @@ impl Core {
             // The other members may append further batches, so no snapshot of this node is a handover point.
             return Ok(());
         }
-        // The read barrier waits for the election, and passes through Raft's queue behind the last proposals.
+
+        // The barrier waits until this node is elected. It also queues behind the last proposals, so they are in the
+        // log once it returns.
         self.barrier(&mut NotReady::Deadline).await.map_err(io::Error::other)?;
+        // Repeat until the snapshot covers the last entry, since entries may be appended while it is written.
         loop {
             self.reach(self.store.end() - 1).await.map_err(io::Error::other)?;
             let snapshot_index = self.take_snapshot().await.map_err(io::Error::other)?;
@@ -96,6 +101,7 @@ impl Core {
                 break;
             }
         }
+
         self.raft.shutdown().await.map_err(|error| io::Error::other(error.to_string()))?;
         let files = self.archive.files.clone();
         let end = self.store.end();

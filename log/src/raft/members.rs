@@ -62,7 +62,7 @@ pub async fn set_voters(raft: Raft<Types, Applier>, voters: BTreeSet<NodeId>) ->
     }
     let wanted: BTreeSet<u64> = voters.iter().map(|node| node.0).collect();
     let voter_sets = raft.metrics().borrow_watched().membership_config.membership().get_joint_config().clone();
-    // There are two sets while a change is unfinished.
+    // Nothing has to change if these are the voters already. An unfinished change has two sets, and never matches.
     if matches!(&voter_sets[..], [voters] if *voters == wanted) {
         return Ok(());
     }
@@ -118,7 +118,7 @@ fn not_leading(raft: &Raft<Types, Applier>) -> Option<MembershipError> {
 
 type Changed = Result<ClientWriteResponse<Types>, RaftError<Types, ClientWriteError<Types>>>;
 
-/// Translates Raft's response to a membership change. The error names `node` if Raft misses a member.
+/// Translates Raft's response to a membership change. If Raft reports an unknown member, the error names `node`.
 fn outcome(node: NodeId, changed: Changed) -> Result<(), MembershipError> {
     match changed {
         Ok(_) => Ok(()),
@@ -149,7 +149,7 @@ impl Core {
             role: *self.role.borrow(),
             last_log: metrics.last_log_index,
             committed: metrics.local_committed.as_ref().map(|id| id.index()),
-            // Raft also counts the entries that a superseded build has left for the next one.
+            // Raft's own figure also counts entries of a newer format that this build skipped, so take the lower one.
             applied: metrics.last_applied.min(self.progress.applied.borrow().log_id).map(|id| id.index),
             snapshot: metrics.snapshot.as_ref().map(|id| id.index()),
             purged: metrics.purged.as_ref().map(|id| id.index()),

@@ -118,11 +118,13 @@ impl RaftLog {
         let fault = watch::Sender::new(None);
         let store = LogStore::open(&options, fault.clone()).map_err(OpenError::Store)?;
         let Options { node, files, executor, segment_events, purge_keep_entries, .. } = options;
-        // Opening the store locked the directory, so no other process is using these files.
+        // Delete the snapshots received before the restart. Opening the store has locked the directory, so no other
+        // process is using them.
         for leftover in files.list("received").map_err(OpenError::Store)? {
             files.remove(&format!("received/{leftover}")).map_err(OpenError::Store)?;
         }
         let is_import = prepare_snapshot(&files, &store, &machine, &executor).await?;
+
         let progress = AppliedProgress::new(segment_events);
         let archive = Archive::open(files.clone(), store.clone(), &progress).map_err(OpenError::Archive)?;
         let archive = Arc::new(archive);
@@ -161,6 +163,7 @@ impl RaftLog {
             raft.trigger().elect(true).await.map_err(|error| OpenError::Raft { reason: error.to_string() })?;
         }
         tasks.spawn(timers::run(raft.clone(), timer.clone(), witness.clone(), progress.clone()));
+
         let (snapshot_requests, requests) = mpsc::channel(1);
         let server = Server {
             timer,

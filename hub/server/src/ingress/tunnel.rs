@@ -31,7 +31,8 @@ pub async fn open(
     Ok(upgrade.on_upgrade(move |socket: WebSocket| {
         let (sink, messages) = socket.split();
         let sink = sink.with(|datagram| ok::<_, axum::Error>(Message::Binary(datagram)));
-        // Pass on every WebSocket message. QUIC discards any that is not a valid packet, such as a proxy's ping.
+        // Treat every WebSocket message as a datagram; `scan` ends the stream at the first error. QUIC discards any
+        // message that is not a valid packet, such as a proxy's ping.
         let datagrams = messages.scan((), |(), message| ready(message.ok().map(Message::into_data)));
         tunnels.serve((sink, datagrams), move || caller.hold_connection(), rest.shutdown.clone())
     }))

@@ -69,13 +69,17 @@ impl UploadQueues {
             let limit = format!("the project is limited to {slot_count} concurrent uploads per node");
             Problem::new(Code::RateLimited, format!("{limit}, and each user to half of them; try again"))
         };
+        // A user first passes their own queue, which has half the project's limits, and then the project's.
         let mut queues = Vec::new();
         if user.is_some() {
             queues.push(self.queue((project, uploader, user), slot_count.div_ceil(2), WAITING_MAX / 2));
         }
         queues.push(self.queue((project, uploader, None), slot_count, WAITING_MAX));
+
+        // Hold a waiting place in each queue until this function returns, which bounds the number of waiting uploads.
         let places: Result<Vec<_>, _> = queues.iter().map(|queue| queue.places.try_acquire()).collect();
         let _places = places.map_err(|_| refusal())?;
+
         let deadline = Instant::now() + WAIT_MAX;
         let mut permits = Vec::new();
         for queue in &queues {

@@ -93,6 +93,7 @@ impl View {
     /// See [`state_at`].
     pub async fn at_moment_of(mut self, request: &ApiRequest) -> Result<View, ApiError> {
         let Some(moment) = request.parse_parameter("at", moment)? else { return Ok(self) };
+        // The state at a time can still change until the log has moved past that time. Only then may it be cached.
         let is_settled = match moment {
             Moment::Event(_) => true,
             Moment::Time(time) => self.hub.read(|world| world.at > time),

@@ -46,6 +46,7 @@ impl FromStr for HostPort {
     fn from_str(text: &str) -> Result<HostPort, AddressError> {
         let malformed = || AddressError::Malformed(text.into());
         let (host, port) = match text.rsplit_once(':') {
+            // The last colon starts a port, unless it is part of an IPv6 address.
             Some((host, port)) if host.ends_with(']') || !host.contains(':') => {
                 (host, Some(port.parse::<u16>().ok().filter(|port| *port > 0).ok_or_else(malformed)?))
             }

@@ -82,6 +82,7 @@ async fn request(node: NodeId, dir: &Path) -> Result<(), AdminKeyError> {
     let deadline = Instant::now() + REQUEST_TIMEOUT;
     fs::write(&path, "").map_err(|source| AdminKeyError::File { path: path.clone(), source })?;
     while path.exists() {
+        // Withdraw the request at the deadline. If that fails, the node may just have served it, so check again.
         if Instant::now() >= deadline && fs::remove_file(&path).is_ok() {
             return Err(AdminKeyError::Deadline(node));
         }

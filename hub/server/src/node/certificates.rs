@@ -49,8 +49,8 @@ fn read(path: &Path) -> Result<String, CertificateError> {
 }
 
 impl CaFiles {
-    /// Combines these files with the `cluster`'s CA. If only a server certificate is given, the end of its chain is
-    /// trusted.
+    /// Combines the configured CA files with the `cluster`'s CA. A CA with its key replaces the cluster's, and one
+    /// without is trusted in addition. If only a server's chain is configured, its last certificate is trusted.
     pub(super) fn add_to(&self, cluster: RestCa, tls: &TlsConfig) -> Result<RestCa, CertificateError> {
         let added = match (&self.certificate, &self.key, &tls.certificate) {
             (Some(ca), Some(key), _) => return Ok(RestCa { certificate: read(ca)?, key: read(key)? }),
@@ -62,6 +62,7 @@ impl CaFiles {
             }
             (None, _, None) => String::new(),
         };
+        // This is also true if `added` is empty.
         if cluster.certificate.contains(added.trim()) {
             return Ok(cluster);
         }
@@ -119,7 +120,7 @@ impl Certificates {
         Ok(Certificates { ca: watch::Sender::new(ca), tls: RestTls::new(&certificate), metrics })
     }
 
-    /// Reads the files again. Nothing changes on error.
+    /// Reads the CA and the server certificate again, and starts using them. Nothing changes on error.
     pub fn reload(&self, dir: &Path, file: &NodeFile) -> Result<(), CertificateError> {
         let ca = data_dir::load_ca(dir)?;
         let certificate = load(file, &ca)?;

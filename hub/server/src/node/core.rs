@@ -93,6 +93,7 @@ pub fn start(parts: CoreParts) -> Core {
         stop: stop.clone(),
     };
     tasks.spawn(sequencer::run(sequencer_inputs));
+
     let blobs = BlobStore::new(hub.clone(), identity, transport.clone(), resources.blobs, resources.bucket);
     let budget = Budget::new(resources.work_memory).with_crashes(resources.crashes);
     let dispatcher = Dispatcher::new(hub.clone(), blobs.clone(), budget.clone(), metrics.clone(), resources.rest);
@@ -102,6 +103,7 @@ pub fn start(parts: CoreParts) -> Core {
     tasks.spawn(run_until(stop.clone(), Planner::new(hub.clone(), blobs.clone(), budget.clone()).run()));
     tasks.spawn(run_until(stop.clone(), maintenance::run(peers.clone(), metrics, resources.snapshot_entries)));
     tasks.spawn(run_until(stop.clone(), crate::retention::run(hub.clone())));
+
     let (joining, joiners) = mpsc::channel(LINKS_MAX);
     let (blob_sender, blob_links) = mpsc::channel(BLOB_LINKS_WAITING_MAX);
     tasks.spawn(run_until(stop, serve_links(peers.clone(), inbox, joining, blob_sender)));
@@ -135,6 +137,7 @@ async fn serve_links(peers: Peers, mut inbox: Inbox, joining: mpsc::Sender<Incom
                     // If the queue is full, the link is dropped and the peer retries here or elsewhere.
                     (LinkKind::Blob, Peer::Member(_)) => drop(blobs.try_send(incoming)),
                     (LinkKind::Join, _) => drop(joining.try_send(incoming)),
+                    // Drop any other link, including a forwarding or blob link from a non-member.
                     _ => {}
                 }
             }

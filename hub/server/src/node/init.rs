@@ -115,8 +115,10 @@ pub async fn found(dir: &Path, cluster_name: &str, settings: Settings) -> Result
     let ca = settings.ca.add_to(RestCa::generate()?, &settings.tls)?;
     let file = node_file(NodeId(1).to_string(), cluster_name.to_owned(), settings);
     let addresses = file.addresses()?;
+    // Load the certificate only to check the TLS settings.
     certificates::load(&file, &ca)?;
     save_ca(dir, &ca)?;
+
     let secret: [u8; key::SECRET_BYTES] = clock.random();
     let committed = Arc::new(CommittedWorld::default());
     let (_links, inbox) = tokio::sync::mpsc::channel(1);
@@ -128,6 +130,7 @@ pub async fn found(dir: &Path, cluster_name: &str, settings: Settings) -> Result
     let log: Arc<dyn Log> = log;
     genesis::found(&log, &committed, &genesis, &clock, &Registry).await?;
     log.shutdown_with_snapshot().await;
+
     let admin_key = key::compose("admin", ADMIN_KEY, &secret);
     write_secret(&dir.join(ADMIN_KEY_FILE), format!("{admin_key}\n").as_bytes())?;
     file.save(dir)?;
@@ -151,6 +154,7 @@ pub async fn join(dir: &Path, token: &Token, settings: Settings) -> Result<NodeI
     // Check as much as possible before spending the token. A generated CA stands in for the cluster's.
     let addresses = file.addresses()?;
     certificates::load(&file, &settings.ca.add_to(RestCa::generate()?, &file.tls)?)?;
+
     let public_key = identity.public_key();
     let local = SocketAddr::new(file.listen.peers.ip(), 0);
     let bound = QuicTransport::bind(identity, local, Arc::new(NoPeers));
@@ -180,6 +184,7 @@ pub async fn join(dir: &Path, token: &Token, settings: Settings) -> Result<NodeI
                 transport.close();
                 return Ok(welcome.node);
             }
+            // Another hub would refuse for the same reason, so do not try the rest.
             Err(error @ (JoinError::Spent | JoinError::Unknown | JoinError::Rejected(_))) => return Err(error.into()),
             Err(error) => last_error = error.into(),
         }
@@ -230,6 +235,7 @@ impl NewDir {
             return Err(InitError::Taken(dir.to_owned()));
         }
         let missing = |f: &&Path| !f.as_os_str().is_empty() && !f.exists();
+        // The folders that do not exist yet and that the initialisation will create, deepest first.
         let created = dir.ancestors().take_while(missing).map(Path::to_owned).collect();
         let before = match std::fs::read_dir(dir) {
             Ok(entries) => entries.flatten().map(|entry| entry.file_name()).collect(),

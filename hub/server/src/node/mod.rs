@@ -164,6 +164,7 @@ impl Node {
             Some(settings) => Some(open_bucket(settings, node).await?),
             None => None,
         };
+
         let identity = Arc::new(Identity::load(&dir.join(IDENTITY_FILE))?);
         let stop = CancellationToken::new();
         let listeners = stop.child_token();
@@ -179,6 +180,7 @@ impl Node {
         let core::Core { hub, peers, blobs, budget, dispatcher, mut tasks, joiners, blob_links } = started;
         tasks.spawn(os_limits::keep_blocking_thread(stop.clone()));
         tasks.spawn_on(os_limits::keep_blocking_thread(stop.clone()), &sessions.handle);
+
         // Open the database only now that the log's lock keeps other processes out of the directory.
         let kv = open_kv(dir).await;
         let services = Services {
@@ -204,6 +206,8 @@ impl Node {
         tasks.spawn(run_until(stop.clone(), job_records::run(hub.clone(), transport.clone())));
         spawn_maintenance(&services, dir, &stop, &mut tasks);
         spawn_join_server(joiners, hub.clone(), file.cluster_name.clone(), &certificates, &mut tasks);
+
+        // A configured port may be 0, so record the address that each listener actually gets.
         let mut listen = file.listen;
         listen.peers = transport.local_addr().map_err(cannot_listen("peers", file.listen.peers))?;
         let mut servers = JoinSet::new();
@@ -214,6 +218,7 @@ impl Node {
         let limits = RestLimits::of(&file.limits, descriptors);
         let tls = Some(certificates.tls.clone());
         listen.rest = serve_rest(services.clone(), listen.rest, tls, limits, listeners.clone(), &mut servers)?;
+
         let file = NodeFile { listen, ..file };
         let (addresses, announced) = watch::channel(file.addresses()?);
         let (refuse, refusal) = watch::channel(None);
@@ -394,6 +399,7 @@ async fn open(
     let directory = Arc::new(NodeDirectory::new(committed.clone(), seed_nodes(&file), file.peer_hints()?));
     let bound = QuicTransport::bind(identity.clone(), file.listen.peers, directory.clone());
     let (transport, inbox) = bound.map_err(cannot_listen("peers", file.listen.peers))?;
+
     let mut options = Options::production(node, dir.join(LOG_DIR));
     if let Some(testing) = file.testing {
         options = options.with_segment_events(testing.segment_events);
@@ -410,6 +416,8 @@ async fn open(
     let (log, inbox) = opened.map_err(|source| NodeError::Log { dir: dir.clone(), source })?;
     let log: Arc<dyn Log> = log;
     directory.set_log(&log);
+
+    // If the retired jobs cannot be rebuilt from this node's log, copy them from a peer and try once more.
     let rebuild = async {
         match committed.rebuild_retired(&*log).await {
             Err(_) if job_records::copy_from_peer(committed.retired(), &*log, &*transport).await => {
@@ -428,6 +436,7 @@ async fn open(
         log.shutdown().await;
         return Err(NodeError::Retired(error));
     }
+
     resources.log_dir = Some(dir.join(LOG_DIR));
     resources.blobs = Some(BlobDir::open(dir.join(blobs::DIR)).map_err(NodeError::Blobs)?);
     resources.snapshot_entries = file.testing.and_then(|testing| testing.snapshot_entries);

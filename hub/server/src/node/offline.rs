@@ -94,9 +94,9 @@ impl OfflineLog {
     pub async fn lead(&self) -> Result<World, OfflineError> {
         let mut role = self.log.role();
         let lead = async {
-            let end = role.wait_for(|role| role.leads().is_some()).await.ok().and_then(|role| role.leads());
-            let Some(end) = end else { return false };
-            self.log.wait_applied(end).await
+            let last_entry = role.wait_for(|role| role.leads().is_some()).await.ok().and_then(|role| role.leads());
+            let Some(last_entry) = last_entry else { return false };
+            self.log.wait_applied(last_entry).await
         };
         self.wait("waiting to become leader", lead).await?;
         Ok(self.committed.read(World::clone))

@@ -104,6 +104,8 @@ pub async fn recover(dir: &Path, force: bool) -> Result<Recovered, RecoverError>
         let path = path.to_owned();
         move |source| RecoverError::File { path, source }
     };
+
+    // A marker that already exists is from an interrupted recovery, which may have changed the log.
     let mut has_changed_log = mark.exists();
     let had_storage_failure = poison.exists() || poison_aside.exists();
     if poison.exists() {
@@ -112,14 +114,18 @@ pub async fn recover(dir: &Path, force: bool) -> Result<Recovered, RecoverError>
         for file in ["raft.redb", "raft.journal"].map(|name| dir.join(LOG_DIR).join(name)) {
             rewrite(&file).map_err(cannot_access(&file))?;
         }
+        // The poison file records a storage failure and keeps the log from opening. Move it aside for now; it is put
+        // back if the recovery fails.
         std::fs::rename(&poison, &poison_aside).map_err(cannot_access(&poison))?;
     }
+
     let outcome = make_only_member(dir, file, force, had_storage_failure, &mut has_changed_log).await;
     if had_storage_failure {
         let cleanup =
             if outcome.is_ok() { std::fs::remove_file(&poison_aside) } else { std::fs::rename(&poison_aside, &poison) };
         cleanup.map_err(cannot_access(&poison_aside))?;
     }
+    // Keep the marker only if a failure has left the log partly changed, so that the node cannot start from it.
     if mark.exists() && (outcome.is_ok() || !has_changed_log) {
         std::fs::remove_file(&mark).map_err(cannot_access(&mark))?;
     }
@@ -192,6 +198,8 @@ pub(super) async fn new_incarnation(
 ) -> Result<(EventIndex, Vec<NodeId>), OfflineError> {
     let node = offline.log.status().node;
     let wall = Clock::system().now();
+    // Skip event indices in proportion to the elapsed time, so that IDs which the lost nodes may have issued are not
+    // used again.
     let incarnation = EventIndex(world.head.events + SKIPPED_MIN + wall.since(world.at).0 * SKIPPED_PER_MS);
     let removed = world.cluster.members().map(|(id, _)| id).filter(|id| *id != node).collect();
     facts.insert(0, ClusterRecovered { node, wall, incarnation }.into());

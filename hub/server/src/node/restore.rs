@@ -112,8 +112,10 @@ pub async fn restore(
     let addresses = file.addresses().map_err(InitError::from)?;
     let ca = load_ca(&backup.dir).map_err(InitError::from)?;
     let ca = own_ca.add_to(ca, &file.tls).map_err(InitError::from)?;
+    // Load the certificate only to check the TLS settings.
     certificates::load(&file, &ca).map_err(InitError::from)?;
     let missing = check_objects(backup, allow_incomplete)?;
+
     private_folder(dir).map_err(cannot_write(dir))?;
     save_ca(dir, &ca).map_err(InitError::from)?;
     identity.save(&dir.join(IDENTITY_FILE))?;
@@ -124,12 +126,14 @@ pub async fn restore(
             copy_blob(&backup.object_path(&digest), &blobs).map_err(cannot_write(dir))?;
         }
     }
+
     let copy = |from: &Path, to: &Path| {
         fs::copy(from, to).and_then(|_| File::open(to)?.sync_all())?;
         sync_folder(to.parent().unwrap_or(to))
     };
     let offline = restore_log(backup, (node, addresses.peers.clone()), dir, &missing, copy).await?;
     let hub = HubAddress { address: addresses.agents.clone(), url: String::new(), public_key: identity.public_key() };
+    // The block catches errors, so that the log is shut down in either case.
     let started = async {
         let world = check_state(backup, &offline).await?;
         let moved = vec![NodeMoved { node, addresses }.into()];
@@ -213,7 +217,8 @@ async fn restore_log(
 async fn check_state(backup: &Backup, offline: &OfflineLog) -> Result<World, RestoreError> {
     let world = offline.lead().await?;
     let manifest = &backup.manifest;
-    // An import may change the state's digest. The checksums of the snapshot have been verified in either case.
+    // A backup in another cluster format is converted on import, which may change the state's digest, so the digests
+    // are not compared. The snapshot's checksums have still been verified.
     let is_imported = manifest.format != CLUSTER_FORMAT;
     let has_same_state = is_imported || world.state_digest().digest.to_string() == manifest.state;
     if world.head.digest.to_string() != manifest.head || !has_same_state {

@@ -56,6 +56,8 @@ impl<'a> Comparison<'a> {
             unpaired: BTreeSet::new(),
         };
         comparison.load_earlier(from)?;
+
+        // Index the earlier job's tasks by identity, so that `compare` can pair each new task with one of them.
         let plans = &comparison.earlier[&from];
         let task_count = plans.last().map_or(0, |(planned, _)| planned.tasks.end);
         context.meter.hold(u64::from(task_count) * TASK_BYTES, REUSE)?;
@@ -85,9 +87,9 @@ impl<'a> Comparison<'a> {
                 // Do not compare another submitter's environment variables: a match would confirm a guess at their
                 // private values.
                 let is_private = planned.has_variables() && submitter != self.submitter;
-                let change =
+                let change_to_all_tasks =
                     if is_private { Some((TaskChange::Unknown, None)) } else { self.new.shared_change(&planned) };
-                plans.push((planned, change));
+                plans.push((planned, change_to_all_tasks));
                 Ok(())
             })?;
         }
@@ -122,20 +124,24 @@ impl<'a> Comparison<'a> {
         let blobs = self.context.blobs;
         let must_run = |change| Ok(Err((change, None)));
         let identity = self.new.identity(task, blobs)?;
+        // Pair the task with the first earlier task that has the same identity and is not paired yet.
         let Some(&(_, paired)) = self.unpaired.range((identity, 0)..=(identity, ShardIndex::MAX)).next() else {
             return must_run(TaskChange::New);
         };
         self.unpaired.remove(&(identity, paired));
         let row = self.reader.row(self.from, paired).map_err(|error| unreadable(self.from, &error))?;
         let Some(row) = row.filter(|row| row.has_succeeded) else { return must_run(TaskChange::NotSucceeded) };
+
         // A retry reuses the original job's results even if it has other inputs, so compare with the job that defined
         // the task.
-        let mut next = Some(row.described_by());
-        while let Some(described_by) = next {
+        let mut job_to_compare = Some(row.described_by());
+        while let Some(described_by) = job_to_compare {
             if !self.earlier.contains_key(&described_by) {
                 self.load_earlier(described_by)?;
             }
             let plans = &self.earlier[&described_by];
+            // Find the plan that contains the earlier task. Compare the two tasks only if the plan has no change that
+            // affects all of its tasks.
             let change = match plans.get(plans.partition_point(|(planned, _)| planned.tasks.end <= paired)) {
                 None => return must_run(TaskChange::Unknown),
                 Some((planned, None)) => self.new.task_change(task, planned, paired, blobs)?,
@@ -146,7 +152,7 @@ impl<'a> Comparison<'a> {
             }
             // A task that has resumed did part of its work with the inputs of the job that saved its checkpoint.
             // Compare with that job next, because the result can be reused only if those inputs match too.
-            next = self.taken_over[&described_by].checkpoint(paired).map(|checkpoint| checkpoint.source);
+            job_to_compare = self.taken_over[&described_by].checkpoint(paired).map(|checkpoint| checkpoint.source);
         }
         Ok(Ok(row))
     }

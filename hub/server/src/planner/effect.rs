@@ -82,8 +82,8 @@ pub(super) fn with_adapter<R>(
     call: impl FnOnce(&dyn Adapter, &JobProgress<'_>, &dyn Blobs) -> Result<R, EffectFailure>,
 ) -> Result<R, EffectFailure> {
     let found = hub.read(|world| {
-        // A recall may have reopened a stage while the effect was queued. That ends the effect, so the leader rejects
-        // the failure that is returned here.
+        // A recall may have ended this effect while it was queued. The `JobUnreadable` that then results is harmless,
+        // because the leader rejects the outcome of an effect that is no longer running.
         let record =
             world.jobs.get(job).filter(|record| record.running.is_some_and(|running| running.effect == effect))?;
         let mut stages = Vec::new();
@@ -97,9 +97,10 @@ pub(super) fn with_adapter<R>(
     let (submitted, stages) = found.ok_or(EffectFailure::JobUnreadable)?;
     let adapter = hub.adapters().adapter(&submitted.kind, submitted.adapter_version);
     let adapter = adapter.ok_or(EffectFailure::JobUnreadable)?;
-    let stored =
+
+    let stored_sizes =
         stages.iter().filter_map(|(stage, stored)| Some(stored.as_ref()?.bytes().min(stage.accumulator_bytes)));
-    meter.hold(ACCUMULATOR_FACTOR * stored.sum::<u64>(), ACCUMULATORS)?;
+    meter.hold(ACCUMULATOR_FACTOR * stored_sizes.sum::<u64>(), ACCUMULATORS)?;
     let mut accumulators = Vec::new();
     for (stage, accumulator) in &stages {
         let decoded = accumulator.as_ref().and_then(|stored| {
@@ -107,6 +108,7 @@ pub(super) fn with_adapter<R>(
         });
         accumulators.push(decoded.ok_or(EffectFailure::JobUnreadable)?);
     }
+
     let stages = stages.iter().zip(&accumulators).map(|((stage, _), accumulator)| FinishedStage {
         plan: &stage.plan_body,
         shard_count: stage.shards.count(),

@@ -22,8 +22,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 const DOCUMENT_NAME: &str = "result.json";
 const PROVIDED: MemoryCause = MemoryCause { pointer: "/after", fix: "depend on jobs with fewer output files" };
 
-/// Records the files in the manifest of a job, if it has one, and those of its dependencies, once they have all
-/// finished. Call it before planning the first stage.
+/// Makes a job hold its input files, so that they are not deleted: those in its manifest and, once its dependencies
+/// have all finished, those that they provide. Call it before planning the first stage.
 ///
 /// # Errors
 /// A failure that becomes the job's `error`.
@@ -33,6 +33,7 @@ pub async fn hold_listed(planner: &Planner, project: ProjectId, job: JobId) -> R
         let record = world.jobs.get(job)?;
         let submitted = &record.submitted;
         let adapter = hub.adapters().adapter(&submitted.kind, submitted.adapter_version)?;
+        // `needs_listing` marks the early pass for a job that is waiting, which covers only its manifest.
         let after = if record.needs_listing { Vec::new() } else { submitted.after.clone() };
         Some((adapter, adapter.manifest(&submitted.spec), after))
     });
@@ -40,6 +41,7 @@ pub async fn hold_listed(planner: &Planner, project: ProjectId, job: JobId) -> R
     if manifest.is_none() && after.iter().all(|dependency| dependency.folder.is_none()) {
         return Ok(());
     }
+
     let runtime = Handle::current();
     let reader = hub.clone();
     let list = move |meter: &Meter| -> Result<BTreeSet<Digest>, EffectFailure> {
@@ -49,8 +51,8 @@ pub async fn hold_listed(planner: &Planner, project: ProjectId, job: JobId) -> R
         if let Some(manifest) = &manifest {
             digests.extend(adapter.listed_inputs(manifest, &blobs)?);
         }
-        // The outputs of a dependency's tasks need no hold, because the dependency cannot be deleted before this job
-        // has ended.
+        // Take over only the blobs that a dependency holds in the state. The outputs of its tasks need no hold, because
+        // the dependency cannot be deleted before this job has ended.
         let is_held = |digest: &Digest| {
             reader.read(|world| after.iter().any(|after| world.tenants.blobs().is_held_by(project, digest, after.job)))
         };
@@ -62,6 +64,7 @@ pub async fn hold_listed(planner: &Planner, project: ProjectId, job: JobId) -> R
     let id = (job, Digest::of(b"list"));
     let listed =
         budget.run_for_job(Lane { project: Some(project), user: None, class: Class::Effect }, id, list).await??;
+
     for digests in Vec::from_iter(listed).chunks(LISTED_INPUTS_MAX) {
         let digests: Vec<Digest> = hub.read(|world| {
             digests.iter().copied().filter(|digest| !world.tenants.blobs().is_held_by(project, digest, job)).collect()
@@ -70,7 +73,7 @@ pub async fn hold_listed(planner: &Planner, project: ProjectId, job: JobId) -> R
             continue;
         }
         let fact = JobInputsListed { job, digests, is_complete: false };
-        // The planner drops this future when the job or the term ends.
+        // `commit` retries without limit, but the planner drops this future when the job or the term ends.
         commit(&hub, fact.into())
             .await
             .map_err(|rejection| Fault::new(FailureCode::BlobMissing, rejection.to_string()))?;
@@ -140,6 +143,7 @@ fn provided_files(hub: &Hub, after: &[Dependency], blobs: &dyn Blobs) -> Result<
         if !dependency.job.has_tasks()
             && let Some(result) = &dependency.job.result
         {
+            // A built-in kind also provides its result document. An inline one has to be stored as a blob first.
             let (digest, bytes) = match result.document {
                 Some(_) => blobs.put(&mut std::iter::once(job_files::document(result, blobs)))?,
                 None => (result.digest, result.bytes),

@@ -68,11 +68,11 @@ impl Machine {
         if self.running.values().filter(|start| start.project == project).count() >= RUNNING_PER_PROJECT_MAX {
             return None;
         }
-        let due = world.jobs.with_effects_from((project, JobId(0)));
-        let due = due.take_while(|(p, _)| *p == project);
-        let due = due.filter(|(_, job)| world.awaited_checkpoints(*job, now).is_none()).take(SCAN_MAX);
-        let mut due = due.filter_map(|(_, job)| world.jobs.effect_due(job, &world.cluster));
-        let (effect, try_number) = due.find(|(effect, _)| !self.running.contains_key(effect))?;
+        let jobs_onwards = world.jobs.with_effects_from((project, JobId(0)));
+        let project_jobs = jobs_onwards.take_while(|(p, _)| *p == project);
+        let ready_jobs = project_jobs.filter(|(_, job)| world.awaited_checkpoints(*job, now).is_none()).take(SCAN_MAX);
+        let mut due_effects = ready_jobs.filter_map(|(_, job)| world.jobs.effect_due(job, &world.cluster));
+        let (effect, try_number) = due_effects.find(|(effect, _)| !self.running.contains_key(effect))?;
         Some(Start { project, effect, try_number })
     }
 

@@ -16,7 +16,7 @@ pub fn run(context: Context<'_>, job: JobId, stage: u16, try_number: u8) -> Resu
         let record = world.jobs.get(job)?;
         Some((record.shard_count, record.submitted.shard_cells, world.cpus_for(&Demand::of_job(&record.submitted))))
     });
-    // `with_adapter` reports an unknown job.
+    // The defaults are never used: for an unknown job, `with_adapter` fails below.
     let (first_shard, shard_cells, cpus) = found.unwrap_or_default();
     let hints = PlanHints { shard_cells, cpus };
     let submitted = context.hub.read(|world| world.jobs.get(job).map(|job| job.submitted.clone()));

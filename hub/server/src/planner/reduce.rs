@@ -13,10 +13,10 @@ use std::io;
 /// # Errors
 /// A failure that becomes the job's `error`.
 pub fn run(context: Context<'_>, job: JobId, try_number: u8) -> Result<Fact, EffectFailure> {
-    let Published { digest, bytes, document, summary } = with_adapter(context, job, |adapter, past, blobs| {
+    let Published { digest, bytes, document, summary } = with_adapter(context, job, |adapter, progress, blobs| {
         let succeeded_count = context.hub.read(|world| Some(world.jobs.get(job)?.task_counts().succeeded));
         let document = match (adapter.reducer(), adapter.tasks().zip(succeeded_count)) {
-            (Some(reducer), _) => reducer.reduce(past, blobs)?,
+            (Some(reducer), _) => reducer.reduce(progress, blobs)?,
             (None, Some((tasks, count))) => document_of_tasks(context, job, tasks, count)?,
             (None, None) => return Err(EffectFailure::JobUnreadable),
         };
@@ -43,6 +43,7 @@ fn document_of_tasks(
             .filter(|row| row.has_succeeded)
             .inspect(|_| read_count += 1)
             .filter_map(|row| match row.outcome {
+                // The calls of a batch share one result, so pass it on only once.
                 RowOutcome::Result(result) if row.task == row.batch.first => Some((row.task, result)),
                 _ => None,
             })

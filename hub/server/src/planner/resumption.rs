@@ -24,6 +24,7 @@ pub fn record(context: Context<'_>, id: JobId) -> Result<(), EffectFailure> {
     let earlier = FinishedJob::read(context.hub, from)?.ok_or(EffectFailure::DependencyDeleted(from))?.job;
     let found = context.hub.retired().scan(|reader| Ok(find_all(context, reader, from, &earlier)));
     let (mut checkpoints, undelivered_count) = found.map_err(|error| unreadable(from, &error))??;
+    // Skip the checkpoints that an earlier try of this effect has already recorded.
     checkpoints.retain(|checkpoint| last_recorded.is_none_or(|last| checkpoint.task > last));
     // Commit at least one part, even an empty one, because it also records `undelivered_count`.
     loop {

@@ -121,10 +121,12 @@ impl Selection<'_> {
         for task in 0..plan.shard_count as ShardIndex {
             self.context.blobs.ensure_wanted()?;
             match comparison.compare(task)? {
+                // `take` records the reuse, so nothing is left to do if it succeeds.
                 Ok(row) if self.take(task, &row, self.id)? => {}
                 // An earlier try of this effect already reused the task, by comparing it with a job that has since been
                 // deleted.
                 _ if self.job.reused.tasks.contains(task) => self.tasks.push(task),
+                // The task is unchanged, but reusing it would exceed the limit on ranges or source jobs.
                 Ok(_) => count(&mut self.changes, task, (TaskChange::Scattered, None)),
                 Err(change) => count(&mut self.changes, task, change),
             }
@@ -135,6 +137,7 @@ impl Selection<'_> {
     /// Reuses the result in an earlier `row` for a task. Returns `false` if that would exceed a limit.
     fn take(&mut self, task: ShardIndex, row: &TaskRow, described_by: JobId) -> Result<bool, Fault> {
         let (source, number) = row.ran_as();
+        // A task that directly follows a reused one extends that run, and needs no new one.
         let has_too_many_runs = self.tasks.0.len() >= TasksReused::RUNS_MAX && !self.tasks.contains(task - 1);
         let has_too_many_sources = self.sources.len() >= SOURCES_MAX && !self.sources.contains(&source);
         if has_too_many_runs || has_too_many_sources {
@@ -146,6 +149,7 @@ impl Selection<'_> {
         if self.job.reused.tasks.0.last().is_some_and(|recorded| task <= recorded.last) {
             return Ok(true);
         }
+
         let origin = RowOrigin { job: source, task: number, described_by };
         if let Some(range) = self.ranges.last_mut()
             && range.tasks.last + 1 == task

@@ -37,7 +37,9 @@ pub fn diagnose(request_count: usize, trial: impl Fn(&Containment) -> Result<(),
     // The second search fails no jobs, in case failing a job is what triggers the bug.
     let mut containment =
         [RulesFaulted::JOBS_MAX, 0].into_iter().find_map(|jobs_max| escalate(request_count, jobs_max, &trial))?;
-    // Try to re-enable the suspended steps first, because a suspended step affects every job.
+
+    // Shrink the containment by dropping each item that the trial passes without. Start with the suspended steps,
+    // because they affect every job.
     for step in containment.steps.clone() {
         let mut smaller = containment.clone();
         smaller.steps.retain(|other| *other != step);
@@ -68,6 +70,7 @@ fn escalate(
         if let Some(job) = suspects.job.filter(|job| jobs.len() < jobs_max && !jobs.contains(job)) {
             jobs.push(job);
         } else if let Some(request) = suspects.request {
+            // After too many culprits, stop searching for them one by one, and reject all the remaining requests.
             let end = if requests.len() < CULPRITS_MAX { request + 1 } else { request_count };
             requests.extend(request..end);
         } else if steps.is_empty() {

@@ -9,7 +9,7 @@ use forge_projections::Delivery;
 /// Consecutive results with the same job, attempt and checks share one event.
 pub fn group_results(agent: AgentId, epoch: Epoch, position: u64, deliveries: &[Delivery]) -> Vec<ResultReceived> {
     let mut facts: Vec<ResultReceived> = Vec::new();
-    for (next, delivery) in (position + 1..).zip(deliveries) {
+    for (delivery_position, delivery) in (position + 1..).zip(deliveries) {
         let LeaseId { job, shard, attempt } = delivery.lease;
         let can_extend = |fact: &ResultReceived| {
             let is_ascending = fact.shards.0.last().is_some_and(|run| run.last < shard);
@@ -29,7 +29,7 @@ pub fn group_results(agent: AgentId, epoch: Epoch, position: u64, deliveries: &[
                 epoch,
                 attempt,
                 shards: Runs::one(shard),
-                position: next,
+                position: delivery_position,
                 results: vec![run_of(delivery)],
                 checks: delivery.checks,
             }),

@@ -115,11 +115,12 @@ impl<T> Guard<T> {
         self.guarded(|machine, adapters| machine.submit(command, Some(key), now, salt, adapters));
     }
 
-    /// See [`Machine::close_batch`].
+    /// Like [`Machine::close_batch`], but first resubmits the requests that a panic has discarded.
     pub fn close_batch(&mut self, now: Clocks, salt: impl Fn() -> [u8; 32]) -> Option<Vec<u8>> {
         loop {
             let has_replayed = self.replay(now, &salt);
             let frame = self.guarded(|machine, adapters| machine.close_batch(now, &salt, adapters))?;
+            // Resubmitted requests yield no batch if they are all rejected. In that case, go on with the next ones.
             if frame.is_some() || !has_replayed {
                 return frame;
             }
@@ -134,6 +135,7 @@ impl<T> Guard<T> {
             && self.machine.has_room()
             && let Some(pending) = self.replays.pop_front()
         {
+            // A request on its last try ends the batch, so that a later request's panic is not blamed on it.
             let is_isolated = pending.panic_count == PANICS_MAX;
             self.submit_pending(pending, now, &salt);
             if is_isolated {
@@ -154,6 +156,7 @@ impl<T> Guard<T> {
         salt: impl Fn() -> [u8; 32],
     ) -> Option<(Containment, Vec<u8>)> {
         self.collect_responses();
+        // The command that starts or resumes the term is never rejected. It goes in the containment's own batch.
         let (term_start, requests): (Vec<_>, Vec<_>) =
             self.submitted.iter().partition(|(_, pending)| ends_outage(&pending.command));
         let keys: Vec<u64> = requests.iter().map(|(key, _)| **key).collect();
@@ -263,6 +266,7 @@ impl Incident<'_> {
                 if frame.is_some() {
                     machine.committed();
                 }
+                // Called only to see whether it panics.
                 machine.wake_at()
             });
             if outcome.is_err() {

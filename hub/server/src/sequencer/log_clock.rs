@@ -44,6 +44,7 @@ impl LogClock {
     pub fn start(last: Clocks, instant: Instant, wall: Timestamp) -> LogClock {
         let gap = wall.since(last.at);
         let is_jump = gap > GAP_MAX || last.at.since(wall) > SKEW_MAX;
+        // A plausible gap counts as elapsed time. After a jump of the wall clock, only the date changes.
         let now = if is_jump { Clocks { at: wall, ..last } } else { last.after(gap) };
         let elapsed = now.elapsed;
         LogClock {
@@ -64,8 +65,8 @@ impl LogClock {
     /// Reads the clocks for a new batch. If this returns a notice, the caller must record it as the batch's first fact.
     pub fn read(&mut self, instant: Instant, wall: Timestamp, has_timers: impl FnOnce() -> bool) -> Option<Notice> {
         self.keep_awake(instant);
-        let (started, elapsed) = self.origin;
-        let elapsed = elapsed.after(DurationMs((instant - started).as_millis() as u64));
+        let (started, elapsed_at_start) = self.origin;
+        let elapsed = elapsed_at_start.after(DurationMs((instant - started).as_millis() as u64));
         let expected = self.now.date_of(elapsed);
         let has_jumped = wall.0.abs_diff(expected.0) > SKEW_MAX.0;
         self.now = Clocks { at: if has_jumped { wall } else { expected }, elapsed };
@@ -73,6 +74,8 @@ impl LogClock {
             self.working_since = elapsed;
             return Some(Notice::Stalled);
         }
+
+        // While timers run, the time is logged periodically. The interval grows with the time worked without a stall.
         let tick = self.written.since(self.working_since).clamp(TICK_MIN, TICK_MAX);
         let is_tick_due = elapsed.since(self.written) >= tick;
         if has_jumped || (is_tick_due && has_timers()) { Some(Notice::TimeChanged) } else { None }

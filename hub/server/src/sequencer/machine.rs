@@ -160,6 +160,8 @@ impl<T> Machine<T> {
             let committed = Committed { index, at, replayed: false, recorded: Vec::new() };
             return self.respond_after_commit(token, Ok(committed));
         }
+
+        // A failure report with error output yields two facts: first the output, and then the failure.
         if let Some(log) = attempt_log_of(&command)
             && let Err(error) = self.apply_fact(log.into(), at, adapters)
         {
@@ -248,6 +250,8 @@ impl<T> Machine<T> {
     /// A rejection waits too. A retried command may conflict only with its own first try, which can still be lost.
     fn respond_after_commit(&mut self, token: T, response: CommandResult) {
         let waiter = Waiter { token, response };
+        // Wait for the newest batch that has content: the open one, or else the last in flight. If there is none,
+        // everything is committed already.
         match (&mut self.open, self.in_flight.back_mut()) {
             (Some(open), _) if !open.facts.is_empty() || !open.delivering.is_empty() => open.waiters.push(waiter),
             (_, Some(last)) => last.push(waiter),
@@ -293,16 +297,18 @@ impl<T> Machine<T> {
             self.open(now, salt);
         }
         let bytes = self.batch().bytes;
+        // While an earlier batch is in flight, let a small one keep growing.
         if !self.in_flight.is_empty() && bytes < BATCH_BYTES_TARGET {
             return None;
         }
+
         self.apply_deliveries(adapters);
         let decisions = self.head.decide(adapters);
         let open = self.open.take()?;
         if open.facts.is_empty() && decisions.is_empty() {
             self.decide_after = now.elapsed.after(DECIDE_PAUSE);
-            // Any remaining requests concern results that were recorded earlier. They complete once nothing is in
-            // flight.
+            // There is nothing to write, but requests that repeat recorded results still need responses. Send those
+            // once the batches in flight have been committed.
             let mut waiters = open.waiters;
             for deliveries in open.delivered {
                 waiters.extend(self.delivery_responses(deliveries, EventIndex(open.expected.events), open.at));
@@ -313,6 +319,7 @@ impl<T> Machine<T> {
             }
             return None;
         }
+
         let OpenBatch { expected, at, salt, facts, mut waiters, delivered, .. } = open;
         let index = EventIndex(expected.events + facts.len() as u64);
         for deliveries in delivered {
@@ -338,13 +345,13 @@ impl<T> Machine<T> {
     fn apply_deliveries(&mut self, adapters: &dyn Adapters) {
         let at = self.at();
         let mut by_agent: BTreeMap<(AgentId, Epoch), Vec<DeliveryRequest<T>>> = BTreeMap::new();
-        for one in std::mem::take(&mut self.batch().delivering) {
-            by_agent.entry((one.agent, one.epoch)).or_default().push(one);
+        for buffered in std::mem::take(&mut self.batch().delivering) {
+            by_agent.entry((buffered.agent, buffered.epoch)).or_default().push(buffered);
         }
         for ((agent, epoch), requests) in by_agent {
             let position = self.head.aggregation.chains()[agent].position();
             let mut fresh: Vec<Delivery> = Vec::new();
-            let mut results = Vec::with_capacity(requests.len());
+            let mut results_by_request = Vec::with_capacity(requests.len());
             for request in requests {
                 if self.may_be_signed(&request) {
                     // This may be a late duplicate of results that have since been signed, which the leader no longer
@@ -353,23 +360,31 @@ impl<T> Machine<T> {
                     self.responses.push((request.token, Err(CommandError::Unknown)));
                     continue;
                 }
-                results.push((request.token, request.deliveries.iter().map(|d| (d.lease, d.digest)).collect()));
+                results_by_request
+                    .push((request.token, request.deliveries.iter().map(|d| (d.lease, d.digest)).collect()));
                 let new = request.deliveries.into_iter().filter(|d| !self.is_recorded(agent, d.lease, &d.digest));
                 fresh.extend(new);
             }
+
             fresh.sort_by_key(|d| ((d.lease.job, d.lease.attempt, d.lease.shard), d.digest));
             fresh.dedup_by_key(|d| (d.lease, d.digest));
             let facts = group_results::group_results(agent, epoch, position, &fresh);
+            // Apply the facts in order, and stop at the first that is rejected.
             let rejected = facts.into_iter().find_map(|fact| self.apply_fact(fact.into(), at, adapters).err());
             match rejected {
                 Some(error) => {
-                    for (token, _) in results {
+                    for (token, _) in results_by_request {
                         self.respond_after_commit(token, Err(error.clone()));
                     }
                 }
                 None => {
                     let fresh = fresh.iter().map(|d| (d.lease, d.digest)).collect();
-                    self.batch().delivered.push(NumberedDeliveries { agent, position, fresh, requests: results });
+                    self.batch().delivered.push(NumberedDeliveries {
+                        agent,
+                        position,
+                        fresh,
+                        requests: results_by_request,
+                    });
                 }
             }
         }
@@ -400,8 +415,10 @@ impl<T> Machine<T> {
         let NumberedDeliveries { agent, position, fresh, requests } = delivered;
         let key = |(lease, digest): &(LeaseId, Digest)| ((lease.job, lease.attempt, lease.shard), *digest);
         let recorded = |(lease, digest): (LeaseId, Digest)| {
-            let numbered = fresh.binary_search_by_key(&key(&(lease, digest)), key).ok();
-            let position = match numbered {
+            // `fresh` is sorted by `key`, and its results are numbered from `position + 1`. Any other result was
+            // recorded earlier, so its position has to be looked up.
+            let index_in_fresh = fresh.binary_search_by_key(&key(&(lease, digest)), key).ok();
+            let position = match index_in_fresh {
                 Some(n) => position + 1 + n as u64,
                 None => self.position_of(agent, lease, &digest)?,
             };

@@ -154,6 +154,7 @@ async fn lead(sequencer: &mut Sequencer, term: Term, stall: &mut Stall) {
     record(sequencer, &mut machine, time, first_fact);
     let mut readings = tokio::time::interval(READ_INTERVAL);
     readings.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+
     // After a failed append, stop taking commands, and only wait for the appends that are still in flight.
     while !machine.is_broken() {
         let salt = || sequencer.clock.random();
@@ -164,7 +165,7 @@ async fn lead(sequencer: &mut Sequencer, term: Term, stall: &mut Stall) {
             append(sequencer, &mut appends, term, frame);
         }
         let now = time.now();
-        let wake = machine.wake_at().map(|at| Duration::from_millis(at.since(now.at).0));
+        let wake_delay = machine.wake_at().map(|at| Duration::from_millis(at.since(now.at).0));
         if let Some(panic) = machine.due_panic() {
             let committed = sequencer.committed.read(World::clone);
             let Some((containment, frame)) = machine.recover(committed, sequencer.node, now, salt) else {
@@ -177,6 +178,7 @@ async fn lead(sequencer: &mut Sequencer, term: Term, stall: &mut Stall) {
             append(sequencer, &mut appends, term, frame);
         }
         send_responses(sequencer, machine.take_responses());
+
         tokio::select! { biased;
             () = sequencer.stop.cancelled() => break,
             Some(outcome) = appends.next() => {
@@ -195,7 +197,8 @@ async fn lead(sequencer: &mut Sequencer, term: Term, stall: &mut Stall) {
                     }
                 }
             }
-            () = tokio::time::sleep(wake.unwrap_or_default()), if wake.is_some() => {}
+            // These two arms only wake the loop: to make a decision that is due, and to read the clocks.
+            () = tokio::time::sleep(wake_delay.unwrap_or_default()), if wake_delay.is_some() => {}
             _ = readings.tick() => {}
             _ = role.wait_for(|r| r.leads().is_none() || r.term != term), if appends.is_empty() => break,
             _ = degraded.wait_for(|degraded| *degraded), if appends.is_empty() => break,
@@ -272,6 +275,7 @@ fn refuse_on_full_disk(sequencer: &Sequencer, Request { command, reply }: Reques
     {
         sequencer.log.make_room();
     }
+    // If there is room now, `NoLeader` makes the caller retry.
     let is_full = *sequencer.log.storage_degraded().borrow();
     reply.send(Err(if is_full {
         CommandError::NotAccepting(NotAccepting::StorageDegraded)

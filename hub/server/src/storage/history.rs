@@ -82,6 +82,7 @@ impl History {
     pub fn read(&self, after: EventIndex, search: Search) -> BoxStream<'static, Result<ReadBatch, ReadError>> {
         let reader =
             HistoryReader { log: self.hub.log().clone(), ranges: self.event_ranges(after, search), reading: None };
+        // `event_ranges` raises its start to the horizon, so a later start means that the requested events are gone.
         if after < reader.ranges.after {
             return stream::iter([Err(horizon::error_at(&*reader.log, EventIndex(after.0 + 1)))]).boxed();
         }
@@ -204,6 +205,7 @@ pub async fn index(History { hub, kv }: History, metrics: Arc<Metrics>) {
             warn!(%error, "failed to remove pruned segments from the index");
         }
         for segment in hub.log().segments(hub.horizon()) {
+            // A failure is expected, and not logged, if the segment has been pruned meanwhile.
             if let Err(error) = index_segment(&hub, kv, segment).await
                 && segment.last() > hub.horizon()
             {
@@ -239,11 +241,11 @@ async fn index_segment(hub: &Hub, kv: &Arc<Kv>, segment: SealedSegment) -> io::R
     }
     let hub = hub.clone();
     let kv = kv.clone();
-    let entries = tokio::task::spawn_blocking(move || {
+    let indexing = tokio::task::spawn_blocking(move || {
         add_projects_of_retired_jobs(&hub, &mut keys)?;
         kv.index(&segment, keys.iter().map(IndexKey::to_string))
     });
-    entries.await.map_err(io::Error::other)?
+    indexing.await.map_err(io::Error::other)?
 }
 
 /// Adds an index key for the project of each retired job in `keys`, which the state no longer knows.

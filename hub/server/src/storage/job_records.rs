@@ -32,11 +32,13 @@ pub async fn run(hub: Hub, transport: Arc<dyn Transport>) {
     let mut scrub_at = Instant::now();
     loop {
         if Instant::now() >= scrub_at {
+            // Exporting to nowhere reads every record, and marks the database as damaged if one is corrupt.
             let scrubbed = retired.clone();
             let was_unrepaired = matches!(retired.condition(), Condition::Unrepaired(_));
             match spawn_blocking(move || scrubbed.export_intact(&mut io::sink())).await {
                 // The damage is gone, because the damaged records have been deleted with their jobs.
                 Ok(Ok(())) if was_unrepaired => retired.set_condition(Condition::Intact),
+                // The damage remains. Marking it as `Damaged` triggers another repair below.
                 Ok(Err(error)) if was_unrepaired => retired.set_condition(Condition::Damaged(error.to_string())),
                 _ => {}
             }
@@ -67,6 +69,7 @@ pub(super) fn check_before_backup(retired: &RetiredJobs) -> Option<String> {
         match retired.condition() {
             Condition::Intact => return None,
             Condition::Unrepaired(damage) => return Some(damage),
+            // Give up waiting for the repair. The next iteration returns the damage.
             Condition::Damaged(damage) if Instant::now() >= deadline => {
                 retired.set_condition(Condition::Unrepaired(damage))
             }

@@ -138,7 +138,7 @@ impl Kv {
     pub fn finish_scrub(&self, started: Timestamp) -> io::Result<()> {
         self.change(|change| {
             let mut blobs = change.open_table(BLOBS).map_err(io::Error::other)?;
-            blobs.retain(|_, (_, _, at)| at >= started.0).map_err(io::Error::other)?;
+            blobs.retain(|_, (_, _, verified_at)| verified_at >= started.0).map_err(io::Error::other)?;
             let mut state = change.open_table(STATE).map_err(io::Error::other)?;
             state.remove(SCRUB_STARTED).map_err(io::Error::other).map(drop)
         })

@@ -177,8 +177,8 @@ impl Cache {
         self.shrink(Some(events));
     }
 
-    /// Evicts states until the cache is within its limits. A `new` checkpoint stays even if it exceeds them by itself,
-    /// or a replay that is stopped could never get any further.
+    /// Evicts checkpoints, and then recent results, until the cache is within its limits. The checkpoint at event `new`
+    /// is never evicted, because a stopped replay needs it to make progress on its next try.
     fn shrink(&mut self, new: Option<u64>) {
         while self.checkpoints.len() > CHECKPOINTS_MAX || self.bytes() > self.bytes_max {
             // Evict the checkpoint whose neighbours are closest together.
@@ -227,6 +227,7 @@ impl PastStates {
         if let Some(world) = self.cache().find(moment) {
             return Ok(world);
         }
+
         let past = self.clone();
         let stop = CancellationToken::new();
         let _stop_on_drop = stop.clone().drop_guard();
@@ -236,16 +237,16 @@ impl PastStates {
             let permit = past.replays.clone().acquire_owned().await.map_err(|_| PastError::Busy)?;
             // A dedicated thread keeps the replay from blocking anything else.
             let runtime = tokio::runtime::Handle::current();
-            let (done, result) = oneshot::channel();
-            let replay = spawn_thread("past", move || {
+            let (done, replayed) = oneshot::channel();
+            let spawned = spawn_thread("past", move || {
                 let _permits = (turn, permit);
                 // Only Linux has per-thread priorities. On other systems, this would renice the whole process.
                 #[cfg(target_os = "linux")]
                 let _ = rustix::process::setpriority_process(None, NICE);
                 let _ = done.send(block_on(&runtime, replay(&past, moment, &stop)));
             });
-            replay.map_err(|_| PastError::Busy)?;
-            result.await.unwrap_or(Err(PastError::Failed))
+            spawned.map_err(|_| PastError::Busy)?;
+            replayed.await.unwrap_or(Err(PastError::Failed))
         });
         result.await.unwrap_or(Err(PastError::Busy))
     }
@@ -287,42 +288,46 @@ pub fn recorded(read: &ReadBatch) -> RecordedBatch<'_> {
 /// Replays the log up to `moment`, or until `stop` is cancelled.
 async fn replay(past: &PastStates, moment: Moment, stop: &CancellationToken) -> Result<Arc<World>, PastError> {
     let hub = &past.hub;
-    let earliest = hub.horizon();
-    let start = {
+    let horizon_index = hub.horizon();
+    let cached_start = {
         let mut cache = past.cache();
         // A concurrent query may have produced the same state.
         if let Some(world) = cache.find(moment) {
             return Ok(world);
         }
-        cache.nearest(moment).filter(|cached| cached.world.head.events >= earliest.0)
+        cache.nearest(moment).filter(|cached| cached.world.head.events >= horizon_index.0)
     };
-    let needs_snapshot = start.is_none() && earliest.0 > 0;
-    let cached_upto = start.as_ref().map_or(0, |cached| cached.world.head.events);
-    let after = EventIndex(if needs_snapshot { earliest.0 - 1 } else { cached_upto + SNAPSHOT_EVENTS });
+
+    let needs_snapshot = cached_start.is_none() && horizon_index.0 > 0;
+    let cached_upto = cached_start.as_ref().map_or(0, |cached| cached.world.head.events);
+    // Only snapshots after this event are considered. If one is needed, that includes the one at the horizon.
+    // Otherwise, a snapshot is worth loading only if it is well ahead of the cached state.
+    let after = EventIndex(if needs_snapshot { horizon_index.0 - 1 } else { cached_upto + SNAPSHOT_EVENTS });
     let upto = match moment {
         Moment::Event(index) => index,
-        Moment::Time(time) => event_before(hub, time).await.max(earliest),
+        Moment::Time(time) => event_before(hub, time).await.max(horizon_index),
     };
     // Load the latest snapshot up to the requested point. If that fails and the replay cannot start without one, fall
     // back to the snapshot at the horizon.
     let mut snapshot = load_snapshot(hub, after, upto);
     if snapshot.is_none() && needs_snapshot {
-        snapshot = load_snapshot(hub, after, earliest);
+        snapshot = load_snapshot(hub, after, horizon_index);
     }
-    let (mut world, origin) = match (snapshot, start) {
+    let (mut world, origin) = match (snapshot, cached_start) {
         (Some((world, origin)), _) => {
             past.cache().add_checkpoint(world.clone(), origin);
             (world, origin)
         }
         (None, Some(cached)) => (Arc::unwrap_or_clone(cached.world), cached.origin),
         (None, None) if needs_snapshot => {
-            return Err(ReadError::Damaged { first: EventIndex(1), last: earliest }.into());
+            return Err(ReadError::Damaged { first: EventIndex(1), last: horizon_index }.into());
         }
         (None, None) => Default::default(),
     };
     if !moment.is_at_or_after(&world) {
-        return Err(horizon::error_at(hub.log().as_ref(), earliest).into());
+        return Err(horizon::error_at(hub.log().as_ref(), horizon_index).into());
     }
+
     let mut batches = hub.log().read(EventIndex(world.head.events + 1));
     while let Some(read) = batches.next().await {
         if stop.is_cancelled() {
@@ -335,6 +340,7 @@ async fn replay(past: &PastStates, moment: Moment, stop: &CancellationToken) -> 
             }
             break;
         }
+        // Cache a checkpoint whenever the replay crosses a multiple of `CHECKPOINT_EVENTS`.
         let interval_before = world.head.events / CHECKPOINT_EVENTS;
         world
             .fold(recorded(&read), hub.adapters())
@@ -364,6 +370,7 @@ fn load_snapshot(hub: &Hub, after: EventIndex, upto: EventIndex) -> Option<(Worl
 /// Returns the first event of the last archived segment that starts at or before `time`.
 async fn event_before(hub: &Hub, time: Timestamp) -> EventIndex {
     let segments = hub.log().segments(hub.horizon());
+    // A binary search, after which `from` is the number of segments that start at or before `time`.
     let mut from = 0;
     let mut to = segments.len();
     while from < to {

@@ -52,10 +52,10 @@ impl Activity {
     /// Slides the one-hour window forward to `now`.
     fn advance(&self, now: Timestamp) {
         let mut minutes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let current = now.0 / MINUTE_MS * MINUTE_MS;
-        let oldest = current.saturating_sub((MINUTES as u64 - 1) * MINUTE_MS);
-        let next = minutes.back().map_or(current, |last| last.start.0 + MINUTE_MS).max(oldest);
-        for start in (next..=current).step_by(MINUTE_MS as usize) {
+        let current_minute = now.0 / MINUTE_MS * MINUTE_MS;
+        let oldest_minute = current_minute.saturating_sub((MINUTES as u64 - 1) * MINUTE_MS);
+        let first_missing = minutes.back().map_or(current_minute, |last| last.start.0 + MINUTE_MS).max(oldest_minute);
+        for start in (first_missing..=current_minute).step_by(MINUTE_MS as usize) {
             minutes.push_back(Minute { start: Timestamp(start), projects: BTreeMap::new() });
         }
         while minutes.len() > MINUTES {
@@ -112,8 +112,8 @@ pub async fn report(hub: Hub, metrics: Arc<Metrics>, activity: Arc<Activity>) {
             Err(RecvError::Closed) => return,
         };
         let counted: Vec<(JobId, Counts)> = batch.batch.events().filter_map(|(_, event)| counts_of(event)).collect();
-        // Batches from earlier terms were logged by the leader at the time.
-        let leads = hub.is_leader() && batch.term == hub.term();
+        // Only the leader logs events, and only those of its own term. Earlier ones were logged by the leader then.
+        let should_log = hub.is_leader() && batch.term == hub.term();
         let read = |world: &forge_projections::World| {
             metrics.events_applied.count(&batch, world);
             let project = |job: &JobId| world.jobs.get(*job).map(|job| job.project());
@@ -128,7 +128,7 @@ pub async fn report(hub: Hub, metrics: Arc<Metrics>, activity: Arc<Activity>) {
         });
         metrics.events_applied.count_voided(hub.take_voided());
         // Log outside the state lock, or a blocked log sink would stop events from being applied.
-        if leads {
+        if should_log {
             log_lines::write(&batch, &ended, &mut logged_term);
         }
         if !counted.is_empty() {

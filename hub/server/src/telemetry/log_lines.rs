@@ -73,6 +73,7 @@ fn requesting_key(batch: &EventBatch, position: usize, event: &Event) -> Option<
     fact?.origin.as_ref()?.key
 }
 
+/// Logs an event if it concerns the cluster, a project, a user, a key or a requested deletion.
 fn log_node_event(index: EventIndex, event: &Event, key: &RequestingKey) {
     match event {
         Event::LeaderStarted(e) => line!(info, index, "leader elected", node = %e.node, term = e.term),

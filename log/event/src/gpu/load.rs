@@ -59,6 +59,7 @@ impl GpuLoad {
         let free = || (0..device_count(capacity)).map(|number| self.free_permille(number));
         match free().max().unwrap_or(0) {
             WHOLE_PERMILLE => free().filter(|free| *free == WHOLE_PERMILLE).sum(),
+            // The shares are in descending order, so this finds the largest that fits.
             most => SHARES_PERMILLE.into_iter().find(|share| *share <= most).unwrap_or(0),
         }
     }

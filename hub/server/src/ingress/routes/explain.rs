@@ -76,13 +76,15 @@ async fn respond_with_explanation(
         }
         Ok((EventIndex(world.head.events), has_failed_attempts, explanation))
     })?;
+
     if let Some(number) = shard
         && let Ok(table) = TaskTable::of(request, &view, &job.to_string())
     {
         let task = table.query(request, move |rows| rows.task(&rows.entry(number)?, 0)).await?;
         if task.has_history() {
-            let mut all = attempts::read(request, &view, job, Run { first: number, last: number }).await?.of(number);
-            explanation.attempts = all.split_off(all.len().saturating_sub(ATTEMPTS_MAX));
+            let mut task_attempts =
+                attempts::read(request, &view, job, Run { first: number, last: number }).await?.of(number);
+            explanation.attempts = task_attempts.split_off(task_attempts.len().saturating_sub(ATTEMPTS_MAX));
         }
         // The explanation comes from the state, which does not keep the outcome of a task. For a finished task, take
         // the state and the headline from its row instead.
@@ -98,6 +100,7 @@ async fn respond_with_explanation(
     } else if has_failed_attempts {
         explanation.last_failure = last_failure(request, &view, job, shard, index).await?;
     }
+
     let mut response = response::json(StatusCode::OK, &explanation);
     if shard.is_some() {
         response = response::with_upgrade_warning(response, request.hub(), EventIndex(job.0));
@@ -123,6 +126,7 @@ async fn last_failure(
         sees_spot_checks: false,
         user: request.user,
     };
+    // A job's ID is the index of its submission event, so the search need not go back any further.
     let (events, _) =
         stream::page_back(&request.rest, view, &filter, EventIndex(job.0 - 1), upto, FAILURES_MAX).await?;
     Ok(events.into_iter().find_map(|event| match event.data {

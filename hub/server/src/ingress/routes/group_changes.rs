@@ -49,11 +49,12 @@ pub async fn delete(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let members = changeable_members(&request, &id).await?;
     check_deletable(&request.hub().read(World::clone), &id, &members)?;
     // One job beyond the limit tells `commit_all` that the change is incomplete.
-    let due = &members[..members.len().min(CHANGED_JOBS_MAX + 1)];
+    let to_delete = &members[..members.len().min(CHANGED_JOBS_MAX + 1)];
     let are_settled =
-        |world: &World| due.iter().all(|job| world.jobs.get(job.id).is_none() || world.jobs.is_settled(job.id));
+        |world: &World| to_delete.iter().all(|job| world.jobs.get(job.id).is_none() || world.jobs.is_settled(job.id));
+    // Give the jobs time to settle, but attempt the deletion even if the wait times out.
     LongPoll { timeout: SETTLE_TIMEOUT, since: None }.until(&request, are_settled).await;
-    let events = due
+    let events = to_delete
         .iter()
         .filter_map(|job| Some(JobDeleted { project, job: job.id, ended_at: job.ended_at? }.into()))
         .collect();
@@ -99,7 +100,8 @@ async fn changeable_members(request: &ApiRequest, id: &str) -> Result<Vec<Member
     Ok(members)
 }
 
-/// Commits up to [`CHANGED_JOBS_MAX`] events. A rejection that is `harmless` means that the job no longer needs its event.
+/// Commits up to [`CHANGED_JOBS_MAX`] events, one per job, and responds with the number of jobs changed. Ignores
+/// rejections whose code is in `harmless`, which mean that the job no longer needs the change.
 async fn commit_all(request: &ApiRequest, mut events: Vec<Event>, harmless: &[Code]) -> ApiResult {
     let origin = RequestOrigin { key: Some(request.key), ..RequestOrigin::default() };
     let mut change = GroupChange { jobs: 0, complete: events.len() <= CHANGED_JOBS_MAX };

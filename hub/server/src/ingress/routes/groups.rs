@@ -38,23 +38,24 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
             return Err(Problem::bad_parameter("wait", "cannot be combined with `at`").into());
         }
         let world = view.read(World::clone);
-        let mut open = Groups::of(&world, project).in_state(id).to_vec();
+        let mut active_jobs = Groups::of(&world, project).in_state(id).to_vec();
         drop(world);
         let have_ended = |world: &World| {
-            open.retain(|job| !world.jobs.has_ended(*job));
-            open.is_empty()
+            active_jobs.retain(|job| !world.jobs.has_ended(*job));
+            active_jobs.is_empty()
         };
         wait.until(&request, have_ended).await;
         request.recheck_key()?;
     }
+
     let view = Arc::new(view.fixed());
     let hub = request.hub().clone();
     let store = request.rest.blobs.clone();
-    let pinned = view.clone();
+    let shared_view = view.clone();
     let runtime = tokio::runtime::Handle::current();
     let build = move |meter: &Meter| {
         let blobs = BlobView::new(&store, runtime.clone(), meter, project, None);
-        let built = hub.retired().scan(|retired| table(id, project, &pinned, retired, &meter.watch(&blobs)));
+        let built = hub.retired().scan(|retired| table(id, project, &shared_view, retired, &meter.watch(&blobs)));
         built.map_err(retired_problem)?
     };
     let group = work::run(&request, Some(project), build).await??;

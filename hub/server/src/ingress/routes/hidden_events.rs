@@ -3,8 +3,8 @@
 use forge_event::{Event, Purpose};
 use forge_projections::World;
 
-/// Whether an event reveals a spot check of an active job, or its outcome. Most attempts after the first are spot
-/// checks, so all of them are hidden until the job finishes. Tasks have none.
+/// Returns whether an event would reveal a spot check of an active job, or its outcome. Most attempts after the first
+/// are spot checks, so all such attempts are hidden until the job finishes. Jobs of tasks have no spot checks.
 pub fn reveals_spot_check(event: &Event, world: &World) -> bool {
     let job = match event {
         Event::SpotCheckChosen(e) => e.job,

@@ -78,7 +78,8 @@ pub async fn keep_alive(request: ApiRequest, Path(id): Path<String>) -> ApiResul
     }
     request.rest.peers.statuses().keep_alive(job);
     let applied = *request.hub().applied().borrow();
-    Ok(crate::ingress::response::no_content(applied, false))
+    let replayed = false;
+    Ok(crate::ingress::response::no_content(applied, replayed))
 }
 
 async fn set_paused(request: &ApiRequest, id: &str, body: Body, paused: bool) -> ApiResult {
@@ -106,14 +107,16 @@ async fn apply(
         let validation = rules::check_changes(record, &changes, world.at);
         Ok((record.project(), job, bodies::job_etag(job, record, world), changes, validation))
     })?;
+
     if !replayed {
         request.check_if_match(&etag)?;
         if !changes.is_empty() {
-            // Enforce the check here, because the leader's state no longer has a retired job.
+            // The leader cannot validate changes to a retired job, which has left its state, so reject them here.
             validation?;
             replayed = request.commit(body, JobChanged { project, job, changes, reason }).await?.replayed;
         }
     }
+
     let describe = |record: &JobRecord, world: &World| {
         (EventIndex(world.head.events), bodies::job_etag(job, record, world), explained(job, record, world, &view))
     };
@@ -155,24 +158,26 @@ pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
                 format!("tasks were added to {job} while it was open; submit those that did not succeed as a new job");
             return Err(Rejection::InvalidTransition { asked: "retry".into(), reason }.into());
         }
+
         let submitted = bodies::current_submission(&original);
-        let succeeded = if original.has_tasks() { Some(original.task_counts().succeeded) } else { None };
+        let succeeded_count = if original.has_tasks() { Some(original.task_counts().succeeded) } else { None };
         let Retry { request: mut retry_body, reused, resumes } =
-            change::retry(&body, job, &submitted, succeeded).map_err(Problem::fields)?;
+            change::retry(&body, job, &submitted, succeeded_count).map_err(Problem::fields)?;
         if let Some(env) = &env
             && body["spec"].get("env").is_none()
         {
             retry_body["spec"]["env"] = env.clone();
         }
         let mut submission = submit::read(&retry_body, original.project(), adapters).map_err(Problem::fields)?;
+
         if let Some(earlier) = reused {
             check_failed_tasks(job, &original, &submission.fact)?;
             depend_on(&mut submission.fact, earlier).reuse = Some(Reuse::Succeeded);
         }
         // A retry that ended before it was planned has no checkpoints, so use the checkpoints of the job that it
         // retried.
-        let resumed = if original.shard_count > 0 { Some(job) } else { original.resumed_dependency() };
-        if resumes && let Some(earlier) = resumed {
+        let checkpoint_source = if original.shard_count > 0 { Some(job) } else { original.resumed_dependency() };
+        if resumes && let Some(earlier) = checkpoint_source {
             depend_on(&mut submission.fact, earlier).resumes = true;
         }
         Ok(submission)

@@ -66,10 +66,12 @@ impl JobFilter {
 
     fn parse(request: &ApiRequest) -> Result<JobFilter, ApiError> {
         let project = request.project()?;
+        // This call only rejects unknown kinds. The value is read below.
         request.parameter_list_of("kind", &request.hub().adapters().kinds())?;
         let states = request.parameter_list_of("state", &JobState::ALL.map(JobState::name))?;
         let owner = request.parameter("owner").map(|text| super::users::owners(request, project, text)).transpose()?;
-        // A name, unlike an ID, refers to the groups of the owners in the filter, or else to the caller's own.
+        // `group` is an ID or a name. Group names are per user, so a name selects that group of each owner in the
+        // filter, or the caller's group if the filter names no owner.
         let groups = request.parameter("group").map(|text| match text.parse() {
             Ok(id) => vec![id],
             Err(_) => owner
@@ -252,11 +254,12 @@ impl<'a> Scan<'a> {
         let Scan { paging, filter, world, retired, .. } = self;
         let mut found = Vec::new();
         let mut seen_groups = BTreeSet::new();
-        let mut collapsed = HashSet::new();
+        // The members of the groups seen so far, which get no row of their own.
+        let mut collapsed_jobs = HashSet::new();
         let mut stopped_at = None;
         for id in filter.candidates(world, retired, paging.after, paging.descending)? {
             let id = id?;
-            if collapsed.contains(&id.0) {
+            if collapsed_jobs.contains(&id.0) {
                 continue;
             }
             if let Some(world_with_job) = self.state_with_match(id)? {
@@ -266,7 +269,7 @@ impl<'a> Scan<'a> {
                 {
                     if seen_groups.insert(group) {
                         let members = groups.members(group, retired)?;
-                        collapsed.extend(members.iter().map(|member| member.id.0));
+                        collapsed_jobs.extend(members.iter().map(|member| member.id.0));
                         if let Some(membership) = &mut job.group
                             && !self.was_listed(&members)?
                         {
@@ -278,12 +281,14 @@ impl<'a> Scan<'a> {
                     found.push((id.0, job));
                 }
             }
-            if found.len() > paging.limit || self.is_exhausted() || collapsed.len() >= COLLAPSED_JOBS_MAX {
+            if found.len() > paging.limit || self.is_exhausted() || collapsed_jobs.len() >= COLLAPSED_JOBS_MAX {
                 stopped_at = Some(id);
                 break;
             }
         }
+
         let mut page = paging.page_of(found, world.head.events);
+        // A scan that stopped at a limit may leave the page short. The next page then continues from that point.
         if page.next_page_token.is_none() {
             page.next_page_token = stopped_at.map(|id| paging.token(id.0));
         }
@@ -313,6 +318,7 @@ impl<'a> Scan<'a> {
     /// Returns whether an earlier page has listed a group. Returns `false` if finding out would exceed the scan limit.
     fn was_listed(&mut self, members: &[Member]) -> io::Result<bool> {
         for member in members {
+            // A member that the paging excludes precedes this page. If it matches, it has already stood for the group.
             if !self.paging.includes(member.id.0) && !self.is_exhausted() && self.state_with_match(member.id)?.is_some()
             {
                 return Ok(true);

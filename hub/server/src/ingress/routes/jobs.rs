@@ -52,14 +52,16 @@ pub async fn submit(request: ApiRequest, body: Body) -> ApiResult {
             return Err(problem.with("expected", format!("blake3:{expected}")).with("actual", digest).into());
         }
     }
+
     let (committed, submitted) = submit_fact(&request, &body, &submission.fact).await?;
     let id = JobId::from_event(committed.index);
     let location = Some(format!("/v1/jobs/{id}"));
     let Some(wait) = wait else { return Ok(request.created(&committed, location, &submitted)) };
-    let in_time = wait.until(&request, |world| world.jobs.has_ended(id)).await;
+    let ended_in_time = wait.until(&request, |world| world.jobs.has_ended(id)).await;
     let view = View::present(request.hub()).with_job(&id.to_string())?;
-    let body = view.find(|world| Ok(world.jobs.get(id).map(|j| view.job(id, j, world))))?.unwrap_or(submitted);
-    let mut response = request.created(&committed, location, &after_wait(&body, in_time));
+    let body =
+        view.find(|world| Ok(world.jobs.get(id).map(|record| view.job(id, record, world))))?.unwrap_or(submitted);
+    let mut response = request.created(&committed, location, &after_wait(&body, ended_in_time));
     response::set_header(response.headers_mut(), response::PREFERENCE_APPLIED, &wait.applied());
     Ok(response)
 }
@@ -116,15 +118,16 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         if view.is_past() {
             return Err(Problem::bad_parameter("wait", "cannot be combined with `at`").into());
         }
-        let changed = |w: &World| match (wait.since, w.jobs.get(job_id)) {
+        let is_wait_over = |w: &World| match (wait.since, w.jobs.get(job_id)) {
             (None, _) => w.jobs.has_ended(job_id),
             (Some(since), Some(job)) => bodies::last_change(job, w).0 > since,
             // The job has retired. A recall of its result still ends the wait, but a change of its labels does not.
             (Some(since), None) => record.ended.is_none() || bodies::last_change(&record, w).0 > since,
         };
-        in_time = wait.until(&request, changed).await;
+        in_time = wait.until(&request, is_wait_over).await;
         request.recheck_key()?;
     }
+
     let adapters = request.hub().adapters();
     let (index, etag, mut job, job_id, record) = view.find(|world| {
         let (job_id, record) = request.job(world, &id)?;
@@ -139,12 +142,13 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     {
         submitted["spec"]["env"] = env;
     }
+
     let body = || match wait {
         Some(_) => response::json(StatusCode::OK, &after_wait(&job, in_time)),
         None => response::json(StatusCode::OK, &job),
     };
-    // The ETag changes only with the log, so that `If-Match` works on a running job. Progress is not in the log, so a
-    // running job never gets a 304.
+    // The ETag changes only with the log, so that `If-Match` works on a running job. It therefore misses progress,
+    // which is not logged. Ignore the conditional headers for a running job, so that it never gets a 304.
     let conditions = if job.progress.running > 0 { &HeaderMap::new() } else { &request.headers };
     let mut response = response::conditional(conditions, &etag, body);
     if let Some(wait) = wait {

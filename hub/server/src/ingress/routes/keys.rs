@@ -32,12 +32,14 @@ pub async fn create(request: ApiRequest, body: Body) -> ApiResult {
     let view = request.wait_for_consistency().await?;
     let project = project.map(|text| request.hub().read(|world| request.access.project(world, &text)));
     fact.project = project.transpose().map_err(|problem| ApiError::from(problem).at_field("project"))?;
+
     if let Some(name) = user {
         let project = fact.project.or(request.requested_project()?).or(request.key_project);
         let user = view.find(|world| super::users::find(&request, world, project, &name))?;
         fact.user = Some(user);
         fact.project = fact.project.or(request.hub().read(|world| world.tenants.users().get(user)?.project));
     } else if fact.provider.is_none() {
+        // No user was named, so the key goes to the existing user whose name is the key's label, if there is one.
         fact.user = request.hub().read(|world| world.tenants.users().named(fact.project, &fact.label));
     }
     issue(&request, &body, fact).await
@@ -54,6 +56,7 @@ pub async fn invite(request: ApiRequest, body: Body) -> ApiResult {
     let mut fact = user::invitation(&body, request.hub().clock().now())?;
     request.wait_for_consistency().await?;
     fact.project = Some(request.project()?);
+    // The label is the invitee's name. If that user exists, the request must not ask for a different role.
     fact.user = request.hub().read(|world| world.tenants.users().named(fact.project, &fact.label));
     let role = request.hub().read(|world| Some(world.tenants.users().get(fact.user?)?.role));
     if let Some(role) = role.filter(|role| *role != fact.role && !body["role"].is_null()) {
@@ -73,6 +76,7 @@ async fn issue(request: &ApiRequest, body: &Value, mut fact: KeyCreated) -> ApiR
     let id = KeyId::from_event(committed.index);
     let created = NewKey {
         id: id.to_string(),
+        // Only the digest of the original secret was kept, so a repeated request cannot get the key again.
         key: if committed.replayed { None } else { Some(key::compose(&fact.label, id, &secret)) },
         label: fact.label,
         scopes: fact.scopes,
@@ -163,6 +167,7 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 pub async fn revoke(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let key_id: KeyId = id.parse().map_err(|_| missing(&id))?;
     request.wait_for_consistency().await?;
+    // Gives `None` if the key does not exist or the caller does not manage it.
     let is_revoked =
         || request.hub().read(|w| w.tenants.key(key_id).filter(|k| manages(&request, k)).map(|k| k.revoked.is_some()));
     if !is_revoked().ok_or_else(|| missing(&id))? {
@@ -177,6 +182,7 @@ pub async fn revoke(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
             other => drop(other?),
         }
     }
+
     let now = request.hub().clock().now();
     let (index, key) = request.hub().read(|world| {
         let key = world.tenants.key(key_id).map(|key| bodies::key(key_id, key, world, now.max(world.at)));

@@ -31,24 +31,27 @@ pub async fn read(request: ApiRequest) -> ApiResult {
     let paging = PageRequest::parse(&request, &["from", "to"], Direction::Ascending)?;
     let view = request.view().await?;
     let end = view.index();
-    let requested = request.parse_parameter("from", str::parse::<u64>)?;
-    let from = requested.unwrap_or(request.hub().horizon().0 + 1).max(1);
+    let requested_from = request.parse_parameter("from", str::parse::<u64>)?;
+    let from = requested_from.unwrap_or(request.hub().horizon().0 + 1).max(1);
     let to = request.parse_parameter("to", str::parse::<u64>)?.unwrap_or(u64::MAX).min(end.0);
     let (first, last) = paging.window(from, to, paging.limit as u64);
     let mut data = entries(&request, first, last).await?;
     if paging.descending {
         data.reverse();
     }
-    let mut shown_to = if paging.descending { first } else { last };
-    // Fewer entries than indices means that the window reaches into the indices that a recovery skipped.
+
+    let mut page_end = if paging.descending { first } else { last };
+    // The window spans `last - first + 1` indices. Fewer entries mean that it reaches into indices that a recovery
+    // skipped, so let the next page start beyond them.
     if first <= last && data.len() as u64 <= last - first {
-        shown_to = across_gap(&request, shown_to, paging.descending).await?;
+        page_end = across_gap(&request, page_end, paging.descending).await?;
     }
-    let is_at_end = if paging.descending { shown_to <= from } else { shown_to >= to };
-    let next_page_token = if first > last || is_at_end { None } else { Some(paging.token(shown_to)) };
+    let is_at_end = if paging.descending { page_end <= from } else { page_end >= to };
+    let next_page_token = if first > last || is_at_end { None } else { Some(paging.token(page_end)) };
+
     let page = Page { data, next_page_token, as_of_index: end.0 };
     let mut response = response::json(StatusCode::OK, &page);
-    if requested.is_none() && first == from {
+    if requested_from.is_none() && first == from {
         response = response::with_upgrade_warning(response, request.hub(), EventIndex(0));
     }
     Ok(view.mark(response::with_log_index(response, end)))
@@ -110,11 +113,11 @@ pub async fn export(request: ApiRequest) -> ApiResult {
         })
     };
     let log = request.hub().log();
-    let requested = parse_index("from")?;
+    let requested_from = parse_index("from")?;
     // Only the binary format can carry batches that this build cannot decode.
     let is_decoded = request.parameter("format") == Some("ndjson");
     let last_unavailable = if is_decoded { request.hub().horizon() } else { log.pruned() };
-    let from = EventIndex(requested.unwrap_or(last_unavailable.0 + 1));
+    let from = EventIndex(requested_from.unwrap_or(last_unavailable.0 + 1));
     let to = EventIndex(parse_index("to")?.unwrap_or(end.0)).min(end);
     if from.min(to) <= last_unavailable {
         return Err(history_problem(&horizon::error_at(log.as_ref(), from.min(to))).into());
@@ -129,9 +132,11 @@ pub async fn export(request: ApiRequest) -> ApiResult {
     if let Some((first, last)) = damaged.into_iter().find(|(first, last)| *first <= to && from <= *last) {
         return Err(history_problem(&ReadError::Damaged { first, last }).into());
     }
+
     let (content_type, body) = match request.parameter("format") {
         None | Some("forge") => {
-            let parts = parts(request.hub(), from, to, requested.is_none() && from.0 > 1);
+            let starts_with_snapshot = requested_from.is_none() && from.0 > 1;
+            let parts = parts(request.hub(), from, to, starts_with_snapshot);
             ("application/octet-stream", parts.map_err(|error| history_problem(&error))?)
         }
         Some("ndjson") => {
@@ -141,7 +146,7 @@ pub async fn export(request: ApiRequest) -> ApiResult {
     };
     let mut response = response::with_type(StatusCode::OK, content_type, body);
     response.headers_mut().insert(header::CONTENT_DISPOSITION, HeaderValue::from_static("attachment"));
-    if is_decoded && requested.is_none() {
+    if is_decoded && requested_from.is_none() {
         response = response::with_upgrade_warning(response, request.hub(), EventIndex(0));
     }
     Ok(view.mark(response::with_log_index(response, end)))
@@ -151,15 +156,15 @@ pub async fn export(request: ApiRequest) -> ApiResult {
 fn parts(hub: &Hub, from: EventIndex, to: EventIndex, starts_with_snapshot: bool) -> Result<Body, ReadError> {
     let log = hub.log().as_ref();
     let handovers: Vec<EventIndex> = log.handovers().iter().map(Handover::last).collect();
-    let ends = handovers.iter().copied().filter(|last| (from..to).contains(last)).chain([to]);
-    let mut before = EventIndex(from.0 - 1);
+    let part_ends = handovers.iter().copied().filter(|last| (from..to).contains(last)).chain([to]);
+    let mut previous_end = EventIndex(from.0 - 1);
     let mut parts = Vec::new();
-    for last in ends {
-        if starts_with_snapshot || handovers.contains(&before) {
-            parts.push(chunks(snapshot_at(log, before)?).boxed());
+    for last in part_ends {
+        if starts_with_snapshot || handovers.contains(&previous_end) {
+            parts.push(chunks(snapshot_at(log, previous_end)?).boxed());
         }
-        parts.push(log.export(hub.cluster(), EventIndex(before.0 + 1), last).map_err(io::Error::other).boxed());
-        before = last;
+        parts.push(log.export(hub.cluster(), EventIndex(previous_end.0 + 1), last).map_err(io::Error::other).boxed());
+        previous_end = last;
     }
     Ok(Body::from_stream(stream::iter(parts).flatten()))
 }

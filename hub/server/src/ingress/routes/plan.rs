@@ -76,7 +76,7 @@ pub async fn check_inputs(request: &ApiRequest, submission: &Submission) -> Resu
         request.barrier().await?;
         request.hub().read(|world| rules::check_inputs_exist(world, &submission.fact))?;
     } else if adapter.is_none_or(|adapter| adapter.policy(spec).tasks.is_none()) {
-        // Nothing to check. A job with tasks goes on even without inputs, because its parameters are validated below.
+        // There are neither inputs nor task parameters to validate.
         return Ok(Vec::new());
     }
     with_adapter(request, submission, None, |adapter, fact, blobs| {
@@ -132,18 +132,19 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
     let adapter = request.hub().adapters().adapter(&fact.kind, fact.adapter_version);
     let adapter = adapter.ok_or_else(|| Problem::new(Code::Internal, "no adapter for the job kind"))?;
     rules::check_verifiable(world, fact, request.hub().adapters())?;
-    let units = adapter.shard_cost_ns(&fact.spec, plan);
+    let model_shard_ns = adapter.shard_cost_ns(&fact.spec, plan);
     let metering = adapter.policy(&fact.spec).tasks.map(|tasks| tasks.metering);
-    let demand = world.demand_of(fact, adapter).for_stage(adapter.shard_resources(&fact.spec, plan), units);
+    let demand = world.demand_of(fact, adapter).for_stage(adapter.shard_resources(&fact.spec, plan), model_shard_ns);
     let matching: Vec<_> = world.agents_for(&demand).collect();
     let capacities = matching.iter().map(|id| world.scheduler.workers()[*id].capacity);
     let concurrency = capacities.map(|capacity| capacity.count_of(demand.resources())).fold(0, u32::saturating_add);
-    let measured_ns = world.estimated_shard_ns(&fact.kind, fact.adapter_version, &demand, units);
+    let measured_ns = world.estimated_shard_ns(&fact.kind, fact.adapter_version, &demand, model_shard_ns);
     let (shard_ns, duration_basis) = match (metering, measured_ns) {
         (Some(metering), _) => (metering.time_limit.0.saturating_mul(1_000_000), EstimateBasis::TimeLimit),
         (None, Some(ns)) => (ns, EstimateBasis::Measured),
-        (None, None) => (units, EstimateBasis::Model),
+        (None, None) => (model_shard_ns, EstimateBasis::Model),
     };
+
     let price = world.ledger.prices().and_then(|prices| Price::of(prices, &fact.kind));
     let task_price = |time| price.map_or(Credits(0), |price| price.of_task(demand.resources().cpus, time));
     let metered = metering.map(|metering| MeteredPrice {
@@ -156,16 +157,19 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
     };
     let quoted_percent = quoted_checks_percent(fact.verify, Reliance::of(adapter, &fact.spec, plan));
     // The credits that the job has to reserve before it can start.
-    let cost = match metering {
+    let cost_to_start = match metering {
         Some(metering) => task_price(metering.time_limit.min(rules::UNOBSERVED_TIME_MAX)).0,
         None => results_cost + results_cost * u128::from(quoted_percent) / 100,
     };
+
     let checks_percent = u128::from(if metering.is_some() {
         0
     } else {
         world.verification.checks_percent(fact.verify).max(quoted_percent)
     });
+    // The fallback leaves room to add the shard count without overflow.
     let check_count = u64::try_from(u128::from(plan.shard_count) * checks_percent / 100).unwrap_or(u64::MAX / 4);
+
     let mut warnings =
         if matching.is_empty() { no_agent_warnings(world, &demand, metering.is_some()) } else { Vec::new() };
     if duration_basis == EstimateBasis::Model && !matching.is_empty() {
@@ -175,10 +179,14 @@ fn plan_body(request: &ApiRequest, world: &World, submission: &Submission, plan:
     if !plan.last {
         warnings.push("this job has several stages; the estimates cover only the first".into());
     }
-    warnings.extend(credit_warnings(world, fact, cost));
+    warnings.extend(credit_warnings(world, fact, cost_to_start));
     let limit = fact.limits.max_credits();
-    let high =
-        if plan.last && metering.is_none() { Some(Credits(cost)) } else { limit.filter(|limit| limit.0 >= cost) };
+    // Only a single stage at a fixed price has a known total. Otherwise, the job's credit limit is the upper bound.
+    let high = if plan.last && metering.is_none() {
+        Some(Credits(cost_to_start))
+    } else {
+        limit.filter(|limit| limit.0 >= cost_to_start)
+    };
 
     Ok(Plan {
         digest: Digest::of(&plan.body).to_string(),
@@ -272,6 +280,7 @@ fn mismatch(world: &World, id: AgentId, demand @ Demand { kind, required, .. }: 
         return Some(Mismatch::Draining);
     }
     let workers = world.scheduler.workers();
+    // Test one requirement at a time, with the others left empty, to find out which one the agent fails.
     let lacks = |part: Requirements| !workers.meets(id, &part.into());
     let none = Requirements::default;
     if let Some(refusal) = workers.refusal(id, demand) {

@@ -31,6 +31,7 @@ pub async fn disallow(request: ApiRequest, Path((id, provider)): Path<(String, S
     set(&request, &id, &provider, false).await
 }
 
+/// Records whether a project allows a provider, and responds with the project.
 async fn set(request: &ApiRequest, id: &str, provider: &str, is_allowed: bool) -> ApiResult {
     let project = visible_project(request, id)?;
     let fact = ProjectConsentSet {

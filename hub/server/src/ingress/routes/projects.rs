@@ -47,8 +47,8 @@ pub async fn list(request: ApiRequest) -> ApiResult {
                     && request.access.sees_project(*id)
                     && name.is_none_or(|name| project.name == name)
             });
-            let used = world.accumulator_bytes_by_project();
-            let used = |id: ProjectId| used.get(&id).copied().unwrap_or(0);
+            let bytes_by_project = world.accumulator_bytes_by_project();
+            let used = |id: ProjectId| bytes_by_project.get(&id).copied().unwrap_or(0);
             let projects = projects.map(|(id, project)| (id.0, bodies::project(id, project, world, used(id))));
             Ok(paging.page_of(projects, world.head.events))
         })

@@ -48,13 +48,14 @@ pub async fn prune(request: ApiRequest, body: Body) -> ApiResult {
     Ok(response::with_log_index(response::json(StatusCode::OK, &status(hub)), index))
 }
 
+/// Reports how far this node has pruned its log, and whether it has yet to carry out a committed pruning.
 fn status(hub: &Hub) -> Pruning {
     let horizon = hub.horizon();
-    let logged = hub.read(|world| world.cluster.pruned().last);
+    let committed_horizon = hub.read(|world| world.cluster.pruned().last);
     Pruning {
         pruned_index: hub.log().pruned().0,
         unreadable_index: horizon.0,
-        pending: horizon < logged,
+        pending: horizon < committed_horizon,
         prunable: None,
     }
 }
@@ -84,19 +85,20 @@ async fn prunable(hub: &Hub, before: Timestamp) -> Result<Option<Prunable>, ApiE
     segments.retain(|segment| segment.last() <= archived);
     // A binary search for the number of segments that end before `before`.
     let mut count = 0;
-    let mut limit = segments.len();
+    let mut count_max = segments.len();
     let mut last = None;
-    while count < limit {
-        let middle = usize::midpoint(count, limit);
+    while count < count_max {
+        let middle = usize::midpoint(count, count_max);
         let ended_at = end_time(hub, &segments[middle]).await?;
         if ended_at < before {
             count = middle + 1;
             last = Some((segments[middle].last(), ended_at));
         } else {
-            limit = middle;
+            count_max = middle;
         }
     }
-    // The state that replaces the pruned events can only be replayed for a point after the last upgrade.
+    // Pruning replaces the events with the state that they lead to. That state is built by a replay, which is possible
+    // only after the last upgrade, so nothing is prunable if the last segment ends earlier.
     let last = last.filter(|(last, _)| *last > hub.horizon());
     Ok(last.map(|(last, at)| Prunable {
         first: pruned.0 + 1,

@@ -69,12 +69,12 @@ impl Replay {
     ) -> Result<Replay, ApiError> {
         let hub = &rest.hub;
         let mut batches = hub.log().read(from).peekable();
-        let before = match Pin::new(&mut batches).peek().await {
+        let preceding_events = match Pin::new(&mut batches).peek().await {
             Some(Ok(first)) => first.batch.expected.events,
             Some(Err(error)) => return Err(history_problem(error).into()),
             None => 0,
         };
-        let world = match before {
+        let world = match preceding_events {
             0 => World::default(),
             last => Arc::unwrap_or_clone(state_at(&rest.past, project, user, Moment::Event(EventIndex(last))).await?),
         };
@@ -138,7 +138,7 @@ fn chunks(
 ) -> impl Stream<Item = Result<Bytes, ReadError>> + Send {
     futures::stream::unfold(Some((rest, replay, export_permit)), |state| async move {
         let (rest, mut replay, export_permit) = state?;
-        // The permit is released between chunks, because the client may read slowly.
+        // Unlike the export's permit, this one is held for one chunk at a time, because the client may read slowly.
         let _permit = rest.permit_long_read(None, None).await;
         let mut chunk = String::new();
         while chunk.len() < CHUNK_BYTES {

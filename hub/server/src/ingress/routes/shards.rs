@@ -25,33 +25,35 @@ pub async fn list(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let states = request.parameter_list_of("state", &ShardState::ALL.map(ShardState::name))?;
     let begun = request.parameter_list_of("begun", &["true", "false"])?.is_some_and(|begun| begun == ["true"]);
     let view = request.view().await?.fixed().with_job(&id)?;
-    let (job, count, upto) =
+    let (job, shard_count, upto) =
         view.find(|w| request.job(w, &id).map(|(id, job)| (id, job.shard_count, EventIndex(w.head.events))))?;
     // Without a filter, one extra shard is enough to tell whether there is a next page.
     let window_length = if states.is_some() || begun { SCAN_MAX } else { paging.limit as u64 + 1 };
     // Page keys are one-based shard numbers, so that "after 0" selects the first page.
-    let (first, last) = paging.window(1, count, window_length);
+    let (first, last) = paging.window(1, shard_count, window_length);
     if first > last {
         let empty: Page<Shard> = Page { data: Vec::new(), next_page_token: None, as_of_index: upto.0 };
         return Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &empty), upto)));
     }
-    let number = |key: u64| u32::try_from(key - 1).expect("a job has fewer than 2^32 shards");
-    let window = Run { first: number(first), last: number(last) };
+    let shard_of_key = |key: u64| u32::try_from(key - 1).expect("a job has fewer than 2^32 shards");
+    let window = Run { first: shard_of_key(first), last: shard_of_key(last) };
     let history = attempts::read(&request, &view, job, window).await?;
+
     let page = view.read(|world| {
         let (_, record) = request.job(world, &id)?;
         let running = view.running_shards(job, world);
         let shards = paging.in_order(first..=last).filter_map(|key| {
-            let shard = ShardId { job, shard: number(key) };
+            let shard = ShardId { job, shard: shard_of_key(key) };
             let shard = bodies::shard(shard, record, world, &running, &history, request.may_see_agents())?;
             let matches_state = states.as_ref().is_none_or(|states| states.contains(&shard.state.name()));
             let matches_begun = !begun || !shard.attempts.is_empty();
             if matches_state && matches_begun { Some((key, shard)) } else { None }
         });
         let mut page = paging.page_of(shards, upto.0);
-        let (end, has_more) = if paging.descending { (first, first > 1) } else { (last, last < count) };
+        let (window_end, has_more) = if paging.descending { (first, first > 1) } else { (last, last < shard_count) };
+        // A filter may leave the page short although shards remain. The next page then starts after this window.
         if page.next_page_token.is_none() && has_more {
-            page.next_page_token = Some(paging.token(end));
+            page.next_page_token = Some(paging.token(window_end));
         }
         Ok::<_, Problem>(page)
     })?;

@@ -75,6 +75,7 @@ pub async fn statement(request: ApiRequest) -> ApiResult {
                 entries.push(change.entry(Some(balance)));
             }
             balance -= change.amount;
+            // A change after the period is not listed, and must not count towards the closing balance.
             if change.at >= to {
                 closing = balance;
             }
@@ -84,6 +85,7 @@ pub async fn statement(request: ApiRequest) -> ApiResult {
             return Err(Problem::bad_parameter("from", detail).with_fix("request a shorter period").into());
         }
     }
+
     // Checked last, because the log may have been pruned in the meantime.
     check_not_upgraded(&request, from.unwrap_or(to).min(to))?;
     check_not_pruned(&request, from.unwrap_or(to).min(to))?;
@@ -95,6 +97,7 @@ pub async fn statement(request: ApiRequest) -> ApiResult {
         entries,
         as_of_index: head.0,
     };
+
     let accepts = request.headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let is_csv = format.map_or(accepts.starts_with("text/csv"), |format| format == ["csv"]);
     let response = if is_csv {
@@ -152,9 +155,10 @@ fn visible_account(request: &ApiRequest, view: &View, id: &str) -> Result<Accoun
     let sees_all = request.may(Permission::ObserveCluster);
     let project = request.requested_project()?.or(request.key_project);
     let retired = if let Account::JobEscrow(job) = account { view.retired_job(job)? } else { None };
-    let owner = retired.map(|record| record.job.project());
+    let retired_job_project = retired.map(|record| record.job.project());
     let is_visible = |world: &World| {
-        sees_all || project.is_some_and(|project| owner == Some(project) || belongs(account, project, world))
+        sees_all
+            || project.is_some_and(|project| retired_job_project == Some(project) || belongs(account, project, world))
     };
     Ok(view.find(|world| if is_visible(world) { Ok(account) } else { Err(missing()) })?)
 }

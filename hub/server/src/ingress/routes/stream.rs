@@ -65,9 +65,10 @@ impl EventFilter {
         if !batch.events().any(|(index, event)| is_wanted(index, event)) {
             return Ok(Vec::new());
         }
+        // A batch starts with its facts. The decisions that follow them have no origin.
         let origin = |index: EventIndex| batch.facts.get((index.0 - batch.first().0) as usize)?.origin.as_ref();
         let mut of_retired_jobs: BTreeMap<JobId, Vec<(EventIndex, &Event)>> = BTreeMap::new();
-        let mut shown = Vec::new();
+        let mut rendered = Vec::new();
         view.read(|world| {
             for (index, event) in batch.events().filter(|(index, event)| is_wanted(*index, event)) {
                 if self.provider.is_some_and(|p| world.provider_of(index, event) != Some(p)) {
@@ -78,7 +79,7 @@ impl EventFilter {
                 } else if self.project.is_none_or(|p| world.project_of(index, event) == Some(p))
                     && (self.sees_spot_checks || !reveals_spot_check(event, world))
                 {
-                    shown.push(export::render(EventPlace::of(index, batch), origin(index), event, None, world));
+                    rendered.push(export::render(EventPlace::of(index, batch), origin(index), event, None, world));
                 }
             }
         });
@@ -91,7 +92,7 @@ impl EventFilter {
                     let by = origin(index);
                     let project = record.as_ref().map(|record| record.job.project());
                     if self.project.is_none() || self.project == project.or_else(|| world.project_of(index, event)) {
-                        shown.push(match &record {
+                        rendered.push(match &record {
                             Some(record) => export::render_retired(place, by, event, record, world),
                             None => export::render(place, by, event, None, world),
                         });
@@ -100,10 +101,10 @@ impl EventFilter {
             });
         }
         if self.subject.is_some() {
-            shown.retain(|event| event.subject == self.subject);
+            rendered.retain(|event| event.subject == self.subject);
         }
-        shown.sort_by_key(|e| e.place.index);
-        Ok(shown)
+        rendered.sort_by_key(|e| e.place.index);
+        Ok(rendered)
     }
 
     /// Renders a batch's matching events after `after`.
@@ -216,12 +217,13 @@ pub async fn page_back(
     limit: usize,
 ) -> Result<(Vec<Exported>, Option<EventIndex>), ApiError> {
     let mut events = Vec::new();
+    // The log can only be read forwards. To go back, read ever earlier and longer windows, and reverse each one.
     let mut window_length = (limit as u64 * 2).clamp(BACK_EVENTS_MIN, BACK_EVENTS_MAX);
     for range in rest.history.event_ranges(after, filter.search()).rev() {
-        let before = EventIndex(range.start() - 1);
+        let before_range = EventIndex(range.start() - 1);
         let mut upto = upto.min(EventIndex(*range.end()));
-        while upto > before && events.len() <= limit {
-            let from = EventIndex(upto.0.saturating_sub(window_length).max(before.0));
+        while upto > before_range && events.len() <= limit {
+            let from = EventIndex(upto.0.saturating_sub(window_length).max(before_range.0));
             let mut window = Vec::new();
             let mut next_upto = from;
             let mut batches = rest.hub.log().read(EventIndex(from.0 + 1));
@@ -230,7 +232,7 @@ pub async fn page_back(
                 if batch.first() > upto {
                     break;
                 }
-                // Jump over the indices that a recovery skipped.
+                // If the window starts among indices that a recovery skipped, continue from the last event before them.
                 next_upto = next_upto.min(batch.last_event());
                 window.extend(
                     filter.of_batch(rest, view, &batch, from).await?.into_iter().filter(|e| e.place.index <= upto),
@@ -389,6 +391,7 @@ impl EventStream {
                     tracing::warn!(%error, "closing event stream: failed to read history");
                     self.say_bye();
                 }
+                // The stream has caught up, so the next step switches to live batches.
                 None => {
                     self.cursor = self.cursor.max(*end);
                     self.history = None;
@@ -401,7 +404,9 @@ impl EventStream {
             return;
         }
         match self.live.recv().await {
+            // The cursor has already passed this batch, for example while reading history.
             Ok(batch) if batch.batch.last() <= self.cursor => {}
+            // Events are missing between the cursor and this batch, so read them from history.
             Ok(batch) if batch.batch.first().0 > self.cursor.0 + 1 => self.catch_up(),
             Ok(batch) => self.queue_batch(&batch.batch).await,
             Err(RecvError::Lagged(_)) => self.catch_up(),

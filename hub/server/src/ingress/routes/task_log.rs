@@ -71,9 +71,9 @@ pub async fn show(request: ApiRequest, Path((id, n)): Path<(String, String)>) ->
         restarted: false,
     };
     let view = request.view().await?.with_job(&id)?;
-    let only = request.parse_parameter("of_attempt", str::parse)?;
-    let found = view.find(|world| find(&request, world, &id, &n, only.or(cursor.attempt)))?;
-    let chunk = match found.running.filter(|running| only.is_none_or(|only| only == running.number)) {
+    let only_attempt = request.parse_parameter("of_attempt", str::parse)?;
+    let found = view.find(|world| find(&request, world, &id, &n, only_attempt.or(cursor.attempt)))?;
+    let chunk = match found.running.filter(|running| only_attempt.is_none_or(|only| only == running.number)) {
         Some(Running { lease, number, agent, node }) => {
             let cursor = cursor.of_attempt(number);
             let stream = if cursor.stream == LogStream::Stdout { Stream::Stdout } else { Stream::Stderr };
@@ -86,10 +86,12 @@ pub async fn show(request: ApiRequest, Path((id, n)): Path<(String, String)>) ->
                 cursor.nothing(LogSource::Unreachable)
             }
         }
+        // The requested attempt is not running, so look for its log in the task's recorded results.
         None => {
             let hub = request.hub().clone();
             let project = found.project;
-            let read = spawn_blocking(move || hub.retired().scan(|reader| recorded(reader, &found, only))).await;
+            let read =
+                spawn_blocking(move || hub.retired().scan(|reader| recorded(reader, &found, only_attempt))).await;
             match read.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(retired_problem)? {
                 Recorded::Result(attempt, result) => {
                     stored(&request, project, &result, cursor.of_attempt(attempt)).await?
@@ -115,6 +117,7 @@ fn find(
     let task = n.parse().ok().filter(exists).ok_or_else(|| Problem::not_found(format!("task {n:.40} of job {id}")))?;
     let batch_first = world.scheduler.work(job).map_or(task, |work| work.batch_of(task).first);
     let grants = world.scheduler.leases().of_job(job).filter(|(_, grant)| grant.shards.contains(batch_first));
+    // `false` sorts before `true`, so the followed attempt is the minimum.
     let running = grants.min_by_key(|(_, grant)| Some(grant.number) != following).map(|(agent, grant)| Running {
         lease: LeaseId { job, shard: batch_first, attempt: grant.attempt },
         number: grant.number,
@@ -144,6 +147,8 @@ enum Recorded {
 /// Returns the recorded result of attempt `only`. Without `only`, returns the last attempt's once the task has ended.
 fn recorded(reader: &Reader, found: &Found, only: Option<AttemptNumber>) -> io::Result<Recorded> {
     let is_wanted = |attempt| only.is_none_or(|only| only == attempt);
+    // If the task's row does not answer the request, search the attempts of the task that actually ran. For a reused
+    // result, that task belongs to an earlier job.
     let (job, task) = match reader.row(found.job, found.task)? {
         Some(TaskRow { number: attempt, outcome: RowOutcome::Result(result), .. }) if is_wanted(attempt) => {
             return Ok(Recorded::Result(attempt, result));
@@ -174,6 +179,7 @@ async fn stored(request: &ApiRequest, project: ProjectId, result: &[u8], cursor:
 fn slice_at(log: &Log, offset: u64) -> (u64, Slice) {
     let omitted = log.omitted_at..log.omitted_at + log.omitted_bytes;
     let part = part_at(offset, &omitted, log.written_bytes());
+    // The blob lacks the omitted range, so offsets after that range shift back by its length.
     let kept_offset = if part.start < omitted.end { part.start } else { part.start - log.omitted_bytes };
     (
         part.start,

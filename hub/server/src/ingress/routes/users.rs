@@ -53,6 +53,7 @@ pub(super) fn owners(request: &ApiRequest, project: ProjectId, name: &str) -> Re
     })
 }
 
+/// Describes a user for the API. Only the keys that are live at `now` count.
 fn body_of(world: &World, id: UserId, now: Timestamp) -> User {
     let users = world.tenants.users();
     let user = users.get(id).expect("users are never forgotten");

@@ -32,7 +32,8 @@ pub fn describe_parameters(path: &str, operation: &mut Value) {
             Some("header") => header_values(&name),
             _ => None,
         };
-        // An optional header is absent, never null.
+        // An optional parameter is generated with the types `[T, "null"]`. Keep only `T`, because such a parameter can
+        // be absent but never null.
         if let Some(kind) = parameter["schema"]["type"].as_array().and_then(|types| types.first()).cloned() {
             parameter["schema"]["type"] = kind;
         }
@@ -82,6 +83,7 @@ fn path_values(path: &str, name: &str) -> Option<Value> {
         ("name", "worker-groups") => json!({"pattern": "^[A-Za-z0-9-]{1,64}$"}),
         ("id", "cluster") => id('n'),
         ("id", "providers") => id('v'),
+        // The IDs of these resources start with the first letter of the resource's name.
         ("id", "jobs" | "agents" | "keys") => id(resource.chars().next()?),
         _ => return None,
     })

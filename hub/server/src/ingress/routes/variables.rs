@@ -32,7 +32,8 @@ impl Environment {
     }
 }
 
-/// Moves the values of a validated submission into a private blob.
+/// Moves the values of a validated submission's environment variables into a private blob, and leaves placeholders in
+/// its spec.
 ///
 /// # Errors
 /// 422 if a value was copied from someone else's job, or any error from the blob store.
@@ -46,12 +47,15 @@ pub async fn hide(request: &ApiRequest, fact: &mut JobSubmitted) -> Result<(), A
         let problem = Problem::new(Code::InvalidRequest, detail);
         return Err(problem.with_fix("submit a new job with your own value").into());
     }
+
     let mut spec: Value = serde_json::from_slice(&fact.spec).expect("a checked spec is JSON");
     spec["env"] = env.keys().map(|name| (name.as_str(), HIDDEN)).collect();
     let key = request.key;
     let contents = encoding::encode(&Variables { salt: request.salt(), env });
     let upload = move |view: View<'_>| view.upload(key, None, &mut [Ok(contents.clone())].into_iter());
     spec["env_values"] = json!(with_view(request, fact, upload).await?);
+
+    // Check the changed spec again to get its encoding and its list of input blobs.
     let adapter = request.hub().adapters().adapter(&fact.kind, fact.adapter_version).expect("it has checked the spec");
     let checked = adapter.check_spec(&spec, None).expect("hiding its values leaves a spec valid");
     fact.spec = checked.spec;
@@ -59,7 +63,8 @@ pub async fn hide(request: &ApiRequest, fact: &mut JobSubmitted) -> Result<(), A
     Ok(())
 }
 
-/// Returns a job's variables with their values, if it has any, the request is its owner's, and it still exists.
+/// Returns a job's environment variables with their real values. Returns `None` unless the caller owns the job and the
+/// job still holds a blob of values.
 ///
 /// # Errors
 /// Any error from the blob store.

@@ -123,6 +123,7 @@ impl RestCa {
             return Err(TlsError::NotACa);
         }
         check_dates(ca, CA, now)?;
+
         let mut authority = CertificateParams::default();
         authority.key_identifier_method = KeyIdMethod::PreSpecified(ca.key_identifier.clone().unwrap_or_default());
         let key = KeyPair::generate()?;
@@ -132,9 +133,11 @@ impl RestCa {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         params.use_authority_key_identifier_extension = ca.key_identifier.is_some();
         set_validity(&mut params);
+        // rcgen cannot express every CA name, so sign a draft with a placeholder issuer and then put in the real name.
         let draft = params.signed_by(&key, &Issuer::new(authority, &signer))?;
         let leaf = x509::with_issuer(draft.der(), &ca.subject, &signer).ok_or(TlsError::Malformed(SERVER))?;
-        // Clients may trust only the root above an intermediate CA.
+
+        // Send the intermediate CAs (those not self-signed) too, because a client may trust only the root above them.
         let intermediates = trusted.iter().filter(|ca| ca.issuer != ca.subject).map(|ca| ca.der.clone());
         let chain = [leaf].into_iter().chain(intermediates).collect();
         let key = PrivateKeyDer::try_from(key.serialize_der()).map_err(|_| TlsError::Key)?;
@@ -159,7 +162,8 @@ impl RestCa {
         }
         check_dates(leaf, SERVER, now)?;
         let trusted = self.trusted()?;
-        // rustls ignores the dates of a trusted certificate, but other clients do not.
+        // Check the dates of the issuing CA here: rustls ignores them for a trusted certificate, but other clients do
+        // not.
         let is_issuer = |ca: &&Certificate| chain.iter().any(|link| link.issuer == ca.subject);
         let root = trusted.iter().filter(is_issuer).max_by_key(|ca| ca.not_after).ok_or(TlsError::UnknownIssuer)?;
         check_dates(root, CA, now)?;

@@ -44,13 +44,14 @@ impl Certificate {
             Some(field) => elements(&parse_der(field, |r| r.read_tagged(Tag::context(3), |r| r.read_der())).ok()?)?,
             None => Vec::new(),
         };
+        // Returns the value of an extension. Each is a sequence that starts with its ID and ends with its value.
         let extension = |id: &[u8]| {
             let mut all = extensions.iter().filter_map(|extension| elements(extension));
             octets(all.find(|parts| parts.first().is_some_and(|first| first == id))?.last()?)
         };
         let constraints = extension(BASIC_CONSTRAINTS).and_then(|value| elements(&value)).unwrap_or_default();
-        // The bits follow the tag, the length and the count of unused bits. Without the extension, any usage is
-        // allowed.
+        // The usage flags are in byte 3, after the tag, the length and the count of unused bits. Without the extension,
+        // any usage is allowed.
         let usage = extension(KEY_USAGE).and_then(|bits| bits.get(3).copied()).unwrap_or(SIGNS_CERTIFICATES);
         let validity = elements(validity)?;
         Some(Certificate {

@@ -44,6 +44,7 @@ impl ExportedLog {
     pub fn open(export: &Bytes, end: Head) -> io::Result<ExportedLog> {
         let mut rest = &export[..];
         loop {
+            // If no part ends at `end`, the input runs out, and opening the empty file ends the loop with an error.
             let (snapshot, file) = parts::split_off(&mut rest)?;
             let (mut cursor, header) = Cursor::open(file).map_err(io::Error::other)?;
             let mut head = header.before;
@@ -58,6 +59,8 @@ impl ExportedLog {
         }
     }
 
+    /// Wraps one part of an export. `snapshot` may be empty. `batches` has each batch's last event index and its offset
+    /// in `file`.
     fn new(snapshot: Bytes, file: Bytes, batches: Vec<(u64, usize)>) -> io::Result<ExportedLog> {
         let start = if snapshot.is_empty() {
             None
@@ -66,12 +69,13 @@ impl ExportedLog {
             Some(Handover { head: reader.head(), version: reader.version() })
         };
         let snapshot = start.map(|start| (snapshot, start.last()));
+        // The snapshot counts as a handover only if another cluster format wrote it, that is, at an upgrade.
         let handover = start.filter(|start| start.version.format != CLUSTER_FORMAT);
-        let count = batches.len() as u64;
+        let batch_count = batches.len() as u64;
         Ok(ExportedLog {
             batches: batches.into(),
             role: watch::Sender::new(Role { term: 0, leader: None, state: RoleState::Learner }),
-            applied: watch::Sender::new(count),
+            applied: watch::Sender::new(batch_count),
             segments: watch::Sender::new(0),
             degraded: watch::Sender::new(false),
             snapshot,

@@ -58,6 +58,7 @@ pub async fn open(file: Bytes, mut world: World) -> std::io::Result<(Services, S
     let key_created = forge_event::KeyCreated { label: label.into(), scopes, digest, ..Default::default() };
     world.begin_batch(world.clocks(), [0; 32]);
     world.apply(None, &key_created.into(), &Registry);
+
     let transport: Arc<dyn Transport> = Arc::new(NoPeers);
     let (forwarder, _) = peers::forwarder(transport.clone(), log.role());
     let committed = Arc::new(CommittedWorld::of(world));
@@ -65,6 +66,7 @@ pub async fn open(file: Bytes, mut world: World) -> std::io::Result<(Services, S
         snapshot.map_or(Ok(()), |snapshot| committed.skip_retired_before(&snapshot))?;
         committed.rebuild_retired(&*log).await?;
     }
+    // An export is read-only, so there is no sequencer, and the channel for commands has no receiver.
     let hub = Hub::new(log.status().node, log, committed, clock, &Registry, mpsc::channel(1).0, forwarder);
     let budget = Budget::new(WorkMemory::default());
     let services = Services {

@@ -29,6 +29,7 @@ pub fn replay(verifier: &mut Verifier<'_>, export: impl Read) -> io::Result<bool
         if let Err(ArchiveError::Format(error)) = Cursor::open(&frame) {
             return Err(io::Error::new(io::ErrorKind::Unsupported, error.to_string()));
         }
+
         let mut frames = Frames { input: &mut input, current: Ok(frame) };
         let continues = catch_unwind(AssertUnwindSafe(|| verifier.file(snapshot, &mut frames)));
         let continues = continues.unwrap_or_else(|panic| {
@@ -36,12 +37,13 @@ pub fn replay(verifier: &mut Verifier<'_>, export: impl Read) -> io::Result<bool
             verifier.record_panic(text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("unknown cause"));
             false
         });
-        // The verifier takes a read error for the end of the file.
+        // The verifier cannot tell a read error from the end of the file, so report any such error here.
         frames.current?;
         frame = read_frame(&mut input)?;
         if !continues || frame.is_empty() {
             return Ok(continues);
         }
+        // Every part after the first must start with a snapshot.
         if !forge_log::is_snapshot(&frame) {
             return Err(io::Error::new(io::ErrorKind::InvalidData, ArchiveError::TrailingBytes));
         }
@@ -52,6 +54,7 @@ pub fn replay(verifier: &mut Verifier<'_>, export: impl Read) -> io::Result<bool
 pub(super) fn split_off<'a>(export: &mut &'a [u8]) -> io::Result<(&'a [u8], &'a [u8])> {
     let part = *export;
     if forge_log::is_snapshot(part) {
+        // Read the snapshot only to advance `export` past it. The number of bytes consumed is its length.
         SnapshotReader::open(&mut *export)?.section(|_| ())?;
     }
     let (snapshot, rest) = part.split_at(part.len() - export.len());
@@ -79,6 +82,7 @@ impl Source for Frames<'_> {
 fn read_frame(input: &mut dyn Read) -> io::Result<Vec<u8>> {
     let mut frame = Vec::new();
     Read::take(&mut *input, FRAME_HEADER_BYTES as u64).read_to_end(&mut frame)?;
+    // The header starts with a version byte, followed by the body's length in four bytes.
     if let Some(length) = frame.get(1..).and_then(|after_version| after_version.first_chunk()) {
         let length = u64::from(u32::from_le_bytes(*length));
         Read::take(input, length.min(BATCH_BYTES_MAX as u64)).read_to_end(&mut frame)?;

@@ -270,6 +270,7 @@ impl BackupFolder {
     pub fn keep(&self, newest: &Backup, count: usize) -> Result<usize, BackupError> {
         let mut expired = backups(&self.root)?;
         expired.retain(|dir| *dir != newest.dir);
+        // The list is oldest first, so the backups to keep are split off its end.
         let kept = expired.split_off(expired.len().saturating_sub(count.saturating_sub(1)));
         let mut needed = BTreeSet::new();
         for dir in kept.into_iter().chain([newest.dir.clone()]) {
@@ -279,11 +280,13 @@ impl BackupFolder {
                 needed.insert(object?.digest);
             }
         }
+
         for dir in &expired {
             // Rename the backup before deleting it, so that an interruption does not leave half a backup.
             fs::rename(dir, self.root.join(INCOMPLETE_DIR)).map_err(cannot_access(dir))?;
             self.discard()?;
         }
+
         for dir in list(&self.root.join(OBJECTS_DIR))?.into_iter().filter(|dir| dir.is_dir()) {
             for path in list(&dir)? {
                 let digest = digest_in_name(&path);

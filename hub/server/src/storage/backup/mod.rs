@@ -143,6 +143,9 @@ impl BackupSource {
             io::copy(&mut File::open(self.dir.join(name))?, out)?;
         }
         let damaged_records = super::job_records::check_before_backup(self.hub.retired());
+
+        // The callback captures the state and the retired jobs, provided that both are exactly at the log's `head`. It
+        // also keeps that state in `world`, for the list of objects and the manifest.
         let mut world = World::default();
         let segments = self.hub.log().backup(out, &mut |head| {
             let state = self.hub.read(|current| if current.head == head { Some(current.clone()) } else { None });
@@ -151,6 +154,7 @@ impl BackupSource {
             world = state.clone();
             Ok(Some(Captured { state: Box::new(move |out| committed::encode(&state, out)), projection }))
         })?;
+
         out.start_file(OBJECTS_FILE)?;
         // List the blobs before the archive segments, so that the client downloads them first: a blob may be deleted at
         // any moment. A blob with several owners is listed once.
@@ -160,6 +164,7 @@ impl BackupSource {
         for segment in segments.intact {
             writeln!(out, "{}", Object { is_blob: false, digest: segment.digest, bytes: segment.bytes })?;
         }
+
         let last_index = EventIndex(world.head.events);
         let manifest = Manifest {
             format: world.cluster.versions().format(),

@@ -39,7 +39,8 @@ impl Owner {
         }
     }
 
-    /// Returns whether this owner has a task's blob as of `world`, which the blob's record may be ahead of.
+    /// Returns whether this owner has a task's blob as of `world`. A blob that was recorded after `world` does not
+    /// count.
     fn has(self, world: &World, blob: &TaskBlob) -> bool {
         let blobs = world.tenants.blobs().of_tasks();
         match self {
@@ -52,8 +53,9 @@ impl Owner {
             Owner::KeptBy(_, job) => !blob.is_from_agent && blobs.is_held_by(blob.job, job),
             Owner::TasksOf(_, job) => {
                 let after = world.jobs.get(job).into_iter().flat_map(|job| &job.submitted.after);
-                let providers = after.filter(|dependency| dependency.folder.is_some()).map(|dependency| dependency.job);
-                providers.chain([job]).any(|holder| blobs.is_held_by(blob.job, holder))
+                let input_jobs =
+                    after.filter(|dependency| dependency.folder.is_some()).map(|dependency| dependency.job);
+                input_jobs.chain([job]).any(|holder| blobs.is_held_by(blob.job, holder))
             }
         }
     }
@@ -85,6 +87,7 @@ pub fn visit_all(
     mut visit: impl FnMut(Digest, u64) -> io::Result<()>,
 ) -> io::Result<()> {
     let blobs = world.tenants.blobs();
+    // Both listings are sorted by digest, so the entries of a blob with several owners are adjacent.
     let mut previous = None;
     let mut visit_unless_repeated =
         |(digest, bytes)| if previous.replace(digest) == Some(digest) { Ok(()) } else { visit(digest, bytes) };

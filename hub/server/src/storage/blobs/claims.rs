@@ -143,6 +143,7 @@ impl Claims {
 
 /// Returns the position of the oldest upload of the user or agent that has the most.
 fn oldest_of_busiest_sender(uploads: &VecDeque<(Partial, u64)>) -> Option<usize> {
+    // Each sender's number of uploads and the index of its oldest. `Reverse` makes the older upload win a tie.
     let mut senders = BTreeMap::new();
     for (index, (upload, _)) in uploads.iter().enumerate() {
         let sender = (upload.user, upload.uploader.map(|(agent, _)| agent));

@@ -118,6 +118,8 @@ impl Download {
                 None => self.store.open(self.digest).await?,
             };
             let chunk = match transfer::read(&file, self.range.clone(), CHUNK_BYTES).await {
+                // `NotFound` means that the copy was corrupt and has been quarantined. Opening it again fetches a new
+                // one.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 read => read?,
             };

@@ -55,7 +55,8 @@ impl Bucket {
         Ok(if grace_left.is_zero() { None } else { Some(grace_left + TIMESTAMP_RESOLUTION) })
     }
 
-    /// Lists up to [`REMOVED_MAX`] blobs that are not `is_known`, and deletes old marks.
+    /// Lists up to [`REMOVED_MAX`] blobs in the object store for which `is_known` is false. Also removes old deletion
+    /// marks.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -140,6 +141,7 @@ impl Bucket {
         timeout(DELETE_TIMEOUT, work).await.unwrap_or(Err(StoreError::Timeout))
     }
 
+    /// Removes the deletion marks older than [`MARK_AGE_MIN`]. `now` is a fresh object, which gives the store's time.
     async fn remove_old_marks(&self, now: &ObjectMeta) -> Result<(), StoreError> {
         let mut listing = self.store.list(Some(&self.root.clone().join("doomed")));
         while let Some(meta) = within(REQUEST_TIMEOUT, async { listing.next().await.transpose() }).await? {

@@ -136,14 +136,18 @@ impl BlobStore {
                 fetched => return Ok(fetched?),
             }
         }
+
         let fetched = peers::fetch(self, digest).await;
         match (&fetched, self.bucket()) {
+            // A peer had the blob that the object store has lost, so put it back there.
             (Ok(_), Some(bucket)) => {
                 dir.mark_unrestored(&digest)?;
                 if let Err(error) = bucket_maintenance::restore(&dir, &bucket, digest).await {
                     tracing::warn!(%digest, %error, "failed to restore a blob to the object store; will retry");
                 }
             }
+            // Every peer answered, and none has it. Before declaring a recorded blob lost, check that the object store
+            // works, and whether a quarantined local copy is intact after all.
             (Err(BlobError::Missing { unreachable: 0, .. }), _) if !dir.is_lost(&digest) => {
                 let Some(bytes) = Owner::Cluster.bytes_of(&self.hub, &digest)? else { return fetched };
                 if let Some(bucket) = self.bucket() {
@@ -180,13 +184,14 @@ impl BlobStore {
             peers::replicate(self, digest, bytes).await?;
             let stored_at = Instant::now();
             let committed = self.commit(by, blob).await?;
-            // Replicate again if the voters have changed: a new voter may have synced its files before this blob was
-            // recorded.
+            // Replicate again if the voters were changing (`None`) or have changed since. A new voter may have synced
+            // its files before this blob was recorded, and would then lack it.
             if before.is_none() || voters() != before || may_be_swept(stored_at) {
                 peers::replicate(self, digest, bytes).await?;
             }
             return Ok(committed);
         };
+
         let put = async || -> Result<(), BlobError> {
             let bucket = bucket.clone();
             let dir = dir.clone();
@@ -196,7 +201,7 @@ impl BlobStore {
         put().await?;
         let stored_at = Instant::now();
         let committed = self.commit(by, blob).await?;
-        // A deletion that began before the commit may not have seen the blob's record. See `garbage.rs`.
+        // A deletion that began before the commit may still remove the blob, so upload it again. See `garbage.rs`.
         if bucket.reupload_delay(&digest).await?.is_some() || may_be_swept(stored_at) {
             put().await?;
         }
@@ -240,6 +245,7 @@ impl BlobStore {
     pub fn verify_signed_query(&self, query: &str, method: &str, digest: &Digest) -> Result<Grant, &'static str> {
         let (grant, signature) = Grant::read(query).ok_or("the query string is not a valid signed URL")?;
         let signer = self.hub.read(|world| world.cluster.node(grant.node).map(|n| (n.public_key, n.removed)));
+        // A removed node's URLs stay valid until it has also left the Raft group.
         let is_leaving = || self.hub.log().status().members.iter().any(|member| member.node == grant.node);
         let key = match signer {
             Some((key, is_removed)) if !is_removed || is_leaving() => key,
@@ -251,6 +257,7 @@ impl BlobStore {
         if !grant.operation.allows(method) {
             return Err("the URL was signed for a different HTTP method");
         }
+
         // Deny access only on what this node knows. The signature is valid, so a key, agent or job that this node has
         // not seen must be too new for it, and is treated as live.
         let now = self.hub.clock().now();

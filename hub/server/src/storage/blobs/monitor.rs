@@ -41,6 +41,7 @@ async fn watch_disk(BlobStore { hub, bucket, .. }: &BlobStore, dir: &BlobDir) {
 
 /// Probes the object store regularly, and in every interval while it is suspect or failing.
 async fn watch_bucket(hub: &Hub, bucket: &Bucket) {
+    // Start with a full count, so that the first probe is not delayed.
     let mut intervals_waited = PROBE_INTERVALS_IDLE;
     loop {
         sleep(INTERVAL).await;

@@ -16,8 +16,8 @@ use tracing::warn;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Quarantines the corrupt files after each removal, and then publishes those nodes in `verified_for`. Runs until the
-/// future is dropped.
+/// Verifies this node's files whenever another node is being removed, and then publishes the leaving nodes in
+/// `verified_for`. Runs until the future is dropped.
 pub(super) async fn run(store: &BlobStore, verified_for: &watch::Sender<BTreeSet<NodeId>>) {
     loop {
         sleep(POLL_INTERVAL).await;

@@ -198,7 +198,8 @@ async fn push(store: BlobStore, to: NodeId, digest: Digest, bytes: u64, is_repea
     }
 }
 
-/// Pushes a blob to a voter again and again while `outcomes` is open. Reports when it confirmed, or `None` on failure.
+/// Pushes a blob to a voter, and repeats that to keep its confirmation fresh until `outcomes` is closed. Sends the time
+/// of each confirmation. After a failure, it sends `None` and stops.
 async fn keep_pushing(
     store: BlobStore,
     voter: NodeId,
@@ -210,9 +211,9 @@ async fn keep_pushing(
         let pushed = push(store.clone(), voter, digest, bytes, is_repeat).await;
         let pushed = pushed.inspect_err(|error| tracing::debug!(%digest, %error, "failed to replicate blob to peer"));
         let confirmed = pushed.ok().map(|()| Instant::now());
-        let is_wanted = outcomes.send((voter, confirmed)).await.is_ok() && confirmed.is_some();
+        let should_repeat = outcomes.send((voter, confirmed)).await.is_ok() && confirmed.is_some();
         // The timeout is the pause before the next round. It ends early once nobody waits for confirmations.
-        if !is_wanted || timeout(CONFIRM_INTERVAL, outcomes.closed()).await.is_ok() {
+        if !should_repeat || timeout(CONFIRM_INTERVAL, outcomes.closed()).await.is_ok() {
             return;
         }
     }
@@ -240,6 +241,7 @@ pub(super) async fn replicate(store: &BlobStore, digest: Digest, bytes: u64) -> 
     }
 
     let mut confirmed: BTreeMap<NodeId, Instant> = BTreeMap::new();
+    // Only recent confirmations count, because a peer eventually deletes a blob that has not been recorded.
     while own_copies + confirmed.values().filter(|at| at.elapsed() < CONFIRMATION_AGE_MAX).count() < quorum_size {
         let (voter, confirmed_at) = outcomes.recv().await.ok_or(BlobError::NoMajority)?;
         if let Some(at) = confirmed_at {
@@ -260,30 +262,32 @@ pub(super) async fn fetch(store: &BlobStore, digest: Digest) -> Result<u64, Blob
     let hub = &store.hub;
     let dir = store.dir()?;
     let others = hub.log().status().members.into_iter().map(|member| member.node).filter(|node| *node != hub.node());
-    let mut tries = BTreeMap::from_iter(others.map(|node| (node, 0)));
+    let mut tries_by_node = BTreeMap::from_iter(others.map(|node| (node, 0)));
     let mut unreachable = 0;
     loop {
         wait_for_transfer(dir, &digest).await;
         if let Some(bytes) = dir.bytes(&digest)? {
             return Ok(bytes);
         }
-        unreachable += tries.extract_if(.., |_, count| *count == TRIES_MAX).count();
-        if tries.is_empty() {
+        // Give up on the nodes whose transfers keep failing, and count them as unreachable.
+        unreachable += tries_by_node.extract_if(.., |_, count| *count == TRIES_MAX).count();
+        if tries_by_node.is_empty() {
             return Err(BlobError::Missing { digest, unreachable });
         }
+
         let mut answers: FuturesUnordered<_> =
-            tries.keys().map(|&node| async move { (node, ask(store, node, digest).await) }).collect();
+            tries_by_node.keys().map(|&node| async move { (node, ask(store, node, digest).await) }).collect();
         while let Some((node, answer)) = answers.next().await {
             if answer.is_err() {
                 unreachable += 1;
             }
             let Ok(Some((mut link, bytes))) = answer else {
-                tries.remove(&node);
+                tries_by_node.remove(&node);
                 continue;
             };
             // Drop the requests to the other nodes. If this transfer fails, the outer loop asks them again.
             answers.clear();
-            *tries.entry(node).or_default() += 1;
+            *tries_by_node.entry(node).or_default() += 1;
             let from = dir.uploaded(OWNER, &digest).min(bytes);
             if send_message(&mut link, &BlobResponse::Send { from }).await.is_ok() {
                 match receive(dir, &mut link, digest, from, bytes).await {

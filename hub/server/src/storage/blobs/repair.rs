@@ -44,7 +44,9 @@ pub(super) async fn run(store: &BlobStore, metrics: &Metrics, verified: watch::R
             sleep(POLL_INTERVAL).await;
             continue;
         }
-        // Only a comparison that starts after a verification counts all the corrupt files as missing.
+
+        // Note which node removals the files have been verified for before the pass starts. A verification that ends
+        // during the pass may quarantine files that the pass has already counted as present.
         let verified_for = verified.borrow().clone();
         let health = BlobHealth { voters: voters.clone(), verified_for: verified_for.clone(), ..BlobHealth::default() };
         let outcome = repair.pass(health).await;
@@ -52,6 +54,8 @@ pub(super) async fn run(store: &BlobStore, metrics: &Metrics, verified: watch::R
         let incidents = dir.take_incidents();
         metrics.blobs_damaged.inc_by(incidents.quarantined_count);
         report(hub, incidents.failure);
+
+        // Pause, but start again early after a disk incident, a change of voters or a new verification.
         let until = Instant::now() + if incidents.quarantined_count > 0 { RETRY_PAUSE } else { pause };
         let is_current = || settled_voters(&hub.log().status()) == voters && *verified.borrow() == verified_for;
         while Instant::now() < until && !dir.has_incidents() && is_current() {
@@ -79,48 +83,61 @@ struct Repair<'a> {
 }
 
 impl Repair<'_> {
-    /// Makes one pass, and returns the pause before the next.
+    /// Finds and fetches the blobs that this node lacks, updates its health, and returns the pause before the next
+    /// pass. `found` is the health report to fill in, with `voters` and `verified_for` already set.
     async fn pass(&mut self, mut found: BlobHealth) -> io::Result<Duration> {
         let store = self.store;
         let hub = &self.store.hub;
         let started = Instant::now();
-        let before = hub.blob_health();
-        let shared = store.clone();
+        let old_health = hub.blob_health();
+        let shared_store = store.clone();
         let dir = self.dir.clone();
-        let is_routine =
-            before.is_synced() && before.voters == found.voters && before.verified_for == found.verified_for;
-        if before.voters.is_none()
+        let is_routine = old_health.is_synced()
+            && old_health.voters == found.voters
+            && old_health.verified_for == found.verified_for;
+        // Until a first pass has completed, there may be local files that the object store lacks.
+        if old_health.voters.is_none()
             && let Some(bucket) = store.bucket()
             && let Err(error) = super::bucket_maintenance::upload_local_blobs(hub, self.dir, &bucket).await
         {
             tracing::warn!(%error, "failed to check that the object store has this node's files");
             return Ok(PAUSE_MIN);
         }
+
         let (found, missing) = blocking(move || {
             if !is_routine {
                 dir.probe()?;
             }
+            // A blob stops counting as lost once it has no record, or has a local copy again. An error proves neither.
             dir.retain_lost(|digest| {
-                !matches!(Owner::Cluster.bytes_of(&shared.hub, digest), Ok(None))
+                !matches!(Owner::Cluster.bytes_of(&shared_store.hub, digest), Ok(None))
                     && !matches!(dir.bytes(digest), Ok(Some(_)))
             });
-            let missing = if shared.bucket().is_some() {
+            let missing = if shared_store.bucket().is_some() {
                 Vec::new()
             } else {
-                compare(&shared.hub, &dir, is_routine, &mut found)?
+                compare(&shared_store.hub, &dir, is_routine, &mut found)?
             };
             Ok((found, missing))
         })
         .await?;
         let pause = started.elapsed() * PAUSE_FACTOR;
+
         let has_more = found.missing_count > missing.len() as u64;
-        let blocked_count = before.blocked_count.min(found.missing_count);
+        let blocked_count = old_health.blocked_count.min(found.missing_count);
         let lost_count = self.dir.lost_count() as u64;
         hub.update_blob_health(|health| {
             let store_error = health.store_error.take();
-            *health =
-                BlobHealth { blocked_count, lost_count, error: before.error, disk: health.disk, store_error, ..found }
+            *health = BlobHealth {
+                blocked_count,
+                lost_count,
+                error: old_health.error,
+                disk: health.disk,
+                store_error,
+                ..found
+            }
         });
+
         let copied = self.fetch(missing).await;
         if copied > 0 {
             info!(blobs = copied, seconds = started.elapsed().as_secs(), "copied missing blobs from other nodes");
@@ -131,6 +148,7 @@ impl Repair<'_> {
         // proportion to the time that this took, to bound the traffic.
         let pause = if store.bucket().is_some() { pause + asked_at.elapsed() * PAUSE_FACTOR } else { pause };
         hub.update_blob_health(|health| health.lost_count = self.dir.lost_count() as u64);
+
         if hub.blob_health().is_synced() {
             Ok(pause.max(PAUSE_MIN))
         } else if has_more && copied > 0 {
@@ -151,6 +169,7 @@ impl Repair<'_> {
                 copied += 1;
             }
             self.store.hub.update_blob_health(|health| match fetched {
+                // A blob that no node has counts as lost from now on, so it is no longer missing either.
                 Ok(_) | Err(BlobError::Missing { unreachable: 0, .. }) => {
                     health.missing_count -= 1;
                     health.missing_bytes -= bytes;
@@ -159,6 +178,7 @@ impl Repair<'_> {
                 Err(error) => {
                     debug!(%error, "failed to fetch missing blob");
                     blocked += 1;
+                    // The count may still be from the previous pass. Only progress, in the arm above, may lower it.
                     health.blocked_count = health.blocked_count.max(blocked);
                 }
             });

@@ -64,6 +64,7 @@ pub(super) fn left_on_disk(dir: &BlobDir) -> Claims {
 impl BlobStore {
     /// Returns an empty reservation for one blob.
     pub fn reserve(&self, project: ProjectId, writer: Writer) -> Reservation {
+        // If the project already has this blob, uploading it again needs no quota up to its recorded size.
         let recorded_bytes = match writer {
             Writer::Hub => None,
             // Parts always need quota. Otherwise each part of an existing blob could be as large as that blob for free.
@@ -74,6 +75,7 @@ impl BlobStore {
         };
         let mut claims = self.claims();
         if let Writer::Upload(upload) = writer {
+            // The upload is active again, so its bytes no longer count as interrupted.
             claims.set_interrupted(upload, 0);
         }
         let write = claims.next_write();
@@ -134,15 +136,18 @@ impl Reservation {
         let mut claims = self.store.claims();
         let is_part = matches!(self.writer, Writer::Upload(Partial { part: Some(_), .. }));
         let full_claim = UploadLimit { blobs: if is_part { 0 } else { 1 }, bytes };
-        let mut attempt = None;
+
+        // An agent's upload must fit its attempt's allowance as well as the project's quota.
+        let mut attempt_room = None;
         if let Writer::Upload(Partial { uploader: uploader @ Some((agent, lease)), digest, .. }) = self.writer {
             let room = hub.read(|world| world.upload_allowance(agent, lease, &digest, hub.adapters()));
             let room = room.ok_or(LimitError::LeaseEnded)?;
             let claimed = claims.claim(Account::Attempt(lease), self.write, full_claim, room);
             let free_bytes =
                 claimed.map_err(|denied| limit_error(denied, LimitError::Attempt { lease, bytes, room }))?;
-            attempt = Some((uploader, free_bytes));
+            attempt_room = Some((uploader, free_bytes));
         }
+
         let room = hub.read(|world| world.tenants.blob_quota_left(project));
         let wanted = match self.recorded_bytes {
             Some(recorded) => UploadLimit { bytes: bytes.saturating_sub(recorded), blobs: 0 },
@@ -150,7 +155,9 @@ impl Reservation {
         };
         let claimed = claims.claim(Account::Project(project), self.write, wanted, room);
         let free_bytes = claimed.map_err(|denied| limit_error(denied, LimitError::Quota { project, bytes, room }))?;
-        let evicted_of_attempt = attempt
+
+        // Interrupted uploads may keep only the room that is left: first the attempt's, and then the project's.
+        let evicted_of_attempt = attempt_room
             .map(|(uploader, free_bytes)| claims.evict(project, free_bytes, |upload| upload.uploader == uploader));
         let evicted = [evicted_of_attempt.unwrap_or_default(), claims.evict(project, free_bytes, |_| true)].concat();
         drop(claims);

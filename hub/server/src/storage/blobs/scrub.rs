@@ -53,7 +53,7 @@ async fn scrub(store: BlobStore, kv: Option<Arc<Kv>>, metrics: Arc<Metrics>, sto
     }
 }
 
-/// Starts or resumes a full verification.
+/// Starts or resumes a verification of all local files, which quarantines the corrupt ones, and updates the metrics.
 async fn remove_damaged(
     hub: &Hub,
     dir: &Arc<BlobDir>,

@@ -75,15 +75,17 @@ async fn sweep_disk(store: &BlobStore, dir: &Arc<BlobDir>) {
 /// Deletes unrecorded files and abandoned uploads, and returns how long it took to list them.
 async fn remove_files(hub: &Hub, dir: &Arc<BlobDir>) -> io::Result<Duration> {
     let started = Instant::now();
-    let listed = dir.clone();
+    let shared_dir = dir.clone();
     let reader = hub.clone();
     let list = move || {
         let now = reader.clock().uncorrected();
-        listed.remove_old_uploads(reader.read(|world| world.cluster.timeline().confirmed(now)))?;
-        listed.orphans(|digest| is_known(&reader, digest))
+        shared_dir.remove_old_uploads(reader.read(|world| world.cluster.timeline().confirmed(now)))?;
+        shared_dir.orphans(|digest| is_known(&reader, digest))
     };
     let unrecorded = spawn_blocking(list).await.map_err(io::Error::other)??;
     let as_of = Instant::now();
+    // Catch up with the log before deleting, since a listed file may have a record that this node has not applied. With
+    // nothing to delete, `remove_unpinned` still has to forget expired pins.
     if unrecorded.is_empty() || catch_up(hub).await {
         let dir = dir.clone();
         let hub = hub.clone();
@@ -95,7 +97,8 @@ async fn remove_files(hub: &Hub, dir: &Arc<BlobDir>) -> io::Result<Duration> {
     Ok(as_of - started)
 }
 
-/// On the leader, lists the object store whenever a blob has been removed from the state.
+/// On the leader, deletes unrecorded blobs from the object store: after a blob has been removed from the state, and
+/// otherwise every [`BUCKET_INTERVAL`].
 async fn sweep_bucket(store: &BlobStore, dir: &BlobDir) {
     let hub = &store.hub;
     // The state's count of removed blobs before the last sweep that left nothing to do, and when that was.
@@ -130,6 +133,7 @@ async fn remove_objects(hub: &Hub, bucket: &Bucket) -> Result<(Duration, bool), 
     if unrecorded.is_empty() {
         return Ok((listing_time, true));
     }
+    // A blob is uploaded before it is recorded, so give recent uploads time to get their record.
     sleep(SWEEP_GRACE).await;
     let reader = hub.clone();
     let listed = unrecorded.iter().map(|(digest, _)| *digest).collect();

@@ -132,10 +132,12 @@ async fn write<T: Send + 'static>(
         }
         Err(UploadError::Cut)
     });
+
     let mut parts = pin!(parts);
     let mut rest = Bytes::new();
-    // This error is returned only if the writer reports that it was cut off.
-    let failure = loop {
+    // Feed the writer. The loop yields an error even after a complete upload, but that error is used only if the writer
+    // reports that it was cut off.
+    let error_if_cut = loop {
         let (batch, end) = next_batch(&mut parts, &mut rest).await;
         if to_disk.send(Some(batch)).await.is_err() {
             break UploadError::Cut;
@@ -151,8 +153,9 @@ async fn write<T: Send + 'static>(
         }
     };
     drop(to_disk);
+
     match writing.await.map_err(io::Error::other)? {
-        Err(UploadError::Cut) => Err(failure),
+        Err(UploadError::Cut) => Err(error_if_cut),
         Err(UploadError::Io(error)) => {
             if is_replica {
                 dir.report_failure(&error);
@@ -173,6 +176,7 @@ async fn next_batch(
     let mut batch = Vec::new();
     while batch.len() < BATCH_BYTES {
         if rest.is_empty() {
+            // Wait indefinitely for the first bytes, but only briefly for more: a timeout ends the batch.
             let next = if batch.is_empty() { Ok(parts.next().await) } else { timeout(BATCH_DELAY, parts.next()).await };
             match next {
                 Err(_) => break,

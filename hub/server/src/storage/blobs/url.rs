@@ -108,10 +108,10 @@ impl Grant {
             holder,
             node: field("node")?.parse().ok()?,
         };
-        // Decode the signature from its two halves of 64 hex digits. A grant has exactly one valid encoding, so a query
-        // in any other form has been tampered with, and is rejected.
+        // The signature has two halves of 64 hex digits.
         let (r, s) = signature.split_at_checked(64)?;
         let signature = [forge_event::digest::unhex(r)?, forge_event::digest::unhex(s)?];
+        // A grant has exactly one valid encoding, so a query in any other form has been tampered with.
         if grant.to_string() == signed { Some((grant, signature)) } else { None }
     }
 }

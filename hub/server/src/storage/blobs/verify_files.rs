@@ -38,17 +38,18 @@ pub fn verify_files(
     stop: impl Fn() -> bool,
 ) -> io::Result<VerifiedFiles> {
     let now = clock.now();
+    // An interrupted scrub keeps its start time, so that the files verified since then can be skipped.
     let interrupted = with_kv(&mut kv, Kv::scrub_started).flatten().filter(|started| *started <= now);
     let started = interrupted.unwrap_or(now);
     if interrupted.is_none() {
         with_kv(&mut kv, |kv| kv.start_scrub(now));
     }
     let mut stats = VerifiedFiles::default();
-    let mut entries = Vec::new();
+    let mut unsaved_entries = Vec::new();
     let mut unsaved_bytes = 0;
     for (digest, _) in dir.list(clock.now())? {
         if stop() {
-            save_progress(&mut kv, &mut entries);
+            save_progress(&mut kv, &mut unsaved_entries);
             return Ok(stats);
         }
         // The file may have been deleted since it was listed.
@@ -62,6 +63,7 @@ pub fn verify_files(
             stats.skipped += 1;
             continue;
         }
+
         // A failed read is tried once more.
         let is_intact = match dir.is_intact(&digest).or_else(|_| dir.is_intact(&digest)) {
             Err(error) if is_shortage(&error) => return Err(error),
@@ -74,24 +76,25 @@ pub fn verify_files(
         };
         match is_intact {
             Some(true) => {
-                entries.push((digest, Some(Verified { bytes, changed, at: clock.now() })));
+                unsaved_entries.push((digest, Some(Verified { bytes, changed, at: clock.now() })));
                 stats.verified += 1;
             }
             Some(false) => {
                 warn!(%digest, "blob is corrupt; quarantining it and refetching from another node");
                 dir.quarantine(&digest)?;
-                entries.push((digest, None));
+                unsaved_entries.push((digest, None));
                 stats.damaged += 1;
             }
+            // The file has gone, or could not be read for a reason other than damage.
             None => {}
         }
         unsaved_bytes += bytes;
-        if entries.len() >= UNSAVED_FILES_MAX || unsaved_bytes >= UNSAVED_BYTES_MAX {
-            save_progress(&mut kv, &mut entries);
+        if unsaved_entries.len() >= UNSAVED_FILES_MAX || unsaved_bytes >= UNSAVED_BYTES_MAX {
+            save_progress(&mut kv, &mut unsaved_entries);
             unsaved_bytes = 0;
         }
     }
-    save_progress(&mut kv, &mut entries);
+    save_progress(&mut kv, &mut unsaved_entries);
     with_kv(&mut kv, |kv| kv.finish_scrub(started));
     Ok(stats)
 }

@@ -79,11 +79,14 @@ impl<'h> View<'h> {
 
     /// Fills `buffer` from the local copy of a blob. Fails with `NotFound` if there is no intact one.
     fn read_local(&self, digest: &Digest, mut offset: u64, mut buffer: &mut [u8]) -> io::Result<()> {
+        // `open` caches the most recently used files. Take this one out, and put it back at the end after a successful
+        // read.
         let mut open = self.open.borrow_mut();
         let file = match open.iter().rposition(|(opened, _)| opened == digest).and_then(|index| open.remove(index)) {
             Some((_, file)) => file,
             None => BlobFile::open(self.store.dir().map_err(io::Error::other)?, *digest)?,
         };
+        // Read at most up to the next block boundary at a time.
         while !buffer.is_empty() {
             let (part, rest) = buffer.split_at_mut(buffer.len().min((BLOCK_BYTES - offset % BLOCK_BYTES) as usize));
             let end = offset.saturating_add(part.len() as u64);
@@ -111,7 +114,8 @@ impl<'h> View<'h> {
         error
     }
 
-    /// Reads from the header of a large blob. Returns `false` if the blob must be fetched instead.
+    /// Reads near the start of a large blob straight from the object store, which avoids downloading all of it. Returns
+    /// `false` if a local copy must be used instead.
     fn read_head(&self, digest: &Digest, first: u64, buffer: &mut [u8]) -> Result<bool, BlobError> {
         let end = first.saturating_add(buffer.len() as u64);
         let Some(bytes) = self.recorded_bytes(digest) else { return Ok(false) };
@@ -141,6 +145,7 @@ impl<'h> View<'h> {
             unwritable(&self.interrupt_if_transient(error.into()))
         };
         let mut blob = dir.create().map_err(failed)?;
+        // A successful write returns from inside the loop, which breaks only when a part exceeds the quota.
         let (part, fault) = loop {
             let Some(part) = parts.next().transpose()? else { return blob.finish().map_err(failed) };
             match reservation.grow_to(blob.bytes() + part.len() as u64) {
@@ -148,6 +153,7 @@ impl<'h> View<'h> {
                 Err(error) => break (part, Fault::new(FailureCode::BlobQuotaExceeded, error.to_string())),
             }
         };
+
         // A repeated effect rewrites a blob that the project already has, which needs no quota. Hash the rest to see if
         // this is such a blob, but stop once it is larger than all of the project's blobs together.
         let mut hasher = blob.discard();
@@ -222,11 +228,13 @@ impl Blobs for View<'_> {
 
     fn read(&self, digest: &Digest, first: u64, buffer: &mut [u8]) -> Result<(), Fault> {
         if self.open.borrow().iter().all(|(opened, _)| opened != digest) {
+            // This fails unless the owner has the blob. A blob that is open has passed the check before.
             self.owned_bytes(digest)?;
             if self.read_head(digest, first, buffer).map_err(unreadable)? {
                 return Ok(());
             }
         }
+        // Fetch the blob again whenever the local copy is missing or corrupt. The final read tries the last copy.
         for _ in 0..COPIES_MAX {
             match self.read_local(digest, first, buffer) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => self.fetch(digest)?,
@@ -241,6 +249,7 @@ impl Blobs for View<'_> {
 
     fn put(&self, parts: &mut dyn Iterator<Item = Result<Vec<u8>, Fault>>) -> Result<(Digest, u64), Fault> {
         let project = self.project;
+        // Without a job to hold the blob, only compute its digest and size.
         let Some(job) = self.job else {
             let mut hasher = blake3::Hasher::new();
             let mut bytes = 0;
@@ -251,8 +260,10 @@ impl Blobs for View<'_> {
             }
             return Ok((Digest(*hasher.finalize().as_bytes()), bytes));
         };
+
         let mut reservation = self.store.reserve(project, Writer::Hub);
         let (digest, bytes) = self.write(project, &mut reservation, parts)?;
+        // Record the blob unless the job already has it.
         if Owner::KeptBy(project, job)
             .bytes_of(&self.store.hub, &digest)
             .map_err(|error| unreadable(self.interrupt_if_transient(error.into())))?

@@ -29,8 +29,8 @@ pub struct ClusterReadings(Arc<Mutex<Option<(Instant, Readings)>>>);
 impl ClusterReadings {
     /// Scans the state unless the cached result is still fresh. Concurrent callers share one scan.
     pub async fn read(&self, hub: &Hub) -> Readings {
-        let mut last = self.0.clone().lock_owned().await;
-        if let Some((_, readings)) = last.as_ref().filter(|(until, _)| Instant::now() < *until) {
+        let mut cached = self.0.clone().lock_owned().await;
+        if let Some((_, readings)) = cached.as_ref().filter(|(until, _)| Instant::now() < *until) {
             return readings.clone();
         }
         let kinds = hub.adapters().kinds();
@@ -45,8 +45,8 @@ impl ClusterReadings {
                 tracing::error!(%error, "failed to count retired jobs");
             }
             let readings = counts.readings();
-            let pause = (began.elapsed() * PAUSE_FACTOR).max(AGE_MIN);
-            *last = Some((Instant::now() + pause, readings.clone()));
+            let cache_lifetime = (began.elapsed() * PAUSE_FACTOR).max(AGE_MIN);
+            *cached = Some((Instant::now() + cache_lifetime, readings.clone()));
             readings
         });
         counting.await.unwrap_or_default()
@@ -131,8 +131,8 @@ impl Counts {
         Ok(())
     }
 
-    /// Counts the agents by trust level and state, and the CPUs of connected ones. A draining agent's all count as
-    /// busy.
+    /// Counts the agents by trust level and state, and the CPUs of connected ones. All CPUs of a draining agent count
+    /// as busy.
     fn add_agents(&mut self, world: &World) {
         for (id, agent) in world.agents.iter() {
             let reputation = &world.verification.trust()[id];

@@ -60,6 +60,7 @@ impl<'a> NodeState<'a> {
         all
     }
 
+    /// Adds the gauges for this node's blobs and job records.
     fn add_files(&self, all: &mut Readings) {
         let BlobHealth { missing_count, missing_bytes, lost_count, .. } = self.blobs;
         all.add(
@@ -73,6 +74,7 @@ impl<'a> NodeState<'a> {
         all.add("forge_files_degraded", help, f64::from(self.blobs.problem().is_some() || self.has_damaged_records));
     }
 
+    /// Adds the gauges for Raft and the replicated log.
     fn add_log(&self, all: &mut Readings) {
         let status = &self.status;
         let flag = |is: bool| f64::from(u8::from(is));
@@ -80,6 +82,7 @@ impl<'a> NodeState<'a> {
         let help = "1 if this node can reach a leader with a quorum";
         all.add("forge_raft_has_leader", help, flag(self.has_leader));
         all.add("forge_raft_term", "Current Raft term", status.role.term as f64);
+
         let others = || status.members.iter().filter(|member| member.node != status.node);
         let lag = others().filter_map(|member| Some(([member.node.to_string()], member.lag? as f64)));
         let help = "Number of log entries not yet replicated to a peer. Leader only";
@@ -87,6 +90,7 @@ impl<'a> NodeState<'a> {
         let silent = others().filter_map(|m| Some(([m.node.to_string()], m.silent_ms(&status.role)? as f64 / 1000.0)));
         let help = "Time since a peer last responded. Leader only";
         all.add_by("forge_raft_peer_silent_seconds", help, ["peer"], silent);
+
         let mut stalled = Vec::new();
         if status.role.leads().is_some() {
             stalled.extend(others().map(|peer| ([peer.node.to_string()], peer.stalled_ms as f64 / 1000.0)));
@@ -99,6 +103,7 @@ impl<'a> NodeState<'a> {
         }
         let help = "1 if this node was rolled back and does not vote until it has caught up";
         all.add("forge_raft_repairing", help, flag(status.repairing));
+
         let behind = status.committed.unwrap_or(0).saturating_sub(status.applied.unwrap_or(0));
         let help = "Number of committed log entries not yet applied by this node";
         all.add("forge_apply_lag_entries", help, behind as f64);

@@ -72,8 +72,10 @@ fn rows(text: &str) -> BTreeMap<String, String> {
         let mut lines = part.lines();
         let (name, help) = lines.next().and_then(|line| line.split_once(' ')).expect("a name and help text");
         let kind = lines.next().and_then(|line| line.rsplit(' ').next()).expect("a type");
-        let first = lines.find(|line| !line.starts_with('#') && !line.contains("le=")).expect("a value");
-        let labels = first.split_once('{').and_then(|(_, rest)| rest.split_once('}')).map_or("", |(labels, _)| labels);
+        // Skip a histogram's bucket samples, whose `le` label is not one of the metric's own.
+        let first_sample = lines.find(|line| !line.starts_with('#') && !line.contains("le=")).expect("a value");
+        let labels =
+            first_sample.split_once('{').and_then(|(_, rest)| rest.split_once('}')).map_or("", |(labels, _)| labels);
         let labels: Vec<String> =
             labels.split("\",").filter_map(|label| Some(format!("`{}`", label.split_once('=')?.0))).collect();
         let name = if kind == "counter" { format!("{name}_total") } else { name.to_string() };
@@ -85,15 +87,16 @@ fn rows(text: &str) -> BTreeMap<String, String> {
     rows
 }
 
+/// Renders the Markdown tables of the metrics that need an API key and of those that do not.
 fn tables() -> String {
-    let open = rows(&sample(false));
-    let mut others = rows(&sample(true));
-    others.retain(|name, _| !open.contains_key(name));
+    let public = rows(&sample(false));
+    let mut authenticated = rows(&sample(true));
+    authenticated.retain(|name, _| !public.contains_key(name));
     let table = |rows: BTreeMap<String, String>| {
         let rows: String = rows.into_values().collect();
         format!("| Metric | Stability | Type | Labels | Description |\n|---|---|---|---|---|\n{rows}")
     };
-    format!("## Authenticated metrics\n\n{}\n## Public metrics\n\n{}", table(others), table(open))
+    format!("## Authenticated metrics\n\n{}\n## Public metrics\n\n{}", table(authenticated), table(public))
 }
 
 #[test]

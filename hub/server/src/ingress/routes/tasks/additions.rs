@@ -42,6 +42,7 @@ pub async fn add(request: ApiRequest, Path(id): Path<String>, body: Body) -> Api
     let body = request.json_body(body).await?;
     let (view, job) = started(&request, &id).await?;
     let wanted = AddTasksRequest::read(&body).map_err(Problem::fields)?;
+    // `check_first` recognises a repeated request by its first task number and origin, without an idempotency key.
     let origin = RequestOrigin { idempotency: None, ..request.origin(&body)? };
     if let Some(response) = check_first(&request, job, wanted.first, origin).await? {
         return Ok(response);
@@ -87,11 +88,12 @@ async fn check_first(
 ) -> Result<Option<Response>, ApiError> {
     let name = id.to_string();
     let view = View::present(request.hub()).with_job(&name)?;
-    let (project, next, room_check) = view.find(|world| {
+    let (project, next_task, room_check) = view.find(|world| {
         let (_, job) = request.job(world, &name)?;
         Ok((job.project(), job.shard_count, job.require_room_for_tasks()))
     })?;
-    if u64::from(first) < next {
+    // The number `first` is already taken, possibly by an earlier copy of this request.
+    if u64::from(first) < next_task {
         let hub = request.hub().clone();
         let look_up = move |_: &Meter| hub.retired().scan(|reader| reader.addition(id, first));
         let found = work::run(request, Some(project), look_up).await?.map_err(retired_problem)?;
@@ -101,10 +103,10 @@ async fn check_first(
         }
     }
     room_check?;
-    if u64::from(first) == next {
+    if u64::from(first) == next_task {
         return Ok(None);
     }
-    Err(Rejection::NotNextTask { first, next }.into())
+    Err(Rejection::NotNextTask { first, next: next_task }.into())
 }
 
 /// Validates and plans an addition.
@@ -141,6 +143,7 @@ async fn new_to_job(
     mut digests: Vec<Digest>,
 ) -> Result<Vec<Digest>, ApiError> {
     let hub = request.hub().clone();
+    // Drop the blobs that the job holds according to the state, then look up the rest in its records on disk.
     hub.read(|world| {
         let blobs = world.tenants.blobs();
         // A private blob always counts as new, so that a client which names one is rejected.

@@ -36,6 +36,7 @@ pub fn compare(rows: Rows<'_>, original: &TaskTable, task: ShardIndex) -> Result
             if differences.is_empty() {
                 (RecheckVerdict::Identical, None)
             } else {
+                // A task that resumed from a checkpoint has only part of its stdout, so stdout cannot be compared.
                 if has_resumed(rows, original, &first)? || has_resumed(rows, rows.table, &second)? {
                     differences.retain(|difference| difference.product != Product::Stdout);
                 }
@@ -151,8 +152,9 @@ fn returned_digest(value: &TaskValue, mut position: u32, blobs: &dyn Blobs) -> R
         let mut header = [0; HEADER_BYTES];
         read(offset, &mut header)?;
         let [status, length @ ..] = header;
-        let start = offset + HEADER_BYTES as u64;
-        offset = start.saturating_add(u64::from_le_bytes(length));
+        let payload_start = offset + HEADER_BYTES as u64;
+        // `offset` moves to the end of this payload, where the next record starts.
+        offset = payload_start.saturating_add(u64::from_le_bytes(length));
         if offset > value.bytes() {
             break;
         }
@@ -163,7 +165,7 @@ fn returned_digest(value: &TaskValue, mut position: u32, blobs: &dyn Blobs) -> R
             position -= 1;
             continue;
         }
-        return hash_range(start..offset, read).map(Some);
+        return hash_range(payload_start..offset, read).map(Some);
     }
     Ok(None)
 }

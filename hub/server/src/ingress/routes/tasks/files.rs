@@ -26,13 +26,13 @@ use std::ops::Range;
     params(("id" = String, Path), ("first" = Option<u32>, Query, description = "List only this many. By default, all are listed")),
     responses((status = 200, body = InputTree)), security(("key" = ["read-jobs"])))]
 pub async fn inputs(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
-    let first = request.parse_parameter("first", str::parse::<u32>)?.unwrap_or(u32::MAX) as usize;
+    let listed_files_max = request.parse_parameter("first", str::parse::<u32>)?.unwrap_or(u32::MAX) as usize;
     let (view, table) = TaskTable::open(&request, &id).await?;
     let describe = move |entries: Vec<TreeEntry>| InputTree {
         digest: tree_digest(&entries).to_string(),
         count: entries.len() as u64,
         bytes: entries.iter().map(TreeEntry::bytes).sum(),
-        files: entries.into_iter().take(first).map(FileEntry::from).collect(),
+        files: entries.into_iter().take(listed_files_max).map(FileEntry::from).collect(),
     };
     let tree = table.query(&request, move |rows| rows.inputs().map(describe)).await?;
     Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &tree), view.index())))
@@ -139,6 +139,7 @@ impl Download {
             return Ok(response::conditional(&request.headers, &etag, response::not_modified));
         }
         let range = match response::requested_range(&request.headers).map(|text| response::parse_range(text, bytes)) {
+            // A range was requested, but it cannot be satisfied.
             Some(None) => return Ok(response::range_not_satisfiable(bytes)),
             range => range.flatten(),
         };
@@ -150,6 +151,7 @@ impl Download {
         {
             return Ok(redirect);
         }
+
         let wanted = range.map_or(0..bytes, |(first, last)| first..last + 1);
         let is_whole_file = self.path.is_some() && wanted == (0..bytes);
         let expected = if is_whole_file { Some((self.digest, bytes)) } else { None };
@@ -159,6 +161,7 @@ impl Download {
             file::OCTET_STREAM,
             body(request, project, reads(&self.slices, &wanted), expected).await?,
         );
+
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_LENGTH, (wanted.end - wanted.start).into());
         headers.insert(header::ACCEPT_RANGES, HeaderValue::from_static("bytes"));
@@ -179,18 +182,20 @@ impl Download {
 /// Returns the fewest slices that make up a range of the concatenation of `slices`.
 fn reads(slices: &[Slice], wanted: &Range<u64>) -> Vec<Slice> {
     let mut reads = Vec::<Slice>::new();
-    let mut start = 0;
+    let mut slice_start = 0;
     for slice in slices {
-        let [from, to] = [wanted.start, wanted.end].map(|bound| bound.saturating_sub(start).min(slice.bytes));
+        // The wanted range, relative to this slice and clipped to it. It is empty if they do not overlap.
+        let [from, to] = [wanted.start, wanted.end].map(|bound| bound.saturating_sub(slice_start).min(slice.bytes));
         let next = Slice { offset: slice.offset + from, bytes: to - from, ..*slice };
         match reads.last_mut() {
             _ if next.bytes == 0 => {}
+            // Merge parts that are adjacent in the same blob.
             Some(last) if (last.digest, last.offset + last.bytes) == (next.digest, next.offset) => {
                 last.bytes += next.bytes
             }
             _ => reads.push(next),
         }
-        start += slice.bytes;
+        slice_start += slice.bytes;
     }
     reads
 }
@@ -219,6 +224,7 @@ async fn body(
         async move { read_slice(&rest, project, slice).await.map_err(io_error) }
     });
     let mut hasher = blake3::Hasher::new();
+    // The guard hashes every chunk, and compares the digests once all expected bytes have been seen.
     let mut verify = move |chunk: Bytes| match expected {
         Some((digest, bytes)) if hasher.update(&chunk).count() == bytes && hasher.finalize() != digest.0 => {
             Err(io::Error::other("checksum mismatch"))

@@ -85,6 +85,7 @@ fn describe(hub: &Hub, rows: Rows<'_>, task: ShardIndex, caller: Option<UserId>)
     let adapter = hub.adapters().adapter(&job.submitted.kind, job.submitted.adapter_version);
     let adapter = adapter.and_then(|adapter| adapter.tasks()).ok_or_else(unreadable)?;
     let stage = job.stages.first().ok_or_else(unreadable)?;
+    // A task beyond the planned stage was added later, and its addition has its own spec, plan and submitter.
     let (spec, plan, position, submitter) = if task <= stage.shards.last {
         (job.submitted.spec.clone(), stage.plan_body.clone(), task, stage.submitter)
     } else {
@@ -168,6 +169,7 @@ fn bad_payload() -> Fault {
     Fault::new(FailureCode::BadPayload, "the task's payload is malformed")
 }
 
+/// Works out the arguments, variables and input files of a `command` task from its payload.
 fn of_command(payload: &[u8], task: ShardIndex, blobs: &dyn Blobs) -> Result<Recipe, Fault> {
     let payload = command::Payload::decode(payload).ok_or_else(bad_payload)?;
     let program = Program::load(&payload.program, blobs)?;

@@ -113,6 +113,7 @@ fn task_number(table: &TaskTable, text: &str) -> Result<ShardIndex, Problem> {
 pub async fn values(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let mut paging = PageRequest::parse(&request, &[], Direction::Ascending)?;
     let wait = LongPoll::parse(&request)?;
+    // The page token carries the cursor, and uses its `moment` field for the task count.
     let cursor = Cursor { sequence: paging.after.unwrap_or(0), task_count: paging.moment.unwrap_or(0) };
     let view = request.wait_for_consistency().await?.with_job(&id)?;
     let (job, project) = view.find(|world| match request.job(world, &id)? {
@@ -123,13 +124,16 @@ pub async fn values(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
             Err(Problem::new(Code::NotFound, detail).with_fix(format!("use /v1/jobs/{job}/{route}")))
         }
     })?;
+
     if let Some(wait) = wait {
         if wait.until(&request, |world| cursor.has_news(job, world)).await {
+            // Something new has arrived. Wait briefly for more, so that one response carries many values.
             let linger = LongPoll { timeout: LINGER.min(wait.timeout), ..wait };
             linger.until(&request, |world| cursor.has_enough(job, world)).await;
         }
         request.recheck_key()?;
     }
+
     let (view, table) = TaskTable::in_view(&request, view, &id)?;
     let ValuePage { frames, streamed, next } = table.query(&request, move |rows| ValuePage::read(rows, cursor)).await?;
     let length = frames.len() as u64 + streamed.map_or(0, |value| value.bytes);

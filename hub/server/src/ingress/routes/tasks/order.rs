@@ -132,6 +132,7 @@ impl Column {
                 let written = |log: Option<Log>| log.map_or(0, |log| log.written_bytes());
                 Some(Key::Number(match *name {
                     "exit_code" => result.exit_code()?.into(),
+                    // A batch of calls reports total times, so each call gets an equal share.
                     "duration_ms" => result.duration_ms / entry.row.as_ref()?.batch.count(),
                     "cpu_ms" => result.cpu_ms / entry.row.as_ref()?.batch.count(),
                     "peak_memory_bytes" => result.sampled_memory_bytes()?,
@@ -231,20 +232,21 @@ impl Listing {
         key: impl Fn(&Entry) -> u64,
     ) -> Result<Filled, Problem> {
         let mut filled = Filled::default();
-        let mut bytes = 0;
+        let mut estimated_page_bytes = 0;
         for (scanned, entry) in (0..).zip(entries) {
             let entry = entry?;
             let is_admitted = self.filter.admits(rows, &entry);
-            let is_full = filled.tasks.len() == self.paging.limit || bytes >= PAGE_BYTES_MAX;
+            let is_full = filled.tasks.len() == self.paging.limit || estimated_page_bytes >= PAGE_BYTES_MAX;
             if (is_admitted && is_full) || scanned == SCAN_TASKS_MAX {
                 return Ok(Filled { has_more: true, ..filled });
             }
             if is_admitted {
                 let task = rows.task(&entry, forge_api::task::LISTED_OUTPUTS_MAX)?;
-                let parameters =
+                let parameter_sizes =
                     task.params.iter().map(|(name, value)| name.len() + value.as_str().map_or(0, str::len));
-                bytes += task.outputs.iter().map(|output| size_of_val(output) + output.saved_path.len()).sum::<usize>();
-                bytes += entry.result_bytes().len() + parameters.sum::<usize>();
+                estimated_page_bytes +=
+                    task.outputs.iter().map(|output| size_of_val(output) + output.saved_path.len()).sum::<usize>();
+                estimated_page_bytes += entry.result_bytes().len() + parameter_sizes.sum::<usize>();
                 filled.tasks.push(task);
             }
             filled.last = Some(key(&entry));

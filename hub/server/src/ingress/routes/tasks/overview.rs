@@ -28,8 +28,8 @@ type Fields = BTreeMap<String, (usize, Option<bool>)>;
 /// If the task rows or the blobs that they refer to cannot be read.
 pub fn summarize(rows: Rows<'_>) -> Result<TaskSummary, Problem> {
     let mut fields = Fields::new();
-    // The number of groups is bounded: exit codes and signals have 8 bits, and `EXCEPTION_GROUPS_MAX` limits
-    // exceptions.
+    // Failures are grouped by cause, exit code, signal and exception type. This is bounded, because codes and signals
+    // have 8 bits, and new exception types are no longer told apart after `EXCEPTION_GROUPS_MAX` groups.
     let mut groups = BTreeMap::new();
     let mut discards = Discards::default();
     let mut complete = true;
@@ -61,6 +61,7 @@ pub fn summarize(rows: Rows<'_>) -> Result<TaskSummary, Problem> {
                 group.tasks.push(row.task);
             }
         }
+
         let has_succeeded = row.has_succeeded;
         let entry = Entry::from(row);
         bytes += entry.result_bytes().len();
@@ -72,12 +73,14 @@ pub fn summarize(rows: Rows<'_>) -> Result<TaskSummary, Problem> {
                 complete = false;
                 continue;
             }
+            // A field is numeric if all of its non-null values are. `None` means that it has had no such value yet.
             let (_, is_numeric) = fields.entry(name).or_insert((position, None));
             if value != Value::Null {
                 *is_numeric = Some(*is_numeric != Some(false) && value.is_number());
             }
         }
     }
+
     let mut failures: Vec<FailureGroup> = groups.into_values().collect();
     failures.sort_by_key(|group| Reverse(group.count));
     let counts = bodies::task_progress(&rows.table.job).unwrap_or_default();
@@ -117,6 +120,8 @@ impl Discards {
             return;
         }
         self.task_count += 1;
+        // `alike_count` counts the successful tasks that name as many discarded files as the example does, so it is
+        // zero until the first success.
         if self.example.is_none() || (has_succeeded && self.alike_count == 0) {
             self.example = DiscardedFiles::of(discarded).map(|files| (task, files));
         }
@@ -126,6 +131,7 @@ impl Discards {
         }
     }
 
+    /// Summarises the files that tasks have discarded. The example is typical if every successful task resembles it.
     fn summarize(self, rows: Rows<'_>, succeeded_count: u64) -> Result<Option<DiscardedSummary>, Problem> {
         // A job can have reused results before it is planned, and they cannot be described without the plan.
         if rows.table.count() == 0 {

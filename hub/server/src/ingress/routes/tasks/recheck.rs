@@ -129,6 +129,7 @@ fn draw_sample(hub: &Hub, rows: Rows<'_>, size: usize) -> Result<Vec<(ShardIndex
         let adapter = hub.adapters().adapter(&job.submitted.kind, job.submitted.adapter_version);
         (adapter.and_then(|adapter| adapter.manifest(&job.submitted.spec)), file_sources(job))
     };
+    // Caches, for each job that defined some of the tasks, whether its inputs are the same as this job's.
     let mut has_same_inputs = BTreeMap::from([(table.id, true)]);
     let mut sample = Vec::new();
     for task in shuffled(table.count(), table.index.0).take(DRAWS_MAX as usize) {
@@ -160,6 +161,8 @@ fn shuffled(count: u64, seed: u64) -> impl Iterator<Item = ShardIndex> {
     (0..count).map(move |position| {
         let chosen = position + split_mix(seed, position) % (count - position);
         let displaced = moved.get(&position).copied().unwrap_or(position);
+        // Complete the swap, and yield the element that was at `chosen`. An element that has never moved equals its
+        // index.
         moved.insert(chosen, displaced).unwrap_or(chosen) as ShardIndex
     })
 }

@@ -256,6 +256,7 @@ impl<'a> Rows<'a> {
 
     /// Returns the stored rows after a sequence number. A row that a batch of tasks shares is returned once.
     pub fn stored_after(self, sequence: u64) -> Result<impl Iterator<Item = Result<TaskRow, Problem>> + 'a, Problem> {
+        // A job can have reused results before it is planned. The empty range hides them until then.
         let rows = self.reader.stored_rows(
             self.table.id,
             if self.table.tasks.is_some() { sequence.saturating_add(1)..u64::MAX } else { 0..0 },
@@ -297,6 +298,7 @@ impl<'a> Rows<'a> {
 
     /// Returns the agent and the number of a task's current or last attempt.
     pub fn attempt(self, entry: &Entry) -> Result<Option<(AgentId, AttemptNumber)>, Problem> {
+        // Attempts are numbered from 1, so a row with the number 0 names no attempt.
         if let Some(row) = entry.row.as_ref().filter(|row| row.number > 0) {
             return Ok(Some((row.agent, row.number)));
         }
@@ -379,8 +381,9 @@ impl<'a> Rows<'a> {
         let mut task = self.task(entry, usize::MAX)?;
         if lists_checkpoint && let Some(checkpoint) = &mut task.checkpoint {
             let tasks = self.plan_of(entry.task)?;
+            let of_checkpoint = true;
             checkpoint.files =
-                TaskOutput::list(&tasks, entry.task, &self.values(entry.task)?, self.files(entry, true)?);
+                TaskOutput::list(&tasks, entry.task, &self.values(entry.task)?, self.files(entry, of_checkpoint)?);
         }
         Ok(task)
     }
@@ -398,13 +401,14 @@ impl<'a> Rows<'a> {
         }
         task.live = self.live(entry);
         task.suggestions = self.table.applicable(task.suggestions);
-        let last = self.checkpoint(entry)?;
-        task.checkpoint_undelivered = last.has_undelivered;
-        task.checkpoint = last.delivered.map(|saved| Checkpoint {
+        let last_checkpoint = self.checkpoint(entry)?;
+        task.checkpoint_undelivered = last_checkpoint.has_undelivered;
+        task.checkpoint = last_checkpoint.delivered.map(|saved| Checkpoint {
             job: saved.source.to_string(),
             saved_at: saved.saved_at.to_string(),
             files: Vec::new(),
         });
+
         let (agent, attempt) = self.attempt(entry)?.unzip();
         let state = self.state(entry);
         let phase = match self.table.leases.get(&entry.task) {

@@ -96,11 +96,14 @@ impl ValuePage {
                 Some(_) => Status::FailedWithValue,
             };
             let has_printed = result.stdout.iter().chain(&result.stderr).any(|log| log.written_bytes() > 0);
+
+            // A frame is a header (first task, task count, status, whether it printed, value size) and then the value.
             frames.extend([batch.first, batch.count() as u32].map(u32::to_le_bytes).as_flattened());
             frames.extend([status as u8, has_printed.into()]);
             frames.extend(result.value.as_ref().map_or(0, TaskValue::bytes).to_le_bytes());
             match result.value {
                 Some(TaskValue::Inline(bytes)) => frames.extend(bytes),
+                // A large value is streamed after the frames, so it must be the last one on this page.
                 Some(TaskValue::Stored(slice, _)) if slice.bytes > BUFFERED_BYTES_MAX => streamed = Some(slice),
                 Some(TaskValue::Stored(slice, _)) if slice.bytes > 0 => rows.append_value(slice, &mut frames)?,
                 _ => {}

@@ -249,6 +249,7 @@ impl Bucket {
             loop {
                 tokio::time::sleep(LIVENESS_INTERVAL).await;
                 match within(READ_TIMEOUT, self.store.head(&key)).await {
+                    // Even "not found" shows that the store is answering.
                     Ok(_) | Err(StoreError::Missing) => {}
                     Err(error) => return error,
                 }
@@ -309,6 +310,7 @@ impl Bucket {
             self.send(dir, digest).await?;
             match self.reupload_delay(&digest).await? {
                 None => return Ok(()),
+                // A concurrent deletion may remove what was just uploaded, so wait for it and upload again.
                 Some(wait) => tokio::time::sleep(wait).await,
             }
         }
@@ -318,8 +320,8 @@ impl Bucket {
     /// Uploads a blob once: in one request if it fits into a part, and otherwise in parts, followed by its block
     /// hashes.
     async fn send(&self, dir: &Arc<BlobDir>, digest: Digest) -> Result<(), StoreError> {
-        let window_bytes = dir.bytes(&digest)?.unwrap_or(0).min((CONCURRENT_PARTS_MAX * PART_BYTES) as u64);
-        let _permit = self.while_responsive(async { Ok(self.in_flight.admit(window_bytes).await) }).await?;
+        let buffered_bytes_max = dir.bytes(&digest)?.unwrap_or(0).min((CONCURRENT_PARTS_MAX * PART_BYTES) as u64);
+        let _permit = self.while_responsive(async { Ok(self.in_flight.admit(buffered_bytes_max).await) }).await?;
         let file = transfer::open(dir, digest).await?;
         let bytes = file.bytes();
         let key = self.key(&digest);
@@ -329,6 +331,7 @@ impl Bucket {
             let options = PutOptions { attributes, ..PutOptions::default() };
             return self.while_responsive(self.store.put_opts(&key, contents.into(), options)).await.map(drop);
         }
+
         let options = PutMultipartOptions { attributes, ..PutMultipartOptions::default() };
         let upload = within(REQUEST_TIMEOUT, self.store.put_multipart_opts(&key, options)).await?;
         let mut upload = WriteMultipart::new_with_chunk_size(upload, PART_BYTES);
@@ -374,6 +377,7 @@ impl Bucket {
 
     /// Returns the verified block hashes of a blob of size `bytes`, if the store has them.
     pub(super) async fn block_hashes(&self, digest: Digest, bytes: u64) -> Result<Option<Vec<BlockHash>>, StoreError> {
+        // Block hashes are stored only for blobs that were uploaded in several parts.
         if bytes <= PART_BYTES as u64 {
             return Ok(None);
         }
@@ -404,8 +408,9 @@ impl Bucket {
             Ok(_) | Err(StoreError::Missing) => return Ok(None),
             Err(error) => return Err(error),
         };
+
         let Range { start, end } = range;
-        let steps = futures::stream::try_unfold(
+        let verified_blocks = futures::stream::try_unfold(
             (reader, blocks.start, hashes, dir.clone()),
             move |(mut reader, offset, hashes, dir)| async move {
                 if offset >= end {
@@ -419,11 +424,12 @@ impl Bucket {
                     tracing::error!(%digest, "checksum mismatch in blob from the object store");
                     return Err(io::Error::other(StoreError::Damaged));
                 }
+                // The first and last blocks may extend beyond the requested range, so trim them.
                 let wanted = start.saturating_sub(offset) as usize..(end - offset).min(BLOCK_BYTES) as usize;
                 Ok(Some((Bytes::from(block).slice(wanted), (reader, offset + BLOCK_BYTES, hashes, dir))))
             },
         );
-        Ok(Some(steps.boxed()))
+        Ok(Some(verified_blocks.boxed()))
     }
 
     /// Downloads a blob into the local directory and returns its size.

@@ -55,12 +55,12 @@ impl Indexer {
 
     /// Hashes the next bytes of the blob.
     pub fn update(&mut self, bytes: &[u8]) {
-        let mut room = (PAGE_BYTES - self.bytes() % PAGE_BYTES) as usize;
+        let mut left_in_page = (PAGE_BYTES - self.bytes() % PAGE_BYTES) as usize;
         let mut rest = bytes;
-        while let Some((end_of_page, next)) = rest.split_at_checked(room) {
+        while let Some((end_of_page, next)) = rest.split_at_checked(left_in_page) {
             self.page.update(end_of_page);
             self.finish_page();
-            room = PAGE_BYTES as usize;
+            left_in_page = PAGE_BYTES as usize;
             rest = next;
         }
         self.page.update(rest);
@@ -118,6 +118,7 @@ pub struct IndexFile {
 impl IndexFile {
     /// Opens an index file. Returns `None` unless it describes a blob with this digest and size.
     pub fn open(path: &Path, digest: Digest, blob_bytes: u64) -> Option<IndexFile> {
+        // The file holds the blob's digest, then a hash for each block, then a checksum for each page.
         let checksums_at = HASH_BYTES * (1 + blob_bytes.div_ceil(BLOCK_BYTES));
         let index = IndexFile { file: File::open(path).ok()?, digest, checksums_at };
         let expected_bytes = checksums_at + CHECKSUM_BYTES * blob_bytes.div_ceil(PAGE_BYTES);

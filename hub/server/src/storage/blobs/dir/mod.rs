@@ -170,6 +170,7 @@ impl BlobDir {
             return Err(UploadError::Busy);
         }
         drop(open);
+
         let lock = UploadLock { dir: self, name };
         self.upload_dir()?;
         let file = OpenOptions::new().create(true).truncate(false).read(true).write(true).open(&path)?;
@@ -180,6 +181,7 @@ impl BlobDir {
         } else if from != uploaded_bytes {
             return Err(UploadError::Offset { at: uploaded_bytes });
         }
+        // Hash the bytes that are already there, which also moves the file's position to its end.
         let indexer = Indexer::of_file(&file)?;
         let file = GrowingFile::for_blob(file, self.space().margin_bytes)?;
         Ok(Upload { digest, path, file, indexer, lock })

@@ -113,12 +113,14 @@ impl BlobDir {
     /// # Errors
     /// Fails on I/O errors.
     pub fn remove_unpinned(&self, unrecorded: &[Digest], as_of: Instant) -> io::Result<u64> {
+        // Forget the pins that were released more than a grace period ago. The others still protect their files.
         self.pins().files.retain(|_, (count, released)| *count > 0 || as_of < *released + SWEEP_GRACE);
         let mut removed = 0;
         for digest in unrecorded.iter().take_while(|_| !self.is_sweep_paused()) {
             // Freeing a large file is slow. Keeping the file open defers that until the lock has been released.
             let _open = File::open(self.path(digest));
             let pins = self.pins();
+            // Pins do not survive a restart, so delete nothing for a grace period after the directory was opened.
             if as_of >= pins.opened + SWEEP_GRACE && !pins.files.contains_key(digest) {
                 self.remove(digest)?;
                 removed += 1;

@@ -98,6 +98,7 @@ impl BlobFile {
     pub fn read(&self, range: Range<u64>) -> io::Result<Bytes> {
         let (start, contents) = match &self.whole {
             Some(whole) => (0, whole.clone()),
+            // Try the cheaper read of single pages first, and fall back to whole blocks.
             None => self.read_pages(&range).map_or_else(|| self.read_blocks(&range), Ok)?,
         };
         // Check the range only after verifying the data. A truncated file is then detected as corrupt, instead of being
@@ -152,6 +153,7 @@ impl BlobFile {
 
 /// Quarantines a copy that could not be read, and returns the error for the reader.
 fn quarantine(dir: &BlobDir, digest: &Digest, error: io::Error) -> io::Error {
+    // Neither a missing file nor a shortage of system resources shows that the copy is corrupt.
     if error.kind() == ErrorKind::NotFound || is_shortage(&error) {
         return error;
     }
@@ -159,5 +161,6 @@ fn quarantine(dir: &BlobDir, digest: &Digest, error: io::Error) -> io::Error {
     if error.kind() != ErrorKind::InvalidData {
         dir.report_failure(&error);
     }
+    // Once the copy is quarantined, report `NotFound`, so that the reader fetches another.
     dir.quarantine(digest).inspect_err(|error| dir.report_failure(error)).err().unwrap_or(ErrorKind::NotFound.into())
 }
