@@ -119,7 +119,8 @@ impl Witness {
         self.learn(held);
     }
 
-    /// Starts the repair if `witness` has seen this node hold more entries than it does now.
+    /// Starts the repair, unless it is under way, if this node has fewer entries than the `held` that the peer
+    /// `witness` once saw it hold.
     pub fn check_own_log(&self, witness: NodeId, held: u64) {
         let entries = self.store.end();
         if entries < held && !std::mem::replace(&mut self.lock().is_repairing, true) {

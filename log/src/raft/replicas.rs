@@ -48,6 +48,7 @@ pub async fn follow(core: Weak<Core>) {
                 core.witness.repaired();
             }
         }
+        // Holding the reference while asleep would keep a dropped log alive.
         drop(core);
         sleep(SAMPLE_INTERVAL).await;
     }
@@ -58,17 +59,23 @@ fn sample(core: &Core) {
     let metrics = core.raft.metrics();
     let metrics = metrics.borrow_watched();
     let mut stall_tracker = core.stall_tracker.lock();
+    // Only a leader has replication metrics.
     let Some(replication) = &metrics.replication else { return stall_tracker.clear() };
-    let committed = metrics.local_committed.next_index();
-    core.witness.learn(replication.iter().map(|(node, id)| (*node, id.next_index().min(committed))).collect());
-    let written = metrics.last_log_index.map_or(0, |index| index + 1);
+    let committed_count = metrics.local_committed.next_index();
+    core.witness.learn(replication.iter().map(|(node, id)| (*node, id.next_index().min(committed_count))).collect());
+    let written_count = metrics.last_log_index.map_or(0, |index| index + 1);
+    // The tracker holds each member's entry count and the start of its stall. A member is stalled while it is behind
+    // and responsive, yet its count stays the same. Otherwise its start time is reset to now.
     let sampled = replication.iter().map(|(node, matched)| {
         let heard_at = metrics.heartbeat.as_ref().and_then(|peers| peers.get(node)).cloned().flatten();
-        let end = matched.next_index();
-        let is_expected_to_advance = end < written && heard_at.is_some_and(|at| at.elapsed() < SILENCE_MAX);
-        let ongoing_stall =
-            stall_tracker.get(node).copied().filter(|(previous_end, _)| is_expected_to_advance && *previous_end == end);
-        (*node, ongoing_stall.unwrap_or((end, Instant::now())))
+        let matched_count = matched.next_index();
+        let is_expected_to_advance =
+            matched_count < written_count && heard_at.is_some_and(|at| at.elapsed() < SILENCE_MAX);
+        let ongoing_stall = stall_tracker
+            .get(node)
+            .copied()
+            .filter(|(previous_count, _)| is_expected_to_advance && *previous_count == matched_count);
+        (*node, ongoing_stall.unwrap_or((matched_count, Instant::now())))
     });
     let sampled = sampled.collect();
     *stall_tracker = sampled;

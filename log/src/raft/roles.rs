@@ -20,8 +20,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub type Metrics = WatchReceiverOf<Types, RaftMetrics<Types>>;
 type ServerMetrics = WatchReceiverOf<Types, RaftServerMetrics<Types>>;
 
-/// Runs until Raft stops. Waits on `server`, which changes only with the role, because `metrics` changes with every
-/// entry.
+/// Publishes this node's role, and any fault, until Raft stops. It waits on `server`, which changes only with the role,
+/// because `metrics` changes with every entry.
 pub async fn run(
     metrics: Metrics,
     mut server: ServerMetrics,
@@ -29,6 +29,8 @@ pub async fn run(
     fault: watch::Sender<Option<Fault>>,
 ) {
     let mut is_channel_closed = false;
+    // `publish` returns `true` once Raft has stopped. It comes first so that it runs once more after the channel
+    // closes.
     while !publish(&metrics, &role, &fault) && !is_channel_closed {
         is_channel_closed = matches!(timeout(POLL_INTERVAL, server.changed()).await, Ok(Err(_)));
     }
@@ -44,6 +46,7 @@ fn publish(metrics: &Metrics, role: &watch::Sender<Role>, fault: &watch::Sender<
     });
     match &latest.running_state {
         Ok(()) => return false,
+        // An orderly shutdown is not a fault.
         Err(Fatal::Stopped) => {}
         Err(fatal) => {
             fault.send_if_modified(|fault| {

@@ -151,6 +151,7 @@ impl PeerClient {
         }
     }
 
+    /// Converts a vote request to its wire form, adding how many entries the recipient is known to have held.
     fn encoded_vote(&self, request: &VoteRequest<Types>) -> EncodedVoteRequest {
         EncodedVoteRequest {
             vote: (&request.vote).into(),
@@ -206,7 +207,8 @@ impl RaftNetworkV2<Types> for PeerClient {
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {
-        // A heartbeat client has no `ends`. It sends one request at a time, and stops after the first that fails.
+        // Only a replication client watches the ends of the log, and pipelines its appends. A heartbeat client sends
+        // one request at a time, and stops after the first that fails.
         let Some(ends) = self.ends.clone() else {
             let deadline = option.hard_ttl();
             let one_by_one = stream::unfold((self, Some(input)), move |(client, input)| async move {
@@ -306,11 +308,11 @@ where
 {
     let (mut sender, receiver) = link.split();
     // The numbers of the requests that await a response.
-    let (in_flight, requests) = mpsc::channel(IN_FLIGHT_MAX);
+    let (in_flight_tx, in_flight_rx) = mpsc::channel(IN_FLIGHT_MAX);
     let sending = tokio::spawn(async move {
         for number in 1.. {
             let Some(request) = input.next().await else { return };
-            if in_flight.send(number).await.is_err() {
+            if in_flight_tx.send(number).await.is_err() {
                 return;
             }
             // Only the first append on a link carries `held`.
@@ -326,10 +328,11 @@ where
             }
         }
     });
-    let state = Some((receiver, requests, StopOnDrop(sending.abort_handle())));
+    // The stream reads one response per request in flight. Dropping its state also stops the sending task.
+    let state = Some((receiver, in_flight_rx, StopOnDrop(sending.abort_handle())));
     stream::unfold(state, move |state| async move {
-        let (mut receiver, mut requests, sending) = state?;
-        let number: u64 = requests.recv().await?;
+        let (mut receiver, mut in_flight_rx, sending) = state?;
+        let number: u64 = in_flight_rx.recv().await?;
         let result = async {
             let message = within(APPEND_TIMEOUT, recv_message(&mut *receiver)).await?;
             let message = message.ok_or(io::ErrorKind::UnexpectedEof)?;
@@ -340,7 +343,7 @@ where
             response.body.into_result()
         }
         .await;
-        let state = if matches!(result, Ok(Ok(_))) { Some((receiver, requests, sending)) } else { None };
+        let state = if matches!(result, Ok(Ok(_))) { Some((receiver, in_flight_rx, sending)) } else { None };
         Some((result, state))
     })
 }

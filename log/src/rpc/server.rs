@@ -84,6 +84,7 @@ impl Server {
             }
             return;
         }
+        // Only members may open the remaining kinds of link.
         let Peer::Member(from) = incoming.from else { return };
         let server = self.clone();
         let kind = incoming.kind;
@@ -95,6 +96,7 @@ impl Server {
                 LinkKind::Vote | LinkKind::Read => server.serve_requests(from, link).await,
                 LinkKind::Snapshot => server.receive_snapshot(link).await,
                 LinkKind::Archive => server.archive.clone().serve(link, server.progress.applied.subscribe()).await,
+                // These kinds were passed to the hub above.
                 LinkKind::Forward | LinkKind::Blob | LinkKind::Join => Ok(()),
             };
             if let Err(error) = served {
@@ -107,20 +109,21 @@ impl Server {
     async fn serve_appends(&self, from: NodeId, link: Link) -> io::Result<()> {
         let (mut sender, receiver) = link.split();
         // Raft reads a bounded number of requests ahead, in a task that ends with this stream.
-        let requests = stream::unfold((self.clone(), receiver, 0), move |(server, mut receiver, number)| async move {
-            match server.next_append(from, &mut *receiver).await {
-                Ok(None) => None,
-                Ok(Some((found, request))) if found == number + 1 => Some((request, (server, receiver, found))),
-                Ok(Some(_)) => {
-                    tracing::debug!("an append was lost or duplicated");
-                    None
+        let requests =
+            stream::unfold((self.clone(), receiver, 0), move |(server, mut receiver, previous)| async move {
+                match server.next_append(from, &mut *receiver).await {
+                    Ok(None) => None,
+                    Ok(Some((found, request))) if found == previous + 1 => Some((request, (server, receiver, found))),
+                    Ok(Some(_)) => {
+                        tracing::debug!("an append was lost or duplicated");
+                        None
+                    }
+                    Err(error) => {
+                        tracing::debug!(%error, "append link failed");
+                        None
+                    }
                 }
-                Err(error) => {
-                    tracing::debug!(%error, "append link failed");
-                    None
-                }
-            }
-        });
+            });
         let mut results = Box::pin(self.raft.stream_append(Box::pin(requests)).zip(stream::iter(1..)));
         while let Some((result, number)) = results.next().await {
             let body = match result {
@@ -158,14 +161,14 @@ impl Server {
 
     /// Returns whether this node has no state yet, and could not build one from these entries.
     fn needs_snapshot_for(&self, entries: &[Entry]) -> bool {
-        let is_older = |entry: &Entry| match &entry.payload {
+        let has_older_format = |entry: &Entry| match &entry.payload {
             EntryPayload::Normal(Payload(frame)) => {
                 // A frame's first byte is its cluster format.
                 frame.first().is_some_and(|format| *format < self.network.machine.format())
             }
             _ => false,
         };
-        self.progress.applied.borrow().head.batches == 0 && entries.iter().any(is_older)
+        self.progress.applied.borrow().head.batches == 0 && entries.iter().any(has_older_format)
     }
 
     /// Sends a snapshot to each node that asks for one. Raft itself only does so in place of purged entries.
@@ -199,8 +202,7 @@ impl Server {
         while let Some((number, request)) = self.next_append(from, receiver).await? {
             self.timer.lock().heartbeat(request.vote.leader_id.term, tokio::time::Instant::now());
             let prev = request.prev_log_id;
-            let last = request.entries.last().map(|e| e.log_id);
-            let last = last.or(prev);
+            let last = request.entries.last().map(|e| e.log_id).or(prev);
             let body = match self.raft.append_entries(request).await {
                 Ok(response) => AppendResponse::from(response.into_stream_result(prev, last)),
                 Err(error) => AppendResponse::Failed(error.to_string()),
@@ -224,7 +226,8 @@ impl Server {
         Ok(())
     }
 
-    /// Handles one request. A rolled-back node neither gets a vote nor gives one.
+    /// Handles one request. A node that was rolled back, meaning that it has fewer entries than it was once seen to
+    /// hold, neither gets a vote nor gives one.
     async fn respond(&self, from: NodeId, request: RaftRequest) -> io::Result<RaftResponse> {
         if let RaftRequest::PreVote(vote) | RaftRequest::Vote(vote) = &request {
             self.witness.check_own_log(from, vote.held);
@@ -320,8 +323,8 @@ async fn wait_for_space<T>(entries: &[T], space: &Space) -> io::Result<()> {
 pub async fn read_index(raft: &Raft<Types, Applier>) -> io::Result<Result<u64, Option<u64>>> {
     // Allow two round trips: one for the heartbeat that is already in flight, and one for the next, which confirms that
     // this node is still the leader.
-    let confirmed = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(forge_network::round_trips(2));
-    match raft.get_read_linearizer(confirmed).await {
+    let options = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(forge_network::round_trips(2));
+    match raft.get_read_linearizer(options).await {
         Ok(linearizer) => Ok(Ok(linearizer.read_log_id().index())),
         Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => Ok(Err(forward.leader_id)),
         Err(error) => Err(other(error)),

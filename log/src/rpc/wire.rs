@@ -168,10 +168,11 @@ pub enum AppendResponse {
 
 /// Encodes an AppendEntries request with its request number and the log lengths that members are known to hold.
 pub fn encode_append(number: u64, request: &AppendEntriesRequest<Types>, held: Held) -> Vec<u8> {
+    // Each entry is an encoded head and a borrowed payload, so that the payload is copied only once.
     let pieces: Vec<(Vec<u8>, &[u8])> = request.entries.iter().map(entry_pieces).collect();
-    let length = |(head, rest): &(Vec<u8>, &[u8])| head.len() + rest.len();
-    let bytes: usize = pieces.iter().map(length).sum();
-    let lengths = pieces.iter().map(|p| u32::try_from(length(p)).expect("entry exceeds 4 GiB")).collect();
+    let entry_length = |(head, rest): &(Vec<u8>, &[u8])| head.len() + rest.len();
+    let total_bytes: usize = pieces.iter().map(entry_length).sum();
+    let lengths = pieces.iter().map(|entry| u32::try_from(entry_length(entry)).expect("entry exceeds 4 GiB")).collect();
     let head = AppendHeader {
         number,
         vote: (&request.vote).into(),
@@ -181,7 +182,7 @@ pub fn encode_append(number: u64, request: &AppendEntriesRequest<Types>, held: H
         lengths,
     };
     let mut message = to_bytes(&head);
-    message.reserve_exact(bytes);
+    message.reserve_exact(total_bytes);
     for (head, rest) in pieces {
         message.extend_from_slice(&head);
         message.extend_from_slice(rest);

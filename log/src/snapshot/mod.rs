@@ -142,6 +142,7 @@ pub fn check(files: &Arc<dyn Files>, purged: Option<u64>) -> io::Result<()> {
     while let Some(file) = newest(files)? {
         match file.verify() {
             Ok(head) if head.log_id.map(|id| id.index) >= purged => return Ok(()),
+            // This snapshot is intact but too old, and the remaining ones are older still.
             Ok(_) => break,
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                 tracing::error!(%error, "quarantining a corrupt snapshot and falling back to the previous one");
@@ -151,6 +152,7 @@ pub fn check(files: &Arc<dyn Files>, purged: Option<u64>) -> io::Result<()> {
             Err(error) => return Err(error),
         }
     }
+    // If nothing was purged, the log alone can restore the state.
     let Some(purged) = purged else { return Ok(()) };
     let text =
         format!("{last_fault}: the log was purged up to entry {purged}, and no local snapshot covers that entry");
@@ -213,7 +215,7 @@ pub fn make_room(files: &Arc<dyn Files>, bytes: u64) -> io::Result<()> {
 /// If the snapshots cannot be listed, or one cannot be removed.
 pub fn remove_before(files: &Arc<dyn Files>, pruned: EventIndex) -> io::Result<()> {
     for file in list(files)?.iter().rev().skip(1) {
-        // A snapshot with an unreadable header is of no use either.
+        // A snapshot whose header cannot be read is useless, so it is deleted too.
         if !file.open().is_ok_and(|reader| reader.head().events >= pruned.0) {
             files.remove(&file.name)?;
         }

@@ -42,7 +42,8 @@ impl LogCache {
         self.cache.front().map_or(self.end(), |c| c.entry.index())
     }
 
-    /// Caches an appended entry. The cache is emptied first if the entry does not follow the last cached one.
+    /// Caches an entry that arrived in the append with the sequence number `append`. The cache is emptied first if the
+    /// entry does not follow the last cached one.
     pub fn push(&mut self, entry: Entry, append: u64) {
         let id = entry.log_id();
         if self.cache.back().is_some_and(|c| c.entry.index() + 1 != id.index()) {
@@ -60,11 +61,11 @@ impl LogCache {
         self.cache.push_back(Cached { entry, bytes, append });
     }
 
-    /// Notes that redb has all appends up to `append`, and evicts flushed entries beyond the size limit.
-    pub fn flushed(&mut self, append: u64) {
+    /// Notes that redb has all appends up to `last_flushed_append`, and evicts flushed entries beyond the size limit.
+    pub fn flushed(&mut self, last_flushed_append: u64) {
         while self.cache_bytes > CACHE_BYTES_MAX
             && let Some(front) = self.cache.front()
-            && front.append <= append
+            && front.append <= last_flushed_append
         {
             self.cache_bytes -= front.bytes;
             self.cache.pop_front();
@@ -102,6 +103,7 @@ impl LogCache {
         while self.cache.front().is_some_and(|cached| cached.entry.index() <= upto.index) {
             self.cache_bytes -= self.cache.pop_front().map_or(0, |cached| cached.bytes);
         }
+        // If the purge reaches beyond the last entry, the now empty log continues after `upto`.
         if self.end() <= upto.index {
             self.last = Some(upto);
         }

@@ -54,7 +54,8 @@ pub fn open_journal(path: &Path) -> io::Result<Arc<dyn StorageBackend>> {
         return Err(bad(format!("is {length} bytes long; expected {}", 2 * HALF_BYTES)));
     }
     let file = File::options().read(true).write(true).open(path).map_err(|error| named(path, &error))?;
-    // Readahead would also create large folios. This is only a hint, so errors are ignored.
+    // Turn readahead off, because it would cache the file in large multi-page units, which slow down small writes. This
+    // is only a hint, so errors are ignored.
     #[cfg(target_os = "linux")]
     let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random);
     Ok(Arc::new(FileBackend::new(file).map_err(io::Error::other)?))

@@ -31,7 +31,7 @@ impl Flusher {
     /// # Errors
     /// If the thread cannot be spawned.
     pub fn start(shared: Arc<Shared>) -> io::Result<Flusher> {
-        // The writer waits for each flush before it starts the next.
+        // A capacity of one is enough, because the writer waits for each flush before it starts the next.
         let (requests, queue) = mpsc::sync_channel::<PendingBatches>(1);
         let (results, flushed) = mpsc::sync_channel(1);
         let run = move || {
@@ -112,6 +112,7 @@ pub fn flush(shared: &Shared, pending: PendingBatches) -> io::Result<()> {
     let done = catch_panic(|| shared.table.flush(&pending.batches, pending.upto));
     match &done {
         Ok(()) => {
+            // A flush adds no entries to the log, hence the count of zero.
             shared.observe_fsync(started.elapsed(), 0);
             shared.flushed(pending.append);
         }

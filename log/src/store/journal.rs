@@ -47,8 +47,9 @@ pub struct Found {
 }
 
 impl Journal {
-    /// Opens a journal with two halves of `half_bytes` each. Returns the batches after `flushed`, which the caller must
-    /// flush to redb before writing. `written` is the last batch that redb received from this journal.
+    /// Opens a journal with two halves of `half_bytes` each. Returns the batches after number `last_flushed`, which the
+    /// caller must flush to redb before writing. `last_journaled` is the last batch that redb received from this
+    /// journal. The two can differ because oversized batches bypass the journal.
     ///
     /// # Errors
     /// `InvalidData` if an acknowledged batch is missing. A torn last batch is not an error: it was never acknowledged.
@@ -56,8 +57,8 @@ impl Journal {
         device: Arc<dyn StorageBackend>,
         half_bytes: usize,
         key: Key,
-        flushed: u64,
-        written: Option<u64>,
+        last_flushed: u64,
+        last_journaled: Option<u64>,
     ) -> io::Result<(Journal, Vec<Found>)> {
         let mut journal = Journal { device, key, half_bytes, half: 0, filled: 0, next: 0 };
         let mut found = journal.scan(0)?;
@@ -69,21 +70,22 @@ impl Journal {
         if newest_in_first_half.is_some() && newest_in_first_half == newest(&found) {
             journal.half = 1;
         }
-        if let Some(written) = written
-            && newest(&found) < Some(written)
+        if let Some(last_journaled) = last_journaled
+            && newest(&found) < Some(last_journaled)
         {
-            let text = format!("the journal is stale or belongs to a different store: batch {written} is missing");
+            let text =
+                format!("the journal is stale or belongs to a different store: batch {last_journaled} is missing");
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
-        found.retain(|batch| batch.number > flushed);
+        found.retain(|batch| batch.number > last_flushed);
         found.sort_by_key(|batch| batch.number);
-        for (wanted, batch) in (flushed + 1..).zip(&found) {
+        for (wanted, batch) in (last_flushed + 1..).zip(&found) {
             if batch.number != wanted {
                 let text = format!("the journal is corrupt: expected batch {wanted}, found {}", batch.number);
                 return Err(io::Error::new(io::ErrorKind::InvalidData, text));
             }
         }
-        journal.next = flushed + found.len() as u64 + 1;
+        journal.next = last_flushed + found.len() as u64 + 1;
         Ok((journal, found))
     }
 
@@ -108,6 +110,7 @@ impl Journal {
 
     /// Returns the batch at the start of `bytes`, if it is valid.
     fn verified(&self, bytes: &[u8]) -> Option<Found> {
+        // The header holds the magic number (4 bytes), the payload's length (4), the batch's number (8) and a digest.
         let (header, rest) = bytes.split_at_checked(HEADER_BYTES)?;
         if header[..4] != MAGIC {
             return None;
@@ -159,7 +162,7 @@ impl Journal {
         assert!(self.has_room(batch), "the batch does not fit in the journal");
         let bytes = batch.bytes_mut();
         let length = u32::try_from(bytes.len() - HEADER_BYTES).expect("batch exceeds 4 GiB");
-        // The module's documentation describes the header's layout.
+        // The header holds the magic number (4 bytes), the payload's length (4), the batch's number (8) and a digest.
         bytes[..4].copy_from_slice(&MAGIC);
         bytes[4..8].copy_from_slice(&length.to_le_bytes());
         bytes[8..16].copy_from_slice(&self.next.to_le_bytes());

@@ -85,6 +85,7 @@ impl LogStore {
     /// `NotFound` if a file is missing, `ResourceBusy` if another process has the store open, `Unsupported` if it has
     /// a different format version, and `InvalidData` if it is poisoned, corrupt or belongs to another node.
     pub fn open(options: &Options, fault: watch::Sender<Option<Fault>>) -> io::Result<LogStore> {
+        // A store that has failed leaves a poison file with the reason, and must not be opened again.
         match options.files.read_at(POISON_FILE, 0, POISON_BYTES_MAX) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
@@ -312,6 +313,8 @@ impl RaftLogStorage<Types> for LogStore {
         I::IntoIter: Send,
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
+        // Cache the entries, so that they can be read at once. They are tagged with this append's sequence number, so
+        // that the cache keeps them until redb has them.
         let (append, end) = {
             let mut state = self.shared.state();
             state.appends += 1;

@@ -44,6 +44,7 @@ impl Shared {
             if !entries.is_empty() {
                 return Ok(entries);
             }
+            // redb returned nothing. If the entry is still in the part of the log that only redb holds, it was lost.
             if self.state().log.first <= first && first < self.state().log.cached_from() {
                 return Err(corrupt(first, "record is missing"));
             }
@@ -100,6 +101,7 @@ impl RaftLogReader<Types> for LogStore {
         let (first, end) = bounds(&range);
         let slices = stream::try_unfold((self.clone(), first), move |(store, slice_start)| async move {
             let entries = store.slice(slice_start, end)?;
+            // An empty slice has no last entry, which ends the stream.
             let next = entries.last().map(|last| last.log_id.index() + 1);
             io::Result::Ok(next.map(|next| (stream::iter(entries.into_iter().map(Ok)), (store, next))))
         });

@@ -36,7 +36,8 @@ pub fn length(entry_bytes: usize) -> usize {
 /// Appends a record to `out` and returns the new chain digest. The entry is passed in two pieces to avoid a copy.
 pub fn append(out: &mut Vec<u8>, before: &ChainDigest, (head, rest): (&[u8], &[u8])) -> ChainDigest {
     let start = out.len();
-    // The frame's header and the second digest depend on the entry, so they start as zeros.
+    // A record is a frame header, the chain digests before and after the entry, and the entry itself. The header and
+    // the second digest depend on the entry, so they start as zeros.
     out.extend_from_slice(&[0; FRAME_HEADER_BYTES]);
     out.extend_from_slice(before);
     out.extend_from_slice(&[0; DIGESTS_BYTES / 2]);

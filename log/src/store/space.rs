@@ -33,6 +33,7 @@ impl Space {
     /// Allocates the reserve if it fits, and spends some of it if the store could not start otherwise.
     pub fn new(files: Arc<dyn Files>, reserve_bytes: u64) -> Space {
         let allocated = files.length(RESERVE_FILE).unwrap_or(0);
+        // The reserve is spent in equal portions. Its file's size shows how many an earlier run has left.
         let portions_left = Mutex::new((allocated * PORTIONS).checked_div(reserve_bytes).unwrap_or(0).min(PORTIONS));
         let space = Space {
             files,
@@ -67,7 +68,8 @@ impl Space {
         self.balance(true);
     }
 
-    /// Spends or refills the reserve, and updates the degraded mode.
+    /// Releases a portion of the reserved space if the disk is nearly full, or restores the reserve once there is ample
+    /// room. The store is degraded for as long as the disk remains nearly full.
     fn balance(&self, is_urgent: bool) {
         if self.reserve_bytes == 0 {
             return;
@@ -77,7 +79,7 @@ impl Space {
         // If the file system does not report free space, it never counts as full.
         let free_bytes = || self.files.free_bytes().unwrap_or(u64::MAX);
         let free = free_bytes();
-        // The first portion of the reserve is spent without a request, so that entries in flight are stored and agents
+        // The first portion is spent even if the need is not urgent, so that entries in flight are stored and agents
         // keep their leases.
         let may_spend = *left == PORTIONS || (is_urgent && *left > 0);
         if free < portion_bytes / 2 && may_spend {
@@ -121,7 +123,7 @@ impl Space {
         }
     }
 
-    /// Allocates the reserve. Returns `false` if it does not fit.
+    /// Allocates the reserve. Returns `false` only if it does not fit; any other failure is logged and tolerated.
     fn allocate_reserve(&self) -> bool {
         match self.files.reserve(self.reserve_bytes) {
             Err(error) if is_disk_full(&error) => false,

@@ -116,26 +116,28 @@ impl Table {
     /// # Errors
     /// `InvalidData` if the store belongs to another node, or `Unsupported` if it has a different format version.
     fn check_owner(&self, node: u64, public_key: Option<PublicKey>) -> io::Result<(JournalState, Option<u64>)> {
+        // These are the values for a new store. The transaction replaces them with any that are already stored.
         let mut owner = Owner { format: STORE_FORMAT, node };
-        let mut journaled = JournalState { key: [0; 32], flushed: 0 };
+        let mut journal_state = JournalState { key: [0; 32], flushed: 0 };
         let mut owners_key = public_key;
-        let mut written = None;
+        let mut last_journaled_batch = None;
         self.with_database(|database| {
             let transaction = database.begin_write().map_err(io::Error::other)?;
             {
+                // Opening the table creates it if it is missing.
                 transaction.open_table(LOG).map_err(io::Error::other)?;
                 let mut meta = transaction.open_table(META).map_err(io::Error::other)?;
                 match get_meta(&meta, "owner")? {
                     Some(stored) => {
                         owner = stored;
                         check_format("log store", owner.format, STORE_FORMAT)?;
-                        journaled = get_meta(&meta, "journal")?.unwrap_or(journaled);
-                        written = get_meta(&meta, WRITTEN)?;
+                        journal_state = get_meta(&meta, "journal")?.unwrap_or(journal_state);
+                        last_journaled_batch = get_meta(&meta, WRITTEN)?;
                     }
                     None => {
-                        ForgeRuntime::thread_rng().fill_bytes(&mut journaled.key);
+                        ForgeRuntime::thread_rng().fill_bytes(&mut journal_state.key);
                         write_meta(&mut meta, "owner", &owner)?;
-                        write_meta(&mut meta, "journal", &journaled)?;
+                        write_meta(&mut meta, "journal", &journal_state)?;
                     }
                 }
                 match get_meta(&meta, PUBLIC_KEY)? {
@@ -160,7 +162,7 @@ impl Table {
                 "the store belongs to another node with ID {node}: its key does not match this data directory's key"
             ));
         }
-        Ok((journaled, written))
+        Ok((journal_state, last_journaled_batch))
     }
 
     /// Runs `work` on the database. Fails if the store has been closed.
@@ -193,6 +195,7 @@ impl Table {
             }
             let journaled: Option<JournalState> = get_meta(&change.meta, "journal")?;
             let journaled = journaled.ok_or_else(|| io::Error::other("the store has no journal metadata"))?;
+            // A batch that bypassed the journal has no number.
             if let Some(written) = batches.iter().rev().find_map(Batch::number) {
                 change.set(WRITTEN, &written)?;
             }
@@ -222,6 +225,7 @@ impl Table {
         self.with_database(|database| {
             let transaction = database.begin_read().map_err(io::Error::other)?;
             let log = transaction.open_table(LOG).map_err(io::Error::other)?;
+            // The first record must continue the hash chain of its predecessor, if that is still stored.
             let mut previous_digest = None;
             if let Some(index) = first.checked_sub(1)
                 && let Some(bytes) = log.get(index).map_err(io::Error::other)?
@@ -233,6 +237,7 @@ impl Table {
             for item in log.range(first..end).map_err(io::Error::other)? {
                 let (key, value) = item.map_err(io::Error::other)?;
                 let index = key.value();
+                // Stop at a gap in the indices.
                 if index != first + entries.len() as u64 {
                     break;
                 }
@@ -291,8 +296,8 @@ impl Table {
             let mut verified_end = recovered.purged;
             let saved_commit = recovered.committed;
             recovered.first = verified_end.log_id.map_or(0, |purged| purged.index + 1);
-            // The commit index can be saved before its entry, so it is valid only if that entry is present or was
-            // purged.
+            // The commit index can be saved before its entry, so it is valid only if that entry was purged, which is
+            // checked here, or is present, which the loop checks.
             recovered.committed =
                 saved_commit.filter(|commit| verified_end.log_id.is_some_and(|purged| commit.index <= purged.index));
             for item in log.range::<u64>(..).map_err(io::Error::other)? {
@@ -381,11 +386,13 @@ pub fn create(path: &Path, node: u64, public_key: Option<PublicKey>) -> io::Resu
     let folder = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
     fs::create_dir_all(folder)?;
     let temporary = path.with_extension("new");
+    // An interrupted attempt may have left the temporary file behind.
     match fs::remove_file(&temporary) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
     let table = Table(RwLock::new(Some(Database::create(&temporary).map_err(io::Error::other)?)));
+    // On a new store, this records the owner.
     table.check_owner(node, public_key)?;
     table.close();
     create_journal(&journal_path(path))?;

@@ -133,8 +133,8 @@ impl Writer {
     fn write(&mut self, batch: Vec<Command>) -> bool {
         let started = Instant::now();
         let error = match catch_panic(|| self.commit(&batch)) {
-            Ok(entries) => {
-                if let Some(count) = entries {
+            Ok(entry_count) => {
+                if let Some(count) = entry_count {
                     self.shared.observe_fsync(started.elapsed(), count);
                 }
                 match catch_panic(|| self.acknowledge(batch)) {
@@ -185,10 +185,11 @@ impl Writer {
     fn persist(&mut self, mut batch: Batch, append: u64) -> io::Result<()> {
         let flushed = self.flusher.poll()?;
         self.forget_flushed(flushed);
-        let is_due = self.pending.bytes >= FLUSH_BYTES && !self.flusher.is_busy();
-        if is_due || !self.journal.has_room(&batch) {
+        let is_flush_due = self.pending.bytes >= FLUSH_BYTES && !self.flusher.is_busy();
+        if is_flush_due || !self.journal.has_room(&batch) {
             self.flush_half()?;
         }
+        // This batch's number, up to which the next flush will reach.
         let upto = self.journal.next();
         if self.journal.has_room(&batch) {
             self.journal.write(&mut batch)?;
@@ -264,6 +265,7 @@ impl Writer {
         let kept_count = self.first_unflushed().map_or(0, |first_unflushed| first.saturating_sub(first_unflushed));
         self.unflushed.truncate(usize::try_from(kept_count).unwrap_or(usize::MAX));
         let log_start = self.purged.log_id.map_or(0, |id| id.index + 1);
+        // The chain now ends at the last remaining entry, which is either unflushed, purged or in redb.
         self.tail = match self.unflushed.back() {
             Some((_, end)) => *end,
             None if first <= log_start => self.purged,

@@ -52,6 +52,7 @@ impl<const LIMBS: usize> Superaccumulator<LIMBS> {
     pub fn add_scaled(&mut self, negative: bool, magnitude: u128, bit: u32) {
         let limb = (bit / 32) as usize;
         let shift = bit % 32;
+        // The shifted magnitude spans up to five 32-bit limbs. `high` has the bits that the shift pushes out of `low`.
         let low = magnitude << shift;
         let high = if shift == 0 { 0 } else { (magnitude >> (128 - shift)) as u32 };
         let pieces = [low as u32, (low >> 32) as u32, (low >> 64) as u32, (low >> 96) as u32, high];
@@ -72,7 +73,7 @@ impl<const LIMBS: usize> Superaccumulator<LIMBS> {
         self.count_addition();
     }
 
-    /// Returns the canonical form.
+    /// Returns the canonical form: a sign and a magnitude, without the zero limbs at either end.
     pub fn canonical(&self) -> CanonicalSum {
         let mut limbs = self.limbs;
         carry(&mut limbs);
@@ -159,6 +160,7 @@ impl CanonicalSum {
             (Some(first), Some(last)) => {
                 *first != [0; 4] && *last != [0; 4] && usize::from(self.lowest) + self.limbs.len() < limbs_max
             }
+            // Zero has no limbs, and only one representation.
             _ => !self.negative && self.lowest == 0,
         }
     }
@@ -225,7 +227,8 @@ pub fn rounded_quotient(numerator: IBig, denominator: &UBig, exponent: i32) -> f
     if magnitude.is_zero() {
         return 0.0;
     }
-    // Scale so that the quotient has 62 or 63 bits. The remainder then serves only as a sticky bit.
+    // Scale so that the quotient has 62 or 63 bits, more than a double keeps. The remainder then matters only for
+    // breaking ties.
     let shift = 62 + denominator.bit_len() as i32 - magnitude.bit_len() as i32;
     let (quotient, remainder) = if shift >= 0 {
         (magnitude << shift as usize).div_rem(denominator)
@@ -237,7 +240,8 @@ pub fn rounded_quotient(numerator: IBig, denominator: &UBig, exponent: i32) -> f
     if sign == Sign::Negative { -value } else { value }
 }
 
-/// Rounds `quotient · 2^exponent` to a double, with `inexact` as the sticky bit. `quotient` has at least 54 bits.
+/// Rounds `quotient · 2^exponent` to the nearest double. `inexact` means that the true value is slightly larger, so
+/// that an apparent tie rounds up. `quotient` has at least 54 bits.
 fn round(quotient: u64, inexact: bool, exponent: i32) -> f64 {
     let top_exponent = exponent + 63 - quotient.leading_zeros() as i32;
     if top_exponent > 1023 {

@@ -32,6 +32,7 @@ pub fn did_you_mean(word: &str, known: &[&str]) -> Option<String> {
 
 /// Returns the candidate that `word` is most likely a misspelling of, if any.
 pub fn nearest<'a>(word: &str, candidates: &[&'a str]) -> Option<&'a str> {
+    // Computing edit distances for a very long word would be a waste.
     if word.len() > 64 {
         return None;
     }
@@ -44,6 +45,7 @@ pub fn nearest<'a>(word: &str, candidates: &[&'a str]) -> Option<&'a str> {
 fn distance(a: &str, b: &str) -> usize {
     let a: Vec<char> = a.chars().collect();
     let b: Vec<char> = b.chars().collect();
+    // `row[j]` is the distance between the first `i` characters of `a` and the first `j` of `b`.
     let mut previous_row: Vec<usize> = Vec::new();
     let mut row: Vec<usize> = (0..=b.len()).collect();
     for i in 0..a.len() {

@@ -40,11 +40,13 @@ pub fn tiles_of(stage: &FinishedStage<'_>) -> Vec<Digest> {
 /// See [`store`].
 pub fn product(grid: &Grid, tiles: Vec<Digest>, shape: &[u64], blobs: &dyn Blobs) -> Result<(Digest, u64), Fault> {
     let mut tiles = tiles.into_iter();
+    // A band is one horizontal row of tiles.
     let mut bands = Vec::new();
-    for (band, count) in (0..).zip(grid.band_lengths()) {
+    for (band, tile_count) in (0..).zip(grid.band_lengths()) {
         let [matrices, rows, _] = grid.tile(band, 0).shape();
-        let tiles = (0..count).zip(&mut tiles).map(|(across, blob)| (blob, grid.tile(band, across).cols));
-        bands.push(Band { height: matrices * rows, tiles: tiles.collect() });
+        let band_tiles =
+            (0..tile_count).zip(&mut tiles).map(|(tile_column, blob)| (blob, grid.tile(band, tile_column).cols));
+        bands.push(Band { height: matrices * rows, tiles: band_tiles.collect() });
     }
     store(grid.product.dtype, shape, grid.product.shape()[2], &bands, grid.lower_only, blobs)
 }
@@ -52,7 +54,8 @@ pub fn product(grid: &Grid, tiles: Vec<Digest>, shape: &[u64], blobs: &dyn Blobs
 /// Stacks `bands` vertically and stores them as a `.npy` blob, returning its digest and size. What lies to the right of
 /// a band's tiles is mirrored from below the diagonal if `is_symmetric`, and zero otherwise.
 ///
-/// Rows that exceed the buffer are copied piece by piece, which the limits on tiles rule out for a square output.
+/// Rows that exceed the buffer are copied piece by piece, without mirroring. That is safe because the limits on tiles
+/// keep the rows of a square output within the buffer.
 ///
 /// # Errors
 /// If a blob cannot be read or stored.
@@ -73,13 +76,15 @@ pub fn store(
     if row_bytes > buffer_bytes {
         return header.store(wide_rows(entry_bytes, bands, blobs), blobs);
     }
-    let chunks = with_tops(bands)
+    // Split each band into runs of rows that fit in the buffer. `top` is the band's first row in the output.
+    let row_runs = with_tops(bands)
         .flat_map(|(top, band)| pieces(0..band.height, buffer_bytes / row_bytes).map(move |rows| (top, band, rows)));
     let mut tile_rows = Vec::new();
-    let chunks = chunks.map(|(top, band, rows)| {
+    let chunks = row_runs.map(|(top, band, rows)| {
         let mut out = vec![0; (length(&rows) * row_bytes) as usize];
         for (blob, cols) in &band.tiles {
             let tile_row_bytes = length(cols) * entry_bytes;
+            // A tile that spans the full width can be read straight into the output.
             if tile_row_bytes == row_bytes {
                 blobs.read(blob, rows.start * tile_row_bytes, &mut out)?;
                 continue;
@@ -112,46 +117,48 @@ fn with_tops(bands: &[Band]) -> impl Iterator<Item = (u64, &Band)> {
 /// Reads the rows of `bands` in pieces of at most one buffer. `entry_bytes` is the size of an entry.
 fn wide_rows(entry_bytes: u64, bands: &[Band], blobs: &dyn Blobs) -> impl Iterator<Item = Result<Vec<u8>, Fault>> {
     let rows = bands.iter().flat_map(|band| (0..band.height).map(move |row| (row, &band.tiles)));
-    let ranges = rows.flat_map(move |(row, tiles)| {
+    let byte_ranges = rows.flat_map(move |(row, tiles)| {
         tiles.iter().flat_map(move |(blob, cols)| {
             let tile_row_bytes = length(cols) * entry_bytes;
             pieces(row * tile_row_bytes..(row + 1) * tile_row_bytes, BUFFER_BYTES).map(move |range| (blob, range))
         })
     });
-    ranges.map(move |(blob, range)| {
+    byte_ranges.map(move |(blob, range)| {
         let mut piece = vec![0; length(&range) as usize];
         blobs.read(blob, range.start, &mut piece)?;
         Ok(piece)
     })
 }
 
-/// Fills `out`, which holds `rows` of a symmetric matrix, from column `filled` on. An entry has `N` bytes.
+/// Fills `out`, which holds `rows` of a symmetric matrix, from column `first_col` on. An entry has `N` bytes.
 fn mirror<const N: usize>(
     bands: &[Band],
     rows: Range<u64>,
-    filled: u64,
+    first_col: u64,
     out: &mut [[u8; N]],
     blobs: &dyn Blobs,
 ) -> Result<(), Fault> {
     /// Rows that are transposed together, so that whole cache lines are written.
     const GROUP: u64 = 32;
     let order = out.len() / length(&rows) as usize;
-    for (top, band) in with_tops(bands).filter(|(top, band)| top + band.height > filled) {
+    // Entry (i, j) is copied from (j, i). So the sources are the tiles that have rows from `first_col` on, and whose
+    // columns overlap `rows`.
+    for (top, band) in with_tops(bands).filter(|(top, band)| top + band.height > first_col) {
         for (blob, cols) in band.tiles.iter().filter(|(_, cols)| cols.start < rows.end && rows.start < cols.end) {
-            let shared = cols.start.max(rows.start)..cols.end.min(rows.end);
-            let width = length(&shared) as usize;
-            for group in pieces(top.max(filled)..top + band.height, GROUP) {
+            let source_cols = cols.start.max(rows.start)..cols.end.min(rows.end);
+            let width = length(&source_cols) as usize;
+            for group in pieces(top.max(first_col)..top + band.height, GROUP) {
                 let mut source_rows = vec![[0; N]; length(&group) as usize * width];
                 // If all of the tile's columns are needed, the rows of the group are contiguous in the blob, and one
                 // read fetches them all. Otherwise each row takes its own read.
-                let per_read = if shared == *cols { source_rows.len() } else { width };
-                for (source_row, part) in group.clone().zip(source_rows.chunks_exact_mut(per_read)) {
-                    let first = (source_row - top) * length(cols) + shared.start - cols.start;
+                let entries_per_read = if source_cols == *cols { source_rows.len() } else { width };
+                for (source_row, part) in group.clone().zip(source_rows.chunks_exact_mut(entries_per_read)) {
+                    let first = (source_row - top) * length(cols) + source_cols.start - cols.start;
                     blobs.read(blob, first * N as u64, part.as_flattened_mut())?;
                 }
-                let lines = out.chunks_exact_mut(order).skip((shared.start - rows.start) as usize);
-                for (source_col, line) in lines.take(width).enumerate() {
-                    let places = line[group.start as usize..].iter_mut();
+                let out_rows = out.chunks_exact_mut(order).skip((source_cols.start - rows.start) as usize);
+                for (source_col, out_row) in out_rows.take(width).enumerate() {
+                    let places = out_row[group.start as usize..].iter_mut();
                     for (entry, row) in places.zip(source_rows.chunks(width)) {
                         *entry = row[source_col];
                     }

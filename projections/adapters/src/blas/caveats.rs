@@ -89,6 +89,7 @@ pub fn asymmetry(name: &str, view: MatrixView, blobs: &dyn Blobs) -> Result<Opti
     // guide to its rounding error, because it may be the result of cancellation.
     let mut scales = Vec::new();
     for rows in pieces(0..view.shape()[1], BLOCK_SIDE) {
+        // The diagonal block comes first, because it supplies the scales that the blocks to its left need.
         for cols in [rows.clone()].into_iter().chain(pieces(0..rows.start, BLOCK_SIDE)) {
             let below = lower.block(0, [&rows, &cols], blobs)?;
             let above = upper.block(0, [&rows, &cols], blobs)?;
@@ -96,10 +97,11 @@ pub fn asymmetry(name: &str, view: MatrixView, blobs: &dyn Blobs) -> Result<Opti
             if cols == rows {
                 scales.extend(below.iter().step_by(width + 1).map(|entry| libm::sqrt(entry.abs())));
             }
-            for (at, (x, y)) in below.iter().zip(&above).enumerate().filter(|(_, (x, y))| x != y) {
-                let row = rows.start as usize + at / width;
-                let col = cols.start as usize + at % width;
+            for (offset, (x, y)) in below.iter().zip(&above).enumerate().filter(|(_, (x, y))| x != y) {
+                let row = rows.start as usize + offset / width;
+                let col = cols.start as usize + offset % width;
                 let is_close = (x - y).abs() <= tolerance * x.abs().max(scales[row] * scales[col]);
+                // A non-finite entry in the lower triangle is not reported as an asymmetry.
                 if col < row && !is_close && x.is_finite() {
                     let detail = format!(
                         "{name} is not symmetric: {name}[{row}, {col}] is {x:?}, but {name}[{col}, {row}] is {y:?}; \
@@ -131,6 +133,8 @@ pub fn of_product(
     let dtype = dtype_name(product.dtype);
     let mut warnings = Vec::new();
     let fix = if product.dtype == Dtype::F32 { "set `dtype=f64`" } else { "rescale the operands" };
+    // The check skips values that are huge or not finite. If the operands are all finite, overflow is to blame for any
+    // non-finite output.
     if findings.is_incomplete {
         for (name, view) in operands {
             warnings.extend(non_finite(name, *view, blobs)?.map(|fault| fault.detail));
@@ -154,9 +158,10 @@ pub fn of_product(
         warnings
             .push(format!("some rows of the output underflow {dtype}, and lost some or all of their digits; {fix}"));
     }
+    // Floats hold every integer up to this bound: 2^24 for f32, and 2^53 for f64.
     let exact_max = |dtype: Dtype| 2.0 / dtype.epsilon();
-    let has_integers = operands.iter().all(|(_, view)| Dtype::of(view.number).is_none());
-    if has_integers && findings.magnitude >= exact_max(product.dtype) {
+    let are_all_integers = operands.iter().all(|(_, view)| Dtype::of(view.number).is_none());
+    if are_all_integers && findings.magnitude >= exact_max(product.dtype) {
         if largest(output)? >= exact_max(Dtype::F64)
             || largest(product.a)? * largest(product.b)? >= exact_max(Dtype::F64)
         {
@@ -180,6 +185,7 @@ pub fn of_factor(
     blobs: &dyn Blobs,
 ) -> Result<Vec<String>, Fault> {
     let mut warnings = Vec::from_iter(asymmetry("A", a, blobs)?.map(|fault| fault.detail));
+    // The accuracy is limited by the less precise of the input and the output.
     let precision = Dtype::of(a.number).map_or(dtype, |input| input.min(dtype));
     if conditioning.condition_min * precision.epsilon() > SOLVE_ERROR_MAX {
         warnings.push(format!(

@@ -73,6 +73,7 @@ impl CholeskyStage {
         let col = done.len() as u64 / 2;
         let is_below_diagonal = done.len() % 2 == 1;
         let row_end = if is_below_diagonal { order.div_ceil(side) } else { col + 1 };
+        // Collect the finished tiles to the left of this column, row by row.
         let mut left = Vec::new();
         for row in col..row_end {
             left.extend((0..col).map(|earlier| tiles.get(row, earlier)));
@@ -103,7 +104,9 @@ impl CholeskyStage {
 
     /// Returns the payload for tile `index`.
     pub fn work(&self, index: u64) -> FactorTile {
+        // `left` has `col` finished tiles for each row of tiles, starting with the row of the diagonal tile.
         let finished_in_row = |row: u64| self.left[(row * self.col) as usize..((row + 1) * self.col) as usize].to_vec();
+        // A stage computes either the diagonal tile or, once that is known, the tiles below it.
         let rows_below_diagonal = if self.diagonal.is_some() { index + 1 } else { 0 };
         FactorTile {
             index,
@@ -124,12 +127,15 @@ impl CholeskyStage {
 
     /// Returns the cost of each tile.
     pub fn costs(&self) -> ShardCosts {
-        let rows = if self.diagonal.is_some() { self.col + 1..self.tiles_across() } else { self.col..self.col + 1 };
+        // A stage computes either the diagonal tile or, once that is known, the tiles below it.
+        let tile_rows =
+            if self.diagonal.is_some() { self.col + 1..self.tiles_across() } else { self.col..self.col + 1 };
         let cost = |rows: Range<u64>| {
+            // The picoseconds for one column's entries on and below the diagonal.
             let column_ps = |col| (rows.end - rows.start.max(col)) * factor_entry_ps(self.a.number, self.dtype, col);
             nanoseconds(self.range(self.col).map(column_ps).map(u128::from).sum())
         };
-        rows.map(|row| cost(self.range(row))).collect()
+        tile_rows.map(|row| cost(self.range(row))).collect()
     }
 }
 
@@ -152,12 +158,17 @@ impl Tiles {
 ///
 /// # Errors
 /// If a blob cannot be read or stored.
-pub fn factor(last: &CholeskyStage, done: &[FinishedStage<'_>], blobs: &dyn Blobs) -> Result<(Digest, u64), Fault> {
+pub fn factor(
+    last_stage: &CholeskyStage,
+    done: &[FinishedStage<'_>],
+    blobs: &dyn Blobs,
+) -> Result<(Digest, u64), Fault> {
     let tiles = Tiles::of(done);
     let band = |row: u64| Band {
-        height: length(&last.range(row)),
-        tiles: (0..=row).map(|col| (tiles.get(row, col), last.range(col))).collect(),
+        height: length(&last_stage.range(row)),
+        tiles: (0..=row).map(|col| (tiles.get(row, col), last_stage.range(col))).collect(),
     };
-    let bands: Vec<Band> = (0..last.tiles_across()).map(band).collect();
-    assemble::store(last.dtype, &[last.order; 2], last.order, &bands, false, blobs)
+    let bands: Vec<Band> = (0..last_stage.tiles_across()).map(band).collect();
+    let is_symmetric = false;
+    assemble::store(last_stage.dtype, &[last_stage.order; 2], last_stage.order, &bands, is_symmetric, blobs)
 }

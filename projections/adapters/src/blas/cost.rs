@@ -11,11 +11,13 @@ const BYTE_PS: u64 = 2000;
 /// Picoseconds to set up the multiplication of one matrix of a batch.
 const MATRIX_PS: u64 = 1_000_000;
 
-/// Returns the picoseconds per entry of a product. Operands are shared out evenly, so that tiling has no effect.
+/// Returns the picoseconds per entry of a product. The cost of reading the operands is spread evenly over all entries,
+/// so that tiling has no effect.
 pub fn product_entry_ps(product: &Product) -> u64 {
     let [_, rows, cols] = product.shape();
     let for_all_terms = |ps: u64| product.inner.saturating_mul(ps);
     let read_ps = |number: Number| number.bytes() * BYTE_PS;
+    // In order: the arithmetic, reading A, B and C, writing the entry, and its share of the overhead per matrix.
     let parts = [
         for_all_terms(TERM_PS),
         for_all_terms(read_ps(product.a.number)) / cols,

@@ -28,11 +28,13 @@ impl Conditioning {
     pub fn of(factor: MatrixView, blobs: &dyn Blobs) -> Result<Conditioning, Fault> {
         let order = factor.shape()[1];
         let mut reader = factor.reader();
+        // Solve L·z = b by forward substitution. Each entry of b is the norm of its row of L, with the sign that makes
+        // z grow most. The mean square of z is then a lower bound on the condition number.
         let mut z = Vec::with_capacity(order as usize);
-        for at in 0..order {
-            let row = reader.block(0, [&(at..at + 1), &(0..at + 1)], blobs)?;
+        for row_index in 0..order {
+            let row = reader.block(0, [&(row_index..row_index + 1), &(0..row_index + 1)], blobs)?;
             let sum = dot(&z, &row, |entry| entry);
-            let diagonal = row[at as usize];
+            let diagonal = row[row_index as usize];
             z.push(-(libm::sqrt(dot(&row, &row, |entry| entry)).copysign(sum) + sum) / diagonal);
         }
         // `min` also replaces the NaN that follows an overflow.

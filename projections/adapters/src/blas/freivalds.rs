@@ -60,11 +60,13 @@ pub fn product(
     let has_skipped = each_row(product, tile, output, blobs, |matrix, index, row, is_balanced| {
         let cols = row.cols as f64;
         let magnitude = row.sum_size.max(row.expected_size);
+        // A row whose sums come close to overflowing cannot be judged.
         let is_checked = row.sum_size < CEILING && row.expected_size < CEILING.min(dtype.max_finite() / 2.0);
         let output_rounding = dtype.epsilon() * (row.found_size + 4.0 * cols * dtype.min_normal());
         if is_checked && !row.agrees(output_rounding) {
             report_wrong(matrix, index);
         }
+        // The balanced pass rescales the columns, so its magnitudes must not enter the findings.
         if is_balanced {
             return;
         }
@@ -88,7 +90,7 @@ pub enum Verdict {
     Overflow,
 }
 
-/// Checks that `A = L·Lᵀ` holds in the place of `tile`.
+/// Checks that `A = L·Lᵀ` holds for the rows and columns of `tile`, by multiplying both sides by a random vector x.
 ///
 /// # Errors
 /// If a blob cannot be read.
@@ -100,6 +102,7 @@ pub fn factor(work: &FactorTile, tile: MatrixView, blobs: &dyn Blobs) -> Result<
     // the random vector is scaled to give all columns the same weight.
     let magnitude = |col: u64| Ok(libm::sqrt(a.block(0, [&(col..col + 1); 2], blobs)?[0].abs()));
     let x = Probe::new(tile).balanced(&work.cols.clone().map(magnitude).collect::<Result<Vec<f64>, Fault>>()?);
+    // These hold Lᵀ·x, L·(Lᵀ·x) and A·x.
     let [mut right, mut sum, mut found]: [Probe; 3] = Default::default();
     sum.reset(&work.rows, FLOOR);
     for [left, above] in work.finished().chain([[tile, work.diagonal().unwrap_or(tile)]]) {
@@ -114,15 +117,15 @@ pub fn factor(work: &FactorTile, tile: MatrixView, blobs: &dyn Blobs) -> Result<
     // diagonal entry of L. `right.sizes` includes those divisors, so its sum bounds the effect.
     let underflow = dtype.min_normal() * right.sizes.iter().sum::<f64>();
     let mut verdict = Verdict::Right;
-    for at in (0..height as usize).filter(|at| found.sizes[*at] < CEILING) {
-        let size = sum.sizes[at];
+    for row_index in (0..height as usize).filter(|row_index| found.sizes[*row_index] < CEILING) {
+        let size = sum.sizes[row_index];
         let row = Row {
             cols,
-            expected: sum.values[at],
+            expected: sum.values[row_index],
             expected_size: size,
             sum_size: size,
-            found: found.values[at],
-            found_size: found.sizes[at],
+            found: found.values[row_index],
+            found_size: found.sizes[row_index],
             rounding: gamma(work.cols.end, cols) * size,
         };
         if size.is_nan() || size >= CEILING {
@@ -183,13 +186,13 @@ fn each_row(
     let mut c = product.c.map(MatrixView::reader);
     // These hold B·x, A·(B·x), C·x and target·x.
     let [mut right, mut sum, mut added, mut found]: [Probe; 4] = Default::default();
-    let cut = |range: &Range<u64>| pieces(range.clone(), SIDE_MAX);
-    let blocks = || cut(&tile.rows).flat_map(|rows| cut(&tile.cols).map(move |cols| (rows.clone(), cols)));
-    let within = |range: &Range<u64>, whole: &Range<u64>| range.start - whole.start..range.end - whole.start;
+    let split = |range: &Range<u64>| pieces(range.clone(), SIDE_MAX);
+    let blocks = || split(&tile.rows).flat_map(|rows| split(&tile.cols).map(move |cols| (rows.clone(), cols)));
+    let relative_to = |range: &Range<u64>, whole: &Range<u64>| range.start - whole.start..range.end - whole.start;
     for (matrix, (rows, cols)) in tile.matrices.clone().flat_map(|matrix| blocks().map(move |block| (matrix, block))) {
-        let at = matrix - tile.matrices.start;
-        let place = [&within(&rows, &tile.rows), &within(&cols, &tile.cols)];
-        let magnitudes = column_magnitudes(&mut target, at, place, blobs)?;
+        let target_matrix = matrix - tile.matrices.start;
+        let target_block = [&relative_to(&rows, &tile.rows), &relative_to(&cols, &tile.cols)];
+        let magnitudes = column_magnitudes(&mut target, target_matrix, target_block, blobs)?;
         let limit = IMBALANCE_MAX * smallest(&magnitudes);
         // If the columns differ widely in magnitude, a second pass scales them to equal weight. That pass skips columns
         // with a non-finite entry, which may be a legitimate overflow and cannot be scaled.
@@ -226,16 +229,16 @@ fn each_row(
                 added.add(c, matrix, [&rows, &cols], x, blobs)?;
             }
             found.reset(&rows, 0.0);
-            found.add(&mut target, at, place, x, blobs)?;
-            for (at, index) in rows.clone().enumerate() {
-                let expected_size = alpha.abs() * sum.sizes[at] + beta.abs() * added.sizes[at];
+            found.add(&mut target, target_matrix, target_block, x, blobs)?;
+            for (offset, index) in rows.clone().enumerate() {
+                let expected_size = alpha.abs() * sum.sizes[offset] + beta.abs() * added.sizes[offset];
                 let row = Row {
                     cols: length(&cols),
-                    expected: alpha * sum.values[at] + beta * added.values[at],
+                    expected: alpha * sum.values[offset] + beta * added.values[offset],
                     expected_size,
-                    sum_size: sum.sizes[at],
-                    found: found.values[at],
-                    found_size: found.sizes[at],
+                    sum_size: sum.sizes[offset],
+                    found: found.values[offset],
+                    found_size: found.sizes[offset],
                     rounding: gamma(inner, length(&cols)) * expected_size,
                 };
                 visit(matrix, index, &row, is_balanced);
@@ -301,6 +304,7 @@ impl Probe {
     /// Returns this vector, scaled down so that columns of these magnitudes weigh the same.
     fn balanced(&self, magnitudes: &[f64]) -> Probe {
         let smallest = smallest(magnitudes);
+        // A column of zeros has no finite ratio, which `min` replaces with 1.
         let values: Vec<f64> = self
             .values
             .iter()
@@ -318,7 +322,8 @@ impl Probe {
         }
     }
 
-    /// Adds the product of a block of a matrix and `x`.
+    /// Adds the product of a block of a matrix and `x` to `values`, and the same product of absolute values to `sizes`.
+    /// The columns that `x` skips count as zero.
     fn add(
         &mut self,
         reader: &mut Reader,
@@ -328,12 +333,12 @@ impl Probe {
         blobs: &dyn Blobs,
     ) -> Result<(), Fault> {
         reader.scan(matrix, block, blobs, &mut |run| {
-            let kept: Vec<f64>;
+            let masked_values: Vec<f64>;
             let run = if x.skipped.is_empty() {
                 run
             } else {
-                kept = columns(run).map(|(col, entry)| if x.skipped[col] { 0.0 } else { entry }).collect();
-                Run { values: &kept, ..run }
+                masked_values = columns(run).map(|(col, entry)| if x.skipped[col] { 0.0 } else { entry }).collect();
+                Run { values: &masked_values, ..run }
             };
             if run.is_column {
                 let factor = x.values[run.col];
@@ -354,10 +359,10 @@ impl Probe {
 /// Returns the sum of `map(row[i])·x[i]` over `row`, in a fixed order that compilers can vectorize.
 pub(super) fn dot(row: &[f64], x: &[f64], map: impl Fn(f64) -> f64) -> f64 {
     const LANES: usize = 8;
-    let (rows, row_rest) = row.as_chunks::<LANES>();
-    let (xs, x_rest) = x[..row.len()].as_chunks::<LANES>();
+    let (row_chunks, row_rest) = row.as_chunks::<LANES>();
+    let (x_chunks, x_rest) = x[..row.len()].as_chunks::<LANES>();
     let mut sums = [0.0; LANES];
-    for (row, x) in rows.iter().zip(xs) {
+    for (row, x) in row_chunks.iter().zip(x_chunks) {
         for lane in 0..LANES {
             sums[lane] += map(row[lane]) * x[lane];
         }

@@ -23,9 +23,9 @@ impl Gemm for ReferenceGemm {
         if inner == 0 || cols == 0 {
             return;
         }
-        for (a, acc) in a.chunks_exact(inner).zip(acc.chunks_exact_mut(cols)) {
-            for (factor, b) in a.iter().zip(b.chunks_exact(cols)) {
-                for (sum, entry) in acc.iter_mut().zip(b) {
+        for (a_row, acc_row) in a.chunks_exact(inner).zip(acc.chunks_exact_mut(cols)) {
+            for (factor, b_row) in a_row.iter().zip(b.chunks_exact(cols)) {
+                for (sum, entry) in acc_row.iter_mut().zip(b_row) {
                     *sum = libm::fma(*factor, *entry, *sum);
                 }
             }
@@ -42,9 +42,9 @@ pub fn transposed(matrix: &[f64], cols: usize) -> Vec<f64> {
     }
     let rows = matrix.len() / cols;
     let mut out = vec![0.0; matrix.len()];
-    for (at, band) in matrix.chunks(BAND * cols).enumerate() {
-        for (col, line) in out.chunks_exact_mut(rows).enumerate() {
-            for (entry, row) in line[at * BAND..].iter_mut().zip(band.chunks(cols)) {
+    for (band_index, band) in matrix.chunks(BAND * cols).enumerate() {
+        for (col, out_row) in out.chunks_exact_mut(rows).enumerate() {
+            for (entry, row) in out_row[band_index * BAND..].iter_mut().zip(band.chunks(cols)) {
                 *entry = row[col];
             }
         }

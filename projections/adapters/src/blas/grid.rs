@@ -46,7 +46,7 @@ impl Grid {
     /// # Errors
     /// `too_many_tiles` or `tile_too_large`.
     pub fn new(spec: &Spec, product: Product, cpus: u32) -> Result<Grid, Fault> {
-        let [count, rows, cols] = product.shape();
+        let [matrix_count, rows, cols] = product.shape();
         let entries = target_entries(&product, cpus);
         let [height, width] = spec.tile.unwrap_or_else(|| choose_tile(&product, entries));
         let height = height.min(rows);
@@ -55,8 +55,9 @@ impl Grid {
             let detail = format!("a {height}×{width} tile exceeds the limit of {TILE_ENTRIES_MAX} entries");
             return Err(Fault::new(FailureCode::TileTooLarge, detail));
         }
+        // If a tile covers a whole matrix, it may hold several matrices of a batch.
         let matrices_per_tile =
-            if (height, width) == (rows, cols) { (entries / (rows * cols)).clamp(1, count) } else { 1 };
+            if (height, width) == (rows, cols) { (entries / (rows * cols)).clamp(1, matrix_count) } else { 1 };
         let grid = Grid { product, lower_only: spec.op == Op::Syrk, tile_shape: [matrices_per_tile, height, width] };
         if grid.counts().iter().product::<u64>() > TILES_MAX {
             let detail = format!("tile size {height}×{width} exceeds the limit of {TILES_MAX} tiles");
@@ -110,18 +111,19 @@ impl Grid {
     /// Returns the payload for tile `index`.
     pub fn work(&self, index: u64) -> ProductTile {
         let mut band = 0;
-        let mut across = index;
+        let mut index_in_band = index;
         if self.lower_only {
+            // The bands (rows of tiles) of a triangle differ in length, so skip whole bands until the index fits.
             for length in self.band_lengths() {
-                let Some(rest) = across.checked_sub(length) else { break };
+                let Some(rest) = index_in_band.checked_sub(length) else { break };
                 band += 1;
-                across = rest;
+                index_in_band = rest;
             }
         } else {
             band = index / self.counts()[2];
-            across = index % self.counts()[2];
+            index_in_band = index % self.counts()[2];
         }
-        ProductTile { index, product: self.product, tile: self.tile(band, across) }
+        ProductTile { index, product: self.product, tile: self.tile(band, index_in_band) }
     }
 
     /// Returns an upper bound on an agent's memory for one tile.

@@ -137,6 +137,7 @@ impl Adapter for Blas {
         let spec: Spec = parse_checked(spec);
         let mut faults = Faults::default();
         if let Some(operands) = Operands::read(&spec, blobs, &mut faults) {
+            // Plan the first stage, as if for one CPU, only to find out whether the tiles exceed a limit.
             if let Err(fault) = Stage::next(&spec, &operands, &[], 1) {
                 let (pointer, fix) = match spec.tile {
                     Some(_) => ("/spec/tile", "omit `tile` to let the planner choose"),
@@ -160,7 +161,7 @@ impl Adapter for Blas {
         let stage = Stage::next(&spec, &operands(&spec, blobs)?, past.stages, hints.cpus)?;
         let last = match &stage {
             Stage::Product(_) => true,
-            Stage::Factor(level) => level.is_last(),
+            Stage::Factor(cholesky_stage) => cholesky_stage.is_last(),
         };
         Ok(Plan { shard_count: stage.tile_count(), body: encode(&stage), last })
     }
@@ -290,10 +291,10 @@ impl Reducer for Blas {
                 let findings = output::check(&grid, view(output), blobs)?;
                 (output, caveats::of_product(&grid.product, &operands.used(&spec), view(output), findings, blobs)?)
             }
-            Stage::Factor(level) => {
-                let output = cholesky::factor(&level, past.stages, blobs)?;
+            Stage::Factor(factor_stage) => {
+                let output = cholesky::factor(&factor_stage, past.stages, blobs)?;
                 let conditioning = Conditioning::of(view(output), blobs)?;
-                (output, caveats::of_factor(level.a, dtype, conditioning, blobs)?)
+                (output, caveats::of_factor(factor_stage.a, dtype, conditioning, blobs)?)
             }
         };
         Ok(BlasResult { op: spec.op, dtype, shape, output: output.into(), warnings }.encode())

@@ -26,6 +26,7 @@ pub fn check(grid: &Grid, output: MatrixView, blobs: &dyn Blobs) -> Result<Findi
     let mut mark = |matrix, row| is_wrong[grid.band_of(matrix, row) as usize] = true;
     let findings = freivalds::product(&grid.product, &Tile { matrices, rows, cols }, output, blobs, &mut mark)?;
 
+    // Turn each wrong band (row of tiles) into the range of its tiles' indices.
     let mut wrong_bands = Vec::new();
     let mut start = 0;
     for (length, is_wrong) in grid.band_lengths().zip(is_wrong) {

@@ -25,6 +25,7 @@ impl Payload {
         let mut blobs: Vec<Digest> = match self {
             Payload::Product(ProductTile { product, .. }) => {
                 let mut views = Vec::from_iter(&product.c);
+                // With an empty inner dimension, A and B are never read.
                 if product.inner > 0 {
                     views.extend([&product.a, &product.b]);
                 }

@@ -60,14 +60,18 @@ impl Document for BlasResult {
         report.statistic("Shape", self.summary().number);
         report.statistic("Data type", DTYPES[self.dtype as usize]);
 
-        // A vector is drawn as a single row.
+        // Read the shape from its last axis. Missing axes have length 1, so a vector is drawn as a single row.
         let mut lengths = self.shape.iter().rev().map(|length| *length as usize);
         let [columns, rows, count] = core::array::from_fn(|_| lengths.next().unwrap_or(1));
-        let down = Raster::axis(rows, columns);
-        let across = Raster::axis(columns, 1);
+        let sampled_rows = Raster::axis(rows, columns);
+        let sampled_columns = Raster::axis(columns, 1);
         let mut notes = Vec::new();
-        if (down.len(), across.len()) != (rows, columns) {
-            notes.push(format!("Subsampled from {rows} × {columns} to {} × {}", down.len(), across.len()));
+        if (sampled_rows.len(), sampled_columns.len()) != (rows, columns) {
+            notes.push(format!(
+                "Subsampled from {rows} × {columns} to {} × {}",
+                sampled_rows.len(),
+                sampled_columns.len()
+            ));
         }
         if count > Heatmaps::SLICES_MAX {
             notes.push(format!("First {} of {count} matrices", Heatmaps::SLICES_MAX));
@@ -75,7 +79,7 @@ impl Document for BlasResult {
         let label = |index| if self.op == Op::GemmBatched { format!("C[{index}]") } else { String::new() };
         let heatmaps = Heatmaps {
             array: report.file("C", "Output array", "npy", self.output),
-            raster: Raster { slice_len: rows * columns, rows: down, columns: across, bounds: None },
+            raster: Raster { slice_len: rows * columns, rows: sampled_rows, columns: sampled_columns, bounds: None },
             labels: (0..count.min(Heatmaps::SLICES_MAX)).map(label).collect(),
             is_masked: false,
             notes,

@@ -38,19 +38,20 @@ impl Operands {
         let b = b.ok()?.map(|(view, _)| view);
         let (c, c_header) = c.ok()?.unzip();
         let c = if spec.beta() == 0.0 { None } else { c };
-        let numbers: Vec<_> = [a].iter().chain(&b).chain(&c).map(|view| view.number).collect();
+        let element_types: Vec<_> = [a].iter().chain(&b).chain(&c).map(|view| view.number).collect();
         let operands = Operands {
-            dtype: spec.dtype.unwrap_or_else(|| Dtype::promoted(&numbers)),
+            dtype: spec.dtype.unwrap_or_else(|| Dtype::promoted(&element_types)),
             a: if spec.op == Op::Cholesky { a.symmetric() } else { a },
             b,
             c: if spec.op == Op::Syrk { c.map(MatrixView::symmetric) } else { c },
         };
 
         let product = operands.product(spec);
-        let [products, rows, inner] = product.a.shape();
-        let [b_products, b_rows, cols] = product.b.shape();
+        let [batch_size, rows, inner] = product.a.shape();
+        let [b_batch_size, b_rows, cols] = product.b.shape();
         if b.is_some() && b_rows != inner {
             let detail = format!("op(A) has {inner} columns, but op(B) has {b_rows} rows");
+            // Suggest a transposition if exactly one of the two would make the shapes fit.
             let fix = match (b_rows == rows, cols == inner && spec.op != Op::Gemv) {
                 (true, false) => format!("did you mean `transA={}`?", !spec.trans_a),
                 (false, true) => format!("did you mean `transB={}`?", !spec.trans_b),
@@ -58,11 +59,11 @@ impl Operands {
             };
             faults.add("/spec/B", FailureCode::ShapeMismatch, detail, &fix);
         }
-        if b_products != products {
-            let detail = format!("A has a batch size of {products}, but B has {b_products}");
+        if b_batch_size != batch_size {
+            let detail = format!("A has a batch size of {batch_size}, but B has {b_batch_size}");
             faults.add("/spec/B", FailureCode::ShapeMismatch, detail, "use the same batch size for both");
         }
-        let shape = spec.op.shape([products, rows, cols]);
+        let shape = spec.op.shape([batch_size, rows, cols]);
         if let Some(c) = c_header
             && c.shape != shape
         {

@@ -54,6 +54,8 @@ pub fn sample(work: &ProductTile, blob: Digest, tile_count: u64, blobs: &dyn Blo
     let ProductTile { product, tile, .. } = work;
     let rng = &mut CheckRng::new(&blob, work.index, 0);
     let shape @ [count, height, width] = tile.shape();
+    // The tile is sampled with a probability of `chances / ENTRIES_PER_SAMPLE`. That grows with its size, and is raised
+    // if the job would otherwise expect fewer than `SAMPLES_MIN` samples.
     let chances = (count * height * width).max(ENTRIES_PER_SAMPLE * SAMPLES_MIN / tile_count);
     if random_below(rng, ENTRIES_PER_SAMPLE) >= chances {
         return Ok(0);
@@ -65,6 +67,7 @@ pub fn sample(work: &ProductTile, blob: Digest, tile_count: u64, blobs: &dyn Blo
     });
     let found = MatrixView::tile(blob, product.dtype, shape).reader().block(matrix, [&rows, &cols], blobs)?;
 
+    // Translate the sampled block from the tile's coordinates to the product's, and recompute it.
     let matrix = tile.matrices.start + matrix;
     let rows = shift(rows, &tile.rows);
     let cols = shift(cols, &tile.cols);
@@ -77,6 +80,7 @@ pub fn sample(work: &ProductTile, blob: Digest, tile_count: u64, blobs: &dyn Blo
         let mut block = vec![0.0; found.len()];
         ReferenceGemm.f64([&rows, &terms, &cols].map(|range| length(range) as usize), &a, &b, &mut block);
         for (sum, block) in sums.iter_mut().zip(block) {
+            // The first partial sum is assigned, since adding it to zero would lose the sign of a negative zero.
             *sum = if terms.start == 0 { block } else { *sum + block };
         }
     }
@@ -98,33 +102,33 @@ pub fn factor(work: &FactorTile, blob: Digest, blobs: &dyn Blobs) -> Result<u32,
     }
     let diagonal = work.diagonal().unwrap_or(tile);
     let row_of = |view: MatrixView, row: u64| view.reader().block(0, [&(row..row + 1), &(0..view.shape()[2])], blobs);
-    let subtract = |sum: f64, (x, y): (&f64, &f64)| libm::fma(-x, *y, sum);
+    let subtract_product = |sum: f64, (x, y): (&f64, &f64)| libm::fma(-x, *y, sum);
     let rng = &mut CheckRng::new(&blob, work.index, 0);
-    let mut entries = Vec::new();
+    let mut entries_to_recompute = Vec::new();
     for _ in 0..SAMPLE_SIDE {
         let row = random_below(rng, height);
         let col = random_below(rng, if is_diagonal { row + 1 } else { width });
-        entries.push((row, col));
+        entries_to_recompute.push((row, col));
     }
     match freivalds::factor(work, tile, blobs)? {
         Verdict::Right => {}
         Verdict::Wrong => return Ok(CHECK_RESIDUAL),
-        Verdict::Overflow => entries.push(largest_entry(tile, blobs)?),
+        Verdict::Overflow => entries_to_recompute.push(largest_entry(tile, blobs)?),
     }
 
     // Recompute each chosen entry, and compare the bits.
-    for (row, col) in entries {
+    for (row, col) in entries_to_recompute {
         let place = [&shift(row..row + 1, &work.rows), &shift(col..col + 1, &work.cols)];
         let mut sum = work.a.reader().block(0, place, blobs)?[0];
         for [left, above] in work.finished() {
-            sum = row_of(left, row)?.iter().zip(&row_of(above, col)?).fold(sum, subtract);
+            sum = row_of(left, row)?.iter().zip(&row_of(above, col)?).fold(sum, subtract_product);
         }
-        let own = row_of(tile, row)?;
+        let own_row = row_of(tile, row)?;
         let above = row_of(diagonal, col)?;
-        let at = col as usize;
-        sum = own[..at].iter().zip(&above).fold(sum, subtract);
-        let expected = if is_diagonal && row == col { libm::sqrt(sum) } else { sum / above[at] };
-        if !is_rounded(own[at], expected, work.dtype) {
+        let col_index = col as usize;
+        sum = own_row[..col_index].iter().zip(&above).fold(sum, subtract_product);
+        let expected = if is_diagonal && row == col { libm::sqrt(sum) } else { sum / above[col_index] };
+        if !is_rounded(own_row[col_index], expected, work.dtype) {
             return Ok(CHECK_BITS);
         }
     }
@@ -137,12 +141,12 @@ fn largest_entry(tile: MatrixView, blobs: &dyn Blobs) -> Result<(u64, u64), Faul
     let mut largest = 0.0;
     let mut place = (0, 0);
     tile.reader().scan(0, [&(0..rows), &(0..cols)], blobs, &mut |run| {
-        for (at, entry) in run.values.iter().enumerate() {
+        for (offset, entry) in run.values.iter().enumerate() {
             // `min` turns NaN into infinity.
             let size = entry.abs().min(f64::INFINITY);
             if size > largest {
                 largest = size;
-                place = if run.is_column { (run.row + at, run.col) } else { (run.row, run.col + at) };
+                place = if run.is_column { (run.row + offset, run.col) } else { (run.row, run.col + offset) };
             }
         }
     })?;
@@ -155,6 +159,7 @@ fn is_triangular(tile: MatrixView, blobs: &dyn Blobs) -> Result<bool, Fault> {
     let all = 0..tile.shape()[1];
     let mut is_valid = true;
     tile.reader().scan(0, [&all, &all], blobs, &mut |run| {
+        // Each run is a part of one row. Skip its entries to the left of the diagonal.
         for (col, entry) in (run.col..).zip(run.values).skip(run.row.saturating_sub(run.col)) {
             is_valid &= if col == run.row { *entry > 0.0 && entry.is_finite() } else { entry.to_bits() == 0 };
         }

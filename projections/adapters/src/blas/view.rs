@@ -128,22 +128,24 @@ impl Reader {
         let passes: &[bool] = if view.is_symmetric { &[false, true] } else { &[false] };
         for &is_mirrored in passes {
             let is_column = view.is_column_major != is_mirrored;
-            let (lines, along) = if is_column { (cols, rows) } else { (rows, cols) };
-            let is_dense = (view.line_length - length(along)) * view.number.bytes() <= GAP_BYTES_MAX;
+            // A line is a row or a column, whichever is contiguous in the blob.
+            let (lines, range_in_line) = if is_column { (cols, rows) } else { (rows, cols) };
+            // If the block leaves out little of each line, reading ahead across the gaps beats a read per line.
+            let is_dense = (view.line_length - length(range_in_line)) * view.number.bytes() <= GAP_BYTES_MAX;
             for line in lines.clone() {
-                // The diagonal belongs to the first pass only.
+                // Of a symmetric matrix, only the lower triangle is read. Its diagonal belongs to the first pass only.
                 let stored = match (view.is_symmetric, view.is_column_major) {
-                    (false, _) => along.clone(),
-                    (true, false) => along.start..along.end.min(line + u64::from(!is_mirrored)),
-                    (true, true) => along.start.max(line + u64::from(is_mirrored))..along.end,
+                    (false, _) => range_in_line.clone(),
+                    (true, false) => range_in_line.start..range_in_line.end.min(line + u64::from(!is_mirrored)),
+                    (true, true) => range_in_line.start.max(line + u64::from(is_mirrored))..range_in_line.end,
                 };
-                let origin = (index * view.lines + line) * view.line_length;
+                let line_start = (index * view.lines + line) * view.line_length;
                 for run in pieces(stored.clone(), RUN_ENTRIES_MAX) {
                     let read_ahead_end =
-                        if is_dense { view.count * view.lines * view.line_length } else { origin + stored.end };
-                    let values = self.decode(origin + run.start..origin + run.end, read_ahead_end, blobs)?;
+                        if is_dense { view.count * view.lines * view.line_length } else { line_start + stored.end };
+                    let values = self.decode(line_start + run.start..line_start + run.end, read_ahead_end, blobs)?;
                     let line = (line - lines.start) as usize;
-                    let start = (run.start - along.start) as usize;
+                    let start = (run.start - range_in_line.start) as usize;
                     let (row, col) = if is_column { (start, line) } else { (line, start) };
                     visit(Run { row, col, is_column, values });
                 }
@@ -159,7 +161,7 @@ impl Reader {
         let end = offset(entries.end);
         if start < self.held.start || end > self.held.end {
             let wanted = start..offset(read_ahead_end).min(start + WINDOW_BYTES);
-            // A failed read may leave the window partly overwritten.
+            // Mark the window as empty first, because a failed read may leave it partly overwritten.
             self.held = 0..0;
             blobs.read(&self.view.blob, start, prefix(&mut self.window, length(&wanted)))?;
             self.held = wanted;
@@ -180,6 +182,7 @@ impl Reader {
             self.scan(index, block, blobs, &mut |run| entries.extend_from_slice(run.values))?;
             return Ok(if self.view.is_column_major { transposed(&entries, height) } else { entries });
         }
+        // A symmetric matrix is scanned as a mix of rows and columns, so each run has to be put in its place.
         entries.resize(height * width, 0.0);
         self.scan(index, block, blobs, &mut |run| {
             let places = entries[run.row * width + run.col..].iter_mut().step_by(if run.is_column { width } else { 1 });

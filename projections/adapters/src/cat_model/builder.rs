@@ -122,7 +122,8 @@ impl Builder {
     /// # Errors
     /// Fails with `duplicate_track`, or like [`Builder::resume`].
     pub fn start(&mut self, line: u64, id: &str) -> Result<(), Fault> {
-        if self.resume(line, id)? {
+        let is_new = self.resume(line, id)?;
+        if is_new {
             return Ok(());
         }
         let shown = crate::faults::excerpt(id);
@@ -163,8 +164,9 @@ impl Builder {
             let what = format!("truncated to {ID_BYTES} bytes in the event loss table");
             self.warnings.count(FailureCode::LongId, ("storm ID", &what), format_args!("on line {line}"));
         }
-        let kept = id.char_indices().take_while(|(at, c)| at + c.len_utf8() <= ID_BYTES);
-        self.labels.extend(kept.map(|(_, c)| if c.is_control() { ' ' } else { c }).chain(['\n']));
+        let truncated_id = id.char_indices().take_while(|(offset, c)| offset + c.len_utf8() <= ID_BYTES);
+        // `labels` has one line per track, so control characters become spaces.
+        self.labels.extend(truncated_id.map(|(_, c)| if c.is_control() { ' ' } else { c }).chain(['\n']));
         self.current = (self.storms.len(), String::new());
         self.storms.push(Storm { line, seconds: None });
         Ok(())
@@ -189,6 +191,7 @@ impl Builder {
         let seconds = match (time, storm.seconds) {
             (Time::At(seconds), _) => seconds,
             (Time::Step(_), None) => 0,
+            // The step is rounded to whole seconds, and must not round to zero.
             (Time::Step(hours), Some(before)) if hours * 3600.0 >= 0.5 => before + (hours * 3600.0 + 0.5) as i64,
             (Time::Step(_), Some(_)) => {
                 let detail = "each track point must be at least one second after the previous one";
@@ -272,6 +275,7 @@ fn track(line: u64, records: &[Record], wind: Wind, warnings: &mut Warnings) -> 
     }
     Ok(Track {
         line,
+        // Encoding and decoding rounds each node to the precision in which it is stored.
         nodes: parsed.iter().map(|parsed| Node::decode(&parsed.node.encode())).collect(),
         is_usable: true,
     })

@@ -25,6 +25,8 @@ impl Exceedance {
         let mut events = Vec::with_capacity(pairs.size_hint().0);
         events.extend(pairs.filter(|(loss, _)| *loss > 0.0));
         events.sort_unstable_by(|a, b| descending(a.0, b.0).then(descending(a.1, b.1)));
+        // Save the running total of the rates at every multiple of `PREFIX_STRIDE`, including one at the very end, so
+        // that any other total takes only a few additions.
         let mut prefix_sums = Vec::new();
         let mut sum = Sum::default();
         for (i, (_, rate)) in events.iter().enumerate() {
@@ -87,25 +89,29 @@ pub struct Annual {
 }
 
 impl Annual {
-    /// Takes the annual losses in simulation order.
+    /// Takes the annual losses in simulation order. They are also split into equal batches, from whose spread standard
+    /// errors are estimated.
     pub fn new(years: Vec<f64>) -> Annual {
-        let length = years.len() / BATCHES;
-        let sort = |mut years: Vec<f64>| {
+        let years_per_batch = years.len() / BATCHES;
+        let largest_first = |mut years: Vec<f64>| {
             years.sort_unstable_by(|a, b| descending(*a, *b));
             years
         };
-        let batches = (0..BATCHES).map(|i| sort(years[i * length..(i + 1) * length].to_vec())).collect();
-        Annual { sorted: sort(years), batches }
+        let batches = (0..BATCHES)
+            .map(|i| largest_first(years[i * years_per_batch..(i + 1) * years_per_batch].to_vec()))
+            .collect();
+        Annual { sorted: largest_first(years), batches }
     }
 
-    /// Returns the AEP loss for a return period and the bounds of its 95% confidence interval.
+    /// Returns the aggregate annual (AEP) loss for a return period, and the bounds of its 95% confidence interval.
     ///
     /// The interval is distribution-free, based on order statistics. With too few years, its upper bound is infinite.
     pub fn loss(&self, period: f64) -> (f64, f64, f64) {
         let value = quantile(&self.sorted, period);
         let count = self.sorted.len();
         let (least, most) = binomial_range(count, 1.0 / period);
-        // With 95% confidence, between `least` and `most` years exceed the true quantile.
+        // With 95% confidence, between `least` and `most` years exceed the true quantile. The years are sorted with the
+        // largest loss first, so the smaller count gives the upper bound.
         let high = least.checked_sub(1).map_or(f64::INFINITY, |rank| self.sorted[rank]);
         let low = self.sorted.get(most).copied().unwrap_or(0.0);
         (value, low, high)
@@ -116,8 +122,8 @@ impl Annual {
     /// The standard error is NaN if a batch has fewer than `period` years.
     pub fn tail(&self, period: f64) -> (f64, f64) {
         let value = tail_mean(&self.sorted, period);
-        let length = self.batches.first().map_or(0, Vec::len);
-        if (length as f64) < period {
+        let years_per_batch = self.batches.first().map_or(0, Vec::len);
+        if (years_per_batch as f64) < period {
             return (value, f64::NAN);
         }
         let means: Vec<f64> = self.batches.iter().map(|batch| tail_mean(batch, period)).collect();
@@ -157,24 +163,24 @@ pub fn binomial_range(n: usize, p: f64) -> (usize, usize) {
     let mode = (libm::floor((n as f64 + 1.0) * p) as usize).min(n);
     let odds = p / (1.0 - p);
     // Work outward from the mode until the terms are negligible.
-    let mut down = alloc::vec![1.0];
-    let mut up = Vec::new();
+    let mut terms_from_mode_down = alloc::vec![1.0];
+    let mut terms_above_mode = Vec::new();
     let mut term = 1.0;
     let mut k = mode;
     while k > 0 && term > 1e-30 {
         term *= k as f64 / ((n - k + 1) as f64 * odds);
         k -= 1;
-        down.push(term);
+        terms_from_mode_down.push(term);
     }
     term = 1.0;
     k = mode;
     while k < n && term > 1e-30 {
         term *= (n - k) as f64 * odds / (k as f64 + 1.0);
         k += 1;
-        up.push(term);
+        terms_above_mode.push(term);
     }
-    let first = mode + 1 - down.len();
-    let terms: Vec<f64> = down.into_iter().rev().chain(up).collect();
+    let lowest_k = mode + 1 - terms_from_mode_down.len();
+    let terms: Vec<f64> = terms_from_mode_down.into_iter().rev().chain(terms_above_mode).collect();
     let term_sum: f64 = terms.iter().sum();
     let quantile_at = |fraction: f64| {
         let mut sum = 0.0;
@@ -182,7 +188,7 @@ pub fn binomial_range(n: usize, p: f64) -> (usize, usize) {
             sum += term;
             sum >= fraction * term_sum
         });
-        first + position.unwrap_or(terms.len() - 1)
+        lowest_k + position.unwrap_or(terms.len() - 1)
     };
     (quantile_at(0.025), quantile_at(0.975))
 }

@@ -42,6 +42,7 @@ impl Decoder {
         let encoding = match self.encoding {
             Some(encoding) => encoding,
             None => {
+                // This is the first chunk, so look for the signature of a binary format or a byte order mark.
                 if let Some((_, what)) = BINARY_FORMATS.iter().find(|(start, _)| chunk.starts_with(start)) {
                     return Err(fault(1, FailureCode::NotText, &format!("expected CSV, found {what}")));
                 }
@@ -61,6 +62,7 @@ impl Decoder {
             Encoding::Utf16(decode_unit) => {
                 let units = chunk.as_chunks().0.iter().map(|pair| decode_unit(*pair));
                 let mut units: Vec<u16> = self.half.take().into_iter().chain(units).collect();
+                // If the chunk ends with the first half of a surrogate pair, keep that for the next chunk.
                 self.half = units.pop_if(|last| (0xd800..0xdc00).contains(last));
                 Cow::Owned(String::from_utf16_lossy(&units).into_bytes())
             }
@@ -72,6 +74,7 @@ impl Decoder {
         for byte in bytes.iter() {
             match byte {
                 b'\r' => text.push(b'\n'),
+                // The CR of this CRLF has already been written as LF.
                 b'\n' if self.after_cr => {}
                 other => text.push(*other),
             }

@@ -40,14 +40,14 @@ pub fn document(
     let cells = stage.shards.cells;
     memory::reserve_document(given_spec, cells, parsed, blobs)?;
     let spec = &given_spec.with_span(parsed.span());
-    let empty = || Perspective {
+    let empty_perspective = || Perspective {
         events: Vec::with_capacity(cells as usize),
         years: Vec::with_capacity(spec.years_simulated.unwrap_or(0) as usize),
     };
     // One perspective for gross losses, and one for ground-up losses if the exposure has policy terms.
-    let mut perspectives = Vec::from([empty()]);
+    let mut perspectives = Vec::from([empty_perspective()]);
     if parsed.exposure.steps > 0 {
-        perspectives.push(empty());
+        perspectives.push(empty_perspective());
     }
 
     // The events' losses are collected while the event loss table is being written.
@@ -61,8 +61,8 @@ pub fn document(
         let [first, last] = [0, piece.len() - 1].map(|at| Row::decode(&piece[at]).track);
         let ids = elt::storm_ids(blobs, &parsed.tracks, first..last + 1)?;
         for row in piece.iter().map(Row::decode) {
-            for (of, loss) in perspectives.iter_mut().zip([row.loss, row.ground_up]) {
-                of.events.push(loss);
+            for (perspective, loss) in perspectives.iter_mut().zip([row.loss, row.ground_up]) {
+                perspective.events.push(loss);
             }
             wind_max = wind_max.max(row.max_wind);
             row.csv(spec.cell_rate(row.track as usize), &ids[(row.track - first) as usize], &mut text);
@@ -72,8 +72,8 @@ pub fn document(
     let elt = blobs.put(&mut core::iter::once(Ok(elt::HEADER.into())).chain(lines))?.into();
     for piece in records::<YEAR_BYTES>(&years.map(ShardResults::of).unwrap_or_default(), blobs) {
         for year in piece? {
-            for (of, loss) in perspectives.iter_mut().zip(floats::<2>(&year)) {
-                of.years.push(loss);
+            for (perspective, loss) in perspectives.iter_mut().zip(floats::<2>(&year)) {
+                perspective.years.push(loss);
             }
         }
     }
@@ -92,11 +92,12 @@ pub fn document(
     Ok(CatModelResult { cells, total_value, years: spec.years, elt, gross, ground_up, warnings }.encode())
 }
 
-/// Returns the statistics of a perspective, and the rate of its largest event if any has a loss.
+/// Returns the statistics of either the gross or the ground-up losses, and the rate of the largest event if any has a
+/// loss.
 fn losses(spec: &Spec, Perspective { events, years }: Perspective) -> (Losses, Option<f64>) {
     let rate = |cell: usize| spec.cell_rate((cell as u64 / spec.cells_per_track()) as usize);
-    let pairs = events.iter().enumerate().map(|(cell, loss)| (*loss, rate(cell)));
-    let curve = Exceedance::new(pairs.clone());
+    let losses_and_rates = events.iter().enumerate().map(|(cell, loss)| (*loss, rate(cell)));
+    let curve = Exceedance::new(losses_and_rates.clone());
     let periods = || spec.return_periods.iter().copied();
     let points = |loss: fn(&Exceedance, f64) -> f64| {
         periods().map(|return_period| Loss { return_period, loss: Float(loss(&curve, return_period)) }).collect()
@@ -113,7 +114,7 @@ fn losses(spec: &Spec, Perspective { events, years }: Perspective) -> (Losses, O
         }
     }
     let losses = Losses {
-        aal: Float(total_of_products(pairs)),
+        aal: Float(total_of_products(losses_and_rates)),
         aal_stderr: Float(standard_error(spec, &events)),
         oep: points(Exceedance::occurrence),
         frequency: points(Exceedance::frequency),
@@ -123,8 +124,8 @@ fn losses(spec: &Spec, Perspective { events, years }: Perspective) -> (Losses, O
     (losses, curve.rate_of_largest())
 }
 
-/// Standard error of the AAL, `√Σ λ² s² / n`, treating the cells of a track as random draws. NaN with one cell per
-/// track.
+/// Returns the standard error of the average annual loss, `√Σ λ² s² / n`. Each track has the annual rate λ, and its n
+/// cells count as random draws with variance s². The result is NaN if n is 1.
 fn standard_error(spec: &Spec, losses: &[f64]) -> f64 {
     let n = spec.cells_per_track() as usize;
     if n < 2 {

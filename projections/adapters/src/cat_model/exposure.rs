@@ -116,6 +116,7 @@ impl Exposure {
             total_value: 0.0,
             warnings: Warnings::default(),
         };
+        // The first row is the header, from which the reader for the other rows is built.
         let mut reader: Option<Reader> = None;
         let is_whole = each_row(blobs, digest, bytes_max, &mut |row| match &mut reader {
             Some(reader) => reader.row(row, &mut exposure),
@@ -123,8 +124,9 @@ impl Exposure {
         })?;
         exposure.merge_rows();
         if is_whole && exposure.locations.is_empty() {
-            let none = Fault::new(FailureCode::NoPoints, "the exposure file has no data rows");
-            return Err(exposure.warnings.faults().next().unwrap_or(none));
+            let no_rows = Fault::new(FailureCode::NoPoints, "the exposure file has no data rows");
+            // If rows were skipped, the first warning explains better why there are no locations.
+            return Err(exposure.warnings.faults().next().unwrap_or(no_rows));
         }
         if let Some(reader) = reader {
             reader.report_ignored(&mut exposure.warnings);
@@ -137,17 +139,21 @@ impl Exposure {
         Ok(exposure)
     }
 
-    /// OED has a row for each peril with its own terms. Keeps a location's row for wind, if it is covered.
+    /// Merges the rows of each location, and drops the locations that are not covered against wind. An Open Exposure
+    /// Data (OED) file has a row for each peril with its own terms, and the row for wind is the one to keep.
     fn merge_rows(&mut self) {
-        let site = |l: &Location| (l.key, l.point.lat.to_bits(), l.point.lon.to_bits());
-        self.locations
-            .sort_unstable_by_key(|l| (site(l), l.scope, l.point.value.to_bits(), l.point.steps == 0, l.line));
-        let mut skipped = Vec::new();
+        let site = |row: &Location| (row.key, row.point.lat.to_bits(), row.point.lon.to_bits());
+        // Make each location's rows adjacent, with those for wind first, because `dedup_by` keeps the first.
+        self.locations.sort_unstable_by_key(|row| {
+            (site(row), row.scope, row.point.value.to_bits(), row.point.steps == 0, row.line)
+        });
+        let mut skipped_lines = Vec::new();
         self.locations.dedup_by(|later, kept| {
             let is_for_wind = later.scope == Scope::Terms;
+            // A further row for wind is kept if it has a different value.
             let is_repeat = site(later) == site(kept) && (!is_for_wind || later.point.value == kept.point.value);
             if is_repeat && is_for_wind {
-                skipped.push(later.line);
+                skipped_lines.push(later.line);
             }
             is_repeat
         });
@@ -158,13 +164,13 @@ impl Exposure {
             }
         };
         warn(
-            &mut skipped,
+            &mut skipped_lines,
             FailureCode::DuplicateLocation,
             ("exposure row", "skipped for repeating a location and peril"),
         );
-        skipped.extend(self.locations.extract_if(.., |l| l.scope == Scope::Uncovered).map(|l| l.line));
+        skipped_lines.extend(self.locations.extract_if(.., |row| row.scope == Scope::Uncovered).map(|row| row.line));
         let what = ("location", "skipped because `LocPerilsCovered` excludes tropical cyclone wind");
-        warn(&mut skipped, FailureCode::OtherPeril, what);
+        warn(&mut skipped_lines, FailureCode::OtherPeril, what);
     }
 
     /// Returns the number of steps of policy terms across all locations.
@@ -193,6 +199,7 @@ fn arrange(locations: &mut [Location]) {
     let latitude: fn(&Location) -> f64 = |location| location.point.lat;
     let longitude: fn(&Location) -> f64 = |location| location.point.lon;
     let axis = if extent(longitude) > extent(latitude) { longitude } else { latitude };
+    // Split along the longer axis, after a whole number of leaves.
     let middle = split(locations.len().div_ceil(LEAF_POINTS)) * LEAF_POINTS;
     locations.select_nth_unstable_by(middle, |a, b| axis(a).total_cmp(&axis(b)).then(a.line.cmp(&b.line)));
     let (first, second) = locations.split_at_mut(middle);
@@ -224,8 +231,9 @@ impl Reader {
         let lat = header.require(&["lat", "latitude"])?;
         let lon = header.require(&["lon", "longitude", "long", "lng"])?;
         let terms = terms::Columns::new(&header)?;
+        // These columns identify a location, provided that the file has location numbers.
         let key = match header.find(&["locnumber"])? {
-            Some(at) => [Some(at), header.find(&["accnumber"])?, header.find(&["portnumber"])?],
+            Some(column) => [Some(column), header.find(&["accnumber"])?, header.find(&["portnumber"])?],
             None => [None; 3],
         };
         let perils = [header.find(&["locperilscovered"])?, header.find(&["locperil"])?];
@@ -233,8 +241,10 @@ impl Reader {
         let used: Vec<usize> =
             terms.used().chain([lat, lon]).chain(perils.into_iter().flatten()).chain(currency).collect();
         let is_label = |name: &str| name.is_empty() || LABELS.iter().any(|label| name.ends_with(label));
-        let ignored = header.names().iter().enumerate().filter(|(at, name)| !used.contains(at) && !is_label(name));
-        let ignored = ignored.map(|(at, _)| (at, false)).collect();
+        let ignored =
+            header.names().iter().enumerate().filter(|(column, name)| !used.contains(column) && !is_label(name));
+        // The flag is set once a row has a value in the column.
+        let ignored = ignored.map(|(column, _)| (column, false)).collect();
         let key = key.into_iter().flatten().collect();
         let first_currency = String::new();
         let steps = Vec::new();
@@ -272,6 +282,7 @@ impl Reader {
                 warn(FailureCode::MixedCurrencies, what);
             }
         }
+        // Note which ignored columns deserve a warning. Blanks, zeros and the terms for other perils do not.
         for (column, has_value) in self.ignored.iter_mut().filter(|(_, has_value)| !has_value) {
             let text = row.field(*column);
             *has_value = !is_missing(text)

@@ -30,8 +30,9 @@ pub fn wind_from_pressure(pcen: f64, penv: f64) -> f64 {
 
 /// Returns the default environmental pressure in hPa for the ocean basin at this position.
 pub fn default_penv(lat: f64, lon: f64) -> f64 {
-    let east = if lon < 0.0 { lon + 360.0 } else { lon };
-    match (lat >= 0.0, east) {
+    let degrees_east = if lon < 0.0 { lon + 360.0 } else { lon };
+    let is_northern = lat >= 0.0;
+    match (is_northern, degrees_east) {
         // The Indian Ocean and the western North Pacific.
         (true, 30.0..180.0) | (false, 10.0..135.0) => 1005.0,
         // The South Pacific.
@@ -49,34 +50,35 @@ pub fn fill(parsed: &mut Vec<ParsedNode>, wind: Wind, warnings: &mut Warnings) {
     };
 
     // A position needs both of its coordinates.
-    for ParsedNode { node, .. } in parsed.iter_mut().filter(|s| s.node.lat.is_nan() || s.node.lon.is_nan()) {
+    for ParsedNode { node, .. } in parsed.iter_mut().filter(|point| point.node.lat.is_nan() || point.node.lon.is_nan())
+    {
         node.lat = f64::NAN;
         node.lon = f64::NAN;
     }
     interpolate(parsed, |n| &mut n.lon, wrapped);
-    let filled = interpolate(parsed, |n| &mut n.lat, same);
-    warn(FailureCode::MissingPosition, ("missing position", "interpolated"), &filled);
-    for s in parsed.iter_mut() {
-        s.node.lon = wrapped(s.node.lon);
+    let filled_lines = interpolate(parsed, |n| &mut n.lat, same);
+    warn(FailureCode::MissingPosition, ("missing position", "interpolated"), &filled_lines);
+    for point in parsed.iter_mut() {
+        point.node.lon = wrapped(point.node.lon);
     }
-    let removed = remove_nodes(parsed, |n| n.lat.is_nan());
+    let removed_lines = remove_nodes(parsed, |n| n.lat.is_nan());
     warn(
         FailureCode::MissingPosition,
         ("leading or trailing track point", "skipped because the position is missing"),
-        &removed,
+        &removed_lines,
     );
 
     // Pressure and wind are interpolated where possible, and otherwise estimated from each other.
-    let filled = interpolate(parsed, |n| &mut n.pcen, same);
-    warn(FailureCode::MissingPressure, ("missing central pressure", "interpolated"), &filled);
-    for ParsedNode { node, .. } in parsed.iter_mut().filter(|s| s.node.penv.is_nan()) {
+    let filled_lines = interpolate(parsed, |n| &mut n.pcen, same);
+    warn(FailureCode::MissingPressure, ("missing central pressure", "interpolated"), &filled_lines);
+    for ParsedNode { node, .. } in parsed.iter_mut().filter(|point| point.node.penv.is_nan()) {
         node.penv = default_penv(node.lat, node.lon);
     }
     let needs_vmax = wind.needs_vmax();
-    if needs_vmax || parsed.iter().any(|s| s.node.pcen.is_nan()) {
-        let filled = interpolate(parsed, |n| &mut n.vmax_kn, same);
+    if needs_vmax || parsed.iter().any(|point| point.node.pcen.is_nan()) {
+        let filled_lines = interpolate(parsed, |n| &mut n.vmax_kn, same);
         if needs_vmax {
-            warn(FailureCode::MissingWind, ("missing maximum wind speed", "interpolated"), &filled);
+            warn(FailureCode::MissingWind, ("missing maximum wind speed", "interpolated"), &filled_lines);
         }
     }
     for ParsedNode { line, node, .. } in parsed.iter_mut() {
@@ -89,14 +91,15 @@ pub fn fill(parsed: &mut Vec<ParsedNode>, wind: Wind, warnings: &mut Warnings) {
         }
     }
 
-    if parsed.iter().all(|s| s.node.pcen.is_nan()) {
+    // A track without any intensity is emptied silently, since the caller warns once about the whole storm.
+    if parsed.iter().all(|point| point.node.pcen.is_nan()) {
         parsed.clear();
     }
-    let removed = remove_nodes(parsed, |n| n.pcen.is_nan());
+    let removed_lines = remove_nodes(parsed, |n| n.pcen.is_nan());
     warn(
         FailureCode::MissingPressure,
         ("track point", "skipped because both pressure and wind speed are missing"),
-        &removed,
+        &removed_lines,
     );
 }
 
@@ -111,16 +114,17 @@ fn interpolate(
     wrap_difference: fn(f64) -> f64,
 ) -> Vec<u64> {
     let mut filled = Vec::new();
-    let mut before: Option<usize> = None;
+    let mut previous_known: Option<usize> = None;
     for next in 0..parsed.len() {
         let to = *field(&mut parsed[next].node);
         if to.is_nan() {
             continue;
         }
-        if let Some(before) = before {
-            let from = *field(&mut parsed[before].node);
-            let gap = &mut parsed[before + 1..=next];
-            let gap_hours: f64 = gap.iter().map(|s| s.node.dt_h).sum();
+        if let Some(previous_known) = previous_known {
+            let from = *field(&mut parsed[previous_known].node);
+            // The gap includes the known node at its end, because each node holds the time since the one before it.
+            let gap = &mut parsed[previous_known + 1..=next];
+            let gap_hours: f64 = gap.iter().map(|point| point.node.dt_h).sum();
             let mut elapsed_hours = 0.0;
             let missing_count = gap.len() - 1;
             for ParsedNode { line, node, .. } in &mut gap[..missing_count] {
@@ -129,7 +133,7 @@ fn interpolate(
                 filled.push(*line);
             }
         }
-        before = Some(next);
+        previous_known = Some(next);
     }
     filled
 }

@@ -48,10 +48,10 @@ impl Header {
     pub fn renamed<'a>(mut self, pairs: impl Iterator<Item = (&'a str, &'a str)>) -> Result<Header, Fault> {
         let original = self.clone();
         for (new, old) in pairs {
-            let at = original.find(&[&normalized(old)])?.ok_or_else(|| original.missing(&[&excerpt(old)]))?;
+            let column = original.find(&[&normalized(old)])?.ok_or_else(|| original.missing(&[&excerpt(old)]))?;
             self.names.iter_mut().filter(|name| *name == new).for_each(String::clear);
-            self.names[at] = new.into();
-            self.renamed.push(at);
+            self.names[column] = new.into();
+            self.renamed.push(column);
         }
         Ok(self)
     }
@@ -119,13 +119,16 @@ impl Header {
     /// # Errors
     /// Fails with `duplicate_column` if that name appears twice. Duplicates among unused columns are fine.
     pub fn find(&self, names: &[&str]) -> Result<Option<usize>, Fault> {
-        let renamed = self.renamed.iter().copied().find(|at| names.contains(&&*self.names[*at]));
+        let renamed = self.renamed.iter().copied().find(|index| names.contains(&&*self.names[*index]));
         let found =
             renamed.or_else(|| names.iter().find_map(|name| self.names.iter().position(|column| column == name)));
-        if let Some(at) = found
-            && self.names[at + 1..].contains(&self.names[at])
+        if let Some(index) = found
+            && self.names[index + 1..].contains(&self.names[index])
         {
-            return Err(Fault::new(FailureCode::DuplicateColumn, format!("duplicate column {}", self.listed(&[at]))));
+            return Err(Fault::new(
+                FailureCode::DuplicateColumn,
+                format!("duplicate column {}", self.listed(&[index])),
+            ));
         }
         Ok(found)
     }

@@ -28,6 +28,7 @@ pub struct Reader {
 
 impl FormatReader for Reader {
     fn row(&mut self, row: &Row<'_>, builder: &mut Builder) -> Result<(), Fault> {
+        // A storm's header starts with a letter, and declares how many rows follow. Those start with a date.
         if row.field(0).starts_with(|c: char| c.is_ascii_alphabetic()) {
             self.end(builder)?;
             let Ok(count) = row.field(2).parse::<u64>() else {
@@ -39,6 +40,7 @@ impl FormatReader for Reader {
             self.found = 0;
             return builder.start(row.line, row.field(0));
         }
+        // `header` is the line number of the latest storm header, or 0 before the first.
         if self.header == 0 {
             let detail = "the file must start with a storm header such as `AL041992, ANDREW, 66,`";
             return Err(fault(row.line, FailureCode::BadHeader, detail));
@@ -81,6 +83,7 @@ fn degrees(row: &Row<'_>, name: &str, column: usize, plus: char, minus: char, ma
         (Some(magnitude), _) => (magnitude, 1.0),
         (_, Some(magnitude)) => (magnitude, -1.0),
         _ => {
+            // If the text is not even a number, report that instead of the missing letter.
             row.number(name, text)?;
             return Err(fault(row.line, FailureCode::BadNumber, &format!("`{name}` must end with {plus} or {minus}")));
         }

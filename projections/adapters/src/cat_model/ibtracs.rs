@@ -97,14 +97,14 @@ impl Clock {
     fn find(header: &Header) -> Result<(usize, Clock), Fault> {
         const DATES: [&str; 5] = ["iso_time", "isotime", "time", "datetime", "date"];
         let names = [&DATES[..], &STEP_NUMBERS.map(|(name, _)| name), &["dt_h", "tint", "time_step"]].concat();
-        let at = header.find(&names)?.ok_or_else(|| header.missing(&["time", "dt_h", "step_3h"]))?;
-        let name = header.names()[at].as_str();
+        let column = header.find(&names)?.ok_or_else(|| header.missing(&["time", "dt_h", "step_3h"]))?;
+        let name = header.names()[column].as_str();
         let clock = match STEP_NUMBERS.iter().find(|(step, _)| *step == name) {
             Some((_, hours)) => Clock::StepNumber(*hours),
             None if DATES.contains(&name) => Clock::Date,
             None => Clock::Hours,
         };
-        Ok((at, clock))
+        Ok((column, clock))
     }
 }
 
@@ -162,6 +162,7 @@ impl Columns {
                 .warnings
                 .add(FailureCode::UnknownUnit, format!("`time_step` was read as hours since the previous row; {fix}"));
         }
+        // The file needs at least one of the first two quantities: the wind or the central pressure.
         if columns.quantities[..2].iter().all(Vec::is_empty) {
             return Err(columns.header.missing(&["pcen", "usa_pres", "wmo_pres", "usa_wind", "wmo_wind"]));
         }
@@ -174,15 +175,16 @@ impl Columns {
         }
         let is_radius = |name: &str| ["rmw", "rmax", "radius"].iter().any(|word| name.contains(word));
         let has_rmax = !columns.quantities[3].is_empty();
-        let radius = if has_rmax { None } else { columns.header.names().iter().position(|name| is_radius(name)) };
-        if let Some(at) = radius {
+        let unread_radius =
+            if has_rmax { None } else { columns.header.names().iter().position(|name| is_radius(name)) };
+        if let Some(at) = unread_radius {
             let name = columns.header.listed(&[at]);
             let fix = "if it is the radius of maximum wind, name it `rmax_km` or `rmax_nm`";
             builder.warnings.add(FailureCode::IgnoredColumn, format!("ignored track column {name}; {fix}"));
         }
         let Columns { id, basin, season, agency, track_type, .. } = columns;
         let mut known_columns = Vec::from([time, lat, lon]);
-        known_columns.extend([id, basin, season, agency, track_type, rate, radius].into_iter().flatten());
+        known_columns.extend([id, basin, season, agency, track_type, rate, unread_radius].into_iter().flatten());
         known_columns.extend(columns.quantities.iter().flatten().map(|column| column.at));
         columns
             .header
@@ -190,7 +192,8 @@ impl Columns {
         Ok(columns)
     }
 
-    /// Returns the first non-missing value of a quantity, and its column.
+    /// Returns the first non-missing value in the columns that may hold a quantity, and its column. `quantity` is 0 for
+    /// the wind, 1 and 2 for the central and environmental pressure, and 3 for the radius.
     fn first(&self, quantity: usize, row: &Row<'_>) -> Result<Option<(f64, &Column)>, Fault> {
         // IBTrACS uses 0 for missing values.
         for column in self.quantities[quantity].iter().filter(|column| !matches!(row.field(column.at), "0" | "0.0")) {
@@ -206,8 +209,9 @@ impl Columns {
     /// Source: K. R. Knapp and M. C. Kruk, "Quantifying interagency differences in tropical cyclone best-track wind
     /// speed estimates", MWR 138 (2010) 1459, table 1.
     fn one_minute(&self, row: &Row<'_>, (knots, column): (f64, &Column), position: Option<(f64, f64)>) -> f64 {
-        let named = self.agency.map(|at| plain(row.field(at))).filter(|agency| !is_missing(agency));
-        let agency = match (column.base.strip_suffix("_wind"), named, position) {
+        let named_agency = self.agency.map(|at| plain(row.field(at))).filter(|agency| !is_missing(agency));
+        let agency = match (column.base.strip_suffix("_wind"), named_agency, position) {
+            // A column that states its averaging period needs no agency's factor. An empty name selects none.
             _ if column.averaging.is_some() => "",
             (Some("wmo"), Some(agency), _) => agency,
             // If the row names no agency, infer the agency's convention from the position. The South Atlantic (70°W to
@@ -259,6 +263,7 @@ impl Reader {
 
     /// Selects the track that a row belongs to, and returns whether it is new.
     fn select_track(&mut self, row: &Row<'_>, time: Time, builder: &mut Builder) -> Result<bool, Fault> {
+        // The hours since the previous row: `None` in the first row, and NaN if the times are relative.
         let step_h = self.previous.replace(time).map(|previous| match (previous, time) {
             (Time::At(before), Time::At(now)) => (now - before) as f64 / 3600.0,
             _ => f64::NAN,
@@ -275,6 +280,8 @@ impl Reader {
             (Some(id), _) if is_numbered => builder.start(row.line, id).map(|()| true),
             // An ID that was seen before continues its track, because a file that is sorted by time interleaves storms.
             (Some(id), _) => builder.resume(row.line, id),
+            // Without an ID column, the whole file is one track. An implausible step suggests that it has several
+            // storms, and gives an error or a warning.
             (None, None) => builder.start_labelled(row.line, "").map(|()| true),
             (None, Some(hours)) if hours.abs() > STEP_H_MAX => Err(self.columns.header.missing(&["track", "sid"])),
             (None, Some(hours)) if hours > 0.0 && hours <= 24.0 => Ok(false),
@@ -296,7 +303,7 @@ impl FormatReader for Reader {
     fn row(&mut self, row: &Row<'_>, builder: &mut Builder) -> Result<(), Fault> {
         let columns = &mut self.columns;
         columns.header.fits(row)?;
-        // The row of units has `degrees_north` or `deg_north` here.
+        // A row that gives the columns' units is recognized by `degrees_north` or `deg_north` as its latitude.
         if row.field(columns.lat).starts_with("deg") {
             return columns.quantities.iter_mut().flatten().try_for_each(|column| column.read_unit(row));
         }
@@ -311,7 +318,7 @@ impl FormatReader for Reader {
         // Longitudes may be unwrapped across the antimeridian in either direction.
         let lat = row.optional("lat", columns.lat, -90.0, 90.0)?;
         let lon = row.optional("lon", columns.lon, -360.0, 540.0)?;
-        let step = |max| {
+        let read_step_up_to = |max| {
             let step = row.optional(columns.header.given(columns.time), columns.time, 0.0, max)?;
             step.ok_or_else(|| fault(row.line, FailureCode::BadTime, "the time step is missing"))
         };
@@ -326,8 +333,8 @@ impl FormatReader for Reader {
                 let detail = || format!("invalid time `{}`; {forms}", crate::faults::excerpt(text));
                 Time::At(iso(text).ok_or_else(|| fault(row.line, FailureCode::BadTime, &detail()))?)
             }
-            Clock::Hours => Time::Step(step(STEP_H_MAX)?),
-            Clock::StepNumber(hours) => Time::At(libm::round(step(1e9)? * hours * 3600.0) as i64),
+            Clock::Hours => Time::Step(read_step_up_to(STEP_H_MAX)?),
+            Clock::StepNumber(hours) => Time::At(libm::round(read_step_up_to(1e9)? * hours * 3600.0) as i64),
         };
         let is_new = self.select_track(row, time, builder)?;
         let columns = &self.columns;

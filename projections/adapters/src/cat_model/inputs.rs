@@ -39,10 +39,11 @@ type Pieces<'a> = &'a mut dyn Iterator<Item = Result<Vec<u8>, Fault>>;
 /// # Errors
 /// Fails with [`FailureCode::InvalidInput`] and the first problem in a file, or with an error of `blobs`.
 pub fn parse(files: &Files, blobs: &dyn Blobs) -> Result<Parsed, Fault> {
-    // Failures of the store say nothing about the files, so they keep their own code.
+    // `read` blames every error on a file. A failure of the blob store is therefore recorded on the side, and returned
+    // with its own code instead.
     let failure = core::cell::RefCell::new(None);
-    let watched = Watched { blobs, failure: &failure };
-    read(files, &watched, u64::MAX, &|pieces| Ok(watched.put(pieces)?.0)).map_err(|faults| {
+    let recording_blobs = Watched { blobs, failure: &failure };
+    read(files, &recording_blobs, u64::MAX, &|pieces| Ok(recording_blobs.put(pieces)?.0)).map_err(|faults| {
         let SpecFault { pointer, detail, .. } = &faults[0];
         failure.take().unwrap_or_else(|| Fault::new(FailureCode::InvalidInput, format!("{pointer}: {detail}")))
     })
@@ -111,6 +112,7 @@ fn read(
         parsed.exposure.total_value = exposure.total_value;
         Ok((Screening::new(files, &exposure.locations), exposure.warnings))
     });
+    // Read the tracks even if the exposure is invalid, so that the errors in both files are reported together.
     let (mut screening, exposure) = match exposure {
         Ok((screening, warnings)) => (screening, Ok(warnings)),
         Err(fault) => (Screening::new(files, &[]), Err(fault)),
@@ -118,6 +120,7 @@ fn read(
     let tracks = rows(files, blobs, bytes_max).and_then(|(mut builder, is_whole)| {
         let is_any_usable = store_tracks(&mut builder, &mut screening, &mut parsed, store)?;
         if !builder.has_rows() || (is_whole && !is_any_usable) {
+            // The first warning, if any, explains best why there is no usable track.
             if let Some(fault) = builder.warnings.faults().next() {
                 return Err(fault);
             }
@@ -139,10 +142,10 @@ fn read(
         ("/spec/exposure", exposure, files.strict),
     ];
     let mut faults = Faults::default();
-    for ((pointer, file, is_strict), screened) in
+    for ((pointer, outcome, is_strict), screening_warnings) in
         outcomes.into_iter().zip(screening.warnings(parsed.exposure.total_value))
     {
-        match file {
+        match outcome {
             Err(fault) if (pointer, fault.code) == ("/spec/tracks", FailureCode::MissingColumn) => {
                 let fix = "say what the file's columns hold, as in `tracks_columns.lat=NAME`";
                 faults.add(pointer, fault.code, fault.detail, fix);
@@ -154,7 +157,7 @@ fn read(
                 for fault in warnings.faults().filter(|fault| is_strict && fault.code != FailureCode::OtherPeril) {
                     faults.add(pointer, fault.code, fault.detail, "fix the file, or set `strict=false`");
                 }
-                parsed.warnings.extend([warnings.texts(), screened.texts()].concat());
+                parsed.warnings.extend([warnings.texts(), screening_warnings.texts()].concat());
             }
         }
     }
@@ -169,18 +172,19 @@ fn store_tracks(
     store: &dyn Fn(Pieces<'_>) -> Result<Digest, Fault>,
 ) -> Result<bool, Fault> {
     let labels = core::mem::take(&mut builder.labels);
-    let mut ids = labels.lines().flat_map(|id| id.bytes().chain(core::iter::repeat(b' ')).take(ID_BYTES));
+    let mut padded_id_bytes = labels.lines().flat_map(|id| id.bytes().chain(core::iter::repeat(b' ')).take(ID_BYTES));
     let mut tracks = builder.tracks();
-    // The blob has the nodes, then an index of where each track ends, and then the ids.
-    let mut ends = Some(vec![]);
+    // The blob has the nodes, then an index of where each track ends, and then the IDs. The index is taken and written
+    // after the last track. From then on the loop is skipped, and the pieces are filled with IDs.
+    let mut unwritten_index = Some(vec![]);
     let mut is_any_usable = false;
     let mut next_piece = || {
         let mut piece = Vec::new();
         while piece.len() < PIECE_BYTES
-            && let Some(index) = &mut ends
+            && let Some(index) = &mut unwritten_index
         {
             let Some(track) = tracks.next().transpose()? else {
-                piece.extend(ends.take().unwrap_or_default());
+                piece.extend(unwritten_index.take().unwrap_or_default());
                 break;
             };
             screening.add(&track);
@@ -193,7 +197,7 @@ fn store_tracks(
             index.extend(parsed.tracks.nodes.to_le_bytes());
         }
         if piece.is_empty() {
-            piece.extend(ids.by_ref().take(PIECE_BYTES));
+            piece.extend(padded_id_bytes.by_ref().take(PIECE_BYTES));
         }
         Ok(if piece.is_empty() { None } else { Some(piece) })
     };
@@ -206,12 +210,12 @@ fn rows(files: &Files, blobs: &dyn Blobs, bytes_max: u64) -> Result<(Builder, bo
     let mut builder = Builder::new(files.wind, blobs.bytes(&files.tracks)?.min(bytes_max));
     let mut reader = None;
     let is_whole = each_row(blobs, &files.tracks, bytes_max, &mut |row| {
-        let Some((reader, is_best_track)) = &mut reader else {
+        let Some((reader, skips_malformed_rows)) = &mut reader else {
             reader = Some(reader_for(files, row, &mut builder)?);
             return Ok(());
         };
         match reader.row(row, &mut builder) {
-            Err(fault) if *is_best_track && ROW_FAULTS.contains(&fault.code) => {
+            Err(fault) if *skips_malformed_rows && ROW_FAULTS.contains(&fault.code) => {
                 builder.warnings.count(fault.code, ("malformed row", "skipped"), format_args!("on {}", fault.detail));
                 Ok(())
             }
@@ -238,6 +242,7 @@ fn reader_for(files: &Files, first: &Row<'_>, builder: &mut Builder) -> Result<(
         Format::Hurdat2 => Box::new(hurdat2::Reader::default()),
         Format::Storm => Box::new(storm::Reader::default()),
     };
+    // These two formats need no row of column names, so the reader gets the first row too.
     reader.row(first, builder).map_err(|fault| match files.tracks_format {
         Format::Auto => {
             let name = if format == Format::Storm { "STORM" } else { "HURDAT2" };
@@ -248,14 +253,16 @@ fn reader_for(files: &Files, first: &Row<'_>, builder: &mut Builder) -> Result<(
         }
         _ => fault,
     })?;
-    Ok((reader, format == Format::Hurdat2))
+    let skips_malformed_rows = format == Format::Hurdat2;
+    Ok((reader, skips_malformed_rows))
 }
 
 /// Guesses the format of a track file from its first row, which `header` reads as column names.
 fn detected(first: &Row<'_>, header: &Header) -> Format {
-    let is_number = |at: usize| first.field(at).parse::<f64>().is_ok();
-    let is_storm = (storm::INDEXES_MAX..storm::FIELDS_MIN).all(|at| is_number(at) || storm::is_date(first.field(at)));
-    if is_storm || storm::NUMBER.iter().any(|name| header.has(name)) {
+    let is_number = |column: usize| first.field(column).parse::<f64>().is_ok();
+    let is_storm_format_row =
+        (storm::INDEXES_MAX..storm::FIELDS_MIN).all(|column| is_number(column) || storm::is_date(first.field(column)));
+    if is_storm_format_row || storm::NUMBER.iter().any(|name| header.has(name)) {
         Format::Storm
     } else if !is_number(0) && !is_number(1) && is_number(2) && !is_number(3) {
         // A storm header, such as `AL041992, ANDREW, 66,`.

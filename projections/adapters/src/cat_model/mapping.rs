@@ -27,16 +27,17 @@ fn role(name: &str) -> Option<&str> {
         "track" | "storm_id" => Some("track"),
         "node" | "year" | "basin" | "lat" | "lon" | "time" => Some(name),
         _ if name == "dt_h" || STEP_NUMBERS.iter().any(|(step, _)| *step == name) => Some("time"),
+        // Try to parse the name as each quantity with a unit. The column index of 0 is a placeholder.
         _ => [(&WIND, "vmax"), (&AIR_PRESSURE, "pcen"), (&AIR_PRESSURE, "penv"), (&RADIUS, "rmax")]
             .into_iter()
             .find_map(|(quantity, base)| quantity.column(0, name, base).map(|_| base)),
     }
 }
 
-/// Checks a mapping without its file.
+/// Checks the spec's `tracks_columns` for the mistakes that can be found without reading the track file.
 pub fn check(mapping: &Mapping, faults: &mut Faults) {
     const POINTER: &str = "/spec/tracks_columns";
-    for (at, (key, file_column)) in mapping.iter().enumerate() {
+    for (position, (key, file_column)) in mapping.iter().enumerate() {
         let clashes = |(name, column): &(&String, &String)| {
             role(name) == role(key) || normalized(column) == normalized(file_column)
         };
@@ -51,7 +52,7 @@ pub fn check(mapping: &Mapping, faults: &mut Faults) {
         } else if file_column.len() > NAME_BYTES_MAX {
             let detail = format!("the column name for `{key}` exceeds {NAME_BYTES_MAX} bytes");
             faults.add(POINTER, FailureCode::OutOfRange, detail, "rename the column in the file");
-        } else if let Some((earlier_key, _)) = mapping.iter().take(at).find(clashes) {
+        } else if let Some((earlier_key, _)) = mapping.iter().take(position).find(clashes) {
             let detail = format!("`{}` and `{key}` refer to the same quantity or column", excerpt(earlier_key));
             faults.add(POINTER, FailureCode::Conflict, detail, "remove one of them");
         }
@@ -64,9 +65,9 @@ pub fn check(mapping: &Mapping, faults: &mut Faults) {
 /// See [`Header::renamed`].
 pub fn apply(mapping: &Mapping, header: Header) -> Result<Header, Fault> {
     let is_iris = IRIS.iter().all(|(_, file_column)| header.has(file_column));
-    let is_default = |(key, file_column): &(&str, &str)| {
+    let default_applies = |(key, file_column): &(&str, &str)| {
         is_iris && mapping.iter().all(|(name, column)| role(name) != role(key) && normalized(column) != *file_column)
     };
     let given = mapping.iter().map(|(key, file_column)| (key.as_str(), file_column.as_str()));
-    header.renamed(given.chain(IRIS.into_iter().filter(is_default)))
+    header.renamed(given.chain(IRIS.into_iter().filter(default_applies)))
 }

@@ -20,11 +20,12 @@ const TABLES_BYTES: u64 = 4 << 20;
 const POINT_BYTES: u64 = 48;
 
 /// Returns the largest blobs that files of these sizes can be parsed into.
-pub fn parsed_max([tracks, exposure]: [u64; 2]) -> (TrackBlob, ExposureBlob) {
-    let count = (tracks / 2 + 1).min(TRACKS_MAX as u64);
-    let (points, steps) = counts_max(exposure);
+pub fn parsed_max([track_file_bytes, exposure_file_bytes]: [u64; 2]) -> (TrackBlob, ExposureBlob) {
+    // A track takes at least two bytes of the file. One without usable rows still gets a node.
+    let count = (track_file_bytes / 2 + 1).min(TRACKS_MAX as u64);
+    let (points, steps) = counts_max(exposure_file_bytes);
     (
-        TrackBlob { count: count as u32, nodes: (rows_max(tracks) + count) as u32, ..TrackBlob::default() },
+        TrackBlob { count: count as u32, nodes: (rows_max(track_file_bytes) + count) as u32, ..TrackBlob::default() },
         ExposureBlob { points: points as u32, steps: steps as u32, ..ExposureBlob::default() },
     )
 }
@@ -34,13 +35,13 @@ fn parse_bytes(file_bytes: [u64; 2]) -> u64 {
     let (tracks, exposure) = parsed_max(file_bytes);
     // The extra 12 bytes per location are for the list of line numbers of repeated locations: 4 bytes each, times 3
     // because the list grows by doubling.
-    let locations = (size_of::<Location>() as u64 + 12) * u64::from(exposure.points);
-    let steps = size_of::<Step>() as u64 * u64::from(exposure.steps);
+    let location_bytes = (size_of::<Location>() as u64 + 12) * u64::from(exposure.points);
+    let step_bytes = size_of::<Step>() as u64 * u64::from(exposure.steps);
     // The storm IDs are one string, which takes up to 3 times its length while it grows by doubling. That length is at
     // most 2 times the file's size, because a Latin-1 byte can become two in UTF-8.
-    let ids = 3 * (2 * file_bytes[0]).min((ID_BYTES as u64 + 1) * u64::from(tracks.count));
-    let tracks = ids + RECORD_BYTES * rows_max(file_bytes[0]) + STORM_BYTES * u64::from(tracks.count);
-    TABLES_BYTES + tracks.max(locations + steps)
+    let id_bytes = 3 * (2 * file_bytes[0]).min((ID_BYTES as u64 + 1) * u64::from(tracks.count));
+    let track_bytes = id_bytes + RECORD_BYTES * rows_max(file_bytes[0]) + STORM_BYTES * u64::from(tracks.count);
+    TABLES_BYTES + track_bytes.max(location_bytes + step_bytes)
 }
 
 /// Reserves the memory for as much of both files as the hub parses.

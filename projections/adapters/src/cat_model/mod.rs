@@ -101,14 +101,14 @@ impl Adapter for CatModel {
 
     fn plan(&self, past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, Fault> {
         let spec = loaded(past.spec, blobs)?;
-        let Some(done) = past.stages.last() else { return plan::first(&spec, hints, blobs) };
-        match (plan::stage(done.plan), spec.years_simulated) {
+        let Some(previous_stage) = past.stages.last() else { return plan::first(&spec, hints, blobs) };
+        match (plan::stage(previous_stage.plan), spec.years_simulated) {
             (Stage::Parse { .. }, _) => {
-                let parsed = ShardResults::of(done).parts().next().and_then(formats::decode);
+                let parsed = ShardResults::of(previous_stage).parts().next().and_then(formats::decode);
                 plan::after_parsing(&spec, parsed.expect("folded results have been checked"), hints, blobs)
             }
             (Stage::Events(events), Some(years)) => {
-                plan::years(&spec.with_span(events.parsed.span()), years, done, hints, blobs)
+                plan::years(&spec.with_span(events.parsed.span()), years, previous_stage, hints, blobs)
             }
             _ => Err(Fault::new(FailureCode::NoStage, "the job has no further stage")),
         }
@@ -224,9 +224,10 @@ impl Reducer for CatModel {
     }
 
     fn reduce(&self, past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fault> {
-        for (at, done) in past.stages.iter().enumerate() {
+        for (index, done) in past.stages.iter().enumerate() {
             if let Stage::Events(stage) = plan::stage(done.plan) {
-                return document::document(&loaded(past.spec, blobs)?, &stage, done, past.stages.get(at + 1), blobs);
+                // The stage after the events, if there is one, holds the simulated years.
+                return document::document(&loaded(past.spec, blobs)?, &stage, done, past.stages.get(index + 1), blobs);
             }
         }
         Err(Fault::new(FailureCode::NoDocument, "the job has no event loss table"))

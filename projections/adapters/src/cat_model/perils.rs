@@ -32,7 +32,8 @@ impl Scope {
     /// # Errors
     /// Fails with `unknown_peril`, because a guess would drop or invent a location or its terms.
     pub fn read(header: &Header, row: &Row<'_>, columns: [Option<usize>; 2]) -> Result<Scope, Fault> {
-        let [is_covered, has_terms] = columns.map(|at| at.map_or(Ok(true), |at| includes_wind(header, row, at)));
+        let [is_covered, has_terms] =
+            columns.map(|column| column.map_or(Ok(true), |column| includes_wind(header, row, column)));
         Ok(match (is_covered?, has_terms?) {
             (true, true) => Scope::Terms,
             (true, false) => Scope::Covered,

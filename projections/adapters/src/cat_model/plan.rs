@@ -104,17 +104,18 @@ fn check_limits(spec: &Spec, parsed: &Parsed, is_whole: bool) -> Result<(), Vec<
         let detail = format!(
             "a resampled track would have {at_least}{nodes} points, which exceeds the limit of {TRACK_NODES_MAX}"
         );
-        let step = spec.dt_h.unwrap_or(1.0) * nodes as f64 / (TRACK_NODES_MAX - 1) as f64;
+        let step_h_min = spec.dt_h.unwrap_or(1.0) * nodes as f64 / (TRACK_NODES_MAX - 1) as f64;
         let fix = format!(
             "use `dt_h={}` or more; if this is several storms, name the column of their IDs in `tracks_columns.track`",
-            libm::ceil(100.0 * step) / 100.0
+            libm::ceil(100.0 * step_h_min) / 100.0
         );
         faults.add("/spec/dt_h", FailureCode::OutOfRange, detail, &fix);
     }
     faults.finish(Some(()))
 }
 
-/// Plans the first stage: the ELT if the hub may parse both files itself, and otherwise a shard that parses them.
+/// Plans the first stage. That computes the event loss table if both files are small enough for the hub to parse, and
+/// is otherwise a single shard that parses them.
 ///
 /// # Errors
 /// Fails if an input is invalid. [`check_inputs`] normally catches this at submission.
@@ -138,7 +139,7 @@ pub fn after_parsing(spec: &Spec, parsed: Parsed, hints: PlanHints, blobs: &dyn 
     Ok(plan)
 }
 
-/// Plans the ELT stage, unless the tracks exceed a limit.
+/// Plans the stage that computes the event loss table, unless the tracks exceed a limit.
 fn events(spec: &Spec, parsed: Parsed, hints: PlanHints) -> Result<Plan, Fault> {
     let is_whole = true;
     check_limits(spec, &parsed, is_whole).map_err(|faults| {
@@ -168,6 +169,7 @@ pub fn years(
     let mut rate_of_all = 0.0;
     let mut loss_min = f64::INFINITY;
     let results = ShardResults::of(done);
+    // Store each event that has a loss, along with the cumulative `rate` of such events up to it.
     let (events, bytes) = blobs.put(&mut records::<ROW_BYTES>(&results, blobs).map(|piece| {
         let mut bytes = Vec::new();
         for row in piece?.iter().map(Row::decode) {
@@ -209,9 +211,11 @@ fn event_ns(spec: &Spec, parsed: &Parsed) -> u64 {
     let nodes = parsed.work.nodes;
     let near_steps = parsed.work.near_steps.min(nodes.saturating_mul(super::wind::steps_in_hour(f64::INFINITY) as u64));
     let pairs = parsed.work.pairs.min(near_steps.saturating_mul(parsed.exposure.points.into()));
+    // Only the synthetic members of a track are perturbed, so that cost is averaged over all its events.
     let node_ns = NODE_NS + PERTURB_NS * u64::from(spec.members) / spec.cells_per_track();
-    let parts = [nodes.saturating_mul(node_ns), near_steps.saturating_mul(NEAR_STEP_NS), pairs.saturating_mul(PAIR_NS)];
-    (parts.into_iter().fold(0, u64::saturating_add) / u64::from(parsed.tracks.count)).saturating_add(EVENT_NS)
+    let totals_ns =
+        [nodes.saturating_mul(node_ns), near_steps.saturating_mul(NEAR_STEP_NS), pairs.saturating_mul(PAIR_NS)];
+    (totals_ns.into_iter().fold(0, u64::saturating_add) / u64::from(parsed.tracks.count)).saturating_add(EVENT_NS)
 }
 
 /// Estimates the time to simulate a year with `rate` events on average.

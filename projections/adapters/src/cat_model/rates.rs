@@ -48,9 +48,11 @@ impl Rates {
         for rate in rates.iter_mut() {
             *rate += 0.0;
         }
-        if let Some(at) = rates.iter().position(|rate| !(0.0..=RATE_MAX).contains(rate)) {
-            let detail =
-                format!("the rate at index {at} is {:?}; it must be between 0 and {RATE_MAX} per year", rates[at]);
+        if let Some(index) = rates.iter().position(|rate| !(0.0..=RATE_MAX).contains(rate)) {
+            let detail = format!(
+                "the rate at index {index} is {:?}; it must be between 0 and {RATE_MAX} per year",
+                rates[index]
+            );
             return Err(Fault::new(FailureCode::OutOfRange, detail));
         }
         Ok(Rates::Each(rates))

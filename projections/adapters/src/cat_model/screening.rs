@@ -56,7 +56,8 @@ fn cell(lat: f64, lon: f64) -> usize {
     ((lat + 90.0) as usize).min(179) * 360 + ((wrapped(lon) + 180.0) as usize).min(359)
 }
 
-/// Returns the cells that are up to `degrees` of a great circle from a cell, rounded to whole cells.
+/// Returns the cells of the 1° grid (180 rows of 360 columns) that are within `degrees` of arc from `cell`, rounded to
+/// whole cells.
 fn around(cell: usize, degrees: f64) -> impl Iterator<Item = usize> {
     let row = cell / 360;
     let column = cell % 360;
@@ -64,6 +65,7 @@ fn around(cell: usize, degrees: f64) -> impl Iterator<Item = usize> {
     (row.saturating_sub(row_reach)..(row + row_reach + 1).min(180)).flat_map(move |row| {
         // Cells narrow toward the poles, so the same distance spans more of them.
         let column_reach = ((degrees / core_math::sinpi((row as f64 + 0.5) / 180.0) + 0.5) as usize).min(179);
+        // Columns wrap around the globe. Adding 360 keeps the subtraction from underflowing.
         (column + 360 - column_reach..=column + 360 + column_reach).map(move |column| row * 360 + column % 360)
     })
 }
@@ -81,11 +83,12 @@ impl<'a> Screening<'a> {
                 first_line: cell.first_line.min(*line),
             };
         }
+        // For each cell, the number of exposure points that a storm in that cell can reach.
         let mut reached = vec![0; CELLS];
-        for (at, cell) in &exposure {
+        for (cell_index, cell) in &exposure {
             // Count these points for every cell within 3.2°: the 2.7° that a wind field reaches, plus half a cell
             // because the storm can be anywhere in its cell. A smaller radius would leave some work unpriced.
-            for near in around(*at, 3.2) {
+            for near in around(*cell_index, 3.2) {
                 reached[near] += cell.points;
             }
         }
@@ -114,6 +117,7 @@ impl<'a> Screening<'a> {
         if !self.files.wind.needs_vmax() {
             return;
         }
+        // Sum the reported winds and those that the pressures imply. Their ratio later reveals a wrong unit.
         let (reported, from_pressure) = &mut self.winds;
         for node in &track.nodes {
             if node.penv - node.pcen >= DEFICIT_MIN && node.vmax_kn > 0.0 {
@@ -125,7 +129,9 @@ impl<'a> Screening<'a> {
 
     /// Adds the work between two nodes, which it samples about once per cell, and warns if the step is implausible.
     fn add_segment(&mut self, line: u64, from: &Node, to: &Node) {
+        // The distance that the eye moves, in kilometres and in radii of maximum wind.
         let (km, radii) = wind::travelled(from, to);
+        // The number of time steps after resampling. Without `dt_h` they are adaptive, and 0 turns resampling off.
         let steps = match self.files.dt_h {
             None => libm::ceil(to.dt_h) * wind::steps_in_hour(radii / libm::ceil(to.dt_h)),
             Some(0.0) => 1.0,
@@ -177,7 +183,7 @@ impl<'a> Screening<'a> {
             value: a.value + b.value,
             first_line: a.first_line.min(b.first_line),
         });
-        let mut exposure = Warnings::default();
+        let mut exposure_warnings = Warnings::default();
         if let Some(Cell { points, value, first_line }) = missed.filter(|missed| missed.value > 0.0) {
             let text = format!(
                 "no track in the file comes within {REACH_KM} km of {} with {} of the value (the first on line \
@@ -185,8 +191,8 @@ impl<'a> Screening<'a> {
                 counted(points.into(), "location"),
                 percent(value / total_value)
             );
-            exposure.add(FailureCode::OutOfReach, text);
+            exposure_warnings.add(FailureCode::OutOfReach, text);
         }
-        [self.warnings, exposure]
+        [self.warnings, exposure_warnings]
     }
 }

@@ -117,12 +117,12 @@ impl Spec {
 
     /// Returns the annual rate of each of a track's events.
     pub fn cell_rate(&self, track: usize) -> f64 {
-        let lambda = match (&self.rates, self.years) {
+        let track_rate = match (&self.rates, self.years) {
             (Some(Rates::Each(rates)), _) => rates.get(track).copied().unwrap_or(0.0),
             (None, Some(years)) => 1.0 / years,
             _ => panic!("the rates or the span of the tracks must be loaded first"),
         };
-        lambda / self.cells_per_track() as f64
+        track_rate / self.cells_per_track() as f64
     }
 
     /// Parses and validates a submitted spec.
@@ -144,6 +144,7 @@ impl Spec {
                 "remove `tracks_columns` or `tracks_format`",
             );
         }
+        // Without synthetic tracks, `perturb` has no effect, so it is left out of the canonical spec.
         if spec.members == 0 {
             spec.perturb = None;
         }

@@ -84,7 +84,8 @@ fn shift(row: &Row<'_>, indexes: usize) -> usize {
     if is_date(row.field(indexes + 2)) { indexes + 1 } else { indexes }
 }
 
-/// Returns the number of index columns if the row is a header, or `None` if it holds data.
+/// If the row is a header, returns how many index columns (such as row numbers) precede the year. Returns `None` if the
+/// row holds data.
 fn header_indexes(row: &Row<'_>) -> Result<Option<usize>, Fault> {
     // A row of numbers is a header only if it numbers the columns: 0, 1, 2 and so on.
     let is_numbered = |first: &usize| (0..FIELDS_MIN).all(|at| row.field(first + at).parse() == Ok(at));
@@ -92,18 +93,19 @@ fn header_indexes(row: &Row<'_>) -> Result<Option<usize>, Fault> {
         return Ok((0..=INDEXES_MAX).find(is_numbered));
     }
     let header = Header::new(row);
-    let indexes = header.names().iter().take(INDEXES_MAX + 1).position(|name| name.contains("year")).unwrap_or(0);
-    let names = &header.names()[indexes..];
+    let index_columns = header.names().iter().take(INDEXES_MAX + 1).position(|name| name.contains("year")).unwrap_or(0);
+    let names = &header.names()[index_columns..];
+    // Some files insert a date as the third column, which shifts the later fields by one.
     let has_date = names.get(2).is_some_and(|name| name.contains("date") || name.contains("time"));
     for (field, words) in NAMES.iter().enumerate().take(FIELDS_MIN) {
         let column = if has_date && field >= 2 { field + 1 } else { field };
         let is_present = names.get(column).is_some_and(|name| words.iter().any(|word| name.contains(word)));
         if !is_present {
-            let detail = format!("column {} of a STORM file must be `{}`", indexes + column + 1, words[0]);
+            let detail = format!("column {} of a STORM file must be `{}`", index_columns + column + 1, words[0]);
             return Err(Fault::new(FailureCode::MissingColumn, detail));
         }
     }
-    Ok(Some(indexes))
+    Ok(Some(index_columns))
 }
 
 /// Returns the number of index columns in a row of data. The position of the pressure reveals that number, since no
@@ -118,9 +120,9 @@ impl Reader {
     fn report_unknown(&mut self, row: &Row<'_>, used_count: usize, builder: &mut Builder) {
         let published_count = used_count + UNUSED_NAMES.len();
         if let Some(header) = self.header.take() {
-            header.report_unknown(&mut builder.warnings, |at, name| {
-                let is_numbered = at < published_count && name.parse::<usize>().is_ok();
-                at < used_count || is_numbered || UNUSED_NAMES.iter().any(|word| name.contains(word))
+            header.report_unknown(&mut builder.warnings, |column, name| {
+                let is_numbered = column < published_count && name.parse::<usize>().is_ok();
+                column < used_count || is_numbered || UNUSED_NAMES.iter().any(|word| name.contains(word))
             });
         } else if row.fields().iter().skip(published_count).any(|field| !field.is_empty()) {
             let text = format!("ignored track columns: all after the first {published_count}");
@@ -139,12 +141,14 @@ impl Reader {
     fn file_count(&mut self) -> Result<usize, Fault> {
         self.starts.sort_unstable_by_key(|start| (start.id, start.step));
         let copies = self.starts.chunk_by(|a, b| (a.id, a.step) == (b.id, b.step)).map(<[_]>::len).max().unwrap_or(1);
-        if self.starts.len() > 2 * copies * self.starts.chunk_by(|a, b| a.id == b.id).count() {
+        let distinct_ids = self.starts.chunk_by(|a, b| a.id == b.id).count();
+        if self.starts.len() > 2 * copies * distinct_ids {
             let detail = "the rows of each storm must be contiguous and in the order of their time steps";
             return Err(Fault::new(FailureCode::NotAscending, detail));
         }
 
-        // List each basin's restarts across which an ID recurs.
+        // A restart is where a basin's years jump back, as at the start of another file. List the restarts that have
+        // the same ID on both sides, each as its basin (`id[0]`) and its number.
         self.starts.sort_unstable_by_key(|start| (start.id, start.restarts));
         let recurs = |pair: &&[Start]| pair[0].id == pair[1].id && pair[0].restarts + 1 == pair[1].restarts;
         let mut crossed: Vec<_> = self.starts.windows(2).filter(recurs).map(|p| (p[0].id[0], p[0].restarts)).collect();
@@ -165,13 +169,14 @@ impl Reader {
 
 impl FormatReader for Reader {
     fn row(&mut self, row: &Row<'_>, builder: &mut Builder) -> Result<(), Fault> {
-        if let Some(indexes) = header_indexes(row)? {
-            self.indexes = Some(indexes);
+        if let Some(index_columns) = header_indexes(row)? {
+            self.indexes = Some(index_columns);
             self.header = Some(Header::new(row));
             return Ok(());
         }
-        let indexes = *self.indexes.get_or_insert_with(|| data_indexes(row));
-        let offset = shift(row, indexes);
+        let index_columns = *self.indexes.get_or_insert_with(|| data_indexes(row));
+        // The fields after the month are shifted by the index columns, and by a date column if there is one.
+        let offset = shift(row, index_columns);
         if row.len() < offset + FIELDS_MIN {
             let detail = format!("expected at least {} fields, found {}", offset + FIELDS_MIN, row.len());
             return Err(fault(row.line, FailureCode::BadLine, &detail));
@@ -181,11 +186,11 @@ impl FormatReader for Reader {
         }
         let integer =
             |name, at: usize, max| row.within(name, row.number(name, row.field(at))?, 0.0, max).map(|n| n as i32);
-        if offset > indexes {
+        if offset > index_columns {
             // Validate the month, or an index column and a year could be mistaken for a year and a month.
-            integer("month", indexes + 1, 12.0)?;
+            integer("month", index_columns + 1, 12.0)?;
         }
-        let year = integer("year", indexes, YEAR_MAX)?;
+        let year = integer("year", index_columns, YEAR_MAX)?;
         let basin = integer("basin", offset + 4, 5.0)?;
         let id = [basin, year, integer("storm number", offset + 2, 1e9)?];
         let step = integer("time step", offset + 3, 1e9)?;
@@ -194,6 +199,7 @@ impl FormatReader for Reader {
         if !continues_track {
             builder.start_labelled(row.line, &format!("{}_{year}_{}", BASINS[basin as usize], id[2]))?;
             builder.starts_in(Some(year));
+            // Count how often the years start over, which later helps to detect concatenated files.
             let (previous_year, restarts) = &mut self.basins[basin as usize];
             if year < *previous_year {
                 *restarts += 1;

@@ -41,23 +41,23 @@ pub type RowHandler<'a> = &'a mut dyn FnMut(&Row<'_>) -> Result<(), Fault>;
 /// # Errors
 /// Fails if the blob is missing, too large or not valid CSV, or if `on_row` fails.
 pub fn each_row(blobs: &dyn Blobs, digest: &Digest, bytes_max: u64, on_row: RowHandler<'_>) -> Result<bool, Fault> {
-    let bytes = blobs.bytes(digest)?;
-    if bytes > TEXT_BYTES_MAX {
-        let detail = format!("the file is {bytes} bytes long, which exceeds the limit of {TEXT_BYTES_MAX}");
+    let file_bytes = blobs.bytes(digest)?;
+    if file_bytes > TEXT_BYTES_MAX {
+        let detail = format!("the file is {file_bytes} bytes long, which exceeds the limit of {TEXT_BYTES_MAX}");
         return Err(Fault::new(FailureCode::BlobTooLarge, detail));
     }
     let mut rows = Rows::default();
     let mut buffer = Vec::new();
-    let end = bytes.min(bytes_max);
-    for first in (0..end).step_by(CHUNK_BYTES as usize) {
-        buffer.resize((end - first).min(CHUNK_BYTES) as usize, 0);
-        blobs.read(digest, first, &mut buffer)?;
+    let end = file_bytes.min(bytes_max);
+    for offset in (0..end).step_by(CHUNK_BYTES as usize) {
+        buffer.resize((end - offset).min(CHUNK_BYTES) as usize, 0);
+        blobs.read(digest, offset, &mut buffer)?;
         rows.feed(&buffer, on_row)?;
     }
-    if end == bytes {
+    if end == file_bytes {
         rows.finish(on_row)?;
     }
-    Ok(end == bytes)
+    Ok(end == file_bytes)
 }
 
 /// Splits chunks of text into rows.
@@ -106,6 +106,7 @@ impl Rows {
         let mut reader = match self.reader.take() {
             Some(reader) => reader,
             None => {
+                // This is the first chunk. Detect the delimiter, and skip Excel's `sep=;` line if there is one.
                 let (separator, sep_line_bytes) = separator(rest);
                 self.separator = separator;
                 rest = &rest[sep_line_bytes..];
@@ -139,8 +140,10 @@ impl Rows {
         self.fields += fields;
         self.quotes += text[..read].iter().filter(|byte| **byte == b'"').count();
         let at_line_end = text[..read].last() == Some(&b'\n');
+        // After a newline, the reader's count is already at the next line.
         let line = reader.line() - u64::from(at_line_end);
         match result {
+            // An incomplete row stays buffered until more text arrives.
             ReadRecordResult::InputEmpty | ReadRecordResult::End => {}
             ReadRecordResult::OutputFull | ReadRecordResult::OutputEndsFull => {
                 let detail =
@@ -187,6 +190,8 @@ impl Rows {
         if is_spaced {
             fields.retain(|field| !field.is_empty());
         }
+        // A row that starts with `#` is still data if it has the expected number of fields. That number,
+        // `self.columns`, is 0 until the first row has been seen.
         let may_be_comment = fields.len() != self.columns || (is_spaced && fields[0] == "#");
         if may_be_comment && let Some(first) = fields[0].strip_prefix('#') {
             // The last comment before the data may turn out to be the header.
@@ -200,6 +205,7 @@ impl Rows {
         let row = |fields| Row { line, fields, separator: self.separator, decimal_mark: &self.decimal_mark };
         if self.columns == 0 {
             self.columns = fields.len();
+            // If the first row already holds data, a comment with as many fields was the header.
             if self.comment.len() == fields.len() && (fields[0].parse::<f64>().is_ok() || is_data(&fields)) {
                 on_row(&row(self.comment.iter().map(String::as_str).collect()))?;
             }
@@ -235,7 +241,7 @@ fn separator(text: &[u8]) -> (u8, usize) {
     let header = lines.find(|line| !line.trim_ascii().is_empty() && line[0] != b'#').unwrap_or_default();
     let outside_quotes = header.split(|byte| *byte == b'"').step_by(2);
     let count = |separator: u8| outside_quotes.clone().flatten().filter(|byte| **byte == separator).count();
-    // Ties go to the earlier entry in `SEPARATORS`.
+    // `max_by_key` picks the last maximum, so reversing gives ties to the earlier entry in `SEPARATORS`.
     match SEPARATORS.into_iter().rev().max_by_key(|separator| count(*separator)) {
         Some(most_frequent) if count(most_frequent) > 0 => (most_frequent, 0),
         _ if count(b' ') > 0 => (b' ', 0),
@@ -295,6 +301,7 @@ impl Row<'_> {
         }
         let plain = if is_comma { Cow::Owned(text.replace(',', ".")) } else { Cow::Borrowed(text) };
         let Ok(value) = plain.parse::<f64>() else { return bad("which is not a number") };
+        // Remember the decimal mark, because the whole file must use the same one.
         if mark.is_some() && self.decimal_mark.replace(mark).is_some_and(|before| Some(before) != mark) {
             return bad(
                 "but earlier values use a different decimal separator; use only one, and no thousands separators",
@@ -312,8 +319,8 @@ impl Row<'_> {
     ///
     /// # Errors
     /// Fails with `bad_number`, `not_finite` or `out_of_range`.
-    pub fn optional(&self, name: &str, at: usize, min: f64, max: f64) -> Result<Option<f64>, Fault> {
-        let text = self.field(at);
+    pub fn optional(&self, name: &str, column: usize, min: f64, max: f64) -> Result<Option<f64>, Fault> {
+        let text = self.field(column);
         if is_missing(text) {
             return Ok(None);
         }

@@ -105,10 +105,12 @@ impl Columns {
                 limit: [find("limit")?, find("limittype")?],
             });
         }
+        // Without a value column per coverage, the file has a single value, to which only the last level applies.
         if levels.iter().all(|level| level.value.is_none()) {
             let value = Some(header.require(&["value", "tiv", "buildingtiv"])?);
             levels = alloc::vec![Level { value, ..levels[LEVELS.len() - 1] }];
         }
+        // The last level's terms may also have plain column names.
         if let Some(Level { deductible: [deductible, _], limit: [limit, _], .. }) = levels.last_mut() {
             *deductible = deductible.or(header.find(&["deductible"])?);
             *limit = limit.or(header.find(&["limit", "cover"])?);
@@ -123,7 +125,8 @@ impl Columns {
         levels.chain([self.share]).flatten()
     }
 
-    /// Returns a location's total value, or `None` if it has none, and fills `steps` unless it has no terms.
+    /// Returns a location's total value, or `None` if the row gives no value. Replaces `steps` with the location's
+    /// policy terms, in the order in which they apply.
     ///
     /// # Errors
     /// Fails with `bad_number`, `not_finite` or `out_of_range`.
@@ -191,6 +194,7 @@ impl Columns {
             }
             steps.push(step);
         }
+        // A last step applies the insurer's share, and adds any value that the earlier steps have left out.
         let share = Step { value: pending, kept: number(self.share, 1.0)?.unwrap_or(1.0), ..Step::NONE };
         if share.has_terms() || (pending > 0.0 && !steps.is_empty()) {
             steps.push(share);

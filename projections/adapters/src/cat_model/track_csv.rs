@@ -43,6 +43,7 @@ impl Columns {
         for (column, (quantity, base)) in others.iter_mut().zip(quantities) {
             *column = quantity.columns(&header, &[base])?.into_iter().find(|column| column.unit.is_some());
         }
+        // The file needs at least the wind or the central pressure.
         if others[..2].iter().all(Option::is_none) {
             return Err(header.missing(&["pcen_mb", "vmax_kn"]));
         }
@@ -91,6 +92,7 @@ impl FormatReader for Reader {
         self.node = number;
         let step = if starts_track { Some(0.0) } else { row.optional("dt_h", dt_h, 0.0, STEP_H_MAX)? };
         let Some(step) = step else { return Err(fault(row.line, FailureCode::BadNumber, "`dt_h` is missing")) };
+        // `others` has the columns of the wind, the central and environmental pressure, and the radius.
         let optional_field = |at: usize| others[at].map_or(Ok(None), |column| column.read(header, row));
         let lat = row.optional("lat", lat, -90.0, 90.0)?;
         let lon = row.optional("lon", lon, -180.0, 360.0)?;

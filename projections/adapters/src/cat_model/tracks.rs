@@ -93,6 +93,7 @@ impl Node {
 /// Returns the number of nodes of a track after resampling; see [`Spec::dt_h`](super::spec::Spec::dt_h).
 pub fn resampled_count(nodes: &[Node], dt_h: Option<f64>) -> f64 {
     let steps = nodes.iter().map(|node| node.dt_h);
+    // Without `dt_h`, each step is split into parts of at most an hour. A `dt_h` of 0 turns resampling off.
     match dt_h {
         None => steps.map(libm::ceil).sum::<f64>() + 1.0,
         Some(0.0) => nodes.len() as f64,

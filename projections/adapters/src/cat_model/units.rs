@@ -83,6 +83,7 @@ impl Quantity {
                 }
             }
         }
+        // Columns that the user has mapped explicitly override the others.
         if found.iter().any(|column| header.is_renamed(column.at)) {
             found.retain(|column| header.is_renamed(column.at));
         }

@@ -34,7 +34,7 @@ pub const YEAR: u32 = 1 << 8;
 /// Maximum size of the result of parsing, which must fit into the next plan. Its warnings take a few KiB at most.
 pub const PARSED_BYTES_MAX: usize = 32 * 1024;
 
-/// Runs the checks that do not need the result's blobs.
+/// Runs the checks that do not need the result's blobs, and returns a bit mask of those that failed.
 pub fn check(plan: &[u8], shard: ShardIndex, result: &[u8]) -> u32 {
     let stage = stage(plan);
     if let Stage::Parse { file_bytes, .. } = stage {
@@ -67,7 +67,7 @@ fn is_plausible(parsed: &Parsed, file_bytes: [u64; 2]) -> bool {
         && work.nodes <= parsed.track_nodes_max.saturating_mul(tracks.count.into())
 }
 
-/// Checks the blob of a result.
+/// Checks the blob of a result, and returns a bit mask of the failed checks.
 ///
 /// # Errors
 /// Fails if the blob cannot be read.
@@ -111,6 +111,7 @@ fn row_bits(spec: &Spec, stage: &Events, cell: u64, row: &Row) -> u32 {
     require(CELLS, stage.grid.cell(cell) == (row.track, row.member));
     require(LOSS, is_non_negative(row.ground_up) && row.ground_up <= exposure.total_value);
     require(LOSS, is_non_negative(row.loss) && row.loss <= row.ground_up);
+    // Without policy terms, the gross loss equals the ground-up loss.
     require(LOSS, exposure.steps > 0 || row.loss == row.ground_up);
     require(WIND, is_non_negative(row.max_wind) && row.max_wind <= tracks.wind_max);
     let has_hits = row.points_hit > 0;

@@ -60,6 +60,7 @@ pub fn steps_in_hour(radii: f64) -> f64 {
 /// Returns an upper bound in m/s on the winds of these nodes, valid after resampling and perturbation too.
 pub fn bound(wind: Wind, nodes: &[Node]) -> f64 {
     let max_over_nodes = |quantity: fn(&Node) -> f64, least: f64| nodes.iter().map(quantity).fold(least, f64::max);
+    // The peak of the rotating wind. In Holland's models it is √(B·Δp / (ρ·e)), taken here with the largest B.
     let rotation = match wind {
         Wind::H80 | Wind::H08 | Wind::H10 => {
             let deficit_pa = max_over_nodes(|n| n.penv - n.pcen, 0.0) * 100.0;

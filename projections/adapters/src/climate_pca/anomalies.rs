@@ -86,10 +86,10 @@ impl<'a> Anomalies<'a> {
         bytes: &mut Vec<u8>,
         out: &mut [f64],
     ) -> Result<(), Fault> {
-        let index = self.starts.partition_point(|start| *start <= sample) - 1;
-        let piece = &self.matrix.pieces[index];
+        let piece_index = self.starts.partition_point(|start| *start <= sample) - 1;
+        let piece = &self.matrix.pieces[piece_index];
         let span = self.catalog.spans[self.catalog.member_of(sample)];
-        let first_entry = (sample - self.starts[index]) * self.matrix.size.points + first;
+        let first_entry = (sample - self.starts[piece_index]) * self.matrix.size.points + first;
         bytes.resize(out.len() * piece.dtype.bytes() as usize, 0);
         blobs.read(&piece.blob, first_entry * piece.dtype.bytes(), bytes)?;
         let convert = |value: f64| value * span.scale + span.offset;
@@ -106,7 +106,8 @@ impl<'a> Anomalies<'a> {
         Ok(())
     }
 
-    /// Computes the means and slopes of some points as coefficients × points. `tick` is called with each sample.
+    /// Computes the coefficients of some points: one row for each group's mean, followed by one for each trend's slope.
+    /// `tick` is called with each sample, and supplies the blobs to read it from.
     ///
     /// Each is one sum in sample order, of differences from the first sample, so a large offset costs no precision.
     ///
@@ -124,24 +125,28 @@ impl<'a> Anomalies<'a> {
         let mut sums = vec![0.0; coefficients * width];
         let mut divisors = vec![0.0; coefficients];
         let mut row = vec![0.0; width];
-        let mut origin = Vec::new();
+        let mut first_sample = Vec::new();
         let mut bytes = Vec::new();
         let mut present = vec![0.0; width];
         for (sample, group) in (0..).zip(&self.catalog.groups) {
             self.values(tick(context, sample)?, sample, points.start, &mut bytes, &mut row)?;
             if sample == 0 {
-                origin.clone_from(&row);
+                first_sample.clone_from(&row);
             }
             if let Some((slope, time)) = self.catalog.trend_of(sample) {
                 divisors[slope as usize] += time * time;
-                for ((sum, value), origin) in sums[slope as usize * width..].iter_mut().zip(&row).zip(&origin) {
-                    *sum += time * (value - origin);
+                for ((sum, value), first_sample) in
+                    sums[slope as usize * width..].iter_mut().zip(&row).zip(&first_sample)
+                {
+                    *sum += time * (value - first_sample);
                 }
             }
             divisors[*group as usize] += 1.0;
             let sums = &mut sums[*group as usize * width..][..width];
-            for (((sum, present), value), origin) in sums.iter_mut().zip(&mut present).zip(&row).zip(&origin) {
-                *sum += value - origin;
+            for (((sum, present), value), first_sample) in
+                sums.iter_mut().zip(&mut present).zip(&row).zip(&first_sample)
+            {
+                *sum += value - first_sample;
                 *present += if value.is_nan() { 0.0 } else { 1.0 };
             }
         }
@@ -149,10 +154,11 @@ impl<'a> Anomalies<'a> {
         let sample_count = self.matrix.size.samples as f64;
         for (coefficient, (sums, divisor)) in sums.chunks_exact_mut(width).zip(divisors).enumerate() {
             for (point, sum) in sums.iter_mut().enumerate() {
+                // `present` counts the samples that have a value at the point. Unless all do, the point is masked.
                 *sum = match present[point] {
                     0.0 => f64::NAN,
                     present if present < sample_count || weights[point].is_nan() => PARTLY_MISSING,
-                    _ if coefficient < groups => origin[point] + *sum / divisor,
+                    _ if coefficient < groups => first_sample[point] + *sum / divisor,
                     _ => *sum / divisor,
                 };
             }
@@ -169,10 +175,10 @@ impl<'a> Anomalies<'a> {
     pub fn means(&self, blobs: &dyn Blobs, coefficient: u32, points: Range<u64>) -> Result<Vec<f64>, Fault> {
         let mut means = Vec::with_capacity((points.end - points.start) as usize);
         for shard in points.start / self.matrix.mean_points..points.end.div_ceil(self.matrix.mean_points) {
-            let covered = self.matrix.points_of(shard);
-            let start = covered.start.max(points.start);
-            let end = covered.end.min(points.end);
-            let first = u64::from(coefficient) * (covered.end - covered.start) + start - covered.start;
+            let shard_points = self.matrix.points_of(shard);
+            let start = shard_points.start.max(points.start);
+            let end = shard_points.end.min(points.end);
+            let first = u64::from(coefficient) * (shard_points.end - shard_points.start) + start - shard_points.start;
             means.extend(doubles(blobs, &self.matrix.means[shard as usize], first, end - start)?);
         }
         Ok(means)
@@ -184,15 +190,16 @@ impl<'a> Anomalies<'a> {
     /// If a blob cannot be read.
     pub fn baseline(&self, blobs: &dyn Blobs, sample: u64, points: Range<u64>) -> Result<Vec<f64>, Fault> {
         let mut means = self.means(blobs, self.catalog.groups[sample as usize], points.clone())?;
-        if let Some((slope, time)) = self.catalog.trend_of(sample) {
-            for (mean, slope) in means.iter_mut().zip(self.means(blobs, slope, points)?) {
+        if let Some((slope_index, time)) = self.catalog.trend_of(sample) {
+            for (mean, slope) in means.iter_mut().zip(self.means(blobs, slope_index, points)?) {
                 *mean += slope * time;
             }
         }
         Ok(means)
     }
 
-    /// Sets `out` to a block of Y in row-major order: `(value − trend − mean) · weight`, and 0 at masked points.
+    /// Sets `out` to a block of the anomaly matrix Y in row-major order: `(value − trend − mean) · weight`, and 0 at
+    /// masked points.
     ///
     /// # Errors
     /// If a blob cannot be read.
@@ -206,6 +213,7 @@ impl<'a> Anomalies<'a> {
     ) -> Result<(), Fault> {
         let weights = &self.catalog.weights[points.start as usize..points.end as usize];
         out.resize((samples.end - samples.start) as usize * weights.len(), 0.0);
+        // Consecutive samples often share their means and slopes, so those are reloaded only when they change.
         let mut loaded_group = None;
         let mut means = Vec::new();
         let mut bytes = Vec::new();
@@ -235,7 +243,7 @@ impl<'a> Anomalies<'a> {
         Ok(())
     }
 
-    /// Returns one sample of Y if `is_row`, and otherwise one point.
+    /// Returns a row of the anomaly matrix (one sample) if `is_row`, and otherwise a column (one grid point).
     ///
     /// # Errors
     /// If a blob cannot be read.

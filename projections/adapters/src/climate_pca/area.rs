@@ -50,8 +50,8 @@ impl AreaFile {
         }))
     }
 
-    /// Reads the area of each point in canonical order from a `.npy` or classic NetCDF file. Only an agent has the
-    /// annotations of the `field`, and compares their labels with those of the areas.
+    /// Reads the area of each point in canonical order from a `.npy` or classic NetCDF file. If the annotations of the
+    /// `field` are given, which happens only on an agent, their labels must match those of the areas.
     ///
     /// # Errors
     /// If the file is malformed, or see [`of_source`].
@@ -100,10 +100,10 @@ pub fn array_on(
 ) -> Result<(Vec<usize>, Vec<f64>), FileFault> {
     let header = npy::Header::of_blob(blobs, blob)?;
     let shape = grid.shape();
-    let rows = grid.latitude.as_ref().and_then(Coordinate::axis).unwrap_or(shape.len().saturating_sub(2));
+    let row_axis = grid.latitude.as_ref().and_then(Coordinate::axis).unwrap_or(shape.len().saturating_sub(2));
     let mut axes: Vec<usize> = match header.shape[..] {
         [_, _, ..] if shape.ends_with(&header.shape) => (shape.len() - header.shape.len()..shape.len()).collect(),
-        [length] if shape.get(rows) == Some(&length) => vec![rows],
+        [length] if shape.get(row_axis) == Some(&length) => vec![row_axis],
         _ => {
             let detail = format!("got {noun}s of shape {:?} for a grid of shape {shape:?}", header.shape);
             return Err(FileFault::new(code, detail, "provide one value per grid row or per grid point"));
@@ -142,19 +142,20 @@ pub fn of_source(
             fix,
         ));
     };
-    let [ours, theirs] = shared_coordinates(grid, &source.grid, &axes);
-    if ours.check_matches(&theirs).is_err() {
+    let [field_grid, area_grid] = shared_coordinates(grid, &source.grid, &axes);
+    if field_grid.check_matches(&area_grid).is_err() {
         return Err(fault(format!("the coordinates of `{name}` do not match those of the field"), fix));
     }
-    if let Some(labels) = field.and_then(|field| source.annotations.differing_labels(&theirs, field)) {
+    if let Some(labels) = field.and_then(|field| source.annotations.differing_labels(&area_grid, field)) {
         let detail = format!("the labels (`{labels}`) of `{name}` do not match those of the field");
         return Err(fault(detail, "give the areas the same labels, in the same order"));
     }
     let mut stored = vec![0.0; source.sample_values() as usize];
     source.decoding.decode(slab, f64::NAN, &mut stored);
     source.merge_versions(&mut stored);
-    let mut values = vec![0.0; ours.points() as usize];
-    for (to, from) in ours.order(false).into_iter().zip(theirs.order(false)) {
+    let mut values = vec![0.0; field_grid.points() as usize];
+    // The two files may store the points in different orders. Walk both in canonical order to pair them up.
+    for (to, from) in field_grid.order(false).into_iter().zip(area_grid.order(false)) {
         values[to as usize] = stored[from as usize];
     }
     spread(grid, &axes, &values)
@@ -162,15 +163,15 @@ pub fn of_source(
 
 /// Returns the field's axis for each axis of the areas: by name, as latitude or longitude, or else by position.
 fn axes_of(field: &Grid, areas: &Grid) -> Option<Vec<usize>> {
-    let horizontal = |grid: &Grid| [&grid.latitude, &grid.longitude].map(|found| found.as_ref()?.axis());
+    let lat_lon_axes = |grid: &Grid| [&grid.latitude, &grid.longitude].map(|found| found.as_ref()?.axis());
     // Match axes by position only if the coordinates can confirm the match, or if the field has no coordinates.
     let by_position = (field.latitude.is_some() && areas.latitude.is_some()) || field.coordinates().next().is_none();
     let leading_axes = field.axes.len().checked_sub(areas.axes.len())?;
     let mut axes = Vec::new();
     for (area_axis, (name, length)) in areas.axes.iter().enumerate() {
-        let named = field.axes.iter().position(|(other, _)| other == name);
-        let role = horizontal(areas).iter().position(|axis| *axis == Some(area_axis));
-        let axis = match named.or_else(|| horizontal(field)[role?]) {
+        let same_name = field.axes.iter().position(|(other, _)| other == name);
+        let lat_or_lon = lat_lon_axes(areas).iter().position(|axis| *axis == Some(area_axis));
+        let axis = match same_name.or_else(|| lat_lon_axes(field)[lat_or_lon?]) {
             Some(axis) => axis,
             None if by_position => leading_axes + area_axis,
             None => return None,
@@ -185,14 +186,17 @@ fn axes_of(field: &Grid, areas: &Grid) -> Option<Vec<usize>> {
 
 /// Returns both grids on the axes of the areas, with only the coordinates that both have.
 fn shared_coordinates(field: &Grid, areas: &Grid, axes: &[usize]) -> [Grid; 2] {
+    // Pairs a coordinate of the field with that of the areas, renumbering its axes to theirs. Gives `None` if either is
+    // missing, or the field's coordinate spans an axis that the areas lack.
     let pair = |ours: Option<&Coordinate>, theirs: Option<&Coordinate>| {
-        let moved = ours?.axes.iter().map(|axis| axes.iter().position(|other| other == axis));
-        Some((Coordinate { axes: moved.collect::<Option<_>>()?, ..ours?.clone() }, theirs?.clone()))
+        let area_axes = ours?.axes.iter().map(|axis| axes.iter().position(|other| other == axis));
+        Some((Coordinate { axes: area_axes.collect::<Option<_>>()?, ..ours?.clone() }, theirs?.clone()))
     };
     let (field_latitude, latitude) = pair(field.latitude.as_ref(), areas.latitude.as_ref()).unzip();
     let (field_longitude, longitude) = pair(field.longitude.as_ref(), areas.longitude.as_ref()).unzip();
-    let named = |theirs: &Coordinate| pair(field.others.iter().find(|ours| ours.name == theirs.name), Some(theirs));
-    let (field_others, others) = areas.others.iter().filter_map(named).unzip();
+    let pair_by_name =
+        |theirs: &Coordinate| pair(field.others.iter().find(|ours| ours.name == theirs.name), Some(theirs));
+    let (field_others, others) = areas.others.iter().filter_map(pair_by_name).unzip();
     [
         Grid { axes: areas.axes.clone(), latitude: field_latitude, longitude: field_longitude, others: field_others },
         Grid { axes: areas.axes.clone(), latitude, longitude, others },

@@ -152,6 +152,7 @@ impl Stored<'_> {
         if !fits || !is_integer {
             return None;
         }
+        // With `_Unsigned`, a negative value stands for the unsigned number with the same bits.
         Some(if self.unsigned && value < 0.0 { value + power(bits) } else { value })
     }
 
@@ -196,11 +197,11 @@ impl Stored<'_> {
             };
             // Use a limit only if the stored type represents it exactly. Any other limit was meant for the unpacked
             // values or for another precision, and would mask the wrong values.
-            let exact = |value: &f64| {
+            let stored_exactly = |value: &f64| {
                 let signed = Stored { unsigned: false, ..*self }.stored(*value);
                 if signed == Some(*value) { self.stored(*value) } else { None }
             };
-            let exact: Option<Vec<f64>> = numbers.iter().map(exact).collect();
+            let exact: Option<Vec<f64>> = numbers.iter().map(stored_exactly).collect();
             let usable = exact.filter(|exact| exact.len() == count);
             if usable.is_none() {
                 warnings.push(format!(

@@ -69,16 +69,16 @@ impl Calendar {
     pub fn start_of(self, year: i64, month: i64, day: i64) -> i64 {
         // Leap days before this month, counting every `period`th year from year 0.
         let leaps = |period: i64| (year - i64::from(month <= 2)).div_euclid(period) + 1;
-        let common = 365 * year + DAYS_BEFORE_MONTH[month as usize - 1] + day - 1;
+        let days_without_leaps = 365 * year + DAYS_BEFORE_MONTH[month as usize - 1] + day - 1;
         // The Julian year 0 starts two days before the Gregorian one.
-        let julian = common + leaps(4) - 2;
-        let gregorian = common + leaps(4) - leaps(100) + leaps(400);
+        let julian = days_without_leaps + leaps(4) - 2;
+        let gregorian = days_without_leaps + leaps(4) - leaps(100) + leaps(400);
         DAY * match self {
             Calendar::Standard if (year, month, day) < (1582, 10, 15) => julian,
             Calendar::Standard | Calendar::ProlepticGregorian => gregorian,
             Calendar::Julian => julian,
-            Calendar::NoLeap => common,
-            Calendar::AllLeap => common + leaps(1),
+            Calendar::NoLeap => days_without_leaps,
+            Calendar::AllLeap => days_without_leaps + leaps(1),
             Calendar::Days360 => 360 * year + 30 * (month - 1) + day - 1,
         }
     }
@@ -97,7 +97,8 @@ impl Calendar {
         (year, month, (time - self.start_of(year, month, 1)) / DAY + 1)
     }
 
-    /// Returns the time of a number such as 20000131.75, whose digits may omit the day, or the month and the day.
+    /// Returns the time of a number such as 20000131.75. `omitted` is 1 if its digits lack the day, and 2 if they lack
+    /// the month too.
     fn absolute(self, value: f64, omitted: u32) -> Option<i64> {
         if !(0.0..1e10).contains(&value) {
             return None;
@@ -111,6 +112,8 @@ impl Calendar {
         if !(1..=12).contains(&month) || !(1..=31).contains(&day) {
             return None;
         }
+        // The fraction is a part of a day, month or year. Using the shortest month and year keeps it within that
+        // period.
         let period = [DAY, 28 * DAY, 360 * DAY][omitted as usize] as f64;
         let time = self.start_of(year, month, day) + libm::round((value - whole) * period) as i64;
         if time <= TIME_MAX { Some(time) } else { None }
@@ -130,6 +133,7 @@ impl Times {
     pub fn decode(units: &str, calendar: &str, values: &[f64]) -> Option<Times> {
         let calendar = Calendar::parse(calendar)?;
         let units = units.to_ascii_lowercase();
+        // These units write the date as digits. Their position in the list is the number of date parts that they omit.
         if let Some(omitted) = ABSOLUTE_UNITS.iter().position(|known| *known == units) {
             let seconds = values.iter().map(|value| calendar.absolute(*value, omitted as u32));
             return Some(Times { calendar, seconds: seconds.collect::<Option<_>>()? });
@@ -155,11 +159,11 @@ impl Times {
             }
             // Add 0.01 months before rounding down. A time that is stored as a fraction of a year, such as 0.0833, can
             // fall just short of the start of its month.
-            let whole = libm::floor(months + 0.01);
-            let index = year * 12 + month - 1 + whole as i64;
-            let start = calendar.start_of(index.div_euclid(12), index.rem_euclid(12) + 1, day);
-            let rest = (months - whole).max(0.0) * 30.0 * DAY as f64 + value * unit_seconds;
-            let time = libm::round(start as f64 + clock + rest);
+            let whole_months = libm::floor(months + 0.01);
+            let month_index = year * 12 + month - 1 + whole_months as i64;
+            let start = calendar.start_of(month_index.div_euclid(12), month_index.rem_euclid(12) + 1, day);
+            let remaining_seconds = (months - whole_months).max(0.0) * 30.0 * DAY as f64 + value * unit_seconds;
+            let time = libm::round(start as f64 + clock + remaining_seconds);
             if time.abs() <= TIME_MAX as f64 { Some(time as i64) } else { None }
         };
         Some(Times { calendar, seconds: values.iter().map(time).collect::<Option<_>>()? })

@@ -85,6 +85,7 @@ impl Catalog {
         let (groups, group_count) = timeline::groups(spec, members, files, &mut warnings)?;
         let size = size(spec, members, samples, points, group_count)?;
         let trend_times = timeline::trend_times(size, members, files, times.as_ref(), &groups, &mut warnings)?;
+        // If each member is centred on its own mean, each loses `ddof` degrees of freedom.
         let lost_degrees = spec.ddof * if spec.center == Center::Member { files.len() as u64 } else { 1 };
         if lost_degrees >= samples {
             let detail = format!("{samples} samples leave no degrees of freedom with `ddof` {}", spec.ddof);
@@ -154,10 +155,11 @@ pub fn strict_fault(members: &Members, warning: &str) -> SpecFault {
     field_fault(members.pointer(), FailureCode::StrictWarning, warning, "correct the files, or set `strict=false`")
 }
 
-/// Compares each member with the first. Returns their spans, and the warnings about individual files.
+/// Compares each member with the first. Returns each one's span (its range of samples and its unit conversion), and the
+/// warnings about individual files.
 fn spans(members: &Members, files: &[Member]) -> (Vec<Span>, Vec<String>) {
     let reference = &files[0];
-    let mut seen = BTreeSet::new();
+    let mut seen_blobs = BTreeSet::new();
     // Each warning, the first member that it applies to, and the number of further ones.
     let mut distinct_warnings: Vec<(String, usize, u64)> = Vec::new();
     let mut spans = Vec::with_capacity(files.len());
@@ -168,6 +170,7 @@ fn spans(members: &Members, files: &[Member]) -> (Vec<Span>, Vec<String>) {
         let to = &reference.units;
         let conversion = units::conversion(from, to);
         match conversion {
+            // A scale of 1 and an offset of 0 mean that the units are the same.
             Some((1.0, 0.0)) => {}
             Some(_) => warnings.push(format!("converted from the units `{from}` to `{to}`")),
             None => {
@@ -182,7 +185,7 @@ fn spans(members: &Members, files: &[Member]) -> (Vec<Span>, Vec<String>) {
         {
             warnings.push(format!("the level is {level:?}, not {expected:?} as in the first file"));
         }
-        if !seen.insert(members.files[index].0) {
+        if !seen_blobs.insert(members.files[index].0) {
             warnings.push("an identical file is listed earlier, so its samples count again".into());
         }
         for warning in warnings {
@@ -210,6 +213,7 @@ fn size(spec: &Spec, members: &Members, samples: u64, points: u64, groups: u64) 
         let fix = "add samples, or set `center=grand` and `deseasonalize=none`";
         return Err(field_fault(members.pointer(), FailureCode::TooFewSamples, detail, fix));
     }
+    // Detrending fits one trend per member if each has its own mean, and otherwise one in all.
     let trends = u64::from(spec.detrend) * if spec.center == Center::Member { members.files.len() as u64 } else { 1 };
     let coefficients = groups + trends;
     if samples <= coefficients {
@@ -288,7 +292,7 @@ fn weights(
     };
     // NaN is allowed in two-dimensional latitudes, because ocean models leave those of land points undefined.
     let is_invalid =
-        |north: &&f64| north.abs() > 90.0 + ROUNDING_DEGREES || (north.is_nan() && latitude.axes.len() < 2);
+        |degrees: &&f64| degrees.abs() > 90.0 + ROUNDING_DEGREES || (degrees.is_nan() && latitude.axes.len() < 2);
     if let Some(invalid) = latitude.values.iter().find(is_invalid) {
         let detail = format!("`{}` contains {invalid:?}; a latitude must be between -90 and 90", latitude.name);
         return Err(field_fault(
@@ -303,8 +307,8 @@ fn weights(
         warnings
             .push(format!("the grid is irregular, so the cosine of latitude may not reflect its cell areas; {fix}"));
     }
-    let weight = |north: &f64| {
-        let cos = core_math::cos(north.to_radians()).clamp(0.0, 1.0);
+    let weight = |degrees: &f64| {
+        let cos = core_math::cos(degrees.to_radians()).clamp(0.0, 1.0);
         if spec.weights == Some(Weights::CosLat) { cos } else { libm::sqrt(cos) }
     };
     let weights: Vec<f64> = latitude.values.iter().map(weight).collect();

@@ -173,6 +173,7 @@ fn open_npy(array: npy::Header) -> Result<(Header, Source), SpecFault> {
         record_bytes: 0,
         file_bytes: array.file_bytes(),
     };
+    // In Fortran order, the sample axis is stored last, so a range of samples is one contiguous run per grid point.
     let (axis, runs) = if array.fortran { (rank - 1, grid.points()) } else { (0, 1) };
     let member = Member { samples: array.shape[0], ..Member::default() };
     let decoding = Decoding::plain(array.number);
@@ -210,7 +211,7 @@ fn check_size(samples: u64, grid: &Grid) -> Result<(), SpecFault> {
 /// If there is no such variable, or it is not a numeric field within the limits.
 pub fn describe(file: &dyn Dataset, name: Option<&str>) -> Result<Source, SpecFault> {
     let header = file.header();
-    let (index, passed_over) = match name {
+    let (index, lower_rank_fields) = match name {
         Some(name) => (named_field(header, name)?, Vec::new()),
         None => main_field(header)?,
     };
@@ -228,17 +229,21 @@ pub fn describe(file: &dyn Dataset, name: Option<&str>) -> Result<Source, SpecFa
     // Tell the dimension of the samples from those of space.
     let field = Field::new(file, variable);
     let [latitude, longitude] = [LATITUDE, LONGITUDE].map(|role| field.horizontal(&role));
-    let spanned: Vec<usize> = latitude.iter().chain(&longitude).flat_map(|found| found.dimensions.clone()).collect();
-    let sample = field.sample_dimension(&spanned, &mut warnings);
+    let lat_lon_dimensions: Vec<usize> =
+        latitude.iter().chain(&longitude).flat_map(|found| found.dimensions.clone()).collect();
+    let sample_dimension = field.sample_dimension(&lat_lon_dimensions, &mut warnings);
     // Warn only about other variables that vary in time. The user cannot have meant a constant one, such as a land
     // mask.
-    if let Some(other) = passed_over.iter().find(|other| sample.is_some_and(|at| other.dimensions.contains(&at))) {
+    if let Some(other) =
+        lower_rank_fields.iter().find(|other| sample_dimension.is_some_and(|at| other.dimensions.contains(&at)))
+    {
         let other = excerpt(&other.name);
         let guess = format!("analysed `{name}`, not `{other}`, because it has the most dimensions");
         warnings.push(format!("{guess}; choose one, as in `var={name}`"));
     }
-    let version_stride = version_stride(&field, variable, sample);
-    let is_spatial = |at: &usize| Some(*at) != sample && field.length(*at) > 1 && !is_versions(field.dimension(*at));
+    let version_stride = version_stride(&field, variable, sample_dimension);
+    let is_spatial =
+        |at: &usize| Some(*at) != sample_dimension && field.length(*at) > 1 && !is_versions(field.dimension(*at));
     let space: Vec<usize> = variable.dimensions.iter().copied().filter(is_spatial).collect();
     if !(1..=AXES_MAX).contains(&space.len()) {
         return Err(wrong_rank(&format!("expected 1 to {AXES_MAX} spatial dimensions"), choose_another));
@@ -249,7 +254,9 @@ pub fn describe(file: &dyn Dataset, name: Option<&str>) -> Result<Source, SpecFa
             let what = format!("`{axis}` is a second sample dimension");
             return Err(wrong_rank(&what, "store each ensemble member or forecast in its own file"));
         }
-        if field.has_role(*dimension, &VERTICAL) || (space.len() == AXES_MAX && field.is_extra(*dimension, &spanned)) {
+        if field.has_role(*dimension, &VERTICAL)
+            || (space.len() == AXES_MAX && field.is_extra(*dimension, &lat_lon_dimensions))
+        {
             let count = field.length(*dimension);
             warnings.push(format!("all {count} levels of `{axis}` were analysed together, with equal weights"));
         }
@@ -258,12 +265,12 @@ pub fn describe(file: &dyn Dataset, name: Option<&str>) -> Result<Source, SpecFa
     // Read the coordinates of the grid.
     let axes = space.iter().map(|dimension| (field.name(*dimension), field.length(*dimension))).collect();
     let mut grid = Grid { axes, latitude: None, longitude: None, others: Vec::new() };
-    let samples = sample.map_or(1, |dimension| field.length(dimension));
+    let samples = sample_dimension.map_or(1, |dimension| field.length(dimension));
     check_size(samples, &grid)?;
-    let read = |found: &Variable| field.coordinate(found, sample, &space).map_err(|fault| fault.at(""));
+    let read = |found: &Variable| field.coordinate(found, sample_dimension, &space).map_err(|fault| fault.at(""));
     grid.latitude = latitude.map(read).transpose()?.map(|found| in_degrees(found, "degrees_north"));
     grid.longitude = longitude.map(read).transpose()?.map(|found| in_degrees(found, "degrees_east"));
-    let others = space.iter().filter(|dimension| !spanned.contains(dimension));
+    let others = space.iter().filter(|dimension| !lat_lon_dimensions.contains(dimension));
     grid.others =
         others.filter_map(|dimension| field.coordinate_variable(*dimension)).map(read).collect::<Result<_, _>>()?;
     warnings.extend(repeated_meridian(&grid));
@@ -272,13 +279,14 @@ pub fn describe(file: &dyn Dataset, name: Option<&str>) -> Result<Source, SpecFa
     let is_level =
         |found: &&&Variable| VERTICAL.matches(found) && header.shape(found).iter().all(|length| *length == 1);
     let level = field.candidates.iter().find(is_level).map(|found| read(found)).transpose()?;
-    let time = field.time(sample);
+    let time = field.time(sample_dimension);
     let times = field.times(time, &mut warnings).map_err(|fault| fault.at(""))?;
     let time_variable = time.and_then(|time| header.variables.iter().position(|other| other.name == time.name));
-    let axis = variable.dimensions.iter().position(|dimension| Some(*dimension) == sample);
+    let axis = variable.dimensions.iter().position(|dimension| Some(*dimension) == sample_dimension);
     let units = excerpt(text(variable, "units"));
     let level = level.map(|found| found.values[0]);
     let member = Member { samples, variable: name, units, times, level, resolution: 0.0, warnings };
+    // A range of samples is stored as one contiguous run for each index of the axes before the sample axis.
     let runs = shape[..axis.unwrap_or(0)].iter().product();
     Ok(Source {
         grid,
@@ -323,9 +331,11 @@ fn in_degrees(mut coordinate: Coordinate, units: &str) -> Coordinate {
 
 /// Warns of the cyclic column that is often added for plotting.
 fn repeated_meridian(grid: &Grid) -> Option<String> {
+    // Only a rectilinear grid has a first and a last column to compare.
     grid.rectilinear_axes()?;
     let longitudes = &grid.longitude.as_ref()?.values;
     let span = (longitudes.last()? - longitudes.first()?).abs();
+    // Test whether the span is a full turn, give or take rounding.
     if span > 180.0 && wrap(span + ROUNDING_DEGREES) < 2.0 * ROUNDING_DEGREES {
         Some("the first and last longitude are the same meridian, which counts twice".into())
     } else {
@@ -354,11 +364,13 @@ fn named_field(header: &Header, name: &str) -> Result<usize, SpecFault> {
     Err(field_fault("/spec/var", FailureCode::UnknownVariable, detail, fix))
 }
 
-/// Finds the only variable with the most dimensions that does not describe another one, and the fields with fewer.
+/// Chooses the field to analyse: the one data variable that has the most dimensions. Returns its index, and the other
+/// fields, which have fewer dimensions.
 fn main_field(header: &Header) -> Result<(usize, Vec<&Variable>), SpecFault> {
     const REFERENCES: [&str; 5] = ["coordinates", "bounds", "climatology", "cell_measures", "ancillary_variables"];
     let references = header.variables.iter().flat_map(|variable| REFERENCES.map(|name| text(variable, name)));
     let auxiliary: BTreeSet<&str> = references.flat_map(str::split_whitespace).collect();
+    // Text, bounds and coordinates get rank 0, which rules them out, since a field has at least two dimensions.
     let rank = |variable: &Variable| {
         let name = base_name(variable);
         let is_auxiliary = auxiliary.contains(name) || LATITUDE.matches(variable) || LONGITUDE.matches(variable);
@@ -393,6 +405,7 @@ impl<'a> Field<'a> {
     /// nearest group, then those with the fewest dimensions.
     fn new(file: &'a dyn Dataset, variable: &'a Variable) -> Field<'a> {
         let declared: BTreeSet<&str> = text(variable, "coordinates").split_whitespace().collect();
+        // A candidate is numeric, is in the field's group or an enclosing one, and has only dimensions of the field.
         let is_candidate = |other: &&Variable| {
             other.kind.is_some()
                 && other.name != variable.name
@@ -454,19 +467,23 @@ impl<'a> Field<'a> {
     }
 
     /// Returns the dimension that counts samples, or `None` if the variable is a single sample.
-    fn sample_dimension(&self, spanned: &[usize], warnings: &mut Vec<String>) -> Option<usize> {
-        let all = || self.variable.dimensions.iter().copied().filter(|at| !is_versions(self.dimension(*at)));
+    fn sample_dimension(&self, lat_lon_dimensions: &[usize], warnings: &mut Vec<String>) -> Option<usize> {
+        let candidates = || self.variable.dimensions.iter().copied().filter(|at| !is_versions(self.dimension(*at)));
         let is_long = |dimension: &usize| self.length(*dimension) > 1;
-        let times = || all().filter(|dimension| self.is_time(*dimension));
-        let unassigned =
-            || all().filter(|dimension| self.is_extra(*dimension, spanned) && !self.has_role(*dimension, &VERTICAL));
+        let times = || candidates().filter(|dimension| self.is_time(*dimension));
+        let unassigned = || {
+            candidates().filter(|dimension| {
+                self.is_extra(*dimension, lat_lon_dimensions) && !self.has_role(*dimension, &VERTICAL)
+            })
+        };
         // In order of preference: several times, ensemble members or dates; a single time; the record dimension.
         let recognized = times()
             .find(is_long)
-            .or_else(|| all().filter(is_long).find(|dimension| self.has_role(*dimension, &ENSEMBLE)))
+            .or_else(|| candidates().filter(is_long).find(|dimension| self.has_role(*dimension, &ENSEMBLE)))
             .or_else(|| unassigned().filter(is_long).find(|dimension| self.along(*dimension).any(has_dates)))
             .or_else(|| times().next())
             .or_else(|| unassigned().find(|dimension| self.dimension(*dimension).record));
+        // A variable of cell areas is not expected to have samples, so no dimension is guessed for it.
         if recognized.is_some() || AREA.matches(self.variable) {
             return recognized;
         }

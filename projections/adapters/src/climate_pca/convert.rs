@@ -68,19 +68,19 @@ pub struct Listing {
 }
 
 impl Listing {
-    /// Reads a listing, or returns `None` if it is malformed. `held` is the memory that the caller holds.
+    /// Reads a listing, or returns `None` if it is malformed. `held_bytes` is the memory that the caller holds.
     ///
     /// # Errors
     /// If the blob cannot be read.
-    pub fn read(blobs: &dyn Blobs, blob: &Digest, held: u64) -> Result<Option<Listing>, Fault> {
+    pub fn read(blobs: &dyn Blobs, blob: &Digest, held_bytes: u64) -> Result<Option<Listing>, Fault> {
         let bytes = blobs.bytes(blob)?;
         if bytes > LISTING_BYTES_MAX {
             return Ok(None);
         }
-        memory::reserve(blobs, held + memory::listing_bytes(bytes))?;
+        memory::reserve(blobs, held_bytes + memory::listing_bytes(bytes))?;
         let Some(listing) = decode::<Listing>(&blobs.whole(blob, LISTING_BYTES_MAX)?) else { return Ok(None) };
         let Listing { grid, areas, members, pieces, annotations, .. } = &listing;
-        // The sum cannot overflow once each piece has been checked.
+        // This is a closure so that the sum is taken only after each piece has been checked, and cannot overflow.
         let sample_count = || pieces.iter().map(|piece| piece.samples).sum::<u64>();
         let is_valid = grid.is_consistent()
             && areas.as_ref().is_none_or(|areas| areas.len() as u64 == grid.points() && area::check(areas).is_ok())
@@ -103,8 +103,11 @@ fn unreadable(members: &Members, index: usize) -> impl Fn(Fault) -> SpecFault {
 
 /// Returns the size of each member.
 fn sizes(members: &Members, blobs: &dyn Blobs) -> Result<Vec<u64>, SpecFault> {
-    let sizes =
-        members.files.iter().enumerate().map(|(at, (blob, _))| blobs.bytes(blob).map_err(unreadable(members, at)));
+    let sizes = members
+        .files
+        .iter()
+        .enumerate()
+        .map(|(index, (blob, _))| blobs.bytes(blob).map_err(unreadable(members, index)));
     let sizes: Vec<u64> = sizes.collect::<Result<_, _>>()?;
     let total: u64 = sizes.iter().sum();
     if total > INPUT_BYTES_MAX {
@@ -156,6 +159,7 @@ impl Blobs for Metered<'_> {
 pub fn check_headers(spec: &Spec, blobs: &dyn Blobs) -> Result<(), SpecFault> {
     let members = Members::of(spec, blobs)?;
     let selection = spec.selection();
+    // Called only to check the limit on the total size.
     sizes(&members, blobs)?;
     let mut first_grid: Option<Grid> = None;
     let mut files: Vec<Member> = Vec::new();
@@ -186,6 +190,7 @@ pub fn check_headers(spec: &Spec, blobs: &dyn Blobs) -> Result<(), SpecFault> {
         }
         None => None,
     };
+    // Building the catalog runs the remaining checks.
     Catalog::new(spec, &members, grid, &files, areas, blobs).map(drop)
 }
 
@@ -200,6 +205,7 @@ fn schedule(sizes: &[u64]) -> Vec<Vec<Range<usize>>> {
     for (end, size) in (1..).zip(sizes) {
         bytes += size;
         if end - start == files_max || bytes >= bytes_max || end == sizes.len() {
+            // This range is complete. It joins the last stage, unless that would then have too many files.
             match stages.last_mut().filter(|runs| end - runs[0].start <= STAGE_FILES_MAX) {
                 Some(runs) => runs.push(start..end),
                 None => stages.push(core::iter::once(start..end).collect()),
@@ -222,9 +228,9 @@ pub fn stage(spec: &Spec, index: usize, blobs: &dyn Blobs) -> Result<Conversion,
     let mut runs = Vec::new();
     for run in &stages[index] {
         let mut inputs = Vec::new();
-        for at in run.clone() {
-            let (blob, _) = members.files[at];
-            inputs.push(Input { blob, bytes: sizes[at], format: Format::of(blobs, &blob, spec.layout)? });
+        for file_index in run.clone() {
+            let (blob, _) = members.files[file_index];
+            inputs.push(Input { blob, bytes: sizes[file_index], format: Format::of(blobs, &blob, spec.layout)? });
         }
         runs.push((run.start, inputs));
     }
@@ -239,7 +245,7 @@ pub struct Combined {
     pub annotations: Annotations,
 }
 
-/// Combines the results of all runs, in order.
+/// Combines the results of all conversion shards, in order.
 ///
 /// # Errors
 /// If the members do not match each other or the spec, or exceed a limit.
@@ -252,6 +258,7 @@ pub fn combine(spec: &Spec, results: &[ShardResult], blobs: &dyn Blobs) -> Resul
     let mut areas = None;
     let mut annotations = Annotations::default();
     for ShardResult(result) in results {
+        // A result's first blob is its listing, which describes the files that the shard converted.
         let listing = Listing::read(blobs, &result[0], held_bytes + memory::annotations_bytes(annotations.bytes()))?
             .expect("stored results passed their checks");
         match &first_grid {

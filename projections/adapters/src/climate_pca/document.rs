@@ -21,6 +21,7 @@ use forge_contract::adapter::{Blobs, Fault, JobProgress};
 /// If a blob cannot be read or stored, or see [`modes::check`].
 pub fn document(past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fault> {
     let spec: Spec = parse_checked(past.spec);
+    // The solve stage has one shard, whose first blob is the solution.
     let solved = past.stages.iter().rev().find_map(|done| match Stage::decode(done.plan) {
         Stage::Compute(matrix, Step::Solve { .. }) => Some((matrix, results(done)[0].0[0])),
         _ => None,
@@ -37,6 +38,7 @@ pub fn document(past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fa
     warnings.extend(modes::check(&spec, catalog, solution, blobs)?);
     warnings.extend(annotations.warnings());
     let solution = Solution::open(blobs, solution, size)?;
+    // A mean is finite exactly at the points that are not masked, so the first group's means serve as the mask.
     let mask = anomalies.means(blobs, 0, 0..size.points)?;
 
     let mut result = ClimatePcaResult { warnings, ..statistics(&solution, size, catalog.divisor, &mask)? };
@@ -77,11 +79,13 @@ pub fn document(past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fa
 
 /// Returns a result with the statistics of each mode, but no files or warnings. `mask` is finite at the valid points.
 fn statistics(solution: &Solution<'_>, size: Size, divisor: u64, mask: &[f64]) -> Result<ClimatePcaResult, Fault> {
-    let pairs = (0..solution.modes).map(|mode| solution.eigenvalue(mode)).collect::<Result<Vec<_>, _>>()?;
-    let values: Vec<f64> = pairs.iter().map(|(value, _)| value / divisor as f64).collect();
+    let values_and_residuals =
+        (0..solution.modes).map(|mode| solution.eigenvalue(mode)).collect::<Result<Vec<_>, _>>()?;
+    let values: Vec<f64> = values_and_residuals.iter().map(|(value, _)| value / divisor as f64).collect();
     let total = solution.total()? / divisor as f64;
     let north_errors: Vec<f64> = values.iter().map(|value| value * libm::sqrt(2.0 / size.samples as f64)).collect();
-    // North's rule of thumb: adjacent eigenvalues that differ by less than their sampling error are degenerate.
+    // North's rule of thumb: adjacent eigenvalues that differ by less than their sampling error are degenerate. Modes
+    // are numbered from 1, so the indices k − 1 and k are reported as k and k + 1.
     let degenerate = (1..values.len()).filter(|k| values[k - 1] - values[*k] < north_errors[k - 1]).map(|k| [k, k + 1]);
     Ok(ClimatePcaResult {
         n: size.samples,
@@ -90,7 +94,7 @@ fn statistics(solution: &Solution<'_>, size: Size, divisor: u64, mask: &[f64]) -
         eigenvalues: values.iter().copied().map(Float).collect(),
         variance_fraction: values.iter().map(|value| Float(value / total)).collect(),
         north_error: north_errors.iter().copied().map(Float).collect(),
-        residual: pairs.iter().map(|(value, residual)| Float(residual / value)).collect(),
+        residual: values_and_residuals.iter().map(|(value, residual)| Float(residual / value)).collect(),
         total_variance: Float(total),
         degenerate: degenerate.collect(),
         eofs: None,

@@ -103,7 +103,7 @@ impl Grid {
 
     /// Whether the cosine of latitude is about proportional to the area of a cell, as far as the coordinates tell.
     pub fn is_regular(&self) -> bool {
-        let is_even = |coordinate: &Coordinate| {
+        let is_evenly_spaced = |coordinate: &Coordinate| {
             let steps = coordinate.values.windows(2).map(|pair| (wrap(pair[1] - pair[0] + 180.0) - 180.0).abs());
             let mut steps: Vec<f64> = steps.collect();
             steps.sort_by(f64::total_cmp);
@@ -111,49 +111,55 @@ impl Grid {
             // around the edge of the grid has one large gap.
             matches!(steps[..], [] | [_]) || steps[steps.len() - 2] <= STRETCH_MAX * steps[0]
         };
+        // Latitudes and longitudes over the same axes mean a curvilinear grid or a list of points.
         if let (Some(north), Some(east)) = (&self.latitude, &self.longitude)
             && north.axes == east.axes
         {
             return false;
         }
-        self.latitude.iter().chain(&self.longitude).all(|found| found.axes.len() <= 1 && is_even(found))
+        self.latitude.iter().chain(&self.longitude).all(|angles| angles.axes.len() <= 1 && is_evenly_spaced(angles))
     }
 
     /// Returns the axes in canonical order, each with its indices in canonical order.
     fn canonical(&self) -> Vec<(usize, Vec<usize>)> {
         // The axes of a rectilinear latitude and longitude go last, and the others keep their order.
-        let last = self.rectilinear_axes();
+        let lat_lon_axes = self.rectilinear_axes();
         let mut axes: Vec<usize> = (0..self.axes.len()).collect();
-        axes.sort_by_key(|axis| last.and_then(|last| last.iter().position(|other| other == axis)));
+        axes.sort_by_key(|axis| {
+            lat_lon_axes.and_then(|lat_lon_axes| lat_lon_axes.iter().position(|other| other == axis))
+        });
         // Each axis is sorted by its coordinate, if it has one.
-        let sorted = |axis: usize| {
-            let along = |coordinate: &&Coordinate| coordinate.axis() == Some(axis);
-            let plain = self.latitude.iter().chain(&self.others).find(along).map(|found| found.values.clone());
+        let with_ascending_indices = |axis: usize| {
+            let is_along_axis = |coordinate: &&Coordinate| coordinate.axis() == Some(axis);
+            let non_longitude_keys =
+                self.latitude.iter().chain(&self.others).find(is_along_axis).map(|found| found.values.clone());
+            // Longitudes sort eastward from 0°. The margin keeps one that was rounded to just below 0° in first place.
             let eastward = |found: &Coordinate| found.values.iter().map(|east| wrap(east + ROUNDING_DEGREES)).collect();
             let mut indices: Vec<usize> = (0..self.axes[axis].1 as usize).collect();
-            if let Some(keys) = plain.or_else(|| self.longitude.iter().find(along).map(eastward)) {
+            if let Some(keys) = non_longitude_keys.or_else(|| self.longitude.iter().find(is_along_axis).map(eastward)) {
                 indices.sort_by(|a, b| f64::total_cmp(&keys[*a], &keys[*b]));
             }
             (axis, indices)
         };
-        axes.into_iter().map(sorted).collect()
+        axes.into_iter().map(with_ascending_indices).collect()
     }
 
     /// Returns, for each point in canonical order, its index in a row-major array over the axes `spanned`.
     pub fn indices(&self, spanned: &[usize]) -> Vec<u32> {
-        let mut all = vec![0];
+        let mut offsets = vec![0];
+        // Expand the offsets one axis at a time. An axis that the array lacks has stride 0, so its values repeat.
         for (axis, indices) in self.canonical() {
             let stride: usize = match spanned.iter().position(|other| *other == axis) {
-                Some(at) => spanned[at + 1..].iter().map(|inner| self.axes[*inner].1 as usize).product(),
+                Some(position) => spanned[position + 1..].iter().map(|inner| self.axes[*inner].1 as usize).product(),
                 None => 0,
             };
-            let mut next = Vec::with_capacity(all.len() * indices.len());
-            for outer in all.iter() {
-                next.extend(indices.iter().map(|index| outer + (index * stride) as u32));
+            let mut expanded = Vec::with_capacity(offsets.len() * indices.len());
+            for outer in offsets.iter() {
+                expanded.extend(indices.iter().map(|index| outer + (index * stride) as u32));
             }
-            all = next;
+            offsets = expanded;
         }
-        all
+        offsets
     }
 
     /// Returns, for each point in canonical order, its index in a sample in the file's order.
@@ -176,7 +182,8 @@ impl Grid {
             let axes = grid.canonical().into_iter().map(|(axis, _)| grid.axes[axis].clone());
             axes.collect::<(Vec<String>, Vec<u64>)>()
         });
-        let is_moved = |(at, name): (usize, &String)| our_names.contains(name) && our_names[at] != *name;
+        // Axes may have other names, but a name that both grids use must be in the same position.
+        let is_moved = |(index, name): (usize, &String)| our_names.contains(name) && our_names[index] != *name;
         if our_lengths != their_lengths || their_names.iter().enumerate().any(is_moved) {
             let detail = format!("its grid has the axes {:?}, but earlier files have {:?}", other.axes, self.axes);
             return differs(FailureCode::ShapeDiffers, detail);
@@ -185,8 +192,13 @@ impl Grid {
             (FailureCode::LatDiffers, "latitudes", self.latitude.as_ref(), other.latitude.as_ref()),
             (FailureCode::LonDiffers, "longitudes", self.longitude.as_ref(), other.longitude.as_ref()),
         ];
-        for at in 0..self.others.len().max(other.others.len()) {
-            pairs.push((FailureCode::CoordinateDiffers, "coordinates", self.others.get(at), other.others.get(at)));
+        for index in 0..self.others.len().max(other.others.len()) {
+            pairs.push((
+                FailureCode::CoordinateDiffers,
+                "coordinates",
+                self.others.get(index),
+                other.others.get(index),
+            ));
         }
         for (code, what, ours, theirs) in pairs {
             match (ours, theirs) {
@@ -202,6 +214,7 @@ impl Grid {
 
     /// Whether two coordinates agree to single precision or to 1% of the grid spacing.
     fn are_near(&self, ours: &Coordinate, their_grid: &Grid, theirs: &Coordinate, is_periodic: bool) -> bool {
+        // `min` and `max` ignore NaN, both as the starting value and among the coordinates.
         let low = ours.values.iter().copied().fold(f64::NAN, f64::min);
         let high = ours.values.iter().copied().fold(f64::NAN, f64::max);
         let cells = ours.axes.iter().map(|axis| self.axes[*axis].1).max().unwrap_or(1);

@@ -58,10 +58,10 @@ impl Outline {
 pub fn raster(grid: &Outline) -> (Raster, Vec<String>) {
     let shape: Vec<usize> = grid.shape.iter().map(|length| *length as usize).collect();
     // A one-dimensional list of points, such as stations, is not a map.
-    let fits = |found: &&Coordinates| shape.len() > 1 && found.axis < shape.len() && found.step > 0;
-    let latitudes = grid.latitudes.as_ref().filter(fits);
+    let is_usable = |found: &&Coordinates| shape.len() > 1 && found.axis < shape.len() && found.step > 0;
+    let latitudes = grid.latitudes.as_ref().filter(is_usable);
     let row_axis = latitudes.map(|found| found.axis);
-    let longitudes = grid.longitudes.as_ref().filter(fits).filter(|found| Some(found.axis) != row_axis);
+    let longitudes = grid.longitudes.as_ref().filter(is_usable).filter(|found| Some(found.axis) != row_axis);
     let last_axis_except = |taken: Option<usize>| (0..shape.len()).rev().find(|axis| Some(*axis) != taken);
     let column_axis = longitudes.map(|found| found.axis).or(last_axis_except(row_axis));
     let row_axis = row_axis.or(last_axis_except(column_axis));
@@ -75,12 +75,14 @@ pub fn raster(grid: &Outline) -> (Raster, Vec<String>) {
             None => (Raster::axis(length(axis), stride), None),
         }
     };
-    let (mut rows, latitudes) = side(row_axis, latitudes.map(|found| ascending(found, |degrees| degrees)));
-    let (columns, longitudes) = side(column_axis, longitudes.map(west_to_east));
+    let (mut rows, latitude_edges) = side(row_axis, latitudes.map(|found| ascending(found, |degrees| degrees)));
+    let (columns, longitude_edges) = side(column_axis, longitudes.map(west_to_east));
+    // Images are drawn from the top, so north comes first.
     rows.reverse();
-    // Coordinates are untrusted. A cell centred on a pole extends beyond it by half its height.
+    // The coordinates are untrusted, so only plausible bounds are kept. They may exceed ±90°, because a cell that is
+    // centred on a pole extends beyond it by half its height.
     let mut bounds = None;
-    if let (Some([west, east]), Some([south, north])) = (longitudes, latitudes)
+    if let (Some([west, east]), Some([south, north])) = (longitude_edges, latitude_edges)
         && (-180.0..90.0).contains(&south)
         && north > -90.0
         && north <= 180.0
@@ -90,7 +92,7 @@ pub fn raster(grid: &Outline) -> (Raster, Vec<String>) {
 
     let slice_len: usize = shape.iter().product();
     let mut notes = Vec::new();
-    if latitudes.is_none() {
+    if latitude_edges.is_none() {
         notes
             .push(if rows.len() == 1 { "Points in file order" } else { "No latitudes: row 0 is at the bottom" }.into());
     }
@@ -101,16 +103,17 @@ pub fn raster(grid: &Outline) -> (Raster, Vec<String>) {
     (Raster { slice_len, rows, columns, bounds }, notes)
 }
 
-/// Nearest-neighbour resampling of `cells` (ascending degrees, index). Returns each pixel's offset and the outer edges
-/// in degrees, or `None` for fewer than two cells.
+/// Resamples `cells` to evenly spaced pixels, each of which shows the nearest cell. A cell is its position in degrees
+/// and its index, and the positions must ascend. Returns each pixel's offset and the outer edges in degrees, or `None`
+/// for fewer than two cells.
 fn resample(cells: &[(f64, usize)], stride: usize) -> Option<(Vec<usize>, [f64; 2])> {
     let gaps: Vec<f64> = cells.windows(2).map(|pair| pair[1].0 - pair[0].0).collect();
     let start = cells.first()?.0 - gaps.first()? / 2.0;
     let end = cells.last()?.0 + gaps.last()? / 2.0;
     let narrowest = gaps.iter().copied().fold(f64::INFINITY, f64::min);
-    let count = (((end - start) / narrowest + 0.5) as usize).clamp(1, PIXELS_MAX);
+    let pixel_count = (((end - start) / narrowest + 0.5) as usize).clamp(1, PIXELS_MAX);
     let borders: Vec<f64> = cells.windows(2).map(|pair| pair[0].0.midpoint(pair[1].0)).collect();
-    let centres = (0..count).map(|pixel| start + (pixel as f64 + 0.5) / count as f64 * (end - start));
+    let centres = (0..pixel_count).map(|pixel| start + (pixel as f64 + 0.5) / pixel_count as f64 * (end - start));
     let offsets = centres.map(|centre| cells[borders.partition_point(|border| *border < centre)].1 * stride);
     Some((offsets.collect(), [start, end]))
 }
@@ -126,13 +129,16 @@ fn ascending(coordinates: &Coordinates, position: impl Fn(f64) -> f64) -> Vec<(f
 
 /// Orders longitudes eastwards. A region starts east of its widest gap, a global grid at its lowest longitude.
 fn west_to_east(longitudes: &Coordinates) -> Vec<(f64, usize)> {
-    let around = ascending(longitudes, wrap);
-    let before = around.last().into_iter().chain(&around);
-    let mut gaps: Vec<_> = before.zip(&around).map(|((west, _), (east, cell))| (wrap(east - west), *cell)).collect();
+    let around_globe = ascending(longitudes, wrap);
+    let western_neighbours = around_globe.last().into_iter().chain(&around_globe);
+    let mut gaps: Vec<_> =
+        western_neighbours.zip(&around_globe).map(|((west, _), (east, cell))| (wrap(east - west), *cell)).collect();
     gaps.sort_by(|a, b| a.0.total_cmp(&b.0));
     // Use the file's exact value: if rounding raised it, the westernmost cell would wrap around to the east.
     let west = f64::from(match gaps[..] {
-        [.., (second, _), (widest, cell)] if widest > GAP_RATIO * second => longitudes.degrees[cell / longitudes.step],
+        [.., (second_widest, _), (widest, cell)] if widest > GAP_RATIO * second_widest => {
+            longitudes.degrees[cell / longitudes.step]
+        }
         _ => longitudes.degrees.iter().copied().fold(f32::INFINITY, f32::min),
     });
     let start = wrap(west + 180.0) - 180.0;

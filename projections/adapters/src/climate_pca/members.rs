@@ -72,6 +72,7 @@ impl Members {
             str::from_utf8(&bytes).map_err(|_| fault(FailureCode::BadManifest, "the manifest is not UTF-8".into()))?;
         let mut files = Vec::new();
         let lines = (1u64..).zip(text.trim_start_matches('\u{feff}').lines().map(str::trim));
+        // Read one file more than the limit, so that the check below notices an excess.
         for (number, line) in lines.filter(|(_, line)| !line.is_empty()).take(FILES_MAX + 1) {
             let (digest, name) = line.split_once(' ').unwrap_or((line, ""));
             let malformed =

@@ -88,14 +88,14 @@ pub fn resources(stage: &Stage) -> Resources {
         Stage::Convert(conversion) => return conversion_resources(conversion),
         Stage::Compute(matrix, step) => (matrix.size, step),
     };
-    let largest = (0..stage.shards() as usize).map(|shard| result_bytes(stage, shard)).max().unwrap_or(0);
+    let largest_result_bytes = (0..stage.shards() as usize).map(|shard| result_bytes(stage, shard)).max().unwrap_or(0);
     let catalog = catalog_bytes(size.samples, size.points);
     let blocks = 3 * DOUBLE * BLOCK_ENTRIES.min(size.samples * size.points);
     // Stages that upload their result in parts write it to disk first, so they also reserve disk space for it.
-    let spooled = |bytes| Resources { disk_bytes: largest, ..shard_resources(bytes) };
+    let spooled = |bytes| Resources { disk_bytes: largest_result_bytes, ..shard_resources(bytes) };
     match step {
-        Step::Mean => shard_resources(catalog + 3 * largest),
-        Step::Gram { .. } => shard_resources(catalog + blocks + GEMM_BYTES + 3 * largest),
+        Step::Mean => shard_resources(catalog + 3 * largest_result_bytes),
+        Step::Gram { .. } => shard_resources(catalog + blocks + GEMM_BYTES + 3 * largest_result_bytes),
         Step::Solve { .. } => spooled(solver_bytes(size)),
         Step::Reconstruct { .. } => spooled(catalog + DOUBLE * solution::length(size, size.modes)),
     }

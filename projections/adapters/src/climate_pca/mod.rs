@@ -170,6 +170,8 @@ impl Adapter for ClimatePca {
         for plan in plans.iter().rev().take(2) {
             let Stage::Compute(matrix, step) = Stage::decode(plan) else { continue };
             let size = matrix.size;
+            // The route says how the modes are found: from the Gram matrix of the samples (dual) or of the points
+            // (primal), or iteratively (krylov) if that matrix would be too large.
             let route = if size.is_dual() { "dual" } else { "primal" };
             metadata.extend(json::object([
                 ("samples", size.samples.into()),

@@ -22,8 +22,9 @@ const RESIDUAL_MAX: f64 = 1e-2;
 pub fn check(spec: &Spec, catalog: &Catalog, solution: Digest, blobs: &dyn Blobs) -> Result<Vec<String>, Fault> {
     let size = catalog.size;
     let solution = Solution::open(blobs, solution, catalog.size)?;
-    let pairs = (0..solution.modes).map(|mode| solution.eigenvalue(mode)).collect::<Result<Vec<_>, _>>()?;
-    let Some((largest, _)) = pairs.first() else {
+    let values_and_residuals =
+        (0..solution.modes).map(|mode| solution.eigenvalue(mode)).collect::<Result<Vec<_>, _>>()?;
+    let Some((largest, _)) = values_and_residuals.first() else {
         return Err(Fault::new(FailureCode::RankDeficient, "all anomalies are zero"));
     };
     let mut warnings = Vec::new();
@@ -34,9 +35,11 @@ pub fn check(spec: &Spec, catalog: &Catalog, solution: Digest, blobs: &dyn Blobs
         warnings.push(format!("{modes} modes were requested, but the anomalies have numerical rank {rank}"));
     }
     let unconverged = |limit: f64| {
-        let at = pairs.iter().position(|(value, residual)| *residual > limit * value + NEGLIGIBLE * largest)?;
-        let (value, residual) = pairs[at];
-        Some(format!("mode {} did not converge: its relative residual is {:.1e}", at + 1, residual / value))
+        let index = values_and_residuals
+            .iter()
+            .position(|(value, residual)| *residual > limit * value + NEGLIGIBLE * largest)?;
+        let (value, residual) = values_and_residuals[index];
+        Some(format!("mode {} did not converge: its relative residual is {:.1e}", index + 1, residual / value))
     };
     if let Some(detail) = unconverged(RESIDUAL_MAX) {
         return Err(Fault::new(FailureCode::NotConverged, detail));
@@ -45,8 +48,8 @@ pub fn check(spec: &Spec, catalog: &Catalog, solution: Digest, blobs: &dyn Blobs
     // Warn about modes that the files' rounding alone could explain. Uniform rounding errors have the variance
     // resolution² / 12, so by the Marchenko-Pastur law their largest eigenvalue is about `spread`² / 12.
     let spread = catalog.resolution * (libm::sqrt(size.samples as f64) + libm::sqrt(size.points as f64));
-    if let Some(at) = pairs.iter().position(|(value, _)| *value < spread * spread / 12.0) {
-        let mode = at + 1;
+    if let Some(index) = values_and_residuals.iter().position(|(value, _)| *value < spread * spread / 12.0) {
+        let mode = index + 1;
         let step = catalog.resolution;
         warnings.push(format!("from mode {mode} on, the variance may be due to the files' precision of {step:.1e}"));
     }

@@ -127,17 +127,17 @@ impl Header {
             HeaderReader { blobs, blob, bytes: Vec::new(), at: 0, version: 1, file_bytes: blobs.bytes(blob)? };
         cursor.version = cursor.magic()?;
         let records = cursor.records()?;
-        let dimensions = cursor.list(TAG_DIMENSION, |c| {
-            let name = c.name()?;
-            let length = c.count()?;
+        let dimensions = cursor.list(TAG_DIMENSION, |reader| {
+            let name = reader.name()?;
+            let length = reader.count()?;
             Ok(Dimension { name, length, record: length == 0 })
         })?;
         if dimensions.iter().filter(|d| d.record).count() > 1 {
             return Err(malformed("more than one record dimension"));
         }
         let attributes = cursor.list(TAG_ATTRIBUTE, HeaderReader::attribute)?;
-        let count = dimensions.len();
-        let variables = cursor.list(TAG_VARIABLE, |c| c.variable(count))?;
+        let dimension_count = dimensions.len();
+        let variables = cursor.list(TAG_VARIABLE, |reader| reader.variable(dimension_count))?;
         let file_bytes = cursor.file_bytes;
         let mut header = Header { dimensions, variables, attributes, record_bytes: 0, file_bytes };
         header.layout_records(records)?;
@@ -161,12 +161,13 @@ impl Header {
         axes.map(|d| d.length).try_fold(variable.kind.map_or(1, Number::bytes), u64::checked_mul)
     }
 
-    /// Computes the record size and count.
+    /// Computes the size of a record, and sets the length of the record dimension. If the header does not give the
+    /// number of `records`, it is inferred from the size of the file.
     fn layout_records(&mut self, records: Option<u64>) -> Result<(), FileFault> {
         let too_large = || malformed("variable size overflows");
         let mut sizes = Vec::new();
         for variable in &self.variables {
-            if variable.dimensions.iter().skip(1).any(|d| self.dimensions[*d].record) {
+            if variable.dimensions.iter().skip(1).any(|dimension| self.dimensions[*dimension].record) {
                 return Err(malformed("the record dimension must be a variable's first dimension"));
             }
             if self.has_records(variable) {
@@ -188,8 +189,8 @@ impl Header {
             let all_records_bytes = self.file_bytes.saturating_sub(begins.min().unwrap_or(self.file_bytes));
             all_records_bytes.checked_div(self.record_bytes).unwrap_or(0)
         };
-        for d in self.dimensions.iter_mut().filter(|d| d.record) {
-            d.length = count;
+        for dimension in self.dimensions.iter_mut().filter(|dimension| dimension.record) {
+            dimension.length = count;
         }
         Ok(())
     }
@@ -277,24 +278,24 @@ impl HeaderReader<'_> {
         }
     }
 
-    /// Reads a tagged list, which may be `ABSENT`.
+    /// Reads a list that starts with `tag`. The format writes an absent list as two zeros.
     fn list<T>(
         &mut self,
         tag: u32,
-        mut item: impl FnMut(&mut Self) -> Result<T, FileFault>,
+        mut read_item: impl FnMut(&mut Self) -> Result<T, FileFault>,
     ) -> Result<Vec<T>, FileFault> {
-        let found = self.u32()?;
+        let found_tag = self.u32()?;
         let count = self.count()?;
-        if (found, count) == (0, 0) {
+        if (found_tag, count) == (0, 0) {
             return Ok(Vec::new());
         }
-        if found != tag {
+        if found_tag != tag {
             return Err(malformed("unexpected list tag"));
         }
         // The count is untrusted, so do not preallocate.
         let mut items = Vec::new();
         for _ in 0..count {
-            items.push(item(self)?);
+            items.push(read_item(self)?);
         }
         Ok(items)
     }

@@ -64,11 +64,11 @@ fn result_blobs(done: &FinishedStage<'_>) -> Vec<Digest> {
 /// If the inputs or the previous stage's results are unusable.
 pub fn plan(past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, Fault> {
     let spec: Spec = parse_checked(past.spec);
-    let count = past.stages.len();
+    let finished_count = past.stages.len();
     let stage = match past.stages.last().map(|done| (Stage::decode(done.plan), done)) {
         None => Stage::Convert(convert::stage(&spec, 0, blobs)?),
-        Some((Stage::Convert(before), _)) if count < before.stages as usize => {
-            Stage::Convert(convert::stage(&spec, count, blobs)?)
+        Some((Stage::Convert(conversion), _)) if finished_count < conversion.stages as usize => {
+            Stage::Convert(convert::stage(&spec, finished_count, blobs)?)
         }
         Some((Stage::Convert(_), _)) => Stage::Compute(matrix(&spec, past, hints, blobs)?, Step::Mean),
         Some((Stage::Compute(matrix, step), done)) => next(&spec, matrix, step, result_blobs(done), hints, blobs)?,
@@ -80,7 +80,7 @@ pub fn plan(past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Resu
     Ok(Plan { shard_count: stage.shards(), body: encode(&stage), last })
 }
 
-/// Stores the catalog of the converted files.
+/// Describes the data matrix that the converted files form, and stores their catalog.
 fn matrix(spec: &Spec, past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Result<Matrix, Fault> {
     let converted: Vec<ShardResult> = past.stages.iter().flat_map(results).collect();
     let convert::Combined { catalog, pieces, .. } = convert::combine(spec, &converted, blobs)?;
@@ -94,6 +94,7 @@ fn matrix(spec: &Spec, past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blo
     let files = runs.flat_map(|(_, run)| run).zip(&catalog.spans);
     let unpaid_ns: u64 = files.map(|(input, span)| unpaid_ns(&input, span.samples * size.points)).sum();
     let (catalog, _) = blobs.put(&mut core::iter::once(Ok(encode(&catalog))))?;
+    // The number of grid points in each shard of the mean stage.
     let mean_points = cells_per_shard(size.points, size.samples * READ_NS, hints)
         .max(shard_size_min(MEAN_POINTS_MIN, size, hints))
         .min(SHARD_MEANS_MAX / size.coefficients())
@@ -133,16 +134,19 @@ fn next(
     let step = match done {
         Step::Mean => {
             check_mask(spec, &anomalies, blobs)?;
+            // Split the Gram matrix's lower triangle into square tiles of about one shard's work. If the matrix is too
+            // large, its stage is skipped and the solver works without it.
             let cells = cells_per_shard(order * (order + 1) / 2, size.terms().div_ceil(TERMS_PER_NS), hints);
             let edge = cells.isqrt().max(shard_size_min(EDGE_MIN, size, hints)).min(EDGE_MAX);
-            let tiles = order.div_ceil(edge).min(TILES_MAX);
-            if order <= ORDER_MAX { Step::Gram { edge: order.div_ceil(tiles) } } else { solve(None) }
+            let tiles_per_side = order.div_ceil(edge).min(TILES_MAX);
+            if order <= ORDER_MAX { Step::Gram { edge: order.div_ceil(tiles_per_side) } } else { solve(None) }
         }
         Step::Gram { edge } => solve(Some((edge, results))),
         Step::Solve { .. } => {
             // Run the final checks now, so that a job that would fail them does not pay for the reconstruction.
             modes::check(spec, &anomalies.catalog, results[0], blobs)?;
             let samples = anomalies.catalog.spans.iter().map(|span| span.samples).collect();
+            // The reconstruction does not read the data itself, so its shards need not fetch it.
             matrix.pieces.clear();
             Step::Reconstruct { solution: results[0], samples }
         }
@@ -162,6 +166,7 @@ pub fn check_mask(spec: &Spec, anomalies: &Anomalies<'_>, blobs: &dyn Blobs) -> 
     let mut warning = None;
     if let Some(point) = means.iter().position(|mean| *mean == PARTLY_MISSING) {
         let weight = if spec.has_areas() { "area" } else { "latitude" };
+        // As an example, find a sample in which this point has no value. If there is none, it lacks its weight.
         let mut value = [0.0];
         let mut bytes = Vec::new();
         let mut place = None;

@@ -122,9 +122,9 @@ impl Document for ClimatePcaResult {
         let eofs = self.eofs.map(|file| report.file("eofs", "EOFs", "npy", file));
         let pcs = self.pcs.map(|file| report.file("pcs", "Principal components", "npy", file));
         let mode_count = self.eigenvalues.len();
-        let mut omitted = Vec::new();
+        let mut omission_notes = Vec::new();
         if mode_count > Heatmaps::SLICES_MAX {
-            omitted.push(format!("First {} of {mode_count} modes", Heatmaps::SLICES_MAX));
+            omission_notes.push(format!("First {} of {mode_count} modes", Heatmaps::SLICES_MAX));
         }
         if let Some(file) = self.netcdf {
             report.file("netcdf", "EOFs and PCs with coordinates", "nc", file);
@@ -139,12 +139,15 @@ impl Document for ClimatePcaResult {
             let (raster, mut notes) = map::raster(&grid);
             let leading = (1..=Heatmaps::SLICES_MAX).zip(&self.variance_fraction);
             let labels = leading.map(|(mode, fraction)| format!("EOF {mode} ({})", percent(fraction.0))).collect();
-            notes.extend(omitted.clone());
+            notes.extend(omission_notes.clone());
             report.section("EOFs", Content::Heatmaps(Heatmaps { array, raster, labels, is_masked: true, notes }));
         }
         if let Some(array) = pcs {
             let labels = PC_LABELS.into_iter().take(mode_count).collect();
-            report.section("Principal components", Content::TimeSeries(TimeSeries { array, labels, notes: omitted }));
+            report.section(
+                "Principal components",
+                Content::TimeSeries(TimeSeries { array, labels, notes: omission_notes }),
+            );
         }
         report.plot_hint = Some("submit the job with `outputs=eofs` to get maps");
         report.section("Modes", Content::Table(self.modes()));
@@ -153,6 +156,7 @@ impl Document for ClimatePcaResult {
 }
 
 impl ClimatePcaResult {
+    /// Tabulates each mode's eigenvalue, with its sampling error, and its share of the variance.
     fn modes(&self) -> Table {
         let modes = self.variance_fraction.iter().zip(&self.eigenvalues).zip(&self.north_error).zip(1..);
         let rows = modes.map(|(((fraction, value), error), mode)| {

@@ -80,6 +80,7 @@ impl<'a> Solution<'a> {
     pub fn anomaly(&self, sample: u64, point: u64) -> Result<f64, Fault> {
         let mut sum = 0.0;
         for mode in 0..self.modes {
+            // A mode is stored as its eigenvalue and residual, followed by its PC and then its EOF.
             let pc = self.read(mode, 2 + sample, 1)?[0];
             let eof = self.read(mode, 2 + self.size.samples + point, 1)?[0];
             sum += pc * eof;

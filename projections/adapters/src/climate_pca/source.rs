@@ -113,8 +113,8 @@ impl Source {
         let is_coordinate = field.name.starts_with(group)
             && variable.kind.is_some()
             && self.grid.coordinates().any(|coordinate| coordinate.name == name);
-        let time = self.axis.map(|axis| field.dimensions[axis]);
-        let axis = variable.dimensions.iter().position(|dimension| Some(*dimension) == time);
+        let sample_dimension = self.axis.map(|axis| field.dimensions[axis]);
+        let axis = variable.dimensions.iter().position(|dimension| Some(*dimension) == sample_dimension);
         let count = file.header().shape(variable).into_iter().fold(1, u64::saturating_mul);
         let points = count / self.member.samples;
         let Some(axis) = axis else { return Ok(false) };
@@ -122,10 +122,10 @@ impl Source {
             return Ok(false);
         }
 
-        let step = (COMPARED_VALUES_MAX / points).max(1);
+        let samples_per_read = (COMPARED_VALUES_MAX / points).max(1);
         // Compare each sample with the one before it.
-        for first in (1..self.member.samples).step_by(step as usize) {
-            let end = self.member.samples.min(first + step);
+        for first in (1..self.member.samples).step_by(samples_per_read as usize) {
+            let end = self.member.samples.min(first + samples_per_read);
             let earlier = file.read(variable, Some((axis, first - 1..end - 1)))?;
             if file.read(variable, Some((axis, first..end)))? != earlier {
                 return Ok(true);
@@ -207,7 +207,8 @@ impl Dataset for PlainFile<'_> {
         if count > SMALL_COORDINATE_MAX {
             memory::reserve(self.blobs, HEADER_MEMORY_BYTES + memory::POINT_BYTES * count)?;
         }
-        // Records of different variables are interleaved.
+        // If the records of several variables are interleaved, only one record of this variable is contiguous.
+        // `position` below counts this variable's own bytes, and is translated to an offset in the file.
         let is_interleaved = self.header.has_records(variable) && bytes_from(1) != self.header.record_bytes;
         let contiguous_bytes = if is_interleaved { bytes_from(1) } else { u64::MAX };
         let mut bytes = vec![0; (count * value_bytes) as usize];
@@ -240,6 +241,7 @@ impl Dataset for PlainFile<'_> {
             }
             text.push('\0');
         }
+        // NUL only separates the strings, so the last one is removed.
         text.pop();
         Ok(text)
     }
@@ -260,14 +262,15 @@ impl Format {
     /// # Errors
     /// If the blob cannot be read.
     pub fn of(blobs: &dyn Blobs, blob: &Digest, layout: Option<Layout>) -> Result<Format, Fault> {
-        let bytes = blobs.bytes(blob)?;
+        let file_bytes = blobs.bytes(blob)?;
         if layout == Some(Layout::Npy) {
             return Ok(Format::Npy);
         }
-        let mut found = [0; HDF5_SIGNATURE.len()];
-        for first in USER_BLOCKS.into_iter().take_while(|first| first + HDF5_SIGNATURE.len() as u64 <= bytes) {
-            blobs.read(blob, first, &mut found)?;
-            match (first, &found) {
+        let mut signature = [0; HDF5_SIGNATURE.len()];
+        // HDF5 allows a block of user data before its signature, so several offsets are tried.
+        for offset in USER_BLOCKS.into_iter().take_while(|offset| offset + HDF5_SIGNATURE.len() as u64 <= file_bytes) {
+            blobs.read(blob, offset, &mut signature)?;
+            match (offset, &signature) {
                 (_, &HDF5_SIGNATURE) => return Ok(Format::Hdf5),
                 (0, [b'C', b'D', b'F', ..]) => break,
                 (0, [0x93, b'N', b'U', b'M', b'P', b'Y', ..]) if layout.is_none() => return Ok(Format::Npy),

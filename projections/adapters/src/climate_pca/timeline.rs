@@ -36,17 +36,19 @@ pub fn join(members: &Members, files: &[Member], warnings: &mut Vec<String>) -> 
 fn irregularities(members: &Members, files: &[Member], times: &Times) -> Vec<String> {
     let seconds = &times.seconds;
     // The index of the file that each sample comes from.
-    let owners: Vec<u32> = (0..).zip(files).flat_map(|(index, file)| (0..file.samples).map(move |_| index)).collect();
+    let file_of_sample: Vec<u32> =
+        (0..).zip(files).flat_map(|(index, file)| (0..file.samples).map(move |_| index)).collect();
     // The runs of an ensemble all have the same times, which is no irregularity. If a later file starts again at the
     // first time and the whole sequence repeats exactly, check only its first occurrence.
-    let restart =
-        (1..seconds.len()).find(|sample| seconds[*sample] == seconds[0] && owners[*sample] != owners[sample - 1]);
-    let length =
-        restart.filter(|length| seconds.chunks(*length).all(|run| *run == seconds[..*length])).unwrap_or(seconds.len());
-    let mut sorted: Vec<usize> = (0..length).collect();
-    sorted.sort_by_key(|sample| seconds[*sample]);
+    let restart = (1..seconds.len())
+        .find(|sample| seconds[*sample] == seconds[0] && file_of_sample[*sample] != file_of_sample[sample - 1]);
+    let run_length = restart
+        .filter(|run_length| seconds.chunks(*run_length).all(|run| *run == seconds[..*run_length]))
+        .unwrap_or(seconds.len());
+    let mut samples_by_time: Vec<usize> = (0..run_length).collect();
+    samples_by_time.sort_by_key(|sample| seconds[*sample]);
     // Yields the length of each step in time, and the sample at which it ends.
-    let steps = || sorted.windows(2).map(|pair| (seconds[pair[1]] - seconds[pair[0]], pair[1]));
+    let steps = || samples_by_time.windows(2).map(|pair| (seconds[pair[1]] - seconds[pair[0]], pair[1]));
     let mut positive_steps: Vec<i64> = steps().map(|(step, _)| step).filter(|step| *step > 0).collect();
     positive_steps.sort_unstable();
     let median_step = positive_steps.get(positive_steps.len().saturating_sub(1) / 2).copied().unwrap_or(0);
@@ -54,12 +56,12 @@ fn irregularities(members: &Members, files: &[Member], times: &Times) -> Vec<Str
     let report = |found: &mut dyn Iterator<Item = usize>, noun: &str, consequence: &str| {
         let first = found.next()?;
         let count = counted(1 + found.count() as u64, noun);
-        let name = members.name(owners[first] as usize);
+        let name = members.name(file_of_sample[first] as usize);
         let date = times.calendar.format(seconds[first]);
         Some(format!("the time axis has {count} (the first at {date} in {name}); {consequence}"))
     };
     let mut repeats = steps().filter(|(step, _)| *step == 0).map(|(_, sample)| sample);
-    let mut reversals = (1..length).filter(|sample| seconds[*sample] < seconds[sample - 1]);
+    let mut reversals = (1..run_length).filter(|sample| seconds[*sample] < seconds[sample - 1]);
     // Months differ in length, so only a step of more than 1.5 times the median is a gap.
     let mut gaps = steps().filter(|(step, _)| 2 * step > 3 * median_step).map(|(_, sample)| sample);
     let reports = [
@@ -80,7 +82,7 @@ pub fn groups(
     files: &[Member],
     warnings: &mut Vec<String>,
 ) -> Result<(Vec<u32>, u64), SpecFault> {
-    // The number and size of each group, by member, month and day.
+    // The index and size of each group, by member, month and day. A part of the key that does not matter is 0.
     let mut groups_by_key: BTreeMap<(u32, u8, u8), (u32, u32)> = BTreeMap::new();
     let mut groups = Vec::new();
     for (index, file) in files.iter().enumerate() {
@@ -106,6 +108,7 @@ pub fn groups(
             groups.push(*group);
         }
     }
+    // A short record naturally has only one 29 February, which deserves no warning.
     let singleton_count =
         groups_by_key.iter().filter(|((_, month, day), (_, size))| *size == 1 && (*month, *day) != (2, 29)).count();
     if singleton_count > 0 {
@@ -147,11 +150,12 @@ pub fn trend_times(
     }
     let means = groups.iter().map(|group| totals[*group as usize]).map(|(sum, count)| sum / count);
     let centered: Vec<f64> = means.enumerate().map(|(sample, mean)| time(sample) - mean).collect();
+    // Each trend needs times that vary. There is either one trend per file, or a single one for all samples.
     let mut rest = &centered[..];
     for (index, file) in files.iter().enumerate().take(size.trends as usize) {
-        let fitted;
-        (fitted, rest) = rest.split_at(if size.trends > 1 { file.samples } else { size.samples } as usize);
-        if fitted.iter().all(|time| *time == 0.0) {
+        let times_of_trend;
+        (times_of_trend, rest) = rest.split_at(if size.trends > 1 { file.samples } else { size.samples } as usize);
+        if times_of_trend.iter().all(|time| *time == 0.0) {
             let detail = "a trend requires samples at different times that share a mean";
             let fault = field_fault(
                 "/spec/detrend",

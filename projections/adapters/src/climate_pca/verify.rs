@@ -43,7 +43,7 @@ fn bit_unless(holds: bool, bit: u32) -> u32 {
     if holds { 0 } else { bit }
 }
 
-/// Runs the checks that read blobs.
+/// Runs the checks that read blobs, and returns a bit mask of those that failed.
 ///
 /// # Errors
 /// If a blob cannot be read.
@@ -67,7 +67,8 @@ pub fn check_blobs(stage: &Stage, shard: ShardIndex, result: &[u8], blobs: &dyn 
     }
 }
 
-/// Checks the form and the sizes. Only a spot check can verify the values without parsing the files again.
+/// Checks the form and the sizes of a conversion's `result`: the listing, followed by the pieces of data. Returns a bit
+/// mask of the failed checks. The values themselves can be verified only by converting the files again.
 fn check_listing(conversion: &Conversion, shard: usize, result: &[Digest], blobs: &dyn Blobs) -> Result<u32, Fault> {
     let (_, files) = &conversion.runs[shard];
     let is_complete = |listing: &Listing| {
@@ -122,7 +123,7 @@ impl Check<'_> {
         let Some(means) = self.read_exactly(self.anomalies.matrix.size.coefficients() * width)? else {
             return Ok(CHECK_LENGTH);
         };
-        let start = self.draw(0..width) as usize;
+        let random_start = self.draw(0..width) as usize;
         let width = width as usize;
         // Every coefficient must mask the same points as the first.
         let mut masks = means.iter().zip(means[..width].iter().cycle());
@@ -130,11 +131,14 @@ impl Check<'_> {
             bit_unless(masks.all(|(mean, first)| mean.is_finite() == first.is_finite()), CHECK_FINITE);
         // Later stages ignore masked points, so recompute one valid, one missing and one partly missing point.
         for is_of_class in [f64::is_finite, f64::is_nan, |mean: f64| mean.abs() == PARTLY_MISSING] {
-            let Some(at) = (start..width).chain(0..start).find(|at| is_of_class(means[*at])) else { continue };
-            let point = points.start + at as u64;
+            let Some(offset) = (random_start..width).chain(0..random_start).find(|offset| is_of_class(means[*offset]))
+            else {
+                continue;
+            };
+            let point = points.start + offset as u64;
             let expected =
                 self.anomalies.compute_means::<Fault, _>(point..point + 1, &mut self.blobs, |b, _| Ok(*b))?;
-            let mut pairs = means[at..].iter().step_by(width).zip(expected);
+            let mut pairs = means[offset..].iter().step_by(width).zip(expected);
             failed_checks |=
                 bit_unless(pairs.all(|(found, expected)| found.to_bits() == bits_of(expected)), CHECK_RECOMPUTED);
         }
@@ -147,14 +151,16 @@ impl Check<'_> {
         let Some(tile) = self.read_exactly((rows.end - rows.start) * width)? else { return Ok(CHECK_LENGTH) };
         let row = self.draw(rows.clone());
         let column = self.draw(columns.clone());
+        // An entry is the dot product of two samples in the dual problem, and otherwise of two grid points.
         let line = |index| self.anomalies.line(self.blobs, self.anomalies.matrix.size.is_dual(), index);
         let entry = tile[((row - rows.start) * width + column - columns.start) as usize];
         Ok(bit_unless(tile.iter().all(|entry| entry.is_finite()), CHECK_FINITE)
             | bit_unless(is_dot(entry, &line(row)?, &line(column)?, 0.0), CHECK_RECOMPUTED))
     }
 
-    /// Checks `PC = Y v` at one sample and `Yᵀ PC = λ v`, within the claimed residual, at one point, and that
-    /// the modes leave no more variance than the leading ones would.
+    /// Checks a solution against the anomaly matrix Y, and returns a bit mask of the failed checks. Each mode, with the
+    /// EOF v and the eigenvalue λ, must satisfy `PC = Y v` at a random sample, and `Yᵀ PC = λ v` at a random point
+    /// within the claimed residual. The modes must also leave no more variance unexplained than the leading ones would.
     fn solution(&mut self) -> Result<u32, Fault> {
         let size = self.anomalies.matrix.size;
         let solution = Solution::open(self.blobs, self.blob, size)?;
@@ -167,7 +173,7 @@ impl Check<'_> {
         let column = self.anomalies.line(self.blobs, false, point)?;
         let total = solution.total()?;
         let mut previous_value = f64::INFINITY;
-        let mut sum = 0.0;
+        let mut explained = 0.0;
         let mut earlier_eofs_sum = vec![0.0; row.len()];
         let mut failed_checks = bit_unless(total.is_finite(), CHECK_FINITE);
         // The variance that the modes do not explain, in the sample and at the point.
@@ -175,36 +181,37 @@ impl Check<'_> {
         let mut column_rest = dot(&column, &column);
         let mut slack = NORM_TOLERANCE * total + VARIANCE_MIN;
         for mode in 0..solution.modes {
-            let (value, residual) = solution.eigenvalue(mode)?;
+            let (eigenvalue, residual) = solution.eigenvalue(mode)?;
             let pc = solution.pc(mode)?;
             let eof = solution.eof(mode)?;
             failed_checks |=
-                bit_unless(pc.iter().chain(&eof).chain([&value, &residual]).all(|x| x.is_finite()), CHECK_FINITE);
+                bit_unless(pc.iter().chain(&eof).chain([&eigenvalue, &residual]).all(|x| x.is_finite()), CHECK_FINITE);
             let is_orthonormal =
                 is_dot(1.0, &eof, &eof, NORM_TOLERANCE) && is_dot(0.0, &eof, &earlier_eofs_sum, NORM_TOLERANCE);
-            let is_variance = is_dot(value, &pc, &pc, 0.0);
-            failed_checks |= bit_unless(is_orthonormal && is_variance && value <= previous_value, CHECK_MODES);
-            let is_eigenvector = is_dot(value * eof[point as usize], &column, &pc, residual * (1.0 + NORM_TOLERANCE));
+            let is_variance = is_dot(eigenvalue, &pc, &pc, 0.0);
+            failed_checks |= bit_unless(is_orthonormal && is_variance && eigenvalue <= previous_value, CHECK_MODES);
+            let is_eigenvector =
+                is_dot(eigenvalue * eof[point as usize], &column, &pc, residual * (1.0 + NORM_TOLERANCE));
             failed_checks |=
                 bit_unless(is_dot(pc[sample as usize], &row, &eof, 0.0) && is_eigenvector, CHECK_RECOMPUTED);
-            for (sum, entry) in earlier_eofs_sum.iter_mut().zip(&eof) {
-                *sum += entry;
+            for (eof_sum, entry) in earlier_eofs_sum.iter_mut().zip(&eof) {
+                *eof_sum += entry;
             }
-            previous_value = value;
-            sum += value;
+            previous_value = eigenvalue;
+            explained += eigenvalue;
             row_rest -= pc[sample as usize] * pc[sample as usize];
-            column_rest -= value * eof[point as usize] * eof[point as usize];
+            column_rest -= eigenvalue * eof[point as usize] * eof[point as usize];
             slack += 2.0 * residual;
         }
         // Check that these are the leading modes. If so, no omitted eigenvalue exceeds the last reported one or, if
         // there are fewer modes than requested, a negligible level. That bounds the unexplained variance.
-        let omitted_max = if solution.modes == size.modes { previous_value } else { 2.0 * NEGLIGIBLE * sum };
-        let is_leading = total - sum <= (size.order() - solution.modes) as f64 * omitted_max + slack
-            && row_rest.max(column_rest) <= omitted_max.min(total - sum) + slack;
+        let omitted_max = if solution.modes == size.modes { previous_value } else { 2.0 * NEGLIGIBLE * explained };
+        let is_leading = total - explained <= (size.order() - solution.modes) as f64 * omitted_max + slack
+            && row_rest.max(column_rest) <= omitted_max.min(total - explained) + slack;
         failed_checks |= bit_unless(is_leading, CHECK_MODES);
         // The eigenvalues must not add up to more than the total variance. `MIN_POSITIVE` allows for squares that
         // underflow, whose error the relative tolerance does not cover.
-        Ok(failed_checks | bit_unless(sum <= total * (1.0 + NORM_TOLERANCE) + f64::MIN_POSITIVE, CHECK_MODES))
+        Ok(failed_checks | bit_unless(explained <= total * (1.0 + NORM_TOLERANCE) + f64::MIN_POSITIVE, CHECK_MODES))
     }
 
     /// Checks the header of a member's reconstruction, and recomputes one random entry. Returns the failed checks.

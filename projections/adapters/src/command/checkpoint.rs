@@ -32,6 +32,7 @@ pub fn trailer(lease: LeaseId, entries: Vec<TreeEntry>) -> Vec<u8> {
 /// Returns the entries of a checkpoint, whose paths have yet to be validated.
 pub(super) fn load(digest: &Digest, blobs: &dyn Blobs) -> Result<Vec<TreeEntry>, Fault> {
     let invalid = || Fault::new(FailureCode::BadCheckpoint, alloc::format!("blob {digest} is not a checkpoint"));
+    // The blob holds the files' contents back to back, then the index, and last the index's offset in 8 bytes.
     let index_end = blobs.bytes(digest)?.checked_sub(8).ok_or_else(invalid)?;
     let mut offset = [0; 8];
     blobs.read(digest, index_end, &mut offset)?;
@@ -51,5 +52,6 @@ pub(super) fn load(digest: &Digest, blobs: &dyn Blobs) -> Result<Vec<TreeEntry>,
             next_offset = next_offset.saturating_add(stored.bytes);
         }
     }
+    // The contents must end exactly where the index starts.
     if next_offset == index_end - index_bytes { Ok(entries) } else { Err(invalid()) }
 }

@@ -89,7 +89,8 @@ impl Planned {
         !self.program.spec().env.is_empty()
     }
 
-    /// Returns a digest of a task's parameters, in whichever order its axes are.
+    /// Returns a digest of a task's parameters that does not depend on the order of the axes. Parameters that set the
+    /// memory or the time limit are left out, so a task keeps its identity if those change.
     ///
     /// # Errors
     /// If a table cannot be read.
@@ -110,6 +111,7 @@ impl Planned {
         let old = earlier.program.spec();
         let [access, old_access] =
             [&new.options, &old.options].map(|options| (options.network, &options.secrets, &options.volumes));
+        // Each kind of change is paired with whether that setting is unchanged.
         first_change([
             (
                 TaskChange::Software,
@@ -136,6 +138,7 @@ impl Planned {
     ) -> Result<Option<Change>, Fault> {
         let new = self.invocation(task, blobs)?;
         let old = earlier.invocation(earlier_task, blobs)?;
+        // The variables that depend on the task's number are compared last, so that any other change is reported first.
         let (numbers, variables) = split_variables(&new);
         let (old_numbers, old_variables) = split_variables(&old);
         let [outputs, old_outputs] = [&new, &old].map(|task| (&task.outputs, task.required_count, &task.stdout));
@@ -188,6 +191,7 @@ fn changed_input(new: &[InputFile], old: &[InputFile]) -> Option<Change> {
         .zip(old)
         .take_while(|(a, b)| (a.path(), a.is_writable, contents(a)) == (b.path(), b.is_writable, contents(b)))
         .count();
+    // Where the lists diverge, the smaller path is the one that changed or that the other list lacks.
     let path = [new, old].into_iter().filter_map(|files| files.get(unchanged_count)).map(InputFile::path).min()?;
     Some((TaskChange::Input, Some(path.into())))
 }

@@ -60,7 +60,7 @@ impl CallHasher {
     }
 }
 
-/// Returns the sum of the calls in a value, the first of which is the task `first`.
+/// Returns the sum of the hashes of what a batch of calls returned. Its first call is the task `first`.
 fn sum_of(value: &TaskValue, first: ShardIndex) -> CallSum {
     let bytes = match value {
         TaskValue::Stored(_, sums) => return sums.earlier + sums.last,
@@ -77,6 +77,7 @@ fn sum_of(value: &TaskValue, first: ShardIndex) -> CallSum {
 /// Returns the digest of the tasks' output files, of the stdout of commands and of the values of Python calls.
 pub(crate) fn digest(results: TaskResults<'_>) -> Digest {
     let mut lines = blake3::Hasher::new();
+    // The hashes of Python values are summed, so that the digest does not depend on how the calls were batched.
     let mut values: Option<CallSum> = None;
     for (task, result) in results {
         let result = TaskResult::decode(&result).expect("a task that has succeeded has a valid result");

@@ -33,6 +33,7 @@ pub fn is_name(text: &str) -> bool {
     text.len() <= NAME_BYTES_MAX && is_identifier(text)
 }
 
+/// Returns the type of the strings that `accepts` allows. `keywords` describes them in JSON Schema.
 pub(crate) fn formatted(
     expected: &'static str,
     example: &'static str,
@@ -78,6 +79,7 @@ pub(crate) fn environment() -> Type {
     Type::Map(Box::new(Entries { key: variable_name(), value: text(), count_max: VARIABLES_MAX, nullable: false }))
 }
 
+/// Describes the fields of one axis of the grid of tasks.
 fn axis() -> Vec<Field> {
     let bound = || between(-(BOUND_MAX as f64), BOUND_MAX as f64);
     vec![

@@ -28,7 +28,8 @@ pub(super) struct Folders {
 }
 
 impl Folders {
-    /// Adds as many of the first `parameters` of an axis as it takes to tell its rows apart.
+    /// Chooses which of an axis's `parameters` appear in folder names: as many of the first ones as it takes to tell
+    /// its rows apart. If that fails, or there are too many rows to compare, the folders are numbered as well.
     pub fn add_axis(&mut self, parameters: Range<usize>, rows: Range<u64>, values: impl Fn(u64) -> Vec<String>) {
         let are_distinct = |column_count: &usize| {
             let hash = |row| {
@@ -52,12 +53,13 @@ impl Folders {
         if self.parameters.is_empty() {
             return task.to_string();
         }
-        let pair = |at: &usize| format!("{}-{}", word(&parameters[*at].name), word(&values[*at]));
-        let name = self.parameters.iter().map(pair).collect::<Vec<_>>().join("_");
+        let name_and_value =
+            |position: &usize| format!("{}-{}", word(&parameters[*position].name), word(&values[*position]));
+        let name = self.parameters.iter().map(name_and_value).collect::<Vec<_>>().join("_");
         // If a value contains `_NAME-` for one of the parameters, different values could produce the same folder name.
         // Such a name is prefixed with the task's number.
-        let is_ambiguous = self.parameters[1..].iter().any(|at| {
-            let start = format!("_{}-", word(&parameters[*at].name)).to_lowercase();
+        let is_ambiguous = self.parameters[1..].iter().any(|position| {
+            let start = format!("_{}-", word(&parameters[*position].name)).to_lowercase();
             name.to_lowercase().matches(&start).count() > 1
         });
         if self.are_numbered || is_ambiguous || name.len() > NAME_BYTES_MAX {

@@ -62,14 +62,16 @@ impl Dimension<'_> {
     fn numeric(&self) -> Vec<bool> {
         // A column stays `None` for as long as all its values are blank.
         let mut columns: Vec<Option<bool>> = alloc::vec![None; self.parameters.len()];
-        let mut observe = |at: usize, value: &str| {
-            if columns[at] != Some(false) && !value.trim().is_empty() {
-                columns[at] = Some(number(value).is_some());
+        let mut observe = |column_index: usize, value: &str| {
+            if columns[column_index] != Some(false) && !value.trim().is_empty() {
+                columns[column_index] = Some(number(value).is_some());
             }
         };
         for row in self.representative_rows() {
             match self.table {
-                Some(table) => table.row(row as usize).enumerate().for_each(|(at, value)| observe(at, value)),
+                Some(table) => {
+                    table.row(row as usize).enumerate().for_each(|(column_index, value)| observe(column_index, value))
+                }
                 None => observe(0, &self.axis.value(row).unwrap_or_default()),
             }
         }
@@ -134,7 +136,8 @@ impl<'a> Grid<'a> {
         (combinations(&self.dimensions[end..]), combinations(&self.dimensions[first..end]))
     }
 
-    /// Returns the rows from which a combination takes these `parameters`, as in ``row 3 of `sample`: ``.
+    /// Returns a prefix for error messages, such as ``row 3 of `sample`: ``, that names the rows from which combination
+    /// `index` takes these `parameters`.
     pub fn place(&self, index: u64, parameters: impl Iterator<Item = usize>) -> String {
         let used = BTreeSet::from_iter(parameters);
         let rows = self.dimensions.iter().zip(coordinates(index, self.dimensions.iter().map(|one| one.rows)));
@@ -165,6 +168,7 @@ impl<'a> Grid<'a> {
     /// Returns the paths of an input over one [period](Grid::period), each with the first combination that has it.
     fn paths(&self, input: &TaskInput) -> impl Iterator<Item = (u64, TaskPath)> {
         let (stride, count) = self.period(input.parameters());
+        // Returns a combination's parameter values. Axes that the input does not use are left blank.
         let values = move |index| {
             let mut values = alloc::vec![String::new(); self.names.len()];
             let rows = coordinates(index, self.dimensions.iter().map(|dimension| dimension.rows));
@@ -210,10 +214,11 @@ pub(super) fn select_provided(
 ) -> Result<Vec<InputFile>, Fault> {
     let grid = Grid::new(&spec.each, tables, Table::columns);
     let mut entries = Vec::new();
-    for (number, tree) in trees.into_iter().enumerate() {
-        entries.extend(tree.into_iter().map(|entry| (InputFile::from(entry), number)));
+    for (tree_index, tree) in trees.into_iter().enumerate() {
+        entries.extend(tree.into_iter().map(|entry| (InputFile::from(entry), tree_index)));
     }
     entries.sort_by(|(a, _), (b, _)| a.path().cmp(b.path()));
+    // From here on, `trees[i]` is the index of the tree that `files[i]` came from.
     let (mut files, trees): (Vec<InputFile>, Vec<usize>) = entries.into_iter().unzip();
     // The paths that are named, each with whether all tasks name it.
     let mut named: BTreeMap<String, bool> = BTreeMap::new();
@@ -225,6 +230,7 @@ pub(super) fn select_provided(
         for (_, path) in grid.paths(&input) {
             blobs.ensure_wanted()?;
             if !path.select(&files).is_empty() {
+                // An input without parameters is the same for all tasks.
                 *named.entry(path.text).or_default() |= input.parameters().next().is_none();
             }
         }
@@ -232,21 +238,21 @@ pub(super) fn select_provided(
     super::links::copy_targets(&mut files, &trees, &named);
 
     // Returns whether all tasks name a path or one of its folders, or `None` if no task does.
-    let sharing = |path: &str| {
+    let named_by_all = |path: &str| {
         let ends = path.match_indices('/').map(|(end, _)| end).chain([path.len()]);
         ends.filter_map(|end| named.get(&path[..end]).copied()).max()
     };
-    let mut narrowed = BTreeSet::new();
+    let mut trees_with_named_files = BTreeSet::new();
     for (file, tree) in files.iter().zip(&trees) {
-        if sharing(file.path()).is_some() {
-            narrowed.insert(tree);
+        if named_by_all(file.path()).is_some() {
+            trees_with_named_files.insert(tree);
         }
     }
     let mut kept = Vec::new();
     for (file, tree) in files.into_iter().zip(&trees) {
-        if !narrowed.contains(tree) {
+        if !trees_with_named_files.contains(tree) {
             kept.push(InputFile { is_shared: true, ..file });
-        } else if let Some(is_shared) = sharing(file.path()) {
+        } else if let Some(is_shared) = named_by_all(file.path()) {
             kept.push(InputFile { is_shared, ..file });
         }
     }
@@ -260,8 +266,9 @@ struct Checker<'a> {
     blobs: &'a dyn Blobs,
 }
 
-/// Checks everything that depends on the parameters. `tables` follow [`Spec::tables`], and `files` are sorted. The
-/// layout does not have the offsets of the tables yet. `blobs` is used only to check for cancellation.
+/// Checks everything that depends on the parameters, and returns the layout of the tasks, still without the offsets of
+/// the tables. `tables` must be in the order of [`Spec::tables`], and `files` sorted by path. `blobs` is used only to
+/// check for cancellation.
 pub(super) fn check(
     spec: &Spec,
     tables: &[Table],
@@ -282,14 +289,15 @@ pub(super) fn check(
         faults.add_file("/spec/volumes", fault);
     }
     let task_input_sizes =
-        (0..spec.task_inputs.len()).filter_map(|at| checker.check_task_input(at, files, &mut faults));
+        (0..spec.task_inputs.len()).filter_map(|index| checker.check_task_input(index, files, &mut faults));
     let shared_sizes = files.iter().filter(|file| file.is_shared).filter_map(|file| match file.entry.kind {
         super::EntryKind::File { digest, stored, .. } => Some((digest, stored.bytes)),
         _ => None,
     });
     let inputs = Inputs::new(shared_sizes, task_input_sizes.collect());
+    // For each output and checkpoint pattern, whether every task has a different path.
     let is_distinct = (0..spec.all_outputs().count() + spec.checkpoint.len())
-        .map(|at| checker.check_output(at, &mut faults) == Some(true))
+        .map(|index| checker.check_output(index, &mut faults) == Some(true))
         .collect();
     check_output_globs(spec, &grid, &checker.first_task(), &mut faults);
     let numeric = grid.dimensions.iter().flat_map(Dimension::numeric);
@@ -432,23 +440,25 @@ impl Checker<'_> {
             };
             amounts.push(amount);
         }
+        // `find` has consumed the dimensions up to this one. The rest vary faster, so they give the tasks per row.
         let stride = dimensions.map(|later| later.rows as u32).product();
         Some(Column::new(stride, amounts))
     }
 
     /// Checks that a task input exists for every task, and returns its sizes in KiB.
-    fn check_task_input(&self, at: usize, files: &[InputFile], faults: &mut Faults) -> Option<Column> {
-        let pointer = format!("/spec/task_inputs/{at}");
-        let input = report_unknown(TaskInput::parse(&self.spec.task_inputs[at], &self.grid.names), &pointer, faults)?;
+    fn check_task_input(&self, input_index: usize, files: &[InputFile], faults: &mut Faults) -> Option<Column> {
+        let pointer = format!("/spec/task_inputs/{input_index}");
+        let input =
+            report_unknown(TaskInput::parse(&self.spec.task_inputs[input_index], &self.grid.names), &pointer, faults)?;
         let (stride, count) = self.grid.period(input.parameters());
         // To bound the size of the column, each group of consecutive rows gets its mean.
         let group_rows = count.div_ceil(needs::SIZES_MAX.div_ceil(self.spec.task_inputs.len()) as u64);
         let mut groups = alloc::vec![(0u64, 0u64); count.div_ceil(group_rows) as usize];
-        let mut sizes = BTreeMap::new();
+        let mut cached_sizes = BTreeMap::new();
         for (row, (index, path)) in (0..).zip(self.grid.paths(&input)) {
             self.poll(row, faults)?;
-            let named = path.select(files);
-            if named.is_empty() && !path.is_optional {
+            let named_files = path.select(files);
+            if named_files.is_empty() && !path.is_optional {
                 let detail = format!(
                     "{}{:?} is not among the inputs",
                     self.grid.place(index, input.parameters()),
@@ -457,10 +467,10 @@ impl Checker<'_> {
                 faults.add(pointer, FailureCode::InputMissing, detail, "correct the path, or leave that task out; an earlier job provides only the files of its tasks that succeeded");
                 return None;
             }
-            let unshared_sizes = named.iter().filter(|file| !file.is_shared).map(|file| file.entry.bytes());
+            let unshared_sizes = named_files.iter().filter(|file| !file.is_shared).map(|file| file.entry.bytes());
             // Cache the total size of these files, because many rows may name the same large folder.
-            let bytes = *sizes
-                .entry((named.first().map(InputFile::path), named.len()))
+            let bytes = *cached_sizes
+                .entry((named_files.first().map(InputFile::path), named_files.len()))
                 .or_insert_with(|| unshared_sizes.fold(0, u64::saturating_add));
             let (kib, rows) = &mut groups[(row / group_rows) as usize];
             *kib += (bytes >> 10).min(u32::MAX.into());
@@ -477,9 +487,9 @@ impl Checker<'_> {
 
     /// Checks that an output pattern is a safe path, varying one axis at a time from the first task. Returns whether it
     /// differs between all rows of every axis.
-    fn check_output(&self, at: usize, faults: &mut Faults) -> Option<bool> {
-        let pointer = self.spec.output_pointer(at);
-        let text = self.spec.all_outputs().chain(&self.spec.checkpoint).nth(at)?;
+    fn check_output(&self, output_index: usize, faults: &mut Faults) -> Option<bool> {
+        let pointer = self.spec.output_pointer(output_index);
+        let text = self.spec.all_outputs().chain(&self.spec.checkpoint).nth(output_index)?;
         let output = report_unknown(OutputTemplate::parse(text, &self.grid.names), &pointer, faults)?;
         // Returns a short hash of one task's pattern, or adds a fault if that is unsafe.
         let hash = |values: &Values, place: &dyn Fn() -> String, faults: &mut Faults| match output.pattern(values) {
@@ -501,6 +511,7 @@ impl Checker<'_> {
         for dimension in &self.grid.dimensions {
             let is_used = |source| matches!(source, Source::Parameter(at) if dimension.parameters.contains(&at));
             if !output.0.sources().any(is_used) {
+                // The pattern ignores this axis, so all of its rows get the same path.
                 is_distinct &= dimension.rows == 1;
                 continue;
             }
@@ -514,6 +525,7 @@ impl Checker<'_> {
             hashes.sort_unstable();
             is_distinct &= hashes.windows(2).all(|pair| pair[0] != pair[1]);
         }
+        // The task's number or seed makes the path distinct whatever the axes are.
         Some(is_distinct || output.0.sources().any(|source| matches!(source, Source::Task | Source::Seed)))
     }
 }

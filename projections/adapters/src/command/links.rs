@@ -30,6 +30,7 @@ fn replacement(link: usize, files: &[InputFile], trees: &[usize], named: &BTreeM
     while !named.contains_key(selection) {
         selection = selection.rsplit_once('/')?.0;
     }
+    // If the target is inside that folder too, the link works as it is.
     if files[target].path().strip_prefix(selection).is_some_and(|rest| rest.starts_with('/')) {
         return None;
     }
@@ -43,12 +44,13 @@ fn replacement(link: usize, files: &[InputFile], trees: &[usize], named: &BTreeM
     None
 }
 
-/// If the file at position `at` is a link to an entry of its own tree, returns the position of that entry.
-fn follow(at: usize, files: &[InputFile], trees: &[usize]) -> Option<usize> {
-    let EntryKind::Link { target } = &files[at].entry.kind else { return None };
-    let path = resolve_link(files[at].path(), target)?;
+/// If the file at position `link` is a link to an entry of its own tree, returns the position of that entry.
+fn follow(link: usize, files: &[InputFile], trees: &[usize]) -> Option<usize> {
+    let EntryKind::Link { target } = &files[link].entry.kind else { return None };
+    let path = resolve_link(files[link].path(), target)?;
+    // Several trees may have this path. Their entries are adjacent, and ordered by tree.
     let start = files.partition_point(|file| file.path() < path.as_str());
     let end = files.partition_point(|file| file.path() <= path.as_str());
-    let offset = trees[start..end].binary_search(&trees[at]).ok()?;
+    let offset = trees[start..end].binary_search(&trees[link]).ok()?;
     Some(start + offset)
 }

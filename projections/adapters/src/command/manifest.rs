@@ -149,6 +149,7 @@ impl InputFile {
         let blob_bytes = blobs.bytes(digest).map_err(|Fault { code, detail, .. }| {
             FileFault::new(code, format!("input `{path}`: {detail}"), "upload the file before submitting the job")
         })?;
+        // A file must have the digest of its blob if it is the whole blob, and only then.
         let is_within_blob = offset.checked_add(*bytes).is_some_and(|end| end <= blob_bytes);
         let is_whole_blob = *bytes == blob_bytes;
         let has_digest_of_blob = file_digest == digest;
@@ -197,6 +198,7 @@ pub(crate) fn sorted(mut files: Vec<InputFile>) -> Result<Vec<InputFile>, FileFa
     let is_needed = |file: &InputFile| {
         file.entry.kind != EntryKind::Folder || below(&files, file.path(), InputFile::path).is_empty()
     };
+    // Decide first, because `is_needed` cannot read `files` while `retain` changes it.
     let mut needed = Vec::from_iter(files.iter().map(is_needed)).into_iter();
     files.retain(|_| needed.next() == Some(true));
     tree::check(&files, |file| &file.entry)?;

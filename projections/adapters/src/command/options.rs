@@ -73,6 +73,7 @@ pub fn is_volume_name(text: &str) -> bool {
     (1..=64).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte))
 }
 
+/// Returns the spec type of an entry in `volumes`.
 fn volume() -> Type {
     let accepts = |text: &str| is_volume_name(text.strip_suffix(WRITABLE).unwrap_or(text));
     formatted(
@@ -158,7 +159,7 @@ impl TaskOptions {
         }
     }
 
-    /// Rejects an input or an output that lies where a volume appears.
+    /// Rejects an input or an output whose path starts with the name of a volume, since the volume is mounted there.
     pub(crate) fn check_outside_volumes<'p>(
         &self,
         mut paths: impl Iterator<Item = &'p str>,

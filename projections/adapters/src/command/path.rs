@@ -52,6 +52,7 @@ pub fn resolve_link(path: &str, target: &str) -> Option<String> {
         return None;
     }
     let mut resolved: Vec<&str> = path.split('/').collect();
+    // The target is relative to the link's folder, so drop the link's own name.
     resolved.pop();
     let mut names = target.split('/').filter(|name| !matches!(*name, "" | ".")).peekable();
     while names.next_if_eq(&"..").is_some() {

@@ -84,12 +84,15 @@ impl Pattern {
         for token in &self.tokens {
             ends = advance(ends, token, &path);
         }
-        ends.iter().enumerate().any(|(at, is_end)| *is_end && path.get(at).is_none_or(|next| *next == '/'))
+        // The match must end at the end of the path or of one of its folders.
+        ends.iter().enumerate().any(|(length, is_end)| *is_end && path.get(length).is_none_or(|next| *next == '/'))
     }
 
     /// Returns whether the pattern can match anything inside this folder, which otherwise need not be searched.
     pub fn may_match_below(&self, folder: &str) -> bool {
         let path: Vec<char> = folder.chars().chain(['/']).collect();
+        // If some leading part of the pattern matches all of `folder/`, the rest may match something inside it.
+        // `ends[n]` says whether the tokens so far match the first `n` characters.
         let mut ends = start(&path);
         let is_reached = self.tokens.iter().any(|token| {
             ends = advance(core::mem::take(&mut ends), token, &path);
@@ -106,6 +109,7 @@ impl Pattern {
                 '*' if rest.starts_with("**/") => (Token::Folders, 3),
                 '*' if rest.starts_with("**") => (Token::Anything, 2),
                 '*' => (Token::Star, 1),
+                // A negated empty class matches any one character.
                 '?' => (Token::Class { ranges: Vec::new(), is_negated: true }, 1),
                 '[' => class(rest).unwrap_or((Token::Char('['), 1)),
                 _ => (Token::Char(next), next.len_utf8()),
@@ -131,7 +135,8 @@ pub(super) fn check_globs(patterns: &[Pattern]) -> Result<(), String> {
     Err(format!("the globs in `outputs` total {bytes} bytes, which exceeds the limit of {GLOBS_BYTES_MAX}"))
 }
 
-/// Parses the class at the start of `text`, and returns it with its length in bytes.
+/// Parses a character class such as `[a-z_]` or `[!0-9]` at the start of `text`, and returns it with its length in
+/// bytes.
 fn class(text: &str) -> Option<(Token, usize)> {
     let (inner, _) = text[1..].split_once(']')?;
     let members: Vec<char> = inner.strip_prefix('!').unwrap_or(inner).chars().collect();
@@ -141,6 +146,7 @@ fn class(text: &str) -> Option<(Token, usize)> {
     let mut ranges = Vec::new();
     let mut rest = &members[..];
     while let [first, after @ ..] = rest {
+        // A single character counts as a range of one.
         let (last, after) = if let ['-', last, after @ ..] = after { (last, after) } else { (first, after) };
         ranges.push((*first, *last));
         rest = after;
@@ -158,24 +164,27 @@ fn start(path: &[char]) -> Vec<bool> {
 /// Given the positions in `path` at which a match of the tokens so far can end, returns those after one more token.
 /// Unlike backtracking, this takes linear time whatever the pattern.
 fn advance(mut ends: Vec<bool>, token: &Token, path: &[char]) -> Vec<bool> {
-    // `ends` is updated in place, so remember its old values: `previous` is the one at the preceding position, and
-    // `earlier` says whether any up to that position was true.
-    let mut previous = ends[0];
-    let mut earlier = ends[0];
+    // `ends` is updated in place, so these remember its old values: at the preceding position, and at any position up
+    // to that one.
+    let mut ended_just_before = ends[0];
+    let mut ended_earlier = ends[0];
+    // Only the tokens made of stars can match the empty string.
     ends[0] &= !matches!(token, Token::Char(_) | Token::Class { .. });
     for (at, c) in path.iter().enumerate() {
-        let here = ends[at + 1];
+        let ended_here = ends[at + 1];
         ends[at + 1] = match token {
-            Token::Char(wanted) => previous && c == wanted,
+            Token::Char(wanted) => ended_just_before && c == wanted,
             Token::Class { ranges, is_negated } => {
-                previous && *c != '/' && ranges.iter().any(|(first, last)| (first..=last).contains(&c)) != *is_negated
+                ended_just_before
+                    && *c != '/'
+                    && ranges.iter().any(|(first, last)| (first..=last).contains(&c)) != *is_negated
             }
-            Token::Star => here || (ends[at] && *c != '/'),
-            Token::Anything => here || earlier,
-            Token::Folders => here || (earlier && *c == '/'),
+            Token::Star => ended_here || (ends[at] && *c != '/'),
+            Token::Anything => ended_here || ended_earlier,
+            Token::Folders => ended_here || (ended_earlier && *c == '/'),
         };
-        previous = here;
-        earlier = earlier || here;
+        ended_just_before = ended_here;
+        ended_earlier = ended_earlier || ended_here;
     }
     ends
 }
@@ -203,8 +212,9 @@ impl OutputTemplate {
         let mut ends_with_dot_folder = false;
         for part in &self.0.0 {
             match part {
+                // Stop early. `check_path` below rejects the pattern as too long.
                 _ if pattern.text.len() > PATH_BYTES_MAX => break,
-                // `{file.dir}/` stands for nothing if the file is in no folder.
+                // `{file.dir}` is `.` for a file that is in no folder. A safe path cannot contain `./`, so drop both.
                 Part::Text(text) if ends_with_dot_folder && text.starts_with('/') => {
                     pattern.text.pop();
                     pattern.tokens.pop();
@@ -215,6 +225,7 @@ impl OutputTemplate {
                     let value = part.render(values);
                     ends_with_dot_folder = value == "." && (pattern.text.is_empty() || pattern.text.ends_with('/'));
                     pattern.text.push_str(&value);
+                    // A parameter's value is matched literally, even if it contains wildcards.
                     pattern.tokens.extend(value.chars().map(Token::Char));
                 }
             }

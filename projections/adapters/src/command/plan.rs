@@ -47,6 +47,7 @@ const PART_BYTES: usize = 1 << 20;
 /// ```
 pub fn validate(spec: &Spec, tables: &[&[u8]], files: &[InputFile]) -> Result<u64, Vec<SpecFault>> {
     let mut faults = Faults::default();
+    // Going through JSON subjects the spec to the same validation as a submitted one.
     let read = Spec::read(&serde_json::to_value(spec).expect("specs serialize to JSON"), &mut faults);
     let spec = faults.finish(read)?;
     check_table_bytes(tables.iter().map(|table| table.len() as u64).sum())?;
@@ -71,14 +72,15 @@ impl Checked {
         blobs: &dyn Blobs,
     ) -> Result<Checked, Vec<SpecFault>> {
         let mut faults = Faults::default();
-        let axes = spec.each.iter().enumerate().filter(|(_, axis)| matches!(axis, Axis::Table { .. }));
-        let tables: Vec<Table> = axes
+        let table_axes = spec.each.iter().enumerate().filter(|(_, axis)| matches!(axis, Axis::Table { .. }));
+        let tables: Vec<Table> = table_axes
             .zip(tables)
-            .filter_map(|((at, _), table)| {
-                table.map_err(|fault| faults.add_file(&format!("/spec/each/{at}/table"), fault)).ok()
+            .filter_map(|((axis_index, _), table)| {
+                table.map_err(|fault| faults.add_file(&format!("/spec/each/{axis_index}/table"), fault)).ok()
             })
             .collect();
         let files = files.and_then(|mut files| {
+            // Selecting among the provided files needs every table, so it is skipped if one was invalid.
             if faults.is_empty() {
                 files.extend(grid::select_provided(spec, &tables, provided, blobs)?);
             }

@@ -93,6 +93,7 @@ impl Program {
     pub fn load(program: &Slice, blobs: &dyn Blobs) -> Result<Program, Fault> {
         let invalid =
             || Fault::new(FailureCode::BadPayload, format!("blob {} does not contain a program", program.digest));
+        // The program is the last part of its blob.
         if program.offset.checked_add(program.bytes) != Some(blobs.bytes(&program.digest)?) {
             return Err(invalid());
         }
@@ -116,6 +117,7 @@ impl Program {
             // The agent will create these paths, so it validates them itself instead of trusting the hub.
             let (shared, unshared): (Vec<_>, _) =
                 manifest::sorted(files).ok()?.into_iter().partition(|file| file.is_shared);
+            // Each task needs its own copy of a shared file that it may write to.
             let (copied, shared) = shared.into_iter().partition(|file| file.is_writable);
             Some(Program { tasks, argv, env, task_inputs, shared, copied, unshared })
         };
@@ -176,6 +178,7 @@ impl Program {
         inputs.sort_by(|a, b| a.path().cmp(b.path()));
         inputs.dedup();
         let outputs = self.tasks.patterns(&values)?;
+        // The patterns are in this order: the required outputs, the file for stdout, and the optional outputs.
         let stdout = if spec.stdout.is_some() { Some(outputs[spec.outputs.len()].to_string()) } else { None };
         Ok(Invocation {
             task,
@@ -208,7 +211,7 @@ impl Program {
         })
     }
 
-    /// Adds the files of a checkpoint to a task's inputs, where they replace its own copies.
+    /// Adds the files of a checkpoint to a task's inputs, replacing any of the task's own inputs at the same paths.
     ///
     /// # Errors
     /// Any error from `blobs`, or what is wrong with the checkpoint, which another agent has written.
@@ -228,6 +231,7 @@ impl Program {
         invocation
             .inputs
             .retain(|input| !(is_among(&saved, input.path()) || input.is_writable && is_declared(input.path())));
+        // The read-only shared files are included only to check for colliding paths, and are then removed again.
         let mut all = manifest::sorted([&self.shared[..], &invocation.inputs, &saved].concat())?;
         all.retain(|file| !file.is_shared || file.is_writable);
         invocation.inputs = all;

@@ -96,7 +96,7 @@ const WHEEL_PREFIX: &str = "# forge-wheel: ";
 const VARIABLES_PREFIX: &str = "# forge-variables: ";
 
 impl CondaList {
-    /// Parses an explicit list.
+    /// Parses conda's `@EXPLICIT` list of package URLs, along with our additional lines for wheels and variables.
     ///
     /// # Errors
     /// If its variables are not a JSON object of strings.

@@ -65,8 +65,8 @@ impl Spec {
         let mut valid: Value = fields::describe().read(spec, faults)?;
         let mut are_axes_valid = true;
         if let Some(axes) = valid["each"].as_array_mut() {
-            for (at, axis) in axes.iter_mut().enumerate() {
-                are_axes_valid &= complete_axis(axis, at, faults).is_some();
+            for (axis_index, axis) in axes.iter_mut().enumerate() {
+                are_axes_valid &= complete_axis(axis, axis_index, faults).is_some();
             }
         }
         if !are_axes_valid {
@@ -82,6 +82,7 @@ impl Spec {
 
     /// Returns the JSON pointer of one of [`Spec::all_outputs`], or of the checkpoint paths that follow them.
     pub(super) fn output_pointer(&self, index: usize) -> String {
+        // The order is: the required outputs, stdout if it is set, the optional outputs, and the checkpoint paths.
         match index.checked_sub(self.outputs.len()) {
             None => format!("/spec/outputs/{index}"),
             _ if let Some(index) = index.checked_sub(self.all_outputs().count()) => format!("/spec/checkpoint/{index}"),
@@ -97,10 +98,12 @@ impl Spec {
 }
 
 /// Checks that an axis has one of the three forms, and gives a range integer bounds and a step.
-fn complete_axis(axis: &mut Value, at: usize, faults: &mut Faults) -> Option<()> {
-    let pointer = format!("/spec/each/{at}");
+fn complete_axis(axis: &mut Value, axis_index: usize, faults: &mut Faults) -> Option<()> {
+    let pointer = format!("/spec/each/{axis_index}");
     match ["name", "values", "from", "to", "step", "table"].map(|field| axis.get(field).is_some()) {
+        // A list of values or a table is already complete.
         [true, true, false, false, false, false] | [false, false, false, false, false, true] => return Some(()),
+        // A range is completed below.
         [true, false, true, true, _, false] => {}
         _ => {
             let detail = "an axis has either `name` and `values`, or `name`, `from` and `to`, or only `table`";

@@ -59,7 +59,8 @@ impl Table {
         let headings = named.map(|(heading, _)| heading.trim().into()).collect();
         let mut table = Table { columns, headings, text: String::with_capacity(csv.len()), starts: vec![0] };
         while let Some((line, fields)) = records.next_record()? {
-            // Skip a row whose fields are all empty. Spreadsheets write such rows for cells that once had contents.
+            // Skip a row of several fields that are all empty. Spreadsheets write such rows for cells that once had
+            // contents. In a table with one column, an empty field counts as a value.
             if fields.len() == 1 || fields.iter().any(|field| !field.is_empty()) {
                 table.push(line, &names, &fields)?;
             }
@@ -130,6 +131,7 @@ fn decode(csv: &[u8]) -> Result<&str, FileFault> {
         let detail = format!("the table is larger than {} MiB", TABLE_BYTES_MAX >> 20);
         return Err(FileFault::new(FailureCode::BlobTooLarge, detail, "split it into several jobs"));
     }
+    // Take the longest prefix that is valid UTF-8, so that an error can name its line.
     let text = csv.utf8_chunks().next().map_or("", |chunk| chunk.valid());
     let valid_bytes = text.find('\0').unwrap_or(text.len());
     if valid_bytes < csv.len() {
@@ -150,6 +152,7 @@ fn column_names(line: usize, header: &[&str]) -> Result<Vec<Option<String>>, Fil
     let mut names: Vec<Option<String>> = Vec::new();
     for (column, heading) in header.iter().enumerate() {
         let name = match heading.trim() {
+            // pandas and R write their row index as a first column without a heading.
             "" if column == 0 => Some(INDEX.into()),
             "" => None,
             heading => Some(parameter_name(heading)),
@@ -213,15 +216,16 @@ impl<'t> Records<'t> {
         let line = self.line + blank_lines.matches('\n').count();
         let mut consumed = 0;
         let mut written = 0;
-        let mut count = 0;
+        let mut fields_found = 0;
         loop {
             let input = &self.rest.as_bytes()[consumed..];
             let (status, bytes_in, bytes_out, field_count) =
-                self.reader.read_record(input, &mut self.fields[written..], &mut self.ends[count..]);
+                self.reader.read_record(input, &mut self.fields[written..], &mut self.ends[fields_found..]);
             consumed += bytes_in;
             written += bytes_out;
-            count += field_count;
+            fields_found += field_count;
             match status {
+                // The next call passes empty input, which tells the reader that the text has ended.
                 ReadRecordResult::InputEmpty => {}
                 ReadRecordResult::Record => break,
                 ReadRecordResult::End => return Ok(None),
@@ -241,7 +245,7 @@ impl<'t> Records<'t> {
         self.line += raw.matches('\n').count();
         let text = core::str::from_utf8(&self.fields[..written]).expect("only ASCII was removed from UTF-8 text");
         let starts = core::iter::once(0).chain(self.ends.iter().copied());
-        let fields: Vec<&str> = starts.zip(&self.ends[..count]).map(|(start, end)| &text[start..*end]).collect();
+        let fields: Vec<&str> = starts.zip(&self.ends[..fields_found]).map(|(start, end)| &text[start..*end]).collect();
         // A field with a line break must have been properly quoted. The CSV parser accepts a stray quote, and would
         // silently merge the following rows into one field.
         let is_quoted = |field: &str| raw.contains(&format!("\"{}\"", field.replace('"', "\"\"")));

@@ -58,8 +58,10 @@ impl TaskInput {
 
     /// Returns the path of the task that has these values.
     pub fn path(&self, parameters: Vec<String>) -> TaskPath {
+        // An empty parameter, such as a blank cell in a table, means that the task may lack this input.
         let is_optional = self.parameters().any(|at| parameters[at].is_empty());
         let text = self.0.render(&Values { task: 0, seed: 0, parameters }, PATH_BYTES_MAX).unwrap_or_default();
+        // A URL is kept as it is. A path loses its empty and `.` components, but keeps a leading slash.
         if text.contains("://") {
             return TaskPath { text, is_optional };
         }

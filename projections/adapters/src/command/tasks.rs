@@ -145,6 +145,7 @@ impl Tasks {
             })
         };
         let outputs: Vec<OutputTemplate> = spec.all_outputs().enumerate().map(parse).collect::<Result<_, _>>()?;
+        // Render the patterns with the longest possible numbers, to check that they are valid for every task.
         let longest = Values { task: u32::MAX, seed: u32::MAX, parameters: Vec::new() };
         Tasks::render(&outputs, &longest).map_err(|Fault { code, detail, .. }| {
             let fix = Some("use a few short paths inside the working directory, such as `plots/*.png`".into());
@@ -154,6 +155,7 @@ impl Tasks {
         let layout = Layout {
             parameters: vec![Parameter { name: name.into(), is_numeric: true }],
             extents: vec![Extent { rows: count, ..Extent::default() }],
+            // The only possible placeholders are `{task}` and `{seed}`, and both differ between tasks.
             is_distinct: outputs.iter().map(|output| count == 1 || output.0.sources().next().is_some()).collect(),
             folders: Folders::default(),
             needs: TaskNeeds::default(),
@@ -222,6 +224,8 @@ impl Tasks {
 
     /// Reads the text of one row of a table from the job's blob.
     fn row(&self, extent: &Extent, row: u64, blobs: &dyn Blobs) -> Result<String, Fault> {
+        // The table's text is at `extent.text`, and is followed at `extent.starts` by a 4-byte offset for each row. A
+        // row ends where the next one starts.
         let mut bounds = [[0; 4]; 2];
         blobs.read(&self.blob, extent.starts + 4 * row, bounds.as_flattened_mut())?;
         let [start, end] = bounds.map(|bound| u64::from(u32::from_le_bytes(bound)));
@@ -301,9 +305,9 @@ impl Tasks {
         }
         let values = self.placeholders(task, values.to_vec());
         let distinct = self.outputs.iter().zip(&self.layout.is_distinct).filter(|(_, is_distinct)| **is_distinct);
-        let patterns: Vec<Pattern> = distinct.filter_map(|(output, _)| output.pattern(&values).ok()).collect();
-        let is_alone = self.count() == 1 && !self.layout.folders.are_numbered;
-        let is_distinct = |path: &str| is_alone || patterns.iter().any(|pattern| pattern.matches(path));
+        let distinct_patterns: Vec<Pattern> = distinct.filter_map(|(output, _)| output.pattern(&values).ok()).collect();
+        let is_only_task = self.count() == 1 && !self.layout.folders.are_numbered;
+        let is_distinct = |path: &str| is_only_task || distinct_patterns.iter().any(|pattern| pattern.matches(path));
         let saved = |TreeEntry { path, .. }: &TreeEntry| {
             if is_distinct(path) { path.clone() } else { format!("{folder}/{path}") }
         };

@@ -92,6 +92,7 @@ impl Template {
         let mut open_escapes = 0usize;
         while let Some(next) = rest.chars().next() {
             let mut consumed_bytes = next.len_utf8();
+            // A doubled brace consumes two bytes but is written once. `${name}` is left for the shell to expand.
             if rest.starts_with("{{") {
                 consumed_bytes = 2;
                 open_escapes += 1;

@@ -72,7 +72,8 @@ pub struct Allowance {
 }
 
 impl Allowance {
-    /// Counts an entry and returns `true` if it may be kept. A hidden file may not, because it could be a credential.
+    /// Returns whether an undeclared file may be kept, and if so, counts it against the limits. A hidden file is never
+    /// kept, because it could be a credential.
     pub fn take(&mut self, entry: &TreeEntry) -> bool {
         let is_allowed = matches!(entry.kind, EntryKind::File { .. })
             && !entry.path.split('/').any(|name| name.starts_with('.'))

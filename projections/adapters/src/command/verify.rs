@@ -34,13 +34,13 @@ fn are_disjoint<'r>(slices: impl Iterator<Item = &'r Slice>) -> bool {
     slices.windows(2).all(|pair| pair[0].digest != pair[1].digest || pair[0].bytes <= pair[1].offset - pair[0].offset)
 }
 
-/// Runs the checks that apply to the tasks of every kind and need no blobs.
+/// Runs the checks that apply to the tasks of every kind and need no blobs. Returns a bit mask of the failed ones.
 pub(crate) fn check_limits(result: &TaskResult, log_limit_bytes: u64) -> u32 {
     let log_fits = |log: &Log| {
         log.kept.bytes <= log_limit_bytes && log.omitted_at <= log.kept.bytes && log.written_bytes() < u64::MAX
     };
     // `truncate` returns whether it had to cut anything.
-    let name_fits = !result.outcome.clone().truncate();
+    let outcome_text_fits = !result.outcome.clone().truncate();
     let paths_fit = match &result.outputs {
         Outputs::Inline(_) => true,
         Outputs::Stored { tree, count, .. } => {
@@ -48,22 +48,24 @@ pub(crate) fn check_limits(result: &TaskResult, log_limit_bytes: u64) -> u32 {
         }
     };
     let value_fits = !matches!(&result.value, Some(TaskValue::Inline(bytes)) if bytes.len() > INLINE_VALUE_BYTES_MAX);
-    unless(name_fits && paths_fit && value_fits && result.stdout.iter().chain(&result.stderr).all(log_fits), CHECK_SIZE)
-        | unless(result.fields.as_deref().is_none_or(|fields| parse_fields(fields).is_some()), CHECK_FIELDS)
+    unless(
+        outcome_text_fits && paths_fit && value_fits && result.stdout.iter().chain(&result.stderr).all(log_fits),
+        CHECK_SIZE,
+    ) | unless(result.fields.as_deref().is_none_or(|fields| parse_fields(fields).is_some()), CHECK_FIELDS)
         | unless(result.slices().all(|slice| slice.offset.checked_add(slice.bytes).is_some()), CHECK_SLICE)
         | unless(result.discarded.is_valid(), CHECK_PATH)
         | unless(are_disjoint(result.slices()), CHECK_SLICE)
 }
 
-/// Checks slices against the sizes of their blobs.
+/// Checks that every slice ends within its blob, and returns a bit mask of the failed checks.
 fn check_slices<'s>(slices: impl Iterator<Item = &'s Slice>, blobs: &dyn Blobs) -> Result<u32, Fault> {
-    let mut ends = alloc::collections::BTreeMap::new();
+    let mut furthest_ends = alloc::collections::BTreeMap::new();
     for Slice { digest, offset, bytes } in slices {
-        let end = ends.entry(digest).or_insert(0);
+        let end = furthest_ends.entry(digest).or_insert(0);
         *end = offset.saturating_add(*bytes).max(*end);
     }
     let mut failed_checks = 0;
-    for (digest, end) in ends {
+    for (digest, end) in furthest_ends {
         failed_checks |= unless(end <= blobs.bytes(digest)?, CHECK_SLICE);
     }
     Ok(failed_checks)
@@ -111,6 +113,7 @@ pub(crate) fn check_blobs(
         entries => entries?,
     };
     let slices = || entries.iter().filter_map(TreeEntry::stored);
+    // A list of outputs that is stored in a blob could not be validated until it was loaded.
     if let Some(digest) = stored_digest {
         let failed_checks = check_tree(&entries)
             | unless(tree::tree_digest(&entries) == digest, CHECK_DECODE)

@@ -26,10 +26,12 @@ pub fn holds_video(
     if container.is_matroska() {
         let mut head = vec![0; file.bytes.min(MATROSKA_HEAD_BYTES) as usize];
         blobs.read(&file.digest, 0, &mut head)?;
+        // The file must be exactly a header element and a segment, and state the frame size near its start.
         let end = element_end(&head, 0, MATROSKA).and_then(|start| element_end(&head, start, MATROSKA_SEGMENT));
         return Ok(end == Some(file.bytes) && head.windows(8).any(|bytes| matroska_frame(bytes) == Some(size)));
     }
-    // A box that is missing has an empty body.
+    // MP4 and MOV files consist of nested boxes. This returns the body of the box at `path`, or an empty range if it is
+    // missing.
     let find_box = |range: Range<u64>, path: &str| {
         path.split('/').try_fold(range, |range, name| {
             let found = boxes(&file.digest, range, blobs)?.into_iter().find(|(found, _)| found == name.as_bytes());
@@ -47,11 +49,12 @@ pub fn holds_video(
         return Ok(false);
     }
     for (_, track) in boxes(&file.digest, find_box(0..file.bytes, "moov")?, blobs)? {
-        // Source: ISO/IEC 14496-12, `VisualSampleEntry` and `SampleSizeBox`.
+        // `stsd` has the 16-bit width and height at offset 40, and `stsz` the number of frames at offset 8. Source:
+        // ISO/IEC 14496-12, `VisualSampleEntry` and `SampleSizeBox`.
         let tables = find_box(track, "mdia/minf/stbl")?;
-        let sides = read_u32(find_box(tables.clone(), "stsd")?, 40)?;
+        let packed_size = read_u32(find_box(tables.clone(), "stsd")?, 40)?;
         let count = read_u32(find_box(tables, "stsz")?, 8)?;
-        if (sides >> 16, sides & 0xffff) == size && u64::from(count) >= frame_count {
+        if (packed_size >> 16, packed_size & 0xffff) == size && u64::from(count) >= frame_count {
             return Ok(true);
         }
     }

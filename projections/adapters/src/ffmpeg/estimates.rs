@@ -113,7 +113,7 @@ pub fn uncompressed_bytes(video: &Video, outline: &Outline) -> u64 {
 
 /// Returns an upper bound on the size of everything in the output but the video.
 pub fn other_bytes_max(outline: &Outline, source_bytes: u64) -> u64 {
-    let encoded = outline.audio().map(|(_, audio)| match audio.codec {
+    let encoded_audio_bytes = outline.audio().map(|(_, audio)| match audio.codec {
         AudioCodec::Copy => 0,
         // Lossy encoders stay below 48 kB/s per channel whatever the sample rate, so allow at least that much.
         codec if codec.has_bitrate() => {
@@ -126,8 +126,9 @@ pub fn other_bytes_max(outline: &Outline, source_bytes: u64) -> u64 {
         Role::Audio(audio) => audio.codec == AudioCodec::Copy,
         _ => true,
     };
-    let copied = if outline.tracks.iter().any(|track| is_copied(&track.role)) { source_bytes } else { 0 };
-    total(encoded.chain([copied, PACKET_BYTES * outline.packet_count, BASE_FILE_BYTES])).min(OUTPUT_BYTES_MAX)
+    let copied_bytes = if outline.tracks.iter().any(|track| is_copied(&track.role)) { source_bytes } else { 0 };
+    total(encoded_audio_bytes.chain([copied_bytes, PACKET_BYTES * outline.packet_count, BASE_FILE_BYTES]))
+        .min(OUTPUT_BYTES_MAX)
 }
 
 fn video_bytes(files: &[SegmentFile]) -> u64 {
@@ -182,6 +183,7 @@ fn frame_bytes((width, height): (u32, u32), format: &str) -> u64 {
     } else {
         8
     };
+    // Only formats with more than 8 bits per sample have a byte order in their name.
     let bytes_per_sample = if format.ends_with("le") || format.ends_with("be") { 2 } else { 1 };
     (u64::from(width) + PADDING) * (u64::from(height) + PADDING) * samples_per_two_pixels * bytes_per_sample / 2
 }
@@ -239,25 +241,26 @@ pub fn resources(video: &Video, stage: &Stage) -> Resources {
             let size = source.frame.unwrap_or(assumed);
             // Allow at least 4 MiB per frame, because the header states only the display size, and the frames that are
             // decoded may be larger.
-            let decoded = frame_bytes(size, ASSUMED_FORMAT).max(4 * MIB);
+            let decoded_frame_bytes = frame_bytes(size, ASSUMED_FORMAT).max(4 * MIB);
             // With one side given, allow for an aspect ratio of 2:1.
             let width = video.width.or(video.height.map(|h| 2 * h));
             let height = video.height.or(video.width.map(|w| 2 * w));
             let sizes: Vec<_> = video.scaled_sizes().chain(width.zip(height)).collect();
-            let encoded = frame_bytes(sizes.last().copied().unwrap_or(size), ASSUMED_FORMAT);
+            let output_frame_bytes = frame_bytes(sizes.last().copied().unwrap_or(size), ASSUMED_FORMAT);
             let buffered_frames = encoder_frames(video);
             let buffered_frames = if matches!(video.codec, VideoCodec::SvtAv1 | VideoCodec::Ffv1) {
                 buffered_frames
             } else {
                 buffered_frames.min(TRIAL_FRAMES)
             };
-            let frame_memory = DECODER_FRAMES * decoded + filter_bytes(video, size) + buffered_frames * encoded;
+            let frame_memory =
+                DECODER_FRAMES * decoded_frame_bytes + filter_bytes(video, size) + buffered_frames * output_frame_bytes;
             // ffmpeg's index of the source, our list of its packets and its attachments all grow with the file. Allow
             // 16 times the file's size for them, with one cap for memory and another for disk space.
             let table_bytes = 16 * source.bytes;
             (
                 frame_memory + table_bytes.min(768 * MIB),
-                table_bytes.min(2048 * MIB) + 16 * encoded + 2 * remuxed_bytes(source),
+                table_bytes.min(2048 * MIB) + 16 * output_frame_bytes + 2 * remuxed_bytes(source),
             )
         }
         Stage::Encode { summary, segments, .. } | Stage::Analyse { summary, segments, .. } => {

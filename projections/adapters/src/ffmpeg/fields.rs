@@ -92,6 +92,7 @@ fn example(codec: &str) -> Value {
     json!({"input": INPUT, "video": {"codec": codec}, "container": "mkv"})
 }
 
+/// Describes the filters that `video.filters` can list.
 fn filters() -> Vec<Field> {
     let side = || Type::Integer(1..=SIDE_MAX);
     let color = |name, default: f64, min, max| {

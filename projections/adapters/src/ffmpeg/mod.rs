@@ -145,6 +145,7 @@ impl Adapter for Ffmpeg {
         let spec = parse_checked::<Spec>(spec);
         let mut metadata =
             json::object([("codec", spec.video.codec.name().into()), ("container", spec.container.name().into())]);
+        // The source is first described in the second plan, which follows the probe.
         if let Some(Stage::Encode { summary, group_len, .. } | Stage::Analyse { summary, group_len, .. }) =
             plans.get(1).map(|plan| Stage::of(plan))
         {

@@ -47,12 +47,13 @@ pub fn plan(past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Resu
     let encoded = encoded_segments(past.stages);
     let summary = summarize(probed, &outline, blobs.bytes(&spec.input)?);
     check_size(&spec, &outline, &encoded)?;
-    let all = outline.segments.iter().enumerate().map(|(position, &frame_count)| Segment {
+    let all_segments = outline.segments.iter().enumerate().map(|(position, &frame_count)| Segment {
         position,
         frame_count,
         bitrate: None,
     });
-    let mut segments: Vec<Segment> = all.filter(|segment| !encoded.contains_key(&segment.position)).collect();
+    // Find the segments that remain to be encoded. Once there are none, the last stage joins them all.
+    let mut segments: Vec<Segment> = all_segments.filter(|segment| !encoded.contains_key(&segment.position)).collect();
     if segments.is_empty() {
         let files = joinable_files(&spec, &encoded.into_values().collect::<Vec<_>>())?;
         return Ok(Plan { shard_count: 1, last: true, body: Stage::Mux { summary, files }.encode() });
@@ -63,6 +64,7 @@ pub fn plan(past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Resu
     // Encoding one segment takes seconds, which is long enough for a shard, so the default is one per shard.
     let group_len = hints.shard_cells.unwrap_or(1).clamp(1, GROUP_LEN_MAX);
     let shard_count = (segments.len() as u64).div_ceil(group_len);
+    // With two passes, an analysis stage comes first, and its trial sizes divide the bitrate among the segments.
     if spec.video.args.two_pass
         && let Some(bitrate) = spec.video.args.bitrate
     {
@@ -75,11 +77,11 @@ pub fn plan(past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blobs) -> Resu
                 return Ok(Plan { shard_count, last: false, body });
             }
         };
-        let cap = Buffer::of(&spec.video.args, &outline).map_or(u32::MAX, |buffer| buffer.rate);
-        let caps = outline.segment_us.iter().map(|us| bytes_at(cap, *us));
+        let bitrate_max = Buffer::of(&spec.video.args, &outline).map_or(u32::MAX, |buffer| buffer.rate);
+        let segment_bytes_max = outline.segment_us.iter().map(|us| bytes_at(bitrate_max, *us));
         let sizes = rate_control::allocate(
             bytes_at(bitrate, outline.duration_us),
-            &Vec::from_iter(trials.into_iter().zip(caps)),
+            &Vec::from_iter(trials.into_iter().zip(segment_bytes_max)),
         );
         for segment in &mut segments {
             segment.bitrate = Some(bitrate_of(sizes[segment.position], outline.segment_us[segment.position]));
@@ -128,6 +130,7 @@ fn encoded_segments(stages: &[FinishedStage<'_>]) -> BTreeMap<usize, EncodedSegm
     encoded
 }
 
+/// Condenses the outline of the source to what the plans of the later stages need.
 fn summarize(probed: ProbeResult, outline: &Outline, source_bytes: u64) -> Summary {
     Summary {
         probed,
@@ -148,13 +151,15 @@ fn summarize(probed: ProbeResult, outline: &Outline, source_bytes: u64) -> Summa
     }
 }
 
-/// Checks the size of the video and the PCM tracks. The video's is extrapolated from the segments encoded so far, or
-/// else follows from its target bitrate.
+/// Fails if the video and the uncompressed audio would exceed the limit on the output's size. The video's size is
+/// extrapolated from the segments encoded so far or, if there are none, follows from its target bitrate.
 fn check_size(spec: &Spec, outline: &Outline, encoded: &BTreeMap<usize, EncodedSegment>) -> Result<(), Fault> {
     let encoded_frames: u128 = encoded.keys().map(|position| u128::from(outline.segments[*position])).sum();
-    let bytes: u128 = encoded.values().filter_map(|segment| segment.file).map(|file| u128::from(file.blob.bytes)).sum();
+    let encoded_bytes: u128 =
+        encoded.values().filter_map(|segment| segment.file).map(|file| u128::from(file.blob.bytes)).sum();
     let target_bytes = bytes_at(spec.video.args.bitrate.unwrap_or(0), outline.duration_us).into();
-    let video_bytes = (bytes * u128::from(outline.frame_count())).checked_div(encoded_frames).unwrap_or(target_bytes);
+    let video_bytes =
+        (encoded_bytes * u128::from(outline.frame_count())).checked_div(encoded_frames).unwrap_or(target_bytes);
     let bytes = u64::try_from(video_bytes).unwrap_or(u64::MAX).saturating_add(estimates::pcm_bytes(outline));
     if bytes <= OUTPUT_BYTES_MAX {
         return Ok(());
@@ -241,13 +246,16 @@ pub fn payload(spec: &[u8], stage: Stage, shard: ShardIndex) -> Payload {
 
 /// Returns the blobs that the shards of a stage read.
 pub fn shard_blobs(spec: &Spec, stage: &Stage) -> Vec<Digest> {
-    let shared = |Summary { probed, .. }: &Summary| [probed.remuxed.unwrap_or(spec.input), probed.outline].into_iter();
+    let source_and_outline =
+        |Summary { probed, .. }: &Summary| [probed.remuxed.unwrap_or(spec.input), probed.outline].into_iter();
     let mut blobs: Vec<Digest> = match stage {
         Stage::Probe(_) => Vec::from([spec.input]),
         Stage::Encode { summary, .. } | Stage::Analyse { summary, .. } => {
-            shared(summary).chain([summary.probed.index]).collect()
+            source_and_outline(summary).chain([summary.probed.index]).collect()
         }
-        Stage::Mux { summary, files } => shared(summary).chain(files.iter().map(|file| file.blob.digest)).collect(),
+        Stage::Mux { summary, files } => {
+            source_and_outline(summary).chain(files.iter().map(|file| file.blob.digest)).collect()
+        }
     };
     blobs.sort_unstable();
     blobs.dedup();

@@ -31,11 +31,13 @@ pub fn allocate(budget: u64, segments: &[(TrialSizes, u64)]) -> Vec<u64> {
     /// The number of quality levels from one trial to the next.
     const STEP: u64 = 1 << 32;
     let size_at = |level: u64, ([low, middle, high], cap): (TrialSizes, u64)| {
+        // The levels run through five sizes: zero, the three trials, and a far extrapolation. `max` keeps them
+        // ascending even if a trial at a higher quality came out smaller.
         let high = high.max(middle).max(low);
         let sizes = [0, low, middle.max(low), high, high.saturating_mul(1000)];
-        let piece = (level / STEP) as usize;
-        let part = u128::from(sizes[piece + 1] - sizes[piece]) * u128::from(level % STEP) / u128::from(STEP);
-        (sizes[piece] + part as u64).min(cap)
+        let interval = (level / STEP) as usize;
+        let increase = u128::from(sizes[interval + 1] - sizes[interval]) * u128::from(level % STEP) / u128::from(STEP);
+        (sizes[interval] + increase as u64).min(cap)
     };
     let sizes_at = |level| segments.iter().map(move |segment| size_at(level, *segment));
 
@@ -63,8 +65,9 @@ pub struct Buffer {
 impl Buffer {
     /// Returns a buffer that keeps the joined video within `maxrate` and `bufsize`, if those are set.
     ///
-    /// A segment can spend the bits that it starts with, although the one before it may have left none. So the rate is
-    /// lowered by enough to repay them within the segment, and the buffer by enough to hold them.
+    /// Each segment is encoded on its own, as if the decoder's buffer started with `initial_bits`. The previous segment
+    /// may really have left it empty. To make up for that, the rate is lowered by enough to repay those bits within
+    /// one segment, and the buffer's size by enough to hold them.
     pub fn of(args: &Args, outline: &Outline) -> Option<Buffer> {
         let rate = args.maxrate?;
         let bits = args.bufsize?;
@@ -72,6 +75,7 @@ impl Buffer {
         let Some(shortest_us) = outline.segment_us.iter().rev().skip(1).min().map(|us| u128::from(*us)) else {
             return Some(Buffer { rate, bits, initial_bits: bits / 4 * 3 });
         };
+        // Start with at most a third of the buffer, and with no more than 5% of the rate can repay.
         let initial_bits = u128::from(bits / 3).min(u128::from(rate / 20) * shortest_us / 1_000_000);
         let repayment_rate = initial_bits * 1_000_000 / shortest_us;
         Some(Buffer {

@@ -32,12 +32,12 @@ impl SourceSize {
         let bytes = blobs.bytes(input)?;
         let mut front = vec![0; HEAD_BYTES.min(bytes) as usize];
         blobs.read(input, 0, &mut front)?;
-        let frames = if front.starts_with(&MATROSKA) {
+        let frame_sizes = if front.starts_with(&MATROSKA) {
             front.windows(8).filter_map(matroska_frame).collect()
         } else {
             mp4_frames(input, bytes, blobs)?
         };
-        let frame = frames.into_iter().max_by_key(|(width, height)| width * height);
+        let frame = frame_sizes.into_iter().max_by_key(|(width, height)| width * height);
         Ok(SourceSize { bytes, frame: frame.filter(|(width, height)| width * height > 0) })
     }
 }
@@ -74,28 +74,29 @@ pub(super) fn boxes(input: &Digest, mut range: Range<u64>, blobs: &dyn Blobs) ->
 
 /// Reads the frame size from each track header of an MP4 or MOV file.
 fn mp4_frames(input: &Digest, bytes: u64, blobs: &dyn Blobs) -> Result<Vec<(u32, u32)>, Fault> {
-    let named = |range, name: &'static [u8; 4]| {
+    let boxes_named = |range, name: &'static [u8; 4]| {
         let all = boxes(input, range, blobs)?;
         Ok::<_, Fault>(all.into_iter().filter(move |(found, _)| found == name).map(|(_, body)| body))
     };
-    let mut frames = vec![];
-    let Some(moov) = named(0..bytes, b"moov")?.next() else { return Ok(frames) };
-    for trak in named(moov, b"trak")? {
-        if let Some(tkhd) = named(trak, b"tkhd")?.find(|body| body.end - body.start >= 8) {
+    let mut frame_sizes = vec![];
+    let Some(moov) = boxes_named(0..bytes, b"moov")?.next() else { return Ok(frame_sizes) };
+    for trak in boxes_named(moov, b"trak")? {
+        if let Some(tkhd) = boxes_named(trak, b"tkhd")?.find(|body| body.end - body.start >= 8) {
             // The `tkhd` box ends with the width and the height in 16.16 fixed point.
             let mut size = [0; 8];
             blobs.read(input, tkhd.end - 8, &mut size)?;
             let width = u16::from_be_bytes([size[0], size[1]]);
             let height = u16::from_be_bytes([size[4], size[5]]);
-            frames.push((width.into(), height.into()));
+            frame_sizes.push((width.into(), height.into()));
         }
     }
-    Ok(frames)
+    Ok(frame_sizes)
 }
 
 /// Matches a `PixelWidth` element that is followed by a `PixelHeight` element, each of one or two bytes.
 pub(super) fn matroska_frame(bytes: &[u8]) -> Option<(u32, u32)> {
     fn side(bytes: &[u8], id: u8) -> Option<(u32, &[u8])> {
+        // After the element's ID, 0x81 or 0x82 announces a value of one or two bytes.
         match bytes.strip_prefix(&[id])? {
             [0x81, side, rest @ ..] => Some(((*side).into(), rest)),
             [0x82, high, low, rest @ ..] => Some((u16::from_be_bytes([*high, *low]).into(), rest)),

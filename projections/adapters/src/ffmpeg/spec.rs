@@ -198,6 +198,7 @@ impl Spec {
 /// `video.args`.
 fn with_codec_and_container(spec: &Value) -> Value {
     let mut spec = spec.clone();
+    // Assigning into a value of another type would panic. Validation rejects such a spec later.
     if spec.is_object() && (spec["video"].is_null() || spec["video"].is_object()) {
         if spec["video"]["codec"].is_null() {
             spec["video"]["codec"] = json!(if spec["container"] == "webm" { "libvpx-vp9" } else { "libx264" });
@@ -223,13 +224,14 @@ impl Video {
         })
     }
 
-    /// Rejects an odd `width` or `height` that the encoder cannot subsample. If both are given, they are only bounds.
+    /// Rejects an odd `width` or `height` that the encoder cannot subsample. Nothing is checked if both are given,
+    /// because they are then only upper bounds on the size.
     fn check_size(&self, faults: &mut Faults) {
-        let filtered = self.filters.iter().rev().find_map(|filter| match filter {
+        let last_filter_format = self.filters.iter().rev().find_map(|filter| match filter {
             Filter::Format(format) => Some(format),
             _ => None,
         });
-        let format = self.args.pix_fmt.as_ref().or(filtered).map_or("yuv420p", Word::as_str);
+        let format = self.args.pix_fmt.as_ref().or(last_filter_format).map_or("yuv420p", Word::as_str);
         let (name, side, is_subsampled) = match (self.width, self.height) {
             (Some(width), None) => ("width", width, format.starts_with("yuv42")),
             (None, Some(height)) => ("height", height, format.starts_with("yuv420")),
@@ -272,6 +274,7 @@ impl Args {
             let detail = format!("`{first}` and `{second}` are mutually exclusive");
             faults.add(format!("/spec/video/args/{second}"), FailureCode::Conflicting, detail, "remove one of them");
         }
+        // `crf` has a default, which must give way to any other mode.
         if modes.first().is_some_and(|mode| *mode != "crf") {
             self.crf = None;
         }

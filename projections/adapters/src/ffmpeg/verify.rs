@@ -59,7 +59,8 @@ fn find_fault(input: &Digest, blobs: &dyn Blobs) -> Result<Option<(FailureCode, 
     }
     if &front[4..8] == b"ftyp" {
         let boxes = boxes(input, 0..bytes, blobs)?;
-        // A complete MP4 file has a `moov` box. Also accept a `meta` box, which AVIF and HEIF images have instead.
+        // A complete MP4 file has a `moov` box, and AVIF and HEIF images have a `meta` box instead. If the list was cut
+        // off at `BOXES_MAX`, either may still follow.
         if boxes.len() < BOXES_MAX && !boxes.iter().any(|(name, _)| [b"moov", b"meta"].contains(&name)) {
             let detail = "`moov` atom not found; the file may be truncated or the recording unfinished";
             return Ok(Some((FailureCode::InputUnreadable, detail)));
@@ -72,7 +73,7 @@ fn bit_if(broken: bool, bit: u32) -> u32 {
     if broken { bit } else { 0 }
 }
 
-/// Runs the checks that need no blobs.
+/// Runs the checks that need no blobs, and returns a bit mask of those that failed.
 pub fn check_result(stage: &Stage, shard: ShardIndex, result: &[u8]) -> u32 {
     match stage {
         Stage::Probe(_) => bit_if(decode::<ProbeResult>(result).is_none(), CHECK_FORM),
@@ -98,8 +99,10 @@ pub fn check_result(stage: &Stage, shard: ShardIndex, result: &[u8]) -> u32 {
         }
         Stage::Mux { files, .. } => {
             let Some(muxed) = decode::<MuxResult>(result) else { return CHECK_FORM };
-            let media: u64 = files.iter().map(|file| file.blob.bytes.saturating_sub(SEGMENT_HEADER_BYTES)).sum();
-            bit_if(muxed.first_pts > muxed.last_pts, CHECK_FRAMES) | bit_if(muxed.output.bytes <= media / 2, CHECK_SIZE)
+            // Joining only copies the video, so the output cannot be much smaller than the segments' contents.
+            let media_bytes: u64 = files.iter().map(|file| file.blob.bytes.saturating_sub(SEGMENT_HEADER_BYTES)).sum();
+            bit_if(muxed.first_pts > muxed.last_pts, CHECK_FRAMES)
+                | bit_if(muxed.output.bytes <= media_bytes / 2, CHECK_SIZE)
         }
     }
 }
@@ -134,13 +137,14 @@ pub fn result_blobs(stage: &Stage, result: &[u8]) -> Vec<Digest> {
     digests
 }
 
-/// Runs the checks that need blobs.
+/// Runs the checks that need blobs, and returns a bit mask of those that failed.
 ///
 /// # Errors
 /// If a blob cannot be read.
 pub fn check_blobs(container: Container, stage: &Stage, result: &[u8], blobs: &dyn Blobs) -> Result<u32, Fault> {
     if let Some(probed) = probe_result(stage, result) {
         let index_bytes = blobs.bytes(&probed.index)?;
+        // The index takes at least one byte per frame.
         let fits_index = |outline: Outline| (outline.frame_count()..=INDEX_BYTES_MAX).contains(&index_bytes);
         return Ok(bit_if(!Outline::read(&probed.outline, blobs)?.is_some_and(fits_index), CHECK_OUTLINE));
     }

@@ -28,10 +28,12 @@ impl Type {
 }
 
 impl Kind {
-    /// Like [`Type::read`], for the `spec` of a job submission.
+    /// Validates the `spec` of a job submission, fills in its defaults, and deserializes it.
     pub fn read<S: DeserializeOwned>(&self, spec: &Value, faults: &mut Faults) -> Option<S> {
         let node = Node { pointer: "/spec".into(), value: spec, unit: "", example: &self.example, keeps_null: false };
         let mut valid = node.object(&self.fields, faults);
+        // Some objects have fields that depend on a selector, such as a codec. Validate those against the selected
+        // variant, and put the result in their place.
         for variant in &self.variants {
             if spec.pointer(variant.selector).and_then(Value::as_str) == Some(variant.value) {
                 valid = valid.zip(variant.read(spec, faults)).map(|(mut valid, fields)| {
@@ -82,6 +84,7 @@ struct Node<'a> {
 }
 
 impl<'a> Node<'a> {
+    /// Validates the value against a type, and returns it with defaults filled in. Adds a fault if it is invalid.
     fn read(&self, expected: &Type, faults: &mut Faults) -> Option<Value> {
         match expected {
             Type::Integer(range) => self.integer(range, faults),
@@ -95,6 +98,7 @@ impl<'a> Node<'a> {
             Type::List(items, count) => self.list(items, count, faults),
             Type::Object(fields) => self.object(fields, faults),
             Type::Choice(fields) => self.choice(fields, faults),
+            // `Kind::read` validates this object once it knows the variant.
             Type::Variants => Some(self.value.clone()),
             Type::Map(entries) => self.map(entries, faults),
             Type::AnyOf(types) => self.read(self.select(types, faults)?, faults),
@@ -173,6 +177,7 @@ impl<'a> Node<'a> {
         self.reject(FailureCode::OutOfRange, detail, &format!("the nearest allowed value is {nearest}"), faults)
     }
 
+    /// Accepts any `u64`, as a number or as a string of digits.
     fn seed(&self, faults: &mut Faults) -> Option<Value> {
         // `None` is a value of the wrong type, and `Some(None)` one that is out of range.
         let cast = |value: &Value| match value {
@@ -228,6 +233,7 @@ impl<'a> Node<'a> {
         if let Some(index) = values.iter().position(|value| *value == text) {
             return Some(index);
         }
+        // An item of a list has no name of its own.
         let noun = if self.pointer.ends_with(self.name()) { self.name() } else { "value" };
         let detail = format!("unknown {noun} `{}`; expected one of {}", excerpt(text), values.join(", "));
         let fix = did_you_mean(text, values).unwrap_or_else(|| "use one of these values".into());
@@ -336,11 +342,13 @@ impl<'a> Node<'a> {
             let detail = format!("expected exactly one of the fields {}, got {given_count}", names.join(", "));
             return self.reject(FailureCode::WrongType, detail, "use one field per object", faults);
         }
+        // The result is empty if the one given field was unknown, for which `object` has added a fault.
         valid.filter(|valid| valid.as_object().is_some_and(|map| !map.is_empty()))
     }
 
     /// Picks the alternative to validate against: by tag for objects, by JSON type otherwise.
     fn select<'t>(&self, types: &'t [Type], faults: &mut Faults) -> Option<&'t Type> {
+        // An object's tag is its first field, if that allows only a single value.
         let tags = types.iter().filter_map(|alternative| match alternative {
             Type::Object(fields) => match &fields[..] {
                 [Field { name, value: Type::Enum([tag]), .. }, ..] => Some((*name, *tag)),
@@ -369,6 +377,7 @@ impl<'a> Node<'a> {
             | (Type::Object(_), Value::Object(_)) => true,
             _ => false,
         });
+        // If nothing fits, validating against the first alternative produces the fault.
         found.or(types.first())
     }
 

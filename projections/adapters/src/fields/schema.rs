@@ -20,6 +20,7 @@ impl Type {
     }
 }
 
+/// Returns the JSON Schema of a type.
 fn schema(value: &Type, variants: &[Variant]) -> Value {
     match value {
         Type::Integer(range) => json!({"type": "integer", "minimum": range.start(), "maximum": range.end()}),
@@ -111,10 +112,12 @@ fn property(field: &Field, variants: &[Variant]) -> Value {
 
 /// Extends a schema so that it also accepts `null`.
 fn nullable(mut schema: Value) -> Value {
-    for (keyword, none) in [("anyOf", json!({"type": "null"})), ("enum", Value::Null), ("type", json!("null"))] {
+    for (keyword, null_alternative) in
+        [("anyOf", json!({"type": "null"})), ("enum", Value::Null), ("type", json!("null"))]
+    {
         match schema.get_mut(keyword) {
-            Some(Value::Array(alternatives)) => alternatives.push(none),
-            Some(single) => *single = json!([single.take(), none]),
+            Some(Value::Array(alternatives)) => alternatives.push(null_alternative),
+            Some(single) => *single = json!([single.take(), null_alternative]),
             None => {}
         }
     }

@@ -52,7 +52,7 @@ impl SampleAccumulator {
             sketch: spec.wants(Output::Quantiles).then(Sketch::default),
             ..Summary::default()
         };
-        let tails = plan::keep(&spec).map(|keep| (keep as usize, BTreeSet::new()));
+        let tails = plan::keep(&spec).map(|tail_length| (tail_length as usize, BTreeSet::new()));
         SampleAccumulator { spec: Arc::new(spec), merged, sum: Sum::default(), squares: SquareSum::default(), tails }
     }
 
@@ -80,6 +80,7 @@ impl SampleAccumulator {
         if accumulator.encode() == bytes { Some(accumulator) } else { None }
     }
 
+    /// Merges the statistics of further samples into the accumulator.
     fn add(&mut self, more: &Summary) {
         self.merged.merge(more);
         self.sum.add_sum(&more.sum);

@@ -56,14 +56,14 @@ pub fn pieces(
 /// # Errors
 /// If the column cannot be read or contains NaN.
 pub fn check(blobs: &dyn Blobs, column: &Digest) -> Result<(), FileFault> {
-    let mut first = 0;
+    let mut piece_start = 0;
     for piece in pieces(blobs, column)? {
         let piece = piece?;
         if let Some(i) = piece.iter().position(|value| value.is_nan()) {
-            let detail = format!("the column contains NaN at index {}", first + i);
+            let detail = format!("the column contains NaN at index {}", piece_start + i);
             return Err(FileFault::new(FailureCode::NanInColumn, detail, "drop the missing values"));
         }
-        first += piece.len();
+        piece_start += piece.len();
     }
     Ok(())
 }

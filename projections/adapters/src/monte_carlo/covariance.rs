@@ -121,8 +121,8 @@ pub fn factor(covariance: &[f64], count: usize) -> Result<Vec<f64>, usize> {
     Ok(l)
 }
 
-/// Returns a dot product, summed in four interleaved parts so that the additions overlap. Every shard factors the
-/// matrix.
+/// Returns a dot product, summed in four interleaved parts so that the additions overlap. Its speed matters, because
+/// every shard factors the matrix.
 fn dot(a: &[f64], b: &[f64]) -> f64 {
     let (a, a_rest) = a.as_chunks::<4>();
     let (b, b_rest) = b.as_chunks::<4>();
@@ -152,11 +152,11 @@ pub fn check_rows(rows: &mut Vec<Vec<f64>>, count: usize, pointer: &str, faults:
             *rows = (0..count).map(row).collect();
         }
         Err(invalid) => {
-            let at = match invalid {
+            let fault_pointer = match invalid {
                 Invalid::NotSymmetric(i, j, ..) => format!("{pointer}/{i}/{j}"),
                 Invalid::NotPositive(_) => pointer.into(),
             };
-            faults.add_file(&at, invalid.fault());
+            faults.add_file(&fault_pointer, invalid.fault());
         }
     }
 }

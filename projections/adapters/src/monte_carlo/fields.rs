@@ -225,6 +225,7 @@ fn market() -> Vec<Field> {
     ]
 }
 
+/// Returns the fields of an option under geometric Brownian motion: the market's, the volatility, and `more`.
 fn gbm(more: Vec<Field>) -> Vec<Field> {
     let mut fields = market();
     fields.insert(

@@ -64,7 +64,8 @@ impl FineSketch {
     /// Adds finite values. Returns `None` if they are too far apart.
     #[inline]
     pub fn with_values(mut self, values: &[f64]) -> Option<FineSketch> {
-        // Nearly every value falls into an existing bucket, which this cache finds without sorting or searching.
+        // Nearly every value falls into an existing bucket, which a small hash table of positions finds without
+        // searching. The other values, including those that collide in it, are collected in `buckets` and merged.
         const SLOTS: usize = 4 * BUCKETS_MAX;
         let mut places = [0u16; SLOTS];
         for (place, (key, _)) in (0..).zip(&self.buckets) {
@@ -151,6 +152,7 @@ impl FineSketch {
         let Some(fine) = &summary.fine_sketch else { return true };
         let is_well_formed =
             fine.buckets.is_sorted_by(|a, b| a.0 < b.0) && fine.buckets.iter().all(|(_, count)| *count > 0);
+        // Coarsening at most halves the number of buckets, so a sketch with fewer was coarsened needlessly.
         let is_finest = fine.len() <= BUCKETS_MAX && (fine.shift == FINEST || fine.len() > BUCKETS_MAX / 2);
         if !FineSketch::is_needed(summary, sketch) || !is_well_formed || !is_finest || !fine.is_clustered() {
             return false;
@@ -184,10 +186,10 @@ struct Stored {
 
 impl Serialize for FineSketch {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut last = 0;
+        let mut previous_key = 0;
         let gap = |(key, count): &(u64, u64)| {
-            let gap = key - last;
-            last = *key;
+            let gap = key - previous_key;
+            previous_key = *key;
             (gap, *count)
         };
         Stored { shift: self.shift, gaps: self.buckets.iter().map(gap).collect() }.serialize(serializer)

@@ -29,6 +29,7 @@ impl Histogram {
             // Search the edges for the bin. Computing it as `(value - first) / width` would sometimes be off by one.
             let edges_reached = edges.partition_point(|edge| edge <= value);
             if edges_reached == 0 {
+                // NaN reaches no edge either, but is not counted.
                 self.under += u64::from(!value.is_nan());
             } else if edges_reached < edges.len() {
                 self.counts[edges_reached - 1] += 1;

@@ -218,6 +218,8 @@ impl Model {
                     && self.program().is_some()
             }
             Model::PortfolioVar { weights, mean, covariance } => {
+                // The covariance is a packed lower triangle, whose length is the index at which row `count` would
+                // start.
                 let count = weights.len();
                 (1..=covariance::ASSETS_MAX).contains(&count)
                     && mean.len() == count

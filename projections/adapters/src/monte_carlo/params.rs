@@ -97,6 +97,7 @@ impl Params {
                 match covariance {
                     Covariance::Blob(covariance) => Model::PortfolioVarBlob { weights, mean, covariance },
                     Covariance::Rows(rows) => {
+                        // Keep only the lower triangle, packed row by row.
                         let covariance = rows.iter().enumerate().flat_map(|(i, row)| &row[..=i]).copied().collect();
                         Model::PortfolioVar { weights, mean, covariance }
                     }
@@ -122,6 +123,7 @@ impl Params {
                 if direction.is_empty() {
                     *direction = if *barrier >= gbm.spot { "up" } else { "down" }.into();
                 }
+                // Monitoring is continuous by default if there are no steps. It ignores any steps, so they are dropped.
                 match (monitoring.as_deref(), *steps) {
                     (Some("continuous"), _) | (None, None) => (*monitoring, *steps) = (Some("continuous".into()), None),
                     (Some(_), None) => {
@@ -152,7 +154,7 @@ impl Params {
     }
 }
 
-/// Fills in the default number of steps, and rejects too few for the QE scheme.
+/// Fills in the default number of steps, and rejects too few for Andersen's quadratic-exponential (QE) scheme.
 fn check_heston(heston: &mut Heston, faults: &mut Faults) {
     if heston.steps == 0 {
         heston.steps = heston.default_steps();

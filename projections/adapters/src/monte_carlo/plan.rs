@@ -22,10 +22,10 @@ pub const SHARDS_PLANNED_MAX: u64 = 1 << 20;
 
 /// Returns the estimated time per sample for the model and its moments, at least 1 ns.
 ///
-/// `values` is the length of the bootstrap column.
-pub fn cell_cost_ns(model: &Model, antithetic: bool, values: u64) -> u64 {
-    // In tenths of a nanosecond, on a CPU with AVX-512 on which NumPy prices a European call in 20 ns per sample. An
-    // antithetic pair shares its draws.
+/// `column_length` is the length of the bootstrap column.
+pub fn cell_cost_ns(model: &Model, antithetic: bool, column_length: u64) -> u64 {
+    // The costs are in tenths of a nanosecond, on a CPU with AVX-512 on which NumPy prices a European call in 20 ns per
+    // sample.
     const STATISTICS: u64 = 18;
     const UNIFORM: u64 = 13;
     const NORMAL: u64 = 30;
@@ -45,8 +45,9 @@ pub fn cell_cost_ns(model: &Model, antithetic: bool, values: u64) -> u64 {
         }
         Model::PortfolioVar { .. } | Model::PortfolioVarBlob { .. } => (NORMAL, 2),
         // A value costs 2.5 ns while the column fits into the CPU's cache (up to 2¹⁸ values), and 13 ns beyond.
-        Model::Bootstrap { .. } => (300 + values * if values <= 1 << 18 { 25 } else { 130 }, 0),
+        Model::Bootstrap { .. } => (300 + column_length * if column_length <= 1 << 18 { 25 } else { 130 }, 0),
     };
+    // An antithetic pair shares its draws, but does the arithmetic twice.
     (STATISTICS + draws + if antithetic { 2 } else { 1 } * arithmetic).div_ceil(10)
 }
 
@@ -213,6 +214,7 @@ pub fn result_bytes_max(spec: &Spec, cells: u64) -> u64 {
 
 /// Returns an upper bound on the encoded size of the sketches of `cells` samples.
 fn sketch_bytes_max(model: &Model, cells: u64) -> u64 {
+    // A payoff is never negative, so it uses the bucket keys of only one sign. A sample of π has only two values.
     let keys = if model.is_payoff() { 1 } else { 2 } * u64::from(KEYS);
     let buckets = cells.min(if *model == Model::Pi { 2 } else { BUCKETS_MAX as u64 });
     // A key delta takes one byte below 128, two below 16384, and three otherwise.

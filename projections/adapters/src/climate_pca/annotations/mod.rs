@@ -101,6 +101,7 @@ pub(super) fn extent(values: &AttributeValue) -> (u64, u64) {
         AttributeValue::Numbers(_, numbers) => (numbers.len() as u64, 8),
         AttributeValue::UserDefined => (0, 0),
         AttributeValue::Text(text) => {
+            // The text holds several strings, separated by NUL. Their width counts as at least 1.
             text.split('\0').fold((0, 1), |(count, width), string| (count + 1, width.max(string.len() as u64)))
         }
     }
@@ -167,6 +168,7 @@ impl Companion {
         if self.role != later.role || self.axes != later.axes || !read::ENCODING.iter().all(agree) {
             return false;
         }
+        // A variable without a sample axis has nothing to append, and must be the same in both files.
         if self.axes.first() != Some(&Axis::Sample) {
             return is_same(&self.values, &later.values);
         }
@@ -175,8 +177,8 @@ impl Companion {
                 ours.push('\0');
                 ours.push_str(theirs);
             }
-            (Some(AttributeValue::Numbers(kind, ours)), Some(AttributeValue::Numbers(other, theirs)))
-                if *kind == *other =>
+            (Some(AttributeValue::Numbers(our_kind, ours)), Some(AttributeValue::Numbers(their_kind, theirs)))
+                if *our_kind == *their_kind =>
             {
                 ours.extend(theirs);
             }
@@ -187,8 +189,9 @@ impl Companion {
 
     /// Returns whether the names and axes are valid, and the number of values matches the axes.
     fn is_consistent(&self, grid: &Grid, samples: u64) -> bool {
-        let mut lengths = self.axes.iter().enumerate().map(|(at, axis)| match axis {
-            Axis::Sample if at == 0 && !self.is_on_grid() => Some(samples),
+        // An invalid axis has no length, which makes the count `None`.
+        let mut lengths = self.axes.iter().enumerate().map(|(position, axis)| match axis {
+            Axis::Sample if position == 0 && !self.is_on_grid() => Some(samples),
             Axis::Grid(axis) => grid.axes.get(*axis).map(|(_, length)| *length),
             Axis::Other(name, length) if name.len() <= TEXT_BYTES_MAX && *length > 0 => Some(*length),
             _ => None,
@@ -238,6 +241,7 @@ impl Annotations {
             self.omissions.add(*reason, name);
         }
         let is_same_grid = grid == later_grid;
+        // Join the companion variables by name. One that cannot be joined, or has values on only one side, is omitted.
         let mut unmatched = Vec::from_iter(&later.companions);
         for mut ours in core::mem::take(&mut self.companions) {
             let theirs = unmatched.iter().position(|theirs| theirs.name == ours.name).map(|at| unmatched.remove(at));
@@ -278,7 +282,7 @@ impl Annotations {
         let more = if self.omissions.0.len() == OMISSIONS_MAX { ", and possibly more" } else { "" };
         let mut warnings = Vec::new();
         for (reason, what) in reasons {
-            let omitted = self.omissions.0.iter().filter(|(own, _)| *own == reason);
+            let omitted = self.omissions.0.iter().filter(|(omitted_for, _)| *omitted_for == reason);
             let names = Vec::from_iter(omitted.map(|(_, name)| format!("`{name}`"))).join(", ");
             if !names.is_empty() {
                 warnings.push(format!("the NetCDF output omits {what}: {names}{more}"));

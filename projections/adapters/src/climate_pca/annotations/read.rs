@@ -51,14 +51,16 @@ impl Annotations {
         }
         let mut field_attributes = vec![("name".into(), AttributeValue::Text(base_name(field).into()))];
         field_attributes.extend(field.attributes.iter().cloned());
+        // The last argument says whether the values are decoded, which makes attributes about their encoding stale.
         annotations.field = annotations.attributes("input", &field_attributes, true);
         annotations.global = annotations.attributes("", &header.attributes, false);
-        let time = source.time_variable.map(|at| &header.variables[at]);
+        let time = source.time_variable.map(|index| &header.variables[index]);
         let reader = Reader { file, source, field, time };
-        for (at, (variable, role)) in reader.related().into_iter().enumerate() {
+        for (index, (variable, role)) in reader.related().into_iter().enumerate() {
             let name = excerpt(base_name(variable));
+            // The analysis already has the values of the time and grid coordinates, so only their attributes are kept.
             let is_analysed = role == Role::Time || reader.is_in_grid(variable);
-            let contents = if at >= COMPANIONS_MAX {
+            let contents = if index >= COMPANIONS_MAX {
                 Err(Reason::TooLarge)
             } else if is_analysed {
                 Ok((Vec::new(), None))
@@ -84,7 +86,7 @@ impl Annotations {
     /// Returns the attributes to copy. `is_decoded` says whether the output has the variable's values in another form.
     fn attributes(&mut self, owner: &str, all: &[(String, AttributeValue)], is_decoded: bool) -> Attributes {
         let mut kept = Attributes::default();
-        let mut bytes = 0;
+        let mut kept_bytes = 0;
         for (name, value) in all {
             if *value == AttributeValue::UserDefined {
                 self.omissions.add(Reason::Unsupported, &format!("{owner}:{name}"));
@@ -95,10 +97,10 @@ impl Annotations {
                 continue;
             }
             let size = name.len() as u64 + bytes_of(value);
-            if kept.0.len() == ATTRIBUTES_MAX || bytes + size > ATTRIBUTES_BYTES_MAX {
+            if kept.0.len() == ATTRIBUTES_MAX || kept_bytes + size > ATTRIBUTES_BYTES_MAX {
                 self.omissions.add(Reason::TooLarge, &format!("{owner}:{name}"));
             } else if let Some(value) = portable(value.clone()) {
-                bytes += size;
+                kept_bytes += size;
                 kept.0.push((name.clone(), value));
             } else {
                 self.omissions.add(Reason::Unsupported, &format!("{owner}:{name}"));
@@ -147,6 +149,7 @@ impl<'a> Reader<'a> {
     fn related(&self) -> Vec<(&'a Variable, Role)> {
         let header = self.file.header();
         let field = self.field;
+        // A variable is visible if it is in the field's NetCDF group or in an enclosing one.
         let is_visible = |other: &&Variable| other.name != field.name && field.name.starts_with(split_path(other).0);
         let shares_axis = |other: &Variable| other.dimensions.iter().any(|at| field.dimensions.contains(at));
         let is_time = |other: &Variable| self.time.is_some_and(|time| time.name == other.name);
@@ -154,6 +157,7 @@ impl<'a> Reader<'a> {
         declared.extend(field.dimensions.iter().map(|at| header.dimensions[*at].name.as_str()));
         let (coordinates, others): (Vec<&Variable>, Vec<&Variable>) =
             header.variables.iter().filter(is_visible).partition(|other| {
+                // A variable without a numeric type holds text.
                 let is_label = other.kind.is_none() && shares_axis(other);
                 is_label || is_time(other) || self.is_in_grid(other) || declared.contains(base_name(other))
             });
@@ -201,6 +205,7 @@ impl<'a> Reader<'a> {
         if axes.contains(&Axis::Sample) && axes.iter().any(|axis| matches!(axis, Axis::Grid(_))) {
             return Ok(Err(Reason::PerValue));
         }
+        // A file without a sample axis holds one sample. Its bounds get that axis so that files can be joined along it.
         if role == Role::TimeBounds && self.source.axis.is_none() {
             axes.insert(0, Axis::Sample);
         }

@@ -35,7 +35,7 @@ impl Variable {
         self
     }
 
-    /// Returns the type to store, which must also hold the fill value.
+    /// Returns the numeric type to store, which must also hold the fill value, or `None` for text.
     fn kind(&self) -> Kind {
         let AttributeValue::Numbers(kind, values) = &self.values else { return None };
         let fill = match self.attributes.iter().find(|(name, _)| name == "_FillValue") {
@@ -52,6 +52,7 @@ impl Variable {
             AttributeValue::Numbers(kind, values) => numbers(self.kind().unwrap_or(*kind), values),
             AttributeValue::Text(text) => {
                 let (_, width) = extent(&self.values);
+                // Pad each of the NUL-separated strings with zeros to the width of the longest.
                 let strings = text.split('\0').map(|string| string.bytes().chain(core::iter::repeat(0)));
                 padded(strings.flat_map(|bytes| bytes.take(width as usize)).collect())
             }
@@ -78,10 +79,10 @@ fn padded(mut bytes: Vec<u8>) -> Vec<u8> {
 
 /// Encodes numbers. A NaN has the same bits on every CPU.
 pub fn numbers(kind: Number, values: &[f64]) -> Vec<u8> {
-    let single = |value: f64| if value.is_nan() { 0x7fc0_0000 } else { (value as f32).to_bits() };
+    let f32_bits = |value: f64| if value.is_nan() { 0x7fc0_0000 } else { (value as f32).to_bits() };
     match kind {
         Number::BigF64 => values.iter().map(|value| bits_of(*value).to_be_bytes()).collect::<Vec<_>>().into_flattened(),
-        Number::BigF32 => values.iter().flat_map(|value| single(*value).to_be_bytes()).collect(),
+        Number::BigF32 => values.iter().flat_map(|value| f32_bits(*value).to_be_bytes()).collect(),
         _ => padded(values.iter().flat_map(|value| kind.encode(*value)).collect()),
     }
 }
@@ -94,6 +95,7 @@ pub fn header(
     mut begin: u64,
 ) -> Vec<u8> {
     let mut out = Vec::from(*b"CDF\x02");
+    // The 0 is the number of records: the file has no unlimited dimension.
     write_words(&mut out, &[0, TAG_DIMENSION, dimensions.len() as u32]);
     for (name, length) in dimensions {
         write_text(&mut out, name);

@@ -55,13 +55,13 @@ pub fn store(
 /// Returns the output's global attributes: the input's global attributes, plus those of the input field with a prefix,
 /// since no output variable corresponds to that field.
 fn global_attributes(annotations: &Annotations) -> Vec<(String, AttributeValue)> {
-    let mut all = vec![("Conventions".into(), AttributeValue::Text("CF-1.8".into()))];
-    all.extend(annotations.global.0.iter().cloned());
-    let mut taken: Vec<String> = all.iter().map(|(name, _)| String::clone(name)).collect();
+    let mut attributes = vec![("Conventions".into(), AttributeValue::Text("CF-1.8".into()))];
+    attributes.extend(annotations.global.0.iter().cloned());
+    let mut used_names: Vec<String> = attributes.iter().map(|(name, _)| String::clone(name)).collect();
     for (name, value) in &annotations.field.0 {
-        all.push((unique(&format!("input_{name}"), &mut taken), value.clone()));
+        attributes.push((unique(&format!("input_{name}"), &mut used_names), value.clone()));
     }
-    all
+    attributes
 }
 
 struct Builder<'a> {
@@ -80,6 +80,7 @@ struct Builder<'a> {
 }
 
 impl<'a> Builder<'a> {
+    /// Starts a file that has only the `mode` dimension and its coordinate.
     fn new(catalog: &'a Catalog, annotations: &'a Annotations, modes: u64) -> Builder<'a> {
         let numbers = Variable::new("mode", &[MODE], Number::BigI32, (1..=modes).map(|mode| mode as f64).collect());
         Builder {
@@ -102,6 +103,7 @@ impl<'a> Builder<'a> {
         let is_series = catalog.times.as_ref().is_some_and(|times| times.seconds.is_sorted_by(|a, b| a < b));
         self.dimensions.push((if is_series { "time" } else { "sample" }.into(), catalog.size.samples));
         if let Some(times) = &catalog.times {
+            // Times count from the start of the first sample's year, but from year 1 at the earliest.
             let year = times.calendar.date(times.seconds[0]).0.max(1);
             let epoch = times.calendar.start_of(year, 1, 1);
             self.epoch = Some(epoch);
@@ -150,14 +152,17 @@ impl<'a> Builder<'a> {
 
     /// Returns the name of a coordinate in the output, and declares it as auxiliary unless it is a dimension's own.
     fn coordinate_name(&mut self, name: &str, dimensions: &[usize]) -> String {
+        // A coordinate is a dimension's own if it spans only that dimension and had the same name in the input. It then
+        // takes the dimension's name in the output, which may differ.
         if let [dimension] = *dimensions {
-            let own = &self.dimensions[dimension].0;
+            let dimension_name = &self.dimensions[dimension].0;
             let axis = dimension.checked_sub(GRID).and_then(|axis| self.catalog.grid.axes.get(axis));
-            if axis.map_or(own, |(original, _)| original) == name && !self.has_variable(own) {
-                return own.clone();
+            if axis.map_or(dimension_name, |(original, _)| original) == name && !self.has_variable(dimension_name) {
+                return dimension_name.clone();
             }
         }
         let name = unique(name, &mut self.taken);
+        // These two lists become the `coordinates` attributes of the results. A scalar coordinate is in both.
         if dimensions.iter().all(|dimension| *dimension == SAMPLE) {
             self.of_samples.push(name.clone());
         }
@@ -177,7 +182,7 @@ impl<'a> Builder<'a> {
             Axis::Sample => SAMPLE,
             Axis::Grid(axis) => GRID + axis,
             Axis::Other(name, length) => {
-                let known = self.dimensions.iter().position(|known| known.0 == *name && known.1 == *length);
+                let known = self.dimensions.iter().position(|(its_name, size)| its_name == name && size == length);
                 known.unwrap_or_else(|| {
                     self.dimensions.push((unique(name, &mut self.taken), *length));
                     self.dimensions.len() - 1

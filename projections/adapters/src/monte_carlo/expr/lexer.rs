@@ -49,15 +49,15 @@ impl<'a> Lexer<'a> {
             self.at = start + length;
             return Ok((Token::Name(&rest[..length]), start));
         }
-        // Otherwise `**` would be parsed as two operators.
+        // `**` must not be read as two multiplications, so it is left to be rejected below.
         let known = if rest.starts_with("**") { None } else { SYMBOLS.iter().find(|s| rest.starts_with(**s)) };
         if let Some(symbol) = known {
             self.at = start + symbol.len();
             return Ok((Token::Symbol(symbol), start));
         }
-        let foreign = FOREIGN.iter().find(|(theirs, _)| rest.starts_with(theirs));
+        let foreign = FOREIGN.iter().find(|(foreign_symbol, _)| rest.starts_with(foreign_symbol));
         let (shown, fix) = match foreign {
-            Some((theirs, ours)) => (String::from(*theirs), format!("use `{ours}`")),
+            Some((foreign_symbol, replacement)) => (String::from(*foreign_symbol), format!("use `{replacement}`")),
             None => (first.escape_debug().collect(), String::new()),
         };
         Err(self.fault(start, format!("unexpected `{shown}`"), &fix))

@@ -125,6 +125,7 @@ impl Op {
             Op::Sqrt => 12,
             Op::Exp | Op::Ln | Op::Sin | Op::Cos | Op::Tanh => 22,
             Op::Pow => 50,
+            // Repeated squaring takes one step per bit of the exponent.
             Op::Power(n) => 4 + 2 * u64::from(32 - n.unsigned_abs().leading_zeros()),
             Op::Divide => 8,
             _ => 2,
@@ -149,6 +150,7 @@ impl Program {
     /// The first syntax or type error.
     pub fn compile(text: &str, names: Names<'_>) -> Result<Program, ExprFault> {
         let (ops, variables) = parser::parse(text, names)?;
+        // Simulate the evaluation to find `stack`, the greatest height that the stack reaches.
         let mut height = 0;
         let mut stack = 0;
         for op in &ops {
@@ -185,8 +187,8 @@ impl Program {
 /// # Errors
 /// The reason why the name is invalid.
 pub fn check_name(name: &str) -> Result<(), &'static str> {
-    let word = name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
-    if !word || name.is_empty() || name.as_bytes()[0].is_ascii_digit() {
+    let has_valid_characters = name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
+    if !has_valid_characters || name.is_empty() || name.as_bytes()[0].is_ascii_digit() {
         return Err("it must start with a letter or `_` and contain only letters, digits and `_`");
     }
     if name.len() > NAME_BYTES_MAX {

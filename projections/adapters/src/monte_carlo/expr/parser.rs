@@ -114,17 +114,18 @@ impl<'a> Parser<'a> {
         let mut left = self.operand()?;
         while let Token::Symbol(symbol) = self.next {
             let Some(infix) = INFIX.iter().find(|i| i.symbol == symbol && i.left >= min_power) else { break };
-            let at = self.at;
-            self.expect_type(infix.operand, left, &format!("on the left of `{symbol}`"), at)?;
+            let operator_at = self.at;
+            self.expect_type(infix.operand, left, &format!("on the left of `{symbol}`"), operator_at)?;
             self.advance()?;
-            let start = self.ops.len();
+            let right_ops_start = self.ops.len();
             let right_at = self.at;
             let right = self.expression(infix.right)?;
             self.expect_type(infix.operand, right, &format!("on the right of `{symbol}`"), right_at)?;
+            // A constant integer exponent becomes part of a cheaper operation, which replaces the exponent's code.
             if infix.op == Op::Pow
-                && let Some(power) = self.literal_power(start)
+                && let Some(power) = self.literal_power(right_ops_start)
             {
-                self.ops.truncate(start);
+                self.ops.truncate(right_ops_start);
                 self.emit(Op::Power(power))?;
             } else {
                 self.emit(infix.op)?;
@@ -201,6 +202,7 @@ impl<'a> Parser<'a> {
             let found = self.expression(0)?;
             let wanted = if name == "if" && i == 0 { Type::Boolean } else { Type::Number };
             self.expect_type(wanted, found, &format!("as argument {} of `{name}`", i + 1), argument_at)?;
+            // An early `)` passes here, so that the next iteration reports the missing argument.
             if i + 1 < arity && self.next == Token::Symbol(",") {
                 self.advance()?;
             } else if i + 1 < arity && self.next != Token::Symbol(")") {
