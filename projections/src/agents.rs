@@ -381,7 +381,7 @@ impl Agents {
         }
     }
 
-    /// Adds a machine and its token.
+    /// Adds a requested machine to its pool, with a single-use token for its agent to enrol with.
     pub(crate) fn add_machine(&mut self, e: &MachineRequested, now: Now) {
         let pool = &self.pools[e.pool];
         let token = EnrolmentCreated {

@@ -79,6 +79,7 @@ impl Demand {
         if estimate.gpu_permille > required.resources().gpu_permille {
             required.gpu = Some(Gpus { permille: estimate.gpu_permille, ..gpus }.to_string());
         }
+        // Only tasks run the client's own code, so only they need an agent's consent.
         let are_tasks = demand.consent.is_some();
         let are_short = shard_cost_ns <= SHORT_SHARD_NS_MAX && !are_tasks;
         demand.sharing = demand.sharing_if(are_short);

@@ -35,6 +35,7 @@ pub fn prices(adapters: &dyn Adapters) -> PricesChanged {
     kinds.sort_unstable();
     PricesChanged {
         version: 1,
+        // In micro-credits per CPU-second.
         prices: kinds.into_iter().map(|kind| (kind.into(), rate(10_000, 1))).collect(),
         payout: rate(90, 100),
         fee: rate(8, 100),

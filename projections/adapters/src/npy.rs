@@ -212,21 +212,21 @@ type Part<'a> = &'a mut dyn FnMut(u64, &mut [u8]) -> Result<(), FileFault>;
 /// Parses a file's header, and checks that the file has the size that it implies.
 fn read(file_bytes: u64, read_at: Part<'_>) -> Result<Header, FileFault> {
     let mut prefix = [0; PREFIX_BYTES_MAX as usize];
-    let first = &mut prefix[..file_bytes.min(PREFIX_BYTES_MAX) as usize];
-    read_at(0, first)?;
-    if first.starts_with(b"PK\x03\x04") {
+    let leading_bytes = &mut prefix[..file_bytes.min(PREFIX_BYTES_MAX) as usize];
+    read_at(0, leading_bytes)?;
+    if leading_bytes.starts_with(b"PK\x03\x04") {
         return Err(FileFault::new(
             FailureCode::NotNpy,
             "not a .npy file, but a ZIP archive such as numpy.savez writes",
             SAVE,
         ));
     }
-    if !first.iter().zip(MAGIC).all(|(found, magic)| found == magic) || first.is_empty() {
+    if !leading_bytes.iter().zip(MAGIC).all(|(found, magic)| found == magic) || leading_bytes.is_empty() {
         let detail = "not a .npy file: it does not start with \\x93NUMPY";
         return Err(FileFault::new(FailureCode::NotNpy, detail, SAVE));
     }
     // The magic is followed by the major and the minor version, and then by the length of the header's text.
-    let (start, length) = match first {
+    let (text_start, text_bytes) = match leading_bytes {
         [_, _, _, _, _, _, 1, _, low, high, ..] => (10, u64::from(u16::from_le_bytes([*low, *high]))),
         [_, _, _, _, _, _, 2 | 3, _, a, b, c, d] => (12, u64::from(u32::from_le_bytes([*a, *b, *c, *d]))),
         [_, _, _, _, _, _, major, ..] if !(1..=3).contains(major) => {
@@ -235,16 +235,16 @@ fn read(file_bytes: u64, read_at: Part<'_>) -> Result<Header, FileFault> {
         }
         _ => return Err(truncated()),
     };
-    if length > HEADER_BYTES_MAX {
-        let detail = format!("the header is {length} bytes; the limit is {HEADER_BYTES_MAX}");
+    if text_bytes > HEADER_BYTES_MAX {
+        let detail = format!("the header is {text_bytes} bytes; the limit is {HEADER_BYTES_MAX}");
         return Err(FileFault::new(FailureCode::NpyHeaderTooLong, detail, SAVE));
     }
-    if file_bytes < start + length {
+    if file_bytes < text_start + text_bytes {
         return Err(truncated());
     }
-    let mut text = alloc::vec![0; length as usize];
-    read_at(start, &mut text)?;
-    let header = parse(&text, start + length)?;
+    let mut text = alloc::vec![0; text_bytes as usize];
+    read_at(text_start, &mut text)?;
+    let header = parse(&text, text_start + text_bytes)?;
     let data_bytes = header.shape.iter().try_fold(header.number.bytes(), |product, n| product.checked_mul(*n));
     // Also check the product of the nonzero dimensions, since a zero would mask an overflow.
     let nonzero_product =
@@ -320,9 +320,11 @@ fn text(number: Number, fortran: bool, shape: &[u64]) -> Vec<u8> {
     }
     let order = if fortran { "True" } else { "False" };
     let mut text = format!("{{'descr': '{}', 'fortran_order': {order}, 'shape': ({axes}), }}", number.descr());
+    // Like NumPy, leave room for the length of the first axis to gain digits.
     let growth = shape.first().map_or(0, |axis| GROWTH_DIGITS - axis.to_string().len());
-    // NumPy adds a full block of padding even if the header is already aligned.
+    // The magic, the version and the length take 10 bytes, and the final newline takes one.
     let unpadded = 10 + text.len() + growth + 1;
+    // NumPy adds a full block of padding even if the header is already aligned.
     let padding = growth + ALIGN - unpadded % ALIGN;
     text.extend(core::iter::repeat_n(' ', padding));
     text.push('\n');

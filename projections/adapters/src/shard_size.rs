@@ -40,9 +40,9 @@ pub fn cells_per_shard(cells: u64, cell_ns: u64, hints: PlanHints) -> u64 {
         return chosen.clamp(1, cells.max(1));
     }
     let total_ns = u128::from(cells) * u128::from(cell_ns);
-    let shards_lasting = |ns: u64| u64::try_from(total_ns.div_ceil(u128::from(ns))).unwrap_or(u64::MAX);
-    let shards_for_cpus = (u64::from(hints.cpus.max(1)) * SHARDS_PER_CPU).min(shards_lasting(SHARD_NS_MIN));
-    cells.div_ceil(shards_lasting(SHARD_NS).max(shards_for_cpus).max(1))
+    let shard_count_if_each_takes = |ns: u64| u64::try_from(total_ns.div_ceil(u128::from(ns))).unwrap_or(u64::MAX);
+    let shards_for_cpus = (u64::from(hints.cpus.max(1)) * SHARDS_PER_CPU).min(shard_count_if_each_takes(SHARD_NS_MIN));
+    cells.div_ceil(shard_count_if_each_takes(SHARD_NS).max(shards_for_cpus).max(1))
 }
 
 /// Returns the largest number below `limit` that `fits`, by binary search. `fits` must be monotonic and hold for 0.

@@ -163,12 +163,17 @@ pub fn describe(Resources { cpus, memory_bytes, gpu_permille, disk_bytes }: Reso
 
 /// Formats a change as ``tasks 2, 5: the input `ref.fa` has changed``.
 pub fn of_changed_tasks(changed: &ChangedTasks) -> String {
-    let named = Vec::from_iter(changed.tasks.iter().take(NAMED_MAX).map(|task| format!("{task}")));
-    let more = match changed.count.saturating_sub(named.len() as u32) {
+    let listed_tasks = Vec::from_iter(changed.tasks.iter().take(NAMED_MAX).map(|task| format!("{task}")));
+    let more = match changed.count.saturating_sub(listed_tasks.len() as u32) {
         0 => String::new(),
         count => format!(" and {count} more"),
     };
-    format!("{} {}{more}: {}", if changed.count == 1 { "task" } else { "tasks" }, named.join(", "), of_change(changed))
+    format!(
+        "{} {}{more}: {}",
+        if changed.count == 1 { "task" } else { "tasks" },
+        listed_tasks.join(", "),
+        of_change(changed)
+    )
 }
 
 /// Says why some tasks could not be reused.

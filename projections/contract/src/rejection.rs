@@ -109,7 +109,9 @@ impl Rejection {
         let reason = match credential {
             Credential::Invitation => "it is an invitation; accept it with `forge join`".into(),
             Credential::Provider => "it is a provider key".into(),
+            // A permission that no scope grants is for invitations only.
             _ if scopes.is_empty() => "it is not an invitation".into(),
+            // The key has a suitable scope, so what it lacks is the role.
             _ if permission.scopes().any(|scope| credential.has(scope)) => {
                 "only an administrator of the project can do that; see `forge user list`".into()
             }

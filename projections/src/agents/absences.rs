@@ -40,6 +40,7 @@ impl Absences {
             Some(kept) => self.kept.insert(id, kept),
             None => self.kept.remove(&id),
         };
+        // Remove the old entry from its index, and then add the new one to its own.
         for (entry, is_member) in [(old, false), (kept, true)] {
             match entry {
                 Some(Kept::Until(deadline)) => self.by_deadline.set_member((deadline, id), is_member),

@@ -70,10 +70,11 @@ impl Losses {
         self.pause.is_none() && is_last_loss_recent && is_allowed && self.missing_count > 0 && are_most_lost
     }
 
-    /// Returns when the pause ends, if there is one.
+    /// Returns when the pause of all leases ends, if the loss of most agents at once has started one.
     pub(crate) fn pause_end(&self, connected_count: u64) -> Option<Elapsed> {
         let Pause { started, first_return } = self.pause?;
         Some(match first_return {
+            // No agent is missing any more, so the pause is already over.
             _ if self.missing_count == 0 => started.elapsed,
             Some(first_return) => first_return.elapsed.after(RETURN_TIME),
             None if connected_count > 0 => started.elapsed.after(PARTIAL_PAUSE_MAX),

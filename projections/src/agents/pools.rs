@@ -165,7 +165,8 @@ impl Pool {
     /// Records that a machine was of no use, and starts or doubles the pool's backoff.
     fn set_back(&mut self, machine: EventIndex, trouble: Trouble, now: Now) {
         match &mut self.setback {
-            // A machine's ID is the event that requested it, so this one was requested under an earlier spec.
+            // A machine's ID is the event that requested it. This one was requested under an earlier spec, so its
+            // trouble says nothing about the current one.
             _ if machine < self.declared => {}
             // A machine from before the current setback can only supply a more specific reason for it.
             Some(current) if machine < current.since => {
@@ -191,6 +192,7 @@ impl Pool {
         } else if sample.capabilities.commands.volumes.len() < self.spec.commands.volumes.len() {
             self.set_back(machine, Trouble::NoVolume, now);
         } else if machine > self.declared {
+            // A sound machine that was requested after the setback clears it, unless the trouble was a lack of work.
             self.setback.take_if(|setback| machine > setback.since && setback.trouble != Trouble::NoWork);
             // Free disk space varies between machines. One full disk must not make the pool seem too small for the
             // waiting work.
@@ -198,6 +200,7 @@ impl Pool {
                 let offer = &mut sample.capabilities;
                 offer.disk_bytes = offer.disk_bytes.max(earlier.capabilities.disk_bytes);
             }
+            // Keep one sample per key, newest first.
             self.samples.retain(|earlier| earlier.key() != sample.key());
             self.samples.insert(0, sample);
             self.samples.truncate(SAMPLES_MAX);
@@ -293,6 +296,7 @@ impl Pools {
         // A new pool starts as an empty record, which the update fills in.
         self.pools.get_or_default(id);
         self.update(id, |pool| {
+            // A changed spec resets everything learned about the pool. Only its pending machines still count.
             if pool.spec != e.spec {
                 *pool = Pool {
                     provider: e.provider,
@@ -346,7 +350,8 @@ impl Pools {
         true
     }
 
-    /// Learns from an agent that has connected, and returns whether its token is a machine's.
+    /// Lets a pool learn what its newly connected agent offers. Returns false if the agent's token belongs to no pool's
+    /// machine.
     pub(crate) fn record_session(
         &mut self,
         token: EventIndex,
@@ -354,6 +359,7 @@ impl Pools {
         lifetime: Option<DurationMs>,
         now: Now,
     ) -> bool {
+        // A machine has the same ID as its enrolment token.
         let Some(&pool) = self.owners.get(&token) else { return false };
         let capabilities = Capabilities { time_left: lifetime, ..e.capabilities.clone() };
         self.update(pool, |pool| pool.learn(token, Sample { cpus: e.cpus, capabilities, is_assumed: false }, now));

@@ -168,6 +168,7 @@ impl ResultChains {
     /// Adds one undecided result per shard to the agent's chain. The agent has until `deadline` to sign them.
     pub(crate) fn append(&mut self, e: &ResultReceived, deadline: Deadline, now: Now) {
         let chain = self.chain_mut(e.agent);
+        // A run is one result that the next `run.count` shards all have.
         let mut shards = e.shards.iter();
         for run in &e.results {
             let inline: Option<Arc<[u8]>> = run.inline.as_deref().map(Into::into);
@@ -201,6 +202,7 @@ impl ResultChains {
             }
         }
         let UnsignedResult { received, deadline, .. } = *chain.result_mut(first);
+        // The agent's deadline for signing is the earliest one among its accepted results.
         if outcome.is_accepted() && chain.deadline.is_none_or(|earliest| deadline < earliest) {
             if let Some(later) = chain.deadline.replace(deadline) {
                 self.deadlines.remove(&(later, agent));
@@ -256,7 +258,7 @@ impl ResultChains {
         self.chains.remove(&agent);
     }
 
-    /// Recomputes an agent's deadline. Call it after voiding results.
+    /// Recomputes when an agent must have signed its accepted results. Call it after voiding results.
     pub(crate) fn refresh_deadline(&mut self, agent: AgentId) {
         let deadline = self[agent].accepted().map(|(_, result)| result.deadline).min();
         if let Some(old) = core::mem::replace(&mut self.chain_mut(agent).deadline, deadline) {

@@ -212,10 +212,10 @@ impl Accumulators {
     ) {
         let mut partition_number = self.partition_of(id, agent);
         if is_resumed
-            && let Some((earlier, _)) =
+            && let Some((earlier_partition, _)) =
                 self.partitions.of(id).find(|(_, partition)| partition.shards.contains(shards[0]))
         {
-            partition_number = *earlier;
+            partition_number = *earlier_partition;
         }
         let contribution = self.contributions.get_or_default(((id, partition_number), agent));
         if !is_resumed {
@@ -278,10 +278,12 @@ impl Accumulators {
             return (None, self.take_contributions(id, [0]));
         }
         let numbers = self.partitions.of(id).map(|(number, _)| *number);
-        let tainted: Vec<u16> = numbers.filter(|number| self.contributions.contains(&((id, *number), agent))).collect();
-        let dropped: Vec<_> = tainted.iter().filter_map(|number| self.partitions.remove(&(id, *number))).collect();
-        let shards = dropped.iter().flat_map(|partition| partition.shards.runs()).collect();
-        (Some(shards), self.take_contributions(id, tainted))
+        let tainted_numbers: Vec<u16> =
+            numbers.filter(|number| self.contributions.contains(&((id, *number), agent))).collect();
+        let dropped_partitions: Vec<_> =
+            tainted_numbers.iter().filter_map(|number| self.partitions.remove(&(id, *number))).collect();
+        let shards = dropped_partitions.iter().flat_map(|partition| partition.shards.runs()).collect();
+        (Some(shards), self.take_contributions(id, tainted_numbers))
     }
 
     fn stage_mut(&mut self, id: StageId) -> &mut StageResults {

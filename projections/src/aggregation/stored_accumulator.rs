@@ -66,6 +66,7 @@ impl StoredAccumulator {
             self.0 = Inner::Decoded(Arc::new(accumulator));
         }
         let Inner::Decoded(accumulator) = &mut self.0 else { unreachable!("decoded above") };
+        // Copy the accumulator before changing it if another copy of the state shares it.
         if Arc::get_mut(accumulator).is_none() {
             *accumulator = Arc::new(accumulator.clone_box());
         }

@@ -144,6 +144,7 @@ impl<K: Ord + Clone, V: Clone, S: Bound<V>> CowMap<K, V, S> {
         if self.chunks.get(chunk)?.items.keys.get(item)? == key { Some((chunk, item)) } else { None }
     }
 
+    /// Returns the index of the chunk that holds `key`, and the key's index in it. Tries the last hit first.
     fn find(&self, key: &K) -> Option<(usize, usize)> {
         self.find_at_hint(key).or_else(|| {
             let chunk = self.chunk_of(key);
@@ -203,27 +204,32 @@ impl<K: Ord + Clone, V: Clone, S: Bound<V>> CowMap<K, V, S> {
         if let Some((chunk, item)) = self.find_at_hint(&key) {
             return Some(core::mem::replace(&mut self.items_mut(chunk).values[item], value));
         }
-        let at = self.chunk_of(&key);
+        let chunk_index = self.chunk_of(&key);
         let half = CHUNK_ITEMS_MAX / 2;
-        match self.chunks.get(at).map(|chunk| (chunk.items.keys.binary_search(&key), chunk.len())) {
-            Some((Ok(item), _)) => return Some(core::mem::replace(&mut self.items_mut(at).values[item], value)),
-            None => self.insert_chunk(0, alloc::vec![key], alloc::vec![value]),
-            Some((Err(CHUNK_ITEMS_MAX), _)) if at + 1 == self.chunks.len() => {
-                self.insert_chunk(at + 1, alloc::vec![key], alloc::vec![value]);
+        // Match on the key's position in its chunk (`Err` if the key is new), and on the chunk's length.
+        match self.chunks.get(chunk_index).map(|chunk| (chunk.items.keys.binary_search(&key), chunk.len())) {
+            Some((Ok(item), _)) => {
+                return Some(core::mem::replace(&mut self.items_mut(chunk_index).values[item], value));
             }
+            None => self.insert_chunk(0, alloc::vec![key], alloc::vec![value]),
+            // The key comes after a full last chunk. Starting a new one keeps the chunks full when keys ascend.
+            Some((Err(CHUNK_ITEMS_MAX), _)) if chunk_index + 1 == self.chunks.len() => {
+                self.insert_chunk(chunk_index + 1, alloc::vec![key], alloc::vec![value]);
+            }
+            // The chunk is full, so split it in half first.
             Some((Err(item), CHUNK_ITEMS_MAX)) => {
-                let items = self.items_mut(at);
+                let items = self.items_mut(chunk_index);
                 let keys = items.keys.split_off(half);
                 let values = items.values.split_off(half);
-                self.update_bound(at);
-                self.insert_chunk(at + 1, keys, values);
+                self.update_bound(chunk_index);
+                self.insert_chunk(chunk_index + 1, keys, values);
                 if item > half {
-                    self.insert_item(at + 1, item - half, key, value);
+                    self.insert_item(chunk_index + 1, item - half, key, value);
                 } else {
-                    self.insert_item(at, item, key, value);
+                    self.insert_item(chunk_index, item, key, value);
                 }
             }
-            Some((Err(item), _)) => self.insert_item(at, item, key, value),
+            Some((Err(item), _)) => self.insert_item(chunk_index, item, key, value),
         }
         self.len += 1;
         None
@@ -234,47 +240,52 @@ impl<K: Ord + Clone, V: Clone, S: Bound<V>> CowMap<K, V, S> {
         Arc::make_mut(&mut self.chunks).insert(at, Chunk::new(keys, values));
     }
 
-    fn insert_item(&mut self, at: usize, item: usize, key: K, value: V) {
-        if item == 0 {
-            Arc::make_mut(&mut self.firsts)[at] = key.clone();
+    fn insert_item(&mut self, chunk_index: usize, item_index: usize, key: K, value: V) {
+        if item_index == 0 {
+            Arc::make_mut(&mut self.firsts)[chunk_index] = key.clone();
         }
-        let items = self.items_mut(at);
-        items.keys.insert(item, key);
-        items.values.insert(item, value);
-        self.update_bound(at);
+        let items = self.items_mut(chunk_index);
+        items.keys.insert(item_index, key);
+        items.values.insert(item_index, value);
+        self.update_bound(chunk_index);
     }
 
     /// Removes a key, and returns its value.
     pub fn remove(&mut self, key: &K) -> Option<V> {
-        let (at, item) = self.find(key)?;
+        let (chunk_index, item_index) = self.find(key)?;
         self.len -= 1;
-        let items = self.items_mut(at);
-        items.keys.remove(item);
-        let value = items.values.remove(item);
-        let Some(first) = items.keys.first() else {
-            self.remove_chunk(at);
+        let items = self.items_mut(chunk_index);
+        items.keys.remove(item_index);
+        let value = items.values.remove(item_index);
+        let Some(first_key) = items.keys.first() else {
+            self.remove_chunk(chunk_index);
             return Some(value);
         };
-        if item == 0 {
-            Arc::make_mut(&mut self.firsts)[at] = first.clone();
+        if item_index == 0 {
+            Arc::make_mut(&mut self.firsts)[chunk_index] = first_key.clone();
         }
-        if self.chunks.get(at + 1).is_some_and(|next| self.chunks[at].len() + next.len() <= CHUNK_ITEMS_MERGE) {
-            let next = self.remove_chunk(at + 1);
-            let items = self.items_mut(at);
+        // Absorb the next chunk if the two are small enough together.
+        if self
+            .chunks
+            .get(chunk_index + 1)
+            .is_some_and(|next| self.chunks[chunk_index].len() + next.len() <= CHUNK_ITEMS_MERGE)
+        {
+            let next = self.remove_chunk(chunk_index + 1);
+            let items = self.items_mut(chunk_index);
             items.keys.extend_from_slice(&next.items.keys);
             items.values.extend_from_slice(&next.items.values);
         }
-        self.update_bound(at);
+        self.update_bound(chunk_index);
         Some(value)
     }
 
-    fn remove_chunk(&mut self, at: usize) -> Chunk<K, V, S> {
-        Arc::make_mut(&mut self.firsts).remove(at);
+    fn remove_chunk(&mut self, chunk_index: usize) -> Chunk<K, V, S> {
+        Arc::make_mut(&mut self.firsts).remove(chunk_index);
         let chunks = Arc::make_mut(&mut self.chunks);
-        let removed = chunks.remove(at);
+        let removed = chunks.remove(chunk_index);
         // Invalidate a neighbour's cached digests. The previous chunk's last digest may have covered items of the
         // removed chunk. If the first chunk was removed, the new first key now has to start a digest group.
-        if let Some(neighbour) = chunks.get_mut(at.saturating_sub(1)) {
+        if let Some(neighbour) = chunks.get_mut(chunk_index.saturating_sub(1)) {
             neighbour.groups = None;
         }
         removed
@@ -385,13 +396,12 @@ impl<K: Ord + Clone, V: Clone, S: Bound<V>> CowMap<K, V, S> {
         items.filter(move |(_, value)| may_match(&S::of(value)))
     }
 
-    /// Returns a bounded part of the items whose keys are at most `last`, in ascending order, and whether it leaves any
-    /// out. The sample has the first `count` items, and up to as many from a random one on, so every item gets its
-    /// turn.
+    /// Samples the items whose keys are at most `last`: the first `count`, and up to `count` more from a random
+    /// position, so that every item gets its turn. Returns them in ascending order, and whether any were left out.
     pub fn sample(&self, last: &K, count: usize, mut random: Random) -> (Vec<(K, V)>, bool) {
-        let (whole, rest) = self.chunks.split_at(self.chunk_of(last));
+        let (whole_chunks, rest) = self.chunks.split_at(self.chunk_of(last));
         let in_last_chunk = rest.first().map_or(0, |chunk| chunk.items.keys.partition_point(|key| key <= last));
-        let total = whole.iter().map(Chunk::len).sum::<usize>() + in_last_chunk;
+        let total = whole_chunks.iter().map(Chunk::len).sum::<usize>() + in_last_chunk;
         let is_partial = total > 2 * count;
         // Divide the items into consecutive windows of `count`, and take the first window and a random other one. They
         // do not overlap, so all items beyond the first window are equally likely to be chosen.
@@ -431,13 +441,13 @@ impl<K: Ord + Clone + Serialize, V: Clone + Serialize, S: Bound<V>> CowMap<K, V,
         // Whether the last digest group of the current chunk may include items of a later chunk that has changed. If
         // so, the current chunk's cached digests are stale too.
         let mut reaches_change = false;
-        for at in (0..chunks.len()).rev() {
-            let changed = chunks[at].groups.is_none();
-            let has_groups = chunks[at].groups.as_ref().is_some_and(|groups| !groups.is_empty());
-            if changed || (reaches_change && has_groups) {
-                chunks[at].groups = Some(hash_groups(&chunks[at..], at == 0));
+        for index in (0..chunks.len()).rev() {
+            let has_changed = chunks[index].groups.is_none();
+            let has_groups = chunks[index].groups.as_ref().is_some_and(|groups| !groups.is_empty());
+            if has_changed || (reaches_change && has_groups) {
+                chunks[index].groups = Some(hash_groups(&chunks[index..], index == 0));
             }
-            reaches_change = changed || (reaches_change && !has_groups);
+            reaches_change = has_changed || (reaches_change && !has_groups);
         }
         let mut hasher = blake3::Hasher::new();
         for chunk in chunks.iter() {
@@ -451,7 +461,7 @@ impl<K: Ord + Clone + Serialize, V: Clone + Serialize, S: Bound<V>> CowMap<K, V,
 
 /// Hashes the groups that start in the first of `chunks`. `is_first` says whether that is the map's first chunk.
 ///
-/// The state has over a hundred types of maps, and chains of iterators here would be compiled for each of them.
+/// It uses plain loops, because chains of iterators would be compiled for each of over a hundred types of maps.
 fn hash_groups<K: Serialize, V: Serialize, S>(chunks: &[Chunk<K, V, S>], is_first: bool) -> Arc<[Digest]> {
     let mut digests = Vec::new();
     let mut group = Vec::new();
@@ -460,6 +470,7 @@ fn hash_groups<K: Serialize, V: Serialize, S>(chunks: &[Chunk<K, V, S>], is_firs
         for item in 0..chunk.len() {
             let key = &chunk.items.keys[item];
             let is_start = starts_group(key);
+            // Later chunks are read only to finish a group that is still open.
             if is_later_chunk && (is_start || group.is_empty()) {
                 break 'chunks;
             }
@@ -480,6 +491,7 @@ fn hash_groups<K: Serialize, V: Serialize, S>(chunks: &[Chunk<K, V, S>], is_firs
     digests.into()
 }
 
+/// Returns whether a digest group starts at `key`, as it does at one key in [`GROUP_ITEMS_MEAN`] on average.
 fn starts_group(key: &impl Serialize) -> bool {
     /// FNV-1a. It only decides where groups start, so it need not resist collisions.
     struct Fnv(u64);

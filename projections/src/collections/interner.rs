@@ -19,6 +19,7 @@ impl<T> Default for Interner<T> {
 impl<T: PartialEq> Interner<T> {
     /// Returns the number of `value` and adds a reference to it.
     pub fn acquire(&mut self, value: T) -> u32 {
+        // Use the entry that already has this value, or else overwrite one that nothing refers to.
         let existing = self.0.iter().position(|(existing, _)| **existing == value);
         let slot = existing.or_else(|| self.0.iter().position(|(_, references)| *references == 0));
         let Some(slot) = slot else {

@@ -40,11 +40,12 @@ impl ShardSet {
 
     /// Removes a run, and returns how many of its shards were in the set.
     pub fn remove(&mut self, run: Run) -> u64 {
-        let mut removed = 0;
+        let mut removed_count = 0;
+        // Cut the run out of each stored run that overlaps it, from right to left, and keep what sticks out.
         while let Some(old) = self.floor(run.last)
             && old.last >= run.first
         {
-            removed += overlap(old, run);
+            removed_count += overlap(old, run);
             if old.last > run.last {
                 self.0.insert(run.last + 1, old.last);
             }
@@ -54,7 +55,7 @@ impl ShardSet {
                 self.0.remove(&old.first);
             }
         }
-        removed
+        removed_count
     }
 
     /// Adds all of `shards`, and returns how many were new.

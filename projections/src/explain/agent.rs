@@ -76,6 +76,7 @@ impl Explainer<'_> {
                 let headline = format!("The agent is quarantined and {effect}, because {why}");
                 Some(Why::new(Reason::Quarantined, since, headline))
             }
+            // Probation matters only once the agent has used up its leases for shards other than tasks.
             TrustLevel::Probation if worker.lease_room(false) == 0 => {
                 let shards = match reputation.lease_limit() {
                     1 => "one shard".into(),
@@ -110,13 +111,13 @@ impl Explainer<'_> {
             };
             let headline = match self.scheduler.leases().of(id).iter().map(|grant| grant.deadline).min() {
                 None => "The agent is offline and holds no leases".into(),
-                Some(first) if self.cluster.timeline().passes_at(first).is_none() => {
+                Some(earliest_deadline) if self.cluster.timeline().passes_at(earliest_deadline).is_none() => {
                     format!("The agent is offline and holds {} leases, which are paused", worker.leases)
                 }
-                Some(first) => format!(
+                Some(earliest_deadline) => format!(
                     "The agent is offline and holds {} leases; the first will be revoked in {}",
                     worker.leases,
-                    time_left(self.at, self.cluster.time_of(first))
+                    time_left(self.at, self.cluster.time_of(earliest_deadline))
                 ),
             };
             return Why::new(Reason::Offline, lost.index, headline);
@@ -187,13 +188,13 @@ impl Explainer<'_> {
                 (Reason::NothingPending, format!("No shards are pending; the agent holds {leases} of {window} leases"))
             }
             (job_count, 0) => {
-                let lacks = match self.first_unmet(id, &demand_of(pending[0])) {
+                let unmet_clause = match self.first_unmet(id, &demand_of(pending[0])) {
                     Some(unmet) => format!("; it does not meet the first job's {unmet} requirement"),
                     None => String::new(),
                 };
                 (
                     Reason::NoMatchingWork,
-                    format!("{} pending shards, but none that this agent can run{lacks}", jobs_have(job_count)),
+                    format!("{} pending shards, but none that this agent can run{unmet_clause}", jobs_have(job_count)),
                 )
             }
             (_, job_count) if !has_room => (

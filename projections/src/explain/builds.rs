@@ -13,8 +13,8 @@ impl Explainer<'_> {
         if !has_room && !self.scheduler.is_only_building(id, job) {
             return None;
         }
-        let building = self.scheduler.attempts().of_job(id).filter(|(_, seen)| seen.phase == Phase::Building);
-        let headline = match BTreeSet::from_iter(building.map(|(_, seen)| seen.agent)).len() {
+        let building = self.scheduler.attempts().of_job(id).filter(|(_, attempt)| attempt.phase == Phase::Building);
+        let headline = match BTreeSet::from_iter(building.map(|(_, attempt)| attempt.agent)).len() {
             0 => return None,
             1 => "An agent is building the job's software".into(),
             count => format!("{count} agents are building the job's software"),

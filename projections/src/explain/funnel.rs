@@ -27,44 +27,50 @@ pub(super) struct Funnel {
 }
 
 impl Explainer<'_> {
-    /// Builds the funnel for `required`. `avoid` lists the agents that have already failed the shard.
+    /// Counts the agents that remain after each successive filter for `required`, and finds the filter that leaves
+    /// none. `avoid` lists the agents that have already failed the shard.
     pub(super) fn funnel(&self, required: &Demand, avoid: &[AgentId], sees_agents: bool) -> Funnel {
         let conditions = self.scheduler.workers().conditions_of(required);
         let final_filters = ["not draining", "with no prior failure", "with a free CPU"];
         // The filters are "enrolled" and "connected", then the conditions, and then `final_filters`.
         let conditions_start = 2;
         let conditions_end = 2 + conditions.len();
-        let mut counts = alloc::vec![0u64; conditions_end + final_filters.len()];
-        let mut listed = Vec::new();
+        let mut remaining_counts = alloc::vec![0u64; conditions_end + final_filters.len()];
+        let mut listed_agents = Vec::new();
         let mut lost_but_matching = false;
         for (id, agent) in self.agents.iter() {
             let has_room = self.scheduler.workers()[id].room_for(required) > 0;
             let last_passed = self.last_passed_filter(id, required, &conditions, avoid.contains(&id), has_room);
-            for count in counts[..=last_passed].iter_mut() {
+            for count in remaining_counts[..=last_passed].iter_mut() {
                 *count += 1;
             }
+            // A lost agent is offline, but has connected before.
             let is_lost = last_passed == 0 && agent.epoch > 0 && !self.verification.trust().is_removed(id);
             lost_but_matching |= is_lost && self.scheduler.workers().meets(id, required);
             if sees_agents && (last_passed >= conditions_start || agent.session.is_none()) {
                 let unmet = (last_passed + 1).checked_sub(conditions_start).and_then(|index| conditions.get(index));
                 let excluded_by = unmet.map(|condition| condition.name.as_str());
-                listed.push((last_passed, id, self.agent_verdict(id, agent, last_passed, conditions_end, excluded_by)));
+                listed_agents.push((
+                    last_passed,
+                    id,
+                    self.agent_verdict(id, agent, last_passed, conditions_end, excluded_by),
+                ));
                 // Trim the list now and then, so that it stays small in a large cluster.
-                if listed.len() >= AGENTS_MAX * 4 {
-                    shorten(&mut listed);
+                if listed_agents.len() >= AGENTS_MAX * 4 {
+                    shorten(&mut listed_agents);
                 }
             }
         }
-        shorten(&mut listed);
+        shorten(&mut listed_agents);
 
         let filter_names = ["enrolled", "connected"].into_iter().map(String::from);
         let filter_names = filter_names
             .chain(conditions.iter().map(|condition| condition.name.clone()))
             .chain(final_filters.map(String::from));
         let steps: Vec<Step> =
-            filter_names.zip(&counts).map(|(filter, count)| Step { filter, remaining: *count }).collect();
+            filter_names.zip(&remaining_counts).map(|(filter, count)| Step { filter, remaining: *count }).collect();
         // The first filter that leaves no agent is the reason for waiting.
-        let first_empty = counts.iter().position(|count| *count == 0);
+        let first_empty = remaining_counts.iter().position(|count| *count == 0);
         let stop = first_empty.map(|index| match index {
             0 => Reason::NoAgents,
             _ if index < conditions_end && lost_but_matching => Reason::AllAgentsLost,
@@ -79,11 +85,11 @@ impl Explainer<'_> {
             by: first_empty.map(|index| steps[index].filter.clone()),
             missing_feature: unmet.and_then(Condition::feature).map(String::from),
             lacks_consent: unmet.is_some_and(|condition| matches!(condition.test, Test::Lacks(_))),
-            matching: counts[conditions_end],
-            draining: counts[conditions_end - 1] - counts[conditions_end],
+            matching: remaining_counts[conditions_end],
+            draining: remaining_counts[conditions_end - 1] - remaining_counts[conditions_end],
             stop,
             steps,
-            agents: listed.into_iter().map(|(.., verdict)| verdict).collect(),
+            agents: listed_agents.into_iter().map(|(.., verdict)| verdict).collect(),
         }
     }
 
@@ -131,18 +137,19 @@ impl Explainer<'_> {
         conditions_end: usize,
         unmet_condition: Option<&str>,
     ) -> AgentVerdict {
+        let first_failed = last_passed + 1;
         let verdict = match last_passed {
             0 if self.verification.trust().is_removed(id) => Verdict::Removed,
             0 => Verdict::Offline,
-            _ if last_passed + 1 < conditions_end => Verdict::Excluded,
-            _ if last_passed + 1 == conditions_end => Verdict::Draining,
-            _ if last_passed == conditions_end => Verdict::Avoided,
-            _ if last_passed == conditions_end + 1 => Verdict::Busy,
+            _ if first_failed < conditions_end => Verdict::Excluded,
+            _ if first_failed == conditions_end => Verdict::Draining,
+            _ if first_failed == conditions_end + 1 => Verdict::Avoided,
+            _ if first_failed == conditions_end + 2 => Verdict::Busy,
             _ => Verdict::Free,
         };
-        let oldest = self.scheduler.leases().of(id).first();
-        let lease = oldest.and_then(|grant| grant.leases().next());
-        let until = oldest.map(|grant| self.cluster.time_of(grant.deadline));
+        let oldest_grant = self.scheduler.leases().of(id).first();
+        let lease = oldest_grant.and_then(|grant| grant.leases().next());
+        let until = oldest_grant.map(|grant| self.cluster.time_of(grant.deadline));
         AgentVerdict {
             id,
             provider: agent.provider,

@@ -27,6 +27,7 @@ impl Explainer<'_> {
         let planned = match job.hold {
             _ if job.ended.is_some() => Credits(job.charged),
             Some(hold) if !self.jobs.is_unfunded(id) => hold.amount,
+            // The newest stage is not funded yet, so add its price to what is reserved.
             hold => Credits(hold.map_or(0, |hold| hold.amount.0) + stage_price(self, id)?.0),
         };
         // Never report less than has been charged. What the job paid for discarded stages may exceed the price of the
@@ -64,15 +65,15 @@ impl Explainer<'_> {
         if job.stages.is_empty() || (job.is_complete() && job.has_next_stage()) {
             let since = if job.stages.is_empty() { EventIndex(id.0) } else { job.updated };
             let since = job.running.map_or(since, |effect| effect.started);
-            let what = match job.valid_stages().count() {
+            let subject = match job.valid_stages().count() {
                 0 => "The job".into(),
-                done => format!("Stage {done} is complete; the next stage"),
+                done_count => format!("Stage {done_count} is complete; the next stage"),
             };
             let headline = match job.running {
                 Some(running) => {
-                    format!("{what} is being planned on {} (attempt {})", running.node, running.try_number)
+                    format!("{subject} is being planned on {} (attempt {})", running.node, running.try_number)
                 }
-                None => format!("{what} is waiting to be planned"),
+                None => format!("{subject} is waiting to be planned"),
             };
             return Why::new(Reason::Planning, since, headline);
         }
@@ -94,12 +95,12 @@ impl Explainer<'_> {
 
     /// Returns a sentence about the dependencies that a job is waiting for.
     pub fn awaited_jobs(&self, job: &Job) -> String {
-        let named = job.awaited.iter().take(NAMED_DEPENDENCIES_MAX).map(|id| {
+        let descriptions = job.awaited.iter().take(NAMED_DEPENDENCIES_MAX).map(|id| {
             // A dependency that is missing from the state is shown as finished. One that did not succeed can retire
             // before all of the jobs that wait for it have been failed.
             format!("{id} ({})", self.jobs.get(*id).map_or("finished", |job| job.reported_state().name()))
         });
-        let mut parts: Vec<String> = named.collect();
+        let mut parts: Vec<String> = descriptions.collect();
         if job.awaited.len() > NAMED_DEPENDENCIES_MAX {
             parts.push(format!("{} more", job.awaited.len() - NAMED_DEPENDENCIES_MAX));
         }
@@ -164,7 +165,7 @@ impl Explainer<'_> {
     /// Explains a job whose next stage or task has not been funded.
     pub(super) fn why_unpaid(&self, id: JobId, job: &Job) -> Why {
         let since = job.stages.last().map(|stage| stage.planned);
-        let first = self.jobs.first_unfunded(job.project());
+        let first_unfunded = self.jobs.first_unfunded(job.project());
         match reservation(self, id) {
             Err(failure) => {
                 let verb = if job.hold.is_some() { "continue" } else { "be admitted" };
@@ -184,12 +185,12 @@ impl Explainer<'_> {
                 why.suggestions.extend(self.higher_limit(id, job));
                 why
             }
-            Ok(_) if first != Some(id) => {
-                let first = first.map_or("another job".into(), |job| format!("job {job}"));
+            Ok(_) if first_unfunded != Some(id) => {
+                let first_unfunded = first_unfunded.map_or("another job".into(), |job| format!("job {job}"));
                 Why::new(
                     Reason::WaitingForCredits,
                     since,
-                    format!("Waiting for credits behind {first} of the same project"),
+                    format!("Waiting for credits behind {first_unfunded} of the same project"),
                 )
             }
             Ok(cost) => {
@@ -220,13 +221,15 @@ impl Explainer<'_> {
 
     /// Explains an admitted, unfinished job, usually by the reason why its first pending shard is waiting.
     fn why_unfinished(&self, id: JobId, job: &Job, sees_agents: bool) -> Why {
-        if let Some(why) = self.why_building(id, job, false) {
+        let has_room = false;
+        if let Some(why) = self.why_building(id, job, has_room) {
             return why;
         }
         let work = self.scheduler.work(id).expect("an admitted, unfinished job has work");
-        let leased = job.running_count();
+        let leased_count = job.running_count();
         let unit = unit_of(job);
-        let in_phase = |phase| self.scheduler.attempts().of_job(id).filter(|(_, seen)| seen.phase == phase).count();
+        let in_phase =
+            |phase| self.scheduler.attempts().of_job(id).filter(|(_, attempt)| attempt.phase == phase).count();
         let phases = match [Phase::Fetching, Phase::Building, Phase::Delivering].map(in_phase) {
             [0, 0, 0] => String::new(),
             [fetching, 0, delivering] => format!(" ({fetching} fetching inputs, {delivering} delivering)"),
@@ -236,20 +239,22 @@ impl Explainer<'_> {
         };
         if let Some(shard) = work.next_shard() {
             let mut why = self.why_pending(ShardId { job: id, shard }, job, work, sees_agents);
-            if leased > 0 {
-                let count = if leased == 1 { format!("1 {unit} is") } else { format!("{leased} {unit}s are") };
+            if leased_count > 0 {
+                let count =
+                    if leased_count == 1 { format!("1 {unit} is") } else { format!("{leased_count} {unit}s are") };
                 why.headline = format!("{count} running{phases}; {id}.{shard} is next. {}", why.headline);
             }
             return why;
         }
-        if leased > 0 {
+        if leased_count > 0 {
             let since = self.scheduler.leases().of_job(id).find(|(_, grant)| grant.role.is_work());
             let since = since.map(|(_, grant)| grant.assigned);
-            let count = if leased == 1 { "the last one is".into() } else { format!("the last {leased} are") };
+            let count =
+                if leased_count == 1 { "the last one is".into() } else { format!("the last {leased_count} are") };
             return Why::new(Reason::Leased, since, format!("No {unit}s are queued; {count} running{phases}"));
         }
-        let left = job.shard_count - job.folded_count;
-        if job.accepts_tasks() && left == 0 {
+        let unfolded_count = job.shard_count - job.folded_count;
+        if job.accepts_tasks() && unfolded_count == 0 {
             let mut why = Why::new(
                 Reason::AwaitingTasks,
                 job.updated,
@@ -261,11 +266,12 @@ impl Explainer<'_> {
         Why::new(
             Reason::AwaitingSignature,
             None,
-            format!("All results are accepted; waiting for agents to sign {left} of them"),
+            format!("All results are accepted; waiting for agents to sign {unfolded_count} of them"),
         )
     }
 }
 
+/// Returns a sentence that says how a finished job ended.
 fn outcome(id: JobId, job: &Job) -> String {
     match &job.error {
         Some(Failure::Cancelled(Some(note))) if !note.is_empty() => format!("The job was cancelled: {note}"),

@@ -51,18 +51,23 @@ impl Explainer<'_> {
         stop: Option<Reason>,
     ) -> Option<Why> {
         use Reason::*;
-        let outlasting = self.why_outlasting(job, work, shard);
-        if outlasting.is_none() && !matches!(stop, Some(NoAgents | NoMatchingAgent | AllAgentsLost | AllAgentsDraining))
+        let outlasting_explanation = self.why_outlasting(job, work, shard);
+        if outlasting_explanation.is_none()
+            && !matches!(stop, Some(NoAgents | NoMatchingAgent | AllAgentsLost | AllAgentsDraining))
         {
             return None;
         }
         let demand = work.demand(job, shard);
         let stay_min = work.history(shard).stay_min;
         let pools = self.pools_for(&demand).filter(|pool| self.pool_excluded_by(pool, &demand, stay_min).is_none());
-        let Some(pool) = pools.min_by_key(|pool| (pool.state(), pool.pending_count == 0)) else { return outlasting };
-        let untouched = work.untouched().run_of(shard).map(|run| run.origin);
-        let since = untouched.or(work.wait(shard).map(|wait| wait.origin));
-        if untouched.is_some() && self.scheduler.queue().is_throttled(job.project()) {
+        // Report the pool in the best state, preferring one that already has machines pending.
+        let Some(pool) = pools.min_by_key(|pool| (pool.state(), pool.pending_count == 0)) else {
+            return outlasting_explanation;
+        };
+        let untouched_since = work.untouched().run_of(shard).map(|run| run.origin);
+        let since = untouched_since.or(work.wait(shard).map(|wait| wait.origin));
+        // The project's quota of running shards holds back only shards that have never been assigned.
+        if untouched_since.is_some() && self.scheduler.queue().is_throttled(job.project()) {
             let (code, headline) = self.why_limited(job.project(), super::unit_of(job));
             return Some(Why::new(code, since, headline));
         }
@@ -79,8 +84,8 @@ impl Explainer<'_> {
     /// Explains a waiting task that needs more time than any agent has left. Returns `None` for other tasks.
     fn why_outlasting(&self, job: &Job, work: &JobWork, task: ShardIndex) -> Option<Why> {
         let stay_min = work.history(task).stay_min;
-        let stays = |id| self.scheduler.workers()[id].stays_for(stay_min, self.elapsed());
-        if stay_min.0 == 0 || self.agents_for(&work.demand(job, task)).any(stays) {
+        let stays_long_enough = |id| self.scheduler.workers()[id].stays_for(stay_min, self.elapsed());
+        if stay_min.0 == 0 || self.agents_for(&work.demand(job, task)).any(stays_long_enough) {
             return None;
         }
         let headline = format!(

@@ -32,9 +32,9 @@ impl Explainer<'_> {
         if job.ended.is_some() || is_idle || is_blocked {
             return None;
         }
-        let mut holders = self.scheduler.leases().of_job(id).map(|(agent, _)| &self.agents[agent]);
+        let mut lease_holders = self.scheduler.leases().of_job(id).map(|(agent, _)| &self.agents[agent]);
         if let Some(outage) = self.network_outage()
-            && holders.any(|agent| agent.session.is_none())
+            && lease_holders.any(|agent| agent.session.is_none())
         {
             return Some(outage);
         }

@@ -24,6 +24,7 @@ impl Explainer<'_> {
             return None;
         }
         let (state, why) = self.why_shard(id, job, sees_agents);
+        // A task is priced as if it ran until its time limit. Any other shard has a fixed rate.
         let charge = match job.time_limit(id.shard) {
             Some(limit) => {
                 self.ledger.price_of(job).map(|price| price.of_task(job.demand(id.shard).resources().cpus, limit))
@@ -152,7 +153,7 @@ impl Explainer<'_> {
         let retry = work.wait(id.shard);
         let since = retry.map(|wait| wait.origin).or(work.untouched().run_of(id.shard).map(|run| run.origin));
         let cells_done = self.aggregation.partial_shards().cells_done(id.job, id.shard);
-        let resumed =
+        let resumed_clause =
             if cells_done > 0 { format!(", resuming after {cells_done} completed cells") } else { String::new() };
         let demand = work.demand(job, id.shard);
         let funnel = self.funnel(&demand, &[], sees_agents);
@@ -164,17 +165,17 @@ impl Explainer<'_> {
         }
         // Report a backoff only if some agent has room for the shard. Otherwise the end of the backoff causes no event,
         // so the log's clock may be stale and the backoff long over.
-        let has_room = retry.is_some() && funnel.stop.is_none();
-        if has_room
+        let is_retry_with_room = retry.is_some() && funnel.stop.is_none();
+        if is_retry_with_room
             && let Some(retry) = retry
             && retry.ready_at > self.elapsed()
         {
             let left = time_left(self.at, self.clocks().date_of(retry.ready_at));
-            let headline = backoff_headline(id, job, work, &left, &resumed);
+            let headline = backoff_headline(id, job, work, &left, &resumed_clause);
             return Why::new(Reason::BackingOff, since, headline);
         }
 
-        let avoid = if has_room { self.avoided(work, id.shard) } else { &[] };
+        let avoid = if is_retry_with_room { self.avoided(work, id.shard) } else { &[] };
         let unit = unit_of(job);
         let funnel = if avoid.is_empty() { funnel } else { self.funnel(&demand, avoid, sees_agents) };
         let matching = funnel.matching;
@@ -182,7 +183,8 @@ impl Explainer<'_> {
         let is_unmatched = funnel.stop == Some(Reason::NoMatchingAgent);
         let obstacle = if is_unmatched { Obstacle::find(self, &demand, self.agents.connected()) } else { None };
         let alternatives = obstacle.as_ref().and_then(|obstacle| obstacle.alternatives.as_ref());
-        let available = alternatives.map(|alternatives| format!(" (available: {alternatives})")).unwrap_or_default();
+        let available_clause =
+            alternatives.map(|alternatives| format!(" (available: {alternatives})")).unwrap_or_default();
         let obstacle = if funnel.lacks_consent { obstacle } else { None };
         let (code, headline) = match funnel.stop {
             Some(Reason::NoAgents) => (Reason::NoAgents, "No agents are enrolled".to_string()),
@@ -191,7 +193,9 @@ impl Explainer<'_> {
                 Some(obstacle) => {
                     (Reason::NoMatchingAgent, format!("No connected agent may run it: {}", obstacle.detail))
                 }
-                None => (Reason::NoMatchingAgent, format!("No connected agent matches {unmet_filter}{available}")),
+                None => {
+                    (Reason::NoMatchingAgent, format!("No connected agent matches {unmet_filter}{available_clause}"))
+                }
             },
             Some(Reason::AvoidingAgents) => {
                 let until = retry.map_or(self.at, |wait| self.clocks().date_of(wait.avoids_until));
@@ -222,7 +226,10 @@ impl Explainer<'_> {
                     format!("The agents with room are being kept free for other {unit}s{or_unsuitable}"),
                 )
             }
-            None => (Reason::NextInLine, format!("About to be assigned to one of {matching} matching agents{resumed}")),
+            None => (
+                Reason::NextInLine,
+                format!("About to be assigned to one of {matching} matching agents{resumed_clause}"),
+            ),
         };
 
         let is_waiting_for_room = funnel.stop == Some(Reason::NoFreeCpu);
@@ -282,9 +289,9 @@ impl Explainer<'_> {
     /// Determines what is ahead of the job's next shard while all matching agents are busy.
     pub(super) fn served_before(&self, id: JobId, job: &Job) -> Reason {
         let queue = self.scheduler.queue();
-        let first =
+        let first_in_queue =
             queue.shapes_of(id).next().and_then(|shape| queue.first(shape, &Room::UNLIMITED, &Passed::default()));
-        if first.is_some_and(|first| first.project != job.project()) {
+        if first_in_queue.is_some_and(|first_in_queue| first_in_queue.project != job.project()) {
             Reason::BehindOtherProjects
         } else if self.other_jobs(id, job).next().is_some() {
             Reason::BehindOtherJobs
@@ -301,15 +308,16 @@ impl Explainer<'_> {
         let headline = match code {
             Reason::BehindOtherProjects => format!("{busy}, and another project is ahead in the queue"),
             Reason::BehindOtherJobs => {
-                let others = BTreeSet::from_iter(self.other_jobs(id.job, job)).len();
-                let jobs = if others == 1 { "another job".into() } else { format!("{others} other jobs") };
+                let other_job_count = BTreeSet::from_iter(self.other_jobs(id.job, job)).len();
+                let jobs =
+                    if other_job_count == 1 { "another job".into() } else { format!("{other_job_count} other jobs") };
                 format!("{busy}, and the job shares capacity with {jobs} of its project")
             }
             _ if is_retry => format!("{busy}; the job's requeued {unit}s go before its new ones"),
             _ => match work.untouched().first().map_or(0, |first| id.shard.saturating_sub(first)) {
                 0 => busy,
                 1 => format!("{busy}, and 1 {unit} of the job is ahead in the queue"),
-                before => format!("{busy}, and {before} {unit}s of the job are ahead in the queue"),
+                ahead_count => format!("{busy}, and {ahead_count} {unit}s of the job are ahead in the queue"),
             },
         };
         (code, headline)

@@ -79,14 +79,14 @@ impl Explainer<'_> {
             .count() as u64
     }
 
-    /// Returns the two regions outside `named` that have the most connected agents.
-    fn other_regions(&self, named: &[String]) -> Vec<String> {
+    /// Returns the two regions outside `allowed_regions` that have the most connected agents.
+    fn other_regions(&self, allowed_regions: &[String]) -> Vec<String> {
         let mut regions: BTreeMap<&String, u64> = BTreeMap::new();
         for (_, agent) in self.agents.iter().filter(|(_, agent)| agent.session.is_some()) {
             *regions.entry(&agent.capabilities.region).or_default() += 1;
         }
         let mut regions: Vec<(&String, u64)> =
-            regions.into_iter().filter(|(name, _)| !name.is_empty() && !named.contains(name)).collect();
+            regions.into_iter().filter(|(name, _)| !name.is_empty() && !allowed_regions.contains(name)).collect();
         regions.sort_by_key(|(region, count)| (core::cmp::Reverse(*count), *region));
         regions.into_iter().take(2).map(|(region, _)| region.clone()).collect()
     }

@@ -106,6 +106,8 @@ impl WaitingReasons<'_> {
             return Some(Reason::ConcurrencyLimit);
         }
 
+        // Jobs with the same demand share one count of the suitable agents. Its `stop` is the reason why none can take
+        // the shard, or `None` if one can.
         let sees_agents = false;
         let supply =
             *self.supplies.entry(demand.clone()).or_insert_with(|| Supply::of(&world.funnel(demand, &[], sees_agents)));

@@ -57,6 +57,7 @@ impl Exporter {
             }
         })?;
         let Some(last) = events.last_mut() else { return Ok(()) };
+        // Only the last event of a batch carries the head of the hash chain.
         if last.place.index == batch.last_event() {
             last.head = Some(recorded.head.digest);
         }

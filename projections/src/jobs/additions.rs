@@ -77,8 +77,8 @@ impl Job {
         }
     }
 
-    /// Counts the tasks of one row against their addition, if they were added, and drops the addition with its last
-    /// task.
+    /// Counts the tasks of one row as finished, if they were added to an open job. Each addition has its own stage,
+    /// which is dropped once all of its tasks have finished.
     pub(super) fn finish_added_tasks(&mut self, tasks: Run) {
         let position = usize::from(self.stage_number_of(tasks.first));
         let stage = &mut self.stages[position];
@@ -92,6 +92,7 @@ impl Job {
 }
 
 impl Jobs {
+    /// Adds tasks to an open job, as a stage of their own.
     pub(crate) fn add_tasks(&mut self, id: JobId, stage: Stage, summary: AdditionSummary) {
         self.count_attempt_record();
         self.update(id, |job| {

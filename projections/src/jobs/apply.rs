@@ -62,10 +62,10 @@ impl ProjectLoad {
 
     /// Updates the project's totals after one job's contribution has changed from `old` to `new`.
     fn replace(&mut self, old: ProjectLoad, new: ProjectLoad) {
-        macro_rules! each {
+        macro_rules! replace_in_fields {
             ($($field:ident),*) => { *self = ProjectLoad { $($field: self.$field - old.$field + new.$field),* } };
         }
-        each!(
+        replace_in_fields!(
             unfinished_count,
             unplanned_count,
             dependency_count,
@@ -203,10 +203,10 @@ impl Jobs {
         self.update(id, |job| {
             job.shard_count += stage.shards.count();
             job.stages.push(stage);
-            if let reused @ 1.. = job.reused_task_count() {
-                job.accepted_count = reused;
-                job.folded_count = reused;
-                job.tasks_mut().counts.succeeded = reused;
+            if let reused_count @ 1.. = job.reused_task_count() {
+                job.accepted_count = reused_count;
+                job.folded_count = reused_count;
+                job.tasks_mut().counts.succeeded = reused_count;
             }
             job.accepted_count += job.skipped_count();
             job.folded_count += job.skipped_count();
@@ -338,6 +338,7 @@ impl Jobs {
                 job.in_flight_count -= count;
                 job.started_count -= count;
                 job.accepted_count += count;
+                // The turnaround is stored in sixteenths of a millisecond.
                 job.turnaround_16ms = track_median(job.turnaround_16ms, turnaround_ms * 16, job.accepted_count);
             }
             Progress::Voided => {
@@ -391,6 +392,7 @@ impl Jobs {
         let is_complete_without_success =
             job.is_complete() && job.task_counts().succeeded + job.skipped_count() < job.shard_count;
         if has_too_many_failures || is_complete_without_success {
+            // Mark the job as due to fail, and keep the first event that made it so.
             self.with_failed_tasks.get_or_insert_with(id, || index);
         } else if job.is_complete() {
             self.finish_stage(id);
@@ -428,7 +430,7 @@ impl Jobs {
         self.effects.insert((self[id].project(), id), ());
     }
 
-    /// Discards all stages after `last_valid`, and resets the reservation to what it was before them.
+    /// Discards all stages after `last_valid`. If `held` is given, it becomes the job's reserved amount again.
     pub(crate) fn discard_stages_after(&mut self, id: JobId, last_valid: u16, held: Option<Credits>) {
         self.update(id, |job| {
             for stage in &mut job.stages[usize::from(last_valid) + 1..] {

@@ -56,9 +56,8 @@ impl TaskRow {
         }
     }
 
-    /// Returns one of the stored rows that this [reference](TaskRow::reference) covers, as a row of its own job.
-    ///
-    /// Returns `None` if the reference does not cover `original`.
+    /// Copies `original`, a row of the earlier job that this [reference](TaskRow::reference) points to, and renumbers
+    /// it as a row of the job that reuses it. Returns `None` if the reference does not cover `original`.
     pub fn resolve(&self, original: TaskRow) -> Option<TaskRow> {
         let origin = self.origin?;
         if origin.job != original.job || original.origin.is_some() {

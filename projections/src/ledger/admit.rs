@@ -18,11 +18,11 @@ impl Ledger {
             Event::PayoutRequested(e) => self.admit_payout(e),
             Event::PayoutConfirmed(e) => {
                 check_name("/reference", &e.reference)?;
-                self.require_payout(e.payout, |open| (open.provider, open.amount) == (e.provider, e.amount))
+                self.require_payout(e.payout, |payout| (payout.provider, payout.amount) == (e.provider, e.amount))
             }
             Event::PayoutReturned(e) => {
                 check_name("/reason", &e.reason)?;
-                self.require_payout(e.payout, |open| open.provider == e.provider)
+                self.require_payout(e.payout, |payout| payout.provider == e.provider)
             }
             other => unreachable!("{} is not a fact about the ledger", other.name()),
         }
@@ -48,6 +48,7 @@ impl Ledger {
         })
     }
 
+    /// Checks that the project has the credits that an operator wants to take back.
     fn admit_revocation(&self, e: &CreditRevoked) -> Admitted {
         check_transfer(e.amount, &e.reference)?;
         let available = self.available(e.project);

@@ -59,6 +59,7 @@ impl Ledger {
             Event::PayoutReturned(e) => {
                 self.settle(e.payout, now.at, Settlement::Returned { reason: e.reason.clone() })
             }
+            // The other events only post their entries.
             _ => {}
         }
         self.post(&entries, jobs);
@@ -75,6 +76,7 @@ impl Ledger {
     fn post(&mut self, entries: &[Entry], jobs: &Jobs) {
         assert!(entries.iter().map(|entry| entry.amount).sum::<i128>() == 0, "a transfer must balance: {entries:?}");
         for &Entry { account, amount } in entries {
+            // Balances of zero are not stored.
             match self.balance(account) + amount {
                 0 => drop(self.balances.remove(&account)),
                 balance => {
@@ -134,6 +136,7 @@ impl Ledger {
         if accrual.paid_by_hub {
             self.add_to_budget(accrual.project, before.payout - after.payout);
         }
+        // A finished job has no escrow any more, so its refund goes to its project.
         let payer = match job.ended {
             _ if accrual.paid_by_hub => Account::HubVerification,
             Some(_) => Account::ProjectAvailable(job.project()),
@@ -183,9 +186,10 @@ impl Ledger {
 
     /// Records that `reserved` was reserved for a job's current stage, and that the rest of its `price` was prepaid.
     pub(crate) fn fund_stage(&mut self, id: JobId, job: &Job, price: Credits, reserved: Credits) {
-        let for_results = self.stage_charge(id, job).expect("a funded job has a price");
-        if let for_spot_checks @ 1.. = reserved.0.saturating_sub(for_results.0) {
-            self.spot_check_funds.get_or_default(id).0 += for_spot_checks;
+        // Whatever was reserved beyond the charge for the stage's results pays for spot checks.
+        let results_charge = self.stage_charge(id, job).expect("a funded job has a price");
+        if let spot_check_amount @ 1.. = reserved.0.saturating_sub(results_charge.0) {
+            self.spot_check_funds.get_or_default(id).0 += spot_check_amount;
         }
 
         // Remember the cost up to the previous stage, in case the stages after that one are discarded.
@@ -218,9 +222,9 @@ impl Ledger {
             self.shard_costs.remove(&(id, stage));
         }
         self.spot_check_funds.remove(&id);
-        let valid = self.costs_so_far.get(&(id, last_valid)).copied()?;
-        self.prepaid.insert(id, Credits(job.charged.saturating_sub(valid.charged.0)));
-        Some(valid.price)
+        let cost_of_valid_stages = self.costs_so_far.get(&(id, last_valid)).copied()?;
+        self.prepaid.insert(id, Credits(job.charged.saturating_sub(cost_of_valid_stages.charged.0)));
+        Some(cost_of_valid_stages.price)
     }
 
     pub(crate) fn remove_job(&mut self, id: JobId) {

@@ -80,7 +80,8 @@ impl Holdback {
         self.expiries.first_key().map(|(expiry, _)| *expiry)
     }
 
-    /// Holds back an amount that an agent has earned from a project. See [`Tranche::confirmations`] for the baseline.
+    /// Holds back an amount that an agent has earned from a project. Amounts that are released together form a tranche.
+    /// `confirmations` is the count from which its release is measured; see [`Tranche::confirmations`].
     pub(super) fn add(
         &mut self,
         agent: AgentId,
@@ -91,7 +92,7 @@ impl Holdback {
         now: Now,
     ) {
         let tranches = self.tranches.get_or_default(agent);
-        let is_first = tranches.is_empty();
+        let is_first_tranche = tranches.is_empty();
         // Add to the newest tranche unless it is too old or `confirmations` has risen since it opened. That number can
         // also fall, when a spot check ends unconfirmed. A fall opens no tranche, which keeps the list short.
         let is_open =
@@ -102,7 +103,7 @@ impl Holdback {
         let tranche = tranches.last_mut().expect("a tranche is open");
         tranche.amounts.entry(project).or_default().0 += amount.0;
         tranche.last = now.index;
-        if is_first {
+        if is_first_tranche {
             self.set_frozen(agent, is_frozen);
         }
     }
@@ -117,11 +118,11 @@ impl Holdback {
     /// Removes the releasable tranches, and returns the last event that added to them.
     pub(super) fn release(&mut self, agent: AgentId, confirmations: u64, at: Elapsed) -> Option<EventIndex> {
         let mut tranches = self.remove(agent);
-        let count = tranches.iter().take_while(|tranche| tranche.is_releasable(confirmations, at)).count();
-        let last = tranches.drain(..count).map(|tranche| tranche.last).max();
+        let releasable_count = tranches.iter().take_while(|tranche| tranche.is_releasable(confirmations, at)).count();
+        let last_event = tranches.drain(..releasable_count).map(|tranche| tranche.last).max();
         let is_frozen = false;
         self.insert(agent, tranches, is_frozen);
-        last
+        last_event
     }
 
     /// Takes away some of what an agent has earned from a project, newest first.
@@ -129,7 +130,8 @@ impl Holdback {
     /// # Panics
     /// If less than `amount` is held.
     pub(super) fn take(&mut self, agent: AgentId, project: ProjectId, mut amount: Credits) {
-        // A frozen agent is one that is missing from the expiry index.
+        // Note whether the earnings are frozen, so that they are put back the same way. Frozen ones never expire, so
+        // they are missing from the expiry index.
         let is_frozen = self.of(agent).first().is_none_or(|oldest| !self.expiries.contains(&(oldest.expiry(), agent)));
         let mut tranches = self.remove(agent);
         for held in tranches.iter_mut().rev().filter_map(|tranche| tranche.amounts.get_mut(&project)) {

@@ -291,19 +291,20 @@ impl Ledger {
 
     /// Groups shards by the charge for each one. The map is empty if the job has no price.
     pub(crate) fn group_by_charge(&self, id: JobId, job: &Job, shards: &Runs) -> BTreeMap<Rate, Runs> {
-        let (Some(price), Some(first), Some(last)) = (self.price_of(job), shards.0.first(), shards.0.last()) else {
+        let (Some(price), Some(first_run), Some(last_run)) = (self.price_of(job), shards.0.first(), shards.0.last())
+        else {
             return BTreeMap::new();
         };
-        let charge = |shard| price.of_shard(self.shard_cost_ns(id, job, shard));
+        let charge_for = |shard| price.of_shard(self.shard_cost_ns(id, job, shard));
         // Take a shortcut in the usual case, in which all shards are in one stage and cost the same.
-        let stage_number = job.stage_number_of(first.first);
+        let stage_number = job.stage_number_of(first_run.first);
         let is_uniform = self.shard_costs.get(&(id, stage_number)).is_none_or(|costs| costs.runs().nth(1).is_none());
-        if is_uniform && stage_number == job.stage_number_of(last.last) {
-            return BTreeMap::from([(charge(first.first), shards.clone())]);
+        if is_uniform && stage_number == job.stage_number_of(last_run.last) {
+            return BTreeMap::from([(charge_for(first_run.first), shards.clone())]);
         }
         let mut groups: BTreeMap<Rate, Runs> = BTreeMap::new();
         for shard in shards.iter() {
-            groups.entry(charge(shard)).or_default().push(shard);
+            groups.entry(charge_for(shard)).or_default().push(shard);
         }
         groups
     }

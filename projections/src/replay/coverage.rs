@@ -23,8 +23,8 @@ impl Check {
     /// Returns the most thorough check that `build` can make of a batch.
     ///
     /// # Errors
-    /// If the batch names this very release, which cannot derive it. Every other build refers the auditor to that
-    /// release, so a forged batch would otherwise be rejected by none.
+    /// If the batch names this very release, but another format or rules version. Other builds leave the full check to
+    /// the release that a batch names, so if this one accepted the mismatch, no build would reject a forged batch.
     pub(super) fn of(batch: &BatchHeader, build: Version) -> Result<Check, String> {
         let has_format = batch.version.format == build.format;
         if has_format && batch.rules_version == RULES_VERSION {

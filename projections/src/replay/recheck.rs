@@ -46,18 +46,21 @@ impl Rechecker<'_> {
                 let (Some(bytes), Some(stage)) = (&run.inline, job.stage_of(shard)) else { continue };
                 let spec = stage.spec(submitted);
                 let plan = &stage.plan_body;
-                let local = stage.local(shard);
+                let shard_in_stage = stage.local(shard);
                 // A later attempt may cover only the remaining cells of a shard. Once its lease has ended, the state no
-                // longer says which, but the result does not count then either.
+                // longer says which cells, so skip the check. That is safe, because a result without a lease is
+                // rejected.
                 let lease = LeaseId { job: e.job, shard, attempt: e.attempt };
                 let may_be_resumed = e.attempt > 1
-                    && adapter.reducer().is_some_and(|reducer| reducer.resumable_cells(spec, plan, local).is_some());
+                    && adapter
+                        .reducer()
+                        .is_some_and(|reducer| reducer.resumable_cells(spec, plan, shard_in_stage).is_some());
                 if may_be_resumed && !self.report.world.scheduler.leases().holds(e.agent, lease) {
                     continue;
                 }
                 let failed_checks = match self.report.world.remaining_part(e.job, shard, self.adapters) {
                     Some(rest) if may_be_resumed => rest.check(bytes).bits,
-                    _ => adapter.check_result(spec, plan, local, bytes),
+                    _ => adapter.check_result(spec, plan, shard_in_stage, bytes),
                 };
 
                 // For jobs with tasks or inputs, a recorded failure may come from a check that reads blobs, which an

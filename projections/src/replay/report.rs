@@ -124,6 +124,7 @@ impl Report {
         if self.state().is_none() {
             return self.verify_json();
         }
+        // The result digest of each job, whether retired or not.
         let mut jobs = self.retired_results.clone().unwrap_or_default();
         jobs.extend(self.world.jobs.iter().filter_map(|(id, job)| Some((id, job.result.as_ref()?.digest))));
         let balances = self.world.ledger.balances().map(|(account, amount)| (account.to_string(), signed(amount)));
@@ -131,6 +132,7 @@ impl Report {
         self.json(Some(FinalState { index: self.world.head.events, jobs, balances: balances.collect(), state_digest }))
     }
 
+    /// Serializes the report, with the final `state` if one is given.
     fn json(&self, state: Option<FinalState>) -> String {
         let verified = self.is_ok().then(|| Verified {
             events: self.head.events,

@@ -90,6 +90,7 @@ const RANGES_MAX: usize = 65_536;
 const SHOWN_CHARS: usize = 120;
 const SHOWN_CHARS_BEFORE: usize = 40;
 
+/// Converts an error in reading an archive to a fault that names no event.
 fn unreadable(error: ArchiveError) -> BatchFault {
     let code = match error {
         ArchiveError::Frame(DecodeError::Truncated) => FaultCode::Truncated,
@@ -177,6 +178,7 @@ impl<'a> Verifier<'a> {
             let detail = alloc::format!(
                 "no batch has the expected head {expected}: the log is incomplete, was rewritten or is another cluster's"
             );
+            // This fault belongs to no particular place in a file.
             self.offset = 0;
             self.fail((FaultCode::HeadMissing, None, detail));
         }
@@ -227,10 +229,12 @@ impl<'a> Verifier<'a> {
     /// Replays the batches of one archive file.
     fn replay_archive(&mut self, mut snapshot: Option<Snapshot>, source: &mut dyn Source) -> Result<(), BatchFault> {
         let (mut cursor, Header { before, cluster, .. }) = Cursor::open(source.bytes_from(0)).map_err(unreadable)?;
-        let is_first = self.format.is_none();
-        if is_first && let Some(snapshot) = &snapshot {
+        let is_first_file = self.format.is_none();
+        if is_first_file && let Some(snapshot) = &snapshot {
             self.start_from(snapshot, cluster)?;
         }
+        // `before` is the head of the log where this file starts. The file may repeat batches that have already been
+        // replayed. They are skipped, and `self.overlap` tracks the position among them.
         let overlaps_earlier_file = (self.report.start.events..self.report.head.events).contains(&before.events);
         if overlaps_earlier_file {
             self.overlap.get_or_insert(before);
@@ -247,7 +251,7 @@ impl<'a> Verifier<'a> {
             };
             return Err((FaultCode::Chain, None, detail));
         }
-        if !is_first && let Some(snapshot) = &snapshot {
+        if !is_first_file && let Some(snapshot) = &snapshot {
             self.compare_snapshot(snapshot)?;
         }
         while !self.is_at_end() {
@@ -329,6 +333,7 @@ impl<'a> Verifier<'a> {
             return Err((FaultCode::Upgrade, None, alloc::format!("the release changes {RANGES_MAX} times")));
         }
         report.ranges.push(CheckedRange { last_index: step.head.events, batches: range.batches + 1, ..range });
+        // A cluster is identified by the digest of its first batch.
         if report.head.batches == 0 {
             report.cluster = Digest::of(step.frame);
         }
@@ -354,6 +359,7 @@ impl<'a> Verifier<'a> {
             let recorded = RecordedBatch { batch: &batch, frame: step.frame, head: step.head, spans: Some(&spans) };
             self.report.world.fold(recorded, self.adapters).map_err(|error| incompatible(&error))?;
         }
+        // If the report collects results, save those of the jobs that this batch has retired from the state.
         let Some(results) = &mut self.report.retired_results else { return Ok(()) };
         for change in self.report.world.retired_changes() {
             if let RetiredChange::Add(record) = change

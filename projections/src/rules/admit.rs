@@ -6,6 +6,7 @@ use crate::rejection::{Admitted, Rejection, ensure};
 use crate::world::World;
 use forge_event::{CreditIssued, CreditRevoked, Event, Fact, Timestamp};
 
+/// Checks that a fact is permitted and valid in the current state, before it enters the log.
 pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Adapters) -> Admitted {
     super::permissions::authorise(world, fact, at)?;
     world.tenants.admit_request(&fact.origin.unwrap_or_default(), world.clocks().elapsed_at(at))?;

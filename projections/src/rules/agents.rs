@@ -75,6 +75,7 @@ pub(super) fn restart_absence(world: &mut World, id: AgentId) {
         world.agents.absences_mut().set(id, None);
         return;
     }
+    // An agent that is drained or suspect is kept for the longest time, whatever its type.
     let is_routine = agent.drain.is_none() && !world.verification.trust()[id].is_suspect();
     let absence_max = if is_routine && agent.capabilities.is_ephemeral {
         EPHEMERAL_ABSENCE_MAX
@@ -105,8 +106,8 @@ pub(super) fn next_expiry(world: &World) -> Option<Timestamp> {
     agent.into_iter().chain(token).min()
 }
 
-/// Forgets tokens that no longer work and agents that are long gone. What is left over is still due, so it wakes the
-/// leader again.
+/// Forgets a bounded number of tokens that no longer work and agents that are long gone. Any others stay due, so they
+/// wake the leader for another batch.
 pub(super) fn forget_expired(d: &mut Decider<'_>) {
     for _ in 0..FORGOTTEN_MAX {
         match d.world.agents.enrolments().next_to_forget() {
@@ -124,7 +125,7 @@ pub(super) fn forget_expired(d: &mut Decider<'_>) {
         // if earlier decision steps have a backlog, so leave it to a later batch.
         let has_work = has_work(world, agent);
         let provider = world.agents[agent].provider;
-        // At the end of time every tranche has expired, so this is all that is held.
+        // Get everything that is held, by asking what is releasable at the latest possible time.
         let held = world.ledger.holdback().releasable(agent, 0, Elapsed(u64::MAX));
         if has_work || d.is_full() {
             break;

@@ -9,6 +9,7 @@ use forge_event::{
     PoolDeferred, PoolForgotten, PoolLost, RequestOrigin, RequeueReason,
 };
 
+/// Applies one event to the subsystems that it concerns, and then refreshes what depends on its job.
 pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event, adapters: &dyn Adapters) {
     let now = world.now();
     let job = job_of(now.index, event);

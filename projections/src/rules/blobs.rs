@@ -69,7 +69,8 @@ impl World {
     }
 }
 
-/// Returns whether a blob is new to its project or, if a task has uploaded it, to that attempt.
+/// Returns whether a blob must be checked against the quota: if it is new to its project or, for a task's upload, new
+/// to that attempt.
 fn takes_quota(world: &World, e: &BlobRecorded) -> bool {
     let blobs = world.tenants.blobs();
     if let Some((agent, lease)) = e.uploader
@@ -150,7 +151,8 @@ fn note_if_added(world: &mut World, id: JobId, digest: Digest) {
     }
 }
 
-/// Moves the records of all but the latest blobs of a job's additions from the state to the projection on disk.
+/// Moves the records of the blobs that came with an open job's added tasks from the state to disk, except for the
+/// latest ones.
 fn move_added_to_disk(world: &mut World, job: JobId) {
     let project = world.jobs[job].project();
     let now = world.now();
@@ -178,8 +180,8 @@ pub(super) fn listed(world: &mut World, e: &JobInputsListed) {
     }
 }
 
-/// Forgets the uploads of leases that are about to end. The blob quota does not limit these records, because any number
-/// of attempts can upload the same blob.
+/// Forgets the upload records of leases that are about to end. They would otherwise pile up without limit, because any
+/// number of attempts can upload the same blob without using more of the quota.
 pub(super) fn forget_uploads(world: &mut World, end: LeaseEnd<'_>) {
     let LeaseEnd { agent, job, attempt, shards, .. } = end;
     if !world.tenants.blobs().has_uploads(job) {
@@ -198,6 +200,8 @@ pub(super) fn recorded(world: &mut World, by: Option<&RequestOrigin>, e: &BlobRe
     let has_tasks = e.job.is_some_and(|job| world.jobs[job].has_tasks());
     let owner = e.job.and_then(|job| world.tenants.user_of(world.jobs[job].by.key));
     let assigned = e.uploader.and_then(|(agent, lease)| world.upload_grant(agent, lease));
+    // Only an agent's blob has an uploader. Any other comes from the hub if it names a job, and otherwise from a
+    // client.
     let Some((_, lease)) = e.uploader else {
         let is_output = e.name.is_some() || has_tasks;
         let Some(job) = e.job else {

@@ -8,6 +8,7 @@ use forge_event::{JobId, ProjectConsentSet, RequestOrigin};
 /// Maximum number of providers that one project can allow.
 const ALLOWED_PROVIDERS_MAX: usize = 1024;
 
+/// Checks a change to the providers that a project allows to run its tasks.
 pub(super) fn admit(world: &World, by: Option<&RequestOrigin>, e: &ProjectConsentSet) -> Admitted {
     world.tenants.require_access(by, e.project)?;
     world.agents.require_provider(e.provider)?;
@@ -23,9 +24,9 @@ pub(super) fn set(world: &mut World, e: &ProjectConsentSet) {
     if e.is_allowed {
         return;
     }
-    let jobs = world.jobs.of_project_from(e.project, JobId(0)).filter(|id| world.jobs[*id].has_tasks());
-    let holders = jobs.flat_map(|id| world.scheduler.leases().of_job(id)).map(|(agent, _)| agent);
-    for agent in holders.filter(|id| world.agents[*id].provider == e.provider).collect::<BTreeSet<_>>() {
+    let jobs_with_tasks = world.jobs.of_project_from(e.project, JobId(0)).filter(|id| world.jobs[*id].has_tasks());
+    let lease_holders = jobs_with_tasks.flat_map(|id| world.scheduler.leases().of_job(id)).map(|(agent, _)| agent);
+    for agent in lease_holders.filter(|id| world.agents[*id].provider == e.provider).collect::<BTreeSet<_>>() {
         world.scheduler.withdraw_unconsented(agent, &world.jobs, world.batch.index);
     }
 }

@@ -171,7 +171,7 @@ fn move_credits(d: &mut Decider<'_>) {
 
 /// Assigns shards and spot checks to agents, and requests machines from pools.
 ///
-/// Abandoning a spot check can settle a dispute, which recalls results and forfeits holdback.
+/// Recalls and forfeits run again here, because abandoning a spot check can settle a dispute.
 fn assign_work(d: &mut Decider<'_>) {
     tasks::interruptions::restore(d);
     d.step(Step::Assignment, |d| {
@@ -210,7 +210,8 @@ fn record_roots(d: &mut Decider<'_>) {
     }
 }
 
-/// Records an import, and the state's digests in the last batch of one format and the first of the next.
+/// Records the state's digests on both sides of an upgrade of the cluster format: in the first batch of the new format,
+/// along with the import of the old state, and in the last batch of the old one, which is the barrier.
 fn record_format_change(d: &mut Decider<'_>) {
     let versions = d.world.cluster.versions();
     if let Some(upgraded) = versions.unrecorded_import(EventIndex(d.world.head.events)) {

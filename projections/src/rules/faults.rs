@@ -8,6 +8,7 @@ use crate::world::{PendingFailure, World};
 use alloc::vec::Vec;
 use forge_event::{Failure, Part, RulesFaulted, StateRooted, Step};
 
+/// Checks that the record of a panic in the rules is within its limits, and blames only unfinished jobs.
 pub(super) fn admit(world: &World, e: &RulesFaulted) -> Admitted {
     let is_bounded = e.message.len() <= RulesFaulted::MESSAGE_BYTES_MAX
         && e.jobs.len() <= RulesFaulted::JOBS_MAX

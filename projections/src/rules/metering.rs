@@ -47,9 +47,11 @@ fn bill(
         .zip(&times)
         .map(|(task, time)| time.0 * u64::from(job.demand(task).resources().cpus))
         .fold(0, u64::saturating_add);
+    // Cap the CPU time at what the agent's CPUs can have delivered.
     let now = world.clocks();
     let cpu_ms = world.scheduler.workers_mut().take_cpu_time(agent, cpu_ms, now);
     let total = world.ledger.price_of(job).expect("an admitted job has a price").of_cpu_ms(cpu_ms.into());
+    // A result gets a payment even if it is free. A stopped attempt gets one only if it costs something.
     if total > 0 || purpose == Purpose::Result {
         let rate = Rate { num: u64::try_from(total).unwrap_or(u64::MAX), den: count };
         let results = PaidResults { agent, attempt, shards: shards.clone() };
@@ -68,9 +70,9 @@ fn bill(
 
     // At assignment, the job's fair share was charged for tasks of typical length. Charge it for any excess now.
     let demand = job.demand(shards.0[0].first);
-    let per_cpu = total / u128::from(demand.resources().cpus);
-    let charged = u128::from(count) * u128::from(world.ledger.typical_charge(job));
-    let excess = per_cpu.saturating_sub(charged);
+    let charge_per_cpu = total / u128::from(demand.resources().cpus);
+    let charged_at_assignment = u128::from(count) * u128::from(world.ledger.typical_charge(job));
+    let excess = charge_per_cpu.saturating_sub(charged_at_assignment);
     if job.ended.is_none() && excess > 0 {
         let weight = u128::from(world.scheduler.workers()[agent].cpus_blocked_by(&demand));
         world.scheduler.charge(id, excess * weight, world.tenants[job.project()].weight);
@@ -118,8 +120,9 @@ pub(super) fn bill_stopped(world: &mut World, end: LeaseEnd<'_>) {
     }
     // A disconnected agent is paid only up to its disconnection, since it may have run nothing after that.
     let until = world.agents[end.agent].lost.map_or(world.cluster.deadline(world.at), |lost| lost.since);
-    let ran = |lease| world.scheduler.attempts().observed(lease).map_or(UNOBSERVED_TIME_MAX, |seen| seen.ran_by(until));
-    let claims = Vec::from_iter(end.leases().map(ran));
+    let run_time_of =
+        |lease| world.scheduler.attempts().observed(lease).map_or(UNOBSERVED_TIME_MAX, |attempt| attempt.ran_by(until));
+    let claims = Vec::from_iter(end.leases().map(run_time_of));
     bill(world, end, Purpose::Stopped, claims.into_iter());
 }
 
@@ -127,6 +130,7 @@ pub(super) fn bill_stopped(world: &mut World, end: LeaseEnd<'_>) {
 pub(super) fn cover_unpaid(d: &mut Decider<'_>) {
     let mut totals = BTreeMap::new();
     for unpaid in d.world.batch.unpaid.iter().filter(|unpaid| d.world.jobs[unpaid.job].has_tasks()) {
+        // The rate of metered results is their total charge over their count, so its numerator is the total.
         *totals.entry(unpaid.job).or_insert(0) += u128::from(unpaid.rate.num);
     }
     for (job, unpaid) in totals {
@@ -154,8 +158,8 @@ pub(super) fn top_up_due(d: &mut Decider<'_>) {
         if amount.0 > 0 {
             continue;
         }
-        let running = d.world.scheduler.attempts().of_job(job).filter(|(_, seen)| seen.phase == Phase::Running);
-        for (agent, lease) in Vec::from_iter(running.map(|(lease, seen)| (seen.agent, lease))) {
+        let running = d.world.scheduler.attempts().of_job(job).filter(|(_, attempt)| attempt.phase == Phase::Running);
+        for (agent, lease) in Vec::from_iter(running.map(|(lease, attempt)| (attempt.agent, lease))) {
             if !d.is_full() {
                 revoke::stop(d, agent, lease, RevokeReason::Unfunded);
             }
@@ -173,7 +177,8 @@ pub(super) fn handed_back(world: &mut World, id: JobId, agent: AgentId) {
     world.scheduler.reserve_prefetched_tasks(agent, &world.jobs);
 }
 
-/// Re-evaluates whether a job is starved. Call it whenever its escrow, its leases or its queue may have changed.
+/// Re-evaluates when a job's escrow runs out, and whether the job is starved: it has a task to start, but too little
+/// escrow for it. Call it whenever its escrow, its leases or its queue may have changed.
 pub(super) fn refresh(world: &mut World, id: JobId) {
     if world.scheduler.attempts().meter(id).count > 0 {
         let now = world.cluster.deadline(world.at);
@@ -184,6 +189,7 @@ pub(super) fn refresh(world: &mut World, id: JobId) {
     let Some(work) = world.scheduler.work(id) else { return };
     let job = &world.jobs[id];
     let is_starved = escrow.shortfall(1) > 0 && job.paused.is_none() && work.next_shard().is_some();
+    // `job.is_starved()` is still the previous value, so this also covers a job that has just recovered.
     if is_starved || job.is_starved() {
         world.jobs.set_starved(id, is_starved);
         world.scheduler.update_job(id, &world.jobs[id], &world.cluster);

@@ -154,10 +154,10 @@ impl World {
         assert!(batch.expected == self.head, "a batch must follow the head that it expects");
         check_compatible(self, batch, adapters)?;
         self.begin_batch(batch.clocks(), batch.salt);
-        let mut encoded = spans.map(|spans| spans.events(frame));
+        let mut encoded_events = spans.map(|spans| spans.events(frame));
         let facts = batch.facts.iter().map(|fact| (fact.origin.as_ref(), &fact.event));
         for (by, event) in facts.chain(batch.decisions.iter().map(|event| (None, event))) {
-            let metadata = self.apply_encoded(by, event, encoded.as_mut().and_then(Iterator::next), adapters);
+            let metadata = self.apply_encoded(by, event, encoded_events.as_mut().and_then(Iterator::next), adapters);
             observe(self.batch.index, by, event, &metadata, self);
         }
         self.end_batch(frame, head);
@@ -229,6 +229,7 @@ impl World {
         self.apply_encoded(by, event, None, adapters)
     }
 
+    /// Applies one event of the current batch. `encoded` is its encoding, if the caller already has it.
     pub(crate) fn apply_encoded(
         &mut self,
         by: Option<&RequestOrigin>,
@@ -274,6 +275,7 @@ impl World {
         frame
     }
 
+    /// Moves the head past the current batch, whose encoding is `frame`.
     pub(crate) fn end_batch(&mut self, frame: &[u8], head: Head) {
         if self.head.batches == 0 {
             self.genesis = Digest::of(frame);

@@ -52,8 +52,8 @@ pub(super) fn storage_changed(world: &mut World, e: &StorageChanged) {
     let earlier = world.cluster.storage_outage();
     world.cluster.set_storage_fault(e.fault, now);
     match (earlier, e.fault) {
-        // An outage begins, during which attempts may exceed their allowed time. Renew all leases now, because that
-        // limit may already have shortened their current terms.
+        // An outage begins, during which attempts may exceed their allowance. Renew all leases now, because their
+        // current terms may have been cut short to fit the allowance.
         (None, Some(_)) => world.scheduler.renew_all(world.agents.connected(), &world.cluster, now.at),
         (Some(outage), None) => {
             let lasted = now.elapsed.since(outage.since);

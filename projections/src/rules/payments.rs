@@ -41,6 +41,7 @@ pub(super) fn apply(world: &mut World, event: &Event, adapters: &dyn Adapters) {
         | Event::CreditRefunded(CreditRefunded { job, amount, .. }) => unspend(world, *job, *amount),
         Event::CreditPosted(e) => {
             let confirmations = world.verification.trust()[e.agent].independent_count;
+            // An agent that is being forgotten gets everything that is held, as if all of it had expired.
             let expired_by = if e.reason == PostReason::Forgotten { Elapsed(u64::MAX) } else { now.elapsed };
             world.batch.because(world.ledger.release_holdback(e.agent, confirmations, expired_by));
             if e.reason == PostReason::Verified {
@@ -90,7 +91,9 @@ pub(super) fn bill(world: &mut World, e: &ResultAccepted) {
         world.ledger.add_cpu_time(record.project(), world.tenants.user_of(record.by.key), cpu_ns, world.at);
     }
     for (rate, shards) in world.ledger.group_by_charge(job, &world.jobs[job], &e.shards) {
-        let bill = |world: &mut World, purpose, shards: Runs, partners| {
+        // `partners` are the agents that were first paid for the same work. They share the cost if the hub's
+        // verification budget falls short.
+        let add_unpaid = |world: &mut World, purpose, shards: Runs, partners| {
             if !shards.is_empty() {
                 let results = PaidResults { agent: e.agent, attempt: e.attempt, shards };
                 world.batch.unpaid.push_back(UnpaidResults { job, results, purpose, rate, partners, cause });
@@ -99,16 +102,17 @@ pub(super) fn bill(world: &mut World, e: &ResultAccepted) {
         if e.class != Class::Recomputed {
             let (charged, reruns) = split_off_reruns(world, job, rate, shards);
             let partners = world.verification.recalls_mut().take_replaced(job, reruns.count());
-            bill(world, Purpose::Result, charged, Vec::new());
-            bill(world, Purpose::Rerun, reruns, partners);
+            add_unpaid(world, Purpose::Result, charged, Vec::new());
+            add_unpaid(world, Purpose::Rerun, reruns, partners);
         } else if is_in_price(world, job, &shards)
             && world.ledger.draw_spot_check_funds(job, rate.of(shards.count().into()))
         {
-            bill(world, Purpose::Result, shards, Vec::new());
+            // The client has paid for these spot checks, so they are charged like ordinary results.
+            add_unpaid(world, Purpose::Result, shards, Vec::new());
         } else {
             let checks = world.verification.spot_checks_mut();
             let partners = shards.iter().filter_map(|shard| checks.take_partner(job, shard)).collect();
-            bill(world, Purpose::SpotCheck, shards, partners);
+            add_unpaid(world, Purpose::SpotCheck, shards, partners);
         }
     }
 }
@@ -219,6 +223,7 @@ pub(super) fn pay(d: &mut Decider<'_>, only_job: Option<JobId>) {
             groups.entry((unpaid.job, provider, unpaid.purpose, fixed_rate)).or_default();
         results.push(unpaid.results.clone());
         partners.extend(&unpaid.partners);
+        // For tasks, the rate's numerator is their total charge.
         *metered_total = metered_total.saturating_add(unpaid.rate.num);
     }
     for ((job, provider, purpose, fixed_rate), (results, partners, metered_total)) in groups {
@@ -226,6 +231,7 @@ pub(super) fn pay(d: &mut Decider<'_>, only_job: Option<JobId>) {
         let count = results.iter().map(|paid| paid.shards.count()).sum();
         let escrow = || u64::try_from(d.world.ledger.balance(Account::JobEscrow(job))).unwrap_or(u64::MAX);
         let mut rate = fixed_rate.unwrap_or_else(|| Rate { num: metered_total.min(escrow()), den: count });
+        // The hub pays for this work itself, but only as much as its verification budget allows.
         if !purpose.is_charged() {
             share_shortfall(d, job, rate, count, partners);
             rate = d.world.ledger.affordable_rate(&d.world.jobs[job], rate, count);
@@ -234,8 +240,9 @@ pub(super) fn pay(d: &mut Decider<'_>, only_job: Option<JobId>) {
     }
 }
 
-/// Covers half of what the verification budget cannot pay for `count` recomputed results from the holdback of the
-/// `partners`, the agents first paid for that work, as far as their earnings from the project are still held.
+/// If the verification budget cannot pay for `count` recomputed results, takes half of the shortfall from the
+/// `partners`, the agents that were first paid for that work. Each gives at most what is still held of its earnings
+/// from the project.
 fn share_shortfall(d: &mut Decider<'_>, job: JobId, rate: Rate, count: u64, mut partners: Vec<AgentId>) {
     let project = d.world.jobs[job].project();
     let shortfall = d.world.ledger.shortfall(&d.world.jobs[job], rate, count);

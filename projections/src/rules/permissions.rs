@@ -89,14 +89,14 @@ fn target_of(world: &World, event: &Event) -> Option<Target> {
 
 /// Describes the privilege escalation if an event would let the key `by` create or revoke a more powerful key.
 fn escalation(world: &World, by: &Key, event: &Event, at: Timestamp) -> Option<String> {
-    let lacking = |scopes: &[Scope]| {
+    let missing_scope_in = |scopes: &[Scope]| {
         let scope = scopes.iter().find(|scope| !by.has(**scope))?;
         Some(format!("that concerns a key with the scope `{scope}`, which this one lacks"))
     };
     // Acting as an operator's user, or removing them, is as powerful as their keys.
-    let lacking_for_user = |user: UserId| {
+    let missing_scope_of_user = |user: UserId| {
         let mut keys = world.tenants.users().keys_of(user).filter(|(_, key)| key.is_live(at));
-        keys.find_map(|(_, key)| lacking(&key.scopes))
+        keys.find_map(|(_, key)| missing_scope_in(&key.scopes))
     };
     match event {
         _ if by.has(Scope::ClusterAdmin) => None,
@@ -116,11 +116,11 @@ fn escalation(world: &World, by: &Key, event: &Event, at: Timestamp) -> Option<S
                     "that user has a key, with which they can create others; if it is lost, revoke it first".into(),
                 );
             }
-            lacking(&e.scopes).or_else(|| lacking_for_user(other_user?))
+            missing_scope_in(&e.scopes).or_else(|| missing_scope_of_user(other_user?))
         }
-        Event::KeyRevoked(e) => lacking(&world.tenants.key(e.key)?.scopes),
+        Event::KeyRevoked(e) => missing_scope_in(&world.tenants.key(e.key)?.scopes),
         Event::UserChanged(UserChanged { user, .. }) | Event::UserRemoved(UserRemoved { user }) => {
-            lacking_for_user(*user)
+            missing_scope_of_user(*user)
         }
         _ => None,
     }

@@ -11,11 +11,11 @@ pub(super) const TOKENS_MAX: u32 = 10_000;
 ///
 /// Whatever belongs to another provider is reported as not found.
 pub(super) fn authorise(provider: ProviderId, event: &Event, agents: &Agents) -> Admitted {
-    let own_provider = |id: ProviderId| ensure(id == provider, || Rejection::not_found(id));
+    let require_own_provider = |id: ProviderId| ensure(id == provider, || Rejection::not_found(id));
     let for_operators = || Rejection::forbidden(Credential::Provider, Permission::ControlTrust);
     match event {
         Event::EnrolmentCreated(e) if !e.anchor => {
-            own_provider(e.provider)?;
+            require_own_provider(e.provider)?;
             // Check the limit on agents now, because enrolling with a single-use token is exempt from it.
             agents.require_room(provider)?;
             ensure(agents.enrolments().count_of(provider) < TOKENS_MAX, || Rejection::QuotaExceeded {
@@ -30,16 +30,16 @@ pub(super) fn authorise(provider: ProviderId, event: &Event, agents: &Agents) ->
             ensure(is_own, || Rejection::not_found(alloc::format!("enrolment token {}", e.enrolment)))
         }
         Event::AgentDrained(AgentDrained { agent, .. }) | Event::AgentUndrained(AgentUndrained { agent }) => {
-            let own = agents.get(*agent).filter(|own| own.provider == provider);
-            let own = own.ok_or_else(|| Rejection::not_found(*agent))?;
+            let own_agent = agents.get(*agent).filter(|own_agent| own_agent.provider == provider);
+            let own_agent = own_agent.ok_or_else(|| Rejection::not_found(*agent))?;
             // Only an operator may drain an anchor, because every provider's spot checks depend on the anchors.
-            ensure(!own.anchor, for_operators)?;
-            ensure(own.drain.as_ref().is_none_or(|drain| drain.is_by_provider), || {
+            ensure(!own_agent.anchor, for_operators)?;
+            ensure(own_agent.drain.as_ref().is_none_or(|drain| drain.is_by_provider), || {
                 Rejection::invalid_transition("change the drain", "an operator set it; ask the operator to lift it")
             })
         }
-        Event::PoolPolled(e) => own_provider(e.provider),
-        Event::PayoutRequested(e) => own_provider(e.provider),
+        Event::PoolPolled(e) => require_own_provider(e.provider),
+        Event::PayoutRequested(e) => require_own_provider(e.provider),
         _ => Err(for_operators()),
     }
 }

@@ -44,6 +44,8 @@ fn migrate(world: &mut World) {
     world.cluster.versions_mut().advance(EventIndex(world.head.events), world.at);
 }
 
+/// Checks that an upgrade may start: none is under way, every unfinished job can continue, and the format is the next
+/// one.
 pub(super) fn admit(world: &World, e: &UpgradeStarted) -> Admitted {
     let versions = world.cluster.versions();
     ensure(versions.barrier().is_none(), || {

@@ -6,6 +6,7 @@ use crate::rejection::Admitted;
 use crate::world::World;
 use forge_event::{Event, Fact, JobCancelled, RequestOrigin, Timestamp};
 
+/// Checks a fact about keys or users.
 pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp) -> Admitted {
     if let Event::KeyCreated(e) = &fact.event {
         if let Some(provider) = e.provider {
@@ -18,6 +19,7 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp) -> Admitted {
     world.tenants.users().admit(&fact.event, world.tenants.key_of(fact), at)
 }
 
+/// Applies an event about keys or users, and marks a removed user's unfinished jobs for cancellation.
 pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event) {
     let now = world.now();
     let by = by.and_then(|by| by.key);

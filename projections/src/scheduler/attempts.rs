@@ -62,6 +62,8 @@ impl Meter {
         let running_cpus = if attempt.phase == Phase::Running { cpus } else { 0 };
         self.count += sign;
         self.running_cpus += running_cpus;
+        // The total CPU time at time t is `base_ms + running_cpus * t`. Subtracting the report's time here makes a
+        // running attempt's share grow from that report on.
         self.base_ms +=
             i128::from(cpus) * i128::from(attempt.ran.0) - i128::from(running_cpus) * i128::from(attempt.at.0);
     }
@@ -197,13 +199,13 @@ impl Attempts {
 
     /// Drops the last report on an attempt, and its job's meter if no other attempt is on it.
     fn forget_report(&mut self, lease: LeaseId) {
-        let Some(seen) = self.observed.remove(&key(lease)) else { return };
+        let Some(report) = self.observed.remove(&key(lease)) else { return };
         self.fetching.remove(&key(lease));
         let meter = self.meters.get_or_default(lease.job);
-        meter.add(&seen, -1);
+        meter.add(&report, -1);
         if meter.count == 0 {
             // This cancels the job's next top-up.
-            self.read_meter(lease.job, seen.at, None);
+            self.read_meter(lease.job, report.at, None);
             self.meters.remove(&lease.job);
         }
     }

@@ -41,7 +41,8 @@ impl AgentClass {
         self.meets_with_gpus(demand, u32::MAX)
     }
 
-    /// Returns whether agents of this class can meet a demand whose GPUs are capped at `gpu_permille_max`.
+    /// Returns whether agents of this class can meet a demand, counting at most `gpu_permille_max` of the GPUs that it
+    /// needs.
     pub(super) fn meets_with_gpus(
         &self,
         Demand { kind, required, features, .. }: &Demand,

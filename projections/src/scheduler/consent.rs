@@ -35,6 +35,7 @@ impl Workers {
 
     /// Returns the first reason why an agent may not run shards with this demand, going by its current or last session.
     pub fn refusal(&self, id: AgentId, demand: &Demand) -> Option<Refusal> {
+        // A demand that needs no consent is never refused.
         demand.consent.as_ref()?;
         let Some(class) = self.class_of(id) else { return Some(Refusal::Owner) };
         match self.class_refusal(class, demand) {

@@ -189,25 +189,25 @@ impl Leases {
         }
     }
 
-    /// Ends those of an agent's leases that match. Calls `each` with what is left of every affected grant, and with the
-    /// number of leases that it lost, both in all and of those that were set aside.
+    /// Ends an agent's leases of `shards` in one attempt. For each affected grant, it calls `on_change` with what is
+    /// left of the grant, the number of its leases that ended, and how many of those were set aside.
     pub(super) fn end(
         &mut self,
         agent: AgentId,
         attempt: (JobId, AttemptNumber),
         shards: &Runs,
-        mut each: impl FnMut(&Grant, u64, u64),
+        mut on_change: impl FnMut(&Grant, u64, u64),
     ) {
         let Some(grants) = self.held.get_mut(&agent).map(Arc::make_mut) else { return };
         let mut remaining_count = shards.count();
         grants.retain_mut(|grant| {
             if remaining_count > 0
                 && (grant.job, grant.attempt) == attempt
-                && let ended @ 1.. = grant.shards.subtract(shards)
+                && let ended_count @ 1.. = grant.shards.subtract(shards)
             {
-                remaining_count -= ended;
-                let set_aside = if grant.set_aside.is_empty() { 0 } else { grant.set_aside.subtract(shards) };
-                each(grant, ended, set_aside);
+                remaining_count -= ended_count;
+                let set_aside_count = if grant.set_aside.is_empty() { 0 } else { grant.set_aside.subtract(shards) };
+                on_change(grant, ended_count, set_aside_count);
                 if grant.shards.is_empty() {
                     self.by_job.remove(&(grant.job, grant.assigned));
                     self.by_deadline.remove(&(grant.deadline, grant.assigned));

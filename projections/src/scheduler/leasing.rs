@@ -54,7 +54,7 @@ pub(crate) struct Acceptance {
 impl Scheduler {
     /// Grants leases, and returns whether they are the first attempts at their shards.
     ///
-    /// For work, reports the events that made the shards available.
+    /// Unless they are spot checks, the events that made the shards available are passed to `because`.
     pub(crate) fn assign(
         &mut self,
         e: &ShardAssigned,
@@ -65,15 +65,15 @@ impl Scheduler {
         because: impl FnMut(EventIndex),
     ) -> bool {
         let count = e.shards.count();
-        let first = e.shards.0[0].first;
+        let first_shard = e.shards.0[0].first;
         let work = self.work.get_mut(&e.job).expect("only shards of unfinished jobs are assigned");
-        let is_first = e.role == Role::Work && work.wait(first).is_none();
-        let reserved = self.workers[e.agent].reservation_for(&work.demand(job, first));
+        let is_first_attempt = e.role == Role::Work && work.wait(first_shard).is_none();
+        let reserved = self.workers[e.agent].reservation_for(&work.demand(job, first_shard));
         work.last_attempt = work.last_attempt.max(e.attempt);
         // If this assignment gives a reconnected agent its interrupted attempt back, take the record of that attempt,
         // so that the new lease keeps the original start time.
-        let restored = self.attempts.take_interrupted(LeaseId { job: e.job, shard: first, attempt: e.attempt });
-        self.start_shards(e, job, is_first, because);
+        let restored = self.attempts.take_interrupted(LeaseId { job: e.job, shard: first_shard, attempt: e.attempt });
+        self.start_shards(e, job, is_first_attempt, because);
 
         let are_tasks = job.has_tasks();
         assert!(reserved.gpu_permille == 0 || count == 1, "shards with GPUs are assigned one at a time");
@@ -99,7 +99,7 @@ impl Scheduler {
             assigned_at: restored.map_or(now.clocks(), |attempt| attempt.assigned_at),
             job: e.job,
             attempt: e.attempt,
-            number: self.history(e.job, first).attempt_number(e.attempt),
+            number: self.history(e.job, first_shard).attempt_number(e.attempt),
             role: e.role,
             are_tasks,
             held: self.workers[e.agent].leases,
@@ -115,23 +115,32 @@ impl Scheduler {
         };
         self.leases.add(e.agent, grant);
         if e.role.is_work() {
-            let only = if is_first { None } else { Some(e.agent) };
-            self.watch_stragglers(e.job, job, only, cluster);
+            // A first attempt may have taken the job's last untouched shard, after which all of its grants are watched.
+            // Any other attempt adds only its own grant.
+            let only_agent = if is_first_attempt { None } else { Some(e.agent) };
+            self.watch_stragglers(e.job, job, only_agent, cluster);
         }
         // For a built-in kind, count the inputs as cached on the agent from the assignment on. Unlike a task, such a
         // shard neither reports the end of its download nor moves to another agent before it starts.
         if !are_tasks {
-            self.locality.record_download(job, first, e.agent);
+            self.locality.record_download(job, first_shard, e.agent);
         }
         self.locality.record_assignment(e.job, self.workers.region_of(e.agent), count);
-        is_first
+        is_first_attempt
     }
 
     /// Marks assigned shards as running, and passes the events that made them available to `because`.
-    fn start_shards(&mut self, e: &ShardAssigned, job: &Job, is_first: bool, mut because: impl FnMut(EventIndex)) {
-        if is_first {
+    fn start_shards(
+        &mut self,
+        e: &ShardAssigned,
+        job: &Job,
+        is_first_attempt: bool,
+        mut because: impl FnMut(EventIndex),
+    ) {
+        if is_first_attempt {
             self.update(e.job, job, |work| {
                 for run in &e.shards.0 {
+                    // The event lists only the first shard of each batch, so extend the run to the batch's end.
                     let shards = Run { last: run.last + e.batch_size - 1, ..*run };
                     because(work.start(job, shards, e.batch_size > 1));
                 }
@@ -187,7 +196,7 @@ impl Scheduler {
         grant.assigned
     }
 
-    /// Returns the newest attempt at a shard whose grant has been watched.
+    /// Returns the agent and the grant of the newest attempt at a shard, if that has been watched for straggling.
     fn newest_grant(&self, job: JobId, shard: ShardIndex) -> Option<(AgentId, &Grant)> {
         if let Some(&(agent, attempt)) = self.work(job)?.race(shard).and_then(|race| race.running.last()) {
             return Some((agent, self.leases.find(agent, LeaseId { job, shard, attempt })?));
@@ -197,20 +206,22 @@ impl Scheduler {
         live.find(|(_, grant)| grant.shards.contains(shard))
     }
 
-    /// Watches the grants of a job that has no untouched shards left: all of them, or just the newest one of `only`.
-    pub(crate) fn watch_stragglers(&mut self, id: JobId, job: &Job, only: Option<AgentId>, cluster: &Cluster) {
+    /// Sets the times at which a job's grants become stragglers, once it has no untouched shards left. With
+    /// `only_agent`, it does so just for that agent's newest grant.
+    pub(crate) fn watch_stragglers(&mut self, id: JobId, job: &Job, only_agent: Option<AgentId>, cluster: &Cluster) {
         let Some(work) = self.work.get(&id) else { return };
         if !job.allows_speculation || work.is_paused || work.untouched().shard_count() > 0 {
             return;
         }
-        let grants: &mut dyn Iterator<Item = (AgentId, &Grant)> = match only {
+        let grants: &mut dyn Iterator<Item = (AgentId, &Grant)> = match only_agent {
             Some(agent) => &mut self.leases.of(agent).last().map(|newest| (agent, newest)).into_iter(),
             None => &mut self.leases.of_job(id),
         };
         for (agent, grant) in grants {
             if grant.role.is_work() && grant.shards.iter().any(|shard| work.may_speculate(shard, grant.attempt)) {
-                let since = cluster.deadline(cluster.timeline().now().date_of(self.straggler_time(job, agent, grant)));
-                self.speculation.watch(agent, grant, since);
+                let straggles_at =
+                    cluster.deadline(cluster.timeline().now().date_of(self.straggler_time(job, agent, grant)));
+                self.speculation.watch(agent, grant, straggles_at);
             }
         }
     }
@@ -230,6 +241,7 @@ impl Scheduler {
         let modelled_ms = self.expected_ns(job, agent, cost_ns) / 1_000_000;
         let is_prefetched = grant.reserved == Resources::NONE;
         let (expected_ms, (factor, min_ms)) = if job.accepted_count < MEDIAN_RESULTS_MIN {
+            // A prefetched shard waits for the agent's other leases, which run one per CPU at a time.
             let waves = if is_prefetched { grant.held.div_ceil(worker.cpus().unwrap_or(1)) } else { 1 };
             (modelled_ms.saturating_mul(waves.into()), EARLY_STRAGGLER_AFTER)
         } else if worker.has_been_slow() {
@@ -248,15 +260,15 @@ impl Scheduler {
     fn release(&mut self, end: LeaseEnd<'_>, mut granted_by: impl FnMut(EventIndex)) -> Released {
         let mut released = Released::default();
         self.leases.end(end.agent, (end.job, end.attempt), end.shards, |grant, count, set_aside| {
-            let active = count - set_aside;
+            let active_count = count - set_aside;
             released.count += count;
             released.set_aside_count += set_aside;
             let is_prefetched = grant.reserved == Resources::NONE;
             if is_prefetched {
-                released.prefetched_count += active;
+                released.prefetched_count += active_count;
             }
-            released.reserved = released.reserved.plus(grant.reserved.times(active));
-            if active > 0 && grant.reserved.gpu_permille > 0 {
+            released.reserved = released.reserved.plus(grant.reserved.times(active_count));
+            if active_count > 0 && grant.reserved.gpu_permille > 0 {
                 released.gpus.push((grant.gpus, grant.reserved));
             }
             released.is_work = grant.role.is_work();
@@ -275,6 +287,7 @@ impl Scheduler {
                 self.attempts.end(lease);
             }
         }
+        // A finished job is listed only until its last lease has ended.
         if self.finished.contains(&end.job) && self.leases.of_job(end.job).next().is_none() {
             self.finished.remove(&end.job);
         }
@@ -399,9 +412,9 @@ impl Scheduler {
                 Some((agent, attempt)) => {
                     let grant =
                         self.leases.find(agent, LeaseId { attempt, ..lease }).expect("a running attempt has a lease");
-                    let since =
+                    let straggles_at =
                         cluster.deadline(cluster.timeline().now().date_of(self.straggler_time(job, agent, grant)));
-                    self.speculation.watch(agent, grant, since);
+                    self.speculation.watch(agent, grant, straggles_at);
                 }
             }
         }

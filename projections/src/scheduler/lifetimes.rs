@@ -33,17 +33,18 @@ impl Worker {
     pub(crate) fn stay_needed_after(&self, start: Elapsed, now: Elapsed) -> Option<DurationMs> {
         let last_seen = if self.is_connected { now } else { self.disconnected_at };
         let leaves_at = self.leaves_at?;
+        // The agent still had time left, so its limit is not what ended the attempt.
         if leaves_at > last_seen.after(LATENESS_MAX) {
             return None;
         }
         let attempt_ms = leaves_at.since(start).0;
         let lifetime = self.lifetime?;
-        let share_ms = |percent| round_down(lifetime.0.saturating_mul(percent) / 100);
-        let whole_ms = share_ms(WHOLE_PERCENT);
-        let needed_ms = if attempt_ms < whole_ms {
-            round_down(attempt_ms.saturating_mul(2)).min(whole_ms)
+        let percent_of_lifetime_ms = |percent| round_down(lifetime.0.saturating_mul(percent) / 100);
+        let whole_lifetime_ms = percent_of_lifetime_ms(WHOLE_PERCENT);
+        let needed_ms = if attempt_ms < whole_lifetime_ms {
+            round_down(attempt_ms.saturating_mul(2)).min(whole_lifetime_ms)
         } else {
-            share_ms(LONGER_PERCENT)
+            percent_of_lifetime_ms(LONGER_PERCENT)
         };
         Some(DurationMs(needed_ms))
     }

@@ -106,8 +106,11 @@ impl Scheduler {
         // Avoid agents with GPUs if an idle agent without any can run the shard. The shard would take the CPUs and
         // memory that GPU work needs, and leave the GPUs unusable.
         let has_gpus = |id: AgentId| workers[id].capacity.gpu_permille > 0;
-        let is_alternative = |id: AgentId| !has_gpus(id) && workers[id].is_idle_for(demand) && !workers[id].is_slow();
-        if candidates.iter().any(|(.., id)| has_gpus(*id)) && candidates.iter().any(|(.., id)| is_alternative(*id)) {
+        let is_idle_without_gpus =
+            |id: AgentId| !has_gpus(id) && workers[id].is_idle_for(demand) && !workers[id].is_slow();
+        if candidates.iter().any(|(.., id)| has_gpus(*id))
+            && candidates.iter().any(|(.., id)| is_idle_without_gpus(*id))
+        {
             candidates.retain(|(.., id)| !has_gpus(*id));
         }
         // Choosing by expected time would spread work over a pool's machines, and none would become idle and shut down.
@@ -116,9 +119,9 @@ impl Scheduler {
         if candidates.iter().any(|(.., id)| workers[*id].is_pooled)
             && let Some(&(.., best_idle)) = candidates.iter().filter(is_idle).min()
         {
-            let worthwhile_us = self.download_us(job, shard, best_idle).saturating_sub(POOLED_SAVING_US_MIN);
+            let download_us_limit = self.download_us(job, shard, best_idle).saturating_sub(POOLED_SAVING_US_MIN);
             candidates.retain(|&(.., id)| {
-                id == best_idle || !workers[id].is_pooled || self.download_us(job, shard, id) < worthwhile_us
+                id == best_idle || !workers[id].is_pooled || self.download_us(job, shard, id) < download_us_limit
             });
         }
         if let [(.., only)] = candidates[..] {

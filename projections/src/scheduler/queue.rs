@@ -145,14 +145,14 @@ impl<G: Ord + Copy, M: Ord + Copy + Default> Level<G, M> {
     /// Returns what `find` returns for the member with the lowest virtual time for which it finds anything.
     fn first(&self, shape: Shape, group: G, find: impl Fn(u128, M) -> Option<Place>) -> Option<Place> {
         let mut best: Option<((u128, M), Place)> = None;
-        for listed @ (_, member) in self.members(shape, group) {
+        for listed_key @ (_, member) in self.members(shape, group) {
             // Members are sorted by the virtual time at which they were listed, and their current time can only be
             // higher. Once the listed time exceeds the best one found, no later member can win.
-            if best.is_some_and(|(lowest, _)| lowest < listed) {
+            if best.is_some_and(|(best_key, _)| best_key < listed_key) {
                 break;
             }
             let time = self.time(group, member);
-            if best.is_none_or(|(lowest, _)| (time, member) < lowest)
+            if best.is_none_or(|(best_key, _)| (time, member) < best_key)
                 && let Some(place) = find(time, member)
             {
                 best = Some(((time, member), place));
@@ -331,14 +331,14 @@ impl Queue {
     /// Returns the first of an owner's entries that fits the search. In a throttled project, only retries do.
     fn first_of_owner(&self, search: &Search<'_>, project: ProjectId, owner: UserId) -> Option<Place> {
         let from = search.passed.cursors.get(&(project, owner)).copied().unwrap_or_default();
-        let first_of = |&progress| {
+        let first_with_progress = |&progress| {
             let mut keys = self.listed(List { shape: search.shape, project, owner, progress }, from, search.room);
             let &(_, job_time, job, part) =
                 keys.find(|(_, _, job, part)| !search.passed.parts.contains(&(*job, *part)))?;
             Some(Place { project, owner, job_time, job, part, ..Place::default() })
         };
         let may_start = |progress: &&Progress| **progress == Progress::Retrying || !self.is_throttled(project);
-        search.progress.iter().filter(may_start).filter_map(first_of).min()
+        search.progress.iter().filter(may_start).filter_map(first_with_progress).min()
     }
 
     /// Returns the entries of a list that fit into `room`, from this virtual time and job on.
@@ -425,6 +425,7 @@ impl Queue {
             self.owners.list(entry.shape, project, owner);
             self.projects.list(entry.shape, (), project);
         }
+        // Unlist the owner and the project from each shape for which they no longer have an entry.
         for Entry { shape, .. } in old.entries {
             if self.jobs_of_owner(shape, project, owner).next().is_none() {
                 self.owners.unlist(shape, project, owner);
@@ -437,11 +438,10 @@ impl Queue {
         self.jobs.insert(job, new);
     }
 
-    /// Advances the virtual times of a new entry's project and owner to those of their competitors, whom a stale
-    /// virtual time would lock out. Returns the corresponding virtual time for the entry's job.
-    ///
-    /// Larger entries do not count as competitors. No agent may be able to run them, in which case their own virtual
-    /// time is stale.
+    /// Advances the virtual times of a new entry's project and owner to those of their competitors. After being idle,
+    /// they would otherwise be so far behind that they kept the competitors waiting. Returns the corresponding virtual
+    /// time for the entry's job. Larger entries do not count as competitors: they may fit no agent, in which case their
+    /// own virtual time is stale.
     fn catch_up(&mut self, &Member { project, owner, priority, has_had_turn, .. }: &Member, entry: &Entry) -> u128 {
         let mut room = Room::default();
         room.add(entry.size);
@@ -476,6 +476,8 @@ impl Queue {
     pub(super) fn charge(&mut self, job: JobId, work: u128, project_weight: u16) {
         let member = self.jobs.get_mut(&job).expect("the job is admitted");
         let Member { project, owner, priority, time, .. } = *member;
+        // The owner's clock is the latest virtual time at which any of its jobs was served. A job that arrives without
+        // competitors starts there.
         let clock = self.job_clocks.get_or_default((project, owner));
         *clock = time.max(*clock);
         self.owners.charge(project, owner, work * STRIDE);

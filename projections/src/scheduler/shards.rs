@@ -250,9 +250,9 @@ impl JobWork {
             self.untouched.take(job, shards);
         }
         for shard in self.recorded(shards) {
-            let is_ready =
+            let can_finish =
                 matches!(self.state(shard), ShardState::Leased | ShardState::Queued(_) | ShardState::Backoff(_));
-            assert!(is_ready, "shard {shard} cannot finish while it is {:?}", self.state(shard));
+            assert!(can_finish, "shard {shard} cannot finish while it is {:?}", self.state(shard));
             self.take_record(job, shard);
         }
         assert!(self.done.insert(shards) == shards.count(), "a shard must finish only once");

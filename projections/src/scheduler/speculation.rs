@@ -46,10 +46,10 @@ impl Speculation {
     }
 
     /// Sets the time at which a grant becomes a straggler.
-    pub(super) fn watch(&mut self, agent: AgentId, grant: &Grant, since: Deadline) {
+    pub(super) fn watch(&mut self, agent: AgentId, grant: &Grant, straggles_at: Deadline) {
         self.unwatch(grant.job, grant.assigned);
-        self.stragglers.insert((since, grant.assigned), agent);
-        self.watched.insert((grant.job, grant.assigned), since);
+        self.stragglers.insert((straggles_at, grant.assigned), agent);
+        self.watched.insert((grant.job, grant.assigned), straggles_at);
         for run in &grant.shards.0 {
             self.runs.insert((grant.job, (run.first, grant.assigned)), (run.last, agent));
         }

@@ -139,10 +139,11 @@ impl Scheduler {
                 .saturating_mul(2u64.saturating_pow(overruns))
         } else {
             // A spot check waits for the prefetched shards ahead of it, and for the rest of its group.
-            let ahead = self.leases.of(agent).iter().filter(|grant| grant.reserved == Resources::NONE);
-            let ahead = ahead.map(|grant| assumed_ms(&jobs[grant.job], grant.shards.0[0].first) * grant.shards.count());
+            let work_ahead = self.leases.of(agent).iter().filter(|grant| grant.reserved == Resources::NONE);
+            let work_ahead =
+                work_ahead.map(|grant| assumed_ms(&jobs[grant.job], grant.shards.0[0].first) * grant.shards.count());
             let cpus = u64::from(self.workers[agent].cpus().unwrap_or(1));
-            let queue_ms = ahead.fold(shard_ms * (shards.count() - 1), u64::saturating_add) / cpus;
+            let queue_ms = work_ahead.fold(shard_ms * (shards.count() - 1), u64::saturating_add) / cpus;
             // The download time is capped, because an agent can influence the estimate of its own bandwidth.
             let download_ms = (self.download_us(job, shards.0[0].first, agent) / 1000).min(ALLOWANCE_MS_MIN);
             let own_ms = expected_ms.saturating_mul(SPOT_CHECK_FACTOR).max(SPOT_CHECK_MS_MIN).max(2 * download_ms);
@@ -219,7 +220,8 @@ impl Scheduler {
         self.leases.add_to_limit(agent, assigned, extra, now);
     }
 
-    /// Sets the deadline of an attempt that has entered a phase, however long the earlier phases took.
+    /// Extends the allowance of an attempt that has entered a phase, so that it gets the full time for that phase
+    /// however long the earlier ones took.
     pub(crate) fn allow_phase(
         &mut self,
         agent: AgentId,

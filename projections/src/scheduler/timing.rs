@@ -43,12 +43,13 @@ pub struct TimingProfile {
 impl TimingProfile {
     /// Returns the profile after one more sample.
     fn after(previous: Option<&TimingProfile>, took_us: u64, cost_us: u64, index: EventIndex) -> TimingProfile {
+        // Limit how far one outlier can be from the modelled cost.
         let took_us = took_us.clamp((cost_us / RATIO_MAX).max(1), cost_us.saturating_mul(RATIO_MAX));
         // Decaying sums, unlike a mean of ratios, give long shards more weight than short ones.
-        let fade = |sum: u64, new: u64| (sum - sum / SMOOTHING).saturating_add(new);
+        let decay_and_add = |sum: u64, new: u64| (sum - sum / SMOOTHING).saturating_add(new);
         TimingProfile {
-            took_us: fade(previous.map_or(0, |profile| profile.took_us), took_us),
-            cost_us: fade(previous.map_or(0, |profile| profile.cost_us), cost_us),
+            took_us: decay_and_add(previous.map_or(0, |profile| profile.took_us), took_us),
+            cost_us: decay_and_add(previous.map_or(0, |profile| profile.cost_us), cost_us),
             grants: previous.map_or(0, |profile| profile.grants) + 1,
             updated: index,
         }

@@ -83,6 +83,7 @@ impl Untouched {
     /// If one of the shards is not untouched.
     pub(super) fn take(&mut self, job: &Job, mut shards: Run) -> EventIndex {
         self.shard_count -= shards.count();
+        // `shards` may span several stored runs. Each round cuts its front out of one, and keeps the rest of that run.
         loop {
             let UntouchedRun { shards: run, origin, .. } = self.run_of(shards.first).expect("the shards are untouched");
             if run.first < shards.first {

@@ -121,17 +121,17 @@ impl Worker {
         self.lease_limit.saturating_sub(self.leases - self.task_leases)
     }
 
-    /// Returns how many more shards may be prefetched if `running` of them can run at a time.
-    fn prefetch_room(&self, running: u32) -> u32 {
+    /// Returns how many more shards may be prefetched if `parallel_count` of them can run at a time.
+    fn prefetch_room(&self, parallel_count: u32) -> u32 {
         let Some(cpus) = self.cpus() else { return 0 };
         if self.is_draining {
             return 0;
         }
-        let window = (self.window * running).div_ceil(cpus);
+        let scaled_window = (self.window * parallel_count).div_ceil(cpus);
         // Leases that wait for a software build count against the maximum. Otherwise an agent could collect any number
         // of leases by claiming to be building.
         let window_max = self.window_max().saturating_sub(self.set_aside_count);
-        window.min(window_max).saturating_sub(self.prefetched)
+        scaled_window.min(window_max).saturating_sub(self.prefetched)
     }
 
     /// Returns the resources that are not reserved. Of the GPUs, it counts only as much as one shard could get.
@@ -173,7 +173,8 @@ impl Worker {
         };
         // GPUs are chosen for each grant, so shards that need them cannot share one.
         let room = if demand.required.gpu.is_some() { room.min(1) } else { room };
-        room.min(self.lease_room(demand.consent.is_some()))
+        let is_for_tasks = demand.consent.is_some();
+        room.min(self.lease_room(is_for_tasks))
     }
 
     /// Returns whether a shard could start without waiting for one that has a reservation.
@@ -253,18 +254,18 @@ impl Worker {
         }
     }
 
-    /// Adds leases that reserve `each`.
-    pub(super) fn take_leases(&mut self, job: JobId, count: u64, each: Resources, are_tasks: bool) {
+    /// Adds `count` leases, each of which reserves `per_lease`.
+    pub(super) fn take_leases(&mut self, job: JobId, count: u64, per_lease: Resources, are_tasks: bool) {
         let (oldest, newest) = self.jobs.unwrap_or((job, job));
         self.jobs = Some((oldest.min(job), newest.max(job)));
         self.leases += count as u32;
         if are_tasks {
             self.task_leases += count as u32;
         }
-        if each == Resources::NONE {
+        if per_lease == Resources::NONE {
             self.prefetched += count as u32;
         }
-        self.reserved = self.reserved.plus(each.times(count));
+        self.reserved = self.reserved.plus(per_lease.times(count));
     }
 
     /// Lets `count` prefetched leases reserve `each` from now on.
@@ -298,7 +299,8 @@ impl Worker {
         self.freed_by = freed_by;
     }
 
-    /// Records accepted results, and adapts the window. Call it before their leases are freed.
+    /// Records accepted results, and adapts the window, the number of shards that the agent may prefetch. Call it
+    /// before their leases are freed.
     ///
     /// `accepted_in_batch` counts the agent's results in the current batch. If that is more than half its window, the
     /// agent computes shards faster than the hub commits batches. `task_time` is given for tasks that are known to be
@@ -318,23 +320,26 @@ impl Worker {
         };
 
         let is_hub_bound = accepted_in_batch * 2 > u64::from(self.window);
-        let (short_ms, long_ms) = if is_hub_bound { HUB_BOUND_TURNAROUND_TARGET_MS } else { TURNAROUND_TARGET_MS };
+        let (grow_below_ms, shrink_above_ms) =
+            if is_hub_bound { HUB_BOUND_TURNAROUND_TARGET_MS } else { TURNAROUND_TARGET_MS };
         let window_min = if is_hub_bound { self.window_min().max(HUB_BOUND_WINDOW_MIN) } else { self.window_min() };
         // An agent on a slow link needs more prefetched shards, because those in transit keep no CPU busy. For short
         // tasks, the link's delay raises the minimum window. For other shards, it raises the turnaround targets.
         let delay_ms = self.link.delay_ms();
         let transit_ms = if task_time.is_some() { 0 } else { 3 * delay_ms as u32 };
-        let short_ms = short_ms + transit_ms;
-        let long_ms = long_ms + 2 * transit_ms;
-        let tasks_in = |ms: u64| task_time.map_or(0, |time| u64::from(self.capacity.cpus) * ms / time.0.max(1));
-        let wanted = tasks_in(TASK_WINDOW_MS).max(window_min.into()) + tasks_in(crate::jobs::ROUND_TRIPS * delay_ms);
-        let window_min = wanted.min(self.window_max().into()) as u32;
+        let grow_below_ms = grow_below_ms + transit_ms;
+        let shrink_above_ms = shrink_above_ms + 2 * transit_ms;
+        let tasks_finished_in =
+            |ms: u64| task_time.map_or(0, |time| u64::from(self.capacity.cpus) * ms / time.0.max(1));
+        let wanted_window_min = tasks_finished_in(TASK_WINDOW_MS).max(window_min.into())
+            + tasks_finished_in(crate::jobs::ROUND_TRIPS * delay_ms);
+        let window_min = wanted_window_min.min(self.window_max().into()) as u32;
         if delay_ms > 0 && self.window < window_min {
             // Jump straight to the minimum window, because doubling up to it would take several round trips.
             self.window = window_min;
-        } else if self.free_leases() == 0 && (self.turnaround_16ms < short_ms * 16 || self.window < window_min) {
+        } else if self.free_leases() == 0 && (self.turnaround_16ms < grow_below_ms * 16 || self.window < window_min) {
             self.window *= 2;
-        } else if self.turnaround_16ms > long_ms * 16 && self.window > window_min {
+        } else if self.turnaround_16ms > shrink_above_ms * 16 && self.window > window_min {
             self.window = (self.window * 3 / 4).max(window_min);
         }
         self.accepted_count += count;

@@ -170,9 +170,10 @@ impl Workers {
     /// for later work of the same shape, which has to wait until it is first in line.
     pub(crate) fn room(&self, shape: &Demand, withheld: &BTreeSet<AgentId>, blocked: &[Resources]) -> Room {
         let room = RefCell::new(Room::default());
-        let offer =
+        // An agent that could be withheld offers its whole capacity, and any other only what it has free.
+        let offered_size =
             |bounds: &ResourceBounds| if bounds.suits_any(blocked) { bounds.free_max } else { bounds.capacity_max };
-        let adds_room = |bounds: &ResourceBounds| !room.borrow().fits(offer(bounds));
+        let adds_room = |bounds: &ResourceBounds| !room.borrow().fits(offered_size(bounds));
         for (.., id) in self.ready_classes(shape, ANY_FREE_GPU).flat_map(|class| self.search(class, adds_room)) {
             let worker = &self[id];
             if worker.lease_room(shape.consent.is_some()) == 0 || shape.excludes(id) {
@@ -185,8 +186,9 @@ impl Workers {
                 continue;
             }
             if !withheld.contains(&id) {
-                room.borrow_mut().add(offer(&bounds));
+                room.borrow_mut().add(offered_size(&bounds));
             } else if shape.sharing == Sharing::Prefetched {
+                // A withheld agent still takes short shards that fit one CPU's share, because they reserve nothing.
                 let per_cpu = worker.capacity.divided_by(worker.capacity.cpus.into());
                 room.borrow_mut().add(per_cpu.at_most(worker.free()));
             }
@@ -255,14 +257,14 @@ impl Workers {
 
     /// Checks that a session keeps its provider within [`PROVIDER_CLASSES_MAX`].
     pub(crate) fn admit_class(&self, e: &AgentJoined) -> Admitted {
-        let Worker { provider, class: old, .. } = &self[e.agent];
-        let new = AgentClass::of(&e.capabilities, *provider);
+        let Worker { provider, class: old_class, .. } = &self[e.agent];
+        let new_class = AgentClass::of(&e.capabilities, *provider);
         // The agent's old class no longer counts if the agent was its only member.
-        let remaining = self
+        let remaining_classes = self
             .provider_classes
             .of(*provider)
-            .filter(|(class, agent_count)| Some(**class) != *old || **agent_count != 1);
-        let other_count = remaining.filter(|(class, _)| self.classes[**class] != new).count();
+            .filter(|(class, agent_count)| Some(**class) != *old_class || **agent_count != 1);
+        let other_count = remaining_classes.filter(|(class, _)| self.classes[**class] != new_class).count();
         ensure(other_count < PROVIDER_CLASSES_MAX, || Rejection::QuotaExceeded {
             detail: alloc::format!("provider {provider} already has {PROVIDER_CLASSES_MAX} agent classes"),
         })
@@ -360,6 +362,7 @@ impl Workers {
             self.in_grace.set_member(id, !was_in_grace);
         }
         let rank = if worker.free_leases() > 0 { Some(worker.compute_rank(id)) } else { None };
+        // Stop here if the agent's entry in `ready` would stay the same.
         if rank == old_ready.map(|(_, rank)| rank)
             && worker.class == old_class
             && (worker.reserved, worker.capacity) == old_resources

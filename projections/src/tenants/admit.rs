@@ -15,6 +15,7 @@ impl Tenants {
         let scope_count = self.request_counts.get(&scope).copied().unwrap_or(0);
         let user_count = self.user_of(by.key).map_or(0, |user| self.idempotency_key_count(user));
         let has_room = scope_count < IDEMPOTENCY_COUNT_MAX && user_count < USER_IDEMPOTENCY_COUNT_MAX;
+        // At the limit, an expired key can still make room, because recording this request removes it.
         ensure(has_room || self.expired_request(scope, now).is_some(), || Rejection::IdempotencyFull)
     }
 

@@ -186,7 +186,7 @@ impl Blobs {
     pub fn footprints(&self, project: ProjectId) -> BTreeMap<JobId, Footprint> {
         let mut footprints: BTreeMap<JobId, Footprint> = BTreeMap::new();
         let holds = self.of_job.range_from(&((project, JobId(0)), Digest::default()));
-        for (((_, job), digest), _) in holds.take_while(|(((owner, _), _), _)| *owner == project) {
+        for (((_, job), digest), _) in holds.take_while(|(((entry_project, _), _), _)| *entry_project == project) {
             let blob = self.get(project, digest).expect("a blob exists while it is held");
             let is_shared = blob.is_uploaded || blob.claim_count > 0 || self.holders(project, digest).nth(1).is_some();
             footprints.entry(*job).or_default().add(blob.bytes, is_shared);
@@ -337,6 +337,8 @@ impl Blobs {
         self.update(e.project, e.digest, |blob| match colleagues_upload {
             None => blob.owner = user,
             Some(before) => {
+                // A blob that two users have uploaded belongs to neither, except that an implicit upload leaves the
+                // owner of an explicit one in place.
                 blob.owner = if before.is_uploaded && e.is_implicit { before.owner } else { None };
                 blob.name = before.name.or(blob.name.take());
                 blob.media_type = before.media_type.or(blob.media_type.take());
@@ -398,8 +400,8 @@ impl Blobs {
         }
     }
 
-    /// Records whether a job's manifest has yet to be read. Once it has been, removes the blobs that were spared only
-    /// for manifests that have all been read.
+    /// Records whether a job's manifest has yet to be read. Blobs that nothing holds are spared while an unread
+    /// manifest may list them, so reading one removes those that no other unread manifest can need.
     pub(crate) fn set_manifest_unread(&mut self, project: ProjectId, job: JobId, is_unread: bool) {
         self.unlisted.set_member((project, job), is_unread);
         if is_unread {
@@ -482,14 +484,15 @@ impl Blobs {
         if is_held {
             return;
         }
+        // No job holds the blob, but an upload or a claim does. Index it by its last use, so that it can expire.
         if is_uploaded || claim_count > 0 {
             self.unclaimed.set_member((used_at, (project, digest)), !is_uploaded);
             self.unused.insert((project, (used_at, digest)), ());
             return;
         }
         // Nothing holds the blob. Spare it while the project has a job whose unread manifest may list it.
-        let newest = self.unlisted.before(&(project, JobId(u64::MAX))).next().map(|(unread, ())| *unread);
-        match newest.filter(|(owner, _)| *owner == project) {
+        let newest_unread = self.unlisted.before(&(project, JobId(u64::MAX))).next().map(|(unread, ())| *unread);
+        match newest_unread.filter(|(entry_project, _)| *entry_project == project) {
             Some((_, job)) => drop(self.spared.insert((project, digest), job)),
             None => self.remove(project, digest),
         }

@@ -227,6 +227,7 @@ impl Tenants {
         }
         let scope = self.idempotency_scope(by.key);
         let expires_at = now.elapsed.after(IDEMPOTENCY_MS);
+        // The same key may still be stored from an earlier request that has expired.
         self.forget(scope, idempotency);
         // A project at its limit is admitted only if one of its keys has expired. Remove that key, which the sweep may
         // not have reached yet.

@@ -74,7 +74,8 @@ impl TaskBlobs {
         *owner
     }
 
-    /// Releases all that a job holds, and returns the owners and totals of the sources that no other job holds.
+    /// Releases a job's hold on the blobs that tasks have written, its own or those of jobs that it reuses. For each
+    /// such source job whose blobs nothing holds any more, returns the owner and the freed usage.
     pub(super) fn release(&mut self, job: JobId) -> Vec<(Option<UserId>, BlobUsage)> {
         let mut freed = Vec::new();
         for source in self.sources_of(job) {

@@ -267,12 +267,13 @@ impl Users {
     /// Checks that a user is not the only administrator who can still act for their project.
     fn check_admin_remains(&self, action: &str, id: UserId, at: Timestamp) -> Admitted {
         let user = self.require(id)?;
-        let is_admin = |id| self.get(id).is_some_and(|user| user.role == UserRole::Admin) && self.is_active(id, at);
+        let is_active_admin =
+            |id| self.get(id).is_some_and(|user| user.role == UserRole::Admin) && self.is_active(id, at);
         let Some(project) = user.project else { return Ok(()) };
-        if !is_admin(id) {
+        if !is_active_admin(id) {
             return Ok(());
         }
-        ensure(self.names.of(project).any(|(_, other)| *other != id && is_admin(*other)), || {
+        ensure(self.names.of(project).any(|(_, other)| *other != id && is_active_admin(*other)), || {
             let reason =
                 format!("{} is the project's last administrator; give another user the role `admin` first", user.name);
             Rejection::invalid_transition(action, reason)
@@ -330,6 +331,7 @@ impl Users {
     fn create_key(&mut self, e: &KeyCreated, by: Option<KeyId>, now: Now) {
         let index = now.index;
         let creator = by.and_then(|id| self.key(id));
+        // A key that users create for themselves inherits the issuer of the key that they used.
         let issued_by = creator.and_then(|key| if key.user == e.user { key.issued_by } else { key.user });
         let KeyCreated { label, mut user, role, is_invitation, scopes, project, provider, expires_at, digest } =
             e.clone();

@@ -128,20 +128,20 @@ impl Verification {
     pub(crate) fn sampling_percent(&self, job: &Job, id: AgentId, agent: &Agent) -> u32 {
         let verify = job.submitted.verify;
         let reputation = &self.trust[id];
-        let ordered = ordered_checks_percent(verify);
-        let wanted = self.checks_percent(verify).min(100);
+        let ordered_percent = ordered_checks_percent(verify);
+        let wanted_percent = self.checks_percent(verify).min(100);
         let is_adaptive = matches!(verify, None | Some(Verify::Standard | Verify::High | Verify::Critical));
-        // A provider's agents tend to be wrong together, and one that rarely lies can pass the few checks of
-        // quarantine.
+        // Check an agent more often for a while if one of its provider's agents was proven wrong. They tend to be wrong
+        // together, and one that rarely lies can pass the few checks of quarantine.
         let is_watched =
             !agent.anchor && self.trust.strikes(agent.provider) > 0 && reputation.confirmed_in_row < WATCHED_FOR;
         match reputation.trust_level {
             TrustLevel::Quarantined | TrustLevel::Removed => 100,
             // An anchor's results are not sampled, because they are the reference that others are compared with.
-            TrustLevel::Trusted if agent.anchor && is_adaptive && ordered < 100 => 0,
-            TrustLevel::Probation if ordered == HIGH_PERCENT => 100,
-            _ if is_watched && wanted > 0 => wanted.max(WATCHED_PERCENT),
-            _ => wanted,
+            TrustLevel::Trusted if agent.anchor && is_adaptive && ordered_percent < 100 => 0,
+            TrustLevel::Probation if ordered_percent == HIGH_PERCENT => 100,
+            _ if is_watched && wanted_percent > 0 => wanted_percent.max(WATCHED_PERCENT),
+            _ => wanted_percent,
         }
     }
 
@@ -186,7 +186,7 @@ impl Verification {
         checks.missed_count += missed;
     }
 
-    /// Fixes the tally of a job that succeeded, and drops the rest of its state.
+    /// Records the final tally of a succeeded job's spot checks, and drops the rest of its verification state.
     pub(crate) fn job_succeeded(&mut self, id: JobId, job: &Job, provider_count: u32, is_unconfirmed: bool) {
         let mut checks = self.of_job(id);
         checks.confirmed_count = checks.confirmed_count.min(job.shard_count);

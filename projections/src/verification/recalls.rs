@@ -112,7 +112,8 @@ impl Recalls {
         }
     }
 
-    /// Matches up to `count` reruns with dropped results, and returns the agent of each of those.
+    /// Takes up to `count` of a job's dropped results off the list, one for each rerun, and returns the agent that had
+    /// delivered each.
     pub(crate) fn take_replaced(&mut self, job: JobId, count: u64) -> Vec<AgentId> {
         let mut agents = Vec::new();
         while (agents.len() as u64) < count {

@@ -16,6 +16,7 @@ pub struct RecentChecks {
 }
 
 impl RecentChecks {
+    /// Counts a check. At the limit, both counts are halved, so that older checks fade.
     pub(super) fn add(&mut self, is_wrong: bool) {
         self.count += 1;
         if is_wrong {

@@ -178,6 +178,8 @@ impl SpotChecks {
 
     /// Offers a result to its sampler with a weight of `percent`. Returns the result that is chosen, if any.
     pub(crate) fn sample(&mut self, result: SignedResult, percent: u32, random: &mut Random) -> Option<SignedResult> {
+        // This is reservoir sampling. The sampler keeps one candidate, which each new result replaces in proportion to
+        // its weight. The candidate is chosen whenever the weights add up to 100.
         let sampler = self.samplers.get_or_default((result.lease.job, result.agent));
         sampler.percent += percent;
         if sampler.reservoir.is_none() || random.below(sampler.percent) < percent {
@@ -197,7 +199,8 @@ impl SpotChecks {
         }
     }
 
-    /// Empties a job's samplers at the end of a stage, choosing each reservoir with the probability accumulated so far.
+    /// Empties a job's samplers at the end of a stage. Each one's candidate is chosen with the probability accumulated
+    /// so far.
     pub(crate) fn flush_samplers(
         &mut self,
         job: JobId,

@@ -170,6 +170,7 @@ impl BatchContext {
     /// Moves on to the next event. `encoded` is its canonical encoding, if the caller has it.
     pub fn push(&mut self, event: &Event, encoded: Option<&[u8]>) {
         self.index = EventIndex(self.index.0 + 1);
+        // Leave room for a digest in front of the event, so that the two can be hashed without copying.
         self.bytes.extend_from_slice(&[0; DIGEST_BYTES]);
         let start = self.bytes.len();
         match encoded {
@@ -214,21 +215,21 @@ impl BatchContext {
 
     /// Records a cause of the current decision.
     pub fn because(&mut self, cause: impl Into<Option<EventIndex>>) {
-        let Some(new) = cause.into() else { return };
+        let Some(new_cause) = cause.into() else { return };
         // `cause` is the latest one. `causes` lists them all in order, but stays empty until there are two.
         let EventMetadata { cause, causes, .. } = &mut self.metadata;
         if let Some(first) = *cause
-            && first != new
+            && first != new_cause
             && causes.is_empty()
         {
             causes.push(first);
         }
         if !causes.is_empty()
-            && let Err(position) = causes.binary_search(&new)
+            && let Err(position) = causes.binary_search(&new_cause)
         {
-            causes.insert(position, new);
+            causes.insert(position, new_cause);
         }
-        *cause = (*cause).max(Some(new));
+        *cause = (*cause).max(Some(new_cause));
     }
 
     /// Asserts that the batch's decisions have handled every urgent follow-up.

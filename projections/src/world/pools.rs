@@ -45,9 +45,11 @@ impl World {
         if would_waste_gpus(pool, demand) {
             return Some("not reserved for GPU work".into());
         }
-        let newest = expected_samples(pool, demand).swap_remove(0);
-        let failed = self.scheduler.workers().would_fail(pool.provider, &newest.capabilities, newest.cpus, demand);
-        Some(failed.unwrap_or_else(|| "provider not suspended".into()))
+        let newest_sample = expected_samples(pool, demand).swap_remove(0);
+        let failed_condition =
+            self.scheduler.workers().would_fail(pool.provider, &newest_sample.capabilities, newest_sample.cpus, demand);
+        // If the machine meets every condition, the only reason left is that its provider is suspended.
+        Some(failed_condition.unwrap_or_else(|| "provider not suspended".into()))
     }
 
     /// Returns whether a pool's owner and a project have both agreed that its machines run the project's tasks.
@@ -83,6 +85,7 @@ impl World {
         if !ended.is_empty() {
             // Do not cancel a machine that has an enrolled agent, unless it has failed and is disconnected. It may
             // still be working although its record is gone, as when the pool was forgotten or a listing was incomplete.
+            // An agent's `enrolment` is also its machine's ID.
             for (_, agent) in self.agents.iter().filter(|(_, agent)| agent.provider == poll.provider) {
                 if agent.session.is_some() || poll.failed.binary_search(&agent.enrolment).is_err() {
                     ended.remove(&agent.enrolment);

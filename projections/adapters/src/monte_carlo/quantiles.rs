@@ -13,25 +13,27 @@ use core::cmp::{max_by, min_by};
 pub fn quantiles(spec: &Spec, summary: &Summary) -> Vec<Quantile> {
     let count = summary.count - summary.nan;
     let (buckets, sketch_error) = sketched(summary);
-    let lowest = Side::new(buckets.iter().copied());
-    let highest = Side::new(buckets.iter().rev().copied());
+    let ascending = Side::new(buckets.iter().copied());
+    let descending = Side::new(buckets.iter().rev().copied());
+    // The lower tail stores its values negated, which `SIGNS` undoes.
     let exact = [0, 1].map(|tail| Side::new(summary.tails[tail].iter().map(|kept| (SIGNS[tail] * kept.value(), 1))));
     // Returns the tail that holds a quantile, 0 for the lower or 1 for the upper, and the quantile's exact value.
     let in_tail = |q: f64| plan::place_in_tail(q, count).and_then(|(tail, rank)| Some((tail, exact[tail].at(rank)?)));
     // A quantile estimated from the sketch must lie between the exact quantiles of the lower and the upper tail.
-    let of_tail = |tail| spec.quantiles().iter().filter_map(|q| in_tail(*q)).filter(move |found| found.0 == tail);
-    let floor = of_tail(0).map(|(_, value)| value).max_by(f64::total_cmp).unwrap_or(f64::NEG_INFINITY);
-    let ceiling = of_tail(1).map(|(_, value)| value).min_by(f64::total_cmp).unwrap_or(f64::INFINITY);
+    let exact_quantiles_in =
+        |tail| spec.quantiles().iter().filter_map(|q| in_tail(*q)).filter(move |found| found.0 == tail);
+    let floor = exact_quantiles_in(0).map(|(_, value)| value).max_by(f64::total_cmp).unwrap_or(f64::NEG_INFINITY);
+    let ceiling = exact_quantiles_in(1).map(|(_, value)| value).min_by(f64::total_cmp).unwrap_or(f64::INFINITY);
     let quantile = |&q: &f64| {
-        let beyond = q.min(1.0 - q) * count as f64;
+        let samples_beyond = q.min(1.0 - q) * count as f64;
         let (value, error, shortfall) = match in_tail(q) {
-            Some((tail, value)) => (value, 0.0, exact[tail].mean(beyond)),
+            Some((tail, value)) => (value, 0.0, exact[tail].mean(samples_beyond)),
             None => {
-                let value = lowest
+                let value = ascending
                     .at(plan::rank(q, count))
                     .map_or(f64::NAN, |value| max_by(min_by(value, ceiling, f64::total_cmp), floor, f64::total_cmp));
-                let side = if q > 0.5 { &highest } else { &lowest };
-                (value, sketch_error, side.mean(beyond))
+                let side = if q > 0.5 { &descending } else { &ascending };
+                (value, sketch_error, side.mean(samples_beyond))
             }
         };
         Quantile {
@@ -75,6 +77,7 @@ struct Run {
 }
 
 impl Side {
+    /// Builds the runs from pairs of a value and its number of samples.
     fn new(values: impl Iterator<Item = (f64, u64)>) -> Side {
         let mut runs = Vec::new();
         let mut start = 0;

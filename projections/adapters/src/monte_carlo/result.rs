@@ -216,15 +216,16 @@ impl MonteCarloResult {
         let min = self.min.finite()?;
         let max = self.max.finite()?;
         let deviation = self.stderr.map_or(f64::INFINITY, |error| error.0 * libm::sqrt(self.samples as f64));
-        let first = min.max(mean - 4.0 * deviation);
-        let last = max.min(mean + 4.0 * deviation);
-        if last <= first {
+        let low = min.max(mean - 4.0 * deviation);
+        let high = max.min(mean + 4.0 * deviation);
+        if high <= low {
             return None;
         }
-        let width = round_step((last - first) / f64::from(SUGGESTED_BINS));
-        let start = libm::floor(first / width);
+        let width = round_step((high - low) / f64::from(SUGGESTED_BINS));
+        let start_in_widths = libm::floor(low / width);
         // Rounded in decimal, so that 0.3 does not become 0.30000000000000004.
-        let edge = |bin: u32| format!("{:.9e}", (start + f64::from(bin)) * width).parse::<f64>().ok();
+        let edge = |bin: u32| format!("{:.9e}", (start_in_widths + f64::from(bin)) * width).parse::<f64>().ok();
+        // One extra bin makes up for rounding the start down.
         let edges: Vec<f64> = (0..=SUGGESTED_BINS + 1).filter_map(edge).collect();
         let mut spec = spec.as_object()?.clone();
         spec.insert("hist".into(), json!({"edges": edges}));

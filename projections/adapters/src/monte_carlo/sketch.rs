@@ -42,7 +42,7 @@ pub fn key(value: f64) -> u32 {
     let octave = 63 - magnitude_bits.leading_zeros();
     let fraction = magnitude_bits ^ 1 << octave;
     let fraction = match octave.checked_sub(FRACTION_BITS) {
-        Some(down) => fraction >> down,
+        Some(excess_bits) => fraction >> excess_bits,
         None => fraction << (FRACTION_BITS - octave),
     };
     octave << FRACTION_BITS | fraction as u32
@@ -53,8 +53,8 @@ pub fn midpoint(key: u32) -> f64 {
     let octave = key >> FRACTION_BITS;
     let fraction = u64::from(key) & (BUCKETS_PER_OCTAVE as u64 - 1);
     if octave > OCTAVE_OF_FIELD {
-        let field = u64::from(octave - OCTAVE_OF_FIELD);
-        return f64::from_bits(field << 52 | fraction << (52 - FRACTION_BITS) | 1 << (51 - FRACTION_BITS));
+        let exponent_field = u64::from(octave - OCTAVE_OF_FIELD);
+        return f64::from_bits(exponent_field << 52 | fraction << (52 - FRACTION_BITS) | 1 << (51 - FRACTION_BITS));
     }
     // The midpoint is subnormal, so its bit pattern is its value as a multiple of the smallest subnormal. Some buckets
     // are narrower than that unit, so the result is rounded down, but never to zero.
@@ -177,6 +177,7 @@ struct Stored {
 }
 
 impl Serialize for Sketch {
+    /// Stores each key as the number of keys skipped since the previous one, which takes fewer bytes.
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let gaps = |side: &[(u32, u64)]| {
             let mut next = 0;
@@ -196,20 +197,20 @@ impl Serialize for Sketch {
 impl<'de> Deserialize<'de> for Sketch {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let stored = Stored::deserialize(deserializer)?;
-        let keys = |side: Vec<(u32, u64)>| {
-            let mut next = 0u32;
+        let buckets_from_gaps = |side: Vec<(u32, u64)>| {
+            let mut next_key = 0u32;
             let mut buckets = Vec::with_capacity(side.len());
             for (gap, count) in side {
-                let key = next.checked_add(gap)?;
+                let key = next_key.checked_add(gap)?;
                 if key >= KEYS || count == 0 || key.trailing_zeros() < u32::from(stored.shift) {
                     return None;
                 }
                 buckets.push((key, count));
-                next = key + 1;
+                next_key = key + 1;
             }
             Some(buckets)
         };
-        match (keys(stored.positive), keys(stored.negative)) {
+        match (buckets_from_gaps(stored.positive), buckets_from_gaps(stored.negative)) {
             (Some(positive), Some(negative)) if stored.shift <= SHIFT_MAX => {
                 Ok(Sketch { shift: stored.shift, zero: stored.zero, positive, negative })
             }

@@ -85,6 +85,7 @@ impl Spec {
     /// Validates a client's spec.
     pub fn read(value: &Value, faults: &mut Faults) -> Option<Spec> {
         let read = describe().read(value, faults);
+        // Replace the generic codes with ones that are more precise for these fields.
         for fault in faults.iter_mut() {
             fault.code = match (&*fault.pointer, fault.code) {
                 ("/spec/model", FailureCode::UnknownValue) => FailureCode::UnknownModel,
@@ -97,6 +98,7 @@ impl Spec {
         }
         let mut spec: Spec = read?;
         spec.params.check(faults);
+        // Zero means that the client left `samples` out.
         if spec.samples == 0 {
             spec.samples = if spec.is_bootstrap() { RESAMPLES_DEFAULT } else { SAMPLES_DEFAULT };
         }

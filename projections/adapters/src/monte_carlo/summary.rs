@@ -82,6 +82,7 @@ impl Summary {
             hist.merge(more);
         }
         if let (Some(sketch), Some(more_sketch)) = (&mut self.sketch, &more.sketch) {
+            // If both sides have values, the result has a fine sketch only if both provide one.
             self.fine_sketch = match (self.fine_sketch.take(), FineSketch::of(more)) {
                 (fine, _) if !adds_values => fine,
                 (_, fine) if !had_values => fine,
@@ -111,6 +112,7 @@ impl Summary {
     /// Decodes bytes that [`Summary::decode`] has already accepted.
     pub fn decode_checked(bytes: &[u8]) -> Option<Summary> {
         let (mut summary, mut rest) = postcard::take_from_bytes::<Summary>(bytes).ok()?;
+        // A fine sketch, if there is one, follows the summary.
         if !rest.is_empty() {
             let (fine, behind) = postcard::take_from_bytes(rest).ok()?;
             summary.fine_sketch = Some(fine);

@@ -53,6 +53,8 @@ impl<'de> Deserialize<'de> for TailValue {
 
 /// Merges a sorted `tail` into `merged`, retaining the `keep` largest values.
 pub fn merge(merged: &mut BTreeSet<TailValue>, keep: usize, tail: &[TailValue]) {
+    // Tail values sort largest first, so the last is the smallest, and `worst < value` means that this value and all
+    // after it rank behind everything kept.
     for value in tail {
         if merged.len() >= keep && merged.last().is_some_and(|worst| worst < value) {
             break;

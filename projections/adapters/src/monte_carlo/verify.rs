@@ -124,7 +124,8 @@ fn extremes_match(sketch: &Sketch, min: f64, max: f64, finite: u64) -> bool {
         }
         let (near, far) =
             if is_minimum { (&sketch.negative, &sketch.positive) } else { (&sketch.positive, &sketch.negative) };
-        // The outermost bucket on this side; failing that zero; failing that the innermost bucket on the other side.
+        // The extreme must be in the outermost bucket on its own side of zero; failing that, it is zero; failing that,
+        // it is in the innermost bucket on the other side. A bucket is `(is_negative, key)`, and zero is `None`.
         let outermost = match (near.last(), sketch.zero, far.first()) {
             (Some((key, _)), _, _) => Some((is_minimum, *key)),
             (None, 0, Some((key, _))) => Some((!is_minimum, *key)),
@@ -170,6 +171,7 @@ fn cauchy_schwarz_holds(summary: &Summary, finite: u64) -> bool {
 /// Checks that each exact tail is sorted, has the planned length, and holds only samples of the shard from `first` on.
 fn tails_are_consistent(spec: &Spec, summary: &Summary, first: u64) -> bool {
     let is_in_shard = |sample: u64| sample >= first && sample - first < summary.count;
+    // The lower tail stores its values negated.
     let extremes = [-summary.min.value(), summary.max.value()];
     summary.tails.iter().zip(plan::keep(spec)).zip(extremes).all(|((tail, keep), extreme)| {
         let has_valid_values = tail.iter().all(|entry| !entry.value().is_nan() && is_in_shard(entry.sample()));

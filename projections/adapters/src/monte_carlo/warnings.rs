@@ -180,14 +180,15 @@ impl Found {
             self.add("/exact_tail", FailureCode::NoExactTail, detail, "use `exact_tail=false`");
         }
         let tail_probability = |q: &f64| q.min(1.0 - q);
-        let extreme = spec
+        let most_extreme_quantile = spec
             .quantiles()
             .iter()
             .filter(|q| tail_probability(q) > 0.0)
             .min_by(|a, b| tail_probability(a).total_cmp(&tail_probability(b)));
-        let samples_needed = extreme.map_or(0, |q| libm::round(TAIL_SAMPLES_RELIABLE_MIN / tail_probability(q)) as u64);
+        let samples_needed =
+            most_extreme_quantile.map_or(0, |q| libm::round(TAIL_SAMPLES_RELIABLE_MIN / tail_probability(q)) as u64);
         if spec.samples < samples_needed.max(SAMPLES_RELIABLE_MIN) {
-            let subject = match extreme {
+            let subject = match most_extreme_quantile {
                 Some(q) if samples_needed > SAMPLES_RELIABLE_MIN => {
                     format!("quantile {q} and its expected shortfall are")
                 }

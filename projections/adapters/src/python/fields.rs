@@ -34,11 +34,11 @@ const ARCHIVE_EXTENSIONS: [&str; 13] =
 /// assert!(!is_requirement("numpy @ https://example.com/numpy.whl"));
 /// ```
 pub fn is_requirement(text: &str) -> bool {
-    let is_name = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
-    let name = text.split(|c| !is_name(c)).next().unwrap_or_default().to_ascii_lowercase();
+    let is_name_character = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
+    let name = text.split(|c| !is_name_character(c)).next().unwrap_or_default().to_ascii_lowercase();
     text.len() <= REQUIREMENT_BYTES_MAX
         && text.starts_with(|c: char| c.is_ascii_alphanumeric())
-        && text.chars().all(|c| is_name(c) || " [](),<>=!~*+;'\"".contains(c))
+        && text.chars().all(|c| is_name_character(c) || " [](),<>=!~*+;'\"".contains(c))
         && !text.contains(" -")
         && !ARCHIVE_EXTENSIONS.iter().any(|extension| name.ends_with(extension))
 }

@@ -27,12 +27,12 @@ fn index_bytes(count: u32) -> u64 {
 /// Returns the number of items, once it is known that there is room for their index.
 pub(super) fn count(items: &Source, blobs: &dyn Blobs) -> Result<u32, FileFault> {
     let size = items.bytes(blobs)?;
-    let mut word = [0; 8];
+    let mut count_bytes = [0; 8];
     if size < 8 {
         return Err(invalid(format!("the items have {size} bytes, which is too short for their count")));
     }
-    items.read(0, &mut word, blobs)?;
-    match u64::from_le_bytes(word) {
+    items.read(0, &mut count_bytes, blobs)?;
+    match u64::from_le_bytes(count_bytes) {
         0 => Err(FileFault::new(FailureCode::BadItems, "there are no items", "submit at least one")),
         count if count > ITEMS_MAX => {
             let detail = format!("{count} items exceed the limit of {ITEMS_MAX}");
@@ -48,22 +48,26 @@ pub(super) fn count(items: &Source, blobs: &dyn Blobs) -> Result<u32, FileFault>
 /// Checks that the offsets divide all bytes after the index among the items, and that none is empty.
 pub(super) fn check(items: &Source, blobs: &dyn Blobs) -> Result<(), FileFault> {
     let count = count(items, blobs)?;
+    // The index is the count, the start of each item and the end of the last one, in 8 bytes each.
     let offset_count = u64::from(count) + 1;
-    let mut previous = None;
+    let mut previous_offset = None;
     for first in (0..offset_count).step_by(PART_OFFSETS as usize) {
         let mut part = vec![[0; 8]; (offset_count - first).min(PART_OFFSETS) as usize];
         items.read(8 + 8 * first, part.as_flattened_mut(), blobs)?;
-        for (at, offset) in (first..).zip(part.into_iter().map(u64::from_le_bytes)) {
-            match previous.replace(offset) {
+        for (offset_index, offset) in (first..).zip(part.into_iter().map(u64::from_le_bytes)) {
+            match previous_offset.replace(offset) {
                 None if offset > 0 => return Err(invalid(format!("item 0 starts at offset {offset} instead of 0"))),
                 Some(start) if offset <= start => {
-                    return Err(invalid(format!("item {} starts at offset {start}, but ends at {offset}", at - 1)));
+                    return Err(invalid(format!(
+                        "item {} starts at offset {start}, but ends at {offset}",
+                        offset_index - 1
+                    )));
                 }
                 _ => {}
             }
         }
     }
-    match (previous.unwrap_or(0), items.bytes(blobs)? - index_bytes(count)) {
+    match (previous_offset.unwrap_or(0), items.bytes(blobs)? - index_bytes(count)) {
         (end, size) if end == size => Ok(()),
         (end, size) => Err(invalid(format!("the last item ends at offset {end}, but {size} bytes follow the index"))),
     }
@@ -81,6 +85,7 @@ pub(super) fn ranges(
         return Err(outside());
     }
     let size = items.bytes(blobs)?;
+    // The offsets follow the 8-byte count. One extra offset gives the end of the batch's last item.
     let mut offsets = vec![[0; 8]; batch.len() + 1];
     items.read(8 + 8 * u64::from(batch.start), offsets.as_flattened_mut(), blobs)?;
     let position = |offset: [u8; 8]| u64::from_le_bytes(offset).saturating_add(index_bytes(count));

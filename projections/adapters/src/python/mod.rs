@@ -77,6 +77,7 @@ impl PlanBody {
         let mean_kib = ((item_bytes / u64::from(items.max(1))) >> 10) as u32;
         let inputs =
             Inputs::new(objects.into_iter().chain(function.blob()).map(with_size), vec![Column::new(1, [mean_kib])]);
+        // An inline spec is copied for every batch, so it becomes a blob if the copies would be too large together.
         let is_spec_stored = u64::from(items.div_ceil(batch_size)) * spec.len() as u64 > SPEC_COPIES_BYTES_MAX;
         Ok(PlanBody {
             items,
@@ -169,12 +170,12 @@ impl Adapter for Python {
 
     fn check_inputs(&self, spec: &[u8], blobs: &dyn Blobs) -> Result<(), Vec<SpecFault>> {
         let spec: Spec = parse_checked(spec);
-        let modules = spec.read_modules(blobs).and_then(|files| {
+        let modules_check = spec.read_modules(blobs).and_then(|files| {
             spec.options.check_outside_volumes(files.iter().map(command::InputFile::path))?;
             files.iter().try_for_each(|file| file.check_blob(blobs))
         });
         let mut faults = Vec::new();
-        if let Err(fault) = modules {
+        if let Err(fault) = modules_check {
             faults.push(fault.at("/spec/modules"));
         }
         if let Err(fault) = items::check(&spec.items, blobs) {
@@ -201,6 +202,7 @@ impl Adapter for Python {
         if let Some(tasks) = &mut policy.tasks {
             tasks.has_warm_workers = true;
         }
+        // An image or a conda environment brings its own Python, so the agent need not have one.
         if spec.options.software().is_some() {
             return policy;
         }
@@ -239,10 +241,10 @@ impl Adapter for Python {
         let Some(result) = TaskResult::decode(result) else { return CHECK_DECODE };
         let has_records = result.value.as_ref().is_some_and(|value| value.bytes() >= record::HEADER_BYTES as u64);
         let PlanBody { log_limit_bytes, has_outputs, .. } = PlanBody::of(plan);
-        let is_declared = (has_outputs || result.outputs.count() == 0) && result.checkpoint().is_none();
+        let has_nothing_undeclared = (has_outputs || result.outputs.count() == 0) && result.checkpoint().is_none();
         verify::check_limits(&result, log_limit_bytes)
             | verify::check_inline_tree(&result)
-            | verify::unless(is_declared, CHECK_UNDECLARED)
+            | verify::unless(has_nothing_undeclared, CHECK_UNDECLARED)
             | verify::unless(has_records || !result.outcome.is_success(), CHECK_SIZE)
     }
 

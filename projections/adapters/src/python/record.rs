@@ -56,8 +56,8 @@ pub fn decode(mut value: &[u8]) -> Option<Vec<(Status, &[u8])>> {
     while let Some((status, rest)) = value.split_first() {
         let status =
             *[Status::Returned, Status::Raised, Status::Failed, Status::Discarded].get(usize::from(*status))?;
-        let (bytes, rest) = rest.split_first_chunk()?;
-        let (contents, rest) = rest.split_at_checked(usize::try_from(u64::from_le_bytes(*bytes)).ok()?)?;
+        let (length, rest) = rest.split_first_chunk()?;
+        let (contents, rest) = rest.split_at_checked(usize::try_from(u64::from_le_bytes(*length)).ok()?)?;
         records.push((status, contents));
         value = rest;
     }

@@ -38,6 +38,8 @@ pub fn rounded(value: f64) -> String {
 /// Rounds to `digits` significant digits, but never left of the decimal point, and drops trailing zeros.
 pub fn rounded_to(value: f64, digits: i32) -> String {
     if value != 0.0 && !(1e-4..1e15).contains(&value.abs()) {
+        // Very small and very large values get an exponent and four digits. Parsing and printing again drops trailing
+        // zeros.
         let text = format!("{value:.3e}").parse().map(|short: f64| format!("{short:e}"));
         return text.unwrap_or_default();
     }

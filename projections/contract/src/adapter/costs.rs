@@ -27,6 +27,7 @@ impl ShardCosts {
         if count == 0 {
             return;
         }
+        // Each entry is a run of equally expensive shards: the index after its last shard, and the time of each.
         let end = self.0.last().map_or(0, |(end, _)| *end) + count;
         match self.0.last_mut() {
             Some((last_end, last_ns)) if *last_ns == ns => *last_end = end,

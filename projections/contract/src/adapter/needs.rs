@@ -32,6 +32,7 @@ impl Inputs {
         let mut shared = Vec::from_iter(shared);
         shared.sort_unstable_by_key(|(digest, bytes)| (core::cmp::Reverse(*bytes), *digest));
         shared.dedup();
+        // Keep the largest files, and combine the rest into one entry with their total size.
         if shared.len() > Inputs::SHARED_MAX {
             let rest = shared.split_off(Inputs::SHARED_MAX);
             shared.push((crate::digest_of(&rest), rest.iter().map(|(_, bytes)| *bytes).fold(0, u64::saturating_add)));
@@ -86,6 +87,7 @@ impl Column {
     /// # Panics
     /// If there are no rows, or the stride is 0.
     pub fn new(stride: u32, rows: impl IntoIterator<Item = u32>) -> Column {
+        // Each run of equal rows is stored as the index after its last row, and its value.
         let mut runs: Vec<(u32, u32)> = Vec::new();
         for (end, value) in (1..).zip(rows) {
             match runs.last_mut() {

@@ -146,6 +146,7 @@ fn check_not_exceeded(job: &Job, limit: JobLimit, amount: u128, at: Timestamp) -
     Err(Rejection::out_of_range(&format!("/limits/{limit}"), detail))
 }
 
+/// Checks that the parameters of a verification mode are in range.
 fn check_verify(verify: Option<Verify>) -> Admitted {
     match verify {
         Some(Verify::Redundant { percent }) => ensure((1..=100).contains(&percent), || {
@@ -338,6 +339,7 @@ pub fn changed(world: &World, by: Option<&RequestOrigin>, e: &JobChanged, at: Ti
     };
     ensure(job.project() == e.project, missing)?;
     check_changes(job, &e.changes, at)?;
+    // A change without an origin comes from the hub itself, which is closing an idle job.
     let may_time_out = job.accepts_tasks() && job.idle_timeout().is_some();
     ensure(by.is_some() || may_time_out, || Rejection::internal("the hub closes only jobs with an idle timeout"))
 }
@@ -425,8 +427,10 @@ pub fn planned(world: &World, e: &StagePlanned) -> Admitted {
     ensure((!job.has_tasks() || e.last) && last_reused.is_none_or(|run| run.last <= last), || {
         Rejection::internal("a job with tasks must have one stage, which includes all reused tasks")
     })?;
-    let mut sample = job.submitted.recheck.iter().flat_map(|recheck| &recheck.tasks);
-    ensure(sample.all(|(task, _)| *task <= last), || Rejection::internal("a recheck's plan must include its sample"))?;
+    let mut recheck_sample = job.submitted.recheck.iter().flat_map(|recheck| &recheck.tasks);
+    ensure(recheck_sample.all(|(task, _)| *task <= last), || {
+        Rejection::internal("a recheck's plan must include its sample")
+    })?;
     ensure(e.plan_body.len() <= INLINE_BYTES_MAX, || {
         Rejection::invalid("/spec", "too_large_inline", "the plan exceeds 64 KiB")
     })

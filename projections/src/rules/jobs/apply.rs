@@ -15,9 +15,10 @@ use forge_event::{
 /// Adds a submitted job to the state.
 pub fn submitted(world: &mut World, by: Option<&RequestOrigin>, e: &JobSubmitted, adapters: &dyn Adapters) {
     let adapter = adapters.adapter(&e.kind, e.adapter_version).expect("admitted with this adapter");
-    let prices = world.ledger.prices().map_or(0, |table| table.version);
-    let names = e.inputs.iter().map(|digest| world.tenants.blobs().get(e.project, digest)?.name.clone()).collect();
-    world.jobs.submit(e, names, by.copied().unwrap_or_default(), adapter, prices, world.now());
+    let price_version = world.ledger.prices().map_or(0, |table| table.version);
+    let input_names =
+        e.inputs.iter().map(|digest| world.tenants.blobs().get(e.project, digest)?.name.clone()).collect();
+    world.jobs.submit(e, input_names, by.copied().unwrap_or_default(), adapter, price_version, world.now());
     world.tenants.count_submission(e.project, world.at);
     let id = JobId::from_event(world.batch.index);
     let blobs = world.tenants.blobs_mut();
@@ -42,6 +43,7 @@ pub fn changed(world: &mut World, e: &JobChanged) {
     if world.jobs[e.job].ended.is_some() {
         return;
     }
+    // If the change has closed the job and all of its tasks have finished, it can end now.
     if was_open {
         world.jobs.conclude_tasks(e.job, world.batch.index);
     }
@@ -77,8 +79,8 @@ pub fn planned(world: &mut World, e: &StagePlanned, adapters: &dyn Adapters) {
         let inputs = &job.submitted.inputs;
         let blobs = inputs.iter().filter_map(|digest| world.tenants.blobs().get(project, digest));
         let mean_bytes = blobs.map(|blob| blob.bytes).sum::<u64>().checked_div(inputs.len() as u64);
-        let typical = mean_bytes.map(|bytes| (crate::digest::digest_of(inputs), bytes));
-        TaskNeeds { inputs: Inputs::new(typical, alloc::vec::Vec::new()), ..TaskNeeds::default() }
+        let typical_input = mean_bytes.map(|bytes| (crate::digest::digest_of(inputs), bytes));
+        TaskNeeds { inputs: Inputs::new(typical_input, alloc::vec::Vec::new()), ..TaskNeeds::default() }
     };
     let stage = Stage {
         shards: e.shards,
@@ -91,6 +93,7 @@ pub fn planned(world: &mut World, e: &StagePlanned, adapters: &dyn Adapters) {
         added: None,
         submitter: job.by.key,
         reliance,
+        // Anchors are trusted, so with no other agents the job pays only for the checks that its client ordered.
         checks_percent: if has_only_anchors {
             ordered_checks_percent(verify)
         } else {
@@ -147,9 +150,9 @@ pub fn add_evidence(world: &mut World, id: JobId) {
 pub fn reduced(world: &mut World, e: &JobReduced) {
     let stages = world.jobs[e.job].valid_stages();
     let accumulators = world.aggregation.accumulators();
-    let unchecked: BTreeSet<AgentId> =
+    let unchecked_agents: BTreeSet<AgentId> =
         stages.flat_map(|(stage, _)| accumulators.unchecked_agents((e.job, stage))).collect();
-    world.jobs.set_result(e, unchecked.into_iter().collect(), world.batch.index);
+    world.jobs.set_result(e, unchecked_agents.into_iter().collect(), world.batch.index);
     world.batch.reduced.push(e.job);
 }
 
@@ -165,6 +168,8 @@ pub fn succeeded(world: &mut World, e: &JobSucceeded) {
                 providers.insert(world.agents[agent].provider);
             }
         }
+        // The job is unconfirmed if a stage that needs confirmation has an unchecked result from an agent that is not
+        // an anchor.
         if !is_unconfirmed && job.is_decisive(stage.shards.first) {
             is_unconfirmed = accumulators.unchecked_agents((e.job, number)).any(|agent| !world.agents[agent].anchor);
         }

@@ -24,6 +24,7 @@ pub fn successes(d: &mut Decider<'_>) {
             continue;
         }
         let result_count = job.shard_count - job.skipped_count();
+        // The number of results that passed only the hub's structural checks, without a confirmation.
         let structural = result_count.saturating_sub(d.world.verification.of_job(id).confirmed_count);
         let digest = result.digest;
         let bytes = result.bytes;
@@ -95,6 +96,7 @@ pub fn admissions(d: &mut Decider<'_>) {
             Ok(amount) => fund(d, id, amount),
             // The job waits until the project's other jobs have freed their accumulator memory.
             Err(Failure::AccumulatorQuota { others: Some(_), .. }) => {}
+            // The job waits as its client has allowed, and `fund_waiting` funds it later.
             Err(failure) if job.submitted.allow_wait && !matches!(failure, Failure::NoPrice(_)) => {}
             Err(failure) => fail(d, id, failure),
         }

@@ -84,22 +84,22 @@ pub fn admit(world: &World, user: Option<UserId>, e: &JobSubmitted, adapter: &dy
 
 /// Checks that the user and the project have room for the dependencies of a submitted job.
 fn check_totals(world: &World, user: Option<UserId>, e: &JobSubmitted) -> Admitted {
-    let added = e.after.len() as u64;
+    let added_count = e.after.len() as u64;
     let project_count = world.jobs.load(e.project).dependency_count;
     // If the whole project stays within one user's limit, there is no need to count the user's own.
-    if added == 0 || project_count + added <= USER_DEPENDENCIES_MAX {
+    if added_count == 0 || project_count + added_count <= USER_DEPENDENCIES_MAX {
         return Ok(());
     }
     let jobs = world.jobs.of_project_before(e.project, JobId(u64::MAX)).map(|job| &world.jobs[job]);
-    let own = jobs.filter(|job| job.ended.is_none() && world.tenants.user_of(job.by.key) == user);
-    let own_count: u64 = own.map(|job| job.submitted.after.len() as u64).sum();
-    ensure(own_count + added <= USER_DEPENDENCIES_MAX, || Rejection::TooManyJobs {
+    let own_unfinished = jobs.filter(|job| job.ended.is_none() && world.tenants.user_of(job.by.key) == user);
+    let own_count: u64 = own_unfinished.map(|job| job.submitted.after.len() as u64).sum();
+    ensure(own_count + added_count <= USER_DEPENDENCIES_MAX, || Rejection::TooManyJobs {
         detail: format!(
             "your unfinished jobs already have {own_count} dependencies, and the limit is {USER_DEPENDENCIES_MAX}; \
              retry when some have finished"
         ),
     })?;
-    ensure(project_count + added <= PROJECT_DEPENDENCIES_MAX, || Rejection::TooManyJobs {
+    ensure(project_count + added_count <= PROJECT_DEPENDENCIES_MAX, || Rejection::TooManyJobs {
         detail: format!(
             "the unfinished jobs of project {} already have {project_count} dependencies, and the limit is \
              {PROJECT_DEPENDENCIES_MAX}; retry when some have finished",

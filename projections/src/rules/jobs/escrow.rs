@@ -31,16 +31,18 @@ pub(crate) struct Escrow<'w> {
 }
 
 impl<'w> Escrow<'w> {
-    /// Returns `None` unless the job is unfinished, and is metered, and has a plan and a price.
+    /// Returns a view of a job's escrow, or `None` unless the job is unfinished, is metered, and has a plan and a
+    /// price.
     pub fn of(world: &'w World, id: JobId) -> Option<Escrow<'w>> {
         let job = world.jobs.unfinished(id)?;
         let times = job.tasks()?.times;
         let price = world.ledger.price_of(job)?;
         let meter = world.scheduler.attempts().meter(id);
         let work = world.scheduler.work(id);
-        let new = work.and_then(|work| work.untouched().first());
-        let next = new.or_else(|| work?.requeued().next()).unwrap_or(0);
+        let first_untouched = work.and_then(|work| work.untouched().first());
+        let next = first_untouched.or_else(|| work?.requeued().next()).unwrap_or(0);
         let limit = job.time_limit(next)?;
+        // Reserve a short task's typical time, and for any other task the longest that it can run unobserved.
         let time = if times.are_short() { times.typical() } else { UNOBSERVED_TIME_MAX };
         let per_task = price.of_task(job.demand(next).resources().cpus, time.min(limit)).0;
         Some(Escrow {

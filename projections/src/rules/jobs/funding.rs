@@ -33,11 +33,12 @@ pub(crate) fn reservation(world: &World, id: JobId) -> Result<Credits, Failure> 
         }
         return escrow.top_up_for_one();
     }
+    // The cost is the part of the price that the job has not prepaid.
     let (Some(price), Some(cost)) = (stage_price(world, id), stage_cost(world, id)) else {
         return Err(Failure::NoPrice(job.submitted.kind.clone()));
     };
-    let reject_total = |stages, cost, limit| {
-        let expense = if job.is_single_stage() { Expense::Job } else { stages };
+    let reject_total = |multi_stage_expense, cost, limit| {
+        let expense = if job.is_single_stage() { Expense::Job } else { multi_stage_expense };
         Err(Failure::Credits { project: job.project(), expense, cost, limit })
     };
     let reject = |limit| reject_total(Expense::NextStage, cost, limit);
@@ -95,7 +96,9 @@ fn check_accumulator_quota(world: &World, job: &Job) -> Result<(), Failure> {
 /// Call it whenever the project's credits or quota change, or another job becomes the first to wait.
 pub fn refresh(world: &mut World, project: ProjectId) {
     let Some(job) = world.jobs.first_unfunded(project) else {
-        world.jobs.set_fundable(project, false, false);
+        let can_fund = false;
+        let awaits_midnight = false;
+        world.jobs.set_fundable(project, can_fund, awaits_midnight);
         return;
     };
     let can_fund = reservation(world, job).is_ok();

@@ -31,23 +31,25 @@ pub struct Obstacle {
 }
 
 impl Obstacle {
-    /// Returns `None` if one of the `agents` could run a shard with this demand, or if the demand has no conditions.
+    /// Describes the first condition of a demand that stops the `agents` which come closest to meeting it. Returns
+    /// `None` if one of them meets every condition, or there are no conditions.
     pub fn find(world: &World, demand: &Demand, agents: impl Iterator<Item = AgentId>) -> Option<Obstacle> {
         let workers = world.scheduler.workers();
         let conditions = workers.conditions_of(demand);
         let passed_counts: Vec<(AgentId, usize)> =
             agents.map(|id| (id, workers.passed_count(id, demand, &conditions))).collect();
         let passed_max = passed_counts.iter().map(|(_, count)| *count).max().unwrap_or(0);
-        let closest: Vec<AgentId> =
+        let closest_agents: Vec<AgentId> =
             passed_counts.iter().filter(|(_, count)| *count == passed_max).map(|(id, _)| *id).collect();
         let condition = conditions.get(passed_max)?;
         Some(match &condition.test {
-            Test::Lacks(refusal) => refused(world, *refusal, demand.consent.as_ref()?, &closest),
+            Test::Lacks(refusal) => refused(world, *refusal, demand.consent.as_ref()?, &closest_agents),
             Test::Meets(part) => {
-                let agent = if closest.len() == passed_counts.len() { "agent" } else { "otherwise eligible agent" };
+                let agent_noun =
+                    if closest_agents.len() == passed_counts.len() { "agent" } else { "otherwise eligible agent" };
                 let unit = if demand.consent.is_some() { "task" } else { "shard" };
-                let detail = unmet(world, condition, &closest, agent, unit);
-                let alternatives = alternatives(world, condition, &closest);
+                let detail = unmet(world, condition, &closest_agents, agent_noun, unit);
+                let alternatives = alternatives(world, condition, &closest_agents);
                 let available = alternatives.as_ref().map_or(String::new(), |others| format!(" (available: {others})"));
                 let remedy = match condition.feature() {
                     Some(feature) => Remedy::UpgradeAgent(feature.into()),
@@ -66,6 +68,7 @@ fn refused(world: &World, refusal: Refusal, needed: &crate::demand::ConsentNeede
     let describe_missing = |what: &str,
                             missing: &dyn Fn(&CommandConsent) -> Vec<String>,
                             remedy: fn(String) -> Remedy| {
+        // Report what is missing on the agent that lacks the least.
         let names = closest
             .iter()
             .map(|id| missing(&world.agents[*id].capabilities.commands))
@@ -144,18 +147,18 @@ fn without_version(software: &str) -> Option<&str> {
 fn alternatives(world: &World, condition: &Condition, closest: &[AgentId]) -> Option<String> {
     let Test::Meets(part) = &condition.test else { return None };
     let declared = closest.iter().map(|id| &world.agents[*id].capabilities);
-    let others: BTreeSet<&str> = if part.required.gpu.is_some() {
+    let offered_instead: BTreeSet<&str> = if part.required.gpu.is_some() {
         declared.filter_map(|agent| agent.gpu.as_deref()).collect()
     } else {
         let wanted = without_version(part.required.software.first()?)?;
         let software = declared.flat_map(|agent| &agent.software).map(String::as_str);
         software.filter(|software| without_version(software) == Some(wanted)).collect()
     };
-    if others.is_empty() {
+    if offered_instead.is_empty() {
         return None;
     }
-    let more = if others.len() > ALTERNATIVES_LISTED_MAX { ", …" } else { "" };
-    let listed: Vec<&str> = others.into_iter().take(ALTERNATIVES_LISTED_MAX).collect();
+    let more = if offered_instead.len() > ALTERNATIVES_LISTED_MAX { ", …" } else { "" };
+    let listed: Vec<&str> = offered_instead.into_iter().take(ALTERNATIVES_LISTED_MAX).collect();
     Some(listed.join(", ") + more)
 }
 
@@ -207,13 +210,13 @@ pub fn check_schedulable(world: &World, demand: &Demand, may_wait: bool) -> Admi
     if may_wait || (demand.consent.is_none() && !workers.any_has_connected()) || could_run(world, demand) {
         return Ok(());
     }
-    let known = world.agents.iter().map(|(id, _)| id).filter(|id| workers.class_of(*id).is_some());
-    let Some(Obstacle { detail, remedies, .. }) = Obstacle::find(world, demand, known) else { return Ok(()) };
+    let ever_connected = world.agents.iter().map(|(id, _)| id).filter(|id| workers.class_of(*id).is_some());
+    let Some(Obstacle { detail, remedies, .. }) = Obstacle::find(world, demand, ever_connected) else { return Ok(()) };
     Err(match obstacle_of_pools(world, demand) {
         None => Rejection::Unschedulable { detail, remedies },
-        Some(of_pools) if workers.any_has_connected() => {
+        Some(pools_detail) if workers.any_has_connected() => {
             let remedies = [Remedy::AdaptPool].into_iter().chain(remedies).collect();
-            Rejection::Unschedulable { detail: format!("{of_pools}; {detail}"), remedies }
+            Rejection::Unschedulable { detail: format!("{pools_detail}; {detail}"), remedies }
         }
         Some(detail) => Rejection::Unschedulable { detail, remedies: vec![Remedy::AdaptPool] },
     })

@@ -52,6 +52,7 @@ pub fn retired(world: &mut World, id: JobId) {
     world.scheduler.attempts_mut().forget_job(id);
     world.tenants.blobs_mut().forget_all_uploads(id);
     if let Some(deleted) = world.batch.deleted.remove(&id) {
+        // A job with tasks already has rows on disk, which have to be removed.
         if job.tasks().is_some() {
             world.batch.retired_changes.push(RetiredChange::RemoveJob(id));
         }

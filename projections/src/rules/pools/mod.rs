@@ -29,13 +29,14 @@ struct Answer {
     ended: Vec<(EventIndex, MachineEnd)>,
     start_count: u32,
     /// Whether the pool now waits for other pools' pending machines, or `None` if that is unchanged.
-    is_deferring: Option<bool>,
+    deferral_change: Option<bool>,
 }
 
 impl World {
     /// Returns how many tokens a poll needs, or `None` if it would change nothing and need not be recorded.
     pub fn pool_poll(&self, poll: &PoolPolled, now: Elapsed) -> Option<u32> {
         let pools = self.agents.pools();
+        // A new pool's first poll is recorded in order to create it, and starts no machine.
         let Some(id) = pools.named(poll.provider, &poll.name) else { return Some(0) };
         if poll.listed.is_none() && poll.error.is_none() {
             return None;
@@ -44,8 +45,8 @@ impl World {
         if pools[id].spec != poll.spec {
             return Some(1);
         }
-        let Answer { ended, start_count, is_deferring } = answer(self, id, poll, now);
-        let has_decisions = start_count > 0 || !ended.is_empty() || is_deferring.is_some();
+        let Answer { ended, start_count, deferral_change } = answer(self, id, poll, now);
+        let has_decisions = start_count > 0 || !ended.is_empty() || deferral_change.is_some();
         if has_decisions || !pools[id].is_up_to_date(poll, now) { Some(start_count) } else { None }
     }
 }
@@ -55,6 +56,8 @@ fn answer(world: &World, id: EventIndex, poll: &PoolPolled, now: Elapsed) -> Ans
     let pool = &world.agents.pools()[id];
     let Some(listed) = &poll.listed else { return Answer::default() };
     let is_listed = |machine_id: &EventIndex| listed.binary_search(machine_id).is_ok();
+    // `need.alone` is the number of machines needed if no other pool helps, and `need.shared` the number if the other
+    // pools' pending machines arrive.
     let need = need::of(world, id, now);
 
     let mut ended = Vec::new();
@@ -83,18 +86,18 @@ fn answer(world: &World, id: EventIndex, poll: &PoolPolled, now: Elapsed) -> Ans
 
     let present_count = listed.len() + kept.iter().filter(|machine_id| !is_listed(machine_id)).count();
     let room = pool.spec.machines_max.saturating_sub(present_count as u32);
-    let lacking = |needed: u32| needed.saturating_sub(coming_count).min(room);
+    let missing_count_for = |needed: u32| needed.saturating_sub(coming_count).min(room);
     // The deferral timer runs until the need is met. Otherwise another pool could reset it by dropping its machines for
     // one poll.
-    let is_still_short = pool.deferring_since.is_some() && lacking(need.alone) > 0;
-    let is_deferring = is_still_short || lacking(need.shared) < lacking(need.alone);
+    let is_still_short = pool.deferring_since.is_some() && missing_count_for(need.alone) > 0;
+    let is_deferring = is_still_short || missing_count_for(need.shared) < missing_count_for(need.alone);
     let may_defer = pool.deferring_since.is_none_or(|since| now < since.after(DEFERRAL_MAX));
-    let wanted = lacking(if may_defer { need.shared } else { need.alone });
+    let wanted_count = missing_count_for(if may_defer { need.shared } else { need.alone });
     let has_setback = ended.iter().any(|(_, reason)| matches!(reason, MachineEnd::Failed | MachineEnd::Unused));
     Answer {
         ended,
-        start_count: if has_setback { 0 } else { wanted.min(start_limit(world, pool, &kept, now)) },
-        is_deferring: if is_deferring == pool.deferring_since.is_some() { None } else { Some(is_deferring) },
+        start_count: if has_setback { 0 } else { wanted_count.min(start_limit(world, pool, &kept, now)) },
+        deferral_change: if is_deferring == pool.deferring_since.is_some() { None } else { Some(is_deferring) },
     }
 }
 
@@ -129,8 +132,9 @@ fn start_limit(world: &World, pool: &Pool, machines: &[EventIndex], now: Elapsed
         return 0;
     }
     match pool.unproven_since() {
-        // An unproven pool tries one machine, and starts no other while that one exists.
-        Some(since) => u32::from(machines.iter().all(|number| *number < since)),
+        // A pool that has yet to prove that its machines work tries one at a time. A machine's ID is the event that
+        // requested it, so any ID from `since` on is that trial.
+        Some(since) => u32::from(machines.iter().all(|machine_id| *machine_id < since)),
         // A pool at most doubles with each poll, which leaves time to find out that the tasks are short.
         None => (machines.len() as u32).clamp(1, PoolPolled::STARTS_MAX),
     }
@@ -140,7 +144,7 @@ fn start_limit(world: &World, pool: &Pool, machines: &[EventIndex], now: Elapsed
 /// assigned.
 pub(super) fn decide(d: &mut Decider<'_>) {
     for (pool, poll) in d.world.batch.polls.clone() {
-        let Answer { ended, start_count, is_deferring } = answer(d.world, pool, &poll, d.world.elapsed());
+        let Answer { ended, start_count, deferral_change } = answer(d.world, pool, &poll, d.world.elapsed());
         // If machines have ended, ask for another batch at once, which will requeue the shards that they were running.
         d.defer_if(!ended.is_empty());
         for (machine, reason) in ended {
@@ -150,7 +154,7 @@ pub(super) fn decide(d: &mut Decider<'_>) {
             }
             d.emit(MachineEnded { pool, machine, reason });
         }
-        if let Some(is_deferring) = is_deferring {
+        if let Some(is_deferring) = deferral_change {
             d.emit(PoolDeferred { pool, is_deferring });
         }
         for &token_digest in poll.token_digests.iter().take(start_count as usize) {

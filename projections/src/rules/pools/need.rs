@@ -115,10 +115,10 @@ pub(super) fn of(world: &World, id: EventIndex, now: Elapsed) -> Need {
 /// Returns whether work that a pool could run is stuck on lost agents, for which the hub would wait for days.
 fn could_end_pause(world: &World, pool: &Pool, now: Elapsed) -> bool {
     let scheduler = &world.scheduler;
-    let stuck = scheduler.workers().in_grace().filter_map(|agent| scheduler.leases().of(agent).first());
+    let stuck_grants = scheduler.workers().in_grace().filter_map(|agent| scheduler.leases().of(agent).first());
     world.agents.losses().paused_for(now) >= PAUSE_MAX
         && world.agents.connected_count() == 0
-        && stuck.take(SHAPES_SEEN_MAX).any(|grant| {
+        && stuck_grants.take(SHAPES_SEEN_MAX).any(|grant| {
             let job = world.jobs.unfinished(grant.job).filter(|job| job.paused.is_none());
             job.is_some_and(|job| !world.samples_for(pool, &job.demand(grant.shards.0[0].first)).is_empty())
         })
@@ -129,13 +129,13 @@ fn could_confirm(world: &World, pool: &Pool) -> bool {
     let checks = world.verification.spot_checks();
     let jobs = checks.jobs().filter(|id| world.jobs.unfinished(*id).is_some_and(|job| job.paused.is_none()));
     for job in jobs.take(ITEMS_SEEN_MAX / JOB_CHECKS_SEEN_MAX) {
-        let suitable = checks.of_job(job).take(JOB_CHECKS_SEEN_MAX).find(|(shard, check)| {
+        let check_for_pool = checks.of_job(job).take(JOB_CHECKS_SEEN_MAX).find(|(shard, check)| {
             check.is_required
                 && check.ready_at.is_some()
                 && check.results().all(|result| world.agents[result.agent].provider != pool.provider)
                 && !world.samples_for(pool, &demand_of_check(world, job, *shard)).is_empty()
         });
-        let Some((_, check)) = suitable else { continue };
+        let Some((_, check)) = check_for_pool else { continue };
         let eligibility = Eligibility::of(world, check);
         if !world.agents.connected().any(|id| eligibility.allows(id)) {
             return true;
@@ -150,8 +150,8 @@ impl Count<'_> {
         let world = self.world;
         let queue = world.scheduler.queue();
         let mut shapes_left = SHAPES_SEEN_MAX;
-        for number in queue.shapes().referenced() {
-            let shape = &queue.shapes()[number];
+        for shape_number in queue.shapes().referenced() {
+            let shape = &queue.shapes()[shape_number];
             let samples = world.samples_for(pool, shape);
             let mut room = Room::default();
             for sample in samples.iter() {
@@ -159,7 +159,7 @@ impl Count<'_> {
             }
             let is_servable =
                 |&(job, part): &(JobId, Part)| samples.iter().any(|sample| suits(sample, &world.jobs[job], part));
-            let mut parts = queue.startable(number, &room).filter(is_servable).peekable();
+            let mut parts = queue.startable(shape_number, &room).filter(is_servable).peekable();
             if samples.is_empty() || parts.peek().is_none() {
                 continue;
             }
@@ -188,19 +188,20 @@ impl Count<'_> {
             self.items_left -= 1;
             let demand = work.demand(job, first);
             let Some(per_machine) = slots_per_machine(samples, job, part, &demand) else { continue };
-            let mut slots = self.take_slots(id, part, count);
-            if slots == 0 {
+            let mut parallelism = self.take_slots(id, part, count);
+            if parallelism == 0 {
                 break;
             }
-            self.alone.add(per_machine, slots);
+            self.alone.add(per_machine, parallelism);
+            // Deduct what the other pools' pending machines can run. The rest is this pool's shared need.
             for competitor in &mut self.competitors {
                 if let Some(per_machine) = slots_per_machine(&competitor.samples, job, part, &demand) {
-                    let covered = slots.min(competitor.spare * per_machine);
+                    let covered = parallelism.min(competitor.spare * per_machine);
                     competitor.spare -= covered / per_machine;
-                    slots -= covered;
+                    parallelism -= covered;
                 }
             }
-            self.shared.add(per_machine, slots);
+            self.shared.add(per_machine, parallelism);
         }
     }
 
@@ -272,18 +273,19 @@ fn worthwhile_slots(world: &World, id: JobId, worthwhile_ms: u64, now: Elapsed) 
     if lease_ms >= worthwhile_ms {
         return u64::MAX;
     }
-    let mut busy: BTreeMap<AgentId, u64> = BTreeMap::new();
+    let mut busy_by_agent: BTreeMap<AgentId, u64> = BTreeMap::new();
     let mut overdue_count = 0;
     for (agent, grant) in grants() {
         if grant.age(now).0 > 2 * worthwhile_ms {
             overdue_count += grant.shards.count();
         } else {
             // Count at most one busy lease per CPU of the agent. Any others were sent ahead, and are not running yet.
-            let slots = busy.entry(agent).or_default();
-            *slots = (*slots + grant.shards.count()).min(world.scheduler.workers()[agent].capacity.cpus.into());
+            let agent_busy_count = busy_by_agent.entry(agent).or_default();
+            *agent_busy_count =
+                (*agent_busy_count + grant.shards.count()).min(world.scheduler.workers()[agent].capacity.cpus.into());
         }
     }
-    let busy_count: u64 = busy.values().sum();
+    let busy_count: u64 = busy_by_agent.values().sum();
     // Most leases are overdue, so the estimated run time is useless: either the first results were not typical, or the
     // job's agents are stalling. Put no limit on the job's parallelism.
     if overdue_count > busy_count {

@@ -88,8 +88,8 @@ pub fn failure(world: &World, e: &ShardReportedFailed) -> Admitted {
     let grant = |shard| world.scheduler.leases().find(e.agent, LeaseId { job: e.job, shard, attempt: e.attempt });
     let mut roles = e.shards.iter().map(|shard| grant(shard).map(|grant| grant.role));
     let first_role = roles.next().flatten();
-    // A finished job's tasks cannot be reported as failed: its escrow is released only when the hub revokes the last
-    // lease.
+    // A finished job's tasks cannot be reported as failed. Its escrow is released when the hub revokes its last lease,
+    // which would never happen if a failure ended that lease first.
     let is_being_stopped = world.jobs.get(e.job).is_some_and(|job| job.ended.is_some() && job.has_tasks());
     ensure(first_role.is_some() && !is_being_stopped && roles.all(|role| role == first_role), || {
         Rejection::internal("a failure must refer to live leases of the agent that have the same role")

@@ -21,8 +21,8 @@ use forge_event::{
 pub fn received(world: &mut World, e: &ResultReceived) {
     // Allow the lease's whole grace period for the signature, in case the agent disconnects between delivering and
     // signing.
-    let first = LeaseId { job: e.job, shard: e.shards.0[0].first, attempt: e.attempt };
-    let grace = world.scheduler.leases().find(e.agent, first).map(|grant| grant.grace(&world.cluster, world.at));
+    let first_lease = LeaseId { job: e.job, shard: e.shards.0[0].first, attempt: e.attempt };
+    let grace = world.scheduler.leases().find(e.agent, first_lease).map(|grant| grant.grace(&world.cluster, world.at));
     let wait = grace.unwrap_or(SIGNATURE_WAIT).max(SIGNATURE_WAIT);
     let deadline = world.cluster.deadline(world.at.after(wait));
     let now = world.now();
@@ -49,18 +49,18 @@ pub fn accepted(world: &mut World, e: &ResultAccepted, adapters: &dyn Adapters) 
     let count = e.shards.count();
     let is_spot_check = e.class == Class::Recomputed;
     let lease = |shard| LeaseId { job: e.job, shard, attempt: e.attempt };
-    let finished = tasks::rows::Finished::read(world, e, adapters);
-    let outcome = match finished {
+    let finished_tasks = tasks::rows::Finished::read(world, e, adapters);
+    let outcome = match finished_tasks {
         Some(_) => Outcome::AcceptedTasks,
         None if is_spot_check => Outcome::AcceptedSpotCheck,
         None => Outcome::Accepted,
     };
     let received = set_outcome(world, e.agent, lease(e.shards.0[0].first), count, outcome);
     let end = LeaseEnd { agent: e.agent, job: e.job, attempt: e.attempt, shards: &e.shards, freed_by: received };
-    match &finished {
-        Some(finished) => {
-            metering::bill_results(world, end, &finished.outcomes);
-            finished.note_outlasting(world, end);
+    match &finished_tasks {
+        Some(finished_tasks) => {
+            metering::bill_results(world, end, &finished_tasks.outcomes);
+            finished_tasks.note_outlasting(world, end);
         }
         None => payments::bill(world, e),
     }
@@ -89,8 +89,8 @@ pub fn accepted(world: &mut World, e: &ResultAccepted, adapters: &dyn Adapters) 
             world.verification.trust_mut().record_success(e.agent);
         }
     }
-    if let Some(finished) = finished {
-        finished.record(world, end);
+    if let Some(finished_tasks) = finished_tasks {
+        finished_tasks.record(world, end);
     }
 }
 
@@ -117,12 +117,12 @@ pub fn void(world: &mut World, e: &ShardRequeued) -> AgentId {
     // search goes in order of signature deadline, and usually ends with the first agent.
     let chains = world.aggregation.chains();
     let overdue = chains.deadlines().find_map(|(_, agent)| {
-        let is_voided = |result: &UnsignedResult| {
+        let is_to_be_voided = |result: &UnsignedResult| {
             result.outcome == Outcome::Accepted
                 && (result.lease.job, result.lease.attempt) == (e.job, e.attempt)
                 && e.shards.contains(result.lease.shard)
         };
-        let results = chains[agent].unsigned().filter(|(_, result)| is_voided(result));
+        let results = chains[agent].unsigned().filter(|(_, result)| is_to_be_voided(result));
         let results: Vec<(u64, LeaseId)> = results.map(|(position, result)| (position, result.lease)).collect();
         if results.len() as u64 == e.shards.count() { Some((agent, results)) } else { None }
     });
@@ -151,12 +151,13 @@ pub fn signed(world: &mut World, e: &ResultsSigned, adapters: &dyn Adapters) {
 
     results.retain(|result| world.jobs.unfinished(result.lease.job).is_some());
     let mut work: Vec<(SignedResult, &[u8])> = Vec::new();
-    let mut answers = Vec::new();
+    let mut spot_check_answers = Vec::new();
     for &UnsignedResult { lease, digest, received, outcome, ref inline, .. } in &results {
         let result = SignedResult { agent, lease, digest, received };
         match outcome {
             Outcome::Accepted => work.push((result, inline.as_deref().unwrap_or_default())),
-            Outcome::AcceptedSpotCheck => answers.push(result),
+            Outcome::AcceptedSpotCheck => spot_check_answers.push(result),
+            // The results of tasks were recorded when they were accepted, and are not folded.
             _ => {}
         }
     }
@@ -165,13 +166,13 @@ pub fn signed(world: &mut World, e: &ResultsSigned, adapters: &dyn Adapters) {
             trust::resolve_probe(world, result.lease.job, result.lease.shard);
         }
     }
-    // A result that covers only part of a shard cannot be confirmed, so a shard that needs confirmation is computed
-    // again in full.
+    // A result that covers only part of a shard cannot be confirmed. Note such shards now, before folding forgets that
+    // they were resumed. They are recalled at the end, to be computed again in full.
     let shards = work.iter().map(|(result, _)| (result.lease.job, result.lease.shard));
     let resumed = shards.filter(|(job, shard)| world.aggregation.partial_shards().cells_done(*job, *shard) > 0);
     let unconfirmable = Vec::from_iter(resumed.filter(|shard| outsiders::needs_confirmation(world, *shard, agent)));
     sampling::sample(world, &work, adapters);
-    for answer in answers {
+    for answer in spot_check_answers {
         spot_checks::answered(world, answer);
     }
 

@@ -13,6 +13,7 @@ use forge_event::{
 
 /// Accepts or rejects every result of this batch, in order of arrival.
 pub fn accept_or_reject(d: &mut Decider<'_>) {
+    // Applying each decision removes its results from `undecided`.
     while let Some((agent, position)) = d.world.batch.undecided.front().copied() {
         let world = &*d.world;
         let mut results = world.aggregation.chains()[agent].unsigned_from(position);
@@ -55,6 +56,7 @@ fn judge(
         Some(_) if result.checks.bits != 0 => Err(ResultRejection::BadResult),
         Some(true) if exceeds_lease(world, result, adapters) => Err(ResultRejection::BadResult),
         Some(true) => Ok(Class::Structural),
+        // The lease is not for ordinary work, so it is for a spot check.
         Some(false) => Ok(Class::Recomputed),
     }
 }
@@ -82,6 +84,8 @@ pub fn void_unsigned(d: &mut Decider<'_>) {
         if deadline > now || d.is_full() {
             return;
         }
+        // Group the overdue results by job, by attempt and by whether their shards are requeued, which tasks and spot
+        // checks are not. Each group maps its shards to their payments.
         let mut groups: BTreeMap<(JobId, AttemptNumber, bool), BTreeMap<ShardIndex, TransferId>> = BTreeMap::new();
         for (_, result) in d.world.aggregation.chains()[agent].accepted().filter(|(_, result)| result.deadline <= now) {
             let LeaseId { job, shard, attempt } = result.lease;

@@ -81,8 +81,8 @@ fn may_overtake(world: &World, agent: AgentId, id: JobId, competitor_id: JobId) 
     let competitor_cpus = competitor.running_count().div_ceil(leases_per_cpu(competitor));
 
     let blocked_cpus = world.scheduler.workers()[agent].cpus_blocked_by(&job.stages[0].demand);
-    let charge = u128::from(world.ledger.typical_charge(job).max(1)) * u128::from(blocked_cpus);
-    let lead_max = charge * LEAD_MS_MAX / u128::from(job.task_times().typical().0.max(1));
+    let charge_per_task = u128::from(world.ledger.typical_charge(job).max(1)) * u128::from(blocked_cpus);
+    let lead_max = charge_per_task * LEAD_MS_MAX / u128::from(job.task_times().typical().0.max(1));
     let lead = world.scheduler.queue().lead(id, competitor_id, world.tenants[job.project()].weight);
     !is_awaited && own_cpus <= competitor_cpus && lead <= lead_max
 }

@@ -22,6 +22,7 @@ const QUOTED_BYTES_MAX: usize = 1024;
 
 /// Grants the leases of assigned shards.
 pub fn assigned(world: &mut World, e: &ShardAssigned) {
+    // Pin the job to this agent's software builds, so that all of its shards use the same ones.
     if world.jobs[e.job].is_unpinned() {
         let builds = outsiders::builds_of(world, &world.jobs[e.job], e.agent).into_iter().cloned().collect();
         world.jobs.pin(e.job, builds);
@@ -34,13 +35,14 @@ pub fn assigned(world: &mut World, e: &ShardAssigned) {
     let terms = terms(world, e.job, e.agent, &e.shards, e.role);
     // A shard that keeps several CPUs from being used counts several times towards the fair share.
     let weight = world.scheduler.workers()[e.agent].cpus_blocked_by(&job.demand(e.shards.0[0].first));
-    let work = u128::from(count) * u128::from(weight) * u128::from(world.ledger.typical_charge(job).max(1));
-    world.scheduler.charge(e.job, work, world.tenants[job.project()].weight);
-    let mut because = |available: EventIndex| world.batch.because(available.max(freed_by));
-    let is_first = world.scheduler.assign(e, job, terms, &world.cluster, now, &mut because);
+    let fair_share_charge =
+        u128::from(count) * u128::from(weight) * u128::from(world.ledger.typical_charge(job).max(1));
+    world.scheduler.charge(e.job, fair_share_charge, world.tenants[job.project()].weight);
+    let mut note_cause = |available: EventIndex| world.batch.because(available.max(freed_by));
+    let is_first = world.scheduler.assign(e, job, terms, &world.cluster, now, &mut note_cause);
     if !e.role.is_work() {
         for shard in e.shards.iter() {
-            because(
+            note_cause(
                 world.verification.spot_checks_mut().assign(e.agent, LeaseId { job: e.job, shard, attempt: e.attempt }),
             );
         }
@@ -56,12 +58,13 @@ pub fn end_without_result(world: &mut World, end: LeaseEnd<'_>, reason: RequeueR
     let is_withdrawn = withdrawal(world, end).is_some();
     tasks::interruptions::record(world, end, reason, reported.as_ref(), !is_withdrawn);
     let is_failure = reason.is_failure() && !is_withdrawn;
-    let granted_by = |assigned| {
+    let note_assignment_as_cause = |assigned| {
         if reason == RequeueReason::Expired {
             world.batch.because(assigned);
         }
     };
-    match world.scheduler.fail(end, is_failure, &world.jobs[job], &world.cluster, granted_by) {
+    // The scheduler returns the shards that need requeuing, of which there may be none.
+    match world.scheduler.fail(end, is_failure, &world.jobs[job], &world.cluster, note_assignment_as_cause) {
         Some(shards) if shards.is_empty() => {}
         Some(shards) => {
             let requeue = ShardRequeued { job, shards, reason, attempt };
@@ -148,6 +151,7 @@ pub fn reported_failed(world: &mut World, e: &ShardReportedFailed) {
         _ if move_target.is_some() => RequeueReason::Moved,
         FailureCode::AgentDiskFull => RequeueReason::DiskFull,
         FailureCode::NotStartedInTime if may_hand_back(world, e) => RequeueReason::HandedBack,
+        // This guard also raises the reservation, if the shard ran out of memory or disk space and can get more.
         _ if raise_reservation(world, e) => RequeueReason::Underestimated,
         _ => RequeueReason::Failed,
     };
@@ -197,7 +201,7 @@ pub fn amend_history<T>(world: &mut World, id: JobId, shard: ShardIndex, change:
 
 /// Doubles the resource that a shard of a built-in kind has run out of, and returns whether it could get more.
 fn raise_reservation(world: &mut World, e: &ShardReportedFailed) -> bool {
-    let resource: fn(&mut Resources) -> &mut u64 = match e.code {
+    let exhausted_resource: fn(&mut Resources) -> &mut u64 = match e.code {
         FailureCode::OutOfMemory => |resources| &mut resources.memory_bytes,
         FailureCode::DiskLimit => |resources| &mut resources.disk_bytes,
         _ => return false,
@@ -209,9 +213,10 @@ fn raise_reservation(world: &mut World, e: &ShardReportedFailed) -> bool {
             break;
         }
         let mut resources = work.demand(&world.jobs[e.job], shard).resources();
-        let bytes_max =
-            outsiders::confirmable_capacity(world, (e.job, shard), e.agent, |mut capacity| *resource(&mut capacity));
-        let bytes = resource(&mut resources);
+        let bytes_max = outsiders::confirmable_capacity(world, (e.job, shard), e.agent, |mut capacity| {
+            *exhausted_resource(&mut capacity)
+        });
+        let bytes = exhausted_resource(&mut resources);
         // The failure may come from a spot check whose result has since been recalled. Such a shard has no history to
         // amend.
         let is_recalled = *work.state(shard) == ShardState::Untouched;
@@ -255,14 +260,14 @@ pub fn requeued(world: &mut World, e: &ShardRequeued) {
     // A retry normally waits a while for an agent that has not failed it. For a task, list the eligible agents, so that
     // it skips the wait if all of them have failed it. A shard of a built-in kind always waits for others to connect,
     // because its failure would fail the whole job.
-    let mut connected: Option<Vec<AgentId>> = None;
+    let mut eligible_agents: Option<Vec<AgentId>> = None;
     if job.has_tasks() {
-        connected = Some(candidates(world, e.job, e.shards.0[0].first).take(AVOID_COUNT_MAX + 1).collect());
+        eligible_agents = Some(candidates(world, e.job, e.shards.0[0].first).take(AVOID_COUNT_MAX + 1).collect());
         if e.reason.ending().blame == Blame::Agent {
             world.scheduler.exclusions_mut().count_failure(e.job, agent);
         }
     }
     let has_alternative =
-        |failed: &[AgentId]| connected.as_ref().is_none_or(|agents| agents.iter().any(|id| !failed.contains(id)));
+        |failed: &[AgentId]| eligible_agents.as_ref().is_none_or(|agents| agents.iter().any(|id| !failed.contains(id)));
     world.scheduler.update(e.job, job, |work| work.requeue(job, e, agent, has_alternative, now));
 }

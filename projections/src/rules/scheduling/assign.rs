@@ -44,6 +44,8 @@ pub(super) fn assign_batches(
 
 /// Returns the terms on which shards of one stage would be leased to an agent now.
 pub(super) fn terms(world: &World, job: JobId, agent: AgentId, shards: &Runs, role: Role) -> Terms {
+    // Earlier attempts that ran out of time lengthen this one's allowance. For a spot check, every unanswered attempt
+    // counts as one.
     let overruns = if role.is_work() {
         Some(world.scheduler.history(job, shards.0[0].first).setbacks.overruns)
     } else {
@@ -77,8 +79,8 @@ pub fn agents_to_withhold(
     scheduler.workers().closest_to_room(demand, count, blocked, seen_max, is_available)
 }
 
-/// Returns a predicate for whether an agent has the software builds that a job is pinned to, or may be pinned to. An
-/// agent that is still building the job's own software does not satisfy it.
+/// Returns a predicate for whether an agent has the software builds that a job is pinned to or, if it is not pinned
+/// yet, builds that it may be pinned to. An agent that is still building the job's own software fails the test.
 pub(super) fn has_software(d: &Decider<'_>, id: JobId, demand: &Demand) -> impl Fn(AgentId) -> bool {
     let world = &*d.world;
     let job = &world.jobs[id];
@@ -97,7 +99,8 @@ pub(super) fn has_software(d: &Decider<'_>, id: JobId, demand: &Demand) -> impl 
 /// Returns the best eligible agent for a shard of a job, and how many such shards it has room for.
 ///
 /// It prefers an agent that stays for all of a task's time limit, and then one that stays as long as its job's tasks
-/// take. For a decisive shard that no agent has failed, it prefers an idle anchor, whose result needs no confirmation.
+/// take. If the result would need confirmation and no agent has failed the shard, it prefers an idle anchor, whose
+/// result needs none.
 pub(super) fn place(
     d: &Decider<'_>,
     (id, shard): (JobId, ShardIndex),
@@ -106,30 +109,32 @@ pub(super) fn place(
 ) -> Option<(AgentId, u64)> {
     let world = &*d.world;
     let job = &world.jobs[id];
-    let passed_over = Cell::new(0);
+    let passed_over_count = Cell::new(0);
     let passed_over_max = world.scheduler.search_limit(EXPIRING_AGENTS_SEEN_MAX);
     let has_software = has_software(d, id, demand);
     let avoided = avoided_agent(world, id, shard);
     let is_eligible = |agent| Some(agent) != avoided && is_eligible(agent);
     let is_usable = |agent| may_use(world, &d.withheld, agent, demand) && is_eligible(agent) && has_software(agent);
     let stays_for = |agent, time| world.scheduler.workers()[agent].stays_for(time, world.elapsed());
-    let best_staying = |time| {
+    let best_that_stays_for = |time| {
         world.scheduler.best_agent((id, job, shard), demand, |agent| {
             if !is_usable(agent) {
                 return false;
             }
             // Once too many agents have been passed over, the next one is taken however soon it leaves.
-            if stays_for(agent, time) || passed_over.get() > passed_over_max {
+            if stays_for(agent, time) || passed_over_count.get() > passed_over_max {
                 return true;
             }
-            passed_over.update(|count| count + 1);
+            passed_over_count.update(|count| count + 1);
             false
         })
     };
 
     let best = world.scheduler.best_agent((id, job, shard), demand, is_usable)?;
     let agent = match job.time_limit(shard).filter(|limit| !stays_for(best, *limit)) {
-        Some(limit) => best_staying(limit).or_else(|| best_staying(job.task_times().typical())).unwrap_or(best),
+        Some(limit) => {
+            best_that_stays_for(limit).or_else(|| best_that_stays_for(job.task_times().typical())).unwrap_or(best)
+        }
         None if job.is_decisive(shard)
             && !job.is_critical()
             && !world.agents[best].anchor

@@ -20,10 +20,11 @@ pub fn reported(world: &mut World, e: &AgentJoined) {
         let is_live = world.scheduler.leases().holds(agent, lease) && world.jobs.unfinished(job).is_some();
         let was_revoked = setbacks.lost.contains(&(agent, attempt));
         let ran_alone = e.crashed.len() == 1 && (is_live || was_revoked);
-        let is_guilty = ran_alone && setbacks.is_suspect() && witnesses(world, job, shard)(agent);
-        if is_guilty && world.jobs[job].has_tasks() {
+        // Blame the shard only if it ran alone, was already suspect, and this agent's crash counts as evidence.
+        let has_caused_crash = ran_alone && setbacks.is_suspect() && witnesses(world, job, shard)(agent);
+        if has_caused_crash && world.jobs[job].has_tasks() {
             world.batch.crashing_tasks.push((agent, lease));
-        } else if is_guilty {
+        } else if has_caused_crash {
             let failure = Failure::ShardCrashed(shard);
             world.batch.pending_failures.push(PendingFailure { job, failure, cause: index });
         }
@@ -31,6 +32,7 @@ pub fn reported(world: &mut World, e: &AgentJoined) {
             let end = LeaseEnd { agent, job, attempt, shards: &Runs::one(shard), freed_by: index };
             end_without_result(world, end, RequeueReason::Crashed, None);
         } else if was_revoked {
+            // The lease was revoked when the agent was lost. That loss has now turned out to be a crash.
             let is_sandboxed = world.jobs[job].has_tasks();
             amend_history(world, job, shard, |history| {
                 history.setbacks.forget_loss(agent, attempt);

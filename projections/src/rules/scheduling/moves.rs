@@ -120,10 +120,10 @@ fn better_agent(
     // The holder's delay may be due to installing the job's software. Assume the same delay for the target, unless it
     // has just worked on this job and so has the software ready.
     let setup_us = if workers[target].last_job == Some(id) { 0 } else { overdue_us.max(REMAINING_US_MIN) };
-    let needed_us =
+    let target_start_us =
         scheduler.download_us(job, shard, target).saturating_add(setup_us + 1000 * workers[target].link.delay_ms());
     // A short task on an agent that is already working on its job has probably started, although no report says so yet.
     let is_about_to_start = job.task_times().are_short() && workers[holder].last_job == Some(id);
     let remaining_us = if is_about_to_start { remaining_us } else { remaining_us.max(REMAINING_US_MIN) };
-    if needed_us < remaining_us / 2 { Some(target) } else { None }
+    if target_start_us < remaining_us / 2 { Some(target) } else { None }
 }

@@ -31,6 +31,7 @@ const OVERSIZED_RESULT: [FailureCode; 2] = [FailureCode::HubMemoryExceeded, Fail
 
 /// Requeues the shards of all leases that ended without a result, unless their job has finished.
 pub fn requeue_ended_leases(d: &mut Decider<'_>) {
+    // Applying `shard.requeued` removes its entry from the front of the list.
     while let Some(ended) = d.world.batch.ended_leases.front().cloned() {
         match d.world.jobs.unfinished(ended.requeue.job) {
             Some(_) => requeue(d, ended.requeue, ended.agent, ended.reported),
@@ -44,6 +45,7 @@ pub fn requeue_ended_leases(d: &mut Decider<'_>) {
 /// A task then fails alone, whereas a shard of a built-in kind fails its job.
 pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: Option<Diagnostic>) {
     d.working_on(e.job);
+    // Work out which shards resume before the requeue is applied, because that changes what is known about them.
     let resumed = resumable(d.world, &e);
     d.emit(e.clone());
     for decision in resumed {
@@ -110,6 +112,7 @@ fn fail_job(d: &mut Decider<'_>, e: ShardRequeued, reported: Option<Diagnostic>,
     if limit != AttemptLimit::Attempts || attempt >= LAST_ATTEMPT {
         fail(d, job, failure);
     } else if d.world.verification.recalls().doubted_before(job, stage).is_some() {
+        // An earlier stage is in doubt, so these shards may come from a wrong plan. Skip them for now.
         d.emit(ShardSkipped { job, shards });
     } else {
         fail_unless_misled(d, job, failure);
@@ -134,10 +137,12 @@ fn resumable(world: &World, e: &ShardRequeued) -> Vec<ShardResumed> {
         // Do not resume the shard if any eligible agent's result would need confirmation, because a result for part of
         // a shard cannot be confirmed. That need depends only on an agent's provider and on whether it is an anchor, so
         // one agent of each combination is tested.
-        let mut seen = BTreeSet::new();
+        let mut tested_combinations = BTreeSet::new();
         for id in candidates(world, e.job, shard) {
             let agent = &world.agents[id];
-            if seen.insert((agent.provider, agent.anchor)) && needs_confirmation(world, (e.job, shard), id) {
+            if tested_combinations.insert((agent.provider, agent.anchor))
+                && needs_confirmation(world, (e.job, shard), id)
+            {
                 return None;
             }
         }

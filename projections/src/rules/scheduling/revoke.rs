@@ -19,6 +19,7 @@ type Groups = BTreeMap<(AgentId, JobId, AttemptNumber, Role, Option<RevokeReason
 
 /// Revokes attempts at shards for which another agent's result was accepted in this batch.
 pub fn lost_races(d: &mut Decider<'_>) {
+    // Applying each revocation removes its leases from `lost_races`.
     while let Some(first) = d.world.batch.lost_races.front().copied() {
         let agent = first.agent;
         let LeaseId { job, attempt, .. } = first.lease;
@@ -46,6 +47,7 @@ pub fn overdue_leases(d: &mut Decider<'_>) {
             world.agents[agent].session.is_none() && grant.deadline < grant.effective_limit(&world.cluster)
         };
         let overdue = world.scheduler.leases().expired(world.cluster.deadline(world.at));
+        // A lease without a reason for revoking it simply expires.
         let reason = |agent, grant: &Grant| {
             if grant.withdrawn.is_some() {
                 Some(RevokeReason::Disallowed)
@@ -93,12 +95,12 @@ fn group<'w>(
     if groups.is_empty() { None } else { Some(groups) }
 }
 
-/// Ends the leases that `next` finds, and requeues their shards.
+/// Ends the leases that `next_groups` finds, and requeues their shards.
 ///
 /// Whatever does not fit into this batch is still due, so it wakes the leader again.
-fn end_leases(d: &mut Decider<'_>, next: impl Fn(&World, &mut u64) -> Option<Groups>) {
+fn end_leases(d: &mut Decider<'_>, next_groups: impl Fn(&World, &mut u64) -> Option<Groups>) {
     let mut budget = ENDED_LEASES_MAX;
-    while let Some(groups) = next(d.world, &mut budget) {
+    while let Some(groups) = next_groups(d.world, &mut budget) {
         for ((agent, job, attempt, _, reason), shards) in groups {
             if d.is_full() {
                 return;

@@ -83,10 +83,11 @@ fn pass(d: &mut Decider<'_>, assigns_untouched: bool) -> bool {
     let shapes = d.world.scheduler.queue().shapes();
     let servable = shapes.referenced().filter(|shape| d.world.scheduler.workers().any_ready_for(&shapes[*shape]));
     // A heap of the servable shapes, each keyed by a lower bound on the queue position of its next entry.
-    let mut line: BinaryHeap<_> = servable.map(|shape| Reverse((Place::default(), shape))).collect();
+    let mut shape_heap: BinaryHeap<_> = servable.map(|shape| Reverse((Place::default(), shape))).collect();
+    // A lane records how far this pass has searched one shape, and what room is left for it.
     let mut lanes: BTreeMap<Shape, Lane> = BTreeMap::new();
     let mut freed = FreedCpus::new(d.world, d.decisions());
-    while let Some(Reverse((_, shape))) = line.pop()
+    while let Some(Reverse((_, shape))) = shape_heap.pop()
         && d.world.scheduler.workers().any_ready()
     {
         let lane = lanes.entry(shape).or_insert(Lane { room: Room::UNLIMITED, ..Lane::default() });
@@ -95,8 +96,10 @@ fn pass(d: &mut Decider<'_>, assigns_untouched: bool) -> bool {
         }
 
         let Some(next) = d.world.scheduler.queue().first(shape, &lane.room, &lane.passed) else { continue };
-        let is_first = line.peek().is_none_or(|Reverse((other, _))| next <= *other);
-        line.push(Reverse((next, shape)));
+        // The key was only a lower bound. Put the shape back at its true position, and serve it only if it is still
+        // first.
+        let is_first = shape_heap.peek().is_none_or(|Reverse((other_bound, _))| next <= *other_bound);
+        shape_heap.push(Reverse((next, shape)));
         if !is_first {
             continue;
         }
@@ -120,11 +123,11 @@ fn pass(d: &mut Decider<'_>, assigns_untouched: bool) -> bool {
                 assign_batches(d, job, agent, (shards, batch_size), attempt, Role::Work);
                 // The assignment may have put the job into the queue under a new shape: its next unassigned shards may
                 // belong to another stage, or have been held back by its retries. Search that shape from the start.
-                if let Some(new) =
-                    d.world.scheduler.queue().shapes_of(job).last().filter(|new| Some(*new) != last_shape)
+                if let Some(new_shape) =
+                    d.world.scheduler.queue().shapes_of(job).last().filter(|new_shape| Some(*new_shape) != last_shape)
                 {
-                    lanes.remove(&new);
-                    line.push(Reverse((Place::default(), new)));
+                    lanes.remove(&new_shape);
+                    shape_heap.push(Reverse((Place::default(), new_shape)));
                 }
             }
             Offer::Withhold { agents, size, resume_at } => {
@@ -232,15 +235,15 @@ fn offer_retries(d: &Decider<'_>, lane: &Lane, id: JobId, part: Part, count_max:
     }
 
     // Retries can share an assignment only if they agree in everything that decides their agent and their lease.
-    let terms = |shard| {
+    let assignment_key = |shard| {
         let history = work.history(shard);
         let avoids_until = work.wait(shard).map(|wait| wait.avoids_until);
         let numbers = (history.last_attempt, history.attempt_number(history.last_attempt));
         let agents = (avoids_until, avoided_agent(world, id, shard), history.preferred_agent);
         (numbers, &history.setbacks, agents, job.time_limit(shard), work.demand(job, shard).resources())
     };
-    let first_terms = terms(first);
-    let is_alike = |&(at, shard): &Position| at == ready_at && terms(shard) == first_terms;
+    let first_key = assignment_key(first);
+    let is_alike = |&(at, shard): &Position| at == ready_at && assignment_key(shard) == first_key;
     let alike = core::iter::from_fn(|| retries.next_if(is_alike)).map(|(_, shard)| shard);
 
     let may_retry = may_retry(d, id, first, demand);
@@ -257,8 +260,8 @@ fn offer_retries(d: &Decider<'_>, lane: &Lane, id: JobId, part: Part, count_max:
     // Normally, agents are withheld for a shard that does not fit, and the search then skips retries of that size. If
     // there is none to withhold and this is not the first miss, the obstacle is not size, so skip all retries that are
     // like this one explicitly.
-    let is_restricted = agents.is_empty() && !lane.resume_at.is_empty();
-    let last = if is_restricted { alike.last().unwrap_or(first) } else { first };
+    let skips_all_alike = agents.is_empty() && !lane.resume_at.is_empty();
+    let last = if skips_all_alike { alike.last().unwrap_or(first) } else { first };
     Offer::Withhold { agents, size: demand.resources(), resume_at: last.checked_add(1).map(|next| (ready_at, next)) }
 }
 
@@ -268,6 +271,7 @@ fn may_retry(d: &Decider<'_>, id: JobId, shard: ShardIndex, demand: &Demand) -> 
     let work = world.scheduler.work(id).expect("a queued job is unfinished");
     let setbacks = &work.history(shard).setbacks;
     let avoids_until = work.wait(shard).expect("the shard is queued").avoids_until;
+    // A shard that is suspected of crashing agents goes only to one whose crash would count as evidence.
     let is_witness = crashes::witnesses(world, id, shard);
     // Avoid agents that seem to be stalling this shard, as long as any other could run it. In a busy cluster, often
     // only the agent that has just lost the shard has room for it, and would get it back for ever.

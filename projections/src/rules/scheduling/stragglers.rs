@@ -56,7 +56,7 @@ pub fn assign_speculative(d: &mut Decider<'_>) {
         return;
     }
     let now = d.world.cluster.deadline(d.world.at);
-    let mut unplaceable = BTreeSet::new();
+    let mut unplaceable_demands = BTreeSet::new();
     let grants =
         d.sample(STRAGGLERS_SEEN_MAX, |count, random| d.world.scheduler.speculation().stragglers(now, count, random));
     for (assigned, holder) in grants {
@@ -68,7 +68,7 @@ pub fn assign_speculative(d: &mut Decider<'_>) {
             d.working_on(job);
             let demand = d.world.jobs[job].demand(shards[0]).into_owned();
             let Some(attempt) = last_attempt.checked_add(1) else { continue };
-            if unplaceable.contains(&demand) {
+            if unplaceable_demands.contains(&demand) {
                 continue;
             }
             let mut rest = &shards[..];
@@ -85,8 +85,9 @@ pub fn assign_speculative(d: &mut Decider<'_>) {
                         && !world.verification.trust()[id].is_suspect()
                 };
                 let Some((agent, room)) = place(d, (job, rest[0]), &demand, is_eligible) else {
+                    // If no agent at all can take this demand, skip the search for later stragglers that have it too.
                     if place(d, (job, rest[0]), &demand, |_| true).is_none() {
-                        unplaceable.insert(demand);
+                        unplaceable_demands.insert(demand);
                     }
                     break;
                 };

@@ -112,10 +112,10 @@ fn build_stage(
     let inherited_software = core::mem::take(&mut inherited.software);
     // The addition's options must equal the job's original ones. If the time limit has been raised since, treat any
     // limit from the original up to the raised one as equal to the original.
-    if let (Some(own), Some(first)) = (&mut policy.tasks, &inherited.tasks)
-        && Some(own.metering.time_limit) <= job.tasks().and_then(|tasks| tasks.raised_time_limit)
+    if let (Some(added_policy), Some(original_policy)) = (&mut policy.tasks, &inherited.tasks)
+        && Some(added_policy.metering.time_limit) <= job.tasks().and_then(|tasks| tasks.raised_time_limit)
     {
-        own.metering.time_limit = own.metering.time_limit.min(first.metering.time_limit);
+        added_policy.metering.time_limit = added_policy.metering.time_limit.min(original_policy.metering.time_limit);
     }
     let keeps_software = inherited_software.iter().all(|name| software.contains(name));
     ensure(keeps_software && policy == inherited, || {

@@ -37,8 +37,8 @@ pub fn abandon(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: 
 /// Returns whether a job's remaining tasks are not worth trying, because its first ones were abandoned and none has
 /// run.
 ///
-/// The first tasks are those with the lowest numbers. The first to finish could be a few bad rows among long tasks that
-/// are running well.
+/// It looks at the tasks with the lowest numbers, not at the first to finish. Those could be a few tasks with bad
+/// parameters that fail fast while the others are running well.
 fn cannot_start(world: &World, id: JobId) -> bool {
     let job = &world.jobs[id];
     let work = world.scheduler.work(id).expect("only tasks of unfinished jobs are abandoned");

@@ -36,6 +36,7 @@ pub fn admit(world: &World, by: Option<&RequestOrigin>, e: &TasksCancelRequested
     if let Some(task) = e.tasks.iter().find(|task| u64::from(*task) >= job.shard_count) {
         return Err(Rejection::not_found(format!("task {task} of job {}", e.job)));
     }
+    // Each cancellation can split a run of queued tasks, so limit how fragmented the queue gets.
     let piece_count = work.untouched().run_count() + world.scheduler.cancellations().of(e.job).count();
     ensure(piece_count <= PIECES_MAX, || {
         Rejection::invalid_transition(
@@ -56,6 +57,7 @@ pub fn cancel_requested(d: &mut Decider<'_>) {
     jobs.dedup();
     for job in jobs {
         d.working_on(job);
+        // Stopping a running task requeues it, so that it is cancelled below along with the queued ones.
         for (agent, lease) in stoppable(d.world, job) {
             if !d.is_full() && d.world.jobs.unfinished(job).is_some() {
                 revoke::stop(d, agent, lease, RevokeReason::Cancelled);
@@ -78,7 +80,7 @@ pub fn cancel_requested(d: &mut Decider<'_>) {
 fn stoppable(world: &World, job: JobId) -> Vec<(AgentId, LeaseId)> {
     let stops_no_other_task = |lease: LeaseId| {
         world.scheduler.work(job).is_some_and(|work| work.batch_of(lease.shard).count() == 1)
-            || world.scheduler.attempts().observed(lease).is_some_and(|seen| seen.is_shortened)
+            || world.scheduler.attempts().observed(lease).is_some_and(|attempt| attempt.is_shortened)
     };
     let mut leases = Vec::new();
     for (agent, grant) in world.scheduler.leases().of_job(job) {

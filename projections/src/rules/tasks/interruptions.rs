@@ -57,6 +57,8 @@ pub fn record(
         if reason == Revoked {
             note_if_outlasting(world, agent, lease);
         }
+        // The agent may still have this attempt. Remember it, so that the agent can deliver its logs or take it back,
+        // unless consent to run the job there has been withdrawn.
         if has_consent && matches!(reason, Revoked | Expired | Cancelled | Unfunded) {
             let is_batch = world.scheduler.work(end.job).is_some_and(|work| work.batch_of(lease.shard).count() > 1);
             let attempt = Interrupted { record, assigned, assigned_at, gpus, is_batch, saving: None };
@@ -109,6 +111,7 @@ pub fn refuse_preemptions(d: &mut Decider<'_>) {
         }
     }
     for (agent, lease @ LeaseId { job, shard, attempt }) in preempted {
+        // Ask again, because an earlier revocation in this loop may have ended the task's race.
         if let Some(reason) = preemption_refusal(d.world, agent, lease)
             && !d.is_full()
         {

@@ -25,18 +25,18 @@ impl World {
         if !self.jobs[lease.job].has_tasks() {
             return false;
         }
-        let is_shortened = status.batch_size.is_some()
+        let is_newly_shortened = status.batch_size.is_some()
             && work.batch_of(lease.shard).count() > 1
-            && attempts.observed(lease).is_none_or(|seen| !seen.is_shortened);
-        let has_progressed = attempts.observed(lease).is_some_and(|seen| {
-            let is_due = self.at >= self.cluster.time_of(seen.at).after(PROGRESS_INTERVAL);
-            is_due && seen.phase != Phase::Running && status.transferred_bytes > seen.transferred_bytes
+            && attempts.observed(lease).is_none_or(|last_report| !last_report.is_shortened);
+        let has_progressed = attempts.observed(lease).is_some_and(|last_report| {
+            let is_due = self.at >= self.cluster.time_of(last_report.at).after(PROGRESS_INTERVAL);
+            is_due && last_report.phase != Phase::Running && status.transferred_bytes > last_report.transferred_bytes
         });
         // A lease that was set aside during a build has no reservation, so its task cannot start.
         if status.phase > Phase::Building && self.scheduler.is_set_aside(agent, lease) {
             return false;
         }
-        (status.phase > attempts.phase(lease) || is_shortened || has_progressed)
+        (status.phase > attempts.phase(lease) || is_newly_shortened || has_progressed)
             && self.scheduler.leases().holds(agent, lease)
     }
 }

@@ -23,6 +23,8 @@ impl World {
         let earlier = job.resumed_dependency()?;
         let is_awaited = |attempt: &Interrupted| {
             let agent = self.agents.get(attempt.record.agent).filter(|agent| agent.session.is_some());
+            // `saving` is the epoch of the session in which the agent announced a checkpoint. The announcement earns a
+            // longer wait, but holds only for that session.
             let timeout = if attempt.saving.is_some() { SALVAGE_TIME } else { ANNOUNCEMENT_TIME };
             attempt.record.may_deliver_checkpoint()
                 && agent.is_some_and(|agent| attempt.saving.is_none_or(|epoch| epoch == agent.epoch))
@@ -61,6 +63,7 @@ pub fn admit_part(world: &World, e: &TasksResumed) -> Admitted {
     let stale = || Rejection::EffectNotCurrent(EffectId::Plan { job: e.job, stage: 0 });
     let job = world.jobs.unfinished(e.job).ok_or_else(stale)?;
     ensure(job.stages.is_empty() && job.awaited.is_empty(), stale)?;
+    // The list arrives in parts, each of which must continue after what is already recorded.
     let recorded = &job.reused.checkpoints;
     if let (Some(last), Some(next)) = (recorded.last(), e.checkpoints.first()) {
         ensure(last.task < next.task, stale)?;

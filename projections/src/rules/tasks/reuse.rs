@@ -23,6 +23,7 @@ pub fn admit_part(world: &World, e: &TasksReused) -> Admitted {
     let stale = || Rejection::EffectNotCurrent(EffectId::Plan { job: e.job, stage: 0 });
     let job = world.jobs.unfinished(e.job).ok_or_else(stale)?;
     ensure(job.stages.is_empty() && job.awaited.is_empty(), stale)?;
+    // The list arrives in parts, each of which must continue after what is already recorded.
     let recorded = &job.reused.tasks.0;
     if let (Some(run), Some(next)) = (recorded.last(), e.ranges.first()) {
         ensure(run.last < next.tasks.first, stale)?;

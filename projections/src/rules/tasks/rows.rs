@@ -32,7 +32,8 @@ pub struct Finished {
 }
 
 impl Finished {
-    /// Returns `None` if the job has no tasks. Call it while the results are undecided and their leases are live.
+    /// Reads the tasks' outcomes and checkpoints from accepted results, or returns `None` if the job has no tasks. Call
+    /// it while the results are undecided and their leases are live.
     pub fn read(world: &World, e: &ResultAccepted, adapters: &dyn Adapters) -> Option<Finished> {
         world.jobs[e.job].tasks()?;
         let adapter = world.jobs[e.job].adapter(adapters).tasks()?;
@@ -84,6 +85,7 @@ impl Finished {
             });
             // Accepting the result has already counted the first task of the batch.
             world.jobs.advance(end.job, Progress::Settled { were_started: false }, u64::from(count - 1));
+            // A part is a run of tasks with one outcome. `lease.shard` advances to the first task of each.
             for part in parts {
                 let has_succeeded = part.verdict == TaskVerdict::Succeeded;
                 let reason = Self::reason_to_rerun(world, lease, &part);
@@ -150,21 +152,21 @@ impl Finished {
         if has_pool || candidates_for(world, demand).next().is_some() { Some(raised) } else { None }
     }
 
-    /// Records the attempt at an outcome's tasks, of which `first` names the first, and marks those tasks for
-    /// requeueing.
+    /// Records the ended attempt of each task that `outcome` covers, starting with that of `first_lease`, and marks the
+    /// tasks for requeueing.
     fn run_again(
         &mut self,
         world: &mut World,
         agent: AgentId,
-        first: LeaseId,
+        first_lease: LeaseId,
         outcome: &TaskOutcome,
         reason: RequeueReason,
     ) {
         let now = world.now();
-        let LeaseId { job: id, attempt, .. } = first;
+        let LeaseId { job: id, attempt, .. } = first_lease;
         let rerun = Rerun { agent, attempt, reason, accepted: now.index };
-        for shard in first.shard..first.shard + outcome.count {
-            let lease = LeaseId { shard, ..first };
+        for shard in first_lease.shard..first_lease.shard + outcome.count {
+            let lease = LeaseId { shard, ..first_lease };
             if let Some(digest) = outcome.checkpoint {
                 let saved = SavedState { digest, upload: self.checkpoints.remove(&shard) };
                 save_checkpoint(world, id, shard, saved, outcome.usage());
@@ -226,6 +228,7 @@ pub(super) fn finish(
         job,
         task,
         batch,
+        // `finish_tasks` assigns this.
         sequence: 0,
         recorded: now.index,
         at: now.at,
@@ -253,6 +256,7 @@ pub fn end_jobs(d: &mut Decider<'_>) {
         if failed > 0 {
             fail(d, id, Failure::Tasks { failed, unfinished: job.shard_count - job.folded_count, total });
         } else {
+            // No task failed, so those that did not succeed were cancelled.
             d.emit(JobCancelled { job: id, reason: None });
             release_escrow(d, id);
         }

@@ -13,7 +13,7 @@ use forge_event::{DurationMs, JobId, LeaseId};
 
 const POINTER: &str = "/time_limit";
 
-/// Admits a limit that shortens no task's time.
+/// Checks a job's new time limit, which must not be below that of any of its tasks.
 pub fn check(job: &Job, limit: DurationMs) -> Admitted {
     let Some(tasks) = job.tasks() else {
         let detail = format!("applies only to jobs with tasks; a `{}` job can have a deadline", job.submitted.kind);

@@ -61,7 +61,8 @@ pub fn assign_spot_checks(d: &mut Decider<'_>) {
     let ready = d.sample(CHECKS_SEEN_MAX, |count, random| {
         d.world.verification.spot_checks().ready(d.world.elapsed(), count, random)
     });
-    let mut busy_jobs = BTreeSet::new();
+    let mut jobs_with_busy_checkers = BTreeSet::new();
+    // Assignments are collected here, so that several can share an event.
     let mut pending = Pending::default();
     for &(job, shard) in &ready {
         d.working_on(job);
@@ -70,7 +71,7 @@ pub fn assign_spot_checks(d: &mut Decider<'_>) {
         }
         // A decision about another check may have closed this one.
         let Some(check) = d.world.verification.spot_checks().get(job, shard).cloned() else { continue };
-        if check.ready_at.is_none() || busy_jobs.contains(&job) && !check.is_disputed() {
+        if check.ready_at.is_none() || jobs_with_busy_checkers.contains(&job) && !check.is_disputed() {
             continue;
         }
         let unanswered_max = if check.is_required { REQUIRED_UNANSWERED_MAX } else { UNANSWERED_MAX };
@@ -79,7 +80,7 @@ pub fn assign_spot_checks(d: &mut Decider<'_>) {
         let mut eligibility = Eligibility::of(d.world, &check);
         match attempt.map(|attempt| (attempt, choose(d, &mut eligibility, &pending))) {
             Some((_, Checker::Busy)) => {
-                busy_jobs.insert(job);
+                jobs_with_busy_checkers.insert(job);
                 let agents = agents_to_withhold(d, &eligibility.demand, 1, &[], |id| eligibility.allows(id));
                 d.withheld.extend(agents);
                 continue;
@@ -88,16 +89,16 @@ pub fn assign_spot_checks(d: &mut Decider<'_>) {
                 d.assignable -= 1;
                 // An assignment that reserves resources is emitted at once, because the next search sees only the
                 // reservations in the state.
-                let reserves = d.world.scheduler.workers()[agent]
+                let reserves_resources = d.world.scheduler.workers()[agent]
                     .reservation_for(&demand_of_check(d.world, job, shard))
                     != Resources::NONE;
-                if reserves {
+                if reserves_resources {
                     pending.flush(d);
                 }
                 let stage = d.world.jobs[job].stage_number_of(shard);
                 pending.shards.entry((job, stage, agent, attempt)).or_default().push(shard);
                 *pending.counts.entry(agent).or_default() += 1;
-                if reserves {
+                if reserves_resources {
                     pending.flush(d);
                 }
             }
@@ -137,6 +138,7 @@ impl<'w> Eligibility<'w> {
     fn allows_once_connected(&self, id: AgentId) -> bool {
         let Eligibility { world, check, demand, wants_fresh } = self;
         if check.is_required {
+            // An agent is fresh if it is not suspect, and is independent of every agent that was already asked.
             let is_fresh = !world.verification.trust()[id].is_suspect()
                 && check.asked.iter().all(|asked| is_outsider(world, id, *asked));
             return (is_fresh || !wants_fresh)
@@ -187,6 +189,7 @@ fn choose(d: &Decider<'_>, eligibility: &mut Eligibility<'_>, pending: &Pending)
     if !check.is_required {
         return find(eligibility, pending, &d.withheld);
     }
+    // Prefer an agent that is independent of those already asked, and then accept any whose vote counts.
     for wants_fresh in [true, false] {
         eligibility.wants_fresh = wants_fresh;
         if let found @ (Checker::Free(_) | Checker::Busy) = find(eligibility, pending, &d.withheld) {
@@ -219,6 +222,7 @@ fn find(eligibility: &Eligibility<'_>, pending: &Pending, withheld: &BTreeSet<Ag
             && may_use(world, withheld, *id, demand)
     };
 
+    // Prefer an anchor for these checks. Only a dispute waits for one that is busy.
     if check.by_anchor || check.is_disputed() || check.unanswered() > 0 {
         let anchors = || world.agents.anchors().filter(is_eligible);
         if let Some(anchor) = anchors().filter(has_room).min_by_key(|id| (check.asked.contains(id), load(id))) {

@@ -21,7 +21,7 @@ pub fn investigate(d: &mut Decider<'_>, id: JobId, failure: &Failure) -> bool {
         return false;
     };
     // Only shards before `end` can be to blame and, if the failure names any, only those.
-    let (end, named) = match failure {
+    let (end, named_suspects) = match failure {
         Failure::Effect(_, EffectFailure::WrongOutput(suspects)) => (ShardIndex::MAX, Some(suspects)),
         // No result is to blame for the state of the blob store.
         _ if job.submitted.verify == Some(Verify::None) || failure.code().is_about_a_blob() => return false,
@@ -44,10 +44,11 @@ pub fn investigate(d: &mut Decider<'_>, id: JobId, failure: &Failure) -> bool {
     let under_way: BTreeSet<ShardIndex> =
         checks.of_job(id).map(|(shard, _)| shard).chain(chosen.map(|lease| lease.shard)).collect();
     let mut confirmable = Confirmable::default();
-    let suspects = checks.unconfirmed(id).take_while(|result| result.lease.shard < end).filter(|result| match named {
-        Some(named) => named.contains(result.lease.shard),
-        None => !world.agents[result.agent].anchor && confirmable.contains(world, result),
-    });
+    let suspects =
+        checks.unconfirmed(id).take_while(|result| result.lease.shard < end).filter(|result| match named_suspects {
+            Some(named_suspects) => named_suspects.contains(result.lease.shard),
+            None => !world.agents[result.agent].anchor && confirmable.contains(world, result),
+        });
     let room = RECHECKS_MAX.saturating_sub(world.batch.chosen.len()).max(1);
     let shards = Runs::ascending(
         suspects.map(|result| result.lease.shard).filter(|shard| !under_way.contains(shard)).take(room),

@@ -41,6 +41,7 @@ pub fn available<'w>(
     demand: &'w Demand,
 ) -> impl Iterator<Item = (AgentId, Option<Timestamp>)> {
     world.agents.iter().filter_map(move |(id, agent)| {
+        // A connected agent counts as absent too, from the time that it was drained.
         let absent_since = match (agent.session, &agent.drain) {
             (Some(_), drain) => drain.as_ref().map(|drain| world.cluster.time_of(drain.since)),
             (None, _) => {
@@ -87,6 +88,7 @@ enum BuildRank {
 pub fn acceptable_builds<'d>(d: &'d Decider<'_>, id: JobId, demand: &Demand) -> Vec<Vec<&'d String>> {
     let world = &*d.world;
     let job = &d.world.jobs[id];
+    // For each set of builds, collect the providers that have it, and whether an anchor does.
     let mut owners: BTreeMap<Vec<&String>, (BTreeSet<ProviderId>, bool)> = BTreeMap::new();
     for (agent, until) in available(world, id, demand) {
         let (providers, has_anchor) = owners.entry(builds_of(world, job, agent)).or_default();
@@ -112,8 +114,8 @@ pub fn acceptable_builds<'d>(d: &'d Decider<'_>, id: JobId, demand: &Demand) -> 
             BuildRank::OneProvider { lacks_anchor: !has_anchor, provider: providers.first().copied() }
         }
     };
-    let best = owners.values().map(rank).min();
-    owners.into_iter().filter(|(_, owners)| Some(rank(owners)) == best).map(|(builds, _)| builds).collect()
+    let best_rank = owners.values().map(rank).min();
+    owners.into_iter().filter(|(_, owners)| Some(rank(owners)) == best_rank).map(|(builds, _)| builds).collect()
 }
 
 /// Returns the most of a resource that a shard can reserve without coming to depend on one provider.
@@ -136,9 +138,9 @@ pub fn confirmable_capacity(
             anchor_capacity = capacity.max(anchor_capacity);
         }
     }
-    let is_believed = world.agents[reporter].anchor
+    let is_corroborated = world.agents[reporter].anchor
         || failed_by(world, id, shard).iter().any(|other| is_outsider(world, *other, reporter));
-    if !is_believed && by_provider.len() > 1 {
+    if !is_corroborated && by_provider.len() > 1 {
         by_provider.remove(&world.agents[reporter].provider);
     }
     let mut capacities = Vec::from_iter(by_provider.into_values());

@@ -56,6 +56,7 @@ pub fn recall_results(world: &mut World, agent: AgentId, id: JobId, adapters: &d
         let (dropped, authors) =
             world.aggregation.accumulators_mut().recall((id, stage), bound_stage, agent, is_leaving);
         world.verification.recalls_mut().add_replaced(id, authors);
+        // A stage with a single accumulator loses all of its folded shards.
         let dropped = dropped.unwrap_or_else(|| folded_shards(world, id, bound_stage.stage.shards));
         if !dropped.is_empty()
             && let Some(earlier_results) = earlier_results
@@ -68,6 +69,8 @@ pub fn recall_results(world: &mut World, agent: AgentId, id: JobId, adapters: &d
 
 /// Reconstructs which shards of a stage have folded results, for a stage whose single accumulator does not record them.
 fn folded_shards(world: &World, id: JobId, stage: Run) -> ShardSet {
+    // Start with the accepted shards, leave out those that are unsigned or already recalled, and add the resumed ones,
+    // whose first cells have been folded.
     let mut folded = world.scheduler.work(id).expect("the job is unfinished and admitted").done().within(stage);
     for result in world.aggregation.chains().awaiting_signature(id) {
         folded.remove(one(result.lease.shard));
@@ -112,6 +115,7 @@ fn rerun(world: &mut World, id: JobId, mut dropped: ShardSet) {
         if work.wait(shard).is_some() {
             world.aggregation.partial_shards_mut().remove(id, shard);
         } else {
+            // An attempt at the remaining cells is under way. Mark the shard to start over once that has ended.
             world.verification.recalls_mut().add_orphan(id, shard);
         }
     }
@@ -173,6 +177,7 @@ pub fn skipped(world: &mut World, e: &ShardSkipped) {
     let stage = world.jobs[e.job].stage_number_of(e.shards.0[0].first);
     let doubted =
         world.verification.recalls().doubted_before(e.job, stage).expect("only shards of a doubted plan are skipped");
+    // Without a digest to compare with, the doubted stage counts as changed, which discards the later stages.
     world.verification.recalls_mut().doubt((e.job, doubted), None);
     for shard in e.shards.iter() {
         let wait = world.scheduler.work(e.job).and_then(|work| work.wait(shard));
@@ -215,19 +220,21 @@ pub fn compare_stages(d: &mut Decider<'_>) {
 pub fn stages_compared(world: &mut World, e: &StagesCompared) {
     world.batch.because(world.verification.recalls().of_job(e.job).expect("the job has a recall").cause);
     world.verification.recalls_mut().clear_doubts(e.job);
-    if let Some(changed) = e.changed {
+    if let Some(changed_stage) = e.changed {
         let project = world.jobs[e.job].project();
         let stages = world.jobs[e.job].valid_stages();
-        let later: Vec<(u16, Run)> =
-            stages.filter(|(number, _)| *number > changed).map(|(number, stage)| (number, stage.shards)).collect();
-        for (number, shards) in later {
+        let later_stages: Vec<(u16, Run)> = stages
+            .filter(|(number, _)| *number > changed_stage)
+            .map(|(number, stage)| (number, stage.shards))
+            .collect();
+        for (number, shards) in later_stages {
             let authors = world.aggregation.accumulators_mut().remove_stage(project, (e.job, number));
             world.verification.recalls_mut().add_replaced(e.job, authors);
             spot_checks::forget(world, e.job, &Runs(alloc::vec![shards]));
         }
         // The stages that replace the discarded ones have to fit within the job's credit limit.
-        let held = world.ledger.discard_stages_after(e.job, &world.jobs[e.job], changed);
-        world.jobs.discard_stages_after(e.job, changed, held);
+        let held = world.ledger.discard_stages_after(e.job, &world.jobs[e.job], changed_stage);
+        world.jobs.discard_stages_after(e.job, changed_stage, held);
         funding::refresh(world, project);
     }
     spot_checks::try_finish_stage(world, e.job);

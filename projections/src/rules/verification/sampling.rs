@@ -37,11 +37,11 @@ pub fn sample(world: &mut World, signed: &[(SignedResult, &[u8])], adapters: &dy
         world.working_on(id);
         // An implausible result only triggers a spot check, because an honest result can occasionally be implausible
         // too.
-        if let Some(found) = find_implausible(world, results, adapters)
-            && world.batch.chosen.iter().all(|chosen| chosen.result.lease != found.lease)
+        if let Some(implausible) = find_implausible(world, results, adapters)
+            && world.batch.chosen.iter().all(|chosen| chosen.result.lease != implausible.lease)
         {
-            world.batch.chosen.push_back(found.into());
-            world.verification.spot_checks_mut().exclude_from_sample(&found);
+            world.batch.chosen.push_back(implausible.into());
+            world.verification.spot_checks_mut().exclude_from_sample(&implausible);
         }
     }
 }
@@ -59,6 +59,7 @@ fn sample_stage(world: &mut World, results: &[(SignedResult, &[u8])], random: &m
             .chosen
             .extend(whole_results.map(|result| Candidate { is_required: true, ..Candidate::from(*result) }));
     }
+    // Unless the results are merely summed, remember them, so that they can be checked if the job fails later.
     if world.jobs[job].stage_of(shard).is_some_and(|stage| stage.reliance != Reliance::Summed) {
         for result in whole_results.clone() {
             world.verification.spot_checks_mut().add_unconfirmed(*result);
@@ -73,9 +74,11 @@ fn sample_stage(world: &mut World, results: &[(SignedResult, &[u8])], random: &m
         return;
     }
     for result in whole_results {
+        // A probe is a shard that another agent has failed. It is always checked, to find out who was at fault.
         let chosen = if verification.trust().is_probe(job, result.lease.shard) {
             Some(*result)
         } else {
+            // Only the first result is forced into the sample.
             let percent = if core::mem::take(&mut needs_check) { 100 } else { percent };
             verification.spot_checks_mut().sample(*result, percent, random)
         };
@@ -93,13 +96,13 @@ fn find_implausible(world: &World, results: &[(SignedResult, &[u8])], adapters: 
     let decode = |bytes: &[u8]| bound_stage.decode_accumulator(bytes);
     let expected = others.estimate(decode)?;
     let is_far = |shard, bytes| {
-        let mut alone = bound_stage.new_accumulator();
-        alone.fold(stage.local(shard), bytes);
-        let Some(Estimate { value, error, .. }) = alone.estimate() else {
+        let mut result_alone = bound_stage.new_accumulator();
+        result_alone.fold(stage.local(shard), bytes);
+        let Some(Estimate { value, error, .. }) = result_alone.estimate() else {
             // This result yields no estimate on its own, as when it has a single sample. It is then implausible only if
             // it would also ruin the other agents' estimate, as an infinite value does.
             return others.decoded(decode).is_some_and(|mut merged| {
-                merged.merge(&alone.encode());
+                merged.merge(&result_alone.encode());
                 merged.estimate().is_none()
             });
         };

@@ -42,6 +42,7 @@ pub fn chosen(world: &mut World, e: &SpotCheckChosen) {
     let has_other_work = world.scheduler.work(e.job).is_some_and(|work| work.untouched().shard_count() > 0);
     let can_wait = has_other_work && world.verification.trust()[e.agent].trust_level == TrustLevel::Trusted;
     let now = world.elapsed();
+    // A check that can wait is put off until the next multiple of the interval, so that several become ready together.
     let ready_at = if can_wait { Elapsed((now.0 / INTERVAL_MS + 1) * INTERVAL_MS) } else { now };
     let mut random = world.batch.random();
     let anchor_percent = world.verification.setting(VerificationSetting::AnchorPercent);
@@ -98,9 +99,11 @@ pub fn verified(world: &mut World, e: &ShardVerified) {
             world.batch.confirmed.insert(agent);
             trust::resolve_probe(world, e.job, shard);
         }
+        // A witness is an agent whose answer matched. A lease limit of 0 means that it has been removed or suspended.
         let is_credible = |witness: &&SignedResult| world.verification.trust()[witness.agent].lease_limit() > 0;
         if check.confirmations().filter(is_credible).any(|witness| is_outsider(world, witness.agent, agent)) {
-            set_checked(world, &check.result, true);
+            let is_checked = true;
+            set_checked(world, &check.result, is_checked);
             world.verification.spot_checks_mut().take_unconfirmed(e.job, shard);
         }
         let is_wrong = false;
@@ -109,7 +112,9 @@ pub fn verified(world: &mut World, e: &ShardVerified) {
         world.verification.trust_mut().record_confirmation(agent, is_independent);
         trust::sync_lease_limit(world, agent);
     }
-    world.verification.tally(e.job, e.shards.count() as i64, 0);
+    let confirmed_count = e.shards.count() as i64;
+    let missed_count = 0;
+    world.verification.tally(e.job, confirmed_count, missed_count);
     try_finish_stage(world, e.job);
 }
 
@@ -139,7 +144,9 @@ pub fn abandoned(world: &mut World, e: &SpotCheckAbandoned) {
             world.batch.chosen.push_back(check.candidate());
             continue;
         }
-        world.verification.tally(e.job, 0, 1);
+        let confirmed_count = 0;
+        let missed_count = 1;
+        world.verification.tally(e.job, confirmed_count, missed_count);
         // If no other agent can check this agent's results, limiting its leases protects no one.
         if e.reason == AbandonReason::NoAgent {
             world.verification.trust_mut().double_lease_limit(check.result.agent);
@@ -179,7 +186,8 @@ pub fn recheck_witnessed(world: &mut World, witness: AgentId) {
         }
         for Candidate { result, .. } in &results {
             if is_outsider(world, witness, result.agent) {
-                set_checked(world, result, false);
+                let is_checked = false;
+                set_checked(world, result, is_checked);
             }
         }
         let room = RECHECKS_MAX.saturating_sub(world.batch.chosen.len());

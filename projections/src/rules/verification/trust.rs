@@ -47,25 +47,24 @@ pub fn set_level(world: &mut World, agent: AgentId, level: TrustLevel, reason: T
     let request =
         batch.trust_requests.iter().find(|(_, request)| request.agent == agent && reason == TrustReason::Requested);
     let last_dispute = || world.verification.spot_checks().last_dispute(agent);
-    let cause = if let Some((requested, _)) = request {
-        Some(*requested)
-    } else if let Some((failed, failing_reason)) = batch.failing.get(&agent)
+    let cause = if let Some((request_event, _)) = request {
+        Some(*request_event)
+    } else if let Some((failure_event, failing_reason)) = batch.failing.get(&agent)
         && *failing_reason == reason
     {
-        Some(*failed)
+        Some(*failure_event)
     } else if reason == TrustReason::Suspended
-        && let Some(arrived) = batch.arrivals.get(&agent)
+        && let Some(arrival_event) = batch.arrivals.get(&agent)
     {
-        Some(*arrived)
+        Some(*arrival_event)
     } else {
-        batch.trust_cause.or_else(|| last_dispute().map(|last| last.received))
+        batch.trust_cause.or_else(|| last_dispute().map(|disputed| disputed.received))
     };
     let evidence = match reason {
         TrustReason::Suspended if batch.arrivals.contains_key(&agent) => None,
         TrustReason::ProvenWrong | TrustReason::Provider | TrustReason::Suspended => batch.proof,
-        TrustReason::Outvoted | TrustReason::Refuted => {
-            last_dispute().map(|last| (last.received, ShardId { job: last.lease.job, shard: last.lease.shard }))
-        }
+        TrustReason::Outvoted | TrustReason::Refuted => last_dispute()
+            .map(|disputed| (disputed.received, ShardId { job: disputed.lease.job, shard: disputed.lease.shard })),
         _ => None,
     };
     let note = request.map(|(_, request)| request.reason.clone());
@@ -242,8 +241,11 @@ pub(super) fn suspect_siblings(d: &mut Decider<'_>, culprit: AgentId, strikes: u
     let trust = world.verification.trust();
     let is_sibling = |other: &Agent| other.provider == provider && !other.anchor;
     let connected = || world.agents.connected().filter(|id| is_sibling(&world.agents[*id]));
-    let confirmed_count = connected().filter(|id| trust[*id].confirmed_count > 0).take(SUSPECTS_MAX).count();
-    let has_too_many_strikes = strikes as usize >= STRIKES_MAX + confirmed_count / AGENTS_PER_STRIKE;
+    // A strike is a proof against one of the provider's agents. The more of its agents have had a result confirmed, the
+    // more strikes it is allowed.
+    let confirmed_agent_count = connected().filter(|id| trust[*id].confirmed_count > 0).take(SUSPECTS_MAX).count();
+    let has_too_many_strikes = strikes as usize >= STRIKES_MAX + confirmed_agent_count / AGENTS_PER_STRIKE;
+    // An agent that is already quarantined is affected only if it now has to be suspended.
     let is_affected = |id: &AgentId| !trust[*id].is_suspect() || has_too_many_strikes && trust[*id].lease_limit() > 0;
     // Accomplices must not be able to escape by disconnecting for the moment of the verdict.
     let is_recent = |lost: Lost| world.cluster.time_of(lost.since).after(ABSENT_MAX) > world.at;

@@ -42,7 +42,7 @@ fn quorum(world: &World, job: JobId) -> (usize, usize) {
 
 /// Decides whether the answers so far confirm a result, settle a dispute, or leave the check open.
 fn verdict(world: &World, check: &SpotCheck) -> Verdict {
-    let (copies, agree) = quorum(world, check.result.lease.job);
+    let (copies, agreeing_min) = quorum(world, check.result.lease.job);
     if !check.is_disputed() {
         // An agent that has been removed or suspended since it was asked confirms nothing.
         let witnesses = check.results().filter(|result| world.verification.trust()[result.agent].lease_limit() > 0);
@@ -54,19 +54,23 @@ fn verdict(world: &World, check: &SpotCheck) -> Verdict {
         votes.entry(result.digest).or_default().push(result.agent);
     }
     let has_anchor = |voters: &Vec<AgentId>| voters.iter().any(|id| world.agents.is_anchor(*id));
-    if let Some((correct, _)) = votes.iter().find(|(_, voters)| voters.len() >= agree && has_anchor(voters)) {
+    if let Some((correct, _)) = votes.iter().find(|(_, voters)| voters.len() >= agreeing_min && has_anchor(voters)) {
         return Verdict::Settled { correct: *correct, is_proven: true };
     }
+    // Keep the check open while an anchor's result awaits support, or an anchor could still be asked.
     let eligibility = Eligibility::of(world, check);
     if votes.values().any(has_anchor) || world.agents.anchors().any(|id| eligibility.allows(id)) {
         return Verdict::Open;
     }
 
     // With no anchor to ask, a result wins if it leads by two votes.
-    let mut counts: Vec<(usize, Digest)> = votes.iter().map(|(digest, voters)| (voters.len(), *digest)).collect();
-    counts.sort_unstable();
-    match counts[..] {
-        [.., (runner_up_votes, _), (leader_votes, correct)] if leader_votes >= agree.max(runner_up_votes + 2) => {
+    let mut ascending_counts: Vec<(usize, Digest)> =
+        votes.iter().map(|(digest, voters)| (voters.len(), *digest)).collect();
+    ascending_counts.sort_unstable();
+    match ascending_counts[..] {
+        [.., (runner_up_votes, _), (leader_votes, correct)]
+            if leader_votes >= agreeing_min.max(runner_up_votes + 2) =>
+        {
             // Where there are anchors, only they can prove a result wrong. Otherwise a client could require something
             // that no anchor has, and have its accomplices outvote a rival.
             let providers: BTreeSet<ProviderId> = votes[&correct].iter().map(|id| world.agents[*id].provider).collect();
@@ -106,11 +110,11 @@ fn evidence<'a>(results: impl IntoIterator<Item = &'a SignedResult>) -> Vec<Even
 
 /// Confirms results, with one event per job and attempt number.
 fn confirm(d: &mut Decider<'_>, mut checks: Vec<Arc<SpotCheck>>) {
-    let group = |check: &SpotCheck| (check.result.lease.job, check.result.lease.attempt);
-    checks.sort_unstable_by_key(|check| (group(check), check.result.lease.shard));
+    let job_and_attempt = |check: &SpotCheck| (check.result.lease.job, check.result.lease.attempt);
+    checks.sort_unstable_by_key(|check| (job_and_attempt(check), check.result.lease.shard));
     checks.dedup_by_key(|check| check.result.lease);
-    for alike in checks.chunk_by(|a, b| group(a) == group(b)) {
-        let (job, attempt) = group(&alike[0]);
+    for alike in checks.chunk_by(|a, b| job_and_attempt(a) == job_and_attempt(b)) {
+        let (job, attempt) = job_and_attempt(&alike[0]);
         let shards = Runs::ascending(alike.iter().map(|check| check.result.lease.shard));
         d.emit(ShardVerified {
             job,
@@ -176,7 +180,8 @@ fn settle(d: &mut Decider<'_>, check: &Arc<SpotCheck>, correct: Digest, is_prove
 
 /// Abandons a check that no further agent can carry out.
 ///
-/// In a dispute an anchor is believed, and in a required check a majority of providers. Failing that, no one is.
+/// A dispute is settled in favour of an anchor or, in a required check, of a majority of providers. Failing that, every
+/// agent in it is quarantined.
 pub(super) fn abandon(d: &mut Decider<'_>, check: &Arc<SpotCheck>, reason: AbandonReason) {
     let is_disputed = check.is_disputed();
     let is_proven = false;

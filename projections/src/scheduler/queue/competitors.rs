@@ -22,6 +22,7 @@ impl Queue {
     /// Returns by how much work, in micro-credits, a job is ahead of a competitor at the level at which they compete.
     pub fn lead(&self, job: JobId, competitor: JobId, project_weight: u16) -> u128 {
         let [own, other] = [job, competitor].map(|id| self.jobs.get(&id).expect("the job is admitted"));
+        // Each branch undoes the scaling that `charge` applies at its level.
         let lead = if own.project != other.project {
             let time = |project| self.projects.time((), project);
             time(own.project).saturating_sub(time(other.project)) * u128::from(project_weight)
