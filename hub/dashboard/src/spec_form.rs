@@ -161,7 +161,6 @@ pub fn parse(kind: &'static Kind, form: &Form) -> Value {
         let value = match (&field.value, arguments::value(&text)) {
             (Type::String | Type::Formatted(_) | Type::Enum(_) | Type::Blob, _) => text.into(),
             _ if is_text_list(field) && !text.starts_with('[') => text.split(',').map(str::trim).collect(),
-            // A single value for a list is a list of one item.
             (Type::List(..), item) if !item.is_array() => vec![item].into(),
             (_, value) => value,
         };

@@ -88,7 +88,6 @@ impl PointInTime {
     /// Adds the `at` parameter to every link and `GET` form of a page.
     pub fn rewrite_links(&self, page: Markup) -> Markup {
         let at = form_urlencoded::byte_serialize(self.at.as_bytes()).collect::<String>();
-        // Leave room for the added parameters.
         let mut output = String::with_capacity(page.0.len() * 9 / 8);
         let mut rest = &*page.0;
         // Text and attribute values are escaped, so a quote delimits an attribute and `>` ends a tag.

@@ -69,7 +69,6 @@ impl Clock {
         ahead_ms.push(0);
         ahead_ms.sort_unstable();
         let median_ms = ahead_ms[(ahead_ms.len() - 1) / 2];
-        // A difference within the tolerated skew is not corrected.
         let correction_ms = if median_ms.unsigned_abs() > SKEW_MAX.0 { median_ms } else { 0 };
         let previous_ms = self.correction_ms.swap(correction_ms, Ordering::Relaxed);
         if previous_ms == 0 && correction_ms != 0 {

@@ -218,7 +218,7 @@ impl SegmentReader {
         if version != BLOCK_VERSION || head.events <= self.head.events || head.batches <= self.head.batches {
             return Err(self.corrupt_error());
         }
-        // A block starts with the head after its last batch, so one that ends before `from` is skipped unread.
+        // A block starts with the head after its last batch, so one that ends before `from` is not decompressed.
         if head.events < self.from.0 {
             self.head = head;
         } else {

@@ -52,7 +52,6 @@ impl ArchiveTask {
                     Err(ReadError::Io { source, .. }) if is_disk_full(&source) => break,
                     Err(error) => self.archive.store.fail(&format!("cannot seal a segment: {error}")),
                 }
-                // Reached only after the fatal error above.
                 return;
             }
 

@@ -84,7 +84,6 @@ impl Server {
             }
             return;
         }
-        // Only members may open the remaining kinds of link.
         let Peer::Member(from) = incoming.from else { return };
         let server = self.clone();
         let kind = incoming.kind;

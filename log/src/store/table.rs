@@ -237,7 +237,6 @@ impl Table {
             for item in log.range(first..end).map_err(io::Error::other)? {
                 let (key, value) = item.map_err(io::Error::other)?;
                 let index = key.value();
-                // Stop at a gap in the indices.
                 if index != first + entries.len() as u64 {
                     break;
                 }

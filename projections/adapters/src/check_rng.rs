@@ -24,7 +24,6 @@ impl CheckRng {
 
     /// Returns the next 32 pseudorandom bits.
     pub fn next_u32(&mut self) -> u32 {
-        // Once all 32 bytes of the digest are used up, hash the seed with the next block number.
         if self.used == 32 {
             self.words = Digest::of(&[&self.seed[..], &self.block.to_le_bytes()].concat()).0;
             self.block += 1;

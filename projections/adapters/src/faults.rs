@@ -32,7 +32,6 @@ pub fn did_you_mean(word: &str, known: &[&str]) -> Option<String> {
 
 /// Returns the candidate that `word` is most likely a misspelling of, if any.
 pub fn nearest<'a>(word: &str, candidates: &[&'a str]) -> Option<&'a str> {
-    // Computing edit distances for a very long word would be a waste.
     if word.len() > 64 {
         return None;
     }

@@ -264,7 +264,6 @@ impl<K: Ord + Clone, V: Clone, S: Bound<V>> CowMap<K, V, S> {
         if item_index == 0 {
             Arc::make_mut(&mut self.firsts)[chunk_index] = first_key.clone();
         }
-        // Absorb the next chunk if the two are small enough together.
         if self
             .chunks
             .get(chunk_index + 1)

@@ -27,7 +27,6 @@ impl Explainer<'_> {
         let planned = match job.hold {
             _ if job.ended.is_some() => Credits(job.charged),
             Some(hold) if !self.jobs.is_unfunded(id) => hold.amount,
-            // The newest stage is not funded yet, so add its price to what is reserved.
             hold => Credits(hold.map_or(0, |hold| hold.amount.0) + stage_price(self, id)?.0),
         };
         // Never report less than has been charged. What the job paid for discarded stages may exceed the price of the

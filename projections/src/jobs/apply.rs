@@ -392,7 +392,7 @@ impl Jobs {
         let is_complete_without_success =
             job.is_complete() && job.task_counts().succeeded + job.skipped_count() < job.shard_count;
         if has_too_many_failures || is_complete_without_success {
-            // Mark the job as due to fail, and keep the first event that made it so.
+            // Mark the job as due to fail or be cancelled, and keep the first event that made it so.
             self.with_failed_tasks.get_or_insert_with(id, || index);
         } else if job.is_complete() {
             self.finish_stage(id);

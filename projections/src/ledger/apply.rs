@@ -59,7 +59,6 @@ impl Ledger {
             Event::PayoutReturned(e) => {
                 self.settle(e.payout, now.at, Settlement::Returned { reason: e.reason.clone() })
             }
-            // The other events only post their entries.
             _ => {}
         }
         self.post(&entries, jobs);
@@ -76,7 +75,6 @@ impl Ledger {
     fn post(&mut self, entries: &[Entry], jobs: &Jobs) {
         assert!(entries.iter().map(|entry| entry.amount).sum::<i128>() == 0, "a transfer must balance: {entries:?}");
         for &Entry { account, amount } in entries {
-            // Balances of zero are not stored.
             match self.balance(account) + amount {
                 0 => drop(self.balances.remove(&account)),
                 balance => {

@@ -132,7 +132,6 @@ impl Report {
         self.json(Some(FinalState { index: self.world.head.events, jobs, balances: balances.collect(), state_digest }))
     }
 
-    /// Serializes the report, with the final `state` if one is given.
     fn json(&self, state: Option<FinalState>) -> String {
         let verified = self.is_ok().then(|| Verified {
             events: self.head.events,

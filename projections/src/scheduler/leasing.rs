@@ -196,7 +196,8 @@ impl Scheduler {
         grant.assigned
     }
 
-    /// Returns the agent and the grant of the newest attempt at a shard, if that has been watched for straggling.
+    /// Returns the agent and the grant of the newest attempt at a shard. Outside a race, it finds only grants that have
+    /// been watched for straggling.
     fn newest_grant(&self, job: JobId, shard: ShardIndex) -> Option<(AgentId, &Grant)> {
         if let Some(&(agent, attempt)) = self.work(job)?.race(shard).and_then(|race| race.running.last()) {
             return Some((agent, self.leases.find(agent, LeaseId { job, shard, attempt })?));
@@ -287,7 +288,6 @@ impl Scheduler {
                 self.attempts.end(lease);
             }
         }
-        // A finished job is listed only until its last lease has ended.
         if self.finished.contains(&end.job) && self.leases.of_job(end.job).next().is_none() {
             self.finished.remove(&end.job);
         }

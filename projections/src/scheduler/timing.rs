@@ -43,7 +43,6 @@ pub struct TimingProfile {
 impl TimingProfile {
     /// Returns the profile after one more sample.
     fn after(previous: Option<&TimingProfile>, took_us: u64, cost_us: u64, index: EventIndex) -> TimingProfile {
-        // Limit how far one outlier can be from the modelled cost.
         let took_us = took_us.clamp((cost_us / RATIO_MAX).max(1), cost_us.saturating_mul(RATIO_MAX));
         // Decaying sums, unlike a mean of ratios, give long shards more weight than short ones.
         let decay_and_add = |sum: u64, new: u64| (sum - sum / SMOOTHING).saturating_add(new);

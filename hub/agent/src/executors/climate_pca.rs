@@ -26,7 +26,6 @@ pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     // The last input stays in its scratch directory, because its slabs are read one after another.
     let mut open: Option<(Digest, Scratch)> = None;
     let mut read = |input: &Input, selection: &Selection, first: u64, host: &mut dyn Host| {
-        // Drop the scratch directory if it holds a different input.
         open.take_if(|(blob, _)| *blob != input.blob);
         let (_, scratch) = match &mut open {
             Some(open) => open,

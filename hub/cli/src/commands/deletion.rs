@@ -85,7 +85,6 @@ pub async fn jobs(session: &Session, targets: &[String], with_inputs: bool) -> C
         client.select_project(&job.project);
     }
 
-    // Ask for confirmation, saying what will be deleted.
     let mut job_names = join(jobs.iter().take(NAMED_JOBS_MAX), ", ", |job| match &job.name {
         _ if job.collapsed().is_some() => group::describe(job),
         Some(name) => format!("{} \"{name}\"", job.id),

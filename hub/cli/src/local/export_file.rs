@@ -15,7 +15,6 @@ pub fn replay(verifier: &mut Verifier<'_>, path: &Path) -> Result<bool, Failure>
     File::open(path).and_then(|file| exported::replay(verifier, file)).map_err(|error| failure(path, &error))
 }
 
-/// Converts an error from reading the export at `path` into a CLI failure.
 pub fn failure(path: &Path, error: &io::Error) -> Failure {
     let path = path.display();
     match error.kind() {

@@ -191,6 +191,9 @@ pub async fn init(data: &Path, cluster_name: &str, join: Option<&str>, settings:
 
 /// Creates a team's hub, unless `data` has a node already. A new hub saves the addresses from `flags` in its
 /// configuration, so they are removed from `flags`.
+///
+/// # Errors
+/// Fails with [`init::InitError`], or if the port is in use.
 pub async fn create_if_missing(data: &Path, flags: &mut RunFlags) -> Result<()> {
     if data_dir::holds_a_node(data) {
         return Ok(());

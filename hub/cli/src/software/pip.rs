@@ -76,7 +76,7 @@ impl StagingEnvironment<'_> {
         ensure!(pip_version >= Some(PIP_VERSION_MIN), "the conda packages must include pip {major}.{minor} or later");
 
         // pip asks a module named `_manylinux` which wheels are compatible (PEP 600). This one rejects those that need
-        // a newer glibc than the agents have, even if this machine could load them.
+        // a newer glibc than `self.glibc`, even if this machine could load them.
         let glibc = version(self.glibc).context("CONDA_OVERRIDE_GLIBC must be a version such as 2.17")?;
         let module = format!("def manylinux_compatible(major, minor, arch):\n    return (major, minor) <= {glibc:?}\n");
         fs::write(self.scratch.join("_manylinux.py"), module)?;

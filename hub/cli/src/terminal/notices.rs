@@ -30,7 +30,7 @@ impl Notices {
 }
 
 impl Observer for Notices {
-    /// Prints a notice from the client. Warnings and each kind of hint are printed only the first time.
+    /// Prints a notice from the client. Only the first warning and the first hint of each kind are printed.
     fn notice(&self, notice: Notice<'_>) {
         let [delayed, pruned, as_of] = &self.hints;
         let (once, hint) = match notice {

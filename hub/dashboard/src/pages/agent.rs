@@ -47,7 +47,6 @@ const ACTIONS: [Action; 3] = [
     },
 ];
 
-/// Renders an agent's page.
 pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
     let agent: Agent = session.api.get(format!("/v1/agents/{id}")).await?;
     let explanation = session.api.get_if_allowed(format!("/v1/agents/{id}/explain")).await?;

@@ -144,7 +144,10 @@ pub async fn inputs(session: &Session, job: &Job) -> Markup {
                 @if let Some(manifest) = &manifest { (tree(manifest.files.iter(), manifest.count, file_url)) }
                 @if !always_shown.is_empty() { (always_shown.iter().fold(Properties::new(), add_row)) }
                 @if !collapsed.is_empty() {
-                    details { summary { (collapsed.len()) " more" } (collapsed.iter().fold(Properties::new(), add_row)) }
+                    details {
+                        summary { (collapsed.len()) " more" }
+                        (collapsed.iter().fold(Properties::new(), add_row))
+                    }
                 }
             }
         }

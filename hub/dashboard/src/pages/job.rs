@@ -41,7 +41,6 @@ const ESCROW_EVENT_TYPES: &str = "credit.reserved,credit.released,credit.refunde
 /// Time limit for each optional section that scans the job's history.
 pub const HISTORY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Renders a job's page.
 pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Query<View>) -> PageResult {
     let job: Job = session.api.get(format!("/v1/jobs/{id}")).await?;
     view.path = format!("/jobs/{id}");
@@ -52,7 +51,6 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
         _ => session.api.get_if_allowed(format!("/v1/jobs/{id}/explain")).await?,
     };
     let events = recent_events(&session, &job).await?;
-    // These two sections are left out if they take too long to load.
     let convergence = timeout(HISTORY_TIMEOUT, convergence::show(&session, &job)).await.unwrap_or(Ok(None))?;
     let timeline = timeout(HISTORY_TIMEOUT, timeline::section(&session, &job)).await.unwrap_or(Ok(None))?;
     let dependencies = dependencies::section(&session, &job).await?;

@@ -241,7 +241,6 @@ impl Group {
         let mut seen_results = BTreeSet::new();
         let mut spent = Credits(0);
         for (job, numbers) in jobs {
-            // The group's own details come from its first job.
             if group.rows.is_empty()
                 && let Some(Membership { id, name, .. }) = &job.group
             {

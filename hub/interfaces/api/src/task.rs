@@ -246,8 +246,7 @@ impl TaskFailure {
             }
             Outcome::OutOfMemory => {
                 let [limit, peak] = [result.memory_limit_bytes, result.peak_memory_bytes].map(binary_bytes);
-                // Mention the peak only if it is above the limit. Under a cgroup it never is, because the task is
-                // stopped there.
+                // Mention the peak only if it is above the limit. A cgroup stops a task at its limit.
                 let peak_clause = if result.peak_memory_bytes > result.memory_limit_bytes {
                     format!(", with a peak of {peak}")
                 } else {

@@ -193,7 +193,7 @@ impl Piece {
         let is_whole = response.status() == StatusCode::OK;
         let file_size = header(&response, "content-range").and_then(|range| range.rsplit_once('/')?.1.parse().ok());
         if response.status() == StatusCode::RANGE_NOT_SATISFIABLE {
-            // The range starts past the end of the file. Cutting off at 0 leaves nothing to download.
+            // The range starts at or past the end of the file. Cutting off at 0 leaves nothing to download.
             self.cut_off(0);
             return Ok(());
         } else if is_whole {

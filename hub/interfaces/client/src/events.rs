@@ -117,7 +117,6 @@ impl Client {
                     Ok(None) | Err(Error::ConnectionLost(_)) => break,
                     Err(error) => return Err(error),
                 };
-                // Frames that do not hold a log entry are skipped.
                 if let Ok(event) = frame.json() {
                     if let Some(id) = frame.id {
                         last_event_id = Some(id.to_string());

@@ -76,7 +76,6 @@ impl Affinity {
 
     /// Returns the position of the waiting shard that goes next, or `None` if the free CPUs are being held.
     fn choose(&self, queue: &RunQueue) -> Option<usize> {
-        // A hold keeps resources free for a job whose worker process is still warm.
         let has_worker = |assign: &Assign| self.holds.iter().any(|hold| hold.job == assign.lease.job);
         let first = queue.waiting().next()?;
         // No warm worker has to go if the first shard fits beside what they hold, not counting their CPUs.

@@ -25,7 +25,6 @@ pub fn usage(world: &World, project: ProjectId, caller: Option<UserId>, agents: 
     builder.add_agents(agents);
     builder.add_jobs();
     let mut users = Vec::from_iter(builder.users.into_values());
-    // The busiest users come first.
     users.sort_by(|a, b| b.in_use.cpus.cmp(&a.in_use.cpus).then(b.recent_cpu_ms.total_cmp(&a.recent_cpu_ms)));
     users.truncate(USERS_MAX);
     ProjectUsage { users, ..builder.body }

@@ -205,7 +205,6 @@ pub async fn handle(State(rest): State<RestState>, mut request: Request, next: N
     }
     let caller = caller.state();
     let code = response.extensions().get::<Problem>().map(|p| p.code);
-    // Delay the response, to slow down a client that retries at once.
     if code == Some(Code::RateLimited) {
         tokio::time::sleep(RATE_LIMITED_DELAY).await;
     }
@@ -238,7 +237,7 @@ pub async fn handle(State(rest): State<RestState>, mut request: Request, next: N
     response.map(|body| Body::new(TrackedBody::new(body, busy)))
 }
 
-/// Sheds load before any of the request body is read. `is_surplus` says that the connection is over the node's limit.
+/// Sheds load before any of the request body is read. `is_surplus` says that the connection exceeds a limit.
 fn admit(rest: &RestState, uri: &Uri, kind: RequestKind, is_surplus: bool) -> Result<OwnedSemaphorePermit, ApiError> {
     if is_surplus {
         return Err(Problem::new(Code::Overloaded, "this node has reached its connection limit; try again").into());

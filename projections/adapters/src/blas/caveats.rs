@@ -101,7 +101,6 @@ pub fn asymmetry(name: &str, view: MatrixView, blobs: &dyn Blobs) -> Result<Opti
                 let row = rows.start as usize + offset / width;
                 let col = cols.start as usize + offset % width;
                 let is_close = (x - y).abs() <= tolerance * x.abs().max(scales[row] * scales[col]);
-                // A non-finite entry in the lower triangle is not reported as an asymmetry.
                 if col < row && !is_close && x.is_finite() {
                     let detail = format!(
                         "{name} is not symmetric: {name}[{row}, {col}] is {x:?}, but {name}[{col}, {row}] is {y:?}; \

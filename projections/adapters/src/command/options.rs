@@ -159,7 +159,7 @@ impl TaskOptions {
         }
     }
 
-    /// Rejects an input or an output whose path starts with the name of a volume, since the volume is mounted there.
+    /// Rejects an input or an output whose first path component names a volume, since the volume appears there.
     pub(crate) fn check_outside_volumes<'p>(
         &self,
         mut paths: impl Iterator<Item = &'p str>,

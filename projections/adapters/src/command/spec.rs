@@ -103,7 +103,6 @@ fn complete_axis(axis: &mut Value, axis_index: usize, faults: &mut Faults) -> Op
     match ["name", "values", "from", "to", "step", "table"].map(|field| axis.get(field).is_some()) {
         // A list of values or a table is already complete.
         [true, true, false, false, false, false] | [false, false, false, false, false, true] => return Some(()),
-        // A range is completed below.
         [true, false, true, true, _, false] => {}
         _ => {
             let detail = "an axis has either `name` and `values`, or `name`, `from` and `to`, or only `table`";

@@ -183,7 +183,7 @@ fn frame_bytes((width, height): (u32, u32), format: &str) -> u64 {
     } else {
         8
     };
-    // Only formats with more than 8 bits per sample have a byte order in their name.
+    // Formats with more than 8 bits per sample have a byte order in their name.
     let bytes_per_sample = if format.ends_with("le") || format.ends_with("be") { 2 } else { 1 };
     (u64::from(width) + PADDING) * (u64::from(height) + PADDING) * samples_per_two_pixels * bytes_per_sample / 2
 }

@@ -20,7 +20,6 @@ impl Type {
     }
 }
 
-/// Returns the JSON Schema of a type.
 fn schema(value: &Type, variants: &[Variant]) -> Value {
     match value {
         Type::Integer(range) => json!({"type": "integer", "minimum": range.start(), "maximum": range.end()}),

@@ -65,7 +65,7 @@ impl FineSketch {
     #[inline]
     pub fn with_values(mut self, values: &[f64]) -> Option<FineSketch> {
         // Nearly every value falls into an existing bucket, which a small hash table of positions finds without
-        // searching. The other values, including those that collide in it, are collected in `buckets` and merged.
+        // searching. The other values, including those displaced by a collision, are collected in `buckets` and merged.
         const SLOTS: usize = 4 * BUCKETS_MAX;
         let mut places = [0u16; SLOTS];
         for (place, (key, _)) in (0..).zip(&self.buckets) {

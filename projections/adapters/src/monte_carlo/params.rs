@@ -123,7 +123,7 @@ impl Params {
                 if direction.is_empty() {
                     *direction = if *barrier >= gbm.spot { "up" } else { "down" }.into();
                 }
-                // Monitoring is continuous by default if there are no steps. It ignores any steps, so they are dropped.
+                // Without steps, monitoring defaults to continuous. Continuous monitoring drops any given steps.
                 match (monitoring.as_deref(), *steps) {
                     (Some("continuous"), _) | (None, None) => (*monitoring, *steps) = (Some("continuous".into()), None),
                     (Some(_), None) => {

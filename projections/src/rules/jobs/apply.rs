@@ -93,7 +93,7 @@ pub fn planned(world: &mut World, e: &StagePlanned, adapters: &dyn Adapters) {
         added: None,
         submitter: job.by.key,
         reliance,
-        // Anchors are trusted, so with no other agents the job pays only for the checks that its client ordered.
+        // Anchors are trusted, so with no other agents the price includes only the checks that the client ordered.
         checks_percent: if has_only_anchors {
             ordered_checks_percent(verify)
         } else {

@@ -63,7 +63,6 @@ pub fn end_without_result(world: &mut World, end: LeaseEnd<'_>, reason: RequeueR
             world.batch.because(assigned);
         }
     };
-    // The scheduler returns the shards that need requeuing, of which there may be none.
     match world.scheduler.fail(end, is_failure, &world.jobs[job], &world.cluster, note_assignment_as_cause) {
         Some(shards) if shards.is_empty() => {}
         Some(shards) => {

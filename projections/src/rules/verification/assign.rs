@@ -138,7 +138,6 @@ impl<'w> Eligibility<'w> {
     fn allows_once_connected(&self, id: AgentId) -> bool {
         let Eligibility { world, check, demand, wants_fresh } = self;
         if check.is_required {
-            // An agent is fresh if it is not suspect, and is independent of every agent that was already asked.
             let is_fresh = !world.verification.trust()[id].is_suspect()
                 && check.asked.iter().all(|asked| is_outsider(world, id, *asked));
             return (is_fresh || !wants_fresh)

@@ -41,7 +41,7 @@ pub fn available<'w>(
     demand: &'w Demand,
 ) -> impl Iterator<Item = (AgentId, Option<Timestamp>)> {
     world.agents.iter().filter_map(move |(id, agent)| {
-        // A connected agent counts as absent too, from the time that it was drained.
+        // A drained agent counts as absent from the time of its drain, even while it is connected.
         let absent_since = match (agent.session, &agent.drain) {
             (Some(_), drain) => drain.as_ref().map(|drain| world.cluster.time_of(drain.since)),
             (None, _) => {

@@ -74,7 +74,7 @@ fn sample_stage(world: &mut World, results: &[(SignedResult, &[u8])], random: &m
         return;
     }
     for result in whole_results {
-        // A probe is a shard that another agent has failed. It is always checked, to find out who was at fault.
+        // A probe is a shard that tests a failing agent. It is always checked, to find out who was at fault.
         let chosen = if verification.trust().is_probe(job, result.lease.shard) {
             Some(*result)
         } else {

@@ -26,7 +26,6 @@ impl Default for Counters {
 }
 
 impl Counters {
-    /// Counts a value in its bucket.
     #[inline(always)]
     fn add(&mut self, value: f64) {
         // Each sign and exponent gets a page of buckets on first use. Pages are numbered from 1, and 0 means none yet.

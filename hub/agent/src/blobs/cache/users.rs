@@ -112,7 +112,6 @@ impl Cache {
             *cursor = page.last().map(|(key, _)| *key);
         }
 
-        // The request carries the signed query of the newest job on the page.
         let write_query = page.iter().map(|(_, user)| user).max_by_key(|user| user.job)?.write_query.clone();
         let list = |is_output: bool| {
             let listed = page.iter().filter(|(_, user)| user.is_producer == is_output);

@@ -119,7 +119,7 @@ impl Cache {
                 });
             }
 
-            // A cancellation or a fault of this machine is not remembered, so the next task tries again.
+            // Any other error, such as a cancellation, is not remembered, so the next task tries again.
             Err(_) => {}
         }
     }

@@ -64,7 +64,8 @@ pub async fn section(session: &Session, job: &Job, summary: &TaskSummary, retry:
                 ul class="alerts causes" { @for item in items { (item) } }
                 @if grouped_failure_count < summary.counts.failed {
                     p class="muted intro" {
-                        "These are the first " (grouped(grouped_failure_count)) " of " (counted(summary.counts.failed, "failure")) "."
+                        "These are the first " (grouped(grouped_failure_count))
+                        " of " (counted(summary.counts.failed, "failure")) "."
                     }
                 }
             }

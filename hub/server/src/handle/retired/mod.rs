@@ -496,7 +496,6 @@ fn write_regularly(shared: &Weak<Shared>) {
             continue;
         }
         let written = jobs.write_durably();
-        // Log only when writes start or stop failing.
         match &written {
             Err(error) if !is_failing => error!(%error, "failed to write retired jobs; keeping them in memory"),
             Ok(()) if is_failing => info!("writing retired jobs again"),

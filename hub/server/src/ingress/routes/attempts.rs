@@ -24,7 +24,6 @@ pub async fn read(request: &ApiRequest, view: &View, job: JobId, shards: Run) ->
     let (submitted, ended) =
         view.find(|world| request.job(world, &job.to_string()).map(|(_, job)| (job.submitted.clone(), job.ended)))?;
     let upto = view.index();
-    // Attempts can still change shortly after the job has ended, so read a little further.
     let end = ended.map_or(upto.0, |ended| upto.0.min(ended.0 + AFTER_END_MAX));
     let from = first_event(rest, job, end).max(rest.hub.horizon().0 + 1);
     let adapter = rest.hub.adapters().adapter(&submitted.kind, submitted.adapter_version);

@@ -65,7 +65,6 @@ impl FromRequestParts<RestState> for BlobRequest {
             Holder::Agent { agent, lease } => hub.read(|world| world.has_blob_access(agent, lease)),
             Holder::Client { .. } => false,
         };
-        // A quorum delay of zero means that the nodes are close together.
         if !knows_lease || hub.quorum_delay().is_zero() || hub.working_leader().is_none() {
             hub.barrier().await?;
         }

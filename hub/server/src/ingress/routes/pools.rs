@@ -60,7 +60,7 @@ pub async fn poll(request: ApiRequest, body: Body) -> ApiResult {
         let fix = "correct the projects whose commands the pool allows, or have the project allow the provider first";
         return Err(Problem::new(Code::NotFound, detail).with_fix(fix).into());
     }
-    // If the poll has to be logged, `pool_poll` returns the number of machines to start. Each gets an enrolment token.
+    // If the poll has to be logged, `pool_poll` returns how many enrolment tokens it needs.
     let mut tokens = Vec::new();
     if let Some(count) = world.pool_poll(&poll, world.clocks().elapsed_at(now)) {
         tokens.extend((0..count).map(|_| new_agent_token(&request).0));

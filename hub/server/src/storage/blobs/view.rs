@@ -263,7 +263,6 @@ impl Blobs for View<'_> {
 
         let mut reservation = self.store.reserve(project, Writer::Hub);
         let (digest, bytes) = self.write(project, &mut reservation, parts)?;
-        // Record the blob unless the job already has it.
         if Owner::KeptBy(project, job)
             .bytes_of(&self.store.hub, &digest)
             .map_err(|error| unreadable(self.interrupt_if_transient(error.into())))?

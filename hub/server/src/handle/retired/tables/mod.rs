@@ -181,7 +181,7 @@ pub fn write(
     let (transaction, stored) = begin(database, is_durable)?;
     let mut tables = Tables::open(&transaction)?;
     for (_, change) in changes.iter().filter(|(events, _)| *events > stored.head.events) {
-        // Whatever stores data for a job also registers the job as its own source, so that the data is purged once
+        // A row, blob, addition or attempt registers its job as its own source, so that the data is purged once
         // neither it nor any job that reuses it is left.
         match change {
             RetiredChange::Add(record) => tables.add(record, &encode(&**record))?,

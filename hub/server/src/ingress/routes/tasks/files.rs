@@ -139,7 +139,6 @@ impl Download {
             return Ok(response::conditional(&request.headers, &etag, response::not_modified));
         }
         let range = match response::requested_range(&request.headers).map(|text| response::parse_range(text, bytes)) {
-            // A range was requested, but it cannot be satisfied.
             Some(None) => return Ok(response::range_not_satisfiable(bytes)),
             range => range.flatten(),
         };
