@@ -158,11 +158,13 @@ pub fn parse(kind: &'static Kind, form: &Form) -> Value {
 
     for FormField { pointer, field, .. } in fields(kind, &spec) {
         let Some(text) = form.non_empty(&pointer) else { continue };
-        let value = match (&field.value, arguments::value(&text)) {
-            (Type::String | Type::Formatted(_) | Type::Enum(_) | Type::Blob, _) => text.into(),
+        let field_type = &field.value;
+        let parsed = arguments::value(&text);
+        let value = match field_type {
+            Type::String | Type::Formatted(_) | Type::Enum(_) | Type::Blob => text.into(),
             _ if is_text_list(field) && !text.starts_with('[') => text.split(',').map(str::trim).collect(),
-            (Type::List(..), item) if !item.is_array() => vec![item].into(),
-            (_, value) => value,
+            Type::List(..) if !parsed.is_array() => vec![parsed].into(),
+            _ => parsed,
         };
         insert(&mut spec, &pointer, value);
     }

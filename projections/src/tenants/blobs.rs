@@ -393,8 +393,8 @@ impl Blobs {
         Some((digest, evicted))
     }
 
-    /// Has `job` hold what the tasks of `source` have uploaded, provided that `holder` does.
-    pub(crate) fn share_of_tasks(&mut self, source: JobId, holder: JobId, job: JobId) {
+    /// If `holder` holds the blobs that the tasks of `source` have uploaded, makes `job` hold them too.
+    pub(crate) fn share_task_uploads(&mut self, source: JobId, holder: JobId, job: JobId) {
         if self.of_tasks.is_held_by(source, holder) {
             self.of_tasks.hold(source, job);
         }

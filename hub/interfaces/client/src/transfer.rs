@@ -155,7 +155,11 @@ impl<'a> Transfer<'a> {
             *failure_count < self.client.config.transfer_attempts_min && failing_since.elapsed() < OUTAGE_MAX;
         let is_exhausted =
             failing_since.elapsed() >= retry_timeout && *failure_count >= node_count && !needs_more_attempts;
-        if !is_transient || (!self.wait.should_retry(&error) && is_exhausted) {
+        if !is_transient {
+            return Err(error);
+        }
+        let waits_through_outages = self.wait.should_retry(&error);
+        if is_exhausted && !waits_through_outages {
             return Err(error);
         }
 

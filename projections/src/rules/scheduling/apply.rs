@@ -169,7 +169,7 @@ pub fn reported_failed(world: &mut World, e: &ShardReportedFailed) {
     }
 }
 
-/// Makes the next attempt at a task go to an agent if that has room.
+/// Records `agent` as the first choice for a task's next attempt, unless the task already has an accepted result.
 fn prefer_agent(world: &mut World, job: JobId, task: ShardIndex, agent: AgentId) {
     if world.scheduler.work(job).is_some_and(|work| !work.is_accepted(task)) {
         amend_history(world, job, task, |history| history.preferred_agent = Some(agent));

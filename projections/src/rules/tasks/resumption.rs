@@ -81,7 +81,7 @@ pub fn admit_part(world: &World, e: &TasksResumed) -> Admitted {
 pub fn apply_part(world: &mut World, e: &TasksResumed) {
     let earlier = world.jobs[e.job].resumed_dependency().expect("admitted with this dependency");
     for source in BTreeSet::from_iter(e.checkpoints.iter().map(|checkpoint| checkpoint.source)) {
-        world.tenants.blobs_mut().share_of_tasks(source, earlier, e.job);
+        world.tenants.blobs_mut().share_task_uploads(source, earlier, e.job);
         world.batch.retired_changes.push(RetiredChange::AddSource { job: e.job, source });
     }
     world.jobs.resume_tasks(e);

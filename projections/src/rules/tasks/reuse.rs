@@ -41,7 +41,7 @@ pub fn admit_part(world: &World, e: &TasksReused) -> Admitted {
 pub fn apply_part(world: &mut World, e: &TasksReused) {
     let (earlier, _) = world.jobs[e.job].reused_dependency().expect("admitted with this dependency");
     for range in &e.ranges {
-        world.tenants.blobs_mut().share_of_tasks(range.origin.job, earlier, e.job);
+        world.tenants.blobs_mut().share_task_uploads(range.origin.job, earlier, e.job);
     }
     let rows = world.jobs.reuse_tasks(e, world.batch.index);
     world.batch.retired_changes.push(RetiredChange::AddRows(rows.into()));

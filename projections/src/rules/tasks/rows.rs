@@ -221,6 +221,7 @@ pub(super) fn finish(
     let LeaseId { job, shard: task, attempt } = lease;
     let batch = Run { first: task, last: task + count - 1 };
     let history = world.scheduler.history(job, task);
+    // Users see this number, which leaves out the leases that were taken back unstarted.
     let number = history.attempt_number(attempt);
     let resumed = history.saved_usage;
     world.scheduler.finish(job, &world.jobs[job], batch);

@@ -192,14 +192,16 @@ pub fn apply(allowed: Allowed) -> Result<(), seccompiler::Error> {
     deny(always(MISSING), libc::ENOSYS)
 }
 
-/// Matches the calls that would leave a program with which anyone on the machine could act as the task's user or group.
+/// Matches the calls that would create a setuid or setgid file, which lets anyone act as the task's user or group.
 fn setuid_rules(allowed: Allowed) -> Result<BTreeMap<i64, Vec<SeccompRule>>, seccompiler::Error> {
     let has_bits = |argument: u8, bits: u32| {
         SeccompCondition::new(argument, SeccompCmpArgLen::Dword, SeccompCmpOp::MaskedEq(bits.into()), bits.into())
     };
     let mut rules: BTreeMap<i64, Vec<SeccompRule>> = BTreeMap::new();
     for bits in [SETUID, SETGID] {
-        let checks_chmod = allowed.permissions == Permissions::Allowed && !(bits == SETGID && allowed.setgid);
+        let chmod_has_effect = allowed.permissions == Permissions::Allowed;
+        let may_set_bits = bits == SETGID && allowed.setgid;
+        let checks_chmod = chmod_has_effect && !may_set_bits;
         let chmod_calls = if checks_chmod { PERMISSIONS } else { &[] };
         for &(call, mode_argument) in CREATING.iter().chain(chmod_calls) {
             rules.entry(call).or_default().push(SeccompRule::new(vec![has_bits(mode_argument, bits)?])?);
