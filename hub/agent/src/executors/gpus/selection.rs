@@ -53,11 +53,13 @@ pub fn alike(mut gpus: Vec<Gpu>, declared: Option<Gpus<'_>>, findings: &mut Vec<
     let other_models = BTreeSet::from_iter(gpus.extract_if(.., |gpu| gpu.model != model).map(|gpu| gpu.model));
     if declared.is_none() {
         for other in other_models {
-            let summary = format!("the {other} is left out, because an agent offers only one GPU model");
-            let remedy = format!(
-                "to offer it too, run a second agent with `--gpu {other}`, and divide --cpus and --memory between them"
-            );
-            findings.push(Finding::warning(summary, remedy));
+            findings.push(Finding::warning(
+                format!("the {other} is left out, because an agent offers only one GPU model"),
+                format!(
+                    "to offer it too, run a second agent with `--gpu {other}`, \
+                     and divide --cpus and --memory between them"
+                ),
+            ));
         }
     }
     if let Some(declared) = declared
