@@ -114,7 +114,7 @@ fn cpu_times(pid: Pid) -> [Duration; 2] {
 
     // `fields` starts at field 3, so skipping 11 leads to field 14.
     let mut times = fields.split_whitespace().skip(11).map(|ticks| TICK * ticks.parse::<u32>().unwrap_or(0));
-    // Each is the sum of a user time and a system time.
+    // A CPU time is the sum of a user time and a system time.
     let own = times.by_ref().take(2).sum();
     let reaped = times.take(2).sum();
     [own, reaped]
