@@ -34,15 +34,21 @@ impl ManualAgent {
     /// # Panics
     /// If the hub rejects the session.
     pub async fn connect(dir: &Path, cpus: u32) -> ManualAgent {
-        ManualAgent::connect_with(dir, cpus, CommandConsent::default()).await
+        ManualAgent::connect_with(dir, cpus, CommandConsent::default(), Greeting::of_agent()).await
+    }
+
+    /// Like [`ManualAgent::connect`], with one CPU and the greeting of another release.
+    pub async fn connect_as(dir: &Path, greeting: Greeting) -> ManualAgent {
+        ManualAgent::connect_with(dir, 1, CommandConsent::default(), greeting).await
     }
 
     /// Like [`ManualAgent::connect`], with one CPU that takes the commands of `project`.
     pub async fn connect_for_commands(dir: &Path, project: &str) -> ManualAgent {
-        ManualAgent::connect_with(dir, 1, CommandConsent { projects: vec![project.into()], ..Default::default() }).await
+        let commands = CommandConsent { projects: vec![project.into()], ..Default::default() };
+        ManualAgent::connect_with(dir, 1, commands, Greeting::of_agent()).await
     }
 
-    async fn connect_with(dir: &Path, cpus: u32, commands: CommandConsent) -> ManualAgent {
+    async fn connect_with(dir: &Path, cpus: u32, commands: CommandConsent, greeting: Greeting) -> ManualAgent {
         let stored = Stored::load(dir).expect("an enrolled agent's data directory");
         let key = Identity::load(&dir.join("agent.key")).expect("the agent's key");
         let connection = Fleet::default().connect(&key, ALPN_AGENT, &stored.hubs[0]).await.expect("connect to the hub");
@@ -59,7 +65,7 @@ impl ManualAgent {
             held: Vec::new(),
             unacknowledged: Vec::new(),
         };
-        send.write_all(&Greeting::of_agent().followed_by(&AgentToHub::Hello(hello))).await.expect("the session is up");
+        send.write_all(&greeting.followed_by(&AgentToHub::Hello(hello))).await.expect("the session is up");
         let first = next(&mut recv, &mut Assembler::new()).await;
         assert!(matches!(first, HubToAgent::Welcome(_)), "{first:?}");
         let chain = (stored.position, stored.chain);

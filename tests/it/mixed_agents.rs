@@ -2,10 +2,30 @@
 
 use crate::quic::enrolled;
 use forge_agent::{AgentConfig, Fleet, Identity, Registry};
-use forge_event::RELEASE;
-use forge_protocol::{ALPN_AGENT, ALPN_ENROL, Greeting, frame};
-use forge_tests::{Job, LocalCluster, null_job, until};
+use forge_event::{CLUSTER_FORMAT, RELEASE, ResultOutcome, Version};
+use forge_protocol::{ALPN_AGENT, ALPN_ENROL, Greeting, HubToAgent, frame};
+use forge_tests::{Job, LocalCluster, ManualAgent, null_job, until};
 use serde_json::json;
+
+#[tokio::test]
+async fn agent_of_the_previous_format_completes_a_job() {
+    let mut cluster = LocalCluster::start().await;
+    let (dir, _) = enrolled(&mut cluster).await;
+    let client = cluster.client();
+    let Version { format, release } = Version::with_format(CLUSTER_FORMAT - 1);
+    let greeting = Greeting { release: release.to_string(), format_min: format, format_max: format };
+    let mut agent = ManualAgent::connect_as(&dir, greeting).await;
+    let job = Job::submit(&client, null_job(1, 0)).await;
+
+    let mut attempt = agent.attempt().await;
+    let lease = attempt.assign.lease;
+    let (digest, result) = attempt.result();
+    attempt.write(&result).await;
+    let response = attempt.response().await;
+    assert!(matches!(response, HubToAgent::Ack { outcome: ResultOutcome::Accepted, .. }), "{response:?}");
+    agent.sign(lease, &digest).await;
+    job.result(&client).await;
+}
 
 #[tokio::test]
 async fn incompatible_release_is_reported_on_both_sides() {

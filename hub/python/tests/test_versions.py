@@ -45,6 +45,11 @@ def test_cli_accepts_new_fields_and_enum_values(client: forge_hub.Client, proxy:
     assert client.run(["true"]).wait().status()["state"] == "succeeded"
 
 
+def test_client_of_the_previous_format_is_served(client: forge_hub.Client) -> None:
+    client._transport._headers["Forge-Version"] = f"0.0.1; format={_version.CLUSTER_FORMAT - 1}"
+    assert client.map(abs, [-1, -2]) == [1, 2]
+
+
 def test_newer_client_is_served_and_told_why_a_feature_is_missing(
     hub: forge_hub.LocalClient, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:

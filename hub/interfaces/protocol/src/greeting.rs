@@ -27,7 +27,7 @@ impl Greeting {
 
     /// Describes a hub of this build, which also serves the agents of the previous format.
     pub fn of_hub() -> Greeting {
-        Greeting { format_min: CLUSTER_FORMAT.saturating_sub(1).max(1), ..Greeting::of_agent() }
+        Greeting { format_min: CLUSTER_FORMAT - 1, ..Greeting::of_agent() }
     }
 
     /// Encodes the greeting and an agent's first message. Sending them together saves a round trip.
