@@ -9,6 +9,8 @@ from scenario import add_agents
 
 OLD = FORGE
 NEW = os.environ["NEW_FORGE"]
+#: The path to the old release's Python package. A cluster's own variables would select this repository's package.
+OLD_PYTHONPATH = os.environ["PYTHONPATH"]
 
 
 class InstalledCluster(Cluster):

@@ -16,12 +16,14 @@ from traffic import TASK_OPTIONS, traffic, wait_for_calls
 
 #: The exit code of `forge audit verify` if it has found no fault, but needs another release for some events.
 PARTLY_VERIFIED = 10
+#: The major version that next-format.patch gives its release.
+PATCHED_RELEASE_PREFIX = "99."
 
 
-def restart(cluster):
-    cluster.install("n1", NEW)
-    cluster.stop("n1")
-    cluster.resume("n1")
+def restart(cluster, name="n1"):
+    cluster.install(name, NEW)
+    cluster.stop(name)
+    cluster.resume(name)
 
 
 def command(cluster):
@@ -75,13 +77,18 @@ def check_new_option(cluster):
     explanation = cluster.forge(f"explain {job}")
     assert "lucky" in explanation, f"the explanation omits the option: {explanation}"
     assert not Path("shared/lucky").exists(), "an old agent has run the job"
-    cluster.install("a2", NEW)
-    cluster.stop("a2")
-    cluster.resume("a2")
+    restart(cluster, "a2")
     cluster.forge(f"job wait {job}")
     assert Path("shared/lucky").read_text() == "7\n" * 8, "a task has run without the option"
     events = cluster.get(f"/v1/events?subject={job}&type=shard.assigned")["data"]
     assert len({event["data"]["agent"] for event in events}) == 1, f"the old agent was offered a task: {events}"
+
+
+def check_mixed_agents(cluster):
+    """An agent keeps its data directory through an upgrade, and both releases' agents run the new client's jobs."""
+    restart(cluster, "a2")
+    for agent in ("a1", "a2"):
+        cluster.forge(f"run --region {agent} {TASK_OPTIONS} -- true", binary=NEW)
 
 
 def check_audit(cluster, export):
@@ -136,10 +143,14 @@ def upgrade(node_count, switch, cluster, report):
         history.check_reuse()
     with report.checking("a built-in kind on old agents"):
         history.check_built_in_kind()
-    with report.checking("the new event"):
-        check_new_event(cluster)
-    with report.checking("the new option"):
-        check_new_option(cluster)
+    if cluster.release(NEW).startswith(PATCHED_RELEASE_PREFIX):
+        with report.checking("the new event"):
+            check_new_event(cluster)
+        with report.checking("the new option"):
+            check_new_option(cluster)
+    else:
+        with report.checking("agents of both releases"):
+            check_mixed_agents(cluster)
     with report.checking("the audit trail"):
         check_audit(cluster, "all.forge")
     with report.checking("a new node"):

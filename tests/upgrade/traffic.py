@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from cluster import wait_until
-from installation import OLD
+from installation import OLD, OLD_PYTHONPATH
 
 TASK_OPTIONS = "--memory 64MiB --volume shared:rw"
 LONG_TASK = """echo started >> shared/long-task.starts
@@ -55,7 +55,7 @@ def traffic(cluster, report):
     cluster.forge("project create counter")
     options = f"{TASK_OPTIONS} --output long.txt --save long".split()
     cluster.spawn("command", [OLD, "run", *options, "--", "sh", "-c", LONG_TASK])
-    cluster.spawn("executor", [sys.executable, Path(__file__).with_name("executor.py")])
+    cluster.spawn("executor", [sys.executable, Path(__file__).with_name("executor.py")], {"PYTHONPATH": OLD_PYTHONPATH})
     for task in ("long-task", "long-call"):
         wait_until(Path(f"shared/{task}.starts").exists, f"{task} to start")
     stop = threading.Event()
