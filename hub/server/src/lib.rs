@@ -4,7 +4,10 @@
 //! commands and reading the committed state. Each module depends only on modules listed below it:
 //!
 //! * [`node`]: configuration, the data directory, startup and shutdown
-//! * [`ingress`], [`dispatcher`], [`planner`], [`sequencer`]: the REST server, agent sessions, effects and log writes
+//! * [`ingress`]: the REST server
+//! * `submission`: the pipeline through which all work enters
+//! * [`dispatcher`], [`planner`], [`sequencer`]: agent sessions, effects and log writes
+//! * `requester`: commits and slow work on behalf of a client
 //! * [`job_files`]: the output files of finished jobs, which later jobs read
 //! * [`bodies`]: the response bodies of the REST API, built from the state
 //! * [`retention`]: the deletion of what has expired
@@ -25,9 +28,11 @@ pub mod ingress;
 pub mod job_files;
 pub mod node;
 pub mod planner;
+mod requester;
 pub mod retention;
 pub mod sequencer;
 pub mod storage;
+mod submission;
 mod task_checkpoints;
 mod task_plans;
 pub mod telemetry;

@@ -1,11 +1,12 @@
 //! Commands, which are requests to the leader's sequencer, and their responses.
 
 use crate::rejection::Rejection;
+use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::{
-    Addresses, AgentId, Capabilities, Checks, Digest, Epoch, EventIndex, Fact, FailureCode, LeaseId, NodeId,
-    RecordedResult, Timestamp,
+    Addresses, AgentId, BlobRecorded, Capabilities, Checks, Digest, Epoch, EventIndex, Fact, FailureCode, JobId,
+    JobInputsListed, LeaseId, NodeId, RecordedResult, Run, StagePlanned, Timestamp,
 };
 use serde::{Deserialize, Serialize};
 
@@ -47,6 +48,36 @@ pub enum Command {
     ReportFailed { agent: AgentId, epoch: Epoch, lease: LeaseId, code: FailureCode, log: String },
     /// Records nothing, and is answered once all commands that the leader received before it have been committed.
     Flush,
+    /// A `job.submitted` fact, and the job's plan. The response is the fact's, whether or not the plan is admitted.
+    SubmitPlanned(Fact, Box<EarlyPlan>),
+}
+
+/// The plan of a job with tasks, made before the job has an ID.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct EarlyPlan {
+    /// The blobs that the job's manifest refers to.
+    pub inputs: Vec<Digest>,
+    /// The blobs that planning has written.
+    pub blobs: Vec<BlobRecorded>,
+    /// At least 1.
+    pub task_count: u32,
+    pub body: Vec<u8>,
+}
+
+impl EarlyPlan {
+    /// Returns the facts that the planner would have committed for `job`, in order.
+    pub fn into_facts(self, job: JobId) -> Vec<Fact> {
+        let mut facts = Vec::new();
+        if !self.inputs.is_empty() {
+            facts.push(JobInputsListed { job, digests: self.inputs, is_complete: false }.into());
+        }
+        for blob in self.blobs {
+            facts.push(BlobRecorded { job: Some(job), ..blob }.into());
+        }
+        let shards = Run { first: 0, last: self.task_count - 1 };
+        facts.push(StagePlanned { job, stage: 0, try_number: 1, shards, last: true, plan_body: self.body }.into());
+        facts
+    }
 }
 
 /// The response to a command whose batch has been committed.

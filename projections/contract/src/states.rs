@@ -182,3 +182,31 @@ named! {
         ..
     }
 }
+
+named! {
+    /// Why an agent cannot run a job: its state, or the first requirement that it does not meet.
+    pub enum Mismatch {
+        Offline = "offline",
+        Draining = "draining",
+        /// The agent's owner has not allowed the project's commands.
+        AgentConsent = "agent_consent",
+        /// The project has not allowed the agent's provider.
+        ProjectConsent = "project_consent",
+        Network = "network",
+        /// The agent's owner does not provide a secret that the job needs.
+        Secret = "secret",
+        Volume = "volume",
+        Quarantined = "quarantined",
+        Kind = "kind",
+        Cpus = "cpus",
+        Disk = "disk",
+        CpuClass = "cpu_class",
+        Gpu = "gpu",
+        Memory = "memory",
+        Region = "region",
+        Software = "software",
+        /// The agent's release lacks the job's adapter version or one of its options.
+        Feature = "feature",
+        ..
+    }
+}

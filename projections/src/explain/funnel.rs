@@ -7,6 +7,7 @@ use crate::demand::Demand;
 use crate::scheduler::{Condition, Refusal, Test};
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
+use forge_contract::states::Mismatch;
 use forge_event::AgentId;
 
 pub(super) struct Funnel {
@@ -91,6 +92,20 @@ impl Explainer<'_> {
             steps,
             agents: listed_agents.into_iter().map(|(.., verdict)| verdict).collect(),
         }
+    }
+
+    /// Returns the agents that cannot run a new job with this demand, each with the first filter that it fails.
+    pub fn mismatches(&self, demand: &Demand) -> impl Iterator<Item = (AgentId, Mismatch)> {
+        let conditions = self.scheduler.workers().conditions_of(demand);
+        let mut codes = alloc::vec![Mismatch::Offline];
+        codes.extend(conditions.iter().map(|condition| condition.code));
+        codes.push(Mismatch::Draining);
+        self.agents.iter().filter_map(move |(id, _)| {
+            let has_failed = false;
+            let has_room = true;
+            let code = codes.get(self.last_passed_filter(id, demand, &conditions, has_failed, has_room))?;
+            Some((id, *code))
+        })
     }
 
     /// Names the first requirement that the agent does not meet, such as `gpu`. Omits its value, which is private.

@@ -300,6 +300,17 @@ impl Job {
         !self.accepts_tasks() && self.hold.is_some() && self.folded_count == self.shard_count
     }
 
+    /// Returns whether an effect's outcome counts only after its `effect.started`, which fences off earlier tries.
+    ///
+    /// A job with tasks mostly needs no fence, because nothing that its effects read can change while they are due.
+    pub fn needs_start_of(&self, effect: EffectId) -> bool {
+        if !self.has_tasks() || self.running.is_some() {
+            return true;
+        }
+        // What a job takes over from its dependencies is recorded in parts, while its plan is running.
+        !self.submitted.after.is_empty() && !matches!(effect, EffectId::Reduce { .. })
+    }
+
     /// Returns the number of tasks whose rows come from an earlier job. 0 until the job has been planned.
     pub fn reused_task_count(&self) -> u64 {
         self.reused.tasks.count().min(self.shard_count)

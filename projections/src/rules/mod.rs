@@ -33,8 +33,7 @@ mod verification;
 
 pub use deletion::undeletable;
 pub use jobs::admit::{
-    REMAINING_SHARDS_MAX, UNFINISHED_JOBS_MIN, check_changes, check_inputs_exist, check_project_limits,
-    check_verifiable,
+    REMAINING_SHARDS_MAX, UNFINISHED_JOBS_MIN, check_changes, check_inputs, check_project_limits, check_verifiable,
 };
 pub use jobs::dependencies::check_dependency;
 pub(crate) use jobs::escrow::Escrow;

@@ -5,12 +5,15 @@ use crate::demand::{Demand, size};
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
+use forge_contract::states::Mismatch;
 use forge_event::{AgentId, Capabilities, Features, ProviderId, Requirements};
 
 /// One thing that a demand asks of an agent.
 pub(crate) struct Condition {
     /// Describes the agents that pass, such as `gpu=a100`.
     pub name: String,
+    /// What a dry run reports for an agent that fails.
+    pub code: Mismatch,
     pub test: Test,
 }
 
@@ -39,61 +42,70 @@ impl Workers {
     ) -> Vec<Condition> {
         let mut conditions = Vec::new();
         if let Some(needed) = consent {
-            let mut add = |name: &str, refusal| {
-                conditions.push(Condition { name: name.into(), test: Test::Lacks(refusal) });
+            let mut add = |name: &str, code, refusal| {
+                conditions.push(Condition { name: name.into(), code, test: Test::Lacks(refusal) });
             };
-            add("accepting the project's commands", Refusal::Owner);
-            add("allowed by the project", Refusal::Project);
+            add("accepting the project's commands", Mismatch::AgentConsent, Refusal::Owner);
+            add("allowed by the project", Mismatch::ProjectConsent, Refusal::Project);
             if needed.network {
-                add("allowing the network", Refusal::Network);
+                add("allowing the network", Mismatch::Network, Refusal::Network);
             }
             if !needed.secrets.is_empty() {
-                add("providing the secrets", Refusal::Secret);
+                add("providing the secrets", Mismatch::Secret, Refusal::Secret);
             }
             if !needed.volumes.is_empty() {
-                add("providing the volumes", Refusal::Volume);
+                add("providing the volumes", Mismatch::Volume, Refusal::Volume);
             }
-            add("not quarantined", Refusal::Quarantine);
+            add("not quarantined", Mismatch::Quarantined, Refusal::Quarantine);
         }
         if let Some(name) = kind.as_ref()
             && self.classes().any(|class| !class.kinds.is_empty())
         {
             let test = Test::Meets(Demand { kind: kind.clone(), ..Demand::default() });
-            conditions.push(Condition { name: format!("kind={name}"), test });
+            conditions.push(Condition { name: format!("kind={name}"), code: Mismatch::Kind, test });
         }
-        let mut add = |name, required: Requirements| {
-            conditions.push(Condition { name, test: Test::Meets(required.into()) });
+        let mut add = |name, code, required: Requirements| {
+            conditions.push(Condition { name, code, test: Test::Meets(required.into()) });
         };
         let none = Requirements::default;
         if let cpus @ 2.. = all.cpus {
-            add(format!("cpus>={cpus}"), Requirements { cpus, ..none() });
+            add(format!("cpus>={cpus}"), Mismatch::Cpus, Requirements { cpus, ..none() });
         }
         if let Some(class) = &all.cpu_class {
-            add(format!("class={class}"), Requirements { cpu_class: Some(class.clone()), ..none() });
+            add(
+                format!("class={class}"),
+                Mismatch::CpuClass,
+                Requirements { cpu_class: Some(class.clone()), ..none() },
+            );
         }
         if let Some(gpu) = &all.gpu {
-            add(format!("gpu={gpu}"), Requirements { gpu: Some(gpu.clone()), ..none() });
+            add(format!("gpu={gpu}"), Mismatch::Gpu, Requirements { gpu: Some(gpu.clone()), ..none() });
         }
         if let memory_bytes @ 1.. = all.memory_bytes {
-            add(format!("memory>={}", size(memory_bytes)), Requirements { memory_bytes, ..none() });
+            add(format!("memory>={}", size(memory_bytes)), Mismatch::Memory, Requirements { memory_bytes, ..none() });
         }
         if let disk_bytes @ 1.. = all.disk_bytes {
-            add(format!("disk>={}", size(disk_bytes)), Requirements { disk_bytes, ..none() });
+            add(format!("disk>={}", size(disk_bytes)), Mismatch::Disk, Requirements { disk_bytes, ..none() });
         }
         if !all.regions.is_empty() {
             let name = format!("region in [{}]", all.regions.join(","));
-            add(name, Requirements { regions: all.regions.clone(), ..none() });
+            add(name, Mismatch::Region, Requirements { regions: all.regions.clone(), ..none() });
         }
         for name in &all.software {
-            add(format!("software={name}"), Requirements { software: alloc::vec![name.clone()], ..none() });
+            add(
+                format!("software={name}"),
+                Mismatch::Software,
+                Requirements { software: alloc::vec![name.clone()], ..none() },
+            );
         }
         for name in features.iter().filter(|name| self.classes().any(|class| !class.knows(name))) {
             let test = Test::Meets(Demand { features: Features::from_iter([name]), ..Demand::default() });
-            conditions.push(Condition { name: format!("feature={name}"), test });
+            conditions.push(Condition { name: format!("feature={name}"), code: Mismatch::Feature, test });
         }
         if !excluded.is_empty() {
             let test = Test::Meets(Demand { excluded: excluded.clone(), ..Demand::default() });
-            conditions.push(Condition { name: "health (not excluded for failing this job's tasks)".into(), test });
+            let name = "health (not excluded for failing this job's tasks)".into();
+            conditions.push(Condition { name, code: Mismatch::Quarantined, test });
         }
         conditions
     }

@@ -2,9 +2,20 @@
 
 use super::{IDEMPOTENCY_COUNT_MAX, Project, Tenants, USER_IDEMPOTENCY_COUNT_MAX};
 use crate::rejection::{Admitted, Rejection, check_name, ensure};
-use forge_event::{BlobRecorded, Elapsed, Event, Fact, ProjectId, RequestOrigin};
+use forge_event::{BlobRecorded, Elapsed, Event, EventIndex, Fact, ProjectId, RequestOrigin};
 
 impl Tenants {
+    /// Returns the event of an earlier request with the same idempotency key.
+    ///
+    /// # Errors
+    /// If the key was used for a different request.
+    pub fn earlier_commit(&self, by: &RequestOrigin, now: Elapsed) -> Result<Option<EventIndex>, Rejection> {
+        let Some(idempotency) = by.idempotency else { return Ok(None) };
+        let Some(first) = self.prior_request(self.idempotency_scope(by.key), idempotency, now) else { return Ok(None) };
+        ensure(first.request == by.request, || Rejection::IdempotencyKeyReuse { first: first.index })?;
+        Ok(Some(first.index))
+    }
+
     /// Checks that a request's idempotency key is unused, and that its user and project have room for it.
     pub(crate) fn admit_request(&self, by: &RequestOrigin, now: Elapsed) -> Admitted {
         let Some(idempotency) = by.idempotency else { return Ok(()) };

@@ -139,7 +139,7 @@ impl Blobs {
         self.get(project, digest).filter(|blob| blob.is_visible())
     }
 
-    /// Returns a blob that is visible or private. The node that takes a request keeps clients from naming a private
+    /// Returns a blob that is visible or private. The hub's submission pipeline keeps clients from naming a private
     /// one.
     pub(crate) fn usable(&self, project: ProjectId, digest: &Digest) -> Option<&Blob> {
         self.get(project, digest).filter(|blob| blob.is_visible() || blob.is_private)

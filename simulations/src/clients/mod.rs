@@ -216,7 +216,8 @@ impl Client {
             }
             let node = self.rng.between(1, NODES);
             let fact = Fact { origin: Some(origin), event: event.clone() };
-            match self.send_once(node, Command::Fact(fact)).await {
+            let command = self.with_early_plan(fact);
+            match self.send_once(node, command).await {
                 Some(Ok(committed)) => {
                     if committed.replayed {
                         self.trace.count_fault("response replayed");

@@ -4,10 +4,12 @@
 use super::{Client, Response, submission};
 use forge_adapters::python::{Python, Source};
 use forge_event::{
-    AgentId, Dependency, DurationMs, Event, JobCancelRequested, JobChange, JobChanged, JobId, JobLimit, JobSubmitted,
-    Limits, Recheck, Reuse, Runs, ShardIndex, TasksAdded, TasksCancelRequested,
+    AgentId, Dependency, Digest, DurationMs, Event, Fact, JobCancelRequested, JobChange, JobChanged, JobId, JobLimit,
+    JobSubmitted, Limits, Recheck, Reuse, Runs, ShardIndex, TasksAdded, TasksCancelRequested,
 };
+use forge_projections::Command;
 use forge_projections::adapter::{NoBlobs, TaskAdapter};
+use forge_projections::command::EarlyPlan;
 use forge_projections::genesis::PROJECT;
 use forge_projections::jobs::spec_patch;
 use serde_json::{Value, json};
@@ -52,6 +54,19 @@ impl Client {
             )
             .await;
         }
+    }
+
+    /// Returns the command for a fact. Most Python jobs without dependencies come with their plan, as from a node's
+    /// submission pipeline. Some of those plans list a missing input, so that the planner has to take over.
+    pub(super) fn with_early_plan(&mut self, fact: Fact) -> Command {
+        let Event::JobSubmitted(job) = &fact.event else { return Command::Fact(fact) };
+        if job.kind != "python" || !job.after.is_empty() || self.rng.chance(250) {
+            return Command::Fact(fact);
+        }
+        let plan = Python.plan_with_files(&job.spec, Vec::new(), &NoBlobs).expect("the items are inline");
+        let inputs = if self.rng.chance(250) { vec![Digest::of(b"deleted")] } else { Vec::new() };
+        let plan = EarlyPlan { inputs, blobs: Vec::new(), task_count: plan.shard_count as u32, body: plan.body };
+        Command::SubmitPlanned(fact, plan.into())
     }
 
     /// Submits a retry that waits for a job to end, unless that job has additions or no plan.

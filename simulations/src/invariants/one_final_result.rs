@@ -1,4 +1,5 @@
-//! A job finishes once, its result matches its digest, and equal specs produce equal results regardless of sharding.
+//! A job is planned and finishes once, whether or not its plan came with it. Its result matches its digest, and equal
+//! specs produce equal results regardless of sharding.
 
 use super::{Invariant, Observation, ensure};
 use forge_event::{Digest, Event, EventIndex, JobId, ShardIndex};
@@ -9,6 +10,7 @@ type Work = (String, Vec<u8>, Vec<ShardIndex>);
 
 #[derive(Default)]
 pub struct OneFinalResult {
+    planned: BTreeSet<(JobId, u16)>,
     ended: BTreeSet<JobId>,
     specs: BTreeMap<JobId, Work>,
     results: BTreeMap<Work, (JobId, Digest)>,
@@ -33,7 +35,13 @@ impl OneFinalResult {
                 self.specs.insert(JobId::from_event(index), (e.kind.clone(), e.spec.clone(), sample));
                 Ok(())
             }
+            Event::StagePlanned(e) => {
+                ensure(!self.ended.contains(&e.job) && self.planned.insert((e.job, e.stage)), || {
+                    format!("stage {} of {} was planned twice, or after its end", e.stage, e.job)
+                })
+            }
             Event::JobReduced(e) => {
+                ensure(!self.ended.contains(&e.job), || format!("{} was reduced after its end", e.job))?;
                 let fits = e.document.as_ref().is_some_and(|bytes| Digest::of(bytes) == e.digest);
                 ensure(fits, || format!("result of {} does not match its digest", e.job))
             }

@@ -389,6 +389,9 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
             StreamResult::Assign { send, reader, assign } => {
                 let lease = assign.lease;
                 self.tasks.push(streams::read_reply(lease, reader).boxed());
+                if assign.task.is_some() {
+                    self.agent.machine.skip_prompt_signature(lease.job);
+                }
                 match self.agent.machine.handle_assign(lease) {
                     AssignAction::Run => match self.agent.host.start(assign) {
                         Some(outcome) => {

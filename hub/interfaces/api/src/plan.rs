@@ -1,8 +1,11 @@
 //! The response to `POST /v1/plans`.
 
+use crate::schema;
 use forge_event::named;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
+
+pub use forge_contract::states::Mismatch;
 
 /// Quantiles of the estimated duration of a shard.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
@@ -99,41 +102,13 @@ pub struct Capacity {
     pub concurrency: u32,
 }
 
-named! {
-    /// Why an agent cannot run a job: its state, or the first requirement that it does not meet.
-    #[derive(ToSchema)]
-    pub enum Mismatch {
-        Offline = "offline",
-        Draining = "draining",
-        /// The agent's owner has not allowed the project's commands.
-        AgentConsent = "agent_consent",
-        /// The project has not allowed the agent's provider.
-        ProjectConsent = "project_consent",
-        Network = "network",
-        /// The agent's owner does not provide a secret that the job needs.
-        Secret = "secret",
-        Volume = "volume",
-        Quarantined = "quarantined",
-        Kind = "kind",
-        Cpus = "cpus",
-        Disk = "disk",
-        CpuClass = "cpu_class",
-        Gpu = "gpu",
-        Memory = "memory",
-        Region = "region",
-        Software = "software",
-        /// The agent's release lacks the job's adapter version or one of its options.
-        Feature = "feature",
-        ..
-    }
-}
-
 /// An agent that cannot run the job.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct RejectedAgent {
     /// Null if the caller is not allowed to see agents.
     #[schema(example = "a37")]
     pub agent: Option<String>,
+    #[schema(value_type = schema::Mismatch)]
     pub code: Mismatch,
 }
 

@@ -99,7 +99,7 @@ pub struct AgentSession {
     had_session: bool,
     up: bool,
     signed_upto: u64,
-    /// The newest job with an acknowledged result.
+    /// The newest job that has an acknowledged result, or that needs no prompt signature.
     newest_job: JobId,
     /// Whether the agent will sign as soon as it runs out of leases of `newest_job`. It does so only once per job, so a
     /// small job finishes without delay, and a large one does not cost a signature per result.
@@ -258,6 +258,12 @@ impl AgentSession {
     /// Handles a lost connection. Leases and results are retained.
     pub fn handle_disconnected(&mut self) {
         self.up = false;
+    }
+
+    /// Notes that a job finishes without waiting for signatures, as one with tasks does. A prompt signature would only
+    /// take a commit ahead of those that its client is waiting for.
+    pub fn skip_prompt_signature(&mut self, job: JobId) {
+        self.newest_job = self.newest_job.max(job);
     }
 
     /// Handles an assignment.

@@ -378,21 +378,28 @@ class Sender:
             response = send(spec | environment | self.fields)
             if new_job := response.get("id"):
                 self.workers.note_job(new_job)
+                self._transport.link.manifests.append(environment["modules"])
             return response
 
-        try:
-            return attempt()
-        except ForgeError as error:
-            if error.code != "blob_missing":
-                raise
-        # A file has just been deleted with the last job that used it.
-        self.forget_uploads()
+        # A file may have been deleted with the last job that used it. Most likely, that is one of the modules.
+        for forget in (self._forget_modules, self.forget_uploads):
+            try:
+                return attempt()
+            except ForgeError as error:
+                if error.code not in ("blob_missing", "blob_lost"):
+                    raise
+            forget()
         return attempt()
+
+    def _forget_modules(self) -> None:
+        self._transport.link.manifests.clear()
+        self._environment = None
 
     def forget_uploads(self) -> None:
         """Assume that the hub has none of the files that were sent so far."""
         self._shipper.forget()
-        self._environment = self._uploaded = None
+        self._forget_modules()
+        self._uploaded = None
 
 
 def _likely_shared(values: list[Any]) -> list[Any]:

@@ -135,6 +135,10 @@ class Shipper:
         context, context_entries = _inputs.build_pack({CONTEXT_PATH: modules[CONTEXT_PATH]})
         entries = [*code_entries, *context_entries, *(entry for entry in inputs if entry["path"] not in modules)]
         manifest = json.dumps(entries).encode()
+        manifest_digest = _blobs.digest_of(manifest)
+        # A claim costs a request and a commit. If the earlier job has been deleted, the hub answers `blob_missing`.
+        if not self._is_open and manifest_digest in list(self._transport.link.manifests):
+            return manifest_digest
         blobs = {_blobs.digest_of(contents): contents for contents in (code, context, manifest)} | dict(packs)
 
         def upload(digest: str) -> None:
@@ -146,7 +150,7 @@ class Shipper:
         if new:
             _blobs.in_parallel(upload, _blobs.claim(self._transport, new))
             self._places |= {digest: (digest, 0) for digest in new}
-        return _blobs.digest_of(manifest)
+        return manifest_digest
 
 
 def _write_scalars(items: Iterator[Item], file: File, index: array.array[int]) -> None:

@@ -18,6 +18,7 @@ import ssl
 import threading
 import time
 import urllib.request
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NoReturn, TypeVar
@@ -92,6 +93,8 @@ class Link:
     has_searched: bool = False
     has_used_store: bool = False
     store_failed_at: float = -math.inf
+    #: The manifests of recent jobs, which probably still hold them and their files.
+    manifests: deque[str] = field(default_factory=lambda: deque(maxlen=16))
     outage: _waiting.Outage = field(default_factory=_waiting.Outage)
 
 

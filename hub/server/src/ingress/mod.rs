@@ -10,7 +10,6 @@ mod body_drain;
 mod client_version;
 mod concurrency;
 mod connections;
-mod dry_run;
 mod limits;
 mod long_poll;
 mod middleware;
@@ -28,7 +27,6 @@ mod trace_context;
 mod tunnel;
 mod upload_queues;
 mod view;
-mod work;
 
 pub use limits::{LimitsConfig, RestLimits};
 pub use routes::openapi;

@@ -7,8 +7,11 @@ use super::origin::Origin;
 use super::query;
 use super::response::{self, ApiError};
 use super::state::RestState;
+use super::trace_context::traceparent;
 use super::view::View;
 use crate::handle::Hub;
+use crate::requester::{APPLY_TIMEOUT, Requester};
+use crate::submission::Submitter;
 use axum::body::Body;
 use axum::extract::{FromRequestParts, RawPathParams};
 use axum::http::request::Parts;
@@ -16,27 +19,25 @@ use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::response::Response;
 use forge_api::{Code, Problem, fields, fingerprint, key};
 use forge_event::{
-    Credential, Digest, Event, EventIndex, Fact, JobId, KeyId, Permission, ProjectId, Reach, RequestOrigin, Scope,
-    UserId, UserRole,
+    Credential, Digest, Event, EventIndex, JobId, Permission, ProjectId, Reach, RequestOrigin, Scope, UserRole,
 };
 use forge_projections::jobs::Job;
 use forge_projections::tenants::Key;
-use forge_projections::{Command, CommandError, Committed, Rejection, World};
+use forge_projections::{Committed, Rejection, World};
 use futures::TryStreamExt;
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::future::ready;
+use std::ops::Deref;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 /// Maximum size of a JSON body.
 const BODY_BYTES_MAX: usize = 1 << 20;
 /// Timeout for receiving a JSON body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(8);
-/// Timeout for this node to reach the index in `Forge-Min-Index`.
-const MIN_INDEX_TIMEOUT: Duration = Duration::from_secs(5);
 /// Limits the number of requests waiting for this node to reach `Forge-Min-Index`.
 static INDEX_WAITS: Semaphore = Semaphore::const_new(128);
 
@@ -50,12 +51,8 @@ pub struct ApiRequest {
     pub headers: HeaderMap,
     /// Where the caller has reached this node, directly or through a page of the dashboard.
     pub reached_at: Option<Origin>,
-    pub key: KeyId,
-    /// The deadline for anything the request waits on.
-    pub deadline: Instant,
+    requester: Requester,
     parameters: Vec<(String, String)>,
-    /// The key's user, or `None` for a provider key.
-    pub user: Option<UserId>,
     role: Option<UserRole>,
     pub key_record: Key,
     permission: Permission,
@@ -68,6 +65,14 @@ pub struct ApiRequest {
     pub tenant: Option<ProjectId>,
     /// Held by long polls to count them against the limits of their user and project.
     _long_poll: Option<Vec<OwnedSemaphorePermit>>,
+}
+
+impl Deref for ApiRequest {
+    type Target = Requester;
+
+    fn deref(&self) -> &Requester {
+        &self.requester
+    }
 }
 
 impl FromRequestParts<RestState> for ApiRequest {
@@ -106,10 +111,15 @@ impl FromRequestParts<RestState> for ApiRequest {
             path: parts.uri.path().to_string(),
             headers: parts.headers.clone(),
             reached_at: parts.extensions.get::<Caller>().and_then(Caller::origin),
-            key: presented.id,
-            deadline: parts.extensions.get::<Deadline>().expect("every request has a deadline").0,
+            requester: Requester {
+                hub: rest.hub.clone(),
+                blobs: rest.blobs.clone(),
+                budget: rest.budget.clone(),
+                key: presented.id,
+                user: key.user,
+                deadline: parts.extensions.get::<Deadline>().expect("every request has a deadline").0,
+            },
             parameters,
-            user: key.user,
             role,
             key_record: key,
             permission,
@@ -291,20 +301,6 @@ impl ApiRequest {
         self.may(Permission::ReadVerification)
     }
 
-    /// Caps `time` at the time remaining until the deadline.
-    fn at_most(&self, time: Duration) -> Duration {
-        time.min(self.deadline.saturating_duration_since(Instant::now()))
-    }
-
-    /// Like [`Hub::barrier`], but bounded by the request's deadline.
-    ///
-    /// # Errors
-    /// 503 if no quorum responds in time.
-    pub async fn barrier(&self) -> Result<(), ApiError> {
-        let reached = timeout_at(self.deadline, self.hub().barrier()).await;
-        Ok(reached.unwrap_or(Err(CommandError::NoLeader)).map(drop)?)
-    }
-
     /// Returns the state to read from: the current one, or the past state selected by `at`.
     ///
     /// # Errors
@@ -346,7 +342,7 @@ impl ApiRequest {
             |_| Problem::new(Code::Overloaded, "too many requests are waiting for this node to catch up; try again");
         let _waiting =
             if *self.hub().applied().borrow() >= index { None } else { Some(INDEX_WAITS.try_acquire().map_err(busy)?) };
-        if self.hub().wait_applied(index, self.at_most(MIN_INDEX_TIMEOUT)).await {
+        if self.hub().wait_applied(index, self.at_most(APPLY_TIMEOUT)).await {
             return Ok(());
         }
         let applied = *self.hub().applied().borrow();
@@ -360,7 +356,7 @@ impl ApiRequest {
     }
 
     /// Returns a salt that only this API key's holder can derive, so that others cannot test guesses against a digest.
-    pub fn salt(&self) -> Digest {
+    fn salt(&self) -> Digest {
         Digest::of(&[&b"forge salt"[..], &self.presented_key().secret].concat())
     }
 
@@ -445,16 +441,21 @@ impl ApiRequest {
     /// # Errors
     /// The leader's rejection, or a failure to reach it.
     pub async fn commit(&self, body: &Value, event: impl Into<Event>) -> Result<Committed, ApiError> {
-        self.commit_as(self.origin(body)?, event).await
+        Ok(self.commit_as(self.origin(body)?, event).await?)
     }
 
-    /// Like [`ApiRequest::commit`], with the origin to record.
-    pub async fn commit_as(&self, origin: RequestOrigin, event: impl Into<Event>) -> Result<Committed, ApiError> {
-        let fact = Fact { origin: Some(origin), event: event.into() };
-        let committed = self.hub().command_until(self.deadline, Command::Fact(fact)).await?;
-        // The event is committed either way, so a timeout here does not affect the response.
-        self.hub().wait_applied(committed.index, self.at_most(MIN_INDEX_TIMEOUT)).await;
-        Ok(committed)
+    /// Returns the entry to the submission pipeline for the request with this body.
+    ///
+    /// # Errors
+    /// As for [`ApiRequest::origin`].
+    pub fn submitter(&self, body: &Value) -> Result<Submitter<'_>, ApiError> {
+        Ok(Submitter {
+            requester: self,
+            origin: self.origin(body)?,
+            salt: self.salt(),
+            may_upload: self.may(Permission::UseBlobs),
+            traceparent: traceparent(&self.headers),
+        })
     }
 
     /// Returns the index at which an earlier request with the same Idempotency-Key was committed.
@@ -462,20 +463,7 @@ impl ApiRequest {
     /// # Errors
     /// 422 if the Idempotency-Key was used for a different request.
     pub fn earlier_commit(&self, body: &Value) -> Result<Option<EventIndex>, ApiError> {
-        let origin = self.origin(body)?;
-        let Some(idempotency) = origin.idempotency else { return Ok(None) };
-        let first = self.hub().read(|world| {
-            world
-                .tenants
-                .prior_request(world.tenants.idempotency_scope(origin.key), idempotency, world.elapsed())
-                .copied()
-        });
-        match first {
-            Some(first) if first.request != origin.request => {
-                Err(Rejection::IdempotencyKeyReuse { first: first.index }.into())
-            }
-            other => Ok(other.map(|first| first.index)),
-        }
+        Ok(self.earlier_commit_of(self.origin(body)?)?)
     }
 
     /// Checks the `If-Match` header, if there is one, against the resource's current `etag`.

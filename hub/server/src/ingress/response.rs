@@ -46,19 +46,12 @@ impl From<Problem> for ApiError {
 
 impl From<CommandError> for ApiError {
     fn from(error: CommandError) -> ApiError {
-        match error {
-            CommandError::Rejected(rejection) => rejection.into(),
-            other => Problem::from(other).into(),
-        }
+        Problem::from(error).into()
     }
 }
 
 impl From<Rejection> for ApiError {
     fn from(rejection: Rejection) -> ApiError {
-        // The response hides the details of internal errors, so log them here.
-        if let Rejection::Internal { detail } = &rejection {
-            tracing::error!(detail, "command rejected with an internal error");
-        }
         Problem::from(rejection).into()
     }
 }

@@ -2,7 +2,6 @@
 
 use axum::http::HeaderMap;
 use forge_api::change::{TRACEPARENT, trace_and_span};
-use forge_event::limits::LABELS_MAX;
 
 /// Returns the `traceparent` header if it is well-formed.
 pub fn traceparent(headers: &HeaderMap) -> Option<&str> {
@@ -12,30 +11,6 @@ pub fn traceparent(headers: &HeaderMap) -> Option<&str> {
 /// Extracts the trace ID from a `traceparent` value, if it is well-formed.
 pub fn trace_id(traceparent: &str) -> Option<&str> {
     trace_and_span(traceparent).map(|(trace, _)| trace)
-}
-
-/// Sets the label from the header. Without the header, a label set by the client is preserved.
-pub fn add_to(labels: &mut Vec<(String, String)>, headers: &HeaderMap) {
-    if let Some(value) = traceparent(headers) {
-        set(labels, Some(value));
-    }
-}
-
-/// Copies the label from `from` to `to`.
-pub fn copy(from: &[(String, String)], to: &mut Vec<(String, String)>) {
-    set(to, from.iter().find(|(name, _)| name == TRACEPARENT).map(|(_, value)| value.as_str()));
-}
-
-/// Replaces or removes the `traceparent` label. It is left out if there is no room for another label.
-fn set(labels: &mut Vec<(String, String)>, value: Option<&str>) {
-    labels.retain(|(name, _)| name != TRACEPARENT);
-    if let Some(value) = value
-        && labels.len() < LABELS_MAX
-    {
-        // Labels are sorted by name.
-        let position = labels.partition_point(|(name, _)| name.as_str() < TRACEPARENT);
-        labels.insert(position, (TRACEPARENT.into(), value.into()));
-    }
 }
 
 #[cfg(test)]

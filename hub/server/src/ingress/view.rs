@@ -4,6 +4,7 @@ use super::request::ApiRequest;
 use super::response::{self, ApiError, history_problem};
 use crate::bodies;
 use crate::handle::Hub;
+pub use crate::requester::retired_problem;
 use crate::storage::past::{Moment, PastError, PastStates};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::Response;
@@ -222,12 +223,6 @@ pub fn moment(text: &str) -> Result<Moment, &'static str> {
             .map(Moment::Time)
             .map_err(|_| "expected an event index, a date, or a timestamp such as 2026-11-23T10:14:03Z"),
     }
-}
-
-/// Logs a failure to read retired jobs, and returns the problem that the client sees.
-pub fn retired_problem(error: std::io::Error) -> Problem {
-    tracing::error!(%error, "failed to read retired jobs");
-    Problem::new(Code::StorageDegraded, "this node cannot read its records of finished jobs and tasks; see its log")
 }
 
 fn past_problem(error: PastError) -> Problem {

@@ -26,7 +26,7 @@ pub(super) struct Context<'a> {
     pub runtime: &'a Handle,
 }
 
-/// Runs an effect whose start has been applied, and returns its outcome as a fact.
+/// Runs an effect, and returns its outcome as a fact.
 pub async fn run(planner: &Planner, project: ProjectId, effect: EffectId, try_number: u8) -> Fact {
     let mut outcome = try_run(planner, project, effect, try_number).await;
     // The effect may have failed only because this node's records of finished jobs are damaged. The node is about to
@@ -84,8 +84,10 @@ pub(super) fn with_adapter<R>(
     let found = hub.read(|world| {
         // A recall may have ended this effect while it was queued. The `JobUnreadable` that then results is harmless,
         // because the leader rejects the outcome of an effect that is no longer running.
-        let record =
-            world.jobs.get(job).filter(|record| record.running.is_some_and(|running| running.effect == effect))?;
+        let record = world.jobs.unfinished(job)?;
+        if record.needs_start_of(effect) && record.running?.effect != effect {
+            return None;
+        }
         let mut stages = Vec::new();
         if !record.has_tasks() {
             for (number, stage) in record.valid_stages() {

@@ -9,10 +9,10 @@ use crate::storage::blobs::View;
 use forge_adapters::command::TREE_ENTRIES_MAX;
 use forge_event::limits::LISTED_INPUTS_MAX;
 use forge_event::{
-    Dependency, Digest, EffectFailure, Fact, FailureCode, JobId, JobInputsListed, JobSubmitted, ProjectId,
+    Dependency, Digest, EffectFailure, EventIndex, Fact, FailureCode, JobId, JobInputsListed, JobSubmitted, ProjectId,
 };
 use forge_projections::adapter::{Blobs, Fault, MemoryCause, Plan, TaskAdapter, TreeEntry};
-use forge_projections::{Command, CommandError, Rejection, rules};
+use forge_projections::{Command, CommandError, Committed, Rejection, rules};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -81,11 +81,15 @@ pub async fn hold_listed(planner: &Planner, project: ProjectId, job: JobId) -> R
     Ok(())
 }
 
-/// Proposes a fact until it is committed or rejected.
-pub(super) async fn commit(hub: &Hub, fact: Fact) -> Result<(), Rejection> {
+/// Proposes a fact until it is rejected, or committed and applied. Returns its index.
+pub(super) async fn commit(hub: &Hub, fact: Fact) -> Result<EventIndex, Rejection> {
     loop {
         match hub.command_as_leader(Command::Fact(fact.clone())).await {
-            Ok(_) => return Ok(()),
+            Ok(Committed { index, .. }) => {
+                // This fails only if the node is shutting down.
+                let _ = hub.applied().wait_for(|applied| *applied >= index).await;
+                return Ok(index);
+            }
             Err(CommandError::Rejected(rejection)) => return Err(rejection),
             Err(_) => tokio::time::sleep(RETRY_DELAY).await,
         }

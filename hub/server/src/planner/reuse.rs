@@ -177,7 +177,7 @@ pub(super) fn commit_part(context: Context<'_>, fact: Fact) -> Result<(), Fault>
     let Context { hub, meter, runtime, blobs, .. } = context;
     match block_on(runtime, meter.stop().run_until_cancelled(commit(hub, fact))) {
         // The part has been committed before, or the job has ended.
-        None | Some(Ok(()) | Err(Rejection::EffectNotCurrent(_))) => blobs.ensure_wanted(),
+        None | Some(Ok(_) | Err(Rejection::EffectNotCurrent(_))) => blobs.ensure_wanted(),
         Some(Err(rejection)) => Err(Fault::new(FailureCode::JobUnreadable, rejection.to_string())),
     }
 }

@@ -1,9 +1,10 @@
-//! The planner's task: records each effect's start, runs it, and records its outcome.
+//! The planner's task: records an effect's start if necessary, runs it, and records its outcome.
 
+use super::inputs::commit;
 use super::machine::{Machine, Start};
 use super::{Planner, effect};
 use forge_event::{EffectId, EffectStarted};
-use forge_projections::{Command, World};
+use forge_projections::World;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::time::Duration;
@@ -52,28 +53,26 @@ pub async fn run(planner: &Planner) {
 async fn work(planner: Planner, start: Start) -> EffectId {
     let hub = &planner.hub;
     let Start { project, effect, try_number } = start;
-    let record = EffectStarted { effect, try_number, node: hub.node() };
-    let started = match hub.command_as_leader(Command::Fact(record.into())).await {
-        Ok(committed) => committed.index,
-        Err(error) => {
-            debug!(%effect, ?error, "failed to start effect");
-            tokio::time::sleep(INTERVAL).await;
-            return effect;
+    let mut started = None;
+    if hub.read(|world| world.jobs.get(effect.job()).is_none_or(|job| job.needs_start_of(effect))) {
+        match commit(hub, EffectStarted { effect, try_number, node: hub.node() }.into()).await {
+            Ok(index) => started = Some(index),
+            Err(error) => {
+                debug!(%effect, ?error, "failed to start effect");
+                tokio::time::sleep(INTERVAL).await;
+                return effect;
+            }
         }
-    };
-    if hub.applied().wait_for(|applied| *applied >= started).await.is_err() {
-        return effect;
     }
     // An effect becomes obsolete if, for example, its job is cancelled or a recall discards the stage that it reads.
     let is_obsolete = |world: &World| {
-        let running = world.jobs.get(effect.job()).and_then(|job| job.running);
-        running.is_none_or(|running| running.started != started)
+        world.jobs.unfinished(effect.job()).is_none_or(|job| job.running.map(|running| running.started) != started)
     };
     let outcome = tokio::select! { biased;
         outcome = effect::run(&planner, project, effect, try_number) => outcome,
         () = hub.eventually(is_obsolete) => return effect,
     };
-    if let Err(error) = super::inputs::commit(hub, outcome).await {
+    if let Err(error) = commit(hub, outcome).await {
         debug!(%effect, ?error, "failed to record effect outcome");
         tokio::time::sleep(INTERVAL).await;
     }

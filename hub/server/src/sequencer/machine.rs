@@ -9,9 +9,10 @@ use crate::handle::CommandResult;
 use forge_event::limits::BATCH_FACT_BYTES_MAX;
 use forge_event::{
     AgentEnrolled, AgentId, AgentJoined, AttemptLogged, Clocks, Digest, DurationMs, Elapsed, Epoch, EventBatch,
-    EventIndex, Fact, Head, LeaseId, NodeAdmitted, RecordedResult, Runs, ShardReportedFailed, Timestamp, Version,
-    codec,
+    EventIndex, Fact, Head, JobId, LeaseId, NodeAdmitted, RecordedResult, Runs, ShardReportedFailed, Timestamp,
+    Version, codec,
 };
+use forge_projections::command::EarlyPlan;
 use forge_projections::{
     Adapters, Command, CommandError, Committed, Delivery, RULES_VERSION, Rejection, World, job_of,
 };
@@ -167,6 +168,10 @@ impl<T> Machine<T> {
         {
             return self.respond_after_commit(token, Err(error));
         }
+        let (command, early_plan) = match command {
+            Command::SubmitPlanned(submission, plan) => (Command::Fact(submission), Some(plan)),
+            other => (other, None),
+        };
         let fact = match fact_of(&self.head, command, at) {
             Ok(fact) => fact,
             Err(rejection) => return self.respond_after_commit(token, Err(rejection.into())),
@@ -176,6 +181,9 @@ impl<T> Machine<T> {
         }
         match self.apply_fact(fact, at, adapters) {
             Ok(index) => {
+                if let Some(plan) = early_plan {
+                    self.apply_early_plan(JobId::from_event(index), *plan, adapters);
+                }
                 let committed = Committed { index, at, replayed: false, recorded: Vec::new() };
                 self.batch().waiters.push(Waiter { token, response: Ok(committed) });
             }
@@ -232,17 +240,19 @@ impl<T> Machine<T> {
         Ok(index)
     }
 
+    /// Applies the plan of a job that has just been submitted. If a part is rejected, the planner takes over from there.
+    fn apply_early_plan(&mut self, job: JobId, plan: EarlyPlan, adapters: &dyn Adapters) {
+        for fact in plan.into_facts(job) {
+            if self.apply_fact(fact, self.at(), adapters).is_err() {
+                return;
+            }
+        }
+    }
+
     /// Returns the outcome of an earlier request with the same idempotency key.
     fn find_earlier_response(&self, fact: &Fact, at: Timestamp) -> Option<Result<Committed, Rejection>> {
-        let by = fact.origin?;
-        let project = self.head.tenants.idempotency_scope(by.key);
-        let first = self.head.tenants.prior_request(project, by.idempotency?, self.head.elapsed())?;
-        let same = first.request == by.request;
-        Some(if same {
-            Ok(Committed { index: first.index, at, replayed: true, recorded: Vec::new() })
-        } else {
-            Err(Rejection::IdempotencyKeyReuse { first: first.index })
-        })
+        let earlier = self.head.tenants.earlier_commit(&fact.origin?, self.head.elapsed()).transpose()?;
+        Some(earlier.map(|index| Committed { index, at, replayed: true, recorded: Vec::new() }))
     }
 
     /// Responds once everything in `head` has been committed.
@@ -459,7 +469,7 @@ fn attempt_log_of(command: &Command) -> Option<AttemptLogged> {
 /// Converts a command to a fact.
 fn fact_of(head: &World, command: Command, at: Timestamp) -> Result<Fact, Rejection> {
     match command {
-        Command::Fact(fact) => Ok(fact),
+        Command::Fact(fact) | Command::SubmitPlanned(fact, _) => Ok(fact),
         Command::Flush => unreachable!("a flush records nothing"),
         Command::Enrol { token, public_key } => {
             let (index, enrolment) = head.agents.enrolments().with_token(&token).ok_or(Rejection::TokenUnknown)?;

@@ -127,7 +127,7 @@ impl Adapter for Command {
     }
 
     fn check_inputs(&self, spec: &[u8], blobs: &dyn Blobs) -> Result<(), Vec<SpecFault>> {
-        plan::check_inputs(&parse_checked(spec), blobs)
+        self.check_tasks(spec, blobs).map(drop)
     }
 
     fn manifest(&self, spec: &[u8]) -> Option<Digest> {
@@ -213,6 +213,10 @@ impl Adapter for Command {
 }
 
 impl TaskAdapter for Command {
+    fn check_tasks(&self, spec: &[u8], blobs: &dyn Blobs) -> Result<u64, Vec<SpecFault>> {
+        plan::check_tasks(&parse_checked(spec), blobs)
+    }
+
     fn options_used(&self, spec: &[u8]) -> Vec<String> {
         crate::features::used_by(&fields::describe(), spec)
     }

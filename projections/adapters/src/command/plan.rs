@@ -133,8 +133,8 @@ fn check_table_bytes(bytes: u64) -> Result<(), Vec<SpecFault>> {
     ])
 }
 
-pub(super) fn check_inputs(spec: &Spec, blobs: &dyn Blobs) -> Result<(), Vec<SpecFault>> {
-    Checked::read(spec, Vec::new(), blobs).map(drop)
+pub(super) fn check_tasks(spec: &Spec, blobs: &dyn Blobs) -> Result<u64, Vec<SpecFault>> {
+    Ok(Checked::read(spec, Vec::new(), blobs)?.task_count())
 }
 
 /// Returns the blobs that a manifest refers to, in ascending order.

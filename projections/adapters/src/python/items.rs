@@ -46,7 +46,7 @@ pub(super) fn count(items: &Source, blobs: &dyn Blobs) -> Result<u32, FileFault>
 }
 
 /// Checks that the offsets divide all bytes after the index among the items, and that none is empty.
-pub(super) fn check(items: &Source, blobs: &dyn Blobs) -> Result<(), FileFault> {
+pub(super) fn check(items: &Source, blobs: &dyn Blobs) -> Result<u32, FileFault> {
     let count = count(items, blobs)?;
     // The index is the count, the start of each item and the end of the last one, in 8 bytes each.
     let offset_count = u64::from(count) + 1;
@@ -68,7 +68,7 @@ pub(super) fn check(items: &Source, blobs: &dyn Blobs) -> Result<(), FileFault> 
         }
     }
     match (previous_offset.unwrap_or(0), items.bytes(blobs)? - index_bytes(count)) {
-        (end, size) if end == size => Ok(()),
+        (end, size) if end == size => Ok(count),
         (end, size) => Err(invalid(format!("the last item ends at offset {end}, but {size} bytes follow the index"))),
     }
 }

@@ -169,19 +169,7 @@ impl Adapter for Python {
     }
 
     fn check_inputs(&self, spec: &[u8], blobs: &dyn Blobs) -> Result<(), Vec<SpecFault>> {
-        let spec: Spec = parse_checked(spec);
-        let modules_check = spec.read_modules(blobs).and_then(|files| {
-            spec.options.check_outside_volumes(files.iter().map(command::InputFile::path))?;
-            files.iter().try_for_each(|file| file.check_blob(blobs))
-        });
-        let mut faults = Vec::new();
-        if let Err(fault) = modules_check {
-            faults.push(fault.at("/spec/modules"));
-        }
-        if let Err(fault) = items::check(&spec.items, blobs) {
-            faults.push(fault.at("/spec/items"));
-        }
-        if faults.is_empty() { Ok(()) } else { Err(faults) }
+        self.check_tasks(spec, blobs).map(drop)
     }
 
     fn manifest(&self, spec: &[u8]) -> Option<Digest> {
@@ -271,6 +259,24 @@ impl Adapter for Python {
 }
 
 impl TaskAdapter for Python {
+    fn check_tasks(&self, spec: &[u8], blobs: &dyn Blobs) -> Result<u64, Vec<SpecFault>> {
+        let spec: Spec = parse_checked(spec);
+        let modules_check = spec.read_modules(blobs).and_then(|files| {
+            spec.options.check_outside_volumes(files.iter().map(command::InputFile::path))?;
+            files.iter().try_for_each(|file| file.check_blob(blobs))
+        });
+        let mut faults = Vec::new();
+        if let Err(fault) = modules_check {
+            faults.push(fault.at("/spec/modules"));
+        }
+        match items::check(&spec.items, blobs) {
+            Ok(count) if faults.is_empty() => return Ok(count.into()),
+            Ok(_) => {}
+            Err(fault) => faults.push(fault.at("/spec/items")),
+        }
+        Err(faults)
+    }
+
     fn options_used(&self, spec: &[u8]) -> Vec<String> {
         crate::features::used_by(&fields::describe(), spec)
     }

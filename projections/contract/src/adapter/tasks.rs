@@ -1,7 +1,7 @@
 //! The part of an adapter for shards that are *tasks*: runs of the client's own program, each with an outcome of its
 //! own.
 
-use super::{Adapter, Blobs, Fault, JobProgress, Plan, PlanHints, TaskNeeds, TreeEntry};
+use super::{Adapter, Blobs, Fault, JobProgress, Plan, PlanHints, SpecFault, TaskNeeds, TreeEntry};
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -10,6 +10,12 @@ use serde::{Deserialize, Serialize};
 
 /// A kind whose results are kept as a table, with a row for each task.
 pub trait TaskAdapter: Adapter {
+    /// Like [`Adapter::check_inputs`], but also returns the number of tasks.
+    ///
+    /// # Errors
+    /// Every fault in the inputs.
+    fn check_tasks(&self, spec: &[u8], blobs: &dyn Blobs) -> Result<u64, Vec<SpecFault>>;
+
     /// Returns the options of a spec that an agent has to know, by their names in [`forge_event::Features`].
     fn options_used(&self, _spec: &[u8]) -> Vec<String> {
         Vec::new()

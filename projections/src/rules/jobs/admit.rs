@@ -164,16 +164,11 @@ fn check_verify(verify: Option<Verify>) -> Admitted {
     }
 }
 
-/// Checks that the project has every blob that a submission refers to.
+/// Checks that every blob that a submission's spec refers to `exists`.
 ///
 /// # Errors
 /// One fault per missing blob, at the field that refers to it.
-pub fn check_inputs_exist(world: &World, e: &JobSubmitted) -> Admitted {
-    check_inputs(e, |digest| world.tenants.blobs().visible(e.project, digest).is_some())
-}
-
-/// Checks that all input blobs exist. Each fault points to where the spec names its blob.
-fn check_inputs(e: &JobSubmitted, exists: impl Fn(&Digest) -> bool) -> Admitted {
+pub fn check_inputs(e: &JobSubmitted, exists: impl Fn(&Digest) -> bool) -> Admitted {
     let mut faults = Vec::new();
     for digest in e.inputs.iter().filter(|digest| !exists(digest)) {
         let spec = serde_json::from_slice(&e.spec).unwrap_or_default();
@@ -391,11 +386,16 @@ pub fn effect_started(world: &World, e: &EffectStarted) -> Admitted {
     world.cluster.require_member(e.node).map(drop)
 }
 
-/// Returns the job of an effect, if this try of the effect is the one that is running.
+/// Returns the job of an effect, if this try of the effect may deliver its outcome.
 fn running_effect(world: &World, effect: EffectId, try_number: u8) -> Result<&Job, Rejection> {
-    let is_running =
-        |job: &&Job| job.running.is_some_and(|running| (running.effect, running.try_number) == (effect, try_number));
-    world.jobs.get(effect.job()).filter(is_running).ok_or(Rejection::EffectNotCurrent(effect))
+    let job = world.jobs.get(effect.job()).ok_or(Rejection::EffectNotCurrent(effect))?;
+    let current = if job.needs_start_of(effect) {
+        job.running.map(|running| (running.effect, running.try_number))
+    } else {
+        world.jobs.effect_due(effect.job(), &world.cluster)
+    };
+    ensure(current == Some((effect, try_number)), || Rejection::EffectNotCurrent(effect))?;
+    Ok(job)
 }
 
 /// Checks the report of a failed effect.

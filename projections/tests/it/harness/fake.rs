@@ -235,6 +235,10 @@ impl Adapter for Fake {
 const MIXED_PLAN: &[u8] = b"mixed";
 
 impl TaskAdapter for Fake {
+    fn check_tasks(&self, _: &[u8], _: &dyn Blobs) -> Result<u64, Vec<SpecFault>> {
+        unreachable!("the rules read no inputs")
+    }
+
     fn needs(&self, plan: &[u8]) -> TaskNeeds {
         let memory_mib = if plan == MIXED_PLAN { Some(Column::new(1, [8192, 1024])) } else { None };
         TaskNeeds { memory_mib, ..TaskNeeds::default() }

@@ -4,7 +4,6 @@ use crate::budget::Meter;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiResult};
 use crate::ingress::view::retired_problem;
-use crate::ingress::work;
 use axum::http::StatusCode;
 use forge_api::blob::{JobUsage, Usage};
 use forge_event::{EventIndex, JobId, Permission, ProjectId};
@@ -27,7 +26,7 @@ pub async fn show(request: ApiRequest) -> ApiResult {
     let project = if is_admin { request.requested_project()? } else { Some(request.project()?) };
     let retired = request.hub().retired().clone();
     let measure = move |_: &Meter| usage(world.clone(), project, |world, jobs| retired.reinstate(world, jobs));
-    let usage = work::run(&request, project, measure).await?.map_err(retired_problem)?;
+    let usage = request.run(project, measure).await?.map_err(retired_problem)?;
     Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &usage), index)))
 }
 

@@ -7,7 +7,6 @@ use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiResult};
 use crate::ingress::view::{moment, retired_problem, state_at};
-use crate::ingress::work;
 use crate::storage::past;
 use axum::http::StatusCode;
 use forge_api::Problem;
@@ -85,7 +84,7 @@ pub async fn show(request: ApiRequest) -> ApiResult {
             Ok(paging.page_of(changes, new_state.head.events))
         })
     };
-    let page = work::run(&request, request.key_project, compare).await?.map_err(retired_problem)?;
+    let page = request.run(request.key_project, compare).await?.map_err(retired_problem)?;
     if page.next_page_token.is_some() {
         request.rest.past.keep_state(after.clone());
     }

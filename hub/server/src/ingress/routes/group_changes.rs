@@ -110,8 +110,8 @@ async fn commit_all(request: &ApiRequest, mut events: Vec<Event>, harmless: &[Co
         for outcome in join_all(part.iter().map(|event| request.commit_as(origin, event.clone()))).await {
             match outcome {
                 Ok(_) => change.jobs += 1,
-                Err(rejected) if harmless.contains(&rejected.0.code) => {}
-                Err(error) => return Err(error),
+                Err(rejected) if harmless.contains(&rejected.code) => {}
+                Err(problem) => return Err(problem.into()),
             }
         }
     }

@@ -7,7 +7,6 @@ use crate::ingress::long_poll::LongPoll;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiResult};
 use crate::ingress::view::{View, retired_problem};
-use crate::ingress::work;
 use crate::job_files;
 use crate::storage::blobs::View as BlobView;
 use axum::extract::Path;
@@ -58,7 +57,7 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         let built = hub.retired().scan(|retired| table(id, project, &shared_view, retired, &meter.watch(&blobs)));
         built.map_err(retired_problem)?
     };
-    let group = work::run(&request, Some(project), build).await??;
+    let group = request.run(Some(project), build).await??;
     Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &group), view.index())))
 }
 

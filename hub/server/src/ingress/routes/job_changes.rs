@@ -1,7 +1,6 @@
 //! Operations on a submitted job: update, pause, resume, close, cancel and retry.
 
-use super::jobs::{explained, submit_fact};
-use super::plan::check_inputs;
+use super::jobs::explained;
 use crate::bodies;
 use crate::ingress::long_poll::LongPoll;
 use crate::ingress::request::ApiRequest;
@@ -11,13 +10,11 @@ use axum::body::Body;
 use axum::extract::Path;
 use axum::http::{StatusCode, header};
 use axum::response::Response;
-use forge_api::change::{self, ChangeRequest, Retry, RetryRequest};
+use forge_api::change::{self, ChangeRequest, RetryRequest};
 use forge_api::job::Job;
 use forge_api::requests::{self, ReasonRequest};
-use forge_api::{Code, Problem, submit};
-use forge_event::{
-    Dependency, DurationMs, EventIndex, JobCancelRequested, JobChange, JobChanged, JobId, JobSubmitted, Reuse,
-};
+use forge_api::{Code, Problem};
+use forge_event::{DurationMs, EventIndex, JobCancelRequested, JobChange, JobChanged, JobId};
 use forge_projections::jobs::{Job as JobRecord, JobState};
 use forge_projections::{FieldFault, Rejection, World, rules};
 use serde_json::Value;
@@ -140,93 +137,9 @@ async fn apply(
 pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     let body = request.json_body_or_empty(body).await?;
     let view = request.wait_for_consistency().await?.with_job(&id)?;
-    let adapters = request.hub().adapters();
     let (job, original) = view.find(|world| request.job(world, &id).map(|(job, original)| (job, original.clone())))?;
-    let env = super::variables::reveal(&request, job, &original).await?;
-    let mut submission = view.find(|world| {
-        check_repeatable(&request, world, job, &original, "retry")?;
-        let is_recalled = world.verification.recalled_at(&original).is_some();
-        if !matches!(original.state, JobState::Failed | JobState::Cancelled) && !is_recalled {
-            let reason =
-                format!("{job} is {}; only failed, cancelled or recalled jobs can be retried", original.state.name());
-            return Err(Rejection::InvalidTransition { asked: "retry".into(), reason }.into());
-        }
-        // The job's spec does not include the tasks that were added while it was open. Such a job can therefore be
-        // retried only if the request supplies the items itself, in `spec.items`.
-        if original.additions().is_some() && body["spec"]["items"].is_null() {
-            let reason =
-                format!("tasks were added to {job} while it was open; submit those that did not succeed as a new job");
-            return Err(Rejection::InvalidTransition { asked: "retry".into(), reason }.into());
-        }
-
-        let submitted = bodies::current_submission(&original);
-        let succeeded_count = if original.has_tasks() { Some(original.task_counts().succeeded) } else { None };
-        let Retry { request: mut retry_body, reused, resumes } =
-            change::retry(&body, job, &submitted, succeeded_count).map_err(Problem::fields)?;
-        if let Some(env) = &env
-            && body["spec"].get("env").is_none()
-        {
-            retry_body["spec"]["env"] = env.clone();
-        }
-        let mut submission = submit::read(&retry_body, original.project(), adapters).map_err(Problem::fields)?;
-
-        if let Some(earlier) = reused {
-            check_failed_tasks(job, &original, &submission.fact)?;
-            depend_on(&mut submission.fact, earlier).reuse = Some(Reuse::Succeeded);
-        }
-        // A retry that ended before it was planned has no checkpoints, so use the checkpoints of the job that it
-        // retried.
-        let checkpoint_source = if original.shard_count > 0 { Some(job) } else { original.resumed_dependency() };
-        if resumes && let Some(earlier) = checkpoint_source {
-            depend_on(&mut submission.fact, earlier).resumes = true;
-        }
-        Ok(submission)
-    })?;
-    if request.earlier_commit(&body)?.is_none() {
-        submission.fact.input_paths = check_inputs(&request, &submission).await?;
-    }
-    let (committed, job) = submit_fact(&request, &body, &submission.fact).await?;
+    let (committed, job) = request.submitter(&body)?.retry(job, &original, &body).await?;
     Ok(request.created(&committed, Some(format!("/v1/jobs/{}", job.id)), &job))
-}
-
-/// Checks that the caller may run a job's program again as a job of their own. `verb` names the action in errors.
-pub(super) fn check_repeatable(
-    request: &ApiRequest,
-    world: &World,
-    id: JobId,
-    job: &JobRecord,
-    verb: &str,
-) -> Result<(), Problem> {
-    rules::require_ordinary(id, job, verb)?;
-    // Only its owner may repeat a Python job. The caller's client would unpickle the new job's results, which would let
-    // the original owner's code run on the caller's machine.
-    if job.submitted.kind == "python" && world.tenants.user_of(job.by.key) != request.user {
-        let detail =
-            format!("only its owner can {verb} {id}, because the results of a Python job can run code in a client");
-        return Err(Problem::new(Code::Forbidden, detail));
-    }
-    Ok(())
-}
-
-/// Checks that a job has tasks to run again, and results that its retry can read.
-fn check_failed_tasks(id: JobId, job: &JobRecord, retry: &JobSubmitted) -> Result<(), Rejection> {
-    let reason = if job.shard_count > 0 && job.task_counts().succeeded == job.shard_count {
-        format!("all tasks of {id} succeeded")
-    } else if job.submitted.adapter_version != retry.adapter_version {
-        format!("{id} ran with another version of its kind; retry the whole job")
-    } else {
-        return Ok(());
-    };
-    Err(Rejection::InvalidTransition { asked: "retry the failed tasks".into(), reason })
-}
-
-/// Returns a retry's dependency on an earlier job, which is added if necessary.
-fn depend_on(retry: &mut JobSubmitted, job: JobId) -> &mut Dependency {
-    let position = retry.after.iter().position(|after| after.job == job).unwrap_or(retry.after.len());
-    if position == retry.after.len() {
-        retry.after.push(Dependency { job, accepts_failure: true, ..Dependency::default() });
-    }
-    &mut retry.after[position]
 }
 
 /// Cancels a job and waits for it to stop.

@@ -1,36 +1,8 @@
 //! The texts by which a job can be found. They are all in its record, so a search reads no blobs.
 
-use forge_adapters::command::manifest;
 use forge_event::JobId;
-use forge_event::limits::INPUT_PATH_BYTES_MAX;
-use forge_projections::adapter::{Adapter, Blobs, Fault};
 use forge_projections::jobs::Job;
 use serde::Deserialize;
-
-/// Returns the paths of a job's input files that its submission records.
-///
-/// # Errors
-/// If the manifest cannot be read.
-pub fn input_paths(adapter: &dyn Adapter, spec: &[u8], blobs: &dyn Blobs) -> Result<Vec<String>, Fault> {
-    if adapter.tasks().is_none() {
-        return Ok(Vec::new());
-    }
-    let Some(digest) = adapter.manifest(spec) else { return Ok(Vec::new()) };
-    Ok(shallowest(manifest::load(&digest, blobs)?.into_iter().map(|file| file.entry.path).collect()))
-}
-
-/// Keeps as many paths as a submission can record. The shallowest come first, since users are likely to have typed
-/// those.
-fn shallowest(mut paths: Vec<String>) -> Vec<String> {
-    paths.sort_by_cached_key(|path| path.matches('/').count());
-    let mut bytes = 0;
-    paths.retain(|path| {
-        bytes += path.len();
-        bytes <= INPUT_PATH_BYTES_MAX
-    });
-    paths.shrink_to_fit();
-    paths
-}
 
 /// The fields in the spec of a command or a Python job that say what it runs, and on which files.
 #[derive(Default, Deserialize)]
@@ -92,18 +64,5 @@ impl SearchText {
             || str::from_utf8(&fact.spec).is_ok_and(|spec| spec.to_lowercase().contains(&format!(":\"{text}\"")))
             || self.is_in_command(job)
             || self.is_in_files(job)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn large_folder_does_not_displace_the_script_next_to_it() {
-        let data = (0..1000).map(|number| format!("data/{number:04}.csv"));
-        let kept = shallowest(data.chain(["train.py".into()]).collect());
-        assert_eq!(kept[..2], ["train.py", "data/0000.csv"]);
-        assert_eq!(kept.len(), 315);
     }
 }

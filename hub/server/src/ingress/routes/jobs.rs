@@ -1,24 +1,22 @@
 //! Submitting and reading jobs.
 
-use super::dependencies;
-use super::plan::{check_inputs, planned};
 use crate::bodies;
 use crate::ingress::long_poll::LongPoll;
 use crate::ingress::request::ApiRequest;
-use crate::ingress::response::{self, ApiError, ApiResult};
-use crate::ingress::trace_context;
+use crate::ingress::response::{self, ApiResult};
 use crate::ingress::view::View;
+use crate::submission::{self, variables};
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::{HeaderMap, StatusCode};
+use forge_api::Problem;
 use forge_api::job::Job;
+use forge_api::plan::Plan;
 use forge_api::submit::JobRequest;
-use forge_api::{Code, Problem};
-use forge_event::{Digest, EventIndex, JobId, JobSubmitted};
+use forge_event::{EventIndex, JobId};
+use forge_projections::World;
 use forge_projections::explain::Explainer;
 use forge_projections::jobs::Job as JobRecord;
-use forge_projections::{Committed, World};
-use serde_json::Value;
 
 /// Submits a job.
 #[utoipa::path(post, path = "/v1/jobs", operation_id = "submitJob", tag = "jobs", request_body = JobRequest,
@@ -30,30 +28,11 @@ pub async fn submit(request: ApiRequest, body: Body) -> ApiResult {
     // Check the project's limits before reading the body, so that excess submissions are rejected cheaply. Skip this if
     // there is an Idempotency-Key, because a retry must get the original response even at the limit.
     if !request.headers.contains_key("idempotency-key") {
-        let accumulator_bytes = 0;
-        let may_wait = true;
-        request.hub().read(|world| {
-            forge_projections::rules::check_project_limits(world, project, request.user, accumulator_bytes, may_wait)
-        })?;
+        submission::check_limits(&request, project)?;
     }
     let body = request.json_body(body).await?;
     let wait = LongPoll::parse(&request)?;
-    let mut submission = dependencies::read_submission(&request, project, &body).await?;
-    if request.earlier_commit(&body)?.is_none() {
-        submission.fact.input_paths = check_inputs(&request, &submission).await?;
-    }
-    if let Some(expected) = &submission.expect_plan
-        && request.earlier_commit(&body)?.is_none()
-    {
-        let digest = Digest::of(&planned(&request, &submission).await?.body).to_string();
-        if !digest.trim_start_matches("blake3:").starts_with(expected.as_str()) {
-            let detail = format!("expected plan blake3:{expected}, but the plan is now {digest}");
-            let problem = Problem::new(Code::PlanChanged, detail);
-            return Err(problem.with("expected", format!("blake3:{expected}")).with("actual", digest).into());
-        }
-    }
-
-    let (committed, submitted) = submit_fact(&request, &body, &submission.fact).await?;
+    let (committed, submitted) = request.submitter(&body)?.submit(project, &body).await?;
     let id = JobId::from_event(committed.index);
     let location = Some(format!("/v1/jobs/{id}"));
     let Some(wait) = wait else { return Ok(request.created(&committed, location, &submitted)) };
@@ -66,37 +45,15 @@ pub async fn submit(request: ApiRequest, body: Body) -> ApiResult {
     Ok(response)
 }
 
-/// Commits a submission and returns the job as submitted. A retry gets the same job, regardless of later changes.
-///
-/// # Errors
-/// The leader's rejection, or a failure to reach it.
-pub async fn submit_fact(
-    request: &ApiRequest,
-    body: &Value,
-    fact: &JobSubmitted,
-) -> Result<(Committed, Job), ApiError> {
-    let mut fact = fact.clone();
-    if let Some(group) = &mut fact.group {
-        group.owner = request.user.unwrap_or_default();
-    }
-    if request.earlier_commit(body)?.is_none() {
-        super::variables::hide(request, &mut fact).await?;
-    }
-    trace_context::add_to(&mut fact.labels, &request.headers);
-    let committed = dependencies::commit(request, body, fact.clone()).await?;
-    let id = JobId::from_event(committed.index);
-    let mut created_at = committed.at;
-    if committed.replayed
-        && let Some(original) =
-            View::present(request.hub()).with_job(&id.to_string())?.find(|world| Ok(world.jobs.get(id).cloned()))?
-    {
-        created_at = original.created_at;
-        // A retry may carry a different `traceparent` header. Use the original request's trace label, so that both get
-        // the same response.
-        trace_context::copy(&original.submitted.labels, &mut fact.labels);
-    }
-    let job = Job::at_submission(id, &fact, created_at);
-    Ok((committed, job))
+/// Estimates a job's size, cost and duration without submitting it.
+#[utoipa::path(post, path = "/v1/plans", operation_id = "planJob", tag = "jobs", request_body = JobRequest,
+    responses((status = 200, body = Plan)), security(("key" = ["plan-jobs"])))]
+pub async fn plan(request: ApiRequest, body: Body) -> ApiResult {
+    let project = request.project()?;
+    let body = request.json_body(body).await?;
+    let view = request.wait_for_consistency().await?;
+    let plan = request.submitter(&body)?.dry_run(project, &body, request.may_see_agents()).await?;
+    Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &plan), EventIndex(plan.as_of_index))))
 }
 
 fn after_wait(job: &Job, in_time: bool) -> Job {
@@ -137,7 +94,7 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     })?;
     // Omit the variables' values if their blob is unreadable, so that the job can still be watched during a storage
     // outage.
-    if let Ok(Some(env)) = super::variables::reveal(&request, job_id, &record).await
+    if let Ok(Some(env)) = variables::reveal(&request, job_id, &record).await
         && let Some(submitted) = &mut job.request
     {
         submitted["spec"]["env"] = env;

@@ -11,7 +11,6 @@ mod blob_usage;
 mod blobs;
 mod cluster;
 mod convergence;
-mod dependencies;
 mod diff;
 pub(super) mod docs;
 mod enrolments;
@@ -31,7 +30,6 @@ mod keys;
 mod ledger;
 mod log;
 mod payouts;
-mod plan;
 mod pools;
 mod prices;
 mod project_consent;
@@ -52,7 +50,6 @@ mod tasks;
 mod usage;
 mod users;
 mod values;
-mod variables;
 mod verification;
 mod worker_groups;
 
@@ -83,7 +80,7 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
     ProblemBody::schemas(&mut schemas);
     components.schemas.extend(schemas);
     OpenApiRouter::with_openapi(description)
-        .routes(routes!(plan::plan))
+        .routes(routes!(jobs::plan))
         .routes(routes!(jobs::submit, job_list::list))
         .routes(routes!(job_list::summary))
         .routes(routes!(groups::show, group_changes::delete))

@@ -39,7 +39,7 @@ pub use url::{Grant, Holder, Operation};
 pub use view::View;
 
 use crate::handle::{Hub, settled_voters};
-use forge_event::{AgentId, BlobRecorded, Digest, Fact, ProjectId, RequestOrigin};
+use forge_event::{AgentId, BlobRecorded, Digest, Fact, NodeId, ProjectId, RequestOrigin};
 use forge_network::{Identity, Transport, verify};
 use forge_projections::{Command, CommandError, Committed};
 use std::io;
@@ -80,6 +80,15 @@ impl BlobError {
             BlobError::NoStorage => false,
         }
     }
+}
+
+/// A blob that has enough copies to be recorded.
+pub struct Replicated {
+    digest: Digest,
+    bytes: u64,
+    /// The voters when the copies were made, or `None` if they were changing.
+    voters: Option<Vec<NodeId>>,
+    at: Instant,
 }
 
 /// A node's access to the cluster's blobs, wherever they are stored. Cheap to clone.
@@ -171,41 +180,45 @@ impl BlobStore {
     /// # Errors
     /// [`BlobError`]. The local file is kept for [`SWEEP_GRACE`], so retrying is cheap.
     pub async fn record(&self, by: Option<RequestOrigin>, blob: BlobRecorded) -> Result<Committed, BlobError> {
+        let _pin = self.dir()?.pin(blob.digest);
+        let replicated = self.replicate(blob.digest, blob.bytes).await?;
+        let committed = self.commit(by, blob).await?;
+        self.confirm(&replicated).await?;
+        Ok(committed)
+    }
+
+    /// Copies a local blob to the object store or a quorum of voters. Once it is recorded, call [`BlobStore::confirm`].
+    async fn replicate(&self, digest: Digest, bytes: u64) -> Result<Replicated, BlobError> {
         let dir = self.dir()?;
-        let digest = blob.digest;
         let _pin = dir.pin(digest);
         dir.bytes(&digest)?.ok_or(BlobError::Missing { digest, unreachable: 0 })?;
-        // If this node was suspended between storing and recording the blob, the sweeper may have deleted the copies.
-        let may_be_swept = |stored_at: Instant| stored_at.elapsed() > SWEEP_GRACE / 2;
-        let Some(bucket) = self.bucket() else {
-            let bytes = blob.bytes;
-            let voters = || settled_voters(&self.hub.log().status());
-            let before = voters();
-            peers::replicate(self, digest, bytes).await?;
-            let stored_at = Instant::now();
-            let committed = self.commit(by, blob).await?;
-            // Replicate again if the voters were changing (`None`) or have changed since. A new voter may have synced
-            // its files before this blob was recorded, and would then lack it.
-            if before.is_none() || voters() != before || may_be_swept(stored_at) {
-                peers::replicate(self, digest, bytes).await?;
-            }
-            return Ok(committed);
-        };
-
-        let put = async || -> Result<(), BlobError> {
-            let bucket = bucket.clone();
+        let voters = settled_voters(&self.hub.log().status());
+        if let Some(bucket) = self.bucket() {
             let dir = dir.clone();
             // Spawned so that the upload completes even if the caller is cancelled.
-            Ok(tokio::spawn(async move { bucket.put(&dir, digest).await }).await.map_err(io::Error::other)??)
-        };
-        put().await?;
-        let stored_at = Instant::now();
-        let committed = self.commit(by, blob).await?;
-        // A deletion that began before the commit may still remove the blob, so upload it again. See `garbage.rs`.
-        if bucket.reupload_delay(&digest).await?.is_some() || may_be_swept(stored_at) {
-            put().await?;
+            tokio::spawn(async move { bucket.put(&dir, digest).await }).await.map_err(io::Error::other)??;
+        } else {
+            peers::replicate(self, digest, bytes).await?;
         }
-        Ok(committed)
+        Ok(Replicated { digest, bytes, voters, at: Instant::now() })
+    }
+
+    /// Replicates a blob that has just been recorded again, if its first copies may no longer suffice.
+    ///
+    /// # Errors
+    /// [`BlobError`].
+    pub async fn confirm(&self, blob: &Replicated) -> Result<(), BlobError> {
+        let is_at_risk = match self.bucket() {
+            // A deletion that began before the commit may still remove the blob. See `garbage.rs`.
+            Some(bucket) => bucket.reupload_delay(&blob.digest).await?.is_some(),
+            // A new voter may have synced its files before this blob was recorded, and would then lack it.
+            None => blob.voters.is_none() || settled_voters(&self.hub.log().status()) != blob.voters,
+        };
+        // If this node was suspended between storing and recording the blob, the sweeper may have deleted the copies.
+        if is_at_risk || blob.at.elapsed() > SWEEP_GRACE / 2 {
+            self.replicate(blob.digest, blob.bytes).await?;
+        }
+        Ok(())
     }
 
     /// Records a blob that the project already has, without replicating it.

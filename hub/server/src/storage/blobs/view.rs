@@ -5,7 +5,7 @@
 use super::Owner;
 use super::dir::BlobFile;
 use super::download::COPIES_MAX;
-use super::{BlobError, BlobStore, Reservation, Writer};
+use super::{BlobError, BlobStore, Replicated, Reservation, Writer};
 use crate::blocking::block_on;
 use crate::budget::Meter;
 use bytes::Bytes;
@@ -67,14 +67,44 @@ impl<'h> View<'h> {
         View { store, runtime, meter, project, job, open: RefCell::default(), owner: Owner::Project(project) }
     }
 
-    /// Returns a blob's size after checking that the view's owner has it. Merely knowing a digest must not grant
-    /// access.
-    fn owned_bytes(&self, digest: &Digest) -> Result<u64, Fault> {
-        let bytes = self
-            .owner
-            .bytes_of(&self.store.hub, digest)
-            .map_err(|error| unreadable(self.interrupt_if_transient(error.into())))?;
+    /// Returns a blob's size after checking that `owner` has it. Merely knowing a digest must not grant access.
+    ///
+    /// # Errors
+    /// `blob_missing`, or `blob_unreadable` if the node cannot tell.
+    pub fn bytes_for(&self, owner: Owner, digest: &Digest) -> Result<u64, Fault> {
+        let bytes = owner.bytes_of(&self.store.hub, digest);
+        let bytes = bytes.map_err(|error| unreadable(self.interrupt_if_transient(error.into())))?;
         bytes.ok_or_else(|| Fault::new(FailureCode::BlobMissing, format!("the project has no blob {digest}")))
+    }
+
+    /// Looks for a copy of a blob that this node has found to be lost.
+    ///
+    /// # Errors
+    /// `blob_lost` if there still is none.
+    pub fn check_not_lost(&self, digest: &Digest) -> Result<(), Fault> {
+        if self.store.dir().is_ok_and(|dir| dir.is_lost(digest)) {
+            self.fetch(digest)?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the state records a blob for the project, and this node has its file.
+    pub fn has_local_copy(&self, digest: &Digest) -> bool {
+        self.store.hub.read(|world| world.tenants.blobs().get(self.project, digest).is_some())
+            && self.store.dir().is_ok_and(|dir| matches!(dir.bytes(digest), Ok(Some(_))))
+    }
+
+    /// Writes and replicates a blob that the caller is about to record. Keep the reservation until then.
+    ///
+    /// # Errors
+    /// As for [`Blobs::put`].
+    pub fn store_unrecorded(&self, contents: Vec<u8>) -> Result<(Replicated, Reservation), Fault> {
+        let mut reservation = self.store.reserve(self.project, Writer::Hub);
+        let (digest, bytes) = self.write(self.project, &mut reservation, &mut std::iter::once(Ok(contents)))?;
+        // Nobody may be waiting by the time that a slow store answers, and the work's permit is needed for others.
+        let replication = self.meter.stop().run_until_cancelled(self.store.replicate(digest, bytes));
+        let replicated = self.wait_for(async { replication.await.unwrap_or(Err(BlobError::NoMajority)) });
+        Ok((replicated.map_err(|error| unwritable(&error))?, reservation))
     }
 
     /// Fills `buffer` from the local copy of a blob. Fails with `NotFound` if there is no intact one.
@@ -223,13 +253,13 @@ impl<'h> View<'h> {
 
 impl Blobs for View<'_> {
     fn bytes(&self, digest: &Digest) -> Result<u64, Fault> {
-        self.owned_bytes(digest)
+        self.bytes_for(self.owner, digest)
     }
 
     fn read(&self, digest: &Digest, first: u64, buffer: &mut [u8]) -> Result<(), Fault> {
         if self.open.borrow().iter().all(|(opened, _)| opened != digest) {
             // This fails unless the owner has the blob. A blob that is open has passed the check before.
-            self.owned_bytes(digest)?;
+            self.bytes_for(self.owner, digest)?;
             if self.read_head(digest, first, buffer).map_err(unreadable)? {
                 return Ok(());
             }

@@ -7,7 +7,6 @@ use crate::handle::retired::Reader;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::ApiError;
 use crate::ingress::view::{View, retired_problem};
-use crate::ingress::work;
 use crate::storage::blobs::{Owner, View as BlobView};
 use crate::task_checkpoints::{self, LastCheckpoint};
 use crate::task_plans::{TaskPlans, tasks_of};
@@ -127,7 +126,7 @@ impl TaskTable {
     /// Runs a query within the node's budget.
     ///
     /// # Errors
-    /// Any error from `query`, or see [`work::run`].
+    /// Any error from `query`, or see [`crate::requester::Requester::run`].
     pub async fn query<T: Send + 'static>(
         self,
         request: &ApiRequest,
@@ -158,7 +157,7 @@ impl TaskTable {
             };
             hub.retired().scan(scan).map_err(retired_problem)?
         };
-        Ok(work::run(request, Some(project), work).await??)
+        Ok(request.run(Some(project), work).await??)
     }
 }
 

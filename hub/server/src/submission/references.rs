@@ -1,22 +1,19 @@
 //! Looks up the earlier jobs that a submission names: its dependencies, and the output files that its spec refers to.
 
+use super::Submitter;
 use crate::budget::Meter;
 use crate::handle::Hub;
-use crate::ingress::request::ApiRequest;
-use crate::ingress::response::ApiError;
-use crate::ingress::view::retired_problem;
-use crate::ingress::work;
 use crate::job_files::FinishedJob;
+use crate::requester::retired_problem;
 use crate::storage::blobs::View;
 use forge_adapters::command::EntryKind;
 use forge_adapters::faults::{excerpt, suggestion};
 use forge_api::dependency::output_reference;
-use forge_api::submit::{self, Submission};
 use forge_api::{Code, Problem};
-use forge_event::{Digest, FailureCode, JobId, JobSubmitted, KeyId, Permission, ProjectId, Scope, limits};
+use forge_event::{Digest, FailureCode, JobId, JobSubmitted, KeyId, ProjectId, Scope, limits};
 use forge_projections::adapter::{Blobs, Fault, TreeEntry};
 use forge_projections::jobs::JobState;
-use forge_projections::{Committed, FieldFault, Rejection, Remedy, World, rules};
+use forge_projections::{Adapters, FieldFault, Rejection, Remedy, World, rules};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
@@ -29,11 +26,7 @@ const PART_BYTES: u64 = 1 << 20;
 ///
 /// # Errors
 /// 422 if one is not a job of the project, or can no longer succeed.
-pub async fn look_up(request: &ApiRequest, fact: &mut JobSubmitted) -> Result<(), ApiError> {
-    if fact.after.is_empty() {
-        return Ok(());
-    }
-    request.barrier().await?;
+pub fn look_up_dependencies(hub: &Hub, fact: &mut JobSubmitted) -> Result<(), Problem> {
     let ids: Vec<JobId> = fact.after.iter().map(|dependency| dependency.job).collect();
     let check = |world: &World| -> Result<(), Rejection> {
         for (position, dependency) in fact.after.iter_mut().enumerate() {
@@ -44,99 +37,88 @@ pub async fn look_up(request: &ApiRequest, fact: &mut JobSubmitted) -> Result<()
         }
         Ok(())
     };
-    Ok(request.hub().read_jobs(&ids, check).map_err(retired_problem)??)
-}
-
-/// Commits a submission that may have dependencies.
-///
-/// # Errors
-/// As for [`look_up`] and [`ApiRequest::commit`].
-pub async fn commit(request: &ApiRequest, body: &Value, mut fact: JobSubmitted) -> Result<Committed, ApiError> {
-    if fact.after.is_empty() || request.earlier_commit(body)?.is_some() {
-        return request.commit(body, fact).await;
-    }
-    look_up(request, &mut fact).await?;
-    loop {
-        let rejected = match request.commit(body, fact.clone()).await {
-            Err(error) if error.0.errors.iter().any(|field| field.pointer.starts_with("#/after/")) => error,
-            outcome => return outcome,
-        };
-        // The leader rejects a dependency that has finished and retired since the lookup, because its state no longer
-        // has that job. Look the dependencies up again, and retry if anything has changed.
-        let before = fact.after.clone();
-        look_up(request, &mut fact).await?;
-        if fact.after == before {
-            return Err(rejected);
-        }
-    }
+    Ok(hub.read_jobs(&ids, check).map_err(retired_problem)??)
 }
 
 /// The references to one job's output files: for each path, the JSON pointers of the fields that have it.
-type References = BTreeMap<String, Vec<String>>;
+type Paths = BTreeMap<String, Vec<String>>;
 
-/// Validates the body of a submission, after replacing each `JOB:PATH` in its spec with the digest of that output file.
-///
-/// # Errors
-/// 422 for invalid fields, or 403 if a file has to be copied and the key may not upload blobs.
-pub async fn read_submission(request: &ApiRequest, project: ProjectId, body: &Value) -> Result<Submission, ApiError> {
-    let adapters = request.hub().adapters();
-    let mut references = BTreeMap::new();
-    // Only built-in kinds have `JOB:PATH` references. In a job with tasks, such a string may be an ordinary argument,
-    // and `after` provides the files of other jobs.
-    if body["kind"].as_str().is_some_and(|kind| adapters.newest(kind).is_some() && !forge_adapters::has_tasks(kind)) {
-        find_references(&body["spec"], "/spec", &mut references);
-    }
-    if references.is_empty() {
-        return Ok(submit::read(body, project, adapters)?);
-    }
-    request.barrier().await?;
-    let hub = request.hub().clone();
-    let store = request.rest.blobs.clone();
-    let uploader = if request.may(Permission::UseBlobs) { Some(request.key) } else { None };
-    let runtime = tokio::runtime::Handle::current();
-    let resolve_all = move |meter: &Meter| -> Result<Vec<(String, Digest)>, Problem> {
-        let view = View::new(&store, runtime.clone(), meter, project, None);
-        let blobs = meter.watch(&view);
-        let resolver = Resolver { hub: &hub, project, view: &view, blobs: &blobs, uploader };
-        let mut digests = Vec::new();
-        for (job, paths) in &references {
-            resolver.resolve(*job, paths, &mut digests)?;
-        }
-        Ok(digests)
-    };
-    let mut resolved = body.clone();
-    for (pointer, digest) in work::run(request, Some(project), resolve_all).await?? {
-        *resolved.pointer_mut(&pointer).expect("the reference was found there") = digest.to_string().into();
-    }
-    Ok(submit::read(&resolved, project, adapters)?)
+/// The `JOB:PATH` strings in a request's spec, each of which stands for the digest of an earlier job's output file.
+pub struct References {
+    body: Value,
+    by_job: BTreeMap<JobId, Paths>,
 }
 
-/// Collects the `JOB:PATH` strings in `value`, which is at the JSON pointer `pointer`.
-fn find_references(value: &Value, pointer: &str, found: &mut BTreeMap<JobId, References>) {
+impl References {
+    /// Returns the references in a request, or `None` if it has none.
+    pub fn find(body: &Value, adapters: &dyn Adapters) -> Option<References> {
+        // In a job with tasks, such a string may be an ordinary argument, and `after` provides the files of other jobs.
+        if adapters.newest(body["kind"].as_str()?)?.tasks().is_some() {
+            return None;
+        }
+        let mut body = body.clone();
+        let mut by_job = BTreeMap::new();
+        take_references(body.get_mut("spec")?, "/spec", &mut by_job);
+        if by_job.is_empty() { None } else { Some(References { body, by_job }) }
+    }
+
+    /// Returns the request with a placeholder digest for each reference.
+    pub fn body(&self) -> &Value {
+        &self.body
+    }
+
+    /// Returns the request's spec with the digests of the files.
+    ///
+    /// # Errors
+    /// 422 if a file does not exist, or 403 if it has to be copied and the key may not upload blobs.
+    pub async fn resolve(self, submitter: &Submitter<'_>, project: ProjectId) -> Result<Value, Problem> {
+        let References { mut body, by_job } = self;
+        let hub = submitter.requester.hub.clone();
+        let uploader = if submitter.may_upload { Some(submitter.requester.key) } else { None };
+        let resolve_all = move |view: View<'_>, meter: &Meter| {
+            let blobs = meter.watch(&view);
+            let resolver = Resolver { hub: &hub, project, view: &view, blobs: &blobs, uploader };
+            let mut digests = Vec::new();
+            for (job, paths) in &by_job {
+                resolver.resolve(*job, paths, &mut digests)?;
+            }
+            Ok(digests)
+        };
+        for (pointer, digest) in submitter.requester.run_with_blobs(project, None, resolve_all).await? {
+            *body.pointer_mut(&pointer).expect("the reference was found there") = digest.to_string().into();
+        }
+        Ok(body["spec"].take())
+    }
+}
+
+/// Collects the `JOB:PATH` strings in `value`, which is at the JSON pointer `pointer`, and leaves placeholders.
+fn take_references(value: &mut Value, pointer: &str, found: &mut BTreeMap<JobId, Paths>) {
     let pointer_to = |key: &str| format!("{pointer}/{}", key.replace('~', "~0").replace('/', "~1"));
     match value {
         Value::String(text) => {
             if let Some((job, path)) = output_reference(text) {
                 found.entry(job).or_default().entry(path.into()).or_default().push(pointer.into());
+                *text = Digest::of(text.as_bytes()).to_string();
             }
         }
         // Skip overlong JSON pointers: no valid spec has them, and each reference would store a copy.
         _ if pointer.len() > limits::NAME_BYTES_MAX => {}
         Value::Array(items) => {
-            for (index, item) in items.iter().enumerate() {
-                find_references(item, &pointer_to(&index.to_string()), found);
+            for (index, item) in items.iter_mut().enumerate() {
+                take_references(item, &pointer_to(&index.to_string()), found);
             }
         }
         Value::Object(fields) => {
-            for (key, item) in fields.iter().filter(|(key, _)| key.len() <= limits::NAME_BYTES_MAX) {
-                find_references(item, &pointer_to(key), found);
+            for (key, item) in fields.iter_mut().filter(|(key, _)| key.len() <= limits::NAME_BYTES_MAX) {
+                take_references(item, &pointer_to(key), found);
             }
         }
         _ => {}
     }
 }
 
-fn invalid(pointer: &str, code: &str, detail: String, fix: Option<String>) -> Problem {
+/// Reports an error in one field of the request.
+pub fn invalid(pointer: &str, code: &str, detail: String, fix: Option<String>) -> Problem {
     Problem::fields(vec![FieldFault { pointer: pointer.into(), code: code.into(), detail, fix }])
 }
 
@@ -152,7 +134,7 @@ struct Resolver<'a> {
 
 impl Resolver<'_> {
     /// Looks up the referenced output files of one job, and appends each field's pointer and digest to `digests`.
-    fn resolve(&self, id: JobId, references: &References, digests: &mut Vec<(String, Digest)>) -> Result<(), Problem> {
+    fn resolve(&self, id: JobId, references: &Paths, digests: &mut Vec<(String, Digest)>) -> Result<(), Problem> {
         // Errors about the job as a whole are reported on the first field that refers to it.
         let first_pointer = references.values().flatten().next().map_or("/spec", String::as_str);
         let job = self.succeeded_job(id, first_pointer)?;

@@ -1,0 +1,126 @@
+//! Adds tasks to an open job. A repeated request is recognised by its first task and its origin, without an
+//! idempotency key.
+
+use super::inputs::Validated;
+use super::references::invalid;
+use super::{Submitter, variables};
+use crate::budget::Meter;
+use crate::handle::Hub;
+use crate::planner::plan_tasks;
+use crate::requester::retired_problem;
+use crate::storage::blobs::{Owner, View};
+use forge_api::change::{AddTasksRequest, AddedTasks};
+use forge_api::{Code, Problem};
+use forge_event::limits::LISTED_INPUTS_MAX;
+use forge_event::{
+    Digest, EffectFailure, EventIndex, FailureCode, JobId, JobInputsListed, JobSubmitted, ShardIndex, TasksAdded,
+};
+use forge_projections::jobs::spec_patch;
+use forge_projections::{Command, Rejection, World};
+
+/// Tasks that have been added to a job.
+pub struct Added {
+    pub tasks: AddedTasks,
+    /// The `tasks.added` event.
+    pub index: EventIndex,
+    /// Whether an earlier copy of the request has added them.
+    pub is_repeat: bool,
+}
+
+impl Submitter<'_> {
+    /// Adds tasks to the open job `id`, whose submission is `job`.
+    ///
+    /// # Errors
+    /// 409 if the job accepts no tasks, or if its next task has another number. Otherwise, as for [`Submitter::submit`].
+    pub async fn add(mut self, id: JobId, job: &JobSubmitted, wanted: &AddTasksRequest) -> Result<Added, Problem> {
+        self.origin.idempotency = None;
+        if let Some(added) = self.earlier_addition(id, wanted.first).await? {
+            return Ok(added);
+        }
+        let draft = self.draft(job.project, &wanted.as_submission(job))?;
+        self.catch_up(&draft).await?;
+        let mut validated = self.validate(draft, Some(id)).await?;
+        variables::hide(&self, &mut validated).await?;
+        let fact = self.plan_addition(id, job, wanted.first, validated).await?;
+
+        let tasks = AddedTasks { first: fact.first, count: fact.count };
+        match self.requester.commit_as(self.origin, fact).await {
+            Ok(committed) => Ok(Added { tasks, index: committed.index, is_repeat: false }),
+            // Another request has taken the task number, and it may be a copy of this one.
+            Err(rejected) if rejected.code == Code::InvalidTransition => {
+                self.requester.barrier().await?;
+                self.earlier_addition(id, wanted.first).await?.ok_or(rejected)
+            }
+            Err(problem) => Err(problem),
+        }
+    }
+
+    /// Returns what this request has added before, or `None` if it can add its tasks at `first`.
+    async fn earlier_addition(&self, id: JobId, first: ShardIndex) -> Result<Option<Added>, Problem> {
+        let hub = self.requester.hub.clone();
+        let describe = |world: &World| {
+            world.jobs.get(id).map(|job| (job.project(), job.shard_count, job.require_room_for_tasks()))
+        };
+        let found = hub.read_jobs(&[id], describe).map_err(retired_problem)?;
+        let (project, next, room_check) = found.ok_or_else(|| Problem::not_found(format!("job {id}")))?;
+        if u64::from(first) < next {
+            let look_up = move |_: &Meter| hub.retired().scan(|reader| reader.addition(id, first));
+            if let Some(addition) = self.requester.run(Some(project), look_up).await?.map_err(retired_problem)?
+                && addition.by == self.origin
+            {
+                let tasks = AddedTasks { first, count: addition.tasks.count() as u32 };
+                return Ok(Some(Added { tasks, index: addition.recorded, is_repeat: true }));
+            }
+        }
+        room_check?;
+        if u64::from(first) != next {
+            return Err(Rejection::NotNextTask { first, next }.into());
+        }
+        Ok(None)
+    }
+
+    /// Plans the new tasks, and makes the job hold the files in their manifest.
+    async fn plan_addition(
+        &self,
+        id: JobId,
+        job: &JobSubmitted,
+        first: ShardIndex,
+        validated: Validated,
+    ) -> Result<TasksAdded, Problem> {
+        let Validated { adapter, mut fact, listed, .. } = validated;
+        let adapter = adapter.tasks().expect("only jobs with tasks are open");
+        let spec_patch = spec_patch(&job.spec, &fact.spec);
+        fact.after.clone_from(&job.after);
+        let hub = self.requester.hub.clone();
+        let work = move |view: View<'_>, meter: &Meter| {
+            let plan = plan_tasks(&hub, adapter, &fact, &meter.watch(&view)).map_err(planning_problem)?;
+            let job = Owner::KeptBy(fact.project, id);
+            Ok((plan, new_to(&hub, job, &fact.inputs)?, new_to(&hub, job, &listed)?))
+        };
+        let (plan, inputs, listed) = self.requester.run_with_blobs(job.project, Some(id), work).await?;
+        for digests in listed.chunks(LISTED_INPUTS_MAX) {
+            let fact = JobInputsListed { job: id, digests: digests.into(), is_complete: false };
+            self.requester.command(Command::Fact(fact.into())).await?;
+        }
+        Ok(TasksAdded { job: id, first, count: plan.shard_count as u32, spec_patch, inputs, plan_body: plan.body })
+    }
+}
+
+/// Returns the blobs that an owner does not have yet.
+fn new_to<'d>(hub: &Hub, owner: Owner, digests: impl IntoIterator<Item = &'d Digest>) -> Result<Vec<Digest>, Problem> {
+    let mut new = Vec::new();
+    for digest in digests {
+        if owner.bytes_of(hub, digest).map_err(retired_problem)?.is_none() {
+            new.push(*digest);
+        }
+    }
+    Ok(new)
+}
+
+fn planning_problem(failure: EffectFailure) -> Problem {
+    let (code, detail) = match failure {
+        EffectFailure::Reported(reported) => (FailureCode::BadInput, reported.text),
+        _ => (FailureCode::JobUnreadable, "the files of the job's dependencies cannot be read".into()),
+    };
+    invalid("/spec", code.name(), detail, None)
+}

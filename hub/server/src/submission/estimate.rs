@@ -1,0 +1,184 @@
+//! Dry runs that estimate a job's shard count, duration and cost.
+
+use super::inputs::Validated;
+use forge_api::plan::{
+    Capacity, DurationEstimate, EstimateBasis, MeteredPrice, Plan, PlannedCredits, PlannedShards, RejectedAgent,
+    Replication, ShardDuration,
+};
+use forge_api::remedy::Suggestion;
+use forge_api::text;
+use forge_event::{Credits, Digest, DurationMs, JobSubmitted};
+use forge_projections::World;
+use forge_projections::adapter::{Plan as FirstStage, Reliance};
+use forge_projections::demand::Demand;
+use forge_projections::explain::Explainer;
+use forge_projections::ledger::{Account, Price};
+use forge_projections::rules::{self, Obstacle};
+use forge_projections::verification::{ordered_checks_percent, quoted_checks_percent};
+
+/// Maximum number of rejected agents listed in a plan.
+const REJECTED_MAX: usize = 100;
+/// Fixed overhead of a job: planning, admission and reduction.
+const OVERHEAD_MS: u64 = 500;
+/// Ratio of p95 to p50, which allows for slower machines and a few retries.
+const P95_FACTOR: u64 = 2;
+
+/// Estimates the duration and cost of a submission's first stage with the agents that are connected now.
+pub fn of(world: &World, validated: &Validated, plan: &FirstStage, sees_agents: bool) -> Plan {
+    let fact = &validated.fact;
+    let adapter = validated.adapter;
+    let model_shard_ns = adapter.shard_cost_ns(&fact.spec, plan);
+    let metering = adapter.policy(&fact.spec).tasks.map(|tasks| tasks.metering);
+    let demand = world.demand_of(fact, adapter).for_stage(adapter.shard_resources(&fact.spec, plan), model_shard_ns);
+    let matching: Vec<_> = world.agents_for(&demand).collect();
+    let capacities = matching.iter().map(|id| world.scheduler.workers()[*id].capacity);
+    let concurrency = capacities.map(|capacity| capacity.count_of(demand.resources())).fold(0, u32::saturating_add);
+    let measured_ns = world.estimated_shard_ns(&fact.kind, fact.adapter_version, &demand, model_shard_ns);
+    let (shard_ns, duration_basis) = match (metering, measured_ns) {
+        (Some(metering), _) => (metering.time_limit.0.saturating_mul(1_000_000), EstimateBasis::TimeLimit),
+        (None, Some(ns)) => (ns, EstimateBasis::Measured),
+        (None, None) => (model_shard_ns, EstimateBasis::Model),
+    };
+
+    let price = world.ledger.prices().and_then(|prices| Price::of(prices, &fact.kind));
+    let task_price = |time| price.map_or(Credits(0), |price| price.of_task(demand.resources().cpus, time));
+    let metered = metering.map(|metering| MeteredPrice {
+        per_second: task_price(DurationMs(1000)).to_string(),
+        per_attempt_max: task_price(DurationMs(metering.time_limit.0 + metering.grace_period.0)).to_string(),
+    });
+    let results_cost = match price {
+        Some(price) if metering.is_none() => price.of_stage(&adapter.shard_costs(&fact.spec, plan)),
+        _ => 0,
+    };
+    let quoted_percent = quoted_checks_percent(fact.verify, Reliance::of(adapter, &fact.spec, plan));
+    // The credits that the job has to reserve before it can start.
+    let cost_to_start = match metering {
+        Some(metering) => task_price(metering.time_limit.min(rules::UNOBSERVED_TIME_MAX)).0,
+        None => results_cost + results_cost * u128::from(quoted_percent) / 100,
+    };
+
+    let checks_percent = u128::from(if metering.is_some() {
+        0
+    } else {
+        world.verification.checks_percent(fact.verify).max(quoted_percent)
+    });
+    // The fallback leaves room to add the shard count without overflow.
+    let check_count = u64::try_from(u128::from(plan.shard_count) * checks_percent / 100).unwrap_or(u64::MAX / 4);
+
+    let mut warnings =
+        if matching.is_empty() { no_agent_warnings(world, &demand, metering.is_some()) } else { Vec::new() };
+    if duration_basis == EstimateBasis::Model && !matching.is_empty() {
+        let warning = "no timings for this job kind yet; estimates assume a fast, idle machine";
+        warnings.push(warning.into());
+    }
+    if !plan.last {
+        warnings.push("this job has several stages; the estimates cover only the first".into());
+    }
+    warnings.extend(credit_warnings(world, fact, cost_to_start));
+    let limit = fact.limits.max_credits();
+    // Only a single stage at a fixed price has a known total. Otherwise, the job's credit limit is the upper bound.
+    let high = if plan.last && metering.is_none() {
+        Some(Credits(cost_to_start))
+    } else {
+        limit.filter(|limit| limit.0 >= cost_to_start)
+    };
+
+    Plan {
+        digest: Digest::of(&plan.body).to_string(),
+        kind: fact.kind.clone(),
+        shards: PlannedShards {
+            count: plan.shard_count,
+            duration: shard_duration(shard_ns, if metering.is_some() { 1 } else { P95_FACTOR }),
+            duration_basis,
+        },
+        replication: Replication {
+            floor: f64::from(ordered_checks_percent(fact.verify)) / 100.0,
+            expected_overhead: checks_percent as f64 / 100.0,
+        },
+        credits: PlannedCredits {
+            low: Credits(results_cost).to_string(),
+            high: high.map(|high| high.to_string()),
+            metered,
+            unlimited: world.is_unlimited(fact.project),
+        },
+        eta: if metering.is_none() { eta(plan.shard_count + check_count, concurrency, shard_ns) } else { None },
+        capacity: Capacity {
+            matching_agents: matching.len() as u64,
+            concurrency,
+            idle: matching.iter().filter(|id| world.scheduler.workers()[**id].leases == 0).count() as u64,
+        },
+        rejected_agents: rejected(world, &demand, sees_agents),
+        warnings,
+        as_of_index: world.head.events,
+    }
+}
+
+/// Explains why no connected agent can run a job. A job with tasks also gets the obstacle and its remedies.
+fn no_agent_warnings(world: &World, demand: &Demand, has_tasks: bool) -> Vec<String> {
+    if world.pools_for(demand).any(|pool| pool.is_live()) {
+        return vec!["a pool has to start a machine first".to_string()];
+    }
+    let mut warnings = vec!["no connected agent matches the requirements".to_string()];
+    if has_tasks && let Some(obstacle) = Obstacle::find(world, demand, world.agents.connected()) {
+        let mut parts = vec![obstacle.detail];
+        parts.extend(obstacle.remedies.into_iter().map(|step| Suggestion::from(step).change));
+        warnings.push(parts.join("; "));
+    }
+    warnings
+}
+
+/// Warns if the job's credit limit or its project's balance is below `cost`, the micro-credits that it needs to start.
+fn credit_warnings(world: &World, fact: &JobSubmitted, cost: u128) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if let Some(limit) = fact.limits.max_credits().filter(|limit| limit.0 < cost) {
+        warnings.push(format!("the job cannot start, because it needs more than its limit of {limit} credits"));
+    }
+    if world.spendable(fact.project).0 < cost {
+        let available = text::signed_credits(world.ledger.balance(Account::ProjectAvailable(fact.project)));
+        warnings.push(format!(
+            "the job needs {} credits to start, but the project has {available}; ask an operator for more",
+            Credits(cost)
+        ));
+    }
+    warnings
+}
+
+fn shard_duration(ns: u64, p95_factor: u64) -> ShardDuration {
+    ShardDuration { p50_ms: ns as f64 / 1e6, p95_ms: ns.saturating_mul(p95_factor) as f64 / 1e6 }
+}
+
+/// Estimates the time from submission to result, assuming `concurrency` shards at a time. `shards` includes spot checks.
+fn eta(shards: u64, concurrency: u32, shard_ns: u64) -> Option<DurationEstimate> {
+    if concurrency == 0 {
+        return None;
+    }
+    let rounds = shards.div_ceil(u64::from(concurrency));
+    let median_ms = (u128::from(rounds) * u128::from(shard_ns)).div_ceil(1_000_000);
+    // The cap leaves room to apply the factor and add the overhead without overflow.
+    let median_ms = u64::try_from(median_ms).unwrap_or(u64::MAX / 4).min(u64::MAX / 4);
+    let show_with_overhead = |ms: u64| text::show_duration(DurationMs(ms + OVERHEAD_MS));
+    Some(DurationEstimate { p50: show_with_overhead(median_ms), p95: show_with_overhead(median_ms * P95_FACTOR) })
+}
+
+/// Lists up to [`REJECTED_MAX`] agents that cannot run the job, each with its reason.
+fn rejected(world: &World, demand: &Demand, shows_ids: bool) -> Vec<RejectedAgent> {
+    let mut rejected = Vec::new();
+    for (id, code) in Explainer(world).mismatches(demand).take(REJECTED_MAX) {
+        let agent = if shows_ids { Some(id.to_string()) } else { None };
+        rejected.push(RejectedAgent { agent, code });
+    }
+    rejected
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn more_cpus_need_fewer_rounds() {
+        let estimate = eta(9, 4, 1_000_000_000).expect("there is capacity");
+        assert_eq!((estimate.p50.as_str(), estimate.p95.as_str()), ("3500ms", "6500ms"));
+        assert_eq!(eta(9, 0, 1), None);
+        assert!(eta(u64::MAX, 1, u64::MAX).is_some());
+    }
+}

@@ -1,0 +1,209 @@
+//! Decides which blobs a client may name, and validates their contents.
+//!
+//! One rule covers the spec and its manifest: a client may name the blobs that its project's clients can see and, when
+//! it adds tasks to a job, those that the job keeps. Neither includes a private blob.
+
+use crate::budget::Meter;
+use crate::handle::Hub;
+use crate::requester::Requester;
+use crate::storage::blobs::{Owner, View};
+use forge_adapters::command::manifest;
+use forge_api::{Code, Problem};
+use forge_event::limits::INPUT_PATH_BYTES_MAX;
+use forge_event::{Digest, FailureCode, JobId, JobSubmitted, ProjectId};
+use forge_projections::adapter::{Adapter, Blobs, Fault, JobProgress, Plan, PlanHints, SpecFault};
+use forge_projections::demand::Demand;
+use forge_projections::{FieldFault, rules};
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// How much of a written blob a preview can read back. A plan reads only the headers of the arrays that it has converted.
+const PREVIEW_BYTES_MAX: usize = 4096;
+
+/// A submission whose inputs have passed all checks.
+pub struct Validated {
+    pub adapter: &'static dyn Adapter,
+    pub fact: JobSubmitted,
+    /// The blobs that the spec's manifest refers to.
+    pub listed: BTreeSet<Digest>,
+    /// The number of tasks, unless the kind has none or they need files that do not exist yet.
+    pub task_count: Option<u64>,
+}
+
+/// Validates a submission's inputs, and fills in its [`JobSubmitted::input_paths`].
+///
+/// # Errors
+/// 422 with every error, each pointing at the field that refers to the blob.
+pub async fn validate(
+    requester: &Requester,
+    adapter: &'static dyn Adapter,
+    fact: JobSubmitted,
+    open_job: Option<JobId>,
+) -> Result<Validated, Problem> {
+    if fact.inputs.is_empty() && adapter.tasks().is_none() {
+        return Ok(Validated { adapter, fact, listed: BTreeSet::new(), task_count: None });
+    }
+    let hub = requester.hub.clone();
+    let project = fact.project;
+    let has_bucket = requester.blobs.bucket().is_some();
+    let work = move |view: View<'_>, meter: &Meter| {
+        let blobs = DraftBlobs { open_job, ..DraftBlobs::new(&hub, project, &view, PREVIEW_BYTES_MAX) };
+        rules::check_inputs(&fact, |digest| blobs.may_name(digest))?;
+        check_contents(adapter, fact.clone(), &meter.watch(&blobs)).map_err(|faults| problem_of(faults, has_bucket))
+    };
+    requester.run_with_blobs(project, None, work).await
+}
+
+fn check_contents(
+    adapter: &'static dyn Adapter,
+    mut fact: JobSubmitted,
+    blobs: &dyn Blobs,
+) -> Result<Validated, Vec<SpecFault>> {
+    let Some(tasks) = adapter.tasks() else {
+        adapter.check_inputs(&fact.spec, blobs)?;
+        return Ok(Validated { adapter, fact, listed: BTreeSet::new(), task_count: None });
+    };
+    let task_count = match tasks.check_tasks(&fact.spec, blobs) {
+        Ok(count) => Some(count),
+        Err(mut faults) => {
+            // The files that dependencies provide become known only when the job is planned.
+            if fact.after.iter().any(|dependency| dependency.folder.is_some()) {
+                faults.retain(|fault| fault.code != FailureCode::InputMissing);
+            }
+            if !faults.is_empty() {
+                return Err(faults);
+            }
+            None
+        }
+    };
+    let files = match adapter.manifest(&fact.spec) {
+        Some(digest) => manifest::load(&digest, blobs).map_err(|fault| in_spec(adapter, fault))?,
+        None => Vec::new(),
+    };
+    let listed = files.iter().filter_map(|file| file.entry.stored()).map(|slice| slice.digest).collect();
+    fact.input_paths = shallowest(files.into_iter().map(|file| file.entry.path).collect());
+    Ok(Validated { adapter, fact, listed, task_count })
+}
+
+/// Keeps as many paths as a submission can record. The shallowest come first, since users are likely to have typed
+/// those.
+fn shallowest(mut paths: Vec<String>) -> Vec<String> {
+    paths.sort_by_cached_key(|path| path.matches('/').count());
+    let mut bytes = 0;
+    paths.retain(|path| {
+        bytes += path.len();
+        bytes <= INPUT_PATH_BYTES_MAX
+    });
+    paths.shrink_to_fit();
+    paths
+}
+
+/// Plans a submission's first stage with the same code as for a submitted job, but stores nothing.
+///
+/// # Errors
+/// 422 if the inputs are invalid.
+pub async fn preview_plan(requester: &Requester, validated: &Validated) -> Result<Plan, Problem> {
+    let hub = requester.hub.clone();
+    let adapter = validated.adapter;
+    let fact = validated.fact.clone();
+    let has_bucket = requester.blobs.bucket().is_some();
+    let cpus = hub.read(|world| world.cpus_for(&Demand::of_job(&fact)));
+    let work = move |view: View<'_>, meter: &Meter| {
+        let blobs = DraftBlobs::new(&hub, fact.project, &view, PREVIEW_BYTES_MAX);
+        let hints = PlanHints { shard_cells: fact.shard_cells, cpus };
+        let plan = adapter.plan(&JobProgress::new(&fact.spec), hints, &meter.watch(&blobs));
+        plan.map_err(|fault| problem_of(in_spec(adapter, fault), has_bucket))
+    };
+    requester.run_with_blobs(validated.fact.project, None, work).await
+}
+
+/// Reports an adapter's fault as an error in the spec as a whole.
+fn in_spec(adapter: &dyn Adapter, Fault { code, detail, .. }: Fault) -> Vec<SpecFault> {
+    let fix = Some(adapter.advice(code).into());
+    vec![SpecFault { pointer: "/spec".into(), code, detail, fix }]
+}
+
+/// Reports an outage if a blob could not be read from the object store, and otherwise an error in the request.
+fn problem_of(faults: Vec<SpecFault>, has_bucket: bool) -> Problem {
+    if has_bucket && let Some(fault) = faults.iter().find(|fault| fault.code == FailureCode::BlobUnreadable) {
+        return Problem::new(Code::BlobStoreUnavailable, fault.detail.as_str());
+    }
+    invalid_fields(faults)
+}
+
+/// Reports an adapter's faults as errors in the request.
+pub fn invalid_fields(faults: Vec<SpecFault>) -> Problem {
+    Problem::fields(faults.into_iter().map(FieldFault::from).collect())
+}
+
+/// The blobs that an adapter sees before its work is committed: those that the client may name, and the first bytes of
+/// those that it has written. Nothing is stored.
+pub struct DraftBlobs<'b> {
+    hub: &'b Hub,
+    project: ProjectId,
+    open_job: Option<JobId>,
+    /// A view without a holder, which only hashes what is written.
+    view: &'b View<'b>,
+    kept_bytes_max: usize,
+    /// The size and the first bytes of each blob that has been written.
+    pub written: RefCell<BTreeMap<Digest, (u64, Vec<u8>)>>,
+}
+
+impl<'b> DraftBlobs<'b> {
+    /// Returns the blobs for a new job. Up to `kept_bytes_max` of each written blob are kept.
+    pub fn new(hub: &'b Hub, project: ProjectId, view: &'b View<'b>, kept_bytes_max: usize) -> DraftBlobs<'b> {
+        DraftBlobs { hub, project, open_job: None, view, kept_bytes_max, written: RefCell::default() }
+    }
+
+    fn may_name(&self, digest: &Digest) -> bool {
+        let is_kept_by = |job| self.view.bytes_for(Owner::KeptBy(self.project, job), digest).is_ok();
+        self.hub.read(|world| world.tenants.blobs().visible(self.project, digest).is_some())
+            || self.open_job.is_some_and(is_kept_by)
+    }
+}
+
+impl Blobs for DraftBlobs<'_> {
+    fn bytes(&self, digest: &Digest) -> Result<u64, Fault> {
+        if let Some((bytes, _)) = self.written.borrow().get(digest) {
+            return Ok(*bytes);
+        }
+        if !self.may_name(digest) {
+            return Err(Fault::new(FailureCode::BlobMissing, format!("the project has no blob {digest}")));
+        }
+        // A client that is told now can upload the blob again, whereas its job would fail.
+        self.view.check_not_lost(digest)?;
+        self.view.bytes(digest)
+    }
+
+    fn read(&self, digest: &Digest, first: u64, buffer: &mut [u8]) -> Result<(), Fault> {
+        let written = self.written.borrow();
+        match written.get(digest).and_then(|(_, kept)| kept.get(first as usize..)?.get(..buffer.len())) {
+            Some(part) => buffer.copy_from_slice(part),
+            None => self.view.read(digest, first, buffer)?,
+        }
+        Ok(())
+    }
+
+    fn put(&self, parts: &mut dyn Iterator<Item = Result<Vec<u8>, Fault>>) -> Result<(Digest, u64), Fault> {
+        let mut kept = Vec::new();
+        let (digest, bytes) = self.view.put(&mut parts.inspect(|part| {
+            let room = self.kept_bytes_max - kept.len();
+            kept.extend(part.iter().flatten().take(room).copied());
+        }))?;
+        self.written.borrow_mut().insert(digest, (bytes, kept));
+        Ok((digest, bytes))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_folder_does_not_displace_the_script_next_to_it() {
+        let data = (0..1000).map(|number| format!("data/{number:04}.csv"));
+        let kept = shallowest(data.chain(["train.py".into()]).collect());
+        assert_eq!(kept[..2], ["train.py", "data/0000.csv"]);
+        assert_eq!(kept.len(), 315);
+    }
+}

@@ -1,0 +1,222 @@
+//! The one way in for work: jobs, retries, rechecks, additions to open jobs, and dry runs.
+//!
+//! Each of them starts as a [`Draft`], and passes through the same steps:
+//!
+//! 1. A repeated request gets its original response, and goes no further.
+//! 2. `references` resolves what the draft takes from earlier jobs.
+//! 3. `inputs` decides which blobs the client may name, and has the adapter validate them.
+//! 4. `variables` moves the values of environment variables out of the spec. A dry run gets an `estimate` instead.
+//! 5. The work is committed. An addition always comes with its plan, and so does a small job; see `early_plan`.
+
+mod additions;
+mod early_plan;
+mod estimate;
+mod inputs;
+mod recheck;
+mod references;
+mod retry;
+pub mod variables;
+
+use crate::requester::{Requester, retired_problem};
+use forge_api::change::TRACEPARENT;
+use forge_api::job::Job;
+use forge_api::plan::Plan;
+use forge_api::submit::{self, Submission};
+use forge_api::{Code, Problem};
+use forge_event::limits::LABELS_MAX;
+use forge_event::{Digest, EventIndex, JobId, JobSubmitted, ProjectId, RequestOrigin};
+use forge_projections::adapter::Adapter;
+use forge_projections::{Committed, rules};
+use inputs::Validated;
+use references::References;
+use serde_json::Value;
+
+/// A request to run something.
+pub struct Submitter<'r> {
+    pub requester: &'r Requester,
+    /// What the log records about the request, and by which a repeat is recognised.
+    pub origin: RequestOrigin,
+    /// A value that only the key's holder can derive.
+    pub salt: Digest,
+    /// Whether the key may upload blobs.
+    pub may_upload: bool,
+    /// The request's W3C trace context, which becomes a label of its job.
+    pub traceparent: Option<&'r str>,
+}
+
+/// A well-formed submission that has not been checked against the cluster's state yet.
+struct Draft {
+    /// The submission, with a placeholder for the digest of each of the `references`.
+    submission: Submission,
+    references: Option<References>,
+    /// A reason to refuse the request that may have arisen since its first try, and so does not apply to a repeat.
+    refusal: Option<Problem>,
+}
+
+/// Rejects a client that has too many jobs, which is cheaper before its request has been read.
+///
+/// # Errors
+/// 429.
+pub fn check_limits(requester: &Requester, project: ProjectId) -> Result<(), Problem> {
+    let accumulator_bytes = 0;
+    let may_wait = true;
+    let user = requester.user;
+    Ok(requester.hub.read(|world| rules::check_project_limits(world, project, user, accumulator_bytes, may_wait))?)
+}
+
+impl Submitter<'_> {
+    /// Submits a job, and returns it as it was when it was submitted. `body` is a [`submit::JobRequest`].
+    ///
+    /// # Errors
+    /// 422 for invalid fields or inputs, the leader's rejection, or a failure to reach it.
+    pub async fn submit(&self, project: ProjectId, body: &Value) -> Result<(Committed, Job), Problem> {
+        self.create_job(self.draft(project, body)?).await
+    }
+
+    /// Estimates a job's size, cost and duration without submitting it.
+    ///
+    /// # Errors
+    /// 422 for invalid fields or inputs.
+    pub async fn dry_run(&self, project: ProjectId, body: &Value, sees_agents: bool) -> Result<Plan, Problem> {
+        let draft = self.draft(project, body)?;
+        self.catch_up(&draft).await?;
+        let validated = self.validate(draft, None).await?;
+        let plan = inputs::preview_plan(self.requester, &validated).await?;
+        let hub = &self.requester.hub;
+        hub.read(|world| {
+            rules::check_verifiable(world, &validated.fact, hub.adapters())?;
+            Ok(estimate::of(world, &validated, &plan, sees_agents))
+        })
+    }
+
+    /// Reads a [`submit::JobRequest`].
+    fn draft(&self, project: ProjectId, body: &Value) -> Result<Draft, Problem> {
+        let adapters = self.requester.hub.adapters();
+        let references = References::find(body, adapters);
+        let body = references.as_ref().map_or(body, References::body);
+        let submission = submit::read(body, project, adapters).map_err(Problem::fields)?;
+        Ok(Draft { submission, references, refusal: None })
+    }
+
+    /// Waits until this node knows the blobs and jobs that a draft names, which may have been created through another.
+    async fn catch_up(&self, draft: &Draft) -> Result<(), Problem> {
+        let JobSubmitted { inputs, after, .. } = &draft.submission.fact;
+        if inputs.is_empty() && after.is_empty() {
+            return Ok(());
+        }
+        self.requester.barrier().await
+    }
+
+    /// Commits a draft as a new job, unless the request is a repeat.
+    async fn create_job(&self, mut draft: Draft) -> Result<(Committed, Job), Problem> {
+        let fact = &mut draft.submission.fact;
+        if let Some(group) = &mut fact.group {
+            group.owner = self.requester.user.unwrap_or_default();
+        }
+        if self.traceparent.is_some() {
+            set_traceparent(fact, self.traceparent);
+        }
+        let requested = fact.clone();
+        self.catch_up(&draft).await?;
+        if let Some(index) = self.requester.earlier_commit_of(self.origin)? {
+            return self.original_response(index, requested);
+        }
+
+        let expected_plan = draft.submission.expect_plan.take();
+        let mut validated = self.validate(draft, None).await?;
+        if let Some(expected) = expected_plan {
+            self.check_plan(&validated, &expected).await?;
+        }
+        variables::hide(self, &mut validated).await?;
+        let committed = match early_plan::prepare(self, &validated).await {
+            Some(planned) => planned.commit(self.requester).await?,
+            None => self.commit_unplanned(validated.fact).await?,
+        };
+        // The leader recognises a repeat whose first try this node had not applied yet.
+        if committed.replayed {
+            return self.original_response(committed.index, requested);
+        }
+        let job = Job::at_submission(JobId::from_event(committed.index), &requested, committed.at);
+        Ok((committed, job))
+    }
+
+    /// Checks a draft against the state and its input files. `open_job` is the job that it would add tasks to.
+    async fn validate(&self, draft: Draft, open_job: Option<JobId>) -> Result<Validated, Problem> {
+        if let Some(refusal) = draft.refusal {
+            return Err(refusal);
+        }
+        let mut fact = draft.submission.fact;
+        let adapter = self.requester.hub.adapters().adapter(&fact.kind, fact.adapter_version);
+        let adapter = adapter.expect("an adapter has read the draft");
+        if let Some(references) = draft.references {
+            let spec = references.resolve(self, fact.project).await?;
+            replace_spec(&mut fact, adapter, &spec)?;
+        }
+        let mut validated = inputs::validate(self.requester, adapter, fact, open_job).await?;
+        references::look_up_dependencies(&self.requester.hub, &mut validated.fact)?;
+        Ok(validated)
+    }
+
+    /// Checks that the digest of a job's plan starts with the `expected` hex digits.
+    async fn check_plan(&self, validated: &Validated, expected: &str) -> Result<(), Problem> {
+        let digest = Digest::of(&inputs::preview_plan(self.requester, validated).await?.body);
+        if digest.hex().starts_with(expected) {
+            return Ok(());
+        }
+        let detail = format!("expected plan blake3:{expected}, but the plan is now {digest}");
+        let problem = Problem::new(Code::PlanChanged, detail);
+        Err(problem.with("expected", format!("blake3:{expected}")).with("actual", digest.to_string()))
+    }
+
+    /// Commits a job that is left to the planner.
+    async fn commit_unplanned(&self, mut fact: JobSubmitted) -> Result<Committed, Problem> {
+        loop {
+            let rejected = match self.requester.commit_as(self.origin, fact.clone()).await {
+                Err(problem) if problem.errors.iter().any(|field| field.pointer.starts_with("#/after/")) => problem,
+                outcome => return outcome,
+            };
+            // The leader rejects a dependency that has finished and left its state since the lookup. Look the
+            // dependencies up again, and retry if anything has changed.
+            let before = fact.after.clone();
+            self.requester.barrier().await?;
+            references::look_up_dependencies(&self.requester.hub, &mut fact)?;
+            if fact.after == before {
+                return Err(rejected);
+            }
+        }
+    }
+
+    /// Rebuilds the response to the request that was committed at `index`, regardless of later changes to its job.
+    fn original_response(&self, index: EventIndex, mut requested: JobSubmitted) -> Result<(Committed, Job), Problem> {
+        let hub = &self.requester.hub;
+        let id = JobId::from_event(index);
+        let mut at = hub.clock().now();
+        if let Some(job) = hub.read_jobs(&[id], |world| world.jobs.get(id).cloned()).map_err(retired_problem)? {
+            at = job.created_at;
+            // A repeat may carry a different trace context.
+            let label = job.submitted.labels.iter().find(|(name, _)| name == TRACEPARENT);
+            set_traceparent(&mut requested, label.map(|(_, value)| value.as_str()));
+        }
+        let committed = Committed { index, at, replayed: true, recorded: Vec::new() };
+        Ok((committed, Job::at_submission(id, &requested, at)))
+    }
+}
+
+/// Gives a submission another spec, and the list of input blobs that goes with it.
+fn replace_spec(fact: &mut JobSubmitted, adapter: &dyn Adapter, spec: &Value) -> Result<(), Problem> {
+    let checked = adapter.check_spec(spec, fact.shard_cells).map_err(inputs::invalid_fields)?;
+    fact.spec = checked.spec;
+    fact.inputs = checked.inputs;
+    Ok(())
+}
+
+/// Replaces or removes a submission's `traceparent` label. It is left out if there is no room for another label.
+fn set_traceparent(fact: &mut JobSubmitted, value: Option<&str>) {
+    fact.labels.retain(|(name, _)| name != TRACEPARENT);
+    if let Some(value) = value
+        && fact.labels.len() < LABELS_MAX
+    {
+        fact.labels.push((TRACEPARENT.into(), value.into()));
+        fact.labels.sort();
+    }
+}
