@@ -1,6 +1,5 @@
 //! Notices damage to the database, and swaps in a replacement while the node runs.
 
-use super::tables;
 use super::tables::dump;
 use super::{RetiredJobs, guarded, lock};
 use std::io::{self, ErrorKind, Write};
@@ -64,8 +63,10 @@ impl RetiredJobs {
 
     /// Writes a dump, and fails at the first damage.
     pub(crate) fn export_intact(&self, out: &mut dyn Write) -> io::Result<()> {
-        self.write_for_readers()?;
-        self.watched(|| dump::export(&self.reader()?.transaction, out, &mut Err))
+        if self.queued_count() > 0 {
+            self.write_durably()?;
+        }
+        self.watched(|| dump::export(&self.stored()?.transaction, out, &mut Err))
     }
 
     /// Creates an empty database in a file next to this one. Fill it, and then pass it to [`RetiredJobs::replace`].
@@ -87,13 +88,6 @@ impl RetiredJobs {
         let new_position = lock(&new.0.queue).position;
         if new_position.head.events < lock(&self.0.queue).dropped_upto {
             return Err(io::Error::other("the replacement is out of date"));
-        }
-        // Write the queued changes to the new database before the swap. A concurrent query may have just written them
-        // to the old database, and will expect to find them in whichever one it reads.
-        let queue = lock(&self.0.queue).clone();
-        if queue.position.head.events > new_position.head.events {
-            let is_durable = false;
-            tables::write(&*new.database()?, queue.position, &queue.changes, is_durable)?;
         }
         std::fs::rename(from, to)?;
         *lock(&self.0.database) = lock(&new.0.database).take();

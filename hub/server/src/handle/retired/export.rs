@@ -11,7 +11,7 @@ impl RetiredJobs {
     /// the receiver replaces its own records with the dump, and takes it to be complete.
     pub(crate) fn export(&self, head: Head, out: &mut dyn Write) -> io::Result<()> {
         self.sync(head)?;
-        self.watched(|| dump::export(&self.reader()?.transaction, out, &mut Err))
+        self.watched(|| dump::export(&self.stored()?.transaction, out, &mut Err))
     }
 
     /// Returns a function that writes a dump of exactly the events up to `head`, however many follow meanwhile. Returns
@@ -26,9 +26,8 @@ impl RetiredJobs {
         // Write only the queued changes up to `head`, and take a reader, which does not see later writes.
         queue.position.head = head;
         queue.changes.retain(|(events, _)| *events <= head.events);
-        let is_durable = true;
-        self.change(|database| tables::write(database, queue.position, &queue.changes, is_durable))?;
-        let reader = self.watched(|| self.reader())?;
+        self.change(|database| tables::write(database, queue.position, &queue.changes))?;
+        let reader = self.watched(|| self.stored())?;
         let jobs = self.clone();
         Ok(Some(Box::new(move |out| jobs.write_backup(&reader, out))))
     }

@@ -1,7 +1,7 @@
 //! The projection of retired jobs and of the rows and blobs of tasks: a redb database that every node builds from the log.
 //!
 //! The fold only queues changes, and a thread writes them once a second, so the log never waits for this disk. Readers
-//! see queued changes too.
+//! see queued changes too, so they neither write nor wait for a write.
 //!
 //! The projection records its position in the log, and skips batches that it already has. It may therefore be ahead of
 //! the state, as it is after a restart, but never behind a snapshot: it is made durable before one is written.
@@ -10,6 +10,7 @@ mod damage;
 mod export;
 mod member;
 mod reader;
+mod recent;
 mod tables;
 #[cfg(test)]
 mod tests;
@@ -41,9 +42,9 @@ const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 const QUEUED_MAX: usize = 32_768;
 /// Once the queued rows reach this size, the fold writes them itself instead of leaving that to the writer thread.
 const QUEUED_ROW_BYTES_MAX: usize = 64 << 20;
-/// Maximum number of deleted rows that one transaction purges. Writes and scans wait for it.
+/// Maximum number of deleted rows that one transaction purges. Other writes wait for it.
 const PURGED_ROWS_MAX: usize = 4096;
-/// Maximum number of purge transactions between two writes. Scans can run during the `PURGE_PAUSE` after each.
+/// Maximum number of purge transactions between two writes. Other writes can run during the `PURGE_PAUSE` after each.
 const PURGES_MAX: usize = 8;
 const PURGE_PAUSE: Duration = Duration::from_millis(20);
 
@@ -229,38 +230,34 @@ impl RetiredJobs {
         Ok(slot.insert(Arc::new(database)).clone())
     }
 
-    /// Returns a retired job, whenever it retired. This is a point lookup that never waits for a write.
+    /// Returns a retired job, whenever it retired.
     ///
     /// # Errors
     /// See [`RetiredJobs`].
     pub fn get(&self, id: JobId) -> io::Result<Option<RetiredJob>> {
-        let concerns_job = |change: &&RetiredChange| match change {
+        let concerns_job = |change: &RetiredChange| match change {
             RetiredChange::Add(record) => record.id == id,
             RetiredChange::Relabel(change) => change.job == id,
             RetiredChange::RemoveJob(job) => *job == id,
             _ => false,
         };
+        self.watched(|| self.reader_with(concerns_job)?.get(id))
+    }
+
+    /// Returns a reader of the database alone.
+    fn stored(&self) -> io::Result<Reader> {
+        self.reader_with(|_| false)
+    }
+
+    /// Returns a reader of the database and of each queued change that `is_relevant`.
+    fn reader_with(&self, is_relevant: impl Fn(&RetiredChange) -> bool) -> io::Result<Reader> {
         // Read the queue before the database. A change leaves the queue only once it is in the database, so it is
         // certain to be found in one of the two.
-        let queued: Vec<_> =
-            lock(&self.0.queue).changes.iter().map(|(_, change)| change).filter(concerns_job).cloned().collect();
-        let mut latest = self.watched(|| self.reader()?.get(id))?;
-        for change in queued {
-            latest = match change {
-                RetiredChange::Add(record) => Some(Arc::unwrap_or_clone(record)),
-                RetiredChange::Relabel(change) => latest.map(|record| record.relabelled(&change)),
-                // The only other change that concerns the job is its removal.
-                _ => None,
-            };
-        }
-        Ok(latest)
+        let queued = lock(&self.0.queue).changes.iter().filter(|(_, change)| is_relevant(change)).cloned().collect();
+        Reader::new(&*self.database()?, queued, self.0.alarm.clone())
     }
 
-    fn reader(&self) -> io::Result<Reader> {
-        Reader::new(&*self.database()?, self.0.alarm.clone())
-    }
-
-    /// Returns a record of a task's blob that `is_wanted`. This is a point lookup that never waits for a write.
+    /// Returns a record of a task's blob that `is_wanted`.
     ///
     /// # Errors
     /// See [`RetiredJobs`].
@@ -269,16 +266,14 @@ impl RetiredJobs {
         digest: &Digest,
         mut is_wanted: impl FnMut(&TaskBlob) -> bool,
     ) -> io::Result<Option<TaskBlob>> {
-        let added_blob = |(_, change): &(u64, RetiredChange)| match change {
-            RetiredChange::AddBlob(blob) if blob.digest == *digest => Some(*blob),
-            _ => None,
+        let concerns_blob = |change: &RetiredChange| match change {
+            RetiredChange::AddBlob(TaskBlob { digest: changed, .. }) | RetiredChange::RemoveBlob(_, changed, _) => {
+                changed == digest
+            }
+            _ => false,
         };
-        let queued: Vec<TaskBlob> = lock(&self.0.queue).changes.iter().filter_map(added_blob).collect();
-        if let Some(blob) = queued.into_iter().find(&mut is_wanted) {
-            return Ok(Some(blob));
-        }
         self.watched(|| {
-            for blob in self.reader()?.blobs(digest)? {
+            for blob in self.reader_with(concerns_blob)?.blobs(digest)? {
                 let blob = blob?;
                 if is_wanted(&blob) {
                     return Ok(Some(blob));
@@ -293,11 +288,7 @@ impl RetiredJobs {
     /// # Errors
     /// As for [`RetiredJobs::scan`].
     pub fn visit_blobs(&self, visit: impl FnMut(TaskBlob) -> io::Result<()>) -> io::Result<()> {
-        let mut skip = |error| {
-            self.0.alarm.note(&error);
-            Ok(())
-        };
-        self.scan(|reader| tables::dump::blobs(&reader.transaction, &mut skip, visit))
+        self.scan(|reader| reader.visit_blobs(visit))
     }
 
     /// Puts those of the jobs `ids` that have retired from `world` back into it. See [`World::reinstate`].
@@ -315,17 +306,14 @@ impl RetiredJobs {
         Ok(())
     }
 
-    /// Runs a query on a consistent view of the projection. It may wait for a write, so call it on a blocking thread.
+    /// Runs a query on a consistent view of the projection. A long query belongs on a blocking thread.
     ///
     /// The view includes all retired jobs and all rows of any state that was read before this call.
     ///
     /// # Errors
     /// Any error from `query`, or see [`RetiredJobs`].
     pub fn scan<T>(&self, query: impl FnOnce(&Reader) -> io::Result<T>) -> io::Result<T> {
-        if self.queued_count() > 0 {
-            self.write_for_readers()?;
-        }
-        self.watched(|| query(&self.reader()?))
+        self.watched(|| query(&self.reader_with(|_| true)?))
     }
 
     /// Returns the number of events that the projection includes.
@@ -412,25 +400,10 @@ impl RetiredJobs {
 
     /// Makes the queued changes durable, and drops them from the queue.
     fn write_durably(&self) -> io::Result<()> {
-        self.write(true)
-    }
-
-    /// Makes the queued changes visible in the database, without syncing the disk.
-    fn write_for_readers(&self) -> io::Result<()> {
-        self.write(false)
-    }
-
-    /// Writes the queued changes. After a write that is not durable they stay queued, because a later I/O error would
-    /// roll that write back.
-    fn write(&self, is_durable: bool) -> io::Result<()> {
-        // A database without a path is in memory, where no write is rolled back.
-        let is_durable = is_durable || self.0.path.is_none();
         let _writing = lock(&self.0.writing);
         let Queue { position, changes, .. } = lock(&self.0.queue).clone();
-        self.change(|database| tables::write(database, position, &changes, is_durable))?;
-        if is_durable {
-            lock(&self.0.queue).drop_upto(position.head.events);
-        }
+        self.change(|database| tables::write(database, position, &changes))?;
+        lock(&self.0.queue).drop_upto(position.head.events);
         Ok(())
     }
 

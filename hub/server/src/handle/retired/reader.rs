@@ -3,19 +3,22 @@
 
 use super::Member;
 use super::damage::Alarm;
+use super::recent::{Entries, Recent, or_error, overlay};
 use super::tables::{
     ADDITIONS, ATTEMPTS, BLOBS, BUCKET_IDS, BUCKETS, BY_CLASS, BY_END, BY_GROUP, BY_SEQUENCE, CLASSES, ClassKey, JOBS,
-    ROWS, SOURCES, Sums, corrupt, decode, failure, listed_row,
+    POSITION, ROWS, SOURCES, Sums, blob_key, corrupt, decode, dump, failure, listed_row, position_in,
 };
 use forge_api::group::GroupId;
 use forge_event::{AttemptNumber, Credits, Digest, JobId, ProjectId, ShardIndex, Timestamp};
 use forge_projections::jobs::{Addition, JobState};
-use forge_projections::{EndedAttempt, RetiredJob, TaskBlob, TaskRow, World};
+use forge_projections::{EndedAttempt, RetiredChange, RetiredJob, TaskBlob, TaskRow, World};
 use redb::{Database, ReadOnlyTable, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::iter::Peekable;
 use std::ops::Range;
+use std::rc::Rc;
+use std::sync::Arc;
 
 /// A sequence of job ids, in ascending or descending order.
 pub type Ids<'a> = Box<dyn Iterator<Item = io::Result<JobId>> + 'a>;
@@ -24,7 +27,7 @@ pub type Ids<'a> = Box<dyn Iterator<Item = io::Result<JobId>> + 'a>;
 pub type Rows = Box<dyn Iterator<Item = io::Result<TaskRow>>>;
 
 /// A sequence of rows as they are stored, where one row may cover a range of tasks.
-type StoredRows = Box<dyn DoubleEndedIterator<Item = io::Result<TaskRow>>>;
+type StoredRows = Entries<TaskRow>;
 
 /// A project's jobs of one kind that ended in the same state. Each class is indexed and counted separately.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -35,6 +38,10 @@ pub struct Class {
 }
 
 impl Class {
+    fn of(RetiredJob { job, .. }: &RetiredJob) -> Class {
+        Class { project: job.project(), kind: job.submitted.kind.clone(), state: job.state }
+    }
+
     fn key(&self, number: u64) -> (u64, &str, u8, u64) {
         (self.project.0, &self.kind, self.state as u8, number)
     }
@@ -52,13 +59,25 @@ pub struct Totals {
 pub struct Reader {
     pub(super) transaction: ReadTransaction,
     jobs: ReadOnlyTable<u64, &'static [u8]>,
+    recent: Arc<Recent>,
     alarm: Alarm,
 }
 
 impl Reader {
-    pub(super) fn new(database: &Database, alarm: Alarm) -> io::Result<Reader> {
+    /// Combines the database with the `queued` changes, each of which comes with the last event of its batch.
+    pub(super) fn new(database: &Database, mut queued: Vec<(u64, RetiredChange)>, alarm: Alarm) -> io::Result<Reader> {
         let transaction = database.begin_read().map_err(failure)?;
-        Ok(Reader { jobs: transaction.open_table(JOBS).map_err(failure)?, transaction, alarm })
+        if !queued.is_empty() {
+            let stored = position_in(&transaction.open_table(POSITION).map_err(failure)?)?;
+            queued.retain(|(events, _)| *events > stored.head.events);
+        }
+        let jobs = transaction.open_table(JOBS).map_err(failure)?;
+        let reader = Reader { jobs, transaction, recent: Arc::default(), alarm };
+        let mut recent = Recent::default();
+        for (_, change) in queued {
+            recent.apply(change, |id| reader.stored_job(id));
+        }
+        Ok(Reader { recent: recent.into(), ..reader })
     }
 
     /// Returns the record of a retired job, if there is one.
@@ -66,6 +85,13 @@ impl Reader {
     /// # Errors
     /// If `jobs.redb` is unreadable or corrupt.
     pub fn get(&self, id: JobId) -> io::Result<Option<RetiredJob>> {
+        match self.recent.jobs.get(&id.0) {
+            Some(recent) => Ok(recent.as_deref().cloned()),
+            None => self.stored_job(id),
+        }
+    }
+
+    fn stored_job(&self, id: JobId) -> io::Result<Option<RetiredJob>> {
         self.jobs.get(id.0).map_err(failure)?.map(|bytes| decode(bytes.value())).transpose()
     }
 
@@ -76,10 +102,12 @@ impl Reader {
     pub fn blobs(&self, digest: &Digest) -> io::Result<impl Iterator<Item = io::Result<TaskBlob>> + use<>> {
         let table = self.transaction.open_table(BLOBS).map_err(failure)?;
         let digest = digest.0;
+        let recent = self.recent.clone();
         let mut job = u64::MAX;
-        let mut unreturned_records: Vec<TaskBlob> = Vec::new();
+        let added = recent.blobs.range((digest, 0, 0)..(digest, job, 0)).filter_map(|(_, blob)| *blob);
+        let mut unreturned_records = Vec::from_iter(added);
         let mut next = move || -> io::Result<Option<TaskBlob>> {
-            if unreturned_records.is_empty() {
+            while unreturned_records.is_empty() {
                 // Step back to the next older job that has the blob. Keys are ordered by digest, then by job.
                 let last = table.range((digest, 0, 0)..(digest, job, 0)).map_err(failure)?.next_back();
                 let Some(last) = last else { return Ok(None) };
@@ -87,8 +115,14 @@ impl Reader {
                 (_, job, _) = key.value();
                 // Read at most two records per job, because a million tasks may upload the same blob. The first two
                 // include the record of its use as an added task's input, if any, and the oldest upload by an agent.
-                for entry in table.range((digest, job, 0)..(digest, job + 1, 0)).map_err(failure)?.take(2) {
-                    unreturned_records.push(decode(entry.map_err(failure)?.1.value())?);
+                for entry in table.range((digest, job, 0)..(digest, job + 1, 0)).map_err(failure)? {
+                    let (key, bytes) = entry.map_err(failure)?;
+                    if !matches!(recent.blobs.get(&key.value()), Some(None)) {
+                        unreturned_records.push(decode(bytes.value())?);
+                    }
+                    if unreturned_records.len() == 2 {
+                        break;
+                    }
                 }
             }
             Ok(unreturned_records.pop())
@@ -96,9 +130,32 @@ impl Reader {
         Ok(std::iter::from_fn(move || next().transpose()))
     }
 
+    /// Calls `visit` with every intact record of a task's blob, in the order of their digests.
+    pub(super) fn visit_blobs(&self, mut visit: impl FnMut(TaskBlob) -> io::Result<()>) -> io::Result<()> {
+        let mut skip = |error| {
+            self.alarm.note(&error);
+            Ok(())
+        };
+        let mut added = self.recent.blobs.values().flatten().copied().peekable();
+        dump::blobs(&self.transaction, &mut skip, |stored| {
+            while let Some(blob) = added.next_if(|blob| blob.digest < stored.digest) {
+                visit(blob)?;
+            }
+            let is_removed = matches!(self.recent.blobs.get(&blob_key(&stored)), Some(None));
+            if is_removed { Ok(()) } else { visit(stored) }
+        })?;
+        added.try_for_each(visit)
+    }
+
     /// Returns whether a job has task rows to read. The rows of a deleted job stay stored while other jobs refer to
     /// them.
     fn has_rows(&self, job: JobId) -> io::Result<bool> {
+        if let Some(None) = self.recent.jobs.get(&job.0) {
+            return Ok(false);
+        }
+        if self.recent.rows.range((job.0, 0)..(job.0 + 1, 0)).next().is_some() {
+            return Ok(true);
+        }
         let sources = self.transaction.open_table(SOURCES).map_err(failure)?;
         Ok(sources.get((job.0, job.0)).map_err(failure)?.is_some())
     }
@@ -119,8 +176,8 @@ impl Reader {
         if tasks.is_empty() || !self.has_rows(job)? {
             return Ok(Box::new(std::iter::empty()));
         }
-        let table = self.transaction.open_table(ROWS).map_err(failure)?;
-        let stored = covering(&table, job, tasks.clone())?;
+        let table = Rc::new(self.transaction.open_table(ROWS).map_err(failure)?);
+        let stored = covering(&table, &self.recent, job, tasks.clone())?;
         let task_number = |row: &TaskRow| row.task.into();
         Ok(each_task(self.resolved(stored, tasks.clone(), task_number)?, tasks, task_number, descending))
     }
@@ -145,30 +202,33 @@ impl Reader {
         }
         let index = self.transaction.open_table(BY_SEQUENCE).map_err(failure)?;
         let table = self.transaction.open_table(ROWS).map_err(failure)?;
-        let entries = index.range(floor(&index, job.0, sequences.start)?..(job.0, sequences.end)).map_err(failure)?;
+        let keys = floor(&index, &self.recent.by_sequence, job.0, sequences.start)?..(job.0, sequences.end);
+        let entries = index.range(keys.clone()).map_err(failure)?;
         let rows = entries.map(move |entry| {
             let (key, task) = entry.map_err(failure)?;
             listed_row(&table, (key.value().0, task.value()))
         });
-        self.resolved(Box::new(rows), sequences, |row| row.sequence)
+        let later = self.recent.by_sequence.range(keys).map(|(_, task)| Ok(self.recent.rows[&(job.0, *task)].clone()));
+        self.resolved(Box::new(rows.chain(Vec::from_iter(later))), sequences, |row| row.sequence)
     }
 
     /// Expands each stored row that refers to reused results into the earlier job's rows. It reads only the rows whose
     /// `key` (a task or sequence number) is in `wanted`.
     fn resolved(&self, stored: StoredRows, wanted: Range<u64>, key: fn(&TaskRow) -> u64) -> io::Result<StoredRows> {
-        let table = self.transaction.open_table(ROWS).map_err(failure)?;
+        let table = Rc::new(self.transaction.open_table(ROWS).map_err(failure)?);
+        let recent = self.recent.clone();
         let resolve = move |row: TaskRow| -> io::Result<StoredRows> {
             let Some(origin) = row.origin else { return Ok(Box::new(std::iter::once(Ok(row)))) };
             // Maps a bound of `wanted` to the earlier job's task number, clamped to the tasks that this row covers.
             let original_task =
                 |bound: u64| u64::from(origin.task) + bound.saturating_sub(key(&row)).min(row.batch.count());
-            let originals = covering(&table, origin.job, original_task(wanted.start)..original_task(wanted.end))?;
+            let originals =
+                covering(&table, &recent, origin.job, original_task(wanted.start)..original_task(wanted.end))?;
             Ok(Box::new(
                 originals.map(move |original| row.resolve(original?).ok_or_else(|| corrupt("a reused row is missing"))),
             ))
         };
-        let rows = stored
-            .flat_map(move |row| row.and_then(&resolve).unwrap_or_else(|error| Box::new(std::iter::once(Err(error)))));
+        let rows = stored.flat_map(move |row| or_error(row.and_then(&resolve)));
         Ok(Box::new(rows.inspect(self.alarm.watcher())))
     }
 
@@ -178,10 +238,31 @@ impl Reader {
     /// If `jobs.redb` is unreadable or corrupt.
     pub fn addition(&self, job: JobId, task: ShardIndex) -> io::Result<Option<Addition>> {
         let table = self.transaction.open_table(ADDITIONS).map_err(failure)?;
-        let found = table.get(floor(&table, job.0, task.into())?).map_err(failure)?;
-        let addition =
-            found.map(|bytes| decode::<Addition>(bytes.value())).inspect(self.alarm.watcher()).transpose()?;
+        let key = floor(&table, &self.recent.additions, job.0, task.into())?;
+        let addition = match self.recent.additions.get(&key) {
+            Some(recent) => Some(Addition::clone(recent)),
+            None => {
+                let found = table.get(key).map_err(failure)?;
+                found.map(|bytes| decode::<Addition>(bytes.value())).inspect(self.alarm.watcher()).transpose()?
+            }
+        };
         Ok(addition.filter(|addition| task <= addition.tasks.last))
+    }
+
+    /// Returns a task's ended attempts, oldest first.
+    ///
+    /// # Errors
+    /// If `jobs.redb` is unreadable or corrupt.
+    pub fn attempts(&self, job: JobId, task: ShardIndex) -> io::Result<Entries<EndedAttempt>> {
+        let table = self.transaction.open_table(ATTEMPTS).map_err(failure)?;
+        let stored = move |numbers: Range<u64>| -> io::Result<Entries<EndedAttempt>> {
+            let key = |number| (job.0, task, number as AttemptNumber);
+            let entries = table.range(key(numbers.start)..=key(numbers.end - 1)).map_err(failure)?;
+            Ok(Box::new(entries.map(|entry| decode(entry.map_err(failure)?.1.value()))))
+        };
+        let recent = self.recent.attempts.get(&(job, task)).into_iter().flatten();
+        let changed = recent.map(|(number, attempt)| (*number, Some(EndedAttempt::clone(attempt))));
+        Ok(Box::new(overlay(0..u64::from(AttemptNumber::MAX) + 1, changed, stored).inspect(self.alarm.watcher())))
     }
 
     /// Returns the latest of a task's ended attempts that `is_wanted`. The attempt that finished it has a row instead.
@@ -191,10 +272,7 @@ impl Reader {
         task: ShardIndex,
         is_wanted: impl Fn(&EndedAttempt) -> bool,
     ) -> io::Result<Option<EndedAttempt>> {
-        let table = self.transaction.open_table(ATTEMPTS).map_err(failure)?;
-        let entries = table.range((job.0, task, 0)..=(job.0, task, AttemptNumber::MAX)).map_err(failure)?;
-        let attempts = entries.rev().map(|entry| decode(entry.map_err(failure)?.1.value()));
-        for attempt in attempts.inspect(self.alarm.watcher()) {
+        for attempt in self.attempts(job, task)?.rev() {
             let attempt = attempt?;
             if is_wanted(&attempt) {
                 return Ok(Some(attempt));
@@ -203,7 +281,7 @@ impl Reader {
         Ok(None)
     }
 
-    /// Returns each combination of project, kind and state that has retired jobs, for one project or for all.
+    /// Returns each combination of project, kind and state that may have retired jobs, for one project or for all.
     ///
     /// # Errors
     /// If `jobs.redb` is unreadable or corrupt.
@@ -218,7 +296,9 @@ impl Reader {
             let state = state.ok_or_else(|| corrupt("unknown job state"))?;
             Ok(Class { project: ProjectId(project), kind: kind.into(), state })
         });
-        classes.collect()
+        let recent = self.recent.jobs.values().flatten().map(|record| Class::of(record));
+        let recent = recent.filter(|class| project.is_none_or(|project| class.project == project));
+        Ok(Vec::from_iter(classes.chain(recent.map(Ok)).collect::<io::Result<BTreeSet<Class>>>()?))
     }
 
     /// Returns, for each class, the ids of its jobs within `ids`. [`merge`] combines them.
@@ -226,17 +306,15 @@ impl Reader {
     /// # Errors
     /// If `jobs.redb` is unreadable or corrupt.
     pub fn ids(&self, classes: &[Class], ids: Range<u64>, descending: bool) -> io::Result<Vec<Ids<'static>>> {
-        let table = self.transaction.open_table(BY_CLASS).map_err(failure)?;
-        if ids.is_empty() {
-            return Ok(Vec::new());
-        }
         let of_class = |class: &Class| -> io::Result<Ids<'static>> {
-            let entries = table.range(class.key(ids.start)..class.key(ids.end)).map_err(failure)?;
-            let found = entries.map(|entry| -> io::Result<JobId> {
-                let (key, _) = entry.map_err(failure)?;
-                let (.., id) = key.value();
-                Ok(JobId(id))
-            });
+            let table = self.transaction.open_table(BY_CLASS).map_err(failure)?;
+            let indexed = class.clone();
+            let stored = move |ids: Range<u64>| -> io::Result<Entries<JobId>> {
+                let entries = table.range(indexed.key(ids.start)..indexed.key(ids.end)).map_err(failure)?;
+                Ok(Box::new(entries.map(|entry| Ok(JobId(entry.map_err(failure)?.0.value().3)))))
+            };
+            let entry_of = |record: &RetiredJob| if Class::of(record) == *class { Some(record.id) } else { None };
+            let found = self.recent.over_index(ids.clone(), entry_of, stored);
             Ok(if descending { Box::new(found.rev()) } else { Box::new(found) })
         };
         classes.iter().map(of_class).collect()
@@ -259,7 +337,8 @@ impl Reader {
                 _ => high = middle,
             }
         }
-        Ok(low)
+        let earlier = self.recent.jobs.values().flatten().filter(|record| record.job.created_at < time);
+        Ok(earlier.map(|record| record.id.0 + 1).fold(low, u64::max))
     }
 
     /// Returns the totals of the jobs within `ids` that have retired from `world`, for each of `classes` that has any.
@@ -281,14 +360,23 @@ impl Reader {
             };
             totals.insert(class, Totals { count, charged: Credits(charged) });
         }
-        // The database may be ahead of `world`, and count jobs that are still in that state. Subtract those, so that
-        // the totals cover only the jobs that have retired from `world`.
-        for (id, job) in world.jobs.iter().filter(|(id, _)| ids.contains(&id.0)) {
-            let Some(RetiredJob { job: ended, .. }) = self.get(id)? else { continue };
-            let class = Class { project: job.project(), kind: job.submitted.kind.clone(), state: ended.state };
-            if let Some(Totals { count, charged }) = totals.get_mut(&class) {
-                *count -= 1;
-                charged.0 -= ended.charged;
+        // The sums are wrong about a job that has changed since they were stored, and about one that is still in
+        // `world`, because the database may be ahead of that state. Take each of those out, and count it afresh.
+        let unretired = world.jobs.iter().map(|(id, _)| id.0);
+        let suspects = BTreeSet::from_iter(unretired.chain(self.recent.jobs.keys().copied()));
+        for id in suspects.into_iter().filter(|id| ids.contains(id)).map(JobId) {
+            if let Some(stored) = self.stored_job(id)?
+                && let Some(totals) = totals.get_mut(&Class::of(&stored))
+            {
+                totals.count -= 1;
+                totals.charged.0 -= stored.job.charged;
+            }
+            if world.jobs.get(id).is_none()
+                && let Some(current) = self.get(id)?
+                && let Some(totals) = totals.get_mut(&Class::of(&current))
+            {
+                totals.count += 1;
+                totals.charged.0 += current.job.charged;
             }
         }
         totals.retain(|_, totals| totals.count > 0);
@@ -335,10 +423,16 @@ impl Reader {
         ids: Range<u64>,
     ) -> io::Result<impl DoubleEndedIterator<Item = io::Result<Member>> + use<>> {
         let table = self.transaction.open_table(BY_GROUP).map_err(failure)?;
-        let key = |id: u64| (project.0, group.owner.0, group.hash, id);
-        // The `max` turns a reversed range into an empty one.
-        let entries = table.range(key(ids.start)..key(ids.end.max(ids.start))).map_err(failure)?;
-        Ok(entries.map(|entry| decode(entry.map_err(failure)?.1.value())))
+        let stored = move |ids: Range<u64>| -> io::Result<Entries<Member>> {
+            let key = |id: u64| (project.0, group.owner.0, group.hash, id);
+            let entries = table.range(key(ids.start)..key(ids.end)).map_err(failure)?;
+            Ok(Box::new(entries.map(|entry| decode(entry.map_err(failure)?.1.value()))))
+        };
+        let entry_of = |RetiredJob { id, job, .. }: &RetiredJob| {
+            let is_member = job.project() == project && GroupId::of(&job.submitted) == Some(group);
+            if is_member { Some(Member::of(*id, job)) } else { None }
+        };
+        Ok(self.recent.over_index(ids, entry_of, stored))
     }
 
     /// Returns up to `limit` of a project's jobs that ended at or before `time` with their end times, oldest first.
@@ -349,23 +443,37 @@ impl Reader {
         let table = self.transaction.open_table(BY_END).map_err(failure)?;
         let entries = table.range((project.0, 0, 0)..=(project.0, time.0, u64::MAX)).map_err(failure)?;
         let mut jobs = Vec::new();
-        for entry in entries.take(limit) {
+        for entry in entries.take(limit.saturating_add(self.recent.jobs.len())) {
             let (key, _) = entry.map_err(failure)?;
             let (_, ended_at, id) = key.value();
-            jobs.push((Timestamp(ended_at), JobId(id)));
+            if !self.recent.jobs.contains_key(&id) {
+                jobs.push((Timestamp(ended_at), JobId(id)));
+            }
         }
+        for record in self.recent.jobs.values().flatten() {
+            let ended_at = record.job.ended_at.unwrap_or_default();
+            if record.job.project() == project && ended_at <= time {
+                jobs.push((ended_at, record.id));
+            }
+        }
+        jobs.sort_unstable();
+        jobs.truncate(limit);
         Ok(jobs)
     }
 }
 
 /// Returns the job's greatest key that is at most `number`. A row can cover a range of tasks, so a scan for `number`
 /// has to start there.
-fn floor<V: redb::Value>(table: &ReadOnlyTable<(u64, u64), V>, job: u64, number: u64) -> io::Result<(u64, u64)> {
-    let Some(last) = table.range((job, 0)..=(job, number)).map_err(failure)?.next_back() else {
-        return Ok((job, number));
-    };
-    let (key, _) = last.map_err(failure)?;
-    Ok(key.value())
+fn floor<V: redb::Value, R>(
+    table: &ReadOnlyTable<(u64, u64), V>,
+    recent: &BTreeMap<(u64, u64), R>,
+    job: u64,
+    number: u64,
+) -> io::Result<(u64, u64)> {
+    let keys = (job, 0)..=(job, number);
+    let last_stored = table.range(keys.clone()).map_err(failure)?.next_back().transpose().map_err(failure)?;
+    let last_recent = recent.range(keys).next_back().map(|(key, _)| *key);
+    Ok(last_stored.map(|(key, _)| key.value()).max(last_recent).unwrap_or((job, number)))
 }
 
 /// Turns stored rows into one for each task whose `key` is `wanted`.
@@ -389,12 +497,23 @@ fn each_task(
 }
 
 /// Returns a job's stored rows for a range of tasks. The first may precede the range.
-fn covering(table: &ReadOnlyTable<(u64, u64), &'static [u8]>, job: JobId, tasks: Range<u64>) -> io::Result<StoredRows> {
+fn covering(
+    table: &Rc<ReadOnlyTable<(u64, u64), &'static [u8]>>,
+    recent: &Recent,
+    job: JobId,
+    tasks: Range<u64>,
+) -> io::Result<StoredRows> {
     if tasks.is_empty() {
         return Ok(Box::new(std::iter::empty()));
     }
-    let entries = table.range(floor(table, job.0, tasks.start)?..(job.0, tasks.end)).map_err(failure)?;
-    Ok(Box::new(entries.map(|entry| decode(entry.map_err(failure)?.1.value()))))
+    let (_, first) = floor(table, &recent.rows, job.0, tasks.start)?;
+    let added =
+        recent.rows.range((job.0, first)..(job.0, tasks.end)).map(|((_, task), row)| (*task, Some(row.clone())));
+    let table = table.clone();
+    Ok(overlay(first..tasks.end, added, move |tasks| {
+        let entries = table.range((job.0, tasks.start)..(job.0, tasks.end)).map_err(failure)?;
+        Ok(Box::new(entries.map(|entry| decode(entry.map_err(failure)?.1.value()))))
+    }))
 }
 
 /// Merges sequences that are all in the same order into one without duplicates. Errors are passed on at once.

@@ -85,6 +85,7 @@ fn table(jobs: &RetiredJobs, job: u64) -> Vec<(u32, u64)> {
 }
 
 fn stored_row_count(jobs: &RetiredJobs) -> u64 {
+    jobs.write_durably().expect("write");
     let transaction = jobs.database().expect("open").begin_read().expect("begin");
     let count = transaction.open_table(tables::ROWS).expect("open").len().expect("count");
     assert_eq!(transaction.open_table(tables::BY_SEQUENCE).expect("open").len().expect("count"), count);
@@ -119,6 +120,59 @@ fn retry_has_its_own_rows_and_those_that_succeeded_earlier() {
 }
 
 #[test]
+fn answers_do_not_depend_on_how_much_has_been_written() {
+    let blob = |job, event| TaskBlob {
+        digest: Digest([job as u8 % 2; 32]),
+        bytes: 1,
+        job: JobId(job),
+        recorded: EventIndex(event),
+        is_private: false,
+        is_from_agent: true,
+    };
+    let steps: [&dyn Fn(&RetiredJobs); 8] = [
+        &|jobs| finish(jobs, 1, [(3, true), (0, true)]),
+        &|jobs| finish(jobs, 1, [(4, false), (1, true), (2, true)]),
+        &|jobs| reuse(jobs, 2, &[(1..4, 1, 0)]),
+        &|jobs| finish(jobs, 2, [(4, true), (0, false)]),
+        &|jobs| queue(jobs, [job(1, 7), job(4, 7), RetiredChange::AddBlob(blob(1, 9))]),
+        &|jobs| queue(jobs, [job(3, 7), job(5, 8), RetiredChange::AddBlob(blob(3, 9))]),
+        &|jobs| queue(jobs, [job(2, 7), RetiredChange::RemoveJob(JobId(1)), RetiredChange::AddBlob(blob(2, 9))]),
+        &|jobs| queue(jobs, [RetiredChange::RemoveBlob(JobId(3), Digest([1; 32]), EventIndex(9))]),
+    ];
+    let answers = |written_count: usize| {
+        let jobs = RetiredJobs::default();
+        steps[..written_count].iter().for_each(|step| step(&jobs));
+        jobs.write_durably().expect("write");
+        steps[written_count..].iter().for_each(|step| step(&jobs));
+
+        let tasks = [
+            table(&jobs, 1),
+            table(&jobs, 2),
+            rows(&jobs, |reader| reader.rows(JobId(2), 2..5, true)),
+            rows(&jobs, |reader| reader.rows_by_completion(JobId(2), (3 << 16) + 2..u64::MAX, false)),
+        ];
+        let mut blobs = Vec::from_iter(jobs.find_blob(&Digest([1; 32]), |_| true).expect("read"));
+        let collect = |blob| {
+            blobs.push(blob);
+            Ok(())
+        };
+        jobs.visit_blobs(collect).expect("read");
+        let mut world = World::default();
+        world.head.events = 9;
+        let indexed = jobs.scan(|reader| {
+            let totals = reader.totals(&world, reader.classes(None)?, 0..u64::MAX)?;
+            Ok((totals, reader.ended_by(ProjectId(7), Timestamp(u64::MAX), 2)?, reader.first_id_since(Timestamp(4))?))
+        });
+        let answers = (tasks, blobs, ids(&jobs, Some(7)), indexed.expect("read"));
+        assert_eq!(jobs.after_crash().expect("open").event_count(), written_count as u64, "a read has written");
+        answers
+    };
+    for written_count in 0..steps.len() {
+        assert_eq!(answers(written_count), answers(steps.len()), "with {written_count} batches written");
+    }
+}
+
+#[test]
 fn any_part_of_a_renumbered_range_is_read_from_its_origin() {
     let jobs = RetiredJobs::default();
     finish(&jobs, 1, (0..9).map(|task| (task, true)));
@@ -143,6 +197,7 @@ fn rows_are_purged_gradually_once_no_job_has_them() {
     let purge = |count_max| tables::purge(&jobs.database().expect("open"), count_max).expect("purge");
     let before = table(&jobs, 3);
     queue(&jobs, [RetiredChange::RemoveJob(JobId(1)), RetiredChange::RemoveJob(JobId(2))]);
+    jobs.write_durably().expect("write");
     assert_eq!((table(&jobs, 1), table(&jobs, 2), purge(100)), (vec![], vec![], false));
     assert_eq!(table(&jobs, 3), before);
 
@@ -204,6 +259,7 @@ fn removals_are_visible_at_once_and_leave_nothing_behind() {
     queue(&jobs, [job(5, 7), RetiredChange::RemoveJob(JobId(2)), RetiredChange::RemoveJob(JobId(3))]);
     let found: Vec<u64> = (1..=5).filter(|id| jobs.get(JobId(*id)).expect("read").is_some()).collect();
     assert_eq!((found, ids(&jobs, None)), (vec![1, 4, 5], vec![1, 4, 5]));
+    jobs.write_durably().expect("write");
     assert_eq!(jobs.scan(|reader| reader.classes(Some(ProjectId(8)))).expect("read"), []);
 }
 
@@ -247,6 +303,7 @@ fn changes_are_applied_once_however_often_they_are_written() {
     let jobs = RetiredJobs::open(dir.path()).expect("reopen");
     assert_eq!((jobs.event_count(), ids(&jobs, Some(7))), (1, vec![1]));
     queue(&jobs, [RetiredChange::RemoveJob(JobId(1))]);
+    jobs.write_durably().expect("write");
     assert_eq!(jobs.scan(|reader| reader.classes(None)).expect("read"), []);
 }
 
@@ -317,7 +374,7 @@ fn frozen_dump_ends_at_its_head_whatever_follows() {
     queue(&jobs, [job(2, 1), RetiredChange::RemoveJob(JobId(1))]);
     assert!(jobs.freeze_at(head(3)).expect("freeze").is_none());
     let frozen = jobs.freeze_at(head(1)).expect("freeze").expect("the second batch is only queued");
-    assert_eq!(ids(&jobs, None), [2]);
+    jobs.write_durably().expect("write");
     assert!(jobs.freeze_at(head(1)).expect("freeze").is_none());
 
     let mut bytes: Vec<u8> = Vec::new();

@@ -127,8 +127,7 @@ pub fn export(transaction: &ReadTransaction, out: &mut dyn Write, on_damage: OnD
 /// If the dump is malformed, or on I/O errors.
 pub fn import(database: &Database, dump: &mut dyn Read) -> io::Result<Position> {
     let position: Position = parse(&read_frame(dump)?).map_err(malformed)?;
-    let is_durable = true;
-    let (transaction, stored) = begin(database, is_durable)?;
+    let (transaction, stored) = begin(database)?;
     if stored.cluster == position.cluster && stored.head.events >= position.head.events {
         // The dump is not needed, but is still read to its end.
         io::copy(dump, &mut io::sink())?;

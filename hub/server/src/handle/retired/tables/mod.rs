@@ -15,9 +15,7 @@ use forge_event::codec::{frame, unframe};
 use forge_event::{AttemptNumber, ShardIndex};
 use forge_projections::jobs::Addition;
 use forge_projections::{EndedAttempt, Relabelling, RetiredChange, RetiredJob, TaskBlob, TaskRow};
-use redb::{
-    Database, Durability, ReadableDatabase, ReadableTable, Table, TableDefinition, TableError, WriteTransaction,
-};
+use redb::{Database, ReadableDatabase, ReadableTable, Table, TableDefinition, TableError, WriteTransaction};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::VecDeque;
@@ -37,7 +35,7 @@ pub type Sums = (u64, u128);
 type GroupKey = (u64, u64, [u8; 5], u64);
 type AttemptKey = (u64, ShardIndex, AttemptNumber);
 
-const POSITION: TableDefinition<(), &[u8]> = TableDefinition::new("position");
+pub const POSITION: TableDefinition<(), &[u8]> = TableDefinition::new("position");
 /// Each job's record by its id, in a frame, because redb does not verify checksums when it reads.
 pub const JOBS: TableDefinition<u64, &[u8]> = TableDefinition::new("jobs");
 /// An index of the jobs by class (project, kind and final state) and id.
@@ -72,7 +70,7 @@ pub type BlobKey = ([u8; 32], u64, u64);
 
 /// Returns the key of a blob's record: its digest, its job, and the index of the event that recorded an agent's upload.
 /// That index is 0 if the blob did not come from an agent.
-fn blob_key(blob: &TaskBlob) -> BlobKey {
+pub fn blob_key(blob: &TaskBlob) -> BlobKey {
     (blob.digest.0, blob.job.0, if blob.is_from_agent { blob.recorded.0 } else { 0 })
 }
 
@@ -135,8 +133,7 @@ pub fn prepare(database: &Database) -> io::Result<Position> {
     let is_new =
         matches!(database.begin_read().map_err(failure)?.open_table(POSITION), Err(TableError::TableDoesNotExist(_)));
     if is_new {
-        let is_durable = true;
-        write(database, Position::default(), &VecDeque::new(), is_durable)?;
+        write(database, Position::default(), &VecDeque::new())?;
     }
     position(database)
 }
@@ -149,19 +146,15 @@ pub fn position(database: &Database) -> io::Result<Position> {
     position_in(&database.begin_read().map_err(failure)?.open_table(POSITION).map_err(failure)?)
 }
 
-fn position_in(table: &impl ReadableTable<(), &'static [u8]>) -> io::Result<Position> {
+pub fn position_in(table: &impl ReadableTable<(), &'static [u8]>) -> io::Result<Position> {
     table.get(()).map_err(failure)?.map_or(Ok(Position::default()), |bytes| decode(bytes.value()))
 }
 
 /// Starts a write transaction, and returns it with the position that the database has stored.
-fn begin(database: &Database, is_durable: bool) -> io::Result<(WriteTransaction, Position)> {
+fn begin(database: &Database) -> io::Result<(WriteTransaction, Position)> {
     let mut transaction = database.begin_write().map_err(failure)?;
-    if is_durable {
-        // Enable redb's quick repair. Without it, opening the database after a crash would read the whole file.
-        transaction.set_quick_repair(true);
-    } else {
-        transaction.set_durability(Durability::None).map_err(failure)?;
-    }
+    // Enable redb's quick repair. Without it, opening the database after a crash would read the whole file.
+    transaction.set_quick_repair(true);
     let stored = position_in(&transaction.open_table(POSITION).map_err(failure)?)?;
     Ok((transaction, stored))
 }
@@ -172,13 +165,8 @@ fn commit(transaction: WriteTransaction, position: Position) -> io::Result<()> {
 }
 
 /// Applies those of `changes` that the database does not have yet, which brings it to `position`.
-pub fn write(
-    database: &Database,
-    position: Position,
-    changes: &VecDeque<(u64, RetiredChange)>,
-    is_durable: bool,
-) -> io::Result<()> {
-    let (transaction, stored) = begin(database, is_durable)?;
+pub fn write(database: &Database, position: Position, changes: &VecDeque<(u64, RetiredChange)>) -> io::Result<()> {
+    let (transaction, stored) = begin(database)?;
     let mut tables = Tables::open(&transaction)?;
     for (_, change) in changes.iter().filter(|(events, _)| *events > stored.head.events) {
         // A row, blob, addition or attempt registers its job as its own source, so that the data is purged once
@@ -228,8 +216,7 @@ pub fn purge(database: &Database, count_max: usize) -> io::Result<bool> {
         return Ok(false);
     }
     drop(garbage);
-    let is_durable = true;
-    let (transaction, position) = begin(database, is_durable)?;
+    let (transaction, position) = begin(database)?;
     let mut tables = Tables::open(&transaction)?;
     for _ in 0..count_max {
         let Some(job) = tables.garbage.first().map_err(failure)?.map(|(job, _)| job.value()) else { break };
@@ -248,8 +235,7 @@ pub fn purge(database: &Database, count_max: usize) -> io::Result<bool> {
 
 /// Removes the jobs that retired and the rows that were added after `position`, and makes that the database's position.
 pub fn rewind(database: &Database, position: Position) -> io::Result<()> {
-    let is_durable = true;
-    let (transaction, _) = begin(database, is_durable)?;
+    let (transaction, _) = begin(database)?;
     let mut tables = Tables::open(&transaction)?;
     let mut retired_later = Vec::new();
     for entry in tables.jobs.iter().map_err(failure)? {
