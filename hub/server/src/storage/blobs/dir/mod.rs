@@ -38,6 +38,8 @@ pub struct BlobDir {
     incidents: Mutex<damage::Incidents>,
     /// The last time that a job's file was refused for lack of disk space.
     refused_at: Mutex<Option<tokio::time::Instant>>,
+    /// The folders of blobs that this process has made durable.
+    durable_folders: Mutex<BTreeSet<PathBuf>>,
     is_synced: bool,
 }
 
@@ -70,6 +72,7 @@ impl BlobDir {
             pins: Mutex::default(),
             incidents: Mutex::default(),
             refused_at: Mutex::default(),
+            durable_folders: Mutex::default(),
             is_synced: true,
         };
         dir.upload_dir()?;
@@ -213,6 +216,22 @@ impl BlobDir {
         Ok(NewBlob { dir: self, temp_file, file, indexer: Indexer::default() })
     }
 
+    /// Makes sure that a folder of blobs exists and survives a power cut.
+    fn create_folder(&self, folder: &Path) -> io::Result<()> {
+        // That the folder exists is not enough: another thread, or a process that crashed, may not have synced it yet.
+        let mut durable_folders = self.durable_folders.lock().unwrap_or_else(PoisonError::into_inner);
+        if durable_folders.contains(folder) && folder.is_dir() {
+            return Ok(());
+        }
+        durable_folders.remove(folder);
+        fs::create_dir_all(folder)?;
+        if self.is_synced {
+            sync_folder(&self.root)?;
+        }
+        durable_folders.insert(folder.to_owned());
+        Ok(())
+    }
+
     /// Makes a finished file durable at its final path.
     fn publish(&self, file: &GrowingFile, from: &Path, index: &Index) -> io::Result<()> {
         let digest = &index.digest;
@@ -222,11 +241,10 @@ impl BlobDir {
         if self.is_synced {
             file.sync_all()?;
         }
-        fs::create_dir_all(parent)?;
+        self.create_folder(parent)?;
         fs::rename(from, &to)?;
         if self.is_synced {
             sync_folder(parent)?;
-            sync_folder(&self.root)?;
         }
         self.save_index(index);
         self.lost().remove(digest);
