@@ -280,6 +280,12 @@ pub trait Log: Send + Sync + 'static {
     /// Returns the local segments that end after event `after`, in order.
     fn segments(&self, after: EventIndex) -> Vec<SealedSegment>;
 
+    /// Verifies the first file of the archive that ends after event `after`, and has it repaired if it is damaged.
+    /// Returns its last event and its size in bytes, or `None` if there is no such file. Blocks.
+    fn scrub(&self, _after: EventIndex) -> Option<(EventIndex, u64)> {
+        None
+    }
+
     /// Watches the number of local segments.
     fn segment_count(&self) -> watch::Receiver<u64>;
 

@@ -14,9 +14,11 @@ use crate::trace::{Kind, Trace};
 use crate::{lock, setup};
 use bytes::Bytes;
 use forge_event::{Digest, NodeId, NodeRemoved};
+use forge_hub::storage::scrub::ScrubConfig;
 use forge_log::{Log, Status};
 use forge_protocol::blocks::BLOCK_BYTES;
 use futures::TryStreamExt;
+use std::num::NonZeroU32;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -28,6 +30,9 @@ const STEPS: u64 = 8;
 const FIRST_FILES: u64 = 120;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const RUN_TIMEOUT: Duration = Duration::from_secs(900);
+const SCRUB_PERIOD_SECONDS: NonZeroU32 = NonZeroU32::new(30).expect("nonzero");
+/// Rot that nobody reads is repaired within a period, a pass and the time for copying.
+const ROT_SECONDS_MAX: u32 = 3 * SCRUB_PERIOD_SECONDS.get();
 
 struct Run<'a> {
     cluster: Cluster,
@@ -41,7 +46,8 @@ struct Run<'a> {
 
 pub async fn run(plan: &Plan, network: Network, oracle: &Oracle, trace: &Trace) {
     network.set_conditions(LinkConditions { delay_ms: (5, 25), ..plan.conditions });
-    let cluster = Cluster::with_nodes(NODES_MAX, plan, network, oracle.clone(), trace.clone());
+    let scrub = ScrubConfig { period_seconds: SCRUB_PERIOD_SECONDS, ..ScrubConfig::default() };
+    let cluster = Cluster::with_nodes(NODES_MAX, plan, network, oracle.clone(), trace.clone()).with_scrub(scrub);
     assert!(cluster.start(1).await, "a node starts on an empty disk");
     setup::bootstrap(&cluster, plan.seed).await.expect("bootstrapping succeeds");
     let rng = SimRng::of(plan.seed, "durability");
@@ -90,6 +96,26 @@ impl Run<'_> {
         self.tolerance().await;
         let node = *self.rng.pick(&self.members);
         self.read_all(node).await;
+        self.rot_unread(node).await;
+    }
+
+    /// Corrupts some files of a node that has them all, and checks that it repairs them without a reader's help.
+    async fn rot_unread(&self, node: u64) {
+        let first_files = lock(&self.acknowledged)[..FIRST_FILES as usize].to_vec();
+        let mut rotten = Vec::from_iter(first_files.iter().step_by(10).map(|file| Digest::of(file)));
+        for digest in &rotten {
+            self.cluster.rot(node, digest);
+        }
+        let store = self.cluster.blobs(node).expect("the node is running");
+        let dir = store.dir().expect("a node has a blob directory");
+        for _ in 0..ROT_SECONDS_MAX {
+            sleep(Duration::from_secs(1)).await;
+            rotten.retain(|digest| !matches!(dir.is_intact(digest), Ok(Some(true))));
+            if rotten.is_empty() {
+                return;
+            }
+        }
+        self.oracle.observe(&Observation::Stuck { what: format!("n{node} has not repaired {rotten:?}") });
     }
 
     async fn step(&mut self) {

@@ -25,6 +25,7 @@ use forge_hub::node::core::{self, CoreParts, NodeResources};
 use forge_hub::storage::blobs::{self, BlobDir, BlobStore};
 use forge_hub::storage::past::PastStates;
 use forge_hub::storage::prune;
+use forge_hub::storage::scrub::{self, ScrubConfig};
 use forge_hub::{Hub, Metrics};
 use forge_log::{Disk, Executor, Log, Machine, Options, RaftLog};
 use forge_network::{INBOX_LINKS_MAX, Identity, Incoming};
@@ -50,6 +51,7 @@ struct Shared {
     adapters: &'static BrokenKind,
     seed: u64,
     segment_events: u64,
+    scrub: ScrubConfig,
     started: Instant,
     network: Network,
     oracle: Oracle,
@@ -140,6 +142,7 @@ impl Cluster {
             adapters: BrokenKind::leak(),
             seed: plan.seed,
             segment_events: plan.segment_events,
+            scrub: ScrubConfig::default(),
             started: Instant::now(),
             network,
             oracle,
@@ -147,6 +150,12 @@ impl Cluster {
             nodes: Mutex::new(nodes),
             agents: Mutex::default(),
         }))
+    }
+
+    /// Replaces the default settings of the nodes' scrubbers. Call it before the cluster is cloned.
+    pub fn with_scrub(mut self, scrub: ScrubConfig) -> Cluster {
+        Arc::get_mut(&mut self.0).expect("the cluster has not been cloned").scrub = scrub;
+        self
     }
 
     /// Switches the injected bug on or off in the rules of every node.
@@ -330,7 +339,9 @@ impl Cluster {
         });
         let core::Core { hub, peers, blobs, budget, dispatcher, mut tasks, blob_links, .. } = core;
         tasks.spawn(serve_blob_links(blobs.clone(), blob_links));
-        tasks.spawn(blobs::scrub(blobs.clone(), None, metrics, stop.clone()));
+        tasks.spawn(blobs.clone().maintain(metrics.clone()));
+        let blob_dir = blobs.dir().expect("a node has a blob directory").clone();
+        tasks.spawn(scrub::run(hub.clone(), blob_dir, None, shared.scrub, metrics, stop.clone()));
         tasks.spawn(prune::run(hub.clone(), PastStates::new(hub.clone(), budget)));
         tasks.spawn(self.clone().accept_agents(hub.clone(), dispatcher, waiting, stop.clone()));
         tokio::spawn(self.clone().watch(node, start_number, log.clone()));

@@ -67,23 +67,32 @@ impl Archive {
         ReadError::Damaged { first, last }
     }
 
-    /// Scrubs one segment or handover snapshot. The caller increments `turn` to cycle through all of them.
-    pub(super) fn check(&self, turn: usize) {
-        let handovers = self.handovers();
-        let segment_count = self.held().intact_segments().count();
-        // The segments are numbered first, and the handovers after them.
-        let position = turn % (segment_count + handovers.len()).max(1);
-        if let Some(handover) = position.checked_sub(segment_count).and_then(|position| handovers.get(position)) {
-            self.check_handover(handover);
-        }
-        // This is `None` if the position was that of a handover.
-        let file = self.held().intact_segments().nth(position).cloned();
-        if let Some(file) = file
-            && let Err(error) = read_back(&self.files, &file)
+    /// See [`Log::scrub`](crate::Log::scrub).
+    pub(crate) fn scrub(&self, after: EventIndex) -> Option<(EventIndex, u64)> {
+        let segment = self.held().intact_segments().find(|segment| segment.sealed.last() > after).cloned();
+        let handover = self.handovers().into_iter().find(|handover| handover.last() > after);
+        let segment_end = segment.as_ref().map(|segment| segment.sealed.last());
+        let handover_end = handover.map(|handover| handover.last());
+        let last = segment_end.into_iter().chain(handover_end).min()?;
+
+        // A segment and a handover snapshot can end at the same event.
+        let mut bytes = 0;
+        if let Some(handover) = handover
+            && handover.last() == last
+            && let Some(file) = self.check_handover(&handover)
         {
-            // The damage is logged, and there is no reader to return the error to.
-            let _ = self.quarantine_damaged(&file, error);
+            bytes += file.sealed.bytes;
         }
+        if let Some(segment) = segment
+            && segment.sealed.last() == last
+        {
+            bytes += segment.sealed.bytes;
+            if let Err(error) = read_back(&self.files, &segment) {
+                // The damage is logged, and there is no reader to return the error to.
+                let _ = self.quarantine_damaged(&segment, error);
+            }
+        }
+        Some((last, bytes))
     }
 
     /// Replaces a damaged segment with an intact copy.

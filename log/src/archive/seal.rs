@@ -16,9 +16,6 @@ use tokio::time::{Instant, timeout};
 const RECHECK: Duration = Duration::from_secs(1);
 /// Delay between attempts to repair damaged segments.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(10);
-/// Delay between scrubbing two segments. The first pass after startup is fast, because a crash may have damaged files.
-const SCRUB_INTERVAL_INITIAL: Duration = Duration::from_secs(1);
-const SCRUB_INTERVAL: Duration = Duration::from_secs(60);
 /// Batches written between yields.
 const BATCHES_PER_SLICE: usize = 64;
 
@@ -27,8 +24,6 @@ impl ArchiveTask {
     pub(crate) async fn run(mut self) {
         let mut due = self.progress.due.subscribe();
         let mut repair_at = Instant::now();
-        let mut scrub_at = Instant::now() + SCRUB_INTERVAL_INITIAL;
-        let mut scrubbed_count = 0;
         loop {
             due.mark_unchanged();
             let is_intact = self.archive.lost_handovers().is_empty() && self.archive.damaged().is_empty();
@@ -55,17 +50,9 @@ impl ArchiveTask {
                 return;
             }
 
-            // Wait for the next segment to become due. A timeout means that the task is idle, so it may scrub a file.
-            match timeout(RECHECK, due.changed()).await {
-                Ok(Ok(())) => {}
-                Ok(Err(_)) => return,
-                Err(_) if scrub_at <= Instant::now() => {
-                    self.archive.check(scrubbed_count);
-                    scrubbed_count += 1;
-                    let is_first_pass = scrubbed_count < self.archive.held().segments.len();
-                    scrub_at = Instant::now() + if is_first_pass { SCRUB_INTERVAL_INITIAL } else { SCRUB_INTERVAL };
-                }
-                Err(_) => {}
+            // Wait for the next segment to become due. The channel closes when the log shuts down.
+            if let Ok(Err(_)) = timeout(RECHECK, due.changed()).await {
+                return;
             }
         }
     }

@@ -176,6 +176,10 @@ impl Log for RaftLog {
         Box::pin(within(PURGE_DEADLINE, NotReady::Deadline, async move { log.purge(archived).await }))
     }
 
+    fn scrub(&self, after: EventIndex) -> Option<(EventIndex, u64)> {
+        self.core.archive.scrub(after)
+    }
+
     fn segments(&self, after: EventIndex) -> Vec<SealedSegment> {
         self.core.archive.segments(after)
     }

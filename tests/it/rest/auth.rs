@@ -115,7 +115,7 @@ async fn health_checks_and_docs_need_no_key() {
     let metrics = anonymous.get("/metrics").await.is(200);
     let text = String::from_utf8_lossy(&metrics.bytes).into_owned();
     assert!(text.contains("http_server_request_duration_seconds") && text.trim_end().ends_with("# EOF"), "{text}");
-    assert!(text.contains("forge_kv_blobs 0"), "{text}");
+    assert!(text.contains("forge_kv_segments 0"), "{text}");
     assert_eq!(anonymous.get("/nothing/here").await.is(404).problem(), "not_found");
 }
 

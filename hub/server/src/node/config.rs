@@ -4,6 +4,7 @@ use super::addresses::{self, AddressError, HostPort};
 use super::data_dir::{holds_a_node, write_private};
 use crate::ingress::LimitsConfig;
 use crate::storage::blobs::BucketConfig;
+use crate::storage::scrub::ScrubConfig;
 use forge_event::{Addresses, NodeId};
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -88,6 +89,8 @@ pub struct NodeFile {
     pub tls: TlsConfig,
     #[serde(default, skip_serializing_if = "is_default")]
     pub limits: LimitsConfig,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub scrub: ScrubConfig,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub testing: Option<Testing>,
 }

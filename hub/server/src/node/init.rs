@@ -11,6 +11,7 @@ use crate::cluster::genesis::{self, FoundError};
 use crate::cluster::join::{self, JoinError};
 use crate::handle::committed::CommittedWorld;
 use crate::ingress::{LimitsConfig, RestCa, TlsError};
+use crate::storage::scrub::ScrubConfig;
 use forge_adapters::Registry;
 use forge_api::key;
 use forge_event::digest::hex;
@@ -207,6 +208,7 @@ pub(super) fn node_file(node: String, cluster_name: String, settings: Settings) 
         blobs: None,
         tls: settings.tls,
         limits: LimitsConfig::default(),
+        scrub: ScrubConfig::default(),
         testing: None,
     }
 }

@@ -41,7 +41,7 @@ use crate::storage::history::{self, History};
 use crate::storage::job_records;
 use crate::storage::kv::{self, Kv};
 use crate::storage::past::{self, PastStates};
-use crate::storage::prune;
+use crate::storage::{prune, scrub};
 use crate::telemetry::activity;
 use crate::telemetry::metrics::Metrics;
 use forge_event::{Addresses, NodeId};
@@ -201,7 +201,8 @@ impl Node {
             is_export: false,
         };
         // These run on the main runtime, off the log thread.
-        tasks.spawn(blobs::scrub(blobs.clone(), kv, metrics.clone(), stop.clone()));
+        let blob_dir = blobs.dir().expect("a node has a blob directory").clone();
+        tasks.spawn(scrub::run(hub.clone(), blob_dir, kv, file.scrub, metrics.clone(), stop.clone()));
         tasks.spawn(serve_links(blob_links, BLOB_LINKS_MAX, move |link| blobs::serve(blobs.clone(), link.link)));
         tasks.spawn(run_until(stop.clone(), job_records::run(hub.clone(), transport.clone())));
         spawn_maintenance(&services, dir, &stop, &mut tasks);
@@ -330,6 +331,7 @@ impl Node {
 /// Spawns the background tasks that keep a node's `services` up to date. They run until `stop` is cancelled.
 fn spawn_maintenance(services: &Services, dir: &Path, stop: &CancellationToken, tasks: &mut JoinSet<()>) {
     let Services { hub, metrics, .. } = services;
+    tasks.spawn(run_until(stop.clone(), services.blobs.clone().maintain(metrics.clone())));
     tasks.spawn(run_until(stop.clone(), history::index(services.history.clone(), metrics.clone())));
     tasks.spawn(run_until(stop.clone(), services.peers.clone().poll()));
     tasks.spawn(run_until(stop.clone(), activity::report(hub.clone(), metrics.clone(), services.activity.clone())));

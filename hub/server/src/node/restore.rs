@@ -108,7 +108,11 @@ pub async fn restore(
     let new_dir = NewDir::new(dir)?;
     let own_ca = settings.ca.clone();
     // The object store is not carried over: if the old cluster still runs, each would delete the other's blobs.
-    let file = NodeFile { limits: old.limits, ..node_file(old.node.clone(), old.cluster_name.clone(), settings) };
+    let file = NodeFile {
+        limits: old.limits,
+        scrub: old.scrub,
+        ..node_file(old.node.clone(), old.cluster_name.clone(), settings)
+    };
     let addresses = file.addresses().map_err(InitError::from)?;
     let ca = load_ca(&backup.dir).map_err(InitError::from)?;
     let ca = own_ca.add_to(ca, &file.tls).map_err(InitError::from)?;

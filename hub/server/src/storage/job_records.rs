@@ -1,4 +1,4 @@
-//! Scrubs `jobs.redb`, and replaces a damaged one with a copy from a peer or else with a replay of the log.
+//! Replaces a damaged `jobs.redb` with a copy from a peer or else with a replay of the log.
 
 use crate::blocking::{block_on, spawn_blocking};
 use crate::handle::Hub;
@@ -20,29 +20,25 @@ const FRAME_BYTES: usize = 256 << 10;
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-const SCRUB_INTERVAL: Duration = Duration::from_secs(3600);
 /// The pause after a repair has failed.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 /// How long a backup waits for a repair, before it goes on without the damaged records.
 const BACKUP_WAIT: Duration = Duration::from_secs(300);
 
-/// Scrubs `jobs.redb` periodically and repairs any damage, until the future is dropped.
+/// Repairs the damage that readers find in `jobs.redb`, until the future is dropped.
 pub async fn run(hub: Hub, transport: Arc<dyn Transport>) {
     let retired = hub.retired();
-    let mut scrub_at = Instant::now();
     loop {
-        if Instant::now() >= scrub_at {
-            // Exporting to nowhere reads every record, and marks the database as damaged if one is corrupt.
-            let scrubbed = retired.clone();
-            let was_unrepaired = matches!(retired.condition(), Condition::Unrepaired(_));
-            match spawn_blocking(move || scrubbed.export_intact(&mut io::sink())).await {
+        if matches!(retired.condition(), Condition::Unrepaired(_)) {
+            sleep(RETRY_DELAY).await;
+            let checked = retired.clone();
+            match spawn_blocking(move || checked.export_intact(&mut io::sink())).await {
                 // The damage is gone, because the damaged records have been deleted with their jobs.
-                Ok(Ok(())) if was_unrepaired => retired.set_condition(Condition::Intact),
+                Ok(Ok(())) => retired.set_condition(Condition::Intact),
                 // The damage remains. Marking it as `Damaged` triggers another repair below.
-                Ok(Err(error)) if was_unrepaired => retired.set_condition(Condition::Damaged(error.to_string())),
-                _ => {}
+                Ok(Err(error)) => retired.set_condition(Condition::Damaged(error.to_string())),
+                Err(_) => {}
             }
-            scrub_at = Instant::now() + SCRUB_INTERVAL;
         }
         if let Condition::Damaged(damage) = retired.condition() {
             warn!(damage, "repairing {FILE}");
@@ -51,7 +47,6 @@ pub async fn run(hub: Hub, transport: Arc<dyn Transport>) {
             {
                 error!(damage, %error, "failed to repair {FILE}; delete the damaged jobs, or restore a backup");
                 retired.set_condition(Condition::Unrepaired(damage));
-                scrub_at = Instant::now() + RETRY_DELAY;
             }
         }
         sleep(POLL_INTERVAL).await;

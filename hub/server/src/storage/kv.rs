@@ -1,4 +1,4 @@
-//! The node-local key-value store (redb), which indexes verified blob files and log segments.
+//! The node-local key-value store (redb), which indexes log segments and has the scrubber's progress.
 //!
 //! It is only a cache: if it is missing or unreadable, it is replaced with an empty one and rebuilt. All methods block.
 
@@ -14,22 +14,22 @@ use tracing::warn;
 pub const FILE: &str = "kv.redb";
 /// Size of redb's page cache.
 const PAGE_CACHE_BYTES: usize = 1 << 20;
-/// Maps a digest to the file's size, modification time and verification time (Unix milliseconds).
-const BLOBS: TableDefinition<&[u8; 32], (u64, u64, u64)> = TableDefinition::new("blobs");
-const STATE: TableDefinition<&str, u64> = TableDefinition::new("state");
+/// The fields of [`ScrubProgress`], in its only entry.
+const SCRUB: TableDefinition<(), (u64, bool, u64, [u8; 32])> = TableDefinition::new("scrub");
 /// Pairs of a segment and a key that it mentions. A segment is identified by its first event.
 const KEYS: TableDefinition<(u64, &str), ()> = TableDefinition::new("keys");
 /// Maps the first event of each fully indexed segment to its digest.
 const SEGMENTS: TableDefinition<u64, &[u8; 32]> = TableDefinition::new("segments");
-const SCRUB_STARTED: &str = "scrub_started";
 
-/// The state of a blob file when its digest was last verified.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Verified {
-    pub bytes: u64,
-    /// The file's modification time.
-    pub changed: Timestamp,
-    pub at: Timestamp,
+/// How far the scrubber's latest pass has got.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct ScrubProgress {
+    pub started_at: Timestamp,
+    pub is_running: bool,
+    /// The log's archive has been verified up to this event.
+    pub last_event: EventIndex,
+    /// The blobs have been verified up to this digest.
+    pub last_blob: Digest,
 }
 
 /// The local database.
@@ -56,10 +56,9 @@ impl Kv {
     fn open_or_create(path: &Path) -> io::Result<Kv> {
         let kv = Kv(Database::builder().set_cache_size(PAGE_CACHE_BYTES).create(path).map_err(io::Error::other)?);
         kv.change(|change| {
-            change.open_table(BLOBS).map_err(io::Error::other)?;
             change.open_table(KEYS).map_err(io::Error::other)?;
             change.open_table(SEGMENTS).map_err(io::Error::other)?;
-            change.open_table(STATE).map_err(io::Error::other).map(drop)
+            change.open_table(SCRUB).map_err(io::Error::other).map(drop)
         })?;
         Ok(kv)
     }
@@ -70,77 +69,32 @@ impl Kv {
         change.commit().map_err(io::Error::other)
     }
 
-    /// Returns a blob's last verification, if there is one.
+    /// Returns the scrubber's saved progress, or the default if there is none.
     ///
     /// # Errors
     /// Fails on I/O errors.
-    pub fn verified(&self, digest: &Digest) -> io::Result<Option<Verified>> {
+    pub fn scrub_progress(&self) -> io::Result<ScrubProgress> {
         let view = self.0.begin_read().map_err(io::Error::other)?;
-        let blobs = view.open_table(BLOBS).map_err(io::Error::other)?;
-        let Some(found) = blobs.get(&digest.0).map_err(io::Error::other)? else { return Ok(None) };
-        let (bytes, changed, at) = found.value();
-        Ok(Some(Verified { bytes, changed: Timestamp(changed), at: Timestamp(at) }))
-    }
-
-    /// Inserts verifications, or removes those that are `None`, with a single fsync.
-    ///
-    /// # Errors
-    /// Fails on I/O errors.
-    pub fn record_verified(&self, verifications: &[(Digest, Option<Verified>)]) -> io::Result<()> {
-        self.change(|change| {
-            let mut blobs = change.open_table(BLOBS).map_err(io::Error::other)?;
-            for (digest, verified) in verifications {
-                let outcome = match verified {
-                    Some(v) => blobs.insert(&digest.0, (v.bytes, v.changed.0, v.at.0)),
-                    None => blobs.remove(&digest.0),
-                };
-                outcome.map_err(io::Error::other)?;
-            }
-            Ok(())
+        let table = view.open_table(SCRUB).map_err(io::Error::other)?;
+        let Some(saved) = table.get(()).map_err(io::Error::other)? else { return Ok(ScrubProgress::default()) };
+        let (started_at, is_running, last_event, last_blob) = saved.value();
+        Ok(ScrubProgress {
+            started_at: Timestamp(started_at),
+            is_running,
+            last_event: EventIndex(last_event),
+            last_blob: Digest(last_blob),
         })
     }
 
-    /// Returns the number of verified blobs.
+    /// Saves the scrubber's progress.
     ///
     /// # Errors
     /// Fails on I/O errors.
-    pub fn blob_count(&self) -> io::Result<u64> {
-        let view = self.0.begin_read().map_err(io::Error::other)?;
-        view.open_table(BLOBS).map_err(io::Error::other)?.len().map_err(io::Error::other)
-    }
-
-    /// Returns when the current full scrub started, or `None` if none is in progress.
-    ///
-    /// # Errors
-    /// Fails on I/O errors.
-    pub fn scrub_started(&self) -> io::Result<Option<Timestamp>> {
-        let view = self.0.begin_read().map_err(io::Error::other)?;
-        let state = view.open_table(STATE).map_err(io::Error::other)?;
-        let started = state.get(SCRUB_STARTED).map_err(io::Error::other)?;
-        Ok(started.map(|at| Timestamp(at.value())))
-    }
-
-    /// Records the start of a scrub.
-    ///
-    /// # Errors
-    /// Fails on I/O errors.
-    pub fn start_scrub(&self, now: Timestamp) -> io::Result<()> {
+    pub fn save_scrub_progress(&self, progress: ScrubProgress) -> io::Result<()> {
+        let fields = (progress.started_at.0, progress.is_running, progress.last_event.0, progress.last_blob.0);
         self.change(|change| {
-            let mut state = change.open_table(STATE).map_err(io::Error::other)?;
-            state.insert(SCRUB_STARTED, now.0).map_err(io::Error::other).map(drop)
-        })
-    }
-
-    /// Records the end of a scrub and forgets the files it did not find.
-    ///
-    /// # Errors
-    /// Fails on I/O errors.
-    pub fn finish_scrub(&self, started: Timestamp) -> io::Result<()> {
-        self.change(|change| {
-            let mut blobs = change.open_table(BLOBS).map_err(io::Error::other)?;
-            blobs.retain(|_, (_, _, verified_at)| verified_at >= started.0).map_err(io::Error::other)?;
-            let mut state = change.open_table(STATE).map_err(io::Error::other)?;
-            state.remove(SCRUB_STARTED).map_err(io::Error::other).map(drop)
+            let mut table = change.open_table(SCRUB).map_err(io::Error::other)?;
+            table.insert((), fields).map_err(io::Error::other).map(drop)
         })
     }
 
@@ -234,6 +188,15 @@ mod tests {
         let before = head(first - 1);
         let head = head(first + 9);
         SealedSegment { cluster: Digest::default(), before, head, raft_index: 1, digest: Digest::of(bytes), bytes: 1 }
+    }
+
+    #[test]
+    fn corrupt_database_is_replaced() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let path = dir.path().join(FILE);
+        fs::write(&path, b"no database at all").expect("disk I/O");
+        let kv = Kv::open(&path).expect("recreate database");
+        assert_eq!(kv.scrub_progress().expect("disk I/O"), ScrubProgress::default());
     }
 
     #[test]

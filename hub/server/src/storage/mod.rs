@@ -1,4 +1,4 @@
-//! Storage: blobs, searchable log history, past states and the node-local key-value store.
+//! Storage: blobs, searchable log history, past states, the scrubber and the node-local key-value store.
 
 pub mod backup;
 pub mod blobs;
@@ -7,3 +7,4 @@ pub mod job_records;
 pub mod kv;
 pub mod past;
 pub mod prune;
+pub mod scrub;

@@ -399,7 +399,12 @@ async fn single_node_rebuilds_or_quarantines_a_damaged_segment() {
     within(node.log.purge(archived)).await.expect("purge");
     assert!(node.log.status().purged.is_some(), "archived entries were not purged");
     let damaged = damage(&node);
-    assert!(read_error(&node).await.is_some(), "the corruption went undetected");
+    let segments = node.log.segments(EventIndex(0));
+    let scrubbed = std::iter::successors(node.log.scrub(EventIndex(0)), |(last, _)| node.log.scrub(*last));
+    assert_eq!(
+        Vec::from_iter(scrubbed),
+        Vec::from_iter(segments.iter().map(|segment| (segment.last(), segment.bytes)))
+    );
     let damaged_events = node.log.status().damaged;
     assert_eq!((damaged_events.len(), damaged_events[0].0), (1, EventIndex(1)));
     let (folder, id) = node.stop().await;

@@ -1,32 +1,50 @@
 //! Periodic maintenance when blobs live in an object store: evicts from the local cache and uploads local-only blobs.
 //! The store itself handles replication and repair.
 
-use super::BlobDir;
-use super::Owner;
 use super::bucket::{Bucket, StoreError};
+use super::{BlobDir, BlobStore, Owner};
 use crate::handle::{DiskState, Hub};
 use forge_event::{Digest, Timestamp};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-use tracing::info;
+use tracing::{info, warn};
 
+const INTERVAL: Duration = Duration::from_secs(10);
 /// Cached files younger than this may be in use and are never evicted.
 const IN_USE: Duration = Duration::from_secs(60);
 
-/// Runs one maintenance pass. The object store itself is only scanned if `full` is set.
-///
-/// # Errors
-/// [`StoreError`].
-pub(super) async fn round(hub: &Hub, dir: &Arc<BlobDir>, bucket: &Bucket, full: bool) -> Result<(), StoreError> {
+/// Maintains the cache periodically if there is an object store, until the future is dropped.
+pub(super) async fn run(store: &BlobStore) {
+    let Ok(dir) = store.dir() else { return };
+    let mut done = Done::default();
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let Some(bucket) = store.bucket() else { return };
+        if let Err(error) = round(&store.hub, dir, &bucket, &mut done).await {
+            warn!(%error, "maintenance of the object store's cache failed");
+        }
+    }
+}
+
+/// The work that the next round need not repeat.
+#[derive(Default)]
+struct Done {
+    /// The scrub after which the object store was last checked for the cached blobs.
+    scrub_count: u64,
+}
+
+/// Trims the cache, and uploads what the object store lacks.
+async fn round(hub: &Hub, dir: &Arc<BlobDir>, bucket: &Bucket, done: &mut Done) -> Result<(), StoreError> {
     trim_cache(dir, bucket, hub.clock().uncorrected()).await?;
     for digest in dir.unrestored()? {
         restore(dir, bucket, digest).await?;
     }
-    if !full {
-        return Ok(());
+    if done.scrub_count != dir.scrub_count() {
+        done.scrub_count = dir.scrub_count();
+        upload_local_blobs(hub, dir, bucket).await?;
     }
-    upload_local_blobs(hub, dir, bucket).await
+    Ok(())
 }
 
 /// Replaces a missing or corrupt object with the local copy, unless that has been deleted.

@@ -1,8 +1,8 @@
 //! Blob storage: large inputs and outputs, addressed by BLAKE3 digest and kept outside the log.
 //!
 //! A blob is hashed on arrival (`dir/`) and replicated to a quorum of voters (`peers.rs`) before `blob.recorded` is
-//! committed. A node that lacks a blob fetches it from its peers. `scrub.rs` finds corrupt files, `repair.rs`
-//! replaces missing ones, and `sweep.rs` deletes those that `catalog.rs` does not have.
+//! committed. A node that lacks a blob fetches it from its peers. `repair.rs` replaces missing and corrupt
+//! files, and `sweep.rs` deletes those that `catalog.rs` does not have.
 //!
 //! Until a blob is recorded, `reservation.rs` holds its share of the quota.
 //!
@@ -20,11 +20,9 @@ mod node_removal;
 mod peers;
 mod repair;
 mod reservation;
-mod scrub;
 mod sweep;
 mod transfer;
 mod url;
-mod verify_files;
 mod view;
 
 pub use bucket::{Bucket, BucketConfig, Parts, StoreError};
@@ -33,18 +31,20 @@ pub use claims::Partial;
 pub use dir::{BlobDir, SWEEP_GRACE, UploadError};
 pub use peers::serve;
 pub use reservation::{LimitError, Reservation, Writer};
-pub use scrub::run as scrub;
 pub use transfer::{receive, receive_part, receive_unnamed};
 pub use url::{Grant, Holder, Operation};
 pub use view::View;
 
 use crate::handle::{Hub, settled_voters};
+use crate::telemetry::metrics::Metrics;
 use forge_event::{AgentId, BlobRecorded, Digest, Fact, NodeId, ProjectId, RequestOrigin};
 use forge_network::{Identity, Transport, verify};
 use forge_projections::{Command, CommandError, Committed};
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// Name of the blob directory within the data directory.
@@ -114,6 +114,18 @@ impl BlobStore {
     ) -> BlobStore {
         let claims = Arc::new(Mutex::new(dir.as_ref().map(reservation::left_on_disk).unwrap_or_default()));
         BlobStore { hub, identity, transport, dir: dir.map(Arc::new), bucket, claims }
+    }
+
+    /// Repairs, sweeps and monitors this node's blobs, until the future is dropped.
+    pub async fn maintain(self, metrics: Arc<Metrics>) {
+        let verified_for = watch::Sender::new(BTreeSet::new());
+        futures::join!(
+            repair::run(&self, &metrics, verified_for.subscribe()),
+            node_removal::run(&self, &verified_for),
+            monitor::run(&self),
+            sweep::run(&self),
+            bucket_maintenance::run(&self)
+        );
     }
 
     /// Returns the local blob directory.

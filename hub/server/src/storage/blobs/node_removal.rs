@@ -2,11 +2,11 @@
 
 use super::BlobStore;
 use super::transfer::blocking;
-use super::verify_files::verify_files;
 use crate::handle::Hub;
 use forge_event::NodeId;
 use std::collections::BTreeSet;
 use std::io;
+use std::ops::ControlFlow;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -40,16 +40,24 @@ fn leaving_nodes(hub: &Hub) -> BTreeSet<NodeId> {
     hub.log().status().members.iter().map(|member| member.node).filter(is_removed).collect()
 }
 
-/// Verifies all local files from the start, and quarantines the corrupt ones.
+/// Verifies all local files, and quarantines the corrupt ones. It reads at full speed, because the removal waits.
 async fn verify(store: &BlobStore) -> io::Result<()> {
     // With an object store, local files are only a cache.
     if store.bucket.is_some() {
         return Ok(());
     }
     let Some(dir) = store.dir.clone() else { return Ok(()) };
-    let clock = store.hub.clock().clone();
+    let now = store.hub.clock().now();
     let stop = CancellationToken::new();
     let _stop_on_drop = stop.clone().drop_guard();
-    // The scrubber's saved progress does not count, because it predates the removal.
-    blocking(move || verify_files(&dir, None, &clock, || stop.is_cancelled())).await.map(drop)
+    blocking(move || {
+        for (digest, _) in dir.list(now)? {
+            if stop.is_cancelled() {
+                break;
+            }
+            dir.scrub(&digest, &mut |_| ControlFlow::Continue(()))?;
+        }
+        Ok(())
+    })
+    .await
 }

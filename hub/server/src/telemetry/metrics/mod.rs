@@ -90,7 +90,6 @@ pub struct Metrics {
     pub results_rejected: Counter,
     pub blobs_verified: Counter,
     pub blobs_damaged: Counter,
-    pub kv_blobs: Gauge,
     pub kv_segments: Gauge,
     pub sse_clients: Gauge,
     /// When the REST certificate expires, in seconds since the Unix epoch.
@@ -129,7 +128,6 @@ impl Default for Metrics {
             results_rejected: Counter::default(),
             blobs_verified: Counter::default(),
             blobs_damaged: Counter::default(),
-            kv_blobs: Gauge::default(),
             kv_segments: Gauge::default(),
             sse_clients: Gauge::default(),
             certificate_expiry: Gauge::default(),
@@ -194,7 +192,6 @@ impl Metrics {
         }
         own.register("rest_errors", "Number of error responses, by problem code", self.problems.clone());
         let gauges = [
-            ("kv_blobs", "Number of verified blobs in this node's local database", &self.kv_blobs),
             ("kv_segments", "Number of archive segments in this node's search index", &self.kv_segments),
             ("sse_clients", "Number of open event streams", &self.sse_clients),
             (

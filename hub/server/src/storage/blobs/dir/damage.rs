@@ -131,7 +131,7 @@ impl BlobDir {
         self.digests_in(UNRESTORED)
     }
 
-    fn digests_in(&self, folder: &str) -> io::Result<Vec<Digest>> {
+    pub(super) fn digests_in(&self, folder: &str) -> io::Result<Vec<Digest>> {
         let Some(files) = if_exists(fs::read_dir(self.root.join(folder)))? else { return Ok(Vec::new()) };
         let names = files.flatten().filter_map(|file| file.file_name().into_string().ok());
         Ok(names.filter_map(|name| forge_event::digest::unhex::<32>(&name).map(Digest)).collect())

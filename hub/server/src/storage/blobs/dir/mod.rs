@@ -8,6 +8,7 @@ mod index;
 mod pins;
 mod reader;
 mod space;
+mod verify;
 
 pub use pins::SWEEP_GRACE;
 pub use reader::BlobFile;
@@ -20,6 +21,7 @@ use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
@@ -40,6 +42,7 @@ pub struct BlobDir {
     refused_at: Mutex<Option<tokio::time::Instant>>,
     /// The folders of blobs that this process has made durable.
     durable_folders: Mutex<BTreeSet<PathBuf>>,
+    scrub_count: AtomicU64,
     is_synced: bool,
 }
 
@@ -73,6 +76,7 @@ impl BlobDir {
             incidents: Mutex::default(),
             refused_at: Mutex::default(),
             durable_folders: Mutex::default(),
+            scrub_count: AtomicU64::default(),
             is_synced: true,
         };
         dir.upload_dir()?;
@@ -208,8 +212,8 @@ impl BlobDir {
     /// # Errors
     /// Fails on I/O errors.
     pub fn create(&self) -> io::Result<NewBlob<'_>> {
-        static NEXT: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(0);
-        let number = NEXT.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+        static NEXT: AtomicU64 = AtomicU64::new(0);
+        let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let path = self.upload_dir()?.join(format!("own-{}-{number}.tmp", std::process::id()));
         let temp_file = TempFile(path);
         let file = GrowingFile::for_blob(File::create(&temp_file.0)?, self.space().margin_bytes)?;
@@ -250,15 +254,6 @@ impl BlobDir {
         self.lost().remove(digest);
         // The intact copy supersedes any quarantined one.
         if_exists(fs::remove_file(self.quarantine_path(digest))).map(drop)
-    }
-
-    /// Verifies a blob against its digest. Returns `None` if it is not stored locally.
-    ///
-    /// # Errors
-    /// Fails on I/O errors.
-    pub fn is_intact(&self, digest: &Digest) -> io::Result<Option<bool>> {
-        let Some(file) = if_exists(File::open(self.path(digest)))? else { return Ok(None) };
-        Ok(Some(Indexer::of_file(&file)?.finish().digest == *digest))
     }
 
     /// Deletes a blob and any quarantined copy.
