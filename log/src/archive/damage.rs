@@ -208,7 +208,8 @@ impl Archive {
 impl HeldSegments {
     /// Segments whose file is damaged or missing.
     pub(super) fn damaged_segments(&self) -> impl Iterator<Item = &SegmentFile> {
-        self.segments.iter().filter(|segment| self.damaged.contains(&segment.sealed.first()))
+        // Every status asks for these, and `take` spares an intact archive the search.
+        self.segments.iter().filter(|segment| self.damaged.contains(&segment.sealed.first())).take(self.damaged.len())
     }
 
     /// Segments that were intact when they were last read.

@@ -147,7 +147,10 @@ impl Archive {
     /// Returns the intact segments that end after event `after`, without the base.
     pub(crate) fn segments(&self, after: EventIndex) -> Vec<SealedSegment> {
         let held = self.held();
-        let files = held.intact_segments().filter(|file| !file.is_base() && file.sealed.last() > after);
+        let start = held.segments.partition_point(|file| file.sealed.last() <= after);
+        let files = held.segments[start..]
+            .iter()
+            .filter(|file| !file.is_base() && !held.damaged.contains(&file.sealed.first()));
         files.map(|file| file.sealed).collect()
     }
 

@@ -205,6 +205,11 @@ impl Blobs {
         self.removed_count
     }
 
+    /// Returns how many blobs have been added so far. When it changes, there may be files to copy.
+    pub fn added_count(&self) -> u64 {
+        self.removed_count + self.usage.iter().map(|(_, usage)| usage.count).sum::<u64>()
+    }
+
     /// Returns whether a job keeps a blob from being deleted.
     pub fn is_held_by(&self, project: ProjectId, digest: &Digest, job: JobId) -> bool {
         self.of_job.contains(&((project, job), *digest))

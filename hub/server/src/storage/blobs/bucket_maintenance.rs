@@ -30,13 +30,21 @@ pub(super) async fn run(store: &BlobStore) {
 /// The work that the next round need not repeat.
 #[derive(Default)]
 struct Done {
+    /// The directory's count of changes when the cache was last found within its limit.
+    change_count: Option<u64>,
     /// The scrub after which the object store was last checked for the cached blobs.
     scrub_count: u64,
 }
 
 /// Trims the cache, and uploads what the object store lacks.
 async fn round(hub: &Hub, dir: &Arc<BlobDir>, bucket: &Bucket, done: &mut Done) -> Result<(), StoreError> {
-    trim_cache(dir, bucket, hub.clock().uncorrected()).await?;
+    let change_count = dir.change_count();
+    if done.change_count != Some(change_count) || dir.disk_state(0) != DiskState::Ample {
+        let cached_bytes = trim_cache(dir, bucket, hub.clock().uncorrected()).await?;
+        if cached_bytes <= bucket.cache_bytes {
+            done.change_count = Some(change_count);
+        }
+    }
     for digest in dir.unrestored()? {
         restore(dir, bucket, digest).await?;
     }
@@ -56,8 +64,8 @@ pub(super) async fn restore(dir: &Arc<BlobDir>, bucket: &Bucket, digest: Digest)
 }
 
 /// Evicts the oldest files until the cache fits its limit and the disk. Files that are missing from the store, or known
-/// to be corrupt there, are kept.
-async fn trim_cache(dir: &Arc<BlobDir>, bucket: &Bucket, now: Timestamp) -> Result<(), StoreError> {
+/// to be corrupt there, are kept. Returns the size of what is left.
+async fn trim_cache(dir: &Arc<BlobDir>, bucket: &Bucket, now: Timestamp) -> Result<u64, StoreError> {
     let listing = dir.clone();
     let list = move || -> std::io::Result<_> {
         let mut files = Vec::new();
@@ -81,7 +89,7 @@ async fn trim_cache(dir: &Arc<BlobDir>, bucket: &Bucket, now: Timestamp) -> Resu
             total -= bytes;
         }
     }
-    Ok(())
+    Ok(total)
 }
 
 /// Uploads blobs that were stored before the object store was configured.

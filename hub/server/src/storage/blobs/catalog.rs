@@ -1,5 +1,6 @@
 //! Looks up which blobs exist. The blobs of tasks are recorded in `jobs.redb`, and all others in the state.
 
+use super::BlobDir;
 use crate::handle::Hub;
 use crate::handle::retired::RetiredJobs;
 use forge_event::{Digest, JobId, ProjectId};
@@ -72,6 +73,32 @@ impl Owner {
         }
         let task_blob = hub.retired().find_blob(digest, |blob| hub.read(|world| self.has(world, blob)))?;
         Ok(task_blob.map(|blob| blob.bytes))
+    }
+}
+
+/// A value that changes whenever the recorded blobs or this node's files may have changed.
+///
+/// A walk over all blobs that left nothing to do need not be repeated at the same revision. Read it before the walk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Revision {
+    added_count: u64,
+    removed_count: u64,
+    /// Damage to `jobs.redb` hides records, and its repair brings them back.
+    are_records_damaged: bool,
+    file_change_count: u64,
+    /// A scrub counts as a change, so that files that another program has added or deleted are noticed too.
+    scrub_count: u64,
+}
+
+impl Revision {
+    pub(super) fn of(hub: &Hub, dir: &BlobDir) -> Revision {
+        Revision {
+            added_count: hub.read(|world| world.tenants.blobs().added_count()),
+            removed_count: hub.read(|world| world.tenants.blobs().removed_count()),
+            are_records_damaged: hub.retired().is_damaged(),
+            file_change_count: dir.change_count(),
+            scrub_count: dir.scrub_count(),
+        }
     }
 }
 

@@ -1,8 +1,10 @@
 //! Keeps a copy of every blob on this node, and its [`BlobHealth`] up to date.
 //!
 //! Each pass compares the disk with the log and fetches the difference. One starts as soon as the node has started, the
-//! voters have changed, or a read or a write has failed, and otherwise every few seconds.
+//! voters have changed, or a read or a write has failed, and otherwise every few seconds. A healthy node skips the
+//! comparison while the [`Revision`] stays the same.
 
+use super::catalog::Revision;
 use super::transfer::blocking;
 use super::{BlobDir, BlobError, BlobStore, Owner, peers, visit_all};
 use crate::handle::retired::Condition;
@@ -35,7 +37,7 @@ const LOST_MAX: usize = 256;
 pub(super) async fn run(store: &BlobStore, metrics: &Metrics, verified: watch::Receiver<BTreeSet<NodeId>>) {
     let hub = &store.hub;
     let Ok(dir) = store.dir() else { return };
-    let mut repair = Repair { store, dir, lost_cursor: None };
+    let mut repair = Repair { store, dir, lost_cursor: None, compared: None };
     loop {
         // Read the voters first, so that the barrier covers every blob that was recorded under an earlier set of
         // voters.
@@ -80,6 +82,8 @@ struct Repair<'a> {
     /// Where the next pass resumes in the list of lost blobs. They are requested again, in case another node has a new
     /// upload.
     lost_cursor: Option<Digest>,
+    /// The revision before the last comparison.
+    compared: Option<Revision>,
 }
 
 impl Repair<'_> {
@@ -104,6 +108,9 @@ impl Repair<'_> {
             return Ok(PAUSE_MIN);
         }
 
+        let revision = Revision::of(hub, self.dir);
+        let is_unchanged = is_routine && self.compared == Some(revision);
+        let old_total_count = old_health.total_count;
         let (found, missing) = blocking(move || {
             if !is_routine {
                 dir.probe()?;
@@ -113,7 +120,8 @@ impl Repair<'_> {
                 !matches!(Owner::Cluster.bytes_of(&shared_store.hub, digest), Ok(None))
                     && !matches!(dir.bytes(digest), Ok(Some(_)))
             });
-            let missing = if shared_store.bucket().is_some() {
+            let missing = if is_unchanged || shared_store.bucket().is_some() {
+                found.total_count = old_total_count;
                 Vec::new()
             } else {
                 compare(&shared_store.hub, &dir, is_routine, &mut found)?
@@ -121,6 +129,7 @@ impl Repair<'_> {
             Ok((found, missing))
         })
         .await?;
+        self.compared = Some(revision);
         let pause = started.elapsed() * PAUSE_FACTOR;
 
         let has_more = found.missing_count > missing.len() as u64;
@@ -205,6 +214,10 @@ fn compare(hub: &Hub, dir: &BlobDir, is_routine: bool, health: &mut BlobHealth) 
         // A new blob is already on a majority of voters, so this node stays healthy while its own copy is still
         // arriving.
         let is_arriving = is_routine && dir.is_busy(peers::OWNER, &digest);
+        if is_arriving {
+            // The transfer may still fail, so the next pass has to look again.
+            dir.note_change();
+        }
         let stored = dir.bytes(&digest)?;
         if stored.is_some_and(|stored| stored != bytes) {
             dir.quarantine(&digest)?;

@@ -1,8 +1,10 @@
 //! Frees the space of blobs that the log no longer references, on this node's disk and in the object store.
 //!
 //! Both sweeps compare what is stored with the state instead of following events, so it does not matter whether a node
-//! was down during a deletion or learnt of it from a snapshot.
+//! was down during a deletion or learnt of it from a snapshot. A sweep that found nothing is repeated only after a
+//! change or a scrub.
 
+use super::catalog::Revision;
 use super::{BlobDir, BlobStore, Bucket, SWEEP_GRACE};
 use super::{Owner, visit_all};
 use crate::blocking::spawn_blocking;
@@ -22,8 +24,6 @@ use tracing::{debug, warn};
 const PAUSE_MIN: Duration = Duration::from_secs(5);
 /// A pause lasts at least this many times as long as the listing before it, which bounds the load on a large store.
 const PAUSE_FACTOR: u32 = 10;
-/// How often the object store is listed although nothing was deleted, to find uploads that were never recorded.
-const BUCKET_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Sweeps the disk and any object store periodically, until the future is dropped.
 pub(super) async fn run(store: &BlobStore) {
@@ -61,32 +61,43 @@ async fn catch_up(hub: &Hub) -> bool {
 
 /// Deletes unrecorded files and abandoned uploads from this node's disk periodically.
 async fn sweep_disk(store: &BlobStore, dir: &Arc<BlobDir>) {
+    let hub = &store.hub;
+    // The revision before the last sweep, if that left nothing to do.
+    let mut swept = None;
     let mut pause = PAUSE_MIN;
     loop {
+        // The revision is read before the pause, because a lookup finds a task's blob until its removal is on disk.
+        let revision = Revision::of(hub, dir);
         sleep(pause).await;
         store.delete_abandoned_uploads();
-        match remove_files(&store.hub, dir).await {
-            Ok(listing_time) => pause = PAUSE_MIN.max(listing_time * PAUSE_FACTOR),
+        let should_list = swept != Some(Revision::of(hub, dir));
+        match remove_files(hub, dir, should_list).await {
+            Ok((listing_time, was_clean)) => {
+                pause = PAUSE_MIN.max(listing_time * PAUSE_FACTOR);
+                swept = if was_clean { Some(revision) } else { None };
+            }
             Err(error) => warn!(%error, "failed to delete unreferenced blobs"),
         }
     }
 }
 
-/// Deletes unrecorded files and abandoned uploads, and returns how long it took to list them.
-async fn remove_files(hub: &Hub, dir: &Arc<BlobDir>) -> io::Result<Duration> {
+/// Deletes abandoned uploads and, if it `should_list` them, unrecorded files. Returns how long the listing took, and
+/// whether it found none.
+async fn remove_files(hub: &Hub, dir: &Arc<BlobDir>, should_list: bool) -> io::Result<(Duration, bool)> {
     let started = Instant::now();
     let shared_dir = dir.clone();
     let reader = hub.clone();
     let list = move || {
         let now = reader.clock().uncorrected();
         shared_dir.remove_old_uploads(reader.read(|world| world.cluster.timeline().confirmed(now)))?;
-        shared_dir.orphans(|digest| is_known(&reader, digest))
+        if should_list { shared_dir.orphans(|digest| is_known(&reader, digest)) } else { Ok(BTreeSet::new()) }
     };
     let unrecorded = spawn_blocking(list).await.map_err(io::Error::other)??;
     let as_of = Instant::now();
+    let was_clean = unrecorded.is_empty();
     // Catch up with the log before deleting, since a listed file may have a record that this node has not applied. With
     // nothing to delete, `remove_unpinned` still has to forget expired pins.
-    if unrecorded.is_empty() || catch_up(hub).await {
+    if was_clean || catch_up(hub).await {
         let dir = dir.clone();
         let hub = hub.clone();
         let remove = move || dir.remove_unpinned(&Vec::from_iter(confirm(&hub, unrecorded)?), as_of);
@@ -94,31 +105,28 @@ async fn remove_files(hub: &Hub, dir: &Arc<BlobDir>) -> io::Result<Duration> {
             debug!(removed, "deleted unreferenced blobs from disk");
         }
     }
-    Ok(as_of - started)
+    Ok((as_of - started, was_clean))
 }
 
 /// On the leader, deletes unrecorded blobs from the object store: after a blob has been removed from the state, and
-/// otherwise every [`BUCKET_INTERVAL`].
+/// after an election or a scrub, to find uploads that were never recorded.
 async fn sweep_bucket(store: &BlobStore, dir: &BlobDir) {
     let hub = &store.hub;
-    // The state's count of removed blobs before the last sweep that left nothing to do, and when that was.
-    let mut swept: Option<(u64, Instant)> = None;
+    // The counts of removals, terms and scrubs before the last sweep, if that left nothing to do.
+    let mut swept = None;
     let mut pause = PAUSE_MIN;
     loop {
         sleep(pause).await;
         let Some(bucket) = store.bucket() else { return };
         let removal_count = hub.read(|world| world.tenants.blobs().removed_count());
-        let started = Instant::now();
-        let is_clean = swept.is_some_and(|(swept_count, swept_at)| {
-            swept_count == removal_count && started < swept_at + BUCKET_INTERVAL
-        });
-        if !hub.is_leader() || is_clean || dir.is_sweep_paused() {
+        let counts = (removal_count, hub.term(), dir.scrub_count());
+        if !hub.is_leader() || swept == Some(counts) || dir.is_sweep_paused() {
             continue;
         }
         match remove_objects(hub, &bucket).await {
             Ok((listing_time, was_clean)) => {
                 pause = PAUSE_MIN.max(listing_time * PAUSE_FACTOR);
-                swept = if was_clean { Some((removal_count, started)) } else { None };
+                swept = if was_clean { Some(counts) } else { None };
             }
             Err(error) => warn!(%error, "failed to delete unreferenced blobs from the object store"),
         }

@@ -105,7 +105,9 @@ impl BlobDir {
     pub fn quarantine(&self, digest: &Digest) -> io::Result<()> {
         self.incidents().quarantined_count += 1;
         fs::create_dir_all(self.root.join(QUARANTINE))?;
-        if_exists(fs::rename(self.path(digest), self.quarantine_path(digest))).map(drop)
+        if_exists(fs::rename(self.path(digest), self.quarantine_path(digest)))?;
+        self.note_change();
+        Ok(())
     }
 
     /// Returns the quarantined blobs.

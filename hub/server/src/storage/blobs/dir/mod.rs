@@ -42,6 +42,7 @@ pub struct BlobDir {
     refused_at: Mutex<Option<tokio::time::Instant>>,
     /// The folders of blobs that this process has made durable.
     durable_folders: Mutex<BTreeSet<PathBuf>>,
+    change_count: AtomicU64,
     scrub_count: AtomicU64,
     is_synced: bool,
 }
@@ -76,6 +77,7 @@ impl BlobDir {
             incidents: Mutex::default(),
             refused_at: Mutex::default(),
             durable_folders: Mutex::default(),
+            change_count: AtomicU64::default(),
             scrub_count: AtomicU64::default(),
             is_synced: true,
         };
@@ -88,10 +90,22 @@ impl BlobDir {
         BlobDir { is_synced: false, ..self }
     }
 
+    /// Returns a number that grows after a file has been added or removed.
+    pub(super) fn change_count(&self) -> u64 {
+        self.change_count.load(Ordering::Acquire)
+    }
+
+    /// Has the files compared with the log again.
+    pub(super) fn note_change(&self) {
+        self.change_count.fetch_add(1, Ordering::Release);
+    }
+
     /// Returns the directory for partial uploads, recreating it if it has been deleted.
     fn upload_dir(&self) -> io::Result<PathBuf> {
         let incoming = self.root.join("incoming");
         if !incoming.is_dir() {
+            // The disk may have failed or been wiped.
+            self.note_change();
             private_folder(&self.root)?;
             fs::create_dir_all(&incoming)?;
         }
@@ -247,6 +261,7 @@ impl BlobDir {
         }
         self.create_folder(parent)?;
         fs::rename(from, &to)?;
+        self.note_change();
         if self.is_synced {
             sync_folder(parent)?;
         }
@@ -264,6 +279,7 @@ impl BlobDir {
         self.lost().remove(digest);
         if_exists(fs::remove_file(self.index_path(digest)))?;
         if_exists(fs::remove_file(self.path(digest)))?;
+        self.note_change();
         if_exists(fs::remove_file(self.quarantine_path(digest))).map(drop)
     }
 
