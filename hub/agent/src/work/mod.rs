@@ -2,6 +2,7 @@
 
 pub(crate) mod activity;
 mod host;
+mod linger;
 mod packs;
 pub(crate) mod pool;
 mod prefetch;
@@ -61,6 +62,8 @@ pub(crate) struct Work {
     packs: Packs,
     /// Events that have not been sent to the hub yet.
     events: VecDeque<ShardEvent>,
+    /// The latest time to send `events`, while they wait for further results.
+    send_at: Option<Instant>,
     /// Shards that wait for a cancelled one with the same lease to stop. A recovered cluster may grant a lease again.
     successors: BTreeMap<LeaseId, Assign>,
     pub running_file: RunningFile,
@@ -101,6 +104,7 @@ impl Work {
             running: BTreeMap::new(),
             packs: Packs::default(),
             events: VecDeque::new(),
+            send_at: None,
             successors: BTreeMap::new(),
             running_file,
             report_sender,
@@ -277,10 +281,14 @@ impl Work {
     /// Waits for the next event from any shard that has not been cancelled. Cancel safe.
     pub(crate) async fn next(&mut self) -> ShardEvent {
         loop {
-            if let Some(event) = self.events.pop_front() {
-                return event;
-            }
             let now = Instant::now();
+            let may_wait = self.send_at.is_some_and(|at| now < at) && linger::is_harmless(&self.events, &self.queue);
+            if !may_wait {
+                self.send_at = None;
+                if let Some(event) = self.events.pop_front() {
+                    return event;
+                }
+            }
 
             // `affinity` may hold queued shards back for a while. Once such a hold has ended, try to start them.
             if self.affinity.next_due().is_some_and(|due| self.created + due <= now) {
@@ -297,8 +305,11 @@ impl Work {
             while let Some((job, members)) = self.packs.take_ready(now, |job| self.queue.has_shard_of(job)) {
                 self.pool.upload(job, members, self.report_sender.clone());
             }
-            // Wait for a report, but wake up for the next hand-back, pack upload or end of a hold.
-            let due = next_hand_back.map(|(at, _)| at).into_iter().chain(self.packs.next_due()).chain(hold_end).min();
+            // Wait for a report, but wake up for the next hand-back, pack upload, end of a hold or sending of results.
+            let due = [next_hand_back.map(|(at, _)| at), self.packs.next_due(), hold_end, self.send_at]
+                .into_iter()
+                .flatten()
+                .min();
             let report = match due {
                 Some(due) => tokio::time::timeout_at(due, self.reports.recv()).await.ok().flatten(),
                 None => self.reports.recv().await,
@@ -329,7 +340,13 @@ impl Work {
                     self.end(lease, result);
                 }
             }
-            Report::Ended(lease, result) => self.end(lease, result),
+            Report::Ended(lease, result) => {
+                // Only a task's result waits, because the hub sizes the backlog of other shards by their turnaround.
+                if self.send_at.is_none() && self.running.get(&lease).is_some_and(ShardHost::is_task) {
+                    self.send_at = Some(Instant::now() + linger::TIME_MAX);
+                }
+                self.end(lease, result);
+            }
         }
         None
     }

@@ -1,7 +1,7 @@
-//! Tests that a task is either handed back or started, and never both.
+//! Tests that a task is either handed back or started, and never both, and of when its result is sent.
 
-use super::Work;
 use super::pool::Pool;
+use super::{Work, linger};
 use crate::attempt::Attempt;
 use crate::blobs::Blobs;
 use crate::data_dir::running_file::RunningFile;
@@ -10,6 +10,8 @@ use crate::session::ShardEvent;
 use forge_event::{FailureCode, JobId, LeaseId, ProjectId, Resources};
 use forge_kernels::host::{Host, Stop};
 use forge_protocol::{Assign, AttemptOutcome, TaskTerms};
+use futures::FutureExt;
+use std::path::Path;
 use std::sync::{Arc, Barrier, Mutex};
 use std::time::Duration;
 
@@ -63,6 +65,14 @@ fn task(lease: LeaseId) -> Assign {
     }
 }
 
+fn one_cpu(executor: impl Executor, folder: &Path) -> Work {
+    let registry = Registry::default().with(executor);
+    let (running_file, _) = RunningFile::open(folder);
+    let blobs = Arc::new(Blobs::new(folder, 1 << 20));
+    let capacity = Resources::one_cpu(1 << 30);
+    Work::new(registry, Default::default(), Vec::new(), Duration::ZERO, capacity, running_file, Pool::default(), blobs)
+}
+
 async fn next_failure(work: &mut Work) -> (LeaseId, FailureCode) {
     match work.next().await {
         ShardEvent::Ended(lease, AttemptOutcome::Failed { code, .. }) => (lease, code),
@@ -74,20 +84,7 @@ async fn next_failure(work: &mut Work) -> (LeaseId, FailureCode) {
 async fn only_tasks_that_have_not_started_are_handed_back() {
     let folder = tempfile::tempdir().expect("create a temporary directory");
     let executor = Stepped { barrier: Arc::new(Barrier::new(2)), started: Arc::default() };
-    let registry = Registry::default().with(executor.clone());
-    let (running_file, _) = RunningFile::open(folder.path());
-    let blobs = Arc::new(Blobs::new(folder.path(), 1 << 20));
-    let capacity = Resources::one_cpu(1 << 30);
-    let mut work = Work::new(
-        registry,
-        Default::default(),
-        Vec::new(),
-        Duration::ZERO,
-        capacity,
-        running_file,
-        Pool::default(),
-        blobs,
-    );
+    let mut work = one_cpu(executor.clone(), folder.path());
     let [running, queued, fetching] = [0, 1, 2].map(|shard| LeaseId { job: JobId(1), shard, attempt: 1 });
     for lease in [running, queued, fetching] {
         assert_eq!(work.start(task(lease)), None);
@@ -105,4 +102,49 @@ async fn only_tasks_that_have_not_started_are_handed_back() {
     executor.meet(|| work.hand_back(fetching, "test"));
     assert!(work.events.is_empty(), "a repeated request was answered: {:?}", work.events);
     assert_eq!(*executor.started.lock().expect("no thread has panicked"), [running]);
+}
+
+/// An executor whose tasks succeed at once.
+struct Immediate;
+
+impl Executor for Immediate {
+    fn kind(&self) -> &str {
+        "stepped"
+    }
+
+    fn version(&self) -> u16 {
+        1
+    }
+
+    fn run(&self, _: &[u8], _: &mut dyn Host) -> Result<Vec<u8>, Stop> {
+        Ok(Vec::new())
+    }
+}
+
+/// Runs a task for each of `jobs` on one CPU, and returns how many results are sent in the `pause` after each.
+async fn sent_counts(jobs: &[u64], pause: Duration) -> Vec<usize> {
+    let folder = tempfile::tempdir().expect("create a temporary directory");
+    let mut work = one_cpu(Immediate, folder.path());
+    // The test passes the reports on itself, so that tasks end one at a time.
+    let (relay, relayed) = tokio::sync::mpsc::channel(1);
+    let mut reports = std::mem::replace(&mut work.reports, relayed);
+    for (shard, job) in (0..).zip(jobs) {
+        assert_eq!(work.start(task(LeaseId { job: JobId(*job), shard, attempt: 1 })), None);
+    }
+    let mut counts = Vec::new();
+    for _ in jobs {
+        relay.try_send(reports.recv().await.expect("the task ends")).expect("the last report was handled");
+        let mut count_sent = || std::iter::from_fn(|| work.next().now_or_never()).count();
+        let sent_at_once = count_sent();
+        tokio::time::advance(pause).await;
+        counts.push(sent_at_once + count_sent());
+    }
+    counts
+}
+
+#[tokio::test(start_paused = true)]
+async fn results_wait_only_briefly_and_while_their_job_has_a_backlog() {
+    assert_eq!(sent_counts(&[1; 7], Duration::ZERO).await, [0, 0, 3, 0, 2, 1, 1]);
+    assert_eq!(sent_counts(&[2, 1, 1, 1], Duration::ZERO).await, [1; 4]);
+    assert_eq!(sent_counts(&[1; 7], linger::TIME_MAX).await, [1; 7]);
 }
