@@ -99,10 +99,11 @@ impl Run<'_> {
         self.rot_unread(node).await;
     }
 
-    /// Corrupts some files of a node that has them all, and checks that it repairs them without a reader's help.
+    /// Corrupts some files of a node, and checks that it repairs them without a reader's help.
     async fn rot_unread(&self, node: u64) {
-        let first_files = lock(&self.acknowledged)[..FIRST_FILES as usize].to_vec();
-        let mut rotten = Vec::from_iter(first_files.iter().step_by(10).map(|file| Digest::of(file)));
+        let acknowledged = Vec::from_iter(lock(&self.acknowledged).iter().map(|file| Digest::of(file)));
+        let mut rotten = Vec::from_iter(self.cluster.blob_files(node).into_iter().step_by(10));
+        rotten.retain(|digest| acknowledged.contains(digest));
         for digest in &rotten {
             self.cluster.rot(node, digest);
         }

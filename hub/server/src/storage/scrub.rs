@@ -99,6 +99,7 @@ impl Scrubber {
         for first_byte in self.progress.last_blob.0[0]..=u8::MAX {
             self.scrub_blobs(first_byte)?;
         }
+        self.throttle.check_stop()?;
         // An export reads every record, and marks the database as damaged if one is corrupt.
         if let Err(error) = self.hub.retired().export_intact(&mut self.throttle) {
             self.throttle.check_stop()?;

@@ -4,6 +4,7 @@
 #[path = "../../../../log/tests/support/memory.rs"]
 mod memory;
 mod rule_faults;
+mod scrubbing;
 mod upgrades;
 
 use forge_event::{
