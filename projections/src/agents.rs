@@ -396,9 +396,9 @@ impl Agents {
         self.pools.add_machine(e.pool, now);
     }
 
-    /// Removes a machine and its token. `failure` is the engine's message about it.
-    pub(crate) fn end_machine(&mut self, e: &MachineEnded, failure: Option<String>, now: Now) {
-        self.pools.end_machine(e, failure, now);
+    /// Removes a machine and its token.
+    pub(crate) fn end_machine(&mut self, e: &MachineEnded, now: Now) {
+        self.pools.end_machine(e, now);
         self.enrolments.forget(e.machine);
     }
 

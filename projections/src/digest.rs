@@ -11,12 +11,13 @@ pub fn digest_of<T: Serialize + ?Sized>(value: &T) -> Digest {
 }
 
 /// Implements `root`, the digest of a struct, from the roots of the fields before the semicolon and the values of those
-/// after it. A field that is left out is a compile error.
+/// after it. A field that is left out is a compile error, unless `except` names it: notes on the current batch are not
+/// part of the state.
 macro_rules! impl_root {
-    ($type:ident { $($part:ident),* $(; $($value:ident),*)? }) => {
+    ($type:ident { $($part:ident),* $(; $($value:ident),*)? } $(except $notes:ident)?) => {
         impl $type {
             pub(crate) fn root(&mut self) -> forge_event::Digest {
-                let $type { $($part,)* $($($value,)*)? } = self;
+                let $type { $($part,)* $($($value,)*)? $($notes: _,)? } = self;
                 $crate::digest::digest_of(&([$($part.root()),*], $($($value,)*)?))
             }
         }

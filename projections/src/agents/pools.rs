@@ -4,6 +4,7 @@ use crate::cluster::Now;
 use crate::collections::CowMap;
 use crate::digest::impl_root;
 use crate::rejection::{Admitted, Rejection, check_name, ensure};
+use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -226,9 +227,12 @@ pub struct Pools {
     machines: CowMap<(EventIndex, EventIndex), Machine>,
     /// The pool of each machine.
     owners: CowMap<EventIndex, EventIndex>,
+    /// The last poll of each pool that has polled in the current batch.
+    #[serde(skip)]
+    polls: BTreeMap<EventIndex, Arc<PoolPolled>>,
 }
 
-impl_root!(Pools { pools, by_name, by_expiry, machines, owners });
+impl_root!(Pools { pools, by_name, by_expiry, machines, owners } except polls);
 
 impl Index<EventIndex> for Pools {
     type Output = Pool;
@@ -290,8 +294,8 @@ impl Pools {
         })
     }
 
-    /// Creates or updates a pool, and returns its ID.
-    pub(crate) fn record_poll(&mut self, e: &PoolPolled, now: Now) -> EventIndex {
+    /// Creates or updates a pool, and keeps its poll for this batch to answer.
+    pub(crate) fn record_poll(&mut self, e: &PoolPolled, now: Now) {
         let id = *self.by_name.get_or_insert_with((e.provider, e.name.clone()), || now.index);
         // A new pool starts as an empty record, which the update fills in.
         self.pools.get_or_default(id);
@@ -313,7 +317,16 @@ impl Pools {
             pool.note = e.note.clone();
             pool.error = e.error.clone();
         });
-        id
+        self.polls.insert(id, Arc::new(e.clone()));
+    }
+
+    /// Returns the polls of the current batch, by pool.
+    pub(crate) fn polls(&self) -> &BTreeMap<EventIndex, Arc<PoolPolled>> {
+        &self.polls
+    }
+
+    pub(crate) fn clear_notes(&mut self) {
+        self.polls.clear();
     }
 
     pub(crate) fn set_deferring(&mut self, id: EventIndex, since: Option<Elapsed>) {
@@ -366,8 +379,10 @@ impl Pools {
         true
     }
 
-    /// Removes a machine. `failure` is the engine's message about it.
-    pub(super) fn end_machine(&mut self, e: &MachineEnded, failure: Option<String>, now: Now) {
+    /// Removes a machine in answer to a poll of the current batch.
+    pub(super) fn end_machine(&mut self, e: &MachineEnded, now: Now) {
+        let poll = &self.polls[&e.pool];
+        let failure = if poll.failed.binary_search(&e.machine).is_ok() { poll.failure.clone() } else { None };
         let machine = self.machines.remove(&(e.pool, e.machine)).expect("only known machines end");
         self.owners.remove(&e.machine);
         self.update(e.pool, |pool| {

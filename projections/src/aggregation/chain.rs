@@ -6,7 +6,7 @@
 use crate::cluster::{Deadline, Now};
 use crate::collections::CowMap;
 use crate::digest::impl_root;
-use alloc::collections::VecDeque;
+use alloc::collections::{BTreeMap, VecDeque};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::ops::Index;
@@ -135,9 +135,19 @@ pub struct ResultChains {
     chains: CowMap<AgentId, Arc<ResultChain>>,
     /// Agents by [`ResultChain::deadline`].
     deadlines: CowMap<(Deadline, AgentId), ()>,
+    #[serde(skip)]
+    notes: Notes,
 }
 
-impl_root!(ResultChains { chains, deadlines });
+impl_root!(ResultChains { chains, deadlines } except notes);
+
+/// What the current batch has to decide about results.
+#[derive(Clone, Debug, Default)]
+struct Notes {
+    undecided: VecDeque<(AgentId, u64)>,
+    /// Voided results whose payment has to be reversed, with the events that voided them.
+    voided: BTreeMap<(AgentId, LeaseId), EventIndex>,
+}
 
 static EMPTY: ResultChain = ResultChain { signed: 0, head: signing::START, unsigned: VecDeque::new(), deadline: None };
 
@@ -161,12 +171,29 @@ impl ResultChains {
         results.filter(move |result| result.lease.job == job && result.outcome == Outcome::Accepted)
     }
 
+    /// Returns the results that have no outcome yet, as agent and chain position, in order of arrival.
+    pub(crate) fn undecided(&self) -> &VecDeque<(AgentId, u64)> {
+        &self.notes.undecided
+    }
+
+    pub(crate) fn clear_notes(&mut self) {
+        // The queue keeps its buffer, which nearly every batch needs.
+        self.notes.undecided.clear();
+        self.notes.voided.clear();
+    }
+
+    pub(crate) fn assert_settled(&self) {
+        assert!(self.notes.undecided.is_empty(), "a result must be decided in the batch that received it");
+        assert!(self.notes.voided.is_empty(), "a voided result must lose its payment in the same batch");
+    }
+
     fn chain_mut(&mut self, agent: AgentId) -> &mut ResultChain {
         Arc::make_mut(self.chains.get_or_insert_with(agent, || Arc::new(EMPTY.clone())))
     }
 
     /// Adds one undecided result per shard to the agent's chain. The agent has until `deadline` to sign them.
     pub(crate) fn append(&mut self, e: &ResultReceived, deadline: Deadline, now: Now) {
+        self.notes.undecided.extend((e.position..e.position + e.shards.count()).map(|position| (e.agent, position)));
         let chain = self.chain_mut(e.agent);
         // A run is one result that the next `run.count` shards all have.
         let mut shards = e.shards.iter();
@@ -190,9 +217,14 @@ impl ResultChains {
         }
     }
 
-    /// Sets the outcome of `count` results starting at `first`, and returns the event that received them.
-    pub(crate) fn decide(&mut self, agent: AgentId, first: u64, count: u64, outcome: Outcome) -> EventIndex {
+    /// Sets the outcome of the `count` oldest undecided results, and returns the event that received them.
+    pub(crate) fn decide(&mut self, agent: AgentId, first_lease: LeaseId, count: u64, outcome: Outcome) -> EventIndex {
+        // The drain removes all `count` entries, although only the first is read.
+        let (sender, first) =
+            self.notes.undecided.drain(..count as usize).next().expect("only results of this batch are decided");
         let chain = self.chain_mut(agent);
+        let is_next = sender == agent && chain.get(first).is_some_and(|result| result.lease == first_lease);
+        assert!(is_next, "results must be decided in order of arrival");
         for position in first..first + count {
             let result = chain.result_mut(position);
             assert!(result.outcome == Outcome::Undecided, "a result must be decided only once");
@@ -236,6 +268,18 @@ impl ResultChains {
         result.inline = None;
         result.accrual = None;
         result.received
+    }
+
+    /// Like [`ResultChains::void`], for the event `requeued`, which leaves the payment for a later one to reverse.
+    pub(crate) fn void_requeued(&mut self, agent: AgentId, position: u64, requeued: EventIndex) -> EventIndex {
+        let lease = self.chain_mut(agent).result_mut(position).lease;
+        self.notes.voided.insert((agent, lease), requeued);
+        self.void(agent, position)
+    }
+
+    /// Notes that a result has lost its payment. Returns the event that requeued its shard, if one did.
+    pub(crate) fn take_voided(&mut self, agent: AgentId, lease: LeaseId) -> Option<EventIndex> {
+        self.notes.voided.remove(&(agent, lease))
     }
 
     /// Removes and returns the results that a signature covers, oldest first.

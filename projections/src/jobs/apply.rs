@@ -212,6 +212,7 @@ impl Jobs {
             job.folded_count += job.skipped_count();
         });
         self.set_unfunded(id, true);
+        self.notes.planned.push(id);
     }
 
     /// Records a part of the reused tasks, and returns their rows.
@@ -450,6 +451,7 @@ impl Jobs {
         let [document, summary] = [&e.document, &e.summary].map(|bytes| bytes.as_deref().map(Into::into));
         let JobReduced { digest, bytes, .. } = *e;
         self.job_mut(e.job).result = Some(JobResult { digest, bytes, document, summary, reduced, unchecked_agents });
+        self.notes.reduced.push(e.job);
     }
 
     /// Moves a job to a final state. `error` is `None` exactly if the job succeeded.
@@ -492,6 +494,7 @@ impl Jobs {
         assert!(was_settled, "only a settled job can retire");
         self.by_project.remove(&(job.project(), id));
         self.retired_max = self.retired_max.max(Some(id));
+        self.notes.deleted.remove(&id);
         job
     }
 

@@ -5,6 +5,7 @@ mod apply;
 mod dependencies;
 mod execution;
 mod job;
+mod notes;
 mod reused;
 mod rows;
 mod task_times;
@@ -27,6 +28,7 @@ use crate::collections::CowMap;
 use crate::digest::impl_root;
 use core::ops::Index;
 use forge_event::{DurationMs, EffectId, Elapsed, EventIndex, JobId, ProjectId, Timestamp};
+use notes::Notes;
 use serde::{Deserialize, Serialize};
 
 /// How long after its end a job retires, unless an operator has changed that.
@@ -86,10 +88,12 @@ pub struct Jobs {
     retire_after: Option<DurationMs>,
     /// The highest id of any job that has retired.
     retired_max: Option<JobId>,
+    #[serde(skip)]
+    notes: Notes,
 }
 
 impl_root!(Jobs { jobs, by_project, loads, effects, unfunded, capped, fundable, awaiting_midnight, deadlines, deadline_dates,
-    dependencies, settled, with_failed_tasks; row_count, retire_after, retired_max });
+    dependencies, settled, with_failed_tasks; row_count, retire_after, retired_max } except notes);
 
 impl Index<JobId> for Jobs {
     type Output = Job;

@@ -12,17 +12,19 @@ mod admit;
 mod apply;
 mod cpu_usage;
 mod holdback;
+mod unpaid;
 
 pub use account::{Account, Entry};
 pub use cpu_usage::CpuUsage;
 pub use forge_contract::ledger::Price;
+pub(crate) use unpaid::UnpaidResults;
 
 use crate::adapter::ShardCosts;
 use crate::collections::CowMap;
 use crate::digest::impl_root;
 use crate::jobs::Job;
 use account::{Split, transfer};
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, VecDeque};
 use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::{
@@ -110,6 +112,9 @@ pub struct Ledger {
     payouts: CowMap<TransferId, Payout>,
     /// A provider has at most one pending payout.
     pending_payouts: CowMap<ProviderId, TransferId>,
+    /// The open bills of the current batch.
+    #[serde(skip)]
+    unpaid: VecDeque<UnpaidResults>,
 }
 
 impl_root!(Ledger {
@@ -128,7 +133,7 @@ impl_root!(Ledger {
     holdback,
     payouts,
     pending_payouts
-});
+} except unpaid);
 
 impl Ledger {
     /// Returns a balance in micro-credits.

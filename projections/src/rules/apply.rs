@@ -89,7 +89,6 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             scheduling::crashes::reported(world, e);
             world.scheduler.withdraw_unconsented(e.agent, &world.jobs, now.index);
             world.cluster.mark_reachable(e.node);
-            world.batch.returned.extend(e.held.iter().map(|lease| (e.agent, *lease)));
         }
         Event::AgentDrained(e) => {
             let key = by.and_then(|by| world.tenants.key(by.key?));
@@ -105,7 +104,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::AgentLost(e) => agents::disconnect(world, e.agent, e.reason != LostReason::Left),
         Event::AgentsObserved(e) => e.agents.iter().for_each(|seen| world.scheduler.workers_mut().observe(seen)),
 
-        Event::PoolPolled(e) => pools::polled(world, e),
+        Event::PoolPolled(e) => world.agents.pools_mut().record_poll(e, now),
         Event::PoolDeferred(PoolDeferred { pool, .. })
         | Event::PoolLost(PoolLost { pool })
         | Event::PoolForgotten(PoolForgotten { pool })
@@ -114,7 +113,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
 
         Event::JobSubmitted(e) => jobs::apply::submitted(world, by, e, adapters),
         Event::JobChanged(e) => jobs::apply::changed(world, e),
-        Event::JobCancelRequested(e) => world.batch.cancel_requests.push_back((now.index, e.clone())),
+        Event::JobCancelRequested(e) => world.jobs.request_cancellation(e, now.index),
         Event::EffectStarted(e) => world.jobs.start_effect(e, now.index),
         Event::EffectFailed(e) => jobs::apply::effect_failed(world, e),
         Event::JobInputsListed(e) => super::blobs::listed(world, e),
@@ -139,7 +138,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::LeaseExpired(e) => scheduling::apply::expired(world, e),
         Event::MoveRequested(e) => scheduling::moves::requested(world, e),
         Event::LeaseRevoked(e) => scheduling::apply::revoked(world, e),
-        Event::AttemptLogged(e) => world.batch.attempt_log = Some((e.lease(), e.text.clone())),
+        Event::AttemptLogged(e) => world.scheduler.keep_attempt_log(e),
         Event::ShardReportedFailed(e) => scheduling::apply::reported_failed(world, e),
         Event::ShardRequeued(e) if e.reason == RequeueReason::Recalled => recall::requeued(world, e),
         Event::ShardRequeued(e) => scheduling::apply::requeued(world, e),
@@ -169,7 +168,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::SpotCheckChosen(e) => spot_checks::chosen(world, e),
         Event::SpotCheckAbandoned(e) => spot_checks::abandoned(world, e),
         Event::ShardVerified(e) => spot_checks::verified(world, e),
-        Event::TrustLevelRequested(e) => world.batch.trust_requests.push((now.index, e.clone())),
+        Event::TrustLevelRequested(e) => world.verification.trust_mut().request_level(e, now.index),
         Event::AgentProvenWrong(e) => trust::proven_wrong(world, e),
         Event::AgentQuarantined(e) => trust::quarantined(world, e, adapters),
         Event::AgentReleased(e) => trust::set_level(world, e.agent, e.to, e.reason),

@@ -36,7 +36,7 @@ impl World {
         } else {
             return None;
         };
-        if self.verification.trust().is_removed(agent) || self.batch.deleted.contains_key(&lease.job) {
+        if self.verification.trust().is_removed(agent) || self.jobs.deleted().contains_key(&lease.job) {
             return None;
         }
         Some(assigned)

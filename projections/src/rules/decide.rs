@@ -120,7 +120,7 @@ pub(super) fn decide(world: &mut World, adapters: &dyn Adapters) -> Vec<Event> {
     follow_up(d);
 
     d.world.batch.wait_ends_at = d.wait_ends_at.get();
-    d.world.batch.assert_settled();
+    d.world.assert_settled();
     core::mem::take(&mut d.decisions)
 }
 
@@ -192,7 +192,7 @@ fn assign_work(d: &mut Decider<'_>) {
 /// Handles the consequences that any earlier step may have, and retires jobs.
 fn follow_up(d: &mut Decider<'_>) {
     // Earlier steps may have chosen more results for checking. Those checks are assigned in the next batch.
-    d.defer_if(!d.world.batch.chosen.is_empty());
+    d.defer_if(!d.world.verification.spot_checks().chosen().is_empty());
     spot_checks::open_chosen(d);
     // This follows the other steps, because any step may close a job's last spot check.
     d.step(Step::Recalls, recall::compare_stages);

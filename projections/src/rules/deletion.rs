@@ -147,7 +147,7 @@ pub(super) fn admit_job(world: &World, by: Option<&RequestOrigin>, e: &JobDelete
     match world.jobs.get(e.job) {
         None => ensure(world.jobs.may_be_retired(e.job), missing)?,
         Some(job) => {
-            ensure(job.project() == e.project && !world.batch.deleted.contains_key(&e.job), missing)?;
+            ensure(job.project() == e.project && !world.jobs.deleted().contains_key(&e.job), missing)?;
             ensure(world.jobs.is_settled(e.job), || undeletable(e.job, job))?;
             ensure(job.ended_at == Some(e.ended_at), || Rejection::internal("the job ended at another time"))?;
         }
@@ -164,7 +164,7 @@ pub(super) fn admit_job(world: &World, by: Option<&RequestOrigin>, e: &JobDelete
 pub(super) fn job_deleted(world: &mut World, e: &JobDeleted) {
     world.tenants.blobs_mut().delete_job(e.project, e.job);
     if world.jobs.get(e.job).is_some() {
-        world.batch.deleted.insert(e.job, world.batch.index);
+        world.jobs.delete(e.job, world.batch.index);
     } else {
         world.batch.retired_changes.push(RetiredChange::RemoveJob(e.job));
     }

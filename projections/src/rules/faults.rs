@@ -4,7 +4,7 @@
 //! from which every node derives the same decisions without reaching the code that panicked.
 
 use crate::rejection::{Admitted, Rejection, ensure};
-use crate::world::{PendingFailure, World};
+use crate::world::World;
 use alloc::vec::Vec;
 use forge_event::{Failure, Part, RulesFaulted, StateRooted, Step};
 
@@ -22,7 +22,7 @@ pub(super) fn faulted(world: &mut World, e: &RulesFaulted) {
     world.cluster.record_fault(e, world.now());
     let cause = world.batch.index;
     for &job in &e.jobs {
-        world.batch.pending_failures.push(PendingFailure { job, failure: Failure::Internal(cause), cause });
+        world.jobs.request_failure(job, Failure::Internal(cause), cause);
     }
 }
 

@@ -9,8 +9,9 @@ use super::jobs::escrow::{Escrow, UNOBSERVED_TIME_MAX};
 use super::jobs::funding;
 use super::scheduling::revoke;
 use crate::adapter::TaskOutcome;
+use crate::ledger::UnpaidResults;
 use crate::scheduler::LeaseEnd;
-use crate::world::{UnpaidResults, World};
+use crate::world::World;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use forge_event::{
@@ -55,7 +56,7 @@ fn bill(
     if total > 0 || purpose == Purpose::Result {
         let rate = Rate { num: u64::try_from(total).unwrap_or(u64::MAX), den: count };
         let results = PaidResults { agent, attempt, shards: shards.clone() };
-        world.batch.unpaid.push_back(UnpaidResults {
+        world.ledger.bill(UnpaidResults {
             job: id,
             results,
             purpose,
@@ -129,7 +130,7 @@ pub(super) fn bill_stopped(world: &mut World, end: LeaseEnd<'_>) {
 /// Raises the escrow of metered jobs to what this batch has billed them, as far as their limits allow.
 pub(super) fn cover_unpaid(d: &mut Decider<'_>) {
     let mut totals = BTreeMap::new();
-    for unpaid in d.world.batch.unpaid.iter().filter(|unpaid| d.world.jobs[unpaid.job].has_tasks()) {
+    for unpaid in d.world.ledger.unpaid().filter(|unpaid| d.world.jobs[unpaid.job].has_tasks()) {
         // The rate of metered results is their total charge over their count, so its numerator is the total.
         *totals.entry(unpaid.job).or_insert(0) += u128::from(unpaid.rate.num);
     }
@@ -199,7 +200,7 @@ pub(super) fn refresh(world: &mut World, id: JobId) {
             funding::refresh(world, world.jobs[id].project());
         }
     }
-    world.batch.metered.insert(id);
+    world.jobs.request_escrow_review(id);
 }
 
 /// Returns how many more of a job's shards its credits allow to start.
@@ -218,7 +219,7 @@ pub(super) fn reserve_for(d: &mut Decider<'_>, job: JobId, count: u64) {
 /// Adjusts the escrow of the jobs with tasks that this batch has changed, and fails those that have run out of credits.
 /// Their results must have been paid for.
 pub(super) fn settle(d: &mut Decider<'_>) {
-    while let Some(id) = d.world.batch.metered.pop_first() {
+    while let Some(id) = d.world.jobs.pop_escrow_review() {
         d.working_on(id);
         let Some(escrow) = Escrow::of(d.world, id) else { continue };
         let job = &d.world.jobs[id];

@@ -204,6 +204,7 @@ impl World {
         self.cluster.timeline_mut().advance(now);
         self.at = now.at;
         self.batch.begin(salt, EventIndex(self.head.events));
+        self.clear_notes();
         self.scheduler.end_backoffs(&self.jobs, now.elapsed);
         if is_new_day {
             for project in self.jobs.projects_awaiting_midnight().collect::<Vec<_>>() {

@@ -8,9 +8,9 @@ use super::decide::Decider;
 use super::jobs::funding;
 use crate::adapter::Adapters;
 use crate::aggregation::Outcome;
-use crate::ledger::{Account, Ledger};
+use crate::ledger::{Account, Ledger, UnpaidResults};
 use crate::verification::ordered_checks_percent;
-use crate::world::{UnpaidResults, World};
+use crate::world::World;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use forge_event::{
@@ -45,17 +45,15 @@ pub(super) fn apply(world: &mut World, event: &Event, adapters: &dyn Adapters) {
             let expired_by = if e.reason == PostReason::Forgotten { Elapsed(u64::MAX) } else { now.elapsed };
             world.batch.because(world.ledger.release_holdback(e.agent, confirmations, expired_by));
             if e.reason == PostReason::Verified {
-                world.batch.because(world.batch.trust_cause);
+                world.batch.because(world.verification.trust().last_evidence());
             }
         }
         Event::CreditForfeited(e) => {
-            let verdict = world.batch.forfeits.iter().rfind(|(agent, _)| *agent == e.agent);
-            let (_, cause) = *verdict.expect("a forfeit follows a verdict");
-            world.batch.because(cause);
+            let verdict = world.verification.trust().last_verdict(e.agent);
+            world.batch.because(verdict.expect("a forfeit follows a verdict"));
         }
         Event::CreditShared(e) => {
-            let shared =
-                world.batch.unpaid.iter().find(|unpaid| unpaid.job == e.job && unpaid.partners.contains(&e.agent));
+            let shared = world.ledger.unpaid().find(|unpaid| unpaid.job == e.job && unpaid.partners.contains(&e.agent));
             world.batch.because(shared.expect("a payment is shared before the recomputation is paid").cause);
         }
         _ => {}
@@ -96,7 +94,7 @@ pub(super) fn bill(world: &mut World, e: &ResultAccepted) {
         let add_unpaid = |world: &mut World, purpose, shards: Runs, partners| {
             if !shards.is_empty() {
                 let results = PaidResults { agent: e.agent, attempt: e.attempt, shards };
-                world.batch.unpaid.push_back(UnpaidResults { job, results, purpose, rate, partners, cause });
+                world.ledger.bill(UnpaidResults { job, results, purpose, rate, partners, cause });
             }
         };
         if e.class != Class::Recomputed {
@@ -138,7 +136,7 @@ fn split_off_reruns(world: &World, job: JobId, rate: Rate, shards: Runs) -> (Run
     // A prepaid stage is charged only for as many shards as its escrow still covers.
     let mut chargeable_count = None;
     if world.ledger.prepaid(job).is_some() {
-        let billed = world.batch.unpaid.iter().filter(|unpaid| (unpaid.job, unpaid.purpose) == (job, Purpose::Result));
+        let billed = world.ledger.unpaid().filter(|unpaid| (unpaid.job, unpaid.purpose) == (job, Purpose::Result));
         let billed: u128 = billed.map(|unpaid| unpaid.rate.of(unpaid.results.shards.count().into())).sum();
         chargeable_count = (world.ledger.escrow_for_results(job).0 - billed).checked_div(rate.of(1));
     }
@@ -152,17 +150,10 @@ fn split_off_reruns(world: &World, job: JobId, rate: Rate, shards: Runs) -> (Run
     (charged, reruns)
 }
 
-/// Takes the results that an accrual pays for off the batch's unpaid list, and links them to the payment.
+/// Takes the results that an accrual pays for off the ledger's unpaid list, and links them to the payment.
 fn mark_paid(world: &mut World, e: &CreditAccrued) {
     for paid in &e.results {
-        let index = world
-            .batch
-            .unpaid
-            .iter()
-            .position(|unpaid| (unpaid.job, unpaid.purpose, &unpaid.results) == (e.job, e.purpose, paid));
-        let unpaid =
-            index.and_then(|index| world.batch.unpaid.remove(index)).expect("only accepted results are paid for");
-        world.batch.because(unpaid.cause);
+        world.batch.because(world.ledger.mark_paid(e, paid));
         let accrual = TransferId::from_event(world.batch.index);
         match e.purpose {
             // A stopped attempt has no result to sign, so its pay goes into the holdback at once.
@@ -176,7 +167,7 @@ fn mark_paid(world: &mut World, e: &CreditAccrued) {
 fn void_results(world: &mut World, e: &CreditVoided) {
     for PaidResults { agent, attempt, shards } in &e.results {
         for lease in shards.iter().map(|shard| LeaseId { job: e.job, shard, attempt: *attempt }) {
-            let cause = world.batch.voided.remove(&(*agent, lease)).unwrap_or_else(|| {
+            let cause = world.aggregation.chains_mut().take_voided(*agent, lease).unwrap_or_else(|| {
                 let found = world.aggregation.chains()[*agent].accepted().find(|(_, result)| result.lease == lease);
                 let (position, outcome) =
                     found.map(|(index, result)| (index, result.outcome)).expect("only unsigned results are voided");
@@ -216,7 +207,7 @@ pub(super) fn hold_back(world: &mut World, agent: AgentId, accrual: TransferId, 
 /// Hardly any two tasks cost the same, so they share an event at their mean rate.
 pub(super) fn pay(d: &mut Decider<'_>, only_job: Option<JobId>) {
     let mut groups: BTreeMap<_, (Vec<PaidResults>, Vec<AgentId>, u64)> = BTreeMap::new();
-    for unpaid in d.world.batch.unpaid.iter().filter(|unpaid| only_job.is_none_or(|job| unpaid.job == job)) {
+    for unpaid in d.world.ledger.unpaid().filter(|unpaid| only_job.is_none_or(|job| unpaid.job == job)) {
         let provider = d.world.agents[unpaid.results.agent].provider;
         let fixed_rate = if d.world.jobs[unpaid.job].has_tasks() { None } else { Some(unpaid.rate) };
         let (results, partners, metered_total) =
@@ -288,13 +279,10 @@ pub(super) fn release_escrow(d: &mut Decider<'_>, job: JobId) {
 
 /// Takes the holdback of agents that lost a verdict in this batch.
 pub(super) fn forfeit_holdback(d: &mut Decider<'_>) {
-    while let Some((agent, _)) = d.world.batch.forfeits.front().copied() {
+    for agent in d.world.verification.trust_mut().take_forfeits() {
         for (project, amount) in d.world.ledger.holdback().held(agent) {
             d.emit(CreditForfeited { agent, provider: d.world.agents[agent].provider, project, amount });
         }
-        // Remove the entry only after the decision, because applying `credit.forfeited` looks up its cause in this
-        // queue.
-        d.world.batch.forfeits.pop_front();
     }
 }
 
@@ -310,7 +298,7 @@ pub(super) fn release_holdback(d: &mut Decider<'_>) {
             d.emit(CreditPosted { agent, provider: d.world.agents[agent].provider, amount, reason });
         }
     };
-    for agent in core::mem::take(&mut d.world.batch.confirmed) {
+    for agent in d.world.verification.trust_mut().take_confirmed() {
         release(d, agent, PostReason::Verified);
     }
     for agent in d.world.ledger.holdback().expired(d.world.elapsed()).take(EXPIRED_AGENTS_MAX).collect::<BTreeSet<_>>()

@@ -2,16 +2,16 @@
 
 use super::Worker;
 use super::leases::Released;
+use super::notes::{EndedLease, LostRace};
 use super::terms::{Terms, halfway};
 use super::timing::Sample;
 use super::{Grant, Scheduler};
 use crate::cluster::{Cluster, Now};
 use crate::jobs::{Job, Jobs};
 use alloc::collections::BTreeMap;
-use alloc::vec::Vec;
 use forge_event::{
-    AgentId, AttemptNumber, DurationMs, Elapsed, EventIndex, JobId, LeaseId, Resources, ResultAccepted, Role, Run,
-    Runs, ShardAssigned, ShardIndex,
+    AgentId, AttemptNumber, Diagnostic, DurationMs, Elapsed, EventIndex, JobId, LeaseId, RequeueReason, Resources,
+    ResultAccepted, Role, Run, Runs, ShardAssigned, ShardIndex, ShardRequeued,
 };
 
 /// When an attempt counts as a straggler, as `(factor, min_ms)`: once it has taken `factor` times the job's median
@@ -45,10 +45,17 @@ impl LeaseEnd<'_> {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Acceptance {
     pub now: Now,
-    /// The agent's results in the current batch so far, including these.
-    pub accepted_in_batch: u64,
     /// Whether the agent's speed may serve as the reference for its class.
     pub is_reference: bool,
+}
+
+/// The circumstances in which leases ended without a result.
+pub(crate) struct LeaseFailure {
+    pub reason: RequeueReason,
+    pub reported: Option<Diagnostic>,
+    pub blames_agent: bool,
+    /// The event that ended the leases.
+    pub cause: EventIndex,
 }
 
 impl Scheduler {
@@ -302,27 +309,28 @@ impl Scheduler {
         });
     }
 
-    /// Ends the leases of accepted results. Returns their turnaround in ms, and the attempts that lost a race to them.
+    /// Ends the leases of accepted results, and notes who lost a race to them. Returns their turnaround in ms.
     pub(crate) fn accept(
         &mut self,
         e: &ResultAccepted,
         received: EventIndex,
         job: &Job,
         acceptance: Acceptance,
-    ) -> (u64, Vec<(AgentId, LeaseId)>) {
+    ) -> u64 {
         let end = LeaseEnd { agent: e.agent, job: e.job, attempt: e.attempt, shards: &e.shards, freed_by: received };
         let released = self.release(end, |_| ());
         self.locality.record_download(job, e.shards.0[0].first, e.agent);
         let mut slowdown = None;
-        let mut losers = Vec::new();
         if released.is_work {
             // Change the shards' states directly instead of through `update`, because these changes do not affect the
             // queue.
             let work = self.work.get_mut(&e.job).expect("only results of unfinished jobs are accepted");
             for run in &e.shards.0 {
                 for shard in work.recorded(*run) {
-                    let lost = work.end_race(job, shard, e.attempt).into_iter();
-                    losers.extend(lost.map(|(agent, attempt)| (agent, LeaseId { job: e.job, shard, attempt })));
+                    for (agent, attempt) in work.end_race(job, shard, e.attempt) {
+                        let lease = LeaseId { job: e.job, shard, attempt };
+                        self.notes.lost_races.push_back(LostRace { agent, lease, cause: acceptance.now.index });
+                    }
                 }
                 // A task is not marked as done here, because its result may call for another run.
                 if !released.are_tasks {
@@ -342,19 +350,32 @@ impl Scheduler {
         }
         let (assigned_at, _) = released.grant;
         let turnaround_ms = acceptance.now.elapsed.since(assigned_at).0;
+        let accepted_in_batch = self.notes.count_accepted(e.agent, released.count);
         self.free(end, &released, |worker| {
             if let Some(percent) = slowdown {
                 worker.record_slowdown(percent);
             }
             let task_time = if job.task_times().are_short() { Some(job.task_times().typical()) } else { None };
             worker.last_job = Some(e.job);
-            worker.record_success(released.count, turnaround_ms, acceptance.accepted_in_batch, task_time);
+            worker.record_success(released.count, turnaround_ms, accepted_in_batch, task_time);
         });
-        (turnaround_ms, losers)
+        turnaround_ms
     }
 
-    /// Ends attempts that lost a race. Their duration is only a lower bound on the time that the agent needs.
-    pub(crate) fn end_lost_race(&mut self, end: LeaseEnd<'_>, job: &Job, now: Now) {
+    /// Ends attempts that lost a race, and passes the winners' events to `because`. Their duration is only a lower
+    /// bound on the time that the agent needs.
+    pub(crate) fn end_lost_race(
+        &mut self,
+        end: LeaseEnd<'_>,
+        job: &Job,
+        now: Now,
+        mut because: impl FnMut(EventIndex),
+    ) {
+        for lease in end.leases() {
+            let index = self.notes.lost_races.iter().position(|lost| (lost.agent, lost.lease) == (end.agent, lease));
+            let lost = index.and_then(|index| self.notes.lost_races.remove(index));
+            because(lost.expect("another attempt was accepted in this batch").cause);
+        }
         let released = self.release(end, |_| ());
         let sample = self.sample(end, job, released.grant, now);
         let percent =
@@ -379,27 +400,25 @@ impl Scheduler {
 
     /// Ends leases without a result, and reports the events that granted them.
     ///
-    /// Returns `None` if they were spot checks. Otherwise returns the shards that have to be requeued, which excludes
+    /// Returns `false` if they were spot checks. Otherwise notes the shards that have to be requeued, which excludes
     /// those of a finished job and those that another agent is still working on.
     pub(crate) fn fail(
         &mut self,
         end: LeaseEnd<'_>,
-        blames_agent: bool,
+        failure: LeaseFailure,
         job: &Job,
         cluster: &Cluster,
         granted_by: impl FnMut(EventIndex),
-    ) -> Option<Runs> {
+    ) -> bool {
+        let LeaseFailure { reason, reported, blames_agent, cause } = failure;
         let released = self.release(end, granted_by);
         self.free(end, &released, |worker| {
             if blames_agent {
                 worker.record_failure(released.count);
             }
         });
-        if !released.is_work {
-            return None;
-        }
-        if job.ended.is_some() {
-            return Some(Runs::default());
+        if !released.is_work || job.ended.is_some() {
+            return released.is_work;
         }
         let mut to_requeue = Runs::default();
         for shard in end.shards.iter() {
@@ -418,6 +437,10 @@ impl Scheduler {
                 }
             }
         }
-        Some(to_requeue)
+        if !to_requeue.is_empty() {
+            let requeue = ShardRequeued { job: end.job, shards: to_requeue, reason, attempt: end.attempt };
+            self.notes.ended_leases.push_back(EndedLease { agent: end.agent, requeue, reported, cause });
+        }
+        true
     }
 }

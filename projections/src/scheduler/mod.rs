@@ -16,6 +16,7 @@ mod history;
 mod leases;
 mod leasing;
 mod lifetimes;
+mod notes;
 mod placement;
 mod queue;
 mod shards;
@@ -34,7 +35,8 @@ pub use consent::Refusal;
 pub(crate) use history::{AVOID_COUNT_MAX, SavedState};
 pub use history::{History, Setbacks};
 pub use leases::{Grant, Leases};
-pub(crate) use leasing::{Acceptance, LeaseEnd};
+pub(crate) use leasing::{Acceptance, LeaseEnd, LeaseFailure};
+pub(crate) use notes::EndedLease;
 pub(crate) use queue::{Part, Passed, Place, Room, Shape};
 pub(crate) use shards::Position;
 pub use shards::{JobWork, Race, Rerun, ShardState, Wait};
@@ -46,13 +48,14 @@ pub(crate) use worker::LEASES_PER_CPU;
 pub use worker::Worker;
 pub use workers::Workers;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Now};
 use crate::collections::CowMap;
 use crate::digest::impl_root;
 use crate::jobs::{Job, Jobs};
 use alloc::vec::Vec;
 use exclusions::Exclusions;
-use forge_event::{AgentId, Elapsed, EventIndex, JobId, ProjectId, Run, Runs, ShardIndex, UserId};
+use forge_event::{AgentId, Elapsed, EventIndex, JobId, ProjectId, Run, Runs, ShardIndex, ShardRequeued, UserId};
+use notes::Notes;
 use placement::Locality;
 use queue::Queue;
 use serde::{Deserialize, Serialize};
@@ -81,9 +84,11 @@ pub struct Scheduler {
     attempts: Attempts,
     /// See [`SearchesLimited`](forge_event::SearchesLimited).
     search_limit: Option<u16>,
+    #[serde(skip)]
+    notes: Notes,
 }
 
-impl_root!(Scheduler { work, queue, backoffs, rerunning, cancellations, leases, finished, workers, speculation, locality, timing, exclusions, attempts; search_limit });
+impl_root!(Scheduler { work, queue, backoffs, rerunning, cancellations, leases, finished, workers, speculation, locality, timing, exclusions, attempts; search_limit } except notes);
 
 impl Scheduler {
     /// Returns the work of an unfinished, admitted job.
@@ -270,6 +275,20 @@ impl Scheduler {
         });
     }
 
+    /// Queues shards again after an attempt by `agent`, which the event `cause` has ended.
+    pub(crate) fn requeue(
+        &mut self,
+        job: &Job,
+        e: &ShardRequeued,
+        agent: AgentId,
+        has_alternative: impl Fn(&[AgentId]) -> bool,
+        cause: Option<EventIndex>,
+        now: Now,
+    ) {
+        self.update(e.job, job, |work| work.requeue(job, e, agent, has_alternative, now));
+        self.notes.requeued = cause.map(|cause| (e.job, cause));
+    }
+
     /// Queues shards whose results were recalled.
     pub(crate) fn recall(&mut self, id: JobId, job: &Job, shards: &Runs, origin: EventIndex) {
         self.update(id, job, |work| {
@@ -358,6 +377,8 @@ impl Scheduler {
         self.speculation.unwatch_job(id);
         self.locality.forget_job(id);
         self.exclusions.forget_job(id);
+        self.notes.ended_leases.retain(|ended| ended.requeue.job != id);
+        self.notes.lost_races.retain(|lost| lost.lease.job != id);
         // This cancels the job's next top-up.
         self.attempts.read_meter(id, Default::default(), None);
         self.finished.set_member(id, self.leases.of_job(id).next().is_some());

@@ -257,6 +257,7 @@ impl Scheduler {
         // leases that use it.
         let has_room = capacity.covers(Resources { cpus: before.capacity.cpus, gpu_permille: 0, ..before.reserved });
         self.workers.connect(e, now);
+        self.notes.returned.extend(e.held.iter().map(|lease| (e.agent, *lease)));
         self.leases.retime(e.agent, |grant| {
             if has_room && grant.gpus.is_within(capacity) {
                 grant.renew(cluster, now.at);

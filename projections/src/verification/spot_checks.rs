@@ -4,7 +4,7 @@ use crate::cluster::Now;
 use crate::collections::CowMap;
 use crate::digest::impl_root;
 use crate::random::Random;
-use alloc::collections::BTreeSet;
+use alloc::collections::{BTreeSet, VecDeque};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use forge_event::{AgentId, AttemptNumber, Digest, DurationMs, Elapsed, EventIndex, JobId, LeaseId, ShardIndex};
@@ -120,9 +120,18 @@ pub struct SpotChecks {
     /// Results that later work reads, and that no anchor or other provider has confirmed. If that work fails, they are
     /// checked. Each also has an entry in an accumulator, so the project's quota bounds their number.
     unconfirmed: CowMap<(JobId, ShardIndex), Candidate>,
+    #[serde(skip)]
+    notes: Notes,
 }
 
-impl_root!(SpotChecks { samplers, open, open_counts, waiting, witnessed, unconfirmed });
+impl_root!(SpotChecks { samplers, open, open_counts, waiting, witnessed, unconfirmed } except notes);
+
+/// What the current batch has to decide about spot checks.
+#[derive(Clone, Debug, Default)]
+struct Notes {
+    chosen: VecDeque<Candidate>,
+    answered: VecDeque<(JobId, ShardIndex)>,
+}
 
 impl SpotChecks {
     /// Returns a shard's open spot check, if it has one.
@@ -176,8 +185,35 @@ impl SpotChecks {
         self.waiting.range_from(&(at.after(DurationMs(1)), JobId(0), 0)).next().map(|((at, ..), ())| *at)
     }
 
-    /// Offers a result to its sampler with a weight of `percent`. Returns the result that is chosen, if any.
-    pub(crate) fn sample(&mut self, result: SignedResult, percent: u32, random: &mut Random) -> Option<SignedResult> {
+    pub(crate) fn clear_notes(&mut self) {
+        self.notes = Notes::default();
+    }
+
+    pub(crate) fn assert_settled(&self) {
+        assert!(self.notes.chosen.is_empty(), "a chosen result must get its spot check in the same batch");
+    }
+
+    /// Notes that a result has to get a spot check in this batch.
+    pub(crate) fn choose(&mut self, candidate: Candidate) {
+        self.notes.chosen.push_back(candidate);
+    }
+
+    /// Returns the chosen results whose checks have yet to be opened, in order.
+    pub(crate) fn chosen(&self) -> &VecDeque<Candidate> {
+        &self.notes.chosen
+    }
+
+    pub(crate) fn pop_chosen(&mut self) -> Candidate {
+        self.notes.chosen.pop_front().expect("only chosen results are checked")
+    }
+
+    /// Takes the next check that has had a new answer in this batch.
+    pub(crate) fn pop_answered(&mut self) -> Option<(JobId, ShardIndex)> {
+        self.notes.answered.pop_front()
+    }
+
+    /// Offers a result to its sampler with a weight of `percent`. The sampler may then choose it or an earlier one.
+    pub(crate) fn sample(&mut self, result: SignedResult, percent: u32, random: &mut Random) {
         // This is reservoir sampling. The sampler keeps one candidate, which each new result replaces in proportion to
         // its weight. The candidate is chosen whenever the weights add up to 100.
         let sampler = self.samplers.get_or_default((result.lease.job, result.agent));
@@ -185,15 +221,18 @@ impl SpotChecks {
         if sampler.reservoir.is_none() || random.below(sampler.percent) < percent {
             sampler.reservoir = Some(result);
         }
-        if sampler.percent < 100 {
-            return None;
+        if sampler.percent >= 100 {
+            sampler.percent -= 100;
+            self.notes.chosen.extend(sampler.reservoir.take().map(Candidate::from));
         }
-        sampler.percent -= 100;
-        sampler.reservoir.take()
     }
 
-    /// Keeps a result that was chosen for another reason from being sampled as well.
-    pub(crate) fn exclude_from_sample(&mut self, result: &SignedResult) {
+    /// Chooses a result that has been offered to its sampler, and makes sure that it is chosen only once.
+    pub(crate) fn choose_once(&mut self, result: &SignedResult) {
+        if self.notes.chosen.iter().any(|chosen| chosen.result.lease == result.lease) {
+            return;
+        }
+        self.choose(Candidate::from(*result));
         if let Some(sampler) = self.samplers.get_mut(&(result.lease.job, result.agent)) {
             sampler.reservoir.take_if(|held| held == result);
         }
@@ -201,15 +240,14 @@ impl SpotChecks {
 
     /// Empties a job's samplers at the end of a stage. Each one's candidate is chosen with the probability accumulated
     /// so far.
-    pub(crate) fn flush_samplers(
-        &mut self,
-        job: JobId,
-        mut random: Random,
-    ) -> impl Iterator<Item = SignedResult> + use<> {
-        let samplers = self.samplers.take_of(job).into_iter();
-        samplers
-            .filter(move |(_, sampler)| random.below(100) < sampler.percent)
-            .filter_map(|(_, sampler)| sampler.reservoir)
+    pub(crate) fn flush_samplers(&mut self, job: JobId, mut random: Random) {
+        for (_, sampler) in self.samplers.take_of(job) {
+            if random.below(100) < sampler.percent
+                && let Some(result) = sampler.reservoir
+            {
+                self.choose(result.into());
+            }
+        }
     }
 
     /// Adds a check. Its `ready_at` must be set.
@@ -250,6 +288,7 @@ impl SpotChecks {
         let is_current = self.reopen(answer.lease, DurationMs(0), now).is_some();
         if is_current && let Some(check) = self.open.get_mut(&(answer.lease.job, answer.lease.shard)) {
             Arc::make_mut(check).answers.push(answer);
+            self.notes.answered.push_back((answer.lease.job, answer.lease.shard));
         }
         is_current
     }
@@ -316,6 +355,7 @@ impl SpotChecks {
 
     /// Forgets everything about the results of some shards.
     pub(crate) fn forget(&mut self, job: JobId, is_forgotten: impl Fn(ShardIndex) -> bool) {
+        self.notes.chosen.retain(|chosen| chosen.result.lease.job != job || !is_forgotten(chosen.result.lease.shard));
         let open = self.of_job(job).map(|(shard, _)| shard);
         for shard in open.filter(|shard| is_forgotten(*shard)).collect::<Vec<_>>() {
             self.close(job, shard);

@@ -1,11 +1,16 @@
 //! How far each agent is trusted.
 
+mod notes;
+
 use crate::collections::CowMap;
 use crate::digest::impl_root;
 use alloc::string::String;
 use alloc::sync::Arc;
 use core::ops::Index;
-use forge_event::{AgentId, EventIndex, JobId, ProviderId, ShardId, ShardIndex, Timestamp, TrustLevel, TrustReason};
+use forge_event::{
+    AgentId, AgentProvenWrong, EventIndex, JobId, ProviderId, ShardId, ShardIndex, Timestamp, TrustLevel, TrustReason,
+};
+use notes::Notes;
 use serde::{Deserialize, Serialize};
 
 /// An agent's track record.
@@ -96,9 +101,11 @@ pub struct Trust {
     /// The shards themselves may be at fault, and a rival may fake a result to frame the agent. So the agent is
     /// quarantined only once an anchor computes the shard, or its result is confirmed independently.
     probes: CowMap<(JobId, ShardIndex), (AgentId, TrustReason)>,
+    #[serde(skip)]
+    notes: Notes,
 }
 
-impl_root!(Trust { reputations, strikes, suspensions, verdicts, probes });
+impl_root!(Trust { reputations, strikes, suspensions, verdicts, probes } except notes);
 
 impl Index<AgentId> for Trust {
     type Output = Reputation;
@@ -187,12 +194,19 @@ impl Trust {
         self.reputations.insert(id, new);
     }
 
-    pub(crate) fn set_strikes(&mut self, provider: ProviderId, strikes: u32) {
-        self.strikes.insert(provider, strikes);
+    /// Records the proof that an agent's result was wrong, which is a verdict and a strike against its provider.
+    pub(crate) fn record_proof(&mut self, e: &AgentProvenWrong, provider: ProviderId, index: EventIndex) {
+        self.strikes.insert(provider, e.strike);
+        self.record_verdict(e.agent, index);
+        self.note_evidence(index);
+        self.notes.proof = Some((index, ShardId { job: e.job, shard: e.shard }));
     }
 
+    /// Records that an event shows a result of an agent to be wrong. The agent forfeits its holdback, and the finished
+    /// jobs with its unchecked results count as recalled from now on.
     pub(crate) fn record_verdict(&mut self, id: AgentId, index: EventIndex) {
         self.verdicts.insert(id, index);
+        self.notes.forfeits.push(id);
     }
 
     pub(crate) fn suspend_provider(&mut self, provider: ProviderId, index: EventIndex) {
@@ -210,6 +224,7 @@ impl Trust {
         reputation.confirmed_count += 1;
         if is_independent {
             reputation.independent_count += 1;
+            self.notes.confirmed.insert(id);
         }
     }
 
@@ -240,10 +255,12 @@ impl Trust {
         }
     }
 
-    /// Records that a shard has been computed successfully. If an agent's earlier failure of that shard was awaiting
-    /// this evidence, returns the agent, which is now to blame.
-    pub(crate) fn resolve_probe(&mut self, job: JobId, shard: ShardIndex) -> Option<(AgentId, TrustReason)> {
-        self.probes.remove(&(job, shard))
+    /// Records that the event at `index` shows a shard to be computable. If the shard was a probe, the agent that
+    /// failed it is to blame.
+    pub(crate) fn resolve_probe(&mut self, job: JobId, shard: ShardIndex, index: EventIndex) {
+        if let Some((agent, reason)) = self.probes.remove(&(job, shard)) {
+            self.notes.failing.insert(agent, (index, reason));
+        }
     }
 
     pub(super) fn forget_probes(&mut self, job: JobId) {

@@ -1,61 +1,11 @@
-//! Scratch state of the batch that is being applied: the follow-ups that its events leave for its decisions.
+//! The batch that is being applied: its position, its salt, its encoded events and its output.
 
 use super::RetiredChange;
 use crate::ledger::Entry;
 use crate::random::Random;
-use crate::verification::Candidate;
-use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
-use alloc::string::String;
-use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::ops::Range;
-use forge_event::{
-    AgentId, Diagnostic, Digest, Event, EventIndex, Failure, JobCancelRequested, JobId, LeaseId, PaidResults,
-    PoolPolled, ProjectId, Purpose, Rate, ShardId, ShardIndex, ShardRequeued, Timestamp, TrustLevelRequested,
-    TrustReason, codec,
-};
-
-/// Leases that ended without a result, whose shards have to be requeued.
-#[derive(Clone, Debug)]
-pub(crate) struct EndedLease {
-    pub agent: AgentId,
-    /// The decision that has to follow.
-    pub requeue: ShardRequeued,
-    pub reported: Option<Diagnostic>,
-    /// The event that ended the leases.
-    pub cause: EventIndex,
-}
-
-/// A running attempt at a shard for which another agent's result has been accepted.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct LostRace {
-    pub agent: AgentId,
-    pub lease: LeaseId,
-    /// The winner's `result.accepted` event.
-    pub cause: EventIndex,
-}
-
-/// A job that has to fail.
-#[derive(Clone, Debug)]
-pub(crate) struct PendingFailure {
-    pub job: JobId,
-    pub failure: Failure,
-    pub cause: EventIndex,
-}
-
-/// Accepted results that have to be paid for.
-#[derive(Clone, Debug)]
-pub(crate) struct UnpaidResults {
-    pub job: JobId,
-    pub results: PaidResults,
-    pub purpose: Purpose,
-    /// The charge per result. For tasks, it is their total over their number.
-    pub rate: Rate,
-    /// For spot checks and reruns, the agents that were paid for the same work, with at most one entry per result.
-    pub partners: Vec<AgentId>,
-    /// The `result.accepted` event.
-    pub cause: EventIndex,
-}
+use forge_event::{Digest, Event, EventIndex, JobId, ProjectId, Timestamp, codec};
 
 /// What applying an event reveals beyond its bytes. Exports include it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -71,10 +21,12 @@ pub struct EventMetadata {
     pub entries: Vec<Entry>,
 }
 
-/// Scratch state of the batch being applied. Invariant: it is a function of the state at the start of the batch and of
-/// its events so far, except for `has_backlog`, `current_job` and `wait_ends_at`.
+/// The batch that is being applied. What its events leave for its decisions to do is in the subsystems' own notes.
+///
+/// Invariant: it is a function of the state at the start of the batch and of its events so far, except for
+/// `has_backlog`, `current_job` and `wait_ends_at`.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct BatchContext {
+pub(crate) struct CurrentBatch {
     salt: [u8; 32],
     /// The position of the current event.
     pub index: EventIndex,
@@ -86,57 +38,8 @@ pub(crate) struct BatchContext {
     pub has_backlog: bool,
     /// When a scheduling search of the last batch should be repeated. Like `has_backlog`, this only wakes the leader.
     pub wait_ends_at: Option<Timestamp>,
-
-    /// Results that have no outcome yet, as agent and chain position, in order of arrival.
-    pub undecided: VecDeque<(AgentId, u64)>,
-    /// The agent whose results were accepted last, and how many of them this batch has accepted.
-    accepted: (AgentId, u64),
-    pub unpaid: VecDeque<UnpaidResults>,
-    /// Voided results whose payment has to be reversed, with the events that voided them.
-    pub voided: BTreeMap<(AgentId, LeaseId), EventIndex>,
-
-    pub ended_leases: VecDeque<EndedLease>,
-    pub lost_races: VecDeque<LostRace>,
-    /// Tasks that have to be abandoned, each with the attempt and the agent that it crashed last.
-    pub crashing_tasks: Vec<(AgentId, LeaseId)>,
-    /// The last `attempt.logged` event, until the failure that it belongs to arrives.
-    pub attempt_log: Option<(LeaseId, String)>,
-    /// The last job that had shards requeued, and the event that ended their leases.
-    pub requeued: Option<(JobId, EventIndex)>,
-
-    /// The tasks that agents have kept working on while they were away.
-    pub returned: Vec<(AgentId, LeaseId)>,
-    /// The last poll of each pool that has polled in this batch.
-    pub polls: BTreeMap<EventIndex, Arc<PoolPolled>>,
-    pub planned: Vec<JobId>,
-    pub reduced: Vec<JobId>,
-    /// Admitted jobs with tasks whose escrow may have to be adjusted.
-    pub metered: BTreeSet<JobId>,
-    /// Jobs that have to retire without leaving a record, with their `job.deleted` events.
-    pub deleted: BTreeMap<JobId, EventIndex>,
-    pub cancel_requests: VecDeque<(EventIndex, JobCancelRequested)>,
-    pub pending_failures: Vec<PendingFailure>,
     /// What the batch changes in the projection of retired jobs. The rules never read it.
     pub retired_changes: Vec<RetiredChange>,
-
-    /// Results that have been chosen for a spot check.
-    pub chosen: VecDeque<Candidate>,
-    /// Spot checks that have a new answer.
-    pub answered: VecDeque<(JobId, ShardIndex)>,
-    /// Agents that had a result confirmed independently, which may release some of their holdback.
-    pub confirmed: BTreeSet<AgentId>,
-    /// Agents that forfeit their holdback, with the verdicts.
-    pub forfeits: VecDeque<(AgentId, EventIndex)>,
-    /// Agents that have failed a shard which then succeeded elsewhere, each with the event that showed the success and
-    /// the reason to quarantine it.
-    pub failing: BTreeMap<AgentId, (EventIndex, TrustReason)>,
-    /// Agents of suspended providers that have just connected, with their `agent.joined` events.
-    pub arrivals: BTreeMap<AgentId, EventIndex>,
-    pub trust_requests: Vec<(EventIndex, TrustLevelRequested)>,
-    /// The last event that bears on any agent's trust level.
-    pub trust_cause: Option<EventIndex>,
-    /// The last `agent.proven_wrong` event and its shard.
-    pub proof: Option<(EventIndex, ShardId)>,
 
     /// The events so far, each encoded after 32 spare bytes.
     bytes: Vec<u8>,
@@ -146,19 +49,17 @@ pub(crate) struct BatchContext {
 
 const DIGEST_BYTES: usize = 32;
 
-impl BatchContext {
-    /// Returns the context after a snapshot is loaded, which assumes that decisions may still be pending.
+impl CurrentBatch {
+    /// Returns the value after a snapshot is loaded, which assumes that decisions may still be pending.
     pub fn after_snapshot() -> Self {
-        BatchContext { has_backlog: true, ..BatchContext::default() }
+        CurrentBatch { has_backlog: true, ..CurrentBatch::default() }
     }
 
     /// Starts a new batch after event `index`, reusing the buffers that every batch needs.
     pub fn begin(&mut self, salt: [u8; 32], index: EventIndex) {
         self.end();
-        let BatchContext { bytes, spans, mut undecided, mut unpaid, .. } = core::mem::take(self);
-        undecided.clear();
-        unpaid.clear();
-        *self = BatchContext { salt, index, bytes, spans, undecided, unpaid, ..BatchContext::default() };
+        let CurrentBatch { bytes, spans, .. } = core::mem::take(self);
+        *self = CurrentBatch { salt, index, bytes, spans, ..CurrentBatch::default() };
     }
 
     /// Drops the encoded events, so that clones of the state do not copy them.
@@ -205,14 +106,6 @@ impl BatchContext {
         Random(u64::from_le_bytes(*seed.as_bytes().first_chunk().expect("a hash has 32 bytes")))
     }
 
-    /// Counts accepted results, and returns the agent's total in this batch. Each agent's results are decided together.
-    pub fn count_accepted(&mut self, agent: AgentId, count: u64) -> u64 {
-        let (last_agent, before) = self.accepted;
-        let total = if last_agent == agent { before + count } else { count };
-        self.accepted = (agent, total);
-        total
-    }
-
     /// Records a cause of the current decision.
     pub fn because(&mut self, cause: impl Into<Option<EventIndex>>) {
         let Some(new_cause) = cause.into() else { return };
@@ -230,19 +123,5 @@ impl BatchContext {
             causes.insert(position, new_cause);
         }
         *cause = (*cause).max(Some(new_cause));
-    }
-
-    /// Asserts that the batch's decisions have handled every urgent follow-up.
-    ///
-    /// # Panics
-    /// If the decisions left a follow-up undone that cannot wait for the next batch.
-    pub fn assert_settled(&self) {
-        assert!(self.undecided.is_empty(), "a result must be decided in the batch that received it");
-        assert!(self.unpaid.is_empty(), "an accepted result must be paid in the same batch");
-        assert!(self.voided.is_empty(), "a voided result must lose its payment in the same batch");
-        assert!(self.ended_leases.is_empty(), "a shard that lost its lease must be requeued in the same batch");
-        assert!(self.lost_races.is_empty(), "an attempt that lost a race must be revoked in the same batch");
-        assert!(self.chosen.is_empty(), "a chosen result must get its spot check in the same batch");
-        assert!(self.forfeits.is_empty(), "an agent must forfeit its holdback in the batch of the verdict");
     }
 }

@@ -7,7 +7,6 @@ mod retired;
 
 pub use crate::jobs::{EndedAttempt, RowOutcome, TaskRow};
 pub use batch::EventMetadata;
-pub(crate) use batch::{BatchContext, EndedLease, LostRace, PendingFailure, UnpaidResults};
 pub use queries::{AccumulatorUsage, ShardPart, job_of};
 pub use retired::{Relabelling, RetiredChange, RetiredJob, TaskBlob};
 
@@ -21,6 +20,7 @@ use crate::tenants::Tenants;
 use crate::verification::Verification;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
+use batch::CurrentBatch;
 use forge_event::{Clocks, Digest, Elapsed, EventIndex, Head, Part, Timestamp};
 use serde::{Deserialize, Serialize};
 
@@ -66,8 +66,8 @@ pub struct World {
     pub aggregation: Aggregation,
     pub ledger: Ledger,
     pub verification: Verification,
-    #[serde(skip, default = "BatchContext::after_snapshot")]
-    pub(crate) batch: BatchContext,
+    #[serde(skip, default = "CurrentBatch::after_snapshot")]
+    pub(crate) batch: CurrentBatch,
 }
 
 /// The digest of the state, and the body of `GET /v1/state/digest`. Nodes that are at the same index must agree on it.
@@ -127,6 +127,26 @@ impl World {
     /// is confirmed.
     pub fn confirmed_date(&self) -> Timestamp {
         self.cluster.timeline().confirmed(self.at)
+    }
+
+    /// Drops the subsystems' notes on the previous batch.
+    pub(crate) fn clear_notes(&mut self) {
+        self.agents.pools_mut().clear_notes();
+        self.jobs.clear_notes();
+        self.scheduler.clear_notes();
+        self.aggregation.chains_mut().clear_notes();
+        self.ledger.clear_notes();
+        self.verification.spot_checks_mut().clear_notes();
+        self.verification.trust_mut().clear_notes();
+    }
+
+    /// Asserts that the batch's decisions have settled every note that cannot wait for the next batch.
+    pub(crate) fn assert_settled(&self) {
+        self.scheduler.assert_settled();
+        self.aggregation.chains().assert_settled();
+        self.ledger.assert_settled();
+        self.verification.spot_checks().assert_settled();
+        self.verification.trust().assert_settled();
     }
 
     pub(crate) fn now(&self) -> Now {

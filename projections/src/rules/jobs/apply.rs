@@ -5,7 +5,7 @@ use crate::adapter::{Adapters, Inputs, Plan, Reliance, TaskNeeds};
 use crate::jobs::{JobState, Progress, Stage};
 use crate::rules::tasks::time_limit;
 use crate::verification::{ordered_checks_percent, quoted_checks_percent};
-use crate::world::{PendingFailure, Relabelling, RetiredChange, World};
+use crate::world::{Relabelling, RetiredChange, World};
 use alloc::collections::BTreeSet;
 use forge_event::{
     AgentId, EffectFailed, EventIndex, Failure, JobAdmitted, JobCancelled, JobChange, JobChanged, JobFailed, JobId,
@@ -55,7 +55,7 @@ pub fn effect_failed(world: &mut World, e: &EffectFailed) {
     let job = e.effect.job();
     world.jobs.end_effect(job);
     let failure = Failure::Effect(e.effect, e.failure.clone());
-    world.batch.pending_failures.push(PendingFailure { job, failure, cause: world.batch.index });
+    world.jobs.request_failure(job, failure, world.batch.index);
 }
 
 /// Adds a planned stage to its job.
@@ -108,7 +108,6 @@ pub fn planned(world: &mut World, e: &StagePlanned, adapters: &dyn Adapters) {
     world.verification.recalls_mut().clear_shards(e.job);
     // The job may now be first in its project's queue for credits.
     funding::refresh(world, project);
-    world.batch.planned.push(e.job);
 }
 
 /// Hands an admitted job's first stage to the scheduler.
@@ -153,7 +152,6 @@ pub fn reduced(world: &mut World, e: &JobReduced) {
     let unchecked_agents: BTreeSet<AgentId> =
         stages.flat_map(|(stage, _)| accumulators.unchecked_agents((e.job, stage))).collect();
     world.jobs.set_result(e, unchecked_agents.into_iter().collect(), world.batch.index);
-    world.batch.reduced.push(e.job);
 }
 
 /// Finishes a job that has succeeded.
@@ -183,8 +181,8 @@ pub fn succeeded(world: &mut World, e: &JobSucceeded) {
 pub fn failed(world: &mut World, e: &JobFailed) {
     // Find the event that caused the failure. Only state that is built by applying events is used, so a follower, which
     // makes no decisions, reports the same cause as the leader.
-    let pending = world.batch.pending_failures.iter().find(|pending| pending.job == e.job);
-    let attempt_end = world.batch.requeued.filter(|(job, _)| *job == e.job).map(|(_, ended)| ended);
+    let pending = world.jobs.pending_failures().iter().find(|pending| pending.job == e.job);
+    let attempt_end = world.scheduler.last_requeue_cause(e.job);
     let cause = pending.map(|pending| pending.cause).or_else(|| match *e.failure {
         Failure::Deadline(_) => None,
         Failure::Unconfirmed => Some(world.jobs[e.job].updated),
@@ -203,7 +201,7 @@ pub fn failed(world: &mut World, e: &JobFailed) {
 /// Finishes a job that was cancelled.
 pub fn cancelled(world: &mut World, e: &JobCancelled) {
     let removal = world.tenants.users_mut().remove_orphan(e.job);
-    let request = world.batch.cancel_requests.iter().find(|(_, request)| request.job == e.job);
+    let request = world.jobs.cancel_requests().iter().find(|(_, request)| request.job == e.job);
     // The cause is a client's request, the removal of the job's owner, or the outcome of its tasks.
     let requested = request.map(|(index, _)| *index);
     world.batch.because(requested.or(removal).or(world.jobs.tasks_failed_at(e.job)));
@@ -227,7 +225,6 @@ fn finish(world: &mut World, id: JobId, state: JobState, error: Option<Failure>)
     world.tenants.blobs_mut().finish_job(project, id, keeps_outputs, world.at);
     world.scheduler.remove_job(id);
     crate::rules::agents::job_finished(world, id);
-    world.batch.chosen.retain(|chosen| chosen.result.lease.job != id);
     enforce_shard_quota(world, project);
     funding::refresh(world, project);
 }

@@ -12,7 +12,7 @@ use forge_event::{
 
 /// Finishes the jobs whose result documents arrived in this batch.
 pub fn successes(d: &mut Decider<'_>) {
-    for id in core::mem::take(&mut d.world.batch.reduced) {
+    for id in d.world.jobs.take_reduced() {
         d.working_on(id);
         let Some((job, result)) = d.world.jobs.unfinished(id).and_then(|job| Some((job, job.result.as_ref()?))) else {
             continue;
@@ -36,21 +36,20 @@ pub fn successes(d: &mut Decider<'_>) {
 
 /// Cancels the jobs whose clients requested it in this batch.
 pub fn cancellations(d: &mut Decider<'_>) {
-    while let Some((_, JobCancelRequested { job, reason })) = d.world.batch.cancel_requests.front().cloned() {
+    let requests = d.world.jobs.cancel_requests().to_vec();
+    for (_, JobCancelRequested { job, reason }) in requests {
         d.working_on(job);
         if d.world.jobs.unfinished(job).is_some() {
             d.emit(JobCancelled { job, reason });
             release_escrow(d, job);
         }
-        // Remove the request only after the decision, because applying `job.cancelled` looks up its cause in this
-        // queue.
-        d.world.batch.cancel_requests.pop_front();
     }
 }
 
 /// Fails the jobs whose effect failed, or that triggered a bug in the rules.
 pub fn failures(d: &mut Decider<'_>) {
-    for pending in d.world.batch.pending_failures.clone() {
+    let pending_failures = d.world.jobs.pending_failures().to_vec();
+    for pending in pending_failures {
         d.working_on(pending.job);
         fail_unless_misled(d, pending.job, pending.failure);
     }
@@ -85,7 +84,7 @@ pub fn fail(d: &mut Decider<'_>, job: JobId, failure: Failure) {
 
 /// Funds the stages that were planned in this batch.
 pub fn admissions(d: &mut Decider<'_>) {
-    for id in core::mem::take(&mut d.world.batch.planned) {
+    for id in d.world.jobs.take_planned() {
         d.working_on(id);
         let Some(job) = d.world.jobs.unfinished(id) else { continue };
         if let Some(failure) = too_large_task(d.world, job, job.current_stage().1) {

@@ -30,7 +30,7 @@ const DEPENDENCY_BYTES: usize = 16;
 pub fn check_dependency(world: &World, project: ProjectId, position: usize, dependency: &Dependency) -> Admitted {
     let id = dependency.job;
     let pointer = format!("/after/{position}/job");
-    let job = world.jobs.get(id).filter(|job| job.project() == project && !world.batch.deleted.contains_key(&id));
+    let job = world.jobs.get(id).filter(|job| job.project() == project && !world.jobs.deleted().contains_key(&id));
     if let Some(job) = job {
         require_ordinary(id, job, "depend on the job")?;
     }

@@ -104,7 +104,7 @@ pub fn refresh(world: &mut World, project: ProjectId) {
     let can_fund = reservation(world, job).is_ok();
     // Re-evaluate a job that has run out of credits, since it may have been waiting for other jobs to return theirs.
     if world.jobs[job].is_starved() {
-        world.batch.metered.insert(job);
+        world.jobs.request_escrow_review(job);
     }
     let awaits_midnight = !can_fund && world.tenants[project].quota.credits_per_day.is_some();
     world.jobs.set_fundable(project, can_fund, awaits_midnight);

@@ -27,7 +27,7 @@ pub fn refresh(world: &mut World, id: JobId) {
 
 /// Retires the jobs that this batch has deleted, which cannot wait.
 pub fn retire_deleted(d: &mut Decider<'_>) {
-    while let Some(job) = d.world.batch.deleted.keys().next().copied() {
+    while let Some(job) = d.world.jobs.deleted().keys().next().copied() {
         d.emit(JobRetired { job });
     }
 }
@@ -45,13 +45,14 @@ pub fn retire_due(d: &mut Decider<'_>) {
 
 /// Removes a settled job from the state, and hands its record to the projection of retired jobs unless it was deleted.
 pub fn retired(world: &mut World, id: JobId) {
+    let deletion = world.jobs.deleted().get(&id).copied();
     let job = world.jobs.retire(id);
     let checks = world.verification.of_job(id);
     world.verification.remove_job(id);
     world.cluster.forget_job(id);
     world.scheduler.attempts_mut().forget_job(id);
     world.tenants.blobs_mut().forget_all_uploads(id);
-    if let Some(deleted) = world.batch.deleted.remove(&id) {
+    if let Some(deleted) = deletion {
         // A job with tasks already has rows on disk, which have to be removed.
         if job.tasks().is_some() {
             world.batch.retired_changes.push(RetiredChange::RemoveJob(id));

@@ -10,7 +10,6 @@ use super::decide::Decider;
 use super::provider_keys::TOKENS_MAX;
 use crate::agents::{Machine, Pool};
 use crate::world::World;
-use alloc::sync::Arc;
 use alloc::vec::Vec;
 use forge_contract::states::EnrolmentState;
 use forge_event::{
@@ -143,7 +142,7 @@ fn start_limit(world: &World, pool: &Pool, machines: &[EventIndex], now: Elapsed
 /// Answers the polls of this batch, and gives up on pools that have stopped polling. Call it once work has been
 /// assigned.
 pub(super) fn decide(d: &mut Decider<'_>) {
-    for (pool, poll) in d.world.batch.polls.clone() {
+    for (pool, poll) in d.world.agents.pools().polls().clone() {
         let Answer { ended, start_count, deferral_change } = answer(d.world, pool, &poll, d.world.elapsed());
         // If machines have ended, ask for another batch at once, which will requeue the shards that they were running.
         d.defer_if(!ended.is_empty());
@@ -173,12 +172,6 @@ pub(super) fn decide(d: &mut Decider<'_>) {
             d.emit(PoolForgotten { pool });
         }
     }
-}
-
-pub(super) fn polled(world: &mut World, e: &PoolPolled) {
-    let now = world.now();
-    let id = world.agents.pools_mut().record_poll(e, now);
-    world.batch.polls.insert(id, Arc::new(e.clone()));
 }
 
 /// Lets a pool learn what its machines offer, if the agent that has connected runs on one of them.
@@ -212,9 +205,7 @@ pub(super) fn apply(world: &mut World, pool: EventIndex, event: &Event) {
 fn machine_ended(world: &mut World, e: &MachineEnded) {
     let now = world.now();
     let agent = world.agents.pools().machine(e.pool, e.machine).and_then(|machine| machine.agent);
-    let poll = &world.batch.polls[&e.pool];
-    let failure = if poll.failed.binary_search(&e.machine).is_ok() { poll.failure.clone() } else { None };
-    world.agents.end_machine(e, failure, now);
+    world.agents.end_machine(e, now);
     // The machine is gone, so its agent cannot reconnect. End its leases without a grace period, and stop counting it
     // among the lost agents for which all leases may be paused.
     if let Some(id) = agent

@@ -6,15 +6,15 @@ use crate::jobs::Progress;
 use crate::rules::jobs::apply::{add_evidence, advance};
 use crate::rules::jobs::retirement;
 use crate::rules::scheduling::apply::end_without_result;
-use crate::rules::verification::{outsiders, recall, sampling, spot_checks, trust};
+use crate::rules::verification::{outsiders, recall, sampling, spot_checks};
 use crate::rules::{blobs, metering, payments, tasks};
 use crate::scheduler::{Acceptance, LeaseEnd};
 use crate::verification::SignedResult;
-use crate::world::{LostRace, World};
+use crate::world::World;
 use alloc::vec::Vec;
 use forge_event::{
-    AgentId, Class, EventIndex, JobId, LeaseId, RequeueReason, ResultAccepted, ResultReceived, ResultRejected,
-    ResultRejection, ResultsSigned, ShardIndex, ShardRequeued, ShardResumed, TrustLevel, Verify,
+    AgentId, Class, JobId, LeaseId, RequeueReason, ResultAccepted, ResultReceived, ResultRejected, ResultRejection,
+    ResultsSigned, ShardIndex, ShardRequeued, ShardResumed, TrustLevel, Verify,
 };
 
 /// Appends results to their agent's chain, to be accepted or rejected later in this batch.
@@ -27,20 +27,6 @@ pub fn received(world: &mut World, e: &ResultReceived) {
     let deadline = world.cluster.deadline(world.at.after(wait));
     let now = world.now();
     world.aggregation.chains_mut().append(e, deadline, now);
-    world.batch.undecided.extend((e.position..e.position + e.shards.count()).map(|position| (e.agent, position)));
-}
-
-/// Sets the outcome of the oldest undecided results, and returns the event that received them.
-fn set_outcome(world: &mut World, agent: AgentId, first: LeaseId, count: u64, outcome: Outcome) -> EventIndex {
-    // The drain removes all `count` entries, although only the first is read.
-    let (sender, position) =
-        world.batch.undecided.drain(..count as usize).next().expect("only results of this batch are decided");
-    let is_next =
-        sender == agent && world.aggregation.chains()[agent].get(position).is_some_and(|result| result.lease == first);
-    assert!(is_next, "results must be decided in order of arrival");
-    let received = world.aggregation.chains_mut().decide(agent, position, count, outcome);
-    world.batch.because(received);
-    received
 }
 
 /// Ends the leases of accepted results, and bills for them.
@@ -55,7 +41,8 @@ pub fn accepted(world: &mut World, e: &ResultAccepted, adapters: &dyn Adapters) 
         None if is_spot_check => Outcome::AcceptedSpotCheck,
         None => Outcome::Accepted,
     };
-    let received = set_outcome(world, e.agent, lease(e.shards.0[0].first), count, outcome);
+    let received = world.aggregation.chains_mut().decide(e.agent, lease(e.shards.0[0].first), count, outcome);
+    world.batch.because(received);
     let end = LeaseEnd { agent: e.agent, job: e.job, attempt: e.attempt, shards: &e.shards, freed_by: received };
     match &finished_tasks {
         Some(finished_tasks) => {
@@ -70,9 +57,7 @@ pub fn accepted(world: &mut World, e: &ResultAccepted, adapters: &dyn Adapters) 
     let job = &world.jobs[e.job];
     let is_checked = job.submitted.verify != Some(Verify::None) || world.agents[e.agent].anchor;
     let is_reference = is_checked && world.verification.trust()[e.agent].trust_level == TrustLevel::Trusted;
-    let acceptance = Acceptance { now, accepted_in_batch: world.batch.count_accepted(e.agent, count), is_reference };
-    let (turnaround_ms, losers) = world.scheduler.accept(e, received, job, acceptance);
-    world.batch.lost_races.extend(losers.into_iter().map(|(agent, lease)| LostRace { agent, lease, cause: now.index }));
+    let turnaround_ms = world.scheduler.accept(e, received, job, Acceptance { now, is_reference });
 
     if is_spot_check {
         world.jobs.advance(e.job, Progress::Released, count);
@@ -98,7 +83,8 @@ pub fn accepted(world: &mut World, e: &ResultAccepted, adapters: &dyn Adapters) 
 pub fn rejected(world: &mut World, e: &ResultRejected) {
     let ResultRejected { job, agent, attempt, ref shards, code } = *e;
     let first = LeaseId { job, shard: shards.0[0].first, attempt };
-    let received = set_outcome(world, agent, first, shards.count(), Outcome::Rejected(code));
+    let received = world.aggregation.chains_mut().decide(agent, first, shards.count(), Outcome::Rejected(code));
+    world.batch.because(received);
     // Only an invalid result ends the lease. Other rejections, such as that of a duplicate, leave leases as they are.
     if code == ResultRejection::BadResult {
         world.jobs.count_wrong_results(job, shards.count());
@@ -123,13 +109,13 @@ pub fn void(world: &mut World, e: &ShardRequeued) -> AgentId {
                 && e.shards.contains(result.lease.shard)
         };
         let results = chains[agent].unsigned().filter(|(_, result)| is_to_be_voided(result));
-        let results: Vec<(u64, LeaseId)> = results.map(|(position, result)| (position, result.lease)).collect();
-        if results.len() as u64 == e.shards.count() { Some((agent, results)) } else { None }
+        let positions: Vec<u64> = results.map(|(position, _)| position).collect();
+        if positions.len() as u64 == e.shards.count() { Some((agent, positions)) } else { None }
     });
-    let (agent, results) = overdue.expect("only accepted, unsigned results are voided");
-    for (position, lease) in results {
-        world.batch.because(world.aggregation.chains_mut().void(agent, position));
-        world.batch.voided.insert((agent, lease), world.batch.index);
+    let (agent, positions) = overdue.expect("only accepted, unsigned results are voided");
+    for position in positions {
+        let received = world.aggregation.chains_mut().void_requeued(agent, position, world.batch.index);
+        world.batch.because(received);
     }
     advance(world, e.job, Progress::Voided, e.shards.count());
     add_evidence(world, e.job);
@@ -163,7 +149,7 @@ pub fn signed(world: &mut World, e: &ResultsSigned, adapters: &dyn Adapters) {
     }
     if world.agents[agent].anchor {
         for (result, _) in work.iter() {
-            trust::resolve_probe(world, result.lease.job, result.lease.shard);
+            world.verification.trust_mut().resolve_probe(result.lease.job, result.lease.shard, world.batch.index);
         }
     }
     // A result that covers only part of a shard cannot be confirmed. Note such shards now, before folding forgets that

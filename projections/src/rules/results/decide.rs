@@ -14,7 +14,7 @@ use forge_event::{
 /// Accepts or rejects every result of this batch, in order of arrival.
 pub fn accept_or_reject(d: &mut Decider<'_>) {
     // Applying each decision removes its results from `undecided`.
-    while let Some((agent, position)) = d.world.batch.undecided.front().copied() {
+    while let Some((agent, position)) = d.world.aggregation.chains().undecided().front().copied() {
         let world = &*d.world;
         let mut results = world.aggregation.chains()[agent].unsigned_from(position);
         let first = results.next().expect("an undecided result is in its agent's chain");

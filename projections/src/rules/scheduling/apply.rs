@@ -8,8 +8,8 @@ use crate::rules::jobs::apply::advance;
 use crate::rules::jobs::retirement;
 use crate::rules::verification::{outsiders, trust};
 use crate::rules::{blobs, metering, results, tasks};
-use crate::scheduler::{AVOID_COUNT_MAX, History, LeaseEnd, ShardState};
-use crate::world::{EndedLease, World};
+use crate::scheduler::{AVOID_COUNT_MAX, History, LeaseEnd, LeaseFailure, ShardState};
+use crate::world::World;
 use alloc::vec::Vec;
 use forge_event::{
     AgentId, AttemptLimit, Blame, Diagnostic, DurationMs, EventIndex, FailureCode, JobId, LeaseExpired, LeaseId,
@@ -53,7 +53,7 @@ pub fn assigned(world: &mut World, e: &ShardAssigned) {
 /// Ends leases without a result, which are all for work or all for spot checks, and arranges for their retry.
 pub fn end_without_result(world: &mut World, end: LeaseEnd<'_>, reason: RequeueReason, reported: Option<Diagnostic>) {
     let now = world.now();
-    let LeaseEnd { agent, job, attempt, shards, .. } = end;
+    let LeaseEnd { job, shards, .. } = end;
     blobs::forget_uploads(world, end);
     let is_withdrawn = withdrawal(world, end).is_some();
     tasks::interruptions::record(world, end, reason, reported.as_ref(), !is_withdrawn);
@@ -63,17 +63,12 @@ pub fn end_without_result(world: &mut World, end: LeaseEnd<'_>, reason: RequeueR
             world.batch.because(assigned);
         }
     };
-    match world.scheduler.fail(end, is_failure, &world.jobs[job], &world.cluster, note_assignment_as_cause) {
-        Some(shards) if shards.is_empty() => {}
-        Some(shards) => {
-            let requeue = ShardRequeued { job, shards, reason, attempt };
-            world.batch.ended_leases.push_back(EndedLease { agent, requeue, reported, cause: now.index });
-        }
-        // The leases were for spot checks, which are reopened instead of requeued.
-        None => {
-            for shard in shards.iter() {
-                world.verification.spot_checks_mut().reopen(LeaseId { job, shard, attempt }, DurationMs(0), now);
-            }
+    let failure = LeaseFailure { reason, reported, blames_agent: is_failure, cause: now.index };
+    let is_work = world.scheduler.fail(end, failure, &world.jobs[job], &world.cluster, note_assignment_as_cause);
+    // Spot checks are reopened instead of requeued.
+    if !is_work {
+        for lease in end.leases() {
+            world.verification.spot_checks_mut().reopen(lease, DurationMs(0), now);
         }
     }
     world.jobs.advance(job, if is_failure { Progress::Failed } else { Progress::Released }, shards.count());
@@ -101,7 +96,7 @@ pub fn revoked(world: &mut World, e: &LeaseRevoked) {
     let (cause, reason) = match e.reason {
         // No competing attempt has won. Instead, this attempt was preempted while another attempt at the same task is
         // still running, and that one carries on.
-        RevokeReason::Raced if world.batch.lost_races.is_empty() => {
+        RevokeReason::Raced if world.scheduler.lost_races().is_empty() => {
             (Some(world.jobs[e.job].updated), RequeueReason::Raced)
         }
         RevokeReason::Raced => return lost_race(world, end),
@@ -123,24 +118,15 @@ pub fn revoked(world: &mut World, e: &LeaseRevoked) {
 
 /// Ends leases of shards for which another attempt's result was accepted in this batch.
 fn lost_race(world: &mut World, end: LeaseEnd<'_>) {
-    for lease in end.shards.iter().map(|shard| LeaseId { job: end.job, shard, attempt: end.attempt }) {
-        let index = world.batch.lost_races.iter().position(|lost| (lost.agent, lost.lease) == (end.agent, lease));
-        let lost = index
-            .and_then(|index| world.batch.lost_races.remove(index))
-            .expect("another attempt was accepted in this batch");
-        world.batch.because(lost.cause);
-    }
     let now = world.now();
     blobs::forget_uploads(world, end);
-    world.scheduler.end_lost_race(end, &world.jobs[end.job], now);
+    world.scheduler.end_lost_race(end, &world.jobs[end.job], now, |accepted| world.batch.because(accepted));
     world.jobs.advance(end.job, Progress::Released, end.shards.count());
 }
 
 /// Ends the leases of shards that their agent has failed or handed back.
 pub fn reported_failed(world: &mut World, e: &ShardReportedFailed) {
-    let is_of_failed_lease =
-        |(lease, _): &(LeaseId, _)| (lease.job, lease.attempt) == (e.job, e.attempt) && e.shards.contains(lease.shard);
-    let mut text = world.batch.attempt_log.take().filter(is_of_failed_lease).map(|(_, log)| log).unwrap_or_default();
+    let mut text = world.scheduler.take_attempt_log(e).unwrap_or_default();
     if text.len() > QUOTED_BYTES_MAX {
         text.truncate(text.floor_char_boundary(QUOTED_BYTES_MAX));
         text.push('…');
@@ -235,15 +221,11 @@ pub fn requeued(world: &mut World, e: &ShardRequeued) {
     } else if e.reason.follows_result() {
         tasks::rows::withdraw(world, e)
     } else {
-        let index = world.batch.ended_leases.iter().position(|ended| ended.requeue == *e);
-        let ended = index
-            .and_then(|index| world.batch.ended_leases.remove(index))
-            .expect("the shards' leases ended in this batch");
+        let ended = world.scheduler.take_ended_lease(e);
         world.batch.because(ended.cause);
         trust::count_failure(world, &ended);
         ended.agent
     };
-    world.batch.requeued = world.batch.metadata.cause.map(|cause| (e.job, cause));
     // The checkpoints of an attempt that failed or was rejected may be wrong too.
     if !e.reason.leaves_checkpoints() {
         world.aggregation.partial_shards_mut().drop_checkpoints(e.job, &e.shards);
@@ -268,5 +250,5 @@ pub fn requeued(world: &mut World, e: &ShardRequeued) {
     }
     let has_alternative =
         |failed: &[AgentId]| eligible_agents.as_ref().is_none_or(|agents| agents.iter().any(|id| !failed.contains(id)));
-    world.scheduler.update(e.job, job, |work| work.requeue(job, e, agent, has_alternative, now));
+    world.scheduler.requeue(job, e, agent, has_alternative, world.batch.metadata.cause, now);
 }

@@ -7,7 +7,7 @@
 use super::apply::{amend_history, end_without_result};
 use super::retry::uncorroborated;
 use crate::scheduler::LeaseEnd;
-use crate::world::{PendingFailure, World};
+use crate::world::World;
 use forge_event::{AgentId, AgentJoined, Failure, JobId, LeaseId, RequeueReason, Runs, ShardIndex};
 
 /// Handles the crash that an agent reports when it joins. Leases that it was never granted are ignored.
@@ -23,10 +23,9 @@ pub fn reported(world: &mut World, e: &AgentJoined) {
         // Blame the shard only if it ran alone, was already suspect, and this agent's crash counts as evidence.
         let has_caused_crash = ran_alone && setbacks.is_suspect() && witnesses(world, job, shard)(agent);
         if has_caused_crash && world.jobs[job].has_tasks() {
-            world.batch.crashing_tasks.push((agent, lease));
+            world.scheduler.blame_for_crash(agent, lease);
         } else if has_caused_crash {
-            let failure = Failure::ShardCrashed(shard);
-            world.batch.pending_failures.push(PendingFailure { job, failure, cause: index });
+            world.jobs.request_failure(job, Failure::ShardCrashed(shard), index);
         }
         if is_live {
             let end = LeaseEnd { agent, job, attempt, shards: &Runs::one(shard), freed_by: index };

@@ -32,11 +32,8 @@ const OVERSIZED_RESULT: [FailureCode; 2] = [FailureCode::HubMemoryExceeded, Fail
 /// Requeues the shards of all leases that ended without a result, unless their job has finished.
 pub fn requeue_ended_leases(d: &mut Decider<'_>) {
     // Applying `shard.requeued` removes its entry from the front of the list.
-    while let Some(ended) = d.world.batch.ended_leases.front().cloned() {
-        match d.world.jobs.unfinished(ended.requeue.job) {
-            Some(_) => requeue(d, ended.requeue, ended.agent, ended.reported),
-            None => drop(d.world.batch.ended_leases.pop_front()),
-        }
+    while let Some(ended) = d.world.scheduler.first_ended_lease().cloned() {
+        requeue(d, ended.requeue, ended.agent, ended.reported);
     }
 }
 

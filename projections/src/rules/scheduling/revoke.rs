@@ -20,20 +20,11 @@ type Groups = BTreeMap<(AgentId, JobId, AttemptNumber, Role, Option<RevokeReason
 /// Revokes attempts at shards for which another agent's result was accepted in this batch.
 pub fn lost_races(d: &mut Decider<'_>) {
     // Applying each revocation removes its leases from `lost_races`.
-    while let Some(first) = d.world.batch.lost_races.front().copied() {
+    while let Some(first) = d.world.scheduler.lost_races().front().copied() {
         let agent = first.agent;
         let LeaseId { job, attempt, .. } = first.lease;
-        if d.world.jobs.unfinished(job).is_none() {
-            // All of the job's leases are about to be revoked anyway.
-            d.world.batch.lost_races.pop_front();
-            continue;
-        }
-        let alike = d
-            .world
-            .batch
-            .lost_races
-            .iter()
-            .filter(|lost| (lost.agent, lost.lease.job, lost.lease.attempt) == (agent, job, attempt));
+        let losers = d.world.scheduler.lost_races().iter();
+        let alike = losers.filter(|lost| (lost.agent, lost.lease.job, lost.lease.attempt) == (agent, job, attempt));
         let shards = Runs::unsorted(alike.map(|lost| lost.lease.shard).collect());
         d.emit(LeaseRevoked { job, agent, shards, attempt, reason: RevokeReason::Raced });
     }

@@ -72,7 +72,7 @@ pub fn exclude_if_failing(d: &mut Decider<'_>, job: JobId, task: ShardIndex, age
 
 /// Abandons the tasks that were found in this batch to crash their agents, unless they are running again already.
 pub fn abandon_crashing(d: &mut Decider<'_>) {
-    for (agent, LeaseId { job, shard, .. }) in core::mem::take(&mut d.world.batch.crashing_tasks) {
+    for (agent, LeaseId { job, shard, .. }) in d.world.scheduler.take_crashing_tasks() {
         d.working_on(job);
         if d.world.scheduler.work(job).is_some_and(|work| work.wait(shard).is_some()) {
             d.emit(ShardAbandoned { job, agent, shards: Runs::one(shard), cause: Abandonment::Crashed });
@@ -105,7 +105,7 @@ pub fn abandoned(world: &mut World, e: &ShardAbandoned) {
 
 /// Starts an agent's exclusion from a job.
 pub fn excluded(world: &mut World, e: &AgentExcluded) {
-    world.batch.because(world.batch.requeued.map(|(_, ended)| ended));
+    world.batch.because(world.scheduler.last_requeue_cause(e.job));
     world.jobs.set_excluded(e.job, e.agent, true);
     let now = world.now();
     world.scheduler.exclusions_mut().exclude(e, now);

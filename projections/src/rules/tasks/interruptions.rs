@@ -99,7 +99,7 @@ fn outcome_of(world: &World, job: JobId, result: &Arc<[u8]>, adapters: &dyn Adap
 pub fn refuse_preemptions(d: &mut Decider<'_>) {
     let world = &*d.world;
     let mut preempted = Vec::new();
-    for &(agent, position) in &world.batch.undecided {
+    for &(agent, position) in world.aggregation.chains().undecided() {
         if let Some(result) = world.aggregation.chains()[agent].unsigned_from(position).next()
             && result.checks.bits == 0
             && preemption_refusal(world, agent, result.lease).is_some()
@@ -179,7 +179,7 @@ pub fn salvaged(world: &mut World, e: &AttemptSalvaged, adapters: &dyn Adapters)
 ///
 /// This also applies to a paused job and to a draining agent, because nothing new starts.
 pub fn restore(d: &mut Decider<'_>) {
-    for (agent, lease) in core::mem::take(&mut d.world.batch.returned) {
+    for (agent, lease) in d.world.scheduler.take_returned() {
         d.working_on(lease.job);
         if is_restorable(d.world, agent, lease) && !d.is_full() {
             assign(d, lease.job, agent, Runs::one(lease.shard), lease.attempt, Role::Work);

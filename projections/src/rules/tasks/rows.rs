@@ -38,7 +38,7 @@ impl Finished {
         world.jobs[e.job].tasks()?;
         let adapter = world.jobs[e.job].adapter(adapters).tasks()?;
         let work = world.scheduler.work(e.job)?;
-        let (_, position) = world.batch.undecided.front()?;
+        let (_, position) = world.aggregation.chains().undecided().front()?;
         let mut finished = Finished { outcomes: Vec::new(), checkpoints: BTreeMap::new() };
         for UnsignedResult { lease, inline, .. } in
             world.aggregation.chains()[e.agent].unsigned_from(*position).take(e.shards.count() as usize)

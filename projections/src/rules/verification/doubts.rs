@@ -40,7 +40,7 @@ pub fn investigate(d: &mut Decider<'_>, id: JobId, failure: &Failure) -> bool {
     }
 
     let checks = world.verification.spot_checks();
-    let chosen = world.batch.chosen.iter().map(|chosen| chosen.result.lease).filter(|lease| lease.job == id);
+    let chosen = checks.chosen().iter().map(|chosen| chosen.result.lease).filter(|lease| lease.job == id);
     let under_way: BTreeSet<ShardIndex> =
         checks.of_job(id).map(|(shard, _)| shard).chain(chosen.map(|lease| lease.shard)).collect();
     let mut confirmable = Confirmable::default();
@@ -49,7 +49,7 @@ pub fn investigate(d: &mut Decider<'_>, id: JobId, failure: &Failure) -> bool {
             Some(named_suspects) => named_suspects.contains(result.lease.shard),
             None => !world.agents[result.agent].anchor && confirmable.contains(world, result),
         });
-    let room = RECHECKS_MAX.saturating_sub(world.batch.chosen.len()).max(1);
+    let room = RECHECKS_MAX.saturating_sub(checks.chosen().len()).max(1);
     let shards = Runs::ascending(
         suspects.map(|result| result.lease.shard).filter(|shard| !under_way.contains(shard)).take(room),
     );
@@ -70,7 +70,7 @@ pub fn doubted(world: &mut World, e: &ResultsDoubted) {
     let mut confirmable = Confirmable::default();
     for candidate in doubted {
         let is_required = confirmable.contains(world, &candidate.result);
-        world.batch.chosen.push_back(Candidate { is_required, ..candidate });
+        world.verification.spot_checks_mut().choose(Candidate { is_required, ..candidate });
     }
     world.batch.because(world.jobs[e.job].updated);
     spot_checks::try_finish_stage(world, e.job);

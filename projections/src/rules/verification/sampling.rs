@@ -37,11 +37,8 @@ pub fn sample(world: &mut World, signed: &[(SignedResult, &[u8])], adapters: &dy
         world.working_on(id);
         // An implausible result only triggers a spot check, because an honest result can occasionally be implausible
         // too.
-        if let Some(implausible) = find_implausible(world, results, adapters)
-            && world.batch.chosen.iter().all(|chosen| chosen.result.lease != implausible.lease)
-        {
-            world.batch.chosen.push_back(implausible.into());
-            world.verification.spot_checks_mut().exclude_from_sample(&implausible);
+        if let Some(implausible) = find_implausible(world, results, adapters) {
+            world.verification.spot_checks_mut().choose_once(&implausible);
         }
     }
 }
@@ -54,10 +51,10 @@ fn sample_stage(world: &mut World, results: &[(SignedResult, &[u8])], random: &m
     let whole_results =
         results.iter().map(|(result, _)| result).filter(|result| partial.cells_done(job, result.lease.shard) == 0);
     if needs_confirmation(world, (job, shard), agent) {
-        return world
-            .batch
-            .chosen
-            .extend(whole_results.map(|result| Candidate { is_required: true, ..Candidate::from(*result) }));
+        for result in whole_results {
+            world.verification.spot_checks_mut().choose(Candidate { is_required: true, ..Candidate::from(*result) });
+        }
+        return;
     }
     // Unless the results are merely summed, remember them, so that they can be checked if the job fails later.
     if world.jobs[job].stage_of(shard).is_some_and(|stage| stage.reliance != Reliance::Summed) {
@@ -75,14 +72,13 @@ fn sample_stage(world: &mut World, results: &[(SignedResult, &[u8])], random: &m
     }
     for result in whole_results {
         // A probe is a shard that tests a failing agent. It is always checked, to find out who was at fault.
-        let chosen = if verification.trust().is_probe(job, result.lease.shard) {
-            Some(*result)
+        if verification.trust().is_probe(job, result.lease.shard) {
+            verification.spot_checks_mut().choose(Candidate::from(*result));
         } else {
             // Only the first result is forced into the sample.
             let percent = if core::mem::take(&mut needs_check) { 100 } else { percent };
-            verification.spot_checks_mut().sample(*result, percent, random)
-        };
-        world.batch.chosen.extend(chosen.map(Candidate::from));
+            verification.spot_checks_mut().sample(*result, percent, random);
+        }
     }
 }
 

@@ -19,14 +19,14 @@ pub(super) const RECHECKS_MAX: usize = 2048;
 
 /// Opens a spot check for each result that was chosen in this batch.
 pub fn open_chosen(d: &mut Decider<'_>) {
-    while let Some(first) = d.world.batch.chosen.front().map(|chosen| chosen.result) {
+    while let Some(first) = d.world.verification.spot_checks().chosen().front().map(|chosen| chosen.result) {
         let agent = first.agent;
         let LeaseId { job, shard, attempt } = first.lease;
         // One event covers the following results of the same agent, job and attempt. Applying it takes them off the
         // list.
         let mut shards = Runs::one(shard);
         let mut last = shard;
-        for Candidate { result: next, .. } in d.world.batch.chosen.iter().skip(1) {
+        for Candidate { result: next, .. } in d.world.verification.spot_checks().chosen().iter().skip(1) {
             if (next.agent, next.lease.job, next.lease.attempt) != (agent, job, attempt) || next.lease.shard <= last {
                 break;
             }
@@ -47,8 +47,7 @@ pub fn chosen(world: &mut World, e: &SpotCheckChosen) {
     let mut random = world.batch.random();
     let anchor_percent = world.verification.setting(VerificationSetting::AnchorPercent);
     for shard in e.shards.iter() {
-        let Candidate { result, last_attempt, is_required } =
-            world.batch.chosen.pop_front().expect("only chosen results are checked");
+        let Candidate { result, last_attempt, is_required } = world.verification.spot_checks_mut().pop_chosen();
         let is_next = (result.agent, result.lease) == (e.agent, LeaseId { job: e.job, shard, attempt: e.attempt });
         assert!(is_next, "spot checks must be opened in the order in which their results were chosen");
         world.batch.because(result.received);
@@ -74,14 +73,12 @@ pub fn chosen(world: &mut World, e: &SpotCheckChosen) {
 pub fn answered(world: &mut World, answer: SignedResult) {
     let now = world.now();
     let LeaseId { job, shard, .. } = answer.lease;
-    world.batch.trust_cause = Some(now.index);
+    world.verification.trust_mut().note_evidence(now.index);
     let check = world.verification.spot_checks().get(job, shard);
     let opens_dispute = check.is_some_and(|check| !check.is_disputed() && check.result.digest != answer.digest);
-    if world.verification.spot_checks_mut().answer(answer, now) {
-        world.batch.answered.push_back((job, shard));
-        if opens_dispute {
-            world.jobs.count_wrong_results(job, 1);
-        }
+    let was_awaited = world.verification.spot_checks_mut().answer(answer, now);
+    if was_awaited && opens_dispute {
+        world.jobs.count_wrong_results(job, 1);
     }
 }
 
@@ -90,14 +87,13 @@ pub fn verified(world: &mut World, e: &ShardVerified) {
     for received in &e.evidence {
         world.batch.because(*received);
     }
-    world.batch.trust_cause = Some(world.batch.index);
+    world.verification.trust_mut().note_evidence(world.batch.index);
     for shard in e.shards.iter() {
         let check = world.verification.spot_checks_mut().close(e.job, shard);
         let agent = check.result.agent;
         let is_independent = check.confirmations().any(|witness| is_independent(world, witness.agent, agent));
         if is_independent {
-            world.batch.confirmed.insert(agent);
-            trust::resolve_probe(world, e.job, shard);
+            world.verification.trust_mut().resolve_probe(e.job, shard, world.batch.index);
         }
         // A witness is an agent whose answer matched. A lease limit of 0 means that it has been removed or suspended.
         let is_credible = |witness: &&SignedResult| world.verification.trust()[witness.agent].lease_limit() > 0;
@@ -134,14 +130,14 @@ fn set_checked(world: &mut World, result: &SignedResult, is_checked: bool) {
 
 /// Closes spot checks that ended without a verdict.
 pub fn abandoned(world: &mut World, e: &SpotCheckAbandoned) {
-    world.batch.trust_cause = Some(world.batch.index);
+    world.verification.trust_mut().note_evidence(world.batch.index);
     for shard in e.shards.iter() {
         let check = world.verification.spot_checks_mut().close(e.job, shard);
         world.batch.because(check.origin);
         // A critical job needs every result confirmed, even an anchor's. Queue the result for a new spot check instead
         // of counting this one as missed.
         if world.jobs[e.job].is_critical() {
-            world.batch.chosen.push_back(check.candidate());
+            world.verification.spot_checks_mut().choose(check.candidate());
             continue;
         }
         let confirmed_count = 0;
@@ -159,8 +155,9 @@ pub fn abandoned(world: &mut World, e: &SpotCheckAbandoned) {
 /// Returns whether a job has to wait for spot checks before it moves on.
 pub fn is_awaiting_checks(world: &World, id: JobId) -> bool {
     let awaits_all = world.jobs[id].submitted.verify != Some(Verify::None);
-    world.batch.chosen.iter().any(|chosen| chosen.result.lease.job == id && (awaits_all || chosen.is_required))
-        || world.verification.spot_checks().of_job(id).any(|(_, check)| awaits_all || check.is_required)
+    let checks = world.verification.spot_checks();
+    checks.chosen().iter().any(|chosen| chosen.result.lease.job == id && (awaits_all || chosen.is_required))
+        || checks.of_job(id).any(|(_, check)| awaits_all || check.is_required)
 }
 
 /// Finishes a job's stage if all of its results are folded and none is waiting to be checked or compared.
@@ -168,8 +165,7 @@ pub fn try_finish_stage(world: &mut World, id: JobId) {
     if !world.jobs.unfinished(id).is_some_and(|job| job.is_complete()) {
         return;
     }
-    let last_sample = world.verification.spot_checks_mut().flush_samplers(id, world.batch.random());
-    world.batch.chosen.extend(last_sample.map(Candidate::from));
+    world.verification.spot_checks_mut().flush_samplers(id, world.batch.random());
     if is_awaiting_checks(world, id) || world.verification.recalls().doubted_stages(id).next().is_some() {
         world.jobs.await_verification(id);
     } else {
@@ -190,8 +186,10 @@ pub fn recheck_witnessed(world: &mut World, witness: AgentId) {
                 set_checked(world, result, is_checked);
             }
         }
-        let room = RECHECKS_MAX.saturating_sub(world.batch.chosen.len());
-        world.batch.chosen.extend(results.iter().take(room));
+        let room = RECHECKS_MAX.saturating_sub(world.verification.spot_checks().chosen().len());
+        for candidate in results.iter().take(room) {
+            world.verification.spot_checks_mut().choose(*candidate);
+        }
         let withdrawn_count = results.len() as i64;
         let missed_count = results.len().saturating_sub(room) as u64;
         world.verification.tally(job, -withdrawn_count, missed_count);
@@ -204,5 +202,4 @@ pub fn recheck_witnessed(world: &mut World, witness: AgentId) {
 /// Forgets the samples and checks of results that have been recalled or discarded.
 pub fn forget(world: &mut World, job: JobId, shards: &Runs) {
     world.verification.spot_checks_mut().forget(job, |shard| shards.contains(shard));
-    world.batch.chosen.retain(|chosen| chosen.result.lease.job != job || !shards.contains(chosen.result.lease.shard));
 }

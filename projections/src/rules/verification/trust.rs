@@ -6,13 +6,14 @@ use crate::agents::{Agent, Lost};
 use crate::rejection::{Admitted, Rejection, check_name};
 use crate::rules::agents::{disconnect, restart_absence};
 use crate::rules::decide::Decider;
-use crate::verification::{Reputation, TrustLevelChange};
-use crate::world::{EndedLease, World};
+use crate::scheduler::EndedLease;
+use crate::verification::Reputation;
+use crate::world::World;
 use alloc::vec::Vec;
 use forge_event::VerificationSetting::{QuarantinedAfter, ReleasedAfter, TrustedAfter};
 use forge_event::{
-    AgentId, AgentProvenWrong, AgentQuarantined, AgentReleased, AgentRemoved, Blame, DurationMs, JobId,
-    ProviderSuspended, RequeueReason, ShardId, ShardIndex, ShardRequeued, TrustLevel, TrustLevelRequested, TrustReason,
+    AgentId, AgentProvenWrong, AgentQuarantined, AgentReleased, AgentRemoved, Blame, DurationMs, ProviderSuspended,
+    RequeueReason, ShardRequeued, TrustLevel, TrustLevelRequested, TrustReason,
 };
 
 /// A provider's remaining agents are suspended, and their results recalled, once this many have been proven wrong.
@@ -43,32 +44,8 @@ pub fn admit_request(world: &World, e: &TrustLevelRequested) -> Admitted {
 
 /// Changes an agent's trust level, and records why.
 pub fn set_level(world: &mut World, agent: AgentId, level: TrustLevel, reason: TrustReason) {
-    let batch = &world.batch;
-    let request =
-        batch.trust_requests.iter().find(|(_, request)| request.agent == agent && reason == TrustReason::Requested);
-    let last_dispute = || world.verification.spot_checks().last_dispute(agent);
-    let cause = if let Some((request_event, _)) = request {
-        Some(*request_event)
-    } else if let Some((failure_event, failing_reason)) = batch.failing.get(&agent)
-        && *failing_reason == reason
-    {
-        Some(*failure_event)
-    } else if reason == TrustReason::Suspended
-        && let Some(arrival_event) = batch.arrivals.get(&agent)
-    {
-        Some(*arrival_event)
-    } else {
-        batch.trust_cause.or_else(|| last_dispute().map(|disputed| disputed.received))
-    };
-    let evidence = match reason {
-        TrustReason::Suspended if batch.arrivals.contains_key(&agent) => None,
-        TrustReason::ProvenWrong | TrustReason::Provider | TrustReason::Suspended => batch.proof,
-        TrustReason::Outvoted | TrustReason::Refuted => last_dispute()
-            .map(|disputed| (disputed.received, ShardId { job: disputed.lease.job, shard: disputed.lease.shard })),
-        _ => None,
-    };
-    let note = request.map(|(_, request)| request.reason.clone());
-    let change = TrustLevelChange { index: batch.index, at: world.at, reason, note, evidence };
+    let trust = world.verification.trust();
+    let (change, cause) = trust.describe_change(agent, reason, world.verification.spot_checks(), world.now());
     world.batch.because(cause);
     world.verification.trust_mut().set_level(agent, world.agents[agent].provider, level, change);
     world.ledger.set_holdback_frozen(agent, world.verification.trust()[agent].is_holdback_frozen());
@@ -84,13 +61,10 @@ pub fn sync_lease_limit(world: &mut World, agent: AgentId) {
 
 /// Records the proof that an agent's result was wrong.
 pub fn proven_wrong(world: &mut World, e: &AgentProvenWrong) {
-    let batch = &mut world.batch;
     for received in e.against.iter().chain([&e.result]) {
-        batch.because(*received);
+        world.batch.because(*received);
     }
-    batch.trust_cause = Some(batch.index);
-    batch.proof = Some((batch.index, ShardId { job: e.job, shard: e.shard }));
-    record_verdict(world, e.agent);
+    world.verification.trust_mut().record_proof(e, world.agents[e.agent].provider, world.batch.index);
     // Update the error rate statistics only if the wrong result is the one that was chosen for checking. A wrong answer
     // from a checking agent is not part of the random sample.
     let sampled = world.verification.spot_checks().get(e.job, e.shard).map(|check| check.result);
@@ -100,15 +74,7 @@ pub fn proven_wrong(world: &mut World, e: &AgentProvenWrong) {
         let is_wrong = true;
         world.verification.record_outcome(&result, is_wrong);
     }
-    world.verification.trust_mut().set_strikes(world.agents[e.agent].provider, e.strike);
     spot_checks::recheck_witnessed(world, e.agent);
-}
-
-/// Records that the current event shows a result of an agent to be wrong. The agent forfeits its holdback, and the
-/// finished jobs with its unchecked results count as recalled from now on.
-fn record_verdict(world: &mut World, agent: AgentId) {
-    world.batch.forfeits.push_back((agent, world.batch.index));
-    world.verification.trust_mut().record_verdict(agent, world.batch.index);
 }
 
 /// Quarantines an agent, and recalls its results if the reason casts doubt on them.
@@ -119,7 +85,7 @@ pub fn quarantined(world: &mut World, e: &AgentQuarantined, adapters: &dyn Adapt
     }
     if e.reason == TrustReason::Refuted {
         // A refuted agent forfeits its holdback, or its wrong results would be paid for once it leaves quarantine.
-        record_verdict(world, e.agent);
+        world.verification.trust_mut().record_verdict(e.agent, world.batch.index);
     }
     if e.reason.is_dispute() || matches!(e.reason, TrustReason::Suspended | TrustReason::InvalidResult) {
         recall::recall_everything(world, e.agent, adapters);
@@ -155,17 +121,9 @@ pub fn count_failure(world: &mut World, ended: &EndedLease) {
     }
 }
 
-/// Records that the current event shows a shard to be computable. If the shard was serving as a test of a failing agent
-/// (a probe), the agent that failed it is to blame.
-pub fn resolve_probe(world: &mut World, job: JobId, shard: ShardIndex) {
-    if let Some((agent, reason)) = world.verification.trust_mut().resolve_probe(job, shard) {
-        world.batch.failing.insert(agent, (world.batch.index, reason));
-    }
-}
-
 /// Carries out what operators have requested in this batch.
 pub fn grant_requests(d: &mut Decider<'_>) {
-    for (_, TrustLevelRequested { agent, to, .. }) in d.world.batch.trust_requests.clone() {
+    for TrustLevelRequested { agent, to, .. } in d.world.verification.trust().requests() {
         let reason = TrustReason::Requested;
         match to {
             // Ignore the request if the agent was removed earlier in this batch, after being proven wrong.
@@ -179,14 +137,14 @@ pub fn grant_requests(d: &mut Decider<'_>) {
 
 /// Records that a provider's agents get no more work.
 pub fn provider_suspended(world: &mut World, e: &ProviderSuspended) {
-    world.batch.because(world.batch.trust_cause);
+    world.batch.because(world.verification.trust().last_evidence());
     world.verification.trust_mut().suspend_provider(e.provider, world.batch.index);
 }
 
 /// Notes an agent that has just connected, if its provider is suspended.
 pub fn joined(world: &mut World, agent: AgentId) {
     if is_due_for_suspension(world, agent) {
-        world.batch.arrivals.insert(agent, world.batch.index);
+        world.verification.trust_mut().note_arrival(agent, world.batch.index);
     }
 }
 
@@ -200,7 +158,7 @@ fn is_due_for_suspension(world: &World, id: AgentId) -> bool {
 /// Suspends the agents of suspended providers as they connect. Otherwise such a provider would carry on with new
 /// agents, or with some that it had enrolled in advance.
 pub fn suspend_arrivals(d: &mut Decider<'_>) {
-    for agent in d.world.batch.arrivals.clone().into_keys() {
+    for agent in d.world.verification.trust().arrivals() {
         if is_due_for_suspension(d.world, agent) {
             d.emit(AgentQuarantined { agent, reason: TrustReason::Suspended });
         }
@@ -209,7 +167,7 @@ pub fn suspend_arrivals(d: &mut Decider<'_>) {
 
 /// Quarantines agents that keep failing, or return an invalid result, where others succeed.
 pub fn quarantine_failing_agents(d: &mut Decider<'_>) {
-    for (agent, (_, reason)) in d.world.batch.failing.clone() {
+    for (agent, reason) in d.world.verification.trust().failing() {
         let reputation = &d.world.verification.trust()[agent];
         // Read the count of failures again. It has been reset if, since the agent was listed as failing, it has
         // delivered a result or its trust level has changed.

@@ -86,7 +86,7 @@ fn verdict(world: &World, check: &SpotCheck) -> Verdict {
 /// Judges the spot checks that got a new answer in this batch.
 pub fn judge_answers(d: &mut Decider<'_>) {
     let mut confirmed = Vec::new();
-    while let Some((job, shard)) = d.world.batch.answered.pop_front() {
+    while let Some((job, shard)) = d.world.verification.spot_checks_mut().pop_answered() {
         d.working_on(job);
         let Some(check) = d.world.verification.spot_checks().get(job, shard).cloned() else { continue };
         match verdict(d.world, &check) {

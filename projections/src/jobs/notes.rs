@@ -1,0 +1,78 @@
+//! What the current batch has to decide about jobs.
+
+use super::Jobs;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
+use core::mem::take;
+use forge_event::{EventIndex, Failure, JobCancelRequested, JobId};
+
+/// A job that has to fail.
+#[derive(Clone, Debug)]
+pub(crate) struct PendingFailure {
+    pub job: JobId,
+    pub failure: Failure,
+    pub cause: EventIndex,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Notes {
+    pub planned: Vec<JobId>,
+    pub reduced: Vec<JobId>,
+    escrows_to_review: BTreeSet<JobId>,
+    pub deleted: BTreeMap<JobId, EventIndex>,
+    cancel_requests: Vec<(EventIndex, JobCancelRequested)>,
+    pending_failures: Vec<PendingFailure>,
+}
+
+impl Jobs {
+    pub(crate) fn clear_notes(&mut self) {
+        self.notes = Notes::default();
+    }
+
+    /// Takes the jobs that have had a stage planned in this batch.
+    pub(crate) fn take_planned(&mut self) -> Vec<JobId> {
+        take(&mut self.notes.planned)
+    }
+
+    /// Takes the jobs whose result documents have arrived in this batch.
+    pub(crate) fn take_reduced(&mut self) -> Vec<JobId> {
+        take(&mut self.notes.reduced)
+    }
+
+    /// Notes that the escrow of an admitted job with tasks may have to be adjusted.
+    pub(crate) fn request_escrow_review(&mut self, id: JobId) {
+        self.notes.escrows_to_review.insert(id);
+    }
+
+    pub(crate) fn pop_escrow_review(&mut self) -> Option<JobId> {
+        self.notes.escrows_to_review.pop_first()
+    }
+
+    /// Notes that a job has to retire in this batch, without leaving a record.
+    pub(crate) fn delete(&mut self, id: JobId, index: EventIndex) {
+        self.notes.deleted.insert(id, index);
+    }
+
+    /// Returns the jobs that this batch has deleted and that have yet to retire, with their `job.deleted` events.
+    pub(crate) fn deleted(&self) -> &BTreeMap<JobId, EventIndex> {
+        &self.notes.deleted
+    }
+
+    pub(crate) fn request_cancellation(&mut self, e: &JobCancelRequested, index: EventIndex) {
+        self.notes.cancel_requests.push((index, e.clone()));
+    }
+
+    /// Returns this batch's requests to cancel jobs, in order.
+    pub(crate) fn cancel_requests(&self) -> &[(EventIndex, JobCancelRequested)] {
+        &self.notes.cancel_requests
+    }
+
+    /// Notes that a job has to fail in this batch.
+    pub(crate) fn request_failure(&mut self, job: JobId, failure: Failure, cause: EventIndex) {
+        self.notes.pending_failures.push(PendingFailure { job, failure, cause });
+    }
+
+    pub(crate) fn pending_failures(&self) -> &[PendingFailure] {
+        &self.notes.pending_failures
+    }
+}

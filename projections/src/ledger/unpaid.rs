@@ -1,0 +1,45 @@
+//! The results that the current batch has accepted, and has yet to pay for.
+
+use super::Ledger;
+use alloc::vec::Vec;
+use forge_event::{AgentId, CreditAccrued, EventIndex, JobId, PaidResults, Purpose, Rate};
+
+/// Accepted results that have to be paid for.
+#[derive(Clone, Debug)]
+pub(crate) struct UnpaidResults {
+    pub job: JobId,
+    pub results: PaidResults,
+    pub purpose: Purpose,
+    /// The charge per result. For tasks, it is their total over their number.
+    pub rate: Rate,
+    /// For spot checks and reruns, the agents that were paid for the same work, with at most one entry per result.
+    pub partners: Vec<AgentId>,
+    /// The `result.accepted` event.
+    pub cause: EventIndex,
+}
+
+impl Ledger {
+    pub(crate) fn clear_notes(&mut self) {
+        self.unpaid.clear();
+    }
+
+    pub(crate) fn assert_settled(&self) {
+        assert!(self.unpaid.is_empty(), "an accepted result must be paid in the same batch");
+    }
+
+    pub(crate) fn bill(&mut self, results: UnpaidResults) {
+        self.unpaid.push_back(results);
+    }
+
+    /// Returns the open bills, oldest first.
+    pub(crate) fn unpaid(&self) -> impl Iterator<Item = &UnpaidResults> {
+        self.unpaid.iter()
+    }
+
+    /// Closes the bill for some of an accrual's results, and returns the event that accepted them.
+    pub(crate) fn mark_paid(&mut self, e: &CreditAccrued, paid: &PaidResults) -> EventIndex {
+        let index =
+            self.unpaid().position(|unpaid| (unpaid.job, unpaid.purpose, &unpaid.results) == (e.job, e.purpose, paid));
+        index.and_then(|index| self.unpaid.remove(index)).expect("only accepted results are paid for").cause
+    }
+}

@@ -1,0 +1,113 @@
+//! What the current batch has to decide about attempts that have ended, or that agents have reported.
+
+use super::Scheduler;
+use alloc::collections::VecDeque;
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::mem::take;
+use forge_event::{AgentId, AttemptLogged, Diagnostic, EventIndex, JobId, LeaseId, ShardReportedFailed, ShardRequeued};
+
+/// Leases that ended without a result, whose shards have to be requeued.
+#[derive(Clone, Debug)]
+pub(crate) struct EndedLease {
+    pub agent: AgentId,
+    /// The decision that has to follow.
+    pub requeue: ShardRequeued,
+    pub reported: Option<Diagnostic>,
+    /// The event that ended the leases.
+    pub cause: EventIndex,
+}
+
+/// A running attempt at a shard for which another agent's result has been accepted.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LostRace {
+    pub agent: AgentId,
+    pub lease: LeaseId,
+    /// The winner's `result.accepted` event.
+    pub cause: EventIndex,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Notes {
+    pub ended_leases: VecDeque<EndedLease>,
+    pub lost_races: VecDeque<LostRace>,
+    pub returned: Vec<(AgentId, LeaseId)>,
+    /// The last job that had shards requeued, and the event that ended their leases.
+    pub requeued: Option<(JobId, EventIndex)>,
+    /// The agent whose results were accepted last, and how many of them this batch has accepted.
+    accepted: (AgentId, u64),
+    crashing_tasks: Vec<(AgentId, LeaseId)>,
+    attempt_log: Option<(LeaseId, String)>,
+}
+
+impl Notes {
+    /// Counts accepted results, and returns the agent's total in this batch. Each agent's results are decided together.
+    pub fn count_accepted(&mut self, agent: AgentId, count: u64) -> u64 {
+        let (last_agent, before) = self.accepted;
+        let total = if last_agent == agent { before + count } else { count };
+        self.accepted = (agent, total);
+        total
+    }
+}
+
+impl Scheduler {
+    pub(crate) fn clear_notes(&mut self) {
+        self.notes = Notes::default();
+    }
+
+    pub(crate) fn assert_settled(&self) {
+        assert!(self.notes.ended_leases.is_empty(), "a shard that lost its lease must be requeued in the same batch");
+        assert!(self.notes.lost_races.is_empty(), "an attempt that lost a race must be revoked in the same batch");
+    }
+
+    /// Returns the oldest ended leases of an unfinished job whose shards have yet to be requeued.
+    pub(crate) fn first_ended_lease(&self) -> Option<&EndedLease> {
+        self.notes.ended_leases.front()
+    }
+
+    /// Removes and returns the ended leases that called for a requeue.
+    pub(crate) fn take_ended_lease(&mut self, e: &ShardRequeued) -> EndedLease {
+        let index = self.notes.ended_leases.iter().position(|ended| ended.requeue == *e);
+        index.and_then(|index| self.notes.ended_leases.remove(index)).expect("the shards' leases ended in this batch")
+    }
+
+    /// Returns the cause of this batch's last requeue, if that was of this job's shards.
+    pub(crate) fn last_requeue_cause(&self, id: JobId) -> Option<EventIndex> {
+        let (job, cause) = self.notes.requeued?;
+        if job == id { Some(cause) } else { None }
+    }
+
+    /// Returns the attempts of unfinished jobs that have lost a race, and have yet to be revoked.
+    pub(crate) fn lost_races(&self) -> &VecDeque<LostRace> {
+        &self.notes.lost_races
+    }
+
+    /// Takes the attempts that agents which reconnected in this batch have kept working on.
+    pub(crate) fn take_returned(&mut self) -> Vec<(AgentId, LeaseId)> {
+        take(&mut self.notes.returned)
+    }
+
+    /// Notes that a task has to be abandoned, because this attempt has crashed its agent.
+    pub(crate) fn blame_for_crash(&mut self, agent: AgentId, lease: LeaseId) {
+        self.notes.crashing_tasks.push((agent, lease));
+    }
+
+    pub(crate) fn take_crashing_tasks(&mut self) -> Vec<(AgentId, LeaseId)> {
+        take(&mut self.notes.crashing_tasks)
+    }
+
+    /// Keeps an attempt's log for the report of its failure, which follows.
+    pub(crate) fn keep_attempt_log(&mut self, e: &AttemptLogged) {
+        self.notes.attempt_log = Some((e.lease(), e.text.clone()));
+    }
+
+    /// Takes the last attempt's log, and returns it if it belongs to this failure.
+    pub(crate) fn take_attempt_log(&mut self, e: &ShardReportedFailed) -> Option<String> {
+        let (lease, log) = self.notes.attempt_log.take()?;
+        if (lease.job, lease.attempt) == (e.job, e.attempt) && e.shards.contains(lease.shard) {
+            Some(log)
+        } else {
+            None
+        }
+    }
+}

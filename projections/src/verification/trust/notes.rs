@@ -1,0 +1,112 @@
+//! What the current batch has learned about agents, from which it changes their trust levels and holdback.
+
+use super::{Trust, TrustLevelChange};
+use crate::cluster::Now;
+use crate::verification::SpotChecks;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
+use core::mem::take;
+use forge_event::{AgentId, EventIndex, ShardId, TrustLevelRequested, TrustReason};
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Notes {
+    pub confirmed: BTreeSet<AgentId>,
+    pub forfeits: Vec<AgentId>,
+    /// Agents that have failed a shard which then succeeded elsewhere, each with the event that showed the success and
+    /// the reason to quarantine it.
+    pub failing: BTreeMap<AgentId, (EventIndex, TrustReason)>,
+    /// The last `agent.proven_wrong` event and its shard.
+    pub proof: Option<(EventIndex, ShardId)>,
+    arrivals: BTreeMap<AgentId, EventIndex>,
+    requests: Vec<(EventIndex, TrustLevelRequested)>,
+    last_evidence: Option<EventIndex>,
+}
+
+impl Trust {
+    pub(crate) fn clear_notes(&mut self) {
+        self.notes = Notes::default();
+    }
+
+    pub(crate) fn assert_settled(&self) {
+        assert!(self.notes.forfeits.is_empty(), "an agent must forfeit its holdback in the batch of the verdict");
+    }
+
+    /// Takes the agents that have had a result confirmed independently, which may release some of their holdback.
+    pub(crate) fn take_confirmed(&mut self) -> BTreeSet<AgentId> {
+        take(&mut self.notes.confirmed)
+    }
+
+    /// Takes the agents that forfeit their holdback, in the order of their verdicts.
+    pub(crate) fn take_forfeits(&mut self) -> Vec<AgentId> {
+        take(&mut self.notes.forfeits)
+    }
+
+    /// Returns the agents that a probe has blamed in this batch, with the reasons to quarantine them.
+    pub(crate) fn failing(&self) -> Vec<(AgentId, TrustReason)> {
+        self.notes.failing.iter().map(|(agent, (_, reason))| (*agent, *reason)).collect()
+    }
+
+    /// Notes that an agent of a suspended provider has connected.
+    pub(crate) fn note_arrival(&mut self, agent: AgentId, joined: EventIndex) {
+        self.notes.arrivals.insert(agent, joined);
+    }
+
+    pub(crate) fn arrivals(&self) -> Vec<AgentId> {
+        self.notes.arrivals.keys().copied().collect()
+    }
+
+    pub(crate) fn request_level(&mut self, e: &TrustLevelRequested, index: EventIndex) {
+        self.notes.requests.push((index, e.clone()));
+    }
+
+    /// Returns the operators' requests of this batch, in order.
+    pub(crate) fn requests(&self) -> Vec<TrustLevelRequested> {
+        self.notes.requests.iter().map(|(_, request)| request.clone()).collect()
+    }
+
+    /// Notes that an event bears on some agent's trust level.
+    pub(crate) fn note_evidence(&mut self, index: EventIndex) {
+        self.notes.last_evidence = Some(index);
+    }
+
+    /// Returns the last event of this batch that bears on any agent's trust level.
+    pub(crate) fn last_evidence(&self) -> Option<EventIndex> {
+        self.notes.last_evidence
+    }
+
+    /// Returns the record of a change that the current event makes to an agent's trust level, and that event's cause.
+    pub(crate) fn describe_change(
+        &self,
+        agent: AgentId,
+        reason: TrustReason,
+        checks: &SpotChecks,
+        now: Now,
+    ) -> (TrustLevelChange, Option<EventIndex>) {
+        let notes = &self.notes;
+        let request =
+            notes.requests.iter().find(|(_, request)| request.agent == agent && reason == TrustReason::Requested);
+        let last_dispute = || checks.last_dispute(agent);
+        let cause = if let Some((request_event, _)) = request {
+            Some(*request_event)
+        } else if let Some((failure_event, failing_reason)) = notes.failing.get(&agent)
+            && *failing_reason == reason
+        {
+            Some(*failure_event)
+        } else if reason == TrustReason::Suspended
+            && let Some(arrival_event) = notes.arrivals.get(&agent)
+        {
+            Some(*arrival_event)
+        } else {
+            notes.last_evidence.or_else(|| last_dispute().map(|disputed| disputed.received))
+        };
+        let evidence = match reason {
+            TrustReason::Suspended if notes.arrivals.contains_key(&agent) => None,
+            TrustReason::ProvenWrong | TrustReason::Provider | TrustReason::Suspended => notes.proof,
+            TrustReason::Outvoted | TrustReason::Refuted => last_dispute()
+                .map(|disputed| (disputed.received, ShardId { job: disputed.lease.job, shard: disputed.lease.shard })),
+            _ => None,
+        };
+        let note = request.map(|(_, request)| request.reason.clone());
+        (TrustLevelChange { index: now.index, at: now.at, reason, note, evidence }, cause)
+    }
+}
