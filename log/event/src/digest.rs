@@ -3,8 +3,6 @@
 use alloc::string::String;
 use core::fmt;
 use core::str::FromStr;
-use serde::Deserialize;
-use serde::de::{self, Deserializer};
 
 /// A BLAKE3 digest. Displayed and serialized to JSON as `blake3:<64 lowercase hex digits>`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -49,15 +47,6 @@ pub fn unhex<const N: usize>(text: &str) -> Option<[u8; N]> {
         *byte = nibble(pair[0])? << 4 | nibble(pair[1])?;
     }
     Some(bytes)
-}
-
-impl<'de> Deserialize<'de> for Digest {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        if deserializer.is_human_readable() {
-            return String::deserialize(deserializer)?.parse().map_err(de::Error::custom);
-        }
-        Deserialize::deserialize(deserializer).map(Digest)
-    }
 }
 
 impl fmt::Display for Digest {

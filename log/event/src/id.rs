@@ -31,7 +31,7 @@ fn parse_plain<T: FromStr<Err = ParseIntError>>(text: &str) -> Option<T> {
 macro_rules! ids {
     ($($(#[$doc:meta])* $name:ident, $character:literal, $like:literal;)*) => {$(
         $(#[$doc])*
-        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize, Default)]
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
         pub struct $name(pub u64);
 
         impl $name {

@@ -17,6 +17,21 @@ macro_rules! string_in_json {
 
 string_in_json! { AgentId JobId KeyId NodeId ProjectId ProviderId TransferId UserId Digest Timestamp Credits }
 
+macro_rules! parsed_from_json {
+    ($($type:ident)*) => {$(
+        impl<'de> Deserialize<'de> for $type {
+            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+                if deserializer.is_human_readable() {
+                    return deserialize_name(deserializer)?.parse().map_err(serde::de::Error::custom);
+                }
+                Deserialize::deserialize(deserializer).map($type)
+            }
+        }
+    )*};
+}
+
+parsed_from_json! { AgentId JobId KeyId NodeId ProjectId ProviderId TransferId UserId Digest Credits }
+
 /// Serializes as `[first, last]`.
 impl Serialize for Run {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {

@@ -71,7 +71,7 @@ pub use chain::Head;
 pub use cluster::*;
 pub use digest::Digest;
 pub use endings::{AttemptLimit, Blame, Ending, NextAttempt, Payer, RequeueReason};
-pub use event::{Category, Event};
+pub use event::{Category, Event, ProjectRef, ProviderRef};
 pub use failure::*;
 pub use failure_code::FailureCode;
 pub use features::Features;

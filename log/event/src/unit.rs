@@ -5,7 +5,7 @@ use core::fmt;
 use serde::{Deserialize, Serialize};
 
 /// A non-negative amount in micro-credits (10⁻⁶ credits).
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize, Default, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub struct Credits(pub u128);
 
 /// The largest amount that an event may carry. Up to 2²⁷ such amounts can be summed without overflow.

@@ -1,4 +1,4 @@
-//! Converts events to their public form. [`EventData`] lists the fields of each event.
+//! Converts events to their public form. [`EventData`] has the published fields.
 //!
 //! An exported event includes derived fields that the log does not store: causes, per-project sequence numbers and
 //! ledger entries. They are computed when the event is applied, so events are rendered while a [`World`] folds.
@@ -14,7 +14,7 @@ use crate::world::{EventMetadata, RetiredJob, World, job_of};
 use alloc::string::{String, ToString};
 use forge_contract::export::{Context, LedgerPosting};
 use forge_event::unit::signed;
-use forge_event::{AgentId, Category, Event, EventIndex, KeyId, ProjectId, ProviderId, RequestOrigin};
+use forge_event::{Category, Event, RequestOrigin};
 
 /// Converts an event to its exported form.
 ///
@@ -87,7 +87,7 @@ fn render_in(
         place,
         name: event.name(),
         derived: event.category() == Category::Decision,
-        subject: subject_of(place.index, event),
+        subject: event.subject(place.index),
         project,
         key,
         user: world.tenants.user_of(key).zip(world.tenants.owner(key).map(String::from)),
@@ -98,53 +98,4 @@ fn render_in(
         head: None,
         data: EventData::of(event, &context),
     }
-}
-
-/// The ID of the object that an event creates or concerns.
-pub fn subject_of(index: EventIndex, event: &Event) -> Option<String> {
-    let subject = match event {
-        Event::ProjectCreated(_) => ProjectId::from_event(index).to_string(),
-        Event::KeyCreated(_) => KeyId::from_event(index).to_string(),
-        Event::KeyRevoked(e) => e.key.to_string(),
-        Event::InvitationAccepted(e) => e.key.to_string(),
-        Event::UserChanged(e) => e.user.to_string(),
-        Event::UserRemoved(e) => e.user.to_string(),
-        Event::ProviderCreated(_) => ProviderId::from_event(index).to_string(),
-        Event::AgentEnrolled(_) => AgentId::from_event(index).to_string(),
-        Event::AgentKeyReplaced(e) => e.agent.to_string(),
-        Event::AgentJoined(e) => e.agent.to_string(),
-        Event::AgentRejected(e) => e.agent.to_string(),
-        Event::AgentStopping(e) => e.agent.to_string(),
-        Event::AgentDrained(e) => e.agent.to_string(),
-        Event::AgentUndrained(e) => e.agent.to_string(),
-        Event::AgentForgotten(e) => e.agent.to_string(),
-        Event::ProviderSuspended(e) => e.provider.to_string(),
-        Event::LeasesRenewed(e) => e.agent.to_string(),
-        Event::AttemptsObserved(e) => e.agent.to_string(),
-        Event::AgentLost(e) => e.agent.to_string(),
-        Event::TrustLevelRequested(e) => e.agent.to_string(),
-        Event::AgentProvenWrong(e) => e.agent.to_string(),
-        Event::AgentQuarantined(e) => e.agent.to_string(),
-        Event::AgentReleased(e) => e.agent.to_string(),
-        Event::AgentRemoved(e) => e.agent.to_string(),
-        Event::ResultsSigned(e) => e.agent.to_string(),
-        Event::CreditPosted(e) => e.agent.to_string(),
-        Event::CreditForfeited(e) => e.agent.to_string(),
-        Event::PayoutRequested(e) => e.provider.to_string(),
-        Event::PayoutConfirmed(e) => e.provider.to_string(),
-        Event::PayoutReturned(e) => e.provider.to_string(),
-        Event::CreditIssued(e) => e.project.to_string(),
-        Event::CreditRevoked(e) => e.project.to_string(),
-        Event::ProjectChanged(e) => e.project.to_string(),
-        Event::QuotaSet(e) => e.project.to_string(),
-        Event::BlobRecorded(e) => e.project.to_string(),
-        Event::BlobDeleted(e) => e.project.to_string(),
-        Event::ProjectRetentionSet(e) => e.project.to_string(),
-        Event::ProjectConsentSet(e) => e.project.to_string(),
-        Event::ProjectDeleted(e) => e.project.to_string(),
-        // Effect events carry the job ID in `data`.
-        Event::EffectStarted(_) | Event::EffectFailed(_) => return None,
-        other => return job_of(index, other).map(|job| job.to_string()),
-    };
-    Some(subject)
 }

@@ -10,9 +10,8 @@ use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::ops::Range;
 use forge_event::{
-    AgentId, Checks, CommandConsent, CreditRefunded, CreditReleased, CreditReserved, CreditVoided, Credits, Event,
-    EventIndex, JobId, JobSubmitted, LeaseId, MachineEnded, MachineRequested, PoolLost, ProjectId, ProviderId,
-    ShardIndex,
+    AgentId, Checks, CommandConsent, Credits, Event, EventIndex, JobId, JobSubmitted, LeaseId, ProjectId, ProjectRef,
+    ProviderId, ProviderRef, ShardIndex,
 };
 
 /// The memory of all projects' accumulators.
@@ -64,68 +63,29 @@ impl World {
 
     /// Returns the project that the event at `index` belongs to, given any later state that has the event's job.
     pub fn project_of(&self, index: EventIndex, event: &Event) -> Option<ProjectId> {
-        match event {
-            Event::ProjectCreated(_) => Some(ProjectId::from_event(index)),
-            Event::KeyCreated(e) => e.project,
-            Event::KeyRevoked(e) => self.tenants.key(e.key)?.project,
-            Event::InvitationAccepted(e) => self.tenants.key(e.key)?.project,
-            Event::UserChanged(e) => self.tenants.users().get(e.user)?.project,
-            Event::UserRemoved(e) => self.tenants.users().get(e.user)?.project,
-            Event::CreditIssued(e) => Some(e.project),
-            Event::CreditRevoked(e) => Some(e.project),
-            Event::ProjectChanged(e) => Some(e.project),
-            Event::CreditReserved(CreditReserved { project, .. })
-            | Event::CreditVoided(CreditVoided { project, .. })
-            | Event::CreditReleased(CreditReleased { project, .. })
-            | Event::CreditRefunded(CreditRefunded { project, .. }) => Some(*project),
-            Event::QuotaSet(e) => Some(e.project),
-            Event::JobSubmitted(e) => Some(e.project),
-            Event::BlobRecorded(e) => Some(e.project),
-            Event::BlobDeleted(e) => Some(e.project),
-            Event::BlobsClaimed(e) => Some(e.project),
-            Event::JobChanged(e) => Some(e.project),
-            Event::JobDeleted(e) => Some(e.project),
-            Event::ProjectRetentionSet(e) => Some(e.project),
-            Event::ProjectConsentSet(e) => Some(e.project),
-            Event::ProjectDeleted(e) => Some(e.project),
-            other => Some(self.jobs.get(job_of(index, other)?)?.project()),
+        match event.project(index) {
+            Some(ProjectRef::Id(project)) => Some(project),
+            Some(ProjectRef::OfKey(key)) => self.tenants.key(key)?.project,
+            Some(ProjectRef::OfUser(user)) => self.tenants.users().get(user)?.project,
+            None => Some(self.jobs.get(job_of(index, event)?)?.project()),
         }
     }
 
     /// Returns the provider whose keys may see the event at `index`, given any state from that event onwards.
-    ///
-    /// Events about work are left out, because they would reveal projects, other agents and spot checks.
     pub fn provider_of(&self, index: EventIndex, event: &Event) -> Option<ProviderId> {
-        let agent = match event {
-            Event::ProviderCreated(_) => return Some(ProviderId::from_event(index)),
-            Event::KeyCreated(e) => return e.provider,
-            Event::KeyRevoked(e) => return self.tenants.key(e.key)?.provider,
-            Event::EnrolmentCreated(e) => return Some(e.provider),
-            Event::EnrolmentRevoked(e) => return Some(self.agents.enrolments().get(e.enrolment)?.provider),
-            Event::PoolPolled(e) => return Some(e.provider),
-            Event::PoolLost(PoolLost { pool })
-            | Event::MachineRequested(MachineRequested { pool, .. })
-            | Event::MachineEnded(MachineEnded { pool, .. }) => return Some(self.agents.pools().get(*pool)?.provider),
-            Event::ProviderSuspended(e) => return Some(e.provider),
-            Event::CreditPosted(e) => return Some(e.provider),
-            Event::AgentEnrolled(e) => return Some(e.provider),
-            Event::PayoutRequested(e) => return Some(e.provider),
-            Event::PayoutConfirmed(e) => return Some(e.provider),
-            Event::PayoutReturned(e) => return Some(e.provider),
-            Event::AgentKeyReplaced(e) => e.agent,
-            Event::AgentJoined(e) => e.agent,
-            Event::AgentRejected(e) => e.agent,
-            Event::AgentStopping(e) => e.agent,
-            Event::AgentLost(e) => e.agent,
-            Event::TrustLevelRequested(e) => e.agent,
-            Event::AgentQuarantined(e) => e.agent,
-            Event::AgentReleased(e) => e.agent,
-            Event::AgentRemoved(e) => e.agent,
-            Event::AgentDrained(e) => e.agent,
-            Event::AgentUndrained(e) => e.agent,
-            _ => return None,
-        };
-        Some(self.agents.get(agent)?.provider)
+        match event.provider(index)? {
+            ProviderRef::Id(provider) => Some(provider),
+            ProviderRef::OfKey(key) => self.tenants.key(key)?.provider,
+            ProviderRef::OfAgent(agent) => Some(self.agents.get(agent)?.provider),
+            ProviderRef::OfEnrolment(token) => Some(self.agents.enrolments().get(token)?.provider),
+            ProviderRef::OfPool(pool) => Some(self.agents.pools().get(pool)?.provider),
+        }
+    }
+
+    /// Returns whether an event would reveal a spot check of an unfinished job, or its outcome, to the job's owner.
+    pub fn reveals_spot_check(&self, event: &Event) -> bool {
+        let job = event.job().and_then(|id| self.jobs.unfinished(id));
+        event.is_hidden() && job.is_some_and(|job| job.is_verifiable())
     }
 
     /// Returns the most that a project's balance lets it reserve.

@@ -2,7 +2,7 @@
 
 use crate::event::{EventData, LogEntry};
 use crate::readable::{capitalize, counted, credits, grouped, value};
-use forge_event::{AbandonReason, FailureCode, Role, Runs, TrustReason};
+use forge_event::{Event, FailureCode, Role, Runs, TrustReason};
 use serde_json::Value;
 
 /// Describes an event in one line. If its type says it all, the description is the type: `Key revoked`.
@@ -14,36 +14,27 @@ pub fn describe(event: &LogEntry) -> String {
 fn details(data: EventData) -> Option<String> {
     use EventData::*;
     Some(match data {
+        Fields(event) => return details_from_fields(event),
         JobSubmitted { kind, after, .. } if !after.is_empty() => {
             format!("Job submitted ({kind}) to run after {}", counted(after.len() as u64, "other job"))
         }
-        JobInputsListed { digests, .. } => format!("{} recorded", counted(digests.len() as u64, "input file")),
         JobSubmitted { kind, .. } => format!("Job submitted ({kind})"),
         JobAdmitted { .. } => "Admitted to the queue".into(),
         JobFailed { detail, .. } | EffectFailed { detail, .. } => capitalize(&detail),
         JobCancelled { reason, .. } => with_reason("Job cancelled", reason),
-        JobRetired { job } => format!("Job {job} moved from memory to disk"),
         JobChanged { changes, reason, .. } => {
             let changes: Vec<String> = changes.iter().map(|(field, new)| change(field, new)).collect();
             with_reason(&capitalize(&changes.join(", ")), reason)
         }
         StagePlanned { shards, .. } => format!("Stage planned with {}", counted(shards.count(), "shard")),
-        StagesCompared { changed: None, .. } => "Earlier stages recomputed with identical results".into(),
-        StagesCompared { .. } => "An earlier stage had wrong results; rerunning the later stages".into(),
         EffectStarted { effect, node, .. } => format!("Started {effect} on {node}"),
 
         ShardAssigned { shards, agent, role: Role::SpotCheck | Role::Anchor, .. } => {
             format!("{} assigned to {agent} as a spot check", shard_list(&shards))
         }
         ShardAssigned { shards, agent, .. } => format!("{} assigned to {agent}", shard_list(&shards)),
-        ShardRequeued { shards, reason, .. } => format!("{} requeued: {}", shard_list(&shards), reason.name()),
         ShardAbandoned { shards, detail, .. } => format!("{} abandoned: {detail}", shard_list(&shards)),
         AgentExcluded { agent, .. } => format!("Agent {agent} excluded from the job after repeated failures"),
-        AgentReadmitted { agent, .. } => format!("Agent {agent} readmitted to the job"),
-        ResultsDoubted { shards, .. } => {
-            format!("{} will be checked as a possible cause of a failure", shard_list(&shards))
-        }
-        ShardSkipped { shards, .. } => format!("{} skipped: the stage will be replanned", shard_list(&shards)),
         ShardReportedFailed { shards, agent, code, .. } if code == FailureCode::NotStartedInTime.name() => {
             format!("{} handed back by {agent} before starting", shard_list(&shards))
         }
@@ -52,27 +43,8 @@ fn details(data: EventData) -> Option<String> {
         ShardResumed { shard, agent, .. } => format!("Shard {shard} resumed from a checkpoint on {agent}"),
         CheckpointReceived { shard, agent, .. } => format!("Checkpoint for shard {shard} received from {agent}"),
         AttemptLogged { shard, agent, .. } => format!("Error output for shard {shard} received from {agent}"),
-        LeaseExpired { shards, agent, .. } => format!("{} timed out on {agent}", shard_list(&shards)),
-        MoveRequested { shard, agent, target, .. } => {
-            format!("Task {shard} will move from {agent} to {target} unless it has started")
-        }
-        LeaseRevoked { shards, agent, reason, .. } => {
-            format!("{} revoked from {agent}: {}", shard_list(&shards), reason.name())
-        }
         ResultReceived { shards, agent, .. } => format!("{} received from {agent}", results(&shards)),
-        ResultAccepted { shards, agent, .. } => format!("{} accepted from {agent}", results(&shards)),
-        ResultRejected { shards, agent, code, .. } => {
-            format!("{} from {agent} rejected: {}", results(&shards), code.name())
-        }
         ResultsSigned { upto, .. } => format!("Results signed up to position {}", grouped(upto)),
-        SpotCheckChosen { shards, agent, .. } => format!("{} from {agent} selected for a spot check", results(&shards)),
-        SpotCheckAbandoned { shards, reason, .. } => {
-            let reason = match reason {
-                AbandonReason::NoAgent => "no eligible agent",
-                AbandonReason::Unanswered => "no agent returned a result",
-            };
-            format!("{} skipped: {reason}", counted(shards.count(), "spot check"))
-        }
 
         CreditIssued { amount, reference, .. } => {
             with_reason(&format!("{} credits issued", credits(&amount)), Some(reference))
@@ -101,35 +73,15 @@ fn details(data: EventData) -> Option<String> {
         }
         PayoutReturned { reason, .. } => format!("Payout returned: {reason}"),
 
-        LeaderStarted { node, term, .. } => format!("Node {node} elected leader for term {term}"),
-        UpgradeStarted { format, release, .. } => {
-            format!("Writes paused for the upgrade to {release} (format {format})")
-        }
-        ClusterUpgraded { previous_format, format } => {
-            format!("Cluster upgraded from format {previous_format} to format {format}")
-        }
         NodeAdmitted { node, .. } => format!("Node {node} joined the cluster"),
-        NodeMoved { node, .. } => format!("Node {node} changed its address"),
-        NodeRemoved { node, .. } => format!("Node {node} removed from the cluster"),
-        NodeLost { node, .. } => format!("Node {node} stopped responding"),
         ClusterRecovered { node, wall, incarnation } => {
             format!("Cluster recovered from {node} at {wall}; the log continues at event {incarnation}")
         }
-        SegmentArchived { node, first, last, .. } => format!("Events {first} to {last} archived on {node}"),
-        LeaderResumed { node } => format!("Leader {node} resumed after a stall"),
-        ClockRead { node } => format!("Leader {node} recorded the time"),
-        LeasesPaused { missing } => format!("Most agents lost at once, {missing} of them with work; leases paused"),
-        LeasesResumed { missing: 0 } => "Agents returned; leases resumed".into(),
-        LeasesResumed { missing } => format!("Leases resumed without {missing} of the lost agents"),
         StorageChanged { fault: Some(fault) } => format!("Storage fault: {fault}"),
         StorageChanged { fault: None } => "Storage recovered".into(),
-        BlobsClaimed { digests, .. } => format!("Blobs claimed for a new job: {}", digests.len()),
         RulesFaulted { node, message, .. } => format!("Bug in the rules on {node}: {message}"),
         LogPruned { first, last, .. } => format!("Events {first} to {last} exported and pruned"),
         StateRooted { upto, .. } => format!("State digest recorded at event {upto}"),
-        ProjectConsentSet { provider, is_allowed: true, .. } => format!("Provider {provider} allowed to run commands"),
-        ProjectConsentSet { provider, .. } => format!("Provider {provider} no longer allowed to run commands"),
-        ProjectCreated { name, .. } => format!("Project “{name}” created"),
         ProjectChanged { name, weight, unlimited, .. } => {
             let limit = unlimited.map(|is_on| if is_on { "made unlimited" } else { "limited to its balance" });
             let changes = [
@@ -140,58 +92,156 @@ fn details(data: EventData) -> Option<String> {
             capitalize(&changes.into_iter().flatten().reduce(|first, second| format!("{first}, {second}"))?)
         }
         KeyCreated { label, is_invitation: true, .. } => format!("Invitation created for {label}"),
-        UserChanged { user, name, role } => {
+        KeyCreated { label, .. } => format!("API key “{label}” created"),
+        EnrolmentCreated { provider, .. } => format!("Enrolment token created for provider {provider}"),
+
+        AgentEnrolled { provider, .. } => format!("Enrolled with provider {provider}"),
+        AgentJoined { node, .. } => format!("Connected to {node}"),
+        TasksAdded { count, .. } => format!("{} added", counted(count.into(), "task")),
+        TasksReused { tasks, .. } => format!("{} reused", counted(tasks.count(), "task")),
+        AttemptsObserved { attempts, .. } => {
+            format!("{} entered a new phase", counted(attempts.len() as u64, "attempt"))
+        }
+        TasksResumed { checkpoints, .. } => format!("{} taken over", counted(checkpoints.len() as u64, "checkpoint")),
+        AttemptSalvaged { shard, agent, .. } => format!("Logs of interrupted task {shard} received from {agent}"),
+        AgentsObserved { node, .. } => format!("Agent load and latency measured by {node}"),
+        VerificationChanged { settings, .. } => {
+            let settings: Vec<String> = settings.iter().map(|(key, value)| format!("{}={value}", key.name())).collect();
+            format!("Verification settings changed: {}", settings.join(", "))
+        }
+        _ => return None,
+    })
+}
+
+/// Like [`details`], for an event whose type publishes all of its fields.
+fn details_from_fields(event: Event) -> Option<String> {
+    use forge_event::*;
+    Some(match event {
+        Event::JobInputsListed(JobInputsListed { digests, .. }) => {
+            format!("{} recorded", counted(digests.len() as u64, "input file"))
+        }
+        Event::JobRetired(JobRetired { job }) => format!("Job {job} moved from memory to disk"),
+        Event::StagesCompared(StagesCompared { changed: None, .. }) => {
+            "Earlier stages recomputed with identical results".into()
+        }
+        Event::StagesCompared(_) => "An earlier stage had wrong results; rerunning the later stages".into(),
+
+        Event::ShardRequeued(ShardRequeued { shards, reason, .. }) => {
+            format!("{} requeued: {}", shard_list(&shards), reason.name())
+        }
+        Event::AgentReadmitted(AgentReadmitted { agent, .. }) => format!("Agent {agent} readmitted to the job"),
+        Event::ResultsDoubted(ResultsDoubted { shards, .. }) => {
+            format!("{} will be checked as a possible cause of a failure", shard_list(&shards))
+        }
+        Event::ShardSkipped(ShardSkipped { shards, .. }) => {
+            format!("{} skipped: the stage will be replanned", shard_list(&shards))
+        }
+        Event::LeaseExpired(LeaseExpired { shards, agent, .. }) => {
+            format!("{} timed out on {agent}", shard_list(&shards))
+        }
+        Event::MoveRequested(MoveRequested { shard, agent, target, .. }) => {
+            format!("Task {shard} will move from {agent} to {target} unless it has started")
+        }
+        Event::LeaseRevoked(LeaseRevoked { shards, agent, reason, .. }) => {
+            format!("{} revoked from {agent}: {}", shard_list(&shards), reason.name())
+        }
+        Event::ResultAccepted(ResultAccepted { shards, agent, .. }) => {
+            format!("{} accepted from {agent}", results(&shards))
+        }
+        Event::ResultRejected(ResultRejected { shards, agent, code, .. }) => {
+            format!("{} from {agent} rejected: {}", results(&shards), code.name())
+        }
+        Event::SpotCheckChosen(SpotCheckChosen { shards, agent, .. }) => {
+            format!("{} from {agent} selected for a spot check", results(&shards))
+        }
+        Event::SpotCheckAbandoned(SpotCheckAbandoned { shards, reason, .. }) => {
+            let reason = match reason {
+                AbandonReason::NoAgent => "no eligible agent",
+                AbandonReason::Unanswered => "no agent returned a result",
+            };
+            format!("{} skipped: {reason}", counted(shards.count(), "spot check"))
+        }
+
+        Event::LeaderStarted(LeaderStarted { node, term, .. }) => format!("Node {node} elected leader for term {term}"),
+        Event::UpgradeStarted(UpgradeStarted { format, release, .. }) => {
+            format!("Writes paused for the upgrade to {release} (format {format})")
+        }
+        Event::ClusterUpgraded(ClusterUpgraded { previous_format, format }) => {
+            format!("Cluster upgraded from format {previous_format} to format {format}")
+        }
+        Event::NodeMoved(NodeMoved { node, .. }) => format!("Node {node} changed its address"),
+        Event::NodeRemoved(NodeRemoved { node, .. }) => format!("Node {node} removed from the cluster"),
+        Event::NodeLost(NodeLost { node, .. }) => format!("Node {node} stopped responding"),
+        Event::SegmentArchived(SegmentArchived { node, first, last, .. }) => {
+            format!("Events {first} to {last} archived on {node}")
+        }
+        Event::LeaderResumed(LeaderResumed { node }) => format!("Leader {node} resumed after a stall"),
+        Event::ClockRead(ClockRead { node }) => format!("Leader {node} recorded the time"),
+        Event::LeasesPaused(LeasesPaused { missing }) => {
+            format!("Most agents lost at once, {missing} of them with work; leases paused")
+        }
+        Event::LeasesResumed(LeasesResumed { missing: 0 }) => "Agents returned; leases resumed".into(),
+        Event::LeasesResumed(LeasesResumed { missing }) => {
+            format!("Leases resumed without {missing} of the lost agents")
+        }
+        Event::BlobsClaimed(BlobsClaimed { digests, .. }) => format!("Blobs claimed for a new job: {}", digests.len()),
+        Event::ProjectConsentSet(ProjectConsentSet { provider, is_allowed: true, .. }) => {
+            format!("Provider {provider} allowed to run commands")
+        }
+        Event::ProjectConsentSet(ProjectConsentSet { provider, .. }) => {
+            format!("Provider {provider} no longer allowed to run commands")
+        }
+        Event::ProjectCreated(ProjectCreated { name, .. }) => format!("Project “{name}” created"),
+        Event::UserChanged(UserChanged { user, name, role }) => {
             let changes =
                 [name.map(|name| format!("is now named {name}")), role.map(|role| format!("has the role {role}"))];
             format!("User {user} {}", changes.into_iter().flatten().reduce(|one, other| format!("{one} and {other}"))?)
         }
-        UserRemoved { user } => format!("User {user} removed"),
-        KeyCreated { label, .. } => format!("API key “{label}” created"),
-        ProviderCreated { name, .. } => format!("Provider “{name}” created"),
-        EnrolmentCreated { provider, .. } => format!("Enrolment token created for provider {provider}"),
+        Event::UserRemoved(UserRemoved { user }) => format!("User {user} removed"),
+        Event::ProviderCreated(ProviderCreated { name, .. }) => format!("Provider “{name}” created"),
 
-        PoolPolled { name, error: Some(error), .. } | PoolPolled { name, failure: Some(error), .. } => {
-            format!("Pool {name} reported an error: {error}")
+        Event::PoolPolled(poll) => match poll.error.as_ref().or(poll.failure.as_ref()) {
+            Some(error) => format!("Pool {} reported an error: {error}", poll.name),
+            None => format!("Pool {} reported its machines", poll.name),
+        },
+        Event::PoolDeferred(PoolDeferred { pool, is_deferring: true }) => {
+            format!("Pool {pool} waits for the machines of other pools")
         }
-        PoolPolled { name, .. } => format!("Pool {name} reported its machines"),
-        PoolDeferred { pool, is_deferring: true } => format!("Pool {pool} waits for the machines of other pools"),
-        PoolDeferred { pool, .. } => format!("Pool {pool} no longer waits for other pools"),
-        PoolLost { pool } => format!("Pool {pool} has stopped polling"),
-        PoolForgotten { pool } => format!("Pool {pool} is no longer listed"),
-        MachineRequested { pool, .. } => format!("Machine requested from pool {pool}"),
-        MachineEnded { pool, machine, reason } => format!("Machine {machine} of pool {pool} ended: {reason}"),
-        EnrolmentRevoked { enrolment } => format!("Enrolment token {enrolment} revoked"),
-        EnrolmentForgotten { enrolment } => format!("Enrolment token {enrolment} is no longer listed"),
-        ProviderSuspended { .. } => "Suspended: too many of its agents were proven wrong".into(),
-        AgentRejected { reason, .. } => format!("Rejected: {reason}"),
-        AgentStopping { .. } => "Shutting down".into(),
-        AgentDrained { reason: Some(reason), .. } => format!("Drained: {reason}"),
-        AgentDrained { .. } => "Drained".into(),
-        AgentUndrained { .. } => "Drain lifted".into(),
-        AgentForgotten { .. } => "Forgotten after a long absence".into(),
-        AgentEnrolled { provider, .. } => format!("Enrolled with provider {provider}"),
-        AgentJoined { node, .. } => format!("Connected to {node}"),
-        AgentLost { reason, .. } => format!("Disconnected: {}", reason.name()),
-        TasksAdded { count, .. } => format!("{} added", counted(count.into(), "task")),
-        TasksReused { tasks, .. } => format!("{} reused", counted(tasks.count(), "task")),
-        TasksCancelRequested { tasks, .. } => format!("Cancellation of {} requested", counted(tasks.count(), "task")),
-        TasksCancelled { tasks, .. } => format!("{} cancelled", counted(tasks.count(), "task")),
-        AttemptsObserved { attempts, .. } => {
-            format!("{} entered a new phase", counted(attempts.len() as u64, "attempt"))
+        Event::PoolDeferred(PoolDeferred { pool, .. }) => format!("Pool {pool} no longer waits for other pools"),
+        Event::PoolLost(PoolLost { pool }) => format!("Pool {pool} has stopped polling"),
+        Event::PoolForgotten(PoolForgotten { pool }) => format!("Pool {pool} is no longer listed"),
+        Event::MachineRequested(MachineRequested { pool, .. }) => format!("Machine requested from pool {pool}"),
+        Event::MachineEnded(MachineEnded { pool, machine, reason }) => {
+            format!("Machine {machine} of pool {pool} ended: {reason}")
         }
-        AttemptSaving { shard, agent, .. } => format!("Task {shard} was asked for a last checkpoint on {agent}"),
-        TasksResumed { checkpoints, .. } => format!("{} taken over", counted(checkpoints.len() as u64, "checkpoint")),
-        AttemptSalvaged { shard, agent, .. } => format!("Logs of interrupted task {shard} received from {agent}"),
-        LeasesRenewed { .. } => "Leases renewed".into(),
-        AgentsObserved { node, .. } => format!("Agent load and latency measured by {node}"),
-        AgentProvenWrong { shard, job, .. } => format!("Proven wrong on shard {job}.{shard}"),
-        AgentQuarantined { reason, .. } => format!("Quarantined: {}", trust_reason(reason)),
-        AgentReleased { to, reason, .. } => format!("Trust level raised to {}: {}", to.name(), trust_reason(reason)),
-        AgentRemoved { reason, .. } => format!("Removed: {}", trust_reason(reason)),
-        TrustLevelRequested { to, reason, .. } => format!("Operator set the trust level to {}: {reason}", to.name()),
-        VerificationChanged { settings, .. } => {
-            let settings: Vec<String> = settings.iter().map(|(key, value)| format!("{}={value}", key.name())).collect();
-            format!("Verification settings changed: {}", settings.join(", "))
+        Event::EnrolmentRevoked(EnrolmentRevoked { enrolment }) => format!("Enrolment token {enrolment} revoked"),
+        Event::EnrolmentForgotten(EnrolmentForgotten { enrolment }) => {
+            format!("Enrolment token {enrolment} is no longer listed")
+        }
+        Event::ProviderSuspended(_) => "Suspended: too many of its agents were proven wrong".into(),
+        Event::AgentRejected(rejected) => format!("Rejected: {}", rejected.reason),
+        Event::AgentStopping(_) => "Shutting down".into(),
+        Event::AgentDrained(AgentDrained { reason: Some(reason), .. }) => format!("Drained: {reason}"),
+        Event::AgentDrained(_) => "Drained".into(),
+        Event::AgentUndrained(_) => "Drain lifted".into(),
+        Event::AgentForgotten(_) => "Forgotten after a long absence".into(),
+        Event::AgentLost(AgentLost { reason, .. }) => format!("Disconnected: {}", reason.name()),
+        Event::TasksCancelRequested(TasksCancelRequested { tasks, .. }) => {
+            format!("Cancellation of {} requested", counted(tasks.count(), "task"))
+        }
+        Event::TasksCancelled(TasksCancelled { tasks, .. }) => format!("{} cancelled", counted(tasks.count(), "task")),
+        Event::AttemptSaving(AttemptSaving { shard, agent, .. }) => {
+            format!("Task {shard} was asked for a last checkpoint on {agent}")
+        }
+        Event::LeasesRenewed(_) => "Leases renewed".into(),
+        Event::AgentProvenWrong(AgentProvenWrong { shard, job, .. }) => format!("Proven wrong on shard {job}.{shard}"),
+        Event::AgentQuarantined(AgentQuarantined { reason, .. }) => format!("Quarantined: {}", trust_reason(reason)),
+        Event::AgentReleased(AgentReleased { to, reason, .. }) => {
+            format!("Trust level raised to {}: {}", to.name(), trust_reason(reason))
+        }
+        Event::AgentRemoved(AgentRemoved { reason, .. }) => format!("Removed: {}", trust_reason(reason)),
+        Event::TrustLevelRequested(TrustLevelRequested { to, reason, .. }) => {
+            format!("Operator set the trust level to {}: {reason}", to.name())
         }
         _ => return None,
     })

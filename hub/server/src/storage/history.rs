@@ -8,7 +8,6 @@ use crate::storage::kv::Kv;
 use crate::telemetry::metrics::Metrics;
 use forge_event::{Event, EventIndex, JobId, ProjectId, ProviderId};
 use forge_log::{Log, ReadBatch, ReadError, SealedSegment};
-use forge_projections::export::subject_of;
 use forge_projections::job_of;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
@@ -262,7 +261,7 @@ fn collect_keys(index: EventIndex, event: &Event, world: &forge_projections::Wor
     keys.insert(IndexKey::Type(event.name()));
     if let Some(job) = job_of(index, event) {
         keys.insert(IndexKey::Job(job));
-    } else if let Some(subject) = subject_of(index, event) {
+    } else if let Some(subject) = event.subject(index) {
         keys.insert(IndexKey::Subject(subject));
     }
     keys.extend(world.project_of(index, event).map(IndexKey::Project));

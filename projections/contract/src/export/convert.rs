@@ -6,10 +6,8 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use forge_event::digest::hex;
 use forge_event::{
-    AbandonReason, Addresses, AgentId, Capabilities, Checks, Class, Credits, Digest, EffectId, EventIndex, JobId,
-    KeyId, LostReason, MachineEnd, NodeId, PaidResults, PoolSpec, PostReason, ProjectId, ProviderId, Purpose, Rate,
-    RequeueReason, ResultRejection, RevokeReason, Role, Run, Runs, Scope, Timestamp, TransferId, TrustLevel,
-    TrustReason, UserId, UserRole,
+    Addresses, AgentId, Capabilities, Checks, Credits, Digest, EffectId, EventIndex, JobId, KeyId, NodeId, PaidResults,
+    PostReason, ProjectId, ProviderId, Purpose, Rate, Role, Run, Runs, Scope, Timestamp, TransferId, UserId, UserRole,
 };
 
 /// Converts a field of an event to its exported type.
@@ -31,8 +29,7 @@ macro_rules! export {
 
 export!(string AgentId JobId KeyId UserId NodeId ProjectId ProviderId TransferId EffectId Timestamp Credits);
 export!(unchanged bool u8 u16 u32 u64 String Digest EventIndex Run Runs Rate Addresses Capabilities Checks);
-export!(unchanged Scope UserRole Role Class Purpose TrustLevel TrustReason ResultRejection PostReason);
-export!(unchanged LostReason RequeueReason RevokeReason AbandonReason PoolSpec MachineEnd);
+export!(unchanged Scope UserRole Role Purpose PostReason);
 
 impl Export<String> for [u8; 32] {
     fn export(&self) -> String {

@@ -1,4 +1,5 @@
-//! The `data` field of each event type: one table that defines the type, its construction and its JSON form.
+//! The `data` of the event types that do not publish their fields as they are: one table that defines the type, its
+//! construction and its JSON form.
 //!
 //! The table is an allowlist: a field of an event stays private unless its row names it. A test requires that
 //! `log/event/README.md` lists every field that is left out.
@@ -12,10 +13,9 @@ use alloc::vec::Vec;
 use core::iter::repeat_n;
 use forge_event::digest::hex;
 use forge_event::{
-    AbandonReason, Addresses, AgentLink, AttemptNumber, AttemptStatus, Capabilities, Checks, Class, Credits, Digest,
-    EffectId, Epoch, Event, EventIndex, JobId, LostReason, MachineEnd, Part, PoolSpec, PostReason, Purpose, Rate,
-    RequeueReason, ResultReceived, ResultRejection, ResultRun, ReusedRange, RevokeReason, Role, Run, Runs, Scope,
-    ShardId, ShardIndex, Term, TransferId, TrustLevel, TrustReason, UserRole, VerificationSetting,
+    Addresses, AgentLink, AttemptNumber, AttemptStatus, Capabilities, Checks, Credits, Digest, EffectId, Epoch, Event,
+    EventIndex, JobId, Part, PostReason, Purpose, Rate, ResultReceived, ResultRun, ReusedRange, Role, Run, Runs, Scope,
+    ShardId, ShardIndex, TransferId, UserRole, VerificationSetting,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -85,6 +85,9 @@ macro_rules! event_data {
         #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
         pub enum EventData {
             $(#[doc = concat!("`", $name, "`")] #[serde(rename = $name)] $variant { $($field: $type),* },)*
+            /// An event whose type publishes all of its fields as they are.
+            #[serde(skip)]
+            Fields(Event),
         }
 
         impl EventData {
@@ -92,6 +95,7 @@ macro_rules! event_data {
             pub fn of(event: &Event, $cx: &Context) -> EventData {
                 match event {
                     $(Event::$variant($e) => EventData::$variant { $($field: event_data!(@value $e $field $($value)?)),* },)*
+                    _ => EventData::Fields(event.clone()),
                 }
             }
         }
@@ -99,25 +103,12 @@ macro_rules! event_data {
 }
 
 event_data! { |e, cx|
-    LeaderStarted "leader.started" { node: String, term: Term, release: String }
-    UpgradeStarted "upgrade.started" {
-        format: u8 = e.format, release: String, incompatible_kinds: Vec<String> = e.incompatible_kinds.clone(),
-    }
-    ClusterUpgraded "cluster.upgraded" { previous_format: u8 = e.previous_format, format: u8 = e.format }
-    LeaderResumed "leader.resumed" { node: String }
-    ClockRead "clock.read" { node: String }
-    LeasesPaused "leases.paused" { missing: u64 }
-    LeasesResumed "leases.resumed" { missing: u64 }
     StorageChanged "storage.changed" { fault: Option<String> = e.fault.map(|fault| fault.name().into()) }
     NodeInvited "node.invited" { token_digest: Digest, expires_at: String }
     NodeAdmitted "node.admitted" {
         node: String, invite: Option<EventIndex>, addresses: Addresses, public_key: String,
     }
-    NodeMoved "node.moved" { node: String, addresses: Addresses }
-    NodeRemoved "node.removed" { node: String }
-    NodeLost "node.lost" { node: String, term: Term }
     ClusterRecovered "cluster.recovered" { node: String, wall: String, incarnation: EventIndex }
-    SegmentArchived "segment.archived" { node: String, first: EventIndex, last: EventIndex, digest: Digest }
     LogPruned "log.pruned" { first: EventIndex, last: EventIndex, at: String, head: Digest }
     RulesFaulted "rules.faulted" {
         node: String, message: String,
@@ -129,7 +120,6 @@ event_data! { |e, cx|
         roots: BTreeMap<Part, Digest> = Part::ALL.into_iter().zip(e.roots.iter().copied()).collect(),
     }
 
-    ProjectCreated "project.created" { name: String, quota: Option<String>, weight: u16 }
     ProjectChanged "project.changed" {
         project: String, name: Option<String>, weight: Option<u16>, unlimited: Option<bool> = e.is_unlimited,
     }
@@ -147,31 +137,22 @@ event_data! { |e, cx|
     ProjectRetentionSet "project.retention_set" {
         project: String, period_ms: Option<u64> = e.period.map(|period| period.0),
     }
-    ProjectConsentSet "project.consent_set" { project: String, provider: String, is_allowed: bool }
     ProjectDeleted "project.deleted" { project: String, balance: String, entries: Vec<LedgerPosting> = cx.entries() }
     KeyCreated "key.created" {
         label: String, scopes: Vec<Scope>, project: Option<String>, provider: Option<String>,
         expires_at: Option<String>, digest: Digest, user: Option<String>, role: UserRole, is_invitation: bool,
     }
-    KeyRevoked "key.revoked" { key: String }
-    UserChanged "user.changed" { user: String, name: Option<String>, role: Option<UserRole> }
-    UserRemoved "user.removed" { user: String }
     InvitationAccepted "invitation.accepted" { key: String }
     // The uploader is omitted, because it would show clients which attempts are spot checks.
     BlobRecorded "blob.recorded" {
         project: String,
         digest: Digest, bytes: u64, job: Option<String>, name: Option<String>, media_type: Option<String>,
     }
-    BlobsClaimed "blobs.claimed" { project: String, digests: Vec<Digest> }
-    BlobDeleted "blob.deleted" { project: String, digest: Digest }
 
-    ProviderCreated "provider.created" { name: String }
     EnrolmentCreated "enrolment.created" {
         provider: String, anchor: bool, name: Option<String>, expires_at: Option<String>, uses_max: Option<u32>,
         token_digest: Digest,
     }
-    EnrolmentRevoked "enrolment.revoked" { enrolment: EventIndex }
-    EnrolmentForgotten "enrolment.forgotten" { enrolment: EventIndex }
     AgentEnrolled "agent.enrolled" { provider: String, anchor: bool, public_key: String, enrolment: EventIndex }
     AgentKeyReplaced "agent.key_replaced" { agent: String, replaces: String, public_key: String, signature: String }
     AgentJoined "agent.joined" {
@@ -179,28 +160,11 @@ event_data! { |e, cx|
         crashed: Vec<String> = e.crashed.iter().map(ToString::to_string).collect(),
         held: Vec<String> = e.held.iter().map(ToString::to_string).collect(),
     }
-    AgentRejected "agent.rejected" { agent: String, release: String, reason: String }
-    AgentStopping "agent.stopping" { agent: String, epoch: Epoch }
-    AgentDrained "agent.drained" { agent: String, reason: Option<String> }
-    AgentUndrained "agent.undrained" { agent: String }
-    AgentForgotten "agent.forgotten" { agent: String }
-    ProviderSuspended "provider.suspended" { provider: String }
-    AgentLost "agent.lost" { agent: String, epoch: Epoch, reason: LostReason }
     AgentsObserved "agents.observed" {
         node: String,
         agents: Vec<(String, AgentLink, u16)> =
             e.agents.iter().map(|seen| (seen.agent.to_string(), seen.link, seen.load_permille)).collect(),
     }
-
-    PoolPolled "pool.polled" {
-        provider: String, name: String, spec: PoolSpec, listed: Option<Vec<EventIndex>>, failed: Vec<EventIndex>,
-        failure: Option<String>, note: Option<String>, error: Option<String>, token_digests: Vec<Digest>,
-    }
-    PoolDeferred "pool.deferred" { pool: EventIndex, is_deferring: bool }
-    PoolLost "pool.lost" { pool: EventIndex }
-    PoolForgotten "pool.forgotten" { pool: EventIndex }
-    MachineRequested "machine.requested" { pool: EventIndex, token_digest: Digest }
-    MachineEnded "machine.ended" { pool: EventIndex, machine: EventIndex, reason: MachineEnd }
 
     JobSubmitted "job.submitted" {
         job: String = JobId::from_event(cx.index).to_string(), project: String, kind: String, name: Option<String>,
@@ -218,8 +182,6 @@ event_data! { |e, cx|
         adapter_version: u16,
     }
     JobDeleted "job.deleted" { project: String, job: String, ended_at: String }
-    JobInputsListed "job.inputs_listed" { job: String, digests: Vec<Digest>, is_complete: bool }
-    JobCancelRequested "job.cancel_requested" { job: String, reason: Option<String> }
     JobChanged "job.changed" {
         project: String, job: String, changes: BTreeMap<String, Value> = changes(&e.changes), reason: Option<String>,
     }
@@ -261,29 +223,22 @@ event_data! { |e, cx|
         job: String, code: String = e.failure.code().name().into(), detail: String = message::of_job(e.job, &e.failure),
     }
     JobCancelled "job.cancelled" { job: String, reason: Option<String> }
-    JobRetired "job.retired" { job: String }
-    SearchesLimited "searches.limited" { limit: u16, }
     RetentionChanged "retention.changed" {
         retire_after_ms: Option<u64> = e.retire_after.map(|delay| delay.0),
         period_changed: bool = e.period.is_some(),
         period_ms: Option<u64> = e.period.flatten().map(|period| period.0),
     }
-    StagesCompared "stages.compared" { job: String, changed: Option<u16> }
 
     ShardAssigned "shard.assigned" {
         job: String,
         agent: String, epoch: Epoch, shards: Runs, attempt: AttemptNumber, role: Role, deadline: String, batch_size: u32,
     }
     ShardResumed "shard.resumed" { job: String, agent: String, attempt: AttemptNumber, shard: ShardIndex, from: u64 }
-    ShardRequeued "shard.requeued" { job: String, shards: Runs, reason: RequeueReason, attempt: AttemptNumber }
     ShardAbandoned "shard.abandoned" {
         job: String,
         agent: String, shards: Runs, code: String = e.cause.code().name().into(), detail: String = message::of_task(&e.cause),
     }
     AgentExcluded "job.agent_excluded" { job: String, agent: String, until: String }
-    AgentReadmitted "job.agent_readmitted" { job: String, agent: String }
-    ShardSkipped "shard.skipped" { job: String, shards: Runs }
-    ResultsDoubted "results.doubted" { job: String, shards: Runs }
     ShardReportedFailed "shard.reported_failed" {
         job: String,
         agent: String, epoch: Epoch, attempt: AttemptNumber, shards: Runs, code: String = e.code.name().into(),
@@ -296,31 +251,20 @@ event_data! { |e, cx|
         spec_patch: Value = serde_json::from_slice(&e.spec_patch).unwrap_or_default(),
         plan_body: String = hex(&e.plan_body),
     }
-    TasksCancelRequested "tasks.cancel_requested" { job: String, tasks: Runs }
     TasksReused "tasks.reused" {
         job: String, tasks: Runs = reused_tasks(e),
         ranges: Vec<Value> = e.ranges.iter().map(reused_range).collect(),
         changes: Vec<String> = e.changes.iter().map(message::of_changed_tasks).collect(),
     }
-    TasksCancelled "tasks.cancelled" { job: String, tasks: Runs }
     AttemptsObserved "attempts.observed" {
         agent: String, epoch: Epoch, attempts: Vec<Value> = e.attempts.iter().map(attempt_status).collect(),
     }
     AttemptSalvaged "attempt.salvaged" {
         job: String, agent: String, shard: ShardIndex, attempt: AttemptNumber, result: String = hex(&e.result),
     }
-    AttemptSaving "attempt.saving" { job: String, agent: String, shard: ShardIndex, attempt: AttemptNumber }
     TasksResumed "tasks.resumed" {
         job: String,
         checkpoints: Vec<Value> = e.checkpoints.iter().map(super::request::checkpoint).collect(), undelivered_count: u32,
-    }
-    LeasesRenewed "leases.renewed" { agent: String, epoch: Epoch, grants: Vec<EventIndex> }
-    LeaseExpired "lease.expired" { job: String, agent: String, shards: Runs, attempt: AttemptNumber }
-    MoveRequested "move.requested" {
-        job: String, agent: String, shard: ShardIndex, attempt: AttemptNumber, target: String
-    }
-    LeaseRevoked "lease.revoked" {
-        job: String, agent: String, shards: Runs, attempt: AttemptNumber, reason: RevokeReason,
     }
     CheckpointReceived "checkpoint.received" {
         job: String, agent: String, epoch: Epoch, attempt: AttemptNumber, shard: ShardIndex, cells: u64, digest: Digest,
@@ -333,25 +277,12 @@ event_data! { |e, cx|
         bytes: u64 = e.results.iter().map(|run| run.bytes.saturating_mul(u64::from(run.count))).sum(),
         inline: Vec<Option<String>> = per_result(e, |run| run.inline.as_deref().map(hex)),
     }
-    ResultAccepted "result.accepted" { job: String, agent: String, attempt: AttemptNumber, shards: Runs, class: Class }
-    ResultRejected "result.rejected" {
-        job: String, agent: String, attempt: AttemptNumber, shards: Runs, code: ResultRejection,
-    }
     ResultsSigned "results.signed" { agent: String, upto: u64, head: String, signature: String }
 
     VerificationChanged "verification.changed" {
         settings: BTreeMap<VerificationSetting, u32> = e.settings.iter().copied().collect(),
     }
-    SpotCheckChosen "spot_check.chosen" { job: String, agent: String, attempt: AttemptNumber, shards: Runs }
-    SpotCheckAbandoned "spot_check.abandoned" { job: String, shards: Runs, reason: AbandonReason }
     ShardVerified "shard.verified" { job: String, shards: Runs, attempt: AttemptNumber, evidence: Vec<EventIndex> }
-    TrustLevelRequested "agent.trust_level_requested" { agent: String, to: TrustLevel, reason: String }
-    AgentProvenWrong "agent.proven_wrong" {
-        agent: String, job: String, shard: ShardIndex, result: EventIndex, against: Vec<EventIndex>, strike: u32,
-    }
-    AgentQuarantined "agent.quarantined" { agent: String, reason: TrustReason }
-    AgentReleased "agent.released" { agent: String, to: TrustLevel, reason: TrustReason }
-    AgentRemoved "agent.removed" { agent: String, reason: TrustReason }
 
     PricesChanged "prices.changed" {
         version: u32,
@@ -412,11 +343,18 @@ event_data! { |e, cx|
 impl EventData {
     /// Parses the `data` of an event of type `name`. Returns `None` if the type is unknown or `data` is malformed.
     pub fn from_json(name: &str, data: &Value) -> Option<EventData> {
+        if let Some(event) = Event::deserialize_fields(name, data) {
+            return Some(EventData::Fields(event));
+        }
         serde_json::from_value(serde_json::json!({name: data})).ok()
     }
 
     /// Returns the fields as a JSON object.
     pub fn to_json(&self) -> Value {
+        if let EventData::Fields(event) = self {
+            let fields = event.serialize_fields(serde_json::value::Serializer);
+            return fields.expect("an event type without a row publishes its fields");
+        }
         let mut tagged = serde_json::to_value(self).expect("event data serializes to JSON");
         let fields = tagged.as_object_mut().and_then(|tagged| tagged.values_mut().next());
         fields.expect("a variant is an object with one entry").take()

@@ -20,7 +20,6 @@ mod group_changes;
 mod group_members;
 mod groups;
 mod health;
-mod hidden_events;
 mod job_changes;
 mod job_deletion;
 mod job_list;

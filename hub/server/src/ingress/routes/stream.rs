@@ -1,6 +1,5 @@
 //! Pages and streams of events. A stream sends history and then live events, with no gap that it does not report.
 
-use super::hidden_events::reveals_spot_check;
 use super::replay::{Replay, ReplayEnd};
 use crate::handle::horizon;
 use crate::ingress::request::ApiRequest;
@@ -77,7 +76,7 @@ impl EventFilter {
                 if let Some(job) = job_of(index, event).filter(|job| world.jobs.may_be_retired(*job)) {
                     of_retired_jobs.entry(job).or_default().push((index, event));
                 } else if self.project.is_none_or(|p| world.project_of(index, event) == Some(p))
-                    && (self.sees_spot_checks || !reveals_spot_check(event, world))
+                    && (self.sees_spot_checks || !world.reveals_spot_check(event))
                 {
                     rendered.push(export::render(EventPlace::of(index, batch), origin(index), event, None, world));
                 }
