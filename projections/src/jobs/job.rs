@@ -357,7 +357,7 @@ impl Job {
         }
     }
 
-    /// Estimates the time until all shards have results, by Little's law.
+    /// Estimates the time until all shards of a built-in kind have results, by Little's law.
     ///
     /// Returns `None` before the first result and while later stages are still unplanned.
     pub fn remaining_ms(&self) -> Option<u64> {

@@ -4,7 +4,7 @@ use super::World;
 use crate::adapter::{Adapter, Adapters, Consent};
 use crate::agents::AgentState;
 use crate::demand::{ConsentNeeded, Demand};
-use crate::jobs::BoundStage;
+use crate::jobs::{BoundStage, Job};
 use crate::scheduler::TimingProfileKey;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -114,6 +114,25 @@ impl World {
     /// Returns the CPU time of a job's running tasks so far, which the ledger records only once they end.
     pub fn running_cpu_ms(&self, job: JobId) -> u128 {
         self.scheduler.attempts().meter(job).cpu_ms(self.cluster.deadline(self.at))
+    }
+
+    /// Estimates how many more leases of a job have to end, including the live ones, and the turnaround of each in ms.
+    ///
+    /// A batch of calls is one lease, so the turnaround must not be multiplied by a number of tasks.
+    pub fn remaining_leases(&self, id: JobId, job: &Job) -> (u64, u64) {
+        let batch_size = u64::from(job.batch_size().max(1));
+        let count = job.shard_count.saturating_sub(job.accepted_count).div_ceil(batch_size);
+        let mut turnaround_ms = job.turnaround_ms();
+        // The median starts with single calls, and takes hundreds of results to rise to the turnaround of a batch. That
+        // is at least the time that an agent needs to work through its queue.
+        if batch_size > 1
+            && let Some((agent, _)) = self.scheduler.leases().of_job(id).next()
+        {
+            let worker = &self.scheduler.workers()[agent];
+            let wave_count = worker.leases.div_ceil(worker.capacity.cpus.max(1));
+            turnaround_ms = turnaround_ms.max(job.task_times().typical().0 * u64::from(wave_count));
+        }
+        (count, turnaround_ms)
     }
 
     /// Returns the state of an enrolled agent.

@@ -4,6 +4,7 @@
 
 mod additions;
 mod dependencies;
+mod estimates;
 mod export;
 mod harness;
 mod manual;

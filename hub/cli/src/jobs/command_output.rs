@@ -32,9 +32,10 @@ pub fn settings(job: &Job) -> Option<Spec> {
     spec(job).or_else(|| Some(python_spec(job)?.settings()))
 }
 
-/// Formats what a Python job calls as `simulate (Python 3.12, 25 calls per task)`.
+/// Formats what a Python job calls as `simulate (Python 3.12, up to 25 calls per batch)`.
 pub fn function(spec: &python::Spec) -> String {
-    let batch = if spec.batch_size > 1 { format!(", {} calls per task", spec.batch_size) } else { String::new() };
+    let batch =
+        if spec.batch_size > 1 { format!(", up to {} calls per batch", spec.batch_size) } else { String::new() };
     format!("{} (Python {}{batch})", spec.name.as_deref().unwrap_or("unnamed"), spec.python)
 }
 

@@ -63,6 +63,6 @@ pub(super) fn remaining_ms(id: JobId, job: &Job, world: &World, now: Timestamp) 
             None => ends_in_ms.push(0),
         }
     }
-    let tasks_left = job.shard_count.saturating_sub(job.accepted_count);
-    running::last_end_ms(ends_in_ms, job.running_count(), tasks_left, mean_ms.max(job.turnaround_ms()).into())
+    let (leases_left, turnaround_ms) = world.remaining_leases(id, job);
+    running::last_end_ms(ends_in_ms, job.running_count(), leases_left, mean_ms.max(turnaround_ms).into())
 }

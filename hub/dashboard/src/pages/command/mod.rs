@@ -255,7 +255,7 @@ fn function(job: &Job, spec: &python::Spec) -> Markup {
             pre tabindex="0" { (display_text(spec.name.as_deref().unwrap_or("unnamed function"))) }
             ul class="row muted small" aria-label="Function" {
                 li { "Python " (spec.python) }
-                @if spec.batch_size > 1 { li { (grouped(spec.batch_size.into())) " calls per task" } }
+                @if spec.batch_size > 1 { li { "Up to " (grouped(spec.batch_size.into())) " calls per batch" } }
                 li { "Values: " code { "forge_hub.Client().job(\"" (job.id) "\").result()" } }
             }
         }
