@@ -113,6 +113,9 @@ class Cell:
             for node in self.cluster.nodes:
                 outage.enter_context(faults.disk_full(node))
             self.endure(cause="disk")
+            for line in ("job list", "job show finished", "job tasks finished"):
+                with self.report.checking("reads on a full disk"):
+                    self.cluster.forge(line, seconds=20)
             with faults.stopped(self.cluster, "n1"):
                 outage.enter_context(faults.disk_full("n1", "second-filler"))
             for line in (

@@ -38,6 +38,8 @@ pub const FILE: &str = "jobs.redb";
 const PAGE_CACHE_BYTES: usize = 8 << 20;
 /// Time between writes of the queued changes.
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
+/// With less free space than this, changes stay queued until a snapshot or their number requires a write.
+const FREE_BYTES_MIN: u64 = 32 << 20;
 /// Once this many changes are queued, the fold writes them itself. That slows the log down to the speed of the disk.
 const QUEUED_MAX: usize = 32_768;
 /// Once the queued rows reach this size, the fold writes them itself instead of leaving that to the writer thread.
@@ -421,6 +423,12 @@ impl RetiredJobs {
         self.watched(|| write(&*self.database()?)).inspect_err(|_| self.release())
     }
 
+    /// Returns whether a write might fail for lack of space, which would close the database under its readers.
+    fn is_short_of_space(&self) -> bool {
+        let Some(Ok(disk)) = self.0.path.as_ref().map(rustix::fs::statvfs) else { return false };
+        disk.f_blocks > 0 && disk.f_bavail.saturating_mul(disk.f_frsize) < FREE_BYTES_MIN
+    }
+
     fn release(&self) {
         if self.0.path.is_some() {
             lock(&self.0.database).take();
@@ -448,14 +456,13 @@ impl RetiredJobs {
     }
 }
 
-/// Writes queued changes and purges deleted rows until the projection is dropped. Failed writes are retried, since the
-/// disk may only be full.
+/// Writes queued changes and purges deleted rows until the projection is dropped. Failed writes are retried.
 fn write_regularly(shared: &Weak<Shared>) {
     let mut is_failing = false;
     loop {
         std::thread::sleep(WRITE_INTERVAL);
         let Some(jobs) = shared.upgrade().map(RetiredJobs) else { return };
-        if matches!(jobs.condition(), Condition::Damaged(_)) {
+        if matches!(jobs.condition(), Condition::Damaged(_)) || jobs.is_short_of_space() {
             continue;
         }
         for _ in 0..PURGES_MAX {
