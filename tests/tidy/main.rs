@@ -3,6 +3,7 @@
 mod conventions;
 mod cycles;
 mod graph;
+mod layers;
 mod planted;
 mod prose;
 mod purity;

@@ -7,11 +7,11 @@
 //! * [`ingress`]: the REST server
 //! * `submission`: the pipeline through which all work enters
 //! * [`dispatcher`], [`planner`], [`sequencer`]: agent sessions, effects and log writes
-//! * `requester`: commits and slow work on behalf of a client
-//! * [`job_files`]: the output files of finished jobs, which later jobs read
-//! * [`bodies`]: the response bodies of the REST API, built from the state
 //! * [`retention`]: the deletion of what has expired
-//! * [`cluster`], [`storage`]: membership and peer RPC; blobs, history and past states
+//! * [`records`]: answers about jobs, tasks and attempts, and searches of the log
+//! * `requester`: commits and slow work on behalf of a client
+//! * [`bodies`]: the response bodies of the REST API, built from the state
+//! * [`cluster`], [`storage`]: membership and peer RPC; blobs and past states
 //! * [`budget`]: the memory budget and the fair queue for work whose size a client decides
 //! * [`telemetry`]: metrics and log lines
 //! * [`handle`]: [`Hub`] and the committed state
@@ -25,16 +25,14 @@ pub mod cluster;
 pub mod dispatcher;
 pub mod handle;
 pub mod ingress;
-pub mod job_files;
 pub mod node;
 pub mod planner;
+pub mod records;
 mod requester;
 pub mod retention;
 pub mod sequencer;
 pub mod storage;
 mod submission;
-mod task_checkpoints;
-mod task_plans;
 pub mod telemetry;
 
 pub use clock::Clock;

@@ -115,9 +115,3 @@ fn work_problem(error: WorkError) -> Problem {
         WorkError::Panicked | WorkError::Crashed => Problem::new(Code::Internal, Code::Internal.example()),
     }
 }
-
-/// Logs a failure to read retired jobs, and returns the problem that the client sees.
-pub fn retired_problem(error: std::io::Error) -> Problem {
-    tracing::error!(%error, "failed to read retired jobs");
-    Problem::new(Code::StorageDegraded, "this node cannot read its records of finished jobs and tasks; see its log")
-}

@@ -8,9 +8,7 @@ mod exporter;
 pub use exporter::{Exporter, Trailer};
 pub use forge_contract::export::{EventData, EventPlace, Exported};
 
-use crate::jobs::Job;
-use crate::verification::JobChecks;
-use crate::world::{EventMetadata, RetiredJob, World, job_of};
+use crate::world::{EventMetadata, World, job_of};
 use alloc::string::{String, ToString};
 use forge_contract::export::{Context, LedgerPosting};
 use forge_event::unit::signed;
@@ -20,7 +18,7 @@ use forge_event::{Category, Event, RequestOrigin};
 ///
 /// With `meta` (produced by applying the event), `world` must be the state immediately after the event. Without it,
 /// `world` may be any later state, and the result lacks causes, the sequence number and the ledger entries of
-/// `credit.voided`. If the event's job has retired from that state, use [`render_retired`].
+/// `credit.voided`. If the event's job has retired from that state, [reinstate](World::reinstate) it first.
 pub fn render(
     place: EventPlace,
     by: Option<&RequestOrigin>,
@@ -32,33 +30,6 @@ pub fn render(
     let job = id.and_then(|id| world.jobs.get(id));
     let checks = id.map(|id| world.verification.of_job(id));
     let checks = checks.unwrap_or_default();
-    render_in(place, by, event, meta, world, job, checks)
-}
-
-/// Like [`render`] without metadata, for an event of a job that has retired from `world`.
-pub fn render_retired(
-    place: EventPlace,
-    by: Option<&RequestOrigin>,
-    event: &Event,
-    record: &RetiredJob,
-    world: &World,
-) -> Exported {
-    let job = Some(&record.job);
-    let checks = record.checks;
-    render_in(place, by, event, None, world, job, checks)
-}
-
-/// Converts an event to its exported form. `job` and `checks` describe the event's job, which may have retired from
-/// `world`.
-fn render_in(
-    place: EventPlace,
-    by: Option<&RequestOrigin>,
-    event: &Event,
-    meta: Option<&EventMetadata>,
-    world: &World,
-    job: Option<&Job>,
-    checks: JobChecks,
-) -> Exported {
     let entries = match meta {
         Some(meta) => meta.entries.clone(),
         None => world.ledger.entries_of(event).unwrap_or_default(),
@@ -80,7 +51,7 @@ fn render_in(
     }
     let project = match meta {
         Some(meta) => meta.project,
-        None => world.project_of(place.index, event).or(job.map(|job| job.project())),
+        None => world.project_of(place.index, event),
     };
     let key = by.and_then(|by| by.key);
     Exported {

@@ -311,7 +311,7 @@ impl Client {
         }
         let (hub, died) = self.cluster.hub(node)?;
         let applied = died.run_until_cancelled(hub.barrier()).await?.ok()?;
-        let found = hub.read_jobs(&[job], |world| world.jobs.get(job).cloned()).ok()?;
+        let found = forge_hub::records::find_job(&hub, job, |job| job.record.clone()).ok()?;
         self.trace.count_fault("read after a barrier");
         if found.is_some() && hub.read(|world| world.jobs.get(job).is_none()) {
             self.trace.count_workload("retired job read");

@@ -1,6 +1,8 @@
 //! Agents, their providers and their tokens.
 
-use forge_api::agent::{Agent, AllowedCommands, Drain, Enrolment, MeasuredRate, Provider, TrustLevelChange};
+use forge_api::agent::{
+    Agent, AgentGroup, AgentSummary, AllowedCommands, Drain, Enrolment, MeasuredRate, Provider, TrustLevelChange,
+};
 use forge_api::text;
 use forge_event::{AgentId, CommandConsent, Credits, EventIndex, ProjectId, ProviderId, Timestamp};
 use forge_projections::World;
@@ -8,6 +10,7 @@ use forge_projections::agents::{Agent as AgentRecord, Enrolment as EnrolmentReco
 use forge_projections::explain::Explainer;
 use forge_projections::ledger::Account;
 use forge_projections::scheduler::{TimingProfile, TimingProfileKey};
+use std::collections::BTreeMap;
 
 /// Describes an agent in full, as its provider and operators see it.
 pub fn agent(id: AgentId, agent: &AgentRecord, world: &World) -> Agent {
@@ -83,6 +86,47 @@ pub fn agent_for_member(id: AgentId, project: ProjectId, world: &World) -> Agent
         commands: allowed_commands(record.capabilities.commands.for_project(project, &world.tenants[project].name)),
         rates: Vec::new(),
         ..agent(id, record, world)
+    }
+}
+
+/// Returns whether an agent is connected and much slower than its class.
+pub fn is_slow(id: AgentId, world: &World) -> bool {
+    world.scheduler.workers()[id].is_slow()
+}
+
+/// Counts the visible agents by state, trust level, region and CPU class.
+pub fn agent_summary(world: &World, is_visible: impl Fn(AgentId) -> bool) -> AgentSummary {
+    let mut states = BTreeMap::new();
+    let mut trust_levels = BTreeMap::new();
+    let mut groups = BTreeMap::new();
+    let agents = || world.agents.iter().filter(|(id, _)| is_visible(*id));
+    for (id, agent) in agents() {
+        *states.entry(world.agent_state(id)).or_insert(0u64) += 1;
+        *trust_levels.entry(world.verification.trust()[id].trust_level).or_insert(0u64) += 1;
+        let capabilities = &agent.capabilities;
+        if agent.session.is_some() {
+            let region = &capabilities.region;
+            let class = &capabilities.cpu_class;
+            let group = groups.entry((region, class)).or_insert_with(|| AgentGroup {
+                region: region.clone(),
+                class: class.clone(),
+                connected: 0,
+                busy: 0,
+            });
+            group.connected += 1;
+            if world.scheduler.workers()[id].leases > 0 {
+                group.busy += 1;
+            }
+        }
+    }
+
+    AgentSummary {
+        total: agents().count() as u64,
+        by_state: states,
+        by_trust_level: trust_levels,
+        slow: agents().filter(|(id, _)| is_slow(*id, world)).count() as u64,
+        groups: groups.into_values().collect(),
+        as_of_index: world.head.events,
     }
 }
 

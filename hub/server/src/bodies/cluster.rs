@@ -1,4 +1,4 @@
-//! The cluster's settings and payouts.
+//! The cluster's settings, payouts and outages.
 
 use forge_api::ledger::{Payout, PayoutState};
 use forge_api::retention::{Retention, show_period};
@@ -6,6 +6,7 @@ use forge_api::text;
 use forge_api::verification::{Setting, Settings};
 use forge_event::{TransferId, VerificationSetting};
 use forge_projections::World;
+use forge_projections::explain::Explainer;
 use forge_projections::ledger::{Payout as PayoutRecord, Settlement};
 
 /// Describes the cluster's settings for finished jobs.
@@ -42,4 +43,10 @@ pub fn payout(id: TransferId, payout: &PayoutRecord) -> Payout {
         reference,
         reason,
     }
+}
+
+/// Describes the outages that are in progress.
+pub fn outages(world: &World) -> Vec<String> {
+    let outages = [Explainer(world).storage_outage(), Explainer(world).network_outage()];
+    outages.into_iter().flatten().map(|outage| outage.text.to_owned()).collect()
 }

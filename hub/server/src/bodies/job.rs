@@ -99,11 +99,6 @@ pub fn current_submission(job: &JobRecord) -> Cow<'_, JobSubmitted> {
     submission
 }
 
-/// Returns an ETag that changes whenever the job does.
-pub fn job_etag(id: JobId, job: &JobRecord, world: &World) -> String {
-    format!("\"{id}@{}\"", last_change(job, world))
-}
-
 /// Returns the last event that changed the job's status: one of its own, or a verdict that recalled it.
 pub fn last_change(job: &JobRecord, world: &World) -> EventIndex {
     job.updated.max(world.verification.recalled_at(job).unwrap_or(job.updated))

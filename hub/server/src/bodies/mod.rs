@@ -1,7 +1,6 @@
 //! Builds the response bodies of `forge-api` from the state. Nothing here performs I/O.
 
 mod agent;
-mod attempts;
 mod cluster;
 mod diff;
 mod explanation;
@@ -9,19 +8,16 @@ mod job;
 mod live;
 mod pool;
 mod project;
-mod shard;
 mod task;
 mod usage;
 
-pub use agent::{agent, agent_for_member, enrolment, provider};
-pub use attempts::AttemptHistory;
-pub use cluster::{payout, retention, verification_settings};
+pub use agent::{agent, agent_for_member, agent_summary, enrolment, is_slow, provider};
+pub use cluster::{outages, payout, retention, verification_settings};
 pub use diff::{Subject, log_position};
 pub use explanation::explanation;
-pub use job::{current_submission, input_files, job, job_etag, last_change, remedies, task_progress, with_details};
+pub use job::{current_submission, input_files, job, last_change, remedies, task_progress, with_details};
 pub use live::live_usage;
 pub use pool::pool;
 pub use project::{blob, key, project, project_retention, quota};
-pub use shard::shard;
 pub use task::{task, task_failure, task_remedies, task_result};
 pub use usage::usage;

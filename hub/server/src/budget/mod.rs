@@ -16,13 +16,14 @@ pub use meter::Meter;
 pub use queue::{Class, Lane, Permit};
 
 use crate::blocking::spawn_blocking;
-use forge_event::{DurationMs, EffectFailure};
+use forge_event::{DurationMs, EffectFailure, ProjectId, UserId};
 use forge_projections::adapter::{MemoryCause, UNRESERVED_BYTES_MAX};
 use queue::{EXPRESS_BYTES, Queue};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
 /// Maximum running time of one piece of work. Time in the queue, in transfers or in a frozen process does not count.
@@ -30,6 +31,8 @@ const RUN_TIMEOUT: Duration = Duration::from_secs(600);
 /// Bounds of the pause before a job's work is repeated after an interruption.
 const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(4);
+/// Maximum number of concurrent long scans. Further ones wait.
+const SCANS_MAX: usize = 2;
 const MIB: u64 = 1 << 20;
 
 /// The size of a node's budget, in bytes.
@@ -112,12 +115,18 @@ pub struct Budget {
     queue: Arc<Queue>,
     memory: WorkMemory,
     crashes: Arc<Crashes>,
+    scans: Arc<Semaphore>,
 }
 
 impl Budget {
     /// Returns a budget of this size, with no record of earlier crashes.
     pub fn new(memory: WorkMemory) -> Budget {
-        Budget { queue: Arc::new(Queue::new(memory.shared_bytes())), memory, crashes: Arc::default() }
+        Budget {
+            queue: Arc::new(Queue::new(memory.shared_bytes())),
+            memory,
+            crashes: Arc::default(),
+            scans: Arc::new(Semaphore::new(SCANS_MAX)),
+        }
     }
 
     /// Adds the record of the work that was running when this node crashed.
@@ -141,6 +150,12 @@ impl Budget {
     /// [`WorkError::QueueFull`].
     pub async fn admit(&self, lane: Lane) -> Result<Permit, WorkError> {
         self.queue.admit(lane, UNRESERVED_BYTES_MAX).await.ok_or(WorkError::QueueFull)
+    }
+
+    /// Waits for a user's and a project's turn to scan many events or jobs.
+    pub async fn admit_scan(&self, project: Option<ProjectId>, user: Option<UserId>) -> (Permit, OwnedSemaphorePermit) {
+        let turn = self.admit(Lane { project, user, class: Class::Scan }).await.expect("any number of scans may wait");
+        (turn, self.scans.clone().acquire_owned().await.expect("the semaphore is never closed"))
     }
 
     /// Like [`Budget::run`], for work on which an accepted job depends. Retries while the hub's storage or log fails.

@@ -12,3 +12,4 @@ pub(crate) mod removal;
 mod storage_faults;
 pub mod upgrade;
 pub(crate) mod voters;
+pub mod worker_groups;

@@ -1,20 +1,17 @@
 //! Authorises blob transfers by API key or signed URL.
 
-use super::blobs::digest_in;
 use crate::handle::Hub;
 use crate::ingress::middleware::Caller;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::ApiError;
 use crate::ingress::state::RestState;
-use crate::ingress::view::retired_problem;
-use crate::storage::blobs::{BlobError, BlobStore, Grant, Holder, LEASE_ENDED, Operation, Owner, Partial, StoreError};
+use crate::records;
+use crate::storage::blobs::{BlobError, BlobStore, Grant, Holder, LEASE_ENDED, Operation, Owner, Partial};
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, Method};
-use forge_adapters::command::Slice;
 use forge_api::{Code, Problem};
-use forge_event::{AgentId, Digest, FailureCode, LeaseId, ProjectId, RequestOrigin, UserId};
-use forge_log::is_shortage;
+use forge_event::{AgentId, Digest, LeaseId, ProjectId, RequestOrigin, UserId};
 use forge_projections::tenants::Blob;
 
 pub const UPLOAD_OFFSET: HeaderName = HeaderName::from_static("upload-offset");
@@ -116,7 +113,7 @@ impl BlobRequest {
         if let Some(job) = job
             && self.grant.as_ref().is_some_and(|grant| grant.operation == Operation::Task)
         {
-            let bytes = Owner::TasksOf(self.project, job).bytes_of(&self.hub, digest).map_err(retired_problem)?;
+            let bytes = records::blobs::bytes_of(&self.hub, Owner::TasksOf(self.project, job), digest)?;
             return Ok(bytes.map(|bytes| Blob { bytes, ..Blob::default() }));
         }
         Ok(self.hub.read(|world| {
@@ -139,48 +136,20 @@ impl BlobRequest {
     }
 }
 
-/// Returns the problem for a blob that has no intact copy, with its remedies.
-pub fn lost(detail: String) -> Problem {
-    Problem::new(Code::BlobLost, detail).with_remedies(forge_api::remedy::of_code(FailureCode::BlobLost))
+/// Parses the digest in a path.
+///
+/// # Errors
+/// 400 if it is malformed.
+pub fn digest_in(path: &str) -> Result<Digest, Problem> {
+    path.parse().map_err(|_| {
+        let detail = "invalid blob digest; expected `blake3:` followed by 64 lowercase hex digits";
+        Problem::new(Code::InvalidRequest, detail)
+    })
 }
 
-/// Streams a slice, which must not be empty, of one of a project's blobs.
-pub async fn read_slice(
-    rest: &RestState,
-    project: ProjectId,
-    Slice { digest, offset, bytes }: Slice,
-) -> Result<crate::storage::blobs::Parts, ApiError> {
-    let size = Owner::Project(project).bytes_of(&rest.hub, &digest).map_err(retired_problem)?;
-    let size = size.filter(|size| offset.saturating_add(bytes) <= *size);
-    let size = size.ok_or_else(|| Problem::new(Code::NotFound, "the job's files have been deleted"))?;
-    rest.blobs.read(digest, Some((offset, offset + bytes - 1)), size).await.map_err(blob_error)
-}
-
-/// Converts a blob storage error to the problem that the client sees.
+/// Converts a blob storage error to a handler's error.
 pub fn blob_error(error: BlobError) -> ApiError {
-    match error {
-        BlobError::Missing { unreachable: 0, .. } => lost(error.to_string()).into(),
-        BlobError::Missing { .. } => Problem::new(Code::BlobStoreUnavailable, error.to_string()).into(),
-        BlobError::NoMajority => Problem::new(Code::NoLeader, BlobError::NoMajority.to_string()).into(),
-        BlobError::Record(error) => ApiError::from(error),
-        BlobError::NoStorage => Problem::new(Code::NotSupported, "this node has no blob storage").into(),
-        BlobError::Store(StoreError::Disk(error)) | BlobError::Io(error) if is_shortage(&error) => {
-            tracing::warn!(%error, "out of file descriptors or memory during blob I/O");
-            Problem::new(Code::Overloaded, "the node is out of file descriptors or memory; try again").into()
-        }
-        BlobError::Store(StoreError::Disk(error)) | BlobError::Io(error) if forge_log::files::is_disk_full(&error) => {
-            forge_projections::Rejection::DiskFull.into()
-        }
-        BlobError::Store(StoreError::Disk(error)) | BlobError::Io(error) => {
-            tracing::error!(%error, "blob disk I/O failed");
-            Problem::new(Code::StorageDegraded, format!("blob disk I/O failed: {error}")).into()
-        }
-        BlobError::Store(error) => {
-            let cause = std::error::Error::source(&error).map(ToString::to_string).unwrap_or_default();
-            tracing::error!(%error, cause, "object store request failed");
-            Problem::new(Code::BlobStoreUnavailable, error.to_string()).into()
-        }
-    }
+    records::blobs::storage_problem(error).into()
 }
 
 #[cfg(test)]

@@ -3,13 +3,19 @@
 use super::replay::{Replay, ReplayEnd};
 use crate::handle::horizon;
 use crate::ingress::request::ApiRequest;
-use crate::ingress::response::{ApiError, history_problem};
+use crate::ingress::response::ApiError;
 use crate::ingress::state::RestState;
 use crate::ingress::view::View;
-use crate::storage::history::{IndexKey, Search};
+use crate::records;
+use crate::records::history::{IndexKey, Search, history_problem};
 use axum::response::sse::Event as Frame;
-use forge_api::event::{LogEntry, type_matches};
-use forge_event::{Event, EventBatch, EventIndex, Head, JobId, KeyId, ProjectId, ProviderId, UserId};
+use forge_adapters::faults::nearest;
+use forge_api::Problem;
+use forge_api::event::{EventData, LogEntry, type_matches};
+use forge_api::explain::LastFailure;
+use forge_event::{
+    Event, EventBatch, EventIndex, Head, JobId, KeyId, LeaseId, ProjectId, ProviderId, ShardIndex, UserId,
+};
 use forge_log::{CommittedBatch, ReadBatch, ReadError};
 use forge_projections::World;
 use forge_projections::export::{self, EventPlace, Exported};
@@ -17,7 +23,7 @@ use forge_projections::job_of;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use serde_json::json;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,6 +40,8 @@ const RETRY_BYE: Duration = Duration::from_millis(250);
 const BACK_EVENTS_MIN: u64 = 128;
 const BACK_EVENTS_MAX: u64 = 65_536;
 const BACK_GROWTH: u64 = 8;
+/// Number of a job's most recent failures that are searched for a shard's last failure.
+const FAILURES_MAX: usize = 100;
 
 /// Selects the events that a caller requested and is allowed to see.
 #[derive(Clone)]
@@ -60,49 +68,29 @@ impl EventFilter {
             index > after
                 && self.types.as_ref().is_none_or(|types| type_matches(types, event.name()))
                 && self.job.is_none_or(|job| job_of(index, event) == Some(job))
+                && (self.subject.is_none() || event.subject(index) == self.subject)
         };
-        if !batch.events().any(|(index, event)| is_wanted(index, event)) {
+        let mut wanted = Vec::from_iter(batch.events().filter(|(index, event)| is_wanted(*index, event)));
+        if self.provider.is_some() {
+            view.read(|world| wanted.retain(|(index, event)| world.provider_of(*index, event) == self.provider));
+        }
+        if wanted.is_empty() {
             return Ok(Vec::new());
         }
         // A batch starts with its facts. The decisions that follow them have no origin.
         let origin = |index: EventIndex| batch.facts.get((index.0 - batch.first().0) as usize)?.origin.as_ref();
-        let mut of_retired_jobs: BTreeMap<JobId, Vec<(EventIndex, &Event)>> = BTreeMap::new();
+        let mut jobs = Vec::from_iter(wanted.iter().filter_map(|(index, event)| job_of(*index, event)));
+        jobs.dedup();
         let mut rendered = Vec::new();
-        view.read(|world| {
-            for (index, event) in batch.events().filter(|(index, event)| is_wanted(*index, event)) {
-                if self.provider.is_some_and(|p| world.provider_of(index, event) != Some(p)) {
-                    continue;
-                }
-                if let Some(job) = job_of(index, event).filter(|job| world.jobs.may_be_retired(*job)) {
-                    of_retired_jobs.entry(job).or_default().push((index, event));
-                } else if self.project.is_none_or(|p| world.project_of(index, event) == Some(p))
+        view.read_with(&jobs, |world| {
+            for (index, event) in wanted {
+                if self.project.is_none_or(|p| world.project_of(index, event) == Some(p))
                     && (self.sees_spot_checks || !world.reveals_spot_check(event))
                 {
                     rendered.push(export::render(EventPlace::of(index, batch), origin(index), event, None, world));
                 }
             }
-        });
-        // The records of retired jobs are on disk, so they are read outside the state's lock.
-        for (job, events) in of_retired_jobs {
-            let record = view.retired_job(job)?;
-            view.read(|world| {
-                for (index, event) in events {
-                    let place = EventPlace::of(index, batch);
-                    let by = origin(index);
-                    let project = record.as_ref().map(|record| record.job.project());
-                    if self.project.is_none() || self.project == project.or_else(|| world.project_of(index, event)) {
-                        rendered.push(match &record {
-                            Some(record) => export::render_retired(place, by, event, record, world),
-                            None => export::render(place, by, event, None, world),
-                        });
-                    }
-                }
-            });
-        }
-        if self.subject.is_some() {
-            rendered.retain(|event| event.subject == self.subject);
-        }
-        rendered.sort_by_key(|e| e.place.index);
+        })?;
         Ok(rendered)
     }
 
@@ -162,6 +150,23 @@ impl EventFilter {
             is_end && job_of(index, event) == self.job
         };
         self.job.is_some() && batch.events().any(ends)
+    }
+}
+
+/// Returns `?type=` after checking that each of its patterns matches an event type.
+pub fn requested_types(request: &ApiRequest) -> Result<Option<String>, ApiError> {
+    let patterns = request.parameter_list("type").unwrap_or_default();
+    let is_unknown = |word: &&&str| !Event::TYPES.iter().any(|(name, _)| type_matches(word, name));
+    match patterns.iter().find(is_unknown) {
+        Some(unknown) => {
+            let names: Vec<&str> = Event::TYPES.iter().map(|(name, _)| *name).collect();
+            let problem = Problem::bad_parameter("type", format!("unknown event type `{unknown}`"));
+            let near = nearest(unknown, &names).map(|near| format!("did you mean `{near}`?"));
+            Err(problem
+                .with_fix(near.unwrap_or_else(|| "use a type such as job.submitted, or a prefix such as job.*".into()))
+                .into())
+        }
+        None => Ok(request.parameter("type").map(String::from)),
     }
 }
 
@@ -249,6 +254,34 @@ pub async fn page_back(
     events.truncate(limit);
     let last = if has_more { events.last().map(|event| event.place.index) } else { None };
     Ok((events, last))
+}
+
+/// Finds the last failed attempt of a job or of one of its shards.
+pub async fn last_failure(
+    request: &ApiRequest,
+    view: &View,
+    job: JobId,
+    shard: Option<ShardIndex>,
+    upto: EventIndex,
+) -> Result<Option<LastFailure>, ApiError> {
+    let types = Some("attempt.logged".to_string());
+    let filter = EventFilter {
+        job: Some(job),
+        types,
+        project: None,
+        provider: None,
+        subject: None,
+        sees_spot_checks: false,
+        user: request.user,
+    };
+    // A job's ID is the index of its submission event, so the search need not go back any further.
+    let (events, _) = page_back(&request.rest, view, &filter, EventIndex(job.0 - 1), upto, FAILURES_MAX).await?;
+    Ok(events.into_iter().find_map(|event| match event.data {
+        EventData::AttemptLogged { shard: failed, attempt, text, .. } if shard.is_none_or(|shard| shard == failed) => {
+            Some(LastFailure { attempt: LeaseId { job, shard: failed, attempt }.to_string(), log: text })
+        }
+        _ => None,
+    }))
 }
 
 /// One client's event stream. It yields every matching event after its start exactly once, in order.
@@ -345,7 +378,7 @@ impl EventStream {
     fn job_has_ended(&self) -> bool {
         let Some(job) = self.filter.job else { return false };
         // A read error is ignored here, because reading the job's events fails too and reports it.
-        let ended = self.rest.hub.read_jobs(&[job], |world| world.jobs.get(job)?.ended);
+        let ended = records::read_with(&self.rest.hub, &[job], |world| world.jobs.get(job)?.ended);
         matches!(ended, Ok(Some(index)) if index <= self.cursor)
     }
 

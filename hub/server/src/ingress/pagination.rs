@@ -1,7 +1,8 @@
-//! Cursor-based pagination.
+//! Parses the parameters of cursor-based pagination.
 
 use super::request::ApiRequest;
 use super::response::ApiError;
+pub use crate::records::paging::PageRequest;
 use forge_api::{Problem, page};
 
 /// The order of a list whose request has no `order` parameter.
@@ -9,20 +10,6 @@ use forge_api::{Problem, page};
 pub enum Direction {
     Ascending,
     Descending,
-}
-
-/// The pagination parameters of a request.
-pub struct PageRequest {
-    pub limit: usize,
-    /// Key of the previous page's last item.
-    pub after: Option<u64>,
-    pub descending: bool,
-    /// The event index that all pages are pinned to. For lists that change over time, set this before calling
-    /// [`PageRequest::page_of`] so that later pages see the same state. The list of a Python job's values stores its
-    /// count of delivered tasks here instead.
-    pub moment: Option<u64>,
-    /// The list's path, order and filters. A page token is only valid for this exact combination.
-    list: String,
 }
 
 impl PageRequest {
@@ -56,59 +43,6 @@ impl PageRequest {
         };
         let limit = limit.unwrap_or(page::LIMIT_DEFAULT);
         Ok(PageRequest { limit, after, descending, moment, list: list_identity })
-    }
-
-    /// Builds a page from keyed `items`, which must be in list order and start after the cursor.
-    pub fn page_of<T>(&self, items: impl IntoIterator<Item = (u64, T)>, as_of_index: u64) -> page::Page<T> {
-        let mut items = items.into_iter();
-        let mut data = Vec::new();
-        let mut last = None;
-        for (key, item) in items.by_ref().take(self.limit) {
-            last = Some(key);
-            data.push(item);
-        }
-        let next_page_token = match last {
-            Some(key) if items.next().is_some() => Some(self.token(key)),
-            _ => None,
-        };
-        page::Page { data, next_page_token, as_of_index }
-    }
-
-    /// Reverses ascending `items` if descending order was requested.
-    pub fn in_order<'i, I: DoubleEndedIterator + 'i>(&self, items: I) -> Box<dyn Iterator<Item = I::Item> + 'i> {
-        if self.descending { Box::new(items.rev()) } else { Box::new(items) }
-    }
-
-    /// Returns whether `key` comes after the previous page.
-    pub fn includes(&self, key: u64) -> bool {
-        match self.after {
-            None => true,
-            Some(after) if self.descending => key < after,
-            Some(after) => key > after,
-        }
-    }
-
-    /// Returns the inclusive bounds of up to `length` keys in `first..=last` that follow the previous page.
-    pub fn window(&self, mut first: u64, mut last: u64, length: u64) -> (u64, u64) {
-        if self.descending {
-            if let Some(after) = self.after {
-                last = last.min(after.saturating_sub(1));
-            }
-            first = first.max(last.saturating_sub(length - 1));
-        } else {
-            if let Some(after) = self.after {
-                first = first.max(after.saturating_add(1));
-            }
-            last = last.min(first.saturating_add(length - 1));
-        }
-        (first, last)
-    }
-
-    /// Returns the token for the page that starts after `key`.
-    pub fn token(&self, key: u64) -> String {
-        let moment = self.moment.map_or_else(String::new, |moment| format!("{moment:016x}"));
-        let token = page::token(&format!("{}{moment}", self.list), key);
-        moment + &token
     }
 }
 

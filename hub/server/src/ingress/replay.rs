@@ -1,9 +1,10 @@
 //! Replays part of the log to recover what it does not store: causes, sequence numbers and ledger entries.
 
 use crate::handle::Hub;
-use crate::ingress::response::{ApiError, history_problem, json_line};
+use crate::ingress::response::{ApiError, json_line};
 use crate::ingress::state::RestState;
 use crate::ingress::view::state_at;
+use crate::records::history::history_problem;
 use crate::storage::past::{Moment, recorded};
 use axum::body::Body;
 use bytes::Bytes;
@@ -139,7 +140,7 @@ fn chunks(
     futures::stream::unfold(Some((rest, replay, export_permit)), |state| async move {
         let (rest, mut replay, export_permit) = state?;
         // Unlike the export's permit, this one is held for one chunk at a time, because the client may read slowly.
-        let _permit = rest.permit_long_read(None, None).await;
+        let _permit = rest.budget.admit_scan(None, None).await;
         let mut chunk = String::new();
         while chunk.len() < CHUNK_BYTES {
             match replay.next_batch().await {

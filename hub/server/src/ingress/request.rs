@@ -2,6 +2,7 @@
 
 use super::access::Access;
 use super::authentication::{authenticate, presented_key, unauthenticated};
+use super::json_body::{parse_json, read_body};
 use super::middleware::{Caller, Deadline, RequestKind};
 use super::origin::Origin;
 use super::query;
@@ -10,6 +11,7 @@ use super::state::RestState;
 use super::trace_context::traceparent;
 use super::view::View;
 use crate::handle::Hub;
+use crate::records::FoundJob;
 use crate::requester::{APPLY_TIMEOUT, Requester};
 use crate::submission::Submitter;
 use axum::body::Body;
@@ -19,23 +21,17 @@ use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::response::Response;
 use forge_api::{Code, Problem, fields, fingerprint, key};
 use forge_event::{
-    Credential, Digest, Event, EventIndex, JobId, Permission, ProjectId, Reach, RequestOrigin, Scope, UserRole,
+    Credential, Digest, Event, EventIndex, Permission, ProjectId, Reach, RequestOrigin, Scope, UserRole,
 };
-use forge_projections::jobs::Job;
 use forge_projections::tenants::Key;
 use forge_projections::{Committed, Rejection, World};
-use futures::TryStreamExt;
-use http_body_util::{BodyExt, LengthLimitError, Limited};
 use serde::Serialize;
 use serde_json::{Value, json};
-use std::future::ready;
 use std::ops::Deref;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-/// Maximum size of a JSON body.
-const BODY_BYTES_MAX: usize = 1 << 20;
 /// Timeout for receiving a JSON body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(8);
 /// Limits the number of requests waiting for this node to reach `Forge-Min-Index`.
@@ -145,28 +141,6 @@ impl FromRequestParts<RestState> for ApiRequest {
     }
 }
 
-/// Reads a whole request body, up to [`BODY_BYTES_MAX`] and within `timeout`.
-async fn read_body(body: Body, timeout: Duration) -> Result<Vec<u8>, ApiError> {
-    // Copy into one buffer: a client can send single-byte chunks, and each retained chunk costs about 40 bytes.
-    let collecting = Limited::new(body, BODY_BYTES_MAX).into_data_stream().try_fold(Vec::new(), |mut bytes, part| {
-        bytes.extend_from_slice(&part);
-        ready(Ok(bytes))
-    });
-    let read = tokio::time::timeout(timeout, collecting).await;
-    let read = read.map_err(|_| {
-        let detail = format!("timed out after {} s waiting for the request body", timeout.as_secs());
-        Problem { status: StatusCode::REQUEST_TIMEOUT.as_u16(), ..Problem::new(Code::InvalidRequest, detail) }
-    })?;
-    let problem = |error: axum::BoxError| {
-        if error.is::<LengthLimitError>() {
-            Problem::new(Code::PayloadTooLarge, format!("request body exceeds {} MiB", BODY_BYTES_MAX >> 20))
-        } else {
-            Problem::new(Code::InvalidRequest, format!("request body was truncated: {error}"))
-        }
-    };
-    Ok(read.map_err(problem)?)
-}
-
 impl ApiRequest {
     /// Returns the handle for reading the state and submitting commands.
     pub fn hub(&self) -> &Hub {
@@ -196,6 +170,18 @@ impl ApiRequest {
             }
             None => Ok(words),
         }
+    }
+
+    /// Like [`ApiRequest::parameter_list_of`], but returns those of `all` that the list names.
+    pub fn parameter_choices<T: Copy>(
+        &self,
+        name: &str,
+        all: &[T],
+        name_of: fn(T) -> &'static str,
+    ) -> Result<Option<Vec<T>>, ApiError> {
+        let known = Vec::from_iter(all.iter().copied().map(name_of));
+        let Some(names) = self.parameter_list_of(name, &known)? else { return Ok(None) };
+        Ok(Some(all.iter().copied().filter(|choice| names.contains(&name_of(*choice))).collect()))
     }
 
     /// Returns the parameters whose names start with `prefix`, with the prefix stripped.
@@ -270,29 +256,26 @@ impl ApiRequest {
         if exists { Ok(Some(project)) } else { Err(Problem::not_found(format!("project {text}")).into()) }
     }
 
-    /// Looks up a job by id.
+    /// Returns whether the key can access a job's project, and `?project=` names no other.
+    pub fn sees_job(&self, job: FoundJob<'_>) -> bool {
+        match self.requested_project_in(job.world) {
+            Ok(Some(requested)) => requested == job.record.project(),
+            Ok(None) => self.access.sees_project(job.record.project()),
+            Err(_) => false,
+        }
+    }
+
+    /// Checks that the key may apply the operation to a job that it sees.
     ///
     /// # Errors
-    /// 404 if it does not exist, the key cannot access its project, or `?project=` names another. 403 if the key
-    /// may apply the operation only to its user's jobs, and this is someone else's.
-    pub fn job<'w>(&self, world: &'w World, id: &str) -> Result<(JobId, &'w Job), Problem> {
-        let missing = || Problem::not_found(format!("job {id}"));
-        let job_id: JobId = id.parse().map_err(|_| missing())?;
-        let job = world.jobs.get(job_id).ok_or_else(missing)?;
-        let is_visible = match self.requested_project_in(world) {
-            Ok(requested) => requested.map_or(self.access.sees_project(job.project()), |p| p == job.project()),
-            Err(_) => false,
-        };
-        if !is_visible {
-            return Err(missing());
+    /// 403 if it may do so only to its user's jobs, and the path names someone else's.
+    pub fn check_owner(&self, job: FoundJob<'_>) -> Result<(), Problem> {
+        let Some(id) = self.target.as_deref() else { return Ok(()) };
+        let owner = job.world.tenants.user_of(job.record.by.key);
+        if self.credential().reach(self.permission) < Reach::Everything && owner != self.user {
+            return Err(job.world.not_own(self.permission, id, owner).into());
         }
-        let owner = world.tenants.user_of(job.by.key);
-        // Check ownership only for the job in the path. Jobs in the body, such as dependencies, are only read.
-        let is_target = self.target.as_deref() == Some(id);
-        if is_target && self.credential().reach(self.permission) < Reach::Everything && owner != self.user {
-            return Err(world.not_own(self.permission, id, owner).into());
-        }
-        Ok((job_id, job))
+        Ok(())
     }
 
     /// Returns whether responses may identify agents. Job owners must not learn which agents are running a shard, or
@@ -391,26 +374,13 @@ impl ApiRequest {
     /// 400 if the body is not valid JSON, 413 if it exceeds 1 MiB, or 415 for any other content type.
     pub async fn json_body(&self, body: Body) -> Result<Value, ApiError> {
         let bytes = read_body(body, self.at_most(BODY_TIMEOUT)).await?;
-        self.parse_json(&bytes)
+        parse_json(&self.headers, &bytes)
     }
 
     /// Like [`ApiRequest::json_body`], but treats an empty body as `{}`.
     pub async fn json_body_or_empty(&self, body: Body) -> Result<Value, ApiError> {
         let bytes = read_body(body, self.at_most(BODY_TIMEOUT)).await?;
-        if bytes.is_empty() { Ok(json!({})) } else { self.parse_json(&bytes) }
-    }
-
-    /// Parses a body as JSON, unless the request declares another content type.
-    fn parse_json(&self, bytes: &[u8]) -> Result<Value, ApiError> {
-        if let Some(content_type) = self.headers.get(header::CONTENT_TYPE) {
-            let content_type = content_type.to_str().unwrap_or_default().split(';').next().unwrap_or_default().trim();
-            if !content_type.eq_ignore_ascii_case("application/json") && !content_type.ends_with("+json") {
-                let detail = format!("unsupported content type {content_type}; expected application/json");
-                return Err(Problem::new(Code::UnsupportedMediaType, detail).into());
-            }
-        }
-        fields::parse(bytes)
-            .map_err(|e| Problem::new(Code::InvalidRequest, format!("request body is not valid JSON: {e}")).into())
+        if bytes.is_empty() { Ok(json!({})) } else { parse_json(&self.headers, &bytes) }
     }
 
     /// Returns the origin that the log records for this request's events.

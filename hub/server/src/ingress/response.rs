@@ -1,14 +1,13 @@
 //! Response builders: JSON bodies, problems, and conditional and range responses.
 
 use crate::handle::{Hub, horizon};
+use crate::records::history::before_upgrade;
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use forge_api::blob::WARNING_HEADER;
-use forge_api::remedy::Suggestion;
 use forge_api::{Code, Problem};
-use forge_event::{EventIndex, Release};
-use forge_log::ReadError;
+use forge_event::EventIndex;
 use forge_projections::{CommandError, FieldFault, Rejection};
 use serde::Serialize;
 
@@ -85,37 +84,6 @@ impl IntoResponse for ApiError {
         response.extensions_mut().insert(*self.0);
         response
     }
-}
-
-/// Converts a log read error to a problem.
-pub fn history_problem(error: &ReadError) -> Problem {
-    match error {
-        ReadError::Incomplete { from } => {
-            Problem::new(Code::HistoryArchived, error.to_string()).with("first_index", from.0)
-        }
-        ReadError::Damaged { first, last } => Problem::new(Code::HistoryArchived, error.to_string())
-            .with("first_index", first.0)
-            .with("last_index", last.0),
-        ReadError::Pruned { last } => Problem::new(Code::HistoryPruned, error.to_string())
-            .with("pruned_index", last.0)
-            .with_fix(format!("start after event {last}; earlier events are in the operator's exports")),
-        ReadError::OtherFormat { last, version } => {
-            Problem::new(Code::HistoryBeforeUpgrade, before_upgrade(*last, version.release))
-                .with("last_index", last.0)
-                .with("release", version.release.to_string())
-                .with_remedies(vec![Suggestion::serve_export(version.release)])
-        }
-        ReadError::Unsupported { .. } => Problem::new(Code::HistoryArchived, error.to_string()),
-        ReadError::BeyondEnd { .. } => Problem::new(Code::NotFound, error.to_string()),
-        ReadError::Corrupt { .. } | ReadError::Io { .. } => {
-            tracing::error!(%error, "failed to read log history");
-            Problem::new(Code::Internal, Code::Internal.example())
-        }
-    }
-}
-
-fn before_upgrade(last: EventIndex, release: Release) -> String {
-    format!("events up to {last} were written by release {release}, before an upgrade")
 }
 
 /// Adds a warning to a response that should cover the events after `after`, if an upgrade has made some of them unreadable.

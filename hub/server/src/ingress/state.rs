@@ -6,18 +6,17 @@ use super::limits::RestLimits;
 use super::query::Operations;
 use super::rate_limits::RateLimits;
 use super::upload_queues::UploadQueues;
-use crate::budget::{Budget, Class, Lane, Permit};
+use crate::budget::Budget;
 use crate::cluster::peers::Peers;
 use crate::handle::Hub;
+use crate::records::history::History;
 use crate::storage::backup::BackupSource;
 use crate::storage::blobs::BlobStore;
-use crate::storage::history::History;
 use crate::storage::past::PastStates;
 use crate::telemetry::activity::Activity;
 use crate::telemetry::metrics::Metrics;
 use axum::http::Method;
 use forge_dashboard::LoginLinks;
-use forge_event::{ProjectId, UserId};
 use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 use serde_json::Value;
 use std::num::NonZeroU32;
@@ -25,15 +24,13 @@ use std::ops::Deref;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 /// Maximum number of concurrent short requests. Further ones get a 503.
 const REQUESTS_MAX: usize = 1024;
 /// Maximum number of concurrent blob uploads and downloads.
 const TRANSFERS_MAX: usize = 4096;
-/// Maximum number of concurrent long scans of the log. Further ones wait.
-const LONG_READS_MAX: usize = 2;
 /// Maximum number of concurrent NDJSON exports. Each holds a replayed state in memory until its client finishes
 /// reading.
 const EXPORTS_MAX: usize = 16;
@@ -93,7 +90,6 @@ pub struct Shared {
     pub shutdown: CancellationToken,
     pub requests: Arc<Semaphore>,
     pub transfers: Arc<Semaphore>,
-    long_reads: Arc<Semaphore>,
     pub exports: Arc<Semaphore>,
     pub drains: Arc<Semaphore>,
     pub concurrency: ConcurrencyLimits,
@@ -128,7 +124,6 @@ impl RestState {
             shutdown,
             requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
             transfers: Arc::new(Semaphore::new(TRANSFERS_MAX)),
-            long_reads: Arc::new(Semaphore::new(LONG_READS_MAX)),
             exports: Arc::new(Semaphore::new(EXPORTS_MAX)),
             drains: Arc::new(Semaphore::new(DRAINS_MAX)),
             concurrency: ConcurrencyLimits::new(limits.connections_per_address.min(limits.connections)),
@@ -137,17 +132,6 @@ impl RestState {
             operations: Operations::of(description),
             unauthenticated_audit: RateLimiter::direct(Quota::per_second(UNAUTHENTICATED_AUDIT_MAX)),
         }))
-    }
-
-    /// Waits for a user's and a project's turn to scan a long stretch of the log.
-    pub async fn permit_long_read(
-        &self,
-        project: Option<ProjectId>,
-        user: Option<UserId>,
-    ) -> (Permit, OwnedSemaphorePermit) {
-        let turn =
-            self.budget.admit(Lane { project, user, class: Class::Scan }).await.expect("any number of scans may wait");
-        (turn, self.long_reads.clone().acquire_owned().await.expect("the semaphore is never closed"))
     }
 
     /// Counts a response. `took` is `None` for requests that wait by design.

@@ -1,19 +1,16 @@
 //! The state that a read request sees: the current one, or a past one selected with `?at=`.
 
 use super::request::ApiRequest;
-use super::response::{self, ApiError, history_problem};
-use crate::bodies;
+use super::response::{self, ApiError};
 use crate::handle::Hub;
-pub use crate::requester::retired_problem;
+use crate::records::history::history_problem;
+use crate::records::{self, FoundJob, JobSnapshot, Snapshot};
 use crate::storage::past::{Moment, PastError, PastStates};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::Response;
-use forge_api::job::Job;
-use forge_api::running::RunningShards;
 use forge_api::{Code, Problem, text};
-use forge_event::{EventIndex, JobId, ProjectId, Timestamp, UserId};
-use forge_projections::jobs::Job as JobRecord;
-use forge_projections::{RetiredJob, World};
+use forge_event::{EventIndex, JobId, ProjectId, ShardId, ShardIndex, Timestamp, UserId};
+use forge_projections::World;
 use serde::Serialize;
 use std::sync::Arc;
 
@@ -26,10 +23,8 @@ pub struct View {
     /// How stale the state may be. It is set only for `consistency=local`.
     age_ms: Option<u64>,
     /// A pinned state. If `None`, every read sees the current state.
-    copy: Option<Arc<World>>,
+    pinned: Option<Snapshot>,
     past: Option<Past>,
-    /// A job that [`View::find`] sees even if it has retired.
-    job: Option<JobId>,
 }
 
 /// Context for a point-in-time response.
@@ -43,7 +38,7 @@ struct Past {
 impl View {
     /// Returns a view of this node's current state.
     pub fn present(hub: &Hub) -> View {
-        View { hub: hub.clone(), age_ms: None, copy: None, past: None, job: None }
+        View { hub: hub.clone(), age_ms: None, pinned: None, past: None }
     }
 
     /// Like [`View::present`], but also reports how stale the state may be.
@@ -54,38 +49,13 @@ impl View {
     }
 
     /// Pins the view, so that all subsequent reads see the same state.
-    pub fn fixed(mut self) -> View {
-        self.copy.get_or_insert_with(|| Arc::new(self.hub.read(World::clone)));
-        self
+    pub fn fixed(self) -> View {
+        View { pinned: Some(self.snapshot()), ..self }
     }
 
-    /// Makes a job visible even if it has retired. This is how every handler looks up a job.
-    ///
-    /// If the view is to be pinned, call [`View::fixed`] first. In an unpinned view, only [`View::find`] and
-    /// [`View::respond`] see the job.
-    ///
-    /// # Errors
-    /// 500 if the job cannot be read from disk.
-    pub fn with_job(mut self, id: &str) -> Result<View, Problem> {
-        self.job = id.parse().ok();
-        if let (Some(id), Some(copy)) = (self.job, &mut self.copy)
-            && copy.jobs.may_be_retired(id)
-        {
-            self.hub.retired().reinstate(Arc::make_mut(copy), &[id]).map_err(retired_problem)?;
-        }
-        Ok(self)
-    }
-
-    /// Returns a job's record if it has retired from this view's state.
-    ///
-    /// # Errors
-    /// 500 if it cannot be read from disk.
-    pub fn retired_job(&self, id: JobId) -> Result<Option<RetiredJob>, Problem> {
-        if self.read(|world| world.jobs.may_be_retired(id)) {
-            self.hub.retired().get(id).map_err(retired_problem)
-        } else {
-            Ok(None)
-        }
+    /// Returns the view's records, for a long query.
+    pub fn snapshot(&self) -> Snapshot {
+        self.pinned.clone().unwrap_or_else(|| Snapshot::present(&self.hub))
     }
 
     /// Switches to the past state selected by the request's `at` parameter, if it has one.
@@ -104,7 +74,7 @@ impl View {
             Moment::Event(_) => world.at,
             Moment::Time(time) => time,
         };
-        self.copy = Some(world);
+        self.pinned = Some(Snapshot::past(&self.hub, world));
         self.past = Some(Past { headers: request.headers.clone(), time, is_settled });
         Ok(self)
     }
@@ -116,9 +86,17 @@ impl View {
 
     /// Runs a short query.
     pub fn read<R>(&self, query: impl FnOnce(&World) -> R) -> R {
-        match &self.copy {
-            Some(copy) => query(copy),
+        match &self.pinned {
+            Some(snapshot) => query(snapshot.world()),
             None => self.hub.read(query),
+        }
+    }
+
+    /// Runs a short query that finds each of `jobs` that exists.
+    pub fn read_with<R>(&self, jobs: &[JobId], query: impl FnOnce(&World) -> R) -> Result<R, Problem> {
+        match &self.pinned {
+            Some(snapshot) => snapshot.read_with(jobs, query),
+            None => records::read_with(&self.hub, jobs, query),
         }
     }
 
@@ -127,29 +105,81 @@ impl View {
     /// # Errors
     /// Any error from `query`.
     pub fn find<T>(&self, query: impl Fn(&World) -> Result<T, Problem>) -> Result<T, Problem> {
-        let query_present = || self.hub.read_jobs(self.job.as_slice(), &query).map_err(retired_problem)?;
-        let found = match &self.copy {
-            Some(copy) => query(copy),
-            None => query_present(),
-        };
-        match found {
-            Err(problem) if self.is_past() && problem.code == Code::NotFound && query_present().is_ok() => {
-                let detail = format!("{} as of event {}; it was created later", problem.detail, self.index());
-                Err(Problem::new(Code::NotYetCreated, detail))
+        match self.read(&query) {
+            Err(problem) if self.is_past() && problem.code == Code::NotFound && self.hub.read(&query).is_ok() => {
+                Err(self.not_yet_created(&problem))
             }
             other => other,
         }
     }
 
-    /// Returns the progress of a job's running shards. A past state has none, because progress is not in the log.
-    pub fn running_shards(&self, job: JobId, world: &World) -> RunningShards {
-        if self.is_past() { RunningShards::new() } else { self.hub.progress().of_job(job, world) }
+    /// Runs a short query on the job that a request names.
+    ///
+    /// # Errors
+    /// As for [`View::job`], or any error from `query`.
+    pub fn find_job<T>(
+        &self,
+        request: &ApiRequest,
+        id: &str,
+        query: impl FnOnce(FoundJob<'_>) -> Result<T, Problem>,
+    ) -> Result<T, Problem> {
+        if self.pinned.is_some() {
+            return query(self.job(request, id)?.get());
+        }
+        let missing = || Problem::not_found(format!("job {id}"));
+        let answer = records::find_job(&self.hub, id.parse().map_err(|_| missing())?, |job| {
+            if !request.sees_job(job) {
+                return Err(missing());
+            }
+            request.check_owner(job)?;
+            query(job)
+        })?;
+        answer.ok_or_else(missing)?
     }
 
-    /// Builds the status of a job in `world`, which is the state of this view.
-    pub fn job(&self, id: JobId, job: &JobRecord, world: &World) -> Job {
-        let now = if self.is_past() { world.at } else { self.hub.clock().now() };
-        bodies::job(id, job, world, self.hub.adapters(), &self.running_shards(id, world), now)
+    /// Returns the job that a request names, for a long query.
+    ///
+    /// # Errors
+    /// 404 if it does not exist or the key cannot see it. 403 if the operation is reserved for its owner.
+    pub fn job(&self, request: &ApiRequest, id: &str) -> Result<JobSnapshot, Problem> {
+        let missing = || Problem::not_found(format!("job {id}"));
+        let job = self.visible_job(id.parse().map_err(|_| missing())?, missing, |job| request.sees_job(job))?;
+        request.check_owner(job.get())?;
+        Ok(job)
+    }
+
+    /// Returns the job and the number of the shard that a request names.
+    ///
+    /// # Errors
+    /// 404 if it does not exist or the key cannot see it.
+    pub fn shard(&self, request: &ApiRequest, id: &str) -> Result<(JobSnapshot, ShardIndex), Problem> {
+        let missing = || Problem::not_found(format!("shard {id}"));
+        let ShardId { job, shard } = id.parse::<ShardId>().map_err(|_| missing())?;
+        let has_shard = |job: FoundJob<'_>| request.sees_job(job) && u64::from(shard) < job.record.shard_count;
+        Ok((self.visible_job(job, missing, has_shard)?, shard))
+    }
+
+    /// Returns a job if it `is_visible`. Any other is indistinguishable from one that does not exist.
+    fn visible_job(
+        &self,
+        id: JobId,
+        missing: impl Fn() -> Problem,
+        is_visible: impl Fn(FoundJob<'_>) -> bool,
+    ) -> Result<JobSnapshot, Problem> {
+        if let Some(job) = self.snapshot().job(id)?
+            && is_visible(job.get())
+        {
+            return Ok(job);
+        }
+        if self.is_past() && records::find_job(&self.hub, id, is_visible)? == Some(true) {
+            return Err(self.not_yet_created(&missing()));
+        }
+        Err(missing())
+    }
+
+    fn not_yet_created(&self, missing: &Problem) -> Problem {
+        let detail = format!("{} as of event {}; it was created later", missing.detail, self.index());
+        Problem::new(Code::NotYetCreated, detail)
     }
 
     /// Returns the index of the state's last event.
@@ -171,7 +201,12 @@ impl View {
     /// Any error from `query`.
     pub fn respond<T: Serialize>(&self, query: impl Fn(&World) -> Result<T, Problem>) -> Result<Response, ApiError> {
         let (index, body) = self.find(|world| Ok((EventIndex(world.head.events), query(world)?)))?;
-        Ok(self.mark(response::with_log_index(response::json(StatusCode::OK, &body), index)))
+        Ok(self.json(index, &body))
+    }
+
+    /// Responds with an answer that reflects the events up to `index`.
+    pub fn json(&self, index: EventIndex, body: &impl Serialize) -> Response {
+        self.mark(response::with_log_index(response::json(StatusCode::OK, body), index))
     }
 
     /// Adds the staleness and caching headers.
@@ -179,8 +214,8 @@ impl View {
         if let Some(age) = self.age_ms {
             response.headers_mut().insert(response::AGE_MS, age.into());
         }
-        let index = self.index();
         let Some(past) = &self.past else { return response };
+        let index = self.index();
         response::set_header(response.headers_mut(), response::LOG_TIME, &past.time.to_string());
         if !past.is_settled {
             return response;

@@ -1,8 +1,8 @@
 //! Pairs the commands of a job with those of an earlier job, and finds out which of them have changed.
 
 use super::effect::Context;
-use crate::handle::retired::Reader;
-use crate::job_files::{FinishedJob, unreadable};
+use crate::records::job_files::FinishedJob;
+use crate::records::tasks::StoredTasks;
 use crate::storage::blobs::{Owner, View};
 use forge_adapters::command::comparison::{Change, Planned};
 use forge_event::{Digest, JobId, KeyId, ShardIndex, TaskChange};
@@ -19,7 +19,7 @@ const REUSE: MemoryCause = MemoryCause { pointer: "/after", fix: "split the job,
 /// Matches a new job's tasks with an earlier job's, to find the results that can be reused.
 pub struct Comparison<'a> {
     context: Context<'a>,
-    reader: &'a Reader,
+    stored: StoredTasks<'a>,
     /// The API key that submitted the new job.
     submitter: Option<KeyId>,
     from: JobId,
@@ -37,7 +37,7 @@ impl<'a> Comparison<'a> {
     /// Prepares to compare the tasks in a job's `plan` with those of the job `from`.
     pub fn new(
         context: Context<'a>,
-        reader: &'a Reader,
+        stored: StoredTasks<'a>,
         id: JobId,
         job: &Job,
         plan: &[u8],
@@ -47,7 +47,7 @@ impl<'a> Comparison<'a> {
         let new = load(context, id, job, plan)?;
         let mut comparison = Comparison {
             context,
-            reader,
+            stored,
             submitter: job.by.key,
             from,
             new,
@@ -107,7 +107,7 @@ impl<'a> Comparison<'a> {
         let Some(stage) = job.stages.first() else { return Ok(()) };
         visit(&stage.plan_body, stage.submitter)?;
         let mut last = stage.shards.last;
-        while let Some(addition) = self.reader.addition(id, last + 1).map_err(|error| unreadable(id, &error))? {
+        while let Some(addition) = self.stored.addition(id, last + 1)? {
             self.context.blobs.ensure_wanted()?;
             visit(&addition.plan_body, addition.by.key)?;
             last = addition.tasks.last;
@@ -129,7 +129,7 @@ impl<'a> Comparison<'a> {
             return must_run(TaskChange::New);
         };
         self.unpaired.remove(&(identity, paired));
-        let row = self.reader.row(self.from, paired).map_err(|error| unreadable(self.from, &error))?;
+        let row = self.stored.row(self.from, paired)?;
         let Some(row) = row.filter(|row| row.has_succeeded) else { return must_run(TaskChange::NotSucceeded) };
 
         // A retry reuses the original job's results even if it has other inputs, so compare with the job that defined

@@ -3,7 +3,7 @@
 use super::{Planner, inputs, plan, reduce};
 use crate::budget::{Class, Lane, Meter};
 use crate::handle::Hub;
-use crate::handle::retired::Condition;
+use crate::records;
 use crate::storage::blobs::{BlobStore, View};
 use forge_api::text;
 use forge_event::{Digest, EffectFailed, EffectFailure, EffectId, Fact, JobId, JobInputsListed, ProjectId, limits};
@@ -31,7 +31,7 @@ pub async fn run(planner: &Planner, project: ProjectId, effect: EffectId, try_nu
     let mut outcome = try_run(planner, project, effect, try_number).await;
     // The effect may have failed only because this node's records of finished jobs are damaged. The node is about to
     // repair them, so keep retrying instead of failing the job.
-    while outcome.is_err() && matches!(planner.hub.retired().condition(), Condition::Damaged(_)) {
+    while outcome.is_err() && records::are_awaiting_repair(&planner.hub) {
         tokio::time::sleep(REPAIR_PAUSE).await;
         outcome = try_run(planner, project, effect, try_number).await;
     }

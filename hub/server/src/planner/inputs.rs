@@ -4,7 +4,7 @@
 use super::Planner;
 use crate::budget::{Class, Lane, Meter};
 use crate::handle::Hub;
-use crate::job_files::{self, FinishedJob};
+use crate::records::job_files::{self, FinishedJob};
 use crate::storage::blobs::View;
 use forge_adapters::command::TREE_ENTRIES_MAX;
 use forge_event::limits::LISTED_INPUTS_MAX;

@@ -2,7 +2,7 @@
 
 use super::effect::{Context, with_adapter};
 use super::outputs::{Published, publish};
-use crate::job_files::unreadable;
+use crate::records::tasks::{StoredTasks, unreadable_job};
 use forge_event::{EffectFailure, EffectId, Fact, JobId, JobReduced};
 use forge_projections::RowOutcome;
 use forge_projections::adapter::{Fault, TaskAdapter};
@@ -34,11 +34,11 @@ fn document_of_tasks(
     task_count: u64,
 ) -> Result<Vec<u8>, Fault> {
     let mut read_count = 0;
-    let scanned = context.hub.retired().scan(|reader| {
+    let scanned = StoredTasks::read(context.hub, job, |stored| -> Result<Vec<u8>, Fault> {
         // The adapter takes plain results, so a read error ends the iteration and is reported afterwards.
         let mut failure = None;
-        let mut results = reader
-            .rows(job, 0..u64::MAX, false)?
+        let mut results = stored
+            .rows(job)?
             .map_while(|row| row.map_err(|error| failure = Some(error)).ok())
             .filter(|row| row.has_succeeded)
             .inspect(|_| read_count += 1)
@@ -52,14 +52,11 @@ fn document_of_tasks(
         drop(results);
         failure.map_or(Ok(document), Err)
     });
-    let document = scanned.map_err(|error| {
-        // The tasks have succeeded, so the job waits for the node's disk instead of failing.
-        context.meter.interrupt(error.to_string());
-        unreadable(job, &error)
-    })?;
+    // The tasks have succeeded, so the job waits for the node's disk instead of failing.
+    let document = scanned.inspect_err(|fault| context.meter.interrupt(fault.detail.clone()))?;
     context.blobs.ensure_wanted()?;
     if read_count != task_count {
-        return Err(unreadable(job, &io::Error::other("rows are missing")));
+        return Err(unreadable_job(job, &io::Error::other("rows are missing")));
     }
     Ok(document)
 }

@@ -4,9 +4,8 @@
 
 use super::effect::Context;
 use super::reuse::commit_part;
-use crate::handle::retired::Reader;
-use crate::job_files::{FinishedJob, unreadable};
-use crate::task_checkpoints;
+use crate::records::job_files::FinishedJob;
+use crate::records::tasks::StoredTasks;
 use forge_event::{EffectFailure, FailureCode, JobId, ShardIndex, TaskCheckpoint, TasksResumed};
 use forge_projections::adapter::Fault;
 use forge_projections::jobs::Job;
@@ -22,8 +21,8 @@ pub fn record(context: Context<'_>, id: JobId) -> Result<(), EffectFailure> {
     });
     let Some((from, last_recorded)) = resumed else { return Ok(()) };
     let earlier = FinishedJob::read(context.hub, from)?.ok_or(EffectFailure::DependencyDeleted(from))?.job;
-    let found = context.hub.retired().scan(|reader| Ok(find_all(context, reader, from, &earlier)));
-    let (mut checkpoints, undelivered_count) = found.map_err(|error| unreadable(from, &error))??;
+    let (mut checkpoints, undelivered_count) =
+        StoredTasks::read(context.hub, from, |stored| find_all(context, stored, from, &earlier))?;
     // Skip the checkpoints that an earlier try of this effect has already recorded.
     checkpoints.retain(|checkpoint| last_recorded.is_none_or(|last| checkpoint.task > last));
     // Commit at least one part, even an empty one, because it also records `undelivered_count`.
@@ -38,17 +37,21 @@ pub fn record(context: Context<'_>, id: JobId) -> Result<(), EffectFailure> {
 
 /// Returns the last checkpoints of the tasks that did not succeed, and the number of tasks whose newest checkpoint
 /// never arrived.
-fn find_all(context: Context<'_>, reader: &Reader, id: JobId, job: &Job) -> Result<(Vec<TaskCheckpoint>, u32), Fault> {
+fn find_all(
+    context: Context<'_>,
+    stored: StoredTasks<'_>,
+    id: JobId,
+    job: &Job,
+) -> Result<(Vec<TaskCheckpoint>, u32), Fault> {
     let mut checkpoints = Vec::new();
     let mut undelivered_count = 0;
     for task in 0..job.shard_count as ShardIndex {
         context.blobs.ensure_wanted()?;
-        let row = reader.row(id, task).map_err(|error| unreadable(id, &error))?;
+        let row = stored.row(id, task)?;
         if row.as_ref().is_some_and(|row| row.has_succeeded) {
             continue;
         }
-        let last =
-            task_checkpoints::find(reader, id, job, task, row.as_ref()).map_err(|error| unreadable(id, &error))?;
+        let last = stored.checkpoint(id, job, task, row.as_ref())?;
         checkpoints.extend(last.delivered);
         undelivered_count += u32::from(last.has_undelivered);
         if checkpoints.len() > TasksResumed::TASKS_MAX {

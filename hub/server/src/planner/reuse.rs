@@ -8,8 +8,8 @@ use super::comparison::Comparison;
 use super::effect::Context;
 use super::inputs::commit;
 use crate::blocking::block_on;
-use crate::handle::retired::Reader;
-use crate::job_files::{FinishedJob, unreadable};
+use crate::records::job_files::FinishedJob;
+use crate::records::tasks::{StoredTasks, unreadable_job};
 use forge_adapters::command::comparison::Change;
 use forge_event::{
     ChangedTasks, EffectFailure, Fact, FailureCode, JobId, Reuse, ReusedRange, RowOrigin, Run, Runs, ShardIndex,
@@ -50,13 +50,10 @@ pub fn record(context: Context<'_>, id: JobId, plan: &Plan) -> Result<(), Effect
         ranges: Vec::new(),
         changes: Vec::new(),
     };
-    let selected = context.hub.retired().scan(|reader| {
-        Ok(match reuse {
-            Reuse::Succeeded => selection.take_succeeded(plan, reader),
-            Reuse::Unchanged | Reuse::AssumedUnchanged => selection.take_unchanged(plan, reader),
-        })
-    });
-    selected.map_err(|error| unreadable(from, &error))??;
+    StoredTasks::read(context.hub, from, |stored| match reuse {
+        Reuse::Succeeded => selection.take_succeeded(plan, stored),
+        Reuse::Unchanged | Reuse::AssumedUnchanged => selection.take_unchanged(plan, stored),
+    })?;
     let changes = std::mem::take(&mut selection.changes);
     Ok(selection.commit(changes)?)
 }
@@ -84,14 +81,14 @@ struct Selection<'a> {
 
 impl Selection<'_> {
     /// Reuses the result of every task that succeeded in the earlier job, as a retry does.
-    fn take_succeeded(&mut self, plan: &Plan, reader: &Reader) -> Result<(), Fault> {
+    fn take_succeeded(&mut self, plan: &Plan, stored: StoredTasks<'_>) -> Result<(), Fault> {
         let from = self.from;
         if plan.shard_count != self.earlier.shard_count {
             return Err(cannot_reuse(from, "a retry must have the same tasks"));
         }
-        for row in reader.rows(from, 0..plan.shard_count, false).map_err(|error| unreadable(from, &error))? {
+        for row in stored.rows(from)? {
             self.context.blobs.ensure_wanted()?;
-            let row = row.map_err(|error| unreadable(from, &error))?;
+            let row = row?;
             // The client expects successful tasks not to run again, so the job fails if a result cannot be reused.
             if row.has_succeeded && !self.take(row.task, &row, row.described_by())? {
                 let reason = format!(
@@ -103,7 +100,7 @@ impl Selection<'_> {
             }
         }
         if self.tasks.count() != self.earlier.task_counts().succeeded {
-            return Err(unreadable(from, &std::io::Error::other("rows are missing")));
+            return Err(unreadable_job(from, &std::io::Error::other("rows are missing")));
         }
         let all = Run { first: 0, last: (plan.shard_count - 1) as ShardIndex };
         for task in self.tasks.complement(all).iter() {
@@ -113,11 +110,11 @@ impl Selection<'_> {
     }
 
     /// Reuses the result of every task that a [`Comparison`] finds unchanged, and notes why the others must run.
-    fn take_unchanged(&mut self, plan: &Plan, reader: &Reader) -> Result<(), Fault> {
+    fn take_unchanged(&mut self, plan: &Plan, stored: StoredTasks<'_>) -> Result<(), Fault> {
         if plan.shard_count.max(self.earlier.shard_count) > COMPARED_TASKS_MAX {
             return Err(cannot_reuse(self.from, &format!("either job can have at most {COMPARED_TASKS_MAX} tasks")));
         }
-        let mut comparison = Comparison::new(self.context, reader, self.id, self.job, &plan.body, self.from)?;
+        let mut comparison = Comparison::new(self.context, stored, self.id, self.job, &plan.body, self.from)?;
         for task in 0..plan.shard_count as ShardIndex {
             self.context.blobs.ensure_wanted()?;
             match comparison.compare(task)? {

@@ -1,11 +1,20 @@
 //! Finds and totals the jobs of groups, which may be in the state or retired.
 
-use crate::handle::retired::{Member, Reader};
+pub use crate::handle::retired::Member;
+
+use super::snapshot::JobScan;
+use super::{Snapshot, job_files, on_thread};
+use crate::budget::Meter;
+use crate::handle::retired::Reader;
+use crate::requester::Requester;
+use crate::storage::blobs::View;
 use forge_adapters::faults::excerpt;
-use forge_api::Problem;
-use forge_api::group::{GroupId, GroupSummary};
+use forge_api::group::{Group, GroupId, GroupSummary, JOBS_MAX};
+use forge_api::{Code, Problem};
 use forge_event::{Credits, JobId, ProjectId};
 use forge_projections::World;
+use forge_projections::adapter::Blobs;
+use forge_projections::jobs::{Job, JobState};
 use std::collections::BTreeMap;
 use std::io;
 
@@ -17,8 +26,97 @@ pub fn not_found(id: &str) -> Problem {
     Problem::not_found(format!("group {}", excerpt(id)))
 }
 
+/// Returns a group's jobs that have not ended.
+pub fn active_jobs(snapshot: &Snapshot, project: ProjectId, id: GroupId) -> Vec<JobId> {
+    let mut jobs = Groups::of(snapshot.world(), project).in_state(id).to_vec();
+    jobs.retain(|job| !snapshot.world.jobs.has_ended(*job));
+    jobs
+}
+
+/// Returns the jobs that a group has now, oldest first.
+///
+/// # Errors
+/// 404 if it has none.
+pub async fn members(requester: &Requester, project: ProjectId, id: GroupId) -> Result<Vec<Member>, Problem> {
+    let permit = requester.budget.admit_scan(Some(project), requester.user).await;
+    let snapshot = Snapshot::present(&requester.hub);
+    let members = on_thread(move || {
+        let _permit = permit;
+        snapshot.scan(|scan| Groups::of(snapshot.world(), project).members(id, scan.store))
+    })
+    .await?;
+    if members.is_empty() { Err(not_found(&id.to_string())) } else { Ok(members) }
+}
+
+/// Returns a group's table of parameters and results.
+///
+/// # Errors
+/// If the group has no jobs or too many, or if a result cannot be read.
+pub async fn table(
+    requester: &Requester,
+    snapshot: Snapshot,
+    project: ProjectId,
+    id: GroupId,
+) -> Result<Group, Problem> {
+    let build = move |view: View<'_>, meter: &Meter| -> Result<Group, Problem> {
+        snapshot.scan(|scan| build_table(scan, project, id, &meter.watch(&view)))?
+    };
+    requester.run_with_blobs(project, None, build).await
+}
+
+/// Builds a group's table. The outer error is a failure to read the retired jobs.
+fn build_table(
+    scan: &mut JobScan<'_>,
+    project: ProjectId,
+    id: GroupId,
+    blobs: &dyn Blobs,
+) -> io::Result<Result<Group, Problem>> {
+    let members = Groups::of(scan.snapshot.world(), project).members(id, scan.store)?;
+    if members.is_empty() {
+        return Ok(Err(not_found(&id.to_string())));
+    }
+    if members.len() > JOBS_MAX {
+        let problem = Problem::new(Code::NotSupported, format!("the group has more than {JOBS_MAX} jobs"));
+        return Ok(Err(problem.with_fix("list its jobs with the filter `group` instead, or delete some")));
+    }
+    let mut jobs = Vec::new();
+    let mut warnings = BTreeMap::new();
+    for member in members {
+        let Some(job) = scan.job(member.id)? else { continue };
+        let described = job.status();
+        let document = match document(job.id, job.record, blobs) {
+            Ok(document) => document,
+            Err(problem) => return Ok(Err(problem)),
+        };
+        let mut numbers = Vec::new();
+        if let Some((document, format)) = document.zip(forge_adapters::result_format(&described.kind)) {
+            numbers = (format.numbers)(&document).unwrap_or_default();
+            let report = forge_api::report::of(&described, &document).unwrap_or_default();
+            warnings.insert(described.id.clone(), report.warnings);
+        }
+        jobs.push((described, numbers));
+    }
+    let mut group = Group::of(jobs, scan.snapshot.index().0);
+    for row in &mut group.rows {
+        row.warnings = warnings.remove(&row.job).unwrap_or_default();
+    }
+    Ok(Ok(group))
+}
+
+/// Returns the result document of a job of a built-in kind that has succeeded.
+fn document(id: JobId, job: &Job, blobs: &dyn Blobs) -> Result<Option<Vec<u8>>, Problem> {
+    if job.state != JobState::Succeeded || job.has_tasks() {
+        return Ok(None);
+    }
+    let Some(result) = &job.result else { return Ok(None) };
+    let document = blobs.ensure_wanted().and_then(|()| job_files::document(result, blobs)).map_err(|fault| {
+        Problem::new(Code::BlobStoreUnavailable, format!("failed to read the result of {id}: {}", fault.detail))
+    })?;
+    Ok(Some(document))
+}
+
 /// The groups of one project.
-pub struct Groups<'w> {
+pub(super) struct Groups<'w> {
     world: &'w World,
     project: ProjectId,
     in_state: BTreeMap<GroupId, Vec<JobId>>,
@@ -37,7 +135,7 @@ impl<'w> Groups<'w> {
     }
 
     /// Returns a group's jobs that have not retired.
-    pub fn in_state(&self, group: GroupId) -> &[JobId] {
+    fn in_state(&self, group: GroupId) -> &[JobId] {
         self.in_state.get(&group).map_or(&[], Vec::as_slice)
     }
 
@@ -58,7 +156,7 @@ impl<'w> Groups<'w> {
 }
 
 /// Totals the jobs of a group, which are in the order of their submission.
-pub fn summary(members: &[Member]) -> GroupSummary {
+pub(super) fn summary(members: &[Member]) -> GroupSummary {
     // As in the group's table, a job shares a row with its retries, and the latest one determines its state.
     let mut row_of = BTreeMap::new();
     let mut states = BTreeMap::new();

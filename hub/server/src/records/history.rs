@@ -6,7 +6,9 @@
 use crate::handle::{Hub, horizon};
 use crate::storage::kv::Kv;
 use crate::telemetry::metrics::Metrics;
-use forge_event::{Event, EventIndex, JobId, ProjectId, ProviderId};
+use forge_api::remedy::Suggestion;
+use forge_api::{Code, Problem};
+use forge_event::{Event, EventIndex, JobId, ProjectId, ProviderId, Release};
 use forge_log::{Log, ReadBatch, ReadError, SealedSegment};
 use forge_projections::job_of;
 use futures::StreamExt;
@@ -104,6 +106,38 @@ impl History {
         let tail = segments.back().map_or(after, |segment| segment.last().max(after));
         EventRanges { kv: self.kv.clone(), search, after, segments, tail: Some(tail) }
     }
+}
+
+/// Converts a log read error to a problem.
+pub fn history_problem(error: &ReadError) -> Problem {
+    match error {
+        ReadError::Incomplete { from } => {
+            Problem::new(Code::HistoryArchived, error.to_string()).with("first_index", from.0)
+        }
+        ReadError::Damaged { first, last } => Problem::new(Code::HistoryArchived, error.to_string())
+            .with("first_index", first.0)
+            .with("last_index", last.0),
+        ReadError::Pruned { last } => Problem::new(Code::HistoryPruned, error.to_string())
+            .with("pruned_index", last.0)
+            .with_fix(format!("start after event {last}; earlier events are in the operator's exports")),
+        ReadError::OtherFormat { last, version } => {
+            Problem::new(Code::HistoryBeforeUpgrade, before_upgrade(*last, version.release))
+                .with("last_index", last.0)
+                .with("release", version.release.to_string())
+                .with_remedies(vec![Suggestion::serve_export(version.release)])
+        }
+        ReadError::Unsupported { .. } => Problem::new(Code::HistoryArchived, error.to_string()),
+        ReadError::BeyondEnd { .. } => Problem::new(Code::NotFound, error.to_string()),
+        ReadError::Corrupt { .. } | ReadError::Io { .. } => {
+            tracing::error!(%error, "failed to read log history");
+            Problem::new(Code::Internal, Code::Internal.example())
+        }
+    }
+}
+
+/// Says which events an upgrade has made unreadable.
+pub fn before_upgrade(last: EventIndex, release: Release) -> String {
+    format!("events up to {last} were written by release {release}, before an upgrade")
 }
 
 /// An iterator over ascending event ranges. The last range is open-ended.

@@ -1,8 +1,9 @@
 //! The output files of a job that has finished, under the paths by which later jobs refer to them.
 
+use super::tasks::plans::{TaskPlans, tasks_of};
+use super::tasks::{StoredTasks, unreadable_job};
 use crate::bodies;
 use crate::handle::Hub;
-use crate::task_plans::{TaskPlans, tasks_of};
 use forge_adapters::command::{Slice, TaskList, TaskResult, TaskValue};
 use forge_adapters::result_format;
 use forge_api::file::{InputFile, output_name};
@@ -11,7 +12,6 @@ use forge_projections::adapter::{Blobs, Fault, MemoryCause, Metadata, TreeEntry}
 use forge_projections::jobs::{Job, JobResult, JobState};
 use forge_projections::{RowOutcome, TaskRow};
 use serde_json::Value;
-use std::io;
 
 /// Size of the parts in which values are copied.
 const PART_BYTES: u64 = 256 << 10;
@@ -19,16 +19,11 @@ const PART_BYTES: u64 = 256 << 10;
 const DOCUMENT_FACTOR: u64 = 8;
 const DOCUMENT: MemoryCause = MemoryCause { pointer: "/spec", fix: "use a job with a smaller result document" };
 
-/// A job that has finished, whether or not it has retired. All methods block.
+/// A job that has finished. All methods block.
 pub struct FinishedJob {
     id: JobId,
     pub job: Job,
     inputs: Vec<InputFile>,
-}
-
-pub(crate) fn unreadable(id: JobId, error: &io::Error) -> Fault {
-    tracing::error!(job = %id, %error, "failed to read a finished job");
-    Fault::new(FailureCode::JobUnreadable, format!("this node failed to read the outputs of {id} from its disk"))
 }
 
 /// Returns a result document, which may be a blob.
@@ -71,7 +66,7 @@ impl FinishedJob {
             let job = world.jobs.get(id).filter(|job| job.state.is_final())?;
             Some(FinishedJob { id, job: job.clone(), inputs: bodies::input_files(job, world) })
         });
-        found.map_err(|error| unreadable(id, &error))
+        found.map_err(|error| unreadable_job(id, &error))
     }
 
     /// Calls `visit` with each output file, under the path by which later jobs refer to it.
@@ -116,32 +111,24 @@ impl FinishedJob {
         if !tasks.has_outputs() && self.job.additions().is_none() {
             return Ok(());
         }
-        let mut visit_row = |tasks: &TaskList, task, result: &[u8]| -> Result<(), E> {
-            blobs.ensure_wanted()?;
-            let outputs = TaskResult::decode(result).unwrap_or_default().outputs.load(blobs)?;
-            let paths = tasks.provided_paths(task, &tasks.values(task, blobs)?, &outputs);
-            paths.into_iter().zip(outputs).try_for_each(|(path, output)| visit(TreeEntry { path, ..output }))
-        };
-        // The outer error is a failure to read the rows. The inner one comes from `visit_row`.
-        let scanned = hub.retired().scan(|reader| {
-            let plans = TaskPlans::new(self.id, &self.job, tasks, reader);
+        StoredTasks::read(hub, self.id, |stored| -> Result<(), E> {
+            let plans = TaskPlans::new(self.id, &self.job, tasks, stored.0);
             let mut succeeded_count = 0;
-            for row in reader.rows(self.id, 0..u64::MAX, false)? {
-                let row = row?;
-                if !row.has_succeeded {
+            for row in stored.rows(self.id)? {
+                let TaskRow { task, has_succeeded: true, outcome: RowOutcome::Result(result), .. } = row? else {
                     continue;
-                }
+                };
                 succeeded_count += 1;
-                if let RowOutcome::Result(result) = &row.outcome
-                    && let Err(fault) = visit_row(&*plans.of(row.task)?, row.task, result)
-                {
-                    return Ok(Err(fault));
+                blobs.ensure_wanted()?;
+                let plan = plans.of(task).map_err(|error| unreadable_job(self.id, &error))?;
+                let outputs = TaskResult::decode(&result).unwrap_or_default().outputs.load(blobs)?;
+                let paths = plan.provided_paths(task, &plan.values(task, blobs)?, &outputs);
+                for (path, output) in paths.into_iter().zip(outputs) {
+                    visit(TreeEntry { path, ..output })?;
                 }
             }
-            Ok(Ok(succeeded_count))
-        });
-        let succeeded_count = scanned.map_err(|error| unreadable(self.id, &error))??;
-        Ok(self.check_complete(succeeded_count)?)
+            Ok(self.check_complete(succeeded_count)?)
+        })
     }
 
     /// Copies the records of a Python job's calls into one file, in the order of its items.
@@ -150,17 +137,16 @@ impl FinishedJob {
     /// Any error from `blobs`, or `job_unreadable`.
     pub fn store_values(&self, hub: &Hub, blobs: &dyn Blobs) -> Result<TreeEntry, Fault> {
         let mut count = 0;
-        let stored = hub.retired().scan(|reader| {
-            let mut parts = reader.rows(self.id, 0..u64::MAX, false)?.flat_map(|row| {
+        let (digest, bytes) = StoredTasks::read(hub, self.id, |stored| {
+            let mut parts = stored.rows(self.id)?.flat_map(|row| {
                 count += 1;
                 match row {
                     Ok(row) => value_parts(&row, blobs),
-                    Err(error) => Box::new(std::iter::once(Err(unreadable(self.id, &error)))),
+                    Err(fault) => Box::new(std::iter::once(Err(fault))),
                 }
             });
-            Ok(blobs.put(&mut parts))
-        });
-        let (digest, bytes) = stored.map_err(|error| unreadable(self.id, &error))??;
+            blobs.put(&mut parts)
+        })?;
         self.check_complete(count)?;
         Ok(TreeEntry::of_blob(self.id.to_string(), digest, bytes))
     }

@@ -1,27 +1,123 @@
-//! The response body for a shard.
+//! A job's shards, which may be tasks, with their attempts.
 
-use super::AttemptHistory;
-use forge_api::attempt::AttemptOutcome;
+use super::attempts::log;
+use super::history::History;
+use super::paging::PageRequest;
+use super::{FoundJob, JobSnapshot, on_thread};
+use crate::requester::Requester;
+use forge_api::Problem;
+use forge_api::attempt::{Attempt, AttemptOutcome};
+use forge_api::page::Page;
 use forge_api::running::RunningShards;
 use forge_api::shard::{Shard, ShardState};
-use forge_event::ShardId;
-use forge_projections::World;
-use forge_projections::jobs::{Job, JobState};
+use forge_event::{Run, ShardId, ShardIndex};
+use forge_projections::jobs::JobState;
 
-/// Builds the shard's current status. Returns `None` if the shard has not been planned.
-///
-/// Spot checks of an active job are hidden unless `sees_spot_checks` is set.
-pub fn shard(
-    id: ShardId,
-    job: &Job,
-    world: &World,
-    running: &RunningShards,
-    history: &AttemptHistory,
+/// Maximum number of shards scanned for one filtered page. A job can have 2³² shards, few of which may match.
+const SCAN_MAX: u64 = 20_000;
+
+/// A request for one page of a job's shards.
+pub struct Listing {
+    pub paging: PageRequest,
+    pub states: Option<Vec<ShardState>>,
+    /// Whether to leave out the shards that have had no attempt.
+    pub only_begun: bool,
+    pub sees_spot_checks: bool,
+}
+
+impl Listing {
+    /// Returns the page.
+    pub async fn page(
+        self,
+        requester: &Requester,
+        history: &History,
+        job: &JobSnapshot,
+    ) -> Result<Page<Shard>, Problem> {
+        let Listing { paging, states, only_begun, sees_spot_checks } = self;
+        let shard_count = job.get().record.shard_count;
+        let as_of_index = job.get().index().0;
+        // Without a filter, one extra shard is enough to tell whether there is a next page.
+        let window_length = if states.is_some() || only_begun { SCAN_MAX } else { paging.limit as u64 + 1 };
+        // Page keys are one-based shard numbers, so that "after 0" selects the first page.
+        let (first, last) = paging.window(1, shard_count, window_length);
+        if first > last {
+            return Ok(Page { data: Vec::new(), next_page_token: None, as_of_index });
+        }
+        let window = Run { first: (first - 1) as ShardIndex, last: (last - 1) as ShardIndex };
+        query(requester, history, job, window, sees_spot_checks, move |read_shard| {
+            let mut found = Vec::new();
+            for number in paging.in_order(window.first..=window.last) {
+                let shard = read_shard(number)?;
+                let matches_state = states.as_ref().is_none_or(|states| states.contains(&shard.state));
+                if matches_state && (!only_begun || !shard.attempts.is_empty()) {
+                    found.push((u64::from(number) + 1, shard));
+                }
+                if found.len() > paging.limit {
+                    break;
+                }
+            }
+            let mut page = paging.page_of(found, as_of_index);
+            let (window_end, has_more) =
+                if paging.descending { (first, first > 1) } else { (last, last < shard_count) };
+            // A filter may leave the page short although shards remain. The next page then starts after this window.
+            if page.next_page_token.is_none() && has_more {
+                page.next_page_token = Some(paging.token(window_end));
+            }
+            Ok(page)
+        })
+        .await
+    }
+}
+
+/// Returns one shard of a job.
+pub async fn one(
+    requester: &Requester,
+    history: &History,
+    job: &JobSnapshot,
+    number: ShardIndex,
     sees_spot_checks: bool,
-) -> Option<Shard> {
-    let mut attempts = history.of(id.shard);
+) -> Result<Shard, Problem> {
+    let window = Run { first: number, last: number };
+    query(requester, history, job, window, sees_spot_checks, move |read_shard| read_shard(number)).await
+}
+
+type ReadShard<'a> = &'a dyn Fn(ShardIndex) -> Result<Shard, Problem>;
+
+/// Runs `answer` on a thread, with a function that reads any shard in `window`.
+async fn query<T: Send + 'static>(
+    requester: &Requester,
+    history: &History,
+    snapshot: &JobSnapshot,
+    window: Run,
+    sees_spot_checks: bool,
+    answer: impl FnOnce(ReadShard<'_>) -> Result<T, Problem> + Send + 'static,
+) -> Result<T, Problem> {
+    let snapshot = snapshot.clone();
+    let logged = log::read(requester, history, snapshot.get(), window).await?;
+    on_thread(move || {
+        let job = snapshot.get();
+        let running = job.running_shards();
+        answer(&|number| describe(job, number, &running, logged.of(number), logged.is_complete, sees_spot_checks))
+    })
+    .await
+}
+
+/// Builds a shard's status. Spot checks of an active job are hidden unless `sees_spot_checks` is set.
+///
+/// # Errors
+/// 404 if the shard has not been planned.
+fn describe(
+    found: FoundJob<'_>,
+    number: ShardIndex,
+    running: &RunningShards,
+    mut attempts: Vec<Attempt>,
+    is_complete: bool,
+    sees_spot_checks: bool,
+) -> Result<Shard, Problem> {
+    let FoundJob { record: job, world, .. } = found;
+    let id = ShardId { job: found.id, shard: number };
     attempts.retain(|attempt| sees_spot_checks || job.ended.is_some() || !attempt.is_spot_check());
-    let planned = job.stage_or_first(id.shard)?.planned;
+    let planned = job.stage_or_first(id.shard).ok_or_else(|| Problem::not_found(format!("shard {id}")))?.planned;
     // Tasks that were added to an open job have their own entries in `job.stages`. Users see only the job's original
     // stage, so such tasks are reported as part of stage 0.
     let stage = job.stages.iter().position(|stage| stage.planned == planned && stage.added.is_none()).unwrap_or(0);
@@ -65,7 +161,7 @@ pub fn shard(
     let record = agent.as_ref().and_then(|id| world.agents.get(id.parse().ok()?));
     let host = if shows_host { record.map(|record| record.capabilities.host.clone()) } else { None };
     let failed_attempts = attempts.iter().filter(|attempt| attempt.failed).count() as u16;
-    Some(Shard {
+    Ok(Shard {
         id: id.to_string(),
         stage: stage as u16,
         state,
@@ -73,7 +169,7 @@ pub fn shard(
         agent,
         host: host.filter(|host| !host.is_empty()),
         attempts,
-        attempts_complete: history.is_complete,
+        attempts_complete: is_complete,
         failed_attempts,
     })
 }

@@ -1,8 +1,7 @@
-//! Storage: blobs, searchable log history, past states, the scrubber and the node-local key-value store.
+//! Storage: blobs, past states, the scrubber and the node-local key-value store.
 
 pub mod backup;
 pub mod blobs;
-pub mod history;
 pub mod job_records;
 pub mod kv;
 pub mod past;

@@ -7,7 +7,9 @@ use super::{Submitter, variables};
 use crate::budget::Meter;
 use crate::handle::Hub;
 use crate::planner::plan_tasks;
-use crate::requester::retired_problem;
+use crate::records::blobs::{blob_problem, bytes_of};
+use crate::records::tasks::StoredTasks;
+use crate::records::{self, FoundJob};
 use crate::storage::blobs::{Owner, View};
 use forge_api::change::{AddTasksRequest, AddedTasks};
 use forge_api::{Code, Problem};
@@ -16,7 +18,7 @@ use forge_event::{
     Digest, EffectFailure, EventIndex, FailureCode, JobId, JobInputsListed, JobSubmitted, ShardIndex, TasksAdded,
 };
 use forge_projections::jobs::spec_patch;
-use forge_projections::{Command, Rejection, World};
+use forge_projections::{Command, Rejection};
 
 /// Tasks that have been added to a job.
 pub struct Added {
@@ -58,14 +60,13 @@ impl Submitter<'_> {
     /// Returns what this request has added before, or `None` if it can add its tasks at `first`.
     async fn earlier_addition(&self, id: JobId, first: ShardIndex) -> Result<Option<Added>, Problem> {
         let hub = self.requester.hub.clone();
-        let describe = |world: &World| {
-            world.jobs.get(id).map(|job| (job.project(), job.shard_count, job.require_room_for_tasks()))
-        };
-        let found = hub.read_jobs(&[id], describe).map_err(retired_problem)?;
+        let found = records::find_job(&hub, id, |FoundJob { record, .. }| {
+            (record.project(), record.shard_count, record.require_room_for_tasks())
+        })?;
         let (project, next, room_check) = found.ok_or_else(|| Problem::not_found(format!("job {id}")))?;
         if u64::from(first) < next {
-            let look_up = move |_: &Meter| hub.retired().scan(|reader| reader.addition(id, first));
-            if let Some(addition) = self.requester.run(Some(project), look_up).await?.map_err(retired_problem)?
+            let look_up = move |_: &Meter| StoredTasks::read(&hub, id, |stored| stored.addition(id, first));
+            if let Some(addition) = self.requester.run(Some(project), look_up).await?.map_err(blob_problem)?
                 && addition.by == self.origin
             {
                 let tasks = AddedTasks { first, count: addition.tasks.count() as u32 };
@@ -110,7 +111,7 @@ impl Submitter<'_> {
 fn new_to<'d>(hub: &Hub, owner: Owner, digests: impl IntoIterator<Item = &'d Digest>) -> Result<Vec<Digest>, Problem> {
     let mut new = Vec::new();
     for digest in digests {
-        if owner.bytes_of(hub, digest).map_err(retired_problem)?.is_none() {
+        if bytes_of(hub, owner, digest)?.is_none() {
             new.push(*digest);
         }
     }

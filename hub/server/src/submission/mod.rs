@@ -17,7 +17,8 @@ mod references;
 mod retry;
 pub mod variables;
 
-use crate::requester::{Requester, retired_problem};
+use crate::records;
+use crate::requester::Requester;
 use forge_api::change::TRACEPARENT;
 use forge_api::job::Job;
 use forge_api::plan::Plan;
@@ -191,7 +192,7 @@ impl Submitter<'_> {
         let hub = &self.requester.hub;
         let id = JobId::from_event(index);
         let mut at = hub.clock().now();
-        if let Some(job) = hub.read_jobs(&[id], |world| world.jobs.get(id).cloned()).map_err(retired_problem)? {
+        if let Some(job) = records::find_job(hub, id, |job| job.record.clone())? {
             at = job.created_at;
             // A repeat may carry a different trace context.
             let label = job.submitted.labels.iter().find(|(name, _)| name == TRACEPARENT);

@@ -4,20 +4,21 @@ use super::{Submitter, variables};
 use crate::bodies;
 use crate::budget::Meter;
 use crate::handle::Hub;
-use crate::handle::retired::Reader;
-use crate::requester::retired_problem;
+use crate::records::blobs::blob_problem;
+use crate::records::job_files::FinishedJob;
+use crate::records::tasks::StoredTasks;
 use forge_adapters::command::TaskOptions;
 use forge_api::job::Job;
 use forge_api::recheck::{RecheckRequest, SAMPLE_DEFAULT, SIDE_EFFECTS, side_effects};
 use forge_api::{Code, Problem};
 use forge_event::{AgentId, Dependency, JobId, JobSubmitted, Recheck, ShardIndex};
+use forge_projections::adapter::Fault;
 use forge_projections::jobs::Job as JobRecord;
 use forge_projections::random::split_mix;
 use forge_projections::{Committed, Rejection, Remedy, World};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::io;
 
 /// Maximum number of tasks that are drawn in search of a sample.
 const DRAWS_MAX: usize = 100_000;
@@ -54,8 +55,8 @@ impl Submitter<'_> {
         let size = options.sample.unwrap_or(SAMPLE_DEFAULT) as usize;
         let hub = self.requester.hub.clone();
         let job = original.clone();
-        let draw = move |_: &Meter| hub.retired().scan(|reader| draw_sample(&hub, reader, id, &job, size));
-        let tasks = self.requester.run(Some(original.project()), draw).await?.map_err(retired_problem)?;
+        let draw = move |_: &Meter| StoredTasks::read(&hub, id, |stored| draw_sample(&hub, stored, id, &job, size));
+        let tasks = self.requester.run(Some(original.project()), draw).await?.map_err(blob_problem)?;
         if tasks.is_empty() {
             return Err(refusal(format!("found no task that has succeeded with the inputs of {id}")));
         }
@@ -114,11 +115,11 @@ fn check_side_effects(world: &World, id: JobId, job: &JobRecord) -> Result<(), P
 /// Draws up to `size` tasks that have succeeded with the job's inputs, and returns them in order with their agents.
 fn draw_sample(
     hub: &Hub,
-    reader: &Reader,
+    stored: StoredTasks<'_>,
     id: JobId,
     job: &JobRecord,
     size: usize,
-) -> io::Result<Vec<(ShardIndex, AgentId)>> {
+) -> Result<Vec<(ShardIndex, AgentId)>, Fault> {
     let inputs_of = |job: &JobRecord| {
         let adapter = hub.adapters().adapter(&job.submitted.kind, job.submitted.adapter_version);
         (adapter.and_then(|adapter| adapter.manifest(&job.submitted.spec)), file_sources(job))
@@ -128,13 +129,12 @@ fn draw_sample(
     let mut sample = Vec::new();
     let seed = hub.read(|world| world.head.events);
     for task in shuffled(job.shard_count, seed).take(DRAWS_MAX) {
-        let Some(row) = reader.row(id, task)?.filter(|row| row.has_succeeded) else { continue };
+        let Some(row) = stored.row(id, task)?.filter(|row| row.has_succeeded) else { continue };
         // A retry reuses the original job's results even if it has other inputs. Skip such tasks, whose results may
         // rightly differ.
         if let Entry::Vacant(unknown) = has_same_inputs.entry(row.described_by()) {
-            let earlier = row.described_by();
-            let earlier_inputs = hub.read_jobs(&[earlier], |world| world.jobs.get(earlier).map(inputs_of))?;
-            unknown.insert(earlier_inputs == Some(inputs_of(job)));
+            let earlier = FinishedJob::read(hub, row.described_by())?;
+            unknown.insert(earlier.is_some_and(|earlier| inputs_of(&earlier.job) == inputs_of(job)));
         }
         if has_same_inputs[&row.described_by()] {
             sample.push((task, row.agent));

@@ -3,8 +3,8 @@
 use super::Submitter;
 use crate::budget::Meter;
 use crate::handle::Hub;
-use crate::job_files::FinishedJob;
-use crate::requester::retired_problem;
+use crate::records;
+use crate::records::job_files::FinishedJob;
 use crate::storage::blobs::View;
 use forge_adapters::command::EntryKind;
 use forge_adapters::faults::{excerpt, suggestion};
@@ -22,7 +22,7 @@ const LISTED_FILES_MAX: usize = 8;
 /// Size of the parts in which a file is copied.
 const PART_BYTES: u64 = 1 << 20;
 
-/// Checks a submission's dependencies, including retired ones, and marks those that are met.
+/// Checks a submission's dependencies, and marks those that are met.
 ///
 /// # Errors
 /// 422 if one is not a job of the project, or can no longer succeed.
@@ -37,7 +37,7 @@ pub fn look_up_dependencies(hub: &Hub, fact: &mut JobSubmitted) -> Result<(), Pr
         }
         Ok(())
     };
-    Ok(hub.read_jobs(&ids, check).map_err(retired_problem)??)
+    Ok(records::read_with(hub, &ids, check)??)
 }
 
 /// The references to one job's output files: for each path, the JSON pointers of the fields that have it.
@@ -189,7 +189,7 @@ impl Resolver<'_> {
             _ => Ok(None),
         };
         let reject = |code, detail, remedy: Remedy| Err(invalid(pointer, code, detail, None).with_remedies([remedy]));
-        match self.hub.read_jobs(&[id], state).map_err(retired_problem)?? {
+        match records::read_with(self.hub, &[id], state)?? {
             Some(JobState::Succeeded) => {
                 if let Some(job) = FinishedJob::read(self.hub, id).map_err(|fault| failure(pointer, fault))? {
                     return Ok(job);

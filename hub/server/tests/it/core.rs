@@ -14,7 +14,7 @@ use forge_event::{
 };
 use forge_hub::handle::committed::CommittedWorld;
 use forge_hub::node::core::{self, Core, CoreParts, NodeResources};
-use forge_hub::storage::history::{self, History, IndexKey, Search};
+use forge_hub::records::history::{self, History, IndexKey, Search};
 use forge_hub::storage::kv::Kv;
 use forge_hub::{Clock, Hub, Metrics};
 use forge_log::{Log, ReadBatch};

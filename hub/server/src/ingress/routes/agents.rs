@@ -9,7 +9,7 @@ use axum::body::Body;
 use axum::extract::Path;
 use axum::http::StatusCode;
 use forge_api::Problem;
-use forge_api::agent::{Agent, AgentGroup, AgentSummary, Enrolment};
+use forge_api::agent::{Agent, AgentSummary, Enrolment};
 use forge_api::page::{Page, PageParams};
 use forge_api::requests::{self, EnrolmentRequest, JustificationRequest, ReasonRequest};
 use forge_event::{
@@ -20,7 +20,6 @@ use forge_projections::agents::{AgentState, Enrolment as EnrolmentRecord};
 use forge_protocol::limits::HUB_ADDRESSES_MAX;
 use forge_protocol::message::{HubAddress, Secret};
 use forge_protocol::token::{Token, TokenKind};
-use std::collections::BTreeMap;
 
 /// Lists agents.
 ///
@@ -56,7 +55,7 @@ pub async fn list(request: ApiRequest) -> ApiResult {
                     && region.is_none_or(|region| agent.capabilities.region == region)
                     && host.is_none_or(|host| agent.capabilities.host == host)
                     && enrolment.is_none_or(|enrolment| agent.enrolment.0 == enrolment)
-                    && slow.is_none_or(|slow| world.scheduler.workers()[*id].is_slow() == slow)
+                    && slow.is_none_or(|slow| bodies::is_slow(*id, world) == slow)
             });
             let agents = agents.map(|(id, _)| (id.0, request.access.describe_agent(world, id)));
             let agents = agents.filter(|(_, agent)| {
@@ -72,42 +71,7 @@ pub async fn list(request: ApiRequest) -> ApiResult {
 #[utoipa::path(get, path = "/v1/agents/summary", operation_id = "summarizeAgents", tag = "agents",
     responses((status = 200, body = AgentSummary)), security(("key" = ["list-agents"])))]
 pub async fn summary(request: ApiRequest) -> ApiResult {
-    request
-        .respond(|world| {
-            let mut states = BTreeMap::new();
-            let mut trust_levels = BTreeMap::new();
-            let mut groups = BTreeMap::new();
-            let agents = || world.agents.iter().filter(|(id, _)| request.access.sees_agent(world, *id));
-            for (id, agent) in agents() {
-                *states.entry(world.agent_state(id)).or_insert(0u64) += 1;
-                *trust_levels.entry(world.verification.trust()[id].trust_level).or_insert(0u64) += 1;
-                let capabilities = &agent.capabilities;
-                if agent.session.is_some() {
-                    let region = &capabilities.region;
-                    let class = &capabilities.cpu_class;
-                    let group = groups.entry((region, class)).or_insert_with(|| AgentGroup {
-                        region: region.clone(),
-                        class: class.clone(),
-                        connected: 0,
-                        busy: 0,
-                    });
-                    group.connected += 1;
-                    if world.scheduler.workers()[id].leases > 0 {
-                        group.busy += 1;
-                    }
-                }
-            }
-
-            Ok(AgentSummary {
-                total: agents().count() as u64,
-                by_state: states,
-                by_trust_level: trust_levels,
-                slow: agents().filter(|(id, _)| world.scheduler.workers()[*id].is_slow()).count() as u64,
-                groups: groups.into_values().collect(),
-                as_of_index: world.head.events,
-            })
-        })
-        .await
+    request.respond(|world| Ok(bodies::agent_summary(world, |id| request.access.sees_agent(world, id)))).await
 }
 
 /// Returns an agent.

@@ -1,9 +1,9 @@
 //! Backups of the whole cluster, for `forge backup create`.
 
-use super::blob_request::blob_error;
-use super::blobs::digest_in;
+use crate::ingress::blob_request::{blob_error, digest_in};
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
+use crate::records;
 use crate::storage::backup::BackupSource;
 use crate::storage::blobs::Owner;
 use crate::storage::blobs::{BlobDir, BlobError};
@@ -92,10 +92,10 @@ pub async fn object(request: ApiRequest, Path(digest): Path<String>) -> ApiResul
 async fn find(request: &ApiRequest, digest: Digest) -> Result<(u64, Option<File>), ApiError> {
     let source = source(request)?;
     let hub = request.hub();
-    // If the records of retired jobs are damaged, ignore the error and try the other places.
+    // If the records of jobs are damaged, ignore the error and try the other places.
     if let Some(bytes) = Owner::Cluster
         .bytes_of(hub, &digest)
-        .or_else(|error| if hub.retired().is_damaged() { Ok(None) } else { Err(blob_error(error.into())) })?
+        .or_else(|error| if records::are_damaged(hub) { Ok(None) } else { Err(blob_error(error.into())) })?
     {
         return Ok((bytes, None));
     }

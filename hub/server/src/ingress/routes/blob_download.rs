@@ -1,7 +1,6 @@
 //! Blob downloads, in full or by range.
 
-use super::blob_request::{BlobRequest, UPLOAD_OFFSET, blob_error};
-use super::blobs::digest_in;
+use crate::ingress::blob_request::{BlobRequest, UPLOAD_OFFSET, blob_error, digest_in};
 use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::storage::blobs::BlobStore;
 use axum::body::Body;

@@ -1,7 +1,6 @@
 //! Blob uploads: hashed as they arrive, resumable, and written only within the quota.
 
-use super::blob_request::{BlobRequest, UPLOAD_OFFSET, blob_error};
-use super::blobs::digest_in;
+use crate::ingress::blob_request::{BlobRequest, UPLOAD_OFFSET, blob_error, digest_in};
 use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::state::RestState;
 use crate::ingress::upload_queues::{Slot, Uploader};

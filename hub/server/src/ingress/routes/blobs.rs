@@ -1,6 +1,7 @@
 //! Listing, looking up and deleting blobs, and signed URLs.
 
 use crate::bodies;
+use crate::ingress::blob_request::digest_in;
 use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
@@ -8,9 +9,9 @@ use crate::storage::blobs::{Grant, Holder, Operation};
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::StatusCode;
+use forge_api::Problem;
 use forge_api::blob::{self, Blob, ExistsRequest, MissingBlobs, SignRequest, SignedOperation, SignedUrl};
 use forge_api::page::{Page, PageParams};
-use forge_api::{Code, Problem};
 use forge_event::{BlobDeleted, BlobsClaimed, Digest, EventIndex, JobId, RequestOrigin};
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -148,15 +149,4 @@ fn base(request: &ApiRequest) -> String {
     let hub = request.hub();
     let advertised = hub.read(|world| world.cluster.node(hub.node()).map(|n| n.addresses.rest.clone()));
     format!("{scheme}://{}", advertised.unwrap_or_default())
-}
-
-/// Parses the digest in a path.
-///
-/// # Errors
-/// 400 if it is malformed.
-pub fn digest_in(path: &str) -> Result<Digest, Problem> {
-    path.parse().map_err(|_| {
-        let detail = "invalid blob digest; expected `blake3:` followed by 64 lowercase hex digits";
-        Problem::new(Code::InvalidRequest, detail)
-    })
 }

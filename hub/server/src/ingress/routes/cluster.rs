@@ -1,30 +1,29 @@
 //! Cluster status, membership and leadership.
 
+use crate::bodies;
 use crate::cluster::health::member_state;
 use crate::cluster::peers::{MemberStatus, NodeInfo, TransferError, request_node_info};
 use crate::cluster::upgrade;
-use crate::handle::Hub;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::state::RestState;
+use crate::records::blobs::{LISTED_MAX, lost_blob};
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::StatusCode;
 use forge_api::agent::NodeInvite;
 use forge_api::cluster::{Cluster, Damage, Leadership, Member, MemberRole, MemberState, NodeRemoval};
-use forge_api::cluster::{LostBlob, MemberFiles, Upgrade, UpgradeState};
+use forge_api::cluster::{MemberFiles, Upgrade, UpgradeState};
 use forge_api::readable::counted;
 use forge_api::requests::{self, InviteRequest, TransferRequest, UpgradeRequest};
 use forge_api::{Code, Problem};
-use forge_event::{Digest, NodeId, NodeInvited, NodeRemoved};
+use forge_event::{NodeId, NodeInvited, NodeRemoved};
 use forge_log::{Health, Status};
 use forge_projections::World;
 use forge_projections::cluster::{CONFIRMATION_TIME, Node};
-use forge_projections::explain::Explainer;
 use forge_protocol::token::TokenKind;
 use futures::future::join_all;
 use serde_json::Value;
-use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -32,8 +31,6 @@ use tokio::time::Instant;
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(400);
 /// How long a removal waits for nodes that are copying files.
 const SYNC_WAIT: Duration = Duration::from_secs(1);
-/// Maximum number of lost blobs that the cluster's status lists, and of the jobs listed for each blob.
-const LISTED_MAX: usize = 100;
 
 /// Returns the status of the cluster as seen by this node.
 #[utoipa::path(get, path = "/v1/cluster", operation_id = "getCluster", tag = "cluster",
@@ -84,8 +81,7 @@ fn cluster(request: &ApiRequest, world: &World, seen: &[MemberStatus]) -> Cluste
 
 /// Returns the operator's warnings: outages, a disk that is filling up, an unfinished upgrade and a jump of the date.
 fn warnings(rest: &RestState, world: &World) -> Vec<String> {
-    let outages = [Explainer(world).storage_outage(), Explainer(world).network_outage()];
-    let mut warnings = Vec::from_iter(outages.into_iter().flatten().map(|outage| outage.text.to_owned()));
+    let mut warnings = bodies::outages(world);
     warnings.extend(rest.peers.disk_warning());
     if let Some(barrier) = world.cluster.versions().barrier() {
         warnings.push(format!("Writes are paused until most nodes run release {}", barrier.release));
@@ -111,37 +107,6 @@ fn damage(rest: &RestState, world: &World, status: &Status) -> Option<Damage> {
     let lost = rest.blobs.dir().map_or(Vec::new(), |dir| dir.lost_blobs(None, LISTED_MAX));
     let lost = lost.iter().map(|digest| lost_blob(&rest.hub, world, digest)).collect();
     Some(Damage { events, blobs, lost })
-}
-
-/// Describes a lost blob, with the projects and jobs that hold it.
-fn lost_blob(hub: &Hub, world: &World, digest: &Digest) -> LostBlob {
-    let blobs = world.tenants.blobs();
-    let mut projects = BTreeSet::new();
-    let mut jobs = BTreeSet::new();
-    let mut bytes = 0;
-    let mut name = None;
-    for (project, blob) in blobs.owners(digest) {
-        bytes = blob.bytes;
-        name = blob.name.as_deref().map(String::from).or(name);
-        projects.insert(project);
-        jobs.extend(blobs.holders(project, digest).take(LISTED_MAX));
-    }
-    // Add the jobs whose tasks uploaded the blob. The search serves as a loop, which ends once enough jobs are listed.
-    // A read error is ignored, because the status reports damaged records separately.
-    let _ = hub.retired().find_blob(digest, |blob| {
-        bytes = blob.bytes;
-        projects.extend(blobs.of_tasks().project(blob.job));
-        jobs.extend(blobs.of_tasks().holders(blob.job));
-        jobs.len() >= LISTED_MAX
-    });
-    let projects = projects.iter().map(ToString::to_string).collect();
-    LostBlob {
-        digest: digest.to_string(),
-        bytes,
-        name,
-        projects,
-        jobs: jobs.iter().take(LISTED_MAX).map(ToString::to_string).collect(),
-    }
 }
 
 /// What this node knows about the members.

@@ -1,22 +1,15 @@
 //! Compares the states at two points in the log.
 
-use crate::bodies::{self, Subject};
-use crate::budget::Meter;
-use crate::handle::retired::{Ids, Reader, merge};
 use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::request::ApiRequest;
-use crate::ingress::response::{self, ApiResult};
-use crate::ingress::view::{moment, retired_problem, state_at};
+use crate::ingress::response::ApiResult;
+use crate::ingress::view::{moment, state_at};
+use crate::records::Snapshot;
+use crate::records::diff::Comparison;
 use crate::storage::past;
-use axum::http::StatusCode;
 use forge_api::Problem;
-use forge_api::diff::{Change, Diff};
-use forge_event::{EventIndex, Permission, ProjectId};
-use forge_projections::{Adapters, World};
-use std::io;
-
-/// Maximum number of retired jobs that are in memory at a time.
-const REINSTATED_JOBS_MAX: u64 = 1024;
+use forge_api::diff::Diff;
+use forge_event::{EventIndex, Permission};
 
 /// Lists the changes between two points in the log.
 ///
@@ -40,115 +33,25 @@ pub async fn show(request: ApiRequest) -> ApiResult {
     } else {
         Some(request.project()?)
     };
-    let view = request.view().await?.fixed();
+    let view = request.view().await?;
     let before = state_at(&request.rest.past, request.key_project, request.user, from).await?;
     let after = match to {
-        Some(to) => state_at(&request.rest.past, request.key_project, request.user, to).await?,
-        None => view.read(|world| std::sync::Arc::new(world.clone())),
+        Some(to) => {
+            Snapshot::past(request.hub(), state_at(&request.rest.past, request.key_project, request.user, to).await?)
+        }
+        None => view.snapshot(),
     };
-    if before.head.events > after.head.events {
+    if before.head.events > after.index().0 {
         return Err(Problem::bad_parameter("from", "must not be later than `to`").into());
     }
-    paging.moment = Some(after.head.events);
+    paging.moment = Some(after.index().0);
 
     let sees_agents = request.may_see_agents();
     let subject = request.parameter("subject").map(String::from);
-    let hub = request.hub().clone();
-    let old_state = before.clone();
-    let new_state = after.clone();
-    // Each page computes the list of changes from its start, and skips those on earlier pages. Later pages are
-    // therefore slower.
-    let compare = move |meter: &Meter| {
-        hub.retired().scan(|retired| {
-            let mut states =
-                States { before: &old_state, after: &new_state, reinstated: (*new_state).clone(), retired };
-            let mut changes = Vec::new();
-            let mut position = 0;
-            for candidate in subjects(&new_state, &old_state, retired, project, sees_agents)? {
-                let candidate = candidate?;
-                // One change beyond the limit shows that there is another page.
-                if changes.len() > paging.limit || meter.stop().is_cancelled() {
-                    break;
-                }
-                if subject.as_ref().is_some_and(|subject| candidate.id() != *subject) {
-                    continue;
-                }
-                for change in states.changes(candidate, hub.adapters())? {
-                    // Both states are fixed across pages, so a change's position in the list is a stable key.
-                    position += 1;
-                    if paging.includes(position) {
-                        changes.push((position, change));
-                    }
-                }
-            }
-            Ok(paging.page_of(changes, new_state.head.events))
-        })
-    };
-    let page = request.run(request.key_project, compare).await?.map_err(retired_problem)?;
-    if page.next_page_token.is_some() {
-        request.rest.past.keep_state(after.clone());
+    let comparison = Comparison { before, after: after.clone(), project, subject, sees_agents, paging };
+    let diff = request.run(request.key_project, move |meter| comparison.page(meter)).await??;
+    if diff.next_page_token.is_some() {
+        request.rest.past.keep_state(after.world().clone());
     }
-    let diff = Diff {
-        from: bodies::log_position(&before),
-        to: bodies::log_position(&after),
-        data: page.data,
-        next_page_token: page.next_page_token,
-    };
-    Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &diff), EventIndex(after.head.events))))
-}
-
-/// The two states that a diff compares.
-struct States<'a> {
-    before: &'a World,
-    after: &'a World,
-    /// `after` with some of the jobs that have retired from it.
-    reinstated: World,
-    retired: &'a Reader,
-}
-
-impl States<'_> {
-    /// Returns a subject's changes between the two states, loading it from disk if it is a retired job.
-    fn changes(&mut self, subject: Subject, adapters: &dyn Adapters) -> io::Result<Vec<Change>> {
-        let Subject::Job(id) = subject else { return Ok(subject.changes(self.before, self.after, adapters)) };
-        // `reinstated` is `after` plus the retired jobs loaded so far. Reset it now and then to bound its memory.
-        if self.reinstated.jobs.count() >= self.after.jobs.count() + REINSTATED_JOBS_MAX {
-            self.reinstated = self.after.clone();
-        }
-        if self.after.jobs.may_be_retired(id)
-            && let Some(record) = self.retired.get(id)?
-        {
-            self.reinstated.reinstate(record);
-        }
-        let has_changed = self.reinstated.jobs.get(id).is_some_and(|job| job.updated.0 > self.before.head.events);
-        Ok(if has_changed { subject.changes(self.before, &self.reinstated, adapters) } else { Vec::new() })
-    }
-}
-
-/// Lists the subjects that may have changed since `before`: projects, jobs (newest first), providers, then agents.
-fn subjects<'w>(
-    after: &'w World,
-    before: &'w World,
-    retired: &Reader,
-    project: Option<ProjectId>,
-    sees_agents: bool,
-) -> io::Result<Box<dyn Iterator<Item = io::Result<Subject>> + 'w>> {
-    let is_selected = move |id: ProjectId| project.is_none_or(|selected| selected == id);
-    let projects = after.tenants.projects().map(|(id, _)| id).filter(move |id| is_selected(*id));
-    // List the jobs that are in either state, and those that were submitted and retired in between. Skip jobs that had
-    // retired earlier: only their labels can have changed, and the old labels are not stored.
-    let new_ids = before.head.events + 1..after.head.events + 1;
-    let descending = true;
-    let mut jobs: Vec<Ids<'w>> = retired.ids(&retired.classes(project)?, new_ids, descending)?;
-    for world in [before, after] {
-        let selected = world.jobs.iter().rev().filter(move |(_, job)| is_selected(job.project()));
-        jobs.push(Box::new(selected.map(|(id, _)| Ok(id))));
-    }
-    let jobs = merge(jobs, descending).map(|id| id.map(Subject::Job));
-    let projects_and_jobs = projects.map(Subject::Project).map(Ok).chain(jobs);
-    if !sees_agents {
-        return Ok(Box::new(projects_and_jobs));
-    }
-    let providers = after.agents.providers().map(|(id, _)| Ok(Subject::Provider(id)));
-    let agents = after.agents.iter().map(|(id, _)| Ok(Subject::Agent(id)));
-    Ok(Box::new(projects_and_jobs.chain(providers).chain(agents)))
+    Ok(view.json(after.index(), &diff))
 }

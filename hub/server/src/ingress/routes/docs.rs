@@ -1,6 +1,6 @@
 //! The OpenAPI description and the documentation pages of the problem codes.
 
-use super::{schemas, stability, values};
+use crate::ingress::description::{schemas, stability, values};
 use crate::ingress::middleware::truncated;
 use crate::ingress::response::{self, ApiResult};
 use crate::ingress::state::RestState;

@@ -1,20 +1,20 @@
 //! Events, as pages or as server-sent event streams.
 
-use super::stream::{self, EventFilter, EventStream};
 use crate::handle::horizon;
+use crate::ingress::event_stream::{self, EventFilter, EventStream};
 use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::request::ApiRequest;
-use crate::ingress::response::{self, ApiError, ApiResult, history_problem};
+use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::view::View;
+use crate::records::history::history_problem;
 use axum::body::Body;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::sse::{KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
-use forge_adapters::faults::nearest;
-use forge_api::event::{LogEntry, type_matches};
+use forge_api::event::LogEntry;
 use forge_api::page::PageParams;
 use forge_api::{Problem, page};
-use forge_event::{Event, EventIndex, JobId, Permission};
+use forge_event::{EventIndex, JobId, Permission};
 use std::time::Duration;
 
 const HEARTBEAT: Duration = Duration::from_secs(15);
@@ -33,7 +33,7 @@ const HEARTBEAT: Duration = Duration::from_secs(15);
         (String = "text/event-stream")))),
     security(("key" = ["read-events"])))]
 pub async fn all(request: ApiRequest) -> ApiResult {
-    let view = request.view().await?.with_job(request.parameter("subject").unwrap_or_default())?;
+    let view = request.view().await?;
     let provider = request.access.provider;
     let is_auditor = request.may(Permission::ReadLog) && request.parameter("project").is_none();
     let mut job = None;
@@ -46,31 +46,14 @@ pub async fn all(request: ApiRequest) -> ApiResult {
     }
     let project = if is_auditor || provider.is_some() || job.is_some() { None } else { Some(request.project()?) };
     if !is_auditor && let Some(id) = job {
-        view.find(|world| request.job(world, &id.to_string()).map(drop))?;
+        view.find_job(&request, &id.to_string(), |_| Ok(()))?;
     }
-    let types = types(&request)?;
+    let types = event_stream::requested_types(&request)?;
     // A job's ID is the index of its first event, so start just before that.
     let start = EventIndex(job.map_or(0, |j| j.0.saturating_sub(1)));
     let sees_spot_checks = request.may_see_agents();
     let filter = EventFilter { job, types, project, provider, subject, sees_spot_checks, user: request.user };
     respond(request, view, filter, start).await
-}
-
-/// Returns `?type=` after checking that each of its patterns matches an event type.
-fn types(request: &ApiRequest) -> Result<Option<String>, ApiError> {
-    let patterns = request.parameter_list("type").unwrap_or_default();
-    let is_unknown = |word: &&&str| !Event::TYPES.iter().any(|(name, _)| type_matches(word, name));
-    match patterns.iter().find(is_unknown) {
-        Some(unknown) => {
-            let names: Vec<&str> = Event::TYPES.iter().map(|(name, _)| *name).collect();
-            let problem = Problem::bad_parameter("type", format!("unknown event type `{unknown}`"));
-            let near = nearest(unknown, &names).map(|near| format!("did you mean `{near}`?"));
-            Err(problem
-                .with_fix(near.unwrap_or_else(|| "use a type such as job.submitted, or a prefix such as job.*".into()))
-                .into())
-        }
-        None => Ok(request.parameter("type").map(String::from)),
-    }
 }
 
 /// Responds with the matching events after `start`: as a stream, as NDJSON or as a page, depending on `Accept`.
@@ -96,15 +79,15 @@ async fn respond(request: ApiRequest, view: View, filter: EventFilter, start: Ev
     // Treat a provider's query as a long scan, which needs a permit. Its events can be spread thinly over every archive
     // segment, so the index may not let it skip any.
     let _permit = match filter.provider {
-        Some(_) => Some(request.rest.permit_long_read(request.tenant, request.user).await),
+        Some(_) => Some(request.budget.admit_scan(request.tenant, request.user).await),
         None => None,
     };
     let (data, next_page_cursor) = if paging.descending {
         let upto = paging.after.map_or(as_of_index, |before| EventIndex(before.saturating_sub(1)).min(as_of_index));
-        stream::page_back(&request.rest, &view, &filter, after, upto, paging.limit).await?
+        event_stream::page_back(&request.rest, &view, &filter, after, upto, paging.limit).await?
     } else {
         let after = paging.after.map_or(after, EventIndex);
-        stream::page(&request.rest, &view, &filter, after, paging.limit).await?
+        event_stream::page(&request.rest, &view, &filter, after, paging.limit).await?
     };
 
     // The events up to `skipped_upto` are unreadable, because they were pruned or precede an upgrade. Tell the client,
@@ -117,7 +100,7 @@ async fn respond(request: ApiRequest, view: View, filter: EventFilter, start: Ev
         && let Some(last) = skipped_upto
         && let Some(job) = filter.job
     {
-        let ended = end_of(&view, job)?;
+        let ended = view.read_with(&[job], |world| world.jobs.get(job)?.ended)?;
         // An empty list would wrongly say that the job had no events.
         if pruned_upto.is_some() || ended.is_some_and(|ended| ended <= last) {
             return Err(history_problem(&horizon::error_at(log, last)).into());
@@ -141,14 +124,6 @@ async fn respond(request: ApiRequest, view: View, filter: EventFilter, start: Ev
     let next_page_token = next_page_cursor.map(|last| paging.token(last.0));
     let page = page::Page { data: data.collect(), next_page_token, as_of_index: as_of_index.0 };
     Ok(add_headers(response::json(StatusCode::OK, &page)))
-}
-
-/// Returns the event with which a job ended, even if it has retired.
-fn end_of(view: &View, job: JobId) -> Result<Option<EventIndex>, Problem> {
-    Ok(match view.retired_job(job)? {
-        Some(record) => record.job.ended,
-        None => view.read(|world| world.jobs.get(job)?.ended),
-    })
 }
 
 /// Responds with a stream of server-sent events, from where the client left off or else after `start`.

@@ -1,12 +1,11 @@
 //! Cancelling and deleting all jobs of a group. Each job gets an event of its own.
 
-use super::group_members::{Groups, not_found};
 use super::job_deletion::SETTLE_TIMEOUT;
-use crate::handle::retired::Member;
 use crate::ingress::long_poll::LongPoll;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{ApiError, ApiResult};
-use crate::ingress::view::{View, retired_problem};
+use crate::ingress::view::View;
+use crate::records::groups::{self, Member, not_found};
 use axum::body::Body;
 use axum::extract::Path;
 use forge_api::Code;
@@ -16,7 +15,6 @@ use forge_api::requests::{self, ReasonRequest};
 use forge_event::{Event, JobCancelRequested, JobDeleted, Permission, Reach, RequestOrigin};
 use forge_projections::{Rejection, World};
 use futures::future::join_all;
-use std::io;
 
 /// Maximum number of jobs that one request changes, and how many of their events it proposes at once.
 const CHANGED_JOBS_MAX: usize = 1000;
@@ -82,17 +80,7 @@ async fn changeable_members(request: &ApiRequest, id: &str) -> Result<Vec<Member
     let group: GroupId = id.parse().map_err(|_| not_found(id))?;
     // A stale state would miss jobs, whichever consistency the request asks for.
     request.barrier().await?;
-    let permit = request.rest.permit_long_read(Some(project), request.user).await;
-    let hub = request.hub().clone();
-    let read = tokio::task::spawn_blocking(move || {
-        let _permit = permit;
-        let world = hub.read(World::clone);
-        hub.retired().scan(|retired| Groups::of(&world, project).members(group, retired))
-    });
-    let members = read.await.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(retired_problem)?;
-    if members.is_empty() {
-        return Err(not_found(id).into());
-    }
+    let members = groups::members(request, project, group).await?;
     let owner = Some(group.owner);
     if request.credential().reach(Permission::ChangeJobs) < Reach::Everything && request.user != owner {
         return Err(request.hub().read(|world| world.not_own(Permission::ChangeJobs, id, owner)).into());

@@ -1,11 +1,9 @@
 //! Operations on a submitted job: update, pause, resume, close, cancel and retry.
 
-use super::jobs::explained;
-use crate::bodies;
 use crate::ingress::long_poll::LongPoll;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiResult, mark_replayed};
-use crate::ingress::view::View;
+use crate::records::FoundJob;
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::{StatusCode, header};
@@ -14,9 +12,9 @@ use forge_api::change::{self, ChangeRequest, RetryRequest};
 use forge_api::job::Job;
 use forge_api::requests::{self, ReasonRequest};
 use forge_api::{Code, Problem};
-use forge_event::{DurationMs, EventIndex, JobCancelRequested, JobChange, JobChanged, JobId};
+use forge_event::{DurationMs, JobCancelRequested, JobChange, JobChanged};
 use forge_projections::jobs::{Job as JobRecord, JobState};
-use forge_projections::{FieldFault, Rejection, World, rules};
+use forge_projections::{FieldFault, Rejection, rules};
 use serde_json::Value;
 use std::time::Duration;
 
@@ -68,8 +66,8 @@ pub async fn close(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
 #[utoipa::path(post, path = "/v1/jobs/{id}/keepalive", operation_id = "keepJobAlive", tag = "jobs", params(("id" = String, Path)),
     responses((status = 204, description = "The job is still open")), security(("key" = ["add-tasks"])))]
 pub async fn keep_alive(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
-    let view = request.wait_for_consistency().await?.with_job(&id)?;
-    let (job, is_open) = view.find(|world| request.job(world, &id).map(|(id, job)| (id, job.accepts_tasks())))?;
+    let view = request.wait_for_consistency().await?;
+    let (job, is_open) = view.find_job(&request, &id, |job| Ok((job.id, job.record.accepts_tasks())))?;
     if !is_open {
         return Err(forge_projections::Rejection::invalid_transition("keep the job open", "it has been closed").into());
     }
@@ -93,32 +91,28 @@ async fn apply(
     reason: Option<String>,
     changes_for: impl Fn(&JobRecord) -> Result<Vec<JobChange>, Vec<FieldFault>>,
 ) -> ApiResult {
-    let view = request.wait_for_consistency().await?.with_job(id)?;
+    let view = request.wait_for_consistency().await?;
     let mut replayed = request.earlier_commit(body)?.is_some();
-    let (project, job, etag, changes, validation) = view.find(|world| {
-        let (job, record) = request.job(world, id)?;
+    let (project, job, etag, changes, validation) = view.find_job(request, id, |job| {
+        let record = job.record;
         let mut changes = changes_for(record).map_err(Problem::fields)?;
-        let is_paused = world.jobs[job].paused.is_some();
+        let is_paused = record.paused.is_some();
         // Drop a redundant pause or resume, unless the job has finished, which is an error.
         changes.retain(|change| record.ended.is_some() || *change != JobChange::Paused(is_paused));
-        let validation = rules::check_changes(record, &changes, world.at);
-        Ok((record.project(), job, bodies::job_etag(job, record, world), changes, validation))
+        let validation = rules::check_changes(record, &changes, job.world.at);
+        Ok((record.project(), job.id, job.etag(), changes, validation))
     })?;
 
     if !replayed {
         request.check_if_match(&etag)?;
         if !changes.is_empty() {
-            // The leader cannot validate changes to a retired job, which has left its state, so reject them here.
+            // The leader may no longer have a finished job in its state, so invalid changes are rejected here.
             validation?;
             replayed = request.commit(body, JobChanged { project, job, changes, reason }).await?.replayed;
         }
     }
 
-    let describe = |record: &JobRecord, world: &World| {
-        (EventIndex(world.head.events), bodies::job_etag(job, record, world), explained(job, record, world, &view))
-    };
-    let found = view.find(|world| Ok(world.jobs.get(job).map(|record| describe(record, world))))?;
-    let (index, etag, body) = found.ok_or_else(|| Problem::not_found(format!("job {job}")))?;
+    let (index, etag, body) = view.find_job(request, id, |job| Ok((job.index(), job.etag(), job.explained())))?;
     let mut response = response::with_log_index(response::json(StatusCode::OK, &body), index);
     response::set_header(response.headers_mut(), header::ETAG, &etag);
     Ok(mark_replayed(response, replayed))
@@ -136,8 +130,8 @@ async fn apply(
     request_body = RetryRequest, responses((status = 201, body = Job)), security(("key" = ["submit-jobs"])))]
 pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     let body = request.json_body_or_empty(body).await?;
-    let view = request.wait_for_consistency().await?.with_job(&id)?;
-    let (job, original) = view.find(|world| request.job(world, &id).map(|(job, original)| (job, original.clone())))?;
+    let view = request.wait_for_consistency().await?;
+    let (job, original) = view.find_job(&request, &id, |job| Ok((job.id, job.record.clone())))?;
     let (committed, job) = request.submitter(&body)?.retry(job, &original, &body).await?;
     Ok(request.created(&committed, Some(format!("/v1/jobs/{}", job.id)), &job))
 }
@@ -148,11 +142,8 @@ pub async fn retry(request: ApiRequest, Path(id): Path<String>, body: Body) -> A
 pub async fn cancel(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     let body = request.json_body_or_empty(body).await?;
     let reason = requests::reason(&body)?;
-    let view = request.wait_for_consistency().await?.with_job(&id)?;
-    let read = |world: &World| {
-        request.job(world, &id).map(|(job_id, record)| (job_id, record.state, bodies::job_etag(job_id, record, world)))
-    };
-    let (job, state, etag) = view.find(read)?;
+    let view = request.wait_for_consistency().await?;
+    let (job, state, etag) = view.find_job(&request, &id, |job| Ok((job.id, job.record.state, job.etag())))?;
     let mut replayed = request.earlier_commit(&body)?.is_some();
     if !replayed {
         request.check_if_match(&etag)?;
@@ -175,23 +166,16 @@ pub async fn cancel(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
             .into());
         }
     }
-    Ok(mark_replayed(cancelled(&view, job)?, replayed))
+    Ok(mark_replayed(view.find_job(&request, &id, cancelled)?, replayed))
 }
 
 /// Responds with the job if it was cancelled, and otherwise with the state that it is in instead.
-fn cancelled(view: &View, id: JobId) -> ApiResult {
-    let describe = |record: &JobRecord, world: &World| {
-        (world.head.events, record.state, record.ended, view.job(id, record, world))
-    };
-    let read = |world: &World| Ok(world.jobs.get(id).map(|record| describe(record, world)));
-    let Some((index, state, ended, job)) = view.find(read)? else {
-        return Err(Problem::not_found(format!("job {id}")).into());
-    };
+fn cancelled(job: FoundJob<'_>) -> Result<Response, Problem> {
+    let state = job.record.state;
     if state == JobState::Cancelled {
-        let response: Response = response::json(StatusCode::OK, &job);
-        return Ok(response::with_log_index(response, EventIndex(index)));
+        return Ok(response::with_log_index(response::json(StatusCode::OK, &job.status()), job.index()));
     }
-    let reason = match ended {
+    let reason = match job.record.ended {
         Some(ended) => format!("job already {} at index {ended}", state.name()),
         None => format!("job is {}", state.name()),
     };

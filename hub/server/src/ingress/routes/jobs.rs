@@ -1,10 +1,9 @@
 //! Submitting and reading jobs.
 
-use crate::bodies;
 use crate::ingress::long_poll::LongPoll;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiResult};
-use crate::ingress::view::View;
+use crate::records;
 use crate::submission::{self, variables};
 use axum::body::Body;
 use axum::extract::Path;
@@ -14,9 +13,6 @@ use forge_api::job::Job;
 use forge_api::plan::Plan;
 use forge_api::submit::JobRequest;
 use forge_event::{EventIndex, JobId};
-use forge_projections::World;
-use forge_projections::explain::Explainer;
-use forge_projections::jobs::Job as JobRecord;
 
 /// Submits a job.
 #[utoipa::path(post, path = "/v1/jobs", operation_id = "submitJob", tag = "jobs", request_body = JobRequest,
@@ -37,10 +33,9 @@ pub async fn submit(request: ApiRequest, body: Body) -> ApiResult {
     let location = Some(format!("/v1/jobs/{id}"));
     let Some(wait) = wait else { return Ok(request.created(&committed, location, &submitted)) };
     let ended_in_time = wait.until(&request, |world| world.jobs.has_ended(id)).await;
-    let view = View::present(request.hub()).with_job(&id.to_string())?;
-    let body =
-        view.find(|world| Ok(world.jobs.get(id).map(|record| view.job(id, record, world))))?.unwrap_or(submitted);
-    let mut response = request.created(&committed, location, &after_wait(&body, ended_in_time));
+    let mut job = records::find_job(request.hub(), id, |job| job.status())?.unwrap_or(submitted);
+    job.wait_timed_out = Some(!ended_in_time);
+    let mut response = request.created(&committed, location, &job);
     response::set_header(response.headers_mut(), response::PREFERENCE_APPLIED, &wait.applied());
     Ok(response)
 }
@@ -53,11 +48,7 @@ pub async fn plan(request: ApiRequest, body: Body) -> ApiResult {
     let body = request.json_body(body).await?;
     let view = request.wait_for_consistency().await?;
     let plan = request.submitter(&body)?.dry_run(project, &body, request.may_see_agents()).await?;
-    Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &plan), EventIndex(plan.as_of_index))))
-}
-
-fn after_wait(job: &Job, in_time: bool) -> Job {
-    Job { wait_timed_out: Some(!in_time), ..job.clone() }
+    Ok(view.json(EventIndex(plan.as_of_index), &plan))
 }
 
 /// Returns a job, optionally waiting for it to change or finish.
@@ -68,30 +59,20 @@ fn after_wait(job: &Job, in_time: bool) -> Job {
     responses((status = 200, body = Job), (status = 304, description = "Not modified")), security(("key" = ["read-jobs"])))]
 pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let wait = LongPoll::parse(&request)?;
-    let view = request.view().await?.with_job(&id)?;
-    let mut in_time = true;
+    let view = request.view().await?;
+    let mut wait_timed_out = None;
     if let Some(wait) = wait {
-        let (job_id, record) = view.find(|w| request.job(w, &id).map(|(id, job)| (id, job.clone())))?;
+        let is_wait_over = view.find_job(&request, &id, |job| Ok(job.watch(wait.since)))?;
         if view.is_past() {
             return Err(Problem::bad_parameter("wait", "cannot be combined with `at`").into());
         }
-        let is_wait_over = |w: &World| match (wait.since, w.jobs.get(job_id)) {
-            (None, _) => w.jobs.has_ended(job_id),
-            (Some(since), Some(job)) => bodies::last_change(job, w).0 > since,
-            // The job has retired. A recall of its result still ends the wait, but a change of its labels does not.
-            (Some(since), None) => record.ended.is_none() || bodies::last_change(&record, w).0 > since,
-        };
-        in_time = wait.until(&request, is_wait_over).await;
+        wait_timed_out = Some(!wait.until(&request, is_wait_over).await);
         request.recheck_key()?;
     }
 
-    let adapters = request.hub().adapters();
-    let (index, etag, mut job, job_id, record) = view.find(|world| {
-        let (job_id, record) = request.job(world, &id)?;
-        let etag = bodies::job_etag(job_id, record, world);
-        let job = bodies::with_details(explained(job_id, record, world, &view), job_id, record, world, adapters);
-        Ok((world.head.events, etag, job, job_id, record.clone()))
-    })?;
+    let (index, etag, mut job, job_id, record) =
+        view.find_job(&request, &id, |job| Ok((job.index(), job.etag(), job.detailed(), job.id, job.record.clone())))?;
+    job.wait_timed_out = wait_timed_out;
     // Omit the variables' values if their blob is unreadable, so that the job can still be watched during a storage
     // outage.
     if let Ok(Some(env)) = variables::reveal(&request, job_id, &record).await
@@ -100,27 +81,12 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         submitted["spec"]["env"] = env;
     }
 
-    let body = || match wait {
-        Some(_) => response::json(StatusCode::OK, &after_wait(&job, in_time)),
-        None => response::json(StatusCode::OK, &job),
-    };
     // The ETag changes only with the log, so that `If-Match` works on a running job. It therefore misses progress,
     // which is not logged. Ignore the conditional headers for a running job, so that it never gets a 304.
     let conditions = if job.progress.running > 0 { &HeaderMap::new() } else { &request.headers };
-    let mut response = response::conditional(conditions, &etag, body);
+    let mut response = response::conditional(conditions, &etag, || response::json(StatusCode::OK, &job));
     if let Some(wait) = wait {
         response::set_header(response.headers_mut(), response::PREFERENCE_APPLIED, &wait.applied());
     }
-    Ok(view.mark(response::with_log_index(response, EventIndex(index))))
-}
-
-/// Like [`bodies::job`], but with the more precise waiting reason from the scheduler's explanation.
-pub fn explained(id: JobId, record: &JobRecord, world: &World, view: &View) -> Job {
-    let mut job = view.job(id, record, world);
-    let sees_agents = false;
-    if let (Some(reason), Some(why)) = (&mut job.waiting_reason, Explainer(world).job(id, sees_agents)) {
-        reason.code = why.reason;
-        reason.text = why.headline;
-    }
-    job
+    Ok(view.mark(response::with_log_index(response, index)))
 }

@@ -1,10 +1,11 @@
 //! Reading and exporting the replicated log, and the state digest.
 
-use super::replay::{self, Replay, ReplayEnd};
 use crate::handle::{Hub, horizon};
 use crate::ingress::pagination::{Direction, PageRequest};
+use crate::ingress::replay::{self, Replay, ReplayEnd};
 use crate::ingress::request::ApiRequest;
-use crate::ingress::response::{self, ApiError, ApiResult, history_problem};
+use crate::ingress::response::{self, ApiError, ApiResult};
+use crate::records::history::history_problem;
 use axum::body::Body;
 use axum::http::{HeaderValue, StatusCode, header};
 use bytes::Bytes;

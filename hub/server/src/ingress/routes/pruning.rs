@@ -2,7 +2,8 @@
 
 use crate::handle::Hub;
 use crate::ingress::request::ApiRequest;
-use crate::ingress::response::{self, ApiError, ApiResult, history_problem};
+use crate::ingress::response::{self, ApiError, ApiResult};
+use crate::records::history::history_problem;
 use axum::body::Body;
 use axum::http::StatusCode;
 use forge_api::cluster::{Prunable, Pruning};

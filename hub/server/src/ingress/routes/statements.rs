@@ -1,12 +1,13 @@
 //! Ledger entries and statements of one account.
 
 use super::ledger::belongs;
-use super::stream::{self, EventFilter};
 use crate::handle::horizon;
+use crate::ingress::event_stream::{self, EventFilter};
 use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::view::View;
+use crate::records::history::history_problem;
 use axum::extract::Path;
 use axum::http::{StatusCode, header};
 use forge_api::ledger::{LedgerEntry, Statement};
@@ -120,8 +121,7 @@ fn check_not_upgraded(request: &ApiRequest, time: Timestamp) -> Result<(), Probl
     let Some(handover) = horizon::upgrade(request.hub().log().as_ref()) else { return Ok(()) };
     let previous = request.hub().read(|world| world.cluster.versions().previous().cloned());
     let Some(previous) = previous.filter(|previous| time <= previous.at) else { return Ok(()) };
-    let problem =
-        response::history_problem(&ReadError::OtherFormat { last: handover.last(), version: handover.version });
+    let problem = history_problem(&ReadError::OtherFormat { last: handover.last(), version: handover.version });
     Err(problem.with_fix(format!("request a period that starts after {}", previous.at)))
 }
 
@@ -154,11 +154,12 @@ fn visible_account(request: &ApiRequest, view: &View, id: &str) -> Result<Accoun
     }
     let sees_all = request.may(Permission::ObserveCluster);
     let project = request.requested_project()?.or(request.key_project);
-    let retired = if let Account::JobEscrow(job) = account { view.retired_job(job)? } else { None };
-    let retired_job_project = retired.map(|record| record.job.project());
+    let job_project = match account {
+        Account::JobEscrow(id) => view.read_with(&[id], |world| world.jobs.get(id).map(|job| job.project()))?,
+        _ => None,
+    };
     let is_visible = |world: &World| {
-        sees_all
-            || project.is_some_and(|project| retired_job_project == Some(project) || belongs(account, project, world))
+        sees_all || project.is_some_and(|project| job_project == Some(project) || belongs(account, project, world))
     };
     Ok(view.find(|world| if is_visible(world) { Ok(account) } else { Err(missing()) })?)
 }
@@ -250,7 +251,8 @@ impl<'r> History<'r> {
     async fn next(&mut self) -> Result<Vec<Change>, ApiError> {
         let Some(upto) = self.upto else { return Ok(Vec::new()) };
         let rest = &self.request.rest;
-        let (events, last) = stream::page_back(rest, self.view, &self.filter, EventIndex(0), upto, EVENTS_MAX).await?;
+        let (events, last) =
+            event_stream::page_back(rest, self.view, &self.filter, EventIndex(0), upto, EVENTS_MAX).await?;
         self.upto = last.map(|last| EventIndex(last.0 - 1));
         Ok(events.iter().filter_map(|event| Change::of(event, &self.account)).collect())
     }

@@ -1,11 +1,10 @@
 //! Reads the attempts at shards and tasks from the log, because the state holds only those still running.
 
-use crate::bodies::AttemptHistory;
-use crate::ingress::request::ApiRequest;
-use crate::ingress::response::{ApiError, history_problem};
-use crate::ingress::state::RestState;
-use crate::ingress::view::View;
-use crate::storage::history::{IndexKey, Search};
+use super::AttemptHistory;
+use crate::records::FoundJob;
+use crate::records::history::{History, IndexKey, Search, history_problem};
+use crate::requester::Requester;
+use forge_api::Problem;
 use forge_event::{EventIndex, JobId, Run};
 use futures::StreamExt;
 
@@ -14,24 +13,27 @@ const EVENTS_MAX: u64 = 4_000_000;
 /// Number of events scanned after a job finishes, because its leases can be revoked later.
 const AFTER_END_MAX: u64 = 100_000;
 
-/// Reads the attempts of a job's `shards` from the log, up to the index of `view`. The view must have a fixed index and
-/// contain the job.
+/// Reads the attempts of a job's `shards` from the log.
 ///
 /// # Errors
-/// If the caller cannot see the job, or if history cannot be read.
-pub async fn read(request: &ApiRequest, view: &View, job: JobId, shards: Run) -> Result<AttemptHistory, ApiError> {
-    let rest = &request.rest;
-    let (submitted, ended) =
-        view.find(|world| request.job(world, &job.to_string()).map(|(_, job)| (job.submitted.clone(), job.ended)))?;
-    let upto = view.index();
+/// If the log cannot be read.
+pub async fn read(
+    requester: &Requester,
+    log: &History,
+    found: FoundJob<'_>,
+    shards: Run,
+) -> Result<AttemptHistory, Problem> {
+    let FoundJob { id: job, record, hub, .. } = found;
+    let ended = record.ended;
+    let upto = found.index();
     let end = ended.map_or(upto.0, |ended| upto.0.min(ended.0 + AFTER_END_MAX));
-    let from = first_event(rest, job, end).max(rest.hub.horizon().0 + 1);
-    let adapter = rest.hub.adapters().adapter(&submitted.kind, submitted.adapter_version);
+    let from = first_event(log, job, end).max(hub.horizon().0 + 1);
+    let adapter = hub.adapters().adapter(&record.submitted.kind, record.submitted.adapter_version);
     let starts_at_submission = from == job.0;
     let mut history =
         AttemptHistory::new(job, shards, adapter.and_then(|adapter| adapter.tasks()), starts_at_submission);
-    let _permit = rest.permit_long_read(Some(submitted.project), request.user).await;
-    let mut batches = rest.history.read(EventIndex(from - 1), Search::default().and([IndexKey::Job(job)]));
+    let _permit = requester.budget.admit_scan(Some(record.project()), requester.user).await;
+    let mut batches = log.read(EventIndex(from - 1), Search::default().and([IndexKey::Job(job)]));
     while let Some(read) = batches.next().await {
         let batch = read.map_err(|error| history_problem(&error))?.batch;
         if batch.first().0 > end {
@@ -50,9 +52,9 @@ pub async fn read(request: &ApiRequest, view: &View, job: JobId, shards: Run) ->
 }
 
 /// Returns the index to start from so that at most [`EVENTS_MAX`] events up to `end` are scanned.
-fn first_event(rest: &RestState, job: JobId, end: u64) -> u64 {
+fn first_event(log: &History, job: JobId, end: u64) -> u64 {
     let mut events_left = EVENTS_MAX;
-    for range in rest.history.event_ranges(EventIndex(job.0 - 1), Search::default().and([IndexKey::Job(job)])).rev() {
+    for range in log.event_ranges(EventIndex(job.0 - 1), Search::default().and([IndexKey::Job(job)])).rev() {
         let first = *range.start();
         let last = end.min(*range.end());
         let count = (last + 1).saturating_sub(first);

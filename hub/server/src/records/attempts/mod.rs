@@ -3,6 +3,8 @@
 //! Events name a lease by its fencing number. Users see an attempt's number instead, which skips the leases that were
 //! taken back unstarted.
 
+pub mod log;
+
 use forge_adapters::command::TaskResult;
 use forge_api::attempt::{Attempt, AttemptOutcome};
 use forge_api::task::{TaskFailure, one_line};

@@ -1,13 +1,18 @@
 //! Compares what two runs of a task have produced.
 
-use super::table::{Entry, Rows, TaskTable, blob_problem};
-use crate::ingress::view::retired_problem;
-use crate::{bodies, task_checkpoints};
+use super::checkpoints;
+use super::table::{Entry, Rows, TaskTable};
+use crate::bodies;
+use crate::records::blobs::blob_problem;
+use crate::records::{JobSnapshot, unreadable};
+use crate::requester::Requester;
 use forge_adapters::command::{self, Log, TaskValue};
 use forge_adapters::python::record::{HEADER_BYTES, Status};
-use forge_api::Problem;
-use forge_api::recheck::{DIFFERENCES_MAX, Product, ProductChange, ProductDifference, RecheckVerdict, RecheckedTask};
+use forge_api::recheck::{
+    DIFFERENCES_MAX, Product, ProductChange, ProductDifference, RecheckReport, RecheckVerdict, RecheckedTask,
+};
 use forge_api::task::{Cause, TaskState};
+use forge_api::{Code, Problem};
 use forge_event::{Digest, ShardIndex};
 use forge_projections::adapter::{Blobs, Fault};
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,12 +23,32 @@ const PART_BYTES: u64 = 256 << 10;
 const PARTIAL_STDOUT: &str = "files and fields are identical, but a resumed run has only the stdout since its last \
     checkpoint; keep stdout as a file, or print progress to stderr";
 
+/// Compares the tasks of a recheck with their first runs.
+///
+/// # Errors
+/// 404 if the job is not a recheck, or if the original has been deleted.
+pub async fn report(requester: &Requester, job: &JobSnapshot) -> Result<RecheckReport, Problem> {
+    let table = TaskTable::of(job)?;
+    let Some(recheck) = table.job.submitted.recheck.clone() else {
+        return Err(Problem::new(Code::NotFound, format!("job {} is not a recheck", table.id)));
+    };
+    let original = job.other(recheck.job)?.ok_or_else(|| Problem::not_found(format!("job {}", recheck.job)))?;
+    let original = TaskTable::of(&original)?;
+    let task_count = original.count();
+    let compare_all = move |rows: Rows<'_>| {
+        let tasks = recheck.tasks.iter().map(|(task, _)| compare(rows, &original, *task));
+        let tasks = tasks.collect::<Result<_, Problem>>()?;
+        Ok(RecheckReport { job: rows.table.id.to_string(), recheck_of: recheck.job.to_string(), task_count, tasks })
+    };
+    table.query(requester, compare_all).await
+}
+
 /// Compares a task of a recheck, which `rows` belong to, with the same task of the `original` job.
 ///
 /// # Errors
 /// If the task rows or the blobs that they refer to cannot be read.
-pub fn compare(rows: Rows<'_>, original: &TaskTable, task: ShardIndex) -> Result<RecheckedTask, Problem> {
-    let first = rows.reader.row(original.id, task).map_err(retired_problem)?;
+fn compare(rows: Rows<'_>, original: &TaskTable, task: ShardIndex) -> Result<RecheckedTask, Problem> {
+    let first = rows.reader.row(original.id, task).map_err(unreadable)?;
     let first = first.ok_or_else(|| Problem::not_found(format!("task {task} of job {}", original.id)))?;
     let second = rows.entry(task)?;
     let first_agent = first.agent.to_string();
@@ -61,8 +86,8 @@ pub fn compare(rows: Rows<'_>, original: &TaskTable, task: ShardIndex) -> Result
 
 /// Returns whether a task that has succeeded went on from a checkpoint, so that its stdout starts midway.
 fn has_resumed(rows: Rows<'_>, table: &TaskTable, entry: &Entry) -> Result<bool, Problem> {
-    let last = task_checkpoints::find(rows.reader, table.id, &table.job, entry.task, entry.row.as_ref());
-    Ok(last.map_err(retired_problem)?.delivered.is_some())
+    let last = checkpoints::find(rows.reader, table.id, &table.job, entry.task, entry.row.as_ref());
+    Ok(last.map_err(unreadable)?.delivered.is_some())
 }
 
 /// Lists what differs between two runs of a task: their stdout or value, their fields and their files.

@@ -4,7 +4,7 @@
 
 use super::table::{Entry, Rows, TaskTable};
 use crate::bodies;
-use crate::ingress::pagination::PageRequest;
+use crate::records::paging::PageRequest;
 use forge_adapters::command::{Log, number};
 use forge_api::page::Page;
 use forge_api::task::{Cause, SCAN_TASKS_MAX, SORT_COLUMNS, Task, TaskState};

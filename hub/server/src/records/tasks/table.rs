@@ -1,30 +1,31 @@
 //! A job's tasks as of one state: the finished ones from their rows on disk, and the others from the scheduler.
 
-use super::super::blob_request::lost;
+use super::checkpoints::{self, LastCheckpoint};
+use super::plans::{TaskPlans, tasks_of};
 use crate::bodies;
 use crate::budget::Meter;
 use crate::handle::retired::Reader;
-use crate::ingress::request::ApiRequest;
-use crate::ingress::response::ApiError;
-use crate::ingress::view::{View, retired_problem};
+use crate::records::blobs::{blob_problem, lost};
+use crate::records::{FoundJob, JobSnapshot, unreadable};
+use crate::requester::Requester;
 use crate::storage::blobs::{Owner, View as BlobView};
-use crate::task_checkpoints::{self, LastCheckpoint};
-use crate::task_plans::{TaskPlans, tasks_of};
 use forge_adapters::Registry;
-use forge_adapters::command::{Parameter, Slice, TaskList, TaskResult, TreeEntry, manifest};
+use forge_adapters::command::{Parameter, TaskList, TaskResult, TreeEntry, manifest, tree_digest};
 use forge_api::checkpoint::Checkpoint;
 use forge_api::live::LiveUsage;
 use forge_api::remedy::Suggestion;
 use forge_api::task::{Task, TaskOutput, TaskState};
+use forge_api::tree::{FileEntry, InputTree};
 use forge_api::{Code, Problem};
 use forge_event::{AgentId, AttemptNumber, EventIndex, FailureCode, JobId, LeaseId, Phase, ShardIndex};
-use forge_projections::adapter::{Blobs, Fault};
+use forge_projections::adapter::Blobs;
 use forge_projections::jobs::Job;
 use forge_projections::{Adapters, EndedAttempt, RowOutcome, TaskRow, World};
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::rc::Rc;
+use std::sync::Arc;
 use tokio::time::Instant;
 
 /// What the state knows about a job's tasks.
@@ -45,59 +46,37 @@ pub struct TaskTable {
 }
 
 impl TaskTable {
-    /// Looks up the job that a request names.
+    /// Reads what the state knows about a job's tasks.
     ///
     /// # Errors
-    /// 404 if the key cannot see such a job, or if its kind has no tasks.
-    pub async fn open(request: &ApiRequest, id: &str) -> Result<(View, TaskTable), ApiError> {
-        TaskTable::in_view(request, request.wait_for_consistency().await?, id)
-    }
-
-    /// Like [`TaskTable::open`], for a request that has already waited for its `view`.
-    ///
-    /// # Errors
-    /// 404 if the key cannot see such a job, or if its kind has no tasks.
-    pub fn in_view(request: &ApiRequest, view: View, id: &str) -> Result<(View, TaskTable), ApiError> {
-        let view = view.fixed().with_job(id)?;
-        let table = TaskTable::of(request, &view, id)?;
-        Ok((view, table))
-    }
-
-    /// Reads a job from a fixed view that has it.
-    ///
-    /// # Errors
-    /// 404 if the key cannot see such a job, or if its kind has no tasks.
-    pub fn of(request: &ApiRequest, view: &View, id: &str) -> Result<TaskTable, Problem> {
-        view.read(|world| {
-            let (id, job) = request.job(world, id)?;
-            if !job.has_tasks() {
-                let detail = format!("job {id} has no tasks, because its kind is `{}`", job.submitted.kind);
-                return Err(Problem::new(Code::NotFound, detail).with_fix(format!("use /v1/jobs/{id}/shards")));
-            }
-            let grants = world.scheduler.leases().of_job(id);
-            let leases = grants.flat_map(|(agent, grant)| {
-                grant.leases().map(move |lease| {
-                    (running_task(world, lease), (agent, grant.number, world.scheduler.attempts().phase(lease)))
-                })
-            });
-            let hub = request.hub();
-            let now = hub.clock().now();
-            let live = world.scheduler.attempts().of_job(id).filter_map(|(lease, _)| {
-                let sample = hub.progress().samples().get(lease, Instant::now());
-                Some((running_task(world, lease), bodies::live_usage(world, lease, sample, now)?))
-            });
-            Ok(TaskTable {
-                id,
-                job: job.clone(),
-                index: EventIndex(world.head.events),
-                is_final: job.ended.is_some(),
-                tasks: tasks_of(job),
-
-                agents: world.agents.clone(),
-                leases: leases.collect(),
-                live: live.collect(),
+    /// 404 if its kind has none.
+    pub fn of(job: &JobSnapshot) -> Result<Arc<TaskTable>, Problem> {
+        let FoundJob { id, record: job, world, hub, .. } = job.get();
+        if !job.has_tasks() {
+            let detail = format!("job {id} has no tasks, because its kind is `{}`", job.submitted.kind);
+            return Err(Problem::new(Code::NotFound, detail).with_fix(format!("use /v1/jobs/{id}/shards")));
+        }
+        let grants = world.scheduler.leases().of_job(id);
+        let leases = grants.flat_map(|(agent, grant)| {
+            grant.leases().map(move |lease| {
+                (running_task(world, lease), (agent, grant.number, world.scheduler.attempts().phase(lease)))
             })
-        })
+        });
+        let now = hub.clock().now();
+        let live = world.scheduler.attempts().of_job(id).filter_map(|(lease, _)| {
+            let sample = hub.progress().samples().get(lease, Instant::now());
+            Some((running_task(world, lease), bodies::live_usage(world, lease, sample, now)?))
+        });
+        Ok(Arc::new(TaskTable {
+            id,
+            job: job.clone(),
+            index: EventIndex(world.head.events),
+            is_final: job.ended.is_some(),
+            tasks: tasks_of(job),
+            agents: world.agents.clone(),
+            leases: leases.collect(),
+            live: live.collect(),
+        }))
     }
 
     /// Returns the number of tasks, which is 0 until the job has been planned.
@@ -123,41 +102,47 @@ impl TaskTable {
         if self.job.submitted.recheck.is_some() { Vec::new() } else { remedies }
     }
 
+    /// Parses the number of one of the job's tasks.
+    ///
+    /// # Errors
+    /// 404 if there is no such task, or the job skips it.
+    pub fn number(&self, text: &str) -> Result<ShardIndex, Problem> {
+        let number = text.parse().ok().filter(|number: &ShardIndex| u64::from(*number) < self.count());
+        let number = number.filter(|number| !self.job.submitted.skips(*number));
+        number.ok_or_else(|| Problem::not_found(format!("task {text:.40} of job {}", self.id)))
+    }
+
     /// Runs a query within the node's budget.
     ///
     /// # Errors
-    /// Any error from `query`, or see [`crate::requester::Requester::run`].
+    /// Any error from `query`, or if the budget does not allow it.
     pub async fn query<T: Send + 'static>(
-        self,
-        request: &ApiRequest,
+        self: &Arc<Self>,
+        requester: &Requester,
         query: impl Fn(Rows<'_>) -> Result<T, Problem> + Send + Sync + 'static,
-    ) -> Result<T, ApiError> {
-        let owner = Owner::Project(self.job.project());
-        self.query_as(request, owner, query).await
+    ) -> Result<T, Problem> {
+        self.query_as(requester, Owner::Project(self.job.project()), query).await
     }
 
     /// Like [`TaskTable::query`], with access to the blobs of `owner`.
-    pub async fn query_as<T: Send + 'static>(
-        self,
-        request: &ApiRequest,
+    pub(super) async fn query_as<T: Send + 'static>(
+        self: &Arc<Self>,
+        requester: &Requester,
         owner: Owner,
         query: impl Fn(Rows<'_>) -> Result<T, Problem> + Send + Sync + 'static,
-    ) -> Result<T, ApiError> {
-        let hub = request.hub().clone();
-        let store = request.rest.blobs.clone();
-        let project = self.job.project();
-        let runtime = tokio::runtime::Handle::current();
-        let work = move |meter: &Meter| {
-            let mut view = BlobView::new(&store, runtime.clone(), meter, project, None);
+    ) -> Result<T, Problem> {
+        let table = self.clone();
+        let hub = requester.hub.clone();
+        let work = move |mut view: BlobView<'_>, meter: &Meter| -> Result<T, Problem> {
             view.owner = owner;
             let blobs = meter.watch(&view);
             let scan = |reader: &Reader| {
-                let plans = self.tasks.as_ref().map(|tasks| TaskPlans::new(self.id, &self.job, tasks, reader));
-                Ok(query(Rows { table: &self, plans: plans.as_ref(), reader, blobs: &blobs }))
+                let plans = table.tasks.as_ref().map(|tasks| TaskPlans::new(table.id, &table.job, tasks, reader));
+                Ok(query(Rows { table: &table, plans: plans.as_ref(), reader, blobs: &blobs }))
             };
-            hub.retired().scan(scan).map_err(retired_problem)?
+            hub.retired().scan(scan).map_err(unreadable)?
         };
-        Ok(request.run(Some(project), work).await??)
+        requester.run_with_blobs(self.job.project(), None, work).await
     }
 }
 
@@ -198,24 +183,14 @@ impl From<TaskRow> for Entry {
 pub struct Rows<'a> {
     pub table: &'a TaskTable,
     plans: Option<&'a TaskPlans<'a>>,
-    pub reader: &'a Reader,
+    pub(super) reader: &'a Reader,
     pub blobs: &'a dyn Blobs,
-}
-
-/// Converts an error reading a job's files to the problem that the client sees.
-pub fn blob_problem(Fault { code, detail, .. }: Fault) -> Problem {
-    let detail = format!("failed to read the job's files: {detail}");
-    match code {
-        FailureCode::BlobLost => lost(detail),
-        FailureCode::BlobMissing => Problem::new(Code::NotFound, detail),
-        _ => Problem::new(Code::BlobStoreUnavailable, detail),
-    }
 }
 
 impl<'a> Rows<'a> {
     /// Looks up one task, finished or not.
     pub fn entry(self, task: ShardIndex) -> Result<Entry, Problem> {
-        let row = self.reader.row(self.table.id, task).map_err(retired_problem)?;
+        let row = self.reader.row(self.table.id, task).map_err(unreadable)?;
         Ok(Entry { task, row: row.filter(|row| row.recorded <= self.table.index) })
     }
 
@@ -253,26 +228,14 @@ impl<'a> Rows<'a> {
         self.visible_rows(self.reader.rows_by_completion(self.table.id, sequences, descending))
     }
 
-    /// Returns the stored rows after a sequence number. A row that a batch of tasks shares is returned once.
-    pub fn stored_after(self, sequence: u64) -> Result<impl Iterator<Item = Result<TaskRow, Problem>> + 'a, Problem> {
-        // A job can have reused results before it is planned. The empty range hides them until then.
-        let rows = self.reader.stored_rows(
-            self.table.id,
-            if self.table.tasks.is_some() { sequence.saturating_add(1)..u64::MAX } else { 0..0 },
-        );
-        Ok(self
-            .visible_rows(rows.map(|rows| rows as _))?
-            .filter(move |row| !matches!(row, Ok(row) if row.sequence <= sequence)))
-    }
-
     /// Filters out the rows that are newer than the table's state, and fails once the request has been cancelled.
     fn visible_rows(
         self,
         rows: io::Result<crate::handle::retired::Rows>,
     ) -> Result<impl Iterator<Item = Result<TaskRow, Problem>> + 'a, Problem> {
-        let rows = rows.map_err(retired_problem)?.map(move |row| {
+        let rows = rows.map_err(unreadable)?.map(move |row| {
             self.blobs.ensure_wanted().map_err(blob_problem)?;
-            row.map_err(retired_problem)
+            row.map_err(unreadable)
         });
         Ok(rows.filter(move |row| !matches!(row, Ok(row) if row.recorded > self.table.index)))
     }
@@ -305,25 +268,18 @@ impl<'a> Rows<'a> {
             return Ok(Some((*agent, *number)));
         }
         let is_visible = |ended: &EndedAttempt| ended.recorded <= self.table.index;
-        let last = self.reader.last_attempt(self.table.id, entry.task, is_visible).map_err(retired_problem)?;
+        let last = self.reader.last_attempt(self.table.id, entry.task, is_visible).map_err(unreadable)?;
         Ok(last.map(|last| (last.agent, last.number)))
     }
 
     fn plan_of(self, task: ShardIndex) -> Result<Rc<TaskList>, Problem> {
         let plans = self.plans.ok_or_else(|| Problem::not_found(format!("task {task}")))?;
-        plans.of(task).map_err(retired_problem)
+        plans.of(task).map_err(unreadable)
     }
 
     /// Returns a task's value of each of the [`TaskTable::parameters`].
     pub fn values(self, task: ShardIndex) -> Result<Vec<String>, Problem> {
         self.plan_of(task)?.values(task, self.blobs).map_err(blob_problem)
-    }
-
-    /// Appends a value that is stored in a blob.
-    pub fn append_value(self, Slice { digest, offset, bytes }: Slice, buffer: &mut Vec<u8>) -> Result<(), Problem> {
-        let start = buffer.len();
-        buffer.resize(start + bytes as usize, 0);
-        self.blobs.read(&digest, offset, &mut buffer[start..]).map_err(blob_problem)
     }
 
     /// Returns the files in the job's manifest.
@@ -333,6 +289,17 @@ impl<'a> Rows<'a> {
         let Some(digest) = adapter.and_then(|adapter| adapter.manifest(&submitted.spec)) else { return Ok(Vec::new()) };
         let files = manifest::load(&digest, self.blobs).map_err(blob_problem)?;
         Ok(files.into_iter().map(|file| file.entry).collect())
+    }
+
+    /// Describes the files in the job's manifest, and lists the first of them.
+    pub fn input_tree(self, listed_files_max: usize) -> Result<InputTree, Problem> {
+        let entries = self.inputs()?;
+        Ok(InputTree {
+            digest: tree_digest(&entries).to_string(),
+            count: entries.len() as u64,
+            bytes: entries.iter().map(TreeEntry::bytes).sum(),
+            files: entries.into_iter().take(listed_files_max).map(FileEntry::from).collect(),
+        })
     }
 
     /// Returns a task's output files. An unfinished task has none.
@@ -346,7 +313,7 @@ impl<'a> Rows<'a> {
             return Ok(LastCheckpoint::default());
         }
         let TaskTable { id, job, .. } = self.table;
-        task_checkpoints::find(self.reader, *id, job, entry.task, entry.row.as_ref()).map_err(retired_problem)
+        checkpoints::find(self.reader, *id, job, entry.task, entry.row.as_ref()).map_err(unreadable)
     }
 
     /// Returns a task's outputs, or the files of its last checkpoint.

@@ -1,9 +1,17 @@
 //! A page of the values of a Python job: one binary frame for each stored row, in order of completion.
 
-use super::table::{Entry, Rows};
+use crate::bodies;
+use crate::budget::Meter;
+use crate::handle::retired::Reader;
+use crate::records::blobs::blob_problem;
+use crate::records::{FoundJob, unreadable};
+use crate::requester::Requester;
+use crate::storage::blobs::View;
 use forge_adapters::command::{Slice, TaskValue};
-use forge_api::Problem;
-use forge_event::{DurationMs, JobId};
+use forge_adapters::python;
+use forge_api::{Code, Problem};
+use forge_event::{DurationMs, EventIndex, JobId, ProjectId};
+use forge_projections::adapter::Blobs;
 use forge_projections::{RowOutcome, World};
 
 /// A page ends once it has this many frames, or this many bytes.
@@ -11,7 +19,7 @@ const FRAMES_MAX: u64 = 16_384;
 const PAGE_BYTES_MAX: usize = 2 << 20;
 /// A larger value ends its page, and is streamed instead of being read into memory.
 const BUFFERED_BYTES_MAX: u64 = 1 << 20;
-/// How long a page of a large job is held back for more frames, since each page costs a write to the table of rows.
+/// How long a page of a large job is held back for more frames, since each page costs a request.
 pub const LINGER: DurationMs = DurationMs(50);
 /// A page is not held back if it would have this many frames, or if no more than this many tasks are unfinished.
 const LINGER_TASKS_MAX: u64 = 128;
@@ -68,27 +76,75 @@ pub struct ValuePage {
     pub next: Option<Cursor>,
 }
 
-impl ValuePage {
+/// What one state knows about a Python job's values. Every call asks for them, so this copies nothing of that state.
+#[derive(Clone, Copy)]
+pub struct Values {
+    pub job: JobId,
+    pub project: ProjectId,
+    /// The state's last event. Rows that were recorded later are ignored.
+    pub index: EventIndex,
+    is_planned: bool,
+    has_ended: bool,
+    /// The number of the job's tasks, unless more may be added.
+    final_count: Option<u64>,
+}
+
+impl Values {
+    /// Looks at a job.
+    ///
+    /// # Errors
+    /// 404 if it is not a Python job.
+    pub fn of(found: FoundJob<'_>) -> Result<Values, Problem> {
+        let FoundJob { id: job, record, .. } = found;
+        if record.submitted.kind != python::KIND {
+            let detail = format!("job {job} has no values, because its kind is `{}`", record.submitted.kind);
+            let route = if record.has_tasks() { "tasks" } else { "result" };
+            return Err(Problem::new(Code::NotFound, detail).with_fix(format!("use /v1/jobs/{job}/{route}")));
+        }
+        let is_planned = !record.stages.is_empty();
+        Ok(Values {
+            job,
+            project: record.project(),
+            index: found.index(),
+            is_planned,
+            has_ended: record.ended.is_some(),
+            final_count: if is_planned && !record.accepts_tasks() { Some(record.shard_count) } else { None },
+        })
+    }
+
     /// Reads the page that follows `after`.
     ///
     /// # Errors
     /// If the task rows or the blobs that they refer to cannot be read.
-    pub fn read(rows: Rows<'_>, after: Cursor) -> Result<ValuePage, Problem> {
+    pub async fn page(self, requester: &Requester, after: Cursor) -> Result<ValuePage, Problem> {
+        let hub = requester.hub.clone();
+        let read = move |view: View<'_>, meter: &Meter| -> Result<ValuePage, Problem> {
+            hub.retired().scan(|reader| Ok(self.read(reader, &meter.watch(&view), after))).map_err(unreadable)?
+        };
+        requester.run_with_blobs(self.project, None, read).await
+    }
+
+    fn read(self, reader: &Reader, blobs: &dyn Blobs, after: Cursor) -> Result<ValuePage, Problem> {
         let mut frames = Vec::new();
         let mut streamed = None;
         let mut cursor = after;
-        let mut can_continue = !rows.table.is_final;
-        for (count, row) in (0..).zip(rows.stored_after(after.sequence)?) {
+        let mut can_continue = !self.has_ended;
+        // A job can have reused results before it is planned. The empty range hides them until then.
+        let sequences = if self.is_planned { after.sequence.saturating_add(1)..u64::MAX } else { 0..0 };
+        let rows = reader.stored_rows(self.job, sequences).map_err(unreadable)?;
+        let rows =
+            rows.filter(|row| !matches!(row, Ok(row) if row.sequence <= after.sequence || row.recorded > self.index));
+        for (count, row) in (0..).zip(rows) {
             if count == FRAMES_MAX || frames.len() >= PAGE_BYTES_MAX || streamed.is_some() {
                 can_continue = true;
                 break;
             }
-            let row = row?;
+            let row = row.map_err(unreadable)?;
             cursor = Cursor { sequence: row.sequence, task_count: cursor.task_count.saturating_add(row.batch.count()) };
             let batch = row.batch;
             let has_succeeded = row.has_succeeded;
             let is_cancelled = row.outcome == RowOutcome::Cancelled;
-            let result = Entry::from(row).result().unwrap_or_default();
+            let result = bodies::task_result(&row).unwrap_or_default();
             let status = match &result.value {
                 None if is_cancelled => Status::Cancelled,
                 None => Status::FailedWithoutValue,
@@ -105,13 +161,16 @@ impl ValuePage {
                 Some(TaskValue::Inline(bytes)) => frames.extend(bytes),
                 // A large value is streamed after the frames, so it must be the last one on this page.
                 Some(TaskValue::Stored(slice, _)) if slice.bytes > BUFFERED_BYTES_MAX => streamed = Some(slice),
-                Some(TaskValue::Stored(slice, _)) if slice.bytes > 0 => rows.append_value(slice, &mut frames)?,
+                Some(TaskValue::Stored(slice, _)) if slice.bytes > 0 => {
+                    let start = frames.len();
+                    frames.resize(start + slice.bytes as usize, 0);
+                    blobs.read(&slice.digest, slice.offset, &mut frames[start..]).map_err(blob_problem)?;
+                }
                 _ => {}
             }
         }
         // End the list once every task's value has been sent, without waiting for the commits that finish the job.
-        let has_all =
-            !rows.table.job.accepts_tasks() && rows.table.count() > 0 && cursor.task_count >= rows.table.count();
+        let has_all = self.final_count.is_some_and(|count| cursor.task_count >= count);
         let next = if can_continue && !has_all { Some(cursor) } else { None };
         Ok(ValuePage { frames, streamed, next })
     }

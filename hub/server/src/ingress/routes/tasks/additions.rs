@@ -20,7 +20,7 @@ pub async fn add(request: ApiRequest, Path(id): Path<String>, body: Body) -> Api
     let body = request.json_body(body).await?;
     let (view, job) = started(&request, &id).await?;
     let wanted = AddTasksRequest::read(&body)?;
-    let submitted = view.find(|world| Ok(request.job(world, &id)?.1.submitted.clone()))?;
+    let submitted = view.find_job(&request, &id, |job| Ok(job.record.submitted.clone()))?;
     let added = request.submitter(&body)?.add(job, &submitted, &wanted).await?;
     let mut response = response::with_log_index(response::json(StatusCode::CREATED, &added.tasks), added.index);
     response::set_header(response.headers_mut(), header::LOCATION, &format!("/v1/jobs/{job}/tasks/{}", wanted.first));

@@ -28,10 +28,10 @@ pub async fn cancel(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
     let (view, job) = started(&request, &id).await?;
     let tasks = std::collections::BTreeSet::from_iter(CancelTasksRequest::read(&body).map_err(Problem::fields)?.tasks);
     if request.earlier_commit(&body)?.is_none() {
-        view.find(|world| Ok(request.job(world, &id)?.1.require_unfinished("cancel the tasks")?))?;
+        view.find_job(&request, &id, |job| Ok(job.record.require_unfinished("cancel the tasks")?))?;
     }
     let committed = request.commit(&body, TasksCancelRequested { job, tasks: Runs::ascending(tasks) }).await?;
-    let shown = view.find(|world| Ok(view.job(job, request.job(world, &id)?.1, world)))?;
+    let shown = view.find_job(&request, &id, |job| Ok(job.status()))?;
     Ok(mark_replayed(
         response::with_log_index(response::json(StatusCode::OK, &shown), committed.index),
         committed.replayed,
@@ -40,8 +40,8 @@ pub async fn cancel(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
 
 /// Looks up a job, and gives it a moment to be planned.
 pub(super) async fn started(request: &ApiRequest, id: &str) -> Result<(View, JobId), ApiError> {
-    let view = request.wait_for_consistency().await?.with_job(id)?;
-    let job = view.find(|world| Ok(request.job(world, id)?.0))?;
+    let view = request.wait_for_consistency().await?;
+    let job = view.find_job(request, id, |job| Ok(job.id))?;
     let is_planned = |world: &World| {
         world.jobs.unfinished(job).is_none_or(|job| !job.stages.is_empty() || job.is_awaiting_dependencies())
     };

@@ -2,34 +2,28 @@
 
 pub mod additions;
 pub mod changes;
-mod differences;
 pub mod files;
 pub mod invocation;
-mod order;
-mod overview;
 pub mod recheck;
-pub(super) mod table;
-mod value_page;
 
-use super::blob_request::read_slice;
 use crate::ingress::long_poll::LongPoll;
 use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
+use crate::ingress::view::View;
+use crate::records::blobs::read_slice;
+use crate::records::tasks::order::{Filter, Listing, Order};
+use crate::records::tasks::value_page::{Cursor, LINGER, ValuePage, Values};
+use crate::records::tasks::{TaskTable, overview};
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::{HeaderValue, StatusCode, header};
 use bytes::Bytes;
-
-use forge_adapters::python;
+use forge_api::file;
 use forge_api::page::{Page, PageParams};
 use forge_api::task::{Cause, Task, TaskState, TaskSummary};
-use forge_api::{Code, Problem, file};
-use forge_event::ShardIndex;
 use futures::{StreamExt, stream};
-use order::{Filter, Listing, Order};
-use table::TaskTable;
-use value_page::{Cursor, LINGER, ValuePage};
+use std::sync::Arc;
 
 /// Lists the tasks of a job with their results. It has none until it has been planned.
 ///
@@ -44,25 +38,23 @@ use value_page::{Cursor, LINGER, ValuePage};
     responses((status = 200, body = Page<Task>)), security(("key" = ["read-jobs"])))]
 pub async fn list(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let paging = PageRequest::parse(&request, &["state", "cause", "sort"], Direction::Ascending)?;
-    let states = request.parameter_list_of("state", &TaskState::ALL.map(TaskState::name))?;
-    let causes = request.parameter_list_of("cause", &Cause::ALL.map(Cause::name))?;
     let filter = Filter {
-        states: states.map(|names| TaskState::ALL.into_iter().filter(|state| names.contains(&state.name())).collect()),
-        causes: causes.map(|names| Cause::ALL.into_iter().filter(|cause| names.contains(&cause.name())).collect()),
+        states: request.parameter_choices("state", &TaskState::ALL, TaskState::name)?,
+        causes: request.parameter_choices("cause", &Cause::ALL, Cause::name)?,
     };
-    let (view, table) = TaskTable::open(&request, &id).await?;
+    let (view, table) = open(&request, &id).await?;
     let listing = Listing { order: Order::parse(request.parameter("sort"), &table)?, filter, paging };
     let page = table.query(&request, move |rows| listing.page(rows)).await?;
-    Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &page), view.index())))
+    Ok(view.json(table.index, &page))
 }
 
 /// Counts the tasks of a job, groups their failures by cause, and lists their columns.
 #[utoipa::path(get, path = "/v1/jobs/{id}/tasks/summary", operation_id = "getTaskSummary", tag = "jobs",
     params(("id" = String, Path)), responses((status = 200, body = TaskSummary)), security(("key" = ["read-jobs"])))]
 pub async fn summary(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
-    let (view, table) = TaskTable::open(&request, &id).await?;
+    let (view, table) = open(&request, &id).await?;
     let summary = table.query(&request, overview::summarize).await?;
-    Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &summary), view.index())))
+    Ok(view.json(table.index, &summary))
 }
 
 /// Returns one task of a job, with all its outputs.
@@ -73,28 +65,28 @@ pub async fn summary(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     responses((status = 200, body = Task)), security(("key" = ["read-jobs"])))]
 pub async fn show(request: ApiRequest, Path((id, n)): Path<(String, String)>) -> ApiResult {
     let wait = LongPoll::parse(&request)?;
-    let view = request.wait_for_consistency().await?.with_job(&id)?;
+    let view = request.wait_for_consistency().await?;
     if let Some(wait) = wait {
-        let job = view.find(|world| request.job(world, &id).map(|(job, _)| job))?;
+        let job = view.find_job(&request, &id, |job| Ok(job.id))?;
         wait.until(&request, |world| world.jobs.unfinished(job).is_none()).await;
         request.recheck_key()?;
     }
-    let (view, table) = TaskTable::in_view(&request, view, &id)?;
-    let number = task_number(&table, &n)?;
+    let table = TaskTable::of(&view.job(&request, &id)?)?;
+    let number = table.number(&n)?;
     let lists_checkpoint = wants_checkpoint(&request)?;
     let task = table.query(&request, move |rows| rows.whole_task(&rows.entry(number)?, lists_checkpoint)).await?;
-    Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &task), view.index())))
+    Ok(view.json(table.index, &task))
 }
 
 fn wants_checkpoint(request: &ApiRequest) -> Result<bool, ApiError> {
     Ok(request.parse_parameter("checkpoint", str::parse::<bool>)? == Some(true))
 }
 
-/// Parses the number of one of the job's tasks. A task that the job skips counts as not found.
-fn task_number(table: &TaskTable, text: &str) -> Result<ShardIndex, Problem> {
-    let number = text.parse().ok().filter(|number: &ShardIndex| u64::from(*number) < table.count());
-    let number = number.filter(|number| !table.job.submitted.skips(*number));
-    number.ok_or_else(|| Problem::not_found(format!("task {text:.40} of job {}", table.id)))
+/// Looks up the tasks of the job that a request names.
+async fn open(request: &ApiRequest, id: &str) -> Result<(View, Arc<TaskTable>), ApiError> {
+    let view = request.wait_for_consistency().await?;
+    let table = TaskTable::of(&view.job(request, id)?)?;
+    Ok((view, table))
 }
 
 /// Returns the values of a Python job's finished tasks as binary frames, in order of completion.
@@ -115,32 +107,24 @@ pub async fn values(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let wait = LongPoll::parse(&request)?;
     // The page token carries the cursor, and uses its `moment` field for the task count.
     let cursor = Cursor { sequence: paging.after.unwrap_or(0), task_count: paging.moment.unwrap_or(0) };
-    let view = request.wait_for_consistency().await?.with_job(&id)?;
-    let (job, project) = view.find(|world| match request.job(world, &id)? {
-        (job, record) if record.submitted.kind == python::KIND => Ok((job, record.project())),
-        (job, record) => {
-            let detail = format!("job {job} has no values, because its kind is `{}`", record.submitted.kind);
-            let route = if record.has_tasks() { "tasks" } else { "result" };
-            Err(Problem::new(Code::NotFound, detail).with_fix(format!("use /v1/jobs/{job}/{route}")))
-        }
-    })?;
-
+    let view = request.wait_for_consistency().await?;
+    let mut values = view.find_job(&request, &id, Values::of)?;
     if let Some(wait) = wait {
-        if wait.until(&request, |world| cursor.has_news(job, world)).await {
+        if wait.until(&request, |world| cursor.has_news(values.job, world)).await {
             // Something new has arrived. Wait briefly for more, so that one response carries many values.
             let linger = LongPoll { timeout: LINGER.min(wait.timeout), ..wait };
-            linger.until(&request, |world| cursor.has_enough(job, world)).await;
+            linger.until(&request, |world| cursor.has_enough(values.job, world)).await;
         }
         request.recheck_key()?;
+        values = view.find_job(&request, &id, Values::of)?;
     }
 
-    let (view, table) = TaskTable::in_view(&request, view, &id)?;
-    let ValuePage { frames, streamed, next } = table.query(&request, move |rows| ValuePage::read(rows, cursor)).await?;
+    let ValuePage { frames, streamed, next } = values.page(&request, cursor).await?;
     let length = frames.len() as u64 + streamed.map_or(0, |value| value.bytes);
     let body = match streamed {
         None => Body::from(frames),
         Some(value) => {
-            let value = read_slice(&request.rest, project, value).await?;
+            let value = read_slice(request.hub(), &request.blobs, values.project, value).await?;
             Body::from_stream(stream::iter([Ok(Bytes::from(frames))]).chain(value))
         }
     };
@@ -155,5 +139,5 @@ pub async fn values(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     if let Some(wait) = wait {
         response::set_header(headers, response::PREFERENCE_APPLIED, &wait.applied());
     }
-    Ok(view.mark(response::with_log_index(response, view.index())))
+    Ok(view.mark(response::with_log_index(response, values.index)))
 }

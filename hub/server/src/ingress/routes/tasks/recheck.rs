@@ -1,16 +1,15 @@
 //! Runs a sample of a finished job's tasks again, and reports what differs.
 
-use super::differences;
-use super::table::{Rows, TaskTable};
+use super::open;
 use crate::ingress::request::ApiRequest;
-use crate::ingress::response::{self, ApiResult};
+use crate::ingress::response::ApiResult;
+use crate::records::tasks::differences;
 use axum::body::Body;
 use axum::extract::Path;
-use axum::http::StatusCode;
+use forge_api::Problem;
 use forge_api::fields::Request;
 use forge_api::job::Job;
 use forge_api::recheck::{RecheckReport, RecheckRequest};
-use forge_api::{Code, Problem};
 
 /// Submits a recheck: a job that runs a random sample of a finished job's successful tasks again.
 ///
@@ -23,7 +22,7 @@ use forge_api::{Code, Problem};
     request_body = RecheckRequest, responses((status = 201, body = Job)), security(("key" = ["submit-jobs"])))]
 pub async fn submit(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
     let body = request.json_body_or_empty(body).await?;
-    let (_, table) = TaskTable::open(&request, &id).await?;
+    let (_, table) = open(&request, &id).await?;
     let options = RecheckRequest::read(&body).map_err(Problem::fields)?;
     let (committed, job) = request.submitter(&body)?.recheck(table.id, &table.job, &options).await?;
     Ok(request.created(&committed, Some(format!("/v1/jobs/{}", job.id)), &job))
@@ -34,17 +33,8 @@ pub async fn submit(request: ApiRequest, Path(id): Path<String>, body: Body) -> 
     params(("id" = String, Path, description = "The ID of the recheck, not that of the original job")),
     responses((status = 200, body = RecheckReport)), security(("key" = ["read-jobs"])))]
 pub async fn report(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
-    let (view, table) = TaskTable::open(&request, &id).await?;
-    let Some(recheck) = table.job.submitted.recheck.clone() else {
-        return Err(Problem::new(Code::NotFound, format!("job {id} is not a recheck")).into());
-    };
-    let (_, original) = TaskTable::open(&request, &recheck.job.to_string()).await?;
-    let task_count = original.count();
-    let compare = move |rows: Rows<'_>| {
-        let tasks = recheck.tasks.iter().map(|(task, _)| differences::compare(rows, &original, *task));
-        let tasks = tasks.collect::<Result<_, Problem>>()?;
-        Ok(RecheckReport { job: rows.table.id.to_string(), recheck_of: recheck.job.to_string(), task_count, tasks })
-    };
-    let report = table.query(&request, compare).await?;
-    Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &report), view.index())))
+    let view = request.wait_for_consistency().await?;
+    let job = view.job(&request, &id)?;
+    let report = differences::report(&request, &job).await?;
+    Ok(view.json(job.get().index(), &report))
 }

@@ -1,0 +1,79 @@
+//! Explanations of why a job, shard or agent is in its current state.
+
+use super::history::History;
+use super::tasks::TaskTable;
+use super::{FoundJob, JobSnapshot, shards};
+use crate::bodies;
+use crate::requester::Requester;
+use forge_api::Problem;
+use forge_api::explain::{Explanation, PoolVerdict, Reason};
+use forge_api::task::TaskState;
+use forge_event::{AgentId, ShardId, ShardIndex, Timestamp};
+use forge_projections::World;
+use forge_projections::agents::Pool;
+use forge_projections::explain::{Explainer, reuse};
+
+/// Number of a task's latest attempts that are listed.
+const ATTEMPTS_MAX: usize = 10;
+
+/// Explains a job or one of its shards, as far as the state can.
+///
+/// # Errors
+/// 404 if the job skips the shard.
+pub fn job(
+    job: FoundJob<'_>,
+    shard: Option<ShardIndex>,
+    now: Timestamp,
+    sees_agents: bool,
+    sees_pool: impl Fn(&Pool) -> bool,
+) -> Result<Explanation, Problem> {
+    let FoundJob { id, record, world, hub, .. } = job;
+    let (subject, found) = match shard {
+        Some(shard) => (format!("shard {id}.{shard}"), Explainer(world).shard(ShardId { job: id, shard }, sees_agents)),
+        None => (format!("job {id}"), Explainer(world).job(id, sees_agents)),
+    };
+    let mut explanation = bodies::explanation(found.ok_or_else(|| Problem::not_found(subject))?);
+    if world.is_unlimited(record.project()) {
+        explanation.cost = None;
+    }
+    explanation.reuse = reuse::describe(record, shard);
+    for (pool, excluded_by) in Explainer(world).pools(id, shard, sees_pool) {
+        explanation.pools.push(PoolVerdict { pool: bodies::pool(pool, world, now), excluded_by });
+    }
+    if explanation.reason == Reason::JobFinished {
+        explanation.suggestions.extend(bodies::remedies(id, record, hub.adapters()));
+    }
+    Ok(explanation)
+}
+
+/// Adds a task's attempts and its outcome to its explanation. The state keeps neither.
+pub async fn add_task(
+    requester: &Requester,
+    history: &History,
+    job: &JobSnapshot,
+    number: ShardIndex,
+    explanation: &mut Explanation,
+) -> Result<(), Problem> {
+    let table = TaskTable::of(job)?;
+    let task = table.query(requester, move |rows| rows.task(&rows.entry(number)?, 0)).await?;
+    if task.has_history() {
+        let sees_spot_checks = false;
+        let mut attempts = shards::one(requester, history, job, number, sees_spot_checks).await?.attempts;
+        explanation.attempts = attempts.split_off(attempts.len().saturating_sub(ATTEMPTS_MAX));
+    }
+    if task.finished_at.is_some() {
+        explanation.state = task.state.to_string();
+        explanation.headline = match (task.detail, task.state) {
+            (Some(detail), _) => format!("The task failed: {detail}"),
+            (None, TaskState::Cancelled) => "The task was cancelled".into(),
+            (None, _) => "The task succeeded".into(),
+        };
+        explanation.suggestions = task.suggestions;
+    }
+    Ok(())
+}
+
+/// Explains why an agent is or is not receiving work.
+pub fn agent(world: &World, id: AgentId, sees_agents: bool) -> Option<Explanation> {
+    Explainer(world).agent(id, sees_agents).map(bodies::explanation)
+}

@@ -1,0 +1,94 @@
+//! What can be said about one job without reading its tasks.
+
+use crate::bodies;
+use crate::handle::Hub;
+use forge_api::job::Job;
+use forge_api::running::RunningShards;
+use forge_api::{Code, Problem};
+use forge_event::{EventIndex, JobId};
+use forge_projections::World;
+use forge_projections::explain::{Explainer, message};
+use forge_projections::jobs::{Job as JobRecord, JobResult, JobState};
+
+/// A job, and a state that has it.
+#[derive(Clone, Copy)]
+pub struct FoundJob<'w> {
+    pub id: JobId,
+    pub record: &'w JobRecord,
+    pub world: &'w World,
+    pub(super) hub: &'w Hub,
+    pub(super) is_past: bool,
+}
+
+impl FoundJob<'_> {
+    /// Returns the index of the state's last event.
+    pub fn index(self) -> EventIndex {
+        EventIndex(self.world.head.events)
+    }
+
+    /// Returns an ETag that changes whenever the job does.
+    pub fn etag(self) -> String {
+        format!("\"{}@{}\"", self.id, bodies::last_change(self.record, self.world))
+    }
+
+    /// Returns the job as lists show it.
+    pub fn status(self) -> Job {
+        let now = if self.is_past { self.world.at } else { self.hub.clock().now() };
+        bodies::job(self.id, self.record, self.world, self.hub.adapters(), &self.running_shards(), now)
+    }
+
+    /// Like [`FoundJob::status`], but with the more precise waiting reason from the scheduler's explanation.
+    pub fn explained(self) -> Job {
+        let mut job = self.status();
+        let sees_agents = false;
+        if let Some(reason) = &mut job.waiting_reason
+            && let Some(why) = Explainer(self.world).job(self.id, sees_agents)
+        {
+            reason.code = why.reason;
+            reason.text = why.headline;
+        }
+        job
+    }
+
+    /// Like [`FoundJob::explained`], but with the job's metadata, inputs and request.
+    pub fn detailed(self) -> Job {
+        bodies::with_details(self.explained(), self.id, self.record, self.world, self.hub.adapters())
+    }
+
+    /// Returns the job's result.
+    ///
+    /// # Errors
+    /// If the job has not succeeded.
+    pub fn result(self) -> Result<JobResult, Problem> {
+        let FoundJob { id, record: job, .. } = self;
+        match job.state {
+            JobState::Succeeded => {
+                job.result.clone().ok_or_else(|| Problem::new(Code::Internal, Code::Internal.example()))
+            }
+            JobState::Failed | JobState::Cancelled => {
+                let verb = if job.state == JobState::Cancelled { "was cancelled" } else { "failed" };
+                let cause = job.error.as_ref().map(|failure| message::of_job(id, failure)).unwrap_or_default();
+                let separator = if cause.is_empty() { "" } else { ": " };
+                Err(Problem::new(Code::NoResult, format!("job {id} {verb}{separator}{cause}")))
+            }
+            state => Err(Problem::new(Code::NotFinished, format!("job {id} is {}", state.name()))),
+        }
+    }
+
+    /// Returns a test of later states: whether the job has changed after event `since` or, without that, has ended.
+    pub fn watch(self, since: Option<u64>) -> impl Fn(&World) -> bool + use<> {
+        let id = self.id;
+        let record = self.record.clone();
+        move |world: &World| match (since, world.jobs.get(id)) {
+            (None, _) => world.jobs.has_ended(id),
+            (Some(since), Some(job)) => bodies::last_change(job, world).0 > since,
+            // The job has retired. A recall of its result still ends the wait, but a change of its labels does not.
+            (Some(since), None) => record.ended.is_none() || bodies::last_change(&record, world).0 > since,
+        }
+    }
+
+    /// Returns the progress of the job's running shards. A past state has none, because progress is not in the log.
+    pub(super) fn running_shards(self) -> RunningShards {
+        if self.is_past { RunningShards::new() } else { self.hub.progress().of_job(self.id, self.world) }
+    }
+}

@@ -1,0 +1,74 @@
+//! The one way out: answers to questions about jobs, groups, tasks, shards and attempts.
+//!
+//! An answer combines one state with `jobs.redb`, which may be ahead of it, and sometimes with the log. Callers never
+//! learn whether a job has retired, because its record is put back into a private copy of the state.
+//!
+//! * [`find_job`] and [`read_with`] run a short query on the present, usually without copying the state.
+//! * A [`Snapshot`] pins the present or a past state, for anything longer. Do not keep one while waiting for events.
+
+mod attempts;
+pub mod blobs;
+pub mod convergence;
+pub mod diff;
+pub mod expiry;
+pub mod explain;
+mod found_job;
+pub mod groups;
+pub mod history;
+pub mod job_files;
+pub mod job_list;
+pub mod job_search;
+pub mod paging;
+pub mod shards;
+mod snapshot;
+pub mod tasks;
+
+pub use found_job::FoundJob;
+pub use snapshot::{JobSnapshot, Snapshot};
+
+use crate::blocking::spawn_blocking;
+use crate::handle::Hub;
+use crate::handle::retired::Condition;
+use forge_api::{Code, Problem};
+use forge_event::JobId;
+use forge_projections::World;
+use std::io;
+
+/// Runs a short query on a job as it is now. Returns `None` if there is no such job.
+///
+/// # Errors
+/// `storage_degraded` if this node cannot read its records. The same goes for every query in this module.
+pub fn find_job<T>(hub: &Hub, id: JobId, query: impl FnOnce(FoundJob<'_>) -> T) -> Result<Option<T>, Problem> {
+    read_with(hub, &[id], |world| {
+        let record = world.jobs.get(id)?;
+        Some(query(FoundJob { id, record, world, hub, is_past: false }))
+    })
+}
+
+/// Runs a short query on the present state, in which it finds each of `jobs` that exists.
+pub fn read_with<T>(hub: &Hub, jobs: &[JobId], query: impl FnOnce(&World) -> T) -> Result<T, Problem> {
+    hub.read_jobs(jobs, query).map_err(unreadable)
+}
+
+/// Returns whether this node's records have known damage.
+pub fn are_damaged(hub: &Hub) -> bool {
+    hub.retired().is_damaged()
+}
+
+/// Returns whether this node's records are about to be repaired, so that a failed query is worth repeating.
+pub fn are_awaiting_repair(hub: &Hub) -> bool {
+    matches!(hub.retired().condition(), Condition::Damaged(_))
+}
+
+/// Runs a query that reads no blobs. It bypasses the node's work queue, where slow submissions would delay it.
+async fn on_thread<T: Send + 'static>(
+    query: impl FnOnce() -> Result<T, Problem> + Send + 'static,
+) -> Result<T, Problem> {
+    spawn_blocking(query).await.map_err(|error| unreadable(error.into()))?
+}
+
+/// Logs a failure to read `jobs.redb`, and returns the problem that the client sees.
+fn unreadable(error: io::Error) -> Problem {
+    tracing::error!(%error, "failed to read retired jobs");
+    Problem::new(Code::StorageDegraded, "this node cannot read its records of finished jobs and tasks; see its log")
+}
