@@ -97,7 +97,7 @@ async fn readers_name_the_release(client: &Client, job: &Job, last: u64) {
 }
 
 /// Prunes the log beyond the upgrade after event `upgraded`, and returns the export of the pruned events.
-async fn prune(cluster: &LocalCluster, upgraded: u64) -> Vec<u8> {
+pub async fn prune(cluster: &LocalCluster, upgraded: u64) -> Vec<u8> {
     let client = cluster.client();
     let status = async || client.get("/v1/log/pruning?before=2999-01-01").await.is(200).json();
     let last = until("a segment can be pruned", async || {

@@ -300,10 +300,11 @@ impl Jobs {
         }
     }
 
-    pub(crate) fn admit(&mut self, id: JobId, index: EventIndex) {
+    pub(crate) fn admit(&mut self, id: JobId, now: Now) {
         let job = self.job_mut(id);
         job.state = JobState::Queued;
-        job.hold.as_mut().expect("credit.reserved precedes job.admitted").admitted = index;
+        job.hold.as_mut().expect("credit.reserved precedes job.admitted").admitted = now.index;
+        job.admitted_at = Some(now.at);
     }
 
     /// Adjusts what a job has been charged, in micro-credits.

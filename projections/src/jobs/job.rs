@@ -122,6 +122,9 @@ pub struct Job {
     pub allows_speculation: bool,
     pub created_at: Timestamp,
     pub created_elapsed: Elapsed,
+    /// When the job's first shards were queued.
+    #[serde(default)]
+    pub admitted_at: Option<Timestamp>,
     /// The job's last event, which may come after its end.
     pub updated: EventIndex,
     pub updated_at: Timestamp,

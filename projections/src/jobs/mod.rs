@@ -18,7 +18,7 @@ pub use execution::{Execution, TaskCounts, Tasks};
 pub(crate) use job::BoundStage;
 pub use job::{Hold, Job, JobResult, JobState, RunningEffect, Stage};
 pub use reused::Reused;
-pub use rows::{AttemptCheckpoint, EndedAttempt, RowOutcome, TaskRow};
+pub use rows::{AttemptCheckpoint, AttemptStart, EndedAttempt, RowOutcome, TaskRow};
 pub(crate) use task_times::ROUND_TRIPS;
 pub use task_times::TaskTimes;
 pub use task_usage::UsageSummary;

@@ -4,7 +4,7 @@ use crate::adapter::TaskUsage;
 use alloc::sync::Arc;
 use forge_event::{
     Abandonment, AgentId, AttemptNumber, Diagnostic, Digest, EventIndex, JobId, LeaseId, RequeueReason, ReusedRange,
-    RowOrigin, Run, ShardIndex, Timestamp,
+    Role, RowOrigin, Run, ShardIndex, Timestamp,
 };
 use serde::{Deserialize, Serialize};
 
@@ -27,6 +27,9 @@ pub struct TaskRow {
     pub attempt: AttemptNumber,
     /// The number under which users see the last attempt.
     pub number: AttemptNumber,
+    /// How the attempt began that produced the result, if there is one and its start was recorded.
+    #[serde(default)]
+    pub start: Option<AttemptStart>,
     /// The resource usage up to the checkpoint from which the last attempt resumed.
     pub resumed: TaskUsage,
     pub has_succeeded: bool,
@@ -49,6 +52,7 @@ impl TaskRow {
             agent: AgentId::default(),
             attempt: 0,
             number: 0,
+            start: None,
             resumed: TaskUsage::NONE,
             has_succeeded: true,
             outcome: RowOutcome::Result([].into()),
@@ -101,6 +105,15 @@ impl TaskRow {
     }
 }
 
+/// The assignment of an attempt.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct AttemptStart {
+    /// The `shard.assigned` event.
+    pub index: EventIndex,
+    pub at: Timestamp,
+    pub role: Role,
+}
+
 /// An attempt that ended without finishing its task.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct EndedAttempt {
@@ -108,6 +121,9 @@ pub struct EndedAttempt {
     /// The number under which users see the attempt. Leases that were taken back unstarted do not count.
     pub number: AttemptNumber,
     pub agent: AgentId,
+    /// How the attempt began, if that was recorded.
+    #[serde(default)]
+    pub start: Option<AttemptStart>,
     /// The event that ended the attempt, or that added its `result`.
     pub recorded: EventIndex,
     pub ended_at: Timestamp,

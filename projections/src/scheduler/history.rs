@@ -112,9 +112,9 @@ impl History {
     pub(super) fn add(&mut self, agent: AgentId, attempt: AttemptNumber, reason: RequeueReason) -> DurationMs {
         let ending = reason.ending();
         self.counts[ending.limit as usize] = self.count(ending.limit).saturating_add(1);
-        // A lease that never started is left out of the attempt numbers that users see. The exception is when a later,
-        // speculative attempt exists: its number has been shown already, and would be used twice.
-        if !reason.is_attempt() && attempt >= self.last_attempt {
+        // A lease that never started is left out of the attempt numbers that users see. The exceptions are a lease in a
+        // race and one that was restored: a number has been recorded already, and would be used twice.
+        if !reason.is_attempt() && attempt > self.last_attempt {
             self.unstarted_count += 1;
         }
         self.last_attempt = self.last_attempt.max(attempt);

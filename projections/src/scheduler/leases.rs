@@ -3,6 +3,7 @@
 use crate::cluster::Deadline;
 use crate::collections::CowMap;
 use crate::digest::impl_root;
+use crate::jobs::AttemptStart;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use forge_event::{
@@ -46,6 +47,11 @@ pub struct Grant {
 }
 
 impl Grant {
+    /// Returns what the record of an attempt keeps of its grant.
+    pub fn start(&self) -> AttemptStart {
+        AttemptStart { index: self.assigned, at: self.assigned_at.at, role: self.role }
+    }
+
     /// Returns the time since the assignment.
     pub fn age(&self, now: Elapsed) -> DurationMs {
         now.since(self.assigned_at.elapsed)

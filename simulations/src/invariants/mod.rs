@@ -5,6 +5,7 @@ mod additions_leave_the_state;
 mod agents_know_their_work;
 mod archive_covers_purge;
 pub mod arguments_are_complete;
+mod attempts_are_recorded;
 mod barrier_ends_the_format;
 pub mod batch_is_reproducible;
 mod bugs_are_contained;
@@ -189,6 +190,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(votes_are_kept::VotesAreKept::default()),
         Box::new(leader_is_stable::LeaderIsStable::default()),
         Box::new(only_unstarted_tasks_move::OnlyUnstartedTasksMove::default()),
+        Box::new(attempts_are_recorded::AttemptsAreRecorded::default()),
         Box::new(builds_hold_no_cpu::BuildsHoldNoCpu::default()),
         Box::new(runnable_work_starts::RunnableWorkStarts::default()),
         Box::new(preemptions_are_bounded::PreemptionsAreBounded::default()),

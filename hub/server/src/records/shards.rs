@@ -1,9 +1,10 @@
 //! A job's shards, which may be tasks, with their attempts.
 
 use super::attempts::log;
+use super::attempts::tasks::TaskAttempts;
 use super::history::History;
 use super::paging::PageRequest;
-use super::{FoundJob, JobSnapshot, on_thread};
+use super::{FoundJob, JobSnapshot, on_thread, unreadable};
 use crate::requester::Requester;
 use forge_api::Problem;
 use forge_api::attempt::{Attempt, AttemptOutcome};
@@ -93,6 +94,21 @@ async fn query<T: Send + 'static>(
     answer: impl FnOnce(ReadShard<'_>) -> Result<T, Problem> + Send + 'static,
 ) -> Result<T, Problem> {
     let snapshot = snapshot.clone();
+    if snapshot.get().record.has_tasks() {
+        return on_thread(move || {
+            let job = snapshot.get();
+            let running = job.running_shards();
+            let scanned = job.hub.retired().scan(|store| {
+                let attempts = TaskAttempts::new(job, store, window);
+                let is_complete = true;
+                Ok(answer(&|task| {
+                    describe(job, task, &running, attempts.of(task).map_err(unreadable)?, is_complete, sees_spot_checks)
+                }))
+            });
+            scanned.map_err(unreadable)?
+        })
+        .await;
+    }
     let logged = log::read(requester, history, snapshot.get(), window).await?;
     on_thread(move || {
         let job = snapshot.get();

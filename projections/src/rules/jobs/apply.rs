@@ -112,7 +112,8 @@ pub fn planned(world: &mut World, e: &StagePlanned, adapters: &dyn Adapters) {
 
 /// Hands an admitted job's first stage to the scheduler.
 pub fn admitted(world: &mut World, e: &JobAdmitted) {
-    world.jobs.admit(e.job, world.batch.index);
+    let now = world.now();
+    world.jobs.admit(e.job, now);
     let job = &world.jobs[e.job];
     world.scheduler.add_job(e.job, job, world.tenants.user_of(job.by.key).unwrap_or_default());
     let (_, stage) = job.current_stage();

@@ -63,7 +63,7 @@ pub fn end_without_result(world: &mut World, end: LeaseEnd<'_>, reason: RequeueR
             world.batch.because(assigned);
         }
     };
-    let failure = LeaseFailure { reason, reported, blames_agent: is_failure, cause: now.index };
+    let failure = LeaseFailure { reason, reported: reported.map(quoted), blames_agent: is_failure, cause: now.index };
     let is_work = world.scheduler.fail(end, failure, &world.jobs[job], &world.cluster, note_assignment_as_cause);
     // Spot checks are reopened instead of requeued.
     if !is_work {
@@ -74,6 +74,15 @@ pub fn end_without_result(world: &mut World, end: LeaseEnd<'_>, reason: RequeueR
     world.jobs.advance(job, if is_failure { Progress::Failed } else { Progress::Released }, shards.count());
     metering::refresh(world, job);
     retirement::refresh(world, job);
+}
+
+/// Shortens a report to what a failure keeps.
+fn quoted(Diagnostic { code, mut text }: Diagnostic) -> Diagnostic {
+    if text.len() > QUOTED_BYTES_MAX {
+        text.truncate(text.floor_char_boundary(QUOTED_BYTES_MAX));
+        text.push('…');
+    }
+    Diagnostic { code, text }
 }
 
 /// Returns the event that withdrew the consent to leases that are about to end, if one did.
@@ -120,17 +129,15 @@ pub fn revoked(world: &mut World, e: &LeaseRevoked) {
 fn lost_race(world: &mut World, end: LeaseEnd<'_>) {
     let now = world.now();
     blobs::forget_uploads(world, end);
+    let has_consent = true;
+    tasks::interruptions::record(world, end, RequeueReason::Raced, None, has_consent);
     world.scheduler.end_lost_race(end, &world.jobs[end.job], now, |accepted| world.batch.because(accepted));
     world.jobs.advance(end.job, Progress::Released, end.shards.count());
 }
 
 /// Ends the leases of shards that their agent has failed or handed back.
 pub fn reported_failed(world: &mut World, e: &ShardReportedFailed) {
-    let mut text = world.scheduler.take_attempt_log(e).unwrap_or_default();
-    if text.len() > QUOTED_BYTES_MAX {
-        text.truncate(text.floor_char_boundary(QUOTED_BYTES_MAX));
-        text.push('…');
-    }
+    let text = world.scheduler.take_attempt_log(e).unwrap_or_default();
     let move_target = moves::confirmed_target(world, e);
     let reason = match e.code {
         _ if move_target.is_some() => RequeueReason::Moved,

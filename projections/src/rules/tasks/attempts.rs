@@ -99,7 +99,7 @@ pub fn abandoned(world: &mut World, e: &ShardAbandoned) {
         let attempt = world.scheduler.history(e.job, shard).last_attempt;
         let outcome = RowOutcome::Abandoned(e.cause.clone());
         let has_succeeded = false;
-        rows::finish(world, e.agent, LeaseId { job: e.job, shard, attempt }, 1, has_succeeded, outcome);
+        rows::finish(world, e.agent, LeaseId { job: e.job, shard, attempt }, None, 1, has_succeeded, outcome);
     }
 }
 

@@ -102,6 +102,6 @@ pub fn cancelled(world: &mut World, TasksCancelled { job, tasks }: &TasksCancell
         // A cancelled task's row has 0 for its agent and its attempt.
         let lease = LeaseId { job: *job, shard: task, attempt: 0 };
         let has_succeeded = false;
-        rows::finish(world, AgentId::default(), lease, 1, has_succeeded, RowOutcome::Cancelled);
+        rows::finish(world, AgentId::default(), lease, None, 1, has_succeeded, RowOutcome::Cancelled);
     }
 }

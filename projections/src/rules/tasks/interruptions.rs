@@ -40,12 +40,14 @@ pub fn record(
     for lease in end.leases() {
         let grant = world.scheduler.leases().find(agent, lease).expect("only live leases can end");
         let &Grant { number, assigned, assigned_at, gpus, .. } = grant;
+        let start = Some(grant.start());
         let record = keep(
             world,
             EndedAttempt {
                 lease,
                 number,
                 agent,
+                start,
                 recorded: now.index,
                 ended_at: now.at,
                 reason,

@@ -3,7 +3,7 @@
 use super::interruptions;
 use crate::adapter::{Adapters, TaskOutcome, TaskUsage, TaskVerdict};
 use crate::aggregation::UnsignedResult;
-use crate::jobs::{AttemptCheckpoint, Progress};
+use crate::jobs::{AttemptCheckpoint, AttemptStart, Progress};
 use crate::rules::decide::Decider;
 use crate::rules::jobs::apply::advance;
 use crate::rules::jobs::decide::fail;
@@ -27,6 +27,8 @@ const RERUNS_PER_BATCH_MAX: usize = 1024;
 pub struct Finished {
     /// The outcomes of each lease, which cover no more tasks than the lease has.
     pub outcomes: Vec<Vec<TaskOutcome>>,
+    /// How each lease began.
+    starts: Vec<AttemptStart>,
     /// The checkpoints that these attempts have uploaded, by task.
     checkpoints: BTreeMap<ShardIndex, Upload>,
 }
@@ -39,7 +41,7 @@ impl Finished {
         let adapter = world.jobs[e.job].adapter(adapters).tasks()?;
         let work = world.scheduler.work(e.job)?;
         let (_, position) = world.aggregation.chains().undecided().front()?;
-        let mut finished = Finished { outcomes: Vec::new(), checkpoints: BTreeMap::new() };
+        let mut finished = Finished { outcomes: Vec::new(), starts: Vec::new(), checkpoints: BTreeMap::new() };
         for UnsignedResult { lease, inline, .. } in
             world.aggregation.chains()[e.agent].unsigned_from(*position).take(e.shards.count() as usize)
         {
@@ -56,6 +58,9 @@ impl Finished {
                 finished.checkpoints.extend(upload.map(|upload| (lease.shard, upload)));
             }
             finished.outcomes.push(parts);
+            let grant =
+                world.scheduler.leases().find(e.agent, *lease).expect("only results of live leases are accepted");
+            finished.starts.push(grant.start());
         }
         Some(finished)
     }
@@ -76,7 +81,9 @@ impl Finished {
         if self.outcomes.iter().flatten().any(|outcome| outcome.verdict != TaskVerdict::Preempted) {
             world.scheduler.exclusions_mut().count_result(end.job, end.agent);
         }
-        for (mut lease, parts) in end.leases().zip(core::mem::take(&mut self.outcomes)) {
+        let outcomes = core::mem::take(&mut self.outcomes);
+        let starts = core::mem::take(&mut self.starts);
+        for ((mut lease, parts), start) in end.leases().zip(outcomes).zip(starts) {
             let count: u32 = parts.iter().map(|part| part.count).sum();
             let job = &world.jobs[end.job];
             world.scheduler.update(end.job, job, |work| {
@@ -95,7 +102,7 @@ impl Finished {
                     drop_checkpoint(world, lease.job, replaced);
                 }
                 match reason {
-                    Some(reason) => self.run_again(world, end.agent, lease, &part, reason),
+                    Some(reason) => self.run_again(world, end.agent, lease, start, &part, reason),
                     None => {
                         let usage = world.scheduler.history(end.job, lease.shard).saved_usage.followed_by(part.usage());
                         // A task that resumed from an earlier job's checkpoint ran only in part here, so it would
@@ -103,7 +110,15 @@ impl Finished {
                         if world.jobs[end.job].reused.checkpoint(lease.shard).is_none() {
                             world.jobs.usage_mut(end.job).add(usage, part.count, has_succeeded);
                         }
-                        finish(world, end.agent, lease, part.count, has_succeeded, RowOutcome::Result(part.result));
+                        finish(
+                            world,
+                            end.agent,
+                            lease,
+                            Some(start),
+                            part.count,
+                            has_succeeded,
+                            RowOutcome::Result(part.result),
+                        );
                     }
                 }
                 lease.shard += part.count;
@@ -159,6 +174,7 @@ impl Finished {
         world: &mut World,
         agent: AgentId,
         first_lease: LeaseId,
+        start: AttemptStart,
         outcome: &TaskOutcome,
         reason: RequeueReason,
     ) {
@@ -182,6 +198,7 @@ impl Finished {
                 lease,
                 number,
                 agent,
+                start: Some(start),
                 recorded: now.index,
                 ended_at: now.at,
                 reason,
@@ -213,6 +230,7 @@ pub(super) fn finish(
     world: &mut World,
     agent: AgentId,
     lease: LeaseId,
+    start: Option<AttemptStart>,
     count: u32,
     has_succeeded: bool,
     outcome: RowOutcome,
@@ -236,6 +254,7 @@ pub(super) fn finish(
         agent,
         attempt,
         number,
+        start,
         resumed,
         has_succeeded,
         outcome,

@@ -63,8 +63,8 @@ async fn print(session: &Session, id: &str, selection: Selection) -> CommandResu
         let history: Shard = session.client.json(Request::get(format!("/v1/shards/{job}.{shard}"))).await?;
         let recorded = history.attempts.into_iter().find(|recorded| recorded.n == attempt);
         if job_details.tasks().is_some() {
-            // An attempt is missing from the history if the log has been pruned, or if the task was reused from another
-            // job. Its output still exists, so also accept any number up to the task's latest attempt.
+            // An attempt is missing from the history if the task was reused from another job. Its output still exists,
+            // so also accept any number up to the task's latest attempt.
             let task: Task = session.client.json(Request::get(format!("/v1/jobs/{job}/tasks/{shard}"))).await?;
             if recorded.is_none() && !(1..=task.attempt.unwrap_or(0)).contains(&attempt) {
                 return Err(Failure::not_found(format!("task {shard} of {job} has had no attempt {attempt}")));

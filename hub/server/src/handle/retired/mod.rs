@@ -99,7 +99,8 @@ impl Queue {
 /// Returns the approximate memory use of the rows in a change.
 fn row_bytes(change: &RetiredChange) -> usize {
     if let RetiredChange::AddAttempt(attempt) = change {
-        return size_of_val(&**attempt) + attempt.result.as_ref().map_or(0, |result| result.len());
+        let text_bytes = attempt.reported.as_ref().map_or(0, |reported| reported.text.len());
+        return size_of_val(&**attempt) + text_bytes + attempt.result.as_ref().map_or(0, |result| result.len());
     }
     if let RetiredChange::AddAddition(addition) = change {
         return size_of_val(&**addition) + addition.spec_patch.len() + addition.plan_body.len();

@@ -56,6 +56,7 @@ fn finish(jobs: &RetiredJobs, job: u64, tasks: impl IntoIterator<Item = (u32, bo
         agent: forge_event::AgentId(1),
         attempt: 1,
         number: 1,
+        start: None,
         resumed: forge_projections::adapter::TaskUsage::NONE,
         has_succeeded,
         outcome: RowOutcome::Result([7].into()),

@@ -1,14 +1,15 @@
 //! Explanations of why a job, shard or agent is in its current state.
 
+use super::shards::with_history_warning;
 use crate::ingress::event_stream::last_failure;
 use crate::ingress::request::ApiRequest;
-use crate::ingress::response::{self, ApiResult};
+use crate::ingress::response::ApiResult;
 use crate::ingress::view::View;
 use crate::records::{JobSnapshot, explain};
 use axum::extract::Path;
 use forge_api::Problem;
 use forge_api::explain::Explanation;
-use forge_event::{EventIndex, ShardIndex};
+use forge_event::ShardIndex;
 use forge_projections::World;
 
 /// Explains a job's current state and what it is waiting for.
@@ -28,7 +29,7 @@ pub async fn shard(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let view = request.view().await?;
     let (job, shard) = view.shard(&request, &id)?;
     let response = respond(&request, &view, &job, Some(shard)).await?;
-    Ok(response::with_upgrade_warning(response, request.hub(), EventIndex(job.get().id.0)))
+    Ok(with_history_warning(response, &request, job.get()))
 }
 
 /// Responds with the explanation of a job or shard, including what its earlier attempts reported.

@@ -3,8 +3,10 @@
 use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiResult};
+use crate::records::FoundJob;
 use crate::records::shards::{self, Listing};
 use axum::extract::Path;
+use axum::response::Response;
 use forge_api::page::{Page, PageParams};
 use forge_api::shard::{Shard, ShardState};
 use forge_event::EventIndex;
@@ -24,7 +26,7 @@ pub async fn list(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let view = request.view().await?;
     let job = view.job(&request, &id)?;
     let page = listing.page(&request, &request.rest.history, &job).await?;
-    Ok(response::with_upgrade_warning(view.json(job.get().index(), &page), request.hub(), EventIndex(job.get().id.0)))
+    Ok(with_history_warning(view.json(job.get().index(), &page), &request, job.get()))
 }
 
 /// Returns a shard or task with all its attempts.
@@ -34,5 +36,14 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let view = request.view().await?;
     let (job, number) = view.shard(&request, &id)?;
     let shard = shards::one(&request, &request.rest.history, &job, number, request.may_see_agents()).await?;
-    Ok(response::with_upgrade_warning(view.json(job.get().index(), &shard), request.hub(), EventIndex(job.get().id.0)))
+    Ok(with_history_warning(view.json(job.get().index(), &shard), &request, job.get()))
+}
+
+/// Adds a warning if an upgrade has hidden some of a job's attempts. Those of tasks do not depend on the log.
+pub(super) fn with_history_warning(response: Response, request: &ApiRequest, job: FoundJob<'_>) -> Response {
+    if job.record.has_tasks() {
+        response
+    } else {
+        response::with_upgrade_warning(response, request.hub(), EventIndex(job.id.0))
+    }
 }

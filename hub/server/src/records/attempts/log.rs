@@ -1,12 +1,18 @@
-//! Reads the attempts at shards and tasks from the log, because the state holds only those still running.
+//! Reads the attempts at built-in shards from the log, because the state holds only those still running.
 
-use super::AttemptHistory;
+use super::Lease;
 use crate::records::FoundJob;
 use crate::records::history::{History, IndexKey, Search, history_problem};
 use crate::requester::Requester;
 use forge_api::Problem;
-use forge_event::{EventIndex, JobId, Run};
+use forge_api::attempt::Attempt;
+use forge_event::{
+    AttemptNumber, Event, EventIndex, JobId, RequeueReason, ResultRejection, RevokeReason, Run, Runs, ShardAssigned,
+    ShardId, ShardIndex, ShardRequeued, Timestamp,
+};
+use forge_projections::jobs::AttemptStart;
 use futures::StreamExt;
+use std::collections::BTreeMap;
 
 /// Maximum number of events scanned per request. For longer jobs, the oldest attempts are omitted.
 const EVENTS_MAX: u64 = 4_000_000;
@@ -28,10 +34,14 @@ pub async fn read(
     let upto = found.index();
     let end = ended.map_or(upto.0, |ended| upto.0.min(ended.0 + AFTER_END_MAX));
     let from = first_event(log, job, end).max(hub.horizon().0 + 1);
-    let adapter = hub.adapters().adapter(&record.submitted.kind, record.submitted.adapter_version);
-    let starts_at_submission = from == job.0;
-    let mut history =
-        AttemptHistory::new(job, shards, adapter.and_then(|adapter| adapter.tasks()), starts_at_submission);
+    let mut history = AttemptHistory {
+        job,
+        shards,
+        stages: Vec::new(),
+        requeued: BTreeMap::new(),
+        leases: BTreeMap::new(),
+        is_complete: from == job.0,
+    };
     let _permit = requester.budget.admit_scan(Some(record.project()), requester.user).await;
     let mut batches = log.read(EventIndex(from - 1), Search::default().and([IndexKey::Job(job)]));
     while let Some(read) = batches.next().await {
@@ -42,7 +52,9 @@ pub async fn read(
         for (index, event) in batch.events() {
             history.apply(index, batch.at, event);
         }
-        if ended.is_some_and(|ended| ended <= batch.last()) && !history.may_change() {
+        if ended.is_some_and(|ended| ended <= batch.last())
+            && history.leases.values().all(|lease| lease.ended_at.is_some())
+        {
             break;
         }
         // Avoid starving other requests on this thread.
@@ -64,4 +76,115 @@ fn first_event(log: &History, job: JobId, end: u64) -> u64 {
         events_left -= count;
     }
     job.0
+}
+
+/// The attempts at a range of a job's shards.
+pub struct AttemptHistory {
+    job: JobId,
+    shards: Run,
+    /// When each stage's shards were first queued.
+    stages: Vec<(Run, Timestamp)>,
+    /// When each shard was last requeued after an attempt.
+    requeued: BTreeMap<ShardIndex, Timestamp>,
+    leases: BTreeMap<(ShardIndex, AttemptNumber), Lease>,
+    /// False if the fold began after the job's submission, so that the oldest attempts may be missing.
+    pub is_complete: bool,
+}
+
+impl AttemptHistory {
+    /// Returns a shard's attempts, oldest first.
+    pub fn of(&self, shard: ShardIndex) -> Vec<Attempt> {
+        let leases = self.leases.range((shard, 0)..=(shard, AttemptNumber::MAX));
+        leases.filter_map(|(_, lease)| lease.attempt(ShardId { job: self.job, shard })).collect()
+    }
+
+    /// Applies the next event of the log. Events of other jobs are ignored.
+    fn apply(&mut self, index: EventIndex, at: Timestamp, event: &Event) {
+        if forge_projections::job_of(index, event) != Some(self.job) {
+            return;
+        }
+        match event {
+            Event::StagePlanned(e) => self.stages.push((e.shards, at)),
+            // The shards of the first stage wait for agents only once the job has been admitted.
+            Event::JobAdmitted(_) => self.stages.iter_mut().for_each(|(_, queued_at)| *queued_at = at),
+            Event::ShardAssigned(e) => self.assign(index, at, e),
+            Event::ResultAccepted(e) => self.update(&e.shards, e.attempt, |lease| lease.ended_at = Some(at)),
+            Event::ResultRejected(e) if e.code == ResultRejection::BadResult => {
+                self.end(&e.shards, e.attempt, at, RequeueReason::Rejected);
+            }
+            Event::AttemptLogged(e) => {
+                self.update(&Runs::one(e.shard), e.attempt, |lease| lease.log = Some(e.text.clone()))
+            }
+            Event::ShardReportedFailed(e) => {
+                self.update(&e.shards, e.attempt, |lease| lease.code = Some(e.code));
+                self.end(&e.shards, e.attempt, at, RequeueReason::Failed);
+            }
+            Event::LeaseExpired(e) => self.end(&e.shards, e.attempt, at, RequeueReason::Expired),
+            Event::LeaseRevoked(e) => self.end(&e.shards, e.attempt, at, reason_of(e.reason)),
+            Event::ShardRequeued(e) => self.requeue(at, e),
+            _ => {}
+        }
+    }
+
+    /// Starts a lease for each assigned shard that is in the history's range.
+    fn assign(&mut self, index: EventIndex, at: Timestamp, e: &ShardAssigned) {
+        for shard in within(&e.shards, self.shards) {
+            let stage = self.stages.iter().find(|(run, _)| (run.first..=run.last).contains(&shard));
+            let queued_at = self.requeued.get(&shard).or(stage.map(|(_, at)| at)).copied();
+            let start = Some(AttemptStart { index, at, role: e.role });
+            let lease = Lease { number: e.attempt, agent: e.agent, start, queued_at, ..Lease::default() };
+            self.leases.insert((shard, e.attempt), lease);
+        }
+    }
+
+    /// Ends leases without an accepted result.
+    fn end(&mut self, shards: &Runs, attempt: AttemptNumber, at: Timestamp, reason: RequeueReason) {
+        self.update(shards, attempt, |lease| {
+            lease.ended_at = Some(at);
+            lease.reason = Some(reason);
+        });
+    }
+
+    /// Applies a `shard.requeued` event. Its reason is the final word on why the lease ended, and replaces any reason
+    /// that was inferred from an earlier event.
+    fn requeue(&mut self, at: Timestamp, e: &ShardRequeued) {
+        for shard in within(&e.shards, self.shards) {
+            self.requeued.insert(shard, at);
+            if e.reason == RequeueReason::Recalled {
+                // A recall withdraws an accepted result, but the event does not say which attempt produced it. So mark
+                // every ended work attempt that has no other reason as recalled.
+                for (_, lease) in self.leases.range_mut((shard, 0)..=(shard, AttemptNumber::MAX)) {
+                    if lease.role().is_work() && lease.ended_at.is_some() {
+                        lease.reason.get_or_insert(e.reason);
+                    }
+                }
+            } else if let Some(lease) = self.leases.get_mut(&(shard, e.attempt)) {
+                lease.ended_at.get_or_insert(at);
+                lease.reason = Some(e.reason);
+            }
+        }
+    }
+
+    /// Applies `change` to the leases of this attempt at those of `shards` that are in the history's range.
+    fn update(&mut self, shards: &Runs, attempt: AttemptNumber, change: impl Fn(&mut Lease)) {
+        for shard in within(shards, self.shards) {
+            self.leases.entry((shard, attempt)).and_modify(&change);
+        }
+    }
+}
+
+fn reason_of(revocation: RevokeReason) -> RequeueReason {
+    match revocation {
+        RevokeReason::Lost => RequeueReason::Revoked,
+        RevokeReason::Raced => RequeueReason::Raced,
+        RevokeReason::Cancelled => RequeueReason::Cancelled,
+        RevokeReason::Disallowed => RequeueReason::Disallowed,
+        RevokeReason::Unfunded => RequeueReason::Unfunded,
+        RevokeReason::PreemptedTooOften => RequeueReason::PreemptedTooOften,
+    }
+}
+
+/// Returns the shards that are also in `range`.
+fn within(shards: &Runs, range: Run) -> impl Iterator<Item = ShardIndex> {
+    shards.0.iter().flat_map(move |run| run.first.max(range.first)..=run.last.min(range.last))
 }

@@ -1,0 +1,111 @@
+//! A task's attempts: those that have ended, the one in its row, and those that are running. The rules number them.
+
+use super::Lease;
+use crate::handle::retired::Reader;
+use crate::records::FoundJob;
+use forge_adapters::command::TaskResult;
+use forge_api::attempt::Attempt;
+use forge_api::task::TaskFailure;
+use forge_event::{AgentId, AttemptNumber, EventIndex, RequeueReason, Run, ShardId, ShardIndex};
+use forge_projections::scheduler::Grant;
+use forge_projections::{EndedAttempt, RowOutcome};
+use std::collections::BTreeMap;
+use std::io;
+
+/// Reads the attempts at a range of a job's tasks.
+pub struct TaskAttempts<'a> {
+    job: FoundJob<'a>,
+    store: &'a Reader,
+    /// The live leases of each task. A batch is leased under its first task.
+    live: BTreeMap<ShardIndex, Vec<(AgentId, &'a Grant)>>,
+}
+
+impl<'a> TaskAttempts<'a> {
+    pub fn new(job: FoundJob<'a>, store: &'a Reader, tasks: Run) -> TaskAttempts<'a> {
+        let mut live: BTreeMap<ShardIndex, Vec<_>> = BTreeMap::new();
+        for (agent, grant) in job.world.scheduler.leases().of_job(job.id) {
+            for task in grant.shards.iter().filter(|task| (tasks.first..=tasks.last).contains(task)) {
+                live.entry(task).or_default().push((agent, grant));
+            }
+        }
+        TaskAttempts { job, store, live }
+    }
+
+    /// Returns a task's attempts, oldest first. A task with a reused result has none. Blocks.
+    pub fn of(&self, task: ShardIndex) -> io::Result<Vec<Attempt>> {
+        let FoundJob { id, record, world, .. } = self.job;
+        let is_untouched = world.scheduler.work(id).is_some_and(|work| work.untouched().run_of(task).is_some());
+        if is_untouched || record.reused.tasks.contains(task) {
+            return Ok(Vec::new());
+        }
+        // The time at which a task was added to an open job is not recorded.
+        let is_added = record.stages.first().is_some_and(|stage| task > stage.shards.last);
+        let mut queued_at = if is_added { None } else { record.admitted_at };
+        let mut attempts = Vec::new();
+        for mut lease in self.leases(task)?.into_values() {
+            lease.queued_at = queued_at;
+            // A task is queued again once all of its attempts have ended.
+            queued_at = queued_at.max(lease.ended_at);
+            attempts.extend(lease.attempt(ShardId { job: id, shard: task }));
+        }
+        Ok(attempts)
+    }
+
+    /// Returns a task's leases by fencing number. An agent can regain a lease that had ended, so the row and the live
+    /// leases override the ended attempts.
+    fn leases(&self, task: ShardIndex) -> io::Result<BTreeMap<AttemptNumber, Lease>> {
+        let mut leases = BTreeMap::new();
+        for ended in self.store.attempts(self.job.id, task)? {
+            let ended = ended?;
+            if known_since(&ended) > self.job.index() {
+                continue;
+            }
+            let lease = Lease {
+                number: ended.number,
+                agent: ended.agent,
+                start: ended.start,
+                ended_at: Some(ended.ended_at),
+                reason: Some(ended.reason),
+                code: ended.reported.as_ref().map(|reported| reported.code),
+                log: ended.reported.map(|reported| reported.text).filter(|text| !text.is_empty()),
+                ..ended.result.as_deref().map(from_result).unwrap_or_default()
+            };
+            leases.insert(ended.lease.attempt, lease);
+        }
+        if let Some(row) = self.store.row(self.job.id, task)?
+            && row.recorded <= self.job.index()
+            && let RowOutcome::Result(result) = &row.outcome
+        {
+            let lease = Lease {
+                number: row.number,
+                agent: row.agent,
+                start: row.start,
+                ended_at: Some(row.at),
+                reason: if row.has_succeeded { None } else { Some(RequeueReason::TaskFailed) },
+                ..from_result(result)
+            };
+            leases.insert(row.attempt, lease);
+        }
+        for &(agent, grant) in self.live.get(&task).into_iter().flatten() {
+            let lease = Lease { number: grant.number, agent, start: Some(grant.start()), ..Lease::default() };
+            leases.insert(grant.attempt, lease);
+        }
+        Ok(leases)
+    }
+}
+
+/// Returns the first event as of which an ended attempt is part of its task's history.
+fn known_since(ended: &EndedAttempt) -> EventIndex {
+    match ended.start {
+        // An interrupted attempt is recorded anew when its logs arrive, but has existed since its assignment.
+        Some(start) if !ended.reason.follows_result() => start.index,
+        _ => ended.recorded,
+    }
+}
+
+/// Returns the fields of a lease that come from its result.
+fn from_result(bytes: &[u8]) -> Lease {
+    let Some(result) = TaskResult::decode(bytes) else { return Lease::default() };
+    let has_logs = result.stdout.is_some() || result.stderr.is_some();
+    Lease { has_logs, failure: Some(TaskFailure::of_result(result).detail), ..Lease::default() }
+}
