@@ -5,7 +5,7 @@ use super::job_search::SearchText;
 use super::paging::PageRequest;
 use super::snapshot::JobScan;
 use super::{FoundJob, Snapshot, on_thread};
-use crate::handle::retired::{Class, Ids, Member, Reader, merge};
+use crate::handle::retired::{Class, Ids, Member, Reader, Term, merge};
 use crate::requester::Requester;
 use forge_api::Problem;
 use forge_api::group::GroupId;
@@ -21,6 +21,8 @@ use std::ops::Range;
 
 /// Maximum number of retired jobs that one request reads. Only filters without an index can reach it.
 const SCANNED_JOBS_MAX: usize = 100_000;
+/// A page ends once it has read this many retired jobs that do not match.
+const SKIPPED_JOBS_MAX: usize = 10_000;
 /// Maximum number of jobs that the groups on one page of a collapsed list stand for. Only their index entries are read.
 const COLLAPSED_JOBS_MAX: usize = 5 * MEMBERS_MAX;
 
@@ -45,14 +47,33 @@ pub struct JobFilter {
 }
 
 impl JobFilter {
-    /// Returns whether the indexes of retired jobs suffice to evaluate the filter, without reading any record.
-    fn is_indexed(&self) -> bool {
-        [&self.name, &self.name_prefix].into_iter().all(Option::is_none)
+    /// Returns the conditions that the index knows. A job meets one if it has any of its terms.
+    fn conditions(&self, world: &World) -> Vec<Vec<Term>> {
+        let mut conditions = Vec::from_iter(self.labels.iter().map(|(name, value)| vec![Term::label(name, value)]));
+        if let Some(name) = &self.name {
+            conditions.push(vec![Term::name(name)]);
+        }
+        if let Some(key) = self.key {
+            conditions.push(vec![Term::key(key)]);
+        }
+        if let Some(groups) = &self.groups {
+            conditions.push(groups.iter().copied().map(Term::group).collect());
+        }
+        if let Some(owners) = &self.owner {
+            let keys = owners.iter().flat_map(|owner| world.tenants.users().keys_of(*owner));
+            conditions.push(keys.map(|(key, _)| Term::key(key)).collect());
+        }
+        if conditions.is_empty() {
+            conditions.push(vec![Term::ANY]);
+        }
+        conditions
+    }
+
+    /// Returns whether the index of retired jobs suffices to evaluate the filter, without reading any record.
+    fn is_indexed(&self, world: &World) -> bool {
+        self.name_prefix.is_none()
             && [&self.search, &self.command, &self.file].into_iter().all(Option::is_none)
-            && self.key.is_none()
-            && self.owner.is_none()
-            && self.groups.is_none()
-            && self.labels.is_empty()
+            && self.conditions(world).len() == 1
     }
 
     fn matches_class(&self, kind: &str, state: JobState) -> bool {
@@ -80,8 +101,18 @@ impl JobFilter {
 
     /// Returns the index classes and the range of IDs to search for matching jobs that have retired from `world`.
     fn narrow(&self, world: &World, retired: &Reader) -> io::Result<(Vec<Class>, Range<u64>)> {
-        let mut classes = retired.classes(Some(self.project))?;
-        classes.retain(|class| self.matches_class(&class.kind, class.state));
+        // Follow the condition that the fewest jobs meet. The others are checked against those jobs' records.
+        let mut narrowest = Vec::new();
+        let mut least_count = u64::MAX;
+        for terms in self.conditions(world) {
+            let mut classes = retired.classes_with(&terms, Some(self.project))?;
+            classes.retain(|class| self.matches_class(&class.kind, class.state));
+            let count = retired.estimated_count(&classes)?;
+            if count < least_count {
+                least_count = count;
+                narrowest = classes;
+            }
+        }
         let mut ids = 0..world.head.events + 1;
         if let Some(time) = self.created_after {
             ids.start = retired.first_id_since(time.after(DurationMs(1)))?;
@@ -89,27 +120,7 @@ impl JobFilter {
         if let Some(time) = self.created_before {
             ids.end = ids.end.min(retired.first_id_since(time)?);
         }
-        Ok((classes, ids))
-    }
-
-    /// Returns the retired jobs that may match, from the narrowest index that applies.
-    fn retired_ids(
-        &self,
-        retired: &Reader,
-        classes: &[Class],
-        ids: Range<u64>,
-        descending: bool,
-    ) -> io::Result<Vec<Ids<'static>>> {
-        let groups = match &self.groups {
-            Some(groups) if !classes.is_empty() => groups,
-            _ => return retired.ids(classes, ids, descending),
-        };
-        let of_group = |group: &GroupId| -> io::Result<Ids<'static>> {
-            let found =
-                retired.members(self.project, *group, ids.clone())?.map(|member| member.map(|member| member.id));
-            Ok(if descending { Box::new(found.rev()) } else { Box::new(found) })
-        };
-        groups.iter().map(of_group).collect()
+        Ok((narrowest, ids))
     }
 
     /// Returns the ids of the project's jobs that may match, in the state or retired, starting after the job `after`.
@@ -128,7 +139,7 @@ impl JobFilter {
             let first = after.map_or(0, |after| after.saturating_add(1));
             (Box::new(world.jobs.of_project_from(self.project, JobId(first)).map(Ok)), ids.start.max(first)..ids.end)
         };
-        let mut sequences: Vec<Ids<'w>> = self.retired_ids(retired, &classes, ids, descending)?;
+        let mut sequences: Vec<Ids<'w>> = retired.ids(&classes, ids, descending)?;
         sequences.push(in_state);
         Ok(merge(sequences, descending))
     }
@@ -166,7 +177,7 @@ async fn run<T: Send + 'static>(
     filter: JobFilter,
     query: impl FnOnce(&JobFilter, &mut JobScan<'_>) -> io::Result<T> + Send + 'static,
 ) -> Result<T, Problem> {
-    let permit = if filter.is_indexed() {
+    let permit = if filter.is_indexed(snapshot.world()) {
         None
     } else {
         Some(requester.budget.admit_scan(Some(filter.project), requester.user).await)
@@ -222,7 +233,7 @@ impl Search<'_, '_> {
                     found.push((id.0, job));
                 }
             }
-            let is_exhausted = self.scanned_count >= SCANNED_JOBS_MAX || collapsed_jobs.len() >= COLLAPSED_JOBS_MAX;
+            let is_exhausted = self.scanned_count >= SKIPPED_JOBS_MAX || collapsed_jobs.len() >= COLLAPSED_JOBS_MAX;
             if found.len() > paging.limit || is_exhausted {
                 stopped_at = Some(id);
                 break;
@@ -287,14 +298,14 @@ fn summarize(filter: &JobFilter, world: &World, retired: &Reader) -> io::Result<
         }
     }
     let (classes, ids) = filter.narrow(world, retired)?;
-    if filter.is_indexed() {
+    if filter.is_indexed(world) {
         for (class, totals) in retired.totals(world, classes, ids)? {
             add(&class.kind, class.state, totals.count, totals.charged.0);
         }
     } else {
         let mut scanned_count = 0;
         let descending = true;
-        for id in merge(filter.retired_ids(retired, &classes, ids, descending)?, descending) {
+        for id in merge(retired.ids(&classes, ids, descending)?, descending) {
             let id = id?;
             let Some(record) = retired.get(id)? else { continue };
             // A job that is still in the state has been counted above.

@@ -12,12 +12,14 @@ mod member;
 mod reader;
 mod recent;
 mod tables;
+mod term;
 #[cfg(test)]
 mod tests;
 
 pub use damage::Condition;
 pub use member::Member;
 pub use reader::{Class, Ids, Reader, Rows, Totals, merge};
+pub use term::Term;
 
 use forge_event::{Abandonment, Digest, Head, JobId};
 use forge_projections::{RetiredChange, RetiredJob, RowOutcome, TaskBlob, TaskRow, World};

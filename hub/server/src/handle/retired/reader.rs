@@ -1,19 +1,23 @@
 //! Queries over retired jobs and the rows of tasks. None of them reads more than it returns, apart from a bounded
 //! number of index entries.
 
+mod classes;
+
+pub use classes::{Class, Totals};
+
 use super::Member;
 use super::damage::Alarm;
 use super::recent::{Entries, Recent, or_error, overlay};
 use super::tables::{
-    ADDITIONS, ATTEMPTS, BLOBS, BUCKET_IDS, BUCKETS, BY_CLASS, BY_END, BY_GROUP, BY_SEQUENCE, CLASSES, ClassKey, JOBS,
-    POSITION, ROWS, SOURCES, Sums, blob_key, corrupt, decode, dump, failure, listed_row, position_in,
+    ADDITIONS, ATTEMPTS, BLOBS, BY_END, BY_GROUP, BY_SEQUENCE, JOBS, POSITION, ROWS, SOURCES, blob_key, corrupt,
+    decode, dump, failure, listed_row, position_in,
 };
 use forge_api::group::GroupId;
-use forge_event::{AttemptNumber, Credits, Digest, JobId, ProjectId, ShardIndex, Timestamp};
-use forge_projections::jobs::{Addition, JobState};
-use forge_projections::{EndedAttempt, RetiredChange, RetiredJob, TaskBlob, TaskRow, World};
-use redb::{Database, ReadOnlyTable, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition};
-use std::collections::{BTreeMap, BTreeSet};
+use forge_event::{AttemptNumber, Digest, JobId, ProjectId, ShardIndex, Timestamp};
+use forge_projections::jobs::Addition;
+use forge_projections::{EndedAttempt, RetiredChange, RetiredJob, TaskBlob, TaskRow};
+use redb::{Database, ReadOnlyTable, ReadTransaction, ReadableDatabase, ReadableTable};
+use std::collections::BTreeMap;
 use std::io;
 use std::iter::Peekable;
 use std::ops::Range;
@@ -28,31 +32,6 @@ pub type Rows = Box<dyn Iterator<Item = io::Result<TaskRow>>>;
 
 /// A sequence of rows as they are stored, where one row may cover a range of tasks.
 type StoredRows = Entries<TaskRow>;
-
-/// A project's jobs of one kind that ended in the same state. Each class is indexed and counted separately.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Class {
-    pub project: ProjectId,
-    pub kind: String,
-    pub state: JobState,
-}
-
-impl Class {
-    fn of(RetiredJob { job, .. }: &RetiredJob) -> Class {
-        Class { project: job.project(), kind: job.submitted.kind.clone(), state: job.state }
-    }
-
-    fn key(&self, number: u64) -> (u64, &str, u8, u64) {
-        (self.project.0, &self.kind, self.state as u8, number)
-    }
-}
-
-/// A number of jobs and their cost.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Totals {
-    pub count: u64,
-    pub charged: Credits,
-}
 
 /// A consistent view of the projection. It may be ahead of any given state. All methods block, and fail if the database
 /// is corrupt or cannot be read.
@@ -281,45 +260,6 @@ impl Reader {
         Ok(None)
     }
 
-    /// Returns each combination of project, kind and state that may have retired jobs, for one project or for all.
-    ///
-    /// # Errors
-    /// If `jobs.redb` is unreadable or corrupt.
-    pub fn classes(&self, project: Option<ProjectId>) -> io::Result<Vec<Class>> {
-        let (first, end) = project.map_or((0, u64::MAX), |project| (project.0, project.0 + 1));
-        let table = self.transaction.open_table(CLASSES).map_err(failure)?;
-        let entries = table.range((first, "", 0, 0)..(end, "", 0, 0)).map_err(failure)?;
-        let classes = entries.map(|entry| {
-            let (key, _) = entry.map_err(failure)?;
-            let (project, kind, state_number, _) = key.value();
-            let state = JobState::ALL.into_iter().find(|candidate| *candidate as u8 == state_number);
-            let state = state.ok_or_else(|| corrupt("unknown job state"))?;
-            Ok(Class { project: ProjectId(project), kind: kind.into(), state })
-        });
-        let recent = self.recent.jobs.values().flatten().map(|record| Class::of(record));
-        let recent = recent.filter(|class| project.is_none_or(|project| class.project == project));
-        Ok(Vec::from_iter(classes.chain(recent.map(Ok)).collect::<io::Result<BTreeSet<Class>>>()?))
-    }
-
-    /// Returns, for each class, the ids of its jobs within `ids`. [`merge`] combines them.
-    ///
-    /// # Errors
-    /// If `jobs.redb` is unreadable or corrupt.
-    pub fn ids(&self, classes: &[Class], ids: Range<u64>, descending: bool) -> io::Result<Vec<Ids<'static>>> {
-        let of_class = |class: &Class| -> io::Result<Ids<'static>> {
-            let table = self.transaction.open_table(BY_CLASS).map_err(failure)?;
-            let indexed = class.clone();
-            let stored = move |ids: Range<u64>| -> io::Result<Entries<JobId>> {
-                let entries = table.range(indexed.key(ids.start)..indexed.key(ids.end)).map_err(failure)?;
-                Ok(Box::new(entries.map(|entry| Ok(JobId(entry.map_err(failure)?.0.value().3)))))
-            };
-            let entry_of = |record: &RetiredJob| if Class::of(record) == *class { Some(record.id) } else { None };
-            let found = self.recent.over_index(ids.clone(), entry_of, stored);
-            Ok(if descending { Box::new(found.rev()) } else { Box::new(found) })
-        };
-        classes.iter().map(of_class).collect()
-    }
-
     /// Returns the id from which all jobs were created at or after `time`. Earlier ones were created before it.
     ///
     /// # Errors
@@ -339,77 +279,6 @@ impl Reader {
         }
         let earlier = self.recent.jobs.values().flatten().filter(|record| record.job.created_at < time);
         Ok(earlier.map(|record| record.id.0 + 1).fold(low, u64::max))
-    }
-
-    /// Returns the totals of the jobs within `ids` that have retired from `world`, for each of `classes` that has any.
-    ///
-    /// # Errors
-    /// If `jobs.redb` is unreadable or corrupt.
-    pub fn totals(&self, world: &World, classes: Vec<Class>, ids: Range<u64>) -> io::Result<BTreeMap<Class, Totals>> {
-        // A job's ID is the index of its submission, so `world` knows no job beyond its last event.
-        let ids = ids.start..ids.end.min(world.head.events + 1);
-        let mut totals = BTreeMap::new();
-        for class in classes {
-            let (count, charged) = if ids.start == 0 {
-                // Start from the class's total, which is a single entry, and subtract the jobs after the range.
-                let (all_count, all_charged) = self.sum(CLASSES, &class, 0..1)?;
-                let (later_count, later_charged) = self.sum_ids(&class, ids.end..u64::MAX)?;
-                (all_count - later_count, all_charged - later_charged)
-            } else {
-                self.sum_ids(&class, ids.clone())?
-            };
-            totals.insert(class, Totals { count, charged: Credits(charged) });
-        }
-        // The sums are wrong about a job that has changed since they were stored, and about one that is still in
-        // `world`, because the database may be ahead of that state. Take each of those out, and count it afresh.
-        let unretired = world.jobs.iter().map(|(id, _)| id.0);
-        let suspects = BTreeSet::from_iter(unretired.chain(self.recent.jobs.keys().copied()));
-        for id in suspects.into_iter().filter(|id| ids.contains(id)).map(JobId) {
-            if let Some(stored) = self.stored_job(id)?
-                && let Some(totals) = totals.get_mut(&Class::of(&stored))
-            {
-                totals.count -= 1;
-                totals.charged.0 -= stored.job.charged;
-            }
-            if world.jobs.get(id).is_none()
-                && let Some(current) = self.get(id)?
-                && let Some(totals) = totals.get_mut(&Class::of(&current))
-            {
-                totals.count += 1;
-                totals.charged.0 += current.job.charged;
-            }
-        }
-        totals.retain(|_, totals| totals.count > 0);
-        Ok(totals)
-    }
-
-    /// Adds up a class's jobs within `ids`: whole buckets at once, and the jobs at either end one by one.
-    fn sum_ids(&self, class: &Class, ids: Range<u64>) -> io::Result<Sums> {
-        let buckets = ids.start.div_ceil(BUCKET_IDS)..ids.end / BUCKET_IDS;
-        if buckets.is_empty() {
-            return self.sum(BY_CLASS, class, ids);
-        }
-        let (count_before, charged_before) = self.sum(BY_CLASS, class, ids.start..buckets.start * BUCKET_IDS)?;
-        let (count_after, charged_after) = self.sum(BY_CLASS, class, buckets.end * BUCKET_IDS..ids.end)?;
-        let (count, charged) = self.sum(BUCKETS, class, buckets)?;
-        Ok((count_before + count + count_after, charged_before + charged + charged_after))
-    }
-
-    /// Adds up the job counts and charges of a class's entries whose keys end in one of `numbers`.
-    fn sum(&self, table: TableDefinition<ClassKey, Sums>, class: &Class, numbers: Range<u64>) -> io::Result<Sums> {
-        if numbers.is_empty() {
-            return Ok((0, 0));
-        }
-        let table = self.transaction.open_table(table).map_err(failure)?;
-        let mut total_count = 0;
-        let mut total_charged = 0;
-        for entry in table.range(class.key(numbers.start)..class.key(numbers.end)).map_err(failure)? {
-            let (_, sums) = entry.map_err(failure)?;
-            let (count, charged) = sums.value();
-            total_count += count;
-            total_charged += charged;
-        }
-        Ok((total_count, total_charged))
     }
 
     /// Returns the jobs of a project's group within `ids`, oldest first.

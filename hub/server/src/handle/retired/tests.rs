@@ -1,13 +1,13 @@
 //! Tests of the projection of retired jobs.
 
-use super::tables::BUCKET_IDS;
+use super::tables::classes::{BUCKET_IDS, BUCKETS, BY_CLASS, CLASSES};
 use super::*;
 use forge_event::{
-    ClusterRecovered, Elapsed, EventBatch, EventIndex, JobSubmitted, NodeId, ProjectId, ReusedRange, RowOrigin, Run,
-    Timestamp,
+    ClusterRecovered, Elapsed, EventBatch, EventIndex, JobChange, JobSubmitted, NodeId, ProjectId, ReusedRange,
+    RowOrigin, Run, Timestamp,
 };
 use forge_projections::jobs::{Job, JobState};
-use forge_projections::{RULES_VERSION, RecordedBatch};
+use forge_projections::{RULES_VERSION, RecordedBatch, Relabelling};
 use redb::{ReadableDatabase, ReadableTableMetadata};
 
 /// Returns a job that cost `id` micro-credits. Every third one failed, and later ones ended earlier.
@@ -405,4 +405,42 @@ fn unrepaired_damage_is_left_out_of_a_backup_but_never_of_a_snapshot() {
     let receiver = RetiredJobs::default();
     receiver.import(&mut dump(&jobs).as_slice()).expect("import");
     assert_eq!(ids(&receiver, None), [2]);
+}
+
+#[test]
+fn index_follows_renames_and_is_built_if_it_is_missing() {
+    let rename = |id, name: &str, index| {
+        let changes = Arc::from([JobChange::Name(Some(name.into()))]);
+        RetiredChange::Relabel(Relabelling { job: JobId(id), changes, index: EventIndex(index), at: Timestamp(0) })
+    };
+    let jobs = RetiredJobs::default();
+    let mut world = World::default();
+    world.head.events = 100;
+    // Returns the jobs of project 1 that have a name, and their total cost.
+    let named = |name: &str| {
+        let query = |reader: &Reader| {
+            let classes = reader.classes_with(&[Term::name(name)], Some(ProjectId(1)))?;
+            let ids = merge(reader.ids(&classes, 0..u64::MAX, false)?, false).collect::<io::Result<Vec<JobId>>>()?;
+            let totals = reader.totals(&world, classes, 0..u64::MAX)?;
+            Ok((ids, totals.values().map(|totals| totals.charged.0).sum::<u128>()))
+        };
+        jobs.scan(query).expect("read")
+    };
+    queue(&jobs, [job(2, 1), job(3, 1), job(4, 1), job(5, 1), job(6, 2)]);
+    queue(&jobs, (2..=6).map(|id| rename(id, "a", 10)));
+    jobs.write_durably().expect("write");
+    queue(&jobs, [rename(4, "b", 11), RetiredChange::RemoveJob(JobId(5))]);
+    let expected = [(vec![JobId(2), JobId(3)], 5), (vec![JobId(4)], 4)];
+    assert_eq!([named("a"), named("b")], expected, "queued");
+    jobs.write_durably().expect("write");
+    assert_eq!([named("a"), named("b")], expected, "stored");
+
+    let database = jobs.database().expect("open");
+    let transaction = database.begin_write().expect("begin");
+    for table in [BY_CLASS, BUCKETS, CLASSES] {
+        transaction.delete_table(table).expect("delete");
+    }
+    transaction.commit().expect("commit");
+    assert_eq!(tables::prepare(&database).expect("index").head.events, jobs.event_count());
+    assert_eq!([named("a"), named("b")], expected, "rebuilt");
 }

@@ -3,10 +3,10 @@
 //! Exporting checks every record against its checksum, its key and its index entries. Importing rebuilds the indexes.
 
 use super::super::{Position, guarded};
+use super::classes::{self, BY_CLASS};
 use super::{
-    ADDITIONS, ATTEMPTS, BLOBS, BY_CLASS, BY_END, BY_SEQUENCE, GARBAGE, JOBS, POSITION, ROWS, SOURCES, Tables, USERS,
-    VERSION, addition_key, attempt_key, begin, commit, corrupt, decode, encode, end_key, failure, parse, payload,
-    position_in,
+    ADDITIONS, ATTEMPTS, BLOBS, BY_END, BY_SEQUENCE, GARBAGE, JOBS, POSITION, ROWS, SOURCES, Tables, USERS, VERSION,
+    addition_key, attempt_key, begin, commit, corrupt, decode, encode, end_key, failure, parse, payload, position_in,
 };
 use forge_event::codec::{FRAME_HEADER_BYTES, frame};
 use forge_projections::jobs::Addition;
@@ -70,8 +70,9 @@ pub fn export(transaction: &ReadTransaction, out: &mut dyn Write, on_damage: OnD
     walk(transaction, JOBS, on_damage, |id, bytes| {
         let record: RetiredJob = decode(bytes)?;
         out.write_all(bytes)?;
-        let class = super::class_key(&record);
-        ensure(by_class.get(class).map_err(failure)?.is_some_and(|sums| sums.value() == (1, record.job.charged)))?;
+        for class in classes::keys(&record) {
+            ensure(by_class.get(class).map_err(failure)?.is_some_and(|sums| sums.value() == (1, record.job.charged)))?;
+        }
         ensure(id == record.id.0 && by_end.get(end_key(&record)).map_err(failure)?.is_some())
     })?;
     out.write_all(&end_of_table)?;

@@ -6,10 +6,12 @@
 //! A job can have millions of rows, so they are never copied or deleted in one step. One row refers to a whole range
 //! of reused ones, and rows that no job refers to any more are purged a few at a time.
 
+pub mod classes;
 pub mod dump;
 
 use super::{FILE, Member, Position};
 use crate::handle::cbor;
+use classes::{CLASSES, ClassTables};
 use forge_api::group::GroupId;
 use forge_event::codec::{frame, unframe};
 use forge_event::{AttemptNumber, ShardIndex};
@@ -24,13 +26,6 @@ use std::ops::RangeInclusive;
 
 /// The version byte of each frame. It does not follow the cluster format, because records outlive it: see [`cbor`].
 const VERSION: u8 = 1;
-/// The number of job ids, which are event indexes, that one entry of [`BUCKETS`] covers.
-pub const BUCKET_IDS: u64 = 1 << 16;
-
-/// The key of a class index: project, kind, state, and a job id, a bucket number or 0, depending on the table.
-pub type ClassKey = (u64, &'static str, u8, u64);
-/// A number of jobs, and the micro-credits that they were charged.
-pub type Sums = (u64, u128);
 /// A project, the two parts of a [`GroupId`], and a job.
 type GroupKey = (u64, u64, [u8; 5], u64);
 type AttemptKey = (u64, ShardIndex, AttemptNumber);
@@ -38,12 +33,6 @@ type AttemptKey = (u64, ShardIndex, AttemptNumber);
 pub const POSITION: TableDefinition<(), &[u8]> = TableDefinition::new("position");
 /// Each job's record by its id, in a frame, because redb does not verify checksums when it reads.
 pub const JOBS: TableDefinition<u64, &[u8]> = TableDefinition::new("jobs");
-/// An index of the jobs by class (project, kind and final state) and id.
-pub const BY_CLASS: TableDefinition<ClassKey, Sums> = TableDefinition::new("by_class");
-/// The number and the cost of each class's jobs, for every range of [`BUCKET_IDS`] ids.
-pub const BUCKETS: TableDefinition<ClassKey, Sums> = TableDefinition::new("buckets");
-/// The number and the cost of all jobs of each class. The last part of the key is always 0.
-pub const CLASSES: TableDefinition<ClassKey, Sums> = TableDefinition::new("classes");
 /// Each job's project, end time and id.
 pub const BY_END: TableDefinition<(u64, u64, u64), ()> = TableDefinition::new("by_end");
 /// Each [`Member`] of a group, in a frame.
@@ -128,14 +117,27 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
     parse(bytes).map_err(corrupt)
 }
 
-/// Creates the tables if the database is new, and returns its position.
+/// Creates the tables that the database lacks, indexing any jobs that it has, and returns its position.
 pub fn prepare(database: &Database) -> io::Result<Position> {
-    let is_new =
-        matches!(database.begin_read().map_err(failure)?.open_table(POSITION), Err(TableError::TableDoesNotExist(_)));
-    if is_new {
-        write(database, Position::default(), &VecDeque::new())?;
+    let lacks_index =
+        matches!(database.begin_read().map_err(failure)?.open_table(CLASSES), Err(TableError::TableDoesNotExist(_)));
+    if !lacks_index {
+        return position(database);
     }
-    position(database)
+    let (transaction, position) = begin(database)?;
+    for name in classes::FORMAT_1_TABLES {
+        transaction.delete_table(TableDefinition::<(), ()>::new(name)).map_err(failure)?;
+    }
+    let mut tables = Tables::open(&transaction)?;
+    for entry in tables.jobs.iter().map_err(failure)? {
+        // A corrupt record is left for the scrubber, so that it does not cost the node all the others.
+        if let Ok(record) = decode::<RetiredJob>(entry.map_err(failure)?.1.value()) {
+            tables.classes.add(&record)?;
+        }
+    }
+    drop(tables);
+    commit(transaction, position)?;
+    Ok(position)
 }
 
 /// Returns the point in the log up to which the database is current.
@@ -278,9 +280,7 @@ pub fn rewind(database: &Database, position: Position) -> io::Result<()> {
 /// The tables within a write transaction.
 struct Tables<'t> {
     jobs: Table<'t, u64, &'static [u8]>,
-    by_class: Table<'t, ClassKey, Sums>,
-    buckets: Table<'t, ClassKey, Sums>,
-    classes: Table<'t, ClassKey, Sums>,
+    classes: ClassTables<'t>,
     by_end: Table<'t, (u64, u64, u64), ()>,
     by_group: Table<'t, GroupKey, &'static [u8]>,
     rows: Table<'t, (u64, u64), &'static [u8]>,
@@ -298,9 +298,7 @@ impl<'t> Tables<'t> {
     fn open(transaction: &'t WriteTransaction) -> io::Result<Tables<'t>> {
         Ok(Tables {
             jobs: transaction.open_table(JOBS).map_err(failure)?,
-            by_class: transaction.open_table(BY_CLASS).map_err(failure)?,
-            buckets: transaction.open_table(BUCKETS).map_err(failure)?,
-            classes: transaction.open_table(CLASSES).map_err(failure)?,
+            classes: ClassTables::open(transaction)?,
             by_end: transaction.open_table(BY_END).map_err(failure)?,
             by_group: transaction.open_table(BY_GROUP).map_err(failure)?,
             rows: transaction.open_table(ROWS).map_err(failure)?,
@@ -322,7 +320,7 @@ impl<'t> Tables<'t> {
         if let Some(key) = group_key(record) {
             self.by_group.insert(key, encode(&Member::of(record.id, &record.job)).as_slice()).map_err(failure)?;
         }
-        self.adjust_sums(class_key(record), |(count, charged)| (count + 1, charged + record.job.charged))
+        self.classes.add(record)
     }
 
     /// Changes a retired job's labels. A corrupt record is left for the repair, so that it does not block other writes.
@@ -346,19 +344,14 @@ impl<'t> Tables<'t> {
         if let Some(key) = group_key(&record) {
             self.by_group.remove(key).map_err(failure)?;
         }
-        self.adjust_sums(class_key(&record), |(count, charged)| (count - 1, charged - record.job.charged))
+        self.classes.remove(&record)
     }
 
     /// Removes a job whose record is corrupt from the indexes and totals. Its keys are unknown, so this scans them.
     fn remove_from_indexes(&mut self, id: u64) -> io::Result<()> {
         self.by_end.retain(|(_, _, job), ()| job != id).map_err(failure)?;
         self.by_group.retain(|(_, _, _, job), _| job != id).map_err(failure)?;
-        let found = self.by_class.iter().map_err(failure)?.map_while(Result::ok).find_map(|(key, sums)| {
-            let (project, kind, state, job) = key.value();
-            if job == id { Some((project, kind.to_owned(), state, sums.value().1)) } else { None }
-        });
-        let Some((project, kind, state, job_charged)) = found else { return Ok(()) };
-        self.adjust_sums((project, &kind, state, id), |(count, charged)| (count - 1, charged - job_charged))
+        self.classes.remove_unknown(id)
     }
 
     fn add_row(&mut self, row: &TaskRow, encoded: &[u8]) -> io::Result<()> {
@@ -449,31 +442,6 @@ impl<'t> Tables<'t> {
         }
         Ok(())
     }
-
-    /// Updates the job count and the cost in the three tables that total a job: `BY_CLASS`, `BUCKETS` and `CLASSES`. An
-    /// entry whose count reaches 0 is removed.
-    fn adjust_sums(
-        &mut self,
-        (project, kind, state, id): (u64, &str, u8, u64),
-        change: impl Fn(Sums) -> Sums,
-    ) -> io::Result<()> {
-        // The tables have one entry per job, per bucket of IDs and per class, so their keys differ in the last part.
-        let tables = [(&mut self.by_class, id), (&mut self.buckets, id / BUCKET_IDS), (&mut self.classes, 0)];
-        for (table, number) in tables {
-            let key = (project, kind, state, number);
-            let (count, charged) = change(table.get(key).map_err(failure)?.map_or((0, 0), |sums| sums.value()));
-            if count == 0 {
-                table.remove(key).map_err(failure)?;
-            } else {
-                table.insert(key, (count, charged)).map_err(failure)?;
-            }
-        }
-        Ok(())
-    }
-}
-
-fn class_key(RetiredJob { id, job, .. }: &RetiredJob) -> (u64, &str, u8, u64) {
-    (job.project().0, job.submitted.kind.as_str(), job.state as u8, id.0)
 }
 
 fn group_key(RetiredJob { id, job, .. }: &RetiredJob) -> Option<GroupKey> {
