@@ -20,6 +20,7 @@ from rig import FORGE, cluster, cpu_seconds, forge
 
 TASKS = int(os.environ.get("TASKS", 10_000))
 SCALE_TASKS = 100 * TASKS
+CPU_OF_XARGS_MAX = 1.75
 LOG_LINES = 30
 LOG_LATENCY_S_MAX = 2
 
@@ -71,6 +72,8 @@ def overhead():
         wall_s, cpu_s = runs[tool]
         parts = dict(hub_s=hub_s, agent_s=agent_s, client_s=client_s) if tool == "forge" else {}
         report(bench="overhead", tool=tool, tasks=TASKS, wall_s=wall_s, cpu_s=cpu_s, cpu_of_xargs=cpu_s / runs["xargs"][1], **parts)
+    ratio = runs["forge"][1] / runs["xargs"][1]
+    report(bench="overhead", against="xargs", ratio=ratio, ratio_max=CPU_OF_XARGS_MAX, met=ratio <= CPU_OF_XARGS_MAX)
 
 
 def logs():

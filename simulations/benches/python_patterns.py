@@ -11,7 +11,8 @@ loky, all inside the timed part. Ray has no Executor, so its "submit" is f.remot
 "map_trivial_batched" has 100 items in each task. "cpu_s" covers the client and all of its descendants.
 
 The last lines compare Forge Hub with its targets: no case takes over 1.25 times as long as with Dask, and the batched
-map at most 1.5 times as long as with Ray. "ratio" and "met" are null if either system has no correct result.
+map at most 1.5 times as long as with Ray. One call, and a map of 16, cost no more CPU time than with Dask.
+"ratio" and "met" are null if either system has no correct result.
 """
 
 import argparse
@@ -195,8 +196,13 @@ CASES = [
     "map_trivial_batched",
     "map_trivial",
 ]
-# A case, a peer, and the highest acceptable ratio of Forge Hub's time to that peer's.
-TARGETS = [*((case, "dask", 1.25) for case in CASES), ("map_trivial_batched", "ray", 1.5)]
+# A case, a metric, a peer, and the highest acceptable ratio of Forge Hub's figure to that peer's.
+TARGETS = [
+    *((case, "seconds", "dask", 1.25) for case in CASES),
+    ("map_trivial_batched", "seconds", "ray", 1.5),
+    ("single_call", "cpu_s", "dask", 1),
+    ("rounds_of_16", "cpu_s", "dask", 1),
+]
 
 
 def measure(name, size, cases):
@@ -291,7 +297,7 @@ def measure(name, size, cases):
 def supervise(name, seconds, is_tiny, cases):
     """Measure one system in a process group of its own, and stop that group when its time is up.
 
-    Returns the time of each case whose result was correct.
+    Returns the figures of each case whose result was correct.
     """
     command = [sys.executable, __file__, "--child", name, *(["--tiny"] if is_tiny else [])]
     command += [f"--case={case}" for case in cases]
@@ -306,7 +312,7 @@ def supervise(name, seconds, is_tiny, cases):
                 figures = json.loads(line)
                 missing.remove(figures["case"])
                 if figures["right"]:
-                    times[figures["case"]] = figures["seconds"]
+                    times[figures["case"]] = figures
                 last[0] = time.monotonic()
                 print(line, end="", flush=True)
 
@@ -330,14 +336,16 @@ def supervise(name, seconds, is_tiny, cases):
 
 def compare(times, cases):
     """Print a line for each target whose case and systems were selected."""
-    for case, peer, ratio_max in TARGETS:
+    for case, metric, peer, ratio_max in TARGETS:
         if case not in cases or not {"forge", peer} <= times.keys():
             continue
-        if case in times["forge"] and case in times[peer]:
-            ratio = times["forge"][case] / times[peer][case]
-            out(case=case, against=peer, ratio=round(ratio, 2), ratio_max=ratio_max, met=ratio <= ratio_max)
+        target = dict(case=case, metric=metric, against=peer, ratio_max=ratio_max)
+        # With --tiny, a CPU time can round to zero.
+        if case in times["forge"] and case in times[peer] and times[peer][case][metric] > 0:
+            ratio = times["forge"][case][metric] / times[peer][case][metric]
+            out(**target, ratio=round(ratio, 2), met=ratio <= ratio_max)
         else:
-            out(case=case, against=peer, ratio=None, ratio_max=ratio_max, met=None)
+            out(**target, ratio=None, met=None)
 
 
 if __name__ == "__main__":
