@@ -4,6 +4,7 @@ import contextlib
 import os
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 os.environ.setdefault("FORGE", "target/dist/forge")
@@ -64,6 +65,12 @@ def cpu_seconds(pid):
     except OSError:
         return 0.0
     return ticks / os.sysconf("SC_CLK_TCK") + sum(map(cpu_seconds, children(pid)))
+
+
+def own_cpu_ns(pid):
+    """Returns the CPU time of a process itself, including the threads that have ended, in nanoseconds."""
+    # Python lacks clock_getcpuclockid(3), which returns this ID on Linux.
+    return time.clock_gettime_ns(~pid << 3 | 2)
 
 
 def resident_bytes(pid):
