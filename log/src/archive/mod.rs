@@ -69,6 +69,9 @@ struct HeldSegments {
     partial: Option<SegmentFile>,
     /// The handover snapshots that have been checked, by their last event. `None` if one is damaged or missing.
     handovers: BTreeMap<EventIndex, Option<SegmentFile>>,
+    /// Batches after the last segment that a reader has passed, by their last event, with their Raft index and head.
+    /// The Raft log cannot be searched instead, because it also contains batches that were never applied.
+    bookmarks: BTreeMap<u64, (u64, Head)>,
 }
 
 impl HeldSegments {
@@ -176,6 +179,7 @@ impl Archive {
         let mut held = self.held();
         let first = held.segments.last().map_or(1, |previous| previous.sealed.last().0 + 1);
         assert_eq!(segment.sealed.first().0, first, "segments must be contiguous");
+        held.bookmarks.retain(|event, _| *event > segment.sealed.head.events);
         held.segments.push(segment);
         let count = held.count();
         drop(held);

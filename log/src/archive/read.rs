@@ -1,7 +1,7 @@
 //! Reads history across the archive and the Raft log.
 
 use super::format::SegmentReader;
-use super::{Archive, corrupt, io_error};
+use super::{Archive, ArchiveEnd, corrupt, io_error};
 use crate::apply::AppliedPosition;
 use crate::log::{ReadBatch, ReadError, ReadFrame};
 use crate::types::{Entry, Payload};
@@ -12,6 +12,9 @@ use futures::{StreamExt, stream};
 use openraft::EntryPayload;
 use std::collections::VecDeque;
 use std::sync::Arc;
+
+/// Number of bookmarks in a stretch of the Raft log that is as long as a segment.
+const BOOKMARKS_PER_SEGMENT: u64 = 256;
 
 /// Reads batches in order, first from segments and then from the Raft log.
 ///
@@ -66,7 +69,10 @@ impl History {
                     batch.map(|batch| (batch, None))
                 }
                 Some(Source::RaftLog(batches)) => match batches.next(&self.archive, self.end)? {
-                    NextBatch::EventBatch(batch, index) => Some((*batch, Some(index))),
+                    NextBatch::EventBatch(batch, index) => {
+                        self.archive.bookmark_if_due(&batch, index);
+                        Some((*batch, Some(index)))
+                    }
                     // The entry has left the Raft log, so it may have just been archived. Look for it once more.
                     NextBatch::Gone if !has_retried => {
                         has_retried = true;
@@ -123,8 +129,12 @@ impl History {
                 Err(error) => Err(self.archive.quarantine_damaged(&file, error)),
             };
         }
-        drop(held);
-        let end = self.archive.end();
+        let end = ArchiveEnd::after(held.partial.as_ref().or(held.segments.last()));
+        if let Some((event, (index, head))) = held.bookmarks.range(..next_event).next_back()
+            && *event > end.head.events
+        {
+            return Ok(Source::RaftLog(RaftLogBatches::new(index + 1, *head)));
+        }
         Ok(Source::RaftLog(RaftLogBatches::new(end.raft_index.map_or(0, |index| index + 1), end.head)))
     }
 }
@@ -179,6 +189,14 @@ impl RaftLogBatches {
 }
 
 impl Archive {
+    /// Remembers the Raft index of an applied batch at regular intervals, so that later readers can start there.
+    fn bookmark_if_due(&self, read: &ReadFrame, raft_index: u64) {
+        let interval = self.segment_events.div_ceil(BOOKMARKS_PER_SEGMENT);
+        if read.head.events / interval > read.header.expected.events / interval {
+            self.held().bookmarks.insert(read.head.events, (raft_index, read.head));
+        }
+    }
+
     /// Decodes the events of a batch, which must have the cluster format `format`.
     pub(crate) fn decode(&self, read: ReadFrame, format: u8) -> Result<ReadBatch, ReadError> {
         let ReadFrame { header, frame, head } = read;

@@ -1,8 +1,28 @@
-//! Fetching history from a peer that is late in sealing a segment.
+//! Reading and fetching history that has not been sealed yet.
 
 use super::rig::{self, Cluster, DEADLINE, SEGMENT_EVENTS, within};
 use forge_event::{EventIndex, Head};
 use forge_log::Log;
+use futures::TryStreamExt;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn read_starts_at_its_event_wherever_earlier_readers_have_been() {
+    let cluster = Cluster::new();
+    let leader = cluster.start_new(1).await;
+    within(leader.log.bootstrap("n1".into())).await.expect("bootstrap");
+    let mut head = Head::default();
+    let mut heads = Vec::new();
+    while head.events < SEGMENT_EVENTS * 3 / 2 {
+        head = leader.append(head).await;
+        heads.push(head);
+        for from in 1..=head.events {
+            let read = leader.log.read(EventIndex(from)).map_ok(|read| read.head);
+            let read: Vec<Head> = read.try_collect().await.expect("read history");
+            assert_eq!(read, heads[heads.partition_point(|head| head.events < from)..], "from event {from}");
+        }
+    }
+    leader.stop().await;
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn learner_waits_for_a_segment_that_its_peer_has_not_sealed() {
