@@ -463,7 +463,7 @@ impl Blobs {
     }
 
     /// Returns the blobs that a job holds, each with whether it is one of the job's outputs.
-    pub(crate) fn held_by(&self, project: ProjectId, job: JobId) -> Vec<(Digest, bool)> {
+    pub fn held_by(&self, project: ProjectId, job: JobId) -> Vec<(Digest, bool)> {
         self.of_job.of((project, job)).map(|(digest, is_output)| (*digest, *is_output)).collect()
     }
 

@@ -12,9 +12,10 @@ use axum::http::StatusCode;
 use forge_api::Problem;
 use forge_api::blob::{self, Blob, ExistsRequest, MissingBlobs, SignRequest, SignedOperation, SignedUrl};
 use forge_api::page::{Page, PageParams};
-use forge_event::{BlobDeleted, BlobsClaimed, Digest, EventIndex, JobId, RequestOrigin};
+use forge_event::{BlobDeleted, BlobsClaimed, Digest, EventIndex, JobId, ProjectId, RequestOrigin};
+use forge_projections::World;
 use serde_json::Value;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Lists the project's uploads and the outputs of its jobs, newest first.
 #[utoipa::path(get, path = "/v1/blobs", operation_id = "listBlobs", tag = "blobs",
@@ -30,13 +31,16 @@ pub async fn list(request: ApiRequest) -> ApiResult {
     // Search a fixed view so that a long scan does not block the log.
     request.view().await?.fixed().respond(|world| {
         let blobs = world.tenants.blobs();
-        let digests: Box<dyn Iterator<Item = Digest>> = if paging.descending {
+        let digests: Box<dyn Iterator<Item = Digest>> = if let Some(job) = job {
+            in_page_order(blobs.held_by(project, job).into_iter().map(|(digest, _)| digest), &paging, project, world)
+        } else if wants_unused == Some(true) {
+            in_page_order(blobs.unused(project).map(|(_, digest)| digest), &paging, project, world)
+        } else if paging.descending {
             Box::new(blobs.of_project_before(project, EventIndex(paging.after.unwrap_or(u64::MAX))))
         } else {
             Box::new(blobs.of_project_from(project, EventIndex(paging.after.unwrap_or(0).saturating_add(1))))
         };
         let found = digests
-            .filter(|digest| job.is_none_or(|job| blobs.is_held_by(project, digest, job)))
             .filter(|digest| {
                 wants_unused.is_none_or(|wants_unused| wants_unused == blobs.holders(project, digest).next().is_none())
             })
@@ -45,6 +49,24 @@ pub async fn list(request: ApiRequest) -> ApiResult {
             });
         Ok(paging.page_of(found, world.head.events))
     })
+}
+
+/// Sorts some of a project's blobs into the order of the list, and drops those of earlier pages.
+fn in_page_order(
+    digests: impl Iterator<Item = Digest>,
+    paging: &PageRequest,
+    project: ProjectId,
+    world: &World,
+) -> Box<dyn Iterator<Item = Digest>> {
+    let mut by_index = BTreeMap::new();
+    for digest in digests {
+        if let Some(blob) = world.tenants.blobs().get(project, &digest)
+            && paging.includes(blob.recorded.0)
+        {
+            by_index.insert(blob.recorded, digest);
+        }
+    }
+    paging.in_order(by_index.into_values())
 }
 
 /// Deletes an uploaded blob.
