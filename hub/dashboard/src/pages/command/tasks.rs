@@ -1,21 +1,18 @@
 //! A job's tasks as a table, as a plot and as CSV.
 
 use crate::api::{Api, with_query};
-use crate::pages::files;
+use crate::pages::{csv, files};
 use crate::result_table::plot::{POINTS_MAX, Sample};
 use crate::result_table::{Columns, PAGE_SIZE, Row, Table, View, state_tabs};
 use crate::security::PageResult;
 use crate::session::Session;
-use axum::body::Body;
 use axum::extract::{Path, Query};
 use forge_api::page::{LIMIT_MAX, Page};
 use forge_api::readable::{counted, grouped};
 use forge_api::table::{self, Role};
 use forge_api::task::{SCAN_TASKS_MAX, Task, TaskSummary};
 use forge_api::{Code, Problem};
-use futures::{StreamExt, TryStreamExt, stream};
 use maud::{Markup, html};
-use std::io;
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -154,22 +151,12 @@ async fn page(api: &Api, job: &str, query: Vec<(&str, &str)>) -> Result<Page<Tas
     api.get(with_query(&format!("/v1/jobs/{job}/tasks"), query)).await
 }
 
-/// Streams all tasks that pass the filter, by number. A failure on the way aborts the download.
+/// Streams all tasks that pass the filter, by number.
 pub async fn csv(session: Session, Path(id): Path<String>, Query(view): Query<View>) -> PageResult {
     let table = table::Table::of_tasks(&session.api.get(format!("/v1/jobs/{id}/tasks/summary")).await?);
-    let limit = LIMIT_MAX.to_string();
-    let path = with_query(&format!("/v1/jobs/{id}/tasks"), filter(&view).into_iter().chain([("limit", &*limit)]));
-    // Fetch the first page before streaming, so that an invalid filter gets an error page and not a broken download.
-    let first: Page<Task> = session.api.get(&path).await?;
-    let rest = stream::try_unfold((session.api, path, first.next_page_token), |(mut api, path, token)| async move {
-        let Some(token) = token else { return Ok(None) };
-        api.renew_deadline();
-        let page: Page<Task> = api.get(format!("{path}&page_token={token}")).await?;
-        Ok::<_, Problem>(Some((page.data, (api, path, page.next_page_token))))
-    });
-    let heading = stream::iter([Ok(table.csv_heading())]);
-    let pages = stream::iter([Ok(first.data)]).chain(rest);
-    let rows = pages.map_ok(move |tasks| table.csv_rows(&tasks));
-    let text = heading.chain(rows).map_err(|problem| io::Error::other(problem.detail));
-    Ok(files::csv(&format!("{id}.csv"), Body::from_stream(text)))
+    let query = filter(&view).into_iter().chain([("limit", csv::PAGE_SIZE)]);
+    let path = with_query(&format!("/v1/jobs/{id}/tasks"), query);
+    let heading = table.csv_heading();
+    let body = csv::of_list(session.api, path, heading, move |tasks: Vec<Task>| table.csv_rows(&tasks)).await?;
+    Ok(files::csv(&format!("{id}.csv"), body))
 }
