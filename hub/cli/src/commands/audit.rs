@@ -193,8 +193,17 @@ async fn show_changes(session: &Session, options: Events) -> CommandResult {
     let to = options.diff.get(1).cloned();
     let limit = options.limit.unwrap_or(CHANGES_SHOWN);
     let subject = ids::subject(&session.client, options.subject).await?;
-    let parameters = [("from", from), ("to", to), ("subject", subject), ("limit", Some(limit.to_string()))];
-    let diff: Body<Diff> = session.client.json(Request::get(path("/v1/diff", &parameters))).await?;
+    let changes = path("/v1/diff", &[("from", from), ("to", to), ("subject", subject)]);
+    let fetch = |remaining: usize, token: Option<String>| {
+        let query = [("limit", Some(remaining.min(LIMIT_MAX).to_string())), ("page_token", token)];
+        session.client.json::<Diff>(Request::get(path(&changes, &query)))
+    };
+    let mut diff = fetch(limit, None).await?;
+    while diff.next_page_token.is_some() && diff.data.len() < limit {
+        let next = fetch(limit - diff.data.len(), diff.next_page_token).await?;
+        diff.data.extend(next.data);
+        diff.next_page_token = next.next_page_token;
+    }
     output::list(session.global.format, &diff, &diff.data, CHANGES);
     if diff.next_page_token.is_some() {
         output::hint(session.global.format, &format!("showing the first {limit}; use --limit to see more"));
