@@ -1,21 +1,18 @@
 //! Pages and streams of events. A stream sends history and then live events, with no gap that it does not report.
 
-use super::replay::{Replay, ReplayEnd};
 use crate::handle::horizon;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::ApiError;
 use crate::ingress::state::RestState;
 use crate::ingress::view::View;
 use crate::records;
-use crate::records::history::{IndexKey, Search, history_problem};
+use crate::records::history::{IndexKey, Scan, Search, past_problem};
 use axum::response::sse::Event as Frame;
 use forge_adapters::faults::nearest;
 use forge_api::Problem;
 use forge_api::event::{EventData, LogEntry, type_matches};
 use forge_api::explain::LastFailure;
-use forge_event::{
-    Event, EventBatch, EventIndex, Head, JobId, KeyId, LeaseId, ProjectId, ProviderId, ShardIndex, UserId,
-};
+use forge_event::{Event, EventBatch, EventIndex, JobId, KeyId, LeaseId, ProjectId, ProviderId, ShardIndex, UserId};
 use forge_log::{CommittedBatch, ReadBatch, ReadError};
 use forge_projections::World;
 use forge_projections::export::{self, EventPlace, Exported};
@@ -35,11 +32,6 @@ use tokio::time::Instant;
 const RETRY: Duration = Duration::from_millis(2000);
 const RETRY_BYE: Duration = Duration::from_millis(250);
 
-/// [`page_back`] reads the log in growing windows. The first suffices if most events match. Each window is read from
-/// the start of its archive segment, so windows grow quickly, up to the size of a segment.
-const BACK_EVENTS_MIN: u64 = 128;
-const BACK_EVENTS_MAX: u64 = 65_536;
-const BACK_GROWTH: u64 = 8;
 /// Number of a job's most recent failures that are searched for a shard's last failure.
 const FAILURES_MAX: usize = 100;
 
@@ -63,7 +55,7 @@ pub struct EventFilter {
 
 impl EventFilter {
     /// Renders a batch's matching events after `after`, omitting the fields that require a replay.
-    fn without_replay(&self, view: &View, batch: &EventBatch, after: EventIndex) -> Result<Vec<Exported>, ApiError> {
+    fn without_replay(&self, view: &View, batch: &EventBatch, after: EventIndex) -> Result<Vec<Exported>, Problem> {
         let is_wanted = |index: EventIndex, event: &Event| {
             index > after
                 && self.types.as_ref().is_none_or(|types| type_matches(types, event.name()))
@@ -106,20 +98,7 @@ impl EventFilter {
         after: EventIndex,
     ) -> Result<Vec<Exported>, ApiError> {
         let mut shown = self.without_replay(view, batch, after)?;
-        // A `credit.voided` event does not store its ledger entries. If the batch has such events, replay it to compute
-        // the entries, and use the replayed events instead.
-        let incomplete = shown.iter().filter(|e| e.name == "credit.voided").map(|e| e.place.index).min();
-        if let Some(first) = incomplete {
-            let replay = Replay::new(rest, self.project, self.user, first, ReplayEnd::Including(batch.last())).await?;
-            let replace_rendered = |events: Vec<Exported>, _: &Head, _: &Head| {
-                for event in events {
-                    if let Some(rendered) = shown.iter_mut().find(|e| e.place.index == event.place.index) {
-                        *rendered = event;
-                    }
-                }
-            };
-            replay.for_each(replace_rendered).await?;
-        }
+        rest.past.complete_voided(self.project, self.user, &mut shown).await.map_err(past_problem)?;
         Ok(shown)
     }
 
@@ -137,8 +116,7 @@ impl EventFilter {
             search = search.and([term]);
         }
         if let Some(types) = &self.types {
-            let named = Event::TYPES.iter().filter(|(name, _)| type_matches(types, name));
-            search = search.and(named.map(|(name, _)| IndexKey::Type(name)));
+            search = search.and_types(types);
         }
         search
     }
@@ -170,7 +148,7 @@ pub fn requested_types(request: &ApiRequest) -> Result<Option<String>, ApiError>
     }
 }
 
-/// Returns the first `limit` matching events after `after`, and the index of the last one if more follow.
+/// Returns a page of matching events and, if more may follow, the last index that it covers.
 ///
 /// # Errors
 /// If history cannot be read.
@@ -178,82 +156,12 @@ pub async fn page(
     rest: &RestState,
     view: &View,
     filter: &EventFilter,
-    after: EventIndex,
-    limit: usize,
+    scan: Scan,
 ) -> Result<(Vec<Exported>, Option<EventIndex>), ApiError> {
-    let end = view.index();
-    let mut events = Vec::new();
-    if after >= end {
-        return Ok((events, None));
-    }
-    let mut batches = rest.history.read(after, filter.search());
-    while let Some(batch) = batches.next().await {
-        let ReadBatch { batch, .. } = batch.map_err(|error| history_problem(&error))?;
-        if batch.first() > end {
-            break;
-        }
-        // An exported log has no index and is scanned in full, so avoid starving other requests on this thread.
-        tokio::task::consume_budget().await;
-        events.extend(filter.of_batch(rest, view, &batch, after).await?);
-        if events.len() > limit {
-            events.truncate(limit);
-            let last = events.last().map(|e| e.place.index);
-            return Ok((events, last));
-        }
-        if batch.last() >= end {
-            break;
-        }
-    }
-    Ok((events, None))
-}
-
-/// Returns the last `limit` matching events in `(after, upto]` that are after the horizon, newest first, and the index
-/// of the last one returned if more follow.
-///
-/// # Errors
-/// If history cannot be read.
-pub async fn page_back(
-    rest: &RestState,
-    view: &View,
-    filter: &EventFilter,
-    after: EventIndex,
-    upto: EventIndex,
-    limit: usize,
-) -> Result<(Vec<Exported>, Option<EventIndex>), ApiError> {
-    let mut events = Vec::new();
-    // The log can only be read forwards. To go back, read ever earlier and longer windows, and reverse each one.
-    let mut window_length = (limit as u64 * 2).clamp(BACK_EVENTS_MIN, BACK_EVENTS_MAX);
-    for range in rest.history.event_ranges(after, filter.search()).rev() {
-        let before_range = EventIndex(range.start() - 1);
-        let mut upto = upto.min(EventIndex(*range.end()));
-        while upto > before_range && events.len() <= limit {
-            let from = EventIndex(upto.0.saturating_sub(window_length).max(before_range.0));
-            let mut window = Vec::new();
-            let mut next_upto = from;
-            let mut batches = rest.hub.log().read(EventIndex(from.0 + 1));
-            while let Some(batch) = batches.next().await {
-                let ReadBatch { batch, .. } = batch.map_err(|error| history_problem(&error))?;
-                if batch.first() > upto {
-                    break;
-                }
-                // If the window starts among indices that a recovery skipped, continue from the last event before them.
-                next_upto = next_upto.min(batch.last_event());
-                window.extend(
-                    filter.of_batch(rest, view, &batch, from).await?.into_iter().filter(|e| e.place.index <= upto),
-                );
-            }
-            events.extend(window.into_iter().rev());
-            upto = next_upto;
-            window_length = (window_length * BACK_GROWTH).min(BACK_EVENTS_MAX);
-        }
-        if events.len() > limit {
-            break;
-        }
-    }
-    let has_more = events.len() > limit;
-    events.truncate(limit);
-    let last = if has_more { events.last().map(|event| event.place.index) } else { None };
-    Ok((events, last))
+    let select = |batch: &EventBatch, after: EventIndex| filter.without_replay(view, batch, after);
+    let (mut events, covered) = rest.history.page(filter.search(), scan, select).await?;
+    rest.past.complete_voided(filter.project, filter.user, &mut events).await.map_err(past_problem)?;
+    Ok((events, covered))
 }
 
 /// Finds the last failed attempt of a job or of one of its shards.
@@ -275,7 +183,8 @@ pub async fn last_failure(
         user: request.user,
     };
     // A job's ID is the index of its submission event, so the search need not go back any further.
-    let (events, _) = page_back(&request.rest, view, &filter, EventIndex(job.0 - 1), upto, FAILURES_MAX).await?;
+    let scan = Scan { after: EventIndex(job.0 - 1), upto, descending: true, limit: FAILURES_MAX, events_max: u64::MAX };
+    let (events, _) = page(&request.rest, view, &filter, scan).await?;
     Ok(events.into_iter().find_map(|event| match event.data {
         EventData::AttemptLogged { shard: failed, attempt, text, .. } if shard.is_none_or(|shard| shard == failed) => {
             Some(LastFailure { attempt: LeaseId { job, shard: failed, attempt }.to_string(), log: text })

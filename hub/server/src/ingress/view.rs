@@ -3,9 +3,9 @@
 use super::request::ApiRequest;
 use super::response::{self, ApiError};
 use crate::handle::Hub;
-use crate::records::history::history_problem;
+use crate::records::history::past_problem;
 use crate::records::{self, FoundJob, JobSnapshot, Snapshot};
-use crate::storage::past::{Moment, PastError, PastStates};
+use crate::storage::past::{Moment, PastStates};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::Response;
 use forge_api::{Code, Problem, text};
@@ -257,17 +257,5 @@ pub fn moment(text: &str) -> Result<Moment, &'static str> {
         Err(_) => text::day_or_time(text)
             .map(Moment::Time)
             .map_err(|_| "expected an event index, a date, or a timestamp such as 2026-11-23T10:14:03Z"),
-    }
-}
-
-fn past_problem(error: PastError) -> Problem {
-    match error {
-        PastError::NotReached { .. } | PastError::BeforeStart { .. } => {
-            Problem::new(Code::NotFound, format!("at: {error}"))
-                .with_fix("choose an event index or time within the log")
-        }
-        PastError::Busy => Problem::new(Code::Overloaded, error.to_string()),
-        PastError::Failed => Problem::new(Code::Internal, Code::Internal.example()),
-        PastError::Unreadable(error) => history_problem(&error),
     }
 }

@@ -5,11 +5,15 @@
 
 use crate::handle::{Hub, horizon};
 use crate::storage::kv::Kv;
+use crate::storage::past::PastError;
 use crate::telemetry::metrics::Metrics;
+use forge_api::event::type_matches;
 use forge_api::remedy::Suggestion;
 use forge_api::{Code, Problem};
-use forge_event::{Event, EventIndex, JobId, ProjectId, ProviderId, Release};
+use forge_event::limits::SEGMENT_EVENTS;
+use forge_event::{Event, EventBatch, EventIndex, JobId, ProjectId, ProviderId, Release};
 use forge_log::{Log, ReadBatch, ReadError, SealedSegment};
+use forge_projections::export::Exported;
 use forge_projections::job_of;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
@@ -26,6 +30,10 @@ use tracing::warn;
 const CPU_SHARE: u32 = 32;
 /// How long the indexer works between sleeps.
 const WORK: Duration = Duration::from_millis(2);
+/// The log can only be read forwards, so a descending page reads ever earlier windows, each twice as long as the last.
+const WINDOW_EVENTS_MIN: u64 = 128;
+/// The [`Scan::events_max`] of a list that has page tokens.
+pub const PAGE_EVENTS_MAX: u64 = 4 * SEGMENT_EVENTS;
 
 /// A searchable attribute of an event.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -62,6 +70,24 @@ impl Search {
         self.0.push(keys.into_iter().map(|key| key.to_string()).collect());
         self
     }
+
+    /// Adds the event types that match `patterns`, in the format of `?type=`.
+    pub fn and_types(self, patterns: &str) -> Search {
+        let named = Event::TYPES.iter().filter(|(name, _)| type_matches(patterns, name));
+        self.and(named.map(|(name, _)| IndexKey::Type(name)))
+    }
+}
+
+/// A request for one page of the events in `(after, upto]`.
+#[derive(Clone, Copy, Debug)]
+pub struct Scan {
+    pub after: EventIndex,
+    pub upto: EventIndex,
+    pub descending: bool,
+    /// Maximum number of matches, at least 1.
+    pub limit: usize,
+    /// The page ends early, and may be empty, once about this many events have been read.
+    pub events_max: u64,
 }
 
 /// Indexed access to the log. Cheap to clone.
@@ -95,6 +121,72 @@ impl History {
             Some((read, reader))
         })
         .boxed()
+    }
+
+    /// Returns a page of matching events and, if more may follow, the last index that the page covers.
+    ///
+    /// `select` renders the matches among a batch's events, and may leave out those up to the given index. A descending
+    /// list ends at the horizon.
+    ///
+    /// # Errors
+    /// If `select` fails, the log is unreadable, or an ascending page starts before the horizon.
+    pub async fn page(
+        &self,
+        search: Search,
+        scan: Scan,
+        select: impl Fn(&EventBatch, EventIndex) -> Result<Vec<Exported>, Problem>,
+    ) -> Result<(Vec<Exported>, Option<EventIndex>), Problem> {
+        let log = self.hub.log();
+        let mut ranges = self.event_ranges(scan.after, search);
+        if !scan.descending && scan.after < ranges.after.min(scan.upto) {
+            return Err(history_problem(&horizon::error_at(log.as_ref(), EventIndex(scan.after.0 + 1))));
+        }
+        let mut found: Vec<Exported> = Vec::new();
+        let mut read_count = 0;
+        let mut window_length = WINDOW_EVENTS_MIN.max(2 * scan.limit as u64);
+        while let Some(range) = if scan.descending { ranges.next_back() } else { ranges.next() } {
+            let before_range = EventIndex(range.start() - 1);
+            let mut upto = scan.upto.min(EventIndex(*range.end()));
+            while upto > before_range {
+                if read_count >= scan.events_max {
+                    let covered = if scan.descending { EventIndex(upto.0 + 1) } else { before_range };
+                    return Ok((found, Some(covered)));
+                }
+                // An ascending page reads each range as one window.
+                let mut after = before_range;
+                if scan.descending {
+                    after = after.max(EventIndex(upto.0.saturating_sub(window_length)));
+                    window_length = SEGMENT_EVENTS.min(2 * window_length);
+                }
+                let window_start = found.len();
+                let mut batches = log.read(EventIndex(after.0 + 1));
+                let mut next_upto = after;
+                while let Some(read) = batches.next().await {
+                    let batch = read.map_err(|error| history_problem(&error))?.batch;
+                    // If the window starts among indices that a recovery skipped, continue from the event before them.
+                    next_upto = next_upto.min(batch.last_event());
+                    read_count += batch.last_event().0 - batch.expected.events;
+                    let mut matches = select(&batch, after)?;
+                    matches.retain(|event| after < event.place.index && event.place.index <= upto);
+                    found.append(&mut matches);
+                    if batch.last() >= upto || (!scan.descending && found.len() > scan.limit) {
+                        break;
+                    }
+                    // An exported log has no index and is scanned in full, so avoid starving other requests on this thread.
+                    tokio::task::consume_budget().await;
+                }
+                if scan.descending {
+                    found[window_start..].reverse();
+                }
+                if found.len() > scan.limit {
+                    found.truncate(scan.limit);
+                    let covered = found.last().map(|event| event.place.index);
+                    return Ok((found, covered));
+                }
+                upto = next_upto;
+            }
+        }
+        Ok((found, None))
     }
 
     /// Returns the ranges of events after `after` that may match `search` and are after the horizon.
@@ -132,6 +224,19 @@ pub fn history_problem(error: &ReadError) -> Problem {
             tracing::error!(%error, "failed to read log history");
             Problem::new(Code::Internal, Code::Internal.example())
         }
+    }
+}
+
+/// Describes why a past state is unavailable.
+pub fn past_problem(error: PastError) -> Problem {
+    match error {
+        PastError::NotReached { .. } | PastError::BeforeStart { .. } => {
+            Problem::new(Code::NotFound, format!("at: {error}"))
+                .with_fix("choose an event index or time within the log")
+        }
+        PastError::Busy => Problem::new(Code::Overloaded, error.to_string()),
+        PastError::Failed => Problem::new(Code::Internal, Code::Internal.example()),
+        PastError::Unreadable(error) => history_problem(&error),
     }
 }
 

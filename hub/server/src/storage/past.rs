@@ -11,6 +11,7 @@ use crate::handle::committed;
 use crate::handle::horizon;
 use forge_event::{EventBatch, EventIndex, ProjectId, Timestamp, UserId};
 use forge_log::{ReadBatch, ReadError, SnapshotBytes};
+use forge_projections::export::{Exported, Exporter};
 use forge_projections::{RecordedBatch, World};
 use futures::StreamExt;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -249,6 +250,42 @@ impl PastStates {
             replayed.await.unwrap_or(Err(PastError::Failed))
         });
         result.await.unwrap_or(Err(PastError::Busy))
+    }
+
+    /// Adds the ledger entries of `credit.voided` events, which the log does not store, by replaying their batches.
+    ///
+    /// # Errors
+    /// As for [`PastStates::state_at`].
+    pub async fn complete_voided(
+        self: &Arc<Self>,
+        project: Option<ProjectId>,
+        user: Option<UserId>,
+        events: &mut [Exported],
+    ) -> Result<(), PastError> {
+        let mut incomplete = BTreeMap::new();
+        for (position, event) in events.iter().enumerate() {
+            if event.name == "credit.voided" {
+                incomplete.insert(event.place.index, position);
+            }
+        }
+        for index in Vec::from_iter(incomplete.keys().copied()) {
+            // One replay completes all events of a batch.
+            if !incomplete.contains_key(&index) {
+                continue;
+            }
+            let read = self.hub.log().read(index).next().await.ok_or(ReadError::Incomplete { from: index })??;
+            let before = Moment::Event(EventIndex(read.batch.expected.events));
+            let mut world = Arc::unwrap_or_clone(self.state_at(project, user, before).await?);
+            let mut exporter = Exporter::new(index, read.batch.last());
+            let folded = exporter.fold(&mut world, recorded(&read), self.hub.adapters());
+            folded.map_err(|error| ReadError::Unsupported { reason: error.to_string() })?;
+            for replayed in exporter.take() {
+                if let Some(position) = incomplete.remove(&replayed.place.index) {
+                    events[position] = replayed;
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Caches a state that is likely to be queried again soon.

@@ -9,16 +9,17 @@ mod upgrades;
 
 use forge_event::{
     Addresses, AgentId, Capabilities, Checks, CreditIssued, Credits, Digest, DurationMs, EnrolmentCreated, Epoch,
-    Event, EventIndex, Fact, JobCancelRequested, JobId, JobSubmitted, KeyId, LeaseId, NodeId, ProjectId,
+    Event, EventBatch, EventIndex, Fact, JobCancelRequested, JobId, JobSubmitted, KeyId, LeaseId, NodeId, ProjectId,
     ProviderCreated, ProviderId, RequestOrigin, ResultOutcome, ResultsSigned, codec,
 };
 use forge_hub::handle::committed::CommittedWorld;
 use forge_hub::node::core::{self, Core, CoreParts, NodeResources};
-use forge_hub::records::history::{self, History, IndexKey, Search};
+use forge_hub::records::history::{self, History, IndexKey, Scan, Search};
 use forge_hub::storage::kv::Kv;
 use forge_hub::{Clock, Hub, Metrics};
 use forge_log::{Log, ReadBatch};
 use forge_network::{Identity, Link, LinkKind, Transport};
+use forge_projections::export::{self, EventPlace};
 use forge_projections::genesis::{Genesis, first_batch};
 use forge_projections::jobs::JobState;
 use forge_projections::{Command, CommandError, Delivery, NotAccepting, Rejection, job_of};
@@ -274,4 +275,41 @@ async fn search_skips_segments_without_a_match() {
         2,
         "the segment with the submission, and the unsealed tail"
     );
+}
+
+#[tokio::test]
+async fn page_of_rare_events_ends_early_and_the_next_one_continues() {
+    let (core, _) = start_core_with(16).await;
+    let hub = &core.hub;
+    let history = History::new(hub.clone(), None);
+    for n in 0..100 {
+        fact(hub, by(None, "v"), ProviderCreated { name: format!("v{n}") }).await.expect("create provider");
+    }
+    let wanted = [1, 16, 17, 18, 19, 96, 97];
+    let select = |batch: &EventBatch, _: EventIndex| {
+        let mut found = Vec::new();
+        for (index, event) in batch.events().filter(|(index, _)| wanted.contains(&index.0)) {
+            found.push(hub.read(|world| export::render(EventPlace::of(index, batch), None, event, None, world)));
+        }
+        Ok(found)
+    };
+    for descending in [false, true] {
+        let mut scan = Scan { after: EventIndex(0), upto: EventIndex(100), descending, limit: 2, events_max: 1 };
+        let mut pages = Vec::new();
+        loop {
+            let (events, covered) = history.page(Search::default(), scan, select).await.expect("read history");
+            pages.push(Vec::from_iter(events.iter().map(|event| event.place.index.0)));
+            match covered {
+                Some(last) if descending => scan.upto = EventIndex(last.0 - 1),
+                Some(last) => scan.after = last,
+                None => break,
+            }
+        }
+        assert!(pages.iter().any(Vec::is_empty), "{pages:?}");
+        let mut found = pages.concat();
+        if descending {
+            found.reverse();
+        }
+        assert_eq!(found, wanted, "{pages:?}");
+    }
 }

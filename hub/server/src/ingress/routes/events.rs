@@ -6,7 +6,7 @@ use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::view::View;
-use crate::records::history::history_problem;
+use crate::records::history::{PAGE_EVENTS_MAX, Scan, history_problem};
 use axum::body::Body;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::sse::{KeepAlive, Sse};
@@ -82,13 +82,16 @@ async fn respond(request: ApiRequest, view: View, filter: EventFilter, start: Ev
         Some(_) => Some(request.budget.admit_scan(request.tenant, request.user).await),
         None => None,
     };
-    let (data, next_page_cursor) = if paging.descending {
-        let upto = paging.after.map_or(as_of_index, |before| EventIndex(before.saturating_sub(1)).min(as_of_index));
-        event_stream::page_back(&request.rest, &view, &filter, after, upto, paging.limit).await?
-    } else {
-        let after = paging.after.map_or(after, EventIndex);
-        event_stream::page(&request.rest, &view, &filter, after, paging.limit).await?
-    };
+    // A short page would mislead a reader of NDJSON, which has no token. A job's events take only that job's segments.
+    let is_ndjson = accept.contains("application/x-ndjson");
+    let events_max = if is_ndjson || filter.job.is_some() { u64::MAX } else { PAGE_EVENTS_MAX };
+    let mut scan = Scan { after, upto: as_of_index, descending: paging.descending, limit: paging.limit, events_max };
+    match paging.after {
+        Some(last) if paging.descending => scan.upto = as_of_index.min(EventIndex(last.saturating_sub(1))),
+        Some(last) => scan.after = EventIndex(last),
+        None => {}
+    }
+    let (data, next_page_cursor) = event_stream::page(&request.rest, &view, &filter, scan).await?;
 
     // The events up to `skipped_upto` are unreadable, because they were pruned or precede an upgrade. Tell the client,
     // with an error if nothing else is left of the job, and otherwise in the headers.
@@ -116,7 +119,7 @@ async fn respond(request: ApiRequest, view: View, filter: EventFilter, start: Ev
     };
 
     let data = data.iter().map(LogEntry::for_client);
-    if accept.contains("application/x-ndjson") {
+    if is_ndjson {
         let lines: String = data.map(|entry| response::json_line(&entry)).collect();
         let response = response::with_type(StatusCode::OK, "application/x-ndjson", Body::from(lines));
         return Ok(add_headers(response));

@@ -7,7 +7,7 @@ use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::view::View;
-use crate::records::history::history_problem;
+use crate::records::history::{Scan, history_problem};
 use axum::extract::Path;
 use axum::http::{StatusCode, header};
 use forge_api::ledger::{LedgerEntry, Statement};
@@ -251,8 +251,8 @@ impl<'r> History<'r> {
     async fn next(&mut self) -> Result<Vec<Change>, ApiError> {
         let Some(upto) = self.upto else { return Ok(Vec::new()) };
         let rest = &self.request.rest;
-        let (events, last) =
-            event_stream::page_back(rest, self.view, &self.filter, EventIndex(0), upto, EVENTS_MAX).await?;
+        let scan = Scan { after: EventIndex(0), upto, descending: true, limit: EVENTS_MAX, events_max: u64::MAX };
+        let (events, last) = event_stream::page(rest, self.view, &self.filter, scan).await?;
         self.upto = last.map(|last| EventIndex(last.0 - 1));
         Ok(events.iter().filter_map(|event| Change::of(event, &self.account)).collect())
     }
