@@ -43,6 +43,46 @@ async fn statement_reconciles_with_the_balance() {
 }
 
 #[tokio::test]
+async fn pages_of_a_statement_add_up_to_the_whole_while_the_balance_changes() {
+    let cluster = LocalCluster::start_with("[testing]\nsegment_events = 8\n".into(), Vec::new()).await;
+    let client = cluster.client();
+    let ocean = cluster.project("ocean").await;
+    let issue = async || client.post("/v1/projects/ocean/credits", json!({"amount": "3"})).await.is(201);
+    for _ in 0..60 {
+        issue().await;
+    }
+    let available = format!("/v1/ledger/statements?account=project:{ocean}:available");
+    let all = client.get(&available).await.is(200).json();
+    let all = all["entries"].as_array().expect("a list");
+    assert_eq!(all.len(), 60, "a statement without `limit` is complete");
+
+    let time_of = |entry: &Value| entry["at"].as_str().expect("a time").to_string();
+    let times = time_of(&all[10])..time_of(&all[40]);
+    let period = format!("{available}&from={}&to={}", times.start, times.end);
+    let expected = Vec::from_iter(all.iter().filter(|entry| times.contains(&time_of(entry))));
+    assert_eq!(client.get(&period).await.is(200).json()["entries"], json!(expected));
+
+    // The balance of `equity:issued` is negative.
+    for path in [available, period, "/v1/ledger/statements?account=equity:issued".into()] {
+        let whole = client.get(&path).await.is(200).json();
+        let csv = client.get(&format!("{path}&limit=7&format=csv")).await.is(200);
+        let mut page = client.get(&format!("{path}&limit=7")).await.is(200).json();
+        assert_eq!(csv.header("forge-next-page-token"), page["next_page_token"].as_str());
+        assert_eq!(page["closing"], whole["closing"]);
+        let mut entries = page["entries"].as_array().expect("a list").clone();
+        assert_eq!(entries.len(), 7, "{page}");
+        while let Some(token) = page["next_page_token"].as_str() {
+            issue().await;
+            let earlier = client.get(&format!("{path}&limit=7&page_token={token}")).await.is(200).json();
+            assert_eq!(earlier["closing"], page["opening"]);
+            entries = [earlier["entries"].as_array().expect("a list").clone(), entries].concat();
+            page = earlier;
+        }
+        assert_eq!((&page["opening"], &json!(entries)), (&whole["opening"], &whole["entries"]));
+    }
+}
+
+#[tokio::test]
 async fn accounts_of_other_projects_are_not_found() {
     let cluster = LocalCluster::start().await;
     let other = cluster.project("other").await;

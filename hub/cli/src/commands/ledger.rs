@@ -4,13 +4,14 @@ use super::export::export;
 use super::journal::Journal;
 use crate::arguments::time::time;
 use crate::session::{Session, ids};
-use crate::terminal::fail::CommandResult;
+use crate::terminal::fail::{CommandResult, Failure};
 use crate::terminal::output::{self, Column, Format, column, field};
 use clap::Subcommand;
 use forge_api::cluster::Pruning;
 use forge_api::ledger::{AccountBalance, LedgerEntry, Statement, TrialBalance};
+use forge_api::page::LIMIT_MAX;
 use forge_api::prices::{KindPrice, Prices, PricesRequest};
-use forge_client::{Body, Request, path};
+use forge_client::{Body, Client, Request, path};
 use forge_event::Timestamp;
 use std::path::PathBuf;
 
@@ -87,6 +88,23 @@ fn main_account(text: &str) -> String {
     }
 }
 
+/// Fetches and joins the pages of a statement, which go back in time.
+async fn whole_statement(client: &Client, statement_path: &str) -> Result<Statement, Failure> {
+    let fetch = |token: Option<String>| {
+        let query = [("limit", Some(LIMIT_MAX.to_string())), ("page_token", token)];
+        client.json::<Statement>(Request::get(path(statement_path, &query)))
+    };
+    let mut whole = fetch(None).await?;
+    while whole.next_page_token.is_some() {
+        let earlier = fetch(whole.next_page_token).await?;
+        whole.opening = earlier.opening;
+        whole.entries.extend(earlier.entries);
+        whole.next_page_token = earlier.next_page_token;
+    }
+    whole.entries.sort_by_key(|entry| entry.index);
+    Ok(whole)
+}
+
 pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     let client = &session.client;
     let format = session.global.format;
@@ -103,15 +121,12 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
                 Some(name) if name.contains(':') => Some(name),
                 owner => ids::subject(client, owner).await?.as_deref().map(main_account),
             };
-            let is_csv = format == Format::Csv;
-            let kind = if is_csv { Some("csv".to_string()) } else { None };
-            let path =
-                path("/v1/ledger/statements", &[("account", account), ("from", from), ("to", to), ("format", kind)]);
-            if is_csv {
-                output::raw(&client.send(Request::get(path)).await?.bytes);
+            let path = path("/v1/ledger/statements", &[("account", account), ("from", from), ("to", to)]);
+            let statement = whole_statement(client, &path).await?;
+            if format == Format::Csv {
+                output::raw(statement.csv().as_bytes());
                 return Ok(0);
             }
-            let statement: Body<Statement> = client.json(Request::get(path)).await?;
             output::list(format, &statement, &statement.entries, ENTRIES);
             if format.is_table() {
                 output::object(format, &statement, TOTALS);

@@ -44,6 +44,9 @@ pub struct Statement {
     pub closing: String,
     /// Oldest first.
     pub entries: Vec<LedgerEntry>,
+    /// Leads to the preceding part of the period, which closes with this opening balance. Absent on the last page.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_page_token: Option<String>,
     /// Index of the last event that this data reflects.
     pub as_of_index: u64,
 }

@@ -37,19 +37,10 @@ impl PageRequest {
         for (label, value) in request.parameters_with_prefix("label.") {
             list_identity.push_str(&format!("&label.{label}={value:?}"));
         }
-        let (after, moment) = match request.parse_parameter("page_token", |token| read_token(&list_identity, token))? {
-            Some((after, moment)) => (Some(after), moment),
-            None => (None, None),
-        };
         let limit = limit.unwrap_or(page::LIMIT_DEFAULT);
-        Ok(PageRequest { limit, after, descending, moment, list: list_identity })
+        let mut paging =
+            PageRequest { limit, after: None, descending, moment: None, balance: None, list: list_identity };
+        request.parse_parameter("page_token", |token| paging.resume(token))?;
+        Ok(paging)
     }
-}
-
-/// Decodes the cursor and the pinned event index from a token.
-fn read_token(list: &str, token: &str) -> Result<(u64, Option<u64>), &'static str> {
-    // The cursor has a fixed length. Anything before it is the pinned index, in hexadecimal.
-    let (moment, rest) = token.split_at_checked(token.len().saturating_sub(page::TOKEN_CHARS)).unwrap_or(("", token));
-    let key = page::key(&format!("{list}{moment}"), rest)?;
-    Ok((key, u64::from_str_radix(moment, 16).ok()))
 }

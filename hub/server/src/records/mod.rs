@@ -1,4 +1,4 @@
-//! The one way out: answers to questions about jobs, groups, tasks, shards and attempts.
+//! The one way out: answers to questions about jobs, groups, tasks, shards, attempts and ledger entries.
 //!
 //! An answer combines one state with `jobs.redb`, which may be ahead of it, and sometimes with the log. Callers never
 //! learn whether a job has retired, because its record is put back into a private copy of the state.
@@ -10,6 +10,7 @@ mod attempts;
 pub mod blobs;
 pub mod convergence;
 pub mod diff;
+pub mod entries;
 pub mod expiry;
 pub mod explain;
 mod found_job;

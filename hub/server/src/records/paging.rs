@@ -12,6 +12,8 @@ pub struct PageRequest {
     /// [`PageRequest::page_of`] so that later pages see the same state. The list of a Python job's values stores its
     /// count of delivered tasks here instead.
     pub moment: Option<u64>,
+    /// The running balance of a statement, which its tokens carry instead of a moment.
+    pub balance: Option<i128>,
     /// The list's path, order and filters. A page token is only valid for this exact combination.
     pub list: String,
 }
@@ -65,8 +67,26 @@ impl PageRequest {
 
     /// Returns the token for the page that starts after `key`.
     pub fn token(&self, key: u64) -> String {
-        let moment = self.moment.map_or_else(String::new, |moment| format!("{moment:016x}"));
-        let token = page::token(&format!("{}{moment}", self.list), key);
-        moment + &token
+        let carried = match (self.moment, self.balance) {
+            (Some(moment), _) => format!("{moment:016x}"),
+            (None, Some(balance)) => format!("{balance:032x}"),
+            (None, None) => String::new(),
+        };
+        let token = page::token(&format!("{}{carried}", self.list), key);
+        carried + &token
+    }
+
+    /// Takes the cursor, and any moment or balance, from the token of the previous page.
+    pub fn resume(&mut self, token: &str) -> Result<(), &'static str> {
+        // The cursor has a fixed length. Anything before it is a moment or a balance, in hexadecimal.
+        let (carried, rest) =
+            token.split_at_checked(token.len().saturating_sub(page::TOKEN_CHARS)).unwrap_or(("", token));
+        self.after = Some(page::key(&format!("{}{carried}", self.list), rest)?);
+        if carried.len() == 32 {
+            self.balance = u128::from_str_radix(carried, 16).ok().map(u128::cast_signed);
+        } else {
+            self.moment = u64::from_str_radix(carried, 16).ok();
+        }
+        Ok(())
     }
 }

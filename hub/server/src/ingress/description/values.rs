@@ -107,6 +107,7 @@ fn query_values(path: &str, name: &str) -> Option<Value> {
         ("limit", _) => numbers(1, page::LIMIT_MAX as u64),
         ("order", _) => json!({"enum": ["asc", "desc"]}),
         ("page_token", _) if resource == "diff" || path.ends_with("/values") => json!({"pattern": "^[0-9a-f]{48}$"}),
+        ("page_token", _) if path.ends_with("/statements") => json!({"pattern": "^[0-9a-f]{64}$"}),
         ("page_token", _) => json!({"pattern": "^[0-9a-f]{32}$"}),
         ("consistency", _) => json!({"enum": ["linearizable", "lease", "local"]}),
         ("until", _) => json!({"enum": ["terminal"]}),

@@ -2,24 +2,23 @@
 
 use super::ledger::belongs;
 use crate::handle::horizon;
-use crate::ingress::event_stream::{self, EventFilter};
 use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::view::View;
-use crate::records::history::{Scan, history_problem};
+use crate::records::entries::{Cursor, Entries};
+use crate::records::history::history_problem;
 use axum::extract::Path;
 use axum::http::{StatusCode, header};
 use forge_api::ledger::{LedgerEntry, Statement};
-use forge_api::{Code, Problem, page::Page, text};
-use forge_event::{EventIndex, JobId, Permission, Timestamp};
+use forge_api::page::{LIMIT_MAX, Page};
+use forge_api::{Code, Problem, text};
+use forge_event::{EventIndex, Permission, Timestamp};
 use forge_log::ReadError;
 use forge_projections::World;
-use forge_projections::export::Exported;
 use forge_projections::ledger::Account;
 
-/// Number of events read from the log at a time.
-const EVENTS_MAX: usize = 1000;
+/// Maximum number of entries in a statement that was requested in one piece.
 const STATEMENT_ENTRIES_MAX: usize = 10_000;
 
 /// Lists an account's entries, newest first.
@@ -32,26 +31,30 @@ pub async fn entries(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let view = request.view().await?.fixed();
     let account = visible_account(&request, &view, &id)?;
     let head = view.index();
-    let mut history =
-        History::new(&request, &view, account, paging.after.map_or(head, |last| EventIndex(last.saturating_sub(1))));
-    let mut found = Vec::new();
-    while found.len() <= paging.limit && history.has_more() {
-        found.extend(history.next().await?);
+    let mut cursor = Cursor { upto: Some(paging.after.map_or(head, EventIndex)), balance: 0 };
+    let source = entries_of(&request, &view, account);
+    let mut data = source.read(&mut cursor, None, paging.limit).await?;
+    for entry in &mut data {
+        entry.balance = None;
     }
-    let found = found.into_iter().map(|change| (change.index.0, change.entry(None)));
-    let page = paging.page_of(found, head.0);
+    let page = Page { data, next_page_token: cursor.upto.map(|upto| paging.token(upto.0)), as_of_index: head.0 };
     Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &page), head)))
 }
 
 /// Returns an account statement for a period: opening balance, entries and closing balance.
+///
+/// With `limit`, each page is the statement for a part of the period, starting with the latest part. The token of a CSV
+/// page is in `Forge-Next-Page-Token`. Without `limit`, a statement of more than 10,000 entries is rejected.
 #[utoipa::path(get, path = "/v1/ledger/statements", operation_id = "getStatement", tag = "ledger",
     params(("account" = Option<String>, Query, description = "Default: the project's available credits, or a provider key's payable credits"),
         ("from" = Option<String>, Query, description = "Start of the period, as a date or timestamp. Default: the account's first entry since the log was last pruned or upgraded"),
         ("to" = Option<String>, Query, description = "End of the period (exclusive). Default: now"),
-        ("format" = Option<String>, Query, description = "`json` or `csv`")),
+        ("format" = Option<String>, Query, description = "`json` or `csv`"),
+        ("limit" = Option<u32>, Query), ("page_token" = Option<String>, Query)),
     responses((status = 200, content((Statement = "application/json"), (String = "text/csv")))),
     security(("key" = ["read-statements"])))]
 pub async fn statement(request: ApiRequest) -> ApiResult {
+    let mut paging = PageRequest::parse(&request, &["account", "from", "to"], Direction::Descending)?;
     let from = request.parse_parameter("from", text::day_or_time)?;
     let to = request.parse_parameter("to", text::day_or_time)?.unwrap_or(Timestamp(u64::MAX));
     let format = request.parameter_list_of("format", &["json", "csv"])?;
@@ -61,55 +64,51 @@ pub async fn statement(request: ApiRequest) -> ApiResult {
         (None, Some(provider)) => Account::ProviderPayable(provider),
         (None, None) => Account::ProjectAvailable(request.project()?),
     };
-    let read_balance = |world: &World| (EventIndex(world.head.events), world.ledger.balance(account));
-    let (head, mut balance) = view.read(read_balance);
-    let mut history = History::new(&request, &view, account, head);
-    let mut closing = balance;
-    let mut entries = Vec::new();
-    // Walk back from the current balance, undoing each change. What is left is the period's opening balance.
-    'back: while history.has_more() {
-        for change in history.next().await? {
-            if from.is_some_and(|from| change.at < from) {
-                break 'back;
-            }
-            if change.at < to {
-                entries.push(change.entry(Some(balance)));
-            }
-            balance -= change.amount;
-            // A change after the period is not listed, and must not count towards the closing balance.
-            if change.at >= to {
-                closing = balance;
-            }
-        }
+    let head = view.index();
+    check_not_upgraded(&request, from.unwrap_or(to).min(to))?;
+    let source = entries_of(&request, &view, account);
+    let mut cursor = match paging.after.zip(paging.balance) {
+        Some((upto, balance)) => Cursor { upto: Some(EventIndex(upto)), balance },
+        None => source.cursor_before(to).await?,
+    };
+    let closing = cursor.balance;
+    let mut entries = source.read(&mut cursor, from, paging.limit).await?;
+    // A client that has not asked for pages would take the first one for the whole statement.
+    let is_paged = request.parameter("limit").is_some() || paging.after.is_some();
+    while !is_paged && cursor.upto.is_some() {
+        entries.extend(source.read(&mut cursor, from, LIMIT_MAX).await?);
         if entries.len() > STATEMENT_ENTRIES_MAX {
             let detail = format!("the account has more than {STATEMENT_ENTRIES_MAX} entries in this period");
-            return Err(Problem::bad_parameter("from", detail).with_fix("request a shorter period").into());
+            let fix = "request pages with `limit`, or a shorter period";
+            return Err(Problem::bad_parameter("from", detail).with_fix(fix).into());
         }
     }
 
     // Checked last, because the log may have been pruned in the meantime.
-    check_not_upgraded(&request, from.unwrap_or(to).min(to))?;
     check_not_pruned(&request, from.unwrap_or(to).min(to))?;
     entries.reverse();
+    paging.balance = Some(cursor.balance);
     let statement = Statement {
         account: account.to_string(),
-        opening: text::signed_credits(balance),
+        opening: text::signed_credits(cursor.balance),
         closing: text::signed_credits(closing),
         entries,
+        next_page_token: cursor.upto.map(|upto| paging.token(upto.0)),
         as_of_index: head.0,
     };
 
     let accepts = request.headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let is_csv = format.map_or(accepts.starts_with("text/csv"), |format| format == ["csv"]);
-    let response = if is_csv {
+    let mut response = if is_csv {
         response::with_type(StatusCode::OK, "text/csv; charset=utf-8", statement.csv())
     } else {
         response::json(StatusCode::OK, &statement)
     };
-    let response = match from {
-        Some(_) => response,
-        None => response::with_upgrade_warning(response, request.hub(), EventIndex(0)),
-    };
+    if let Some(token) = &statement.next_page_token {
+        response::set_header(response.headers_mut(), response::NEXT_PAGE_TOKEN, token);
+    } else if from.is_none() {
+        response = response::with_upgrade_warning(response, request.hub(), EventIndex(0));
+    }
     Ok(view.mark(response::with_log_index(response, head)))
 }
 
@@ -164,96 +163,13 @@ fn visible_account(request: &ApiRequest, view: &View, id: &str) -> Result<Accoun
     Ok(view.find(|world| if is_visible(world) { Ok(account) } else { Err(missing()) })?)
 }
 
-/// The effect of one event on an account.
-struct Change {
-    index: EventIndex,
-    at: Timestamp,
-    event: &'static str,
-    amount: i128,
-    job: Option<String>,
-    reference: Option<String>,
-}
-
-impl Change {
-    /// Returns an event's net effect on an account, or `None` if it has none.
-    fn of(event: &Exported, account: &str) -> Option<Change> {
-        let entries = event.data.entries().iter().filter(|entry| entry.account == account);
-        let amount = entries.filter_map(|entry| text::read_signed_credits(&entry.amount)).sum();
-        if amount == 0 {
-            return None;
-        }
-        let job = event.subject.clone().filter(|subject| subject.parse::<JobId>().is_ok());
-        let reference = event.data.reference().map(String::from);
-        Some(Change { index: event.place.index, at: event.place.at, event: event.name, amount, job, reference })
-    }
-
-    fn entry(&self, balance: Option<i128>) -> LedgerEntry {
-        LedgerEntry {
-            index: self.index.0,
-            at: self.at.to_string(),
-            r#type: self.event.into(),
-            amount: text::signed_credits(self.amount),
-            balance: balance.map(text::signed_credits),
-            job: self.job.clone(),
-            reference: self.reference.clone(),
-        }
-    }
-}
-
-/// Reads an account's changes from the log, newest first.
-struct History<'r> {
-    request: &'r ApiRequest,
-    view: &'r View,
-    account: String,
-    filter: EventFilter,
-    /// The next event to read; `None` at the end.
-    upto: Option<EventIndex>,
-}
-
-impl<'r> History<'r> {
-    /// Starts at event `upto`, with a filter for the event types that can change the account.
-    fn new(request: &'r ApiRequest, view: &'r View, account: Account, upto: EventIndex) -> History<'r> {
-        let mut job = None;
-        let mut project = None;
-        let types = match account {
-            Account::ProjectAvailable(id) => {
-                project = Some(id);
-                "credit.issued,credit.revoked,credit.reserved,credit.released,credit.refunded,credit.voided,\
-                 project.deleted"
-            }
-            Account::JobEscrow(id) => {
-                job = Some(id);
-                "credit.*"
-            }
-            Account::ProviderPayable(_) => "credit.posted,payout.confirmed",
-            Account::EquityIssued => "credit.issued,credit.revoked,payout.confirmed,project.deleted",
-            _ => "credit.*,payout.confirmed",
-        };
-        // Include the payments for spot checks, although spot checks are usually hidden, because the job pays for the
-        // verification that it requested. A payment reveals that a check has finished, but not of which shard.
-        let filter = EventFilter {
-            job,
-            types: Some(types.into()),
-            project,
-            provider: None,
-            subject: None,
-            sees_spot_checks: true,
-            user: request.user,
-        };
-        History { request, view, account: account.to_string(), filter, upto: Some(upto) }
-    }
-
-    fn has_more(&self) -> bool {
-        self.upto.is_some()
-    }
-
-    /// Returns the next changes, newest first. The result can be empty even if more follow.
-    async fn next(&mut self) -> Result<Vec<Change>, ApiError> {
-        let Some(upto) = self.upto else { return Ok(Vec::new()) };
-        let rest = &self.request.rest;
-        let scan = Scan { after: EventIndex(0), upto, descending: true, limit: EVENTS_MAX, events_max: u64::MAX };
-        let (events, last) = event_stream::page(rest, self.view, &self.filter, scan).await?;
-        self.upto = last.map(|last| EventIndex(last.0 - 1));
-        Ok(events.iter().filter_map(|event| Change::of(event, &self.account)).collect())
+fn entries_of(request: &ApiRequest, view: &View, account: Account) -> Entries {
+    Entries {
+        history: request.rest.history.clone(),
+        past: request.rest.past.clone(),
+        snapshot: view.snapshot(),
+        account,
+        project: request.tenant,
+        user: request.user,
     }
 }
