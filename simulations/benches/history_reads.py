@@ -111,7 +111,7 @@ EXCEPTIONS = {
     "/v1/events?subject={old[job]}": WHOLE_SEGMENTS,
     "/v1/events?type=key.created": WHOLE_SEGMENTS,
     "/v1/ledger/accounts/job:{old[job]}:escrow/entries": WHOLE_SEGMENTS,
-    "/v1/jobs?search=AGE": "substrings have no index, so a page of rare matches reads up to 100,000 jobs",
+    "/v1/jobs?search=AGE": "substrings have no index, so a page of rare matches reads up to 10,000 jobs",
 }
 
 #: Operations that return neither one page nor one object.

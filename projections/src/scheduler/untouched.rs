@@ -57,6 +57,11 @@ impl Untouched {
         self.runs().next().map(|run| run.first)
     }
 
+    /// Returns whether a shard is waiting for its first attempt.
+    pub fn contains(&self, shard: ShardIndex) -> bool {
+        self.run_of(shard).is_some()
+    }
+
     pub(crate) fn run_of(&self, shard: ShardIndex) -> Option<UntouchedRun> {
         self.runs.range_from(&shard).next().map(|(_, run)| *run).filter(|run| run.shards.first <= shard)
     }

@@ -34,7 +34,7 @@ impl<'a> TaskAttempts<'a> {
     /// Returns a task's attempts, oldest first. A task with a reused result has none. Blocks.
     pub fn of(&self, task: ShardIndex) -> io::Result<Vec<Attempt>> {
         let FoundJob { id, record, world, .. } = self.job;
-        let is_untouched = world.scheduler.work(id).is_some_and(|work| work.untouched().run_of(task).is_some());
+        let is_untouched = world.scheduler.work(id).is_some_and(|work| work.untouched().contains(task));
         if is_untouched || record.reused.tasks.contains(task) {
             return Ok(Vec::new());
         }
