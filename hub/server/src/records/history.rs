@@ -191,12 +191,10 @@ impl History {
 
     /// Returns the ranges of events after `after` that may match `search` and are after the horizon.
     pub fn event_ranges(&self, after: EventIndex, search: Search) -> EventRanges {
-        let mut segments: VecDeque<SealedSegment> = self.hub.log().segments(after).into();
+        let segments = self.hub.log().segments(after);
         // Read the horizon after listing the segments, so that a concurrent prune cannot leave an unnoticed gap.
         let after = after.max(self.hub.horizon());
-        segments.retain(|segment| segment.last() > after);
-        let tail = segments.back().map_or(after, |segment| segment.last().max(after));
-        EventRanges { kv: self.kv.clone(), search, after, segments, tail: Some(tail) }
+        EventRanges::new(self.kv.clone(), search, after, segments)
     }
 }
 
@@ -251,28 +249,35 @@ pub struct EventRanges {
     kv: Option<Arc<Kv>>,
     search: Search,
     after: EventIndex,
-    /// Segments that have not been checked yet.
-    segments: VecDeque<SealedSegment>,
-    /// The unsealed tail of the log starts after this event.
-    tail: Option<EventIndex>,
+    /// The ranges that have not been checked yet, each with the intact segment that it is in, if there is one.
+    ranges: VecDeque<(RangeInclusive<u64>, Option<SealedSegment>)>,
 }
 
 impl EventRanges {
-    /// Returns the segment's events that have to be read, or `None` if the index rules out a match.
-    fn range_in(&self, segment: &SealedSegment) -> Option<RangeInclusive<u64>> {
-        if let Some(kv) = &self.kv {
-            match kv.may_contain(segment, &self.search.0) {
-                Ok(true) => {}
-                Ok(false) => return None,
-                Err(error) => warn!(%error, "failed to read the history index"),
+    /// Divides all events after `after` at the boundaries of the `intact` segments.
+    fn new(kv: Option<Arc<Kv>>, search: Search, after: EventIndex, intact: Vec<SealedSegment>) -> EventRanges {
+        let mut ranges = VecDeque::new();
+        let mut covered = after.0;
+        for segment in intact.into_iter().filter(|segment| segment.last() > after) {
+            // A gap is a damaged segment. It gets a range too, so that the reader fails instead of missing events.
+            if covered < segment.before.events {
+                ranges.push_back((covered + 1..=segment.before.events, None));
+                covered = segment.before.events;
             }
+            ranges.push_back((covered + 1..=segment.last().0, Some(segment)));
+            covered = segment.last().0;
         }
-        let first = segment.first().0.max(self.after.0.saturating_add(1));
-        Some(first..=segment.last().0)
+        if covered < u64::MAX {
+            ranges.push_back((covered + 1..=u64::MAX, None));
+        }
+        EventRanges { kv, search, after, ranges }
     }
 
-    fn tail(&mut self) -> Option<RangeInclusive<u64>> {
-        Some(self.tail.take()?.0.checked_add(1)?..=u64::MAX)
+    /// Returns `false` if the index rules out a match in a segment.
+    fn may_match(&self, segment: Option<&SealedSegment>) -> bool {
+        let (Some(kv), Some(segment)) = (&self.kv, segment) else { return true };
+        let answer = kv.may_contain(segment, &self.search.0);
+        answer.inspect_err(|error| warn!(%error, "failed to read the history index")).unwrap_or(true)
     }
 }
 
@@ -280,22 +285,19 @@ impl Iterator for EventRanges {
     type Item = RangeInclusive<u64>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        while let Some(segment) = self.segments.pop_front() {
-            if let Some(range) = self.range_in(&segment) {
+        while let Some((range, segment)) = self.ranges.pop_front() {
+            if self.may_match(segment.as_ref()) {
                 return Some(range);
             }
         }
-        self.tail()
+        None
     }
 }
 
 impl DoubleEndedIterator for EventRanges {
     fn next_back(&mut self) -> Option<Self::Item> {
-        if let Some(tail) = self.tail() {
-            return Some(tail);
-        }
-        while let Some(segment) = self.segments.pop_back() {
-            if let Some(range) = self.range_in(&segment) {
+        while let Some((range, segment)) = self.ranges.pop_back() {
+            if self.may_match(segment.as_ref()) {
                 return Some(range);
             }
         }
@@ -405,4 +407,30 @@ fn collect_keys(index: EventIndex, event: &Event, world: &forge_projections::Wor
     }
     keys.extend(world.project_of(index, event).map(IndexKey::Project));
     keys.extend(world.provider_of(index, event).map(IndexKey::Provider));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use forge_event::{Digest, Head};
+
+    #[test]
+    fn damaged_segments_are_not_skipped() {
+        let head = |events| Head { events, ..Head::default() };
+        let digest = Digest::default();
+        let segment = |before, last| SealedSegment {
+            cluster: digest,
+            before: head(before),
+            head: head(last),
+            raft_index: 1,
+            digest,
+            bytes: 1,
+        };
+        let ranges = |after| {
+            let intact = vec![segment(10, 20), segment(30, 40)];
+            Vec::from_iter(EventRanges::new(None, Search::default(), EventIndex(after), intact))
+        };
+        assert_eq!(ranges(4), [5..=10, 11..=20, 21..=30, 31..=40, 41..=u64::MAX]);
+        assert_eq!(ranges(34), [35..=40, 41..=u64::MAX]);
+    }
 }
