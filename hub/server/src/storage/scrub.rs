@@ -101,7 +101,7 @@ impl Scrubber {
         }
         self.throttle.check_stop()?;
         // An export reads every record, and marks the database as damaged if one is corrupt.
-        if let Err(error) = self.hub.retired().export_intact(&mut self.throttle) {
+        if let Err(error) = self.hub.retired().export_stored(&mut self.throttle) {
             self.throttle.check_stop()?;
             warn!(%error, "failed to scrub the records of jobs");
         }

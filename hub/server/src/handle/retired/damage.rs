@@ -66,6 +66,11 @@ impl RetiredJobs {
         if self.queued_count() > 0 {
             self.write_durably()?;
         }
+        self.export_stored(out)
+    }
+
+    /// Like [`RetiredJobs::export_intact`], but leaves out the queued changes, and so works on a full disk.
+    pub(crate) fn export_stored(&self, out: &mut dyn Write) -> io::Result<()> {
         self.watched(|| dump::export(&self.stored()?.transaction, out, &mut Err))
     }
 

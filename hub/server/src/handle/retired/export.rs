@@ -11,7 +11,7 @@ impl RetiredJobs {
     /// the receiver replaces its own records with the dump, and takes it to be complete.
     pub(crate) fn export(&self, head: Head, out: &mut dyn Write) -> io::Result<()> {
         self.sync(head)?;
-        self.watched(|| dump::export(&self.stored()?.transaction, out, &mut Err))
+        self.export_stored(out)
     }
 
     /// Returns a function that writes a dump of exactly the events up to `head`, however many follow meanwhile. Returns
