@@ -11,13 +11,13 @@ pub mod dump;
 
 use super::{FILE, Member, Position};
 use crate::handle::cbor;
-use classes::{CLASSES, ClassTables};
+use classes::{BUCKETS, BY_CLASS, CLASSES, ClassTables};
 use forge_api::group::GroupId;
 use forge_event::codec::{frame, unframe};
 use forge_event::{AttemptNumber, ShardIndex};
 use forge_projections::jobs::Addition;
 use forge_projections::{EndedAttempt, Relabelling, RetiredChange, RetiredJob, TaskBlob, TaskRow};
-use redb::{Database, ReadableDatabase, ReadableTable, Table, TableDefinition, TableError, WriteTransaction};
+use redb::{Database, ReadableDatabase, ReadableTable, Table, TableDefinition, TableHandle, WriteTransaction};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::VecDeque;
@@ -118,15 +118,18 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
 }
 
 /// Creates the tables that the database lacks, indexing any jobs that it has, and returns its position.
+///
+/// The index of format 1 stays until the first [`write()`], because its release takes over again if the upgrade fails.
+/// That release does not update this format's index, which is therefore rebuilt while both exist.
 pub fn prepare(database: &Database) -> io::Result<Position> {
-    let lacks_index =
-        matches!(database.begin_read().map_err(failure)?.open_table(CLASSES), Err(TableError::TableDoesNotExist(_)));
-    if !lacks_index {
+    let existing = Vec::from_iter(database.begin_read().map_err(failure)?.list_tables().map_err(failure)?);
+    let exists = |name: &str| existing.iter().any(|table| table.name() == name);
+    if exists(CLASSES.name()) && !classes::FORMAT_1_TABLES.into_iter().any(exists) {
         return position(database);
     }
     let (transaction, position) = begin(database)?;
-    for name in classes::FORMAT_1_TABLES {
-        transaction.delete_table(TableDefinition::<(), ()>::new(name)).map_err(failure)?;
+    for table in [BY_CLASS, BUCKETS, CLASSES] {
+        transaction.delete_table(table).map_err(failure)?;
     }
     let mut tables = Tables::open(&transaction)?;
     for entry in tables.jobs.iter().map_err(failure)? {
@@ -169,6 +172,9 @@ fn commit(transaction: WriteTransaction, position: Position) -> io::Result<()> {
 /// Applies those of `changes` that the database does not have yet, which brings it to `position`.
 pub fn write(database: &Database, position: Position, changes: &VecDeque<(u64, RetiredChange)>) -> io::Result<()> {
     let (transaction, stored) = begin(database)?;
+    for name in classes::FORMAT_1_TABLES {
+        transaction.delete_table(TableDefinition::<(), ()>::new(name)).map_err(failure)?;
+    }
     let mut tables = Tables::open(&transaction)?;
     for (_, change) in changes.iter().filter(|(events, _)| *events > stored.head.events) {
         // A row, blob, addition or attempt registers its job as its own source, so that the data is purged once
