@@ -386,7 +386,9 @@ class Sender:
             try:
                 return attempt()
             except ForgeError as error:
-                if error.code not in ("blob_missing", "blob_lost"):
+                # A lost file is reported as an `invalid_request`, with its own code only on the field.
+                is_lost = any(field["code"] == "blob_lost" for field in error.problem.get("errors") or ())
+                if error.code != "blob_missing" and not is_lost:
                     raise
             forget()
         return attempt()
