@@ -66,11 +66,10 @@ async fn sweep_disk(store: &BlobStore, dir: &Arc<BlobDir>) {
     let mut swept = None;
     let mut pause = PAUSE_MIN;
     loop {
-        // The revision is read before the pause, because a lookup finds a task's blob until its removal is on disk.
-        let revision = Revision::of(hub, dir);
         sleep(pause).await;
         store.delete_abandoned_uploads();
-        let should_list = swept != Some(Revision::of(hub, dir));
+        let revision = Revision::of(hub, dir);
+        let should_list = swept != Some(revision);
         match remove_files(hub, dir, should_list).await {
             Ok((listing_time, was_clean)) => {
                 pause = PAUSE_MIN.max(listing_time * PAUSE_FACTOR);
