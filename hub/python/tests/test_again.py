@@ -187,7 +187,7 @@ def test_recheck_compares_the_values_of_batched_calls(hub):
 def test_recheck_never_becomes_an_ordinary_job(lab):
     good = run(lab, "--output out -- touch out")
     succeeded = json.loads(lab.sh(f"forge job recheck {good} --allow-side-effects -o json"))["job"]
-    assert "is a recheck" in lab.sh(f"forge submit blas op=gemm a={succeeded}:out b={succeeded}:out", 7)
+    assert "is a recheck" in lab.sh(f"forge submit blas op=gemm A={succeeded}:out B={succeeded}:out", 7)
 
     with forge_hub.Client() as hub:
         # Half of these fail in any run, so some fail only in the second.

@@ -69,7 +69,7 @@ def test_small_call_uploads_nothing(hub: Client, monkeypatch: pytest.MonkeyPatch
 
     monkeypatch.setattr(hub._transport, "send", record)
     assert hub.submit(abs, -2).result() == 2
-    assert [path for method, path in sent if method != "GET"] == ["/v1/blobs/exists", "/v1/jobs"]
+    assert [path for method, path in sent if method != "GET"] == ["/v1/jobs"]
 
 
 def test_class_of_the_caller_comes_back_as_itself(hub: Client) -> None:

@@ -1,4 +1,4 @@
-"""What a small job waits for: how many commits in a row, counted on a node whose syncs are slow, and which requests."""
+"""What a small job waits for: how many commits in a row, counted on a node whose syncs are slow."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 from cluster import Cluster, wait_until
-from proxy import Proxy
 
 import forge_hub
 
@@ -69,14 +68,6 @@ def test_command_waits_for_three_commits(slow: SlowDisk) -> None:
     slow.forge("run -- true")
     syncs = slow.fewest_syncs(lambda: slow.forge("run -- true"), 3)
     assert len(syncs) == 3, syncs
-
-
-def test_stored_modules_cost_no_request(client: forge_hub.Client, proxy: Proxy) -> None:
-    client.submit(abs, -1).result()
-    proxy.requests.clear()
-    job = client.submit(abs, -2)
-    assert len(proxy.requests) == 1, proxy.requests
-    assert job.result() == 2
 
 
 def test_deleted_modules_are_sent_again_and_leave_nothing_behind() -> None:

@@ -323,6 +323,9 @@ impl Hub {
 
 /// Returns the parts of the state that mention a job.
 pub fn traces(world: &World, job: JobId) -> Vec<&'static str> {
+    // Begin another batch, which clears the subsystems' notes on the last one.
+    let mut world = world.clone();
+    world.begin_batch(world.clocks(), [0; 32]);
     let parts: [(_, &dyn std::fmt::Debug); 8] = [
         ("tenants", &world.tenants),
         ("jobs", &world.jobs),
