@@ -103,6 +103,7 @@ READS = """
 """.split()
 
 WHOLE_SEGMENTS = "the log's index selects whole segments of 65,536 events, and the smaller history does not fill one"
+NO_INDEX = "parts of texts have no index, so a page of rare matches reads up to 10,000 jobs"
 
 #: Reads that are measured, but whose ratio is not checked.
 EXCEPTIONS = {
@@ -111,7 +112,11 @@ EXCEPTIONS = {
     "/v1/events?subject={old[job]}": WHOLE_SEGMENTS,
     "/v1/events?type=key.created": WHOLE_SEGMENTS,
     "/v1/ledger/accounts/job:{old[job]}:escrow/entries": WHOLE_SEGMENTS,
-    "/v1/jobs?search=AGE": "substrings have no index, so a page of rare matches reads up to 10,000 jobs",
+    "/v1/jobs?search=AGE": NO_INDEX,
+    "/v1/jobs?name_prefix=missing": NO_INDEX,
+    "/v1/jobs?command=missing": NO_INDEX,
+    "/v1/jobs?file=missing": NO_INDEX,
+    "/v1/jobs/summary?owner=self&label.team=team-1": "only single filters have totals, so this reads the rarer one's jobs",
 }
 
 #: Operations that return neither one page nor one object.

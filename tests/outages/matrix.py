@@ -113,7 +113,7 @@ class Cell:
             for node in self.cluster.nodes:
                 outage.enter_context(faults.disk_full(node))
             self.endure(cause="disk")
-            for line in ("jobs", "job show finished", "tasks finished"):
+            for line in ("jobs", "job show finished", "logs finished"):
                 with self.report.checking("reads on a full disk"):
                     self.cluster.forge(line, seconds=20)
             with faults.stopped(self.cluster, "n1"):
