@@ -143,14 +143,15 @@ impl Snapshot {
             return Err(io::Error::other(format!("`{}` was replaced", name.display())));
         }
         let Some(entries) = &self.entries else { return Ok(()) };
-        let folder = reclaim_folder(parent, name)?;
-        for name in names(&folder)? {
-            let name = name?;
-            if !entries.contains_key(&name) {
-                remove(folder.as_fd(), name.as_ref())?;
+        // This runs after every task, so it avoids `names`, which would open each directory a second time.
+        let mut folder = Dir::new(reclaim_folder(parent, name)?)?;
+        while let Some(entry) = folder.read().transpose()? {
+            let name = OsStr::from_bytes(entry.file_name().to_bytes());
+            if name != "." && name != ".." && !entries.contains_key(name) {
+                remove(folder.fd()?, name.as_ref())?;
             }
         }
-        entries.iter().try_for_each(|(name, entry)| entry.restore(folder.as_fd(), name.as_ref()))
+        entries.iter().try_for_each(|(name, entry)| entry.restore(folder.fd()?, name.as_ref()))
     }
 }
 
