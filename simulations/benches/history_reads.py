@@ -78,7 +78,7 @@ READS = """
 /v1/ledger/accounts/project:{project}:available/entries
 /v1/ledger/accounts/job:{recent[job]}:escrow/entries
 /v1/ledger/statements?limit=50
-/v1/ledger/statements?limit=50&to={AGE[time]}
+/v1/ledger/statements?limit=50&to={recent[time]}
 /v1/ledger/statements?from={recent[time]}
 /v1/ledger/trial-balance
 /v1/log?from={AGE[index]}
@@ -112,6 +112,7 @@ EXCEPTIONS = {
     "/v1/events?subject={old[job]}": WHOLE_SEGMENTS,
     "/v1/events?type=key.created": WHOLE_SEGMENTS,
     "/v1/ledger/accounts/job:{old[job]}:escrow/entries": WHOLE_SEGMENTS,
+    "/v1/ledger/statements?limit=50&to={old[time]}": "only the larger history has moved these events to the archive",
     "/v1/jobs?search=AGE": NO_INDEX,
     "/v1/jobs?name_prefix=missing": NO_INDEX,
     "/v1/jobs?command=missing": NO_INDEX,
