@@ -65,8 +65,7 @@ pub fn of(world: &World, validated: &Validated, plan: &FirstStage, sees_agents: 
     // The fallback leaves room to add the shard count without overflow.
     let check_count = u64::try_from(u128::from(plan.shard_count) * checks_percent / 100).unwrap_or(u64::MAX / 4);
 
-    let mut warnings =
-        if matching.is_empty() { no_agent_warnings(world, &demand, metering.is_some()) } else { Vec::new() };
+    let mut warnings = if matching.is_empty() { no_agent_warnings(world, &demand) } else { Vec::new() };
     if duration_basis == EstimateBasis::Model && !matching.is_empty() {
         let warning = "no timings for this job kind yet; estimates assume a fast, idle machine";
         warnings.push(warning.into());
@@ -113,13 +112,13 @@ pub fn of(world: &World, validated: &Validated, plan: &FirstStage, sees_agents: 
     }
 }
 
-/// Explains why no connected agent can run a job. A job with tasks also gets the obstacle and its remedies.
-fn no_agent_warnings(world: &World, demand: &Demand, has_tasks: bool) -> Vec<String> {
+/// Explains why no connected agent can run a job.
+fn no_agent_warnings(world: &World, demand: &Demand) -> Vec<String> {
     if world.pools_for(demand).any(|pool| pool.is_live()) {
         return vec!["a pool has to start a machine first".to_string()];
     }
     let mut warnings = vec!["no connected agent matches the requirements".to_string()];
-    if has_tasks && let Some(obstacle) = Obstacle::find(world, demand, world.agents.connected()) {
+    if let Some(obstacle) = Obstacle::find(world, demand, world.agents.connected()) {
         let mut parts = vec![obstacle.detail];
         parts.extend(obstacle.remedies.into_iter().map(|step| Suggestion::from(step).change));
         warnings.push(parts.join("; "));
