@@ -157,9 +157,14 @@ impl NodeFile {
             }
             Err(source) => return Err(ConfigError::Read { path, source }),
         };
-        let malformed =
-            |e: toml::de::Error| ConfigError::Malformed { path: path.clone(), reason: e.message().to_owned() };
-        toml::from_str(&text).map_err(malformed)
+        toml::from_str(&text).map_err(|error| {
+            // The parser's own report quotes the line, which may contain a secret.
+            let mut reason = error.message().to_owned();
+            if let Some(before) = error.span().and_then(|span| text.get(..span.start)) {
+                reason += &format!(" (line {})", before.split('\n').count());
+            }
+            ConfigError::Malformed { path, reason }
+        })
     }
 
     /// Writes `node.toml` atomically, readable only by its owner.
