@@ -11,9 +11,10 @@ use crate::report::Report;
 use crate::rng::SimRng;
 use crate::trace::Trace;
 use crate::{Options, agents, clock, setup};
-use forge_event::{Event, EventIndex, NodeId};
+use forge_event::{Event, EventIndex, NodeId, Timestamp};
 use forge_hub::storage::blobs::SWEEP_GRACE;
 use forge_log::{Health, Log};
+use forge_projections::genesis::PROJECT;
 use forge_projections::jobs::Job;
 use futures::StreamExt;
 use std::time::Duration;
@@ -182,7 +183,8 @@ async fn await_sweep(plan: &Plan, injector: &FaultInjector) -> Result<(), String
     let swept_count = unrecorded_count.saturating_sub(injector.check_blob_files(true));
     (0..swept_count).for_each(|_| injector.trace.count_workload("blob file swept"));
     let (hub, _) = injector.cluster.hub(1).ok_or("n1 is not running")?;
-    let has_retired_jobs = hub.retired().scan(|reader| Ok(!reader.classes(None)?.is_empty()));
+    let has_retired_jobs =
+        hub.retired().scan(|reader| Ok(!reader.ended_by(PROJECT, Timestamp(u64::MAX), 1)?.is_empty()));
     let has_blobs = hub.read(|world| world.tenants.blobs().from(Default::default()).next().is_some());
     let is_empty = !has_retired_jobs.map_err(|error| error.to_string())? && !has_blobs;
     if is_empty || plan.retention_ms.is_none() { Ok(()) } else { Err("jobs or blobs did not expire".into()) }
