@@ -168,6 +168,10 @@ async fn lead(sequencer: &mut Sequencer, term: Term, stall: &mut Stall) {
         let wake_delay = machine.wake_at().map(|at| Duration::from_millis(at.since(now.at).0));
         if let Some(panic) = machine.due_panic() {
             let committed = sequencer.committed.read(World::clone);
+            // A later leader has written to the log, so no batch with these clocks could follow it.
+            if committed.elapsed() > now.elapsed {
+                break;
+            }
             let Some((containment, frame)) = machine.recover(committed, sequencer.node, now, salt) else {
                 return halt(sequencer, machine, &panic).await;
             };
