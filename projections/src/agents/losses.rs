@@ -62,7 +62,12 @@ impl Losses {
         self.recent.last().map(|((index, _), _)| *index)
     }
 
-    /// Returns whether leases have to be paused, because most agents have just been lost and some of them had work.
+    /// Returns the recently lost agents.
+    pub(crate) fn agents(&self) -> impl Iterator<Item = AgentId> {
+        self.recent.keys().map(|(_, agent)| *agent)
+    }
+
+    /// Returns whether leases may have to be paused, because most agents have just been lost and some of them had work.
     pub(crate) fn calls_for_pause(&self, connected_count: u64, now: Deadline) -> bool {
         let is_last_loss_recent = self.recent.last().is_some_and(|(_, (since, _))| now.0 < since.0 + WINDOW_MS);
         let is_allowed = connected_count == 0 || now >= self.cooldown_until;

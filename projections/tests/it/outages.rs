@@ -109,6 +109,23 @@ fn work_moves_from_agents_that_stay_silent() {
 }
 
 #[test]
+fn one_provider_cannot_pause_the_leases_of_others() {
+    // One provider loses all of its five agents, and another loses some of its three.
+    for (others_lost, is_paused) in [(0, false), (1, false), (2, true), (3, true)] {
+        let (mut cluster, own, job) = Cluster::busy::<5>();
+        cluster.provider = cluster.hub.provider();
+        let others = [(); 3].map(|()| cluster.agent(1, 4));
+        for agent in others[..others_lost].iter().chain(&own) {
+            cluster.lose(*agent);
+        }
+        cluster.run(20);
+        let paused_by = cluster.hub.leader.world.agents.losses().paused_by();
+        assert_eq!(paused_by.is_some(), is_paused, "with {others_lost} others lost");
+        assert_eq!(cluster.failed_attempts(job) == 0, is_paused, "with {others_lost} others lost");
+    }
+}
+
+#[test]
 fn dead_agent_loses_its_work_under_a_leader_that_keeps_stalling() {
     let (mut cluster, [dead, healthy @ ..], job) = Cluster::busy::<3>();
     cluster.lose(dead);
