@@ -178,11 +178,14 @@ impl Upload {
         let mut reservation = request.blobs.reserve(request.project, Writer::Upload(partial));
         reserve_up_to(&request, &mut reservation, declared.unwrap_or(from))?;
         let missing_bytes = declared.unwrap_or(from).saturating_sub(dir.uploaded(&partial.owner(), &partial.digest));
-        if missing_bytes > dir.space().room_bytes {
-            // A client sees the error, but a task just keeps retrying, so report the full disk in the node's health.
-            if request.lease().is_some() {
-                dir.report_full();
-            }
+        // A client is told at once that its blob cannot fit. A task's job has to wait instead, which takes a storage
+        // fault of the whole cluster, so a task is turned away only once real bytes have filled the disk.
+        let is_refused = if request.lease().is_some() {
+            dir.is_too_full_for(missing_bytes)
+        } else {
+            missing_bytes > dir.space().room_bytes
+        };
+        if is_refused {
             return Err(Rejection::DiskFull.into());
         }
         Ok(Upload { request, dir, expected, partial, from, reservation })

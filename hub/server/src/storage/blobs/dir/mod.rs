@@ -38,7 +38,7 @@ pub struct BlobDir {
     lost: Mutex<BTreeSet<Digest>>,
     pins: Mutex<pins::Pins>,
     incidents: Mutex<damage::Incidents>,
-    /// The last time that a job's file was refused for lack of disk space.
+    /// The last time that a write failed for lack of disk space.
     refused_at: Mutex<Option<tokio::time::Instant>>,
     /// The folders of blobs that this process has made durable.
     durable_folders: Mutex<BTreeSet<PathBuf>>,

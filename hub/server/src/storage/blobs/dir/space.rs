@@ -12,7 +12,7 @@ const MARGIN_BYTES_MIN: u64 = 128 << 20;
 const MARGIN_BYTES_MAX: u64 = 1 << 30;
 /// Space is low once the remaining room is less than the stored bytes divided by this, that is, at 80% usage.
 const LOW_DIVISOR: u64 = 4;
-/// The disk counts as full for this long after a job's file did not fit. This is longer than the writer's retry
+/// The disk counts as full for this long after a write did not fit. This is longer than the writer's retry
 /// interval.
 const REFUSAL_TIME: Duration = Duration::from_secs(8);
 
@@ -36,8 +36,13 @@ impl BlobDir {
         DiskSpace { room_bytes: disk.f_bavail.saturating_mul(disk.f_frsize).saturating_sub(margin_bytes), margin_bytes }
     }
 
-    /// Notes that a file did not fit, and that a job is waiting for it.
-    pub fn report_full(&self) {
+    /// Returns whether the disk has been found full, and still has no room for `bytes`.
+    pub fn is_too_full_for(&self, bytes: u64) -> bool {
+        bytes > self.space().room_bytes && self.disk_state(0) == DiskState::Full
+    }
+
+    /// Notes that a write has failed for lack of space. A size that was merely announced must never lead here.
+    pub(super) fn report_full(&self) {
         *self.refused_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
     }
 
@@ -52,5 +57,25 @@ impl BlobDir {
         } else {
             DiskState::Ample
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn announced_size_neither_starts_nor_prolongs_a_full_disk() {
+        let root = tempfile::tempdir().expect("a temporary directory");
+        let dir = BlobDir::open(root.path().join("blobs")).expect("a blob directory");
+        assert!(!dir.is_too_full_for(u64::MAX));
+        assert_ne!(dir.disk_state(0), DiskState::Full);
+
+        dir.report_failure(&std::io::ErrorKind::StorageFull.into());
+        tokio::time::advance(REFUSAL_TIME / 2).await;
+        assert!(dir.is_too_full_for(u64::MAX));
+        assert!(!dir.is_too_full_for(1), "a file that fits is still accepted");
+        tokio::time::advance(REFUSAL_TIME / 2).await;
+        assert_ne!(dir.disk_state(0), DiskState::Full);
     }
 }
