@@ -321,8 +321,15 @@ fn byte_count(request: &BlobRequest, name: HeaderName) -> Result<Option<u64>, Ap
 /// Waits until the project is below its limit of concurrent uploads on this node.
 async fn wait_for_slot(rest: &RestState, request: &BlobRequest) -> Result<Slot, Problem> {
     let slot_count = request.hub.read(|world| world.tenants.project(request.project).map_or(0, Project::uploads_max));
-    let uploader = if request.lease().is_some() { Uploader::Task } else { Uploader::Client };
-    rest.uploads.acquire(request.project, uploader, request.user(), slot_count).await
+    let uploader = match request.lease() {
+        Some((agent, _)) => {
+            let provider = request.hub.read(|world| world.agents.get(agent).map(|agent| agent.provider));
+            let provider = provider.ok_or_else(|| Problem::new(Code::BadSignature, blobs::LEASE_ENDED))?;
+            Uploader::Task(provider, agent)
+        }
+        None => Uploader::Client(request.user()),
+    };
+    rest.uploads.acquire(request.project, uploader, slot_count).await
 }
 
 fn stored_response(request: &BlobRequest, status: StatusCode, digest: Digest, bytes: u64) -> Response {

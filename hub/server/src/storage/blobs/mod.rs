@@ -31,7 +31,7 @@ pub use claims::Partial;
 pub use dir::{BlobDir, SWEEP_GRACE, UploadError};
 pub use peers::serve;
 pub use reservation::{LimitError, Reservation, Writer};
-pub use transfer::{receive, receive_part, receive_unnamed};
+pub use transfer::{UPLOADS_MAX, receive, receive_part, receive_unnamed};
 pub use url::{Grant, Holder, Operation};
 pub use view::View;
 

@@ -22,8 +22,10 @@ use tokio::time::timeout;
 const BATCH_BYTES: usize = 512 << 10;
 /// How long a partial batch waits for the next chunk.
 const BATCH_DELAY: Duration = Duration::from_millis(20);
-/// Limits concurrent uploads per node. An upload that times out waiting for a permit can be resumed later.
-static UPLOADS: Semaphore = Semaphore::const_new(256);
+/// Maximum number of concurrent uploads per node.
+pub const UPLOADS_MAX: u32 = 256;
+/// Enforces [`UPLOADS_MAX`]. An upload that times out waiting for a permit can be resumed later.
+static UPLOADS: Semaphore = Semaphore::const_new(UPLOADS_MAX as usize);
 const UPLOAD_PERMIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs file I/O on a blocking thread.
