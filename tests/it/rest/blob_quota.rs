@@ -68,6 +68,21 @@ async fn concurrent_uploads_share_the_quota() {
     assert_eq!(bytes_on_disk(&cluster), 200_000);
 }
 
+#[tokio::test]
+async fn announced_size_takes_no_quota() {
+    let cluster = LocalCluster::start().await;
+    let client = cluster.client();
+    set_quota(&client, 250_000).await;
+    client.put_partially(&path_of(&[1]), vec![1; 100_000]).await;
+    let announcement = [("upload-offset", "250000"), ("content-length", "0")];
+    until_true("the node notices the interruption, and finds that the announced size fits", async || {
+        let response = client.try_send(Method::PUT, &path_of(&[2]), &announcement, Some(Vec::new())).await;
+        response.expect("a response").problem() == "offset_mismatch"
+    })
+    .await;
+    assert_eq!(bytes_on_disk(&cluster), 100_000, "the interrupted upload is kept");
+}
+
 /// Uploads a column of ones, and returns the job that multiplies it by its transpose and the size of the upload.
 async fn outer_product(client: &Client) -> (serde_json::Value, usize) {
     let column = npy_matrix(100, 1, |_, _| 1.0);

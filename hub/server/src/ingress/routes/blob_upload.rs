@@ -163,12 +163,14 @@ struct Upload {
     expected: Option<Digest>,
     partial: Partial,
     from: u64,
+    /// The size that the uploader announced, or else `from`.
+    declared_bytes: u64,
     reservation: Reservation,
 }
 
 impl Upload {
-    /// Checks the declared size against the limits and reserves quota for it. `from` is the offset at which the body
-    /// starts.
+    /// Checks the declared size against the limits but reserves quota only for the bytes that have arrived. `from` is
+    /// the offset at which the body starts.
     fn admit(request: BlobRequest, expected: Option<Digest>, partial: Partial, from: u64) -> Result<Upload, ApiError> {
         let dir = request.blobs.dir().map_err(blob_error)?.clone();
         let declared = byte_count(&request, header::CONTENT_LENGTH)?.map(|length| length.saturating_add(from));
@@ -176,8 +178,12 @@ impl Upload {
             return Err(length_mismatch(signed));
         }
         let mut reservation = request.blobs.reserve(request.project, Writer::Upload(partial));
-        reserve_up_to(&request, &mut reservation, declared.unwrap_or(from))?;
-        let missing_bytes = declared.unwrap_or(from).saturating_sub(dir.uploaded(&partial.owner(), &partial.digest));
+        let declared_bytes = declared.unwrap_or(from);
+        let uploaded_bytes = dir.uploaded(&partial.owner(), &partial.digest);
+        check_request(&request, declared_bytes)?;
+        reservation.check(declared_bytes).map_err(limit_problem)?;
+        reservation.grow_to(from.min(uploaded_bytes)).map_err(limit_problem)?;
+        let missing_bytes = declared_bytes.saturating_sub(uploaded_bytes);
         // A client is told at once that its blob cannot fit. A task's job has to wait instead, which takes a storage
         // fault of the whole cluster, so a task is turned away only once real bytes have filled the disk.
         let is_refused = if request.lease().is_some() {
@@ -188,7 +194,7 @@ impl Upload {
         if is_refused {
             return Err(Rejection::DiskFull.into());
         }
-        Ok(Upload { request, dir, expected, partial, from, reservation })
+        Ok(Upload { request, dir, expected, partial, from, declared_bytes, reservation })
     }
 
     /// Stores and records the blob. A caller that disconnects only interrupts the body: if it could cancel the whole
@@ -215,16 +221,23 @@ impl Upload {
 
     /// Writes the body to the blob directory, and returns the blob's digest and size unless this is only a part.
     async fn receive(&mut self, body: Body, abandoned: CancellationToken) -> Result<Option<(Digest, u64)>, ApiError> {
-        let Upload { request, dir, expected, partial, from, reservation } = self;
+        let Upload { request, dir, expected, partial, from, declared_bytes, reservation } = self;
         let owner = partial.owner();
         let name = &partial.digest;
         let mut length = *from;
+        // The offset has not been checked if another request is uploading this blob. A false one must reserve nothing.
+        let is_ahead = *from > dir.uploaded(&owner, name);
         // If a chunk exceeds a limit, the stream can only report `Cut`, so the actual reason is kept here.
         let mut limit_error = None;
         let parts = chunks(body, abandoned).map(|chunk| {
             let chunk = chunk?;
+            if is_ahead {
+                return Err(UploadError::Busy);
+            }
             length += chunk.len() as u64;
-            limit_error = reserve_up_to(request, reservation, length).err();
+            // Reserving for every chunk would be slow, so the reservation doubles until it reaches the declared size.
+            let wanted_bytes = length.checked_next_power_of_two().unwrap_or(length).min(*declared_bytes).max(length);
+            limit_error = reserve_up_to(request, reservation, wanted_bytes).err();
             if limit_error.is_some() { Err(UploadError::Cut) } else { Ok(chunk) }
         });
         let received = match *expected {
@@ -269,6 +282,12 @@ impl Upload {
 
 /// Checks that the blob may grow to `bytes`, and reserves them.
 fn reserve_up_to(request: &BlobRequest, reservation: &mut Reservation, bytes: u64) -> Result<(), ApiError> {
+    check_request(request, bytes)?;
+    reservation.grow_to(bytes).map_err(limit_problem)
+}
+
+/// Checks that the request's credential is still valid, and allows a blob of `bytes`.
+fn check_request(request: &BlobRequest, bytes: u64) -> Result<(), ApiError> {
     if let Some(signed) = signed_length(request).filter(|signed| bytes > *signed) {
         return Err(length_mismatch(signed));
     }
@@ -279,19 +298,23 @@ fn reserve_up_to(request: &BlobRequest, reservation: &mut Reservation, bytes: u6
     if request.lease().is_none() && request.has_lost_access() {
         return Err(Problem::new(Code::Unauthenticated, "the API key was revoked during the upload").into());
     }
-    let reserved = if request.lease_has_ended() { Err(LimitError::LeaseEnded) } else { reservation.grow_to(bytes) };
-    reserved.map_err(|error| {
-        let code = match error {
-            LimitError::Quota { .. } => {
-                let remedies = forge_api::remedy::of_code(FailureCode::BlobQuotaExceeded);
-                return Problem::new(Code::QuotaExceeded, error.to_string()).with_remedies(remedies).into();
-            }
-            LimitError::Attempt { .. } => Code::PayloadTooLarge,
-            LimitError::Contended => Code::RateLimited,
-            LimitError::LeaseEnded => Code::BadSignature,
-        };
-        Problem::new(code, error.to_string()).into()
-    })
+    if request.lease_has_ended() {
+        return Err(limit_problem(LimitError::LeaseEnded));
+    }
+    Ok(())
+}
+
+fn limit_problem(error: LimitError) -> ApiError {
+    let code = match error {
+        LimitError::Quota { .. } => {
+            let remedies = forge_api::remedy::of_code(FailureCode::BlobQuotaExceeded);
+            return Problem::new(Code::QuotaExceeded, error.to_string()).with_remedies(remedies).into();
+        }
+        LimitError::Attempt { .. } => Code::PayloadTooLarge,
+        LimitError::Contended => Code::RateLimited,
+        LimitError::LeaseEnded => Code::BadSignature,
+    };
+    Problem::new(code, error.to_string()).into()
 }
 
 /// Returns the size of the blob, if the request uses a URL that was signed for one blob.

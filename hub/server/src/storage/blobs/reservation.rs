@@ -127,25 +127,57 @@ impl Reservation {
         if self.reserved_bytes.is_some_and(|reserved| bytes <= reserved) {
             return Ok(());
         }
+        let mut claims = self.store.claims();
+        let (attempt_free_bytes, project_free_bytes) = self.claim(&mut claims, bytes)?;
+
+        // Interrupted uploads may keep only the room that is left: first the attempt's, and then the project's.
+        let mut evicted = Vec::new();
+        if let (Writer::Upload(own), Some(free_bytes)) = (self.writer, attempt_free_bytes) {
+            evicted = claims.evict(self.project, free_bytes, |upload| upload.uploader == own.uploader);
+        }
+        evicted.extend(claims.evict(self.project, project_free_bytes, |_| true));
+        drop(claims);
+        self.store.delete_interrupted(&evicted);
+        self.reserved_bytes = Some(bytes);
+        Ok(())
+    }
+
+    /// Checks that a blob of `bytes` would fit now, without reserving or deleting anything.
+    ///
+    /// # Errors
+    /// As for [`Reservation::grow_to`].
+    ///
+    /// # Panics
+    /// If the reservation has already grown.
+    pub fn check(&self, bytes: u64) -> Result<(), LimitError> {
+        assert!(self.reserved_bytes.is_none(), "only an empty reservation is checked");
+        let mut claims = self.store.claims();
+        let claimed = self.claim(&mut claims, bytes);
+        self.release(&mut claims);
+        claimed.map(drop)
+    }
+
+    /// Claims `bytes`, and returns the bytes that remain free for the attempt, if there is one, and for the project.
+    ///
+    /// The claims stay locked while the remaining quota is read from the state. Otherwise another blob could be
+    /// recorded and release its claim between the two steps, and would be counted in neither.
+    fn claim(&self, claims: &mut Claims, bytes: u64) -> Result<(Option<u64>, u64), LimitError> {
         let hub = &self.store.hub;
         let project = self.project;
         let limit_error =
             |denied, too_large| if denied == Denied::Contended { LimitError::Contended } else { too_large };
-        // Lock the claims before reading the remaining quota from the state. Otherwise another blob could be recorded
-        // and release its claim between the two steps, and would be counted in neither.
-        let mut claims = self.store.claims();
         let is_part = matches!(self.writer, Writer::Upload(Partial { part: Some(_), .. }));
         let full_claim = UploadLimit { blobs: if is_part { 0 } else { 1 }, bytes };
 
         // An agent's upload must fit its attempt's allowance as well as the project's quota.
-        let mut attempt_room = None;
-        if let Writer::Upload(Partial { uploader: uploader @ Some((agent, lease)), digest, .. }) = self.writer {
+        let mut attempt_free_bytes = None;
+        if let Writer::Upload(Partial { uploader: Some((agent, lease)), digest, .. }) = self.writer {
             let room = hub.read(|world| world.upload_allowance(agent, lease, &digest, hub.adapters()));
             let room = room.ok_or(LimitError::LeaseEnded)?;
             let claimed = claims.claim(Account::Attempt(lease), self.write, full_claim, room);
             let free_bytes =
                 claimed.map_err(|denied| limit_error(denied, LimitError::Attempt { lease, bytes, room }))?;
-            attempt_room = Some((uploader, free_bytes));
+            attempt_free_bytes = Some(free_bytes);
         }
 
         let room = hub.read(|world| world.tenants.blob_quota_left(project));
@@ -155,15 +187,14 @@ impl Reservation {
         };
         let claimed = claims.claim(Account::Project(project), self.write, wanted, room);
         let free_bytes = claimed.map_err(|denied| limit_error(denied, LimitError::Quota { project, bytes, room }))?;
+        Ok((attempt_free_bytes, free_bytes))
+    }
 
-        // Interrupted uploads may keep only the room that is left: first the attempt's, and then the project's.
-        let evicted_of_attempt = attempt_room
-            .map(|(uploader, free_bytes)| claims.evict(project, free_bytes, |upload| upload.uploader == uploader));
-        let evicted = [evicted_of_attempt.unwrap_or_default(), claims.evict(project, free_bytes, |_| true)].concat();
-        drop(claims);
-        self.store.delete_interrupted(&evicted);
-        self.reserved_bytes = Some(bytes);
-        Ok(())
+    fn release(&self, claims: &mut Claims) {
+        claims.release(Account::Project(self.project), self.write);
+        if let Writer::Upload(Partial { uploader: Some((_, lease)), .. }) = self.writer {
+            claims.release(Account::Attempt(lease), self.write);
+        }
     }
 }
 
@@ -178,10 +209,7 @@ impl Drop for Reservation {
             self.store.delete_interrupted(&[upload]);
         }
         let mut claims = self.store.claims();
-        claims.release(Account::Project(self.project), self.write);
-        if let Writer::Upload(Partial { uploader: Some((_, lease)), .. }) = self.writer {
-            claims.release(Account::Attempt(lease), self.write);
-        }
+        self.release(&mut claims);
         if let Some((upload, bytes)) = left_behind {
             claims.set_interrupted(upload, bytes);
         }
