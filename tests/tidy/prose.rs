@@ -59,6 +59,23 @@ fn root_readme_shows_the_quick_start_commands() {
 }
 
 #[test]
+fn every_shared_resource_names_a_test() {
+    let page = TREE.file("hub/docs/reference/shared-resources.md").expect("the page exists");
+    let mut violations = Vec::new();
+    for (at, line) in page.text.lines().enumerate() {
+        if !line.starts_with("| ") || line.ends_with("| Test |") {
+            continue;
+        }
+        let name = line.rsplit('`').nth(1).unwrap_or("NAME");
+        let signature = format!("fn {name}()");
+        if !TREE.sources.iter().any(|source| source.text.contains(&signature)) {
+            violations.push(Violation::at(&page.path, at + 1, format!("there is no test `{name}`")));
+        }
+    }
+    assert_none(violations);
+}
+
+#[test]
 fn relative_links_resolve() {
     let mut violations = Vec::new();
     for file in TREE.files.iter().filter(|f| f.path.ends_with(".md")) {
