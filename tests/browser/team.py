@@ -29,7 +29,8 @@ class Person:
 
     def open_dashboard(self, page, monitor):
         url = self.cluster.serve(f"dashboard-{self.name}", "dashboard --no-open", self.variables)["url"]
-        monitor.other_origins.append(urljoin(url, "/"))
+        own_url = page.request.get(url).headers["refresh"].removeprefix("0; url=")
+        monitor.other_origins.extend([urljoin(url, "/"), urljoin(own_url, "/")])
         page.goto(url)
         expect(page.get_by_role("heading", name="Overview")).to_be_visible()
 

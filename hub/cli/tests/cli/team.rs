@@ -134,7 +134,8 @@ fn removals_name_what_they_end_and_never_guess() {
 /// Sends a request to a URL on loopback, and returns the whole response.
 fn http(method: &str, url: &str, headers: &str) -> String {
     let (host, path) = url.trim_start_matches("http://").split_once('/').expect("the URL has a path");
-    let mut connection = std::net::TcpStream::connect(host).expect("the gateway listens");
+    let (_, port) = host.split_once(':').expect("the URL has a port");
+    let mut connection = std::net::TcpStream::connect(format!("127.0.0.1:{port}")).expect("the gateway listens");
     write!(connection, "{method} /{path} HTTP/1.1\r\nHost: {host}\r\n{headers}Connection: close\r\n\r\n")
         .expect("a request");
     std::io::read_to_string(connection).expect("a response")
@@ -147,7 +148,13 @@ fn dashboard_opens_on_loopback_only_for_its_user_and_their_link() {
     let (_gateway, ready) = daemon(&home, "forge dashboard -o json");
     let link = ready["url"].as_str().expect("a link");
     let (base, _) = link.split_once("/open/").expect("the link has a secret");
-    let entered = http("GET", link, "");
+    // A cookie for 127.0.0.1 would reach every other local port.
+    let opened = http("GET", link, "");
+    assert!(!opened.contains("set-cookie"), "{opened}");
+    let own_link = opened.lines().find_map(|line| line.strip_prefix("refresh: 0; url=")).expect(&opened);
+    assert!(own_link.contains(".forge.localhost:"), "{own_link}");
+    let entered = http("GET", own_link, "");
+    assert!(!entered.contains("Domain="), "{entered}");
     let cookie = entered.lines().find_map(|line| line.strip_prefix("set-cookie: ")?.split(';').next()).expect(&entered);
     let cookie = format!("Cookie: {cookie}\r\n");
     let page = http("GET", &format!("{base}/agents"), &cookie);

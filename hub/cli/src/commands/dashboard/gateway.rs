@@ -16,8 +16,10 @@ use std::sync::Arc;
 
 /// The start of the link that lets a browser in. The secret follows.
 const ENTRY: &str = "/open/";
-/// The start of the name of every gateway's cookie. The port follows.
-const COOKIE: &str = "forge-gateway-";
+/// The start of the gateway's cookie. The secret follows.
+const COOKIE: &str = "forge-gateway=";
+/// The parent domain of every gateway's host name. Browsers resolve such names to loopback; see RFC 6761, section 6.3.
+const DOMAIN: &str = "forge.localhost";
 /// Headers that describe one connection or one origin, and are not passed on.
 const NOT_RELAYED: [&str; 8] =
     ["connection", "keep-alive", "te", "transfer-encoding", "upgrade", "host", "cookie", "strict-transport-security"];
@@ -30,6 +32,9 @@ pub struct Gateway {
     /// The secret that a browser must present. It keeps out untrusted code that runs under the user's account: web
     /// pages, and tasks with network access.
     secret: String,
+    /// The only host name for which the cookie is set. It is random, because a browser sends a cookie to every port of
+    /// its host: whoever knew the name could link to a port of their own.
+    host: String,
     first_page: String,
 }
 
@@ -38,8 +43,9 @@ impl Gateway {
         let mut key = HeaderValue::from_str(key).context("the API key is malformed")?;
         key.set_sensitive(true);
         let secret = format!("{:032x}", rand::random::<u128>());
+        let host = format!("{:016x}.{DOMAIN}", rand::random::<u64>());
         let first_page = format!("/{}", page.unwrap_or_default());
-        Ok(Gateway { http: client.relay()?, client, key, address, secret, first_page })
+        Ok(Gateway { http: client.relay()?, client, key, address, secret, host, first_page })
     }
 
     pub fn link(&self) -> String {
@@ -54,11 +60,22 @@ impl Gateway {
         digests_equal(&Digest::of(text.as_bytes()), &Digest::of(self.secret.as_bytes()))
     }
 
+    /// Responds to the secret link: sends the browser on to the gateway's own host name, and there sets the cookie.
+    fn enter(&self, headers: &HeaderMap) -> Response {
+        let authority = headers.get(header::HOST).and_then(|value| value.to_str().ok()).unwrap_or_default();
+        // Behind an SSH tunnel, the browser's port may differ from the listener's.
+        let (host, port) = authority.rsplit_once(':').unwrap_or((authority, "80"));
+        if host != self.host {
+            return refresh_to(&format!("http://{}:{port}{ENTRY}{}", self.host, self.secret));
+        }
+        let cookie = format!("{COOKIE}{}; Path=/; HttpOnly; SameSite=Lax", self.secret);
+        ([(header::SET_COOKIE, cookie)], refresh_to(&self.first_page)).into_response()
+    }
+
     /// Forwards a browser's request to the current node with the API key, and streams the response back.
     async fn relay(&self, request: Request) -> reqwest::Result<Response> {
         let (parts, body) = request.into_parts();
-        // Browsers share cookies across all ports of a host, so the request also has those of other local programs and
-        // the gateways' secrets. Only the dashboard's own cookies are passed to the hub.
+        // The hub gets only the dashboard's own cookies, and not the gateway's secret.
         let dashboard_cookies =
             cookies(&parts.headers).filter(|pair| pair.starts_with("forge-") && !pair.starts_with(COOKIE));
         let dashboard_cookies = Vec::from_iter(dashboard_cookies).join("; ");
@@ -75,8 +92,11 @@ impl Gateway {
         let mut headers = relayed(response.headers().clone());
         for (_, cookie) in headers.iter_mut().filter(|(name, _)| *name == header::SET_COOKIE) {
             // Drop the `Secure` attribute, because not every browser counts loopback as secure.
-            if let Some(Ok(plain)) = cookie.as_bytes().strip_suffix(b"; Secure").map(HeaderValue::from_bytes) {
-                *cookie = plain;
+            let plain = cookie.to_str().unwrap_or_default().trim_end_matches("; Secure");
+            // These cookies hold settings such as the theme, which should outlast this gateway's host name.
+            let shared = format!("{plain}; Domain={DOMAIN}");
+            if let Ok(shared) = HeaderValue::try_from(shared) {
+                *cookie = shared;
             }
         }
         Ok((response.status(), headers, Body::from_stream(response.bytes_stream())).into_response())
@@ -85,16 +105,10 @@ impl Gateway {
 
 /// Exchanges the secret link for a cookie, and relays the requests that carry that cookie.
 async fn handle(State(gateway): State<Arc<Gateway>>, request: Request) -> Response {
-    let cookie_prefix = format!("{COOKIE}{}=", gateway.address.port());
     if request.uri().path().strip_prefix(ENTRY).is_some_and(|secret| gateway.is_secret(secret)) {
-        // `Lax` lets the link work from a web-based terminal. The hub itself rejects cross-site form posts.
-        let cookie = format!("{cookie_prefix}{}; Path=/; HttpOnly; SameSite=Lax", gateway.secret);
-        let headers = [(header::SET_COOKIE, cookie), (header::LOCATION, gateway.first_page.clone())];
-        return (StatusCode::SEE_OTHER, headers).into_response();
+        return gateway.enter(request.headers());
     }
-    if !cookies(request.headers())
-        .filter_map(|cookie| cookie.strip_prefix(&cookie_prefix))
-        .any(|text| gateway.is_secret(text))
+    if !cookies(request.headers()).filter_map(|cookie| cookie.strip_prefix(COOKIE)).any(|text| gateway.is_secret(text))
     {
         return (StatusCode::FORBIDDEN, "Open the link that `forge dashboard` has printed.\n").into_response();
     }
@@ -109,6 +123,13 @@ async fn handle(State(gateway): State<Arc<Gateway>>, request: Request) -> Respon
     let advice =
         if is_read { "This page reloads by itself." } else { "Go back, and check whether the action took effect." };
     (StatusCode::SERVICE_UNAVAILABLE, refresh, format!("The hub did not respond: {error}. {advice}\n")).into_response()
+}
+
+/// Returns a page that goes on to `url`. After an HTTP redirect from another site, the browser would omit the
+/// dashboard's `SameSite=Strict` cookies.
+fn refresh_to(url: &str) -> Response {
+    let headers = [(header::REFRESH, format!("0; url={url}")), (header::REFERRER_POLICY, "no-referrer".to_string())];
+    (headers, "Opening the dashboard. This needs a browser that resolves *.localhost.\n").into_response()
 }
 
 /// Returns a request's cookies, each as `NAME=VALUE`.

@@ -1,7 +1,6 @@
 //! A loopback listener that is closed to the machine's other users.
 //!
-//! A secret alone is not enough: other users can read the browser's command line, and the browser also sends its
-//! cookies to their ports on this host.
+//! A secret alone is not enough: other users can read the browser's command line.
 
 use crate::terminal::output;
 use axum::serve::Listener;
