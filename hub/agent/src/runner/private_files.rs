@@ -6,10 +6,11 @@ use super::message::Mount;
 use super::process::unavailable;
 use super::readable;
 use super::request::Isolation;
-use forge_api::private::{CREDENTIALS, holds_credentials};
+use forge_api::private::{CREDENTIALS, holds_credentials, is_version_control};
 use forge_kernels::host::Stop;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ffi::OsString;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
@@ -25,8 +26,8 @@ const REUSE_FACTOR: u32 = 100;
 /// Maximum number of different messages that one process logs.
 const MESSAGES_MAX: usize = 1024;
 
-/// The recent searches, by their folder and their limit.
-static SEARCHES: Mutex<BTreeMap<(PathBuf, usize), Search>> = Mutex::new(BTreeMap::new());
+/// The recent searches, by their folder and whether the owner has granted it.
+static SEARCHES: Mutex<BTreeMap<(PathBuf, bool), Search>> = Mutex::new(BTreeMap::new());
 static LOGGED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
 #[derive(Clone)]
@@ -100,7 +101,7 @@ fn find_below(root: &Path, is_granted: bool, in_home: &[PathBuf]) -> io::Result<
     if root.ancestors().any(is_private) {
         return Ok(vec![root.into()]);
     }
-    let search = recent_search(root, if is_granted { GRANTED_ENTRIES_MAX } else { SOFTWARE_ENTRIES_MAX })?;
+    let search = recent_search(root, is_granted)?;
     if is_granted && !search.is_complete {
         warn_once(format!(
             "only the first {GRANTED_ENTRIES_MAX} entries of {} are searched for credentials; tasks can read any beyond them",
@@ -122,9 +123,9 @@ fn listed_in(folder: &Path) -> Vec<PathBuf> {
 }
 
 /// Like [`search`], but reuses a result that has not expired.
-fn recent_search(root: &Path, entries_max: usize) -> io::Result<Search> {
+fn recent_search(root: &Path, is_granted: bool) -> io::Result<Search> {
     let searches = || SEARCHES.lock().unwrap_or_else(PoisonError::into_inner);
-    let key = (root.to_owned(), entries_max);
+    let key = (root.to_owned(), is_granted);
     let now = Instant::now();
     searches().retain(|_, search| now < search.expires);
     let recent = searches().get(&key).cloned();
@@ -132,13 +133,14 @@ fn recent_search(root: &Path, entries_max: usize) -> io::Result<Search> {
     if let Some(recent) = recent.filter(|search| search.found.iter().all(|path| path.exists())) {
         return Ok(recent);
     }
-    let fresh = search(root, entries_max)?;
+    let entries_max = if is_granted { GRANTED_ENTRIES_MAX } else { SOFTWARE_ENTRIES_MAX };
+    let fresh = search(root, is_granted, entries_max)?;
     searches().insert(key, fresh.clone());
     Ok(fresh)
 }
 
 /// Searches a folder for private files. The search is breadth first, because credentials are usually near the top.
-fn search(root: &Path, entries_max: usize) -> io::Result<Search> {
+fn search(root: &Path, is_granted: bool, entries_max: usize) -> io::Result<Search> {
     let started = Instant::now();
     let mut found = Vec::new();
     let mut folders = VecDeque::from([root.to_owned()]);
@@ -159,6 +161,8 @@ fn search(root: &Path, entries_max: usize) -> io::Result<Search> {
             let path = entry.path();
             if holds_credentials(&path, kind.is_dir() || kind.is_symlink() && path.is_dir()) {
                 found.extend(if_reachable(path.canonicalize())?);
+            } else if !is_granted && if_reachable(is_private_in_software(root, &folder, &entry))? == Some(true) {
+                found.push(path);
             } else if kind.is_dir() {
                 folders.push_back(path);
             }
@@ -172,6 +176,29 @@ fn search(root: &Path, entries_max: usize) -> io::Result<Search> {
 
     // The longer the search took, the longer its result is reused.
     Ok(Search { found, is_complete: entries_left > 0, expires: started + started.elapsed() * REUSE_FACTOR })
+}
+
+/// Returns whether an entry of `folder`, within the software folder `root`, is the owner's own rather than software:
+/// version control, a settings file such as `.condarc`, or something that is closed to all other users.
+fn is_private_in_software(root: &Path, folder: &Path, entry: &fs::DirEntry) -> io::Result<bool> {
+    let metadata = entry.metadata()?;
+    if metadata.is_symlink() {
+        return Ok(false);
+    }
+    let name = entry.file_name().to_string_lossy().into_owned();
+    // Other dotfiles can be software, such as `.venv`, `.libs` and the programs that Nix has wrapped.
+    let is_executable = metadata.mode() & 0o111 != 0;
+    let is_setting = folder == root && name.starts_with('.') && metadata.is_file() && !is_executable;
+    if is_setting || is_version_control(&name) {
+        return Ok(true);
+    }
+    // Tasks never run as root, so the kernel already keeps them out of root's files.
+    if metadata.uid() == 0 {
+        return Ok(false);
+    }
+    // A mode says nothing in a folder that is just as closed, as after an installation with a umask of 077.
+    let is_closed = |mode: u32| mode & 0o077 == 0;
+    Ok(is_closed(metadata.mode()) && !is_closed(folder.metadata()?.mode()))
 }
 
 /// Logs once that a private path is hidden from tasks, or warns that it cannot be hidden reliably.
@@ -207,7 +234,7 @@ mod tests {
 
     #[test]
     fn folder_that_fails_to_be_listed_fails_the_search() {
-        assert!(search(Path::new("/invalid\0name"), 10).is_err());
+        assert!(search(Path::new("/invalid\0name"), true, 10).is_err());
     }
 
     #[test]
@@ -223,12 +250,43 @@ mod tests {
         // Without its capabilities, a thread of root has to obey the modes too.
         let own = capabilities(None).expect("read the capabilities");
         set_capabilities(None, CapabilitySets { effective: CapabilitySet::empty(), ..own }).expect("drop them");
-        let searched = search(root, 10);
+        let searched = search(root, true, 10);
         set_capabilities(None, own).expect("restore them");
         for name in ["closed", "unlisted"] {
             chmod(root.join(name), Mode::RWXU).expect("allow the cleanup");
         }
         assert_eq!(searched.expect("search the directory").found, [root.join("unlisted")]);
+    }
+
+    #[test]
+    fn software_folder_hides_what_is_private_unless_it_is_granted() {
+        use std::os::unix::fs::{PermissionsExt, chown};
+
+        let folder = tempfile::tempdir().expect("create a directory");
+        let root = folder.path().canonicalize().expect("the directory exists");
+        let set_mode = |path: &Path, mode: u32| {
+            fs::set_permissions(path, fs::Permissions::from_mode(mode)).expect("set the mode");
+        };
+        for name in [".git", ".venv"] {
+            fs::create_dir(root.join(name)).expect("create a directory");
+            set_mode(&root.join(name), 0o755);
+        }
+        let files = [(".condarc", 0o644), (".wrapped", 0o755), (".venv/.data", 0o644), ("a.py", 0o644), ("key", 0o600)];
+        for (name, mode) in files {
+            fs::write(root.join(name), "").expect("write a file");
+            set_mode(&root.join(name), mode);
+        }
+        if rustix::process::geteuid().is_root() {
+            chown(root.join("key"), Some(65534), None).expect("give the file to an ordinary user");
+        }
+        for (root_mode, is_granted, expected) in
+            [(0o755, false, ".condarc .git key"), (0o700, false, ".condarc .git"), (0o755, true, "")]
+        {
+            set_mode(&root, root_mode);
+            let mut found = search(&root, is_granted, 100).expect("search the directory").found;
+            found.sort();
+            assert_eq!(found, Vec::from_iter(expected.split_whitespace().map(|name| root.join(name))));
+        }
     }
 
     #[test]
@@ -238,7 +296,7 @@ mod tests {
         for name in ["a", "b", ".env", "c", "d"] {
             fs::write(root.join(name), "").expect("write a file");
         }
-        let Search { found, is_complete, .. } = search(&root, 1).expect("search the directory");
+        let Search { found, is_complete, .. } = search(&root, true, 1).expect("search the directory");
         assert!(!is_complete && found.contains(&root.join(".env")), "{found:?}");
     }
 }
