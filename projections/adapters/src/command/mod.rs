@@ -204,7 +204,9 @@ impl Adapter for Command {
             Ok(tasks.output_patterns(PlanHead::of(plan).first + shard, tasks.values(shard, blobs)?))
         };
         let keeps_undeclared = || parse_checked::<Spec>(spec).options.secrets.is_empty();
-        verify::check_blobs(result, patterns, keeps_undeclared, blobs)
+        let required_count =
+            if PlanHead::of(plan).has_outputs { parse_checked::<Spec>(spec).required_count() } else { 0 };
+        verify::check_blobs(result, patterns, required_count, keeps_undeclared, blobs)
     }
 
     fn tasks(&self) -> Option<&dyn TaskAdapter> {

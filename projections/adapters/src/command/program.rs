@@ -185,7 +185,7 @@ impl Program {
             argv,
             env,
             inputs,
-            required_count: outputs.len() - spec.optional_outputs.len(),
+            required_count: spec.required_count(),
             outputs,
             stdout,
             checkpoint: self.tasks.checkpoint_patterns(&values)?,

@@ -80,6 +80,11 @@ impl Spec {
         self.outputs.iter().chain(&self.stdout).chain(&self.optional_outputs)
     }
 
+    /// Returns how many of [`Spec::all_outputs`] are required. Those come first.
+    pub(super) fn required_count(&self) -> usize {
+        self.outputs.len() + usize::from(self.stdout.is_some())
+    }
+
     /// Returns the JSON pointer of one of [`Spec::all_outputs`], or of the checkpoint paths that follow them.
     pub(super) fn output_pointer(&self, index: usize) -> String {
         // The order is: the required outputs, stdout if it is set, the optional outputs, and the checkpoint paths.

@@ -1,10 +1,10 @@
 //! Checks of a task's result. Nobody can tell what a program should have produced, so they only make sure that the
-//! result is safe to store, to show and to save.
+//! result has the form that its spec asks for, and is safe to store, to show and to save.
 
-use super::task_result::{INLINE_VALUE_BYTES_MAX, Log, TaskResult, TaskValue, parse_fields};
+use super::task_result::{INLINE_VALUE_BYTES_MAX, Log, Outcome, TaskResult, TaskValue, parse_fields};
 use super::tasks::PlanHead;
 use super::undeclared::Allowance;
-use super::{Outputs, Pattern, Slice, TREE_ENTRIES_MAX, TreeEntry, tree};
+use super::{EntryKind, Outputs, Pattern, Slice, TREE_ENTRIES_MAX, TreeEntry, tree};
 use alloc::vec::Vec;
 use forge_contract::adapter::{Blobs, Fault};
 use forge_event::FailureCode;
@@ -17,10 +17,12 @@ pub const CHECK_SIZE: u32 = 1 << 1;
 pub const CHECK_FIELDS: u32 = 1 << 2;
 /// An output's path is unsafe, or collides with another.
 pub const CHECK_PATH: u32 = 1 << 3;
-/// An output matches none of the task's patterns, or a command claims to have a value.
+/// An output matches none of the task's patterns, or a command claims a value or an outcome of a Python call.
 pub const CHECK_UNDECLARED: u32 = 1 << 4;
-/// A slice is not inside its blob, or overlaps another.
+/// A slice is not inside its blob, or overlaps another, or a file that fills its blob has another digest.
 pub const CHECK_SLICE: u32 = 1 << 5;
+/// A task claims to have succeeded without a required output, or a value's records do not match its calls.
+pub const CHECK_INCOMPLETE: u32 = 1 << 6;
 
 pub(crate) fn unless(holds: bool, bit: u32) -> u32 {
     if holds { 0 } else { bit }
@@ -81,6 +83,7 @@ pub(super) fn check_result(plan: &[u8], result: &[u8]) -> u32 {
     let Some(result) = TaskResult::decode(result) else { return CHECK_DECODE };
     let failed_checks = check_limits(&result, PlanHead::of(plan).log_limit_bytes)
         | unless(result.value.is_none() && result.earlier.is_none(), CHECK_UNDECLARED)
+        | unless(!matches!(result.outcome, Outcome::Raised(_) | Outcome::NoReturn), CHECK_UNDECLARED)
         | unless(result.checkpoint().is_none() || PlanHead::of(plan).has_checkpoint, CHECK_UNDECLARED);
     if failed_checks == 0 { check_inline_tree(&result) } else { failed_checks }
 }
@@ -91,10 +94,12 @@ pub(crate) fn check_inline_tree(result: &TaskResult) -> u32 {
 
 /// Checks the slices against the sizes of their blobs, and the outputs against the patterns of this very task.
 ///
+/// If the task has succeeded, each of the first `required_count` patterns must match an output.
 /// `keeps_undeclared` returns whether the task may have [other small files](super::undeclared) if it has failed.
 pub(crate) fn check_blobs(
     result: &[u8],
     patterns: impl FnOnce() -> Result<Vec<Pattern>, Fault>,
+    required_count: usize,
     keeps_undeclared: impl FnOnce() -> bool,
     blobs: &dyn Blobs,
 ) -> Result<u32, Fault> {
@@ -104,8 +109,12 @@ pub(crate) fn check_blobs(
         blobs.bytes(&checkpoint)?;
     }
     let failed_checks = check_slices(result.slices(), blobs)?;
-    if failed_checks != 0 || result.outputs.count() == 0 {
+    if failed_checks != 0 {
         return Ok(failed_checks);
+    }
+    let required_count = if result.outcome.is_success() { required_count } else { 0 };
+    if result.outputs.count() == 0 {
+        return Ok(unless(required_count == 0, CHECK_INCOMPLETE));
     }
     let stored_digest = if let Outputs::Stored { digest, .. } = result.outputs { Some(digest) } else { None };
     let entries = match result.outputs.load(blobs) {
@@ -126,6 +135,7 @@ pub(crate) fn check_blobs(
 
     let patterns = patterns()?;
     let allows_undeclared = !result.outcome.is_success() && keeps_undeclared();
+    let mut unmatched = Vec::from_iter(patterns.iter().take(required_count));
     let mut allowance = Allowance::default();
     for entry in &entries {
         blobs.ensure_wanted()?;
@@ -134,6 +144,19 @@ pub(crate) fn check_blobs(
         if !is_allowed {
             return Ok(CHECK_UNDECLARED);
         }
+        if contradicts_its_blob(entry, blobs)? {
+            return Ok(CHECK_SLICE);
+        }
+        unmatched.retain(|pattern| !pattern.matches(&entry.path));
     }
-    Ok(0)
+    Ok(unless(unmatched.is_empty(), CHECK_INCOMPLETE))
+}
+
+/// Returns whether a file is a whole blob, which the hub has hashed, but claims another digest.
+fn contradicts_its_blob(entry: &TreeEntry, blobs: &dyn Blobs) -> Result<bool, Fault> {
+    let EntryKind::File { digest, stored, .. } = &entry.kind else { return Ok(false) };
+    if stored.bytes == 0 || stored.offset > 0 || *digest == stored.digest {
+        return Ok(false);
+    }
+    Ok(stored.bytes == blobs.bytes(&stored.digest)?)
 }

@@ -21,7 +21,7 @@ pub use source::{INLINE_BYTES_MAX, Source};
 pub use spec::Spec;
 
 use crate::canonical::{canonical, parse_checked};
-use crate::command::verify::{self, CHECK_DECODE, CHECK_SIZE, CHECK_UNDECLARED};
+use crate::command::verify::{self, CHECK_DECODE, CHECK_INCOMPLETE, CHECK_UNDECLARED};
 use crate::command::{self, Command, TaskResult, TreeEntry};
 use crate::faults::Faults;
 use crate::results::Document;
@@ -227,13 +227,12 @@ impl Adapter for Python {
 
     fn check_result(&self, _spec: &[u8], plan: &[u8], _shard: ShardIndex, result: &[u8]) -> u32 {
         let Some(result) = TaskResult::decode(result) else { return CHECK_DECODE };
-        let has_records = result.value.as_ref().is_some_and(|value| value.bytes() >= record::HEADER_BYTES as u64);
         let PlanBody { log_limit_bytes, has_outputs, .. } = PlanBody::of(plan);
         let has_nothing_undeclared = (has_outputs || result.outputs.count() == 0) && result.checkpoint().is_none();
         verify::check_limits(&result, log_limit_bytes)
             | verify::check_inline_tree(&result)
             | verify::unless(has_nothing_undeclared, CHECK_UNDECLARED)
-            | verify::unless(has_records || !result.outcome.is_success(), CHECK_SIZE)
+            | verify::unless(record::match_calls(&result), CHECK_INCOMPLETE)
     }
 
     fn result_blobs(&self, spec: &[u8], plan: &[u8], result: &[u8]) -> Vec<Digest> {
@@ -250,7 +249,8 @@ impl Adapter for Python {
     ) -> Result<u32, Fault> {
         let patterns = || Ok(parse_checked::<Spec>(spec).output_patterns(PlanBody::of(plan).first + shard));
         let keeps_undeclared = || false;
-        verify::check_blobs(result, patterns, keeps_undeclared, blobs)
+        let required_count = if PlanBody::of(plan).has_outputs { parse_checked::<Spec>(spec).outputs.len() } else { 0 };
+        verify::check_blobs(result, patterns, required_count, keeps_undeclared, blobs)
     }
 
     fn tasks(&self) -> Option<&dyn TaskAdapter> {

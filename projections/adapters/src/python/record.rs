@@ -3,7 +3,7 @@
 //! A record is a [`Status`] byte, the length of its contents as a little-endian `u64`, and the contents. Agents write
 //! records and clients read them. The hub never interprets their contents.
 
-use crate::command::Outcome;
+use crate::command::{Outcome, TaskResult, TaskValue};
 use alloc::vec::Vec;
 use serde_json::json;
 
@@ -39,6 +39,31 @@ pub fn encode(status: Status, contents: &[u8]) -> Vec<u8> {
 pub fn failed(outcome: &Outcome, detail: &str) -> Vec<u8> {
     let failure = json!({"cause": outcome.cause(), "detail": detail});
     encode(Status::Failed, alloc::format!("{failure}").as_bytes())
+}
+
+/// Returns whether a result has a record for each call that it reports as successful. Of a stored value, only the size
+/// is checked.
+pub(super) fn match_calls(result: &TaskResult) -> bool {
+    let has_succeeded = result.outcome.is_success();
+    let Some(value) = &result.value else { return !has_succeeded };
+    let earlier = result.earlier.unwrap_or_default();
+    let Some(last_bytes) = value.bytes().checked_sub(earlier.value_bytes) else { return false };
+    let TaskValue::Inline(bytes) = value else {
+        let earlier_calls_fit = earlier.value_bytes >= u64::from(earlier.count) * HEADER_BYTES as u64;
+        return earlier_calls_fit && (!has_succeeded || last_bytes >= HEADER_BYTES as u64);
+    };
+    let (head, tail) = bytes.split_at(earlier.value_bytes as usize);
+    if !are_returns(head, earlier.count.into()) {
+        return false;
+    }
+    if has_succeeded { are_returns(tail, 1) } else { decode(tail).is_some() }
+}
+
+/// Returns whether these are the records of exactly `count` calls, all of which have returned.
+fn are_returns(value: &[u8], count: usize) -> bool {
+    let Some(mut records) = decode(value) else { return false };
+    records.retain(|(status, _)| *status != Status::Discarded);
+    records.len() == count && records.iter().all(|(status, _)| *status == Status::Returned)
 }
 
 /// Returns the records of a value, or `None` if it is malformed.

@@ -1,7 +1,7 @@
 //! A command job from its spec to what each task runs, and the checks on what an agent sends back.
 
 use forge_adapters::command::verify::{
-    CHECK_DECODE, CHECK_FIELDS, CHECK_PATH, CHECK_SIZE, CHECK_SLICE, CHECK_UNDECLARED,
+    CHECK_DECODE, CHECK_FIELDS, CHECK_INCOMPLETE, CHECK_PATH, CHECK_SIZE, CHECK_SLICE, CHECK_UNDECLARED,
 };
 use forge_adapters::command::{
     self, Command, EntryKind, InputFile, Invocation, Log, Outcome, Outputs, Payload, Program, Slice, Spec, TaskResult,
@@ -227,7 +227,7 @@ fn hostile_results_are_rejected() {
     assert_eq!(Command.result_blobs(&job.spec, &job.plan.body, &honest.encode()), [pack.digest]);
 
     let many: Vec<String> = (0..501).map(|at| format!("out/{at:03}")).collect();
-    let many: Vec<&str> = many.iter().map(String::as_str).collect();
+    let many: Vec<&str> = ["a.json"].into_iter().chain(many.iter().map(String::as_str)).collect();
     assert_eq!(job.check(0, &files(&many)), (0, 0));
     let mut misdescribed = files(&many);
     if let Outputs::Stored { digest, .. } = &mut misdescribed.outputs {
@@ -240,6 +240,11 @@ fn hostile_results_are_rejected() {
     let stderr = |kept, omitted_at| TaskResult { stdout: None, stderr: log(kept, omitted_at), ..honest.clone() };
     let fields = |text: String| TaskResult { fields: Some(text), ..honest.clone() };
     for (result, bits) in [
+        (files(&[]), (0, CHECK_INCOMPLETE)),
+        (files(&["a.json"]), (0, CHECK_INCOMPLETE)),
+        (TaskResult { outcome: Outcome::Exited(1), ..files(&["a.json"]) }, (0, 0)),
+        (TaskResult { outcome: Outcome::NoReturn, ..honest.clone() }, (CHECK_UNDECLARED, 0)),
+        (tree(vec![output("a.json", Slice { offset: 0, bytes: 1000, ..pack })]), (0, CHECK_SLICE)),
         (files(&["/a.json"]), (CHECK_PATH, 0)),
         (files(&["out/../../a.json"]), (CHECK_PATH, 0)),
         (files(&["out/\u{1b}[2J"]), (CHECK_PATH, 0)),

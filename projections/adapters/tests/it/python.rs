@@ -1,6 +1,6 @@
 //! A Python job from its spec to the calls of each task, and the checks on what an agent sends back.
 
-use forge_adapters::command::verify::{CHECK_SIZE, CHECK_SLICE, CHECK_UNDECLARED};
+use forge_adapters::command::verify::{CHECK_INCOMPLETE, CHECK_SIZE, CHECK_SLICE, CHECK_UNDECLARED};
 use forge_adapters::command::{
     EarlierCalls, INLINE_VALUE_BYTES_MAX, Outcome, Outputs, Slice, TaskResult, TaskValue, TreeEntry,
 };
@@ -131,15 +131,24 @@ fn dishonest_results_are_rejected() {
     let valued = |value| TaskResult { value: Some(value), ..TaskResult::default() };
     let stored = |offset, bytes| valued(TaskValue::Stored(Slice { digest: pack, offset, bytes }, Default::default()));
     let returned = valued(TaskValue::Inline(record::encode(Status::Returned, b"N.")));
+    let twice = valued(TaskValue::Inline(record::encode(Status::Returned, b"N.").repeat(2)));
+    let earlier = |count, value_bytes| Some(EarlierCalls { count, duration_ms: 0, value_bytes });
     let file = TreeEntry::of_blob("a".into(), forge_event::Digest::of(&[]), 0);
     for (result, expected) in [
         (returned.clone(), 0),
         (stored(40, 60), 0),
         (TaskResult { outcome: Outcome::Raised("é".repeat(9999)), ..returned.clone() }, 0),
         (TaskResult { outcome: Outcome::Signalled(9), ..TaskResult::default() }, 0),
-        (TaskResult::default(), CHECK_SIZE),
-        (stored(0, 0), CHECK_SIZE),
-        (valued(TaskValue::Inline(vec![0; INLINE_VALUE_BYTES_MAX + 1])), CHECK_SIZE),
+        (TaskResult::default(), CHECK_INCOMPLETE),
+        (stored(0, 0), CHECK_INCOMPLETE),
+        (valued(TaskValue::Inline(record::encode(Status::Raised, b"N."))), CHECK_INCOMPLETE),
+        (TaskResult { earlier: earlier(1, 11), ..twice.clone() }, 0),
+        (TaskResult { earlier: earlier(2, 11), ..twice.clone() }, CHECK_INCOMPLETE),
+        (TaskResult { earlier: earlier(1, 10), ..twice.clone() }, CHECK_INCOMPLETE),
+        (TaskResult { earlier: earlier(1, 23), ..twice.clone() }, CHECK_INCOMPLETE),
+        (twice, CHECK_INCOMPLETE),
+        (TaskResult { earlier: earlier(9, 40), ..stored(40, 60) }, CHECK_INCOMPLETE),
+        (valued(TaskValue::Inline(vec![0; INLINE_VALUE_BYTES_MAX + 1])), CHECK_SIZE | CHECK_INCOMPLETE),
         (stored(41, 60), CHECK_SLICE),
         (stored(u64::MAX, 60), CHECK_SLICE),
         (TaskResult { outputs: Outputs::Inline(vec![file]), ..returned }, CHECK_UNDECLARED),
@@ -167,4 +176,6 @@ fn call_can_return_only_its_own_outputs() {
     };
     assert_eq!(["7.png", "0.png"].map(check), [0, CHECK_UNDECLARED]);
     assert_ne!(check("7.png/../../a"), 0);
+    let value = Some(TaskValue::Inline(record::encode(Status::Returned, b"N.")));
+    assert_eq!(job.check(&TaskResult { value, ..TaskResult::default() }), CHECK_INCOMPLETE);
 }
