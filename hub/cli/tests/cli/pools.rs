@@ -1,6 +1,8 @@
 //! `forge pool run` with engines that a site has defined. `tests/pools` covers the built-in ones.
 
 use super::Home;
+use std::io::BufReader;
+use std::process::Stdio;
 
 /// An engine whose machines are local processes.
 const LOCAL: &str = r#"
@@ -149,4 +151,28 @@ fn provider_key_runs_a_pool_only_for_projects_that_have_allowed_it() {
     home.wait_for(&["pool", "list"], "the machine to leave", |pools| pools["data"][0]["running"] == 0);
     home.run(&["project", "set", "demo", "--disallow-provider", "campus"]).with(0);
     assert_eq!(pool.stop_with("-INT"), Some(0), "the hub still accepts the pool's polls");
+}
+
+#[test]
+fn pool_outlives_the_folder_in_which_it_was_started() {
+    let home = Home::new();
+    let mut hub = home.start_dev(0);
+    hub.line();
+    let scratch = home.path("scratch");
+    std::fs::create_dir(&scratch).expect("the folder can be created");
+    let engine = BROKEN.replace("cat >&2", r#"env pwd -P; cat "$POOL_PATCH" >&2"#);
+    std::fs::write(home.path("scratch/site.toml"), engine).expect("the engine can be written");
+    std::fs::write(home.path("scratch/patch"), "nodeSelector").expect("the patch can be written");
+    let mut command = home.command(&["pool", "run", "site.toml", "--max=1", "--patch=patch"]);
+    command.current_dir(&scratch).stdout(Stdio::piped()).stderr(Stdio::null());
+    let mut child = command.spawn().expect("the pool starts");
+    let stdout = BufReader::new(child.stdout.take().expect("stdout is piped"));
+    let mut pool = super::Running { child, stdout };
+    pool.line();
+
+    std::fs::remove_dir_all(&scratch).expect("the folder can be deleted");
+    home.run(&["run", "--detach", "--", "true"]).with(0);
+    home.wait_for(&["pool", "list"], "the engine to read the patch", |pools| {
+        pools.to_string().contains("nodeSelector")
+    });
 }

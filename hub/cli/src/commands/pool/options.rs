@@ -2,6 +2,7 @@
 
 use crate::commands::service;
 use crate::local::agent::{self, duration};
+use crate::local::installed::Program;
 use crate::local::pool::{Engine, Templates};
 use crate::terminal::fail::Failure;
 use crate::terminal::output::{join, shell_word};
@@ -50,7 +51,7 @@ pub struct Options {
     /// Strategic merge patch for each Kubernetes Job, e.g. with a node selector or volumes
     #[arg(long, value_name = "FILE")]
     patch: Option<PathBuf>,
-    /// Shell code to run on each machine before its agent, e.g. '. env/bin/activate'
+    /// Shell code to run on each machine before its agent, e.g. '. ~/env/bin/activate'
     #[arg(long, value_name = "CODE")]
     setup: Option<String>,
     #[command(flatten, next_help_heading = "Options of each agent")]
@@ -153,10 +154,10 @@ impl Options {
         let agent = &self.agent;
         let gpus = self.gpu.as_deref().map(Gpus::of);
         let variables = [
-            ("POOL_PROGRAM", std::env::current_exe().context("finding this program")?.display().to_string()),
+            ("POOL_PROGRAM", Program::locate()?.path().display().to_string()),
             ("POOL_HOSTS", self.hosts.join(" ")),
             ("POOL_IMAGE", text(self.image.as_ref())),
-            ("POOL_PATCH", text(self.patch.as_deref().map(Path::display))),
+            ("POOL_PATCH", String::new()),
             ("POOL_CPUS", text(agent.cpus)),
             ("POOL_MEMORY_MIB", text(agent.memory.map(|size| size.as_u64().div_ceil(1 << 20)))),
             ("POOL_GPUS", text(gpus.map(|gpus| gpus.device_count()))),
@@ -166,10 +167,11 @@ impl Options {
         let setup = join(&self.setup, "", |code| format!("eval {} || exit\n", shell_word(code)));
         let words = join(self.agent_words(matches, project)?, " ", |word| shell_word(&word).into_owned());
         let agent_script = format!("{setup}exec \"${{POOL_PROGRAM:-forge}}\" {words}");
-        let engine = Engine { templates, arguments: self.arguments.clone(), variables: variables.into(), agent_script };
-
         let read = |path: &PathBuf| std::fs::read(path).with_context(|| format!("reading {}", path.display()));
         let patch = self.patch.as_ref().map(read).transpose()?;
+        let arguments = self.arguments.clone();
+        let engine = Engine { templates, arguments, variables: variables.into(), agent_script, patch };
+
         let host_count = if self.hosts.is_empty() { None } else { Some(BTreeSet::from_iter(&self.hosts).len() as u32) };
         let user = std::env::var("USER").unwrap_or_else(|_| rustix::process::getuid().as_raw().to_string());
         let report = PoolReport {
@@ -179,7 +181,7 @@ impl Options {
             engine: self.engine_name(),
             // The release is part of the fingerprint, so that an upgrade changes it. The hub then forgets what it has
             // learned that the pool's agents lack.
-            fingerprint: blake3::hash(format!("{RELEASE} {engine:?} {patch:?}").as_bytes()).to_string(),
+            fingerprint: blake3::hash(format!("{RELEASE} {engine:?}").as_bytes()).to_string(),
             max: self.max.into_iter().chain(host_count).min().expect("clap requires a maximum or hosts"),
             offer: PoolOffer {
                 cpus: agent.cpus,

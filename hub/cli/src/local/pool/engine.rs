@@ -90,6 +90,8 @@ pub struct Engine {
     pub variables: BTreeMap<&'static str, String>,
     /// The shell code that runs the agent on a machine.
     pub agent_script: String,
+    /// The contents of `--patch`. Commands read a copy in the pool's folder, because the original may be deleted.
+    pub patch: Option<Vec<u8>>,
 }
 
 impl Engine {
@@ -127,6 +129,9 @@ impl Engine {
         stdin.write_all_at(input.as_bytes(), 0)?;
         let mut command = Command::new("/bin/sh");
         command.args(["-ec", code, name]).args(&self.arguments).envs(&self.variables).env("POOL_MACHINE", machine);
+        // The folder in which the pool was started may be deleted, and sbatch fails without a working directory.
+        let home = std::env::home_dir().filter(|home| home.is_dir());
+        command.current_dir(home.as_deref().unwrap_or(Path::new("/")));
         for variable in PRIVATE_VARIABLES {
             command.env_remove(variable);
         }

@@ -11,6 +11,7 @@ pub use folder::root;
 use super::signal;
 use crate::terminal::fail::{AUTH, CONFLICT, Failure, NOT_FOUND, USAGE};
 use crate::terminal::{output, systemd};
+use anyhow::Context;
 use folder::Folder;
 use forge_api::pool::{ListedMachine, MachineStart, PoolOrders, PoolReport};
 use forge_client::Client;
@@ -41,6 +42,11 @@ pub async fn run(client: &Client, mut engine: Engine, report: PoolReport) -> Res
     tracing::info!(pool = %report.name, %tag, max = report.max, folder = %folder.path.display(), "starting");
     engine.variables.insert("POOL_TAG", tag.clone());
     engine.variables.insert("POOL_FOLDER", folder.path.to_string_lossy().into());
+    if let Some(patch) = &engine.patch {
+        let copy = folder.path.join("patch.yaml");
+        std::fs::write(&copy, patch).with_context(|| format!("writing {}", copy.display()))?;
+        engine.variables.insert("POOL_PATCH", copy.to_string_lossy().into());
+    }
     let mut pool = Pool {
         client,
         engine,
