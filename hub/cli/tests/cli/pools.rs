@@ -9,6 +9,7 @@ const LOCAL: &str = r#"
 start = 'cd "$POOL_FOLDER"; cat > $POOL_MACHINE; (sh $POOL_MACHINE || true; rm $POOL_MACHINE) &'
 list = 'ls "$POOL_FOLDER"'
 cancel = 'true'
+poll_interval_s = 1
 "#;
 
 /// An engine whose machines wait for ever, as files in the folder that is its argument.
@@ -16,6 +17,7 @@ const QUEUE: &str = r#"
 start = 'touch "$1/$POOL_MACHINE"'
 list = 'ls "$1" | sed "s/$/ Priority/"'
 cancel = 'rm "$1/$POOL_MACHINE"'
+poll_interval_s = 1
 "#;
 
 /// An engine that prints the machine's script, and fails.
@@ -23,6 +25,7 @@ const BROKEN: &str = r#"
 start = 'cat >&2; echo "no such queue" >&2; false'
 list = 'true'
 cancel = 'true'
+poll_interval_s = 1
 "#;
 
 /// Starts a hub without agents and a pool with this engine, and submits a job.
@@ -61,6 +64,19 @@ fn stopped_pool_cancels_its_pending_machines_and_is_explained() {
 }
 
 #[test]
+fn machines_start_and_are_cancelled_between_two_listings() {
+    let engine = QUEUE.replace("_s = 1", "_s = 3600").replace("'ls ", r#"'echo listed >> "$1.calls"; ls "#);
+    let (home, _running) = start(&engine);
+    let queued_count = || std::fs::read_dir(home.path("queue")).expect("the queue exists").count();
+    super::until("a machine is queued", || queued_count() == 1);
+    home.run(&["cancel", "last"]).with(0);
+    super::until("the machine is cancelled", || queued_count() == 0);
+    home.run(&["run", "--detach", "--", "true"]).with(0);
+    super::until("another machine is queued", || queued_count() == 1);
+    assert_eq!(std::fs::read_to_string(home.path("queue.calls")).expect("the engine has listed"), "listed\n");
+}
+
+#[test]
 fn stopped_pool_fails_if_it_cannot_cancel() {
     let (home, [_hub, pool]) = start(&QUEUE.replace("'rm ", "'false "));
     home.wait_for(&["pool", "list"], "the engine's note", |pools| pools.to_string().contains("Priority"));
@@ -88,6 +104,7 @@ sh script > $POOL_MACHINE.log 2>&1 || true
 """
 list = 'true'
 cancel = 'true'
+poll_interval_s = 1
 "#;
     let (home, _running) = start(engine);
     home.wait_for(&["pool", "list"], "the rejection", |pools| pools.to_string().contains("did not enrol the agent"));

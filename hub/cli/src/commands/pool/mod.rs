@@ -52,7 +52,8 @@ pub fn run(global: &Global, options: &Options) -> CommandResult {
     init_logging("info", global.verbose);
     block(async {
         let Prepared { session, engine, report, .. } = prepare(global, options).await?;
-        pool::run(&session.client, engine, report).await.map(|()| 0)
+        let listing_interval = options.poll_interval.unwrap_or(engine.templates.poll_interval());
+        pool::run(&session.client, engine, report, listing_interval).await.map(|()| 0)
     })?
 }
 

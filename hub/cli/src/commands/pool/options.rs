@@ -54,6 +54,9 @@ pub struct Options {
     /// Shell code to run on each machine before its agent, e.g. '. ~/env/bin/activate'
     #[arg(long, value_name = "CODE")]
     setup: Option<String>,
+    /// Least time between two listings of the machines, e.g. by squeue [default: 30s; kubernetes: 10s; ssh: 2s]
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    pub poll_interval: Option<Duration>,
     #[command(flatten, next_help_heading = "Options of each agent")]
     pub agent: AgentOptions,
 }

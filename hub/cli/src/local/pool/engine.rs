@@ -21,6 +21,8 @@ const BUILT_IN: [(&str, &str); 3] = [
     ("ssh", include_str!("engines/ssh.toml")),
 ];
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
+/// The default time between two listings, which spares a batch system that others use too.
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
 const LISTING_BYTES_MAX: u64 = 16 << 20;
 /// How much of the end of a command's stderr is read.
 const STDERR_BYTES_MAX: u64 = 64 << 10;
@@ -37,11 +39,18 @@ pub struct Templates {
     start: String,
     list: String,
     cancel: String,
+    /// The engine's own default for `--poll-interval`.
+    poll_interval_s: Option<u64>,
 }
 
 impl Templates {
     pub fn is_built_in(name: &str) -> bool {
         BUILT_IN.iter().any(|(known, _)| *known == name)
+    }
+
+    /// Returns the time between two listings, unless the pool sets another.
+    pub fn poll_interval(&self) -> Duration {
+        self.poll_interval_s.map_or(POLL_INTERVAL, Duration::from_secs)
     }
 
     /// Returns whether any of the commands mentions a variable.
@@ -199,7 +208,7 @@ mod tests {
     #[test]
     fn built_in_engines_are_valid_shell() {
         for (name, _) in BUILT_IN {
-            let Templates { start, list, cancel } = Templates::load(name).expect(name);
+            let Templates { start, list, cancel, .. } = Templates::load(name).expect(name);
             for code in [start, list, cancel] {
                 let checked = std::process::Command::new("sh").args(["-nc", &code]).output().expect("sh runs");
                 assert!(checked.status.success(), "{name}: {checked:?}");

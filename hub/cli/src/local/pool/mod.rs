@@ -23,9 +23,7 @@ use tokio::time::{Instant, sleep};
 
 /// How many of an engine's commands run at once. By default, sshd refuses more than ten logins at a time.
 const COMMANDS_MAX: usize = 8;
-/// The longest time between two listings.
-const LISTING_AGE_MAX: Duration = Duration::from_secs(30);
-/// A machine has failed if its engine takes longer than this to list it. The hub waits a little longer.
+/// A machine has failed if its engine takes longer than this to list it.
 const LISTING_DELAY_MAX: Duration = Duration::from_secs(20);
 /// The pause after a poll has failed.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
@@ -36,7 +34,12 @@ const NEVER_LISTED: &str = "a machine ended at once, or `list` never printed a l
 ///
 /// # Errors
 /// Fails if the pool is already running, if the hub rejects it, or if the hub is unreachable at the start or the end.
-pub async fn run(client: &Client, mut engine: Engine, report: PoolReport) -> Result<(), Failure> {
+pub async fn run(
+    client: &Client,
+    mut engine: Engine,
+    report: PoolReport,
+    listing_interval: Duration,
+) -> Result<(), Failure> {
     let tag = poll(client, &report).await?.tag;
     let folder = Folder::claim(&tag)?;
     tracing::info!(pool = %report.name, %tag, max = report.max, folder = %folder.path.display(), "starting");
@@ -63,7 +66,7 @@ pub async fn run(client: &Client, mut engine: Engine, report: PoolReport) -> Res
     drop(signal::hangups().map_err(anyhow::Error::from)?);
     tokio::select! { biased;
         () = stop_request()? => {}
-        failure = pool.serve() => return Err(failure),
+        failure = pool.serve(listing_interval) => return Err(failure),
     }
     tracing::info!("stopping: pending machines are cancelled, and running agents leave once they are idle");
     tokio::select! { biased;
@@ -102,7 +105,7 @@ fn may_start(start: &[MachineStart], listed: Option<&[ListedMachine]>, tag: &str
 struct Pool<'a> {
     client: &'a Client,
     engine: Engine,
-    /// The pool's settings, and the outcome of the latest listing.
+    /// The pool's settings, and the latest listing, updated with the starts and cancellations since.
     report: PoolReport,
     tag: String,
     folder: Folder,
@@ -116,17 +119,15 @@ struct Pool<'a> {
 
 impl Pool<'_> {
     /// Follows the hub's orders until the hub rejects the pool.
-    async fn serve(&mut self) -> Failure {
+    async fn serve(&mut self, listing_interval: Duration) -> Failure {
         let mut last_logged_status = String::new();
         let mut has_printed_ready = false;
-        let mut changed_at = Instant::now();
-        let mut next_listing_at = changed_at;
+        let mut listed_at = None::<Instant>;
         loop {
-            if Instant::now() >= next_listing_at {
+            let is_listing_due = listed_at.is_none_or(|at| at.elapsed() >= listing_interval);
+            if is_listing_due {
                 self.list().await;
-                // The longer nothing has changed, the less often machines are listed, to spare a batch system that
-                // others use too.
-                next_listing_at = Instant::now() + (changed_at.elapsed() / 4).min(LISTING_AGE_MAX);
+                listed_at = Some(Instant::now());
             }
             let orders = match self.send_report().await {
                 Ok(orders) => orders,
@@ -144,16 +145,18 @@ impl Pool<'_> {
                 has_printed_ready = true;
                 output::json(&json!({"ready": true, "pool": orders.pool.id, "pid": std::process::id()}));
             }
-            let has_new_status = replace_if_new(&mut last_logged_status, orders.pool.status());
-            if has_new_status {
+            if replace_if_new(&mut last_logged_status, orders.pool.status()) {
                 tracing::info!("{last_logged_status}");
             }
-            self.cancel(&orders.cancel).await;
-            self.start(&orders.start).await;
-            if has_new_status || !orders.start.is_empty() || !orders.cancel.is_empty() {
-                changed_at = Instant::now();
-                next_listing_at = changed_at;
+            // A cancellation that has failed is repeated only after the next listing.
+            if is_listing_due || self.cancel_error.is_none() {
+                self.cancel(&orders.cancel).await;
             }
+            // A machine whose agent has connected may end between two listings, which is no failure.
+            if orders.pool.pending == 0 && self.cancel_error.is_none() {
+                self.unlisted.clear();
+            }
+            self.start(&orders.start).await;
             // A start that has just failed is reported without a pause.
             if orders.start.is_empty() || self.failed_starts.is_empty() {
                 sleep(Duration::from_millis(orders.poll_after_ms)).await;
@@ -199,6 +202,7 @@ impl Pool<'_> {
         let overdue =
             self.unlisted.extract_if(.., |_, started_at| is_stopping || started_at.elapsed() > LISTING_DELAY_MAX);
         machines.extend(overdue.map(|(name, _)| ListedMachine { name, note: Some(NEVER_LISTED.into()), failed: true }));
+        machines.extend(self.unlisted.keys().map(|name| requested(name)));
     }
 
     /// Reports the machines that are no longer `listed` as failed, if their agents have logged an error such as a
@@ -240,13 +244,20 @@ impl Pool<'_> {
 
     /// Cancels the named machines. A name that is not in the latest listing is ignored.
     async fn cancel(&mut self, names: &[String]) {
-        let listed = self.report.machines.iter().flatten().map(|machine| &machine.name);
-        let names = Vec::from_iter(listed.filter(|name| names.contains(name)));
+        let Some(machines) = &mut self.report.machines else { return };
+        let names = Vec::from_iter(names.iter().filter(|name| machines.iter().any(|machine| machine.name == **name)));
         let mut latest_error = None;
+        let engine = &self.engine;
         for batch in names.chunks(COMMANDS_MAX) {
-            let outcomes = join_all(batch.iter().map(|name| self.engine.cancel(name))).await;
-            if let Some(error) = outcomes.into_iter().find_map(Result::err) {
-                latest_error = Some(error.to_string());
+            let outcomes = join_all(batch.iter().map(|name| engine.cancel(name))).await;
+            for (&name, outcome) in batch.iter().zip(outcomes) {
+                match outcome {
+                    Ok(()) => {
+                        machines.retain(|machine| machine.name != *name);
+                        self.unlisted.remove(name);
+                    }
+                    Err(error) => latest_error = Some(error.to_string()),
+                }
             }
         }
         if latest_error != self.cancel_error
@@ -274,6 +285,9 @@ impl Pool<'_> {
                     Ok(()) => {
                         tracing::info!(machine = %machine.name, "requested a machine");
                         self.unlisted.insert(machine.name.clone(), Instant::now());
+                        if let Some(listed) = &mut self.report.machines {
+                            listed.push(requested(&machine.name));
+                        }
                     }
                     Err(error) => {
                         tracing::warn!(machine = %machine.name, "failed to request a machine: {error}");
@@ -283,6 +297,11 @@ impl Pool<'_> {
             }
         }
     }
+}
+
+/// Describes a machine that the engine has accepted but not listed yet. The hub gives up on one that is not reported.
+fn requested(name: &str) -> ListedMachine {
+    ListedMachine { name: name.into(), note: None, failed: false }
 }
 
 /// Sets `current` to `latest`, and returns whether that has changed it.
