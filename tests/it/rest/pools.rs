@@ -30,6 +30,11 @@ async fn failed_start_ends_its_token_and_is_explained_only_to_those_who_see_the_
     assert_eq!(explanation["reason"], "waiting_for_machines");
     assert_eq!(explanation["pools"][0]["pool"]["error"], "sbatch: invalid partition");
 
+    let warnings = admin.get("/v1/cluster").await.is(200).json()["warnings"].to_string();
+    assert!(warnings.contains("is failing: sbatch: invalid partition"), "{warnings}");
+    let metrics = String::from_utf8(admin.get("/metrics").await.is(200).bytes.to_vec()).expect("metrics are text");
+    assert!(metrics.contains("forge_pools{state=\"failing\"} 1"), "{metrics}");
+
     let project = admin.get(&format!("/v1/jobs/{}", job.id)).await.text("project");
     let member = admin.with_key(&cluster.key(&project, &["jobs:read"]).await);
     let explanation = member.get(&path).await.is(200).json().to_string();

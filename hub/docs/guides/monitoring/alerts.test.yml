@@ -199,6 +199,16 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 9m
         exp_samples: [{ labels: '{alertname="ForgeAgentsDisconnected"}', value: 1 }]
+  - name: a pool keeps failing
+    interval: 30s
+    input_series:
+      - *led
+      - { series: 'forge_pools{instance="n1",state="failing"}', values: 0x4 1x40 }
+    promql_expr_test:
+      - { eval_time: 9m, expr: 'ALERTS{alertstate="firing"}' }
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples: [{ labels: '{alertname="ForgePoolUnhealthy"}', value: 1 }]
   - name: fsync takes half a second
     interval: 30s
     input_series:

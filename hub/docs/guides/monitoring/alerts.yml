@@ -172,6 +172,15 @@ groups:
             Check connectivity to UDP port 7401 on the nodes, and the providers' machines.
             Agents reconnect automatically, and their shards are reassigned after ten seconds.
 
+      - alert: ForgePoolUnhealthy
+        expr: max by (job, state) (forge_pools{state=~"failing|offline"}) > 0
+        for: 10m
+        labels: { severity: warn }
+        annotations:
+          summary: At least one pool is {{ $labels.state }}, so jobs may get no machines.
+          action: >-
+            Find the pool and its engine's error with `forge pool list`. Restart an offline pool on the host that ran it.
+
       - alert: ForgeDiskSlow
         expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(forge_log_fsync_seconds_bucket[5m]))) > 0.1
         for: 5m

@@ -1,8 +1,29 @@
 //! The response body for a pool, which starts machines on demand.
 
-use forge_api::pool::Pool;
+use forge_api::pool::{Pool, PoolState};
 use forge_event::{EventIndex, Timestamp};
 use forge_projections::World;
+
+/// Maximum number of pools that the cluster's status names.
+const WARNINGS_MAX: usize = 5;
+
+/// Returns a line for each pool that is failing or offline.
+pub fn pool_warnings(world: &World) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for (_, pool) in world.agents.pools().iter() {
+        let state = pool.state();
+        if !matches!(state, PoolState::Failing | PoolState::Offline) {
+            continue;
+        }
+        if warnings.len() == WARNINGS_MAX {
+            warnings.push("More pools are failing or offline; see `forge pool list`".to_string());
+            break;
+        }
+        let error = pool.error().map(|error| format!(": {error}")).unwrap_or_default();
+        warnings.push(format!("Pool `{}` of provider {} is {state}{error}", pool.name, pool.provider));
+    }
+    warnings
+}
 
 /// Describes a pool and its machines at time `now`.
 pub fn pool(id: EventIndex, world: &World, now: Timestamp) -> Pool {

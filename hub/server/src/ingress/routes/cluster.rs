@@ -79,7 +79,7 @@ fn cluster(request: &ApiRequest, world: &World, seen: &[MemberStatus]) -> Cluste
     }
 }
 
-/// Returns the operator's warnings: outages, a disk that is filling up, an unfinished upgrade and a jump of the date.
+/// Returns the operator's warnings: outages, a filling disk, an unfinished upgrade, a jump of the date and broken pools.
 fn warnings(rest: &RestState, world: &World) -> Vec<String> {
     let mut warnings = bodies::outages(world);
     warnings.extend(rest.peers.disk_warning());
@@ -94,6 +94,7 @@ fn warnings(rest: &RestState, world: &World) -> Vec<String> {
         let until = timeline.confirmation_of(now);
         warnings.push(format!("The date has jumped ahead or the hub was down; retention catches up at {until}"));
     }
+    warnings.extend(bodies::pool_warnings(world));
     warnings
 }
 

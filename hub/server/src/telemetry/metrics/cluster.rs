@@ -6,7 +6,7 @@ use crate::handle::retired::RetiredJobs;
 use forge_event::TrustLevel;
 use forge_projections::AccumulatorUsage;
 use forge_projections::World;
-use forge_projections::agents::AgentState;
+use forge_projections::agents::{AgentState, PoolState};
 use forge_projections::explain::Explainer;
 use forge_projections::explain::{JOB_WAITING_REASONS, Reason};
 use forge_projections::jobs::JobState;
@@ -61,6 +61,9 @@ pub(super) struct Counts {
     /// Number of waiting jobs and of their queued shards, by reason.
     pub queue: BTreeMap<Reason, (u64, u64)>,
     pub agents: BTreeMap<(TrustLevel, AgentState), u64>,
+    pools: BTreeMap<PoolState, u64>,
+    pending_machines: u64,
+    enrolled_machines: u64,
     retired_jobs: u64,
     blob_bytes: u64,
     slow_agents: u64,
@@ -96,6 +99,7 @@ impl Counts {
         counts.agents = agents.collect();
         counts.add_jobs(world);
         counts.add_agents(world);
+        counts.add_pools(world);
         counts
     }
 
@@ -149,6 +153,20 @@ impl Counts {
         }
     }
 
+    /// Counts the pools by state, and the machines of those that still report them.
+    fn add_pools(&mut self, world: &World) {
+        self.pools = PoolState::ALL.map(|state| (state, 0)).into();
+        let pools = world.agents.pools();
+        for (id, pool) in pools.iter() {
+            *self.pools.entry(pool.state()).or_default() += 1;
+            if pool.is_live() {
+                self.pending_machines += u64::from(pool.pending_count);
+                self.enrolled_machines +=
+                    pools.machines(id).filter(|(_, machine)| machine.agent.is_some()).count() as u64;
+            }
+        }
+    }
+
     /// Converts the counts to gauges.
     pub fn readings(self) -> Readings {
         let mut all = Readings::default();
@@ -179,6 +197,12 @@ impl Counts {
         let cpus = [("busy", self.busy_cpus), ("free", self.cpus - self.busy_cpus)];
         let cpus = cpus.map(|(state, n)| ([state.to_string()], n as f64));
         all.add_by("forge_agent_cpus", "Number of CPUs on connected agents", ["state"], cpus);
+        let pools = self.pools.into_iter().map(|(state, n)| ([state.name().to_string()], n as f64));
+        all.add_by("forge_pools", "Number of pools, by the state that `forge pool list` shows", ["state"], pools);
+        let machines = [("pending", self.pending_machines), ("enrolled", self.enrolled_machines)];
+        let machines = machines.map(|(state, n)| ([state.to_string()], n as f64));
+        let help = "Number of `pending` and `enrolled` machines in running pools";
+        all.add_by("forge_pool_machines", help, ["state"], machines);
         let AccumulatorUsage { accumulator_count, used_bytes, charged_bytes, charged_bytes_max } = self.accumulators;
         let others = [
             ("forge_jobs_retired", "Number of finished jobs that have moved from memory to disk", self.retired_jobs),
