@@ -19,6 +19,9 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const STOP_DEADLINE: Duration = Duration::from_millis(500);
 /// Shards are abandoned this long before the time limit, or a quarter of it if that is less.
 const EXIT_MARGIN: Duration = Duration::from_secs(2);
+/// Bounds on how long a pool's machine waits for the hub. The lower one also delays the report of a blocked network.
+const HUB_WAIT_MIN: Duration = Duration::from_secs(300);
+const HUB_WAIT_MAX: Duration = Duration::from_secs(86_400);
 
 const STOP_REQUESTED: &str = "asked to stop";
 
@@ -31,11 +34,23 @@ pub struct RunOptions {
     pub replaces_removed: bool,
     /// Exit after this long without a shard, or without having reached a hub.
     pub idle_timeout: Option<Duration>,
+    /// How long a pool's machine has waited in its engine's queue.
+    pub queued_for: Option<Duration>,
     /// The time after its start by which the agent must have exited.
     pub time_limit: Option<Duration>,
     /// How long running shards get to finish. By default that is a tenth of `time_limit` before the limit, and otherwise
     /// as long as they need.
     pub drain_timeout: Option<Duration>,
+}
+
+impl RunOptions {
+    /// Returns how long the agent tries to reach a hub. A pool's machine waits for as long as it has queued, because
+    /// its replacement would have to queue again.
+    fn connect_timeout(&self) -> Option<Duration> {
+        let idle_timeout = self.idle_timeout?;
+        let Some(queued_for) = self.queued_for else { return Some(idle_timeout) };
+        Some(idle_timeout.max(queued_for.clamp(HUB_WAIT_MIN, HUB_WAIT_MAX)))
+    }
 }
 
 /// Why an agent did not start, or stopped without being asked to.
@@ -90,6 +105,7 @@ impl Fleet {
         mut on_ready: impl FnMut(AgentId),
     ) -> Result<(), RunError> {
         let schedule = Schedule::of(&options, Instant::now());
+        let connect_timeout = options.connect_timeout();
         let data = &config.data;
         let mut needs_enrolment = needs_enrolment(data, options.token.as_ref())?;
         if options.token.is_some() && !needs_enrolment {
@@ -106,7 +122,7 @@ impl Fleet {
                         return Ok(());
                     }
                     () = until(schedule.drain_at) => return Err(RunError::NeverConnected),
-                    enrolled = self.enrol_when_reachable(token, data, options.idle_timeout) => enrolled?,
+                    enrolled = self.enrol_when_reachable(token, data, connect_timeout) => enrolled?,
                 }
             }
             if let Some(token) = &options.token
@@ -115,8 +131,7 @@ impl Fleet {
                 tracing::warn!(%error, "failed to save the token's addresses");
             }
             let time_left = schedule.drain_at.map(|at| at - Instant::now());
-            let agent =
-                self.start(AgentConfig { time_left, connect_timeout: options.idle_timeout, ..config.clone() }).await?;
+            let agent = self.start(AgentConfig { time_left, connect_timeout, ..config.clone() }).await?;
             let mut has_connected = false;
             let ready = || {
                 has_connected = true;
@@ -294,6 +309,16 @@ async fn until(time: Option<Instant>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn machine_waits_for_the_hub_as_long_as_it_has_queued() {
+        for (queued_s, expected_s) in [(None, 30), (Some(0), 300), (Some(7200), 7200), (Some(u64::MAX), 86_400)] {
+            let idle_timeout = Some(Duration::from_secs(30));
+            let queued_for = queued_s.map(Duration::from_secs);
+            let options = RunOptions { idle_timeout, queued_for, ..RunOptions::default() };
+            assert_eq!(options.connect_timeout(), Some(Duration::from_secs(expected_s)), "{queued_s:?}");
+        }
+    }
 
     #[test]
     fn agent_drains_and_stops_before_its_time_limit() {

@@ -98,10 +98,17 @@ impl Lifecycle {
             token,
             replaces_removed: data.is_none(),
             idle_timeout: exit_when_idle,
+            queued_for: queued_for(),
             time_limit,
             drain_timeout,
         })
     }
+}
+
+/// Returns how long ago a pool requested this machine, if one did.
+fn queued_for() -> Option<Duration> {
+    let requested_at = humantime::parse_rfc3339(&std::env::var("POOL_REQUESTED_AT").ok()?).ok()?;
+    Some(requested_at.elapsed().unwrap_or_default())
 }
 
 /// Returns the token of `--token` or `--token-file`, for the agent in `data` or in the default directory.

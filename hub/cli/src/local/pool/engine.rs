@@ -12,7 +12,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::ExitStatus;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use tokio::process::{Child, Command};
 
 const BUILT_IN: [(&str, &str); 3] = [
@@ -107,7 +107,10 @@ impl Engine {
     /// Runs the `start` command with the agent's script on its stdin. The token is removed from its error output.
     pub async fn start(&self, machine: &MachineStart) -> Result<(), EngineError> {
         let token = forge_api::readable::shell_word(&machine.token);
-        let script = format!("#!/bin/sh\nexport FORGE_AGENT_TOKEN={token}\n{}\n", self.agent_script);
+        // The time is a variable and not an option, which an agent of another release might reject.
+        let now = humantime::format_rfc3339_seconds(SystemTime::now());
+        let script =
+            format!("#!/bin/sh\nexport FORGE_AGENT_TOKEN={token} POOL_REQUESTED_AT={now}\n{}\n", self.agent_script);
         match self.run("start", &self.templates.start, &machine.name, &script).await {
             Err(EngineError::Failed(stderr)) => Err(EngineError::Failed(stderr.replace(&machine.token, "[token]"))),
             outcome => outcome.map(drop),
