@@ -7,6 +7,7 @@ mod absences;
 mod enrolments;
 mod losses;
 mod pools;
+mod samples;
 
 pub(crate) use absences::Kept;
 pub use enrolments::{Enrolment, EnrolmentState, Enrolments};
@@ -30,8 +31,8 @@ use serde::{Deserialize, Serialize};
 
 pub use forge_contract::states::{AgentState, PoolState};
 pub use losses::Losses;
-pub(crate) use pools::Sample;
 pub use pools::{Machine, Pool, Pools};
+pub(crate) use samples::Sample;
 
 /// A reusable token enrols no more agents while its provider has this many, so that a leaked one cannot fill the
 /// memory.

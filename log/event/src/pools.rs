@@ -30,6 +30,9 @@ pub struct PoolSpec {
     /// How long the pool's agents wait for work before they leave.
     #[serde(rename = "idle_timeout_ms")]
     pub idle_timeout: DurationMs,
+    /// The number of hosts that the pool lists, or 0 if its engine chooses them.
+    #[serde(default)]
+    pub host_count: u32,
 }
 
 /// The process that runs a pool has reported its state. Only polls that change something are recorded.

@@ -1,5 +1,6 @@
 //! Pools and their machines. The rules in `rules/pools` decide when machines start and end.
 
+use super::samples::{Sample, Samples};
 use crate::cluster::Now;
 use crate::collections::CowMap;
 use crate::digest::impl_root;
@@ -13,14 +14,12 @@ use core::ops::Index;
 use forge_contract::states::PoolState;
 use forge_event::{
     AgentId, AgentJoined, Capabilities, DurationMs, Elapsed, EventIndex, MachineEnd, MachineEnded, PoolPolled,
-    PoolSpec, ProviderId, Resources,
+    PoolSpec, ProviderId,
 };
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of one provider's pools.
 const PROVIDER_POOLS_MAX: usize = 64;
-/// Maximum number of distinct machine types that a pool remembers.
-const SAMPLES_MAX: usize = 8;
 /// A poll that changes nothing is recorded if the last record is this old.
 const HEARTBEAT: DurationMs = DurationMs(120_000);
 /// A pool is offline this long after its last recorded poll.
@@ -30,35 +29,6 @@ const ABSENCE_MAX: DurationMs = DurationMs(86_400_000);
 /// A pool's initial and maximum backoff. The backoff doubles with each setback.
 const BACKOFF_MS_MIN: u64 = 5_000;
 const BACKOFF_MS_MAX: u64 = 300_000;
-
-/// What one of a pool's agents has offered. The pool's next machines are expected to offer the same.
-#[derive(Clone, Serialize, Deserialize, Debug)]
-pub(crate) struct Sample {
-    pub cpus: u32,
-    /// The agent's capabilities, with its whole lifetime as `time_left`.
-    pub capabilities: Capabilities,
-    /// Whether this description is only a guess from the pool's settings, rather than what a real agent has offered.
-    pub is_assumed: bool,
-}
-
-impl Sample {
-    /// Returns the resources that a machine like this sample offers.
-    pub fn capacity(&self) -> Resources {
-        self.capabilities.resources(self.cpus)
-    }
-
-    /// Returns whether a machine like this sample runs for at least `time`.
-    pub fn stays_for(&self, time: DurationMs) -> bool {
-        self.capabilities.time_left.is_none_or(|lifetime| time <= lifetime)
-    }
-
-    /// Returns the properties that distinguish one machine type from another.
-    fn key(&self) -> impl PartialEq {
-        let Capabilities { cpu_class, gpu, memory_bytes, software, commands, features, .. } = &self.capabilities;
-        let memory_gib = memory_bytes >> 30;
-        (self.cpus, memory_gib, cpu_class, gpu, software, commands, features)
-    }
-}
 
 /// Why a machine was of no use.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
@@ -99,8 +69,8 @@ pub struct Pool {
     /// The engine's reason why a machine is still pending.
     pub note: Option<String>,
     error: Option<String>,
-    /// The distinct machine types that the pool has started under its current `spec`, newest first.
-    pub(crate) samples: Vec<Sample>,
+    /// What the pool's machines have offered under its current `spec`.
+    pub(crate) samples: Samples,
     setback: Option<Setback>,
     /// Since when the pool has held off starting machines because other pools already have some pending for the same
     /// work.
@@ -184,7 +154,7 @@ impl Pool {
     }
 
     /// Remembers what a machine's agent offers, or records a setback if that is less than the pool has declared.
-    fn learn(&mut self, machine: EventIndex, mut sample: Sample, now: Now) {
+    fn learn(&mut self, machine: EventIndex, sample: Sample, now: Now) {
         // A machine that lacks the declared GPU counts as a failure, and not as evidence that the pool has no GPUs.
         if self.spec.gpu.is_some() && sample.capabilities.gpu.is_none() {
             self.set_back(machine, Trouble::NoGpu, now);
@@ -195,16 +165,7 @@ impl Pool {
         } else if machine > self.declared {
             // A sound machine that was requested after the setback clears it, unless the trouble was a lack of work.
             self.setback.take_if(|setback| machine > setback.since && setback.trouble != Trouble::NoWork);
-            // Free disk space varies between machines. One full disk must not make the pool seem too small for the
-            // waiting work.
-            if let Some(earlier) = self.samples.iter().find(|earlier| earlier.key() == sample.key()) {
-                let offer = &mut sample.capabilities;
-                offer.disk_bytes = offer.disk_bytes.max(earlier.capabilities.disk_bytes);
-            }
-            // Keep one sample per key, newest first.
-            self.samples.retain(|earlier| earlier.key() != sample.key());
-            self.samples.insert(0, sample);
-            self.samples.truncate(SAMPLES_MAX);
+            self.samples.add(sample, self.spec.host_count);
         }
     }
 }
@@ -375,7 +336,8 @@ impl Pools {
         // A machine has the same ID as its enrolment token.
         let Some(&pool) = self.owners.get(&token) else { return false };
         let capabilities = Capabilities { time_left: lifetime, ..e.capabilities.clone() };
-        self.update(pool, |pool| pool.learn(token, Sample { cpus: e.cpus, capabilities, is_assumed: false }, now));
+        let sample = Sample { cpus: e.cpus, capabilities, is_assumed: false, taken_at: now.elapsed };
+        self.update(pool, |pool| pool.learn(token, sample, now));
         true
     }
 
@@ -441,19 +403,9 @@ mod tests {
     fn missing_volume_is_the_pools_error() {
         let mut pool = Pool::default();
         pool.spec.commands.volumes.push(("p".into(), "genomes".into()));
-        let sample = Sample { cpus: 1, capabilities: Capabilities::default(), is_assumed: false };
+        let sample = Sample { cpus: 1, capabilities: Capabilities::default(), is_assumed: false, taken_at: Elapsed(0) };
         pool.learn(EventIndex(1), sample, Now::default());
         assert!(pool.error().is_some_and(|error| error.contains("volumes")), "{:?}", pool.error());
         assert!(pool.samples.is_empty(), "the next machine may have the volume");
-    }
-
-    #[test]
-    fn full_disk_does_not_shrink_a_pools_offer() {
-        let mut pool = Pool::default();
-        for disk_bytes in [1 << 40, 1] {
-            let capabilities = Capabilities { disk_bytes, ..Capabilities::default() };
-            pool.learn(EventIndex(1), Sample { cpus: 1, capabilities, is_assumed: false }, Now::default());
-        }
-        assert_eq!(pool.samples[0].capacity().disk_bytes, 1 << 40);
     }
 }

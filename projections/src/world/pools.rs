@@ -8,7 +8,7 @@ use alloc::collections::BTreeSet;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use alloc::{format, vec};
-use forge_event::{Capabilities, CommandConsent, DurationMs, EventIndex, Gpus, PoolPolled, ProjectId, limits};
+use forge_event::{Capabilities, CommandConsent, DurationMs, Elapsed, EventIndex, Gpus, PoolPolled, ProjectId, limits};
 
 impl World {
     /// Returns the machines that a pool can be expected to start for a demand, most likely first.
@@ -19,7 +19,7 @@ impl World {
             return Vec::new();
         }
         let workers = self.scheduler.workers();
-        let mut samples = expected_samples(pool, demand);
+        let mut samples = expected_samples(pool, demand, self.elapsed());
         samples.retain(|sample| workers.would_meet(pool.provider, &sample.capabilities, sample.cpus, demand));
         samples
     }
@@ -45,7 +45,7 @@ impl World {
         if would_waste_gpus(pool, demand) {
             return Some("not reserved for GPU work".into());
         }
-        let newest_sample = expected_samples(pool, demand).swap_remove(0);
+        let newest_sample = expected_samples(pool, demand, self.elapsed()).swap_remove(0);
         let failed_condition =
             self.scheduler.workers().would_fail(pool.provider, &newest_sample.capabilities, newest_sample.cpus, demand);
         // If the machine meets every condition, the only reason left is that its provider is suspended.
@@ -100,10 +100,12 @@ fn would_waste_gpus(pool: &Pool, demand: &Demand) -> bool {
     pool.spec.gpu.is_some() && demand.required.gpu.is_none()
 }
 
-/// Returns the machines that a pool has had or, before the first, the best one that its settings allow for a demand.
-fn expected_samples<'p>(pool: &'p Pool, Demand { required, .. }: &Demand) -> Vec<Cow<'p, Sample>> {
-    if !pool.samples.is_empty() {
-        return pool.samples.iter().map(Cow::Borrowed).collect();
+/// Returns the machines that a pool has had and, unless those tell what it has now, the best one that its settings
+/// allow for a demand.
+fn expected_samples<'p>(pool: &'p Pool, Demand { required, .. }: &Demand, now: Elapsed) -> Vec<Cow<'p, Sample>> {
+    let mut samples = Vec::from_iter(pool.samples.iter().map(Cow::Borrowed));
+    if pool.samples.are_complete(pool.spec.host_count, now) {
+        return samples;
     }
     let spec = &pool.spec;
     let wanted = Gpus::of(required.gpu.as_deref().unwrap_or(Gpus::ANY));
@@ -124,5 +126,7 @@ fn expected_samples<'p>(pool: &'p Pool, Demand { required, .. }: &Demand) -> Vec
         time_left: spec.time_limit,
         ..Capabilities::default()
     };
-    vec![Cow::Owned(Sample { cpus: spec.cpus.unwrap_or(limits::CPUS_MAX), capabilities, is_assumed: true })]
+    let cpus = spec.cpus.unwrap_or(limits::CPUS_MAX);
+    samples.push(Cow::Owned(Sample { cpus, capabilities, is_assumed: true, taken_at: now }));
+    samples
 }

@@ -91,6 +91,8 @@ request! {
         fingerprint: String = required(line("9f2c41d7")),
         /// The limit on pending and running machines together. 0 stops the pool.
         max: u32 = required(Type::Integer(0..=PoolPolled::MACHINES_MAX.into())),
+        /// The number of hosts, if the pool has a fixed list. The hub then learns what each of them offers.
+        host_count: Option<u32> = optional(Type::Integer(1..=PoolPolled::MACHINES_MAX.into())),
         /// What the machines offer.
         offer: PoolOffer = required(Type::Object(PoolOffer::fields())),
         /// All of the pool's unfinished machines. Without it nothing starts, and if there is no `error` either, an
@@ -169,6 +171,7 @@ impl PoolReport {
             commands: CommandConsent { projects: sorted(projects), network, unconfined, secrets, volumes },
             time_limit: time_limit_ms.map(DurationMs),
             idle_timeout: DurationMs(idle_timeout_ms),
+            host_count: self.host_count.unwrap_or(0),
         }
     }
 }

@@ -76,7 +76,7 @@ fn answer(world: &World, id: EventIndex, poll: &PoolPolled, now: Elapsed) -> Ans
         } else if machine.agent.is_none() && is_needless && is_listed(&machine_id) {
             ended.push((machine_id, MachineEnd::Withdrawn));
         } else {
-            if awaits_work(world, machine) {
+            if awaits_work(world, pool, machine) {
                 coming_count += 1;
             }
             kept.push(machine_id);
@@ -118,9 +118,14 @@ fn end_of(world: &World, machine: Machine, is_gone: bool) -> Option<MachineEnd> 
     }
 }
 
-/// Returns whether a machine that has not ended has yet to get its first work.
-fn awaits_work(world: &World, machine: Machine) -> bool {
-    machine.agent.is_none_or(|id| !world.scheduler.workers()[id].has_had_work())
+/// Returns whether a machine that has not ended is expected to take some of the waiting work as its first.
+fn awaits_work(world: &World, pool: &Pool, machine: Machine) -> bool {
+    let Some(id) = machine.agent else { return true };
+    // Listed hosts differ. If one is connected while work still waits, the next may suit that work.
+    if pool.spec.host_count > 0 && world.agents[id].session.is_some() {
+        return false;
+    }
+    !world.scheduler.workers()[id].has_had_work()
 }
 
 /// Returns how many machines a pool may start at once, given those that it has.

@@ -161,9 +161,10 @@ impl Finished {
         }
         // Raise the memory only if a live pool or a connected agent can provide it. An offline agent may never return,
         // and the task would then wait for ever instead of failing with a reason.
-        let has_pool = world
-            .pools_for(&demand)
-            .any(|pool| pool.is_live() && (pool.spec.memory_bytes.is_some() || !pool.samples.is_empty()));
+        let has_pool = world.pools_for(&demand).any(|pool| {
+            let is_observed = world.samples_for(pool, &demand).iter().any(|sample| !sample.is_assumed);
+            pool.is_live() && (pool.spec.memory_bytes.is_some() || is_observed)
+        });
         if has_pool || candidates_for(world, demand).next().is_some() { Some(raised) } else { None }
     }
 

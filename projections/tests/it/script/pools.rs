@@ -10,6 +10,7 @@ impl Runner {
             runner: command.text("runner").unwrap_or("ada".into()),
             machines_max: command.number("max", 10) as u32,
             cpus: Some(command.number("cpus", 1) as u32),
+            host_count: command.number("hosts", 0) as u32,
             gpu: command.text("gpu"),
             commands: CommandConsent { projects, ..CommandConsent::default() },
             idle_timeout: DurationMs(60_000),

@@ -186,6 +186,7 @@ impl Options {
             // learned that the pool's agents lack.
             fingerprint: blake3::hash(format!("{RELEASE} {engine:?}").as_bytes()).to_string(),
             max: self.max.into_iter().chain(host_count).min().expect("clap requires a maximum or hosts"),
+            host_count,
             offer: PoolOffer {
                 cpus: agent.cpus,
                 memory_bytes: agent.memory.map(|size| size.as_u64()),
@@ -236,6 +237,7 @@ mod tests {
         assert_eq!(engine.arguments, ["-p", "22"]);
         assert_eq!(engine.variables["POOL_MINUTES"], "2");
         assert_eq!(report.max, 2);
+        assert_eq!(report.host_count, Some(2));
         assert_eq!(report.offer.commands.secrets, ["p:A"]);
         assert_eq!(report.offer.commands.volumes, ["p:v", "p:v:rw"]);
     }
