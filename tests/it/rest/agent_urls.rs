@@ -1,8 +1,9 @@
 //! The signed URLs of an assignment: what they allow, and when they stop working.
 
+use forge_adapters::command::Payload;
 use forge_event::Digest;
 use forge_protocol::BlobAccess;
-use forge_tests::{Attempt, Client, Job, LocalCluster, ManualAgent, Response, npy_matrix, put_blob};
+use forge_tests::{Attempt, Client, Job, LocalCluster, ManualAgent, PROJECT, Response, npy_matrix, put_blob};
 use reqwest::Method;
 use serde_json::json;
 
@@ -128,4 +129,43 @@ async fn output_can_arrive_in_parts_that_resume_and_share_its_limit() {
     put(&[("forge-join", "2"), ("upload-offset", "1")], 0..0).await.is(400);
     assert_eq!(put(&[("forge-join", "2")], 0..0).await.is(201).json()["bytes"], TILE_BYTES);
     assert_eq!(put(&[("forge-join", "2")], 0..0).await.problem(), "digest_mismatch");
+}
+
+#[tokio::test]
+async fn lease_opens_the_files_of_its_own_task_only() {
+    let mut cluster = LocalCluster::start().await;
+    let client = cluster.client();
+    let provider = cluster.provider().await;
+    client.send(Method::PUT, &format!("/v1/projects/{PROJECT}/providers/{provider}"), &[], None).await.is(200);
+    let (_, dir) = cluster.enrol(&cluster.agent_token(&provider).await).await;
+    let agent = ManualAgent::connect_for_commands(&dir, PROJECT).await;
+    let put = async |contents: &[u8]| {
+        let digest = Digest::of(contents).to_string();
+        put_blob(&client, &digest, contents.to_vec()).await;
+        digest
+    };
+    let shared = put(b"all").await;
+    let private = [put(b"one").await, put(b"two").await];
+    let manifest = json!([
+        {"path": "all", "digest": shared, "bytes": 3},
+        {"path": "p0", "digest": private[0], "bytes": 3, "shared": false},
+        {"path": "p1", "digest": private[1], "bytes": 3, "shared": false},
+    ]);
+    let inputs = put(manifest.to_string().as_bytes()).await;
+    let each = json!([{"name": "n", "from": 0, "to": 1}]);
+    let spec = json!({"argv": ["wc", "p{n}"], "each": each, "task_inputs": ["p{n}"], "inputs": inputs});
+    Job::submit(&client, json!({"kind": "command", "spec": spec, "requirements": {"memory_bytes": 64 << 20}})).await;
+
+    let attempt = agent.attempt().await;
+    let payload = Payload::decode(&attempt.assign.payload).expect("a command's payload");
+    let query = attempt.assign.blobs.clone().and_then(|access| access.read_query).expect("a task may read");
+    let anonymous = client.with_key("");
+    let own = &private[payload.task as usize];
+    let foreign = &private[1 - payload.task as usize];
+    let program = payload.program.digest.to_string();
+    for (digest, status) in [(&program, 200), (&shared, 200), (own, 200), (foreign, 404)] {
+        for suffix in ["", "/blocks"] {
+            anonymous.send(Method::GET, &format!("/v1/blobs/{digest}{suffix}?{query}"), &[], None).await.is(status);
+        }
+    }
 }

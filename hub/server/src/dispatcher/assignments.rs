@@ -199,7 +199,7 @@ fn blob_access(
 ) -> Option<BlobAccess> {
     let Dispatcher { hub, blobs, rest, .. } = dispatcher;
     let holder = Holder::Agent { agent, lease };
-    // A task can read any of its job's blobs with one query, so they are listed only in the job's first assignment.
+    // A task can read all of its blobs with one query, so they are listed only in the job's first assignment.
     let shard_blobs =
         if job.has_tasks && !is_first_of_job { Vec::new() } else { job.adapter.shard_blobs(&job.spec, plan, shard) };
     let ca = (rest.as_ref()?.ca_pem)();
@@ -216,7 +216,9 @@ fn blob_access(
     let operation = if job.has_tasks { Operation::Task } else { Operation::Keep };
     let write_query = blobs.sign(&grant(operation, uploads.bytes), &Digest::default());
 
-    let lists_inputs = job.has_tasks && is_first_of_job && job.submitted.inputs.len() <= LISTED_BLOBS_MAX;
+    // An added task has its own spec, and must not learn the blobs of the job's first tasks.
+    let is_added = job.stage.added.is_some();
+    let lists_inputs = job.has_tasks && is_first_of_job && !is_added && job.submitted.inputs.len() <= LISTED_BLOBS_MAX;
     let inputs = if lists_inputs { &job.submitted.inputs[..] } else { &[] };
     let mut read = Vec::new();
     // A built-in shard gets a signature per blob. Tasks use the same query for reading as for writing.

@@ -28,6 +28,7 @@ mod request;
 mod response;
 mod routes;
 mod state;
+mod task_access;
 mod tls;
 mod trace_context;
 mod tunnel;

@@ -5,6 +5,7 @@ use super::concurrency::ConcurrencyLimits;
 use super::limits::RestLimits;
 use super::query::Operations;
 use super::rate_limits::RateLimits;
+use super::task_access::AccessCache;
 use super::upload_queues::UploadQueues;
 use crate::budget::Budget;
 use crate::cluster::peers::Peers;
@@ -94,6 +95,7 @@ pub struct Shared {
     pub drains: Arc<Semaphore>,
     pub concurrency: ConcurrencyLimits,
     pub uploads: UploadQueues,
+    pub task_access: AccessCache,
     pub rate_limits: RateLimits,
     pub operations: Operations,
     /// Rate-limits audit lines for unauthenticated requests.
@@ -128,6 +130,7 @@ impl RestState {
             drains: Arc::new(Semaphore::new(DRAINS_MAX)),
             concurrency: ConcurrencyLimits::new(limits.connections_per_address.min(limits.connections)),
             uploads: UploadQueues::default(),
+            task_access: AccessCache::default(),
             rate_limits: RateLimits::new(limits),
             operations: Operations::of(description),
             unauthenticated_audit: RateLimiter::direct(Quota::per_second(UNAUTHENTICATED_AUDIT_MAX)),

@@ -10,7 +10,7 @@ use forge_adapters::command::Slice;
 use forge_api::blob::{JobUsage, Usage};
 use forge_api::cluster::LostBlob;
 use forge_api::{Code, Problem};
-use forge_event::{Digest, FailureCode, ProjectId};
+use forge_event::{Digest, FailureCode, LeaseId, ProjectId};
 use forge_log::is_shortage;
 use forge_projections::World;
 use forge_projections::adapter::Fault;
@@ -26,6 +26,25 @@ pub const LISTED_MAX: usize = 100;
 /// Returns the size of a blob if `owner` has it.
 pub fn bytes_of(hub: &Hub, owner: Owner, digest: &Digest) -> Result<Option<u64>, Problem> {
     owner.bytes_of(hub, digest).map_err(unreadable)
+}
+
+/// Returns whether a lease's task resumes from this blob, and an agent has uploaded it for that job.
+///
+/// A result can name any blob of its job as a checkpoint, so being named is not enough.
+pub fn is_checkpoint_of(hub: &Hub, lease: LeaseId, digest: &Digest) -> Result<bool, Problem> {
+    let source = hub.read(|world| {
+        let job = world.jobs.get(lease.job)?;
+        if let Some(inherited) = job.reused.checkpoint(lease.shard)
+            && inherited.digest == *digest
+        {
+            return Some(inherited.source);
+        }
+        let latest = world.scheduler.work(lease.job)?.checkpoint(job, lease.shard)?;
+        if latest == *digest { Some(lease.job) } else { None }
+    });
+    let Some(source) = source else { return Ok(false) };
+    let upload = hub.retired().find_blob(digest, |blob| blob.is_from_agent && blob.job == source);
+    Ok(upload.map_err(unreadable)?.is_some())
 }
 
 /// Streams a slice, which must not be empty, of one of a project's blobs.

@@ -4,6 +4,7 @@
 //! An agent gets a [`Payload`], loads the job's [`Program`] once, runs the task's [`Invocation`] and returns a
 //! [`TaskResult`]. The REST API combines those results with the parameters, which it finds through [`Tasks`].
 
+mod access;
 pub mod checkpoint;
 pub mod comparison;
 pub(crate) mod contents;
@@ -33,6 +34,7 @@ pub mod undeclared;
 pub mod variables;
 pub mod verify;
 
+pub use access::InputAccess;
 pub use contents::{CallHasher, CallSum, CallSums};
 pub use fields::{TASKS_MAX, VALUES_MAX, is_name};
 pub use forge_contract::adapter::{EntryKind, Parameter, Slice, TreeEntry};
@@ -117,12 +119,7 @@ impl Adapter for Command {
             parsed.options.check(&parsed.env, &mut faults);
         }
         let parsed = faults.finish(parsed)?;
-        let inputs: BTreeSet<Digest> = parsed
-            .tables()
-            .chain(parsed.inputs)
-            .chain(parsed.env_values)
-            .chain(parsed.options.software_blobs())
-            .collect();
+        let inputs = access::named_blobs(&parsed);
         Ok(CheckedSpec { spec: canonical(&parsed), inputs: inputs.into_iter().collect() })
     }
 

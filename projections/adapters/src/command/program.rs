@@ -50,6 +50,22 @@ pub(super) struct Stored {
     pub files: Vec<InputFile>,
 }
 
+impl Stored {
+    pub(super) fn load(program: &Slice, blobs: &dyn Blobs) -> Result<Stored, Fault> {
+        // The program is the last part of its blob.
+        if program.offset.checked_add(program.bytes) != Some(blobs.bytes(&program.digest)?) {
+            return Err(not_a_program(program));
+        }
+        let mut bytes = vec![0; program.bytes as usize];
+        blobs.read(&program.digest, program.offset, &mut bytes)?;
+        extensible::decode(&bytes).ok_or_else(|| not_a_program(program))
+    }
+}
+
+pub(super) fn not_a_program(program: &Slice) -> Fault {
+    Fault::new(FailureCode::BadPayload, format!("blob {} does not contain a program", program.digest))
+}
+
 /// What all tasks of a job have in common. Load it once per job.
 #[derive(Clone, Debug)]
 pub struct Program {
@@ -91,15 +107,8 @@ impl Program {
     /// # Errors
     /// Any error from `blobs`, or `bad_payload`.
     pub fn load(program: &Slice, blobs: &dyn Blobs) -> Result<Program, Fault> {
-        let invalid =
-            || Fault::new(FailureCode::BadPayload, format!("blob {} does not contain a program", program.digest));
-        // The program is the last part of its blob.
-        if program.offset.checked_add(program.bytes) != Some(blobs.bytes(&program.digest)?) {
-            return Err(invalid());
-        }
-        let mut bytes = vec![0; program.bytes as usize];
-        blobs.read(&program.digest, program.offset, &mut bytes)?;
-        let Stored { spec, layout, files } = extensible::decode(&bytes).ok_or_else(invalid)?;
+        let invalid = || not_a_program(program);
+        let Stored { spec, layout, files } = Stored::load(program, blobs)?;
         let mut spec: Spec = serde_json::from_slice(&spec).map_err(|_| invalid())?;
         super::variables::reveal(&mut spec.env, spec.env_values, blobs)?;
         let decode = || {

@@ -2,9 +2,11 @@
 
 use crate::ingress::blob_request::{BlobRequest, UPLOAD_OFFSET, blob_error, digest_in};
 use crate::ingress::response::{self, ApiError, ApiResult};
+use crate::ingress::state::RestState;
+use crate::ingress::task_access;
 use crate::storage::blobs::BlobStore;
 use axum::body::Body;
-use axum::extract::Path;
+use axum::extract::{Path, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::response::Response;
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -33,13 +35,17 @@ const DIRECT_TTL: Duration = Duration::from_secs(60);
         (status = 416, description = "The range is outside the blob"),
         (status = 307, description = "Redirect to the object store; only with `Forge-Direct: 1`")),
     security(("key" = ["use-blobs"])))]
-pub async fn get(request: BlobRequest, Path(digest): Path<String>) -> ApiResult {
+pub async fn get(State(rest): State<RestState>, request: BlobRequest, Path(digest): Path<String>) -> ApiResult {
     let digest = digest_in(&digest)?;
     let Some(Blob { bytes, name, media_type, .. }) = request.blob(&digest)? else {
         return missing_blob(&request, digest);
     };
     if request.method == Method::GET && request.grant.as_ref().is_some_and(|g| !g.operation.allows("GET")) {
         return Err(Problem::new(Code::BadSignature, "the URL was signed for a different method").into());
+    }
+    // A HEAD request reveals only the size, which the task's program states anyway.
+    if request.method != Method::HEAD {
+        task_access::check(&rest, &request, digest).await?;
     }
     let signed_range = request.grant.as_ref().and_then(|grant| grant.range);
     let range_header = response::requested_range(&request.headers);
@@ -128,12 +134,17 @@ async fn body_of(
     params(("digest" = String, Path)),
     responses((status = 200, description = "The hashes of the blob's blocks", content_type = "application/octet-stream")),
     security(("key" = ["use-blobs"])))]
-pub async fn block_hashes(request: BlobRequest, Path(digest): Path<String>) -> ApiResult {
+pub async fn block_hashes(
+    State(rest): State<RestState>,
+    request: BlobRequest,
+    Path(digest): Path<String>,
+) -> ApiResult {
     let digest = digest_in(&digest)?;
     if request.grant.as_ref().is_some_and(|grant| !grant.operation.allows("GET") || grant.range.is_some()) {
         return Err(Problem::new(Code::BadSignature, "the URL was not signed for downloading the whole blob").into());
     }
     let blob = request.blob(&digest)?.ok_or_else(|| Problem::not_found(format!("blob {digest}")))?;
+    task_access::check(&rest, &request, digest).await?;
     let hashes = if blob.bytes > BLOCK_BYTES {
         request.blobs.block_hashes(digest, blob.bytes).await.map_err(blob_error)?
     } else {

@@ -1,0 +1,99 @@
+//! Restricts the downloads under a command's lease to the blobs of its own task.
+//!
+//! A command's program lists the files of all its tasks, so knowing a digest proves nothing. Python calls need no such
+//! check: those of one plan read the same blobs, and an agent is told no digest of another plan.
+
+use super::blob_request::BlobRequest;
+use super::state::RestState;
+use crate::budget::{Class, Lane, Meter};
+use crate::records;
+use crate::storage::blobs::{Owner, View};
+use forge_adapters::command::{self, Command, InputAccess, Payload, Slice};
+use forge_api::{Code, Problem};
+use forge_event::{Digest, FailureCode, LeaseId};
+use forge_projections::World;
+use forge_projections::adapter::{Adapter, Blobs, Fault};
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, PoisonError};
+
+/// Limits of the cache. The program that was loaded last is kept whatever its size.
+const PROGRAMS_MAX: usize = 1024;
+const CACHE_BYTES_MAX: u64 = 128 << 20;
+
+/// A cache of decoded programs, oldest first.
+#[derive(Default)]
+pub struct AccessCache(Mutex<VecDeque<(Slice, Arc<InputAccess>)>>);
+
+impl AccessCache {
+    fn get(&self, program: &Slice) -> Option<Arc<InputAccess>> {
+        let entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let (_, access) = entries.iter().rfind(|(cached, _)| cached == program)?;
+        Some(access.clone())
+    }
+
+    fn get_or_load(&self, program: &Slice, blobs: &dyn Blobs) -> Result<Arc<InputAccess>, Fault> {
+        if let Some(access) = self.get(program) {
+            return Ok(access);
+        }
+        let access = Arc::new(InputAccess::load(program, blobs)?);
+        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        // Another request may have loaded the same program meanwhile.
+        entries.retain(|(cached, _)| cached != program);
+        let mut bytes: u64 = entries.iter().map(|(_, cached)| cached.memory_bytes()).sum();
+        while entries.len() >= PROGRAMS_MAX || bytes + access.memory_bytes() > CACHE_BYTES_MAX {
+            let Some((_, oldest)) = entries.pop_front() else { break };
+            bytes -= oldest.memory_bytes();
+        }
+        entries.push_back((*program, access.clone()));
+        Ok(access)
+    }
+}
+
+/// Checks that the caller may download a blob that [`BlobRequest::blob`] has found.
+///
+/// # Errors
+/// 404 if the caller runs a command that does not read the blob, or 503 if the node cannot tell yet.
+pub async fn check(rest: &RestState, request: &BlobRequest, digest: Digest) -> Result<(), Problem> {
+    let Some((_, lease)) = request.lease() else { return Ok(()) };
+    let hub = &request.hub;
+    if hub.read(|world| world.jobs.get(lease.job).is_some_and(|job| job.submitted.kind != command::KIND)) {
+        return Ok(());
+    }
+    let not_found = || Problem::not_found(format!("blob {digest}"));
+    let Payload { program, task } = hub.read(|world| payload_of(world, lease)).ok_or_else(not_found)?;
+    if digest == program.digest
+        || rest.task_access.get(&program).is_some_and(|access| access.is_shared(&digest))
+        || records::blobs::is_checkpoint_of(hub, lease, &digest)?
+    {
+        return Ok(());
+    }
+
+    let project = request.project;
+    let state = rest.clone();
+    let runtime = tokio::runtime::Handle::current();
+    let work = move |meter: &Meter| -> Result<bool, Fault> {
+        let mut view = View::new(&state.blobs, runtime.clone(), meter, project, None);
+        view.owner = Owner::TasksOf(project, lease.job);
+        let blobs = meter.watch(&view);
+        let access = state.task_access.get_or_load(&program, &blobs)?;
+        access.allows(task, &digest, &blobs)
+    };
+    let user = hub.read(|world| world.tenants.user_of(world.jobs.get(lease.job)?.by.key));
+    let lane = Lane { project: Some(project), user, class: Class::Check };
+    let cause = match rest.budget.run(lane, work).await {
+        Ok(Ok(true)) => return Ok(()),
+        Ok(Ok(false)) => return Err(not_found()),
+        Ok(Err(fault)) if fault.code == FailureCode::BlobLost => return Err(records::blobs::blob_problem(fault)),
+        Ok(Err(fault)) => fault.detail,
+        Err(error) => error.to_string(),
+    };
+    // An agent waits after a 503, whereas a 404 would cost the task an attempt.
+    Err(Problem::new(Code::BlobStoreUnavailable, format!("failed to read the list of the task's files: {cause}")))
+}
+
+/// Returns the payload of a command's lease, or `None` if its stage has left the state.
+fn payload_of(world: &World, lease: LeaseId) -> Option<Payload> {
+    let job = world.jobs.get(lease.job)?;
+    let stage = job.stage_of(lease.shard)?;
+    Payload::decode(&Command.payload(stage.spec(&job.submitted), &stage.plan_body, stage.local(lease.shard)))
+}
