@@ -19,6 +19,7 @@ READS = """
 /v1/agents/summary
 /v1/agents/{agent}
 /v1/agents/{agent}/explain
+/v1/agents/{agent}/tasks
 /v1/backup/objects/{AGE[blob]}
 /v1/blobs
 /v1/blobs?job={AGE[job]}

@@ -1,5 +1,6 @@
 //! What a project's members see of its machines and of each other's usage.
 
+use super::dashboard::Browser;
 use forge_event::Digest;
 use forge_tests::{Client, Job, LocalCluster, PROJECT, null_job, put_blob, until, until_true};
 use reqwest::Method;
@@ -57,6 +58,36 @@ async fn member_sees_only_agents_with_both_consents_and_no_spot_checks() {
         assert_eq!(seen(client, &path).await, json!([0, 0, 0, false]));
         client.get(&path).await.is(404);
     }
+}
+
+#[tokio::test]
+async fn agent_shows_its_load_tasks_and_failures_but_not_to_other_projects() {
+    let mut cluster = LocalCluster::start().await;
+    let agent = cluster.start_command_agents(1, 8).await.remove(0);
+    let admin = cluster.client();
+    let ben = member(&admin, PROJECT, "ben").await;
+    Job::submit(&ben, command("true", 1)).await.finished(&ben).await;
+    let failed = Job::submit(&ben, command("exit 3", 1)).await;
+    failed.finished(&ben).await;
+    let running = Job::submit(&ben, command("sleep 600", 2)).await;
+
+    let path = format!("/v1/agents/{agent}/tasks");
+    let is_sampled = |tasks: &Value| tasks["running"][0]["live"]["memory_bytes"].is_u64();
+    let tasks =
+        until("the task is sampled", async || Some(ben.get(&path).await.is(200).json()).filter(is_sampled)).await;
+    assert_eq!(tasks["running"][0]["job"], running.id);
+    assert_eq!(tasks["failures"][0]["job"], failed.id);
+    assert!(tasks["failures"][1].is_null(), "{tasks}");
+    assert_eq!(ben.get(&format!("/v1/agents/{agent}")).await.json()["load_permille"], 250);
+
+    let page = Browser::log_in(&ben).await.get(&format!("/agents/{agent}")).await.text;
+    let link = format!("/jobs/{}/tasks/0", running.id);
+    assert!(page.contains(&link) && page.contains("exited with code 3"), "{page}");
+
+    let other = cluster.project("other").await;
+    let request = json!({"label": "eve", "scopes": ["jobs:read", "agents:admin"], "project": other});
+    let stranger = admin.with_key(&admin.post("/v1/keys", request).await.is(201).text("key"));
+    assert_eq!(stranger.get(&path).await.is(200).json(), json!({"running": [], "failures": []}));
 }
 
 #[tokio::test]

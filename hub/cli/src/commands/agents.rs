@@ -2,10 +2,12 @@
 
 use crate::session::{Session, ids};
 use crate::terminal::fail::CommandResult;
-use crate::terminal::output::{Column, NONE, column, field, join, wide, wide_if, with_symbol};
+use crate::terminal::output::{self, Column, NONE, column, field, join, wide, wide_if, with_symbol};
 use crate::terminal::prompt::confirm;
 use clap::{Args, Subcommand};
+use forge_api::Code;
 use forge_api::agent::{Agent, AgentStatus, Provider, TrustLevel};
+use forge_api::agent_tasks::{AgentTasks, FailedAttempt, RunningTask};
 use forge_api::readable::{counted, credits, slowdown};
 use forge_api::requests::{JustificationRequest, ReasonRequest};
 use forge_api::resources::Reserved;
@@ -137,6 +139,20 @@ const DETAILS: &[Column<Agent>] = &[
     wide(column("speed", speeds)),
 ];
 
+const RUNNING_COLUMNS: &[Column<RunningTask>] = &[
+    column("TASK", |task| format!("{}.{}", task.job, task.task)),
+    field!("STATE", phase),
+    column("CPU", |task| task.live.and_then(|live| live.cpus()).unwrap_or(NONE.into())),
+    column("MEMORY", |task| task.live.and_then(|live| live.memory()).unwrap_or(NONE.into())),
+    column("TIME", |task| task.live.map_or(NONE.into(), |live| live.time())),
+];
+
+const FAILURE_COLUMNS: &[Column<FailedAttempt>] = &[
+    column("TASK", |failure| format!("{}.{}", failure.job, failure.task)),
+    field!("FINISHED", attempt.finished_at),
+    field!("ERROR", attempt.detail),
+];
+
 /// The view of this machine's own agent, which needs no API key.
 pub const STATUS: &[Column<AgentStatus>] = &[
     field!("agent", agent.id),
@@ -263,7 +279,8 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
         Verb::Show { id: None, .. } => unreachable!("handled without a client"),
         Verb::Show { id: Some(id), .. } => {
             let id = ids::AGENT.find(client, &id).await?;
-            session.print(Request::get(format!("/v1/agents/{id}")), DETAILS).await
+            session.print(Request::get(format!("/v1/agents/{id}")), DETAILS).await?;
+            if session.global.format.is_table() { print_tasks(session, &id).await } else { Ok(0) }
         }
         Verb::Drain { id, reason, disable: false } => {
             let id = ids::AGENT.find(client, &id).await?;
@@ -280,6 +297,28 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
             change_trust_level(session, "remove", arguments).await
         }
     }
+}
+
+/// Prints an agent's running tasks and recent failures, unless the key may not read jobs or asks about the past.
+async fn print_tasks(session: &Session, id: &str) -> CommandResult {
+    let tasks: AgentTasks = match session.client.get(&format!("/v1/agents/{id}/tasks")).await {
+        Ok(tasks) => tasks,
+        Err(forge_client::Error::Problem(problem))
+            if matches!(problem.code, Code::Forbidden | Code::PointInTimeUnsupported) =>
+        {
+            return Ok(0);
+        }
+        Err(error) => return Err(error.into()),
+    };
+    if !tasks.running.is_empty() {
+        output::out("\nRunning tasks\n");
+        output::list::<RunningTask>(session.global.format, &tasks, &tasks.running, RUNNING_COLUMNS);
+    }
+    if !tasks.failures.is_empty() {
+        output::out("\nRecent failures\n");
+        output::list::<FailedAttempt>(session.global.format, &tasks, &tasks.failures, FAILURE_COLUMNS);
+    }
+    Ok(0)
 }
 
 async fn change_trust_level(session: &Session, action: &str, arguments: TrustLevelArguments) -> CommandResult {

@@ -1,8 +1,8 @@
-//! The agent page: status, trust level, hardware, earnings and operator actions.
+//! The agent page: status, tasks, trust level, hardware, earnings and operator actions.
 
 use super::{agents, explanation, providers};
 use crate::api::with_query;
-use crate::components::{Properties, confirmation, link, page_header, sentence, status};
+use crate::components::{Properties, confirmation, link, page_header, sentence, status, table};
 use crate::form::Form;
 use crate::layout::{self, Page};
 use crate::security::PageResult;
@@ -10,6 +10,7 @@ use crate::session::Session;
 use axum::extract::Path;
 use forge_api::Problem;
 use forge_api::agent::{Agent, MeasuredRate, Provider, TrustLevel};
+use forge_api::agent_tasks::{AgentTasks, FailedAttempt, RunningTask};
 use forge_api::readable::{grouped, rounded_to};
 use forge_api::requests::JustificationRequest;
 use forge_event::Permission;
@@ -50,6 +51,7 @@ const ACTIONS: [Action; 3] = [
 pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
     let agent: Agent = session.api.get(format!("/v1/agents/{id}")).await?;
     let explanation = session.api.get_if_allowed(format!("/v1/agents/{id}/explain")).await?;
+    let tasks: Option<AgentTasks> = session.api.get_if_allowed(format!("/v1/agents/{id}/tasks")).await?;
     let provider: Option<Provider> = session.api.get_if_allowed(format!("/v1/providers/{}", agent.provider)).await?;
     let title = format!("Agent {id}");
     let command = format!("forge agent show {id}");
@@ -84,6 +86,10 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
                     }
                 }
                 @if let Some(explanation) = &explanation { (explanation::section(explanation)) }
+                @if let Some(tasks) = &tasks {
+                    (running_tasks(&tasks.running))
+                    (recent_failures(&session, &tasks.failures))
+                }
                 @if !agent.rates.is_empty() { (class_speed(&agent.rates)) }
                 // The machine's details go here for a user who may not inspect agents, and otherwise in the sidebar.
                 @if !may_inspect { (machine(&agent)) }
@@ -135,6 +141,57 @@ fn stats(agent: &Agent) -> Markup {
         .add("Failure rate", agents::failure_rate(agent))
         .add("Slowdown", agents::slowdown(agent))
         .stats()
+}
+
+fn running_tasks(tasks: &[RunningTask]) -> Markup {
+    let columns = [("Task", ""), ("State", ""), ("CPU", "num"), ("Memory", "num"), ("Time", "num hide-sm")];
+    let row = |task: &RunningTask| {
+        let live = task.live.unwrap_or_default();
+        html! {
+            tr {
+                th scope="row" { (task_link(&task.job, task.task)) }
+                td { (status(task.phase.name())) }
+                td class="num" { (live.cpus().unwrap_or_default()) }
+                td class="num" { (live.memory().unwrap_or_default()) }
+                td class="num hide-sm" { @if task.live.is_some() { (live.time()) } }
+            }
+        }
+    };
+    html! {
+        section #tasks {
+            h2 { "Running tasks" }
+            @if tasks.is_empty() {
+                p class="muted" { "None in the jobs that you can see." }
+            } @else {
+                (table(&columns, tasks.iter().map(row)))
+            }
+        }
+    }
+}
+
+fn recent_failures(session: &Session, failures: &[FailedAttempt]) -> Markup {
+    let columns = [("Task", ""), ("Finished", "hide-sm"), ("Error", "")];
+    let row = |failure: &FailedAttempt| {
+        html! {
+            tr {
+                th scope="row" { (task_link(&failure.job, failure.task)) }
+                td class="hide-sm" { @if let Some(at) = &failure.attempt.finished_at { (session.clock.seconds(at)) } }
+                td class="wrap" { @if let Some(detail) = &failure.attempt.detail { (detail) } }
+            }
+        }
+    };
+    html! {
+        @if !failures.is_empty() {
+            section #failures {
+                h2 { "Recent failures" }
+                (table(&columns, failures.iter().map(row)))
+            }
+        }
+    }
+}
+
+fn task_link(job: &str, task: u32) -> Markup {
+    link(&format!("/jobs/{job}/tasks/{task}"), format!("{job}.{task}"))
 }
 
 fn reservations(agent: &Agent) -> Markup {

@@ -137,7 +137,7 @@ pub struct Agent {
     pub download_bytes_per_s: Option<u32>,
     /// Whether its connection runs through a WebSocket, because UDP is blocked.
     pub tunnelled: bool,
-    /// The share of its CPUs that are running shards, to within about a quarter. 0 while it is idle or offline.
+    /// The share of its CPUs that have been assigned shards. 0 while it is idle or offline.
     pub load_permille: u16,
     /// Moving average of the share of the agent's attempts that succeeded, from 0 to 1000.
     pub reliability_permille: u16,
@@ -184,7 +184,7 @@ impl Agent {
 
     /// Formats the load as a percentage, or returns `None` if the agent is offline.
     pub fn load(&self) -> Option<String> {
-        self.node.as_ref().map(|_| format!("{}%", self.load_permille / 10))
+        self.node.as_ref().map(|_| format!("{}%", self.load_permille.div_ceil(10)))
     }
 
     /// Formats the transport, the round-trip time and the bandwidth, or returns `None` if the agent is offline.

@@ -20,6 +20,7 @@
 pub mod activity;
 pub mod advice;
 pub mod agent;
+pub mod agent_tasks;
 pub mod arguments;
 pub mod attempt;
 pub mod blob;

@@ -18,6 +18,10 @@ pub fn agent(id: AgentId, agent: &AgentRecord, world: &World) -> Agent {
     let reputation = &world.verification.trust()[id];
     let worker = &world.scheduler.workers()[id];
     let chain = &world.aggregation.chains()[id];
+    let cpus = agent.session.map_or(0, |session| session.cpus);
+    // A prefetched shard has no reservation, and takes one CPU. The load that the agent reports reaches the log too late
+    // and too coarsely to be shown.
+    let busy_cpus = worker.reserved.cpus.max(worker.leases).min(cpus);
     let trust_level_change = reputation.changed.as_ref().map(|change| TrustLevelChange {
         code: change.reason,
         text: Explainer(world).trust_level(id).unwrap_or_default(),
@@ -52,7 +56,7 @@ pub fn agent(id: AgentId, agent: &AgentRecord, world: &World) -> Agent {
         reserved: worker.reserved.into(),
         node: agent.session.map(|s| s.node.to_string()),
         epoch: agent.epoch,
-        cpus: agent.session.map_or(0, |s| s.cpus),
+        cpus,
         leases: worker.leases,
         window: worker.window,
         slowdown_percent: Some(worker.slowdown_percent).filter(|percent| *percent > 0),
@@ -60,7 +64,7 @@ pub fn agent(id: AgentId, agent: &AgentRecord, world: &World) -> Agent {
         rtt_ms: f64::from(worker.link.latency_us) / 1000.0,
         download_bytes_per_s: Some(worker.link.download_bytes_per_s).filter(|rate| *rate > 0),
         tunnelled: worker.link.is_tunnelled,
-        load_permille: if agent.session.is_some() && worker.leases > 0 { worker.load_permille } else { 0 },
+        load_permille: (busy_cpus * 1000).div_ceil(cpus.max(1)) as u16,
         reliability_permille: worker.reliability_permille,
         accepted: worker.accepted_count,
         failed: worker.failed_count,

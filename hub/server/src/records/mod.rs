@@ -6,6 +6,7 @@
 //! * [`find_job`] and [`read_with`] run a short query on the present, usually without copying the state.
 //! * A [`Snapshot`] pins the present or a past state, for anything longer. Do not keep one while waiting for events.
 
+pub mod agent_tasks;
 mod attempts;
 pub mod blobs;
 pub mod convergence;

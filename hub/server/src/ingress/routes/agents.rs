@@ -5,11 +5,13 @@ use crate::handle::Hub;
 use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiResult};
+use crate::records::agent_tasks;
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::StatusCode;
 use forge_api::Problem;
 use forge_api::agent::{Agent, AgentSummary, Enrolment};
+use forge_api::agent_tasks::AgentTasks;
 use forge_api::page::{Page, PageParams};
 use forge_api::requests::{self, EnrolmentRequest, JustificationRequest, ReasonRequest};
 use forge_event::{
@@ -81,6 +83,23 @@ pub async fn show(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     request
         .respond(|world| request.access.agent(world, &id).map(|(id, _)| request.access.describe_agent(world, id)))
         .await
+}
+
+/// Returns an agent's running tasks and recent failures.
+///
+/// Only the commands and Python calls of jobs that the key may read are included.
+#[utoipa::path(get, path = "/v1/agents/{id}/tasks", operation_id = "getAgentTasks", tag = "agents",
+    params(("id" = String, Path)), responses((status = 200, body = AgentTasks)), security(("key" = ["read-jobs"])))]
+pub async fn tasks(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
+    let view = request.view().await?;
+    let _permit = request.budget.admit_scan(request.tenant, request.user).await;
+    let snapshot = view.snapshot();
+    let index = snapshot.index();
+    let access = request.access;
+    let (agent, _) = access.agent(snapshot.world(), &id)?;
+    let sees_project = move |project| access.sees_project(project);
+    let body = agent_tasks::read(snapshot, &request.rest.history, agent, sees_project).await?;
+    Ok(view.json(index, &body))
 }
 
 /// Creates an enrolment token for one agent, or a reusable one for a fleet.

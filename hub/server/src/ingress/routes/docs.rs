@@ -88,7 +88,8 @@ fn common_parameters(method: &str, path: &str) -> Vec<Value> {
         || path.starts_with("/v1/worker-groups")
         || matches!(path, "/v1/plans" | "/v1/cluster/leader/transfer");
     let mut parameters = Vec::new();
-    let has_no_past = ["/v1/backup", "/v1/jobs/{id}/tasks"].iter().any(|prefix| path.starts_with(prefix));
+    let has_no_past =
+        ["/v1/backup", "/v1/agents/{id}/tasks", "/v1/jobs/{id}/tasks"].iter().any(|prefix| path.starts_with(prefix));
     if is_read && path.starts_with("/v1/") && !has_no_past && !WITHOUT_AT.contains(&path) {
         let description = "Read the state as of a log index, date or RFC 3339 timestamp";
         parameters.push(json!({"name": "at", "in": "query", "description": description, "schema": {"type": "string"}}));

@@ -105,6 +105,7 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(explain::job))
         .routes(routes!(explain::shard))
         .routes(routes!(explain::agent))
+        .routes(routes!(agents::tasks))
         .routes(routes!(usage::show))
         .routes(routes!(projects::create, projects::list))
         .routes(routes!(projects::show, projects::change, projects::delete))

@@ -13,3 +13,4 @@ pub mod value_page;
 
 pub use stored::{StoredTasks, unreadable_job};
 pub use table::TaskTable;
+pub(super) use table::running_task;
