@@ -35,6 +35,8 @@ const DEV_CREDITS: &str = "1000000.000000";
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 /// Port offset between consecutive nodes.
 const PORT_STEP: u16 = 10;
+/// The least memory that an agent other than the first offers, so that it can still compute and spot-check shards.
+const AGENT_MEMORY_BYTES_MIN: u64 = 512 << 20;
 const STATE_FILE: &str = "dev.json";
 
 #[derive(clap::Args)]
@@ -243,7 +245,8 @@ async fn start_agents(
         }
         let mut config = AgentConfig::new(directory);
         config.cpus = options.cpus.unwrap_or(if number == 1 { config.cpus } else { 1 });
-        // One agent offers the whole machine to commands. With several, tasks would be promised the same CPUs and memory.
+        config.memory_bytes = memory_share(config.memory_bytes, number, options.agents as u64);
+        // Only one agent runs commands. With several, tasks would be promised the same CPUs.
         if number == 1 {
             client.allow_provider(project, &Stored::load(&config.data)?.provider.to_string()).await?;
             let projects = vec![project.into()];
@@ -264,4 +267,30 @@ async fn start_agents(
             .context("timed out waiting for an agent to connect")??;
     }
     Ok(agents)
+}
+
+/// Returns the memory that agent `number` offers. The first needs room for large tasks, so the others share a quarter.
+fn memory_share(machine_bytes: u64, number: u64, agent_count: u64) -> u64 {
+    if agent_count == 1 {
+        return machine_bytes;
+    }
+    let shared_bytes = machine_bytes / 4;
+    if number == 1 {
+        return machine_bytes - shared_bytes;
+    }
+    (shared_bytes / (agent_count - 1)).max(AGENT_MEMORY_BYTES_MIN)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn agents_divide_the_machines_memory() {
+        const GIB: u64 = 1 << 30;
+        let shares = [1, 2, 3, 4].map(|number| memory_share(24 * GIB, number, 4));
+        assert_eq!(shares, [18 * GIB, 2 * GIB, 2 * GIB, 2 * GIB]);
+        assert_eq!(memory_share(24 * GIB, 1, 1), 24 * GIB);
+        assert_eq!(memory_share(24 * GIB, 2, 100), AGENT_MEMORY_BYTES_MIN);
+    }
 }
