@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn agents_and_providers_get_only_a_share_of_the_slots() {
+    async fn agents_and_providers_get_only_a_share_of_the_uploads() {
         let queues = UploadQueues::default();
         let flood = |project, provider, agent| {
             let uploader = Uploader::Task(ProviderId(provider), AgentId(agent));
