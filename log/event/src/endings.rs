@@ -78,6 +78,11 @@ endings! {
     Unfunded = "unfunded":                     Nobody,  Unlimited,   Client,   AtOnce;
     /// The task was cancelled, or its job ended.
     Cancelled = "cancelled":                   Nobody,  Unlimited,   Client,   Never;
+
+    /// The program failed provisionally, and runs on another agent to test this one, even if it has no retry left.
+    Probed = "probed":                         Program, Retries,     Client,   AtOnceElsewhere;
+    /// The program failed provisionally, on an agent that the job has since set aside.
+    AgentExcluded = "agent_excluded":          Nobody,  Unlimited,   Client,   AtOnce;
 }
 
 /// The consequences of one way in which an attempt can end.
@@ -197,7 +202,7 @@ impl RequeueReason {
     /// Returns whether the attempt produced an accepted result, after which its task nevertheless runs again.
     pub fn follows_result(self) -> bool {
         use RequeueReason::*;
-        matches!(self, TaskFailed | OutOfMemory | Unbatched | Preempted | Checkpointed)
+        matches!(self, TaskFailed | OutOfMemory | Unbatched | Preempted | Checkpointed | Probed | AgentExcluded)
     }
 
     /// Returns whether the attempt's partial results remain valid, because it was interrupted rather than wrong.

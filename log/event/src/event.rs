@@ -330,4 +330,5 @@ events! { |e, index|
     ClusterUpgraded Decision "cluster.upgraded" { json(fields) }
     AgentRejected Fact "agent.rejected" boxed { subject(e.agent) provider(OfAgent(e.agent)) json(fields) }
     MoveRequested Decision "move.requested" { job(e.job) hidden(false) json(fields) }
+    FailuresConfirmed Decision "failures.confirmed" { job(e.job) hidden(false) runs([&e.tasks]) json(fields) }
 }

@@ -168,15 +168,18 @@ pub struct ShardAbandoned {
     pub cause: crate::Abandonment,
 }
 
-/// An agent has failed several of a job's tasks in a row, and gets no more of them for a while.
+/// A job has set an agent aside, because its tasks fail there while another agent can run them.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct AgentExcluded {
     pub job: JobId,
     pub agent: AgentId,
     pub until: Timestamp,
+    /// The failed attempt that shows what is wrong with the agent.
+    pub task: ShardIndex,
+    pub attempt: AttemptNumber,
 }
 
-/// An agent's exclusion from a job is over, because its time is up or because all other agents fail as well.
+/// An agent's exclusion from a job is over: its time is up, it has succeeded after all, or all other agents fail as well.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct AgentReadmitted {
     pub job: JobId,

@@ -149,6 +149,14 @@ pub struct TasksCancelled {
     pub tasks: Runs,
 }
 
+/// An agent's provisional failures of these tasks count after all, because the agent is not to blame for them.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct FailuresConfirmed {
+    pub job: JobId,
+    pub agent: AgentId,
+    pub tasks: Runs,
+}
+
 /// Lists results that a job takes over from the dependency that it [reuses](crate::Dependency::reuse). A long list is
 /// split over several such events, called parts, which all precede the job's plan.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]

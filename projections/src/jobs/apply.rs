@@ -411,7 +411,7 @@ impl Jobs {
         self.change_demand(id, |Demand { excluded, .. }| match excluded.binary_search(&agent) {
             Err(index) if is_excluded => excluded.insert(index, agent),
             Ok(index) if !is_excluded => drop(excluded.remove(index)),
-            _ => panic!("an exclusion must start and end only once"),
+            _ => {}
         });
     }
 

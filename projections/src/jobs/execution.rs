@@ -1,9 +1,10 @@
 //! What sets a job of tasks apart from a job of a built-in kind.
 
-use super::{AdditionSummary, TaskTimes, UsageSummary};
+use super::{AdditionSummary, ExcludedAgent, TaskTimes, UsageSummary};
 use crate::adapter::{ExecutionPolicy, TaskPolicy};
 use alloc::string::String;
 use alloc::sync::Arc;
+use alloc::vec::Vec;
 use forge_event::DurationMs;
 use serde::{Deserialize, Serialize};
 
@@ -37,6 +38,8 @@ pub struct Tasks {
     pub times: TaskTimes,
     pub usage: UsageSummary,
     pub counts: TaskCounts,
+    #[serde(default)]
+    pub(super) excluded: Vec<ExcludedAgent>,
 }
 
 /// The number of a job's finished tasks, by what their rows say.
@@ -63,6 +66,7 @@ impl Execution {
                 times: TaskTimes::default(),
                 usage: UsageSummary::default(),
                 counts: TaskCounts::default(),
+                excluded: Vec::new(),
             }),
         }
     }

@@ -236,6 +236,11 @@ impl Job {
         self.tasks().map(|tasks| tasks.counts).unwrap_or_default()
     }
 
+    /// Returns whether any task has succeeded in this job, as opposed to one whose results it reuses.
+    pub fn has_own_success(&self) -> bool {
+        self.task_counts().succeeded > self.reused_task_count()
+    }
+
     pub(crate) fn task_times(&self) -> TaskTimes {
         self.tasks().map(|tasks| tasks.times).unwrap_or_default()
     }

@@ -3,6 +3,7 @@
 mod additions;
 mod apply;
 mod dependencies;
+mod excluded;
 mod execution;
 mod job;
 mod notes;
@@ -14,6 +15,7 @@ mod task_usage;
 pub use additions::{AddedStage, Addition, AdditionSummary, patched_spec, spec_patch};
 pub(crate) use apply::Progress;
 pub use dependencies::Dependencies;
+pub use excluded::ExcludedAgent;
 pub use execution::{Execution, TaskCounts, Tasks};
 pub(crate) use job::BoundStage;
 pub use job::{Hold, Job, JobResult, JobState, RunningEffect, Stage};

@@ -143,6 +143,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::ShardRequeued(e) if e.reason == RequeueReason::Recalled => recall::requeued(world, e),
         Event::ShardRequeued(e) => scheduling::apply::requeued(world, e),
         Event::ShardAbandoned(e) => tasks::attempts::abandoned(world, e),
+        Event::FailuresConfirmed(e) => tasks::provisional::confirmed(world, e, adapters),
         Event::AgentExcluded(e) => tasks::attempts::excluded(world, e),
         Event::AgentReadmitted(e) => tasks::attempts::readmitted(world, e),
 

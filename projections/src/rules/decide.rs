@@ -149,6 +149,7 @@ fn clean_up(d: &mut Decider<'_>) {
     d.step(Step::JobDeadlines, jobs::decide::missed_deadlines);
     d.step(Step::SignatureDeadlines, results::decide::void_unsigned);
     d.step(Step::LeaseExpiry, scheduling::revoke::overdue_leases);
+    d.step(Step::TaskRetries, tasks::provisional::settle);
     d.step(Step::TaskRetries, tasks::rows::requeue_reruns);
     d.step(Step::TaskCancellation, tasks::cancel::cancel_requested);
     d.step(Step::TaskFailures, tasks::rows::end_jobs);

@@ -3,16 +3,16 @@
 use crate::cluster::Now;
 use crate::collections::CowMap;
 use crate::digest::impl_root;
-use forge_event::{AgentExcluded, AgentId, AgentReadmitted, DurationMs, Elapsed, EventIndex, JobId};
+use alloc::vec::Vec;
+use forge_event::{AgentExcluded, AgentId, AgentReadmitted, DurationMs, Elapsed, EventIndex, JobId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 /// An agent is *failing* a job after this many failed attempts in a row.
 const FAILURES_IN_ROW_MAX: u32 = 3;
-/// How long an agent's first exclusion from a job lasts. Each further one in a row lasts twice as long.
-const EXCLUSION_MS: u64 = 30_000;
-const EXCLUSION_MS_MAX: u64 = 600_000;
+/// Maximum number of jobs that are remembered as having set one agent aside.
+const JOBS_PER_AGENT_MAX: usize = 16;
 
-/// An agent's record in one job since its last result there.
+/// An agent's record in one job since it last did well there.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug, Default)]
 struct Streak {
     /// The number of consecutive failures. Tasks that fail together count once.
@@ -22,60 +22,95 @@ struct Streak {
     excluded: Option<(EventIndex, Elapsed)>,
 }
 
+/// The agents that jobs have set aside.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
-pub(crate) struct Exclusions {
+pub struct Exclusions {
     streaks: CowMap<(JobId, AgentId), Streak>,
     /// The exclusions by the time at which they end.
     readmissions: CowMap<(Elapsed, JobId, AgentId), ()>,
+    /// The latest jobs that have set each agent aside. This only informs people, because a program can recognize a
+    /// machine and fail there on purpose.
+    #[serde(default)]
+    jobs: CowMap<AgentId, Vec<(JobId, Timestamp)>>,
 }
 
-impl_root!(Exclusions { streaks, readmissions });
+impl_root!(Exclusions { streaks, readmissions, jobs });
 
 impl Exclusions {
     /// Returns whether an agent's last few attempts at a job's tasks have all failed.
-    pub fn is_failing(&self, job: JobId, agent: AgentId) -> bool {
+    pub(crate) fn is_failing(&self, job: JobId, agent: AgentId) -> bool {
         self.streaks.get(&(job, agent)).is_some_and(|streak| streak.failure_count >= FAILURES_IN_ROW_MAX)
     }
 
-    /// Returns how long an agent's next exclusion from a job lasts.
-    pub fn exclusion_time(&self, job: JobId, agent: AgentId) -> DurationMs {
+    /// Returns how long an agent's next exclusion from a job lasts. Each one in a row lasts twice as long.
+    pub(crate) fn exclusion_time(&self, job: JobId, agent: AgentId, first: DurationMs) -> DurationMs {
         let earlier_count = self.streaks.get(&(job, agent)).map_or(0, |streak| streak.exclusion_count);
         // The cap keeps the shift from overflowing.
         let doublings = earlier_count.min(16);
-        DurationMs((EXCLUSION_MS << doublings).min(EXCLUSION_MS_MAX))
+        DurationMs(first.0.saturating_mul(1 << doublings))
     }
 
     /// Returns the exclusion that ends first.
-    pub fn next_readmission(&self) -> Option<(Elapsed, JobId, AgentId)> {
+    pub(crate) fn next_readmission(&self) -> Option<(Elapsed, JobId, AgentId)> {
         self.readmissions.first_key().copied()
     }
 
     /// Extends the agent's streak of failures on this job by one.
-    pub fn count_failure(&mut self, job: JobId, agent: AgentId) {
+    pub(crate) fn count_failure(&mut self, job: JobId, agent: AgentId) {
         let streak = self.streaks.get_or_default((job, agent));
         streak.failure_count = streak.failure_count.saturating_add(1);
     }
 
     /// Ends an agent's streak of failures in a job. An exclusion still runs its course.
-    pub fn count_result(&mut self, job: JobId, agent: AgentId) {
-        if let Some(Streak { excluded, .. }) = self.streaks.remove(&(job, agent))
-            && excluded.is_some()
-        {
-            self.streaks.insert((job, agent), Streak { excluded, ..Streak::default() });
+    pub(crate) fn count_result(&mut self, job: JobId, agent: AgentId) {
+        if let Some(streak) = self.streaks.get_mut(&(job, agent)) {
+            streak.failure_count = 0;
         }
     }
 
     /// Starts the exclusion that the current event has decided.
-    pub fn exclude(&mut self, e: &AgentExcluded, now: Now) {
+    pub(crate) fn exclude(&mut self, e: &AgentExcluded, now: Now) {
         let until = now.clocks().elapsed_at(e.until);
         let streak = self.streaks.get_or_default((e.job, e.agent));
         streak.exclusion_count += 1;
-        streak.excluded = Some((now.index, until));
+        if let Some((_, earlier)) = streak.excluded.replace((now.index, until)) {
+            self.readmissions.remove(&(earlier, e.job, e.agent));
+        }
         self.readmissions.insert((until, e.job, e.agent), ());
     }
 
+    /// Forgets an agent's record in a job because it has succeeded there, and makes its readmission due.
+    pub(crate) fn recover(&mut self, job: JobId, agent: AgentId, now: Now) {
+        if let Some(Streak { excluded: Some((_, until)), .. }) = self.streaks.remove(&(job, agent)) {
+            self.readmissions.remove(&(until, job, agent));
+            self.readmissions.insert((now.elapsed, job, agent), ());
+            self.streaks.insert((job, agent), Streak { excluded: Some((now.index, now.elapsed)), ..Streak::default() });
+        }
+        if let Some(jobs) = self.jobs.get_mut(&agent) {
+            jobs.retain(|(other, _)| *other != job);
+        }
+    }
+
+    /// Returns the latest jobs that have set an agent aside while their tasks succeeded elsewhere, newest first.
+    pub fn jobs_of(&self, agent: AgentId) -> &[(JobId, Timestamp)] {
+        self.jobs.get(&agent).map_or(&[], |jobs| jobs)
+    }
+
+    /// Adds a job to [`Exclusions::jobs_of`] an agent, unless it is listed already.
+    pub(crate) fn report(&mut self, job: JobId, agent: AgentId, at: Timestamp) {
+        let jobs = self.jobs.get_or_default(agent);
+        if jobs.iter().all(|(other, _)| *other != job) {
+            jobs.insert(0, (job, at));
+            jobs.truncate(JOBS_PER_AGENT_MAX);
+        }
+    }
+
+    pub(super) fn forget_agent(&mut self, agent: AgentId) {
+        self.jobs.remove(&agent);
+    }
+
     /// Ends an exclusion, and returns the event that started it.
-    pub fn readmit(&mut self, e: &AgentReadmitted) -> EventIndex {
+    pub(crate) fn readmit(&mut self, e: &AgentReadmitted) -> EventIndex {
         let excluded = self.streaks.get_mut(&(e.job, e.agent)).and_then(|streak| streak.excluded.take());
         let (started, until) = excluded.expect("only excluded agents are readmitted");
         self.readmissions.remove(&(until, e.job, e.agent));

@@ -38,6 +38,9 @@ pub struct History {
     pub stay_min: DurationMs,
     /// The agent that has built the job's software for this task, or to which the task is moving.
     pub(crate) preferred_agent: Option<AgentId>,
+    /// The agent whose provisional failure the task has last been a probe for.
+    #[serde(default)]
+    pub(crate) suspect: Option<AgentId>,
     has_seen_crash: bool,
     pub setbacks: Setbacks,
 }
@@ -75,6 +78,7 @@ pub(super) static EMPTY: History = History {
     saved_usage: TaskUsage::NONE,
     stay_min: DurationMs(0),
     preferred_agent: None,
+    suspect: None,
     has_seen_crash: false,
     setbacks: Setbacks { failed_by: Vec::new(), crashed: Vec::new(), lost: Vec::new(), overruns: 0 },
 };

@@ -18,6 +18,7 @@ mod leasing;
 mod lifetimes;
 mod notes;
 mod placement;
+mod provisional;
 mod queue;
 mod shards;
 mod speculation;
@@ -32,11 +33,14 @@ pub(crate) use attempts::{Interrupted, Meter};
 pub use classes::AgentClass;
 pub(crate) use conditions::{Condition, Test};
 pub use consent::Refusal;
+pub use exclusions::Exclusions;
 pub(crate) use history::{AVOID_COUNT_MAX, SavedState};
 pub use history::{History, Setbacks};
 pub use leases::{Grant, Leases};
 pub(crate) use leasing::{Acceptance, LeaseEnd, LeaseFailure};
 pub(crate) use notes::EndedLease;
+pub(crate) use provisional::Verdict;
+pub use provisional::{ProvisionalFailures, Suspicion, TrackRecord};
 pub(crate) use queue::{Part, Passed, Place, Room, Shape};
 pub(crate) use shards::Position;
 pub use shards::{JobWork, Race, Rerun, ShardState, Wait};
@@ -53,7 +57,6 @@ use crate::collections::CowMap;
 use crate::digest::impl_root;
 use crate::jobs::{Job, Jobs};
 use alloc::vec::Vec;
-use exclusions::Exclusions;
 use forge_event::{AgentId, Elapsed, EventIndex, JobId, ProjectId, Run, Runs, ShardIndex, ShardRequeued, UserId};
 use notes::Notes;
 use placement::Locality;
@@ -81,6 +84,8 @@ pub struct Scheduler {
     locality: Locality,
     timing: TimingProfiles,
     exclusions: Exclusions,
+    #[serde(default)]
+    provisional: ProvisionalFailures,
     attempts: Attempts,
     /// See [`SearchesLimited`](forge_event::SearchesLimited).
     search_limit: Option<u16>,
@@ -88,7 +93,7 @@ pub struct Scheduler {
     notes: Notes,
 }
 
-impl_root!(Scheduler { work, queue, backoffs, rerunning, cancellations, leases, finished, workers, speculation, locality, timing, exclusions, attempts; search_limit } except notes);
+impl_root!(Scheduler { work, queue, backoffs, rerunning, cancellations, leases, finished, workers, speculation, locality, timing, exclusions, provisional, attempts; search_limit } except notes);
 
 impl Scheduler {
     /// Returns the work of an unfinished, admitted job.
@@ -134,7 +139,17 @@ impl Scheduler {
         &self.queue
     }
 
-    pub(crate) fn exclusions(&self) -> &Exclusions {
+    /// Returns the failures of tasks for which their agents may be to blame.
+    pub fn provisional(&self) -> &ProvisionalFailures {
+        &self.provisional
+    }
+
+    pub(crate) fn provisional_mut(&mut self) -> &mut ProvisionalFailures {
+        &mut self.provisional
+    }
+
+    /// Returns the agents that jobs have set aside.
+    pub fn exclusions(&self) -> &Exclusions {
         &self.exclusions
     }
 
@@ -201,6 +216,7 @@ impl Scheduler {
         self.workers.forget(agent);
         self.leases.forget_agent(agent);
         self.locality.forget_agent(agent);
+        self.exclusions.forget_agent(agent);
     }
 
     /// Starts tracking an admitted job.
@@ -281,11 +297,10 @@ impl Scheduler {
         job: &Job,
         e: &ShardRequeued,
         agent: AgentId,
-        has_alternative: impl Fn(&[AgentId]) -> bool,
         cause: Option<EventIndex>,
         now: Now,
     ) {
-        self.update(e.job, job, |work| work.requeue(job, e, agent, has_alternative, now));
+        self.update(e.job, job, |work| work.requeue(job, e, agent, now));
         self.notes.requeued = cause.map(|cause| (e.job, cause));
     }
 
@@ -377,6 +392,7 @@ impl Scheduler {
         self.speculation.unwatch_job(id);
         self.locality.forget_job(id);
         self.exclusions.forget_job(id);
+        self.provisional.forget_job(id);
         self.notes.ended_leases.retain(|ended| ended.requeue.job != id);
         self.notes.lost_races.retain(|lost| lost.lease.job != id);
         // This cancels the job's next top-up.

@@ -14,6 +14,10 @@
 //!     Leased    --> Rerunning: rerun
 //!     Leased    --> Backoff:   requeue
 //!     Leased    --> Queued:    requeue
+//!     Leased    --> Held:      hold
+//!     Held      --> Rerunning: rerun
+//!     Held      --> Queued:    requeue
+//!     Held      --> Done:      finish
 //!     Rerunning --> Backoff:   requeue
 //!     Rerunning --> Queued:    requeue
 //!     Backoff   --> Queued:    end_backoff
@@ -47,7 +51,7 @@ mod queries;
 
 pub(crate) use queries::Position;
 
-/// How long after its backoff a retry avoids the agents that have failed it.
+/// How long after its backoff a shard of a built-in kind avoids the agents that have failed it.
 const AVOID_TIME: DurationMs = DurationMs(5_000);
 
 /// Where a shard or task stands.
@@ -71,6 +75,8 @@ pub enum ShardState {
     Queued(Wait),
     /// The shard has an accepted result or needs none. A task has its row.
     Done,
+    /// The task's program has failed on this agent, and the failure is provisional.
+    Held(AgentId),
 }
 
 /// The competing attempts at a shard. The first result wins.
@@ -99,7 +105,7 @@ pub struct Wait {
     pub origin: EventIndex,
     /// When the next attempt may start.
     pub ready_at: Elapsed,
-    /// When the agents that have failed the shard may get it again.
+    /// When the agents that have failed a shard of a built-in kind may get it again.
     pub avoids_until: Elapsed,
 }
 
@@ -243,46 +249,49 @@ impl JobWork {
         assert!(self.done.insert(shards) == shards.count(), "a shard must be accepted only once");
     }
 
-    /// `Leased`, `Untouched`, `Queued` or `Backoff` → `Done`, for tasks that have their row and shards that are given
-    /// up.
+    /// `Leased`, `Held`, `Untouched`, `Queued` or `Backoff` → `Done`, for tasks that have their row and shards that are
+    /// given up.
     pub(crate) fn finish(&mut self, job: &Job, shards: Run) {
         if self.untouched.run_of(shards.first).is_some() {
             self.untouched.take(job, shards);
         }
         for shard in self.recorded(shards) {
-            let can_finish =
-                matches!(self.state(shard), ShardState::Leased | ShardState::Queued(_) | ShardState::Backoff(_));
+            let can_finish = matches!(
+                self.state(shard),
+                ShardState::Leased | ShardState::Held(_) | ShardState::Queued(_) | ShardState::Backoff(_)
+            );
             assert!(can_finish, "shard {shard} cannot finish while it is {:?}", self.state(shard));
             self.take_record(job, shard);
         }
         assert!(self.done.insert(shards) == shards.count(), "a shard must finish only once");
     }
 
-    /// `Leased` → `Rerunning`.
+    /// `Leased` → `Held`.
+    pub(crate) fn hold(&mut self, job: &Job, task: ShardIndex, agent: AgentId) {
+        self.follow_result(job, task, ShardState::Held(agent));
+    }
+
+    /// `Leased` or `Held` → `Rerunning`.
     pub(crate) fn rerun(&mut self, job: &Job, task: ShardIndex, rerun: Rerun) {
-        assert!(*self.state(task) == ShardState::Leased, "only a leased task can have a result");
+        self.follow_result(job, task, ShardState::Rerunning(rerun));
+    }
+
+    fn follow_result(&mut self, job: &Job, task: ShardIndex, state: ShardState) {
+        assert!(matches!(self.state(task), ShardState::Leased | ShardState::Held(_)), "the task must have a result");
         self.edit(job, task, |record| {
-            record.state = ShardState::Rerunning(rerun);
+            record.state = state;
             record.history.setbacks = Setbacks::default();
         });
     }
 
-    /// `Leased`, `Rerunning` or, for a result that was not signed in time, `Done` → `Queued` or `Backoff`.
+    /// `Leased`, `Held`, `Rerunning` or, for a result that was not signed in time, `Done` → `Queued` or `Backoff`.
     ///
-    /// A batch is shortened to its first task beforehand. `agent` had the attempt that ended, and `has_alternative`
-    /// tells whether it is worth waiting for an agent other than the given ones.
-    pub(crate) fn requeue(
-        &mut self,
-        job: &Job,
-        e: &ShardRequeued,
-        agent: AgentId,
-        has_alternative: impl Fn(&[AgentId]) -> bool,
-        now: Now,
-    ) {
+    /// A batch is shortened to its first task beforehand. `agent` had the attempt that ended.
+    pub(crate) fn requeue(&mut self, job: &Job, e: &ShardRequeued, agent: AgentId, now: Now) {
         for shard in e.shards.iter() {
             self.shorten_batch(job, shard, 1, now.index);
             match self.state(shard) {
-                ShardState::Leased | ShardState::Rerunning(_) => {}
+                ShardState::Leased | ShardState::Held(_) | ShardState::Rerunning(_) => {}
                 ShardState::Done if e.reason == RequeueReason::Voided => {
                     self.done.remove(Run { first: shard, last: shard });
                 }
@@ -293,8 +302,8 @@ impl JobWork {
                 if e.reason == RequeueReason::Crashed {
                     history.add_crash(agent, job.has_tasks());
                 }
-                let failed_by = &history.setbacks.failed_by;
-                let avoids_agents = !failed_by.is_empty() && has_alternative(failed_by);
+                // A shard of a built-in kind waits for other agents to connect, because its failure fails the whole job.
+                let avoids_agents = !history.setbacks.failed_by.is_empty() && !job.has_tasks();
                 let avoids_until = if avoids_agents { ready_at.after(AVOID_TIME) } else { ready_at };
                 let wait = Wait { origin: now.index, ready_at, avoids_until };
                 *state = if ready_at > now.elapsed { ShardState::Backoff(wait) } else { ShardState::Queued(wait) };

@@ -238,7 +238,7 @@ event_data! { |e, cx|
         job: String,
         agent: String, shards: Runs, code: String = e.cause.code().name().into(), detail: String = message::of_task(&e.cause),
     }
-    AgentExcluded "job.agent_excluded" { job: String, agent: String, until: String }
+    AgentExcluded "job.agent_excluded" { job: String, agent: String, until: String, task: ShardIndex, attempt: AttemptNumber }
     ShardReportedFailed "shard.reported_failed" {
         job: String,
         agent: String, epoch: Epoch, attempt: AttemptNumber, shards: Runs, code: String = e.code.name().into(),

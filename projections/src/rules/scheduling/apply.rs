@@ -2,13 +2,12 @@
 
 use super::assign::terms;
 use super::moves;
-use super::retry::candidates;
 use crate::jobs::Progress;
 use crate::rules::jobs::apply::advance;
 use crate::rules::jobs::retirement;
 use crate::rules::verification::{outsiders, trust};
 use crate::rules::{blobs, metering, results, tasks};
-use crate::scheduler::{AVOID_COUNT_MAX, History, LeaseEnd, LeaseFailure, ShardState};
+use crate::scheduler::{History, LeaseEnd, LeaseFailure, ShardState};
 use crate::world::World;
 use alloc::vec::Vec;
 use forge_event::{
@@ -245,17 +244,8 @@ pub fn requeued(world: &mut World, e: &ShardRequeued) {
     }
     let now = world.now();
     let job = &world.jobs[e.job];
-    // A retry normally waits a while for an agent that has not failed it. For a task, list the eligible agents, so that
-    // it skips the wait if all of them have failed it. A shard of a built-in kind always waits for others to connect,
-    // because its failure would fail the whole job.
-    let mut eligible_agents: Option<Vec<AgentId>> = None;
-    if job.has_tasks() {
-        eligible_agents = Some(candidates(world, e.job, e.shards.0[0].first).take(AVOID_COUNT_MAX + 1).collect());
-        if e.reason.ending().blame == Blame::Agent {
-            world.scheduler.exclusions_mut().count_failure(e.job, agent);
-        }
+    if job.has_tasks() && e.reason.ending().blame == Blame::Agent {
+        world.scheduler.exclusions_mut().count_failure(e.job, agent);
     }
-    let has_alternative =
-        |failed: &[AgentId]| eligible_agents.as_ref().is_none_or(|agents| agents.iter().any(|id| !failed.contains(id)));
-    world.scheduler.requeue(job, e, agent, has_alternative, world.batch.metadata.cause, now);
+    world.scheduler.requeue(job, e, agent, world.batch.metadata.cause, now);
 }

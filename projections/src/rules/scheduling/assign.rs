@@ -4,6 +4,7 @@ use super::retry::failed_by;
 use crate::demand::Demand;
 use crate::rules::decide::Decider;
 use crate::rules::metering::{affordable_count, reserve_for};
+use crate::rules::tasks::provisional::allowed_by_failures;
 use crate::rules::tasks::rechecks::avoided_agent;
 use crate::rules::verification::outsiders;
 use crate::scheduler::Terms;
@@ -79,14 +80,22 @@ pub fn agents_to_withhold(
     scheduler.workers().closest_to_room(demand, count, blocked, seen_max, is_available)
 }
 
-/// Returns a predicate for whether an agent has the software builds that a job is pinned to or, if it is not pinned
-/// yet, builds that it may be pinned to. An agent that is still building the job's own software fails the test.
-pub(super) fn has_software(d: &Decider<'_>, id: JobId, demand: &Demand) -> impl Fn(AgentId) -> bool {
+/// Returns a test of whether the course of a job so far allows an agent to have a shard.
+///
+/// The agent needs the software builds that the job is pinned to or, if it is not pinned yet, builds that it may be
+/// pinned to. It must not be building the job's own software, or be ruled out by failures.
+pub(super) fn suits_job(
+    d: &Decider<'_>,
+    (id, shard): (JobId, ShardIndex),
+    demand: &Demand,
+) -> impl Fn(AgentId) -> bool {
     let world = &*d.world;
     let job = &world.jobs[id];
     let acceptable = LazyCell::new(move || outsiders::acceptable_builds(d, id, demand));
+    let avoided = avoided_agent(world, id, shard);
+    let is_allowed = allowed_by_failures(world, id, shard);
     move |agent| {
-        if world.scheduler.is_building(agent, id) {
+        if world.scheduler.is_building(agent, id) || Some(agent) == avoided || !is_allowed(agent) {
             false
         } else if job.is_unpinned() {
             acceptable.contains(&outsiders::builds_of(world, job, agent))
@@ -111,10 +120,8 @@ pub(super) fn place(
     let job = &world.jobs[id];
     let passed_over_count = Cell::new(0);
     let passed_over_max = world.scheduler.search_limit(EXPIRING_AGENTS_SEEN_MAX);
-    let has_software = has_software(d, id, demand);
-    let avoided = avoided_agent(world, id, shard);
-    let is_eligible = |agent| Some(agent) != avoided && is_eligible(agent);
-    let is_usable = |agent| may_use(world, &d.withheld, agent, demand) && is_eligible(agent) && has_software(agent);
+    let suits_job = suits_job(d, (id, shard), demand);
+    let is_usable = |agent| may_use(world, &d.withheld, agent, demand) && is_eligible(agent) && suits_job(agent);
     let stays_for = |agent, time| world.scheduler.workers()[agent].stays_for(time, world.elapsed());
     let best_that_stays_for = |time| {
         world.scheduler.best_agent((id, job, shard), demand, |agent| {
@@ -168,11 +175,10 @@ pub(super) fn place_with_preferred_agent(
     let workers = world.scheduler.workers();
     let room = workers[agent].room_for(demand);
     let is_usable = room > 0
-        && avoided_agent(world, id, task) != Some(agent)
         && workers.meets(agent, demand)
         && workers[agent].stays_for(world.jobs[id].task_times().typical(), world.elapsed())
         && may_use(world, &d.withheld, agent, demand)
-        && has_software(d, id, demand)(agent)
+        && suits_job(d, (id, task), demand)(agent)
         && is_eligible(agent);
     is_usable.then_some((agent, room.into()))
 }

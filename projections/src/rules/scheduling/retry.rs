@@ -14,8 +14,8 @@ use alloc::borrow::Cow;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use forge_event::{
-    AgentId, AttemptLimit, AttemptNumber, Blame, Diagnostic, Failure, FailureCode, JobId, JobLimit, ProviderId,
-    RequeueReason, Runs, ShardIndex, ShardRequeued, ShardResumed, ShardSkipped,
+    AgentId, AttemptLimit, AttemptNumber, Blame, Diagnostic, Failure, FailureCode, JobId, JobLimit, LeaseId,
+    ProviderId, RequeueReason, Runs, ShardIndex, ShardRequeued, ShardResumed, ShardSkipped,
 };
 
 /// The default of `limits.agent_retries`.
@@ -49,7 +49,11 @@ pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: 
         d.emit(decision);
     }
     if e.reason.ending().blame == Blame::Agent {
-        tasks::attempts::exclude_if_failing(d, e.job, e.shards.0[0].first, agent);
+        tasks::attempts::exclude_if_failing(
+            d,
+            agent,
+            LeaseId { job: e.job, shard: e.shards.0[0].first, attempt: e.attempt },
+        );
     }
 
     let job = &d.world.jobs[e.job];

@@ -8,7 +8,7 @@
 
 use super::affinity::FreedCpus;
 use super::assign::{
-    agents_to_withhold, assign_batches, even_share, has_software, place, place_with_preferred_agent, startable_count,
+    agents_to_withhold, assign_batches, even_share, place, place_with_preferred_agent, startable_count, suits_job,
 };
 use super::crashes;
 use super::retry::candidates;
@@ -193,9 +193,7 @@ fn offer_untouched(
     let stage = job.stage_of(first).expect("queued shards are planned");
     let demand = &*stage.demand_of(first);
     let Some((agent, room)) = place(d, (id, first), demand, is_wanted) else {
-        let has_software = has_software(d, id, demand);
-        let avoided = avoided_agent(world, id, first);
-        let is_eligible = |agent| Some(agent) != avoided && has_software(agent);
+        let is_eligible = suits_job(d, (id, first), demand);
         let agents = agents_to_withhold(d, demand, work.untouched().shard_count(), &lane.blocked, is_eligible);
         let resume_at = run.last.checked_add(1).map(|next| (Elapsed::default(), next));
         return Offer::Withhold { agents, size: demand.resources(), resume_at };
@@ -239,7 +237,7 @@ fn offer_retries(d: &Decider<'_>, lane: &Lane, id: JobId, part: Part, count_max:
         let history = work.history(shard);
         let avoids_until = work.wait(shard).map(|wait| wait.avoids_until);
         let numbers = (history.last_attempt, history.attempt_number(history.last_attempt));
-        let agents = (avoids_until, avoided_agent(world, id, shard), history.preferred_agent);
+        let agents = (avoids_until, avoided_agent(world, id, shard), history.preferred_agent, history.suspect);
         (numbers, &history.setbacks, agents, job.time_limit(shard), work.demand(job, shard).resources())
     };
     let first_key = assignment_key(first);
@@ -253,9 +251,8 @@ fn offer_retries(d: &Decider<'_>, lane: &Lane, id: JobId, part: Part, count_max:
         let shards = Runs::ascending(alike.take(room.min(count_max) as usize));
         return Offer::Leases { agent, shards, batch_size: 1, attempt: work.history(first).last_attempt + 1 };
     }
-    let has_software = has_software(d, id, demand);
-    let avoided = avoided_agent(world, id, first);
-    let is_eligible = |agent| Some(agent) != avoided && may_retry(agent) && has_software(agent);
+    let suits_job = suits_job(d, (id, first), demand);
+    let is_eligible = |agent| may_retry(agent) && suits_job(agent);
     let agents = agents_to_withhold(d, demand, work.requeued_count(), &lane.blocked, is_eligible);
     // Normally, agents are withheld for a shard that does not fit, and the search then skips retries of that size. If
     // there is none to withhold and this is not the first miss, the obstacle is not size, so skip all retries that are

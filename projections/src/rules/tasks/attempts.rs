@@ -5,18 +5,21 @@
 //! machine.
 
 use super::rows;
-use crate::jobs::Progress;
+use crate::jobs::{ExcludedAgent, Progress};
 use crate::rules::decide::Decider;
 use crate::rules::jobs::apply::advance;
 use crate::rules::jobs::decide::fail;
 use crate::rules::scheduling::retry::candidates;
 use crate::world::{RowOutcome, World};
 use forge_event::{
-    Abandonment, AgentExcluded, AgentId, AgentReadmitted, Diagnostic, Failure, JobId, LeaseId, Runs, ShardAbandoned,
-    ShardIndex, ShardRequeued,
+    Abandonment, AgentExcluded, AgentId, AgentReadmitted, Diagnostic, DurationMs, Failure, JobId, LeaseId, Runs,
+    ShardAbandoned, ShardIndex, ShardRequeued,
 };
 
-/// Maximum number of agents that are excluded from one job at a time.
+/// How long an agent that cannot run a job's tasks is first excluded, and at most.
+const EXCLUSION_TIME: DurationMs = DurationMs(30_000);
+const EXCLUSION_TIME_MAX: DurationMs = DurationMs(600_000);
+/// Once this many agents are excluded from a job, no more are for being unable to run its tasks.
 const EXCLUDED_AGENTS_MAX: usize = 1024;
 /// A job stops if this many of its first tasks are abandoned before any task has a result.
 const FIRST_TASK_COUNT: ShardIndex = 10;
@@ -53,7 +56,8 @@ fn cannot_start(world: &World, id: JobId) -> bool {
 }
 
 /// Excludes an agent that is failing a job. If all others are failing it too, the job is at fault and none is excluded.
-pub fn exclude_if_failing(d: &mut Decider<'_>, job: JobId, task: ShardIndex, agent: AgentId) {
+pub fn exclude_if_failing(d: &mut Decider<'_>, agent: AgentId, failure: LeaseId) {
+    let LeaseId { job, shard: task, .. } = failure;
     let world = &*d.world;
     let exclusions = d.world.scheduler.exclusions();
     let demand = world.jobs[job].stage_or_first(task).expect("the task is planned").demand.clone();
@@ -65,8 +69,27 @@ pub fn exclude_if_failing(d: &mut Decider<'_>, job: JobId, task: ShardIndex, age
             d.emit(AgentReadmitted { job, agent: *agent });
         }
     } else if demand.excluded.len() < EXCLUDED_AGENTS_MAX {
-        let until = world.at.after(exclusions.exclusion_time(job, agent));
-        d.emit(AgentExcluded { job, agent, until });
+        let time = exclusions.exclusion_time(job, agent, EXCLUSION_TIME).min(EXCLUSION_TIME_MAX);
+        exclude(d, agent, failure, time);
+    }
+}
+
+/// Sets an agent aside for the job of an attempt that has failed there.
+pub(super) fn exclude(d: &mut Decider<'_>, agent: AgentId, failure: LeaseId, time: DurationMs) {
+    let LeaseId { job, shard: task, attempt } = failure;
+    d.emit(AgentExcluded { job, agent, until: d.world.at.after(time), task, attempt });
+}
+
+/// Clears an agent that has succeeded in a job for the first time, or after failures.
+pub(super) fn recovered(world: &mut World, job: JobId, agent: AgentId) {
+    let now = world.now();
+    world.scheduler.exclusions_mut().recover(job, agent, now);
+    world.jobs.forget_excluded(job, agent);
+    // This may be the job's first success, which shows that the agents that it has excluded are the ones at fault.
+    for excluded in &world.jobs[job].stages[0].demand.excluded {
+        if *excluded != agent {
+            world.scheduler.exclusions_mut().report(job, *excluded, now.at);
+        }
     }
 }
 
@@ -105,7 +128,13 @@ pub fn abandoned(world: &mut World, e: &ShardAbandoned) {
 
 /// Starts an agent's exclusion from a job.
 pub fn excluded(world: &mut World, e: &AgentExcluded) {
-    world.batch.because(world.scheduler.last_requeue_cause(e.job));
+    world.batch.because(world.scheduler.last_requeue_cause(e.job).unwrap_or(world.jobs[e.job].updated));
+    let host = world.agents[e.agent].capabilities.host.clone();
+    world.jobs.name_excluded(e.job, ExcludedAgent { agent: e.agent, host, task: e.task, attempt: e.attempt });
+    world.scheduler.provisional_mut().note_exclusion(e.job, e.agent);
+    if world.jobs[e.job].has_own_success() {
+        world.scheduler.exclusions_mut().report(e.job, e.agent, world.at);
+    }
     world.jobs.set_excluded(e.job, e.agent, true);
     let now = world.now();
     world.scheduler.exclusions_mut().exclude(e, now);

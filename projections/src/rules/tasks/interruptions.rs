@@ -93,7 +93,12 @@ pub fn admit_salvage(world: &World, e: &AttemptSalvaged) -> Admitted {
 }
 
 /// Returns the outcome of the first task in a result.
-fn outcome_of(world: &World, job: JobId, result: &Arc<[u8]>, adapters: &dyn Adapters) -> Option<TaskOutcome> {
+pub(super) fn outcome_of(
+    world: &World,
+    job: JobId,
+    result: &Arc<[u8]>,
+    adapters: &dyn Adapters,
+) -> Option<TaskOutcome> {
     world.jobs.get(job)?.adapter(adapters).tasks()?.outcomes(result).into_iter().next()
 }
 

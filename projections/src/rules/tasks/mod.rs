@@ -9,6 +9,7 @@ pub(super) mod attempts;
 pub(super) mod cancel;
 pub(super) mod interruptions;
 pub(super) mod phases;
+pub(super) mod provisional;
 pub(super) mod rechecks;
 pub(super) mod resumption;
 pub(super) mod reuse;

@@ -1,6 +1,7 @@
 //! The end of a task: its row, or another run of its program, and the failure of its job.
 
 use super::interruptions;
+use super::provisional::{self, Finding};
 use crate::adapter::{Adapters, TaskOutcome, TaskUsage, TaskVerdict};
 use crate::aggregation::UnsignedResult;
 use crate::jobs::{AttemptCheckpoint, AttemptStart, Progress};
@@ -14,6 +15,7 @@ use crate::scheduler::{LeaseEnd, Rerun, SavedState, ShardState};
 use crate::tenants::Upload;
 use crate::world::{EndedAttempt, RetiredChange, RowOutcome, TaskRow, World};
 use alloc::collections::BTreeMap;
+use alloc::sync::Arc;
 use alloc::vec::Vec;
 use forge_event::{
     AgentId, AttemptLimit, DurationMs, Failure, JobCancelled, JobId, LeaseId, RequeueReason, Resources, ResultAccepted,
@@ -94,36 +96,49 @@ impl Finished {
             world.jobs.advance(end.job, Progress::Settled { were_started: false }, u64::from(count - 1));
             // A part is a run of tasks with one outcome. `lease.shard` advances to the first task of each.
             for part in parts {
-                let has_succeeded = part.verdict == TaskVerdict::Succeeded;
-                let reason = Self::reason_to_rerun(world, lease, &part);
-                if reason.is_none() && self.checkpoints.contains_key(&lease.shard) {
-                    // The task's final attempt has saved a checkpoint, so the previous one is no longer needed.
-                    let replaced = world.scheduler.history(lease.job, lease.shard).checkpoint;
-                    drop_checkpoint(world, lease.job, replaced);
-                }
-                match reason {
-                    Some(reason) => self.run_again(world, end.agent, lease, start, &part, reason),
-                    None => {
-                        let usage = world.scheduler.history(end.job, lease.shard).saved_usage.followed_by(part.usage());
-                        // A task that resumed from an earlier job's checkpoint ran only in part here, so it would
-                        // distort the usage statistics.
-                        if world.jobs[end.job].reused.checkpoint(lease.shard).is_none() {
-                            world.jobs.usage_mut(end.job).add(usage, part.count, has_succeeded);
-                        }
-                        finish(
-                            world,
-                            end.agent,
-                            lease,
-                            Some(start),
-                            part.count,
-                            has_succeeded,
-                            RowOutcome::Result(part.result),
-                        );
-                    }
-                }
-                lease.shard += part.count;
+                let count = part.count;
+                self.record_part(world, end.agent, lease, start, part);
+                lease.shard += count;
             }
         }
+    }
+
+    /// Gives tasks with one outcome their row, has them run again, or holds their failure.
+    fn record_part(
+        &mut self,
+        world: &mut World,
+        agent: AgentId,
+        lease: LeaseId,
+        start: AttemptStart,
+        part: TaskOutcome,
+    ) {
+        let mut reason = Self::reason_to_rerun(world, lease, &part);
+        // A program that has saved a checkpoint at its time limit evidently works on this machine.
+        let has_failed = matches!(part.verdict, TaskVerdict::Failed | TaskVerdict::OutOfMemory)
+            && reason != Some(RequeueReason::OutOfMemory)
+            && part.checkpoint.is_none()
+            && part.count == 1;
+        if part.verdict == TaskVerdict::Succeeded {
+            provisional::succeeded(world, agent, lease, start.index);
+        } else if has_failed {
+            match provisional::failed(world, agent, lease, start.index) {
+                Finding::Counts => {}
+                Finding::Inconclusive => reason = Some(RequeueReason::Probed),
+                Finding::Provisional => {
+                    let failure = keep_attempt(world, agent, lease, start, &part, RequeueReason::TaskFailed);
+                    return provisional::hold(world, failure);
+                }
+            }
+        }
+        if let Some(reason) = reason {
+            return self.run_again(world, agent, lease, start, &part, reason);
+        }
+        if self.checkpoints.contains_key(&lease.shard) {
+            // The task's final attempt has saved a checkpoint, so the previous one is no longer needed.
+            let replaced = world.scheduler.history(lease.job, lease.shard).checkpoint;
+            drop_checkpoint(world, lease.job, replaced);
+        }
+        finish_with_result(world, agent, lease, Some(start), part);
     }
 
     /// Returns why a task has to run again, or `None` if this outcome is final.
@@ -193,23 +208,59 @@ impl Finished {
             }
             let job = &world.jobs[id];
             world.scheduler.update(id, job, |work| work.rerun(job, shard, rerun));
-            let number = world.scheduler.history(id, shard).attempt_number(attempt);
-            let result = Some(outcome.result.clone());
-            let ended = EndedAttempt {
-                lease,
-                number,
-                agent,
-                start: Some(start),
-                recorded: now.index,
-                ended_at: now.at,
-                reason,
-                reported: None,
-                result,
-                checkpoint: outcome.checkpoint.map(AttemptCheckpoint::Delivered),
-            };
-            interruptions::keep(world, ended);
+            // Being a probe is why the task runs again. The attempt itself has simply failed.
+            let ending = if reason == RequeueReason::Probed { RequeueReason::TaskFailed } else { reason };
+            keep_attempt(world, agent, lease, start, outcome, ending);
         }
     }
+}
+
+/// Records an attempt whose result does not finish its task.
+fn keep_attempt(
+    world: &mut World,
+    agent: AgentId,
+    lease: LeaseId,
+    start: AttemptStart,
+    outcome: &TaskOutcome,
+    reason: RequeueReason,
+) -> Arc<EndedAttempt> {
+    let ended = EndedAttempt {
+        lease,
+        number: world.scheduler.history(lease.job, lease.shard).attempt_number(lease.attempt),
+        agent,
+        start: Some(start),
+        recorded: world.batch.index,
+        ended_at: world.at,
+        reason,
+        reported: None,
+        result: Some(outcome.result.clone()),
+        checkpoint: outcome.checkpoint.map(AttemptCheckpoint::Delivered),
+    };
+    interruptions::keep(world, ended)
+}
+
+/// Records the row of a task whose provisional failure has become final.
+pub(super) fn finish_failed(world: &mut World, failure: &EndedAttempt, adapters: &dyn Adapters) {
+    let result = failure.result.as_ref().expect("a provisional failure has a result");
+    let outcome = interruptions::outcome_of(world, failure.lease.job, result, adapters).expect("the job has tasks");
+    finish_with_result(world, failure.agent, failure.lease, failure.start, outcome);
+}
+
+/// Records the row and the usage of tasks whose program has run.
+fn finish_with_result(
+    world: &mut World,
+    agent: AgentId,
+    lease: LeaseId,
+    start: Option<AttemptStart>,
+    outcome: TaskOutcome,
+) {
+    let has_succeeded = outcome.verdict == TaskVerdict::Succeeded;
+    let usage = world.scheduler.history(lease.job, lease.shard).saved_usage.followed_by(outcome.usage());
+    // A task that resumed from an earlier job's checkpoint ran only in part here, so it would distort the statistics.
+    if world.jobs[lease.job].reused.checkpoint(lease.shard).is_none() {
+        world.jobs.usage_mut(lease.job).add(usage, outcome.count, has_succeeded);
+    }
+    finish(world, agent, lease, start, outcome.count, has_succeeded, RowOutcome::Result(outcome.result));
 }
 
 /// Lets a task resume from what an attempt with this `usage` has saved.
@@ -239,6 +290,7 @@ pub(super) fn finish(
     let now = world.now();
     let LeaseId { job, shard: task, attempt } = lease;
     let batch = Run { first: task, last: task + count - 1 };
+    provisional::forget_probe(world, job, task);
     let history = world.scheduler.history(job, task);
     // Users see this number, which leaves out the leases that were taken back unstarted.
     let number = history.attempt_number(attempt);
@@ -300,8 +352,10 @@ pub fn requeue_reruns(d: &mut Decider<'_>) {
 /// Withdraws the results of tasks whose program runs again, and returns their agent. The results stay paid.
 pub fn withdraw(world: &mut World, e: &ShardRequeued) -> AgentId {
     let state = world.scheduler.work(e.job).map(|work| work.state(e.shards.0[0].first));
-    let Some(&ShardState::Rerunning(Rerun { agent, accepted, .. })) = state else {
-        panic!("only a task whose result calls for it runs again")
+    let (agent, accepted) = match state {
+        Some(&ShardState::Rerunning(Rerun { agent, accepted, .. })) => (agent, accepted),
+        Some(&ShardState::Held(agent)) => (agent, provisional::release(world, e, agent)),
+        _ => panic!("only a task whose result calls for it runs again"),
     };
     world.batch.because(accepted);
     advance(world, e.job, Progress::Voided, e.shards.count());

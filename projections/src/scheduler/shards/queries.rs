@@ -20,7 +20,8 @@ pub(crate) type Position = (Elapsed, ShardIndex);
 impl JobWork {
     /// Returns whether a shard has an accepted result or needs none.
     pub fn is_accepted(&self, shard: ShardIndex) -> bool {
-        self.done.contains(shard) || matches!(self.stored_state(shard), Some(ShardState::Rerunning(_)))
+        self.done.contains(shard)
+            || matches!(self.stored_state(shard), Some(ShardState::Rerunning(_) | ShardState::Held(_)))
     }
 
     pub(crate) fn done(&self) -> &ShardSet {
