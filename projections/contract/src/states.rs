@@ -89,7 +89,7 @@ named! {
         WaitingForCredits = "waiting_for_credits",
         /// The shard is backing off after a failed attempt.
         BackingOff = "backing_off",
-        /// The only eligible agents have already failed this shard, so it briefly waits for another one.
+        /// The only eligible agents have already failed this shard, or provisional failures hold it up.
         AvoidingAgents = "avoiding_agents",
         /// No connected agent can take the shard, but a pool can start a machine for it.
         WaitingForMachines = "waiting_for_machines",
@@ -175,7 +175,7 @@ named! {
         Draining = "draining",
         Offline = "offline",
         Removed = "removed",
-        /// Has already failed this shard.
+        /// Has already failed this shard, or is ruled out by provisional failures.
         Avoided = "avoided",
         /// Holds the shard's lease.
         Assigned = "assigned",

@@ -3,6 +3,7 @@
 use super::Explainer;
 use super::{Explanation, Reason, Remedy, Step, Why, describe, time_left};
 use crate::agents::Agent;
+use crate::rules::allowed_by_failures;
 use crate::scheduler::{JobWork, Worker};
 use alloc::format;
 use alloc::string::String;
@@ -179,6 +180,10 @@ impl Explainer<'_> {
         let leases = worker.leases;
         let window = worker.window;
         let is_building = |job: &JobId| self.scheduler.is_building(id, *job);
+        let is_avoided = |job: &JobId| {
+            let next = self.scheduler.work(*job).and_then(JobWork::next_shard);
+            next.is_some_and(|task| !allowed_by_failures(self.0, *job, task)(id))
+        };
         let builds_any = self.scheduler.leases().of(id).iter().any(|grant| !grant.set_aside.is_empty());
         let (code, headline) = match (pending.len(), matching.len()) {
             _ if builds_any && matching.iter().all(is_building) => {
@@ -197,6 +202,10 @@ impl Explainer<'_> {
                     format!("{} pending shards, but none that this agent can run{unmet_clause}", jobs_have(job_count)),
                 )
             }
+            (_, job_count) if matching.iter().all(is_avoided) => (
+                Reason::NoMatchingWork,
+                format!("{} pending tasks that wait for other agents because of failures", jobs_have(job_count)),
+            ),
             (_, job_count) if !has_room => (
                 Reason::ResourcesReserved,
                 format!("{} pending shards that need more than the agent has free", jobs_have(job_count)),

@@ -5,6 +5,7 @@ use super::{AGENTS_MAX, AgentVerdict, Reason, Step, Verdict};
 use crate::agents::Agent;
 use crate::demand::Demand;
 use crate::scheduler::{Condition, Refusal, Test};
+use alloc::collections::BTreeSet;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use forge_contract::states::Mismatch;
@@ -29,8 +30,8 @@ pub(super) struct Funnel {
 
 impl Explainer<'_> {
     /// Counts the agents that remain after each successive filter for `required`, and finds the filter that leaves
-    /// none. `avoid` lists the agents that have already failed the shard.
-    pub(super) fn funnel(&self, required: &Demand, avoid: &[AgentId], sees_agents: bool) -> Funnel {
+    /// none. `avoid` lists the agents that failures rule out.
+    pub(super) fn funnel(&self, required: &Demand, avoid: &BTreeSet<AgentId>, sees_agents: bool) -> Funnel {
         let conditions = self.scheduler.workers().conditions_of(required);
         let final_filters = ["not draining", "with no prior failure", "with a free CPU"];
         // The filters are "enrolled" and "connected", then the conditions, and then `final_filters`.

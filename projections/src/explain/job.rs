@@ -245,6 +245,15 @@ impl Explainer<'_> {
             }
             return why;
         }
+        match self.held_count(id) {
+            0 => {}
+            _ if leased_count == 0 => return Why::new(Reason::AvoidingAgents, None, super::AWAITING_PROBE),
+            count => {
+                let headline =
+                    format!("The last tasks are running{phases}, apart from {count} that failed provisionally");
+                return Why::new(Reason::Leased, None, headline);
+            }
+        }
         if leased_count > 0 {
             let since = self.scheduler.leases().of_job(id).find(|(_, grant)| grant.role.is_work());
             let since = since.map(|(_, grant)| grant.assigned);

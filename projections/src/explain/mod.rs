@@ -30,6 +30,8 @@ use message::describe;
 
 /// Appended to a headline where the totals suggest that a shard should fit.
 const FRAGMENTED_GPUS: &str = ". The free shares are on different GPUs, and cannot be combined";
+/// The headline for work that provisional failures hold up.
+const AWAITING_PROBE: &str = "Waiting for a task that has failed provisionally to run on another agent";
 
 /// Maximum number of agents listed in an explanation.
 const AGENTS_MAX: usize = 20;

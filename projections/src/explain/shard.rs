@@ -6,8 +6,8 @@ use crate::agents::Agent;
 use super::Explainer;
 use crate::demand::{Demand, Sharing};
 use crate::jobs::Job;
-use crate::rules::{Obstacle, avoided_agent};
-use crate::scheduler::{Grant, JobWork, Passed, Room};
+use crate::rules::{Obstacle, allowed_by_failures, avoided_agent};
+use crate::scheduler::{Grant, JobWork, Passed, Room, ShardState};
 use crate::verification::SpotCheck;
 use alloc::collections::BTreeSet;
 use alloc::format;
@@ -45,6 +45,10 @@ impl Explainer<'_> {
             let why = self.why_job(id.job, job, sees_agents);
             return (job.state.name(), why);
         };
+        if matches!(work.state(id.shard), ShardState::Held(_)) {
+            let headline = "The task has failed provisionally, and runs again if its agent turns out to be at fault";
+            return ("queued", Why::new(Reason::AvoidingAgents, None, headline));
+        }
         if work.is_accepted(id.shard) {
             // Hide spot checks from clients, who could otherwise tip off the agents.
             if sees_agents && let Some(spot_check) = self.verification.spot_checks().get(id.job, id.shard) {
@@ -156,7 +160,7 @@ impl Explainer<'_> {
         let resumed_clause =
             if cells_done > 0 { format!(", resuming after {cells_done} completed cells") } else { String::new() };
         let demand = work.demand(job, id.shard);
-        let funnel = self.funnel(&demand, &[], sees_agents);
+        let funnel = self.funnel(&demand, &BTreeSet::new(), sees_agents);
         if let Some(why) = self.why_building(id.job, job, funnel.stop.is_none()) {
             return why;
         }
@@ -165,8 +169,7 @@ impl Explainer<'_> {
         }
         // Report a backoff only if some agent has room for the shard. Otherwise the end of the backoff causes no event,
         // so the log's clock may be stale and the backoff long over.
-        let is_retry_with_room = retry.is_some() && funnel.stop.is_none();
-        if is_retry_with_room
+        if funnel.stop.is_none()
             && let Some(retry) = retry
             && retry.ready_at > self.elapsed()
         {
@@ -175,9 +178,9 @@ impl Explainer<'_> {
             return Why::new(Reason::BackingOff, since, headline);
         }
 
-        let avoid = if is_retry_with_room { self.avoided(work, id.shard) } else { &[] };
+        let avoid = if funnel.stop.is_none() { self.avoided(id.job, work, id.shard) } else { BTreeSet::new() };
         let unit = unit_of(job);
-        let funnel = if avoid.is_empty() { funnel } else { self.funnel(&demand, avoid, sees_agents) };
+        let funnel = if avoid.is_empty() { funnel } else { self.funnel(&demand, &avoid, sees_agents) };
         let matching = funnel.matching;
         let unmet_filter = funnel.by.clone().unwrap_or_default();
         let is_unmatched = funnel.stop == Some(Reason::NoMatchingAgent);
@@ -197,6 +200,7 @@ impl Explainer<'_> {
                     (Reason::NoMatchingAgent, format!("No connected agent matches {unmet_filter}{available_clause}"))
                 }
             },
+            Some(Reason::AvoidingAgents) if job.has_tasks() => (Reason::AvoidingAgents, super::AWAITING_PROBE.into()),
             Some(Reason::AvoidingAgents) => {
                 let until = retry.map_or(self.at, |wait| self.clocks().date_of(wait.avoids_until));
                 let left = time_left(self.at, until);
@@ -214,6 +218,9 @@ impl Explainer<'_> {
             }
             Some(_) | None if retry.is_none() && work.is_backlogged() => {
                 (Reason::NoFreeCpu, format!("The job's {} requeued {unit}s go first", work.requeued_count()))
+            }
+            Some(_) if job.has_tasks() && !avoid.is_empty() => {
+                (self.served_before(id.job, job), "Failures in this job rule out the agents that have room".into())
             }
             Some(_) => self.why_behind(id, job, work, retry.is_some(), matching),
             None if may_be_held_back(&demand) && avoided_agent(self, id.job, id.shard).is_some() => {
@@ -279,11 +286,22 @@ impl Explainer<'_> {
     }
 
     /// Returns the agents that a waiting shard is avoiding now.
-    pub(super) fn avoided<'w>(&self, work: &'w JobWork, shard: ShardIndex) -> &'w [AgentId] {
-        match work.wait(shard) {
-            Some(wait) if self.elapsed() < wait.avoids_until => &work.history(shard).setbacks.failed_by,
-            _ => &[],
+    pub(super) fn avoided(&self, job: JobId, work: &JobWork, shard: ShardIndex) -> BTreeSet<AgentId> {
+        let failed_by = &work.history(shard).setbacks.failed_by;
+        if work.wait(shard).is_some_and(|wait| self.elapsed() < wait.avoids_until) {
+            return failed_by.iter().copied().collect();
         }
+        // Most jobs have no failures, and need no scan of the agents.
+        if failed_by.is_empty() && self.scheduler.provisional().of_job(job).next().is_none() {
+            return BTreeSet::new();
+        }
+        let is_allowed = allowed_by_failures(self.0, job, shard);
+        self.agents.connected().filter(|agent| !is_allowed(*agent)).collect()
+    }
+
+    /// Returns the number of a job's tasks that wait for the verdict on their provisional failures.
+    pub(super) fn held_count(&self, job: JobId) -> usize {
+        self.scheduler.provisional().of_job(job).map(|(_, suspicion)| suspicion.held.len()).sum()
     }
 
     /// Determines what is ahead of the job's next shard while all matching agents are busy.

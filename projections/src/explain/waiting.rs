@@ -90,6 +90,9 @@ impl WaitingReasons<'_> {
         if job.accepts_tasks() && job.folded_count == job.shard_count {
             return Some(Reason::AwaitingTasks);
         }
+        if work.next_shard().is_none() && job.running_count() == 0 && world.held_count(id) > 0 {
+            return Some(Reason::AvoidingAgents);
+        }
         self.of_next_shard(id, job, work)
     }
 
@@ -109,8 +112,10 @@ impl WaitingReasons<'_> {
         // Jobs with the same demand share one count of the suitable agents. Its `stop` is the reason why none can take
         // the shard, or `None` if one can.
         let sees_agents = false;
-        let supply =
-            *self.supplies.entry(demand.clone()).or_insert_with(|| Supply::of(&world.funnel(demand, &[], sees_agents)));
+        let supply = *self
+            .supplies
+            .entry(demand.clone())
+            .or_insert_with(|| Supply::of(&world.funnel(demand, &BTreeSet::new(), sees_agents)));
         if let Some(why) = world.why_building(id, job, supply.stop.is_none()) {
             return Some(why.code);
         }
@@ -120,7 +125,7 @@ impl WaitingReasons<'_> {
         if supply.stop.is_none() && retry.is_some_and(|wait| wait.ready_at > world.elapsed()) {
             return Some(Reason::BackingOff);
         }
-        let avoid = world.avoided(work, shard);
+        let avoid = world.avoided(id, work, shard);
         Some(match supply.without(avoid, demand, &world) {
             Some(stop) if stop != Reason::NoFreeCpu => stop,
             _ if retry.is_none() && world.scheduler.queue().is_throttled(job.project()) => Reason::ProjectLimit,
@@ -139,11 +144,10 @@ impl Supply {
     }
 
     /// Why no agent remains once those in `avoid` are excluded; `None` if an agent could run the shard now.
-    fn without(self, avoid: &[AgentId], required: &Demand, world: &World) -> Option<Reason> {
+    fn without(self, avoid: BTreeSet<AgentId>, required: &Demand, world: &World) -> Option<Reason> {
         if avoid.is_empty() || self.stop.is_some() {
             return self.stop;
         }
-        let avoid: BTreeSet<AgentId> = avoid.iter().copied().collect();
         let workers = world.scheduler.workers();
         let Supply { mut matching, mut free, .. } = self;
         for id in avoid {

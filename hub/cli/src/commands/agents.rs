@@ -93,6 +93,7 @@ const LIST_COLUMNS: &[Column<Agent>] = &[
     column("LINK", |agent| agent.link().unwrap_or(NONE.into())),
     field!("ACCEPTED", accepted),
     field!("FAILED", failed),
+    wide_if(column("SET ASIDE BY", set_aside_count), |agent| agent.set_aside_by.is_empty()),
     column("SLOWDOWN", relative_latency),
     field!("RELEASE", release),
     wide(column("DISK", |agent| cell(agent.reserved_disk()))),
@@ -132,6 +133,7 @@ const DETAILS: &[Column<Agent>] = &[
     field!("node", node),
     column("link", |agent| agent.link().unwrap_or_default()),
     column("results", results),
+    column("set aside by", |agent| join(&agent.set_aside_by, "\n", |by| format!("{} at {}", by.job, by.at))),
     column("slowdown", relative_latency),
     wide(field!("token", enrolment)),
     wide(field!("signed", signed)),
@@ -237,6 +239,10 @@ fn gpus(agent: &Agent) -> String {
 
 fn trust_change(agent: &Agent) -> String {
     join(&agent.trust_level_change, "", |change| format!("{}: {}", change.since, change.text))
+}
+
+fn set_aside_count(agent: &Agent) -> String {
+    if agent.set_aside_by.is_empty() { NONE.into() } else { counted(agent.set_aside_by.len() as u64, "job") }
 }
 
 fn results(agent: &Agent) -> String {

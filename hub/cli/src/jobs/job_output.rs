@@ -238,7 +238,10 @@ pub fn progress_line(job: &Job) -> String {
     if let Some(tasks) = job.tasks()
         && tasks.total > 0
     {
-        return format!("{}, elapsed {elapsed}{eta}", command_output::counts(&tasks));
+        let provisional = join(&job.provisional_failures, "", |failures| {
+            format!("; {} ({})", counted(failures.count, "provisional failure"), failures.detail)
+        });
+        return format!("{}{provisional}, elapsed {elapsed}{eta}", command_output::counts(&tasks));
     }
     if job.progress.total == 0 {
         return format!("not started, elapsed {elapsed}");

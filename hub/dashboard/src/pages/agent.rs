@@ -86,6 +86,7 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
                     }
                 }
                 @if let Some(explanation) = &explanation { (explanation::section(explanation)) }
+                @if !agent.set_aside_by.is_empty() { (set_aside_by(&session, &agent)) }
                 @if let Some(tasks) = &tasks {
                     (running_tasks(&tasks.running))
                     (recent_failures(&session, &tasks.failures))
@@ -138,9 +139,21 @@ fn stats(agent: &Agent) -> Markup {
         .add("Queued shards", agent.leases.saturating_sub(agent.cpus))
         .add("Accepted results", grouped(agent.accepted))
         .add_if_some("Confirmed results", agent.confirmed.map(grouped))
-        .add("Failure rate", agents::failure_rate(agent))
+        .add("Lost attempts", agents::lost_share(agent))
         .add("Slowdown", agents::slowdown(agent))
         .stats()
+}
+
+fn set_aside_by(session: &Session, agent: &Agent) -> Markup {
+    html! {
+        section #set-aside {
+            h2 { "Set aside" }
+            p class="muted" { "The tasks of these jobs failed here and succeeded elsewhere." }
+            @for by in &agent.set_aside_by {
+                p { (link(&format!("/jobs/{}", by.job), &by.job)) ", " (session.clock.minutes(&by.at)) }
+            }
+        }
+    }
 }
 
 fn running_tasks(tasks: &[RunningTask]) -> Markup {

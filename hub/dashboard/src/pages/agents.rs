@@ -14,7 +14,7 @@ use axum::extract::Query;
 use forge_api::agent::{Agent, AgentGroup, AgentState, AgentSummary, TrustLevel};
 use forge_api::page;
 use forge_api::pool::Pool;
-use forge_api::readable::grouped;
+use forge_api::readable::{counted, grouped};
 use forge_api::resources::Reserved;
 use forge_api::verification::{Setting, Settings};
 use forge_event::Permission;
@@ -35,7 +35,7 @@ const COLUMNS: [(&str, &str); 13] = [
     ("Load", "num hide-sm"),
     ("Accepted", "num hide-md"),
     ("Slowdown", "num hide-md"),
-    ("Failure rate", "num hide-md"),
+    ("Lost attempts", "num hide-md"),
     ("Link", "num hide-md"),
 ];
 
@@ -292,6 +292,9 @@ fn row(session: &Session, agent: &Agent) -> Markup {
             td {
                 (status(agent.state.name()))
                 @if agent.drain.is_some() { small { "drained" } }
+                @if !agent.set_aside_by.is_empty() {
+                    small { "set aside by " (counted(agent.set_aside_by.len() as u64, "job")) }
+                }
                 @if agent.is_barred() && !session.shows_credits() { small { (agent.trust_level.name()) } }
             }
             @if session.shows_credits() {
@@ -308,7 +311,7 @@ fn row(session: &Session, agent: &Agent) -> Markup {
             td class="num hide-sm" { (agent.load().unwrap_or_else(|| MISSING.into())) }
             td class="num hide-md" { (grouped(agent.accepted)) }
             td class="num hide-md" { (slowdown(agent)) }
-            td class="num hide-md" { (failure_rate(agent)) }
+            td class="num hide-md" { (lost_share(agent)) }
             td class="num hide-md" { (agent.link().unwrap_or_else(|| MISSING.into())) }
         }
     }
@@ -333,7 +336,8 @@ pub fn slowdown(agent: &Agent) -> Markup {
     }
 }
 
-pub fn failure_rate(agent: &Agent) -> String {
+/// Formats the share of attempts that ended without a valid result. A program that fails still delivers one.
+pub fn lost_share(agent: &Agent) -> String {
     match agent.accepted + agent.failed {
         0 => MISSING.into(),
         total => format!("{:.1}%", agent.failed as f64 * 100.0 / total as f64),

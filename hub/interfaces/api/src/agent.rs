@@ -3,6 +3,7 @@
 use crate::explain::Explanation;
 use crate::resources::{Reserved, Resources};
 use crate::schema;
+use crate::set_aside::SetAsideBy;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
@@ -142,7 +143,11 @@ pub struct Agent {
     /// Moving average of the share of the agent's attempts that succeeded, from 0 to 1000.
     pub reliability_permille: u16,
     pub accepted: u64,
+    /// Attempts that ended without a valid result. A program that fails still delivers one.
     pub failed: u64,
+    /// The last 16 jobs that have set the agent aside, newest first. Absent if there are none. Only operators see them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub set_aside_by: Vec<SetAsideBy>,
     /// Length of the agent's result chain.
     pub position: u64,
     /// Position of the last signed result in the agent's result chain.

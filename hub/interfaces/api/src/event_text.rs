@@ -34,7 +34,9 @@ fn details(data: EventData) -> Option<String> {
         }
         ShardAssigned { shards, agent, .. } => format!("{} assigned to {agent}", shard_list(&shards)),
         ShardAbandoned { shards, detail, .. } => format!("{} abandoned: {detail}", shard_list(&shards)),
-        AgentExcluded { agent, .. } => format!("Agent {agent} excluded from the job after repeated failures"),
+        AgentExcluded { agent, task, .. } => {
+            format!("Agent {agent} set aside for the job after task {task} failed there")
+        }
         ShardReportedFailed { shards, agent, code, .. } if code == FailureCode::NotStartedInTime.name() => {
             format!("{} handed back by {agent} before starting", shard_list(&shards))
         }
@@ -138,6 +140,9 @@ fn details_from_fields(event: Event) -> Option<String> {
         }
         Event::LeaseExpired(LeaseExpired { shards, agent, .. }) => {
             format!("{} timed out on {agent}", shard_list(&shards))
+        }
+        Event::FailuresConfirmed(FailuresConfirmed { agent, tasks, .. }) => {
+            format!("{} on {agent} confirmed", counted(tasks.count(), "provisional failure"))
         }
         Event::MoveRequested(MoveRequested { shard, agent, target, .. }) => {
             format!("Task {shard} will move from {agent} to {target} unless it has started")

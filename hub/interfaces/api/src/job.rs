@@ -8,6 +8,7 @@ use crate::group::{GroupSummary, Membership};
 use crate::remedy::Suggestion;
 use crate::resources::Resources;
 use crate::schema;
+use crate::set_aside::{NamedAgent, ProvisionalFailures};
 use forge_event::{Credits, JobId, JobSubmitted, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -173,6 +174,13 @@ pub struct Job {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resumed: Option<Resumption>,
     pub progress: Progress,
+    /// Absent if there are none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub provisional_failures: Option<ProvisionalFailures>,
+    /// The first 32 agents that the job has set aside, because its tasks fail there and succeed elsewhere.
+    /// `/v1/jobs/{id}/tasks/summary` has their errors. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub set_aside: Vec<NamedAgent>,
     /// Whether tasks can still be added. Absent if not.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub open: bool,
@@ -257,6 +265,8 @@ impl Job {
             waiting_for: Vec::new(),
             recheck_of: submitted.recheck.as_ref().map(|recheck| recheck.job.to_string()),
             progress: Progress::default(),
+            provisional_failures: None,
+            set_aside: Vec::new(),
             open: submitted.is_open,
             shard_resources: None,
             advice: Vec::new(),

@@ -64,6 +64,7 @@ pub mod resources;
 pub mod retention;
 pub mod running;
 mod schema;
+pub mod set_aside;
 pub mod shard;
 pub mod submit;
 pub mod table;

@@ -7,6 +7,7 @@ use crate::job::TaskProgress;
 use crate::live::LiveUsage;
 use crate::readable::{binary_bytes, grouped, span};
 use crate::remedy::Suggestion;
+use crate::set_aside::AgentFailure;
 use crate::text;
 use crate::tree::FileEntry;
 use forge_adapters::command::{
@@ -39,7 +40,7 @@ named! {
     /// The state of a task.
     #[derive(ToSchema, Default)]
     pub enum TaskState {
-        /// Waiting for an agent, for the first time or for a retry.
+        /// Waiting for an agent, for the first time or for a retry, or for the verdict on a provisional failure.
         #[default]
         Queued = "queued",
         /// Assigned to an agent. Its `phase` says how far it has got.
@@ -367,6 +368,12 @@ pub struct TaskSummary {
     pub counts: TaskProgress,
     /// The failed tasks, grouped by cause, with the largest group first.
     pub failures: Vec<FailureGroup>,
+    /// Up to 8 provisional failures, which differ from each other and from `failures`. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub provisional_failures: Vec<AgentFailure>,
+    /// The error of each agent that the job has set aside. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub set_aside: Vec<AgentFailure>,
     /// Absent unless a command has written files that were not kept.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub discarded: Option<DiscardedSummary>,

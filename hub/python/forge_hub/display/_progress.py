@@ -160,6 +160,8 @@ class Watch:
             if news not in self._reported:
                 self._reported.add(news)
                 _log.warning("Job %s is waiting: %s", self.job_id, plain(reason["text"]))
+        if (provisional := status.get("provisional_failures")) and not status["progress"]["failed"]:
+            return f"{provisional['count']:,} failed provisionally ({plain(provisional['detail'])})"
         # A task that cannot deliver its outputs still counts as running.
         if reason and (not status["progress"]["running"] or reason["code"] == "waiting_for_storage"):
             return str(reason["text"])

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
 from ..display import _display
 from ..display._progress import Watch
+from ..display._screen import plain
 from ..errors import ConflictError, ForgeError, ForgeWarning, JobCancelledError, JobError, JobFailedError, hints, warn
 from ..files import _saving
 from ..transport import _waiting
@@ -160,7 +161,9 @@ class Job(Generic[T]):
     def __repr__(self) -> str:
         self._refresh()
         name = f" {self._status['name']!r}" if self._status.get("name") else ""
-        return f"<Job {self.id} {self.kind}{name}: {self._status['state']}>"
+        machines = self._machines_set_aside()
+        note = f", set aside {machines}" if machines else ""
+        return f"<Job {self.id} {self.kind}{name}: {self._status['state']}{note}>"
 
     def _repr_html_(self) -> str:
         self._refresh()
@@ -172,14 +175,20 @@ class Job(Generic[T]):
             "Waiting": (status.get("waiting_reason") or {}).get("text"),
             "Result": (status.get("result") or {}).get("summary"),
             "Error": (status.get("error") or {}).get("detail"),
+            "Set aside": self._machines_set_aside() or None,
         }
         return _display.card(_display.link(f"Job {self.id}", self.url), facts)
 
+    def _machines_set_aside(self) -> str:
+        return ", ".join(f"{plain(named['host'])} ({named['agent']})" for named in self._status.get("set_aside", []))
+
     def _refresh(self) -> None:
         """Try once to update the status. Displaying a job must not fail or wait for a hub to come back."""
-        if not self._finished():
+        if "ended_at" not in self._status:
+            # A job counts as succeeded once all of its values have been read, which the hub says a moment later.
+            known = {"state": self._status["state"]} if self._finished() else {}
             with contextlib.suppress(ForgeError, TimeoutError), _waiting.until(0):
-                self._status = self._transport.json("GET", self._path)
+                self._status = self._transport.json("GET", self._path) | known
 
     def _finished(self) -> bool:
         return self._status["state"] in _FINISHED

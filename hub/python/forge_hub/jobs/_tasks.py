@@ -154,6 +154,13 @@ class TaskJob(Job[T]):
         """Return what a task has printed so far. A gap in a log that exceeded `log_limit` is marked."""
         return _read_log(self._transport, f"{self._path}/tasks/{task}/log", stream, only=attempt)
 
+    def machines_set_aside(self) -> list[dict[str, Any]]:
+        """Return the machines on which the job's tasks failed while they succeeded elsewhere.
+
+        Each has its ``agent``, its ``host`` and its error as ``detail``, and the ``task`` and ``attempt`` for `log`.
+        """
+        return list(self._transport.json("GET", f"{self._path}/tasks/summary").get("set_aside", []))
+
     def close(self) -> Self:
         """Close an open job, which then ends with its last task, and return it."""
         self._status = self._transport.json("POST", f"{self._path}/close", body={})

@@ -3,6 +3,7 @@
 use forge_api::agent::{
     Agent, AgentGroup, AgentSummary, AllowedCommands, Drain, Enrolment, MeasuredRate, Provider, TrustLevelChange,
 };
+use forge_api::set_aside::SetAsideBy;
 use forge_api::text;
 use forge_event::{AgentId, CommandConsent, Credits, EventIndex, ProjectId, ProviderId, Timestamp};
 use forge_projections::World;
@@ -12,7 +13,7 @@ use forge_projections::ledger::Account;
 use forge_projections::scheduler::{TimingProfile, TimingProfileKey};
 use std::collections::BTreeMap;
 
-/// Describes an agent in full, as its provider and operators see it.
+/// Describes an agent as its provider sees it.
 pub fn agent(id: AgentId, agent: &AgentRecord, world: &World) -> Agent {
     let capabilities = &agent.capabilities;
     let reputation = &world.verification.trust()[id];
@@ -68,6 +69,7 @@ pub fn agent(id: AgentId, agent: &AgentRecord, world: &World) -> Agent {
         reliability_permille: worker.reliability_permille,
         accepted: worker.accepted_count,
         failed: worker.failed_count,
+        set_aside_by: Vec::new(),
         position: chain.position(),
         signed: chain.signed,
         rates: world
@@ -77,6 +79,13 @@ pub fn agent(id: AgentId, agent: &AgentRecord, world: &World) -> Agent {
             .map(|(key, profile)| measured_rate(key, profile))
             .collect(),
     }
+}
+
+/// Describes an agent with the jobs that have set it aside, which may belong to any project.
+pub fn agent_for_operator(id: AgentId, world: &World) -> Agent {
+    let jobs = world.scheduler.exclusions().jobs_of(id);
+    let set_aside_by = jobs.iter().map(|(job, at)| SetAsideBy { job: job.to_string(), at: at.to_string() }).collect();
+    Agent { set_aside_by, ..agent(id, &world.agents[id], world) }
 }
 
 /// Describes an agent without its spot checks, and without what it offers to or has run for other projects.

@@ -9,6 +9,7 @@ use forge_api::job::{
 };
 use forge_api::remedy::{self, FailedJob, Suggestion};
 use forge_api::running::{self, RunningShards};
+use forge_api::set_aside::{NamedAgent, ProvisionalFailures};
 use forge_api::{advice, submit, text};
 use forge_event::{Credits, Digest, EventIndex, Failure, JobId, JobSubmitted, Timestamp};
 use forge_projections::explain::{Explainer, message};
@@ -40,6 +41,12 @@ pub fn job(
             .map(|earlier| Resumption::new(earlier, job.reused.checkpoints.len() as u32, job.reused.undelivered_count)),
         waiting_for: job.awaited.iter().map(ToString::to_string).collect(),
         progress: progress(id, job, world, adapters, running, now),
+        provisional_failures: provisional_failures(id, world),
+        set_aside: job
+            .excluded_agents()
+            .iter()
+            .map(|excluded| NamedAgent { agent: excluded.agent.to_string(), host: excluded.host.clone() })
+            .collect(),
         open: job.accepts_tasks(),
         shard_resources: job.valid_stages().last().map(|(_, stage)| stage.demand.resources().into()),
         advice: reservation_advice(job).unwrap_or_default(),
@@ -62,6 +69,12 @@ pub fn job(
         ended_at: job.ended_at.map(|at| at.to_string()),
         ..submitted
     }
+}
+
+fn provisional_failures(id: JobId, world: &World) -> Option<ProvisionalFailures> {
+    let failures = || world.scheduler.provisional().of_job(id).flat_map(|(_, suspicion)| suspicion.failures());
+    let first = failures().min_by_key(|failure| failure.recorded)?;
+    Some(ProvisionalFailures { count: failures().count() as u64, detail: super::task::attempt_failure(first)?.detail })
 }
 
 /// Adds `metadata`, `inputs` and `request`.
@@ -110,10 +123,11 @@ pub fn task_progress(job: &JobRecord) -> Option<TaskProgress> {
     let total = job.shard_count - job.skipped_count();
     let succeeded = job.task_counts().succeeded;
     let failed = job.task_counts().failed;
-    let unfinished = total - succeeded - failed - job.task_counts().cancelled;
-    let queued = job.queued_count();
-    // Nothing runs once the job has ended. Its unfinished tasks then count as cancelled.
-    let running = if job.ended.is_some() { 0 } else { unfinished - queued };
+    // Once the job has ended, its unfinished tasks count as cancelled.
+    let unfinished = if job.ended.is_some() { 0 } else { total - succeeded - failed - job.task_counts().cancelled };
+    let running = job.running_count().min(unfinished);
+    // This includes the tasks whose failure is provisional.
+    let queued = unfinished - running;
     let cancelled = total - succeeded - failed - queued - running;
     Some(TaskProgress { total, queued, running, succeeded, failed, cancelled, reused: job.reused_task_count() })
 }

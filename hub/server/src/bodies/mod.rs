@@ -11,7 +11,7 @@ mod project;
 mod task;
 mod usage;
 
-pub use agent::{agent, agent_for_member, agent_summary, enrolment, is_slow, provider};
+pub use agent::{agent, agent_for_member, agent_for_operator, agent_summary, enrolment, is_slow, provider};
 pub use cluster::{outages, payout, retention, verification_settings};
 pub use diff::{Subject, log_position};
 pub use explanation::explanation;
@@ -19,5 +19,5 @@ pub use job::{current_submission, input_files, job, last_change, remedies, task_
 pub use live::live_usage;
 pub use pool::{pool, pool_warnings};
 pub use project::{blob, key, project, project_retention, quota};
-pub use task::{task, task_failure, task_remedies, task_result};
+pub use task::{attempt_failure, task, task_failure, task_remedies, task_result};
 pub use usage::usage;

@@ -6,7 +6,7 @@ use forge_api::remedy::{self, Suggestion};
 use forge_api::task::{Cause, Task, TaskFailure};
 use forge_event::Abandonment;
 use forge_projections::explain::message;
-use forge_projections::{RowOutcome, TaskRow};
+use forge_projections::{EndedAttempt, RowOutcome, TaskRow};
 use serde_json::Value;
 
 /// Builds a task from its [`TaskList::values`] and, if it has finished, its row. The caller sets `state`, `agent`
@@ -67,6 +67,11 @@ pub fn task_failure(row: &TaskRow) -> Option<TaskFailure> {
         RowOutcome::Abandoned(why) => Some(TaskFailure::new(Cause::Lost, &message::of_task(why))),
         RowOutcome::Result(_) => task_result(row).map(TaskFailure::of_result),
     }
+}
+
+/// Returns how the program of an unsuccessful attempt failed, or `None` if the attempt has no result.
+pub fn attempt_failure(ended: &EndedAttempt) -> Option<TaskFailure> {
+    TaskResult::decode(ended.result.as_deref()?).map(TaskFailure::of_result)
 }
 
 /// Returns what to do about a task that has failed with this cause.

@@ -65,6 +65,7 @@ impl Access {
     pub fn describe_agent(self, world: &World, id: AgentId) -> forge_api::agent::Agent {
         match self.project {
             Some(project) if !self.inspects_agents => bodies::agent_for_member(id, project, world),
+            _ if self.is_admin => bodies::agent_for_operator(id, world),
             _ => bodies::agent(id, &world.agents[id], world),
         }
     }

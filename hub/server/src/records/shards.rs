@@ -13,6 +13,7 @@ use forge_api::running::RunningShards;
 use forge_api::shard::{Shard, ShardState};
 use forge_event::{Run, ShardId, ShardIndex};
 use forge_projections::jobs::JobState;
+use forge_projections::scheduler;
 
 /// Maximum number of shards scanned for one filtered page. A job can have 2³² shards, few of which may match.
 const SCAN_MAX: u64 = 20_000;
@@ -143,7 +144,7 @@ fn describe(
     let work_attempts = || attempts.iter().rev().filter(|attempt| !attempt.is_spot_check());
     let accepted_attempt = work_attempts().find(|attempt| attempt.outcome == Some(AttemptOutcome::Accepted));
     let is_done = match work {
-        Some(work) => work.is_accepted(id.shard),
+        Some(work) => work.is_accepted(id.shard) && !matches!(work.state(id.shard), scheduler::ShardState::Held(_)),
         // Tasks keep their results even if their job fails or is cancelled.
         None => {
             let is_reused = job.reused.tasks.contains(id.shard);

@@ -330,7 +330,8 @@ impl Driver {
                 _ => false,
             });
             assert_eq!(with_lease.map(|(shard, _)| shard).collect::<BTreeSet<_>>(), leased, "leased shards of {id}");
-            let done_count = states.filter(|(_, state)| **state == ShardState::Done).count();
+            let done_count =
+                states.filter(|(_, state)| matches!(state, ShardState::Done | ShardState::Held(_))).count();
             assert_eq!(done_count as u64, job.accepted_count, "finished shards of {id}");
             assert!(
                 !job.is_complete() || world.aggregation.partial_shards().of_job(id).next().is_none(),

@@ -77,6 +77,7 @@ impl Runner {
             "shard.skipped" | "results.doubted" => shards(),
             "shard.abandoned" => format!("{} on {agent} with {}: {}", shards(), text("code"), text("detail")),
             "job.agent_excluded" => format!("{agent} from {job} until {}s", seconds(&text("until"))),
+            "failures.confirmed" => format!("{job}/{} on {agent}", runs(&data["tasks"])),
             "job.agent_readmitted" => format!("{agent} to {job}"),
             "lease.expired" => format!("{} on {agent}, attempt {attempt}", shards()),
             "move.requested" => format!("{job}/{} from {agent} to {}", text("shard"), self.name_of(&text("target"))),

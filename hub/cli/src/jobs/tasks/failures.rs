@@ -10,6 +10,7 @@ use crate::terminal::output::{self, join};
 use forge_api::job::{Job, JobState};
 use forge_api::readable::{counted, credits};
 use forge_api::remedy::{RaisedLimit, Suggestion};
+use forge_api::set_aside::AgentFailure;
 use forge_api::task::{Cause, FailureGroup, Task};
 use forge_api::task_log::LogStream;
 use forge_client::Request;
@@ -79,10 +80,8 @@ pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure
         }
         let Some(first) = group.tasks.first() else { continue };
         let task: Task = session.client.json(Request::get(format!("/v1/jobs/{id}/tasks/{first}"))).await?;
-        let mut excerpt = end_of_stderr(session, id, &task).await?;
-        // Drop a traceback's last line if it only repeats the exception that the heading shows.
-        excerpt.pop_if(|line| group.cause == Cause::Exception && group.detail.ends_with(line.as_str()));
-        failures.extend(excerpt.iter().map(|line| format!("  | {line}")));
+        let stderr = LogReader::new(id, task.task, LogStream::Stderr);
+        failures.extend(excerpt(session, stderr, task.stderr_bytes.unwrap_or(0), &group.detail).await?);
         example_tasks.push(task);
     }
     let described_task_count: u64 = groups.iter().take(GROUPS_MAX).map(|group| group.count).sum();
@@ -90,6 +89,8 @@ pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure
         failures
             .push(format!("and {} more; see `forge job result {id} --failed`", tasks.failed - described_task_count));
     }
+    failures.extend(agent_errors(session, id, "provisional failure on", &summary.provisional_failures).await?);
+    failures.extend(agent_errors(session, id, "set aside", &summary.set_aside).await?);
 
     if example_tasks.iter().any(|task| task.stdout_bytes.max(task.stderr_bytes) > Some(0)) {
         help.push(format!("read their output: forge logs {id} --failed"));
@@ -147,12 +148,38 @@ fn heading(group: &FailureGroup) -> String {
     }
 }
 
-/// Returns the last few lines of a task's stderr that are not blank.
-async fn end_of_stderr(session: &Session, id: &str, task: &Task) -> Result<Vec<String>, Failure> {
-    let Some(bytes) = task.stderr_bytes.filter(|bytes| *bytes > 0) else { return Ok(Vec::new()) };
-    let mut reader = LogReader::new(id, task.task, LogStream::Stderr);
-    reader.seek(bytes.saturating_sub(EXCERPT_BYTES_MAX));
-    let end = text(&reader.next(&session.client).await?.bytes);
-    let lines: Vec<&str> = end.lines().filter(|line| !line.trim().is_empty()).collect();
-    Ok(lines[lines.len().saturating_sub(EXCERPT_LINES_MAX)..].iter().map(ToString::to_string).collect())
+/// Names each agent after `label`, with its error. An excerpt of stderr that several agents share is shown once.
+async fn agent_errors(
+    session: &Session,
+    id: &str,
+    label: &str,
+    failures: &[AgentFailure],
+) -> Result<Vec<String>, Failure> {
+    let mut lines = Vec::new();
+    let mut shown = Vec::new();
+    for AgentFailure { machine, task, attempt, detail, stderr_bytes } in failures {
+        lines.push(output::escaped_line(&format!("{label} {machine}, task {task}: {detail}")));
+        let mut stderr = LogReader::new(id, *task, LogStream::Stderr);
+        stderr.pin(*attempt);
+        let quoted = excerpt(session, stderr, *stderr_bytes, detail).await?;
+        if !shown.contains(&quoted) {
+            lines.extend_from_slice(&quoted);
+            shown.push(quoted);
+        }
+    }
+    Ok(lines)
+}
+
+/// Quotes the last few lines that are not blank of a log of `bytes`, to go below a failure's `detail`.
+async fn excerpt(session: &Session, mut log: LogReader, bytes: u64, detail: &str) -> Result<Vec<String>, Failure> {
+    if bytes == 0 {
+        return Ok(Vec::new());
+    }
+    log.seek(bytes.saturating_sub(EXCERPT_BYTES_MAX));
+    let end = text(&log.next(&session.client).await?.bytes);
+    let mut lines: Vec<&str> = end.lines().filter(|line| !line.trim().is_empty()).collect();
+    lines.drain(..lines.len().saturating_sub(EXCERPT_LINES_MAX));
+    // A traceback's last line only repeats the exception.
+    lines.pop_if(|line| line.contains(char::is_alphabetic) && detail.ends_with(*line));
+    Ok(lines.iter().map(|line| format!("  | {line}")).collect())
 }

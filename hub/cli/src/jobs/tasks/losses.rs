@@ -17,7 +17,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Returns the summary of a job, or an empty one if it can have neither failures nor discarded files.
 pub async fn summary(session: &Session, job: &Job) -> Result<TaskSummary, Failure> {
     let tasks = job.tasks().unwrap_or_default();
-    if tasks.failed > 0 || (tasks.succeeded > 0 && job.kind == command::KIND) {
+    let has_failures = tasks.failed > 0 || job.provisional_failures.is_some() || !job.set_aside.is_empty();
+    if has_failures || (tasks.succeeded > 0 && job.kind == command::KIND) {
         return rows::summary(&session.client, &job.id).await;
     }
     Ok(TaskSummary::default())

@@ -1,4 +1,4 @@
-//! A job's failed tasks, grouped by cause.
+//! A job's failed tasks, grouped by cause, and the failures for which its agents may be to blame.
 
 use super::retry::Retry;
 use super::{logs, task};
@@ -7,6 +7,7 @@ use crate::result_table::View;
 use crate::session::Session;
 use forge_api::job::Job;
 use forge_api::readable::{counted, grouped};
+use forge_api::set_aside::AgentFailure;
 use forge_api::task::{Cause, FailureGroup, TaskSummary};
 use maud::{Markup, html};
 use std::cmp::Reverse;
@@ -28,7 +29,7 @@ pub async fn section(session: &Session, job: &Job, summary: &TaskSummary, retry:
         let is_program_error = matches!(cause, Cause::Exit | Cause::Signal | Cause::Exception);
         let excerpt = match groups[0].tasks.first() {
             Some(task) if is_program_error => {
-                logs::end_of_stderr(session, &job.id, *task).await.map(|text| (task, text))
+                logs::end_of_stderr(session, &job.id, *task, None).await.map(|text| (task, text))
             }
             _ => None,
         };
@@ -71,6 +72,47 @@ pub async fn section(session: &Session, job: &Job, summary: &TaskSummary, retry:
             }
         }
     }
+}
+
+/// Renders the provisional failures, and the agents that the job has set aside.
+pub async fn agent_sections(session: &Session, job: &str, summary: &TaskSummary) -> Markup {
+    let provisional = agent_errors(session, job, &summary.provisional_failures).await;
+    let set_aside = agent_errors(session, job, &summary.set_aside).await;
+    html! {
+        @if !summary.provisional_failures.is_empty() {
+            section #provisional {
+                h2 { "Provisional failures" }
+                p class="muted" { "A run on another machine will show whether the program or the machine is at fault." }
+                (provisional)
+            }
+        }
+        @if !summary.set_aside.is_empty() {
+            section #set-aside {
+                h2 { "Machines set aside" }
+                p class="muted" { "The job's tasks failed on these machines and succeeded elsewhere." }
+                (set_aside)
+            }
+        }
+    }
+}
+
+/// Renders each agent with its error, and the first few with the end of stderr.
+async fn agent_errors(session: &Session, job: &str, failures: &[AgentFailure]) -> Markup {
+    let mut items = Vec::new();
+    for AgentFailure { machine, task, attempt, detail, .. } in failures {
+        let excerpt = if items.len() < EXAMPLES_MAX {
+            logs::end_of_stderr(session, job, *task, Some(*attempt)).await
+        } else {
+            None
+        };
+        items.push(html! {
+            strong class="status warn" { (machine) } " "
+            (link(&format!("/jobs/{job}/tasks/{task}"), format!("Task {task}")))
+            p { (sentence(detail)) }
+            @if let Some(text) = excerpt { pre tabindex="0" title="The end of stderr" { (text) } }
+        });
+    }
+    html! { ul class="alerts causes" { @for item in items { li { div { (item) } } } } }
 }
 
 /// Renders how a group of tasks failed, with links to the first few of them.

@@ -33,8 +33,9 @@ fn api_path(job: &str, task: u32) -> String {
 }
 
 /// Reads about the last `bytes_max` bytes of a stream, and never returns more than twice that.
-async fn tail(api: &Api, path: &str, stream: LogStream, bytes_max: u64) -> Result<Tail, Problem> {
-    let url_at = |offset: u64| format!("{path}?stream={}&offset={offset}", stream.name());
+async fn tail(api: &Api, path: &str, stream: LogStream, attempt: Option<u16>, bytes_max: u64) -> Result<Tail, Problem> {
+    let pin = attempt.map(|number| format!("&of_attempt={number}")).unwrap_or_default();
+    let url_at = |offset: u64| format!("{path}?stream={}&offset={offset}{pin}", stream.name());
     let mut last_chunk: LogChunk = api.get(url_at(0)).await?;
     // If the first chunk is too long to show, skip to the end of the log. A short first chunk is either the whole log
     // or the part before the gap that `log_limit_bytes` has cut out, so it is shown along with what follows.
@@ -44,7 +45,7 @@ async fn tail(api: &Api, path: &str, stream: LogStream, bytes_max: u64) -> Resul
     }
     let mut written = contents(&last_chunk)?;
     if !is_cut && last_chunk.has_more() {
-        last_chunk = api.get(format!("{path}?{}", last_chunk.next_query())).await?;
+        last_chunk = api.get(format!("{path}?{}{pin}", last_chunk.next_query())).await?;
         written.extend(contents(&last_chunk)?);
     }
     let excess = written.len().saturating_sub(2 * bytes_max as usize);
@@ -76,10 +77,10 @@ fn displayed(written: &str) -> String {
     text::clean(&lines.collect::<Vec<_>>().join("\n"), usize::MAX)
 }
 
-/// Returns the last few lines that a task wrote to stderr, if there are any and they can be read.
-pub async fn end_of_stderr(session: &Session, job: &str, task: u32) -> Option<String> {
+/// Returns the last few lines of the stderr of `attempt` or else the latest one, if there are any to be read.
+pub async fn end_of_stderr(session: &Session, job: &str, task: u32, attempt: Option<u16>) -> Option<String> {
     let Tail { text, .. } =
-        tail(&session.api, &api_path(job, task), LogStream::Stderr, EXCERPT_BYTES_MAX).await.ok()?;
+        tail(&session.api, &api_path(job, task), LogStream::Stderr, attempt, EXCERPT_BYTES_MAX).await.ok()?;
     let lines: Vec<&str> = text.lines().filter(|line| !line.trim().is_empty()).collect();
     if lines.is_empty() {
         return None;
@@ -89,7 +90,7 @@ pub async fn end_of_stderr(session: &Session, job: &str, task: u32) -> Option<St
 
 /// Renders the end of one of a task's streams.
 pub async fn section(session: &Session, job: &str, task: &Task, stream: LogStream) -> Markup {
-    let tail = tail(&session.api, &api_path(job, task.task), stream, TAIL_BYTES_MAX).await;
+    let tail = tail(&session.api, &api_path(job, task.task), stream, None, TAIL_BYTES_MAX).await;
     let name = stream.name();
     let is_running = task.state == TaskState::Running;
     let written_bytes = tail.as_ref().map_or(0, |tail| tail.last.written_bytes);

@@ -174,6 +174,7 @@ impl<'j> Command<'j> {
                 }
             }
             (failures::section(session, self.job, summary, &self.retry(), view).await)
+            (failures::agent_sections(session, &self.job.id, summary).await)
             // The plot comes first only if there is a numeric result to show in it.
             @if listing.has_numeric_result() { (plot) (table) } @else { (table) (plot) }
         }

@@ -5,6 +5,7 @@ use crate::handle::retired::Reader;
 use crate::records::FoundJob;
 use forge_adapters::command::TaskResult;
 use forge_api::attempt::Attempt;
+use forge_api::set_aside::{AgentFailure, NamedAgent};
 use forge_api::task::TaskFailure;
 use forge_event::{AgentId, AttemptNumber, EventIndex, RequeueReason, Run, ShardId, ShardIndex};
 use forge_projections::scheduler::Grant;
@@ -60,21 +61,13 @@ impl<'a> TaskAttempts<'a> {
             if known_since(&ended) > self.job.index() {
                 continue;
             }
-            let lease = Lease {
-                number: ended.number,
-                agent: ended.agent,
-                start: ended.start,
-                ended_at: Some(ended.ended_at),
-                reason: Some(ended.reason),
-                code: ended.reported.as_ref().map(|reported| reported.code),
-                log: ended.reported.map(|reported| reported.text).filter(|text| !text.is_empty()),
-                ..ended.result.as_deref().map(from_result).unwrap_or_default()
-            };
-            leases.insert(ended.lease.attempt, lease);
+            leases.insert(ended.lease.attempt, from_ended(&ended));
         }
         if let Some(row) = self.store.row(self.job.id, task)?
             && row.recorded <= self.job.index()
             && let RowOutcome::Result(result) = &row.outcome
+            // A provisional failure has ended before its row was written, and is listed already.
+            && leases.get(&row.attempt).is_none_or(|ended| ended.reason != Some(RequeueReason::TaskFailed))
         {
             let lease = Lease {
                 number: row.number,
@@ -100,6 +93,31 @@ fn known_since(ended: &EndedAttempt) -> EventIndex {
         // An interrupted attempt is recorded anew when its logs arrive, but has existed since its assignment.
         Some(start) if !ended.reason.follows_result() => start.index,
         _ => ended.recorded,
+    }
+}
+
+/// Describes a failed attempt as an example of what goes wrong on its agent.
+pub fn agent_failure(ended: &EndedAttempt, host: String) -> AgentFailure {
+    let stderr = ended.result.as_deref().and_then(|bytes| TaskResult::decode(bytes)?.stderr);
+    AgentFailure {
+        machine: NamedAgent { agent: ended.agent.to_string(), host },
+        task: ended.lease.shard,
+        attempt: ended.number,
+        detail: from_ended(ended).detail(ended.reason.ending()),
+        stderr_bytes: stderr.map_or(0, |log| log.written_bytes()),
+    }
+}
+
+fn from_ended(ended: &EndedAttempt) -> Lease {
+    Lease {
+        number: ended.number,
+        agent: ended.agent,
+        start: ended.start,
+        ended_at: Some(ended.ended_at),
+        reason: Some(ended.reason),
+        code: ended.reported.as_ref().map(|reported| reported.code),
+        log: ended.reported.as_ref().map(|reported| reported.text.clone()).filter(|text| !text.is_empty()),
+        ..ended.result.as_deref().map(from_result).unwrap_or_default()
     }
 }
 

@@ -44,6 +44,8 @@ pub struct Found {
     running: Option<Running>,
     /// Whether no further result can be recorded for the task.
     is_closed: bool,
+    /// Whether the task's last attempt has failed provisionally.
+    is_provisional: bool,
 }
 
 /// Looks up a task. Of two attempts that race, it prefers the one that the client is `following`, and else the older.
@@ -67,12 +69,14 @@ pub fn find(job: FoundJob<'_>, n: &str, following: Option<AttemptNumber>) -> Res
         running_task(world, lease) == task
             && (batch_first == task || world.scheduler.attempts().observed(lease).is_some_and(|seen| seen.is_shortened))
     };
+    let mut provisional = world.scheduler.provisional().of_job(job).flat_map(|(_, suspicion)| suspicion.failures());
     Ok(Found {
         project: record.project(),
         job,
         task,
         running: running.filter(|running| has_logs(running.lease)),
         is_closed: record.ended.is_some(),
+        is_provisional: provisional.any(|failure| failure.lease.shard == task),
     })
 }
 
@@ -98,10 +102,14 @@ pub async fn read(
     }
     let hub = requester.hub.clone();
     let project = task.project;
-    match on_thread(move || hub.retired().scan(|reader| recorded(reader, &task, only)).map_err(unreadable)).await? {
-        Recorded::Result(attempt, result) => stored(requester, project, &result, cursor.of_attempt(attempt)).await,
-        Recorded::Nothing { is_final } => Ok(LogChunk { complete: is_final, ..cursor.nothing(LogSource::None) }),
-    }
+    let may_run_again = task.is_provisional && only.is_none();
+    let chunk = match on_thread(move || hub.retired().scan(|reader| recorded(reader, &task, only)).map_err(unreadable))
+        .await?
+    {
+        Recorded::Result(attempt, result) => stored(requester, project, &result, cursor.of_attempt(attempt)).await?,
+        Recorded::Nothing { is_final } => LogChunk { complete: is_final, ..cursor.nothing(LogSource::None) },
+    };
+    Ok(LogChunk { complete: chunk.complete && !may_run_again, ..chunk })
 }
 
 enum Recorded {
@@ -109,7 +117,8 @@ enum Recorded {
     Nothing { is_final: bool },
 }
 
-/// Returns the recorded result of attempt `only`. Without `only`, returns the last attempt's once the task has ended.
+/// Returns the recorded result of attempt `only`. Without `only`, returns the last attempt's once the task has ended
+/// or has failed provisionally.
 fn recorded(reader: &Reader, found: &Found, only: Option<AttemptNumber>) -> io::Result<Recorded> {
     let is_wanted = |attempt| only.is_none_or(|only| only == attempt);
     // If the task's row does not answer the request, search the attempts of the task that actually ran. For a reused
@@ -118,7 +127,9 @@ fn recorded(reader: &Reader, found: &Found, only: Option<AttemptNumber>) -> io::
         Some(TaskRow { number: attempt, outcome: RowOutcome::Result(result), .. }) if is_wanted(attempt) => {
             return Ok(Recorded::Result(attempt, result));
         }
-        None if !found.is_closed && only.is_none() => return Ok(Recorded::Nothing { is_final: false }),
+        None if !found.is_closed && !found.is_provisional && only.is_none() => {
+            return Ok(Recorded::Nothing { is_final: false });
+        }
         None => (found.job, found.task),
         Some(row) => row.ran_as(),
     };

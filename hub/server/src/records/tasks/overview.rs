@@ -2,13 +2,16 @@
 
 use super::table::{Entry, Rows};
 use crate::bodies;
+use crate::records::attempts::tasks::agent_failure;
+use crate::records::unreadable;
 use forge_adapters::command::undeclared::Discarded;
 use forge_api::Problem;
 use forge_api::discarded::{DiscardedFiles, DiscardedSummary};
+use forge_api::set_aside::AgentFailure;
 use forge_api::task::{Cause, ColumnSource, FailureGroup, SCAN_TASKS_MAX, TaskColumn, TaskFailure, TaskSummary};
 use serde_json::Value;
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum total size of the results that are read.
 const SCAN_BYTES_MAX: usize = 256 << 20;
@@ -18,6 +21,11 @@ const FIELDS_MAX: usize = 256;
 const EXAMPLES_MAX: usize = 10;
 /// Once there are this many groups of failures, all further exception types share one group.
 const EXCEPTION_GROUPS_MAX: usize = 64;
+/// Maximum number of provisional failures that are listed.
+const PROVISIONAL_MAX: usize = 8;
+
+/// The cause, exit code, signal and exception type that a group of failures shares.
+type GroupKey = (Cause, Option<u8>, Option<u8>, Option<String>);
 
 /// Each result field's position, and whether its values are numbers, which is unknown while all of them are null.
 type Fields = BTreeMap<String, (usize, Option<bool>)>;
@@ -41,9 +49,7 @@ pub fn summarize(rows: Rows<'_>) -> Result<TaskSummary, Problem> {
         }
         let row = row?;
         if let Some(failure @ TaskFailure { cause, exit_code, signal, .. }) = &bodies::task_failure(&row) {
-            // The detail of a Python exception has the form `Type: message`. Group such failures by their type.
-            let exception = if *cause == Cause::Exception { failure.detail.split(':').next() } else { None };
-            let mut key = (*cause, *exit_code, *signal, exception.map(String::from));
+            let mut key = group_key(failure);
             if groups.len() >= EXCEPTION_GROUPS_MAX && !groups.contains_key(&key) {
                 key = (*cause, *exit_code, *signal, None);
             }
@@ -81,11 +87,54 @@ pub fn summarize(rows: Rows<'_>) -> Result<TaskSummary, Problem> {
         }
     }
 
+    let provisional_failures = provisional_failures(rows, groups.keys().cloned().collect());
+    let set_aside = set_aside(rows)?;
     let mut failures: Vec<FailureGroup> = groups.into_values().collect();
     failures.sort_by_key(|group| Reverse(group.count));
     let counts = bodies::task_progress(&rows.table.job).unwrap_or_default();
     let discarded = discards.summarize(rows, counts.succeeded)?;
-    Ok(TaskSummary { counts, failures, discarded, columns: columns(rows, fields), complete })
+    Ok(TaskSummary {
+        counts,
+        failures,
+        provisional_failures,
+        set_aside,
+        discarded,
+        columns: columns(rows, fields),
+        complete,
+    })
+}
+
+fn group_key(failure: &TaskFailure) -> GroupKey {
+    // The detail of a Python exception has the form `Type: message`.
+    let exception = if failure.cause == Cause::Exception { failure.detail.split(':').next() } else { None };
+    (failure.cause, failure.exit_code, failure.signal, exception.map(String::from))
+}
+
+/// Returns one provisional failure of each group that is not `shown` yet.
+fn provisional_failures(rows: Rows<'_>, mut shown: BTreeSet<GroupKey>) -> Vec<AgentFailure> {
+    let mut examples = Vec::new();
+    for ended in &rows.table.provisional {
+        if examples.len() < PROVISIONAL_MAX
+            && let Some(failure) = bodies::attempt_failure(ended)
+            && shown.insert(group_key(&failure))
+        {
+            examples.push(agent_failure(ended, rows.table.host(ended.agent).unwrap_or_default()));
+        }
+    }
+    examples
+}
+
+/// Returns the error of each agent that the job has set aside.
+fn set_aside(rows: Rows<'_>) -> Result<Vec<AgentFailure>, Problem> {
+    let mut failures = Vec::new();
+    for excluded in rows.table.job.excluded_agents() {
+        let found =
+            rows.reader.last_attempt(rows.table.id, excluded.task, |ended| ended.lease.attempt == excluded.attempt);
+        if let Some(ended) = found.map_err(unreadable)? {
+            failures.push(agent_failure(&ended, excluded.host.clone()));
+        }
+    }
+    Ok(failures)
 }
 
 /// Returns the columns of a job's table: its parameters, and then its result fields in order of appearance.

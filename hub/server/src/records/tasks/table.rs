@@ -43,6 +43,8 @@ pub struct TaskTable {
     leases: BTreeMap<ShardIndex, (AgentId, AttemptNumber, Phase)>,
     /// The resource usage of the attempts whose programs have started.
     live: BTreeMap<ShardIndex, LiveUsage>,
+    /// The failures that are waiting for a verdict on their agents.
+    pub(super) provisional: Vec<Arc<EndedAttempt>>,
 }
 
 impl TaskTable {
@@ -67,6 +69,7 @@ impl TaskTable {
             let sample = hub.progress().samples().get(lease, Instant::now());
             Some((running_task(world, lease), bodies::live_usage(world, lease, sample, now)?))
         });
+        let provisional = world.scheduler.provisional().of_job(id).flat_map(|(_, suspicion)| suspicion.failures());
         Ok(Arc::new(TaskTable {
             id,
             job: job.clone(),
@@ -76,12 +79,18 @@ impl TaskTable {
             agents: world.agents.clone(),
             leases: leases.collect(),
             live: live.collect(),
+            provisional: provisional.cloned().collect(),
         }))
     }
 
     /// Returns the number of tasks, which is 0 until the job has been planned.
     pub fn count(&self) -> u64 {
         self.tasks.as_ref().map_or(0, |_| self.job.shard_count)
+    }
+
+    /// Returns an agent's host name, unless the hub has forgotten the agent.
+    pub(super) fn host(&self, agent: AgentId) -> Option<String> {
+        Some(self.agents.get(agent)?.capabilities.host.clone())
     }
 
     /// Returns a range that includes all tasks that are running.
@@ -381,7 +390,7 @@ impl<'a> Rows<'a> {
             Some((.., phase)) if state == TaskState::Running => Some(*phase),
             _ => None,
         };
-        let host = agent.and_then(|agent| Some(self.table.agents.get(agent)?.capabilities.host.clone()));
+        let host = agent.and_then(|agent| self.table.host(agent));
         let agent = agent.map(|agent| agent.to_string());
         Ok(Task { state, phase, agent, host: host.filter(|host| !host.is_empty()), attempt, ..task })
     }
