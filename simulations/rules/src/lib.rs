@@ -3,6 +3,7 @@
 //! Only the replicated state runs; there is no Raft log, network or disk.
 
 pub mod attacks;
+pub mod broken_machines;
 pub mod long_shards;
 mod marked;
 pub mod pools;

@@ -1,14 +1,15 @@
 //! Simulates attacks by dishonest agents and prints Markdown tables of how many wrong results reach completed jobs.
 //! With `long-shards`, prints how shards of six hours fare instead, and with `pools`, how well machines follow demand.
+//! `broken-machines` prints how jobs fare when their program cannot run on some machines.
 
 use forge_rule_simulations::attacks::{Kind, Outcome, Row, Scenario, chart, run, worst_cell};
-use forge_rule_simulations::{cpu_count, long_shards, pools, run_on_threads};
+use forge_rule_simulations::{broken_machines, cpu_count, long_shards, pools, run_on_threads};
 use std::process::ExitCode;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-const USAGE: &str = "forge-rule-simulations [long-shards|pools] [OPTIONS]
+const USAGE: &str = "forge-rule-simulations [long-shards|pools|broken-machines] [OPTIONS]
     --agents   number of agents, in addition to 10 anchors (default: 1000)
     --shards   mean shards per agent (default: 800)
     --seeds    runs per table cell (default: 5)
@@ -19,7 +20,10 @@ const USAGE: &str = "forge-rule-simulations [long-shards|pools] [OPTIONS]
     --chart    write an SVG chart to this file
 
 `long-shards` simulates shards of six hours instead of attacks, and `pools` machines on demand.
-Both take only --seeds and --threads.";
+Both take only --seeds and --threads.
+
+`broken-machines` simulates jobs whose program cannot run on some machines. It also takes --only,
+and prints the events of a case that is named in full, such as 1of3/start/none/1.";
 
 /// Attack rates to try, in permille. The tables show the most damaging one.
 const RATES: [u32; 5] = [10, 20, 60, 200, 1000];
@@ -59,8 +63,8 @@ const OTHERS: [(Kind, &str); 8] = [
 ];
 
 struct Arguments {
-    /// The report to print instead of the attacks, given the seeds and threads. It returns whether its bounds hold.
-    report: Option<fn(u64, usize) -> bool>,
+    /// The report to print instead of the attacks. It returns whether its bounds hold.
+    report: Option<fn(&Arguments) -> bool>,
     scenario: Scenario,
     seeds: u64,
     threads: usize,
@@ -72,10 +76,11 @@ struct Arguments {
 
 fn arguments() -> Result<Arguments, String> {
     let mut words = std::env::args().skip(1).peekable();
-    let report: Option<fn(u64, usize) -> bool> = match words.next_if(|word| !word.starts_with('-')).as_deref() {
+    let report: Option<fn(&Arguments) -> bool> = match words.next_if(|word| !word.starts_with('-')).as_deref() {
         None => None,
-        Some("long-shards") => Some(long_shards::print_report),
-        Some("pools") => Some(pools::print_report),
+        Some("long-shards") => Some(|given| long_shards::print_report(given.seeds, given.threads)),
+        Some("pools") => Some(|given| pools::print_report(given.seeds, given.threads)),
+        Some("broken-machines") => Some(|given| broken_machines::print_report(given.seeds, given.threads, &given.only)),
         Some(_) => return Err(USAGE.into()),
     };
     let mut parsed = Arguments {
@@ -115,7 +120,7 @@ fn main() -> ExitCode {
         }
     };
     if let Some(print_report) = arguments.report {
-        let is_within_bounds = print_report(arguments.seeds, arguments.threads);
+        let is_within_bounds = print_report(&arguments);
         return if is_within_bounds { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     }
     let rows = print_attacks(&arguments);

@@ -1,6 +1,7 @@
 //! Tests of verification, scheduling and scale against the hub's rules.
 
 mod attacks;
+mod broken_machines;
 mod long_shards;
 mod pools;
 mod scale;
