@@ -65,13 +65,16 @@ pub struct Options {
 }
 
 /// The workloads besides plain jobs. A large enough set of seeds must include each of them.
-pub const WORKLOADS: [&str; 29] = [
+pub const WORKLOADS: [&str; 32] = [
     "wide-area network",
     "task moved",
     "calls batched",
     "tasks added",
     "task cancelled",
     "task retried",
+    "failure probed",
+    "failure confirmed",
+    "failure blamed on its machine",
     "task preempted",
     "preemption refused",
     "task checkpointed",

@@ -201,6 +201,7 @@ impl Inner {
                 {
                     trace.count_workload("attempt restored")
                 }
+                Event::FailuresConfirmed(_) => trace.count_workload("failure confirmed"),
                 Event::TasksAdded(_) => trace.count_workload("tasks added"),
                 Event::TasksCancelled(_) => trace.count_workload("task cancelled"),
                 Event::AttemptsObserved(_) => trace.count_workload("phase observed"),
@@ -210,6 +211,8 @@ impl Inner {
                 }
                 Event::ShardRequeued(e) => match e.reason {
                     RequeueReason::TaskFailed => trace.count_workload("task retried"),
+                    RequeueReason::Probed => trace.count_workload("failure probed"),
+                    RequeueReason::AgentExcluded => trace.count_workload("failure blamed on its machine"),
                     RequeueReason::Preempted => trace.count_workload("task preempted"),
                     RequeueReason::PreemptedTooOften => trace.count_workload("preemption refused"),
                     RequeueReason::Checkpointed => trace.count_workload("task checkpointed"),

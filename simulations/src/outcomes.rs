@@ -1,8 +1,11 @@
 //! What became of every task, computed from events and from the bytes of results, without the hub's rules.
+//!
+//! No event says whether a failure is final at once. That is read from the rows, and checked against the events.
 
 use forge_adapters::command::{Outcome, TaskResult};
-use forge_event::{AgentId, AttemptNumber, Event, EventBatch, EventIndex, JobId, ShardIndex};
-use std::collections::BTreeMap;
+use forge_event::{AgentId, AttemptNumber, Event, EventBatch, EventIndex, JobId, RequeueReason, ShardIndex};
+use forge_projections::{RetiredChange, RowOutcome, TaskRow, World};
+use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum End {
@@ -19,23 +22,59 @@ pub(crate) struct Outcomes {
 #[derive(Default)]
 pub(crate) struct Tasks {
     pub ends: BTreeMap<ShardIndex, End>,
+    /// The agents that have succeeded in the job, or have failed a task that has failed more than once.
+    pub credible_agents: BTreeSet<AgentId>,
     retries: u64,
+    /// The agent of each task's latest failure.
+    last_failed_by: BTreeMap<ShardIndex, AgentId>,
+    /// The failures that count against each task's retries.
     failure_counts: BTreeMap<ShardIndex, u64>,
     batch_sizes: BTreeMap<(ShardIndex, AttemptNumber), u32>,
     received: BTreeMap<(AgentId, ShardIndex, AttemptNumber), TaskResult>,
     has_ended: bool,
 }
 
+/// Returns the rows that the last batch has given to tasks whose program failed.
+pub(crate) fn failed_rows(world: &World) -> Vec<&TaskRow> {
+    let mut failed = Vec::new();
+    for change in world.retired_changes() {
+        if let RetiredChange::AddRows(rows) = change {
+            let own = rows.iter().filter(|row| row.origin.is_none());
+            failed.extend(own.filter(|row| !row.has_succeeded && matches!(row.outcome, RowOutcome::Result(_))));
+        }
+    }
+    failed
+}
+
 impl Outcomes {
     /// Records the tasks that a batch starts and ends.
     ///
     /// # Errors
-    /// If a task is started or ended after its end, or after that of its job.
+    /// If a task is started or ended after its end, or after that of its job, or is retried too often.
     pub fn apply(&mut self, batch: &EventBatch) -> Result<(), String> {
         let applied = batch.events().map(|(index, event)| {
-            self.event(index, event).map_err(|task| format!("event {index} is about task {task}, which has ended"))
+            self.event(index, event)
+                .map_err(|task| format!("event {index} is about task {task}, which has ended or has no retry left"))
         });
         applied.fold(Ok(()), Result::and)
+    }
+
+    /// Ends the tasks whose failures have become final in the batch that was just applied, which has led to `world`.
+    ///
+    /// # Errors
+    /// If such a task has retries left, or has ended before.
+    pub fn apply_failed_rows(&mut self, world: &World) -> Result<(), String> {
+        for &TaskRow { job, task, .. } in failed_rows(world) {
+            let Some(tasks) = self.jobs.get_mut(&job) else { continue };
+            if tasks.ends.insert(task, End::Failed).is_some() {
+                return Err(format!("{job}.{task} has failed after its end"));
+            }
+            let count = tasks.failure_counts.get(&task).copied().unwrap_or(0);
+            if count <= tasks.retries {
+                return Err(format!("{job}.{task} has ended after {count} failures, with {} retries", tasks.retries));
+            }
+        }
+        Ok(())
     }
 
     fn event(&mut self, index: EventIndex, event: &Event) -> Result<(), ShardIndex> {
@@ -79,6 +118,16 @@ impl Tasks {
                 );
             }
             Event::ResultAccepted(e) => e.shards.iter().try_for_each(|first| self.accept(e.agent, first, e.attempt))?,
+            Event::ShardRequeued(e) => {
+                for task in e.shards.iter() {
+                    let count = self.failure_counts.entry(task).or_default();
+                    match e.reason {
+                        RequeueReason::AgentExcluded => *count = count.checked_sub(1).ok_or(task)?,
+                        RequeueReason::TaskFailed if !(1..=self.retries).contains(&*count) => return Err(task),
+                        _ => {}
+                    }
+                }
+            }
             Event::ShardAbandoned(e) => e.shards.iter().try_for_each(|task| self.end(task, End::Failed))?,
             Event::TasksReused(e) => e
                 .ranges
@@ -98,12 +147,18 @@ impl Tasks {
             .chain([result.outcome]);
         (first..first + self.batch_sizes[&(first, attempt)]).zip(outcomes).try_for_each(|(task, outcome)| match outcome
         {
-            Outcome::Exited(0) => self.end(task, End::Succeeded),
-            Outcome::Interrupted | Outcome::Checkpointed(_) => Ok(()),
-            _ if *self.failure_counts.entry(task).and_modify(|count| *count += 1).or_insert(1) > self.retries => {
-                self.end(task, End::Failed)
+            Outcome::Exited(0) => {
+                self.credible_agents.insert(agent);
+                self.end(task, End::Succeeded)
             }
-            _ => Ok(()),
+            Outcome::Interrupted | Outcome::Checkpointed(_) => Ok(()),
+            _ => {
+                *self.failure_counts.entry(task).or_default() += 1;
+                if let Some(earlier) = self.last_failed_by.insert(task, agent) {
+                    self.credible_agents.extend([earlier, agent]);
+                }
+                self.ensure_open(task)
+            }
         })
     }
 

@@ -1,4 +1,4 @@
-//! Stands in for a client's program. What it does depends only on its job, its task and its attempt.
+//! Stands in for a client's program. What it does depends only on its job, its task, its attempt and its machine.
 
 use crate::rng::SimRng;
 use forge_adapters::command::{self, EarlierCalls, Outcome, TaskResult, TaskValue};
@@ -7,6 +7,8 @@ use forge_protocol::Assign;
 
 /// A simulated Python worker stops working through its batch of calls after one that takes longer than this.
 const SHORT_MS_MAX: u64 = 2;
+/// The share of machines on which a job's program always fails.
+const BROKEN_PERMILLE: u32 = 100;
 
 /// Returns the record of a Python call.
 pub fn value_of(task: u32) -> Vec<u8> {
@@ -22,12 +24,14 @@ pub(super) fn last_checkpoint(assign: &Assign) -> Option<TaskResult> {
     Some(TaskResult { outcome: Outcome::Checkpointed(payload.program.digest), ..TaskResult::default() })
 }
 
-/// Returns the result of an attempt, or `None` if its shard is not a task.
-pub(super) fn result(assign: &Assign) -> Option<TaskResult> {
+/// Returns the result of an attempt on the agent numbered `machine`, or `None` if its shard is not a task.
+pub(super) fn result(assign: &Assign, machine: u64) -> Option<TaskResult> {
     let terms = assign.task.as_ref()?;
     let lease = assign.lease;
     let rng_of = |task: u32| SimRng::of(lease.job.0, &format!("task {task}.{}", lease.attempt));
+    let is_broken = SimRng::of(lease.job.0, &format!("machine {machine}")).chance(BROKEN_PERMILLE);
     let outcome = |rng: &mut SimRng, rarity| match rng.below(rarity) {
+        _ if is_broken => Outcome::Exited(1),
         0 => Outcome::Exited(1),
         1 => Outcome::Interrupted,
         _ => Outcome::Exited(0),
@@ -37,6 +41,9 @@ pub(super) fn result(assign: &Assign) -> Option<TaskResult> {
         // 20 preemptions, and so exercises it.
         if lease.shard == 0 && lease.job.0.is_multiple_of(8) && lease.attempt <= 23 {
             return Some(TaskResult { outcome: Outcome::Interrupted, duration_ms: 1, ..TaskResult::default() });
+        }
+        if is_broken {
+            return Some(TaskResult { outcome: Outcome::Exited(127), duration_ms: 1, ..TaskResult::default() });
         }
         let rng = &mut rng_of(lease.shard);
         let duration_ms = if rng.chance(300) { rng.between(2_000, 7_000) } else { rng.between(10, 400) };

@@ -27,6 +27,7 @@ impl Invariant for AdditionsLeaveTheState {
                 // An error is ignored here, because the invariant `one_outcome_per_task` makes the same call and
                 // reports it.
                 let _ = self.outcomes.apply(&batch.batch);
+                let _ = self.outcomes.apply_failed_rows(world);
                 self.additions.retain(|id, _| self.outcomes.jobs.contains_key(id));
                 for (index, event) in batch.batch.events() {
                     let Event::TasksAdded(e) = event else { continue };

@@ -18,6 +18,7 @@ pub mod decisive_results_are_confirmed;
 mod dependencies_are_met;
 mod earnings_within_payments;
 mod every_job_ends;
+mod failures_are_corroborated;
 mod files_match_blobs;
 mod files_read_back;
 mod gpus_not_overcommitted;
@@ -167,6 +168,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(groups_have_one_owner::GroupsHaveOneOwner),
         Box::new(one_final_result::OneFinalResult::default()),
         Box::new(one_outcome_per_task::OneOutcomePerTask::default()),
+        Box::new(failures_are_corroborated::FailuresAreCorroborated::default()),
         Box::new(no_success_lost::NoSuccessLost::default()),
         Box::new(job_limits_are_exact::JobLimitsAreExact::default()),
         Box::new(stopped_tasks_are_charged::StoppedTasksAreCharged::default()),

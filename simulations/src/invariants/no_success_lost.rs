@@ -19,6 +19,7 @@ impl Invariant for NoSuccessLost {
                 // An error is ignored here, because the invariant `one_outcome_per_task` makes the same call and
                 // reports it.
                 let _ = self.0.apply(&batch.batch);
+                let _ = self.0.apply_failed_rows(world);
                 self.0.jobs.iter().try_for_each(|(id, tasks)| {
                     let found =
                         world.jobs.get(*id).filter(|job| job.shard_count > 0).map(|job| job.task_counts().succeeded);

@@ -16,6 +16,7 @@ impl Invariant for OneOutcomePerTask {
     fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
         let Observation::Committed { batch, world, .. } = observation else { return Ok(()) };
         self.0.apply(&batch.batch)?;
+        self.0.apply_failed_rows(world)?;
         for (id, tasks, job) in self.0.jobs.iter().filter_map(|(id, tasks)| Some((id, tasks, world.jobs.get(*id)?))) {
             let [succeeded, expected @ ..] =
                 [End::Succeeded, End::Failed, End::Cancelled].map(|end| tasks.with(end).count() as u64);

@@ -6,6 +6,7 @@ use super::{Invariant, Observation, ensure};
 use forge_event::{AgentId, DurationMs, Elapsed, GpuLoad, JobId, ShardIndex};
 use forge_projections::World;
 use forge_projections::demand::{Demand, Sharing};
+use forge_projections::rules::allowed_by_failures;
 use std::collections::BTreeMap;
 
 /// How long runnable work may wait. It normally starts in the batch that makes it possible, but a full batch leaves
@@ -96,7 +97,7 @@ fn fits(world: &World, agent: AgentId, demand: &Demand) -> bool {
         && (grants.is_empty() || demand.sharing != Sharing::Exclusive)
 }
 
-/// Returns whether nothing in a shard's history speaks against an agent.
+/// Returns whether nothing in the history of a shard or its job speaks against an agent.
 fn may_retry(world: &World, job: JobId, shard: ShardIndex, agent: AgentId) -> bool {
     let setbacks = &world.scheduler.history(job, shard).setbacks;
     let wait = world.scheduler.work(job).and_then(|work| work.wait(shard));
@@ -104,5 +105,8 @@ fn may_retry(world: &World, job: JobId, shard: ShardIndex, agent: AgentId) -> bo
         setbacks.failed_by.contains(&agent) && wait.is_some_and(|wait| world.elapsed() < wait.avoids_until);
     let is_witness =
         setbacks.crashed.iter().all(|crashed| world.agents[*crashed].provider != world.agents[agent].provider);
-    !is_avoided && is_witness && setbacks.stallers().all(|staller| staller != agent)
+    !is_avoided
+        && is_witness
+        && setbacks.stallers().all(|staller| staller != agent)
+        && allowed_by_failures(world, job, shard)(agent)
 }

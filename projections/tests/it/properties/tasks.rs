@@ -59,8 +59,9 @@ fn huge_job(agent_count: usize, cpus: u32) -> (Hub, JobId, Vec<AgentId>) {
 
 #[test]
 fn state_does_not_grow_as_tasks_finish() {
-    let (mut hub, job, agents) = huge_job(2, 4);
-    // Every task fails its first attempt, so that each one has a history for a while.
+    let (mut hub, job, agents) = huge_job(1, 8);
+    // Every task fails its first attempt, so that each one has a history for a while. With a second agent, that would
+    // look like a broken machine.
     let mut size_after = |finished_count: u64| {
         while hub.leader.world.jobs[job].task_counts().succeeded < finished_count {
             hub.now = hub.now.after(DurationMs(3000));

@@ -1,0 +1,65 @@
+//! No task fails on the word of one machine that has never succeeded in its job, while another machine could run it.
+//! One of the tasks that failed there has to fail a second time first.
+//!
+//! Who has succeeded and failed is computed from the results in the log, not from the scheduler's records.
+
+use super::{Invariant, Observation, ensure};
+use crate::outcomes::{Outcomes, failed_rows};
+use forge_event::{AgentId, Event, JobId, ShardIndex};
+use forge_projections::{TaskRow, World};
+use std::collections::BTreeSet;
+
+#[derive(Default)]
+pub struct FailuresAreCorroborated {
+    outcomes: Outcomes,
+    /// The tasks that clients have asked to cancel, which must not run again.
+    cancelled: BTreeSet<(JobId, ShardIndex)>,
+    /// The state after the previous batch.
+    before: World,
+}
+
+impl Invariant for FailuresAreCorroborated {
+    fn name(&self) -> &'static str {
+        "failures_are_corroborated"
+    }
+
+    fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
+        let Observation::Committed { batch, world, .. } = observation else { return Ok(()) };
+        // `one_outcome_per_task` reports this call's errors.
+        let _ = self.outcomes.apply(&batch.batch);
+        let before = std::mem::replace(&mut self.before, World::clone(world));
+        // These agents may have been ineligible for a part of the batch.
+        let mut unsteady = BTreeSet::new();
+        for (_, event) in batch.batch.events() {
+            match event {
+                Event::TasksCancelRequested(e) => self.cancelled.extend(e.tasks.iter().map(|task| (e.job, task))),
+                Event::AgentJoined(e) => drop(unsteady.insert(e.agent)),
+                Event::AgentExcluded(e) => drop(unsteady.insert(e.agent)),
+                _ => {}
+            }
+        }
+        for &TaskRow { job: id, task, agent, .. } in failed_rows(world) {
+            let Some(tasks) = self.outcomes.jobs.get(&id) else { continue };
+            let job = &before.jobs[id];
+            let is_exempt =
+                job.shard_count == 1 || job.submitted.recheck.is_some() || self.cancelled.contains(&(id, task));
+            if is_exempt || tasks.credible_agents.contains(&agent) {
+                continue;
+            }
+            let Some(work) = before.scheduler.work(id) else { continue };
+            let demand = work.demand(job, task);
+            let is_eligible = |world: &World, other: AgentId| {
+                world.agents.connected().any(|connected| connected == other)
+                    && world.agents[other].accepts_work()
+                    && world.scheduler.workers().meets(other, &demand)
+                    && world.verification.trust()[other].lease_limit() > 0
+            };
+            for other in before.agents.connected().filter(|other| *other != agent && !unsteady.contains(other)) {
+                ensure(!is_eligible(&before, other) || !is_eligible(world, other), || {
+                    format!("{id}.{task} failed on the word of {agent} alone, although {other} could have run it")
+                })?;
+            }
+        }
+        Ok(())
+    }
+}
