@@ -4,7 +4,9 @@ use crate::cluster::Now;
 use crate::collections::CowMap;
 use crate::digest::impl_root;
 use alloc::vec::Vec;
-use forge_event::{AgentExcluded, AgentId, AgentReadmitted, DurationMs, Elapsed, EventIndex, JobId, Timestamp};
+use forge_event::{
+    AgentExcluded, AgentId, AgentReadmitted, DurationMs, Elapsed, EventIndex, JobId, LeaseId, Timestamp,
+};
 use serde::{Deserialize, Serialize};
 
 /// An agent is *failing* a job after this many failed attempts in a row.
@@ -20,6 +22,9 @@ struct Streak {
     exclusion_count: u32,
     /// The `job.agent_excluded` event and the end of the exclusion, while the agent is excluded.
     excluded: Option<(EventIndex, Elapsed)>,
+    /// The failed attempt that has led to the last exclusion.
+    #[serde(default)]
+    evidence: Option<LeaseId>,
 }
 
 /// The agents that jobs have set aside.
@@ -50,6 +55,10 @@ impl Exclusions {
         DurationMs(first.0.saturating_mul(1 << doublings))
     }
 
+    pub(crate) fn evidence(&self, job: JobId, agent: AgentId) -> Option<LeaseId> {
+        self.streaks.get(&(job, agent))?.evidence
+    }
+
     /// Returns the exclusion that ends first.
     pub(crate) fn next_readmission(&self) -> Option<(Elapsed, JobId, AgentId)> {
         self.readmissions.first_key().copied()
@@ -73,6 +82,7 @@ impl Exclusions {
         let until = now.clocks().elapsed_at(e.until);
         let streak = self.streaks.get_or_default((e.job, e.agent));
         streak.exclusion_count += 1;
+        streak.evidence = Some(LeaseId { job: e.job, shard: e.task, attempt: e.attempt });
         if let Some((_, earlier)) = streak.excluded.replace((now.index, until)) {
             self.readmissions.remove(&(earlier, e.job, e.agent));
         }

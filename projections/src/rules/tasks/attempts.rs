@@ -4,7 +4,7 @@
 //! task is abandoned only once the agents that remain have failed it, so it cannot use up its attempts on a broken
 //! machine.
 
-use super::rows;
+use super::{provisional, rows};
 use crate::jobs::{ExcludedAgent, Progress};
 use crate::rules::decide::Decider;
 use crate::rules::jobs::apply::advance;
@@ -18,7 +18,7 @@ use forge_event::{
 
 /// How long an agent that cannot run a job's tasks is first excluded, and at most.
 const EXCLUSION_TIME: DurationMs = DurationMs(30_000);
-const EXCLUSION_TIME_MAX: DurationMs = DurationMs(600_000);
+pub(super) const EXCLUSION_TIME_MAX: DurationMs = DurationMs(600_000);
 /// Once this many agents are excluded from a job, no more are for being unable to run its tasks.
 const EXCLUDED_AGENTS_MAX: usize = 1024;
 /// A job stops if this many of its first tasks are abandoned before any task has a result.
@@ -103,13 +103,25 @@ pub fn abandon_crashing(d: &mut Decider<'_>) {
     }
 }
 
-/// Ends the exclusions whose time is up. One more failure then excludes the agent again.
+/// Reviews the exclusions whose time is up.
+///
+/// An agent on which the program has only ever failed stays excluded while another can do the work. Any other gets a
+/// new chance, because a disk can be emptied, and a program can fail by chance or while a service is down.
 pub fn readmit_due(d: &mut Decider<'_>) {
     while let Some((until, job, agent)) = d.world.scheduler.exclusions().next_readmission()
         && until <= d.world.elapsed()
         && !d.is_full()
     {
-        d.emit(AgentReadmitted { job, agent });
+        d.working_on(job);
+        let record = d.world.scheduler.provisional().record(job, agent);
+        let next_task = d.world.scheduler.work(job).and_then(|work| work.next_shard());
+        let stays_excluded = !record.has_succeeded
+            && record.failures_in_row > 0
+            && next_task.is_none_or(|task| provisional::could_run_elsewhere(d.world, job, task, agent));
+        match d.world.scheduler.exclusions().evidence(job, agent) {
+            Some(failure) if stays_excluded => exclude(d, agent, failure, EXCLUSION_TIME_MAX),
+            _ => d.emit(AgentReadmitted { job, agent }),
+        }
     }
 }
 

@@ -72,6 +72,9 @@ pub fn cancel_requested(d: &mut Decider<'_>) {
         d.defer_if(tasks.count() == limits::CANCELLED_TASKS_MAX);
         if !tasks.is_empty() && !d.is_full() {
             d.emit(TasksCancelled { job, tasks });
+            // With no task left to start, a probe may now be due.
+            let has_provisional_failures = d.world.scheduler.provisional().of_job(job).next().is_some();
+            d.defer_if(has_provisional_failures);
         }
     }
 }

@@ -22,7 +22,7 @@ use crate::world::World;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use forge_event::{
-    AgentId, AttemptLimit, DurationMs, EventIndex, FailuresConfirmed, JobId, LeaseId, RequeueReason, Runs, ShardIndex,
+    AgentId, AttemptLimit, EventIndex, FailuresConfirmed, JobId, LeaseId, RequeueReason, Runs, ShardIndex,
     ShardRequeued,
 };
 
@@ -30,12 +30,6 @@ use forge_event::{
 const SUSPICIONS_SEEN_MAX: usize = 128;
 /// Maximum number of a job's probes that wait for an agent. Each of them costs a search in every batch.
 const QUEUED_PROBES_MAX: usize = 16;
-/// An agent that has failed where another succeeds is excluded for at least this long. The exclusion has to end,
-/// because a program can also fail by chance, or while a service that it uses is down.
-const EXCLUSION_MS_MIN: u64 = 600_000;
-/// The exclusion lasts at least this many times as long as the failed attempt, so that a machine on which the program
-/// hangs wastes little of the job's time and credits.
-const EXCLUSION_FACTOR: u64 = 100;
 
 /// How much an agent's failure says about a task, best first. Broken machines are always free, so they would otherwise
 /// get each other's probes.
@@ -45,6 +39,8 @@ enum Witness {
     Sound,
     /// The agent is running its first tasks of the job, and will soon turn out to be sound or doubtful.
     Pending,
+    /// The agent has not failed in the job, and has nothing else to do.
+    Idle,
     Doubtful,
 }
 
@@ -56,6 +52,8 @@ impl Witness {
         } else if record.failures_in_row == 0 && world.scheduler.leases().of(agent).iter().any(|grant| grant.job == job)
         {
             Witness::Pending
+        } else if record.failures_in_row == 0 && world.scheduler.workers()[agent].leases == 0 {
+            Witness::Idle
         } else {
             Witness::Doubtful
         }
@@ -84,12 +82,13 @@ fn alternatives(world: &World, job: JobId, task: ShardIndex) -> impl Iterator<It
 }
 
 fn best_witness(world: &World, job: JobId, task: ShardIndex) -> Option<Witness> {
-    alternatives(world, job, task).map(|agent| Witness::of(world, job, agent)).min()
+    let witnesses = || alternatives(world, job, task).map(|agent| Witness::of(world, job, agent));
+    witnesses().find(|witness| *witness == Witness::Sound).or_else(|| witnesses().min())
 }
 
 /// Returns whether an agent that has not failed a task is doing well in its job, or has yet to show how it does.
 fn has_promising_agent(world: &World, job: JobId, task: ShardIndex) -> bool {
-    alternatives(world, job, task).any(|agent| Witness::of(world, job, agent) < Witness::Doubtful)
+    alternatives(world, job, task).any(|agent| Witness::of(world, job, agent) <= Witness::Pending)
 }
 
 /// Returns a test of whether the failures in a job allow an agent to have a shard's next attempt.
@@ -117,7 +116,7 @@ fn may_return(world: &World, job: JobId, task: ShardIndex, agent: AgentId) -> bo
     workers.in_grace().any(|other| other != agent && workers.meets(other, &world.jobs[job].demand(task)))
 }
 
-fn could_run_elsewhere(world: &World, job: JobId, task: ShardIndex, agent: AgentId) -> bool {
+pub(super) fn could_run_elsewhere(world: &World, job: JobId, task: ShardIndex, agent: AgentId) -> bool {
     candidates(world, job, task).any(|other| other != agent) || may_return(world, job, task, agent)
 }
 
@@ -221,10 +220,7 @@ pub fn settle(d: &mut Decider<'_>) {
 /// Makes the next decision about an agent's provisional failures. Returns `false` if they have to wait.
 fn take_next_step(d: &mut Decider<'_>, job: JobId, agent: AgentId, suspicion: &Suspicion) -> bool {
     if let Some(Verdict::Agent(failure)) = &suspicion.verdict {
-        let wasted_ms = failure.start.map_or(0, |start| failure.ended_at.0.saturating_sub(start.at.0));
-        let first_time = DurationMs(wasted_ms.saturating_mul(EXCLUSION_FACTOR).max(EXCLUSION_MS_MIN));
-        let time = d.world.scheduler.exclusions().exclusion_time(job, agent, first_time);
-        attempts::exclude(d, agent, failure.lease, time);
+        attempts::exclude(d, agent, failure.lease, attempts::EXCLUSION_TIME_MAX);
         return true;
     }
     let tasks = final_tasks(d.world, job, agent, suspicion);
