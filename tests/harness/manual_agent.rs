@@ -42,7 +42,7 @@ impl ManualAgent {
         ManualAgent::connect_with(dir, 1, CommandConsent::default(), greeting).await
     }
 
-    /// Like [`ManualAgent::connect`], with one CPU that takes the commands of `project`.
+    /// Like [`ManualAgent::connect`], with one CPU that takes the commands and Python 3.12 calls of `project`.
     pub async fn connect_for_commands(dir: &Path, project: &str) -> ManualAgent {
         let commands = CommandConsent { projects: vec![project.into()], ..Default::default() };
         ManualAgent::connect_with(dir, 1, commands, Greeting::of_agent()).await
@@ -53,13 +53,14 @@ impl ManualAgent {
         let key = Identity::load(&dir.join("agent.key")).expect("the agent's key");
         let connection = Fleet::default().connect(&key, ALPN_AGENT, &stored.hubs[0]).await.expect("connect to the hub");
         let (mut send, mut recv) = connection.open_bi().await.expect("the control stream");
+        let python = if commands.projects.is_empty() { None } else { Some("python-3.12".to_string()) };
         let hello = Hello {
             crashed: Vec::new(),
             incarnation: stored.incarnation,
             epoch: None,
             agent: stored.agent,
             cpus,
-            capabilities: Capabilities { commands, ..forge_agent::capabilities::offer(&AgentConfig::new(dir), []) },
+            capabilities: Capabilities { commands, ..forge_agent::capabilities::offer(&AgentConfig::new(dir), python) },
             position: stored.position,
             chain: stored.chain,
             held: Vec::new(),

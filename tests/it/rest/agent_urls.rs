@@ -50,6 +50,17 @@ async fn upload(node: &Client, access: &BlobAccess, output: &[u8]) -> Response {
     node.with_key("").try_send(Method::PUT, &path, &[], Some(output.to_vec())).await.expect("a response")
 }
 
+async fn agent_for_tasks(cluster: &mut LocalCluster) -> ManualAgent {
+    let provider = cluster.provider().await;
+    cluster
+        .client()
+        .send(Method::PUT, &format!("/v1/projects/{PROJECT}/providers/{provider}"), &[], None)
+        .await
+        .is(200);
+    let (_, dir) = cluster.enrol(&cluster.agent_token(&provider).await).await;
+    ManualAgent::connect_for_commands(&dir, PROJECT).await
+}
+
 async fn assert_denied(node: &Client, access: &BlobAccess) {
     assert_eq!(download(node, access, &[]).await.is(403).problem(), "bad_signature");
     assert_eq!(upload(node, access, b"late").await.is(403).problem(), "bad_signature");
@@ -135,10 +146,7 @@ async fn output_can_arrive_in_parts_that_resume_and_share_its_limit() {
 async fn lease_opens_the_files_of_its_own_task_only() {
     let mut cluster = LocalCluster::start().await;
     let client = cluster.client();
-    let provider = cluster.provider().await;
-    client.send(Method::PUT, &format!("/v1/projects/{PROJECT}/providers/{provider}"), &[], None).await.is(200);
-    let (_, dir) = cluster.enrol(&cluster.agent_token(&provider).await).await;
-    let agent = ManualAgent::connect_for_commands(&dir, PROJECT).await;
+    let agent = agent_for_tasks(&mut cluster).await;
     let put = async |contents: &[u8]| {
         let digest = Digest::of(contents).to_string();
         put_blob(&client, &digest, contents.to_vec()).await;
@@ -167,5 +175,29 @@ async fn lease_opens_the_files_of_its_own_task_only() {
         for suffix in ["", "/blocks"] {
             anonymous.send(Method::GET, &format!("/v1/blobs/{digest}{suffix}?{query}"), &[], None).await.is(status);
         }
+    }
+}
+
+#[tokio::test]
+async fn lease_can_neither_read_nor_detect_what_attempts_have_uploaded() {
+    let function = Digest::of(b"function").to_string();
+    let items = json!({"base64": "AQAAAAAAAAAAAAAAAAAAAAUAAAAAAAAASS0zCi4="});
+    let call = json!({"python": "3.12", "function": function, "items": items});
+    for (kind, spec, function_status) in [("python", call, 200), ("command", json!({"argv": ["true"]}), 404)] {
+        let mut cluster = LocalCluster::start().await;
+        let client = cluster.client();
+        let agent = agent_for_tasks(&mut cluster).await;
+        put_blob(&client, &function, b"function".to_vec()).await;
+        Job::submit(&client, json!({"kind": kind, "spec": spec, "requirements": {"memory_bytes": 64 << 20}})).await;
+        let attempt = agent.attempt().await;
+        let access = attempt.assign.blobs.clone().expect("a task has access to blobs");
+        upload(&client, &access, b"output").await.is(201);
+
+        let anonymous = client.with_key("");
+        anonymous.send(Method::GET, &upload_path(&access, b"function"), &[], None).await.is(function_status);
+        let path = upload_path(&access, b"output");
+        anonymous.send(Method::GET, &path, &[], None).await.is(404);
+        let head = anonymous.try_send(Method::HEAD, &path, &[], None).await.expect("a response").is(404);
+        assert_eq!(head.header("upload-offset"), Some("0"), "as for a blob that does not exist");
     }
 }

@@ -1,13 +1,14 @@
-//! Restricts the downloads under a command's lease to the blobs of its own task.
+//! Restricts the downloads under a task's lease to the blobs that it reads.
 //!
-//! A command's program lists the files of all its tasks, so knowing a digest proves nothing. Python calls need no such
-//! check: those of one plan read the same blobs, and an agent is told no digest of another plan.
+//! A command's program lists the files of all its tasks, so knowing a digest proves nothing. The Python calls of one
+//! plan all read the same blobs, none of which comes from an attempt: the hub copies the values of earlier jobs.
 
 use super::blob_request::BlobRequest;
 use super::state::RestState;
 use crate::budget::{Class, Lane, Meter};
 use crate::records;
-use crate::storage::blobs::{Owner, View};
+use crate::storage::blobs::{Operation, Owner, View};
+use axum::http::Method;
 use forge_adapters::command::{self, Command, InputAccess, Payload, Slice};
 use forge_api::{Code, Problem};
 use forge_event::{Digest, FailureCode, LeaseId};
@@ -52,14 +53,26 @@ impl AccessCache {
 /// Checks that the caller may download a blob that [`BlobRequest::blob`] has found.
 ///
 /// # Errors
-/// 404 if the caller runs a command that does not read the blob, or 503 if the node cannot tell yet.
+/// 404 if the caller runs a task that does not read the blob, or 503 if the node cannot tell yet.
 pub async fn check(rest: &RestState, request: &BlobRequest, digest: Digest) -> Result<(), Problem> {
     let Some((_, lease)) = request.lease() else { return Ok(()) };
-    let hub = &request.hub;
-    if hub.read(|world| world.jobs.get(lease.job).is_some_and(|job| job.submitted.kind != command::KIND)) {
+    // A built-in shard has a signature for each of its blobs.
+    if request.grant.as_ref().is_some_and(|grant| grant.operation != Operation::Task) {
         return Ok(());
     }
+    let hub = &request.hub;
+    let project = request.project;
     let not_found = || Problem::not_found(format!("blob {digest}"));
+    let is_command = hub.read(|world| world.jobs.get(lease.job).is_some_and(|job| job.submitted.kind == command::KIND));
+    // A HEAD request for an input reveals only the size, which the command's program states anyway.
+    if (!is_command || request.method == Method::HEAD)
+        && records::blobs::bytes_of(hub, Owner::GivenTo(project, lease.job), &digest)?.is_some()
+    {
+        return Ok(());
+    }
+    if !is_command {
+        return Err(not_found());
+    }
     let Payload { program, task } = hub.read(|world| payload_of(world, lease)).ok_or_else(not_found)?;
     if digest == program.digest
         || rest.task_access.get(&program).is_some_and(|access| access.is_shared(&digest))
@@ -68,7 +81,6 @@ pub async fn check(rest: &RestState, request: &BlobRequest, digest: Digest) -> R
         return Ok(());
     }
 
-    let project = request.project;
     let state = rest.clone();
     let runtime = tokio::runtime::Handle::current();
     let work = move |meter: &Meter| -> Result<bool, Fault> {

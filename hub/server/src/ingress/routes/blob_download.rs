@@ -43,9 +43,10 @@ pub async fn get(State(rest): State<RestState>, request: BlobRequest, Path(diges
     if request.method == Method::GET && request.grant.as_ref().is_some_and(|g| !g.operation.allows("GET")) {
         return Err(Problem::new(Code::BadSignature, "the URL was signed for a different method").into());
     }
-    // A HEAD request reveals only the size, which the task's program states anyway.
-    if request.method != Method::HEAD {
-        task_access::check(&rest, &request, digest).await?;
+    match task_access::check(&rest, &request, digest).await {
+        // A forbidden blob looks like a missing one, or an agent could confirm a guess at another attempt's output.
+        Err(problem) if problem.code == Code::NotFound => return missing_blob(&request, digest),
+        checked => checked?,
     }
     let signed_range = request.grant.as_ref().and_then(|grant| grant.range);
     let range_header = response::requested_range(&request.headers);

@@ -20,6 +20,8 @@ pub enum Owner {
     /// The blobs that a job's tasks may read: the job's own, including private ones, and the outputs of its
     /// dependencies' tasks.
     TasksOf(ProjectId, JobId),
+    /// The blobs of [`Owner::TasksOf`] that a client or the hub has provided, as opposed to an attempt.
+    GivenTo(ProjectId, JobId),
 }
 
 impl Owner {
@@ -28,7 +30,10 @@ impl Owner {
         let blobs = world.tenants.blobs();
         match self {
             Owner::Cluster => blobs.bytes_of(digest),
-            Owner::Job(project, job) | Owner::KeptBy(project, job) | Owner::TasksOf(project, job)
+            Owner::Job(project, job)
+            | Owner::KeptBy(project, job)
+            | Owner::TasksOf(project, job)
+            | Owner::GivenTo(project, job)
                 if !blobs.is_held_by(project, digest, job) =>
             {
                 None
@@ -36,7 +41,9 @@ impl Owner {
             Owner::Project(project) | Owner::Job(project, _) | Owner::KeptBy(project, _) => {
                 blobs.get(project, digest).filter(|blob| !blob.is_private).map(|blob| blob.bytes)
             }
-            Owner::TasksOf(project, _) => blobs.get(project, digest).map(|blob| blob.bytes),
+            Owner::TasksOf(project, _) | Owner::GivenTo(project, _) => {
+                blobs.get(project, digest).map(|blob| blob.bytes)
+            }
         }
     }
 
@@ -47,6 +54,7 @@ impl Owner {
         match self {
             _ if blob.recorded.0 > world.head.events => false,
             Owner::Cluster => blobs.project(blob.job).is_some(),
+            Owner::GivenTo(project, job) => !blob.is_from_agent && Owner::TasksOf(project, job).has(world, blob),
             Owner::TasksOf(_, job) if blob.is_private => blob.job == job && blobs.is_held_by(job, job),
             _ if blob.is_private => false,
             Owner::Project(project) => blobs.project(blob.job) == Some(project),
