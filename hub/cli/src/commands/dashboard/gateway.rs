@@ -91,12 +91,8 @@ impl Gateway {
         let response = request.send().await?;
         let mut headers = relayed(response.headers().clone());
         for (_, cookie) in headers.iter_mut().filter(|(name, _)| *name == header::SET_COOKIE) {
-            // Drop the `Secure` attribute, because not every browser counts loopback as secure.
-            let plain = cookie.to_str().unwrap_or_default().trim_end_matches("; Secure");
-            // These cookies hold settings such as the theme, which should outlast this gateway's host name.
-            let shared = format!("{plain}; Domain={DOMAIN}");
-            if let Ok(shared) = HeaderValue::try_from(shared) {
-                *cookie = shared;
+            if let Ok(local) = HeaderValue::try_from(local_cookie(cookie.to_str().unwrap_or_default())) {
+                *cookie = local;
             }
         }
         Ok((response.status(), headers, Body::from_stream(response.bytes_stream())).into_response())
@@ -132,6 +128,15 @@ fn refresh_to(url: &str) -> Response {
     (headers, "Opening the dashboard. This needs a browser that resolves *.localhost.\n").into_response()
 }
 
+/// Adapts a `Set-Cookie` header of the hub to the gateway's origin.
+fn local_cookie(cookie: &str) -> String {
+    // Drop the `Secure` attribute, because not every browser counts loopback as secure.
+    let plain = cookie.trim_end_matches("; Secure");
+    // Only settings such as the theme have a lifetime, and should outlast this gateway's host name. A session's cookie
+    // must stay with that name, because anyone can serve a page under the domain.
+    if plain.contains("; Max-Age=") { format!("{plain}; Domain={DOMAIN}") } else { plain.into() }
+}
+
 /// Returns a request's cookies, each as `NAME=VALUE`.
 fn cookies(headers: &HeaderMap) -> impl Iterator<Item = &str> {
     let lines = headers.get_all(header::COOKIE).iter().filter_map(|line| line.to_str().ok());
@@ -143,4 +148,15 @@ fn relayed(mut headers: HeaderMap) -> HeaderMap {
         headers.remove(name);
     }
     headers
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_settings_reach_other_host_names() {
+        assert_eq!(local_cookie("session=1; HttpOnly; Secure"), "session=1; HttpOnly");
+        assert_eq!(local_cookie("theme=dark; Max-Age=9; Secure"), "theme=dark; Max-Age=9; Domain=forge.localhost");
+    }
 }
