@@ -18,6 +18,7 @@ class Hub(Cluster):
         self.url = ready["url"]
         self.key = ready["key"]
         self.login_link = ready["dashboard"]
+        self.login_origin = self.login_link.partition("/login")[0]
 
     def call(self, method, path, body=None, key=None):
         """Sends a request to the first node that responds."""

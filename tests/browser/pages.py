@@ -107,10 +107,12 @@ def crawl(page, hub, monitor, key, project, role, screenshots):
 
 def auth(page, hub, monitor, screenshots):
     """Checks login links, the login form, and the 403 and 404 pages."""
+    monitor.other_origins.append(hub.login_origin)
     page.goto(hub.login_link)
+    monitor.check(not page.context.cookies("http://127.0.0.1:1"), "a cookie reaches other local ports")
     expect(page.get_by_role("navigation", name="Main")).to_be_visible()
     for name, path in [("not_found", "/jobs/j1"), ("no-such-page", "/nothing")]:
-        page.goto(hub.url + path)
+        page.goto(hub.login_origin + path)
         inspect(page, monitor, name, screenshots)
     page.context.clear_cookies()
     page.goto(hub.login_link)

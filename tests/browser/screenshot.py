@@ -22,7 +22,7 @@ def photograph(hub):
         browser = playwright.chromium.launch(executable_path=shutil.which("chromium"))
         page = browser.new_page(viewport={"width": 1280, "height": 1178}, device_scale_factor=1.5)
         page.goto(hub.login_link)
-        page.goto(f"{hub.url}/jobs/{job}")
+        page.goto(f"{hub.login_origin}/jobs/{job}")
         for label, column in {"Y axis": "attack_rate", "X axis": "vaccinated", "Series": "r0"}.items():
             page.get_by_role("combobox", name=label).select_option(label=column)
         page.get_by_role("button", name="Update plot").click()

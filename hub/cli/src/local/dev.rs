@@ -2,6 +2,7 @@
 
 use super::hub::{ListenFlags, storage_failed};
 use super::installed::Program;
+use super::private_host;
 use super::ready::Ready;
 use crate::terminal::fail::Failure;
 use anyhow::{Context, Result, anyhow};
@@ -121,7 +122,7 @@ impl Dev {
             urls: nodes.iter().map(Node::url).collect(),
             agents: nodes.iter().map(|n| n.listen.agents.to_string()).collect(),
             project: Some(state.project),
-            dashboard: Some(format!("{}{}", nodes[0].url(), nodes[0].login_link(&state.key))),
+            dashboard: Some(private_host::link(&nodes[0].url(), &nodes[0].login_link(&state.key))),
             key: Some(state.key),
             ca: Some(
                 std::path::absolute(options.data.join("n1").join(forge_hub::node::data_dir::CA_FILE))?

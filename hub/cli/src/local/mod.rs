@@ -9,6 +9,7 @@ pub mod hub;
 pub mod installed;
 pub mod offline;
 pub mod pool;
+pub mod private_host;
 pub mod ready;
 pub mod serve;
 pub mod service;

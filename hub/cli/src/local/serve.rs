@@ -1,7 +1,7 @@
 //! `forge audit serve`: browse an exported log through the dashboard and the REST API.
 
 use super::export_file::{self, failure};
-use super::signal;
+use super::{private_host, signal};
 use crate::terminal::fail::{CommandResult, Failure, OTHER, VERIFICATION};
 use crate::terminal::output::{self, Format};
 use anyhow::Context;
@@ -35,7 +35,7 @@ pub fn run(format: Format, file: &Path, listen: SocketAddr) -> CommandResult {
         let listener = TcpListener::bind(listen).with_context(|| format!("listening on {listen}"))?;
         listener.set_nonblocking(true).context("configuring the listener")?;
         let url = format!("http://{}", listener.local_addr().context("reading the listen address")?);
-        let dashboard = format!("{url}{}", services.login_link(&key));
+        let dashboard = private_host::link(&url, &services.login_link(&key));
         let shutdown = signal::shutdown().context("installing signal handlers")?;
         if format.is_json() {
             let line = json!({"ready": true, "url": url, "dashboard": dashboard, "key": key});

@@ -34,7 +34,7 @@ impl Origin {
         let Ok(node) = url.parse::<Uri>() else { return false };
         let host = self.authority.host();
         let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
-        let is_loopback = host == "localhost" || ip.is_ok_and(|ip| ip.is_loopback());
+        let is_loopback = host == "localhost" || host.ends_with(".localhost") || ip.is_ok_and(|ip| ip.is_loopback());
         let port = self.authority.port_u16().unwrap_or(if self.is_tls { 443 } else { 80 });
         node.port_u16() == Some(port) && (is_loopback || node.host() == Some(host))
     }
@@ -63,7 +63,7 @@ mod tests {
 
     #[test]
     fn proxy_is_told_from_the_node() {
-        for host in ["10.0.0.5:7400", "localhost:7400", "[::1]:7400", "not a host"] {
+        for host in ["10.0.0.5:7400", "localhost:7400", "a.forge.localhost:7400", "[::1]:7400", "not a host"] {
             assert_eq!(proxy("/", &[("host", host)]), None, "{host}");
         }
         assert_eq!(proxy("/", &[("host", "10.0.0.5")]).as_deref(), Some("https://10.0.0.5"));

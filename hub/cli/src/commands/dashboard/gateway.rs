@@ -1,6 +1,7 @@
 //! Relays a browser's requests to the hub's pages. It checks the hub's certificate and adds the API key, so the browser
 //! needs neither.
 
+use crate::local::private_host::{self, DOMAIN};
 use crate::terminal::fail::Failure;
 use anyhow::Context;
 use axum::Router;
@@ -18,8 +19,6 @@ use std::sync::Arc;
 const ENTRY: &str = "/open/";
 /// The start of the gateway's cookie. The secret follows.
 const COOKIE: &str = "forge-gateway=";
-/// The parent domain of every gateway's host name. Browsers resolve such names to loopback; see RFC 6761, section 6.3.
-const DOMAIN: &str = "forge.localhost";
 /// Headers that describe one connection or one origin, and are not passed on.
 const NOT_RELAYED: [&str; 8] =
     ["connection", "keep-alive", "te", "transfer-encoding", "upgrade", "host", "cookie", "strict-transport-security"];
@@ -32,8 +31,7 @@ pub struct Gateway {
     /// The secret that a browser must present. It keeps out untrusted code that runs under the user's account: web
     /// pages, and tasks with network access.
     secret: String,
-    /// The only host name for which the cookie is set. It is random, because a browser sends a cookie to every port of
-    /// its host: whoever knew the name could link to a port of their own.
+    /// The only host name for which the cookie is set.
     host: String,
     first_page: String,
 }
@@ -43,7 +41,7 @@ impl Gateway {
         let mut key = HeaderValue::from_str(key).context("the API key is malformed")?;
         key.set_sensitive(true);
         let secret = format!("{:032x}", rand::random::<u128>());
-        let host = format!("{:016x}.{DOMAIN}", rand::random::<u64>());
+        let host = private_host::random();
         let first_page = format!("/{}", page.unwrap_or_default());
         Ok(Gateway { http: client.relay()?, client, key, address, secret, host, first_page })
     }
