@@ -148,7 +148,9 @@ fn search(root: &Path, is_granted: bool, entries_max: usize) -> io::Result<Searc
     while entries_left > 0
         && let Some(folder) = folders.pop_front()
     {
-        let Some(entries) = list(&folder, entries_left)? else {
+        // Settings and version control are at the top of a software folder, where other files must not crowd them out.
+        let listed_max = if !is_granted && folder == root { GRANTED_ENTRIES_MAX } else { entries_left };
+        let Some(entries) = list(&folder, listed_max)? else {
             // A task could open files by name in a folder that it can enter but not list, so all of it is hidden.
             if if_reachable(folder.join(".").metadata())?.is_some() {
                 found.push(folder);
@@ -156,7 +158,7 @@ fn search(root: &Path, is_granted: bool, entries_max: usize) -> io::Result<Searc
             continue;
         };
         for entry in entries {
-            entries_left -= 1;
+            entries_left = entries_left.saturating_sub(1);
             let Some(kind) = if_reachable(entry.file_type())? else { continue };
             let path = entry.path();
             if holds_credentials(&path, kind.is_dir() || kind.is_symlink() && path.is_dir()) {
@@ -287,6 +289,8 @@ mod tests {
             found.sort();
             assert_eq!(found, Vec::from_iter(expected.split_whitespace().map(|name| root.join(name))));
         }
+        let found = search(&root, false, 1).expect("search the directory").found;
+        assert_eq!(found.len(), 3, "the top is searched beyond the limit: {found:?}");
     }
 
     #[test]
