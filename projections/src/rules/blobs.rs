@@ -165,6 +165,7 @@ fn move_added_to_disk(world: &mut World, job: JobId) {
             recorded: now.index,
             is_private: evicted.is_private,
             is_from_agent: false,
+            task: None,
         };
         world.batch.retired_changes.push(RetiredChange::AddBlob(blob));
     }
@@ -227,6 +228,7 @@ pub(super) fn recorded(world: &mut World, by: Option<&RequestOrigin>, e: &BlobRe
             recorded: now.index,
             is_private: false,
             is_from_agent: true,
+            task: Some(lease.shard),
         };
         world.batch.retired_changes.push(RetiredChange::AddBlob(blob));
     }

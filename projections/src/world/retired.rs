@@ -5,7 +5,7 @@ use super::World;
 use crate::jobs::{Addition, EndedAttempt, Job, TaskRow};
 use crate::verification::JobChecks;
 use alloc::sync::Arc;
-use forge_event::{Digest, EventIndex, JobChange, JobId, Timestamp};
+use forge_event::{Digest, EventIndex, JobChange, JobId, ShardIndex, Timestamp};
 use serde::{Deserialize, Serialize};
 
 /// Everything that the state knew about a job when it retired. Only its name and labels can change afterwards.
@@ -54,6 +54,9 @@ pub struct TaskBlob {
     pub is_private: bool,
     /// Whether an attempt has uploaded the blob. Each upload has its own record, so that none can remove another.
     pub is_from_agent: bool,
+    /// The task whose attempt has uploaded the blob, if that is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub task: Option<ShardIndex>,
 }
 
 /// A change to the projection of retired jobs.

@@ -28,7 +28,7 @@ pub fn bytes_of(hub: &Hub, owner: Owner, digest: &Digest) -> Result<Option<u64>,
     owner.bytes_of(hub, digest).map_err(unreadable)
 }
 
-/// Returns whether a lease's task resumes from this blob, and an agent has uploaded it for that job.
+/// Returns whether a lease's task resumes from this blob, and an agent has uploaded it for that task.
 ///
 /// A result can name any blob of its job as a checkpoint, so being named is not enough.
 pub fn is_checkpoint_of(hub: &Hub, lease: LeaseId, digest: &Digest) -> Result<bool, Problem> {
@@ -43,7 +43,11 @@ pub fn is_checkpoint_of(hub: &Hub, lease: LeaseId, digest: &Digest) -> Result<bo
         if latest == *digest { Some(lease.job) } else { None }
     });
     let Some(source) = source else { return Ok(false) };
-    let upload = hub.retired().find_blob(digest, |blob| blob.is_from_agent && blob.job == source);
+    let upload = hub.retired().find_blob(digest, |blob| {
+        // The task may have had another number in an earlier job.
+        let is_own = source != lease.job || blob.task.is_none_or(|task| task == lease.shard);
+        blob.is_from_agent && blob.job == source && is_own
+    });
     Ok(upload.map_err(unreadable)?.is_some())
 }
 
