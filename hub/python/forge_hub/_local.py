@@ -142,6 +142,7 @@ class LocalClient(Client):
             self.dashboard: str = ready["dashboard"]
             self.key: str = ready["key"]
             transport = Transport(Context(tuple(ready["urls"]), self.key, ready["ca"]), self._process.check)
+            transport.dashboard_origin = self.dashboard.partition("/login")[0]
             # Jobs and executors keep the transport, and thereby the hub, alive.
             weakref.finalize(transport, self._process.stop)
             self._open(transport)

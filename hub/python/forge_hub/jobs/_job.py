@@ -54,7 +54,8 @@ class Job(Generic[T]):
     @property
     def url(self) -> str:
         """The job's page in the dashboard."""
-        return f"{self._transport.link.url}/jobs/{self.id}"
+        origin = self._transport.dashboard_origin or self._transport.link.url
+        return f"{origin}/jobs/{self.id}"
 
     @property
     def state(self) -> str:

@@ -114,6 +114,8 @@ class Transport:
         self.context = context
         self.link = Link(context.urls[0], context.urls)
         self.waits_for_hub = False
+        #: Where the browser is logged in, if that is not at the node's URL.
+        self.dashboard_origin: str | None = None
         self._check = check
         self._pools: dict[tuple[int, str], HTTPConnectionPool] = {}
         self._headers = {"User-Agent": "forge-hub-python", "Forge-Version": _version.header(), "Forge-Nodes": "?"}
