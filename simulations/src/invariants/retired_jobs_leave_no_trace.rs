@@ -1,8 +1,9 @@
 //! Only a finished job retires, no later event changes it, and the state no longer mentions it.
 //!
-//! The state is searched as text, so that an index which is added later is covered too. There are three exceptions:
-//! a retired job holds its output blobs until it is deleted, an unfinished job names its dependencies, and an agent's
-//! chain keeps even its rejected results until the agent has signed them.
+//! The state is searched as text, so that an index which is added later is covered too. There are four exceptions:
+//! a retired job holds its output blobs until it is deleted, an unfinished job names its dependencies, an agent's
+//! chain keeps even its rejected results until the agent has signed them, and operators see the last few jobs that have
+//! set an agent aside.
 
 use super::{Invariant, Observation, ensure};
 use crate::lifecycles::{Lifecycles, job_of};
@@ -70,7 +71,10 @@ impl RetiredJobsLeaveNoTrace {
         let mut world = committed::decode(&mut snapshot.as_slice()).map_err(|error| error.to_string())?;
         let tenants = format!("{:?}", std::mem::take(&mut world.tenants));
         let chains = format!("{:?}", world.aggregation.chains());
-        let rest = format!("{world:?}").replace(&chains, "");
+        let mut rest = format!("{world:?}").replace(&chains, "");
+        for (agent, _) in world.agents.iter() {
+            rest = rest.replacen(&format!("{:?}", world.scheduler.exclusions().jobs_of(agent)), "[]", 1);
+        }
         let unfinished = self.0.jobs.values().filter(|job| job.end.is_none());
         let dependencies = Vec::from_iter(unfinished.flat_map(|job| &job.submitted.after).map(|after| after.job));
         for (text, may_have_retired) in [(rest, false), (tenants, true)] {
