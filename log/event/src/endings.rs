@@ -83,6 +83,8 @@ endings! {
     Probed = "probed":                         Program, Retries,     Client,   AtOnceElsewhere;
     /// The program failed provisionally, on an agent that the job has since set aside.
     AgentExcluded = "agent_excluded":          Nobody,  Unlimited,   Client,   AtOnce;
+    /// The program ran to its end in a verified job, and its result is kept for comparison.
+    Compared = "compared":                     Nobody,  Unlimited,   Client,   Never;
 }
 
 /// The consequences of one way in which an attempt can end.

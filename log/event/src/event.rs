@@ -331,4 +331,5 @@ events! { |e, index|
     AgentRejected Fact "agent.rejected" boxed { subject(e.agent) provider(OfAgent(e.agent)) json(fields) }
     MoveRequested Decision "move.requested" { job(e.job) hidden(false) json(fields) }
     FailuresConfirmed Decision "failures.confirmed" { job(e.job) hidden(false) runs([&e.tasks]) json(fields) }
+    DisputeEnded Decision "dispute.ended" { job(e.job) hidden(false) json(fields) }
 }

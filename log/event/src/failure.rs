@@ -49,6 +49,8 @@ pub enum Failure {
     Unconfirmed,
     /// The job triggered a bug in the rules, which this `rules.faulted` event records.
     Internal(crate::EventIndex),
+    /// The copies of this task disagree, and no result has a majority.
+    NotReproducible(ShardIndex),
 }
 
 crate::named! {
@@ -132,7 +134,7 @@ impl Failure {
             Failure::Permanent { last, .. } => last.code,
             Failure::Attempts { .. } | Failure::TooManyRecalls => FailureCode::AttemptsExhausted,
             Failure::Internal(_) => FailureCode::Internal,
-            Failure::Unconfirmed => FailureCode::Unconfirmed,
+            Failure::Unconfirmed | Failure::NotReproducible(_) => FailureCode::Unconfirmed,
             Failure::ShardCrashed(_) => FailureCode::ShardCrashed,
             Failure::Tasks { .. } | Failure::TasksNotStarted { .. } => FailureCode::TasksFailed,
         }

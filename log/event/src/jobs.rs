@@ -129,30 +129,39 @@ pub struct JobSubmitted {
     pub recheck: Option<Recheck>,
 }
 
-/// Makes a job a second run of some tasks of another. It has the same plan, so tasks keep their numbers and seeds.
+/// Makes a job a spot check of some tasks of another. It has the same plan, so tasks keep their numbers and seeds.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct Recheck {
     pub job: JobId,
     /// The only tasks that run, in ascending order, each with the agent that has run it before.
     pub tasks: Vec<(ShardIndex, AgentId)>,
+    /// What each of `tasks` has produced in the original job. The rules cannot read rows.
+    #[serde(default)]
+    pub results: Vec<RecheckedResult>,
+}
+
+/// A finished job's result for one task, as a spot check needs it.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct RecheckedResult {
+    pub product: Digest,
+    /// The provider of the task's agent, if that is known. The agent may have been forgotten.
+    pub provider: Option<crate::ProviderId>,
 }
 
 impl Recheck {
     /// Maximum number of tasks that one recheck runs again.
     pub const TASKS_MAX: usize = 200;
-
-    /// Returns the agent that has run a task before, or `None` if the task is not in the sample.
-    pub fn first_agent(&self, task: ShardIndex) -> Option<AgentId> {
-        let position = self.tasks.binary_search_by_key(&task, |(task, _)| *task).ok()?;
-        let (_, agent) = self.tasks[position];
-        Some(agent)
-    }
 }
 
 impl JobSubmitted {
+    /// Returns whether the client has asked for spot checks. Tasks get none otherwise.
+    pub fn asks_for_checks(&self) -> bool {
+        self.recheck.is_some() || self.verify.is_some_and(|verify| verify != Verify::None)
+    }
+
     /// Returns whether the job is a recheck whose sample does not include this task.
     pub fn skips(&self, task: ShardIndex) -> bool {
-        self.recheck.as_ref().is_some_and(|recheck| recheck.first_agent(task).is_none())
+        self.recheck.as_ref().is_some_and(|recheck| recheck.tasks.iter().all(|(sampled, _)| *sampled != task))
     }
 }
 

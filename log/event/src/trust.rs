@@ -54,6 +54,15 @@ pub struct ShardVerified {
     pub evidence: Vec<EventIndex>,
 }
 
+/// The copies of a task have disagreed. This bears on nothing outside the job's project.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct DisputeEnded {
+    pub job: JobId,
+    pub task: ShardIndex,
+    /// The agents whose results differ from the majority's. Empty if there is no majority.
+    pub outvoted: Vec<AgentId>,
+}
+
 /// An agent's result was proven wrong.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct AgentProvenWrong {

@@ -56,6 +56,9 @@ pub fn of_job(id: JobId, failure: &Failure) -> String {
         }
         Failure::ShardCrashed(shard) => format!("shard {id}.{shard} {CRASHED}"),
         Failure::Unconfirmed => "a result had to be confirmed, but no other provider's agent could reproduce it".into(),
+        Failure::NotReproducible(task) => {
+            format!("task {task} is not reproducible: its runs disagree, and no result has a majority")
+        }
         Failure::Internal(fault) => format!("internal error: the job triggered a bug in the hub (event {fault})"),
         Failure::TooManyRecalls => "its shards were rerun too often because agents returned wrong results".into(),
 

@@ -169,8 +169,11 @@ impl Accumulators {
 
     /// Adds a stage with as many partitions as fit into what its project has left of `free_bytes`.
     pub(crate) fn add_stage(&mut self, project: ProjectId, id: StageId, stage: BoundStage<'_>, free_bytes: u64) {
-        let bytes_per_accumulator =
-            if stage.adapter.accumulators_are_small() { 0 } else { stage.stage.accumulator_bytes };
+        let bytes_per_accumulator = if stage.reducer.is_none_or(|reducer| reducer.accumulators_are_small()) {
+            0
+        } else {
+            stage.stage.accumulator_bytes
+        };
         let project_reserved_bytes = self.reserved_bytes.get_or_default(project);
         let (partition_count, reserved_bytes) = partitioning(
             free_bytes.saturating_sub(*project_reserved_bytes),

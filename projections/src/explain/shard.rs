@@ -6,7 +6,7 @@ use crate::agents::Agent;
 use super::Explainer;
 use crate::demand::{Demand, Sharing};
 use crate::jobs::Job;
-use crate::rules::{Obstacle, allowed_by_failures, avoided_agent};
+use crate::rules::{Obstacle, allowed_by_failures};
 use crate::scheduler::{Grant, JobWork, Passed, Room, ShardState};
 use crate::verification::SpotCheck;
 use alloc::collections::BTreeSet;
@@ -223,9 +223,6 @@ impl Explainer<'_> {
                 (self.served_before(id.job, job), "Failures in this job rule out the agents that have room".into())
             }
             Some(_) => self.why_behind(id, job, work, retry.is_some(), matching),
-            None if may_be_held_back(&demand) && avoided_agent(self, id.job, id.shard).is_some() => {
-                (Reason::NoFreeCpu, "Waiting for room on an agent that has not run this task before".to_string())
-            }
             None if may_be_held_back(&demand) => {
                 let or_unsuitable = if retry.is_some() { ", or may not retry this one" } else { "" };
                 (

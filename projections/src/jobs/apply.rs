@@ -115,8 +115,8 @@ impl Jobs {
             submitted: Arc::new(e.clone()),
             input_names,
             by,
-            allows_speculation: policy.allows_speculation && e.recheck.is_none(),
-            execution: Execution::new(policy, e.is_open),
+            allows_speculation: policy.allows_speculation,
+            execution: Execution::new(policy, e),
             created_at: now.at,
             created_elapsed: now.elapsed,
             prices,
@@ -370,10 +370,15 @@ impl Jobs {
     /// Counts the tasks of a row as finished, and gives the row its sequence number.
     pub(crate) fn finish_tasks(&mut self, row: &mut TaskRow) {
         let job = self.job_mut(row.job);
-        let count = row.batch.count();
         job.finish_added_tasks(row.batch);
-        job.folded_count += count;
-        let counts = &mut job.tasks_mut().counts;
+        job.folded_count += row.batch.count();
+        self.count_row(row);
+    }
+
+    /// Counts the outcome of a row, and gives the row its sequence number.
+    pub(crate) fn count_row(&mut self, row: &mut TaskRow) {
+        let count = row.batch.count();
+        let counts = &mut self.job_mut(row.job).tasks_mut().counts;
         match row.outcome {
             RowOutcome::Cancelled => counts.cancelled += count,
             _ if row.has_succeeded => counts.succeeded += count,
@@ -381,18 +386,17 @@ impl Jobs {
         }
         row.sequence = self.row_count + 1;
         self.row_count += count;
-        self.conclude_tasks(row.job, row.recorded);
     }
 
-    /// Makes the end of a job with tasks due, if all of them have finished or too many have failed.
-    pub(crate) fn conclude_tasks(&mut self, id: JobId, index: EventIndex) {
+    /// Makes a job's next step due, if its stage is complete or too many of its tasks have failed.
+    pub(crate) fn conclude(&mut self, id: JobId, index: EventIndex) {
         let job = &self[id];
         let has_too_many_failures = job
             .tasks()
             .and_then(|tasks| tasks.policy.max_failures)
             .is_some_and(|max| job.task_counts().failed >= max.max(1));
         let is_complete_without_success =
-            job.is_complete() && job.task_counts().succeeded + job.skipped_count() < job.shard_count;
+            job.is_complete() && job.task_counts().failed + job.task_counts().cancelled > 0;
         if has_too_many_failures || is_complete_without_success {
             // Mark the job as due to fail or be cancelled, and keep the first event that made it so.
             self.with_failed_tasks.get_or_insert_with(id, || index);
@@ -408,6 +412,7 @@ impl Jobs {
 
     /// Keeps a job's tasks away from an agent, or lets it have them again.
     pub(crate) fn set_excluded(&mut self, id: JobId, agent: AgentId, is_excluded: bool) {
+        let is_excluded = is_excluded || self[id].has_outvoted(agent);
         self.change_demand(id, |Demand { excluded, .. }| match excluded.binary_search(&agent) {
             Err(index) if is_excluded => excluded.insert(index, agent),
             Ok(index) if !is_excluded => drop(excluded.remove(index)),
@@ -422,11 +427,12 @@ impl Jobs {
     /// Holds back a job whose stage is complete until its spot checks are done.
     pub(crate) fn await_verification(&mut self, id: JobId) {
         self.end_effect(id);
+        self.with_failed_tasks.remove(&id);
         self.job_mut(id).state = JobState::Verifying;
     }
 
     /// Makes the next plan, or the reduction, due.
-    pub(crate) fn finish_stage(&mut self, id: JobId) {
+    fn finish_stage(&mut self, id: JobId) {
         let job = self.job_mut(id);
         job.state = if job.has_next_stage() { JobState::Running } else { JobState::Reducing };
         self.effects.insert((self[id].project(), id), ());

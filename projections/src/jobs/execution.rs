@@ -1,11 +1,11 @@
 //! What sets a job of tasks apart from a job of a built-in kind.
 
-use super::{AdditionSummary, ExcludedAgent, TaskTimes, UsageSummary};
+use super::{AdditionSummary, ExcludedAgent, TaskTimes, TaskVerification, UsageSummary};
 use crate::adapter::{ExecutionPolicy, TaskPolicy};
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use forge_event::DurationMs;
+use forge_event::{DurationMs, JobSubmitted};
 use serde::{Deserialize, Serialize};
 
 /// How a job's shards run, with the state that only this way of running needs.
@@ -40,6 +40,8 @@ pub struct Tasks {
     pub counts: TaskCounts,
     #[serde(default)]
     pub(super) excluded: Vec<ExcludedAgent>,
+    #[serde(default)]
+    pub(super) verification: Option<Arc<TaskVerification>>,
 }
 
 /// The number of a job's finished tasks, by what their rows say.
@@ -54,19 +56,20 @@ pub struct TaskCounts {
 
 impl Execution {
     /// Returns the state of a job that has just been submitted.
-    pub fn new(policy: ExecutionPolicy, is_open: bool) -> Execution {
+    pub fn new(policy: ExecutionPolicy, job: &JobSubmitted) -> Execution {
         match policy.tasks {
             None => Execution::BuiltIn { is_reproducible: policy.is_bit_exact(), builds: Arc::default() },
             Some(policy) => Execution::Tasks(Tasks {
                 policy,
                 raised_time_limit: None,
-                accepts_more: is_open,
+                accepts_more: job.is_open,
                 additions: None,
                 is_starved: false,
                 times: TaskTimes::default(),
                 usage: UsageSummary::default(),
                 counts: TaskCounts::default(),
                 excluded: Vec::new(),
+                verification: if job.asks_for_checks() { Some(Arc::default()) } else { None },
             }),
         }
     }
@@ -87,6 +90,6 @@ impl Execution {
 
 impl Default for Execution {
     fn default() -> Execution {
-        Execution::new(ExecutionPolicy::PURE, false)
+        Execution::BuiltIn { is_reproducible: true, builds: Arc::default() }
     }
 }

@@ -1,12 +1,11 @@
 //! The record of one job.
 
 use super::Reused;
-use super::{AddedStage, Execution, TaskCounts, TaskTimes, Tasks};
-use crate::adapter::{Accumulator, Adapter, Adapters, Reducer, Reliance, TaskNeeds};
+use super::{AddedStage, BoundStage, Execution, TaskCounts, TaskTimes, Tasks};
+use crate::adapter::{Adapter, Adapters, Reliance, TaskNeeds};
 use crate::demand::Demand;
 use crate::rejection::Rejection;
 use alloc::borrow::Cow;
-use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -245,9 +244,9 @@ impl Job {
         self.tasks().map(|tasks| tasks.times).unwrap_or_default()
     }
 
-    /// Returns whether results are spot-checked, can be recalled, and bear on their agent's trust level.
+    /// Returns whether results are spot-checked, and can be recalled.
     pub fn is_verifiable(&self) -> bool {
-        !self.has_tasks()
+        !self.has_tasks() || self.task_verification().is_some()
     }
 
     /// Returns whether all honest agents return identical bytes for a shard.
@@ -310,9 +309,9 @@ impl Job {
 
     /// Returns whether an effect's outcome counts only after its `effect.started`, which fences off earlier tries.
     ///
-    /// A job with tasks mostly needs no fence, because nothing that its effects read can change while they are due.
+    /// An unverified job of tasks mostly needs no fence, because nothing that its effects read can change while they are due.
     pub fn needs_start_of(&self, effect: EffectId) -> bool {
-        if !self.has_tasks() || self.running.is_some() {
+        if self.is_verifiable() || self.running.is_some() {
             return true;
         }
         // What a job takes over from its dependencies is recorded in parts, while its plan is running.
@@ -354,6 +353,11 @@ impl Job {
     /// them.
     pub fn running_count(&self) -> u64 {
         self.in_flight_count.min(self.started_count)
+    }
+
+    /// Returns the number of leases that count against the job's credits and concurrency. Copies of tasks do.
+    pub(crate) fn charged_lease_count(&self) -> u64 {
+        if self.task_verification().is_some() { self.in_flight_count } else { self.running_count() }
     }
 
     /// Returns the number of planned shards that have neither a result nor an agent. 0 once the job has finished.
@@ -434,15 +438,15 @@ impl Job {
 
     /// Returns how many more leases the job's `max_concurrency` allows, or `None` if it has no such limit.
     pub fn concurrency_room(&self) -> Option<u64> {
-        Some(self.submitted.limits.get::<u64>(JobLimit::MaxConcurrency)?.saturating_sub(self.running_count()))
+        Some(self.submitted.limits.get::<u64>(JobLimit::MaxConcurrency)?.saturating_sub(self.charged_lease_count()))
     }
 
     /// Returns how many tasks to batch into each of the job's next leases.
     pub(crate) fn batch_size(&self) -> u32 {
         let Some(tasks) = self.tasks() else { return 1 };
         // A job that limits `agent_retries` is not batched: if a batch is lost, nobody knows which of its tasks have
-        // had an attempt.
-        if self.submitted.limits.get::<u16>(JobLimit::AgentRetries).is_some() {
+        // had an attempt. Nor is a verified job, which compares each task.
+        if self.is_verifiable() || self.submitted.limits.get::<u16>(JobLimit::AgentRetries).is_some() {
             return 1;
         }
         tasks.times.batch_size().min(tasks.policy.batch_size_max)
@@ -494,29 +498,9 @@ impl Job {
     /// Binds a stage of an unfinished job to its adapter.
     pub(crate) fn bind<'a>(&'a self, stage: u16, adapters: &'a dyn Adapters) -> BoundStage<'a> {
         BoundStage {
-            adapter: self.adapter(adapters).reducer().expect("only reduced kinds have accumulators"),
+            reducer: self.adapter(adapters).reducer(),
             spec: &self.submitted.spec,
             stage: &self.stages[usize::from(stage)],
         }
-    }
-}
-
-/// A stage together with everything that is needed to interpret its results.
-#[derive(Clone, Copy)]
-pub(crate) struct BoundStage<'a> {
-    pub adapter: &'a dyn Reducer,
-    pub spec: &'a [u8],
-    pub stage: &'a Stage,
-}
-
-impl BoundStage<'_> {
-    /// Returns an empty accumulator for the stage.
-    pub fn new_accumulator(&self) -> Box<dyn Accumulator> {
-        self.adapter.new_accumulator(self.spec, &self.stage.plan_body)
-    }
-
-    /// Decodes an accumulator of the stage, or returns `None` if it is invalid.
-    pub fn decode_accumulator(&self, bytes: &[u8]) -> Option<Box<dyn Accumulator>> {
-        self.adapter.decode_accumulator(self.spec, &self.stage.plan_body, bytes)
     }
 }

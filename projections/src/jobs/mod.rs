@@ -2,6 +2,7 @@
 
 mod additions;
 mod apply;
+mod bound_stage;
 mod dependencies;
 mod excluded;
 mod execution;
@@ -11,19 +12,21 @@ mod reused;
 mod rows;
 mod task_times;
 mod task_usage;
+mod verified;
 
 pub use additions::{AddedStage, Addition, AdditionSummary, patched_spec, spec_patch};
 pub(crate) use apply::Progress;
+pub(crate) use bound_stage::BoundStage;
 pub use dependencies::Dependencies;
 pub use excluded::ExcludedAgent;
 pub use execution::{Execution, TaskCounts, Tasks};
-pub(crate) use job::BoundStage;
 pub use job::{Hold, Job, JobResult, JobState, RunningEffect, Stage};
 pub use reused::Reused;
 pub use rows::{AttemptCheckpoint, AttemptStart, EndedAttempt, RowOutcome, TaskRow};
 pub(crate) use task_times::ROUND_TRIPS;
 pub use task_times::TaskTimes;
 pub use task_usage::UsageSummary;
+pub use verified::{Dispute, DisputedResult, Independence, TaskVerification};
 
 use crate::cluster::{Cluster, Timeline};
 use crate::collections::CowMap;

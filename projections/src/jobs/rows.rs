@@ -3,12 +3,13 @@
 use crate::adapter::TaskUsage;
 use alloc::sync::Arc;
 use forge_event::{
-    Abandonment, AgentId, AttemptNumber, Diagnostic, Digest, EventIndex, JobId, LeaseId, RequeueReason, ReusedRange,
-    Role, RowOrigin, Run, ShardIndex, Timestamp,
+    Abandonment, AgentId, AttemptNumber, Diagnostic, Digest, EventIndex, JobId, LeaseId, ProviderId, RequeueReason,
+    ReusedRange, Role, RowOrigin, Run, ShardIndex, Timestamp,
 };
 use serde::{Deserialize, Serialize};
 
-/// The final outcome of a task. A task has at most one row, which never changes.
+/// The final outcome of a task. A task has at most one row, which never changes once its job
+/// [shows](super::Job::shows) it.
 ///
 /// Consecutive tasks of one attempt that ended alike are stored as the row of the first. See [`TaskRow::each_task`].
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
@@ -24,6 +25,9 @@ pub struct TaskRow {
     pub at: Timestamp,
     /// The agent of the last attempt, which may have been forgotten since. It and `attempt` are 0 for a cancelled task.
     pub agent: AgentId,
+    /// The agent's provider, if that was recorded.
+    #[serde(default)]
+    pub provider: Option<ProviderId>,
     pub attempt: AttemptNumber,
     /// The number under which users see the last attempt.
     pub number: AttemptNumber,
@@ -50,6 +54,7 @@ impl TaskRow {
             recorded,
             at: Timestamp::default(),
             agent: AgentId::default(),
+            provider: None,
             attempt: 0,
             number: 0,
             start: None,

@@ -55,6 +55,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::ProjectConsentSet(e) => super::consent::set(world, e),
         Event::ProjectDeleted(e) => {
             world.scheduler.workers_mut().forget_project(e.project);
+            world.verification.forget_project(e.project);
             world.tenants.apply(event, now.index);
             payments::apply(world, event, adapters);
         }
@@ -176,6 +177,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::AgentRemoved(e) => trust::removed(world, e, adapters),
         Event::ProviderSuspended(e) => trust::provider_suspended(world, e),
         Event::ResultsDoubted(e) => super::verification::doubts::doubted(world, e),
+        Event::DisputeEnded(e) => super::verification::tasks::dispute_ended(world, e, adapters),
         Event::ShardSkipped(e) => recall::skipped(world, e),
         Event::StagesCompared(e) => recall::stages_compared(world, e),
 

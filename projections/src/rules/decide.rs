@@ -195,6 +195,9 @@ fn follow_up(d: &mut Decider<'_>) {
     // Earlier steps may have chosen more results for checking. Those checks are assigned in the next batch.
     d.defer_if(!d.world.verification.spot_checks().chosen().is_empty());
     spot_checks::open_chosen(d);
+    // A late check may need credits, and one that was abandoned may have been the last of a job with failed tasks.
+    metering::settle(d);
+    d.step(Step::TaskFailures, tasks::rows::end_jobs);
     // This follows the other steps, because any step may close a job's last spot check.
     d.step(Step::Recalls, recall::compare_stages);
     // Fail dependent jobs this late because any earlier step may have failed their dependency. They have neither leases

@@ -41,7 +41,6 @@ pub use jobs::escrow::UNOBSERVED_TIME_MAX;
 pub(crate) use jobs::funding::{reservation, stage_cost, stage_price};
 pub use jobs::obstacle::Obstacle;
 pub use tasks::provisional::allowed_by_failures;
-pub(crate) use tasks::rechecks::avoided_agent;
 pub use tasks::rechecks::require_ordinary;
 pub use upgrades::leader_started;
 pub use verification::recall::recall_results;
@@ -62,7 +61,7 @@ use forge_event::{
 ///
 /// A replay derives each decision again and compares it byte for byte. So raise this with any change to `admit` or
 /// `decide`. Folding ignores it: a change to `apply` or to the state needs a new cluster format.
-pub const RULES_VERSION: RulesVersion = RulesVersion(32);
+pub const RULES_VERSION: RulesVersion = RulesVersion(33);
 
 /// Why this build cannot continue a log.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]

@@ -78,11 +78,15 @@ impl Scheduler {
                 .is_some_and(|refusal| !matches!(refusal, Refusal::Quarantine | Refusal::Volume))
         };
         let refused: BTreeSet<JobId> = self.leases.of(agent).iter().map(|grant| grant.job).filter(is_refused).collect();
-        if refused.is_empty() {
-            return;
+        if !refused.is_empty() {
+            self.withdraw_leases(agent, &refused, cause);
         }
+    }
+
+    /// Makes an agent's leases of some jobs due for revocation, because of the event `cause`.
+    pub(crate) fn withdraw_leases(&mut self, agent: AgentId, jobs: &BTreeSet<JobId>, cause: EventIndex) {
         self.leases.retime(agent, |grant| {
-            if refused.contains(&grant.job) {
+            if jobs.contains(&grant.job) {
                 // A deadline of zero has already passed.
                 grant.deadline = Deadline::default();
                 grant.limit = Deadline::default();

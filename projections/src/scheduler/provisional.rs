@@ -87,6 +87,11 @@ impl ProvisionalFailures {
         self.records.get(&(job, agent)).copied().unwrap_or_default()
     }
 
+    /// Returns the agents on which any of a job's tasks has succeeded.
+    pub(crate) fn succeeded_on(&self, job: JobId) -> impl Iterator<Item = AgentId> {
+        self.records.of(job).filter(|(_, record)| record.has_succeeded).map(|(agent, _)| *agent)
+    }
+
     /// Returns an agent's provisional failures in a job, if it has any.
     pub fn suspicion(&self, job: JobId, agent: AgentId) -> Option<&Arc<Suspicion>> {
         self.suspicions.get(&(job, agent))

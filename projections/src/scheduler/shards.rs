@@ -25,10 +25,10 @@
 //!     Queued    --> Leased:    retry
 //!     Queued    --> Done:      finish (cancelled or abandoned)
 //!     Done      --> Queued:    requeue (an unsigned built-in result)
-//!     Done      --> Untouched: recall (a distrusted built-in result)
+//!     Done      --> Untouched: recall (a distrusted result)
 //! ```
 //!
-//! Each arrow is a method of [`JobWork`]. For a task, `Done` is final. A running task is cancelled or abandoned by
+//! Each arrow is a method of [`JobWork`]. An unverified task stays `Done`. A running task is cancelled or abandoned by
 //! being requeued first. [`RequeueReason::ending`] says which endings of an attempt lead to a backoff.
 //!
 //! A job of 10⁸ shards has to stay small, so untouched and finished shards are kept as ranges. Every other shard has
@@ -234,17 +234,7 @@ impl JobWork {
     pub(super) fn accept(&mut self, job: &Job, shards: Run, attempt: AttemptNumber) {
         for shard in self.recorded(shards) {
             assert!(*self.state(shard) == ShardState::Leased, "only a leased shard can have a result");
-            // Keep the shard's record only if a later spot check would need it: to reserve the same raised resources,
-            // or to choose an attempt number that has not been used.
-            let history = self.history(shard);
-            if history.raised.is_some() || history.last_attempt > attempt {
-                self.edit(job, shard, |record| {
-                    record.state = ShardState::Done;
-                    record.history.setbacks = Setbacks::default();
-                });
-            } else {
-                self.take_record(job, shard);
-            }
+            self.close_record(job, shard, attempt);
         }
         assert!(self.done.insert(shards) == shards.count(), "a shard must be accepted only once");
     }
@@ -261,9 +251,24 @@ impl JobWork {
                 ShardState::Leased | ShardState::Held(_) | ShardState::Queued(_) | ShardState::Backoff(_)
             );
             assert!(can_finish, "shard {shard} cannot finish while it is {:?}", self.state(shard));
-            self.take_record(job, shard);
+            self.close_record(job, shard, 0);
         }
         assert!(self.done.insert(shards) == shards.count(), "a shard must finish only once");
+    }
+
+    /// Drops the record of a shard that is done, unless a later spot check would need it: to reserve the same raised
+    /// resources, or to choose an attempt number that has not been used by an attempt after `attempt`.
+    fn close_record(&mut self, job: &Job, shard: ShardIndex, attempt: AttemptNumber) {
+        let history = self.history(shard);
+        let may_have_raced = job.allows_speculation && history.last_attempt > attempt;
+        if job.is_verifiable() && (history.raised.is_some() || may_have_raced) {
+            self.edit(job, shard, |record| {
+                record.state = ShardState::Done;
+                record.history.setbacks = Setbacks::default();
+            });
+        } else {
+            self.take_record(job, shard);
+        }
     }
 
     /// `Leased` → `Held`.

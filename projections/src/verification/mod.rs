@@ -18,8 +18,10 @@ use crate::adapter::Reliance;
 use crate::agents::Agent;
 use crate::collections::CowMap;
 use crate::digest::impl_root;
-use crate::jobs::Job;
-use forge_event::{AgentId, EventIndex, JobId, TrustLevel, VerificationChanged, VerificationSetting, Verify};
+use crate::jobs::{Job, TaskRow};
+use forge_event::{
+    AgentId, EventIndex, JobId, ProjectId, TrustLevel, VerificationChanged, VerificationSetting, Verify,
+};
 use serde::{Deserialize, Serialize};
 
 /// The spot check rate of a job with high assurance. It is part of the job's price, so it is not a setting.
@@ -66,10 +68,13 @@ pub struct Verification {
     recalls: Recalls,
     /// The spot check tallies of unfinished jobs, and of succeeded ones until they retire.
     jobs: CowMap<JobId, JobChecks>,
+    /// The last dispute about a project's tasks that each agent has lost.
+    #[serde(default)]
+    marks: CowMap<(ProjectId, AgentId), EventIndex>,
     recent: RecentChecks,
 }
 
-impl_root!(Verification { settings, trust, spot_checks, recalls, jobs; recent });
+impl_root!(Verification { settings, trust, spot_checks, recalls, jobs, marks; recent });
 
 impl Verification {
     /// Returns the operator's value for a setting, or its default.
@@ -103,8 +108,31 @@ impl Verification {
     /// This needs only the job's record and the verdicts, so a verdict never has to find finished jobs.
     pub fn recalled_at(&self, job: &Job) -> Option<EventIndex> {
         let result = job.result.as_ref()?;
-        let verdicts = result.unchecked_agents.iter().filter_map(|agent| self.trust.last_verdict(*agent));
-        verdicts.max().filter(|verdict| *verdict > result.reduced)
+        let agents = result.unchecked_agents.iter();
+        if job.has_tasks() {
+            // A verdict from another job does not take results out of this one, even while it is running.
+            let verdict = agents.filter_map(|agent| self.verdict_for_tasks(job.project(), *agent)).max()?;
+            return if verdict > job.hold?.admitted { Some(verdict) } else { None };
+        }
+        agents.filter_map(|agent| self.trust.last_verdict(*agent)).max().filter(|verdict| *verdict > result.reduced)
+    }
+
+    /// Returns whether a task's result must not be reused, because its agent has been found wrong since the task began:
+    /// in this project, in a built-in kind, or by an operator.
+    pub fn is_marked(&self, project: ProjectId, row: &TaskRow) -> bool {
+        self.verdict_for_tasks(project, row.agent) > row.start.map(|start| start.index)
+    }
+
+    fn verdict_for_tasks(&self, project: ProjectId, agent: AgentId) -> Option<EventIndex> {
+        self.marks.get(&(project, agent)).copied().max(self.trust.last_verdict(agent))
+    }
+
+    pub(crate) fn mark_results(&mut self, project: ProjectId, agent: AgentId, verdict: EventIndex) {
+        self.marks.insert((project, agent), verdict);
+    }
+
+    pub(crate) fn forget_project(&mut self, project: ProjectId) {
+        self.marks.take_of(project);
     }
 
     /// Returns the percentage of a trusted agent's results that are checked in a job with this verification mode,
@@ -137,6 +165,8 @@ impl Verification {
             !agent.anchor && self.trust.strikes(agent.provider) > 0 && reputation.confirmed_in_row < WATCHED_FOR;
         match reputation.trust_level {
             TrustLevel::Quarantined | TrustLevel::Removed => 100,
+            // Trust is earned with built-in kinds, and says nothing about how a machine runs a client's program.
+            _ if job.has_tasks() => wanted_percent,
             // An anchor's results are not sampled, because they are the reference that others are compared with.
             TrustLevel::Trusted if agent.anchor && is_adaptive && ordered_percent < 100 => 0,
             TrustLevel::Probation if ordered_percent == HIGH_PERCENT => 100,
@@ -194,7 +224,10 @@ impl Verification {
         checks.is_unconfirmed = is_unconfirmed;
         // Copy the cluster's recent check statistics, from which the job's error bound is computed. They do not apply
         // to a job that had no checks of its own and whose results may legitimately differ between agents.
-        if job.is_reproducible() || checks.confirmed_count + checks.missed_count > 0 {
+        if job.has_tasks() {
+            // Only a program's own checks say anything about it.
+            checks.recent = RecentChecks { count: checks.confirmed_count, wrong_count: 0 };
+        } else if job.is_reproducible() || checks.confirmed_count + checks.missed_count > 0 {
             checks.recent = self.recent;
         }
         self.remove_job(id);

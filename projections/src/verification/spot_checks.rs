@@ -13,8 +13,10 @@ use serde::{Deserialize, Serialize};
 /// Maximum number of results per job and witness that are rechecked if the witness is discredited. Older ones are
 /// forgotten.
 const WITNESSED_MAX: u64 = 1024;
+/// After this many attempts at a check, one that is handed back counts as unanswered.
+const EXCUSED_ATTEMPTS_MAX: AttemptNumber = 32;
 
-/// A result that its agent has signed.
+/// A result that its agent cannot withdraw: a shard's once it is signed, and a task's once it is accepted.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct SignedResult {
     pub agent: AgentId,
@@ -22,6 +24,9 @@ pub struct SignedResult {
     pub digest: Digest,
     /// The `result.received` event.
     pub received: EventIndex,
+    /// How long a task has run, according to its agent. 0 if the job does not pay for that time.
+    #[serde(default)]
+    pub ran: DurationMs,
 }
 
 /// A result that is to be checked.
@@ -75,6 +80,9 @@ pub struct SpotCheck {
     /// Whether the checked agent can still be made to help pay for this check if the verification budget runs short. It
     /// pays towards one recomputation at most.
     pub may_share: bool,
+    /// Whether the shard is a task. The check then has no bearing on any agent's trust level or holdback.
+    #[serde(default)]
+    pub is_task: bool,
 }
 
 impl SpotCheck {
@@ -144,6 +152,12 @@ impl SpotChecks {
         self.open.of(job).map(|(shard, check)| (*shard, &**check))
     }
 
+    /// Returns the shards of a job whose checks are open, or are about to be opened.
+    pub(crate) fn under_way(&self, job: JobId) -> impl Iterator<Item = ShardIndex> {
+        let chosen = self.notes.chosen.iter().map(|chosen| chosen.result.lease).filter(move |lease| lease.job == job);
+        self.of_job(job).map(|(shard, _)| shard).chain(chosen.map(|lease| lease.shard))
+    }
+
     /// Returns the jobs that have open checks, oldest first.
     pub(crate) fn jobs(&self) -> impl Iterator<Item = JobId> {
         let first_from = move |id: u64| self.open.range_from(&(JobId(id), 0)).next().map(|((job, _), _)| *job);
@@ -162,10 +176,9 @@ impl SpotChecks {
 
     /// Returns the most recent result in any open dispute that involves an agent.
     pub(crate) fn last_dispute(&self, agent: AgentId) -> Option<SignedResult> {
-        let disputes = self
-            .open
-            .iter()
-            .filter(|(_, check)| check.is_disputed() && check.results().any(|result| result.agent == agent));
+        let disputes = self.open.iter().filter(|(_, check)| {
+            !check.is_task && check.is_disputed() && check.results().any(|result| result.agent == agent)
+        });
         disputes.flat_map(|(_, check)| check.results()).max_by_key(|result| result.received).copied()
     }
 
@@ -253,7 +266,9 @@ impl SpotChecks {
     /// Adds a check. Its `ready_at` must be set.
     pub(crate) fn add(&mut self, check: SpotCheck) {
         let LeaseId { job, shard, .. } = check.result.lease;
-        *self.open_counts.get_or_default(check.result.agent) += 1;
+        if !check.is_task {
+            *self.open_counts.get_or_default(check.result.agent) += 1;
+        }
         self.waiting.insert((check.ready_at.expect("a new check is waiting"), job, shard), ());
         self.open.insert((job, shard), Arc::new(check));
     }
@@ -281,6 +296,28 @@ impl SpotChecks {
         self.waiting.insert((now.elapsed.after(delay), job, shard), ());
         check.origin = now.index;
         Some(check)
+    }
+
+    /// Forgets that the agent of an attempt was asked, because it has had no fair chance to answer.
+    pub(crate) fn excuse(&mut self, lease: LeaseId) {
+        if let Some(check) = self.open.get_mut(&(lease.job, lease.shard))
+            && check.attempt == lease.attempt
+            && check.attempt - check.result.lease.attempt <= EXCUSED_ATTEMPTS_MAX
+        {
+            Arc::make_mut(check).asked.pop();
+        }
+    }
+
+    /// Takes an agent's answers out of a job's open checks.
+    pub(crate) fn drop_answers(&mut self, job: JobId, agent: AgentId) {
+        let answered = self.of_job(job).filter(|(_, check)| check.answers.iter().any(|answer| answer.agent == agent));
+        for shard in Vec::from_iter(answered.map(|(shard, _)| shard)) {
+            let check = Arc::make_mut(self.open.get_mut(&(job, shard)).expect("the check is open"));
+            check.answers.retain(|answer| answer.agent != agent);
+            check.asked.retain(|asked| *asked != agent);
+            // The remaining answers may now be enough for a verdict.
+            self.notes.answered.push_back((job, shard));
+        }
     }
 
     /// Adds a signed answer to its check, and returns whether the check was still waiting for it.
@@ -311,7 +348,9 @@ impl SpotChecks {
         if let Some(ready_at) = check.ready_at {
             self.waiting.remove(&(ready_at, job, shard));
         }
-        *self.open_counts.get_or_default(check.result.agent) -= 1;
+        if !check.is_task {
+            *self.open_counts.get_or_default(check.result.agent) -= 1;
+        }
         if let Some(unconfirmed) = self.unconfirmed.get_mut(&(job, shard)) {
             unconfirmed.last_attempt = check.attempt;
         }
@@ -342,9 +381,18 @@ impl SpotChecks {
         }
     }
 
-    /// Removes and returns the results that rest on `witness` alone, by job.
-    pub(crate) fn take_witnessed_by(&mut self, witness: AgentId) -> Vec<(JobId, Vec<Candidate>)> {
-        let jobs: Vec<JobId> = self.witnessed.keys().filter(|(_, by)| *by == witness).map(|(job, _)| *job).collect();
+    /// Removes and returns the results that rest on `witness` alone, in one job or in all.
+    pub(crate) fn take_witnessed_by(
+        &mut self,
+        witness: AgentId,
+        only_job: Option<JobId>,
+    ) -> Vec<(JobId, Vec<Candidate>)> {
+        let jobs: Vec<JobId> = self
+            .witnessed
+            .keys()
+            .filter(|(job, by)| *by == witness && only_job.is_none_or(|only| only == *job))
+            .map(|(job, _)| *job)
+            .collect();
         let mut by_job = Vec::new();
         for job in jobs {
             let results = self.witnessed.remove(&(job, witness)).unwrap_or_default();

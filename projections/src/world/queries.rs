@@ -1,7 +1,7 @@
 //! Queries that need several subsystems.
 
 use super::World;
-use crate::adapter::{Adapter, Adapters, Consent};
+use crate::adapter::{Adapter, Adapters, Consent, Reducer};
 use crate::agents::AgentState;
 use crate::demand::{ConsentNeeded, Demand};
 use crate::jobs::{BoundStage, Job};
@@ -28,20 +28,22 @@ pub struct AccumulatorUsage {
 
 /// A range of cells of a shard: those of a checkpoint, or those that remain after one.
 pub struct ShardPart<'w> {
-    stage: BoundStage<'w>,
+    reducer: &'w dyn Reducer,
+    spec: &'w [u8],
     /// A plan whose shard 0 consists of these cells.
     pub plan: Vec<u8>,
 }
 
 impl<'w> ShardPart<'w> {
     fn new(stage: BoundStage<'w>, shard: ShardIndex, cells: Range<u64>) -> Self {
-        let plan = stage.adapter.plan_of_cells(stage.spec, &stage.stage.plan_body, stage.stage.local(shard), cells);
-        ShardPart { stage, plan }
+        let reducer = stage.reducer.expect("only reduced kinds have cells");
+        let plan = reducer.plan_of_cells(stage.spec, &stage.stage.plan_body, stage.stage.local(shard), cells);
+        ShardPart { reducer, spec: stage.spec, plan }
     }
 
     /// Checks a result for these cells.
     pub fn check(&self, result: &[u8]) -> Checks {
-        Checks { bits: self.stage.adapter.check_result(self.stage.spec, &self.plan, 0, result) }
+        Checks { bits: self.reducer.check_result(self.spec, &self.plan, 0, result) }
     }
 }
 
@@ -85,7 +87,7 @@ impl World {
     /// Returns whether an event would reveal a spot check of an unfinished job, or its outcome, to the job's owner.
     pub fn reveals_spot_check(&self, event: &Event) -> bool {
         let job = event.job().and_then(|id| self.jobs.unfinished(id));
-        event.is_hidden() && job.is_some_and(|job| job.is_verifiable())
+        event.is_hidden() && job.is_some_and(|job| !job.has_tasks())
     }
 
     /// Returns the most that a project's balance lets it reserve.
@@ -231,7 +233,7 @@ impl World {
             .unfinished(id)
             .filter(|job| u64::from(shard) < job.shard_count && job.adapter(adapters).reducer().is_some())?;
         let stage = job.bind(job.stage_number_of(shard), adapters);
-        let cells = stage.adapter.resumable_cells(stage.spec, &stage.stage.plan_body, stage.stage.local(shard))?;
+        let cells = stage.reducer?.resumable_cells(stage.spec, &stage.stage.plan_body, stage.stage.local(shard))?;
         Some((stage, self.aggregation.partial_shards().cells_done(id, shard)..cells))
     }
 

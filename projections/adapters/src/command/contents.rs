@@ -2,7 +2,8 @@
 //!
 //! Agents hash the bytes as they pass, so the hub reads only rows, however large the outputs are.
 
-use super::{TaskResult, TaskValue};
+use super::{Outcome, TaskResult, TaskValue};
+use crate::encoding;
 use crate::python::record::{self, Status};
 use alloc::format;
 use core::ops::Add;
@@ -72,6 +73,17 @@ fn sum_of(value: &TaskValue, first: ShardIndex) -> CallSum {
     let returned = records.into_iter().filter(|(status, _)| *status == Status::Returned);
     let hashes = returned.zip(first..).map(|((_, pickle), task)| CallHasher::new(task).update(pickle).finish());
     hashes.fold(CallSum::default(), Add::add)
+}
+
+/// Returns the digest of one task's outcome, files, stdout, fields and value.
+///
+/// Of a program that has not exited or returned, only the cause counts: what it had written by then is a matter of
+/// chance.
+pub(crate) fn product(task: ShardIndex, result: &[u8]) -> Digest {
+    let Some(result) = TaskResult::decode(result) else { return Digest::of(result) };
+    let Outcome::Exited(code) = result.outcome else { return Digest::of(result.outcome.cause().as_bytes()) };
+    let value = result.value.as_ref().map(|value| sum_of(value, task));
+    Digest::of(&encoding::encode(&(code, result.outputs.digest(), result.stdout_digest(), &result.fields, value)))
 }
 
 /// Returns the digest of the tasks' output files, of the stdout of commands and of the values of Python calls.

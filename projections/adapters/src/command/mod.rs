@@ -250,6 +250,10 @@ impl TaskAdapter for Command {
         task_result::outcomes(result)
     }
 
+    fn product(&self, task: ShardIndex, result: &[u8]) -> Digest {
+        contents::product(task, result)
+    }
+
     fn document(&self, tasks: u64, results: TaskResults<'_>) -> Vec<u8> {
         CommandResult { tasks, contents: contents::digest(results) }.encode()
     }

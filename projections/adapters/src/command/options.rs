@@ -100,7 +100,7 @@ impl TaskOptions {
     pub(crate) fn policy(&self, batch_size_max: u32) -> ExecutionPolicy {
         let TaskOptions { time_limit, grace_period, retries, max_failures, max_memory_bytes, network, .. } = *self;
         ExecutionPolicy {
-            reproducibility: Reproducibility::Never,
+            reproducibility: Reproducibility::Declared,
             allows_speculation: false,
             software: Vec::from_iter(
                 self.software().map(|(format, software)| format.capability(&software.architecture)),

@@ -310,6 +310,10 @@ impl TaskAdapter for Python {
         Command.outcomes(result)
     }
 
+    fn product(&self, task: ShardIndex, result: &[u8]) -> Digest {
+        Command.product(task, result)
+    }
+
     fn document(&self, tasks: u64, results: TaskResults<'_>) -> Vec<u8> {
         PythonResult { tasks, contents: command::contents::digest(results) }.encode()
     }

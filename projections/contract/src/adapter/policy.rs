@@ -13,8 +13,8 @@ pub enum Reproducibility {
     /// Agents return identical bytes if they have the same builds of the policy's `software`. The hub pins each job to
     /// one set of builds.
     SameBuild,
-    /// Results may differ between any two runs, so they cannot be compared.
-    Never,
+    /// Results are compared only if the client, by asking for verification, declares its program deterministic.
+    Declared,
 }
 
 /// How the shards of a job may be run. The scheduler and verification consult this, and never name a kind.
@@ -38,11 +38,6 @@ impl ExecutionPolicy {
 
         tasks: None,
     };
-
-    /// Returns whether results are spot-checked, can be recalled, and bear on their agent's trust level.
-    pub fn is_verifiable(&self) -> bool {
-        self.reproducibility != Reproducibility::Never
-    }
 
     /// Returns whether all honest agents return identical bytes.
     pub fn is_bit_exact(&self) -> bool {

@@ -21,6 +21,11 @@ pub trait TaskAdapter: Adapter {
         Vec::new()
     }
 
+    /// Names an option of a spec with which two runs of a task cannot be compared, such as "the network".
+    fn unrepeatable_option(&self, _spec: &[u8]) -> Option<&'static str> {
+        None
+    }
+
     /// Returns whether a job can read the output files of its dependencies.
     fn accepts_files(&self) -> bool {
         false
@@ -62,6 +67,10 @@ pub trait TaskAdapter: Adapter {
     /// Splits a result that has passed [`Adapter::check_result`] into the outcomes of the tasks that the attempt
     /// started, in order. There is at least one.
     fn outcomes(&self, result: &Arc<[u8]>) -> Vec<TaskOutcome>;
+
+    /// Returns the digest of what a single task has produced, by which its copies are compared. It leaves out what
+    /// differs between honest runs of a deterministic program, such as times and where the bytes are stored.
+    fn product(&self, task: ShardIndex, result: &[u8]) -> Digest;
 
     /// Returns the result document of a job whose tasks have all succeeded. It depends on what they have produced,
     /// and not on where, when or in which batches they ran.

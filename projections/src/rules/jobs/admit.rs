@@ -3,14 +3,13 @@
 //! A job that could not run soon is rejected at submission, rather than accepted and failed later.
 
 use super::obstacle::check_schedulable;
-use crate::adapter::{Adapter, Adapters};
-use crate::demand::Demand;
+use crate::adapter::{Adapter, Adapters, Reproducibility};
 use crate::jobs::{Job, ProjectLoad};
 use crate::rejection::{Admitted, FieldFault, Rejection, check_name, ensure};
 use crate::remedy::Remedy;
 use crate::rules::results::admit::check_inline;
 use crate::rules::tasks;
-use crate::verification::{ordered_checks_percent, providers_needed};
+use crate::verification::providers_needed;
 use crate::world::World;
 use alloc::collections::BTreeSet;
 use alloc::format;
@@ -204,12 +203,20 @@ fn pointer_to(value: &serde_json::Value, wanted: &str) -> Option<String> {
 /// # Errors
 /// If the mode needs identical results and the kind does not guarantee them, or if too few providers are connected.
 pub fn check_verifiable(world: &World, e: &JobSubmitted, adapters: &dyn Adapters) -> Admitted {
-    let policy = adapters.adapter(&e.kind, e.adapter_version).map(|adapter| adapter.policy(&e.spec));
-    ensure(
-        policy.as_ref().is_none_or(|policy| policy.is_verifiable()) || ordered_checks_percent(e.verify) == 0,
-        || Rejection::out_of_range("/verify", "the results of your own program cannot be verified; omit `verify`"),
-    )?;
-    let is_reproducible = policy.is_some_and(|policy| policy.is_bit_exact());
+    let Some(adapter) = adapters.adapter(&e.kind, e.adapter_version) else { return Ok(()) };
+    if matches!(e.verify, None | Some(Verify::None)) {
+        return Ok(());
+    }
+    let policy = adapter.policy(&e.spec);
+    if let Some(tasks) = adapter.tasks() {
+        let obstacle =
+            if e.is_open { Some("tasks that are added while it runs") } else { tasks.unrepeatable_option(&e.spec) };
+        if let Some(obstacle) = obstacle {
+            let detail = format!("a job with {obstacle} cannot be verified; leave out one or the other");
+            return Err(Rejection::out_of_range("/verify", detail));
+        }
+    }
+    let is_reproducible = policy.reproducibility != Reproducibility::SameBuild;
     ensure(is_reproducible || !matches!(e.verify, Some(Verify::Redundant { .. } | Verify::Quorum { .. })), || {
         Rejection::out_of_range(
             "/verify/mode",
@@ -218,7 +225,7 @@ pub fn check_verifiable(world: &World, e: &JobSubmitted, adapters: &dyn Adapters
     })?;
     let Some(needed) = providers_needed(e.verify) else { return Ok(()) };
     let mut providers = BTreeSet::new();
-    let demand = Demand::of_job(e);
+    let demand = world.demand_of(e, adapter);
     let agents = world.agents.connected().filter(|id| world.scheduler.workers().meets(*id, &demand));
     let pools = world.pools_for(&demand).filter(|pool| pool.is_live());
     for provider in agents.map(|id| world.agents[id].provider).chain(pools.map(|pool| pool.provider)) {

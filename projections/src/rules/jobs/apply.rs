@@ -4,6 +4,7 @@ use super::funding;
 use crate::adapter::{Adapters, Inputs, Plan, Reliance, TaskNeeds};
 use crate::jobs::{JobState, Progress, Stage};
 use crate::rules::tasks::time_limit;
+use crate::rules::verification::{self, spot_checks};
 use crate::verification::{ordered_checks_percent, quoted_checks_percent};
 use crate::world::{Relabelling, RetiredChange, World};
 use alloc::collections::BTreeSet;
@@ -45,7 +46,7 @@ pub fn changed(world: &mut World, e: &JobChanged) {
     }
     // If the change has closed the job and all of its tasks have finished, it can end now.
     if was_open {
-        world.jobs.conclude_tasks(e.job, world.batch.index);
+        world.jobs.conclude(e.job, world.batch.index);
     }
     world.scheduler.update_job(e.job, &world.jobs[e.job], &world.cluster);
 }
@@ -119,8 +120,11 @@ pub fn admitted(world: &mut World, e: &JobAdmitted) {
     let (_, stage) = job.current_stage();
     world.scheduler.queue_first_stage(e.job, job, stage.shards, world.batch.index);
     world.batch.because(stage.planned);
+    if job.task_verification().is_some() {
+        verification::tasks::start(world, e.job);
+    }
     // All of the job's tasks may have been reused, in which case the job is already complete.
-    world.jobs.conclude_tasks(e.job, world.batch.index);
+    spot_checks::try_finish_stage(world, e.job);
 }
 
 /// Records the progress of a job's shards, and keeps its project within its quota of running shards.
@@ -150,8 +154,11 @@ pub fn add_evidence(world: &mut World, id: JobId) {
 pub fn reduced(world: &mut World, e: &JobReduced) {
     let stages = world.jobs[e.job].valid_stages();
     let accumulators = world.aggregation.accumulators();
-    let unchecked_agents: BTreeSet<AgentId> =
-        stages.flat_map(|(stage, _)| accumulators.unchecked_agents((e.job, stage))).collect();
+    let unchecked_agents: BTreeSet<AgentId> = if world.jobs[e.job].is_verifiable() {
+        stages.flat_map(|(stage, _)| accumulators.unchecked_agents((e.job, stage))).collect()
+    } else {
+        world.scheduler.provisional().succeeded_on(e.job).collect()
+    };
     world.jobs.set_result(e, unchecked_agents.into_iter().collect(), world.batch.index);
 }
 
@@ -186,7 +193,7 @@ pub fn failed(world: &mut World, e: &JobFailed) {
     let attempt_end = world.scheduler.last_requeue_cause(e.job);
     let cause = pending.map(|pending| pending.cause).or_else(|| match *e.failure {
         Failure::Deadline(_) => None,
-        Failure::Unconfirmed => Some(world.jobs[e.job].updated),
+        Failure::Unconfirmed | Failure::NotReproducible(_) => Some(world.jobs[e.job].updated),
         Failure::Tasks { .. } | Failure::TasksNotStarted { .. } => world.jobs.tasks_failed_at(e.job).or(attempt_end),
         Failure::Dependency { .. } => world.jobs.dependencies().unmet(e.job).map(|unmet| unmet.ended),
         Failure::Credits { .. }
@@ -213,10 +220,16 @@ pub fn cancelled(world: &mut World, e: &JobCancelled) {
 fn finish(world: &mut World, id: JobId, state: JobState, error: Option<Failure>) {
     let project = world.jobs[id].project();
     world.tenants.users_mut().remove_orphan(id);
+    let is_verified = matches!(error, None | Some(Failure::Tasks { .. } | Failure::Cancelled(_)))
+        && world.jobs[id].is_complete()
+        && !spot_checks::is_awaiting_checks(world, id);
     if error.is_some() {
         world.verification.remove_job(id);
     }
     world.jobs.finish(id, state, error, world.now());
+    if world.jobs[id].task_verification().is_some() {
+        world.jobs.end_verification(id, is_verified);
+    }
     for (stage, _) in world.jobs[id].valid_stages() {
         world.aggregation.accumulators_mut().remove_stage(project, (id, stage));
     }

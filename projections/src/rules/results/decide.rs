@@ -46,15 +46,17 @@ fn judge(
     adapters: &dyn Adapters,
 ) -> Result<Class, ResultRejection> {
     let lease = result.lease;
-    world.jobs.unfinished(lease.job).ok_or(ResultRejection::Closed)?;
+    let job = world.jobs.unfinished(lease.job).ok_or(ResultRejection::Closed)?;
     let is_done = || world.scheduler.work(lease.job).is_some_and(|work| work.is_accepted(lease.shard));
     match world.scheduler.leases().find(agent, lease).map(|grant| grant.role.is_work()) {
         // The shard already has a result. If this agent still holds a lease, the result came from a competing attempt
         // earlier in this batch, and the lease has yet to be revoked.
         None | Some(true) if is_done() => Err(ResultRejection::Duplicate),
         None => Err(ResultRejection::NoLease),
+        // The lease is about to be revoked.
+        Some(_) if job.has_outvoted(agent) => Err(ResultRejection::NoLease),
         Some(_) if result.checks.bits != 0 => Err(ResultRejection::BadResult),
-        Some(true) if exceeds_lease(world, result, adapters) => Err(ResultRejection::BadResult),
+        Some(_) if exceeds_lease(world, result, adapters) => Err(ResultRejection::BadResult),
         Some(true) => Ok(Class::Structural),
         // The lease is not for ordinary work, so it is for a spot check.
         Some(false) => Ok(Class::Recomputed),

@@ -68,6 +68,9 @@ pub fn end_without_result(world: &mut World, end: LeaseEnd<'_>, reason: RequeueR
     if !is_work {
         for lease in end.leases() {
             world.verification.spot_checks_mut().reopen(lease, DurationMs(0), now);
+            if matches!(reason, RequeueReason::HandedBack | RequeueReason::Unfunded | RequeueReason::Disallowed) {
+                world.verification.spot_checks_mut().excuse(lease);
+            }
         }
     }
     world.jobs.advance(job, if is_failure { Progress::Failed } else { Progress::Released }, shards.count());
@@ -163,14 +166,14 @@ pub fn reported_failed(world: &mut World, e: &ShardReportedFailed) {
 
 /// Records `agent` as the first choice for a task's next attempt, unless the task already has an accepted result.
 fn prefer_agent(world: &mut World, job: JobId, task: ShardIndex, agent: AgentId) {
-    if world.scheduler.work(job).is_some_and(|work| !work.is_accepted(task)) {
+    if world.scheduler.work(job).is_some_and(|work| work.is_under_way(task)) {
         amend_history(world, job, task, |history| history.preferred_agent = Some(agent));
     }
 }
 
 /// Records that an agent has handed a task back because its software is ready.
 fn record_build(world: &mut World, agent: AgentId, lease: LeaseId) {
-    if world.scheduler.work(lease.job).is_some_and(|work| !work.is_accepted(lease.shard)) {
+    if world.scheduler.work(lease.job).is_some_and(|work| work.is_under_way(lease.shard)) {
         world.scheduler.record_start(&world.jobs[lease.job], lease, agent);
         prefer_agent(world, lease.job, lease.shard, agent);
     }

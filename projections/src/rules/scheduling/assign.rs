@@ -5,7 +5,6 @@ use crate::demand::Demand;
 use crate::rules::decide::Decider;
 use crate::rules::metering::{affordable_count, reserve_for};
 use crate::rules::tasks::provisional::allowed_by_failures;
-use crate::rules::tasks::rechecks::avoided_agent;
 use crate::rules::verification::outsiders;
 use crate::scheduler::Terms;
 use crate::world::World;
@@ -35,7 +34,7 @@ pub(super) fn assign_batches(
     role: Role,
 ) {
     // Only one attempt at a shard is paid, so a speculative one needs no credits of its own.
-    if role == Role::Work {
+    if role != Role::Speculative {
         reserve_for(d, job, shards.count());
     }
     let deadline = d.world.at.after(terms(d.world, job, agent, &shards, role).first_term(&d.world.cluster));
@@ -92,10 +91,9 @@ pub(super) fn suits_job(
     let world = &*d.world;
     let job = &world.jobs[id];
     let acceptable = LazyCell::new(move || outsiders::acceptable_builds(d, id, demand));
-    let avoided = avoided_agent(world, id, shard);
     let is_allowed = allowed_by_failures(world, id, shard);
     move |agent| {
-        if world.scheduler.is_building(agent, id) || Some(agent) == avoided || !is_allowed(agent) {
+        if world.scheduler.is_building(agent, id) || !is_allowed(agent) {
             false
         } else if job.is_unpinned() {
             acceptable.contains(&outsiders::builds_of(world, job, agent))

@@ -82,6 +82,7 @@ fn better_agent(
     let grant = scheduler.leases().find(holder, lease)?;
     let history = work.history(shard);
     if work.is_paused
+|| !grant.role.is_work()
         || scheduler.attempts().move_target(lease).is_some()
         || history.has_reached(AttemptLimit::Moves)
         || work.race(shard).is_some()

@@ -15,7 +15,6 @@ use super::retry::candidates;
 use crate::demand::Demand;
 use crate::rules::decide::Decider;
 use crate::rules::jobs::apply::startable_shards;
-use crate::rules::tasks::rechecks::avoided_agent;
 use crate::scheduler::{Part, Passed, Place, Position, Room, Shape};
 use alloc::collections::{BTreeMap, BinaryHeap};
 use alloc::vec::Vec;
@@ -183,12 +182,7 @@ fn offer_untouched(
     let job = &world.jobs[id];
     let work = world.scheduler.work(id).expect("a queued job is unfinished");
     let (_, from) = lane.start_of(id, Part::Untouched);
-    let Some(mut run) = work.untouched().first_fitting(from, &lane.room) else { return Offer::Nothing };
-    if job.submitted.recheck.is_some() {
-        // A recheck's tasks are offered one at a time, because each must avoid the agent that ran it before.
-        run.first = run.first.max(from);
-        run.last = run.first;
-    }
+    let Some(run) = work.untouched().first_fitting(from, &lane.room) else { return Offer::Nothing };
     let first = run.first;
     let stage = job.stage_of(first).expect("queued shards are planned");
     let demand = &*stage.demand_of(first);
@@ -237,7 +231,7 @@ fn offer_retries(d: &Decider<'_>, lane: &Lane, id: JobId, part: Part, count_max:
         let history = work.history(shard);
         let avoids_until = work.wait(shard).map(|wait| wait.avoids_until);
         let numbers = (history.last_attempt, history.attempt_number(history.last_attempt));
-        let agents = (avoids_until, avoided_agent(world, id, shard), history.preferred_agent, history.suspect);
+        let agents = (avoids_until, history.preferred_agent, history.suspect);
         (numbers, &history.setbacks, agents, job.time_limit(shard), work.demand(job, shard).resources())
     };
     let first_key = assignment_key(first);

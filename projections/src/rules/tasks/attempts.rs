@@ -50,7 +50,6 @@ fn cannot_start(world: &World, id: JobId) -> bool {
         && job.task_counts().succeeded == 0
         && job.task_counts().cancelled == 0
         && !job.accepts_tasks()
-        && job.skipped_count() == 0
         && !job.is_complete()
         && (0..FIRST_TASK_COUNT).all(|task| work.is_accepted(task))
 }
@@ -66,7 +65,9 @@ pub fn exclude_if_failing(d: &mut Decider<'_>, agent: AgentId, failure: LeaseId)
     }
     if candidates(world, job, task).all(|id| exclusions.is_failing(job, id)) {
         for agent in demand.excluded.iter() {
-            d.emit(AgentReadmitted { job, agent: *agent });
+            if !d.world.jobs[job].has_outvoted(*agent) {
+                d.emit(AgentReadmitted { job, agent: *agent });
+            }
         }
     } else if demand.excluded.len() < EXCLUDED_AGENTS_MAX {
         let time = exclusions.exclusion_time(job, agent, EXCLUSION_TIME).min(EXCLUSION_TIME_MAX);
@@ -87,7 +88,7 @@ pub(super) fn recovered(world: &mut World, job: JobId, agent: AgentId) {
     world.jobs.forget_excluded(job, agent);
     // This may be the job's first success, which shows that the agents that it has excluded are the ones at fault.
     for excluded in &world.jobs[job].stages[0].demand.excluded {
-        if *excluded != agent {
+        if *excluded != agent && !world.jobs[job].has_outvoted(*excluded) {
             world.scheduler.exclusions_mut().report(job, *excluded, now.at);
         }
     }

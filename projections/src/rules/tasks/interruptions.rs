@@ -77,7 +77,7 @@ pub(super) fn note_if_outlasting(world: &mut World, agent: AgentId, lease: Lease
     let grant = world.scheduler.leases().find(agent, lease).filter(|grant| grant.reserved != Resources::NONE);
     let worker = &world.scheduler.workers()[agent];
     if let Some(needed) = grant.and_then(|grant| worker.stay_needed_after(grant.assigned_at.elapsed, world.elapsed()))
-        && world.scheduler.work(lease.job).is_some_and(|work| !work.is_accepted(lease.shard))
+        && world.scheduler.work(lease.job).is_some_and(|work| work.is_under_way(lease.shard))
     {
         amend_history(world, lease.job, lease.shard, |history| history.stay_min = history.stay_min.max(needed));
     }

@@ -154,10 +154,7 @@ pub(super) fn failed(world: &mut World, agent: AgentId, lease: LeaseId, assigned
     let job = &world.jobs[id];
     let Some(suspect) = suspect_of(world, id, task) else {
         let is_only_task = job.shard_count == 1 && !job.accepts_tasks();
-        let counts = is_credible
-            || is_only_task
-            || job.submitted.recheck.is_some()
-            || !could_run_elsewhere(world, id, task, agent);
+        let counts = is_credible || is_only_task || !could_run_elsewhere(world, id, task, agent);
         return if counts { Finding::Counts } else { Finding::Provisional };
     };
 

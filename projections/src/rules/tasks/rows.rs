@@ -11,6 +11,7 @@ use crate::rules::jobs::decide::fail;
 use crate::rules::payments::release_escrow;
 use crate::rules::scheduling::apply::amend_history;
 use crate::rules::scheduling::retry::{LAST_ATTEMPT, candidates_for};
+use crate::rules::verification::{self, spot_checks};
 use crate::scheduler::{LeaseEnd, Rerun, SavedState, ShardState};
 use crate::tenants::Upload;
 use crate::world::{EndedAttempt, RetiredChange, RowOutcome, TaskRow, World};
@@ -77,7 +78,7 @@ impl Finished {
     }
 
     /// Gives each task its row or has it run again. Call it once the leases have ended.
-    pub fn record(mut self, world: &mut World, end: LeaseEnd<'_>) {
+    pub fn record(mut self, world: &mut World, end: LeaseEnd<'_>, adapters: &dyn Adapters) {
         // A result ends the agent's streak of failures in this job, unless it only reports a preemption. A broken agent
         // can report that without having run anything.
         if self.outcomes.iter().flatten().any(|outcome| outcome.verdict != TaskVerdict::Preempted) {
@@ -97,8 +98,35 @@ impl Finished {
             // A part is a run of tasks with one outcome. `lease.shard` advances to the first task of each.
             for part in parts {
                 let count = part.count;
-                self.record_part(world, end.agent, lease, start, part);
+                self.record_part(world, end.agent, lease, start, part, adapters);
                 lease.shard += count;
+            }
+        }
+    }
+
+    /// Records the results of spot checks. Call it once the leases have ended.
+    pub fn record_copies(self, world: &mut World, end: LeaseEnd<'_>, adapters: &dyn Adapters) {
+        let now = world.now();
+        for ((lease, parts), start) in end.leases().zip(self.outcomes).zip(self.starts) {
+            let outcome = &parts[0];
+            if matches!(outcome.verdict, TaskVerdict::Preempted | TaskVerdict::Checkpointed(_)) {
+                keep_attempt(world, end.agent, lease, start, outcome, RequeueReason::Preempted);
+                world.verification.spot_checks_mut().reopen(lease, DurationMs(0), now);
+                continue;
+            }
+            keep_attempt(world, end.agent, lease, start, outcome, RequeueReason::Compared);
+            spot_checks::answered(world, verification::tasks::result_of(world, end.agent, lease, outcome, adapters));
+
+            // A recheck has no results of its own, so it shows the first copy of each task.
+            let job = &world.jobs[lease.job];
+            let has_row = job.task_verification().is_some_and(|state| state.computed.contains(lease.shard));
+            if job.submitted.recheck.is_some() && !has_row {
+                let has_succeeded = outcome.verdict == TaskVerdict::Succeeded;
+                let result = RowOutcome::Result(outcome.result.clone());
+                let mut row = new_row(world, end.agent, lease, Some(start), 1, has_succeeded, result);
+                world.jobs.add_computed(lease.job, lease.shard, has_succeeded);
+                world.jobs.count_row(&mut row);
+                world.batch.retired_changes.push(RetiredChange::AddRows([row].into()));
             }
         }
     }
@@ -111,6 +139,7 @@ impl Finished {
         lease: LeaseId,
         start: AttemptStart,
         part: TaskOutcome,
+        adapters: &dyn Adapters,
     ) {
         let mut reason = Self::reason_to_rerun(world, lease, &part);
         // A program that has saved a checkpoint at its time limit evidently works on this machine.
@@ -138,7 +167,7 @@ impl Finished {
             let replaced = world.scheduler.history(lease.job, lease.shard).checkpoint;
             drop_checkpoint(world, lease.job, replaced);
         }
-        finish_with_result(world, agent, lease, Some(start), part);
+        finish_with_result(world, agent, lease, start, part, adapters);
     }
 
     /// Returns why a task has to run again, or `None` if this outcome is final.
@@ -243,7 +272,8 @@ fn keep_attempt(
 pub(super) fn finish_failed(world: &mut World, failure: &EndedAttempt, adapters: &dyn Adapters) {
     let result = failure.result.as_ref().expect("a provisional failure has a result");
     let outcome = interruptions::outcome_of(world, failure.lease.job, result, adapters).expect("the job has tasks");
-    finish_with_result(world, failure.agent, failure.lease, failure.start, outcome);
+    let start = failure.start.expect("a provisional failure has a start");
+    finish_with_result(world, failure.agent, failure.lease, start, outcome, adapters);
 }
 
 /// Records the row and the usage of tasks whose program has run.
@@ -251,8 +281,9 @@ fn finish_with_result(
     world: &mut World,
     agent: AgentId,
     lease: LeaseId,
-    start: Option<AttemptStart>,
+    start: AttemptStart,
     outcome: TaskOutcome,
+    adapters: &dyn Adapters,
 ) {
     let has_succeeded = outcome.verdict == TaskVerdict::Succeeded;
     let usage = world.scheduler.history(lease.job, lease.shard).saved_usage.followed_by(outcome.usage());
@@ -260,7 +291,12 @@ fn finish_with_result(
     if world.jobs[lease.job].reused.checkpoint(lease.shard).is_none() {
         world.jobs.usage_mut(lease.job).add(usage, outcome.count, has_succeeded);
     }
-    finish(world, agent, lease, start, outcome.count, has_succeeded, RowOutcome::Result(outcome.result));
+    if world.jobs[lease.job].is_verifiable() {
+        // The row may be replaced, and a dispute has to be explained from the results that were compared.
+        keep_attempt(world, agent, lease, start, &outcome, RequeueReason::Compared);
+        verification::tasks::add_result(world, agent, lease, &outcome, adapters);
+    }
+    finish(world, agent, lease, Some(start), outcome.count, has_succeeded, RowOutcome::Result(outcome.result));
 }
 
 /// Lets a task resume from what an attempt with this `usage` has saved.
@@ -287,34 +323,43 @@ pub(super) fn finish(
     has_succeeded: bool,
     outcome: RowOutcome,
 ) {
-    let now = world.now();
+    let mut row = new_row(world, agent, lease, start, count, has_succeeded, outcome);
+    provisional::forget_probe(world, lease.job, lease.shard);
+    world.scheduler.finish(lease.job, &world.jobs[lease.job], row.batch);
+    world.jobs.finish_tasks(&mut row);
+    world.batch.retired_changes.push(RetiredChange::AddRows([row].into()));
+    spot_checks::try_finish_stage(world, lease.job);
+}
+
+/// Returns a row that has no sequence number yet.
+fn new_row(
+    world: &World,
+    agent: AgentId,
+    lease: LeaseId,
+    start: Option<AttemptStart>,
+    count: u32,
+    has_succeeded: bool,
+    outcome: RowOutcome,
+) -> TaskRow {
     let LeaseId { job, shard: task, attempt } = lease;
-    let batch = Run { first: task, last: task + count - 1 };
-    provisional::forget_probe(world, job, task);
     let history = world.scheduler.history(job, task);
-    // Users see this number, which leaves out the leases that were taken back unstarted.
-    let number = history.attempt_number(attempt);
-    let resumed = history.saved_usage;
-    world.scheduler.finish(job, &world.jobs[job], batch);
-    let mut row = TaskRow {
+    TaskRow {
         job,
         task,
-        batch,
-        // `finish_tasks` assigns this.
+        batch: Run { first: task, last: task + count - 1 },
         sequence: 0,
-        recorded: now.index,
-        at: now.at,
+        recorded: world.batch.index,
+        at: world.at,
         agent,
+        provider: world.agents.get(agent).map(|agent| agent.provider),
         attempt,
-        number,
+        number: history.attempt_number(attempt),
         start,
-        resumed,
+        resumed: history.saved_usage,
         has_succeeded,
         outcome,
         origin: None,
-    };
-    world.jobs.finish_tasks(&mut row);
-    world.batch.retired_changes.push(RetiredChange::AddRows([row].into()));
+    }
 }
 
 /// Ends the jobs whose tasks have all finished but not all succeeded, and those with more failures than they tolerate.

@@ -3,12 +3,12 @@
 //! The choice is random. If it went to whichever agent is free first, a dishonest agent's idle accomplices would get
 //! most of its checks.
 
-use super::outsiders::{available, demand_of_check, is_outsider};
-use super::verdicts::abandon;
+use super::outsiders::{available, demand_of_check, is_outsider, provider_of};
+use super::verdicts::{abandon, judge_answers, quorum};
 use crate::demand::Demand;
 use crate::random::Random;
 use crate::rules::decide::Decider;
-use crate::rules::scheduling::assign::{agents_to_withhold, assign, may_use};
+use crate::rules::scheduling::assign::{agents_to_withhold, assign, may_use, startable_count};
 use crate::verification::SpotCheck;
 use crate::world::World;
 use alloc::borrow::Cow;
@@ -24,6 +24,9 @@ const CHECKS_SEEN_MAX: usize = 256;
 const UNANSWERED_MAX: usize = 3;
 /// A required check is abandoned after this many unanswered assignments. It can go to one agent several times.
 const REQUIRED_UNANSWERED_MAX: usize = 6;
+/// A dispute about a task ends after this many copies beyond those that its client has asked for. If the program is not
+/// deterministic, it would otherwise run on every agent.
+const EXTRA_COPIES_MAX: usize = 3;
 
 /// The size of the random sample of agents that is tried before all agents with room are searched.
 const AGENTS_SEEN_MAX: usize = 64;
@@ -75,10 +78,18 @@ pub fn assign_spot_checks(d: &mut Decider<'_>) {
             continue;
         }
         let unanswered_max = if check.is_required { REQUIRED_UNANSWERED_MAX } else { UNANSWERED_MAX };
-        let attempt = if check.unanswered() < unanswered_max { check.attempt.checked_add(1) } else { None };
+        let (copies, _) = quorum(d.world, job);
+        let has_all_copies = check.is_task && check.results().count() >= copies + EXTRA_COPIES_MAX;
+        let attempt =
+            if check.unanswered() < unanswered_max && !has_all_copies { check.attempt.checked_add(1) } else { None };
 
         let mut eligibility = Eligibility::of(d.world, &check);
         match attempt.map(|attempt| (attempt, choose(d, &mut eligibility, &pending))) {
+            // A copy of a task is charged to its job, and waits for what the job's other tasks wait for.
+            Some((_, Checker::Busy | Checker::Free(_))) if check.is_task && !may_start_task(d.world, job) => {
+                jobs_with_busy_checkers.insert(job);
+                continue;
+            }
             Some((_, Checker::Busy)) => {
                 jobs_with_busy_checkers.insert(job);
                 let agents = agents_to_withhold(d, &eligibility.demand, 1, &[], |id| eligibility.allows(id));
@@ -87,11 +98,11 @@ pub fn assign_spot_checks(d: &mut Decider<'_>) {
             }
             Some((attempt, Checker::Free(agent))) => {
                 d.assignable -= 1;
-                // An assignment that reserves resources is emitted at once, because the next search sees only the
-                // reservations in the state.
-                let reserves_resources = d.world.scheduler.workers()[agent]
-                    .reservation_for(&demand_of_check(d.world, job, shard))
-                    != Resources::NONE;
+                // An assignment that reserves resources or credits is emitted at once, because the next search sees
+                // only the reservations in the state.
+                let reserves_resources = check.is_task
+                    || d.world.scheduler.workers()[agent].reservation_for(&demand_of_check(d.world, job, shard))
+                        != Resources::NONE;
                 if reserves_resources {
                     pending.flush(d);
                 }
@@ -106,11 +117,17 @@ pub fn assign_spot_checks(d: &mut Decider<'_>) {
                 pending.flush(d);
                 let reason = if attempt.is_some() { AbandonReason::NoAgent } else { AbandonReason::Unanswered };
                 abandon(d, &check, reason);
+                // A verdict may have taken answers out of other checks.
+                judge_answers(d);
             }
         }
         d.defer_if(ready.len() >= d.world.scheduler.search_limit(CHECKS_SEEN_MAX));
     }
     pending.flush(d);
+}
+
+fn may_start_task(world: &World, job: JobId) -> bool {
+    world.jobs[job].paused.is_none() && startable_count(world, job) > 0
 }
 
 /// Decides which agents may carry out a spot check.
@@ -139,7 +156,7 @@ impl<'w> Eligibility<'w> {
         let Eligibility { world, check, demand, wants_fresh } = self;
         if check.is_required {
             let is_fresh = !world.verification.trust()[id].is_suspect()
-                && check.asked.iter().all(|asked| is_outsider(world, id, *asked));
+                && check.asked.iter().all(|asked| is_outsider(world, check.result.lease.job, id, *asked));
             return (is_fresh || !wants_fresh)
                 && self.can_vote(id)
                 && world.scheduler.workers().meets(id, demand)
@@ -163,17 +180,21 @@ impl<'w> Eligibility<'w> {
     /// Returns whether an agent's answer would count in a required check, in which each provider has one vote.
     fn can_vote(&self, id: AgentId) -> bool {
         let Eligibility { world, check, .. } = self;
+        let job = check.result.lease.job;
         let mut voters = check.results().map(|result| result.agent);
+        if check.answers.iter().any(|answer| answer.agent == id) {
+            return false;
+        }
         // Once an anchor has a result in a dispute, any agent that has not voted may supply the second opinion. Its
-        // provider does not matter, because it cannot overrule the anchor.
-        if check.is_disputed() && check.results().any(|result| world.agents.is_anchor(result.agent)) {
+        // provider does not matter, because it cannot overrule the anchor. With a task, a majority can.
+        if !check.is_task && check.is_disputed() && check.results().any(|result| world.agents.is_anchor(result.agent)) {
             return voters.all(|voter| voter != id);
         }
-        let is_quorum = matches!(world.jobs[check.result.lease.job].submitted.verify, Some(Verify::Quorum { .. }));
+        let is_quorum = matches!(world.jobs[job].submitted.verify, Some(Verify::Quorum { .. }));
         if is_quorum && !check.is_disputed() {
             voters.all(|voter| world.agents[voter].provider != world.agents[id].provider)
         } else {
-            voters.all(|voter| is_outsider(world, id, voter))
+            voters.all(|voter| is_outsider(world, job, id, voter))
         }
     }
 }
@@ -195,8 +216,8 @@ fn choose(d: &Decider<'_>, eligibility: &mut Eligibility<'_>, pending: &Pending)
             return found;
         }
     }
-    // No agent can take the check now. Wait for an absent one that could, unless an anchor already has a result.
-    let has_anchor = check.results().any(|result| world.agents.is_anchor(result.agent));
+    // No agent can take the check now. Wait for an absent one that could, unless an anchor's result suffices.
+    let has_anchor = !check.is_task && check.results().any(|result| world.agents.is_anchor(result.agent));
     let absent = available(world, job, &eligibility.demand).find(|(id, _)| !has_anchor && eligibility.can_vote(*id));
     if let Some((_, Some(until))) = absent {
         d.wake_at(until);
@@ -210,7 +231,8 @@ fn find(eligibility: &Eligibility<'_>, pending: &Pending, withheld: &BTreeSet<Ag
     let Eligibility { world, check, demand, .. } = eligibility;
     let workers = world.scheduler.workers();
     let job = check.result.lease.job;
-    let providers: Vec<ProviderId> = check.results().map(|result| world.agents[result.agent].provider).collect();
+    let providers: Vec<ProviderId> =
+        check.results().filter_map(|result| provider_of(world, job, result.agent)).collect();
     let is_new_provider = |id: &AgentId| !providers.contains(&world.agents[*id].provider);
     let is_eligible = |id: &AgentId| eligibility.allows(*id);
     let load = |id: &AgentId| workers[*id].leases + pending.counts.get(id).copied().unwrap_or(0);
@@ -218,6 +240,7 @@ fn find(eligibility: &Eligibility<'_>, pending: &Pending, withheld: &BTreeSet<Ag
         let worker = &workers[*id];
         load(id) < worker.window + (worker.window / 8).max(CHECKS_AHEAD_MIN)
             && worker.has_free_resources_for(demand)
+            && !world.scheduler.is_building(*id, job)
             && may_use(world, withheld, *id, demand)
     };
 

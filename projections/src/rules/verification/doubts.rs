@@ -17,7 +17,7 @@ use forge_event::{AgentId, EffectFailure, EffectId, Failure, JobId, ResultsDoubt
 /// Requests spot checks of the results that may have caused a failure, and returns whether the job waits for them.
 pub fn investigate(d: &mut Decider<'_>, id: JobId, failure: &Failure) -> bool {
     let world = &*d.world;
-    let Some(job) = world.jobs.unfinished(id).filter(|job| job.is_verifiable() && job.hold.is_some()) else {
+    let Some(job) = world.jobs.unfinished(id).filter(|job| !job.has_tasks() && job.hold.is_some()) else {
         return false;
     };
     // Only shards before `end` can be to blame and, if the failure names any, only those.
@@ -40,9 +40,7 @@ pub fn investigate(d: &mut Decider<'_>, id: JobId, failure: &Failure) -> bool {
     }
 
     let checks = world.verification.spot_checks();
-    let chosen = checks.chosen().iter().map(|chosen| chosen.result.lease).filter(|lease| lease.job == id);
-    let under_way: BTreeSet<ShardIndex> =
-        checks.of_job(id).map(|(shard, _)| shard).chain(chosen.map(|lease| lease.shard)).collect();
+    let under_way = BTreeSet::from_iter(checks.under_way(id));
     let mut confirmable = Confirmable::default();
     let suspects =
         checks.unconfirmed(id).take_while(|result| result.lease.shard < end).filter(|result| match named_suspects {

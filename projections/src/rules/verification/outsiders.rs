@@ -4,7 +4,7 @@
 //! have, or on the moment that it picks for its delivery.
 
 use crate::demand::Demand;
-use crate::jobs::Job;
+use crate::jobs::{Independence, Job};
 use crate::rules::decide::Decider;
 use crate::rules::scheduling::retry::failed_by;
 use crate::world::World;
@@ -17,10 +17,32 @@ use forge_event::{AgentId, DurationMs, JobId, ProviderId, Resources, ShardIndex,
 /// How long a job waits for an agent that has been drained, or that has disconnected since the job was submitted.
 const ABSENCE_MAX: DurationMs = DurationMs(300_000);
 
-/// Returns whether `witness` can confirm the results of `agent`: it is a different agent, and an anchor or from another
-/// provider.
-pub fn is_outsider(world: &World, witness: AgentId, agent: AgentId) -> bool {
-    witness != agent && (world.agents[witness].anchor || world.agents[witness].provider != world.agents[agent].provider)
+/// Returns whether `witness` is independent enough to confirm the results of `agent` in a job.
+pub fn is_outsider(world: &World, job: JobId, witness: AgentId, agent: AgentId) -> bool {
+    match world.jobs[job].independence() {
+        Independence::Run => true,
+        _ if witness == agent => false,
+        Independence::Machine => true,
+        Independence::Provider => {
+            world.agents[witness].anchor || provider_of(world, job, witness) != provider_of(world, job, agent)
+        }
+    }
+}
+
+/// Returns the provider of an agent with a result in a job. Only in a recheck can the agent have been forgotten.
+pub fn provider_of(world: &World, job: JobId, agent: AgentId) -> Option<ProviderId> {
+    if let Some(agent) = world.agents.get(agent) {
+        return Some(agent.provider);
+    }
+    let recheck = world.jobs[job].submitted.recheck.as_ref()?;
+    let position = recheck.tasks.iter().position(|(_, author)| *author == agent)?;
+    recheck.results[position].provider
+}
+
+/// Returns whether an agent's word counts in a job: it has not been removed, suspended or outvoted there.
+pub fn is_credible(world: &World, job: JobId, agent: AgentId) -> bool {
+    let reputation = world.verification.trust().get(agent);
+    reputation.is_none_or(|reputation| reputation.lease_limit() > 0) && !world.jobs[job].has_outvoted(agent)
 }
 
 /// Returns what an agent needs to reproduce the result of a shard of an unfinished job.
@@ -58,13 +80,16 @@ pub fn available<'w>(
 
 /// Returns whether an outsider could confirm an agent's result for a shard.
 pub fn has_outsider(world: &World, (job, shard): (JobId, ShardIndex), agent: AgentId) -> bool {
-    available(world, job, &demand_of_check(world, job, shard)).any(|(id, _)| is_outsider(world, id, agent))
+    available(world, job, &demand_of_check(world, job, shard)).any(|(id, _)| is_outsider(world, job, id, agent))
 }
 
 /// Returns whether an agent's result for a shard has to be confirmed by an outsider before its job moves on.
 pub fn needs_confirmation(world: &World, (id, shard): (JobId, ShardIndex), agent: AgentId) -> bool {
     let job = &world.jobs[id];
+    // A single failed task fails its job, so it is as decisive as any result.
+    let has_failed = job.task_verification().is_some_and(|verification| verification.failed.contains(shard));
     job.is_critical()
+        || has_failed
         || job.is_decisive(shard) && !world.agents[agent].anchor && has_outsider(world, (id, shard), agent)
 }
 
@@ -139,7 +164,7 @@ pub fn confirmable_capacity(
         }
     }
     let is_corroborated = world.agents[reporter].anchor
-        || failed_by(world, id, shard).iter().any(|other| is_outsider(world, *other, reporter));
+        || failed_by(world, id, shard).iter().any(|other| is_outsider(world, id, *other, reporter));
     if !is_corroborated && by_provider.len() > 1 {
         by_provider.remove(&world.agents[reporter].provider);
     }

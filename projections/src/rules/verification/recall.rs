@@ -22,7 +22,7 @@ const REQUEUED_RUNS_MAX: usize = 1024;
 
 /// Recalls what an agent has contributed to all unfinished jobs: its results, and its confirmations of other results.
 pub fn recall_everything(world: &mut World, agent: AgentId, adapters: &dyn Adapters) {
-    spot_checks::recheck_witnessed(world, agent);
+    spot_checks::recheck_witnessed(world, agent, None);
     for job in world.scheduler.all_work().map(|(job, _)| job).collect::<Vec<_>>() {
         recall_results(world, agent, job, adapters);
     }
@@ -69,6 +69,9 @@ pub fn recall_results(world: &mut World, agent: AgentId, id: JobId, adapters: &d
 
 /// Reconstructs which shards of a stage have folded results, for a stage whose single accumulator does not record them.
 fn folded_shards(world: &World, id: JobId, stage: Run) -> ShardSet {
+    if let Some(verification) = world.jobs[id].task_verification() {
+        return verification.computed.clone();
+    }
     // Start with the accepted shards, leave out those that are unsigned or already recalled, and add the resumed ones,
     // whose first cells have been folded.
     let mut folded = world.scheduler.work(id).expect("the job is unfinished and admitted").done().within(stage);
@@ -124,6 +127,9 @@ fn rerun(world: &mut World, id: JobId, mut dropped: ShardSet) {
     if !shards.is_empty() {
         world.jobs.end_effect(id);
         world.jobs.advance(id, Progress::Unfolded, shards.count());
+        if world.jobs[id].has_tasks() {
+            world.jobs.recall_rows(id, &shards);
+        }
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::outsiders::needs_confirmation;
 use crate::adapter::{Adapters, Estimate, Reliance};
-use crate::random::Random;
+use crate::random::{Random, split_mix};
 use crate::verification::{Candidate, SignedResult};
 use crate::world::World;
 use alloc::vec::Vec;
@@ -13,18 +13,17 @@ const IMPLAUSIBLE_ERRORS: f64 = 6.0;
 
 /// Chooses among results of unfinished jobs that one agent has just signed: those that need confirmation, a random
 /// sample of the others, and those that look wrong.
-///
-/// Tasks are never chosen. Their client could get an honest agent removed with a program whose results differ.
 pub fn sample(world: &mut World, signed: &[(SignedResult, &[u8])], adapters: &dyn Adapters) {
-    let mut by_job = Vec::new();
-    for results in signed.chunk_by(|(a, _), (b, _)| a.lease.job == b.lease.job) {
-        let (first, _) = results[0];
-        if world.jobs[first.lease.job].is_verifiable() {
-            by_job.push((first.lease.job, results));
-        }
-    }
+    let by_job = signed.chunk_by(|(a, _), (b, _)| a.lease.job == b.lease.job);
+    let by_job = Vec::from_iter(by_job.map(|results| (results[0].0.lease.job, results)));
 
+    // One event can bring the results of several tasks, one call at a time, and each needs its own draw.
     let mut random = world.batch.random();
+    if let [(result, _)] = signed
+        && world.jobs[result.lease.job].has_tasks()
+    {
+        random = Random(split_mix(random.0, result.lease.shard.into()));
+    }
     for &(id, results) in &by_job {
         world.working_on(id);
         let job = &world.jobs[id];
@@ -65,8 +64,13 @@ fn sample_stage(world: &mut World, results: &[(SignedResult, &[u8])], random: &m
     let verification = &mut world.verification;
     let percent = verification.sampling_percent(&world.jobs[job], agent, &world.agents[agent]);
     // An agent on probation always has one check under way, so that it earns trust quickly and cheaply.
-    let mut needs_check = verification.trust()[agent].trust_level == TrustLevel::Probation
-        && verification.spot_checks().count_of(agent) == 0;
+    // With a client's program, every agent starts anew.
+    let mut needs_check = if world.jobs[job].has_tasks() {
+        !world.aggregation.accumulators().has_results_of((job, 0), agent)
+    } else {
+        verification.trust()[agent].trust_level == TrustLevel::Probation
+            && verification.spot_checks().count_of(agent) == 0
+    };
     if percent == 0 && !needs_check && !verification.trust().has_probes(job) {
         return;
     }

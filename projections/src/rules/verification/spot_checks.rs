@@ -1,7 +1,7 @@
 //! Opening and closing spot checks, and holding a stage back until its checks are done.
 
-use super::outsiders::is_outsider;
-use super::trust;
+use super::outsiders::{is_credible, is_outsider};
+use super::{tasks, trust};
 use crate::rules::decide::Decider;
 use crate::verification::{Candidate, SignedResult, SpotCheck};
 use crate::world::World;
@@ -44,6 +44,7 @@ pub fn chosen(world: &mut World, e: &SpotCheckChosen) {
     let now = world.elapsed();
     // A check that can wait is put off until the next multiple of the interval, so that several become ready together.
     let ready_at = if can_wait { Elapsed((now.0 / INTERVAL_MS + 1) * INTERVAL_MS) } else { now };
+    let is_task = world.jobs[e.job].has_tasks();
     let mut random = world.batch.random();
     let anchor_percent = world.verification.setting(VerificationSetting::AnchorPercent);
     for shard in e.shards.iter() {
@@ -55,7 +56,9 @@ pub fn chosen(world: &mut World, e: &SpotCheckChosen) {
             result,
             answers: Vec::new(),
             attempt: world.scheduler.history(e.job, shard).last_attempt.max(last_attempt),
-            is_required,
+            // Nothing else deters a provider whose agents confirm each other's tasks.
+            is_required: is_required || is_task,
+            is_task,
             asked: Vec::new(),
             ready_at: Some(ready_at),
             origin: world.batch.index,
@@ -91,27 +94,35 @@ pub fn verified(world: &mut World, e: &ShardVerified) {
     for shard in e.shards.iter() {
         let check = world.verification.spot_checks_mut().close(e.job, shard);
         let agent = check.result.agent;
-        let is_independent = check.confirmations().any(|witness| is_independent(world, witness.agent, agent));
-        if is_independent {
-            world.verification.trust_mut().resolve_probe(e.job, shard, world.batch.index);
-        }
-        // A witness is an agent whose answer matched. A lease limit of 0 means that it has been removed or suspended.
-        let is_credible = |witness: &&SignedResult| world.verification.trust()[witness.agent].lease_limit() > 0;
-        if check.confirmations().filter(is_credible).any(|witness| is_outsider(world, witness.agent, agent)) {
+        // A witness is an agent whose answer matched.
+        let mut witnesses = check.confirmations().map(|witness| witness.agent);
+        if witnesses.any(|witness| is_credible(world, e.job, witness) && is_outsider(world, e.job, witness, agent)) {
             let is_checked = true;
             set_checked(world, &check.result, is_checked);
             world.verification.spot_checks_mut().take_unconfirmed(e.job, shard);
         }
-        let is_wrong = false;
-        world.verification.record_outcome(&check.result, is_wrong);
         world.verification.spot_checks_mut().record_witness(&check);
-        world.verification.trust_mut().record_confirmation(agent, is_independent);
-        trust::sync_lease_limit(world, agent);
+        if !check.is_task {
+            add_to_reputation(world, &check);
+        }
     }
     let confirmed_count = e.shards.count() as i64;
     let missed_count = 0;
     world.verification.tally(e.job, confirmed_count, missed_count);
     try_finish_stage(world, e.job);
+}
+
+/// Counts a confirmed result towards its agent's trust level and holdback, and towards the cluster's error rate.
+fn add_to_reputation(world: &mut World, check: &SpotCheck) {
+    let SignedResult { agent, lease, .. } = check.result;
+    let is_independent = check.confirmations().any(|witness| is_independent(world, witness.agent, agent));
+    if is_independent {
+        world.verification.trust_mut().resolve_probe(lease.job, lease.shard, world.batch.index);
+    }
+    let is_wrong = false;
+    world.verification.record_outcome(&check.result, is_wrong);
+    world.verification.trust_mut().record_confirmation(agent, is_independent);
+    trust::sync_lease_limit(world, agent);
 }
 
 /// Returns whether a witness is an anchor or, in a cluster without anchors, belongs to another provider. Two agents of
@@ -125,7 +136,9 @@ fn is_independent(world: &World, witness: AgentId, agent: AgentId) -> bool {
 fn set_checked(world: &mut World, result: &SignedResult, is_checked: bool) {
     let LeaseId { job, shard, .. } = result.lease;
     let stage = (job, world.jobs[job].stage_number_of(shard));
-    world.aggregation.accumulators_mut().set_checked(stage, result.agent, is_checked);
+    if world.jobs[job].submitted.recheck.is_none() {
+        world.aggregation.accumulators_mut().set_checked(stage, result.agent, is_checked);
+    }
 }
 
 /// Closes spot checks that ended without a verdict.
@@ -144,7 +157,7 @@ pub fn abandoned(world: &mut World, e: &SpotCheckAbandoned) {
         let missed_count = 1;
         world.verification.tally(e.job, confirmed_count, missed_count);
         // If no other agent can check this agent's results, limiting its leases protects no one.
-        if e.reason == AbandonReason::NoAgent {
+        if e.reason == AbandonReason::NoAgent && !check.is_task {
             world.verification.trust_mut().double_lease_limit(check.result.agent);
             trust::sync_lease_limit(world, check.result.agent);
         }
@@ -162,26 +175,30 @@ pub fn is_awaiting_checks(world: &World, id: JobId) -> bool {
 
 /// Finishes a job's stage if all of its results are folded and none is waiting to be checked or compared.
 pub fn try_finish_stage(world: &mut World, id: JobId) {
-    if !world.jobs.unfinished(id).is_some_and(|job| job.is_complete()) {
+    let Some(job) = world.jobs.unfinished(id) else { return };
+    if !job.is_verifiable() || tasks::has_too_many_failures(world, id) {
+        return world.jobs.conclude(id, world.batch.index);
+    }
+    if !job.is_complete() {
         return;
     }
     world.verification.spot_checks_mut().flush_samplers(id, world.batch.random());
     if is_awaiting_checks(world, id) || world.verification.recalls().doubted_stages(id).next().is_some() {
         world.jobs.await_verification(id);
     } else {
-        world.jobs.finish_stage(id);
+        world.jobs.conclude(id, world.batch.index);
     }
 }
 
 /// Withdraws the confirmations that rest on a discredited witness alone, and has those results checked again.
-pub fn recheck_witnessed(world: &mut World, witness: AgentId) {
-    for (job, results) in world.verification.spot_checks_mut().take_witnessed_by(witness) {
+pub fn recheck_witnessed(world: &mut World, witness: AgentId, only_job: Option<JobId>) {
+    for (job, results) in world.verification.spot_checks_mut().take_witnessed_by(witness, only_job) {
         world.working_on(job);
         if world.jobs[job].result.is_some() {
             continue;
         }
         for Candidate { result, .. } in &results {
-            if is_outsider(world, witness, result.agent) {
+            if is_outsider(world, job, witness, result.agent) {
                 let is_checked = false;
                 set_checked(world, result, is_checked);
             }

@@ -74,7 +74,7 @@ pub fn proven_wrong(world: &mut World, e: &AgentProvenWrong) {
         let is_wrong = true;
         world.verification.record_outcome(&result, is_wrong);
     }
-    spot_checks::recheck_witnessed(world, e.agent);
+    spot_checks::recheck_witnessed(world, e.agent, None);
 }
 
 /// Quarantines an agent, and recalls its results if the reason casts doubt on them.
@@ -109,7 +109,7 @@ pub fn count_failure(world: &mut World, ended: &EndedLease) {
     let ShardRequeued { job, shards, reason, .. } = &ended.requeue;
     // Anchors are exempt, because failures lead to quarantine, and a quarantined anchor could not settle disputes.
     let is_exempt =
-        !world.jobs[*job].is_verifiable() || agent.anchor || world.verification.trust()[ended.agent].is_suspect();
+        world.jobs[*job].has_tasks() || agent.anchor || world.verification.trust()[ended.agent].is_suspect();
     if is_exempt || reason.ending().blame != Blame::Agent {
         return;
     }

@@ -4,7 +4,7 @@
 //! anchors, three providers.
 
 use super::assign::Eligibility;
-use super::outsiders::is_outsider;
+use super::outsiders::{is_credible, is_outsider, provider_of};
 use super::trust;
 use crate::rules::decide::Decider;
 use crate::rules::jobs::decide::fail;
@@ -14,8 +14,8 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use forge_event::{
-    AbandonReason, AgentId, AgentProvenWrong, AgentQuarantined, AgentRemoved, Digest, EventIndex, Failure, JobId,
-    LeaseId, ProviderId, Runs, ShardVerified, SpotCheckAbandoned, TrustReason, Verify,
+    AbandonReason, AgentId, AgentProvenWrong, AgentQuarantined, AgentRemoved, Digest, DisputeEnded, EventIndex,
+    Failure, JobId, LeaseId, ProviderId, Runs, ShardVerified, SpotCheckAbandoned, TrustReason, Verify,
 };
 
 /// The number of providers that have to agree to prove a result wrong in a cluster without anchors.
@@ -33,7 +33,7 @@ enum Verdict {
 }
 
 /// Returns how many agents compute a shard that is checked, and how many of them have to agree.
-fn quorum(world: &World, job: JobId) -> (usize, usize) {
+pub(super) fn quorum(world: &World, job: JobId) -> (usize, usize) {
     match world.jobs[job].submitted.verify {
         Some(Verify::Quorum { copies, agree }) => (copies.into(), agree.into()),
         _ => (2, 2),
@@ -42,10 +42,11 @@ fn quorum(world: &World, job: JobId) -> (usize, usize) {
 
 /// Decides whether the answers so far confirm a result, settle a dispute, or leave the check open.
 fn verdict(world: &World, check: &SpotCheck) -> Verdict {
-    let (copies, agreeing_min) = quorum(world, check.result.lease.job);
+    let job = check.result.lease.job;
+    let (copies, agreeing_min) = quorum(world, job);
     if !check.is_disputed() {
         // An agent that has been removed or suspended since it was asked confirms nothing.
-        let witnesses = check.results().filter(|result| world.verification.trust()[result.agent].lease_limit() > 0);
+        let witnesses = check.results().filter(|result| is_credible(world, job, result.agent));
         return if witnesses.count() < copies { Verdict::Open } else { Verdict::Confirmed };
     }
 
@@ -73,7 +74,8 @@ fn verdict(world: &World, check: &SpotCheck) -> Verdict {
         {
             // Where there are anchors, only they can prove a result wrong. Otherwise a client could require something
             // that no anchor has, and have its accomplices outvote a rival.
-            let providers: BTreeSet<ProviderId> = votes[&correct].iter().map(|id| world.agents[*id].provider).collect();
+            let providers: BTreeSet<ProviderId> =
+                votes[&correct].iter().filter_map(|id| provider_of(world, job, *id)).collect();
             Verdict::Settled {
                 correct,
                 is_proven: !world.agents.has_anchors() && providers.len() >= PROVIDERS_FOR_PROOF,
@@ -122,15 +124,40 @@ fn confirm(d: &mut Decider<'_>, mut checks: Vec<Arc<SpotCheck>>) {
             shards,
             evidence: evidence(alike.iter().flat_map(|check| check.confirmations())),
         });
-        for agent in alike.iter().map(|check| check.result.agent).collect::<BTreeSet<_>>() {
+        for agent in
+            alike.iter().filter(|check| !check.is_task).map(|check| check.result.agent).collect::<BTreeSet<_>>()
+        {
             trust::promote(d, agent);
         }
     }
 }
 
-/// Ends a dispute in favour of the `correct` result: removes or quarantines the agents that returned another, and
-/// closes the check.
+/// Ends a dispute in favour of the `correct` result, and closes the check.
 fn settle(d: &mut Decider<'_>, check: &Arc<SpotCheck>, correct: Digest, is_proven: bool) {
+    let LeaseId { job, shard, .. } = check.result.lease;
+    if check.is_task {
+        let outvoted = check.results().filter(|result| result.digest != correct).map(|result| result.agent).collect();
+        d.emit(DisputeEnded { job, task: shard, outvoted });
+    } else {
+        demote_losers(d, check, correct, is_proven);
+    }
+    // The check is closed last, because that may finish the stage, which has to wait for the rechecks caused above.
+    if d.world.verification.spot_checks().get(job, shard).is_none() {
+        return;
+    }
+    let is_valid_witness =
+        |witness: &SignedResult| !check.is_required || is_outsider(d.world, job, witness.agent, check.result.agent);
+    if check.result.digest == correct && check.confirmations().any(is_valid_witness) {
+        confirm(d, alloc::vec![check.clone()]);
+    } else {
+        // The check is still open but cannot confirm its result, so close it as abandoned. Either the result is an
+        // anchor's that nobody has matched, or its agent was removed earlier, so this verdict recalled nothing.
+        d.emit(SpotCheckAbandoned { job, shards: Runs::one(shard), reason: AbandonReason::Unanswered });
+    }
+}
+
+/// Removes or quarantines the agents whose result for a shard of a built-in kind is not the `correct` one.
+fn demote_losers(d: &mut Decider<'_>, check: &SpotCheck, correct: Digest, is_proven: bool) {
     let LeaseId { job, shard, .. } = check.result.lease;
     let (right, wrong): (Vec<&SignedResult>, Vec<&SignedResult>) =
         check.results().partition(|result| result.digest == correct);
@@ -163,29 +190,20 @@ fn settle(d: &mut Decider<'_>, check: &Arc<SpotCheck>, correct: Digest, is_prove
             d.emit(AgentQuarantined { agent, reason });
         }
     }
-    // The check is closed last, because that may finish the stage, which has to wait for the rechecks caused above.
-    if d.world.verification.spot_checks().get(job, shard).is_none() {
-        return;
-    }
-    let is_valid_witness =
-        |witness: &SignedResult| !check.is_required || is_outsider(d.world, witness.agent, check.result.agent);
-    if check.result.digest == correct && check.confirmations().any(is_valid_witness) {
-        confirm(d, alloc::vec![check.clone()]);
-    } else {
-        // The check is still open but cannot confirm its result, so close it as abandoned. Either the result is an
-        // anchor's that nobody has matched, or its agent was removed earlier, so this verdict recalled nothing.
-        d.emit(SpotCheckAbandoned { job, shards: Runs::one(shard), reason: AbandonReason::Unanswered });
-    }
 }
 
 /// Abandons a check that no further agent can carry out.
 ///
 /// A dispute is settled in favour of an anchor or, in a required check, of a majority of providers. Failing that, every
-/// agent in it is quarantined.
+/// agent in it is quarantined, unless it is about a task.
 pub(super) fn abandon(d: &mut Decider<'_>, check: &Arc<SpotCheck>, reason: AbandonReason) {
     let is_disputed = check.is_disputed();
     let is_proven = false;
-    if is_disputed && let Some(anchor) = check.results().find(|result| d.world.agents.is_anchor(result.agent)) {
+    // Even an anchor's result proves nothing about a client's program, which may not be deterministic.
+    if is_disputed
+        && !check.is_task
+        && let Some(anchor) = check.results().find(|result| d.world.agents.is_anchor(result.agent))
+    {
         return settle(d, check, anchor.digest, is_proven);
     }
     let world = &*d.world;
@@ -201,6 +219,10 @@ pub(super) fn abandon(d: &mut Decider<'_>, check: &Arc<SpotCheck>, reason: Aband
     {
         return settle(d, check, majority.digest, is_proven);
     }
+    if is_disputed && check.is_task {
+        d.emit(DisputeEnded { job, task: shard, outvoted: Vec::new() });
+    }
+    let world = &*d.world;
     // Unanswered checks suggest that the shard cannot be recomputed only if an anchor or several providers were asked.
     // Otherwise a single provider could fail a job just by staying silent.
     let is_irreproducible = reason == AbandonReason::Unanswered
@@ -210,11 +232,13 @@ pub(super) fn abandon(d: &mut Decider<'_>, check: &Arc<SpotCheck>, reason: Aband
             .any(|id| world.agents[*id].anchor || world.agents[*id].provider != world.agents[check.asked[0]].provider);
     let is_fatal = check.is_required && (is_disputed || is_irreproducible || world.jobs[job].is_critical());
     d.emit(SpotCheckAbandoned { job, shards: Runs::one(shard), reason });
-    if is_fatal {
-        fail(d, job, Failure::Unconfirmed);
+    // A recheck goes on, so that it can report on its whole sample.
+    if is_fatal && d.world.jobs[job].submitted.recheck.is_none() {
+        let failure = if is_disputed && check.is_task { Failure::NotReproducible(shard) } else { Failure::Unconfirmed };
+        fail(d, job, failure);
     }
     for &SignedResult { agent, .. } in check.results() {
-        if is_disputed && !d.world.verification.trust().is_removed(agent) {
+        if is_disputed && !check.is_task && !d.world.verification.trust().is_removed(agent) {
             d.emit(AgentQuarantined { agent, reason: TrustReason::Contradicted });
         }
     }

@@ -24,6 +24,11 @@ impl JobWork {
             || matches!(self.stored_state(shard), Some(ShardState::Rerunning(_) | ShardState::Held(_)))
     }
 
+    /// Returns whether a shard has had an attempt, and is still waiting for a result. A spot check can end in any state.
+    pub(crate) fn is_under_way(&self, shard: ShardIndex) -> bool {
+        !self.is_accepted(shard) && *self.state(shard) != ShardState::Untouched
+    }
+
     pub(crate) fn done(&self) -> &ShardSet {
         &self.done
     }

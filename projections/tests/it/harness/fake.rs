@@ -133,7 +133,7 @@ impl Adapter for Fake {
                 batch_size_max: spec["batch"].as_u64().unwrap_or(1) as u32,
             };
             return ExecutionPolicy {
-                reproducibility: Reproducibility::Never,
+                reproducibility: Reproducibility::Declared,
                 allows_speculation: spec["speculate"] == 1,
                 software: Vec::new(),
                 tasks: Some(tasks),

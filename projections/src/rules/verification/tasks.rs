@@ -1,0 +1,116 @@
+//! Where tasks enter verification, and what a verdict means for them.
+//!
+//! Sampling, assignment, comparison and recall are those of every kind. Only the consequences differ. A program can
+//! recognize a machine and differ there on purpose, so no verdict on a task reaches beyond its project.
+
+use super::outsiders::provider_of;
+use super::{recall, sampling, spot_checks};
+use crate::adapter::{Adapters, TaskOutcome, TaskVerdict};
+use crate::jobs::{Dispute, DisputedResult, Independence, Job, Progress};
+use crate::rules::scheduling::retry::candidates;
+use crate::verification::{Candidate, SignedResult};
+use crate::world::World;
+use alloc::collections::BTreeSet;
+use alloc::vec::Vec;
+use forge_event::{AgentId, DisputeEnded, DurationMs, EventIndex, JobId, LeaseId, Recheck, Run};
+
+/// Starts the verification of a job that has just been admitted. For a recheck, that is all there is to do: its results
+/// are those of the original job.
+pub fn start(world: &mut World, id: JobId) {
+    let submitted = world.jobs[id].submitted.clone();
+    let independence = independence(world, id, &world.jobs[id]);
+    world.jobs.set_independence(id, independence);
+    let Some(Recheck { tasks, results, .. }) = &submitted.recheck else { return };
+    for (&(task, agent), earlier) in tasks.iter().zip(results) {
+        world.scheduler.finish(id, &world.jobs[id], Run { first: task, last: task });
+        world.jobs.advance(id, Progress::Settled { were_started: false }, 1);
+        world.jobs.advance(id, Progress::Folded, 1);
+        let lease = LeaseId { job: id, shard: task, attempt: 0 };
+        let result =
+            SignedResult { agent, lease, digest: earlier.product, received: EventIndex(id.0), ran: DurationMs(0) };
+        world.verification.spot_checks_mut().choose(Candidate::from(result));
+    }
+}
+
+/// Returns who can confirm a job's results. A recheck makes do with the agents that are there.
+fn independence(world: &World, id: JobId, job: &Job) -> Independence {
+    let Some(recheck) = &job.submitted.recheck else {
+        let has_one_provider = world.scheduler.workers().allowed_providers(job.project()).count() == 1;
+        return if has_one_provider && !job.is_critical() { Independence::Machine } else { Independence::Provider };
+    };
+    let (first_task, _) = recheck.tasks[0];
+    let mut agents = BTreeSet::from_iter(candidates(world, id, first_task));
+    agents.extend(recheck.tasks.iter().map(|(_, agent)| *agent));
+    let providers = BTreeSet::from_iter(agents.iter().filter_map(|agent| provider_of(world, id, *agent)));
+    match (providers.len(), agents.len()) {
+        (2.., _) => Independence::Provider,
+        (_, 2..) => Independence::Machine,
+        _ => Independence::Run,
+    }
+}
+
+/// Returns what a task's attempt has produced, in the form that is compared. Unlike a shard's result, it counts without
+/// a signature, because its agent cannot withdraw it.
+pub fn result_of(
+    world: &World,
+    agent: AgentId,
+    lease: LeaseId,
+    outcome: &TaskOutcome,
+    adapters: &dyn Adapters,
+) -> SignedResult {
+    let adapter = world.jobs[lease.job].adapter(adapters).tasks().expect("the job has tasks");
+    let digest = adapter.product(lease.shard, &outcome.result);
+    let received = world.batch.metadata.cause.unwrap_or(world.batch.index);
+    SignedResult { agent, lease, digest, received, ran: outcome.duration }
+}
+
+/// Offers the result of a task's row for sampling, and notes whose it is.
+pub fn add_result(world: &mut World, agent: AgentId, lease: LeaseId, outcome: &TaskOutcome, adapters: &dyn Adapters) {
+    let result = result_of(world, agent, lease, outcome, adapters);
+    world.jobs.add_computed(lease.job, lease.shard, outcome.verdict == TaskVerdict::Succeeded);
+    sampling::sample(world, &[(result, &[])], adapters);
+    world.aggregation.fold((lease.job, 0), world.jobs[lease.job].bind(0, adapters), agent, &[lease.shard], &[]);
+}
+
+/// Returns whether a job has as many failed tasks as it tolerates, apart from those that are still being checked.
+pub fn has_too_many_failures(world: &World, id: JobId) -> bool {
+    let job = &world.jobs[id];
+    let Some(verification) = job.task_verification() else { return false };
+    let Some(max) = job.tasks().and_then(|tasks| tasks.policy.max_failures) else { return false };
+    if job.task_counts().failed < max || job.submitted.recheck.is_some() {
+        return false;
+    }
+    let in_doubt = world.verification.spot_checks().under_way(id).filter(|task| verification.failed.contains(*task));
+    job.task_counts().failed - in_doubt.count() as u64 >= max
+}
+
+/// Records a dispute. Those who have lost it leave the job, their results there run again, and their earlier results in
+/// the project are marked.
+pub fn dispute_ended(world: &mut World, e: &DisputeEnded, adapters: &dyn Adapters) {
+    let index = world.batch.index;
+    let check = world.verification.spot_checks().get(e.job, e.task).expect("the disputed check is still open").clone();
+    world.batch.because(check.origin);
+    let describe = |result: &SignedResult| DisputedResult {
+        agent: result.agent,
+        host: world.agents.get(result.agent).map(|agent| agent.capabilities.host.clone()).unwrap_or_default(),
+        attempt: result.lease.attempt,
+        product: result.digest,
+        is_outvoted: e.outvoted.contains(&result.agent),
+    };
+    let results = Vec::from_iter(check.results().map(describe));
+    world.jobs.add_dispute(e.job, Dispute { task: e.task, results });
+
+    for &agent in &e.outvoted {
+        world.verification.mark_results(world.jobs[e.job].project(), agent, index);
+        // The agent of a rechecked result may have been forgotten.
+        if world.agents.get(agent).is_none() {
+            continue;
+        }
+        world.jobs.set_excluded(e.job, agent, true);
+        world.scheduler.refresh_queue(e.job, &world.jobs[e.job]);
+        world.scheduler.withdraw_leases(agent, &BTreeSet::from([e.job]), index);
+        world.verification.spot_checks_mut().drop_answers(e.job, agent);
+        spot_checks::recheck_witnessed(world, agent, Some(e.job));
+        recall::recall_results(world, agent, e.job, adapters);
+    }
+}
