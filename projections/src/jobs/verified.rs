@@ -1,6 +1,6 @@
 //! What a job of tasks keeps about the verification of their results.
 
-use super::{Job, Jobs, TaskRow};
+use super::{Job, Jobs, RowOutcome, TaskRow};
 use crate::collections::ShardSet;
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -52,8 +52,9 @@ pub struct TaskVerification {
     pub disputes: Vec<Arc<Dispute>>,
     /// Whether the job has ended with all of its tasks finished and all of its checks done.
     pub is_complete: bool,
-    /// While the job is unfinished, the tasks whose rows have a result from it, and those of them that have failed.
+    /// While the job is unfinished, the tasks whose rows have a result from it.
     pub(crate) computed: ShardSet,
+    /// The computed tasks that have failed. A finished job keeps only those that have stopped it early.
     pub(crate) failed: ShardSet,
 }
 
@@ -87,7 +88,10 @@ impl Job {
         if !self.withholds_results() {
             return true;
         }
-        let is_shown_failure = self.shows_failures() && !row.has_succeeded && !self.has_outvoted(row.agent);
+        let is_shown_failure = match row.outcome {
+            RowOutcome::Result(_) => self.task_verification().is_some_and(|state| state.failed.contains(row.task)),
+            RowOutcome::Abandoned(_) | RowOutcome::Cancelled => self.shows_failures(),
+        };
         self.ended.is_some() && (row.origin.is_some() || is_shown_failure)
     }
 
@@ -146,7 +150,9 @@ impl Jobs {
             let verification = job.verification_mut();
             verification.is_complete = is_complete;
             verification.computed = ShardSet::default();
-            verification.failed = ShardSet::default();
+            if is_complete || !job.shows_failures() {
+                job.verification_mut().failed = ShardSet::default();
+            }
             if job.withholds_results() {
                 let mut counts = if job.shows_failures() { job.task_counts() } else { Default::default() };
                 counts.succeeded = job.reused_task_count();

@@ -10,7 +10,7 @@ use crate::world::{Relabelling, RetiredChange, World};
 use alloc::collections::BTreeSet;
 use forge_event::{
     AgentId, EffectFailed, EventIndex, Failure, JobAdmitted, JobCancelled, JobChange, JobChanged, JobFailed, JobId,
-    JobReduced, JobSubmitted, JobSucceeded, ProjectId, ProviderId, RequestOrigin, StagePlanned,
+    JobReduced, JobSubmitted, JobSucceeded, ProjectId, ProviderId, RequestOrigin, Runs, StagePlanned,
 };
 
 /// Adds a submitted job to the state.
@@ -223,6 +223,11 @@ fn finish(world: &mut World, id: JobId, state: JobState, error: Option<Failure>)
     let is_verified = matches!(error, None | Some(Failure::Tasks { .. } | Failure::Cancelled(_)))
         && world.jobs[id].is_complete()
         && !spot_checks::is_awaiting_checks(world, id);
+    if world.jobs[id].withholds_results() {
+        // A failure that is still being checked may be a lie.
+        let in_doubt = Runs::unsorted(world.verification.spot_checks().under_way(id).collect());
+        world.jobs.recall_rows(id, &in_doubt);
+    }
     if error.is_some() {
         world.verification.remove_job(id);
     }

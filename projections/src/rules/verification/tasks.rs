@@ -12,7 +12,7 @@ use crate::verification::{Candidate, SignedResult};
 use crate::world::World;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
-use forge_event::{AgentId, DisputeEnded, DurationMs, EventIndex, JobId, LeaseId, Recheck, Run};
+use forge_event::{AgentId, DisputeEnded, DurationMs, EventIndex, JobId, LeaseId, Recheck, Run, ShardIndex};
 
 /// Starts the verification of a job that has just been admitted. For a recheck, that is all there is to do: its results
 /// are those of the original job.
@@ -72,16 +72,19 @@ pub fn add_result(world: &mut World, agent: AgentId, lease: LeaseId, outcome: &T
     world.aggregation.fold((lease.job, 0), world.jobs[lease.job].bind(0, adapters), agent, &[lease.shard], &[]);
 }
 
-/// Returns whether a job has as many failed tasks as it tolerates, apart from those that are still being checked.
+/// Returns whether a verified job has as many failed tasks as it tolerates.
 pub fn has_too_many_failures(world: &World, id: JobId) -> bool {
     let job = &world.jobs[id];
-    let Some(verification) = job.task_verification() else { return false };
     let Some(max) = job.tasks().and_then(|tasks| tasks.policy.max_failures) else { return false };
-    if job.task_counts().failed < max || job.submitted.recheck.is_some() {
-        return false;
-    }
-    let in_doubt = world.verification.spot_checks().under_way(id).filter(|task| verification.failed.contains(*task));
-    job.task_counts().failed - in_doubt.count() as u64 >= max
+    job.withholds_results() && job.task_counts().failed >= max && failed_count(world, id) >= max
+}
+
+/// Returns the number of a job's failed tasks, apart from those that are still being checked.
+pub fn failed_count(world: &World, id: JobId) -> u64 {
+    let job = &world.jobs[id];
+    let has_failed = |task: &ShardIndex| job.task_verification().is_some_and(|state| state.failed.contains(*task));
+    let in_doubt = world.verification.spot_checks().under_way(id).filter(has_failed);
+    job.task_counts().failed - in_doubt.count() as u64
 }
 
 /// Records a dispute. Those who have lost it leave the job, their results there run again, and their earlier results in
