@@ -8,6 +8,9 @@
 //!   number of probes that is logarithmic in each agent's tasks.
 //!
 //! They also become final when the agent succeeds after all, or when no other agent could run them.
+//!
+//! A verified job spot-checks its failures instead. With probes, a false success would exclude the very agents that
+//! could refute it.
 
 use super::{attempts, rows};
 use crate::adapter::Adapters;

@@ -149,7 +149,7 @@ impl Finished {
             && part.count == 1;
         if part.verdict == TaskVerdict::Succeeded {
             provisional::succeeded(world, agent, lease, start.index);
-        } else if has_failed {
+        } else if has_failed && !world.jobs[lease.job].is_verifiable() {
             match provisional::failed(world, agent, lease, start.index) {
                 Finding::Counts => {}
                 Finding::Inconclusive => reason = Some(RequeueReason::Probed),
