@@ -194,7 +194,9 @@ impl<'w> Eligibility<'w> {
         if is_quorum && !check.is_disputed() {
             voters.all(|voter| world.agents[voter].provider != world.agents[id].provider)
         } else {
-            voters.all(|voter| is_outsider(world, job, id, voter))
+            // In a dispute, an anchor does not use up its provider's vote.
+            let is_neutral = |voter| voter != id && check.is_disputed() && world.agents.is_anchor(voter);
+            voters.all(|voter| is_neutral(voter) || is_outsider(world, job, id, voter))
         }
     }
 }
