@@ -224,7 +224,11 @@ fn choose(d: &Decider<'_>, eligibility: &mut Eligibility<'_>, pending: &Pending)
     if let Some((_, Some(until))) = absent {
         d.wake_at(until);
     }
-    let must_wait = absent.is_some() || (world.jobs[job].is_critical() && !check.is_disputed());
+    // Like any job, a recheck waits while it has no agents at all.
+    let is_stranded_recheck =
+        world.jobs[job].submitted.recheck.is_some() && available(world, job, &eligibility.demand).next().is_none();
+    let needs_answer = world.jobs[job].is_critical() || is_stranded_recheck;
+    let must_wait = absent.is_some() || (needs_answer && !check.is_disputed());
     if must_wait { Checker::Busy } else { Checker::None }
 }
 

@@ -3,11 +3,10 @@
 //! Sampling, assignment, comparison and recall are those of every kind. Only the consequences differ. A program can
 //! recognize a machine and differ there on purpose, so no verdict on a task reaches beyond its project.
 
-use super::outsiders::provider_of;
+use super::outsiders::has_outsider;
 use super::{recall, sampling, spot_checks};
 use crate::adapter::{Adapters, TaskOutcome, TaskVerdict};
-use crate::jobs::{Dispute, DisputedResult, Independence, Job, Progress};
-use crate::rules::scheduling::retry::candidates;
+use crate::jobs::{Dispute, DisputedResult, Independence, Progress};
 use crate::verification::{Candidate, SignedResult};
 use crate::world::World;
 use alloc::collections::BTreeSet;
@@ -18,9 +17,20 @@ use forge_event::{AgentId, DisputeEnded, DurationMs, EventIndex, JobId, LeaseId,
 /// are those of the original job.
 pub fn start(world: &mut World, id: JobId) {
     let submitted = world.jobs[id].submitted.clone();
-    let independence = independence(world, id, &world.jobs[id]);
-    world.jobs.set_independence(id, independence);
-    let Some(Recheck { tasks, results, .. }) = &submitted.recheck else { return };
+    let Some(Recheck { tasks, results, .. }) = &submitted.recheck else {
+        let has_one_provider = world.scheduler.workers().allowed_providers(submitted.project).count() == 1;
+        if has_one_provider && !world.jobs[id].is_critical() {
+            world.jobs.set_independence(id, Independence::Machine);
+        }
+        return;
+    };
+    // A recheck makes do with the agents that are there.
+    for independence in [Independence::Provider, Independence::Machine, Independence::Run] {
+        world.jobs.set_independence(id, independence);
+        if tasks.iter().all(|&(task, agent)| has_outsider(world, (id, task), agent)) {
+            break;
+        }
+    }
     for (&(task, agent), earlier) in tasks.iter().zip(results) {
         world.scheduler.finish(id, &world.jobs[id], Run { first: task, last: task });
         world.jobs.advance(id, Progress::Settled { were_started: false }, 1);
@@ -29,23 +39,6 @@ pub fn start(world: &mut World, id: JobId) {
         let result =
             SignedResult { agent, lease, digest: earlier.product, received: EventIndex(id.0), ran: DurationMs(0) };
         world.verification.spot_checks_mut().choose(Candidate::from(result));
-    }
-}
-
-/// Returns who can confirm a job's results. A recheck makes do with the agents that are there.
-fn independence(world: &World, id: JobId, job: &Job) -> Independence {
-    let Some(recheck) = &job.submitted.recheck else {
-        let has_one_provider = world.scheduler.workers().allowed_providers(job.project()).count() == 1;
-        return if has_one_provider && !job.is_critical() { Independence::Machine } else { Independence::Provider };
-    };
-    let (first_task, _) = recheck.tasks[0];
-    let mut agents = BTreeSet::from_iter(candidates(world, id, first_task));
-    agents.extend(recheck.tasks.iter().map(|(_, agent)| *agent));
-    let providers = BTreeSet::from_iter(agents.iter().filter_map(|agent| provider_of(world, id, *agent)));
-    match (providers.len(), agents.len()) {
-        (2.., _) => Independence::Provider,
-        (_, 2..) => Independence::Machine,
-        _ => Independence::Run,
     }
 }
 
