@@ -196,7 +196,10 @@ fn follow_up(d: &mut Decider<'_>) {
     d.defer_if(!d.world.verification.spot_checks().chosen().is_empty());
     spot_checks::open_chosen(d);
     // A late check may need credits, and one that was abandoned may have been the last of a job with failed tasks.
+    let index_before_settling = d.world.batch.index;
     metering::settle(d);
+    // A job that has just been funded gets its leases in the next batch.
+    d.defer_if(d.world.batch.index != index_before_settling);
     d.step(Step::TaskFailures, tasks::rows::end_jobs);
     // This follows the other steps, because any step may close a job's last spot check.
     d.step(Step::Recalls, recall::compare_stages);

@@ -117,8 +117,9 @@ pub fn assign_spot_checks(d: &mut Decider<'_>) {
                 pending.flush(d);
                 let reason = if attempt.is_some() { AbandonReason::NoAgent } else { AbandonReason::Unanswered };
                 abandon(d, &check, reason);
-                // A verdict may have taken answers out of other checks.
+                // A verdict may have taken answers out of other checks, or excluded the agent that they were waiting for.
                 judge_answers(d);
+                d.defer_if(check.is_task && check.is_disputed());
             }
         }
         d.defer_if(ready.len() >= d.world.scheduler.search_limit(CHECKS_SEEN_MAX));
