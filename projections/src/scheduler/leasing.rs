@@ -79,7 +79,8 @@ impl Scheduler {
         work.last_attempt = work.last_attempt.max(e.attempt);
         // If this assignment gives a reconnected agent its interrupted attempt back, take the record of that attempt,
         // so that the new lease keeps the original start time.
-        let restored = self.attempts.take_interrupted(LeaseId { job: e.job, shard: first_shard, attempt: e.attempt });
+        let first_lease = LeaseId { job: e.job, shard: first_shard, attempt: e.attempt };
+        let restored = self.attempts.take_interrupted(first_lease);
         self.start_shards(e, job, is_first_attempt, because);
 
         let are_tasks = job.has_tasks();
@@ -106,7 +107,7 @@ impl Scheduler {
             assigned_at: restored.map_or(now.clocks(), |attempt| attempt.assigned_at),
             job: e.job,
             attempt: e.attempt,
-            number: self.history(e.job, first_shard).attempt_number(e.attempt),
+            number: self.attempt_number(first_lease, e.role),
             role: e.role,
             are_tasks,
             held: self.workers[e.agent].leases,
@@ -134,6 +135,12 @@ impl Scheduler {
         }
         self.locality.record_assignment(e.job, self.workers.region_of(e.agent), count);
         is_first_attempt
+    }
+
+    /// Returns the number under which users see a lease. A spot check ignores its shard's history, which a recall can
+    /// replace while it runs.
+    pub(crate) fn attempt_number(&self, lease: LeaseId, role: Role) -> AttemptNumber {
+        if role.is_work() { self.history(lease.job, lease.shard).attempt_number(lease.attempt) } else { lease.attempt }
     }
 
     /// Marks assigned shards as running, and passes the events that made them available to `because`.

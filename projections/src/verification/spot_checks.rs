@@ -322,7 +322,9 @@ impl SpotChecks {
 
     /// Adds a signed answer to its check, and returns whether the check was still waiting for it.
     pub(crate) fn answer(&mut self, answer: SignedResult, now: Now) -> bool {
-        let is_current = self.reopen(answer.lease, DurationMs(0), now).is_some();
+        // The attempt may stem from an earlier check of the same result, which was closed without waiting for it.
+        let is_current =
+            self.reopen(answer.lease, DurationMs(0), now).is_some_and(|check| check.asked.contains(&answer.agent));
         if is_current && let Some(check) = self.open.get_mut(&(answer.lease.job, answer.lease.shard)) {
             Arc::make_mut(check).answers.push(answer);
             self.notes.answered.push_back((answer.lease.job, answer.lease.shard));

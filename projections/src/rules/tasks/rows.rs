@@ -255,7 +255,7 @@ fn keep_attempt(
 ) -> Arc<EndedAttempt> {
     let ended = EndedAttempt {
         lease,
-        number: world.scheduler.history(lease.job, lease.shard).attempt_number(lease.attempt),
+        number: world.scheduler.attempt_number(lease, start.role),
         agent,
         start: Some(start),
         recorded: world.batch.index,
