@@ -263,6 +263,14 @@ impl TaskAdapter for Fake {
         }]
     }
 
+    /// A task produces its verdict, and the byte of a [`good`] result. In any other result, that byte is 1.
+    fn product(&self, _: ShardIndex, result: &[u8]) -> Digest {
+        match *result {
+            [byte] => Digest::of(&[0, byte]),
+            _ => Digest::of(&[result[0], 1]),
+        }
+    }
+
     fn document(&self, task_count: u64, _results: forge_projections::adapter::TaskResults<'_>) -> Vec<u8> {
         serde_json::json!({"kind": "fake", "count": task_count}).to_string().into_bytes()
     }

@@ -313,6 +313,14 @@ impl Hub {
         ResultsSigned { agent, upto, head, signature: [[0; 32]; 2] }.into()
     }
 
+    /// Returns and signs a result for one of an agent's leases, in two batches.
+    pub fn deliver(&mut self, agent: AgentId, lease: LeaseId, bytes: Vec<u8>) {
+        self.batch(vec![self.received(agent, lease.job, lease.attempt, Runs::one(lease.shard), bytes)]).unwrap();
+        let earlier = std::mem::take(&mut self.exported);
+        self.batch(vec![self.signed(agent, self.leader.position(agent))]).unwrap();
+        self.exported.splice(..0, earlier);
+    }
+
     pub fn leases(&self, agent: AgentId) -> Vec<LeaseId> {
         let mut leases: Vec<LeaseId> =
             self.leader.world.scheduler.leases().of(agent).iter().flat_map(|grant| grant.leases()).collect();

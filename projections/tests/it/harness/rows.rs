@@ -1,7 +1,8 @@
 //! A model of the rows in the projection on disk, checked against the state after every batch of every test.
 
 use forge_event::{Digest, EventIndex, JobId, ReusedRange, RowOrigin, ShardIndex};
-use forge_projections::jobs::JobState;
+use forge_projections::jobs::{Job, JobState};
+use forge_projections::scheduler::ShardState;
 use forge_projections::{RetiredChange, TaskRow, World};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,10 +44,12 @@ impl Rows {
                     rows.iter().cloned().flat_map(TaskRow::each_task).for_each(|row| self.add(&row))
                 }
                 RetiredChange::RemoveJob(job) => drop(self.tables.remove(job)),
-                RetiredChange::Add(_) | RetiredChange::Relabel(_) | RetiredChange::AddAddition(_) => {}
+                RetiredChange::Add(retired) => self.drop_withdrawn(retired.id, &retired.job, world),
+                RetiredChange::Relabel(_) | RetiredChange::AddAddition(_) => {}
             }
         }
         for (id, job) in world.jobs.iter().filter(|(_, job)| job.has_tasks() && job.shard_count > 0) {
+            self.drop_withdrawn(id, job, world);
             let count = |has_succeeded| self.of(id).filter(|row| row.has_succeeded == has_succeeded).count() as u64;
             let succeeded = count(true);
             let failed = count(false);
@@ -55,22 +58,38 @@ impl Rows {
                 (succeeded, failed),
                 "rows of {id}"
             );
-            let total = job.submitted.recheck.as_ref().map_or(job.shard_count, |recheck| recheck.tasks.len() as u64);
-            let finished = job.folded_count - (job.shard_count - total);
-            assert!(job.ended.is_some() || finished == succeeded + failed, "{id} has a task without a row");
-            assert!(job.state != JobState::Succeeded || succeeded == total, "{id} succeeded too easily");
-            assert!(job.ended.is_some() || failed == 0 || !job.is_complete(), "{id} should have failed");
+            let may_go_on = failed == 0 || !job.is_complete() || job.state == JobState::Verifying;
+            assert!(job.ended.is_some() || may_go_on, "{id} should have failed");
+            // A recheck has rows only for the tasks of which it has got a copy.
+            if job.submitted.recheck.is_none() {
+                assert!(job.ended.is_some() || job.folded_count == succeeded + failed, "{id} has a task without a row");
+                assert!(job.state != JobState::Succeeded || succeeded == job.shard_count, "{id} succeeded too easily");
+            }
+        }
+    }
+
+    /// Forgets the rows that a verified job has recalled, or has ended without showing.
+    fn drop_withdrawn(&mut self, id: JobId, job: &Job, world: &World) {
+        if job.withholds_results()
+            && let Some(table) = self.tables.get_mut(&id)
+        {
+            table.retain(|task, row| match world.scheduler.work(id) {
+                Some(work) => *work.state(*task) == ShardState::Done,
+                None => job.ended.is_none() || job.shows(row),
+            });
         }
     }
 
     fn add(&mut self, row: &TaskRow) {
         assert!(row.sequence > self.last_sequence, "rows should be numbered in order");
         self.last_sequence = row.sequence;
-        let row = match row.origin {
-            Some(_) => row.resolve(self.originals[&row.ran_as()].clone()).expect("the origin should have run the task"),
-            None => self.originals.entry(row.ran_as()).or_insert(row.clone()).clone(),
+        let row = if row.origin.is_some() {
+            row.resolve(self.originals[&row.ran_as()].clone()).expect("the origin should have run the task")
+        } else {
+            self.originals.insert(row.ran_as(), row.clone());
+            row.clone()
         };
         let earlier = self.tables.entry(row.job).or_default().insert(row.task, row);
-        assert_eq!(earlier, None, "a task should get only one row");
+        assert_eq!(earlier, None, "a task should get another row only after a recall");
     }
 }

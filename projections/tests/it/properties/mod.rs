@@ -12,6 +12,7 @@ mod quotas;
 mod recall;
 mod tampering;
 mod tasks;
+mod verified;
 
 use crate::harness::Hub;
 use crate::harness::fake::{self, ADAPTERS};
@@ -301,6 +302,10 @@ impl Driver {
             }
         }
         self.hub.batch_of_admitted(facts);
+        // A job that fails while spot checks are being assigned loses its leases only in the next batch.
+        if self.hub.exported.iter().any(|event| event.name == "spot_check.abandoned") {
+            self.hub.advance(0, |_| {});
+        }
         self.check();
     }
 

@@ -21,7 +21,9 @@ pub fn convert(job: &mut JobSubmitted, shards: u64, options: u8) {
         _ => None,
     });
     job.adapter_version = fake::TASKS.version;
-    job.verify = None;
+    if bit(5) {
+        job.verify = None;
+    }
     job.requirements = Requirements { memory_bytes: 2 << 30, ..Requirements::default() };
 }
 

@@ -9,11 +9,12 @@ use forge_event::{
     EnrolmentCreated, EnrolmentRevoked, Event, EventIndex, Fact, FailureCode, JobCancelRequested, JobChange, JobId,
     JobLimit, LeaseId, LeasesRenewed, Limits, LostReason, NodeAdmitted, NodeId, NodeInvited, NodeLost, Observation,
     PayoutConfirmed, PayoutRequested, PayoutReturned, Phase, ProjectChanged, ProjectConsentSet, ProjectId, ProviderId,
-    Recheck, RequestOrigin, Requirements, RetentionChanged, Reuse, Run, Runs, ShardReportedFailed, TasksAdded,
-    TasksCancelRequested, TrustLevel, TrustLevelRequested, VerificationChanged, VerificationSetting, Verify,
+    Recheck, RecheckedResult, RequestOrigin, Requirements, RetentionChanged, Reuse, Run, Runs, ShardReportedFailed,
+    TasksAdded, TasksCancelRequested, TrustLevel, TrustLevelRequested, VerificationChanged, VerificationSetting,
+    Verify,
 };
-use forge_projections::adapter::TaskVerdict;
-use forge_projections::leader_started;
+use forge_projections::adapter::{TaskAdapter, TaskVerdict};
+use forge_projections::{RowOutcome, leader_started};
 
 /// Parses a job name and shard ranges, such as `j/0-3,7`.
 fn shards(text: &str) -> (&str, Runs) {
@@ -68,12 +69,34 @@ impl Runner {
                 self.commit(vec![started.into()]);
                 self.commit(vec![outcome.into()]);
             }
+            ["work"] => self.work(command),
             ["run", "pool", name] => self.run_pool(name, command),
             ["poll", name] => self.poll(name, command),
             ["show", ..] => self.show(&command.words[1..]),
             _ => return false,
         }
         true
+    }
+
+    /// Has the agents that a command names return one task each per second, until none of them has a lease.
+    fn work(&mut self, command: &Command<'_>) {
+        for _ in 0..100 {
+            self.run("wait 1s");
+            if command.options.keys().all(|name| self.hub.leases(self.agents[*name]).is_empty()) {
+                return;
+            }
+            for (&name, &product) in &command.options {
+                let agent = self.agents[name];
+                let Some(&lease) = self.hub.leases(agent).first() else { continue };
+                let bytes = match product {
+                    "failed" => fake::task_result(TaskVerdict::Failed, 1000),
+                    byte => fake::good(byte.parse().unwrap()),
+                };
+                self.hub.deliver(agent, lease, bytes);
+                self.record_decisions();
+            }
+        }
+        panic!("the agents keep getting tasks");
     }
 
     /// Returns the provider that a command names, creating it if necessary.
@@ -347,6 +370,9 @@ impl Runner {
         if command.has("critical") {
             job.verify = Some(Verify::Critical);
         }
+        if command.has("standard") {
+            job.verify = Some(Verify::Standard);
+        }
         let folder = command.text("folder");
         let accepts_failure = command.has("any");
         let is_met = command.has("succeeded");
@@ -359,11 +385,7 @@ impl Runner {
             reuse: if command.has("retry") { Some(Reuse::Succeeded) } else { None },
         };
         job.after = command.list("after").iter().map(dependency).collect();
-        job.recheck = command.text("recheck").map(|original| {
-            let tasks = command.list("sample").into_iter().map(|task| task.parse().expect("a task number"));
-            let agents = command.list("ran_on").into_iter().map(|name| self.agents[&name]);
-            Recheck { job: self.jobs[&original], tasks: tasks.zip(agents).collect() }
-        });
+        job.recheck = command.text("recheck").map(|original| self.recheck(self.jobs[&original]));
         if command.has("video") {
             job.adapter_version = fake::VIDEOS.version;
         }
@@ -389,6 +411,18 @@ impl Runner {
         let digest = |name: &str| command.options.get(name).map(|text| Digest::of(text.as_bytes()));
         let by = RequestOrigin { key: Some(self.hub.key), idempotency: digest("key"), request: digest("request") };
         Fact { origin: Some(by), event: job.into() }
+    }
+
+    /// Returns a recheck of all of a job's results.
+    fn recheck(&self, job: JobId) -> Recheck {
+        let mut recheck = Recheck { job, tasks: Vec::new(), results: Vec::new() };
+        for row in self.hub.rows.of(job) {
+            let RowOutcome::Result(result) = &row.outcome else { continue };
+            recheck.tasks.push((row.task, row.agent));
+            let product = fake::TASKS.product(row.task, result);
+            recheck.results.push(RecheckedResult { product, provider: row.provider });
+        }
+        recheck
     }
 
     fn added_node(&mut self, node: NodeId) -> Fact {

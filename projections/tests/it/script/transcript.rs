@@ -101,6 +101,11 @@ impl Runner {
             }
             "spot_check.chosen" => format!("{} on {agent}, attempt {attempt}", shards()),
             "spot_check.abandoned" => format!("{}, {}", shards(), text("reason")),
+            "dispute.ended" => {
+                let outvoted = data["outvoted"].as_array().into_iter().flatten().filter_map(Value::as_str);
+                let names = Vec::from_iter(outvoted.map(|id| self.name_of(id)));
+                format!("{job}/{}, outvoting [{}]", text("task"), names.join(", "))
+            }
             "shard.verified" => format!("{}, attempt {attempt}", shards()),
             "agent.proven_wrong" => {
                 format!("{job} for {}/{}, strike {}", self.name_of(&text("job")), text("shard"), text("strike"))
@@ -154,6 +159,7 @@ impl Runner {
                 });
                 lines.collect::<String>() + "(end of rows)"
             }
+            ["checks", "of", name] => self.checks_of(name),
             ["traces", "of", name] => {
                 format!("{name} is mentioned in {:?}", crate::harness::traces(world, self.jobs[name]))
             }
@@ -214,6 +220,18 @@ impl Runner {
             _ => panic!("cannot show {}", what.join(" ")),
         };
         self.transcript.extend(text.lines().map(String::from));
+    }
+
+    /// Describes how far the results of a job's tasks can be relied on.
+    fn checks_of(&self, name: &str) -> String {
+        let verification = &self.hub.follower.verification;
+        let id = self.jobs[name];
+        let job = &self.hub.follower.jobs[id];
+        let shown = Vec::from_iter(self.hub.rows.of(id).filter(|row| job.shows(row)).map(|row| row.task));
+        let marked = self.hub.rows.of(id).filter(|row| verification.is_marked(job.project(), row));
+        let marked = Vec::from_iter(marked.map(|row| row.task));
+        let recalled = verification.recalled_at(job).map_or(String::new(), |index| format!("; recalled at {index}"));
+        format!("{name}: independence {:?}; tasks shown {shown:?}, marked {marked:?}{recalled}", job.independence())
     }
 
     /// Explains the state of a job (`j`), a shard (`j/3`) or an agent (`a`).
