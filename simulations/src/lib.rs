@@ -65,7 +65,7 @@ pub struct Options {
 }
 
 /// The workloads besides plain jobs. A large enough set of seeds must include each of them.
-pub const WORKLOADS: [&str; 32] = [
+pub const WORKLOADS: [&str; 34] = [
     "wide-area network",
     "task moved",
     "calls batched",
@@ -75,6 +75,8 @@ pub const WORKLOADS: [&str; 32] = [
     "failure probed",
     "failure confirmed",
     "failure blamed on its machine",
+    "task outvoted",
+    "task not reproducible",
     "task preempted",
     "preemption refused",
     "task checkpointed",

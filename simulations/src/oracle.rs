@@ -202,6 +202,10 @@ impl Inner {
                     trace.count_workload("attempt restored")
                 }
                 Event::FailuresConfirmed(_) => trace.count_workload("failure confirmed"),
+                Event::DisputeEnded(e) if e.outvoted.is_empty() => trace.count_workload("task not reproducible"),
+                Event::DisputeEnded(e) if e.outvoted.iter().any(|agent| before.agents.get(*agent).is_some()) => {
+                    trace.count_workload("task outvoted")
+                }
                 Event::TasksAdded(_) => trace.count_workload("tasks added"),
                 Event::TasksCancelled(_) => trace.count_workload("task cancelled"),
                 Event::AttemptsObserved(_) => trace.count_workload("phase observed"),

@@ -1,6 +1,7 @@
 //! What became of every task, computed from events and from the bytes of results, without the hub's rules.
 //!
 //! No event says whether a failure is final at once. That is read from the rows, and checked against the events.
+//! Verified jobs and rechecks are left to the invariant `verified_rows_are_right`.
 
 use forge_adapters::command::{Outcome, TaskResult};
 use forge_event::{AgentId, AttemptNumber, Event, EventBatch, EventIndex, JobId, RequeueReason, ShardIndex};
@@ -24,6 +25,8 @@ pub(crate) struct Tasks {
     pub ends: BTreeMap<ShardIndex, End>,
     /// The agents that have succeeded in the job, or have failed a task that has failed more than once.
     pub credible_agents: BTreeSet<AgentId>,
+    /// The agent on which each task has succeeded.
+    pub authors: BTreeMap<ShardIndex, AgentId>,
     retries: u64,
     /// The agent of each task's latest failure.
     last_failed_by: BTreeMap<ShardIndex, AgentId>,
@@ -79,7 +82,7 @@ impl Outcomes {
 
     fn event(&mut self, index: EventIndex, event: &Event) -> Result<(), ShardIndex> {
         match event {
-            Event::JobSubmitted(e) if forge_adapters::has_tasks(&e.kind) => {
+            Event::JobSubmitted(e) if forge_adapters::has_tasks(&e.kind) && !e.asks_for_checks() => {
                 let spec: serde_json::Value = serde_json::from_slice(&e.spec).unwrap_or_default();
                 self.jobs.insert(
                     JobId::from_event(index),
@@ -149,6 +152,7 @@ impl Tasks {
         {
             Outcome::Exited(0) => {
                 self.credible_agents.insert(agent);
+                self.authors.insert(task, agent);
                 self.end(task, End::Succeeded)
             }
             Outcome::Interrupted | Outcome::Checkpointed(_) => Ok(()),

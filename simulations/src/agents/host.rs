@@ -96,13 +96,13 @@ impl SimHost {
     fn start_waiting(&mut self) {
         while let Some(assign) = self.queue.start_next() {
             self.observe(&Observation::Started { agent: self.agent.id, lease: assign.lease, gpus: assign.gpus() });
-            let SimAgent { number, behaviour, rng, released, long_shards, is_dishonest, .. } = &mut self.agent;
-            let estimate_ms = program::result(&assign, *number)
-                .map_or_else(|| work::duration_ms(&assign.kind, &assign.payload), |result| result.duration_ms);
+            let task_ms = program::result(&assign, &self.agent).map(|result| result.duration_ms);
+            let SimAgent { behaviour, rng, released, long_shards, is_dishonest, .. } = &mut self.agent;
+            let estimate_ms = task_ms.unwrap_or_else(|| work::duration_ms(&assign.kind, &assign.payload));
             let honest_ms = long_shards.map_or(estimate_ms, |long_shards| long_shards.run_time_ms(estimate_ms));
             let duration_ms = behaviour.duration_ms(honest_ms, *released.borrow(), rng);
             let stalled_ms = if *released.borrow() { honest_ms } else { STALLED_TASK_MS };
-            let duration_ms = duration_ms.or_else(|| program::result(&assign, *number).map(|_| stalled_ms));
+            let duration_ms = duration_ms.or(task_ms.map(|_| stalled_ms));
             // A checkpoint is sent halfway through, even for shards that never finish.
             let checkpoint_at = after_ms(duration_ms.unwrap_or(UNFINISHED_MS) / 2);
             let checkpoint_at = if !*is_dishonest && assign.kind == "monte_carlo" { Some(checkpoint_at) } else { None };
@@ -159,7 +159,7 @@ impl SimHost {
             if shard.done_at.take_if(|at| *at <= now).is_none() {
                 continue;
             }
-            if let Some(result) = program::result(&shard.assign, self.agent.number) {
+            if let Some(result) = program::result(&shard.assign, &self.agent) {
                 let lease = *lease;
                 let duration_ms = self.agent.behaviour.claimed_ms(result.duration_ms);
                 return Some(self.finish(lease, Ok(TaskResult { duration_ms, ..result }.encode())));
@@ -223,8 +223,7 @@ impl Host for SimHost {
         self.observe(&Observation::TimeRaised { lease, time_left });
         self.queue.raise_time(lease, time_left);
         let Some(shard) = self.running.get_mut(&lease) else { return };
-        let duration_ms =
-            |assign: &Assign| program::result(assign, self.agent.number).map_or(0, |result| result.duration_ms);
+        let duration_ms = |assign: &Assign| program::result(assign, &self.agent).map_or(0, |result| result.duration_ms);
         let before_ms = duration_ms(&shard.assign);
         if let Some(terms) = &mut shard.assign.task {
             terms.time_left = terms.time_left.max(time_left);
@@ -309,7 +308,7 @@ impl Host for SimHost {
         }
         let shard = self.running.get(&lease).filter(|shard| shard.started.elapsed().as_secs() > 0)?;
         let batch_size =
-            program::result(&shard.assign, self.agent.number)?.earlier.map(|earlier| u32::from(earlier.count) + 1);
+            program::result(&shard.assign, &self.agent)?.earlier.map(|earlier| u32::from(earlier.count) + 1);
         Some(AttemptStatus {
             transferred_bytes: 0,
             lease,

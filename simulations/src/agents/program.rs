@@ -1,14 +1,24 @@
 //! Stands in for a client's program. What it does depends only on its job, its task, its attempt and its machine.
 
+use super::SimAgent;
 use crate::rng::SimRng;
-use forge_adapters::command::{self, EarlierCalls, Outcome, TaskResult, TaskValue};
+use forge_adapters::command::{self, Command, EarlierCalls, Outcome, TaskResult, TaskValue};
 use forge_adapters::python::record::{self, Status};
+use forge_event::{Digest, JobSubmitted, ShardIndex};
+use forge_projections::adapter::TaskAdapter;
 use forge_protocol::Assign;
 
 /// A simulated Python worker stops working through its batch of calls after one that takes longer than this.
 const SHORT_MS_MAX: u64 = 2;
 /// The share of machines on which a job's program always fails.
 const BROKEN_PERMILLE: u32 = 100;
+/// The share of checked tasks about which a dishonest agent lies.
+const LIE_PERMILLE: u32 = 600;
+
+/// The name of a verified job whose program gives another result on every machine.
+pub const NON_DETERMINISTIC: &str = "non-deterministic";
+/// The name of a verified job whose first task fails on every honest machine.
+pub const FAILING: &str = "failing";
 
 /// Returns the record of a Python call.
 pub fn value_of(task: u32) -> Vec<u8> {
@@ -24,10 +34,54 @@ pub(super) fn last_checkpoint(assign: &Assign) -> Option<TaskResult> {
     Some(TaskResult { outcome: Outcome::Checkpointed(payload.program.digest), ..TaskResult::default() })
 }
 
-/// Returns the result of an attempt on the agent numbered `machine`, or `None` if its shard is not a task.
-pub(super) fn result(assign: &Assign, machine: u64) -> Option<TaskResult> {
+/// Returns what an honest machine produces for a task of a deterministic job that is verified, or that is a recheck.
+pub fn right_product(job: &JobSubmitted, task: ShardIndex) -> Digest {
+    Command.product(task, &variant_of(job, task, 0).encode())
+}
+
+/// Returns one of the results that a checked task can have. Variant 0 is the right one.
+fn variant_of(job: &JobSubmitted, task: ShardIndex, variant: u32) -> TaskResult {
+    let should_fail = task == 0 && job.name.as_deref() == Some(FAILING);
+    let has_failed = if variant == 0 { should_fail } else { task % 3 == 2 };
+    let mut result = TaskResult { outcome: Outcome::Exited(has_failed.into()), ..TaskResult::default() };
+    if job.kind == command::KIND {
+        result.fields = Some(serde_json::json!({"x": variant}).to_string());
+    } else {
+        result.value = Some(TaskValue::Inline(value_of(task + variant)));
+        result.earlier = Some(EarlierCalls::default());
+    }
+    result
+}
+
+/// Returns the result of an attempt in a job that compares them. A provider's dishonest agents tell the same lies.
+fn checked_result(job: &JobSubmitted, assign: &Assign, agent: &SimAgent) -> TaskResult {
+    let lease = assign.lease;
+    let variant = if job.name.as_deref() == Some(NON_DETERMINISTIC) {
+        agent.number
+    } else if agent.is_dishonest && SimRng::of(lease.job.0, &format!("lie {}", lease.shard)).chance(LIE_PERMILLE) {
+        agent.oracle.read(|world| world.agents[agent.id].provider.0)
+    } else {
+        0
+    };
+    let mut result = variant_of(job, lease.shard, variant as u32);
+    let rng = &mut SimRng::of(lease.job.0, &format!("task {}.{}", lease.shard, lease.attempt));
+    result.duration_ms = if rng.chance(100) { rng.between(2_000, 4_000) } else { rng.between(10, 200) };
+    if rng.chance(50) {
+        result.outcome = Outcome::Interrupted;
+    }
+    result
+}
+
+/// Returns the result of an attempt on an agent, or `None` if its shard is not a task.
+pub(super) fn result(assign: &Assign, agent: &SimAgent) -> Option<TaskResult> {
     let terms = assign.task.as_ref()?;
     let lease = assign.lease;
+    if let Some(job) = agent.oracle.read(|world| world.jobs.get(lease.job).map(|job| job.submitted.clone()))
+        && job.asks_for_checks()
+    {
+        return Some(checked_result(&job, assign, agent));
+    }
+    let machine = agent.number;
     let rng_of = |task: u32| SimRng::of(lease.job.0, &format!("task {task}.{}", lease.attempt));
     let is_broken = SimRng::of(lease.job.0, &format!("machine {machine}")).chance(BROKEN_PERMILLE);
     let outcome = |rng: &mut SimRng, rarity| match rng.below(rarity) {

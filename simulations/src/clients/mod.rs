@@ -5,6 +5,7 @@ mod deletion;
 mod queue;
 mod tasks;
 mod team;
+mod verified;
 
 use crate::blobs::{Access, Transfers};
 use crate::hub_faults::SUBMISSIONS_MS;

@@ -2,10 +2,11 @@
 //! some.
 
 use super::{Client, Response, submission};
+use crate::agents::program::right_product;
 use forge_adapters::python::{Python, Source};
 use forge_event::{
     AgentId, Dependency, Digest, DurationMs, Event, Fact, JobCancelRequested, JobChange, JobChanged, JobId, JobLimit,
-    JobSubmitted, Limits, Recheck, Reuse, Runs, ShardIndex, TasksAdded, TasksCancelRequested,
+    JobSubmitted, Limits, Recheck, RecheckedResult, Reuse, Runs, ShardIndex, TasksAdded, TasksCancelRequested,
 };
 use forge_projections::Command;
 use forge_projections::adapter::{NoBlobs, TaskAdapter};
@@ -97,11 +98,13 @@ impl Client {
         if known.additions().is_some() || known.shard_count < 2 {
             return;
         }
-        // A recheck names the agent that first ran each task, so that the scheduler can avoid it. The rules' own tests
-        // cover that, so a dummy ID is enough here.
+        // The results are attributed to an agent that the hub does not know, as if it had been forgotten. The second one
+        // is wrong.
         let tasks = [0, known.shard_count as ShardIndex - 1].map(|task| (task, AgentId::default())).into();
+        let products = [right_product(&known.submitted, 0), Digest::of(b"wrong")];
+        let results = products.map(|product| RecheckedResult { product, provider: None }).into();
         let plain = JobSubmitted { after: Vec::new(), is_open: false, ..JobSubmitted::clone(&known.submitted) };
-        let recheck = JobSubmitted { recheck: Some(Recheck { job, tasks }), ..plain.clone() };
+        let recheck = JobSubmitted { recheck: Some(Recheck { job, tasks, results }), ..plain.clone() };
         let Response::Done(committed) = self.send(&format!("recheck {job}"), &recheck.into()).await else { return };
         let job = JobId::from_event(committed.index);
         let after = vec![Dependency { job, accepts_failure: true, ..Dependency::default() }];
@@ -214,7 +217,7 @@ fn reuse(job: JobId, mut spec: Value) -> JobSubmitted {
 }
 
 /// Returns items of one byte each.
-fn items(count: u64) -> Source {
+pub(super) fn items(count: u64) -> Source {
     let index = [count].into_iter().chain(0..=count).flat_map(u64::to_le_bytes);
     Source::Inline { bytes: index.chain((0..count).map(|_| b'.')).collect() }
 }

@@ -41,8 +41,7 @@ impl Invariant for FailuresAreCorroborated {
         for &TaskRow { job: id, task, agent, .. } in failed_rows(world) {
             let Some(tasks) = self.outcomes.jobs.get(&id) else { continue };
             let job = &before.jobs[id];
-            let is_exempt =
-                job.shard_count == 1 || job.submitted.recheck.is_some() || self.cancelled.contains(&(id, task));
+            let is_exempt = job.shard_count == 1 || self.cancelled.contains(&(id, task));
             if is_exempt || tasks.credible_agents.contains(&agent) {
                 continue;
             }

@@ -56,9 +56,11 @@ mod rolled_back_node_is_repaired;
 mod runnable_work_starts;
 pub mod secrets_are_provided;
 mod stopped_tasks_are_charged;
+mod task_checks_stay_in_project;
 mod time_limits_only_rise;
 mod unfinished_jobs_keep_their_blobs;
 mod users_keep_to_their_own;
+mod verified_rows_are_right;
 mod votes_are_kept;
 
 use forge_event::{AgentId, Digest, EventIndex, Head, JobId, LeaseId};
@@ -155,6 +157,8 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(secrets_are_provided::SecretsAreProvided::default()),
         Box::new(only_changed_tasks_run::OnlyChangedTasksRun::default()),
         Box::new(rechecks_are_contained::RechecksAreContained::default()),
+        Box::new(verified_rows_are_right::VerifiedRowsAreRight::default()),
+        Box::new(task_checks_stay_in_project::TaskChecksStayInProject::default()),
         Box::new(retries_resume::RetriesResume::default()),
         Box::new(additions_leave_the_state::AdditionsLeaveTheState::default()),
         Box::new(arguments_are_complete::ArgumentsAreComplete::default()),

@@ -2,11 +2,11 @@
 //! specs produce equal results regardless of sharding.
 
 use super::{Invariant, Observation, ensure};
-use forge_event::{Digest, Event, EventIndex, JobId, ShardIndex};
+use forge_event::{Digest, Event, EventIndex, JobId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A job's kind, its spec and, for a recheck, its sample.
-type Work = (String, Vec<u8>, Vec<ShardIndex>);
+/// A job's kind and its spec.
+type Work = (String, Vec<u8>);
 
 #[derive(Default)]
 pub struct OneFinalResult {
@@ -30,9 +30,9 @@ impl Invariant for OneFinalResult {
 impl OneFinalResult {
     fn event(&mut self, index: EventIndex, event: &Event) -> Result<(), String> {
         match event {
-            Event::JobSubmitted(e) => {
-                let sample = e.recheck.iter().flat_map(|recheck| &recheck.tasks).map(|(task, _)| *task).collect();
-                self.specs.insert(JobId::from_event(index), (e.kind.clone(), e.spec.clone(), sample));
+            // Dishonest agents lie about checked tasks, and not every mode is certain to notice.
+            Event::JobSubmitted(e) if !(forge_adapters::has_tasks(&e.kind) && e.asks_for_checks()) => {
+                self.specs.insert(JobId::from_event(index), (e.kind.clone(), e.spec.clone()));
                 Ok(())
             }
             Event::StagePlanned(e) => {
@@ -47,7 +47,7 @@ impl OneFinalResult {
             }
             Event::JobSucceeded(e) => {
                 self.end(e.job)?;
-                let spec = self.specs.get(&e.job).cloned().ok_or_else(|| format!("{} was never submitted", e.job))?;
+                let Some(spec) = self.specs.get(&e.job).cloned() else { return Ok(()) };
                 let (other, digest) = *self.results.entry(spec).or_insert((e.job, e.digest));
                 ensure(digest == e.digest, || format!("{} and {other} have equal specs but different results", e.job))
             }

@@ -24,7 +24,7 @@ impl Invariant for OneOutcomePerTask {
             ensure(found == expected, || {
                 format!("{id} has {found:?} failed and cancelled tasks; expected {expected:?}")
             })?;
-            let total = job.submitted.recheck.as_ref().map_or(job.shard_count, |recheck| recheck.tasks.len() as u64);
+            let total = job.shard_count;
             ensure(job.state != JobState::Succeeded || succeeded == total, || {
                 format!("{id} succeeded with {succeeded} of {total} tasks")
             })?;

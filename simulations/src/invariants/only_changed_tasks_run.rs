@@ -1,11 +1,13 @@
 //! A job that reuses another takes over exactly the tasks that have succeeded there with the same command and parameters.
 //! Unless the job is unnumbered, they must also have kept their numbers. A retry is the case in which nothing has changed.
+//!
+//! It takes over nothing that an agent had delivered before being outvoted.
 
 use super::{Invariant, Observation, ensure};
 use crate::outcomes::{End, Outcomes};
-use forge_event::{Event, JobId, ShardIndex};
+use forge_event::{AgentId, Event, EventIndex, JobId, ShardIndex};
 use serde_json::Value;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
 pub struct OnlyChangedTasksRun {
@@ -13,6 +15,10 @@ pub struct OnlyChangedTasksRun {
     specs: BTreeMap<JobId, Value>,
     /// For each job that reuses another: that job, and each reused task with its number there.
     reused: BTreeMap<JobId, (JobId, Vec<(ShardIndex, ShardIndex)>)>,
+    /// The agents that have lost any verdict. Whether their results are reused can depend on the planner's timing.
+    suspects: BTreeSet<AgentId>,
+    /// The results whose agent has been outvoted since, with the first such event.
+    marked: BTreeMap<(JobId, ShardIndex), EventIndex>,
 }
 
 impl Invariant for OnlyChangedTasksRun {
@@ -33,6 +39,16 @@ impl Invariant for OnlyChangedTasksRun {
                         e.after.iter().find(|after| after.reuse.is_some()).map(|after| (id, (after.job, Vec::new()))),
                     );
                 }
+                Event::AgentQuarantined(e) => drop(self.suspects.insert(e.agent)),
+                Event::AgentRemoved(e) => drop(self.suspects.insert(e.agent)),
+                Event::DisputeEnded(e) => {
+                    self.suspects.extend(&e.outvoted);
+                    for (job, tasks) in &self.outcomes.jobs {
+                        for (task, _) in tasks.authors.iter().filter(|(_, agent)| e.outvoted.contains(agent)) {
+                            self.marked.entry((*job, *task)).or_insert(index);
+                        }
+                    }
+                }
                 Event::TasksReused(e) => {
                     let pairs = e
                         .ranges
@@ -47,7 +63,12 @@ impl Invariant for OnlyChangedTasksRun {
                     // two values, so every old task's number rises by 2.
                     let shift = if new["each"] == old["each"] { 0 } else { 2 };
                     let is_alike = new["argv"] == old["argv"] && (shift == 0 || new["unnumbered"] == true);
-                    let succeeded = self.outcomes.jobs[earlier].with(End::Succeeded);
+                    let tasks = &self.outcomes.jobs[earlier];
+                    let succeeded = tasks.with(End::Succeeded).filter(|task| {
+                        let is_marked = self.marked.get(&(*earlier, *task)).is_some_and(|verdict| verdict.0 < e.job.0);
+                        let is_suspect = tasks.authors.get(task).is_some_and(|agent| self.suspects.contains(agent));
+                        !is_marked && (!is_suspect || found.contains(&(task + shift, *task)))
+                    });
                     let expected =
                         if is_alike { succeeded.map(|task| (task + shift, task)).collect() } else { Vec::new() };
                     ensure(*found == expected, || format!("{} reused {found:?}; expected {expected:?}", e.job))?;

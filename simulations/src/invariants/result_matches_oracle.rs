@@ -7,15 +7,15 @@ use crate::work;
 use forge_adapters::command::{TaskResult, TaskValue};
 use forge_adapters::python::result::PythonResult;
 use forge_adapters::python::{self, Python};
-use forge_event::{Digest, Event, JobId, Recheck, ShardIndex};
+use forge_event::{Digest, Event, JobId, ShardIndex, Verify};
 use forge_projections::adapter::TaskAdapter;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
 pub struct ResultMatchesOracle {
     specs: BTreeMap<JobId, (String, Vec<u8>)>,
-    /// The tasks of each recheck.
-    samples: BTreeMap<JobId, Vec<ShardIndex>>,
+    /// The Python jobs in which nobody lies, or in which every lie has to be caught.
+    exact_calls: BTreeSet<JobId>,
     expected: BTreeMap<(String, Vec<u8>), Digest>,
 }
 
@@ -33,8 +33,8 @@ impl Invariant for ResultMatchesOracle {
             match event {
                 Event::JobSubmitted(e) => {
                     self.specs.insert(JobId::from_event(index), (e.kind.clone(), e.spec.clone()));
-                    if let Some(Recheck { tasks, .. }) = &e.recheck {
-                        self.samples.insert(JobId::from_event(index), tasks.iter().map(|(task, _)| *task).collect());
+                    if e.kind == python::KIND && (!e.asks_for_checks() || e.verify == Some(Verify::Critical)) {
+                        self.exact_calls.insert(JobId::from_event(index));
                     }
                 }
                 Event::JobSucceeded(e)
@@ -45,10 +45,10 @@ impl Invariant for ResultMatchesOracle {
                     let expected = *self.expected.entry(spec.clone()).or_insert_with(whole);
                     ensure(e.digest == expected, || format!("result of {} differs from the reference", e.job))?;
                 }
-                Event::JobReduced(e) if self.specs.get(&e.job).is_some_and(|(kind, _)| kind == python::KIND) => {
+                Event::JobReduced(e) if self.exact_calls.contains(&e.job) => {
                     let document = e.document.as_deref().unwrap_or_default();
                     let found: PythonResult = serde_json::from_slice(document).map_err(|error| error.to_string())?;
-                    let calls = self.samples.remove(&e.job).unwrap_or_else(|| (0..found.tasks as u32).collect());
+                    let calls = Vec::from_iter(0..found.tasks as u32);
                     ensure(document == unbatched_document(&calls), || {
                         format!("the digest of {} is not that of its values", e.job)
                     })?;

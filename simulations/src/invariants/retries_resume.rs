@@ -1,5 +1,5 @@
 //! A retry takes over a checkpoint for every task that had delivered one before the retry was planned and has not succeeded,
-//! and for no task that has succeeded.
+//! and for no task that it reuses.
 
 use super::{Invariant, Observation, ensure};
 use crate::outcomes::{End, Outcomes};
@@ -50,8 +50,9 @@ impl Invariant for RetriesResume {
                 Event::StagePlanned(e) if let Some(earlier) = self.resumed.get(&e.job) => {
                     let succeeded = BTreeSet::from_iter(self.outcomes.jobs[earlier].with(End::Succeeded));
                     let expected = &self.expected[&e.job] - &succeeded;
+                    let reused = BTreeSet::from_iter(self.outcomes.jobs[&e.job].with(End::Succeeded));
                     let found = self.saved.entry(e.job).or_default();
-                    ensure(found.is_superset(&expected) && found.is_disjoint(&succeeded), || {
+                    ensure(found.is_superset(&expected) && found.is_disjoint(&reused), || {
                         format!("{} resumed {found:?}; expected {expected:?}", e.job)
                     })?;
                 }

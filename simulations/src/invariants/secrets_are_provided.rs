@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct SecretsAreProvided {
     provided: BTreeMap<AgentId, BTreeSet<String>>,
     needed: BTreeMap<JobId, BTreeSet<String>>,
+    outvoted: BTreeSet<(JobId, AgentId)>,
 }
 
 impl Invariant for SecretsAreProvided {
@@ -49,6 +50,8 @@ impl Invariant for SecretsAreProvided {
                 Event::ShardAssigned(e) => ensure(self.needed[&e.job].is_subset(&self.provided[&e.agent]), || {
                     format!("{} got a task of {} without its secrets or volumes", e.agent, e.job)
                 })?,
+                Event::DisputeEnded(e) => self.outvoted.extend(e.outvoted.iter().map(|agent| (e.job, *agent))),
+                Event::LeaseRevoked(e) if self.outvoted.contains(&(e.job, e.agent)) => {}
                 // Nobody in the simulation withdraws their consent.
                 Event::LeaseRevoked(e) => ensure(e.reason != RevokeReason::Disallowed, || {
                     format!("{} lost a task of {} because its offer changed", e.agent, e.job)
