@@ -98,8 +98,8 @@ impl Client {
         if known.additions().is_some() || known.shard_count < 2 {
             return;
         }
-        // The results are attributed to an agent that the hub does not know, as if it had been forgotten. The second one
-        // is wrong.
+        // The results are attributed to an agent that the hub does not know, as if it had been forgotten. The second
+        // one is wrong.
         let tasks = [0, known.shard_count as ShardIndex - 1].map(|task| (task, AgentId::default())).into();
         let products = [right_product(&known.submitted, 0), Digest::of(b"wrong")];
         let results = products.map(|product| RecheckedResult { product, provider: None }).into();

@@ -117,7 +117,7 @@ pub fn assign_spot_checks(d: &mut Decider<'_>) {
                 pending.flush(d);
                 let reason = if attempt.is_some() { AbandonReason::NoAgent } else { AbandonReason::Unanswered };
                 abandon(d, &check, reason);
-                // A verdict may have taken answers out of other checks, or excluded the agent that they were waiting for.
+                // A verdict may have taken answers out of other checks, or excluded an agent that they await.
                 judge_answers(d);
                 d.defer_if(check.is_task && check.is_disputed());
             }

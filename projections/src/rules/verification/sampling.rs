@@ -66,7 +66,7 @@ fn sample_stage(world: &mut World, results: &[(SignedResult, &[u8])], random: &m
     // An agent on probation always has one check under way, so that it earns trust quickly and cheaply.
     // With a client's program, every agent starts anew.
     let mut needs_check = if world.jobs[job].has_tasks() {
-        !world.aggregation.accumulators().has_results_of((job, 0), agent)
+        world.aggregation.accumulators().result_count((job, 0), agent) == 0
     } else {
         verification.trust()[agent].trust_level == TrustLevel::Probation
             && verification.spot_checks().count_of(agent) == 0
