@@ -65,15 +65,16 @@ impl JobCache {
                 .consent
                 .as_ref()
                 .filter(|consent| !(consent.secrets.is_empty() && consent.volumes.is_empty()));
+            let grant = world.scheduler.leases().find(agent, lease);
             Some(TaskTerms {
-                attempt: work.attempt_number(task, lease.attempt),
+                attempt: grant.map_or(lease.attempt, |grant| grant.number),
                 submitter: stage.submitter,
                 features: stage.demand.features.clone(),
                 project_name: consent.map(|consent| consent.project_name.clone()).unwrap_or_default(),
                 batch_size: work.batch_of(task).count() as u32,
                 time_left: work.time_left(job, task)?,
                 checkpoint: work.checkpoint(job, task),
-                gpus: world.scheduler.leases().find(agent, lease).map(|grant| grant.gpus).unwrap_or_default(),
+                gpus: grant.map(|grant| grant.gpus).unwrap_or_default(),
             })
         };
         let task = if job.has_tasks { hub.read(read_task_terms) } else { None };

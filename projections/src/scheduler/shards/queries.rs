@@ -68,11 +68,6 @@ impl JobWork {
         self.history(shard).adjust(job.demand(shard))
     }
 
-    /// Returns the number under which users see a live lease. Leases that were taken back unstarted do not count.
-    pub fn attempt_number(&self, shard: ShardIndex, lease_attempt: AttemptNumber) -> AttemptNumber {
-        self.history(shard).attempt_number(lease_attempt)
-    }
-
     /// Returns the blob from which a task's next attempt resumes.
     pub fn checkpoint(&self, job: &Job, task: ShardIndex) -> Option<Digest> {
         let own = self.history(task).checkpoint.map(|saved| saved.digest);

@@ -13,8 +13,7 @@ pub enum Operation {
     Put,
     /// Upload any output blobs of an attempt, up to `bytes` in total.
     Keep,
-    /// Upload as with [`Operation::Keep`], and read any blob that the attempt's job holds. Such reads could reveal a
-    /// spot check, so only tasks, which have no spot checks, get this access.
+    /// Upload as with [`Operation::Keep`], and read the inputs of the attempt's task, but no other attempt's outputs.
     Task,
 }
 
