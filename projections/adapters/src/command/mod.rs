@@ -220,6 +220,11 @@ impl TaskAdapter for Command {
         crate::features::used_by(&fields::describe(), spec)
     }
 
+    fn unrepeatable_option(&self, spec: &[u8]) -> Option<&'static str> {
+        let spec: Spec = parse_checked(spec);
+        if spec.checkpoint.is_empty() { spec.options.unrepeatable() } else { Some("checkpoints") }
+    }
+
     fn default_memory_bytes(&self, spec: &[u8]) -> u64 {
         parse_checked::<Spec>(spec).options.default_memory_bytes()
     }

@@ -117,6 +117,19 @@ impl TaskOptions {
         }
     }
 
+    /// Names an option through which a task can depend on its machine, or affect its own copies.
+    pub(crate) fn unrepeatable(&self) -> Option<&'static str> {
+        if self.network {
+            Some("network access")
+        } else if self.volumes.iter().any(|volume| volume.ends_with(WRITABLE)) {
+            Some("writable volumes")
+        } else if !self.secrets.is_empty() {
+            Some("secrets")
+        } else {
+            None
+        }
+    }
+
     /// Returns the image or the conda environment.
     pub fn software(&self) -> Option<(Format, &Software)> {
         if let Some(image) = &self.image {

@@ -281,6 +281,10 @@ impl TaskAdapter for Python {
         crate::features::used_by(&fields::describe(), spec)
     }
 
+    fn unrepeatable_option(&self, spec: &[u8]) -> Option<&'static str> {
+        parse_checked::<Spec>(spec).options.unrepeatable()
+    }
+
     fn argument_jobs(&self, spec: &[u8]) -> Vec<JobId> {
         parse_checked::<Spec>(spec).argument_jobs.iter().filter_map(|id| id.parse().ok()).collect()
     }
