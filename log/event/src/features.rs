@@ -14,6 +14,8 @@ pub struct Features(String);
 impl Features {
     /// Maximum size of the names that an agent advertises.
     pub const BYTES_MAX: usize = 4096;
+    /// The feature of a verified task, which an agent runs under the same conditions as all of its copies.
+    pub const VERIFY: &str = "verify";
 
     /// Returns the name of an adapter version.
     pub fn adapter(kind: &str, version: u16) -> String {

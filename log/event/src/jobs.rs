@@ -156,7 +156,12 @@ impl Recheck {
 impl JobSubmitted {
     /// Returns whether the client has asked for spot checks. Tasks get none otherwise.
     pub fn asks_for_checks(&self) -> bool {
-        self.recheck.is_some() || self.verify.is_some_and(|verify| verify != Verify::None)
+        self.recheck.is_some() || self.asks_for_verification()
+    }
+
+    /// Returns whether the client has chosen a mode of verification. A recheck has one if its original job had.
+    pub fn asks_for_verification(&self) -> bool {
+        self.verify.is_some_and(|verify| verify != Verify::None)
     }
 
     /// Returns whether the job is a recheck whose sample does not include this task.

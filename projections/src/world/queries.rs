@@ -10,8 +10,8 @@ use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::ops::Range;
 use forge_event::{
-    AgentId, Checks, CommandConsent, Credits, Event, EventIndex, JobId, JobSubmitted, LeaseId, ProjectId, ProjectRef,
-    ProviderId, ProviderRef, ShardIndex,
+    AgentId, Checks, CommandConsent, Credits, Event, EventIndex, Features, JobId, JobSubmitted, LeaseId, ProjectId,
+    ProjectRef, ProviderId, ProviderRef, ShardIndex,
 };
 
 /// The memory of all projects' accumulators.
@@ -161,6 +161,9 @@ impl World {
         let mut demand = Demand { consent, ..Demand::of_job(job) };
         if let Some(tasks) = adapter.tasks() {
             demand.features.extend(tasks.options_used(&job.spec));
+            if job.asks_for_verification() {
+                demand.features.extend([Features::VERIFY]);
+            }
         }
         demand
     }

@@ -24,7 +24,7 @@ use crate::blobs::ShardBlobs;
 use crate::runner::SandboxPolicy;
 use build::BuildWait;
 use forge_adapters::command::{CallSums, Outcome, TreeEntry};
-use forge_event::{AttemptStatus, DurationMs, EventIndex, LeaseId, Phase, ProjectId, Resources};
+use forge_event::{AttemptStatus, DurationMs, EventIndex, Features, LeaseId, Phase, ProjectId, Resources};
 use forge_kernels::host::{Host, Stop};
 use forge_protocol::{TaskSample, TaskTerms};
 use gauge::Gauge;
@@ -187,9 +187,21 @@ impl Attempt {
         self.terms.as_ref()
     }
 
-    /// Returns the environment variables that tell a task its job and the number of this attempt.
+    /// Returns whether the task is verified, so that it has to run under the same conditions as its copies.
+    pub(crate) fn is_verified(&self) -> bool {
+        self.terms().is_some_and(|terms| terms.features.contains(Features::VERIFY))
+    }
+
+    /// Returns the variable that makes Python order sets of strings alike in all copies of a verified task.
+    pub(crate) fn hash_seed(&self) -> Option<(String, String)> {
+        if self.is_verified() { Some(("PYTHONHASHSEED".into(), "0".into())) } else { None }
+    }
+
+    /// Returns the environment variables that tell a task its job and the number of this attempt, which is always 1 if
+    /// it is verified.
     pub fn identity(&self) -> Identity {
-        let number = self.terms().map_or(self.lease.attempt, |terms| terms.attempt);
+        let number =
+            if self.is_verified() { 1 } else { self.terms().map_or(self.lease.attempt, |terms| terms.attempt) };
         [("FORGE_JOB", self.lease.job.to_string()), ("FORGE_ATTEMPT", number.to_string())]
     }
 

@@ -87,7 +87,9 @@ impl JobCache {
             && let Some(demand) = hub.read(demand)
         {
             resources = demand.resources();
-            if demand.sharing == forge_projections::demand::Sharing::Exclusive {
+            // A verified task must have as many threads as its copies, so only the hub reserves the other CPUs.
+            let is_verified_task = job.has_tasks && job.submitted.asks_for_verification();
+            if demand.sharing == forge_projections::demand::Sharing::Exclusive && !is_verified_task {
                 // The agent caps this at its own CPU count, so the shard gets all of its CPUs.
                 resources.cpus = u32::MAX;
             }

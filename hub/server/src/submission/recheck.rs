@@ -79,6 +79,8 @@ fn request_for(id: JobId, original: &JobRecord) -> Value {
         group: None,
         labels: Vec::new(),
         is_open: false,
+        // The mode only gives the copies the conditions under which a verified job has run.
+        verify: if original.submitted.asks_for_verification() { Some(forge_event::Verify::Standard) } else { None },
         after: file_sources(original),
         ..bodies::current_submission(original).into_owned()
     };

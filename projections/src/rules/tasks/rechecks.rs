@@ -6,7 +6,7 @@ use crate::adapter::Adapter;
 use crate::jobs::Job;
 use crate::rejection::{Admitted, Rejection, ensure};
 use alloc::format;
-use forge_event::{JobId, JobSubmitted, Recheck};
+use forge_event::{JobId, JobSubmitted, Recheck, Verify};
 
 /// Checks the sample of a submitted recheck. Any other job passes.
 pub fn admit(e: &JobSubmitted, adapter: &dyn Adapter) -> Admitted {
@@ -14,8 +14,10 @@ pub fn admit(e: &JobSubmitted, adapter: &dyn Adapter) -> Admitted {
     let is_sample = (1..=Recheck::TASKS_MAX).contains(&tasks.len())
         && tasks.is_sorted_by(|a, b| a.0 < b.0)
         && results.len() == tasks.len();
-    let stands_alone =
-        !e.is_open && e.verify.is_none() && e.group.is_none() && e.after.iter().all(|after| after.reuse.is_none());
+    let stands_alone = !e.is_open
+        && matches!(e.verify, None | Some(Verify::Standard))
+        && e.group.is_none()
+        && e.after.iter().all(|after| after.reuse.is_none());
     ensure(adapter.tasks().is_some() && is_sample && stands_alone, || {
         Rejection::internal("a recheck has a sorted sample of tasks, is not open, has no group and reuses nothing")
     })

@@ -242,6 +242,7 @@ impl Executor for Commands {
 
         let mut variables =
             environment::trust_repositories(program.shared_inputs().iter().chain(&invocation.inputs), &workspace)?;
+        variables.extend(attempt_of(host)?.hash_seed());
         variables.extend_from_slice(&invocation.env);
         let mut process = sandboxes.program(
             &invocation.argv,
@@ -279,6 +280,7 @@ impl Executor for Commands {
                 &invocation,
                 &result.outcome,
                 &secrets,
+                attempt_of(host)?.is_verified(),
                 &mut found_outputs,
             );
         }

@@ -23,6 +23,7 @@ pub fn keep_or_discard(
     invocation: &Invocation,
     outcome: &Outcome,
     secrets: &[(String, String)],
+    is_verified: bool,
     outputs: &mut Vec<Found>,
 ) -> Discarded {
     let mut paths = find(workspace, invocation);
@@ -36,7 +37,8 @@ pub fn keep_or_discard(
     let has_room = *outcome != Outcome::TooManyOutputs && outputs.len() + KEPT_FILES_MAX <= TREE_ENTRIES_MAX;
     // Colleagues can read kept files, and any file, such as a crash report, may hold the environment in some encoding.
     let has_private_values = !secrets.is_empty() || !spec.env.is_empty();
-    if !outcome.is_success() && !has_private_values && has_room {
+    // In a verified job, kept files would be compared, although a crash report differs between runs.
+    if !outcome.is_success() && !has_private_values && !is_verified && has_room {
         keep_small(workspace, &mut paths, outputs);
     }
     let (secret, public): (Vec<_>, Vec<_>) = paths.into_iter().partition(|path| has_secret(path, secrets));

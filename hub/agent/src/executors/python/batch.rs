@@ -297,6 +297,7 @@ impl<'a> Batch<'a> {
         let cutoff = Cutoff::from_now();
         let request = Request {
             is_new_job,
+            is_verified: attempt_of(self.capture.host)?.is_verified(),
             memory_bytes: self.capture.host.resources().memory_bytes,
             disk_bytes: self.disk_bytes,
             scratch,

@@ -106,7 +106,7 @@ impl Calls {
         }
         let workspace = sandboxes.workspace(isolation, limits, access, inputs, capture.host)?;
 
-        let mut variables = Vec::new();
+        let mut variables = Vec::from_iter(attempt_of(capture.host)?.hash_seed());
         if provided.software.is_none() {
             if isolation != Isolation::Host {
                 // The agent's values would override the job's pinned packages. Python ignores empty ones.
@@ -176,6 +176,7 @@ impl Executor for Calls {
             gpus: self.sandboxes.gpus.assigned(attempt.placement().gpus, host.resources())?,
             volumes: self.sandboxes.volumes.select(&spec.options.volumes, attempt)?,
             spec: spec.clone(),
+            is_verified: attempt.is_verified(),
         };
         let limits = self.sandboxes.limits(key.reserved, Duration::MAX, &spec.options);
         let disk_bytes = limits.disk_bytes.unwrap_or(u64::MAX);

@@ -11,6 +11,8 @@ const BATCH_NS_MAX: i64 = 200_000_000;
 pub struct Request {
     /// Whether the worker has to load the function again.
     pub is_new_job: bool,
+    /// Whether the pickles of the values will be compared.
+    pub is_verified: bool,
     pub memory_bytes: u64,
     pub disk_bytes: u64,
     /// A folder for temporary files.

@@ -34,6 +34,8 @@ pub struct WorkerKey {
     pub gpus: Assigned,
     pub volumes: Vec<Volume>,
     pub spec: Arc<Spec>,
+    /// Whether the process has the fixed hash seed of verified tasks.
+    pub is_verified: bool,
 }
 
 impl WorkerKey {
@@ -49,6 +51,7 @@ impl WorkerKey {
         let a = &self.spec;
         let b = &other.spec;
         owner(self) == owner(other)
+            && self.is_verified == other.is_verified
             && a.worker_group == b.worker_group
             && (self.placement.gpus, &self.gpus) == (other.placement.gpus, &other.gpus)
             && (a.options.software(), &self.volumes) == (b.options.software(), &other.volumes)

@@ -104,6 +104,32 @@ class Parts:
         self.parts.append(pickle.PickleBuffer(data).raw())
 
 
+class ComparablePickler(pickle._Pickler):
+    """Writes the same bytes whether or not equal strings, tuples or dtypes are the same object.
+
+    That depends on what a worker has cached. Only the pickler that is written in Python can be changed like this.
+    """
+
+    def __init__(self, file: Any, ordinary: Any) -> None:
+        super().__init__(file, PROTOCOL)
+        self.strings: dict[tuple[type, Any], Any] = {}
+        self.dtype = getattr(sys.modules.get("numpy"), "dtype", ())
+        for name in ("dispatch_table", "reducer_override"):
+            if hasattr(ordinary, name):
+                setattr(self, name, getattr(ordinary, name))
+
+    def save(self, obj: Any, save_persistent_id: bool = True) -> None:
+        if type(obj) in (str, bytes):
+            obj = self.strings.setdefault((type(obj), obj), obj)
+        super().save(obj, save_persistent_id)  # type: ignore[misc]
+
+    def memoize(self, obj: Any) -> None:
+        is_repeated_in_full = type(obj) in (tuple, frozenset) or isinstance(obj, self.dtype)
+        # Some versions of Python memoize the contents of tiny buffers twice, and then fail an assertion.
+        if not is_repeated_in_full and id(obj) not in self.memo:  # type: ignore[attr-defined]
+            super().memoize(obj)  # type: ignore[misc]
+
+
 class Job:
     """The current job. The function's pickle gets it through the persistent ID ``job``, to read the job's blobs."""
 
@@ -113,6 +139,7 @@ class Job:
         self.scratch = batch["scratch"]
         self.memory_bytes = batch["memory_bytes"]
         self.disk_bytes = batch["disk_bytes"]
+        self.is_verified = batch["is_verified"]
         self.function: Any = None
         # Whether earlier calls may have caused the latest exception.
         self.suspects_leftovers = False
@@ -131,7 +158,10 @@ class Job:
         if type(value) in SCALARS:
             return [pickle.dumps(value, PROTOCOL)]
         file = Parts()
-        self.pickler(file, PROTOCOL).dump(value)
+        pickler = self.pickler(file, PROTOCOL)
+        if self.is_verified:
+            pickler = ComparablePickler(file, pickler)
+        pickler.dump(value)
         return file.parts
 
     def call(self, item: Any, has_fields: bool) -> tuple[int, str | None, list[Any]]:
