@@ -166,6 +166,7 @@ fn move_added_to_disk(world: &mut World, job: JobId) {
             is_private: evicted.is_private,
             is_from_agent: false,
             task: None,
+            agent: None,
         };
         world.batch.retired_changes.push(RetiredChange::AddBlob(blob));
     }
@@ -203,7 +204,7 @@ pub(super) fn recorded(world: &mut World, by: Option<&RequestOrigin>, e: &BlobRe
     let assigned = e.uploader.and_then(|(agent, lease)| world.upload_grant(agent, lease));
     // Only an agent's blob has an uploader. Any other comes from the hub if it names a job, and otherwise from a
     // client.
-    let Some((_, lease)) = e.uploader else {
+    let Some((agent, lease)) = e.uploader else {
         let is_output = e.name.is_some() || has_tasks;
         let Some(job) = e.job else {
             let user = world.tenants.user_of(by.and_then(|by| by.key));
@@ -229,6 +230,7 @@ pub(super) fn recorded(world: &mut World, by: Option<&RequestOrigin>, e: &BlobRe
             is_private: false,
             is_from_agent: true,
             task: Some(lease.shard),
+            agent: if world.jobs[lease.job].is_verifiable() { Some(agent) } else { None },
         };
         world.batch.retired_changes.push(RetiredChange::AddBlob(blob));
     }

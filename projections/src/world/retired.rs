@@ -5,7 +5,7 @@ use super::World;
 use crate::jobs::{Addition, EndedAttempt, Job, TaskRow};
 use crate::verification::JobChecks;
 use alloc::sync::Arc;
-use forge_event::{Digest, EventIndex, JobChange, JobId, ShardIndex, Timestamp};
+use forge_event::{AgentId, Digest, EventIndex, JobChange, JobId, ShardIndex, Timestamp};
 use serde::{Deserialize, Serialize};
 
 /// Everything that the state knew about a job when it retired. Only its name and labels can change afterwards.
@@ -57,6 +57,9 @@ pub struct TaskBlob {
     /// The task whose attempt has uploaded the blob, if that is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub task: Option<ShardIndex>,
+    /// The agent that has uploaded the blob, if the job's results are compared.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub agent: Option<AgentId>,
 }
 
 /// A change to the projection of retired jobs.

@@ -40,4 +40,5 @@ mod trust_level;
 mod unlimited;
 mod usage;
 mod users;
+mod verified_tasks;
 mod work_memory;

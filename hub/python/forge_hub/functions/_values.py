@@ -485,7 +485,11 @@ class Reader:
                 value.__cause__ = cause
             outcomes.append(Outcome(item, value, status != RETURNED))
         if offset < len(records) and records[offset] == DISCARDED:
-            paths = ", ".join(map(repr, json.loads(bytes(records[offset + RECORD.size :]))))
+            try:
+                paths = ", ".join(map(repr, json.loads(bytes(records[offset + RECORD.size :]))))
+            except (ValueError, TypeError):
+                # Verification does not cover this note, so it must not keep the values from their reader.
+                return outcomes
             message = f"job {self._job.id} wrote files that are discarded, such as {paths}"
             self._job._warn_once("discarded", f"{message}; list them in the option `outputs`")
         return outcomes

@@ -5,6 +5,8 @@
 use super::Dispatcher;
 use crate::handle::Hub;
 use crate::storage::blobs::{Grant, Holder, Operation, Owner};
+use forge_adapters::command::verify::CHECK_SLICE;
+use forge_adapters::command::{TaskResult, TaskValue, check_stored};
 use forge_event::{AgentId, Checks, Digest, FailureCode, JobId, JobSubmitted, LeaseId, ShardIndex};
 use forge_projections::World;
 use forge_projections::adapter::{Adapter, Blobs, Fault, NoBlobs};
@@ -128,6 +130,9 @@ impl JobCache {
     pub fn check_task_blobs(&mut self, hub: &Hub, lease: LeaseId, result: &[u8]) -> Option<Checks> {
         let (job, plan, shard) =
             self.job(hub, lease).filter(|(job, ..)| job.has_tasks && result.len() <= SESSION_CHECK_BYTES_MAX)?;
+        if job.has_claims_to_check(result) {
+            return None;
+        }
         let sizes = Sizes(hub, Owner::Job(job.submitted.project, lease.job));
         let bits = job.adapter.check_blobs(&job.spec, &plan, shard, result, &sizes).ok()?;
         Some(Checks { bits })
@@ -261,7 +266,8 @@ impl BlobChecks {
         Some(BlobChecks { job, id: lease.job, plan: plan.into(), shard: 0 })
     }
 
-    /// Like [`BlobChecks::run`], but retries after a storage failure for as long as the lease gives access to blobs.
+    /// Like [`BlobChecks::run`], but also checks the claimed digests of a task that is compared, and retries after a
+    /// storage failure for as long as the lease gives access to blobs.
     ///
     /// # Errors
     /// As for `BlobChecks::run`.
@@ -274,13 +280,46 @@ impl BlobChecks {
     ) -> Result<(Vec<u8>, Checks), Fault> {
         let may_wait = || dispatcher.hub.read(|world| world.has_blob_access(agent, lease));
         loop {
-            match self.clone().run(dispatcher.clone(), result.clone(), checks).await {
+            let mut outcome = self.clone().run(dispatcher.clone(), result.clone(), checks).await;
+            if matches!(outcome, Ok((_, Checks { bits: 0 }))) && self.job.has_claims_to_check(&result) {
+                let bits = self.check_claims(&dispatcher, agent, lease.shard, &result).await;
+                outcome = bits.map(|bits| (result.clone(), Checks { bits }));
+            }
+            match outcome {
                 Err(fault) if fault.code == FailureCode::BlobUnreadable && may_wait() => {
                     tokio::time::sleep(CHECK_RETRY_DELAY).await
                 }
                 outcome => return outcome,
             }
         }
+    }
+
+    /// Hashes what a task's result refers to, and returns the bits of the failed checks.
+    ///
+    /// Only the agent's own uploads count. It could otherwise confirm a result of which it knows just the digests.
+    async fn check_claims(
+        &self,
+        dispatcher: &Arc<Dispatcher>,
+        agent: AgentId,
+        task: ShardIndex,
+        result: &[u8],
+    ) -> Result<u32, Fault> {
+        let digest = Digest::of(result);
+        let result = TaskResult::decode(result).expect("the result has passed its other checks");
+        let check = move |blobs: &dyn Blobs| match check_stored(task, &result, blobs) {
+            Ok(true) => Ok(0),
+            Ok(false) => Ok(CHECK_SLICE),
+            Err(fault) if fault.code == FailureCode::BlobMissing => Ok(BLOB_MISSING_BIT),
+            Err(fault) => Err(fault),
+        };
+        let job = (self.job.submitted.project, self.id);
+        let owner = Owner::UploadedBy(self.id, agent);
+        let bits = super::checks::run(dispatcher, job, owner, digest, check.clone()).await?;
+        if bits != BLOB_MISSING_BIT {
+            return Ok(bits);
+        }
+        catch_up(&dispatcher.hub).await?;
+        super::checks::run(dispatcher, job, owner, digest, check).await
     }
 
     /// Runs the checks and adds their bits to `checks`.
@@ -298,9 +337,8 @@ impl BlobChecks {
         let spec = job.spec.clone();
         let project = job.submitted.project;
         let holds_blobs = || job.holds_blobs_of(hub, id, &plan, &result);
-        // Blobs that seem missing may have been uploaded through another node. Catch up with the log and look again.
-        if !holds_blobs()? && hub.barrier().await.is_err() {
-            return Err(Fault::new(FailureCode::BlobUnreadable, "this node could not catch up with the log"));
+        if !holds_blobs()? {
+            catch_up(hub).await?;
         }
         if !holds_blobs()? {
             return Ok((result, Checks { bits: checks.bits | BLOB_MISSING_BIT }));
@@ -308,9 +346,18 @@ impl BlobChecks {
         let adapter = job.adapter;
         let result_copy = result.clone();
         let check = move |blobs: &dyn Blobs| adapter.check_blobs(&spec, &plan, shard, &result_copy, blobs);
-        let bits = super::checks::run(&dispatcher, (project, id), Digest::of(&result), check).await?;
+        let bits =
+            super::checks::run(&dispatcher, (project, id), Owner::Job(project, id), Digest::of(&result), check).await?;
         Ok((result, Checks { bits: checks.bits | bits }))
     }
+}
+
+/// Catches up with the log, because a blob that seems missing may have been uploaded through another node.
+async fn catch_up(hub: &Hub) -> Result<(), Fault> {
+    if hub.barrier().await.is_err() {
+        return Err(Fault::new(FailureCode::BlobUnreadable, "this node could not catch up with the log"));
+    }
+    Ok(())
 }
 
 impl Job {
@@ -333,6 +380,17 @@ impl Job {
     /// Returns `false` for jobs without inputs or tasks, whose payloads and results are entirely inline.
     fn uses_blobs(&self) -> bool {
         self.has_tasks || !self.submitted.inputs.is_empty()
+    }
+
+    /// Returns whether a result may be compared by digests that its agent has computed.
+    fn has_claims_to_check(&self, result: &[u8]) -> bool {
+        if !self.has_tasks || !self.submitted.asks_for_checks() {
+            return false;
+        }
+        // An empty log or value has no slice, but can still claim a digest.
+        TaskResult::decode(result).is_some_and(|result| {
+            result.outputs.count() > 0 || result.stdout.is_some() || matches!(result.value, Some(TaskValue::Stored(..)))
+        })
     }
 
     /// Returns whether, as far as this node knows, the job holds all the blobs that a result refers to.

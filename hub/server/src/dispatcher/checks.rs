@@ -14,13 +14,14 @@ use std::time::Duration;
 /// Delay between attempts to fail a job after a crash.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Runs `check` on the result with this digest, and returns the bits of the checks that failed.
+/// Runs `check` on the result with this digest and the blobs of `owner`, and returns the bits of the checks that failed.
 ///
 /// # Errors
 /// If the checks could not run. This says nothing about whether the result is correct.
 pub async fn run(
     dispatcher: &Arc<Dispatcher>,
     (project, job): (ProjectId, JobId),
+    owner: Owner,
     result_digest: Digest,
     check: impl Fn(&dyn Blobs) -> Result<u32, Fault> + Send + Sync + 'static,
 ) -> Result<u32, Fault> {
@@ -32,7 +33,7 @@ pub async fn run(
     let work = move |meter: &Meter| {
         let mut view = View::new(&owned_dispatcher.blobs, runtime.clone(), meter, project, None);
 
-        view.owner = Owner::Job(project, job);
+        view.owner = owner;
         check(&meter.watch(&view))
     };
     let user = hub.read(|world| world.tenants.user_of(world.jobs.unfinished(job)?.by.key));

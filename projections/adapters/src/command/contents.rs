@@ -81,9 +81,13 @@ fn sum_of(value: &TaskValue, first: ShardIndex) -> CallSum {
 /// chance.
 pub(crate) fn product(task: ShardIndex, result: &[u8]) -> Digest {
     let Some(result) = TaskResult::decode(result) else { return Digest::of(result) };
-    let Outcome::Exited(code) = result.outcome else { return Digest::of(result.outcome.cause().as_bytes()) };
-    let value = result.value.as_ref().map(|value| sum_of(value, task));
-    Digest::of(&encoding::encode(&(code, result.outputs.digest(), result.stdout_digest(), &result.fields, value)))
+    // A client takes a returned record for a value even if its call has failed.
+    let value = result.value.as_ref().map(|value| sum_of(value, task)).unwrap_or_default();
+    let Outcome::Exited(code) = result.outcome else {
+        return Digest::of(&encoding::encode(&(value, result.outcome.cause())));
+    };
+    let stdout = result.command_stdout().map(|log| (log.digest, log.omitted_at, log.omitted_bytes, result.kept_stdout));
+    Digest::of(&encoding::encode(&(value, code, result.outputs.digest(), stdout, &result.fields)))
 }
 
 /// Returns the digest of the tasks' output files, of the stdout of commands and of the values of Python calls.

@@ -200,6 +200,9 @@ pub struct TaskResult {
     pub discarded: Discarded,
     /// The checkpoint that a program has saved when it was stopped at its time limit.
     pub final_checkpoint: Option<Digest>,
+    /// The digest of what a verified command has kept of a truncated stdout, whose own digest the hub cannot check.
+    #[serde(deserialize_with = "extensible::appended")]
+    pub kept_stdout: Option<Digest>,
 }
 
 /// The calls of a batch before its last. They have succeeded, because a batch ends with the first call that fails or is
@@ -291,9 +294,14 @@ impl TaskResult {
         }
     }
 
-    /// Returns the digest of what a command has printed, if anything. Python calls have none: a batch shares one log.
+    /// Returns what a command has printed, if anything. Python calls have nothing of their own: a batch shares one log.
+    pub(super) fn command_stdout(&self) -> Option<Log> {
+        if self.value.is_some() { None } else { self.stdout }
+    }
+
+    /// Returns the digest of what a command has printed, if anything.
     pub fn stdout_digest(&self) -> Option<Digest> {
-        if self.value.is_some() { None } else { self.stdout.map(|log| log.digest) }
+        Some(self.command_stdout()?.digest)
     }
 
     /// Returns the peak memory, or `None` if the task was too short for it to be measured.
@@ -383,6 +391,7 @@ mod tests {
             earlier: None,
             discarded: Discarded { names: vec![long()], unnamed_count: u32::MAX },
             final_checkpoint: Some(kept.digest),
+            kept_stdout: Some(kept.digest),
         };
         assert!(result.encode().len() <= INLINE_BYTES_MAX, "{}", result.encode().len());
     }

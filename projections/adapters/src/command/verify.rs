@@ -19,7 +19,7 @@ pub const CHECK_FIELDS: u32 = 1 << 2;
 pub const CHECK_PATH: u32 = 1 << 3;
 /// An output matches none of the task's patterns, or a command claims a value or an outcome of a Python call.
 pub const CHECK_UNDECLARED: u32 = 1 << 4;
-/// A slice is not inside its blob, or overlaps another, or a file that fills its blob has another digest.
+/// A slice is not inside its blob, or overlaps another, or its bytes do not have the digest that is claimed.
 pub const CHECK_SLICE: u32 = 1 << 5;
 /// A task claims to have succeeded without a required output, or a value's records do not match its calls.
 pub const CHECK_INCOMPLETE: u32 = 1 << 6;

@@ -3,7 +3,7 @@
 //! A record is a [`Status`] byte, the length of its contents as a little-endian `u64`, and the contents. Agents write
 //! records and clients read them. The hub never interprets their contents.
 
-use crate::command::{Outcome, TaskResult, TaskValue};
+use crate::command::{CallSum, Outcome, TaskResult, TaskValue};
 use alloc::vec::Vec;
 use serde_json::json;
 
@@ -48,6 +48,9 @@ pub(super) fn match_calls(result: &TaskResult) -> bool {
     let Some(value) = &result.value else { return !has_succeeded };
     let earlier = result.earlier.unwrap_or_default();
     let Some(last_bytes) = value.bytes().checked_sub(earlier.value_bytes) else { return false };
+    if earlier.count == 0 && matches!(value, TaskValue::Stored(_, sums) if sums.earlier != CallSum::default()) {
+        return false;
+    }
     let TaskValue::Inline(bytes) = value else {
         let earlier_calls_fit = earlier.value_bytes >= u64::from(earlier.count) * HEADER_BYTES as u64;
         return earlier_calls_fit && (!has_succeeded || last_bytes >= HEADER_BYTES as u64);
@@ -62,7 +65,7 @@ pub(super) fn match_calls(result: &TaskResult) -> bool {
 /// Returns whether these are the records of exactly `count` calls, all of which have returned.
 fn are_returns(value: &[u8], count: usize) -> bool {
     let Some(mut records) = decode(value) else { return false };
-    records.retain(|(status, _)| *status != Status::Discarded);
+    records.pop_if(|(status, _)| *status == Status::Discarded);
     records.len() == count && records.iter().all(|(status, _)| *status == Status::Returned)
 }
 

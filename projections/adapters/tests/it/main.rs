@@ -10,4 +10,5 @@ mod prices;
 mod python;
 mod released;
 mod results;
+mod stored;
 mod task_values;

@@ -211,6 +211,7 @@ impl<'a> Batch<'a> {
     fn fail(&mut self, outcome: Outcome, detail: &str) -> Result<(), Fault> {
         self.records.truncate(self.earlier.value_bytes);
         self.records.append(&record::failed(&outcome, detail))?;
+        self.sums.last = Default::default();
         self.outcome = outcome;
         Ok(())
     }

@@ -33,6 +33,7 @@ pub(crate) struct Finished {
     outputs: Vec<OutputFile>,
     /// The return values of the task's Python calls, unless they are inline in the result.
     value: Option<(Contents, CallSums)>,
+    is_verified: bool,
     blobs: ShardBlobs,
 }
 
@@ -64,7 +65,8 @@ impl Finished {
         let (result, blobs) =
             task.ok_or_else(|| Fault::new(FailureCode::NotATask, "only a task can have logs and files"))?;
         blobs.close();
-        Ok(Some(Finished { lease: attempt.lease(), started, result, logs, outputs, value, blobs }))
+        let is_verified = attempt.is_verified();
+        Ok(Some(Finished { lease: attempt.lease(), started, result, logs, outputs, value, is_verified, blobs }))
     }
 
     /// Returns whether the task is small enough to share a pack.
@@ -184,6 +186,10 @@ impl Finished {
 
     /// Completes the result with the digest and the slice of each of the [`Finished::pieces`], and returns the output tree.
     fn fill_in(&mut self, places: Vec<(Digest, Slice)>) -> Vec<TreeEntry> {
+        if self.is_verified && !self.logs.of(Stream::Stdout).omitted().is_empty() {
+            let (kept_stdout, _) = places[Stream::Stdout as usize];
+            self.result.kept_stdout = Some(kept_stdout);
+        }
         let mut places = places.into_iter();
         let mut next_place = || places.next().expect("every piece has a place");
         [self.result.stdout, self.result.stderr] = streams(&self.logs).map(|log| {

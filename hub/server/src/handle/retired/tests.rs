@@ -130,6 +130,7 @@ fn answers_do_not_depend_on_how_much_has_been_written() {
         is_private: false,
         is_from_agent: true,
         task: None,
+        agent: None,
     };
     let steps: [&dyn Fn(&RetiredJobs); 8] = [
         &|jobs| finish(jobs, 1, [(3, true), (0, true)]),
@@ -359,6 +360,7 @@ fn removing_an_upload_leaves_the_other_records_of_its_blob() {
             is_private: false,
             is_from_agent,
             task: None,
+            agent: None,
         })
     };
     let remove = |job, event| RetiredChange::RemoveBlob(JobId(job), digest, EventIndex(event));

@@ -3,7 +3,7 @@
 use super::BlobDir;
 use crate::handle::Hub;
 use crate::handle::retired::RetiredJobs;
-use forge_event::{Digest, JobId, ProjectId};
+use forge_event::{AgentId, Digest, JobId, ProjectId};
 use forge_projections::{TaskBlob, World};
 use std::io;
 
@@ -22,6 +22,8 @@ pub enum Owner {
     TasksOf(ProjectId, JobId),
     /// The blobs of [`Owner::TasksOf`] that a client or the hub has provided, as opposed to an attempt.
     GivenTo(ProjectId, JobId),
+    /// The blobs that one agent has uploaded for a job whose tasks are compared. A pack serves several of its attempts.
+    UploadedBy(JobId, AgentId),
 }
 
 impl Owner {
@@ -30,6 +32,7 @@ impl Owner {
         let blobs = world.tenants.blobs();
         match self {
             Owner::Cluster => blobs.bytes_of(digest),
+            Owner::UploadedBy(..) => None,
             Owner::Job(project, job)
             | Owner::KeptBy(project, job)
             | Owner::TasksOf(project, job)
@@ -59,6 +62,7 @@ impl Owner {
             _ if blob.is_private => false,
             Owner::Project(project) => blobs.project(blob.job) == Some(project),
             Owner::Job(_, job) => blobs.is_held_by(blob.job, job),
+            Owner::UploadedBy(job, agent) => blob.job == job && blob.agent == Some(agent),
             Owner::KeptBy(_, job) => !blob.is_from_agent && blobs.is_held_by(blob.job, job),
             Owner::TasksOf(_, job) => {
                 let after = world.jobs.get(job).into_iter().flat_map(|job| &job.submitted.after);
