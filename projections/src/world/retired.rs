@@ -68,7 +68,7 @@ pub enum RetiredChange {
     Add(Arc<RetiredJob>),
     /// Changes the record of a job, if it is there.
     Relabel(Relabelling),
-    /// Adds rows of one job, in the order of [`TaskRow::sequence`].
+    /// Adds rows of one job, in the order of [`TaskRow::sequence`]. Each replaces any earlier row of its task.
     AddRows(Arc<[TaskRow]>),
     AddBlob(TaskBlob),
     /// Keeps the blobs of `source` for as long as `job`, which starts from checkpoints among them.

@@ -364,7 +364,7 @@ impl RetiredJobs {
     }
 
     /// Removes the jobs that retired after `position`, which reads all of them, and the rows that were added after it.
-    /// Jobs deleted or relabelled since then stay so.
+    /// Jobs deleted or relabelled since then stay so, and a row that has been replaced does not come back.
     fn rewind(&self, position: Position) -> io::Result<()> {
         self.write_durably()?;
         let _writing = lock(&self.0.writing);

@@ -187,6 +187,10 @@ impl Reader {
             let (key, task) = entry.map_err(failure)?;
             listed_row(&table, (key.value().0, task.value()))
         });
+        // A queued row replaces the stored row of its task.
+        let recent = self.recent.clone();
+        let rows =
+            rows.filter(move |row| !matches!(row, Ok(row) if recent.rows.contains_key(&(job.0, u64::from(row.task)))));
         let later = self.recent.by_sequence.range(keys).map(|(_, task)| Ok(self.recent.rows[&(job.0, *task)].clone()));
         self.resolved(Box::new(rows.chain(Vec::from_iter(later))), sequences, |row| row.sequence)
     }

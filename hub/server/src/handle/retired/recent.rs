@@ -42,7 +42,9 @@ impl Recent {
             }
             RetiredChange::AddRows(rows) => {
                 for row in rows.iter() {
-                    self.rows.insert((row.job.0, row.task.into()), row.clone());
+                    if let Some(replaced) = self.rows.insert((row.job.0, row.task.into()), row.clone()) {
+                        self.by_sequence.remove(&(row.job.0, replaced.sequence));
+                    }
                     self.by_sequence.insert((row.job.0, row.sequence), row.task.into());
                 }
             }

@@ -54,6 +54,7 @@ fn finish(jobs: &RetiredJobs, job: u64, tasks: impl IntoIterator<Item = (u32, bo
         recorded: EventIndex(event),
         at: Timestamp(event),
         agent: forge_event::AgentId(1),
+        provider: None,
         attempt: 1,
         number: 1,
         start: None,
@@ -172,6 +173,22 @@ fn answers_do_not_depend_on_how_much_has_been_written() {
     };
     for written_count in 0..steps.len() {
         assert_eq!(answers(written_count), answers(steps.len()), "with {written_count} batches written");
+    }
+}
+
+#[test]
+fn later_row_of_a_task_replaces_the_earlier_one() {
+    let results = [(0, false), (1, true), (0, false), (2, true), (0, true)];
+    for written_count in 0..=results.len() {
+        let jobs = RetiredJobs::default();
+        finish(&jobs, 1, results[..written_count].iter().copied());
+        jobs.write_durably().expect("write");
+        finish(&jobs, 1, results[written_count..].iter().copied());
+
+        let completed = rows(&jobs, |reader| reader.rows_by_completion(JobId(1), 0..u64::MAX, false));
+        assert_eq!(completed, [(1, 1), (2, 1), (0, 1)], "with {written_count} rows written");
+        assert!(jobs.scan(|reader| reader.row(JobId(1), 0)).expect("read").expect("a row").has_succeeded);
+        assert_eq!(stored_row_count(&jobs), 3);
     }
 }
 

@@ -360,9 +360,17 @@ impl<'t> Tables<'t> {
         self.classes.remove_unknown(id)
     }
 
+    /// Stores a row. It replaces any that a verified job has recalled from the same task.
     fn add_row(&mut self, row: &TaskRow, encoded: &[u8]) -> io::Result<()> {
         let task = u64::from(row.task);
-        self.rows.insert((row.job.0, task), encoded).map_err(failure)?;
+        let replaced = self.rows.insert((row.job.0, task), encoded).map_err(failure)?;
+        match replaced.map(|bytes| decode::<TaskRow>(bytes.value())) {
+            None => {}
+            Some(Ok(replaced)) => drop(self.by_sequence.remove((row.job.0, replaced.sequence)).map_err(failure)?),
+            Some(Err(_)) => {
+                self.by_sequence.retain_in(keys_of(row.job.0), |_, listed| listed != task).map_err(failure)?
+            }
+        }
         self.by_sequence.insert((row.job.0, row.sequence), task).map(drop).map_err(failure)
     }
 
