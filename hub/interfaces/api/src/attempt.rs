@@ -31,6 +31,7 @@ named! {
         Disallowed = "disallowed",
         Unfunded = "unfunded",
         Cancelled = "cancelled",
+        Compared = "compared",
         ..
     }
 }

@@ -40,7 +40,8 @@ named! {
     /// The state of a task.
     #[derive(ToSchema, Default)]
     pub enum TaskState {
-        /// Waiting for an agent, for the first time or for a retry, or for the verdict on a provisional failure.
+        /// Waiting for an agent, for the first time or for a retry, for the verdict on a provisional failure, or for
+        /// the verification of its job.
         #[default]
         Queued = "queued",
         /// Assigned to an agent. Its `phase` says how far it has got.

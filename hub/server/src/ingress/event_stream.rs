@@ -71,13 +71,17 @@ impl EventFilter {
         }
         // A batch starts with its facts. The decisions that follow them have no origin.
         let origin = |index: EventIndex| batch.facts.get((index.0 - batch.first().0) as usize)?.origin.as_ref();
-        let mut jobs = Vec::from_iter(wanted.iter().filter_map(|(index, event)| job_of(*index, event)));
+        let mut jobs =
+            Vec::from_iter(wanted.iter().filter_map(|(index, event)| job_of(*index, event).or(job_of_product(event))));
         jobs.dedup();
         let mut rendered = Vec::new();
         view.read_with(&jobs, |world| {
             for (index, event) in wanted {
+                // A verified job's products reach its client only through its rows, because these may be outvoted.
+                let producer = job_of_product(event).and_then(|id| world.jobs.get(id));
+                let is_unverified = producer.is_some_and(|job| job.task_verification().is_some());
                 if self.project.is_none_or(|p| world.project_of(index, event) == Some(p))
-                    && (self.sees_spot_checks || !world.reveals_spot_check(event))
+                    && (self.sees_spot_checks || !(is_unverified || world.reveals_spot_check(event)))
                 {
                     rendered.push(export::render(EventPlace::of(index, batch), origin(index), event, None, world));
                 }
@@ -128,6 +132,15 @@ impl EventFilter {
             is_end && job_of(index, event) == self.job
         };
         self.job.is_some() && batch.events().any(ends)
+    }
+}
+
+/// Returns the job for which an agent has delivered the result or the blob that an event describes.
+fn job_of_product(event: &Event) -> Option<JobId> {
+    match event {
+        Event::ResultReceived(e) => Some(e.job),
+        Event::BlobRecorded(e) if e.uploader.is_some() => e.job,
+        _ => None,
     }
 }
 

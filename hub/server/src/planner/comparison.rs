@@ -115,12 +115,12 @@ impl<'a> Comparison<'a> {
         Ok(())
     }
 
-    /// Returns the earlier result that a task can reuse, or the change that prevents it. Call it once for each task, in
-    /// order.
+    /// Returns the result of the `earlier` job that a task can reuse, or the change that prevents it. Call it once for
+    /// each task, in order.
     ///
     /// # Errors
     /// If the task rows or the blobs that they refer to cannot be read.
-    pub fn compare(&mut self, task: ShardIndex) -> Result<Result<TaskRow, Change>, Fault> {
+    pub fn compare(&mut self, task: ShardIndex, earlier: &Job) -> Result<Result<TaskRow, Change>, Fault> {
         let blobs = self.context.blobs;
         let must_run = |change| Ok(Err((change, None)));
         let identity = self.new.identity(task, blobs)?;
@@ -129,7 +129,7 @@ impl<'a> Comparison<'a> {
             return must_run(TaskChange::New);
         };
         self.unpaired.remove(&(identity, paired));
-        let row = self.stored.row(self.from, paired)?;
+        let row = self.stored.row(self.from, earlier, paired)?;
         let Some(row) = row.filter(|row| row.has_succeeded) else { return must_run(TaskChange::NotSucceeded) };
 
         // A retry reuses the original job's results even if it has other inputs, so compare with the job that defined

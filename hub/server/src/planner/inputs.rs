@@ -12,6 +12,7 @@ use forge_event::{
     Dependency, Digest, EffectFailure, EventIndex, Fact, FailureCode, JobId, JobInputsListed, JobSubmitted, ProjectId,
 };
 use forge_projections::adapter::{Blobs, Fault, MemoryCause, Plan, TaskAdapter, TreeEntry};
+use forge_projections::jobs::JobState;
 use forge_projections::{Command, CommandError, Committed, Rejection, rules};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -109,7 +110,7 @@ pub fn plan_tasks(
     let mut files = provided_files(hub, &submitted.after, blobs)?;
     for id in adapter.argument_jobs(&submitted.spec) {
         let is_valid_argument = |earlier: &FinishedJob| {
-            earlier.job.result.is_some()
+            earlier.job.state == JobState::Succeeded
                 && rules::require_ordinary(id, &earlier.job, "read its values").is_ok()
                 && (earlier.job.project(), &earlier.job.submitted.kind) == (submitted.project, &submitted.kind)
         };

@@ -38,7 +38,7 @@ fn document_of_tasks(
         // The adapter takes plain results, so a read error ends the iteration and is reported afterwards.
         let mut failure = None;
         let mut results = stored
-            .rows(job)?
+            .rows_to_reduce(job)?
             .map_while(|row| row.map_err(|error| failure = Some(error)).ok())
             .filter(|row| row.has_succeeded)
             .inspect(|_| read_count += 1)

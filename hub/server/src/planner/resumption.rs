@@ -47,7 +47,7 @@ fn find_all(
     let mut undelivered_count = 0;
     for task in 0..job.shard_count as ShardIndex {
         context.blobs.ensure_wanted()?;
-        let row = stored.row(id, task)?;
+        let row = stored.row(id, job, task)?;
         if row.as_ref().is_some_and(|row| row.has_succeeded) {
             continue;
         }

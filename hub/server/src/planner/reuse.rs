@@ -86,7 +86,7 @@ impl Selection<'_> {
         if plan.shard_count != self.earlier.shard_count {
             return Err(cannot_reuse(from, "a retry must have the same tasks"));
         }
-        for row in stored.rows(from)? {
+        for row in stored.rows(from, self.earlier)? {
             self.context.blobs.ensure_wanted()?;
             let row = row?;
             // The client expects successful tasks not to run again, so the job fails if a result cannot be reused.
@@ -117,7 +117,7 @@ impl Selection<'_> {
         let mut comparison = Comparison::new(self.context, stored, self.id, self.job, &plan.body, self.from)?;
         for task in 0..plan.shard_count as ShardIndex {
             self.context.blobs.ensure_wanted()?;
-            match comparison.compare(task)? {
+            match comparison.compare(task, self.earlier)? {
                 // `take` records the reuse, so nothing is left to do if it succeeds.
                 Ok(row) if self.take(task, &row, self.id)? => {}
                 // An earlier try of this effect already reused the task, by comparing it with a job that has since been

@@ -114,7 +114,7 @@ impl FinishedJob {
         StoredTasks::read(hub, self.id, |stored| -> Result<(), E> {
             let plans = TaskPlans::new(self.id, &self.job, tasks, stored.0);
             let mut succeeded_count = 0;
-            for row in stored.rows(self.id)? {
+            for row in stored.rows(self.id, &self.job)? {
                 let TaskRow { task, has_succeeded: true, outcome: RowOutcome::Result(result), .. } = row? else {
                     continue;
                 };
@@ -138,7 +138,7 @@ impl FinishedJob {
     pub fn store_values(&self, hub: &Hub, blobs: &dyn Blobs) -> Result<TreeEntry, Fault> {
         let mut count = 0;
         let (digest, bytes) = StoredTasks::read(hub, self.id, |stored| {
-            let mut parts = stored.rows(self.id)?.flat_map(|row| {
+            let mut parts = stored.rows(self.id, &self.job)?.flat_map(|row| {
                 count += 1;
                 match row {
                     Ok(row) => value_parts(&row, blobs),

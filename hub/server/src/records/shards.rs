@@ -119,7 +119,7 @@ async fn query<T: Send + 'static>(
     .await
 }
 
-/// Builds a shard's status. Spot checks of an active job are hidden unless `sees_spot_checks` is set.
+/// Builds a shard's status. Spot checks of an active built-in job are hidden unless `sees_spot_checks` is set.
 ///
 /// # Errors
 /// 404 if the shard has not been planned.
@@ -133,6 +133,7 @@ fn describe(
 ) -> Result<Shard, Problem> {
     let FoundJob { record: job, world, .. } = found;
     let id = ShardId { job: found.id, shard: number };
+    let sees_spot_checks = sees_spot_checks || job.has_tasks();
     attempts.retain(|attempt| sees_spot_checks || job.ended.is_some() || !attempt.is_spot_check());
     let planned = job.stage_or_first(id.shard).ok_or_else(|| Problem::not_found(format!("shard {id}")))?.planned;
     // Tasks that were added to an open job have their own entries in `job.stages`. Users see only the job's original
@@ -141,7 +142,8 @@ fn describe(
 
     let work = world.scheduler.work(id.job);
     let retry = work.and_then(|w| w.wait(id.shard));
-    let work_attempts = || attempts.iter().rev().filter(|attempt| !attempt.is_spot_check());
+    let is_recheck = job.submitted.recheck.is_some();
+    let work_attempts = || attempts.iter().rev().filter(|attempt| is_recheck || !attempt.is_spot_check());
     let accepted_attempt = work_attempts().find(|attempt| attempt.outcome == Some(AttemptOutcome::Accepted));
     let is_done = match work {
         Some(work) => work.is_accepted(id.shard) && !matches!(work.state(id.shard), scheduler::ShardState::Held(_)),
@@ -152,10 +154,11 @@ fn describe(
         }
     };
     let live_attempt = work_attempts().find(|attempt| attempt.outcome.is_none());
-    let is_verifying = sees_spot_checks && world.verification.spot_checks().get(id.job, id.shard).is_some();
+    let has_open_check = sees_spot_checks && world.verification.spot_checks().get(id.job, id.shard).is_some();
+    let is_verifying = has_open_check || (job.withholds_results() && job.ended.is_none());
     let is_dropped = job.submitted.skips(id.shard) || job.stage_of(id.shard).is_some_and(|stage| stage.discarded);
     let ended_without_result = is_done && job.has_tasks() && accepted_attempt.is_none() && !attempts.is_empty();
-    let state = if is_dropped || ended_without_result {
+    let state = if is_dropped || (ended_without_result && !is_verifying) {
         ShardState::Closed
     } else if is_done && is_verifying {
         ShardState::Verifying
@@ -174,7 +177,7 @@ fn describe(
 
     let final_attempt = if is_done { work_attempts().next() } else { None };
     let agent = accepted_attempt.or(live_attempt).or(final_attempt).map(|attempt| attempt.agent.clone());
-    let shows_host = sees_spot_checks || job.has_tasks() || job.ended.is_some();
+    let shows_host = sees_spot_checks || job.ended.is_some();
     let record = agent.as_ref().and_then(|id| world.agents.get(id.parse().ok()?));
     let host = if shows_host { record.map(|record| record.capabilities.host.clone()) } else { None };
     let failed_attempts = attempts.iter().filter(|attempt| attempt.failed).count() as u16;

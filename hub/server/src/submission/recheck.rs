@@ -131,7 +131,7 @@ fn draw_sample(
     let mut sample = Vec::new();
     let seed = hub.read(|world| world.head.events);
     for task in shuffled(job.shard_count, seed).take(DRAWS_MAX) {
-        let Some(row) = stored.row(id, task)?.filter(|row| row.has_succeeded) else { continue };
+        let Some(row) = stored.row(id, job, task)?.filter(|row| row.has_succeeded) else { continue };
         // A retry reuses the original job's results even if it has other inputs. Skip such tasks, whose results may
         // rightly differ.
         if let Entry::Vacant(unknown) = has_same_inputs.entry(row.described_by()) {

@@ -105,6 +105,7 @@ fn outcome_of(reason: RequeueReason) -> Option<AttemptOutcome> {
         RequeueReason::Disallowed => AttemptOutcome::Disallowed,
         RequeueReason::Unfunded => AttemptOutcome::Unfunded,
         RequeueReason::Cancelled => AttemptOutcome::Cancelled,
+        RequeueReason::Compared => AttemptOutcome::Compared,
     })
 }
 

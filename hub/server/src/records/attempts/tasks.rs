@@ -61,10 +61,15 @@ impl<'a> TaskAttempts<'a> {
             if known_since(&ended) > self.job.index() {
                 continue;
             }
-            leases.insert(ended.lease.attempt, from_ended(&ended));
+            let mut lease = from_ended(&ended);
+            if ended.reason == RequeueReason::Compared && self.job.record.has_outvoted(ended.agent) {
+                lease.reason = Some(RequeueReason::Recalled);
+            }
+            leases.insert(ended.lease.attempt, lease);
         }
         if let Some(row) = self.store.row(self.job.id, task)?
             && row.recorded <= self.job.index()
+            && self.job.record.shows(&row)
             && let RowOutcome::Result(result) = &row.outcome
             // A provisional failure has ended before its row was written, and is listed already.
             && leases.get(&row.attempt).is_none_or(|ended| ended.reason != Some(RequeueReason::TaskFailed))
@@ -91,7 +96,7 @@ impl<'a> TaskAttempts<'a> {
 fn known_since(ended: &EndedAttempt) -> EventIndex {
     match ended.start {
         // An interrupted attempt is recorded anew when its logs arrive, but has existed since its assignment.
-        Some(start) if !ended.reason.follows_result() => start.index,
+        Some(start) if !ended.reason.follows_result() && ended.reason != RequeueReason::Compared => start.index,
         _ => ended.recorded,
     }
 }

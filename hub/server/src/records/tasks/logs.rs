@@ -47,7 +47,7 @@ pub struct Found {
     /// Whether the task's last attempt has failed provisionally.
     is_provisional: bool,
     /// Whether verification may still replace the task's result.
-    is_recallable: bool,
+    is_replaceable: bool,
 }
 
 /// Looks up a task. Of two attempts that race, it prefers the one that the client is `following`, and else the older.
@@ -58,7 +58,7 @@ pub fn find(job: FoundJob<'_>, n: &str, following: Option<AttemptNumber>) -> Res
     let task = n.parse().ok().filter(exists).ok_or_else(|| Problem::not_found(format!("task {n:.40} of job {job}")))?;
     let batch_first = world.scheduler.work(job).map_or(task, |work| work.batch_of(task).first);
     let grants = world.scheduler.leases().of_job(job).filter(|(_, grant)| grant.shards.contains(batch_first));
-    // The log of a copy is shown only on request, except in a recheck, which has nothing else.
+    // A copy would only repeat the log, except in a recheck, which has nothing but copies.
     let is_recheck = record.submitted.recheck.is_some();
     let grants = grants.filter(|(_, grant)| grant.role.is_work() || is_recheck || Some(grant.number) == following);
     // `false` sorts before `true`, so the followed attempt is the minimum.
@@ -82,7 +82,7 @@ pub fn find(job: FoundJob<'_>, n: &str, following: Option<AttemptNumber>) -> Res
         running: running.filter(|running| has_logs(running.lease)),
         is_closed: record.ended.is_some(),
         is_provisional: provisional.any(|failure| failure.lease.shard == task),
-        is_recallable: record.withholds_results() && record.ended.is_none(),
+        is_replaceable: record.withholds_results() && record.ended.is_none(),
     })
 }
 
@@ -108,7 +108,7 @@ pub async fn read(
     }
     let hub = requester.hub.clone();
     let project = task.project;
-    let may_run_again = (task.is_provisional || task.is_recallable) && only.is_none();
+    let may_run_again = (task.is_provisional || task.is_replaceable) && only.is_none();
     let chunk = match on_thread(move || hub.retired().scan(|reader| recorded(reader, &task, only)).map_err(unreadable))
         .await?
     {

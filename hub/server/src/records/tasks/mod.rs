@@ -1,4 +1,7 @@
 //! The tasks of `command` and `python` jobs: their rows, files, logs and values.
+//!
+//! A verified job's rows are on disk before anyone may use them. [`TaskTable`], [`StoredTasks`] and [`value_page`] pass
+//! on only those that the job shows. Logs are not verified, and are always shown.
 
 mod checkpoints;
 pub mod differences;

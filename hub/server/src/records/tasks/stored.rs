@@ -23,13 +23,19 @@ impl StoredTasks<'_> {
         hub.retired().scan(|reader| Ok(query(StoredTasks(reader)))).map_err(|error| unreadable_job(job, &error))?
     }
 
-    /// Returns a task's row, or `None` if it has not finished.
-    pub fn row(self, job: JobId, task: ShardIndex) -> Result<Option<TaskRow>, Fault> {
-        self.0.row(job, task).map_err(|error| unreadable_job(job, &error))
+    /// Returns a task's row, if its job shows one.
+    pub fn row(self, id: JobId, job: &Job, task: ShardIndex) -> Result<Option<TaskRow>, Fault> {
+        let row = self.0.row(id, task).map_err(|error| unreadable_job(id, &error))?;
+        Ok(row.filter(|row| job.shows(row)))
     }
 
-    /// Returns the rows of a job's finished tasks, ordered by task.
-    pub fn rows(self, job: JobId) -> Result<impl Iterator<Item = Result<TaskRow, Fault>>, Fault> {
+    /// Returns the rows that a job shows, ordered by task.
+    pub fn rows(self, id: JobId, job: &Job) -> Result<impl Iterator<Item = Result<TaskRow, Fault>>, Fault> {
+        Ok(self.rows_to_reduce(id)?.filter(move |row| !matches!(row, Ok(row) if !job.shows(row))))
+    }
+
+    /// Returns all rows of a job, including those that it withholds until it has succeeded.
+    pub fn rows_to_reduce(self, job: JobId) -> Result<impl Iterator<Item = Result<TaskRow, Fault>>, Fault> {
         let fault = move |error: io::Error| unreadable_job(job, &error);
         Ok(self.0.rows(job, 0..u64::MAX, false).map_err(fault)?.map(move |row| row.map_err(fault)))
     }

@@ -88,6 +88,11 @@ impl TaskTable {
         self.tasks.as_ref().map_or(0, |_| self.job.shard_count)
     }
 
+    /// Returns whether a row exists as of the table's state, and may be seen.
+    fn shows(&self, row: &TaskRow) -> bool {
+        row.recorded <= self.index && self.job.shows(row)
+    }
+
     /// Returns an agent's host name, unless the hub has forgotten the agent.
     pub(super) fn host(&self, agent: AgentId) -> Option<String> {
         Some(self.agents.get(agent)?.capabilities.host.clone())
@@ -155,6 +160,11 @@ impl TaskTable {
     }
 }
 
+/// Returns whether a job's rows can be listed yet. Reused ones precede its plan, and verified ones wait for its end.
+pub(super) fn lists_rows(job: &Job) -> bool {
+    !job.stages.is_empty() && (job.ended.is_some() || !job.withholds_results())
+}
+
 /// Returns the task that is shown as running for a lease. For a batch, this is its last task, which also gets the logs.
 pub fn running_task(world: &World, lease: LeaseId) -> ShardIndex {
     world.scheduler.work(lease.job).map_or(lease.shard, |work| work.batch_of(lease.shard).last)
@@ -200,7 +210,7 @@ impl<'a> Rows<'a> {
     /// Looks up one task, finished or not.
     pub fn entry(self, task: ShardIndex) -> Result<Entry, Problem> {
         let row = self.reader.row(self.table.id, task).map_err(unreadable)?;
-        Ok(Entry { task, row: row.filter(|row| row.recorded <= self.table.index) })
+        Ok(Entry { task, row: row.filter(|row| self.table.shows(row)) })
     }
 
     /// Returns every task in a range, finished or not.
@@ -232,12 +242,11 @@ impl<'a> Rows<'a> {
         sequences: Range<u64>,
         descending: bool,
     ) -> Result<impl Iterator<Item = Result<TaskRow, Problem>> + 'a, Problem> {
-        // A job can have reused results before it is planned. Hide them until then.
-        let sequences = if self.table.tasks.is_some() { sequences } else { 0..0 };
+        let sequences = if lists_rows(&self.table.job) { sequences } else { 0..0 };
         self.visible_rows(self.reader.rows_by_completion(self.table.id, sequences, descending))
     }
 
-    /// Filters out the rows that are newer than the table's state, and fails once the request has been cancelled.
+    /// Filters out the rows that the table does not show, and fails once the request has been cancelled.
     fn visible_rows(
         self,
         rows: io::Result<crate::handle::retired::Rows>,
@@ -246,7 +255,7 @@ impl<'a> Rows<'a> {
             self.blobs.ensure_wanted().map_err(blob_problem)?;
             row.map_err(unreadable)
         });
-        Ok(rows.filter(move |row| !matches!(row, Ok(row) if row.recorded > self.table.index)))
+        Ok(rows.filter(move |row| !matches!(row, Ok(row) if !self.table.shows(row))))
     }
 
     /// Returns a task's state as the API shows it.
@@ -373,6 +382,12 @@ impl<'a> Rows<'a> {
         let mut task = bodies::task(tasks, entry.task, values.clone(), entry.row.as_ref());
         if (1..=outputs_max).contains(&(task.output_count as usize)) {
             task.set_outputs(tasks, &values, self.outputs(entry)?);
+        }
+        if entry.row.is_none()
+            && self.table.job.withholds_results()
+            && self.reader.row(self.table.id, entry.task).map_err(unreadable)?.is_some()
+        {
+            task.detail = Some("its result is withheld, because the job has not been verified".into());
         }
         task.live = self.live(entry);
         task.suggestions = self.table.applicable(task.suggestions);

@@ -1,5 +1,6 @@
 //! A page of the values of a Python job: one binary frame for each stored row, in order of completion.
 
+use super::table::lists_rows;
 use crate::bodies;
 use crate::budget::Meter;
 use crate::handle::retired::Reader;
@@ -12,7 +13,9 @@ use forge_adapters::python;
 use forge_api::{Code, Problem};
 use forge_event::{DurationMs, EventIndex, JobId, ProjectId};
 use forge_projections::adapter::Blobs;
+use forge_projections::jobs::Job;
 use forge_projections::{RowOutcome, World};
+use std::sync::Arc;
 
 /// A page ends once it has this many frames, or this many bytes.
 const FRAMES_MAX: u64 = 16_384;
@@ -56,8 +59,8 @@ impl Cursor {
     /// more rows.
     fn backlog(self, id: JobId, world: &World) -> Option<(u64, u64)> {
         let job = world.jobs.get(id).filter(|job| job.ended.is_none())?;
-        if job.stages.is_empty() {
-            // The job has not been planned, so any number of tasks may follow.
+        if !lists_rows(job) {
+            // Nothing can be sent yet, and any number of tasks may follow.
             return Some((0, u64::MAX));
         }
         let unsent = job.folded_count.saturating_sub(self.task_count);
@@ -76,14 +79,16 @@ pub struct ValuePage {
     pub next: Option<Cursor>,
 }
 
-/// What one state knows about a Python job's values. Every call asks for them, so this copies nothing of that state.
-#[derive(Clone, Copy)]
+/// What one state knows about a Python job's values. Every call asks for them, so this copies little of that state.
+#[derive(Clone)]
 pub struct Values {
     pub job: JobId,
     pub project: ProjectId,
     /// The state's last event. Rows that were recorded later are ignored.
     pub index: EventIndex,
-    is_planned: bool,
+    lists_rows: bool,
+    /// The job, if it does not show all of its rows.
+    withholding: Option<Arc<Job>>,
     has_ended: bool,
     /// The number of the job's tasks, unless more may be added.
     final_count: Option<u64>,
@@ -106,7 +111,8 @@ impl Values {
             job,
             project: record.project(),
             index: found.index(),
-            is_planned,
+            lists_rows: lists_rows(record),
+            withholding: if record.withholds_results() { Some(Arc::new(record.clone())) } else { None },
             has_ended: record.ended.is_some(),
             final_count: if is_planned && !record.accepts_tasks() { Some(record.shard_count) } else { None },
         })
@@ -116,21 +122,21 @@ impl Values {
     ///
     /// # Errors
     /// If the task rows or the blobs that they refer to cannot be read.
-    pub async fn page(self, requester: &Requester, after: Cursor) -> Result<ValuePage, Problem> {
+    pub async fn page(&self, requester: &Requester, after: Cursor) -> Result<ValuePage, Problem> {
         let hub = requester.hub.clone();
+        let values = self.clone();
         let read = move |view: View<'_>, meter: &Meter| -> Result<ValuePage, Problem> {
-            hub.retired().scan(|reader| Ok(self.read(reader, &meter.watch(&view), after))).map_err(unreadable)?
+            hub.retired().scan(|reader| Ok(values.read(reader, &meter.watch(&view), after))).map_err(unreadable)?
         };
         requester.run_with_blobs(self.project, None, read).await
     }
 
-    fn read(self, reader: &Reader, blobs: &dyn Blobs, after: Cursor) -> Result<ValuePage, Problem> {
+    fn read(&self, reader: &Reader, blobs: &dyn Blobs, after: Cursor) -> Result<ValuePage, Problem> {
         let mut frames = Vec::new();
         let mut streamed = None;
         let mut cursor = after;
         let mut can_continue = !self.has_ended;
-        // A job can have reused results before it is planned. The empty range hides them until then.
-        let sequences = if self.is_planned { after.sequence.saturating_add(1)..u64::MAX } else { 0..0 };
+        let sequences = if self.lists_rows { after.sequence.saturating_add(1)..u64::MAX } else { 0..0 };
         let rows = reader.stored_rows(self.job, sequences).map_err(unreadable)?;
         let rows =
             rows.filter(|row| !matches!(row, Ok(row) if row.sequence <= after.sequence || row.recorded > self.index));
@@ -141,6 +147,9 @@ impl Values {
             }
             let row = row.map_err(unreadable)?;
             cursor = Cursor { sequence: row.sequence, task_count: cursor.task_count.saturating_add(row.batch.count()) };
+            if self.withholding.as_ref().is_some_and(|job| !job.shows(&row)) {
+                continue;
+            }
             let batch = row.batch;
             let has_succeeded = row.has_succeeded;
             let is_cancelled = row.outcome == RowOutcome::Cancelled;
