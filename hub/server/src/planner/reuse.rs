@@ -2,7 +2,7 @@
 //!
 //! A retry reuses the results of all tasks that succeeded. Any other job reuses the results of the tasks that a
 //! [`Comparison`] finds unchanged. After a failover, the next try records only the tasks that follow the last recorded
-//! one.
+//! one. Neither takes a result that is marked, or that was verified less strictly than the new job asks.
 
 use super::comparison::Comparison;
 use super::effect::Context;
@@ -13,10 +13,11 @@ use crate::records::tasks::{StoredTasks, unreadable_job};
 use forge_adapters::command::comparison::Change;
 use forge_event::{
     ChangedTasks, EffectFailure, Fact, FailureCode, JobId, Reuse, ReusedRange, RowOrigin, Run, Runs, ShardIndex,
-    TaskChange, TasksReused,
+    TaskChange, TasksReused, Verify,
 };
 use forge_projections::adapter::{Fault, Plan};
 use forge_projections::jobs::Job;
+use forge_projections::verification::Verification;
 use forge_projections::{Rejection, TaskRow};
 use std::collections::BTreeSet;
 
@@ -45,6 +46,7 @@ pub fn record(context: Context<'_>, id: JobId, plan: &Plan) -> Result<(), Effect
         job: &job,
         from,
         earlier: &earlier,
+        verification: context.hub.read(|world| world.verification.clone()),
         tasks: Runs::default(),
         sources: BTreeSet::new(),
         ranges: Vec::new(),
@@ -62,6 +64,15 @@ fn cannot_reuse(from: JobId, reason: &str) -> Fault {
     Fault::new(FailureCode::BadInput, format!("cannot reuse {from}: {reason}"))
 }
 
+/// Returns how many providers have to agree on each result.
+fn agreeing_providers(verify: Option<Verify>) -> u8 {
+    match verify {
+        Some(Verify::Quorum { agree, .. }) => agree,
+        Some(Verify::Critical) => 2,
+        _ => 1,
+    }
+}
+
 /// The results that the job `id` has taken from the job `from` so far.
 struct Selection<'a> {
     context: Context<'a>,
@@ -70,6 +81,7 @@ struct Selection<'a> {
     job: &'a Job,
     from: JobId,
     earlier: &'a Job,
+    verification: Verification,
     tasks: Runs,
     /// The jobs that ran `tasks`.
     sources: BTreeSet<JobId>,
@@ -80,17 +92,42 @@ struct Selection<'a> {
 }
 
 impl Selection<'_> {
+    /// Returns why the result in `row` is not trusted enough for a task, unless an earlier try has already taken it.
+    fn distrust(&self, task: ShardIndex, row: &TaskRow) -> Option<Change> {
+        if self.job.reused.tasks.contains(task) {
+            return None;
+        }
+        if self.verification.is_marked(self.job.project(), row) {
+            return Some((TaskChange::Marked, None));
+        }
+        let given = self.earlier.submitted.verify;
+        let wanted = self.job.submitted.verify;
+        let is_as_strict = self.earlier.is_verifiable()
+            && self.verification.checks_percent(given) >= self.verification.checks_percent(wanted)
+            && agreeing_providers(given) >= agreeing_providers(wanted);
+        if self.job.is_verifiable() && !is_as_strict { Some((TaskChange::Unverified, None)) } else { None }
+    }
+
     /// Reuses the result of every task that succeeded in the earlier job, as a retry does.
     fn take_succeeded(&mut self, plan: &Plan, stored: StoredTasks<'_>) -> Result<(), Fault> {
         let from = self.from;
         if plan.shard_count != self.earlier.shard_count {
             return Err(cannot_reuse(from, "a retry must have the same tasks"));
         }
+        let mut succeeded = Runs::default();
         for row in stored.rows(from, self.earlier)? {
             self.context.blobs.ensure_wanted()?;
             let row = row?;
+            if !row.has_succeeded {
+                continue;
+            }
+            succeeded.push(row.task);
+            if let Some(change) = self.distrust(row.task, &row) {
+                count(&mut self.changes, row.task, change);
+                continue;
+            }
             // The client expects successful tasks not to run again, so the job fails if a result cannot be reused.
-            if row.has_succeeded && !self.take(row.task, &row, row.described_by())? {
+            if !self.take(row.task, &row, row.described_by())? {
                 let reason = format!(
                     "the tasks that succeeded form more than {} separate ranges, or ran in more than {SOURCES_MAX} \
                      jobs; submit the others as a new job, or retry the whole job",
@@ -99,11 +136,11 @@ impl Selection<'_> {
                 return Err(cannot_reuse(from, &reason));
             }
         }
-        if self.tasks.count() != self.earlier.task_counts().succeeded {
+        if succeeded.count() != self.earlier.task_counts().succeeded {
             return Err(unreadable_job(from, &std::io::Error::other("rows are missing")));
         }
         let all = Run { first: 0, last: (plan.shard_count - 1) as ShardIndex };
-        for task in self.tasks.complement(all).iter() {
+        for task in succeeded.complement(all).iter() {
             count(&mut self.changes, task, (TaskChange::NotSucceeded, None));
         }
         Ok(())
@@ -118,6 +155,7 @@ impl Selection<'_> {
         for task in 0..plan.shard_count as ShardIndex {
             self.context.blobs.ensure_wanted()?;
             match comparison.compare(task, self.earlier)? {
+                Ok(row) if let Some(change) = self.distrust(task, &row) => count(&mut self.changes, task, change),
                 // `take` records the reuse, so nothing is left to do if it succeeds.
                 Ok(row) if self.take(task, &row, self.id)? => {}
                 // An earlier try of this effect already reused the task, by comparing it with a job that has since been

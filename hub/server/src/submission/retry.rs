@@ -44,7 +44,7 @@ impl Submitter<'_> {
 
         let fact = &mut draft.submission.fact;
         if let Some(earlier) = reused {
-            check_failed_tasks(id, original, fact)?;
+            check_failed_tasks(id, original, is_recalled, fact)?;
             depend_on(fact, earlier).reuse = Some(Reuse::Succeeded);
         }
         // A retry that ended before it was planned has no checkpoints, so use the checkpoints of the job that it
@@ -72,8 +72,8 @@ impl Submitter<'_> {
 }
 
 /// Checks that a job has tasks to run again, and results that its retry can read.
-fn check_failed_tasks(id: JobId, job: &JobRecord, retry: &JobSubmitted) -> Result<(), Rejection> {
-    let reason = if job.shard_count > 0 && job.task_counts().succeeded == job.shard_count {
+fn check_failed_tasks(id: JobId, job: &JobRecord, is_recalled: bool, retry: &JobSubmitted) -> Result<(), Rejection> {
+    let reason = if !is_recalled && job.shard_count > 0 && job.task_counts().succeeded == job.shard_count {
         format!("all tasks of {id} succeeded")
     } else if job.submitted.adapter_version != retry.adapter_version {
         format!("{id} ran with another version of its kind; retry the whole job")
