@@ -57,6 +57,7 @@ READS = """
 /v1/jobs/{AGE[job]}
 /v1/jobs/{AGE[job]}?at={AGE[index]}
 /v1/jobs/{AGE[simulation]}/convergence
+/v1/jobs/{AGE[recheck]}/disputes
 /v1/jobs/{AGE[job]}/explain
 /v1/jobs/{AGE[job]}/inputs
 /v1/jobs/{AGE[job]}/inputs/in

@@ -156,16 +156,11 @@ def test_recheck_of_a_deterministic_job_reports_nothing(lab):
         assert (progress["total"], progress["succeeded"]) == (4, 4)
 
 
-@pytest.mark.parametrize(
-    ("result", "finding", "code"), [("echo 1", "not compared (", 3), ("date +%N", "file `out` changed", 9)]
-)
-def test_recheck_does_not_blame_the_partial_stdout_of_a_resumed_task(lab, result, finding, code):
-    # The job's ID stands for the step at which a run happens to be interrupted.
-    Path("a.sh").write_text(f"test -e state || {{ touch state; exit 85; }}; echo $FORGE_JOB; {result} > out")
-    job = run(lab, "--input a.sh --checkpoint state --output out -- sh a.sh")
-    found, status = lab.sh(f"forge job recheck {job} --allow-side-effects || echo $?").splitlines()
-    assert found.startswith(finding)
-    assert int(status) == code
+def test_recheck_does_not_draw_a_resumed_task(lab):
+    Path("a.sh").write_text("echo start; test $1 = 0 -o -e state || { touch state; exit 85; }")
+    job = run(lab, "--each n=0,1 --input a.sh --checkpoint state -- sh a.sh {n}")
+    report = lab.json(f"job recheck {job} --allow-side-effects")
+    assert [(task["task"], task["verdict"]) for task in report["tasks"]] == [(0, "identical")]
 
 
 def test_advice_leads_to_the_checkpoint_of_a_task_that_ran_out_of_time(lab):

@@ -1,4 +1,4 @@
-//! Running a sample of a finished job's tasks again, and what differs between the two runs.
+//! Running a sample of a finished job's tasks again, and what differs between runs that disagree.
 
 use crate::fields::request;
 use forge_adapters::command::{TaskOptions, WRITABLE};
@@ -47,7 +47,7 @@ named! {
         Different = "different",
         /// The task's program failed in the second run.
         Failed = "failed",
-        /// The second run has not finished, was cancelled, or could not be started.
+        /// The task's check has not finished, was cancelled, or could not be run.
         NotCompared = "not_compared",
         ..
     }
@@ -93,11 +93,14 @@ pub struct RecheckedTask {
     /// The task's number, which is the same in the original job and in the recheck.
     pub task: u32,
     pub verdict: RecheckVerdict,
-    /// Why the task failed or was not compared.
+    /// The reason for the verdict, unless `differences` has it.
     pub detail: Option<String>,
     pub first_agent: String,
     /// The agent of the second run, which is `first_agent` only if no other could run it.
     pub second_agent: Option<String>,
+    /// The agents whose result differs from that of a majority.
+    #[serde(default)]
+    pub outvoted: Vec<String>,
     /// The first 50 differences between the two runs. `difference_count` is the total.
     pub differences: Vec<ProductDifference>,
     pub difference_count: u64,
@@ -113,4 +116,35 @@ pub struct RecheckReport {
     pub task_count: u64,
     /// The sample, in ascending order.
     pub tasks: Vec<RecheckedTask>,
+}
+
+/// One of the runs in a dispute.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct DisputedRun {
+    pub agent: String,
+    pub host: Option<String>,
+    /// The attempt's number. The first run in a recheck is an attempt of the original job.
+    pub attempt: u16,
+    /// Whether a majority had another result.
+    pub outvoted: bool,
+    pub agrees_with_first: bool,
+}
+
+/// A task whose runs have disagreed.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct TaskDispute {
+    pub task: u32,
+    /// The run that was checked, followed by its copies.
+    pub results: Vec<DisputedRun>,
+    /// Up to 50 differences between the first run and the first that disagrees with it, if they have ended alike.
+    pub differences: Vec<ProductDifference>,
+    /// How those two runs have ended, if that differs.
+    #[schema(example = "exit 0, but exit 1")]
+    pub outcomes: Option<String>,
+}
+
+/// A job's first 199 disputes and its last one, in the order in which they ended.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Disputes {
+    pub data: Vec<TaskDispute>,
 }

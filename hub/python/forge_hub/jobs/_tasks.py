@@ -224,7 +224,7 @@ class Recheck(TaskJob[list[dict[str, Any]]]):
     """A second run of some tasks, from `TaskJob.recheck`.
 
     Its result lists those that were not found to be identical, each with its ``task``, its ``verdict`` (``different``,
-    ``failed`` or ``not_compared``) and its ``differences``.
+    ``failed`` or ``not_compared``), its ``differences`` and the agents that were ``outvoted``.
     """
 
     def _collect(self, watch: Watch) -> list[dict[str, Any]]:

@@ -6,16 +6,17 @@ use crate::budget::Meter;
 use crate::handle::Hub;
 use crate::records::blobs::blob_problem;
 use crate::records::job_files::FinishedJob;
-use crate::records::tasks::StoredTasks;
+use crate::records::tasks::{StoredTasks, differences};
+use crate::storage::blobs::View;
 use forge_adapters::command::TaskOptions;
 use forge_api::job::Job;
 use forge_api::recheck::{RecheckRequest, SAMPLE_DEFAULT, SIDE_EFFECTS, side_effects};
 use forge_api::{Code, Problem};
-use forge_event::{AgentId, Dependency, JobId, JobSubmitted, Recheck, ShardIndex};
+use forge_event::{Dependency, JobId, JobSubmitted, Recheck, RecheckedResult, ShardIndex};
 use forge_projections::adapter::Fault;
 use forge_projections::jobs::Job as JobRecord;
 use forge_projections::random::split_mix;
-use forge_projections::{Committed, Rejection, Remedy, World};
+use forge_projections::{Committed, Rejection, Remedy, TaskRow, World};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -55,12 +56,22 @@ impl Submitter<'_> {
         let size = options.sample.unwrap_or(SAMPLE_DEFAULT) as usize;
         let hub = self.requester.hub.clone();
         let job = original.clone();
-        let draw = move |_: &Meter| StoredTasks::read(&hub, id, |stored| draw_sample(&hub, stored, id, &job, size));
-        let tasks = self.requester.run(Some(original.project()), draw).await?.map_err(blob_problem)?;
-        if tasks.is_empty() {
-            return Err(refusal(format!("found no task that has succeeded with the inputs of {id}")));
+        let draw = move |view: View<'_>, meter: &Meter| -> Result<Recheck, Problem> {
+            let sample = StoredTasks::read(&hub, id, |stored| draw_sample(&hub, stored, id, &job, size));
+            let mut recheck = Recheck { job: id, tasks: Vec::new(), results: Vec::new() };
+            for row in sample.map_err(blob_problem)? {
+                let product = differences::stored_product(&row, &meter.watch(&view)).map_err(blob_problem)?;
+                recheck.tasks.push((row.task, row.agent));
+                recheck.results.push(RecheckedResult { product, provider: row.provider });
+            }
+            Ok(recheck)
+        };
+        let recheck = self.requester.run_with_blobs(original.project(), None, draw).await?;
+        if recheck.tasks.is_empty() {
+            let reason = format!("found no task that has succeeded with the inputs of {id}, and without a checkpoint");
+            return Err(refusal(reason));
         }
-        draft.submission.fact.recheck = Some(Recheck { job: id, tasks });
+        draft.submission.fact.recheck = Some(recheck);
         if options.allow_side_effects != Some(true) {
             draft.refusal = self.requester.hub.read(|world| check_side_effects(world, id, original)).err();
         }
@@ -114,14 +125,14 @@ fn check_side_effects(world: &World, id: JobId, job: &JobRecord) -> Result<(), P
     Err(problem.with_fix("if it is safe to run them again, set `allow_side_effects`"))
 }
 
-/// Draws up to `size` tasks that have succeeded with the job's inputs, and returns them in order with their agents.
+/// Draws up to `size` tasks that have succeeded with the job's inputs, and returns their rows in order.
 fn draw_sample(
     hub: &Hub,
     stored: StoredTasks<'_>,
     id: JobId,
     job: &JobRecord,
     size: usize,
-) -> Result<Vec<(ShardIndex, AgentId)>, Fault> {
+) -> Result<Vec<TaskRow>, Fault> {
     let inputs_of = |job: &JobRecord| {
         let adapter = hub.adapters().adapter(&job.submitted.kind, job.submitted.adapter_version);
         (adapter.and_then(|adapter| adapter.manifest(&job.submitted.spec)), file_sources(job))
@@ -132,6 +143,10 @@ fn draw_sample(
     let seed = hub.read(|world| world.head.events);
     for task in shuffled(job.shard_count, seed).take(DRAWS_MAX) {
         let Some(row) = stored.row(id, job, task)?.filter(|row| row.has_succeeded) else { continue };
+        // A task that has resumed has only part of its stdout, for which its agent must not be outvoted.
+        if stored.checkpoint(id, job, task, Some(&row))?.delivered.is_some() {
+            continue;
+        }
         // A retry reuses the original job's results even if it has other inputs. Skip such tasks, whose results may
         // rightly differ.
         if let Entry::Vacant(unknown) = has_same_inputs.entry(row.described_by()) {
@@ -139,13 +154,13 @@ fn draw_sample(
             unknown.insert(earlier.is_some_and(|earlier| inputs_of(&earlier.job) == inputs_of(job)));
         }
         if has_same_inputs[&row.described_by()] {
-            sample.push((task, row.agent));
+            sample.push(row);
         }
         if sample.len() == size {
             break;
         }
     }
-    sample.sort_unstable();
+    sample.sort_unstable_by_key(|row| row.task);
     Ok(sample)
 }
 

@@ -81,7 +81,11 @@ fn submitted() -> JobSubmitted {
         verify: Some(Verify::Standard),
         inputs: vec![digest(9)],
         input_paths: vec!["reads/a.fq".into()],
-        recheck: Some(Recheck { job: JobId(12), tasks: vec![(7, AgentId(9))] }),
+        recheck: Some(Recheck {
+            job: JobId(12),
+            tasks: vec![(7, AgentId(9))],
+            results: vec![forge_event::RecheckedResult { product: Digest([7; 32]), provider: Some(ProviderId(12)) }],
+        }),
         is_open: false,
     }
 }
@@ -452,9 +456,7 @@ pub fn events() -> Vec<Event> {
         .into(),
         CreditRefunded { job, project: ProjectId(3), amount: Credits(750_000) }.into(),
         ShardSkipped { job, shards: Runs::span(3, 5) }.into(),
-        DisputeEnded { job, task: 3, outvoted: vec![agent] }.into(),
         ResultsDoubted { job, shards: Runs::span(3, 5) }.into(),
-        DisputeEnded { job, task: 3, outvoted: vec![agent] }.into(),
         PoolPolled {
             provider: ProviderId(12),
             name: "short".into(),

@@ -67,9 +67,13 @@ pub(super) fn checkpoint(TaskCheckpoint { task, digest, source, saved_at }: &Tas
 }
 
 /// Renders the sample of a recheck.
-pub(super) fn recheck(Recheck { job, tasks }: &Recheck) -> Value {
+pub(super) fn recheck(Recheck { job, tasks, results }: &Recheck) -> Value {
     let tasks = tasks.iter().map(|(task, agent)| json!({"agent": format!("{agent}"), "task": task}));
-    json!({"job": format!("{job}"), "tasks": Value::from_iter(tasks)})
+    let results = results.iter().map(|result| {
+        let provider = result.provider.map(|provider| format!("{provider}"));
+        json!({"product": format!("{}", result.product), "provider": provider})
+    });
+    json!({"job": format!("{job}"), "results": Value::from_iter(results), "tasks": Value::from_iter(tasks)})
 }
 
 /// Flattens changes to a job: `{"label.team":"ocean","limits.deadline":"300s","priority":7}`.

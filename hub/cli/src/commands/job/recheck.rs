@@ -83,6 +83,10 @@ pub async fn run(session: &Session, options: &Recheck) -> CommandResult {
     if has_verdict(RecheckVerdict::Different) {
         output::hint(format, &format!("get the second run's files with `forge job result {id} --save DIR`"));
     }
+    if report.tasks.iter().any(|task| task.outvoted.contains(&task.first_agent)) {
+        let retry = format!("forge job retry {} --failed", report.recheck_of);
+        output::hint(format, &format!("run the tasks of outvoted agents again with `{retry}`"));
+    }
     if has_verdict(RecheckVerdict::Failed) {
         output::hint(format, &format!("see why tasks failed with `forge logs {id} --failed`"));
     }
@@ -130,6 +134,7 @@ fn findings(task: &RecheckedTask) -> Vec<String> {
     if let Some(detail) = &task.detail {
         findings.push(format!("{} ({detail})", words(task.verdict)));
     }
+    findings.extend(task.outvoted.iter().map(|agent| format!("agent {agent} was outvoted")));
     findings
 }
 

@@ -85,6 +85,7 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(job_changes::resume))
         .routes(routes!(job_changes::retry))
         .routes(routes!(tasks::recheck::submit, tasks::recheck::report))
+        .routes(routes!(tasks::recheck::list_disputes))
         .routes(routes!(result::show))
         .routes(routes!(convergence::show))
         .routes(routes!(events::all))

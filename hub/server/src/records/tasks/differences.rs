@@ -1,103 +1,64 @@
-//! Compares what two runs of a task have produced.
+//! Explains how two runs of a task differ. Whether they agree is for the rules to say.
 
-use super::checkpoints;
-use super::table::{Entry, Rows, TaskTable};
 use crate::bodies;
-use crate::records::blobs::blob_problem;
-use crate::records::{JobSnapshot, unreadable};
-use crate::requester::Requester;
-use forge_adapters::command::{self, Log, TaskValue};
+use forge_adapters::command::{self, CallHasher, CallSum, CallSums, Command, Slice, TaskResult, TaskValue};
 use forge_adapters::python::record::{HEADER_BYTES, Status};
-use forge_api::recheck::{
-    DIFFERENCES_MAX, Product, ProductChange, ProductDifference, RecheckReport, RecheckVerdict, RecheckedTask,
-};
-use forge_api::task::{Cause, TaskState};
-use forge_api::{Code, Problem};
+use forge_api::recheck::{Product, ProductChange, ProductDifference};
 use forge_event::{Digest, ShardIndex};
-use forge_projections::adapter::{Blobs, Fault};
+use forge_projections::TaskRow;
+use forge_projections::adapter::{Blobs, Fault, TaskAdapter};
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 
-/// Size of the parts in which a value or a log is read.
+/// Size of the parts in which a value is read.
 const PART_BYTES: u64 = 256 << 10;
-const PARTIAL_STDOUT: &str = "files and fields are identical, but a resumed run has only the stdout since its last \
-    checkpoint; keep stdout as a file, or print progress to stderr";
 
-/// Compares the tasks of a recheck with their first runs.
+/// Returns the product of a row, as a spot check compares it. If the stored bytes contradict the digests that the row's
+/// agent has claimed, no run has the same product.
 ///
 /// # Errors
-/// 404 if the job is not a recheck, or if the original has been deleted.
-pub async fn report(requester: &Requester, job: &JobSnapshot) -> Result<RecheckReport, Problem> {
-    let table = TaskTable::of(job)?;
-    let Some(recheck) = table.job.submitted.recheck.clone() else {
-        return Err(Problem::new(Code::NotFound, format!("job {} is not a recheck", table.id)));
-    };
-    let original = job.other(recheck.job)?.ok_or_else(|| Problem::not_found(format!("job {}", recheck.job)))?;
-    let original = TaskTable::of(&original)?;
-    let task_count = original.count();
-    let compare_all = move |rows: Rows<'_>| {
-        let tasks = recheck.tasks.iter().map(|(task, _)| compare(rows, &original, *task));
-        let tasks = tasks.collect::<Result<_, Problem>>()?;
-        Ok(RecheckReport { job: rows.table.id.to_string(), recheck_of: recheck.job.to_string(), task_count, tasks })
-    };
-    table.query(requester, compare_all).await
+/// Any error from `blobs`.
+pub fn stored_product(row: &TaskRow, blobs: &dyn Blobs) -> Result<Digest, Fault> {
+    let claimed = bodies::task_result(row).unwrap_or_default();
+    if !command::check_stored(row.batch.first, &claimed, blobs)? {
+        return Ok(Digest::default());
+    }
+    Ok(Command.product(row.task, &lone_result(row, blobs)?.encode()))
 }
 
-/// Compares a task of a recheck, which `rows` belong to, with the same task of the `original` job.
-///
-/// # Errors
-/// If the task rows or the blobs that they refer to cannot be read.
-fn compare(rows: Rows<'_>, original: &TaskTable, task: ShardIndex) -> Result<RecheckedTask, Problem> {
-    let first = rows.reader.row(original.id, task).map_err(unreadable)?;
-    let first = first.ok_or_else(|| Problem::not_found(format!("task {task} of job {}", original.id)))?;
-    let second = rows.entry(task)?;
-    let first_agent = first.agent.to_string();
-    let second_agent = rows.attempt(&second)?.map(|(agent, _)| agent.to_string());
+/// Returns a row's result as if its task had not been part of a batch. Of a value, only the hash is left.
+pub(super) fn lone_result(row: &TaskRow, blobs: &dyn Blobs) -> Result<TaskResult, Fault> {
+    let mut result = bodies::task_result(row).unwrap_or_default();
+    if let Some(value) = &result.value {
+        let last = hash_of_call(value, row.task, row.task - row.batch.first, blobs)?.unwrap_or_default();
+        result.value = Some(TaskValue::Stored(Slice::default(), CallSums { last, ..CallSums::default() }));
+    }
+    Ok(result)
+}
+
+/// Says how two runs have ended, unless they have ended alike.
+pub(super) fn of_outcomes(first: &TaskResult, second: &TaskResult) -> Option<String> {
+    let [first, second] = [first, second].map(|result| match result.exit_code() {
+        Some(code) => format!("exit {code}"),
+        None if result.outcome.is_success() => "returned".into(),
+        None => result.outcome.cause().replace('_', " "),
+    });
+    if first == second { None } else { Some(format!("{first}, but {second}")) }
+}
+
+/// Lists what differs between two runs of a task that have ended alike: their stdout or value, fields and files.
+pub(super) fn of_products(
+    task: ShardIndex,
+    first: &TaskResult,
+    second: &TaskResult,
+    blobs: &dyn Blobs,
+) -> Result<Vec<ProductDifference>, Fault> {
     let mut differences = Vec::new();
-    let (verdict, detail) = match (rows.state(&second), second.row.as_ref().and_then(bodies::task_failure)) {
-        (TaskState::Succeeded, _) => {
-            let first = Entry::from(first);
-            differences = between(rows, &first, &second)?;
-            if differences.is_empty() {
-                (RecheckVerdict::Identical, None)
-            } else {
-                // A task that resumed from a checkpoint has only part of its stdout, so stdout cannot be compared.
-                if has_resumed(rows, original, &first)? || has_resumed(rows, rows.table, &second)? {
-                    differences.retain(|difference| difference.product != Product::Stdout);
-                }
-                if differences.is_empty() {
-                    (RecheckVerdict::NotCompared, Some(PARTIAL_STDOUT.into()))
-                } else {
-                    (RecheckVerdict::Different, None)
-                }
-            }
-        }
-        // These failures come from the infrastructure, so they do not show whether the program is reproducible.
-        (_, Some(failure)) if matches!(failure.cause, Cause::Lost | Cause::NotStarted | Cause::QuotaExceeded) => {
-            (RecheckVerdict::NotCompared, Some(failure.detail))
-        }
-        (_, Some(failure)) => (RecheckVerdict::Failed, Some(failure.detail)),
-        (state, None) => (RecheckVerdict::NotCompared, Some(state.name().into())),
-    };
-    let difference_count = differences.len() as u64;
-    differences.truncate(DIFFERENCES_MAX);
-    Ok(RecheckedTask { task, verdict, detail, first_agent, second_agent, differences, difference_count })
-}
-
-/// Returns whether a task that has succeeded went on from a checkpoint, so that its stdout starts midway.
-fn has_resumed(rows: Rows<'_>, table: &TaskTable, entry: &Entry) -> Result<bool, Problem> {
-    let last = checkpoints::find(rows.reader, table.id, &table.job, entry.task, entry.row.as_ref());
-    Ok(last.map_err(unreadable)?.delivered.is_some())
-}
-
-/// Lists what differs between two runs of a task: their stdout or value, their fields and their files.
-fn between(rows: Rows<'_>, first: &Entry, second: &Entry) -> Result<Vec<ProductDifference>, Problem> {
-    let is_command = rows.table.job.submitted.kind == command::KIND;
-    let result = if is_command { Product::Stdout } else { Product::Value };
-    let mut differences = Vec::new();
-    for product in [result, Product::Field, Product::File] {
-        let before = digests(rows, first, product)?;
-        let after = digests(rows, second, product)?;
+    if of_outcomes(first, second).is_some() {
+        return Ok(differences);
+    }
+    for product in [Product::Stdout, Product::Value, Product::Field, Product::File] {
+        let before = digests(task, first, product, blobs)?;
+        let after = digests(task, second, product, blobs)?;
         for name in BTreeSet::from_iter(before.keys().chain(after.keys())) {
             let change = match (before.get(name), after.get(name)) {
                 (before, after) if before == after => continue,
@@ -111,13 +72,17 @@ fn between(rows: Rows<'_>, first: &Entry, second: &Entry) -> Result<Vec<ProductD
     Ok(differences)
 }
 
-/// Returns the digests, by name, of one `product` of a finished task, such as its files or its stdout.
-fn digests(rows: Rows<'_>, entry: &Entry, product: Product) -> Result<BTreeMap<Option<String>, Digest>, Problem> {
-    let result = entry.result().unwrap_or_default();
+/// Returns the digests, by name, of one `product` of a run, such as its files or its stdout.
+fn digests(
+    task: ShardIndex,
+    result: &TaskResult,
+    product: Product,
+    blobs: &dyn Blobs,
+) -> Result<BTreeMap<Option<String>, Digest>, Fault> {
     let mut digests = BTreeMap::new();
     match product {
         Product::File => {
-            for file in rows.outputs(entry)? {
+            for file in result.outputs.clone().load(blobs)? {
                 digests.insert(Some(file.path.clone()), command::tree_digest(&[file]));
             }
         }
@@ -127,43 +92,25 @@ fn digests(rows: Rows<'_>, entry: &Entry, product: Product) -> Result<BTreeMap<O
             }
         }
         Product::Stdout => {
-            if let Some(log) = result.stdout {
-                let digest = printed_digest(&log, |offset, buffer| rows.blobs.read(&log.kept.digest, offset, buffer));
-                digests.insert(None, digest.map_err(blob_problem)?);
+            if let Some(digest) = result.stdout_digest() {
+                digests.insert(None, digest);
             }
         }
         Product::Value => {
-            let position = entry.row.as_ref().map_or(0, |row| row.task - row.batch.first);
-            if let Some(value) = &result.value
-                && let Some(digest) = returned_digest(value, position, rows.blobs).map_err(blob_problem)?
-            {
-                digests.insert(None, digest);
-            }
+            let only_value = TaskResult { value: result.value.clone(), ..TaskResult::default() };
+            digests.insert(None, Command.product(task, &only_value.encode()));
         }
     }
     Ok(digests)
 }
 
-/// Hashes a range of the bytes that `read` provides by offset.
-fn hash_range(range: Range<u64>, read: impl Fn(u64, &mut [u8]) -> Result<(), Fault>) -> Result<Digest, Fault> {
-    let mut hasher = blake3::Hasher::new();
-    for first in range.clone().step_by(PART_BYTES as usize) {
-        let mut part = vec![0; (range.end - first).min(PART_BYTES) as usize];
-        read(first, &mut part)?;
-        hasher.update(&part);
-    }
-    Ok(Digest(hasher.finalize().into()))
-}
-
-/// Hashes the stored bytes of a log. The digest recorded with the log is not used, because it is the agent's unverified
-/// claim.
-fn printed_digest(log: &Log, read: impl Fn(u64, &mut [u8]) -> Result<(), Fault>) -> Result<Digest, Fault> {
-    let kept = hash_range(log.kept.offset..log.kept.offset + log.kept.bytes, read)?;
-    Ok(Digest::of(&[kept.0, log.digest.0].concat()))
-}
-
-/// Returns the digest of what the call at `position` in a batch has returned, or `None` if there is no such record.
-fn returned_digest(value: &TaskValue, mut position: u32, blobs: &dyn Blobs) -> Result<Option<Digest>, Fault> {
+/// Hashes what `task`, the call at `position` in a batch, has returned. Returns `None` if there is no such record.
+fn hash_of_call(
+    value: &TaskValue,
+    task: ShardIndex,
+    mut position: u32,
+    blobs: &dyn Blobs,
+) -> Result<Option<CallSum>, Fault> {
     let read = |offset: u64, buffer: &mut [u8]| match value {
         TaskValue::Inline(bytes) => {
             buffer.copy_from_slice(&bytes[offset as usize..][..buffer.len()]);
@@ -190,7 +137,13 @@ fn returned_digest(value: &TaskValue, mut position: u32, blobs: &dyn Blobs) -> R
             position -= 1;
             continue;
         }
-        return hash_range(payload_start..offset, read).map(Some);
+        let mut hasher = CallHasher::new(task);
+        for start in (payload_start..offset).step_by(PART_BYTES as usize) {
+            let mut part = vec![0; (offset - start).min(PART_BYTES) as usize];
+            read(start, &mut part)?;
+            hasher.update(&part);
+        }
+        return Ok(Some(hasher.finish()));
     }
     Ok(None)
 }
@@ -202,29 +155,14 @@ mod tests {
     use forge_projections::adapter::NoBlobs;
 
     #[test]
-    fn claimed_digest_does_not_hide_different_bytes() {
-        let digest = |offset, claim: &[u8]| {
-            let kept = command::Slice { offset, bytes: 2, ..command::Slice::default() };
-            let read = |first: u64, buffer: &mut [u8]| {
-                buffer.copy_from_slice(&b"42 42 17"[first as usize..][..2]);
-                Ok(())
-            };
-            printed_digest(&Log { kept, digest: Digest::of(claim), ..Log::default() }, read).expect("readable")
-        };
-        assert_eq!(digest(0, b"42"), digest(3, b"42"));
-        assert_ne!(digest(0, b"42"), digest(6, b"42"));
-        assert_ne!(digest(0, b"4 omitted 2"), digest(0, b"4 changed 2"));
-    }
-
-    #[test]
     fn call_is_found_in_its_batch_unless_its_record_is_cut_off() {
         let records =
             [encode(Status::Returned, b"a"), encode(Status::Discarded, b"[]"), encode(Status::Returned, b"bc")];
         let bytes = records.concat();
         for length in 0..=bytes.len() {
             let found =
-                returned_digest(&TaskValue::Inline(bytes[..length].into()), 1, &NoBlobs).expect("no blob is read");
-            let expected = if length == bytes.len() { Some(Digest::of(b"bc")) } else { None };
+                hash_of_call(&TaskValue::Inline(bytes[..length].into()), 7, 1, &NoBlobs).expect("no blob is read");
+            let expected = if length == bytes.len() { Some(CallHasher::new(7).update(b"bc").finish()) } else { None };
             assert_eq!(found, expected);
         }
     }

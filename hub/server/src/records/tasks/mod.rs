@@ -5,6 +5,7 @@
 
 mod checkpoints;
 pub mod differences;
+pub mod disputes;
 pub mod invocation;
 pub mod logs;
 pub mod order;
