@@ -58,7 +58,7 @@ endings! {
     /// The outputs of a batch of calls were refused together, so each call runs alone.
     Unbatched = "unbatched":                   Hub,     Unlimited,   Client,   AtOnce;
     /// Another attempt finished first, or was still running when this one was preempted.
-    Raced = "raced":                           Hub,     Unlimited,   Provider, Never;
+    Raced = "raced":                           Hub,     Unlimited,   Client,   Never;
     /// The agent was too busy to start the task, had to build its software first, or was leaving.
     HandedBack = "handed_back":                Hub,     HandBacks,   Nobody,   AfterBackoff;
     /// The task had not started, and an idle agent could start it sooner.

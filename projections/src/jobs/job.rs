@@ -355,11 +355,6 @@ impl Job {
         self.in_flight_count.min(self.started_count)
     }
 
-    /// Returns the number of leases that count against the job's credits and concurrency. Copies of tasks do.
-    pub(crate) fn charged_lease_count(&self) -> u64 {
-        if self.task_verification().is_some() { self.in_flight_count } else { self.running_count() }
-    }
-
     /// Returns the number of planned shards that have neither a result nor an agent. 0 once the job has finished.
     pub fn queued_count(&self) -> u64 {
         if self.state.is_final() {
@@ -438,7 +433,9 @@ impl Job {
 
     /// Returns how many more leases the job's `max_concurrency` allows, or `None` if it has no such limit.
     pub fn concurrency_room(&self) -> Option<u64> {
-        Some(self.submitted.limits.get::<u64>(JobLimit::MaxConcurrency)?.saturating_sub(self.charged_lease_count()))
+        // Copies of tasks count towards the limit.
+        let lease_count = if self.task_verification().is_some() { self.in_flight_count } else { self.running_count() };
+        Some(self.submitted.limits.get::<u64>(JobLimit::MaxConcurrency)?.saturating_sub(lease_count))
     }
 
     /// Returns how many tasks to batch into each of the job's next leases.

@@ -128,8 +128,8 @@ pub(super) fn decide(world: &mut World, adapters: &dyn Adapters) -> Vec<Event> {
 fn respond_to_facts(d: &mut Decider<'_>) {
     tasks::interruptions::refuse_preemptions(d);
     results::decide::accept_or_reject(d);
-    metering::cover_unpaid(d);
     scheduling::revoke::lost_races(d);
+    metering::cover_unpaid(d);
     scheduling::retry::requeue_ended_leases(d);
     tasks::attempts::abandon_crashing(d);
     verdicts::judge_answers(d);

@@ -1,4 +1,4 @@
-//! A client pays for a running task that it cancels, or that is stopped because its credits have run out.
+//! A client pays for a running task that it cancels, that loses a race, or whose credits have run out.
 
 use super::{Invariant, Observation, ensure};
 use forge_event::{Event, LeaseId, Purpose, RevokeReason};
@@ -23,7 +23,8 @@ impl Invariant for StoppedTasksAreCharged {
                     self.running.extend(e.attempts.iter().filter(|status| status.ran.0 > 0).map(|status| status.lease))
                 }
                 Event::LeaseRevoked(e) => {
-                    let is_charged = matches!(e.reason, RevokeReason::Cancelled | RevokeReason::Unfunded);
+                    let is_charged =
+                        matches!(e.reason, RevokeReason::Cancelled | RevokeReason::Unfunded | RevokeReason::Raced);
                     for shard in e.shards.iter() {
                         let lease = LeaseId { job: e.job, shard, attempt: e.attempt };
                         if self.running.remove(&lease) && is_charged {

@@ -56,7 +56,7 @@ pub struct Replication {
 /// The price of a task, which is charged for the time that it runs.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct MeteredPrice {
-    /// Credits per second, for all of the task's CPUs.
+    /// Credits per second, for all of the task's CPUs and GPUs, and for the expected share of copies that verify it.
     pub per_second: String,
     /// The price of an attempt that reaches the time limit, and uses up its grace period.
     pub per_attempt_max: String,

@@ -42,10 +42,6 @@ pub fn of(world: &World, validated: &Validated, plan: &FirstStage, sees_agents: 
 
     let price = world.ledger.prices().and_then(|prices| Price::of(prices, &fact.kind));
     let task_price = |time| price.map_or(Credits(0), |price| price.of_task(demand.resources().cpus, time));
-    let metered = metering.map(|metering| MeteredPrice {
-        per_second: task_price(DurationMs(1000)).to_string(),
-        per_attempt_max: task_price(DurationMs(metering.time_limit.0 + metering.grace_period.0)).to_string(),
-    });
     let results_cost = match price {
         Some(price) if metering.is_none() => price.of_stage(&adapter.shard_costs(&fact.spec, plan)),
         _ => 0,
@@ -57,10 +53,13 @@ pub fn of(world: &World, validated: &Validated, plan: &FirstStage, sees_agents: 
         None => results_cost + results_cost * u128::from(quoted_percent) / 100,
     };
 
-    let checks_percent = u128::from(if metering.is_some() {
-        0
-    } else {
-        world.verification.checks_percent(fact.verify).max(quoted_percent)
+    let is_unchecked = metering.is_some() && fact.verify.is_none();
+    let checks_percent =
+        if is_unchecked { 0 } else { world.verification.checks_percent(fact.verify).max(quoted_percent) };
+    let checks_percent = u128::from(checks_percent);
+    let metered = metering.map(|metering| MeteredPrice {
+        per_second: Credits(task_price(DurationMs(1000)).0 * (100 + checks_percent) / 100).to_string(),
+        per_attempt_max: task_price(DurationMs(metering.time_limit.0 + metering.grace_period.0)).to_string(),
     });
     // The fallback leaves room to add the shard count without overflow.
     let check_count = u64::try_from(u128::from(plan.shard_count) * checks_percent / 100).unwrap_or(u64::MAX / 4);

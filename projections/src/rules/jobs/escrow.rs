@@ -57,7 +57,7 @@ impl<'w> Escrow<'w> {
 
     /// Returns the balance that the escrow needs for the running tasks plus `count` more.
     fn needed_for(&self, count: u64) -> u128 {
-        let unobserved_count = self.job.charged_lease_count().saturating_sub(self.meter.count.unsigned_abs());
+        let unobserved_count = self.job.in_flight_count.saturating_sub(self.meter.count.unsigned_abs());
         self.price.of_cpu_ms(self.meter.cpu_ms(self.meter.read_at))
             + self.per_task * u128::from(unobserved_count + count)
     }

@@ -130,6 +130,7 @@ pub fn revoked(world: &mut World, e: &LeaseRevoked) {
 /// Ends leases of shards for which another attempt's result was accepted in this batch.
 fn lost_race(world: &mut World, end: LeaseEnd<'_>) {
     let now = world.now();
+    metering::bill_stopped(world, end);
     blobs::forget_uploads(world, end);
     let has_consent = true;
     tasks::interruptions::record(world, end, RequeueReason::Raced, None, has_consent);

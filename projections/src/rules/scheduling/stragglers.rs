@@ -1,6 +1,6 @@
 //! Speculative attempts at shards that take much longer than their job's others.
 
-use super::assign::{assign, even_share, place};
+use super::assign::{assign, even_share, place, startable_count};
 use crate::rules::decide::Decider;
 use crate::rules::outages;
 use crate::world::World;
@@ -91,7 +91,11 @@ pub fn assign_speculative(d: &mut Decider<'_>) {
                     }
                     break;
                 };
-                let (portion, later) = rest.split_at(even_share(world, &demand, rest.len() as u64).min(room) as usize);
+                let count = even_share(world, &demand, rest.len() as u64).min(room).min(startable_count(world, job));
+                if count == 0 {
+                    break;
+                }
+                let (portion, later) = rest.split_at(count as usize);
                 d.assignable = d.assignable.saturating_sub(portion.len() as u64);
                 assign(d, job, agent, Runs::ascending(portion.iter().copied()), attempt, Role::Speculative);
                 rest = later;
