@@ -40,6 +40,7 @@ pub fn prices(adapters: &dyn Adapters) -> PricesChanged {
         payout: rate(90, 100),
         fee: rate(8, 100),
         verification: rate(2, 100),
+        gpu_weight: 8,
     }
 }
 

@@ -2,6 +2,7 @@
 
 use crate::id::{AgentId, AttemptNumber, JobId, ProjectId, ProviderId, TransferId};
 use crate::named;
+use crate::resources::Resources;
 use crate::runs::Runs;
 use crate::unit::{Credits, Rate};
 use alloc::string::String;
@@ -20,6 +21,17 @@ pub struct PricesChanged {
     pub payout: Rate,
     pub fee: Rate,
     pub verification: Rate,
+    /// The number of CPUs that a task pays for in return for one GPU.
+    #[serde(default)]
+    pub gpu_weight: u16,
+}
+
+impl PricesChanged {
+    /// Returns the number of CPUs that a task with these resources pays for. A share of a GPU is rounded up.
+    pub fn billed_cpus(&self, resources: Resources) -> u32 {
+        let for_gpus = resources.gpu_permille.saturating_mul(self.gpu_weight.into()).div_ceil(1000);
+        resources.cpus.saturating_add(for_gpus)
+    }
 }
 
 /// An operator added credits to a project's balance.

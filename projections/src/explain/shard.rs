@@ -27,7 +27,7 @@ impl Explainer<'_> {
         // A task is priced as if it ran until its time limit. Any other shard has a fixed rate.
         let charge = match job.time_limit(id.shard) {
             Some(limit) => {
-                self.ledger.price_of(job).map(|price| price.of_task(job.demand(id.shard).resources().cpus, limit))
+                self.ledger.price_of(job).map(|price| price.of_task(self.ledger.billed_cpus(job, id.shard), limit))
             }
             None => {
                 let rates = self.ledger.group_by_charge(id.job, job, &Runs::one(id.shard));

@@ -278,6 +278,11 @@ impl Ledger {
         Price::of(self.prices.get(&job.prices)?, &job.submitted.kind)
     }
 
+    /// Returns the number of CPUs that a planned task pays for, including those that stand for its GPUs.
+    pub(crate) fn billed_cpus(&self, job: &Job, task: ShardIndex) -> u32 {
+        self.table(job.prices).billed_cpus(job.demand(task).resources())
+    }
+
     /// Returns the charge for the results of an unfinished job's current stage, without spot checks.
     pub(crate) fn stage_charge(&self, id: JobId, job: &Job) -> Option<Credits> {
         let costs = self.shard_costs.get(&(id, job.stages.len().checked_sub(1)? as u16))?;

@@ -43,15 +43,18 @@ fn bill(
     let count = shards.count();
     let times =
         Vec::from_iter(end.leases().zip(claims).map(|(lease, claim)| credible_time(world, agent, lease, claim)));
-    let cpu_ms = shards
-        .iter()
-        .zip(&times)
-        .map(|(task, time)| time.0 * u64::from(job.demand(task).resources().cpus))
-        .fold(0, u64::saturating_add);
-    // Cap the CPU time at what the agent's CPUs can have delivered.
+    let mut claimed_cpu_ms = 0;
+    let mut billed_cpu_ms = 0;
+    for (task, time) in shards.iter().zip(&times) {
+        claimed_cpu_ms = (time.0 * u64::from(job.demand(task).resources().cpus)).saturating_add(claimed_cpu_ms);
+        billed_cpu_ms += u128::from(time.0) * u128::from(world.ledger.billed_cpus(job, task));
+    }
+    // Cap the CPU time at what the agent's CPUs can have delivered, and the time of its GPUs in proportion.
     let now = world.clocks();
-    let cpu_ms = world.scheduler.workers_mut().take_cpu_time(agent, cpu_ms, now);
-    let total = world.ledger.price_of(job).expect("an admitted job has a price").of_cpu_ms(cpu_ms.into());
+    let cpu_ms = world.scheduler.workers_mut().take_cpu_time(agent, claimed_cpu_ms, now);
+    let billed_cpu_ms = billed_cpu_ms * u128::from(cpu_ms) / u128::from(claimed_cpu_ms.max(1));
+    let price = world.ledger.price_of(job).expect("an admitted job has a price");
+    let total = price.of_cpu_ms(billed_cpu_ms);
     // A result gets a payment even if it is free. A stopped attempt gets one only if it costs something.
     if total > 0 || purpose == Purpose::Result {
         let rate = Rate { num: u64::try_from(total).unwrap_or(u64::MAX), den: count };
@@ -71,7 +74,7 @@ fn bill(
 
     // At assignment, the job's fair share was charged for tasks of typical length. Charge it for any excess now.
     let demand = job.demand(shards.0[0].first);
-    let charge_per_cpu = total / u128::from(demand.resources().cpus);
+    let charge_per_cpu = price.of_cpu_ms(cpu_ms.into()) / u128::from(demand.resources().cpus);
     let charged_at_assignment = u128::from(count) * u128::from(world.ledger.typical_charge(job));
     let excess = charge_per_cpu.saturating_sub(charged_at_assignment);
     if job.ended.is_none() && excess > 0 {

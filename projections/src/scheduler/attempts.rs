@@ -23,6 +23,7 @@ pub struct Observed {
     pub phase: Phase,
     /// Whether the agent has shortened the attempt's batch, whose last task is then the one that is running.
     pub is_shortened: bool,
+    /// The number of CPUs that the task pays for while it runs.
     pub(crate) cpus: u32,
     /// How long the program had run by `at`.
     pub(crate) ran: DurationMs,
@@ -38,7 +39,7 @@ impl Observed {
     }
 }
 
-/// The total CPU time of a job's reported attempts, as a linear function of the current time.
+/// The total billed CPU time of a job's reported attempts, as a linear function of the current time.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug, Default)]
 pub(crate) struct Meter {
     pub count: i64,

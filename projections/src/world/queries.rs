@@ -115,7 +115,13 @@ impl World {
 
     /// Returns the CPU time of a job's running tasks so far, which the ledger records only once they end.
     pub fn running_cpu_ms(&self, job: JobId) -> u128 {
-        self.scheduler.attempts().meter(job).cpu_ms(self.cluster.deadline(self.at))
+        let now = self.cluster.deadline(self.at);
+        let mut cpu_ms = 0;
+        for (lease, attempt) in self.scheduler.attempts().of_job(job) {
+            let cpus = self.jobs[job].demand(lease.shard).resources().cpus;
+            cpu_ms += u128::from(cpus) * u128::from(attempt.ran_by(now).0);
+        }
+        cpu_ms
     }
 
     /// Estimates how many more leases of a job have to end, including the live ones, and the turnaround of each in ms.

@@ -1,4 +1,4 @@
-//! A provider is never paid for more than its agents' CPUs, times the time for which they have had tasks.
+//! A provider is never paid for more than its agents' CPUs and GPUs, times the time for which they have had tasks.
 
 use super::{Invariant, Observation, ensure};
 use forge_event::{AgentId, Clocks, DurationMs, Event, JobId, LeaseId, ProviderId};
@@ -26,7 +26,10 @@ impl Invariant for PayWithinCpuTime {
     fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
         let Observation::Committed { batch, world, .. } = observation else { return Ok(()) };
         let at = batch.batch.clocks();
-        let owner = |agent: AgentId| (world.agents[agent].provider, world.scheduler.workers()[agent].capacity.cpus);
+        let owner = |agent: AgentId| {
+            let table = world.ledger.prices().expect("the first batch sets prices");
+            (world.agents[agent].provider, table.billed_cpus(world.scheduler.workers()[agent].capacity))
+        };
         let mut add = |(provider, cpus): (ProviderId, u32), ms: i128| {
             *self.unpaid_cpu_ms.entry(provider).or_default() += i128::from(cpus) * ms
         };

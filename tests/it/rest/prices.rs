@@ -35,3 +35,15 @@ async fn new_price_applies_only_to_new_jobs() {
     }
     set(json!({"credits_per_cpu_hour": "5", "kinds": ["comand"]})).await.is(422);
 }
+
+#[tokio::test]
+async fn task_pays_for_its_share_of_a_gpu() {
+    let cluster = LocalCluster::start().await;
+    let client = cluster.client();
+    let request = json!({"kind": "command", "spec": {"argv": ["true"]}, "requirements": {"gpu": "any:0.5"}});
+    for (weight, per_second) in [(20, "0.110000"), (0, "0.010000")] {
+        client.send(Method::PATCH, "/v1/prices", &[], Some(json!({"gpu_weight": weight}))).await.is(200);
+        let plan = client.post("/v1/plans", request.clone()).await.is(200).json();
+        assert_eq!(plan["credits"]["metered"]["per_second"], per_second);
+    }
+}

@@ -57,6 +57,9 @@ pub enum Verb {
         /// Set it only for these kinds (comma-separated)
         #[arg(long, requires = "set", value_delimiter = ',')]
         kind: Option<Vec<String>>,
+        /// Make a task pay as much for one GPU as for this many CPUs
+        #[arg(long, value_name = "CPUS")]
+        gpu_weight: Option<u16>,
     },
 }
 
@@ -143,15 +146,17 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
             }
             export(session, &file, (Some(last_unreadable + 1), None), "ndjson", |chunk| journal.convert(chunk)).await?;
         }
-        Verb::Prices { set, kind: kinds } => {
-            let request = match set {
-                Some(credits_per_cpu_hour) => {
-                    Request::patch("/v1/prices", &PricesRequest { credits_per_cpu_hour, kinds })
-                }
-                None => Request::get("/v1/prices"),
+        Verb::Prices { set, kind: kinds, gpu_weight } => {
+            let request = if set.is_some() || gpu_weight.is_some() {
+                Request::patch("/v1/prices", &PricesRequest { credits_per_cpu_hour: set, kinds, gpu_weight })
+            } else {
+                Request::get("/v1/prices")
             };
             let prices: Body<Prices> = client.json(request).await?;
             output::list(format, &prices, &prices.kinds, PRICES);
+            if format.is_table() {
+                output::out(&format!("\nA GPU costs as much as {} CPUs.\n", prices.gpu_weight));
+            }
         }
         Verb::Balance { trial: true, .. } => {
             let request = Request::get("/v1/ledger/trial-balance");

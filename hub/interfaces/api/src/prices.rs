@@ -29,6 +29,10 @@ pub struct Prices {
     /// The percentage of each charge that the agent's provider earns.
     #[schema(example = 90)]
     pub provider_percent: u64,
+    /// A task pays as much for one GPU as for this many CPUs.
+    #[serde(default)]
+    #[schema(example = 8)]
+    pub gpu_weight: u16,
 }
 
 /// The price of one kind of job.
@@ -47,7 +51,12 @@ impl Prices {
             kind,
             credits_per_cpu_hour: Credits(rate.of(HOUR_SECONDS.into())).to_string(),
         });
-        Prices { version: table.version, kinds: kinds.collect(), provider_percent: table.payout.of(100) as u64 }
+        Prices {
+            version: table.version,
+            kinds: kinds.collect(),
+            provider_percent: table.payout.of(100) as u64,
+            gpu_weight: table.gpu_weight,
+        }
     }
 }
 
@@ -69,9 +78,11 @@ request! {
     /// Body of `PATCH /v1/prices`.
     pub struct PricesRequest {
         /// The new price.
-        credits_per_cpu_hour: String = required(price()),
+        credits_per_cpu_hour: Option<String> = optional(price()),
         /// The kinds that get this price. By default, all do.
         kinds: Option<Vec<String>> = optional(list(fields::formats::line("command"), 1..=WORDS_MAX)),
+        /// Makes a task pay as much for one GPU as for this many CPUs.
+        gpu_weight: Option<u16> = optional(Type::Integer(0..=1000)),
     }
 }
 
@@ -84,7 +95,7 @@ pub fn read(
     current: &PricesChanged,
     adapters: &dyn Adapters,
 ) -> Result<Option<PricesChanged>, Vec<FieldFault>> {
-    let PricesRequest { credits_per_cpu_hour, kinds } = Request::read(body)?;
+    let PricesRequest { credits_per_cpu_hour, kinds, gpu_weight } = Request::read(body)?;
     let known_kinds = adapters.kinds();
     let mut faults = Faults::default();
     for (position, kind) in kinds.iter().flatten().enumerate().filter(|(_, kind)| !known_kinds.contains(&kind.as_str()))
@@ -94,16 +105,19 @@ pub fn read(
     }
     fields::finish(faults, Some(()))?;
 
-    let Credits(amount_per_hour) = valid(&credits_per_cpu_hour);
+    let gpu_weight = gpu_weight.unwrap_or(current.gpu_weight);
     let mut prices = rates(current, adapters);
-    let mut has_changed = false;
-    for (_, rate) in prices.iter_mut().filter(|(kind, _)| kinds.as_ref().is_none_or(|kinds| kinds.contains(kind))) {
-        // A rate is a fraction: the amount per CPU-second. Dividing both terms by `STEP` only reduces it.
-        has_changed |= rate.of(HOUR_SECONDS.into()) != amount_per_hour;
-        *rate = Rate { num: amount_per_hour as u64 / STEP, den: HOUR_SECONDS / STEP };
+    let mut has_changed = gpu_weight != current.gpu_weight;
+    if let Some(price) = credits_per_cpu_hour {
+        let Credits(amount_per_hour) = valid(&price);
+        for (_, rate) in prices.iter_mut().filter(|(kind, _)| kinds.as_ref().is_none_or(|kinds| kinds.contains(kind))) {
+            // A rate is a fraction: the amount per CPU-second. Dividing both terms by `STEP` only reduces it.
+            has_changed |= rate.of(HOUR_SECONDS.into()) != amount_per_hour;
+            *rate = Rate { num: amount_per_hour as u64 / STEP, den: HOUR_SECONDS / STEP };
+        }
     }
     if !has_changed {
         return Ok(None);
     }
-    Ok(Some(PricesChanged { version: current.version + 1, prices, ..*current }))
+    Ok(Some(PricesChanged { version: current.version + 1, prices, gpu_weight, ..*current }))
 }

@@ -41,7 +41,8 @@ pub fn of(world: &World, validated: &Validated, plan: &FirstStage, sees_agents: 
     };
 
     let price = world.ledger.prices().and_then(|prices| Price::of(prices, &fact.kind));
-    let task_price = |time| price.map_or(Credits(0), |price| price.of_task(demand.resources().cpus, time));
+    let billed_cpus = world.ledger.prices().map_or(0, |prices| prices.billed_cpus(demand.resources()));
+    let task_price = |time| price.map_or(Credits(0), |price| price.of_task(billed_cpus, time));
     let results_cost = match price {
         Some(price) if metering.is_none() => price.of_stage(&adapter.shard_costs(&fact.spec, plan)),
         _ => 0,

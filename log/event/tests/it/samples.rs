@@ -154,6 +154,7 @@ pub fn events() -> Vec<Event> {
             payout: share(80),
             fee: share(15),
             verification: share(5),
+            gpu_weight: 8,
         }
         .into(),
         EnrolmentCreated {

@@ -289,7 +289,7 @@ event_data! { |e, cx|
         digest: Digest = digest_of(e),
         prices: BTreeMap<String, Rate> =
             e.prices.iter().cloned().collect(),
-        payout: Rate, fee: Rate, verification: Rate,
+        payout: Rate, fee: Rate, verification: Rate, gpu_weight: Option<u16> = Some(e.gpu_weight),
             }
     CreditIssued "credit.issued" {
         project: String, amount: String, reference: String, entries: Vec<LedgerPosting> = cx.entries(),

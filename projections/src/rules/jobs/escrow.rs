@@ -44,7 +44,7 @@ impl<'w> Escrow<'w> {
         let limit = job.time_limit(next)?;
         // Reserve a short task's typical time, and for any other task the longest that it can run unobserved.
         let time = if times.are_short() { times.typical() } else { UNOBSERVED_TIME_MAX };
-        let per_task = price.of_task(job.demand(next).resources().cpus, time.min(limit)).0;
+        let per_task = price.of_task(world.ledger.billed_cpus(job, next), time.min(limit)).0;
         Some(Escrow {
             world,
             job,

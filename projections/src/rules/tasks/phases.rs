@@ -67,7 +67,7 @@ pub fn observed(world: &mut World, e: &AttemptsObserved) {
             phase: status.phase.max(attempts.phase(status.lease)),
             is_shortened: status.batch_size.is_some()
                 || attempts.observed(status.lease).is_some_and(|seen| seen.is_shortened),
-            cpus: world.jobs[id].demand(shard).resources().cpus,
+            cpus: world.ledger.billed_cpus(&world.jobs[id], shard),
             ran: status.ran.min(now.clocks().longest_since(grant.assigned_at)),
             transferred_bytes: status.transferred_bytes,
             at: world.cluster.deadline(now.at),

@@ -66,6 +66,7 @@ impl Hub {
             payout: share(80),
             fee: share(15),
             verification: share(5),
+            gpu_weight: 8,
         };
         let genesis: Vec<Fact> = vec![
             node(1).into(),
