@@ -68,8 +68,7 @@ named! {
         SpotCheck = "spot_check",
         /// A result that replaces one for which the job has already paid. The verification budget pays for it.
         Rerun = "rerun",
-        /// The time for which a task ran before its client cancelled it or ran out of credits. The agent has no result
-        /// to sign.
+        /// The time of an attempt that has no result to sign: it was stopped, lost a race, or only built its software.
         Stopped = "stopped",
     }
 }

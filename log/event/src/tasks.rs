@@ -31,9 +31,14 @@ const SET_ASIDE_COUNT_MAX: AttemptNumber = 3;
 
 /// Returns whether reporting [`Phase::Building`] sets a lease aside. `number` is the attempt number that users see.
 ///
-/// Such a lease reserves nothing, and never starts its program: the agent hands it back when the build ends.
+/// Such a lease gives up its reservation, and never starts its program: the agent hands it back when the build ends.
 pub fn is_set_aside_by_build(lease: LeaseId, number: AttemptNumber) -> bool {
     lease.attempt.saturating_sub(number) < SET_ASIDE_COUNT_MAX
+}
+
+/// Returns the memory that a build may use, and that is reserved for it, given that of its task.
+pub fn build_memory_bytes(task_memory_bytes: u64) -> u64 {
+    task_memory_bytes.clamp(256 << 20, 2 << 30)
 }
 
 /// An agent's report on one of its attempts.

@@ -9,6 +9,7 @@ use super::jobs::escrow::{Escrow, UNOBSERVED_TIME_MAX};
 use super::jobs::funding;
 use super::scheduling::revoke;
 use crate::adapter::TaskOutcome;
+use crate::cluster::Deadline;
 use crate::ledger::UnpaidResults;
 use crate::scheduler::LeaseEnd;
 use crate::world::World;
@@ -28,6 +29,11 @@ fn credible_time(world: &World, agent: AgentId, lease: LeaseId, claimed: Duratio
     let batch_size = world.scheduler.work(lease.job).map_or(1, |work| work.batch_of(lease.shard).count());
     let held = world.clocks().longest_since(grant.assigned_at);
     claimed.min(held).min(DurationMs(limit.0 * batch_size + metering.grace_period.0))
+}
+
+/// Returns the time up to which an agent is paid. It may have run nothing since it was disconnected.
+fn paid_until(world: &World, agent: AgentId) -> Deadline {
+    world.agents[agent].lost.map_or(world.cluster.deadline(world.at), |lost| lost.since)
 }
 
 /// Notes that leases which are about to end have to be paid for in this batch, and returns their run times, capped at
@@ -54,7 +60,10 @@ fn bill(
     let cpu_ms = world.scheduler.workers_mut().take_cpu_time(agent, claimed_cpu_ms, now);
     let billed_cpu_ms = billed_cpu_ms * u128::from(cpu_ms) / u128::from(claimed_cpu_ms.max(1));
     let price = world.ledger.price_of(job).expect("an admitted job has a price");
-    let total = price.of_cpu_ms(billed_cpu_ms);
+    // A build runs beside the tasks that have the agent's CPUs, so it is exempt from the cap, or it would take their pay.
+    let reports = end.leases().filter_map(|lease| world.scheduler.attempts().observed(lease));
+    let build_ms: u128 = reports.map(|seen| u128::from(seen.built_by(paid_until(world, agent)).0)).sum();
+    let total = price.of_cpu_ms(billed_cpu_ms + build_ms);
     // A result gets a payment even if it is free. A stopped attempt gets one only if it costs something.
     if total > 0 || purpose == Purpose::Result {
         let rate = Rate { num: u64::try_from(total).unwrap_or(u64::MAX), den: count };
@@ -69,7 +78,7 @@ fn bill(
         });
     }
 
-    let cpu_ns = u128::from(cpu_ms) * 1_000_000;
+    let cpu_ns = (u128::from(cpu_ms) + build_ms) * 1_000_000;
     world.ledger.add_cpu_time(job.project(), world.tenants.user_of(job.by.key), cpu_ns, world.at);
 
     // At assignment, the job's fair share was charged for tasks of typical length. Charge it for any excess now.
@@ -122,12 +131,26 @@ pub(super) fn bill_stopped(world: &mut World, end: LeaseEnd<'_>) {
     if !world.jobs[end.job].has_tasks() {
         return;
     }
-    // A disconnected agent is paid only up to its disconnection, since it may have run nothing after that.
-    let until = world.agents[end.agent].lost.map_or(world.cluster.deadline(world.at), |lost| lost.since);
+    let until = paid_until(world, end.agent);
     let run_time_of =
         |lease| world.scheduler.attempts().observed(lease).map_or(UNOBSERVED_TIME_MAX, |attempt| attempt.ran_by(until));
     let claims = Vec::from_iter(end.leases().map(run_time_of));
     bill(world, end, Purpose::Stopped, claims.into_iter());
+}
+
+/// Bills the builds of attempts that are otherwise free. Call this while their leases are live.
+pub(super) fn bill_builds(world: &mut World, end: LeaseEnd<'_>) {
+    if world.scheduler.attempts().meter(end.job).count > 0 {
+        bill(world, end, Purpose::Stopped, core::iter::repeat(DurationMs(0)));
+    }
+}
+
+/// Passes the build that ended leases may have stood for on to another task that waits for it.
+pub(super) fn pass_on_build(world: &mut World, end: LeaseEnd<'_>) {
+    if world.scheduler.attempts().meter(end.job).count > 0 {
+        let now = world.cluster.deadline(world.at);
+        world.scheduler.account_for_build(end.agent, end.job, &world.jobs[end.job], DurationMs(0), now);
+    }
 }
 
 /// Raises the escrow of metered jobs to what this batch has billed them, as far as their limits allow.
@@ -162,7 +185,12 @@ pub(super) fn top_up_due(d: &mut Decider<'_>) {
         if amount.0 > 0 {
             continue;
         }
-        let running = d.world.scheduler.attempts().of_job(job).filter(|(_, attempt)| attempt.phase == Phase::Running);
+        let running = d
+            .world
+            .scheduler
+            .attempts()
+            .of_job(job)
+            .filter(|(_, attempt)| matches!(attempt.phase, Phase::Building | Phase::Running));
         for (agent, lease) in Vec::from_iter(running.map(|(lease, attempt)| (attempt.agent, lease))) {
             if !d.is_full() {
                 revoke::stop(d, agent, lease, RevokeReason::Unfunded);

@@ -30,9 +30,20 @@ pub struct Observed {
     pub(crate) at: Deadline,
     /// See [`AttemptStatus::transferred_bytes`](forge_event::AttemptStatus::transferred_bytes).
     pub(crate) transferred_bytes: u64,
+    /// If the attempt stands for the build that its job's tasks on this agent wait for, the memory reserved for that.
+    #[serde(default)]
+    pub build_memory_bytes: Option<u64>,
+    /// How long the attempt had stood for a build by `at`.
+    #[serde(default)]
+    pub(crate) built: DurationMs,
 }
 
 impl Observed {
+    /// Returns how long the attempt has stood for a build, which is billed as one CPU.
+    pub(crate) fn built_by(&self, now: Deadline) -> DurationMs {
+        DurationMs(self.built.0 + if self.build_memory_bytes.is_some() { now.0.saturating_sub(self.at.0) } else { 0 })
+    }
+
     /// Returns how long the attempt's program has run, not counting outages of the cluster since the report.
     pub(crate) fn ran_by(&self, now: Deadline) -> DurationMs {
         DurationMs(self.ran.0 + if self.phase == Phase::Running { now.0.saturating_sub(self.at.0) } else { 0 })
@@ -60,7 +71,12 @@ impl Meter {
     /// Adds an attempt to the meter if `sign` is 1, or takes it off again if `sign` is -1.
     fn add(&mut self, attempt: &Observed, sign: i64) {
         let cpus = sign * i64::from(attempt.cpus);
-        let running_cpus = if attempt.phase == Phase::Running { cpus } else { 0 };
+        let running_cpus = match attempt.phase {
+            Phase::Running => cpus,
+            Phase::Building if attempt.build_memory_bytes.is_some() => sign,
+            _ => 0,
+        };
+        self.base_ms += i128::from(sign) * i128::from(attempt.built.0);
         self.count += sign;
         self.running_cpus += running_cpus;
         // The total CPU time at time t is `base_ms + running_cpus * t`. Subtracting the report's time here makes a

@@ -2,10 +2,15 @@
 //!
 //! Such a lease keeps the agent's access to the job's files, but reserves nothing, so other jobs use its CPU. The agent
 //! gets no more of that job until it has handed these leases back, and their tasks then prefer it.
+//!
+//! Of a job's tasks that wait on one agent, exactly one stands for the build: it reserves its memory, and pays for it.
 
-use super::Scheduler;
+use super::{Observed, Scheduler};
+use crate::cluster::Deadline;
 use crate::jobs::Job;
-use forge_event::{AgentId, EventIndex, JobId, LeaseId, Phase, Runs, is_set_aside_by_build};
+use forge_event::{
+    AgentId, DurationMs, EventIndex, JobId, LeaseId, Phase, Runs, build_memory_bytes, is_set_aside_by_build,
+};
 
 impl Scheduler {
     /// Frees the resources that a lease has reserved, because the event `reported` shows that its agent is still
@@ -19,6 +24,38 @@ impl Scheduler {
         let assigned = grant.assigned;
         let grant = self.leases.granted_mut(agent, assigned).expect("the grant is live");
         grant.set_aside = Runs::unsorted(grant.set_aside.iter().chain([lease.shard]).collect());
+    }
+
+    /// Lets one of a job's waiting tasks stand for its build on an agent, unless one does already. `unbilled` is how
+    /// long that build may have run by `now`.
+    pub(crate) fn account_for_build(
+        &mut self,
+        agent: AgentId,
+        id: JobId,
+        job: &Job,
+        unbilled: DurationMs,
+        now: Deadline,
+    ) {
+        let mut first_waiting = None;
+        for lease in self.leases.of(agent).iter().filter(|grant| grant.job == id).flat_map(|grant| grant.leases()) {
+            let Some(seen) = self.attempts.observed(lease) else { continue };
+            if seen.build_memory_bytes.is_some() {
+                return;
+            }
+            if seen.phase == Phase::Building && first_waiting.is_none() {
+                first_waiting = Some((lease, *seen));
+            }
+        }
+        let Some((lease, seen)) = first_waiting else { return };
+        // A task that is not set aside builds within its own reservation.
+        let mut memory_bytes = 0;
+        if self.is_set_aside(agent, lease) {
+            let needed_bytes = build_memory_bytes(job.demand(lease.shard).resources().memory_bytes);
+            memory_bytes = needed_bytes.min(self.workers[agent].free().memory_bytes);
+        }
+        self.workers.update(agent, |worker| worker.reserved.memory_bytes += memory_bytes);
+        self.attempts
+            .observe(lease, Observed { build_memory_bytes: Some(memory_bytes), built: unbilled, at: now, ..seen });
     }
 
     /// Returns whether a lease has given up its reservation while its agent builds the job's software.

@@ -74,7 +74,7 @@ pub(super) struct Released {
     pub count: u64,
     pub prefetched_count: u64,
     pub set_aside_count: u64,
-    /// The total reservation of the released leases that were not set aside for a build.
+    /// The total reservation of the released leases, and of the builds that they stood for.
     pub reserved: Resources,
     /// The GPUs and the reservation of each lease that had GPUs.
     pub gpus: Vec<(GpuSet, Resources)>,

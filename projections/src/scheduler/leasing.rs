@@ -299,6 +299,8 @@ impl Scheduler {
         assert!(released.count == end.shards.count(), "only live leases can end");
         if self.attempts.meter(end.job).count > 0 {
             for lease in end.leases() {
+                let build_memory_bytes = self.attempts.observed(lease).and_then(|seen| seen.build_memory_bytes);
+                released.reserved.memory_bytes += build_memory_bytes.unwrap_or(0);
                 self.attempts.end(lease);
             }
         }

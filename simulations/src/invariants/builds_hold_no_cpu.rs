@@ -1,9 +1,11 @@
 //! An agent's reservations are those of its leases that are not building, apart from tasks that have lost their CPU too
-//! often. The agent gets no more tasks of a job whose software it is building.
+//! often, plus the memory of one build for each job.
+//!
+//! The agent gets no more tasks of a job whose software it is building.
 
 use super::{Invariant, Observation, ensure};
 use forge_event::{AgentId, Event, LeaseId, Phase, Resources, is_set_aside_by_build};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
 pub struct BuildsHoldNoCpu {
@@ -22,17 +24,23 @@ impl Invariant for BuildsHoldNoCpu {
         let earlier = std::mem::take(&mut self.building);
         for (agent, _) in world.agents.iter() {
             let mut expected = Resources::NONE;
+            let mut build_counts = BTreeMap::new();
             for grant in scheduler.leases().of(agent) {
                 for lease in grant.leases() {
                     if scheduler.attempts().phase(lease) == Phase::Building
                         && is_set_aside_by_build(lease, grant.number)
                     {
                         self.building.insert((agent, lease));
+                        let memory_bytes =
+                            scheduler.attempts().observed(lease).and_then(|seen| seen.build_memory_bytes);
+                        expected.memory_bytes += memory_bytes.unwrap_or(0);
+                        *build_counts.entry(lease.job).or_insert(0) += u32::from(memory_bytes.is_some());
                     } else {
                         expected = expected.plus(grant.reserved);
                     }
                 }
             }
+            ensure(build_counts.values().all(|count| *count == 1), || format!("{agent} has builds {build_counts:?}"))?;
             let reserved = scheduler.workers()[agent].reserved;
             ensure(reserved == expected, || format!("{agent} has reserved {reserved:?} instead of {expected:?}"))?;
         }

@@ -63,6 +63,9 @@ impl CreditsPaidOnce {
             Event::LeaseRevoked(e) if e.reason != RevokeReason::Lost => {
                 self.stopped.extend(leases(e.job, e.agent, e.attempt, &e.shards))
             }
+            // These attempts may have built their software.
+            Event::ShardReportedFailed(e) => self.stopped.extend(leases(e.job, e.agent, e.attempt, &e.shards)),
+            Event::LeaseExpired(e) => self.stopped.extend(leases(e.job, e.agent, e.attempt, &e.shards)),
             Event::CreditReserved(e) => {
                 *self.reserved.entry(e.job).or_default() += e.amount.0;
                 touched.insert(e.job);

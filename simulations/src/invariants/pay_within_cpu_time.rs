@@ -1,8 +1,10 @@
 //! A provider is never paid for more than its agents' CPUs and GPUs, times the time for which they have had tasks.
+//! Each build counts as one more CPU.
 
 use super::{Invariant, Observation, ensure};
-use forge_event::{AgentId, Clocks, DurationMs, Event, JobId, LeaseId, ProviderId};
+use forge_event::{AgentId, Clocks, DurationMs, Event, JobId, LeaseId, Phase, ProviderId};
 use forge_projections::ledger::Price;
+use forge_projections::rules::UNOBSERVED_TIME_MAX;
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
@@ -54,6 +56,10 @@ impl Invariant for PayWithinCpuTime {
                 {
                     add(owner(e.agent), at.longest_since(*since).0.into())
                 }
+                Event::AttemptsObserved(e) => {
+                    let build_count = e.attempts.iter().filter(|status| status.phase == Phase::Building).count();
+                    add((world.agents[e.agent].provider, build_count as u32), UNOBSERVED_TIME_MAX.0.into())
+                }
                 Event::CreditAccrued(e) if self.jobs.contains(&e.job) => {
                     add((e.provider, 1), -(e.rate.of(e.count.into()) * 1000 / self.prices[&e.prices]).cast_signed())
                 }
@@ -63,6 +69,11 @@ impl Invariant for PayWithinCpuTime {
         let holders: BTreeSet<_> =
             self.jobs.iter().flat_map(|job| world.scheduler.leases().of_job(*job)).map(|(agent, _)| agent).collect();
         self.busy = holders.into_iter().map(owner).collect();
+        for (_, seen) in self.jobs.iter().flat_map(|job| world.scheduler.attempts().of_job(*job)) {
+            if seen.build_memory_bytes.is_some() {
+                self.busy.push((world.agents[seen.agent].provider, 1));
+            }
+        }
         self.at = at;
         self.unpaid_cpu_ms.iter().try_for_each(|(provider, ms)| {
             ensure(*ms >= 0, || format!("{provider} has been paid for {} ms that its CPUs did not have", -ms))

@@ -84,11 +84,14 @@ fn takes_work(world: &World, agent: AgentId) -> bool {
 /// Returns whether a shard could run next to everything that an agent holds.
 fn fits(world: &World, agent: AgentId, demand: &Demand) -> bool {
     let grants = world.scheduler.leases().of(agent);
-    let needed = grants.iter().fold(demand.resources(), |sum, grant| {
+    let mut needed = grants.iter().fold(demand.resources(), |sum, grant| {
         // A prefetched shard reserves nothing, so it is assumed to be as large as the new one.
         let each = if grant.reserved.cpus == 0 { demand.resources() } else { grant.reserved };
         sum.plus(each.times(grant.active_count()))
     });
+    let reports =
+        grants.iter().flat_map(|grant| grant.leases()).filter_map(|lease| world.scheduler.attempts().observed(lease));
+    needed.memory_bytes += reports.filter_map(|seen| seen.build_memory_bytes).sum::<u64>();
     let mut gpu_load = GpuLoad::default();
     grants.iter().filter(|grant| grant.active_count() > 0).for_each(|grant| gpu_load.add(grant.gpus, grant.reserved));
     let capacity = world.scheduler.workers()[agent].capacity;

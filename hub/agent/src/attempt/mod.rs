@@ -230,6 +230,13 @@ impl Attempt {
         state.call_count += 1;
     }
 
+    /// Records that a worker is starting for this task. That counts as running, because the job's software may run in it.
+    pub(crate) fn start_worker(&self) -> Result<(), Stop> {
+        self.commit_to_start()?;
+        self.state().started.get_or_insert_with(Instant::now);
+        Ok(())
+    }
+
     /// Records that the worker cannot pass the current call, so that the hub may queue the rest of the batch again.
     pub(crate) fn finalize_batch(&self) {
         self.state().is_batch_final = true;

@@ -357,6 +357,7 @@ impl Work {
         if !self.running.get(&lease).is_some_and(|host| host.is_set_aside() && !host.is_cancelled()) {
             return;
         }
+        self.queue.begin_build(lease);
         self.release(lease);
         if self.shutdown.has_begun() {
             self.hand_back(lease, SHUTTING_DOWN);
@@ -374,6 +375,7 @@ impl Work {
     /// Forgets a shard that has ended, and queues what there is to report for its lease.
     fn end(&mut self, lease: LeaseId, result: Result<Vec<u8>, Stop>) {
         let host = self.running.remove(&lease).unwrap_or_default();
+        self.queue.end_build(lease);
         self.release(lease);
         if host.is_cancelled() || host.is_revoked() {
             self.count(|counts| counts.cancelled += 1);

@@ -1,7 +1,7 @@
 //! The order in which an agent starts its shards.
 
 use alloc::collections::{BTreeMap, VecDeque};
-use forge_event::{DurationMs, GpuLoad, GpuSet, JobId, LeaseId, Resources};
+use forge_event::{DurationMs, GpuLoad, GpuSet, JobId, LeaseId, Resources, build_memory_bytes};
 
 use crate::message::Assign;
 
@@ -19,6 +19,8 @@ pub struct RunQueue {
     free: Resources,
     waiting: VecDeque<Assign>,
     running: BTreeMap<LeaseId, (Resources, GpuSet)>,
+    /// The tasks that wait for their job's software, with the memory of its build.
+    building: BTreeMap<LeaseId, u64>,
     gpu_load: GpuLoad,
 }
 
@@ -36,6 +38,7 @@ impl RunQueue {
             free: capacity,
             waiting: VecDeque::new(),
             running: BTreeMap::new(),
+            building: BTreeMap::new(),
             gpu_load: GpuLoad::default(),
         }
     }
@@ -48,7 +51,10 @@ impl RunQueue {
 
     fn set_used(&mut self, used: Resources) {
         self.used = used;
-        self.free = self.capacity.minus(used);
+        // The tasks of a job share one build.
+        let builds = BTreeMap::from_iter(self.building.iter().map(|(lease, bytes)| (lease.job, *bytes)));
+        let for_builds = Resources { memory_bytes: builds.values().sum(), ..Resources::NONE };
+        self.free = self.capacity.minus(used).minus(for_builds);
     }
 
     /// Queues a shard. One that asks for more CPUs than there are gets all of them.
@@ -81,6 +87,19 @@ impl RunQueue {
         let (resources, gpus) = self.running.remove(&lease).unwrap_or_default();
         self.set_used(self.used.minus(resources));
         self.gpu_load.remove(gpus, resources);
+    }
+
+    /// Keeps memory for the build that a running task waits for, from [`RunQueue::finish`] until [`RunQueue::end_build`].
+    pub fn begin_build(&mut self, lease: LeaseId) {
+        if let Some((resources, _)) = self.running.get(&lease) {
+            self.building.insert(lease, build_memory_bytes(resources.memory_bytes));
+        }
+    }
+
+    /// Frees the memory of a task's build, unless other tasks are still waiting for it.
+    pub fn end_build(&mut self, lease: LeaseId) {
+        self.building.remove(&lease);
+        self.set_used(self.used);
     }
 
     /// Moves the waiting shard at this position to the front.
@@ -210,5 +229,22 @@ mod tests {
         assert_eq!([0, 1, 2].map(|job| queue.has_shard_of(JobId(job))), [false, true, false]);
         queue.finish(lease(3));
         assert!(!queue.has_shard_of(JobId(1)));
+    }
+
+    #[test]
+    fn tasks_of_a_job_keep_the_memory_of_one_build() {
+        let capacity = Resources { cpus: 2, ..Resources::one_cpu(8 << 30) };
+        let mut queue = RunQueue::new(capacity);
+        for number in 0..2 {
+            queue.push(shard(number, 1, 4 << 30)).expect("the task fits");
+            queue.start_next().expect("the task starts");
+            queue.begin_build(lease(number));
+            queue.finish(lease(number));
+        }
+        for number in 0..2 {
+            assert_eq!(queue.free(), Resources { memory_bytes: 6 << 30, ..capacity });
+            queue.end_build(lease(number));
+        }
+        assert_eq!(queue.free(), capacity);
     }
 }

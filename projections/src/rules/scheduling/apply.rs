@@ -74,6 +74,7 @@ pub fn end_without_result(world: &mut World, end: LeaseEnd<'_>, reason: RequeueR
         }
     }
     world.jobs.advance(job, if is_failure { Progress::Failed } else { Progress::Released }, shards.count());
+    metering::pass_on_build(world, end);
     metering::refresh(world, job);
     retirement::refresh(world, job);
 }
@@ -97,6 +98,7 @@ fn withdrawal(world: &World, end: LeaseEnd<'_>) -> Option<EventIndex> {
 pub fn expired(world: &mut World, e: &LeaseExpired) {
     let end =
         LeaseEnd { agent: e.agent, job: e.job, attempt: e.attempt, shards: &e.shards, freed_by: world.batch.index };
+    metering::bill_builds(world, end);
     end_without_result(world, end, RequeueReason::Expired, None);
 }
 
@@ -136,6 +138,7 @@ fn lost_race(world: &mut World, end: LeaseEnd<'_>) {
     tasks::interruptions::record(world, end, RequeueReason::Raced, None, has_consent);
     world.scheduler.end_lost_race(end, &world.jobs[end.job], now, |accepted| world.batch.because(accepted));
     world.jobs.advance(end.job, Progress::Released, end.shards.count());
+    metering::pass_on_build(world, end);
 }
 
 /// Ends the leases of shards that their agent has failed or handed back.
@@ -153,6 +156,12 @@ pub fn reported_failed(world: &mut World, e: &ShardReportedFailed) {
     let end =
         LeaseEnd { agent: e.agent, job: e.job, attempt: e.attempt, shards: &e.shards, freed_by: world.batch.index };
     let set_aside_leases = Vec::from_iter(end.leases().filter(|lease| world.scheduler.is_set_aside(e.agent, *lease)));
+    // The job's own software can keep an interpreter busy, and then make it fail.
+    if e.code == FailureCode::PythonNotStarted && has_started(world, e) {
+        metering::bill_stopped(world, end);
+    } else {
+        metering::bill_builds(world, end);
+    }
     end_without_result(world, end, reason, Some(Diagnostic { code: e.code, text }));
     if let Some(target) = move_target {
         prefer_agent(world, e.job, e.shards.0[0].first, target);
@@ -183,9 +192,13 @@ fn record_build(world: &mut World, agent: AgentId, lease: LeaseId) {
 /// Returns whether an agent may hand these shards back. Beyond the limit, or once they run, that is a failure.
 fn may_hand_back(world: &World, e: &ShardReportedFailed) -> bool {
     let is_at_limit = |task| world.scheduler.history(e.job, task).has_reached(AttemptLimit::HandBacks);
-    let has_started =
-        |shard| world.scheduler.attempts().phase(LeaseId { job: e.job, shard, attempt: e.attempt }) >= Phase::Running;
-    world.jobs[e.job].has_tasks() && !e.shards.iter().any(|task| is_at_limit(task) || has_started(task))
+    world.jobs[e.job].has_tasks() && !e.shards.iter().any(is_at_limit) && !has_started(world, e)
+}
+
+/// Returns whether an agent has reported any of these tasks as running.
+fn has_started(world: &World, e: &ShardReportedFailed) -> bool {
+    let phase_of = |shard| world.scheduler.attempts().phase(LeaseId { job: e.job, shard, attempt: e.attempt });
+    e.shards.iter().any(|task| phase_of(task) >= Phase::Running)
 }
 
 /// Changes the history of a shard of an unfinished job.

@@ -1,6 +1,7 @@
 //! What agents report about attempts that last: their phases, which drive metering, and batches that they cut short.
 
 use crate::rejection::{Admitted, Rejection, ensure};
+use crate::rules::jobs::escrow::UNOBSERVED_TIME_MAX;
 use crate::rules::metering;
 use crate::scheduler::Observed;
 use crate::world::World;
@@ -61,21 +62,30 @@ pub fn observed(world: &mut World, e: &AttemptsObserved) {
             continue;
         }
         let LeaseId { job: id, shard, .. } = status.lease;
-        let attempts = world.scheduler.attempts();
+        let earlier = world.scheduler.attempts().observed(status.lease);
+        let phase = status.phase.max(world.scheduler.attempts().phase(status.lease));
+        let held = now.clocks().longest_since(grant.assigned_at);
+        let at = world.cluster.deadline(now.at);
         let seen = Observed {
             agent,
-            phase: status.phase.max(attempts.phase(status.lease)),
-            is_shortened: status.batch_size.is_some()
-                || attempts.observed(status.lease).is_some_and(|seen| seen.is_shortened),
+            phase,
+            is_shortened: status.batch_size.is_some() || earlier.is_some_and(|seen| seen.is_shortened),
             cpus: world.ledger.billed_cpus(&world.jobs[id], shard),
-            ran: status.ran.min(now.clocks().longest_since(grant.assigned_at)),
+            ran: status.ran.min(held),
             transferred_bytes: status.transferred_bytes,
-            at: world.cluster.deadline(now.at),
+            at,
+            build_memory_bytes: if phase == Phase::Building {
+                earlier.and_then(|seen| seen.build_memory_bytes)
+            } else {
+                None
+            },
+            built: earlier.map_or(DurationMs(0), |seen| seen.built_by(at)),
         };
         world.scheduler.attempts_mut().observe(status.lease, seen);
         world.scheduler.allow_phase(agent, status, &world.jobs[id], &world.cluster, now.at);
         if seen.phase == Phase::Building {
             world.scheduler.set_aside(agent, status.lease, now.index);
+            world.scheduler.account_for_build(agent, id, &world.jobs[id], held.min(UNOBSERVED_TIME_MAX), at);
         } else if seen.phase >= Phase::Running {
             world.scheduler.record_start(&world.jobs[id], status.lease, agent);
         }

@@ -10,7 +10,7 @@ use crate::runner::{
     Workspace, staging, tree,
 };
 use forge_adapters::command::{InputFile, TreeEntry};
-use forge_event::{Digest, FailureCode, ProjectId, Resources};
+use forge_event::{Digest, FailureCode, ProjectId, Resources, build_memory_bytes};
 use forge_kernels::host::{Host, Stop};
 use rustix::fs::{CWD, renameat};
 use rustix::process::geteuid;
@@ -23,10 +23,6 @@ use std::time::Duration;
 
 /// Timeout for each step of a build.
 const STEP_TIME_MAX: Duration = Duration::from_secs(30 * 60);
-/// The lowest memory limit of a build, even for a task that has reserved less.
-const MEMORY_BYTES_MIN: u64 = 256 << 20;
-/// The highest memory limit of a build. It holds no reservation, so it may not use all that a large task asked for.
-const MEMORY_BYTES_MAX: u64 = 2 << 30;
 /// The CPUs of a build. It runs beside the tasks that have reserved them, so it gets one whatever its task asked for.
 pub const CPUS: u32 = 1;
 /// How much of the end of a step's output is kept.
@@ -40,7 +36,7 @@ pub const DOWNLOADS: &str = "uv-cache";
 /// Returns the limits of each step of a build, given what its task has asked for.
 fn limits(task: Resources, disk_bytes: u64) -> Limits {
     let mut limits = Limits::new(Resources { cpus: CPUS, ..task }, STEP_TIME_MAX);
-    limits.memory_bytes = limits.memory_bytes.map(|bytes| bytes.clamp(MEMORY_BYTES_MIN, MEMORY_BYTES_MAX));
+    limits.memory_bytes = limits.memory_bytes.map(build_memory_bytes);
     limits.disk_bytes = Some(disk_bytes);
     limits
 }
@@ -234,7 +230,7 @@ impl Build<'_> {
             End::Signalled(signal) => return Err(crate::runner::killed(name, signal)),
             End::MemoryExceeded => format!(
                 "`{name}` exceeded {memory_mib} MiB; a build may use the task's memory, up to {} MiB",
-                MEMORY_BYTES_MAX >> 20
+                build_memory_bytes(u64::MAX) >> 20
             ),
             End::DiskExceeded => self.builder.too_large(),
             End::TimeExceeded => format!("`{name}` did not finish within {} s", STEP_TIME_MAX.as_secs()),

@@ -265,7 +265,11 @@ impl<'a> Batch<'a> {
 
     /// Waits until a new worker reports that its interpreter has started.
     fn await_start(&mut self, process: &mut Process) -> Result<(), Interruption> {
-        match process.header(Instant::now() + START_TIME_MAX, &mut self.capture)? {
+        attempt_of(self.capture.host)?.start_worker()?;
+        let start = Instant::now();
+        let header = process.header(start + START_TIME_MAX, &mut self.capture);
+        self.duration += start.elapsed();
+        match header? {
             (Tag::Ready, 0) => Ok(process.worker.measure(&mut self.capture)?),
             _ => Err(Interruption::InvalidReply),
         }
@@ -340,7 +344,7 @@ impl<'a> Batch<'a> {
             self.sums = CallSums { earlier: self.sums.earlier + self.sums.last, ..CallSums::default() };
             self.earlier = EarlierCalls {
                 count,
-                duration_ms: start.elapsed().as_millis() as u64,
+                duration_ms: (self.duration + start.elapsed()).as_millis() as u64,
                 value_bytes: self.records.bytes(),
             };
         }
