@@ -14,10 +14,10 @@ pub fn digest_of<T: Serialize + ?Sized>(value: &T) -> Digest {
 /// after it. A field that is left out is a compile error, unless `except` names it: notes on the current batch are not
 /// part of the state.
 macro_rules! impl_root {
-    ($type:ident { $($part:ident),* $(; $($value:ident),*)? } $(except $notes:ident)?) => {
+    ($type:ident { $($part:ident),* $(; $($value:ident),*)? } $(except $($notes:ident),+)?) => {
         impl $type {
             pub(crate) fn root(&mut self) -> forge_event::Digest {
-                let $type { $($part,)* $($($value,)*)? $($notes: _,)? } = self;
+                let $type { $($part,)* $($($value,)*)? $($($notes: _,)+)? } = self;
                 $crate::digest::digest_of(&([$($part.root()),*], $($($value,)*)?))
             }
         }

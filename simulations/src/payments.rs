@@ -36,6 +36,10 @@ impl Payments {
             Event::CreditRefunded(e) => self.pay(e.job, -(e.amount.0 as i128)),
             Event::CreditShared(e) => self.earn(self.projects[&e.job], -(e.amount.0 as i128)),
             Event::CreditForfeited(e) => self.earn(e.project, -(e.amount.0 as i128)),
+            Event::CreditReturned(e) => {
+                self.earn(e.project, -(e.amount.0 as i128));
+                *self.paid_by_project.entry(e.project).or_default() -= e.amount.0 as i128;
+            }
             _ => {}
         }
     }

@@ -332,4 +332,6 @@ events! { |e, index|
     MoveRequested Decision "move.requested" { job(e.job) hidden(false) json(fields) }
     FailuresConfirmed Decision "failures.confirmed" { job(e.job) hidden(false) runs([&e.tasks]) json(fields) }
     DisputeEnded Decision "dispute.ended" { job(e.job) hidden(false) json(fields) }
+    ReviewSettled Fact(OperateCluster) "review.settled" { subject(e.agent) }
+    CreditReturned Decision "credit.returned" { subject(e.agent) project(Id(e.project)) }
 }

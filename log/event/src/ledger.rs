@@ -160,6 +160,24 @@ pub struct CreditForfeited {
     pub amount: Credits,
 }
 
+/// An operator ends the review of what an agent has earned from a project.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct ReviewSettled {
+    pub agent: AgentId,
+    pub project: ProjectId,
+    /// What the project gets back. The rest is released like any held earnings.
+    pub refund: Credits,
+}
+
+/// At an operator's request, held earnings go back to the balance of the project that paid them.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub struct CreditReturned {
+    pub agent: AgentId,
+    pub provider: ProviderId,
+    pub project: ProjectId,
+    pub amount: Credits,
+}
+
 /// An agent shares its payment with the agent that recomputed its result, because the project's verification budget
 /// cannot pay in full. The amount moves from its holdback into that budget, which pays the accrual that follows.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]

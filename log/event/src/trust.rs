@@ -134,6 +134,12 @@ pub struct TrustLevelRequested {
     pub to: TrustLevel,
     /// Shown to the agent's provider.
     pub reason: String,
+    /// Whether a removal is also a verdict, which marks the agent's results and forfeits its held earnings.
+    #[serde(default)]
+    pub dishonest: bool,
+    /// Whether those earnings go to the balances of the projects that paid them, instead of their verification budgets.
+    #[serde(default)]
+    pub refund: bool,
 }
 
 /// An agent was quarantined, so all of its further results are recomputed.

@@ -43,6 +43,10 @@ impl Ledger {
                 self.take_holdback(e.agent, e.project, e.amount);
                 self.earnings.get_or_default(e.provider).forfeited += e.amount.0;
             }
+            Event::CreditReturned(e) => {
+                self.holdback.take(e.agent, e.project, e.amount);
+                self.earnings.get_or_default(e.provider).forfeited += e.amount.0;
+            }
             Event::CreditShared(e) => {
                 self.take_holdback(e.agent, jobs[e.job].project(), e.amount);
                 self.earnings.get_or_default(e.provider).earned -= e.amount.0;

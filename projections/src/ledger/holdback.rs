@@ -1,14 +1,15 @@
 //! Holdback: earnings that an agent can still forfeit.
 //!
 //! Results are paid on acceptance, but spot checks come later. Earnings are therefore held until independent agents
-//! have confirmed two later results of the same agent, or until they have gone unchallenged for a day.
+//! have confirmed two later results of the same agent, or until they have gone unchallenged for a day. Earnings under
+//! [review](Review) are held until an operator decides.
 
 use crate::cluster::Now;
 use crate::collections::CowMap;
 use crate::digest::impl_root;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
-use forge_event::{AgentId, Credits, DurationMs, Elapsed, EventIndex, ProjectId};
+use forge_event::{AgentId, Credits, DurationMs, Elapsed, EventIndex, ProjectId, ShardId};
 use serde::{Deserialize, Serialize};
 
 /// Independent confirmations of later results that release a tranche.
@@ -40,15 +41,28 @@ impl Tranche {
     }
 }
 
+/// All that is held of an agent's earnings from one project, after it has reported far too much time for a task.
+#[derive(Clone, Copy, Serialize, Deserialize, Debug)]
+pub struct Review {
+    pub amount: Credits,
+    /// The task that opened the review, the agent's time for it, and that of the fastest correct copy.
+    pub task: ShardId,
+    pub ran: DurationMs,
+    pub copy_ran: DurationMs,
+}
+
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub(crate) struct Holdback {
     /// Each agent's tranches of held earnings, oldest first. No list is empty.
     tranches: CowMap<AgentId, Vec<Tranche>>,
     /// Agents by the expiry of their oldest tranche, except frozen ones.
     expiries: CowMap<(Elapsed, AgentId), ()>,
+    /// While a review is open, the agent's tranches have nothing from that project.
+    #[serde(default)]
+    reviews: CowMap<(AgentId, ProjectId), Review>,
 }
 
-impl_root!(Holdback { tranches, expiries });
+impl_root!(Holdback { tranches, expiries, reviews });
 
 impl Holdback {
     fn of(&self, agent: AgentId) -> &[Tranche] {
@@ -61,7 +75,28 @@ impl Holdback {
         for (project, amount) in self.of(agent).iter().flat_map(|tranche| &tranche.amounts).filter(|(_, a)| a.0 > 0) {
             held.entry(*project).or_default().0 += amount.0;
         }
+        for (project, review) in self.reviews(agent).filter(|(_, review)| review.amount.0 > 0) {
+            held.insert(project, review.amount);
+        }
         held
+    }
+
+    pub(super) fn reviews(&self, agent: AgentId) -> impl Iterator<Item = (ProjectId, &Review)> {
+        self.reviews.of(agent).map(|(project, review)| (*project, review))
+    }
+
+    /// Moves an agent's earnings from a project out of its tranches, unless they are under review already.
+    pub fn open_review(&mut self, agent: AgentId, project: ProjectId, review: Review) {
+        if !self.reviews.contains(&(agent, project)) {
+            self.take(agent, project, review.amount);
+            self.reviews.insert((agent, project), review);
+        }
+    }
+
+    /// Holds the earnings of a review as if they had just been made.
+    pub fn close_review(&mut self, agent: AgentId, project: ProjectId, confirmations: u64, is_frozen: bool, now: Now) {
+        let review = self.reviews.remove(&(agent, project)).expect("admitted with this review");
+        self.add(agent, project, review.amount, confirmations, is_frozen, now);
     }
 
     /// Returns the amount that can be released now, or `None` if no tranche can.
@@ -91,6 +126,10 @@ impl Holdback {
         is_frozen: bool,
         now: Now,
     ) {
+        if let Some(review) = self.reviews.get_mut(&(agent, project)) {
+            review.amount.0 += amount.0;
+            return;
+        }
         let tranches = self.tranches.get_or_default(agent);
         let is_first_tranche = tranches.is_empty();
         // Add to the newest tranche unless it is too old or `confirmations` has risen since it opened. That number can
@@ -125,11 +164,18 @@ impl Holdback {
         last_event
     }
 
-    /// Takes away some of what an agent has earned from a project, newest first.
+    /// Takes away some of what an agent has earned from a project, newest first. A review ends if nothing is left.
     ///
     /// # Panics
     /// If less than `amount` is held.
     pub(super) fn take(&mut self, agent: AgentId, project: ProjectId, mut amount: Credits) {
+        if let Some(review) = self.reviews.get_mut(&(agent, project)) {
+            review.amount.0 = review.amount.0.checked_sub(amount.0).expect("only held earnings can be taken");
+            if review.amount.0 == 0 {
+                self.reviews.remove(&(agent, project));
+            }
+            return;
+        }
         // Note whether the earnings are frozen, so that they are put back the same way. Frozen ones never expire, so
         // they are missing from the expiry index.
         let is_frozen = self.of(agent).first().is_none_or(|oldest| !self.expiries.contains(&(oldest.expiry(), agent)));

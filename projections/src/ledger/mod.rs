@@ -17,7 +17,8 @@ mod unpaid;
 pub use account::{Account, Entry};
 pub use cpu_usage::CpuUsage;
 pub use forge_contract::ledger::Price;
-pub(crate) use unpaid::UnpaidResults;
+pub use holdback::Review;
+pub(crate) use unpaid::{Refund, UnpaidResults};
 
 use crate::adapter::ShardCosts;
 use crate::collections::CowMap;
@@ -28,8 +29,8 @@ use alloc::collections::{BTreeMap, VecDeque};
 use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::{
-    CreditAccrued, CreditForfeited, CreditShared, Credits, Event, JobId, PricesChanged, ProjectId, ProviderId, Rate,
-    Runs, ShardIndex, Timestamp, TransferId, UserId,
+    AgentId, CreditAccrued, CreditForfeited, CreditShared, Credits, Event, JobId, PricesChanged, ProjectId, ProviderId,
+    Rate, Runs, ShardIndex, Timestamp, TransferId, UserId,
 };
 use holdback::Holdback;
 use serde::{Deserialize, Serialize};
@@ -115,6 +116,8 @@ pub struct Ledger {
     /// The open bills of the current batch.
     #[serde(skip)]
     unpaid: VecDeque<UnpaidResults>,
+    #[serde(skip)]
+    refunds: VecDeque<Refund>,
 }
 
 impl_root!(Ledger {
@@ -133,7 +136,7 @@ impl_root!(Ledger {
     holdback,
     payouts,
     pending_payouts
-} except unpaid);
+} except unpaid, refunds);
 
 impl Ledger {
     /// Returns a balance in micro-credits.
@@ -265,6 +268,15 @@ impl Ledger {
         &self.holdback
     }
 
+    pub(crate) fn holdback_mut(&mut self) -> &mut Holdback {
+        &mut self.holdback
+    }
+
+    /// Returns an agent's earnings that wait for an operator's decision, by the project that paid them.
+    pub fn reviews(&self, agent: AgentId) -> impl Iterator<Item = (ProjectId, &Review)> {
+        self.holdback.reviews(agent)
+    }
+
     /// Returns the current price table.
     pub fn prices(&self) -> Option<&PricesChanged> {
         self.prices.last().map(|(_, table)| table)
@@ -346,6 +358,7 @@ impl Ledger {
             | Event::CreditShared(CreditShared { provider, amount, .. }) => {
                 transfer(ProviderHeld(*provider), HubVerification, *amount)
             }
+            Event::CreditReturned(e) => transfer(ProviderHeld(e.provider), ProjectAvailable(e.project), e.amount),
             Event::ProjectDeleted(e) => transfer(ProjectAvailable(e.project), EquityIssued, e.balance),
             Event::PayoutConfirmed(e) => transfer(ProviderPayable(e.provider), EquityIssued, e.amount),
             _ => return None,

@@ -1,8 +1,9 @@
-//! The results that the current batch has accepted, and has yet to pay for.
+//! What the current batch has yet to pay: accepted results, and refunds.
 
 use super::Ledger;
+use alloc::collections::VecDeque;
 use alloc::vec::Vec;
-use forge_event::{AgentId, CreditAccrued, EventIndex, JobId, PaidResults, Purpose, Rate};
+use forge_event::{AgentId, CreditAccrued, Credits, EventIndex, JobId, PaidResults, ProjectId, Purpose, Rate};
 
 /// Accepted results that have to be paid for.
 #[derive(Clone, Debug)]
@@ -18,9 +19,23 @@ pub(crate) struct UnpaidResults {
     pub cause: EventIndex,
 }
 
+/// An operator's request to return an agent's held earnings.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Refund {
+    pub agent: AgentId,
+    /// The only project that gets anything back, and how much. `None` returns everything.
+    pub only: Option<(ProjectId, Credits)>,
+    pub cause: EventIndex,
+}
+
 impl Ledger {
+    pub(crate) fn refunds_mut(&mut self) -> &mut VecDeque<Refund> {
+        &mut self.refunds
+    }
+
     pub(crate) fn clear_notes(&mut self) {
         self.unpaid.clear();
+        self.refunds.clear();
     }
 
     pub(crate) fn assert_settled(&self) {

@@ -122,6 +122,7 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
         Event::CreditIssued(CreditIssued { project, .. }) | Event::CreditRevoked(CreditRevoked { project, .. }) => {
             world.tenants.require(*project).and_then(|_| world.ledger.admit(event, adapters))
         }
+        Event::ReviewSettled(e) => super::reviews::admit(world, e),
         Event::PayoutRequested(e) => {
             world.agents.require_provider(e.provider).and_then(|()| world.ledger.admit(event, adapters))
         }

@@ -70,15 +70,17 @@ pub(super) fn disconnect_all(world: &mut World, node: NodeId) {
 pub(super) fn restart_absence(world: &mut World, id: AgentId) {
     let agent = &world.agents[id];
     // An anchor gets no countdown, and stays until an operator removes it. Forgetting the last anchor would silently
-    // weaken the evidence that it takes to prove a result wrong.
-    if agent.session.is_some() || world.agents.is_anchor(id) {
+    // weaken the evidence that it takes to prove a result wrong. An agent under review also waits for an operator.
+    if agent.session.is_some() || world.agents.is_anchor(id) || world.ledger.reviews(id).next().is_some() {
         world.agents.absences_mut().set(id, None);
         return;
     }
     // An agent that is drained or suspect is kept for the longest time, whatever its type.
     let is_routine = agent.drain.is_none() && !world.verification.trust()[id].is_suspect();
     let absence_max = if is_routine && agent.capabilities.is_ephemeral {
-        EPHEMERAL_ABSENCE_MAX
+        // Being forgotten releases the holdback, so a dishonest agent could otherwise escape a refund by leaving.
+        let is_refundable = world.ledger.holdback().held(id).keys().any(|project| !world.is_unlimited(*project));
+        if is_refundable { FLEET_ABSENCE_MAX } else { EPHEMERAL_ABSENCE_MAX }
     } else if is_routine && agent.is_fleet {
         FLEET_ABSENCE_MAX
     } else {

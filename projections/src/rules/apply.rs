@@ -170,7 +170,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::SpotCheckChosen(e) => spot_checks::chosen(world, e),
         Event::SpotCheckAbandoned(e) => spot_checks::abandoned(world, e),
         Event::ShardVerified(e) => spot_checks::verified(world, e),
-        Event::TrustLevelRequested(e) => world.verification.trust_mut().request_level(e, now.index),
+        Event::TrustLevelRequested(e) => trust::requested(world, e),
         Event::AgentProvenWrong(e) => trust::proven_wrong(world, e),
         Event::AgentQuarantined(e) => trust::quarantined(world, e, adapters),
         Event::AgentReleased(e) => trust::set_level(world, e.agent, e.to, e.reason),
@@ -181,6 +181,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::ShardSkipped(e) => recall::skipped(world, e),
         Event::StagesCompared(e) => recall::stages_compared(world, e),
 
+        Event::ReviewSettled(e) => super::reviews::settled(world, e),
         Event::PricesChanged(_)
         | Event::CreditIssued(_)
         | Event::CreditRevoked(_)
@@ -191,6 +192,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         | Event::CreditRefunded(_)
         | Event::CreditPosted(_)
         | Event::CreditForfeited(_)
+        | Event::CreditReturned(_)
         | Event::CreditShared(_)
         | Event::PayoutRequested(_)
         | Event::PayoutConfirmed(_)

@@ -164,6 +164,7 @@ fn move_credits(d: &mut Decider<'_>) {
     d.step(Step::Funding, jobs::decide::fund_waiting);
     payments::pay(d, None);
     d.step(Step::TopUps, metering::top_up_due);
+    super::reviews::refund(d);
     metering::settle(d);
     payments::forfeit_holdback(d);
     d.step(Step::Holdback, payments::release_holdback);

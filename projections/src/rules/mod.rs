@@ -25,6 +25,7 @@ mod permissions;
 mod pools;
 mod provider_keys;
 mod results;
+mod reviews;
 mod scheduling;
 mod tasks;
 mod upgrades;

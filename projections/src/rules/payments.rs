@@ -14,9 +14,9 @@ use crate::world::World;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use forge_event::{
-    AgentId, Class, CreditAccrued, CreditForfeited, CreditPosted, CreditRefunded, CreditReleased, CreditShared,
-    CreditVoided, Credits, Elapsed, Event, JobId, LeaseId, PaidResults, PostReason, Purpose, Rate, ResultAccepted,
-    Runs, TransferId,
+    AgentId, Class, CreditAccrued, CreditForfeited, CreditPosted, CreditRefunded, CreditReleased, CreditReturned,
+    CreditShared, CreditVoided, Credits, Elapsed, Event, JobId, LeaseId, PaidResults, PostReason, Purpose, Rate,
+    ResultAccepted, Runs, TransferId,
 };
 
 /// Maximum number of agents whose expired holdback one batch releases.
@@ -52,6 +52,9 @@ pub(super) fn apply(world: &mut World, event: &Event, adapters: &dyn Adapters) {
             let verdict = world.verification.trust().last_verdict(e.agent);
             world.batch.because(verdict.expect("a forfeit follows a verdict"));
         }
+        Event::CreditReturned(_) => {
+            world.batch.because(world.ledger.refunds_mut().front().expect("a refund follows a request").cause);
+        }
         Event::CreditShared(e) => {
             let shared = world.ledger.unpaid().find(|unpaid| unpaid.job == e.job && unpaid.partners.contains(&e.agent));
             world.batch.because(shared.expect("a payment is shared before the recomputation is paid").cause);
@@ -63,6 +66,13 @@ pub(super) fn apply(world: &mut World, event: &Event, adapters: &dyn Adapters) {
     | Event::CreditRefunded(CreditRefunded { job, .. }) = event
     {
         world.jobs.charge(*job, Ledger::charged_by(&entries));
+    }
+    if let Event::CreditForfeited(CreditForfeited { agent, .. })
+    | Event::CreditReturned(CreditReturned { agent, .. })
+    | Event::CreditShared(CreditShared { agent, .. }) = event
+    {
+        // This may have ended a review, for which the agent was kept.
+        super::agents::restart_absence(world, *agent);
     }
     if let Some(project) = world.project_of(now.index, event) {
         funding::refresh(world, project);

@@ -136,8 +136,8 @@ impl Trust {
         self.suspensions.get(&provider).copied()
     }
 
-    /// Returns the last event that proved a result of an agent wrong, or in which an anchor refuted one. The agent may
-    /// have been forgotten.
+    /// Returns the last event that proved a result of an agent wrong, in which an anchor refuted one, or in which an
+    /// operator removed it as dishonest. The agent may have been forgotten.
     pub fn last_verdict(&self, id: AgentId) -> Option<EventIndex> {
         self.verdicts.get(&id).copied()
     }

@@ -258,7 +258,13 @@ impl Fleet {
     fn trust(&mut self, count: usize) -> Result<()> {
         for to in [TrustLevel::Quarantined, TrustLevel::Trusted] {
             let last = &self.agents[self.agents.len() - count..];
-            let requests = last.iter().map(|agent| TrustLevelRequested { agent: *agent, to, reason: "bench".into() });
+            let requests = last.iter().map(|agent| TrustLevelRequested {
+                agent: *agent,
+                to,
+                reason: "bench".into(),
+                dishonest: false,
+                refund: false,
+            });
             self.batch(requests.map(request).collect())?;
         }
         Ok(())

@@ -21,7 +21,7 @@ use crate::trace::{Kind, Trace};
 use forge_adapters::Registry;
 use forge_event::{
     CreditIssued, Credits, Event, EventIndex, Fact, JobCancelRequested, JobChange, JobChanged, JobGroup, JobId,
-    JobLimit, JobSubmitted, KeyId, Limits, PricesChanged, RequestOrigin, UserId, Verify,
+    JobLimit, JobSubmitted, KeyId, Limits, PricesChanged, RequestOrigin, ReviewSettled, UserId, Verify,
 };
 use forge_projections::adapter::Adapters;
 use forge_projections::genesis::{ADMIN_KEY, PROJECT};
@@ -106,6 +106,7 @@ impl Client {
                 submitted = self.submit(format!("{name} again"), number, None).await;
             }
             acked.extend(submitted);
+            self.settle_review(&name).await;
             if acked.is_empty() {
                 continue;
             }
@@ -287,6 +288,19 @@ impl Client {
         let issued = CreditIssued { project: PROJECT, amount: Credits(1_000_000), reference: name.clone() };
         self.send(&name, &issued.into()).await;
         self.change_prices(&name).await;
+    }
+
+    /// Refunds half of some earnings that are under review, if there are any.
+    async fn settle_review(&mut self, name: &str) {
+        let settled = self.oracle.read(|world| {
+            world.agents.iter().find_map(|(agent, _)| {
+                let (project, review) = world.ledger.reviews(agent).next()?;
+                Some(ReviewSettled { agent, project, refund: Credits(review.amount.0 / 2) })
+            })
+        });
+        if let Some(settled) = settled {
+            self.send(&format!("{name} review"), &settled.into()).await;
+        }
     }
 
     /// Switches between two prices that have no common divisor per millisecond, so that a charge reveals which one applied.

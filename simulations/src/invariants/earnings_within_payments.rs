@@ -1,7 +1,8 @@
 //! After every event, providers have earned no more from a project's jobs than that project has paid.
 //!
 //! Both amounts are computed from events. After every batch, their difference must be what the ledger says the hub has,
-//! and must cover the project's verification budget, which providers can still earn.
+//! and must cover the project's verification budget, which providers can still earn. Earnings under review must still
+//! be held.
 
 use super::{Invariant, Observation, ensure};
 use crate::payments::Payments;
@@ -29,6 +30,11 @@ impl Invariant for EarningsWithinPayments {
             }
         }
         outcome?;
+        for (id, agent) in world.agents.iter() {
+            let under_review: u128 = world.ledger.reviews(id).map(|(_, review)| review.amount.0).sum();
+            let held = world.ledger.balance(Account::ProviderHeld(agent.provider)).unsigned_abs();
+            ensure(under_review <= held, || format!("{id} has {under_review} under review, but only {held} is held"))?;
+        }
         for (project, paid) in &payments.paid_by_project {
             let left = paid - payments.earned.get(project).copied().unwrap_or(0);
             let budget = world.ledger.verification_budget(*project).0.cast_signed();

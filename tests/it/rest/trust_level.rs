@@ -227,3 +227,23 @@ async fn jobs_report_wrong_results_and_later_verdicts_against_their_agents() {
     );
     client.post(&format!("{path}/retry"), json!({})).await.is(201);
 }
+
+#[tokio::test]
+async fn removal_of_a_dishonest_agent_refunds_its_held_earnings() {
+    let mut cluster = LocalCluster::start().await;
+    let client = cluster.client();
+    let agent = cluster.start_command_agents(1, 1).await.remove(0);
+    Job::submit(&client, json!({"kind": "command", "spec": {"argv": ["true"]}})).await.finished(&client).await;
+    let path = format!("/v1/agents/{agent}");
+    until("the result is signed", async || (client.get(&path).await.json()["signed"] == 1).then_some(())).await;
+    let provider = format!("/v1/providers/{}", client.get(&path).await.text("provider"));
+    let held = client.get(&provider).await.text("held");
+
+    let removal = format!("{path}/remove");
+    client.post(&removal, json!({"reason": "test", "refund": true})).await.is(422);
+    client.post(&removal, json!({"reason": "test", "dishonest": true, "refund": true})).await.is(200);
+    assert_eq!(client.get(&provider).await.text("forfeited"), held);
+    let statement = client.get(&format!("/v1/ledger/statements?account=project:{PROJECT}:available")).await.json();
+    let entries = statement["entries"].as_array().expect("a statement has entries");
+    assert!(entries.iter().any(|entry| entry["type"] == "credit.returned" && entry["amount"] == held), "{statement}");
+}

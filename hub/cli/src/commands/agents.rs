@@ -9,7 +9,7 @@ use forge_api::Code;
 use forge_api::agent::{Agent, AgentStatus, Provider, TrustLevel};
 use forge_api::agent_tasks::{AgentTasks, FailedAttempt, RunningTask};
 use forge_api::readable::{counted, credits, slowdown};
-use forge_api::requests::{JustificationRequest, ReasonRequest};
+use forge_api::requests::{JustificationRequest, ReasonRequest, RemovalRequest, SettlementRequest};
 use forge_api::resources::Reserved;
 use forge_client::{Request, path};
 use std::path::PathBuf;
@@ -29,6 +29,9 @@ pub enum Verb {
         /// Only agents that are at least 2× slower than is typical for their CPU class
         #[arg(long)]
         slow: bool,
+        /// Only agents whose earnings wait for an operator's decision
+        #[arg(long)]
+        under_review: bool,
         /// Only agents that enrolled with this token
         #[arg(long, value_name = "TOKEN_ID")]
         enrolment: Option<u64>,
@@ -64,7 +67,27 @@ pub enum Verb {
         disable: bool,
     },
     /// Permanently remove an agent and disconnect it
-    Remove(TrustLevelArguments),
+    Remove {
+        #[command(flatten)]
+        arguments: TrustLevelArguments,
+        /// Also mark its results in all projects and forfeit its held earnings, even if it was removed before
+        #[arg(long)]
+        dishonest: bool,
+        /// Return those earnings to the balances of the projects that paid them
+        #[arg(long, requires = "dishonest")]
+        refund: bool,
+    },
+    /// Release or refund an agent's earnings that are under review
+    Settle {
+        /// Agent ID, host name, or `last`
+        id: String,
+        /// ID or name of the project that paid them
+        #[arg(value_name = "PROJECT")]
+        payer: String,
+        /// Credits that the project gets back, or 0; the rest is released
+        #[arg(long, value_name = "CREDITS")]
+        refund: String,
+    },
 }
 
 #[derive(Args)]
@@ -133,6 +156,7 @@ const DETAILS: &[Column<Agent>] = &[
     field!("node", node),
     column("link", |agent| agent.link().unwrap_or_default()),
     column("results", results),
+    column("under review", |agent| join(&agent.reviews, "\n", |review| review.to_string())),
     column("set aside by", |agent| join(&agent.set_aside_by, "\n", |by| format!("{} at {}", by.job, by.at))),
     column("slowdown", relative_latency),
     wide(field!("token", enrolment)),
@@ -180,7 +204,7 @@ pub const STATUS: &[Column<AgentStatus>] = &[
         amount(status, |provider| &provider.payable, " (request a payout with a provider key, or ask the operator)")
     }),
     column("paid", |status| amount(status, |provider| &provider.paid, "")),
-    column("forfeited", |status| amount(status, |provider| &provider.forfeited, " (for a wrong result)")),
+    column("forfeited", |status| amount(status, |provider| &provider.forfeited, " (for a wrong result, or refunded)")),
     wide(field!("class", agent.class)),
     wide(field!("region", agent.region)),
     wide(column("kinds", |status| status.agent.accepted_kinds())),
@@ -276,10 +300,17 @@ fn amount(status: &AgentStatus, part: fn(&Provider) -> &String, note: &str) -> S
 pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     let client = &session.client;
     match verb {
-        Verb::List { state, trust_level, slow, enrolment, limit } => {
+        Verb::List { state, trust_level, slow, under_review, enrolment, limit } => {
             let slow = slow.then(|| "true".into());
+            let under_review = under_review.then(|| "true".into());
             let enrolment = enrolment.map(|id| id.to_string());
-            let filters = [("state", state), ("trust_level", trust_level), ("slow", slow), ("enrolment", enrolment)];
+            let filters = [
+                ("state", state),
+                ("trust_level", trust_level),
+                ("slow", slow),
+                ("under_review", under_review),
+                ("enrolment", enrolment),
+            ];
             session.print_list(&path("/v1/agents", &filters), limit, LIST_COLUMNS).await
         }
         Verb::Show { id: None, .. } => unreachable!("handled without a client"),
@@ -298,9 +329,16 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
         }
         Verb::Quarantine { arguments, disable: false } => change_trust_level(session, "quarantine", arguments).await,
         Verb::Quarantine { arguments, disable: true } => change_trust_level(session, "release", arguments).await,
-        Verb::Remove(arguments) => {
+        Verb::Remove { arguments, dishonest, refund } => {
             confirm(session.global.yes, &format!("Remove {} from the cluster", arguments.id))?;
-            change_trust_level(session, "remove", arguments).await
+            let id = ids::AGENT.find(client, &arguments.id).await?;
+            let request = RemovalRequest { reason: arguments.reason, dishonest: Some(dishonest), refund: Some(refund) };
+            session.print(Request::post(format!("/v1/agents/{id}/remove"), &request), DETAILS).await
+        }
+        Verb::Settle { id, payer, refund } => {
+            let id = ids::AGENT.find(client, &id).await?;
+            let request = SettlementRequest { project: ids::PROJECT.find(client, &payer).await?, refund };
+            session.print(Request::post(format!("/v1/agents/{id}/settle"), &request), DETAILS).await
         }
     }
 }

@@ -12,7 +12,7 @@ use forge_api::Problem;
 use forge_api::agent::{Agent, MeasuredRate, Provider, TrustLevel};
 use forge_api::agent_tasks::{AgentTasks, FailedAttempt, RunningTask};
 use forge_api::readable::{grouped, rounded_to};
-use forge_api::requests::JustificationRequest;
+use forge_api::requests::{JustificationRequest, RemovalRequest, SettlementRequest};
 use forge_event::Permission;
 use maud::{Markup, html};
 use serde_json::json;
@@ -86,6 +86,7 @@ pub async fn show(session: Session, Path(id): Path<String>) -> PageResult {
                     }
                 }
                 @if let Some(explanation) = &explanation { (explanation::section(explanation)) }
+                @if !agent.reviews.is_empty() { (reviews(&session, &agent)) }
                 @if !agent.set_aside_by.is_empty() { (set_aside_by(&session, &agent)) }
                 @if let Some(tasks) = &tasks {
                     (running_tasks(&tasks.running))
@@ -126,6 +127,12 @@ fn actions(session: &Session, agent: &Agent) -> Markup {
             (confirmation(action.label, class, &format!("/agents/{}/{}", agent.id, action.verb), html! {
                 p { (action.description) }
                 label { "Reason" input name="reason" required; }
+                @if action.verb == "remove" {
+                    label { "Verdict" select name="verdict" {
+                        option value="" { "None" }
+                        option value="dishonest" { "Dishonest: mark its results and refund its held earnings" }
+                    } }
+                }
                 button class=(class) { (action.label) " agent" }
             }))
         }
@@ -142,6 +149,24 @@ fn stats(agent: &Agent) -> Markup {
         .add("Lost attempts", agents::lost_share(agent))
         .add("Slowdown", agents::slowdown(agent))
         .stats()
+}
+
+fn reviews(session: &Session, agent: &Agent) -> Markup {
+    html! {
+        section #reviews {
+            h2 { "Earnings under review" }
+            @for review in &agent.reviews {
+                p { (review.to_string()) }
+                @if session.may_change(Permission::OperateCluster) {
+                    (confirmation("Settle", "", &format!("/agents/{}/settle", agent.id), html! {
+                        input type="hidden" name="project" value=(review.project);
+                        label { "Credits to refund" input name="refund" value="0" required inputmode="decimal"; }
+                        button { "Refund and release the rest" }
+                    }))
+                }
+            }
+        }
+    }
 }
 
 fn set_aside_by(session: &Session, agent: &Agent) -> Markup {
@@ -253,12 +278,19 @@ fn class_speed(rates: &[MeasuredRate]) -> Markup {
     }
 }
 
-/// Drains, undrains, quarantines, releases or removes the agent.
+/// Drains, undrains, quarantines, releases or removes the agent, or settles a review of its earnings.
 pub async fn change(session: Session, Path((id, verb)): Path<(String, String)>, form: Form) -> PageResult {
     let path = format!("/v1/agents/{id}/{verb}");
     let next = format!("/agents/{id}");
     if verb == "drain" || verb == "undrain" {
         session.post_and_redirect(&path, &json!({}), &next).await
+    } else if verb == "settle" {
+        let request = SettlementRequest { project: form.get("project").into(), refund: form.get("refund").into() };
+        session.post_and_redirect(&path, &request, &next).await
+    } else if verb == "remove" {
+        let dishonest = Some(form.get("verdict") == "dishonest");
+        let request = RemovalRequest { reason: form.get("reason").into(), dishonest, refund: dishonest };
+        session.post_and_redirect(&path, &request, &next).await
     } else if ACTIONS.iter().any(|action| action.verb == verb) {
         session.post_and_redirect(&path, &JustificationRequest { reason: form.get("reason").into() }, &next).await
     } else {

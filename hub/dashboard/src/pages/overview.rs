@@ -268,6 +268,11 @@ async fn agent_issues(session: &Session, agents: Option<&AgentSummary>) -> Resul
             let detail = format!("{} to pay and confirm.", counted(payouts.len() as u64, "payout request"));
             issues.push(issue("pending", "Pending payouts", detail, "/providers"));
         }
+        let under_review: page::Page<Agent> = session.api.get("/v1/agents?under_review=true&limit=5").await?;
+        for agent in under_review.data {
+            let detail = format!("Agent {} took far longer for a task than its copy.", agent.id);
+            issues.push(issue("pending", "Earnings under review", detail, format!("/agents/{}", agent.id)));
+        }
     }
     Ok(issues)
 }

@@ -148,6 +148,9 @@ pub struct Agent {
     /// The last 16 jobs that have set the agent aside, newest first. Absent if there are none. Only operators see them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub set_aside_by: Vec<SetAsideBy>,
+    /// Earnings that wait for an operator's decision. Absent if there are none. Only operators see them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub reviews: Vec<Review>,
     /// Length of the agent's result chain.
     pub position: u64,
     /// Position of the last signed result in the agent's result chain.
@@ -232,6 +235,28 @@ impl Agent {
     }
 }
 
+/// An agent's earnings from one project, which are held because it has reported far too much time for a verified task.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Review {
+    pub project: String,
+    /// The credits that are held so far.
+    pub held: String,
+    /// The task that opened the review.
+    #[schema(example = "j1842.7")]
+    pub task: String,
+    /// The time that the agent reported for the task.
+    pub run_ms: u64,
+    /// The time of the task's fastest correct copy.
+    pub copy_run_ms: u64,
+}
+
+impl std::fmt::Display for Review {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Review { project, held, task, run_ms, copy_run_ms } = self;
+        write!(f, "{held} credits from {project}: task {task} took {run_ms} ms here and {copy_run_ms} ms elsewhere")
+    }
+}
+
 /// The status report that an agent can request about itself, using its own key instead of an API key.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct AgentStatus {
@@ -282,7 +307,7 @@ pub struct Provider {
     /// Earnings that can be paid out now.
     pub payable: String,
     pub paid: String,
-    /// Held earnings that its agents lost because of wrong results.
+    /// Held earnings that its agents lost because of wrong results, or by an operator's decision.
     pub forfeited: String,
 }
 

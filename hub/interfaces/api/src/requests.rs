@@ -11,9 +11,9 @@ use forge_contract::FieldFault;
 use forge_contract::limits::UPLOADS_MAX;
 use forge_event::limits::WORDS_MAX;
 use forge_event::{
-    CreditIssued, Digest, DurationMs, EnrolmentCreated, EventIndex, KeyCreated, NodeId, PayoutRequested,
-    ProjectChanged, ProjectCreated, ProjectId, ProviderCreated, ProviderId, Quota, QuotaSet, Scope, Timestamp,
-    UserRole,
+    AgentId, CreditIssued, Digest, DurationMs, EnrolmentCreated, EventIndex, KeyCreated, NodeId, PayoutRequested,
+    ProjectChanged, ProjectCreated, ProjectId, ProviderCreated, ProviderId, Quota, QuotaSet, ReviewSettled, Scope,
+    Timestamp, TrustLevel, TrustLevelRequested, UserRole,
 };
 use serde_json::Value;
 use std::sync::LazyLock;
@@ -323,6 +323,52 @@ request! {
 /// One fault per invalid field.
 pub fn trust_level(body: &Value) -> Validated<String> {
     Ok(JustificationRequest::read(body)?.reason)
+}
+
+request! {
+    /// Body of `POST /v1/agents/{id}/remove`.
+    pub struct RemovalRequest {
+        /// Why the agent is removed. Visible to its provider.
+        reason: String = required(line("inconsistent results")),
+        /// Also mark the agent's results in all projects, and forfeit its held earnings. It may have been removed before.
+        dishonest: Option<bool> = with_default(Type::Boolean, false),
+        /// Return those earnings to the balances of the projects that paid them. Requires `dishonest`.
+        refund: Option<bool> = with_default(Type::Boolean, false),
+    }
+}
+
+/// Validates the body of a `RemovalRequest`.
+///
+/// # Errors
+/// One fault per invalid field.
+pub fn removal(body: &Value, agent: AgentId) -> Validated<TrustLevelRequested> {
+    let RemovalRequest { reason, dishonest, refund } = Request::read(body)?;
+    Ok(TrustLevelRequested {
+        agent,
+        to: TrustLevel::Removed,
+        reason,
+        dishonest: filled(dishonest),
+        refund: filled(refund),
+    })
+}
+
+request! {
+    /// Body of `POST /v1/agents/{id}/settle`.
+    pub struct SettlementRequest {
+        /// The project whose payments are under review.
+        project: String = required(id::<ProjectId>("a project ID", "p4")),
+        /// The credits that the project gets back, which may be 0. The rest is released like any held earnings.
+        refund: String = required(formats::credits()),
+    }
+}
+
+/// Validates the body of a `SettlementRequest`.
+///
+/// # Errors
+/// One fault per invalid field.
+pub fn settlement(body: &Value, agent: AgentId) -> Validated<ReviewSettled> {
+    let SettlementRequest { project, refund } = Request::read(body)?;
+    Ok(ReviewSettled { agent, project: valid(&project), refund: valid(&refund) })
 }
 
 request! {

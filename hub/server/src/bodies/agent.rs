@@ -1,7 +1,8 @@
 //! Agents, their providers and their tokens.
 
 use forge_api::agent::{
-    Agent, AgentGroup, AgentSummary, AllowedCommands, Drain, Enrolment, MeasuredRate, Provider, TrustLevelChange,
+    Agent, AgentGroup, AgentSummary, AllowedCommands, Drain, Enrolment, MeasuredRate, Provider, Review,
+    TrustLevelChange,
 };
 use forge_api::set_aside::SetAsideBy;
 use forge_api::text;
@@ -70,6 +71,7 @@ pub fn agent(id: AgentId, agent: &AgentRecord, world: &World) -> Agent {
         accepted: worker.accepted_count,
         failed: worker.failed_count,
         set_aside_by: Vec::new(),
+        reviews: Vec::new(),
         position: chain.position(),
         signed: chain.signed,
         rates: world
@@ -81,11 +83,18 @@ pub fn agent(id: AgentId, agent: &AgentRecord, world: &World) -> Agent {
     }
 }
 
-/// Describes an agent with the jobs that have set it aside, which may belong to any project.
+/// Describes an agent with its reviews and the jobs that have set it aside, which may belong to any project.
 pub fn agent_for_operator(id: AgentId, world: &World) -> Agent {
     let jobs = world.scheduler.exclusions().jobs_of(id);
     let set_aside_by = jobs.iter().map(|(job, at)| SetAsideBy { job: job.to_string(), at: at.to_string() }).collect();
-    Agent { set_aside_by, ..agent(id, &world.agents[id], world) }
+    let reviews = world.ledger.reviews(id).map(|(project, review)| Review {
+        project: project.to_string(),
+        held: review.amount.to_string(),
+        task: review.task.to_string(),
+        run_ms: review.ran.0,
+        copy_run_ms: review.copy_ran.0,
+    });
+    Agent { set_aside_by, reviews: reviews.collect(), ..agent(id, &world.agents[id], world) }
 }
 
 /// Describes an agent without its spot checks, and without what it offers to or has run for other projects.

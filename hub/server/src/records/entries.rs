@@ -118,7 +118,7 @@ impl Entries {
         match self.account {
             Account::ProjectAvailable(_) => {
                 "credit.issued,credit.revoked,credit.reserved,credit.released,credit.refunded,credit.voided,\
-                 project.deleted"
+                 credit.returned,project.deleted"
             }
             Account::ProviderPayable(_) => "credit.posted,payout.confirmed",
             Account::EquityIssued => "credit.issued,credit.revoked,payout.confirmed,project.deleted",

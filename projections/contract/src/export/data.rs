@@ -329,6 +329,11 @@ event_data! { |e, cx|
         provider: String, transfer: String = cx.transfer(), agent: String, project: String, amount: String,
         entries: Vec<LedgerPosting> = cx.entries(),
     }
+    ReviewSettled "review.settled" { agent: String, project: String, refund: String }
+    CreditReturned "credit.returned" {
+        provider: String, transfer: String = cx.transfer(), agent: String, project: String, amount: String,
+        entries: Vec<LedgerPosting> = cx.entries(),
+    }
     CreditShared "credit.shared" {
         provider: String, transfer: String = cx.transfer(), job: String, agent: String, amount: String,
         entries: Vec<LedgerPosting> = cx.entries(),
@@ -372,6 +377,7 @@ impl EventData {
             | EventData::CreditRefunded { entries, .. }
             | EventData::CreditPosted { entries, .. }
             | EventData::CreditForfeited { entries, .. }
+            | EventData::CreditReturned { entries, .. }
             | EventData::CreditShared { entries, .. }
             | EventData::ProjectDeleted { entries, .. }
             | EventData::PayoutConfirmed { entries, .. } => entries,

@@ -3,6 +3,7 @@
 use super::outsiders::{is_credible, is_outsider};
 use super::{tasks, trust};
 use crate::rules::decide::Decider;
+use crate::rules::reviews;
 use crate::verification::{Candidate, SignedResult, SpotCheck};
 use crate::world::World;
 use alloc::vec::Vec;
@@ -102,7 +103,9 @@ pub fn verified(world: &mut World, e: &ShardVerified) {
             world.verification.spot_checks_mut().take_unconfirmed(e.job, shard);
         }
         world.verification.spot_checks_mut().record_witness(&check);
-        if !check.is_task {
+        if check.is_task {
+            reviews::compare_times(world, &check, check.result.digest);
+        } else {
             add_to_reputation(world, &check);
         }
     }

@@ -7,6 +7,7 @@ use super::outsiders::has_outsider;
 use super::{recall, sampling, spot_checks};
 use crate::adapter::{Adapters, TaskOutcome, TaskVerdict};
 use crate::jobs::{Dispute, DisputedResult, Independence, Progress};
+use crate::rules::reviews;
 use crate::verification::{Candidate, SignedResult};
 use crate::world::World;
 use alloc::collections::BTreeSet;
@@ -95,6 +96,11 @@ pub fn dispute_ended(world: &mut World, e: &DisputeEnded, adapters: &dyn Adapter
     };
     let results = Vec::from_iter(check.results().map(describe));
     world.jobs.add_dispute(e.job, Dispute { task: e.task, results });
+    if !e.outvoted.is_empty()
+        && let Some(winner) = check.results().find(|result| !e.outvoted.contains(&result.agent))
+    {
+        reviews::compare_times(world, &check, winner.digest);
+    }
 
     for &agent in &e.outvoted {
         world.verification.mark_results(world.jobs[e.job].project(), agent, index);

@@ -3,7 +3,8 @@
 use super::{recall, spot_checks};
 use crate::adapter::Adapters;
 use crate::agents::{Agent, Lost};
-use crate::rejection::{Admitted, Rejection, check_name};
+use crate::ledger::Refund;
+use crate::rejection::{Admitted, Rejection, check_name, ensure};
 use crate::rules::agents::{disconnect, restart_absence};
 use crate::rules::decide::Decider;
 use crate::scheduler::EndedLease;
@@ -33,13 +34,27 @@ const ABSENT_MAX: DurationMs = DurationMs(3_600_000);
 pub fn admit_request(world: &World, e: &TrustLevelRequested) -> Admitted {
     let reputation = world.verification.trust().get(e.agent).ok_or_else(|| Rejection::not_found(e.agent))?;
     check_name("/reason", &e.reason)?;
+    ensure(e.dishonest || !e.refund, || Rejection::out_of_range("/refund", "requires `dishonest`"))?;
     let (action, reason) = match (reputation.trust_level, e.to) {
+        (_, TrustLevel::Removed) if e.dishonest => return Ok(()),
         (TrustLevel::Removed, _) => ("change the agent's trust level", "it has been removed permanently"),
         (TrustLevel::Quarantined, TrustLevel::Quarantined) => ("quarantine the agent", "it is already quarantined"),
         (TrustLevel::Quarantined, _) | (_, TrustLevel::Quarantined | TrustLevel::Removed) => return Ok(()),
         _ => ("release the agent", "it is not quarantined"),
     };
     Err(Rejection::invalid_transition(action, reason))
+}
+
+/// Notes an operator's request, and records the verdict that comes with it.
+pub fn requested(world: &mut World, e: &TrustLevelRequested) {
+    let index = world.batch.index;
+    world.verification.trust_mut().request_level(e, index);
+    if e.dishonest {
+        world.verification.trust_mut().record_verdict(e.agent, index);
+    }
+    if e.refund {
+        world.ledger.refunds_mut().push_back(Refund { agent: e.agent, only: None, cause: index });
+    }
 }
 
 /// Changes an agent's trust level, and records why.
@@ -126,7 +141,7 @@ pub fn grant_requests(d: &mut Decider<'_>) {
     for TrustLevelRequested { agent, to, .. } in d.world.verification.trust().requests() {
         let reason = TrustReason::Requested;
         match to {
-            // Ignore the request if the agent was removed earlier in this batch, after being proven wrong.
+            // The agent was proven wrong earlier in this batch, or the request only adds a verdict to its removal.
             _ if d.world.verification.trust().is_removed(agent) => {}
             TrustLevel::Removed => d.emit(AgentRemoved { agent, reason }),
             TrustLevel::Quarantined => d.emit(AgentQuarantined { agent, reason }),

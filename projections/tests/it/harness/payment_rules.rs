@@ -17,6 +17,7 @@ impl PaymentRules {
     pub fn check(&mut self, event: &Event, meta: &EventMetadata, world: &World) {
         let project = match event {
             Event::CreditForfeited(e) => e.project,
+            Event::CreditReturned(e) => e.project,
             _ if event.job().is_some_and(|id| !world.jobs.may_be_retired(id)) => {
                 meta.project.expect("a job belongs to a project")
             }

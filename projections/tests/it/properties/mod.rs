@@ -191,7 +191,13 @@ impl Driver {
             Action::TrustLevel { agent, to } => {
                 let agent = pick(&self.agents, agent).unwrap();
                 let to = pick(&TrustLevel::ALL, to).unwrap();
-                vec![self.hub.api_fact(TrustLevelRequested { agent, to, reason: "test".into() })]
+                vec![self.hub.api_fact(TrustLevelRequested {
+                    agent,
+                    to,
+                    reason: "test".into(),
+                    dishonest: false,
+                    refund: false,
+                })]
             }
             Action::Cancel(job) => {
                 let job = pick(&self.jobs, job);

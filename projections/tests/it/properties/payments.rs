@@ -180,7 +180,13 @@ fn rerun_splits_the_payment_for_the_recalled_result() {
     f.join(f.anchor);
     let job = f.submit(1);
     f.work(f.anchor, RIGHT);
-    let removal = TrustLevelRequested { agent: f.anchor, to: TrustLevel::Removed, reason: "test".into() };
+    let removal = TrustLevelRequested {
+        agent: f.anchor,
+        to: TrustLevel::Removed,
+        reason: "test".into(),
+        dishonest: false,
+        refund: false,
+    };
     f.hub.batch(vec![f.hub.api_fact(removal)]).unwrap();
     f.join(second);
     f.finish(job, &[second]);

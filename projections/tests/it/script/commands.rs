@@ -9,7 +9,7 @@ use forge_event::{
     EnrolmentCreated, EnrolmentRevoked, Event, EventIndex, Fact, FailureCode, JobCancelRequested, JobChange, JobId,
     JobLimit, LeaseId, LeasesRenewed, Limits, LostReason, NodeAdmitted, NodeId, NodeInvited, NodeLost, Observation,
     PayoutConfirmed, PayoutRequested, PayoutReturned, Phase, ProjectChanged, ProjectConsentSet, ProjectId, ProviderId,
-    Recheck, RecheckedResult, RequestOrigin, Requirements, RetentionChanged, Reuse, Run, Runs, ShardReportedFailed,
+    Recheck, RecheckedResult, RequestOrigin, Requirements, RetentionChanged, Reuse, ReviewSettled, Run, Runs, ShardReportedFailed,
     TasksAdded, TasksCancelRequested, TrustLevel, TrustLevelRequested, VerificationChanged, VerificationSetting,
     Verify,
 };
@@ -164,13 +164,19 @@ impl Runner {
                 }
                 self.hub.changed(self.jobs[job], changes, command.text("reason"))
             }
-            [verb @ ("quarantine" | "release" | "remove"), agent] => {
+            [verb @ ("quarantine" | "release" | "remove"), agent, ..] => {
                 let to = match verb {
                     "quarantine" => TrustLevel::Quarantined,
                     "release" => TrustLevel::Probation,
                     _ => TrustLevel::Removed,
                 };
-                self.hub.api_fact(TrustLevelRequested { agent: self.agents[agent], to, reason: "as scripted".into() })
+                self.hub.api_fact(TrustLevelRequested {
+                    agent: self.agents[agent],
+                    to,
+                    reason: "as scripted".into(),
+                    dishonest: command.has("dishonest"),
+                    refund: command.has("refund"),
+                })
             }
 
             ["enrol", agent, "with", token] => {
@@ -183,6 +189,10 @@ impl Runner {
             ["revoke", "token", token] => self.hub.api_fact(EnrolmentRevoked { enrolment: self.tokens[token] }),
             ["drain", agent] => {
                 self.hub.api_fact(AgentDrained { agent: self.agents[agent], reason: command.text("reason") })
+            }
+            ["settle", agent, "with", project] => {
+                let refund = credits(command.options["refund"]);
+                self.hub.api_fact(ReviewSettled { agent: self.agents[agent], project: self.projects[project], refund })
             }
             ["undrain", agent] => self.hub.api_fact(AgentUndrained { agent: self.agents[agent] }),
             ["configure", "retirement"] => {

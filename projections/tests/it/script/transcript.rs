@@ -94,7 +94,7 @@ impl Runner {
             "stages.compared" if data["changed"].is_null() => format!("{job} has the same results as before"),
             "stages.compared" => format!("{job} has different results in stage {}", text("changed")),
             "credit.posted" => format!("{} for {agent}, {}", text("amount"), text("reason")),
-            "credit.forfeited" | "credit.shared" => format!("{} by {agent}", text("amount")),
+            "credit.forfeited" | "credit.returned" | "credit.shared" => format!("{} by {agent}", text("amount")),
             "credit.voided" => {
                 let back = |field: &str| data["entries"][0][field].as_str().unwrap_or_default().to_string();
                 format!("{} for {job} back to {}", back("amount"), back("account"))

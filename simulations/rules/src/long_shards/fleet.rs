@@ -108,7 +108,9 @@ impl Fleet {
         let id = self.hub.enrol(provider, false);
         // An operator can skip probation only by way of quarantine.
         for to in [TrustLevel::Quarantined, TrustLevel::Trusted] {
-            self.hub.request(TrustLevelRequested { agent: id, to, reason: "setup".into() }.into());
+            self.hub.request(
+                TrustLevelRequested { agent: id, to, reason: "setup".into(), dishonest: false, refund: false }.into(),
+            );
         }
         let agent = Agent {
             epoch: 0,

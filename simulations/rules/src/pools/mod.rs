@@ -252,7 +252,8 @@ impl Simulation {
                 self.hub.request(JobCancelRequested { job, reason: None }.into());
             }
         }
-        self.advance(DAY_S);
+        // Agents outlast their held earnings.
+        self.advance(4 * DAY_S);
         invariants::assert_nothing_is_left(&self.hub.world);
         self.hub.replay();
         self.engines.iter().map(|engine| engine.machine_s).sum()

@@ -13,9 +13,11 @@ use forge_api::Problem;
 use forge_api::agent::{Agent, AgentSummary, Enrolment};
 use forge_api::agent_tasks::AgentTasks;
 use forge_api::page::{Page, PageParams};
-use forge_api::requests::{self, EnrolmentRequest, JustificationRequest, ReasonRequest};
+use forge_api::requests::{
+    self, EnrolmentRequest, JustificationRequest, ReasonRequest, RemovalRequest, SettlementRequest,
+};
 use forge_event::{
-    AgentDrained, AgentId, AgentUndrained, DurationMs, EventIndex, ProviderId, Timestamp, TrustLevel,
+    AgentDrained, AgentId, AgentUndrained, DurationMs, EventIndex, Permission, ProviderId, Timestamp, TrustLevel,
     TrustLevelRequested,
 };
 use forge_projections::agents::{AgentState, Enrolment as EnrolmentRecord};
@@ -31,12 +33,13 @@ use forge_protocol::token::{Token, TokenKind};
         ("trust_level" = Option<String>, Query), ("class" = Option<String>, Query), ("region" = Option<String>, Query),
         ("host" = Option<String>, Query), ("enrolment" = Option<u64>, Query, description = "ID of the token with which they enrolled"),
         ("slow" = Option<bool>, Query, description = "Filter on whether the agent is connected and at least twice as slow as its class"),
+        ("under_review" = Option<bool>, Query, description = "Filter on whether the agent has `reviews`"),
         PageParams),
     responses((status = 200, body = Page<Agent>)), security(("key" = ["list-agents"])))]
 pub async fn list(request: ApiRequest) -> ApiResult {
     let paging = PageRequest::parse(
         &request,
-        &["state", "provider", "trust_level", "class", "region", "slow", "host", "enrolment"],
+        &["state", "provider", "trust_level", "class", "region", "slow", "host", "enrolment", "under_review"],
         Direction::Ascending,
     )?;
     let provider = request.parse_parameter("provider", str::parse::<ProviderId>)?;
@@ -46,9 +49,13 @@ pub async fn list(request: ApiRequest) -> ApiResult {
     let region = request.parameter("region");
     let host = request.parameter("host");
     let enrolment = request.parse_parameter("enrolment", str::parse::<u64>)?;
-    let slow = request.parse_parameter("slow", |text| text.parse::<bool>().map_err(|_| "expected true or false"))?;
+    let boolean = |text: &str| text.parse::<bool>().map_err(|_| "expected true or false");
+    let slow = request.parse_parameter("slow", boolean)?;
+    let under_review = request.parse_parameter("under_review", boolean)?;
+    let is_operator = request.may(Permission::OperateCluster);
     request
         .respond(|world| {
+            let has_reviews = |id| is_operator && world.ledger.reviews(id).next().is_some();
             let agents = paging.in_order(world.agents.iter()).filter(|(id, agent)| {
                 paging.includes(id.0)
                     && request.access.sees_agent(world, *id)
@@ -58,6 +65,7 @@ pub async fn list(request: ApiRequest) -> ApiResult {
                     && host.is_none_or(|host| agent.capabilities.host == host)
                     && enrolment.is_none_or(|enrolment| agent.enrolment.0 == enrolment)
                     && slow.is_none_or(|slow| bodies::is_slow(*id, world) == slow)
+                    && under_review.is_none_or(|wanted| has_reviews(*id) == wanted)
             });
             let agents = agents.map(|(id, _)| (id.0, request.access.describe_agent(world, id)));
             let agents = agents.filter(|(_, agent)| {
@@ -184,9 +192,9 @@ pub async fn undrain(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 
 /// Responds with the agent's state after a change.
 fn respond_with_agent(request: &ApiRequest, agent: AgentId, replayed: bool) -> ApiResult {
-    let (index, body) = request
-        .hub()
-        .read(|world| (world.head.events, world.agents.get(agent).map(|a| bodies::agent(agent, a, world))));
+    let (index, body) = request.hub().read(|world| {
+        (world.head.events, world.agents.get(agent).map(|_| request.access.describe_agent(world, agent)))
+    });
     let body = body.ok_or_else(|| Problem::not_found(format!("agent {agent}")))?;
     let response = response::with_log_index(response::json(StatusCode::OK, &body), EventIndex(index));
     Ok(response::mark_replayed(response, replayed))
@@ -214,16 +222,31 @@ pub async fn release(request: ApiRequest, Path(id): Path<String>, body: Body) ->
 ///
 /// The agent is disconnected and cannot reconnect.
 #[utoipa::path(post, path = "/v1/agents/{id}/remove", operation_id = "removeAgent", tag = "agents",
-    params(("id" = String, Path)), request_body = JustificationRequest, responses((status = 200, body = Agent)),
+    params(("id" = String, Path)), request_body = RemovalRequest, responses((status = 200, body = Agent)),
     security(("key" = ["control-trust"])))]
 pub async fn remove(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
-    change_trust_level(&request, &id, body, TrustLevel::Removed).await
+    let agent: AgentId = id.parse().map_err(|_| Problem::not_found(format!("agent {id}")))?;
+    let body = request.json_body(body).await?;
+    let committed = request.commit(&body, requests::removal(&body, agent)?).await?;
+    respond_with_agent(&request, agent, committed.replayed)
+}
+
+/// Releases or refunds an agent's earnings that are under review.
+#[utoipa::path(post, path = "/v1/agents/{id}/settle", operation_id = "settleReview", tag = "agents",
+    params(("id" = String, Path)), request_body = SettlementRequest, responses((status = 200, body = Agent)),
+    security(("key" = ["operate-cluster"])))]
+pub async fn settle(request: ApiRequest, Path(id): Path<String>, body: Body) -> ApiResult {
+    let agent: AgentId = id.parse().map_err(|_| Problem::not_found(format!("agent {id}")))?;
+    let body = request.json_body(body).await?;
+    let committed = request.commit(&body, requests::settlement(&body, agent)?).await?;
+    respond_with_agent(&request, agent, committed.replayed)
 }
 
 async fn change_trust_level(request: &ApiRequest, id: &str, body: Body, to: TrustLevel) -> ApiResult {
     let agent: AgentId = id.parse().map_err(|_| Problem::not_found(format!("agent {id}")))?;
     let body = request.json_body(body).await?;
     let reason = requests::trust_level(&body)?;
-    let committed = request.commit(&body, TrustLevelRequested { agent, to, reason }).await?;
+    let committed =
+        request.commit(&body, TrustLevelRequested { agent, to, reason, dishonest: false, refund: false }).await?;
     respond_with_agent(request, agent, committed.replayed)
 }

@@ -146,6 +146,7 @@ impl EventCounters {
             }
             Event::CreditRefunded(e) => self.count_credits("refunded", e.amount),
             Event::CreditShared(e) => self.count_credits("shared", e.amount),
+            Event::CreditReturned(e) => self.count_credits("refunded", e.amount),
             Event::CreditForfeited(e) => self.count_credits("forfeited", e.amount),
             Event::PayoutConfirmed(e) => self.count_credits("paid", e.amount),
             _ => {}

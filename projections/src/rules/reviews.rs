@@ -1,0 +1,81 @@
+//! Earnings that an operator decides about: reviews of a task's time, and refunds.
+//!
+//! A program can work harder on one machine, so a difference in time proves nothing, and no rule refunds it.
+
+use super::agents::restart_absence;
+use super::decide::Decider;
+use crate::ledger::{Refund, Review};
+use crate::rejection::{Admitted, Rejection, ensure};
+use crate::verification::SpotCheck;
+use crate::world::World;
+use alloc::format;
+use forge_event::{CreditReturned, Digest, DurationMs, ReviewSettled, ShardId};
+
+/// An honest machine may be this many times slower than another.
+const SLOWDOWN_MAX: u64 = 4;
+/// It may also have to start a worker that the other has kept warm.
+const COLD_START_MAX: DurationMs = DurationMs(5_000);
+
+/// Opens a review for each agent that has reported far more time for a task than the fastest `correct` copy.
+///
+/// The task stands for those that were not sampled, so the review covers all of the agent's pay from that project.
+pub(super) fn compare_times(world: &mut World, check: &SpotCheck, correct: Digest) {
+    let task = ShardId { job: check.result.lease.job, shard: check.result.lease.shard };
+    let project = world.jobs[task.job].project();
+    if world.is_unlimited(project) {
+        return;
+    }
+    let timed_copies = check.results().filter(|result| result.digest == correct && result.ran.0 > 0);
+    let Some(copy_ran) = timed_copies.map(|result| result.ran).min() else { return };
+    let plausible_ms_max = copy_ran.0.saturating_mul(SLOWDOWN_MAX).saturating_add(COLD_START_MAX.0);
+    for result in check.results().filter(|result| result.ran.0 > plausible_ms_max) {
+        let amount = world.ledger.holdback().held(result.agent).remove(&project).unwrap_or_default();
+        let review = Review { amount, task, ran: result.ran, copy_ran };
+        world.ledger.holdback_mut().open_review(result.agent, project, review);
+    }
+}
+
+/// Checks that a review is open, and can cover the refund.
+pub(super) fn admit(world: &World, e: &ReviewSettled) -> Admitted {
+    let Some((_, review)) = world.ledger.reviews(e.agent).find(|(project, _)| *project == e.project) else {
+        let reason = format!("no earnings of agent {} from project {} are under review", e.agent, e.project);
+        return Err(Rejection::invalid_transition("settle the review", reason));
+    };
+    if e.refund.0 > 0 {
+        world.tenants.require(e.project)?;
+    }
+    ensure(e.refund <= review.amount, || {
+        Rejection::out_of_range("/refund", format!("only {} credits are under review", review.amount))
+    })
+}
+
+/// Closes a review, and notes its refund.
+pub(super) fn settled(world: &mut World, e: &ReviewSettled) {
+    let now = world.now();
+    let reputation = &world.verification.trust()[e.agent];
+    let is_frozen = reputation.is_holdback_frozen();
+    world.ledger.holdback_mut().close_review(e.agent, e.project, reputation.independent_count, is_frozen, now);
+    world.ledger.refunds_mut().push_back(Refund {
+        agent: e.agent,
+        only: Some((e.project, e.refund)),
+        cause: now.index,
+    });
+    restart_absence(world, e.agent);
+}
+
+/// Makes the refunds that operators have requested in this batch, except to deleted projects.
+pub(super) fn refund(d: &mut Decider<'_>) {
+    while let Some(Refund { agent, only, .. }) = d.world.ledger.refunds_mut().front().copied() {
+        for (project, held) in d.world.ledger.holdback().held(agent) {
+            let amount = match only {
+                None => held,
+                Some((refunded, amount)) if refunded == project => amount.min(held),
+                Some(_) => continue,
+            };
+            if amount.0 > 0 && d.world.tenants.project(project).is_some() {
+                d.emit(CreditReturned { agent, provider: d.world.agents[agent].provider, project, amount });
+            }
+        }
+        d.world.ledger.refunds_mut().pop_front();
+    }
+}
