@@ -1,7 +1,7 @@
 //! Explains the state of a job.
 
 use super::{Cost, Explainer, Explanation, NAMED_DEPENDENCIES_MAX, Reason, Remedy, Why, message, unit_of};
-use crate::jobs::{Job, JobState};
+use crate::jobs::{Independence, Job, JobState};
 use crate::ledger::Account;
 use crate::rules::{Escrow, reservation, stage_cost, stage_price};
 use alloc::format;
@@ -48,7 +48,7 @@ impl Explainer<'_> {
             return Why::new(outage.reason, outage.since, outage.text);
         }
         if job.state == JobState::Verifying {
-            return self.why_verifying(id, sees_agents);
+            return self.why_verifying(id, job, sees_agents);
         }
         if let Some(why) = self.why_paused(id, job) {
             return why;
@@ -120,6 +120,9 @@ impl Explainer<'_> {
         if self.verification.of_job(id).is_unconfirmed {
             why.headline += ". Its result is unconfirmed: no anchor or second provider was available";
         }
+        if job.withholds_results() {
+            why.headline += ". Its unverified results are withheld";
+        }
         match job.wrong_result_count {
             0 => {}
             1 => why.headline += ". 1 wrong result was caught and discarded",
@@ -146,13 +149,22 @@ impl Explainer<'_> {
     }
 
     /// Explains a job that has all its results and is waiting for spot checks.
-    fn why_verifying(&self, id: JobId, sees_agents: bool) -> Why {
+    fn why_verifying(&self, id: JobId, job: &Job, sees_agents: bool) -> Why {
+        // The copies of tasks are charged to their job, so they wait for the same things as its tasks.
+        if job.has_tasks()
+            && let Some(why) = self.why_paused(id, job)
+        {
+            return why;
+        }
+        if job.is_starved() {
+            return self.why_unpaid(id, job);
+        }
         let spot_checks = self.verification.spot_checks();
         let count = spot_checks.of_job(id).count();
         let since = if sees_agents { spot_checks.of_job(id).map(|(_, check)| check.origin).min() } else { None };
         let awaits_agent = spot_checks.of_job(id).all(|(_, check)| check.is_required && check.ready_at.is_some());
         let headline = match count {
-            1.. if awaits_agent => {
+            1.. if awaits_agent && job.independence() == Independence::Provider => {
                 "All results are in; waiting for an anchor or another provider's agent to confirm them".into()
             }
             1 => "All results are in; waiting for 1 spot check".into(),

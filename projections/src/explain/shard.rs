@@ -138,6 +138,10 @@ impl Explainer<'_> {
                     format!("The result is accepted; its agent must sign it within {left}, or the {unit} is requeued");
                 ("accepted", Why::new(Reason::AwaitingSignature, result.received, headline))
             }
+            None if self.jobs[id.job].withholds_results() => {
+                let headline = "The task has run; its result appears once the whole job has been verified";
+                ("verifying", Why::new(Reason::Verifying, None, headline))
+            }
             None if self.jobs[id.job].has_tasks() => ("done", Why::new(Reason::Done, None, "The task has finished")),
             None => ("done", Why::new(Reason::Done, None, "The result is accepted, signed and aggregated")),
         }

@@ -1,6 +1,6 @@
 //! Human-readable views of jobs: the detail view, the list and the progress line.
 
-use super::command_output;
+use super::{command_output, verification};
 use crate::arguments::time::now;
 use crate::arguments::{flags, spec_arguments};
 use crate::session::Session;
@@ -114,7 +114,7 @@ const DETAILS: &[Column<View>] = &[
     column("per task", |view| resources(&view.job, true)),
     column("elapsed", |view| elapsed(&view.job, view.now)),
     wide_if(column("cost", |view| cost(&view.job)), |view| view.job.credits.unlimited),
-    column("verification", |view| verification(&view.job)),
+    column("verification", |view| verification::describe(&view.job).join("\n")),
     column("digest", |view| join(view.result(), "", |result| result.digest.clone())),
     column("digest of", |view| match view.result().and(view.job.tasks()) {
         Some(_) if view.job.kind == forge_adapters::python::KIND => "output files and return values".into(),
@@ -408,37 +408,6 @@ pub fn outcome(job: &Job) -> String {
         return reason.code.to_string();
     }
     eta(job).unwrap_or_else(|| NONE.into())
-}
-
-/// Describes how a job's result was checked, with any doubts about it first.
-fn verification(job: &Job) -> String {
-    let wrong = job.wrong_results.filter(|count| *count > 0);
-    let wrong = wrong.map(|count| format!("{} caught and discarded", counted(count, "wrong result")));
-    // Jobs with tasks are never spot-checked, so they get no summary of their verification.
-    let (Some(result), None) = (&job.result, job.tasks()) else { return wrong.unwrap_or_default() };
-    let checked = result.verification.spot_checked;
-    let total = checked + result.verification.structural;
-    let mut lines = vec![match checked {
-        0 => "plausibility checks only; no shards were spot-checked".into(),
-        _ => format!("{} of {} confirmed by spot checks", grouped(checked), counted(total, "shard")),
-    }];
-    if result.unconfirmed {
-        lines.insert(0, "unconfirmed: no anchor or second provider was available".into());
-    }
-    lines.extend(wrong);
-    if result.skipped_checks > 0 {
-        lines.push(format!("{} skipped: no eligible agent", counted(result.skipped_checks, "spot check")));
-    }
-    // The statistical bound on the error rate is shown only if it is at most 1%, and some shards were not checked. A
-    // higher bound usually just means that the hub has made few spot checks so far.
-    let bound = result.error_bound.parse::<f64>().ok().filter(|bound| *bound <= 0.01 && checked < total);
-    if result.recalled_index.is_some() {
-        let reason = "recalled: contains unchecked results from an agent that was later proven wrong";
-        lines.insert(0, format!("{reason}\nrun it again with `forge job retry {}`", job.id));
-    } else if let Some(bound) = bound {
-        lines.push(format!("error rate on this hub: at most {:.2}% (95% confidence)", 100.0 * bound));
-    }
-    lines.join("\n")
 }
 
 #[cfg(test)]

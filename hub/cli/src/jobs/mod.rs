@@ -9,5 +9,6 @@ pub mod results;
 pub mod save;
 mod table;
 pub mod tasks;
+pub mod verification;
 pub mod wait_all;
 pub mod watch;

@@ -5,7 +5,7 @@ use super::result::ResultView;
 use super::{convergence, dependencies, events, explanation, failure, group, timeline};
 use crate::api::with_query;
 use crate::components::{
-    MISSING, Properties, confirmation, label, link, name_of, page_header, progress_bar, status, unit_of,
+    MISSING, Properties, confirmation, label, link, name_of, page_header, progress_bar, sentence, status, unit_of,
 };
 use crate::form::Form;
 use crate::layout::{self, Page};
@@ -35,7 +35,7 @@ use tokio::time::timeout;
 const EVENTS_MAX: &str = "12";
 /// The events to list: those about the whole job, and failures.
 const EVENT_TYPES: &str = "job.*,stage.planned,shard.requeued,shard.reported_failed,shard.abandoned,lease.*,\
-    result.rejected,agent.proven_wrong,spot_check.abandoned,stages.compared";
+    result.rejected,agent.proven_wrong,dispute.ended,spot_check.abandoned,stages.compared";
 /// Credit events, which are listed if credits are shown. They are omitted for jobs with tasks, which have too many.
 const ESCROW_EVENT_TYPES: &str = "credit.reserved,credit.released,credit.refunded";
 /// Time limit for each optional section that scans the job's history.
@@ -78,7 +78,7 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
         } @else if !is_final && job.waiting_for.is_empty() {
             (progress(&session, &job))
         }
-        @if let Some(error) = error { (failure::section(&session, &job, error, explanation.as_ref())) }
+        @if let Some(error) = error { (failure::section(&session, &job, error, explanation.as_ref()).await) }
         // Dependencies come first while they may explain why nothing has run. Otherwise they go further down.
         @if !is_final || job.progress.total == 0 { (dependencies) }
         @if job.result.as_ref().is_some_and(|result| result.recalled_index.is_some()) { (recall_notice()) }
@@ -100,10 +100,8 @@ pub async fn show(session: Session, Path(id): Path<String>, Query(mut view): Que
                 (parameters(&job, &request, command.as_ref()))
                 @if let Some(resources) = job.shard_resources { (shard_resources(&job, resources)) }
                 (usage(&session, &job, &request))
-                @if command.is_none() {
-                    (verification(&job))
-                    @if let Some(result) = &job.result { (download(&job, result)) }
-                }
+                @if job.is_verifiable() { (verification(&job)) }
+                @if command.is_none() && let Some(result) = &job.result { (download(&job, result)) }
             }
         }
     };
@@ -208,7 +206,11 @@ fn actions(job: &Job, command: Option<&Command<'_>>) -> Markup {
             (confirmation("Cancel", "danger", &url("cancel"), html! {
                 p {
                     @if job.progress.running > 0 { "This stops " (counted(job.progress.running, &format!("running {}", unit_of(job)))) ". " }
-                    @if command.is_some() { "The results of finished tasks are kept. " }
+                    @if job.verification.as_ref().is_some_and(|verification| verification.withheld) {
+                        "Its unverified results are lost. "
+                    } @else if command.is_some() {
+                        "The results of finished tasks are kept. "
+                    }
                     @if !job.credits.unlimited {
                         (credits(&job.credits.escrow)) " reserved credits will be released. The "
                         (credits(&job.credits.spent)) " already spent are not refunded."
@@ -315,7 +317,10 @@ fn verification(job: &Job) -> Markup {
     let is_unconfirmed = result.is_some_and(|result| result.unconfirmed);
     let skipped_checks = result.map_or(0, |result| result.skipped_checks);
     let rows = Properties::new()
-        .add("Completed shards", link(&format!("/jobs/{}/shards", job.id), grouped(job.progress.succeeded)))
+        .add(
+            format!("Completed {}s", unit_of(job)),
+            link(&format!("/jobs/{}/shards", job.id), grouped(job.progress.succeeded)),
+        )
         .add_if_some("Spot-checked", result.map(|result| grouped(result.verification.spot_checked)))
         .add_if(wrong_results > 0, "Wrong results caught", grouped(wrong_results))
         .add_if(is_unconfirmed, "Unconfirmed", "No anchor or second provider was available")
@@ -327,7 +332,9 @@ fn verification(job: &Job) -> Markup {
         section #verification {
             h2 { "Verification" }
             (rows)
-            @if result.is_some_and(|result| result.verification.structural > 0) {
+            @if let Some(verification) = &job.verification {
+                @for note in verification.notes(job.state.is_final()) { p class="muted small" { (sentence(&note)) } }
+            } @else if result.is_some_and(|result| result.verification.structural > 0) {
                 p class="muted small" { "Shards that were not spot-checked passed plausibility checks only." }
             } @else if !job.state.is_final() {
                 p class="muted small" { "Spot checks are visible only to operators until the job finishes." }

@@ -145,6 +145,13 @@ fn details_from_fields(event: Event) -> Option<String> {
         Event::FailuresConfirmed(FailuresConfirmed { agent, tasks, .. }) => {
             format!("{} on {agent} confirmed", counted(tasks.count(), "provisional failure"))
         }
+        Event::DisputeEnded(DisputeEnded { task, outvoted, .. }) if outvoted.is_empty() => {
+            format!("Runs of task {task} disagree, and no result has a majority")
+        }
+        Event::DisputeEnded(DisputeEnded { task, outvoted, .. }) => {
+            let agents = Vec::from_iter(outvoted.iter().map(ToString::to_string));
+            format!("Runs of task {task} disagree: {} outvoted", agents.join(", "))
+        }
         Event::MoveRequested(MoveRequested { shard, agent, target, .. }) => {
             format!("Task {shard} will move from {agent} to {target} unless it has started")
         }

@@ -9,7 +9,8 @@ use crate::remedy::Suggestion;
 use crate::resources::Resources;
 use crate::schema;
 use crate::set_aside::{NamedAgent, ProvisionalFailures};
-use forge_event::{Credits, JobId, JobSubmitted, Timestamp};
+use crate::task_verification::TaskVerification;
+use forge_event::{Credits, FailureCode, JobId, JobSubmitted, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
@@ -110,6 +111,7 @@ pub struct JobResult {
     /// Assurance level of the verification: `standard`, `high`, `critical` or `none`.
     pub assurance: String,
     /// Upper bound on the fraction of wrong shard results at 95% confidence, based on recent spot checks of all jobs.
+    /// For tasks, only the checks of this job count.
     #[schema(example = "0.000183")]
     pub error_bound: String,
     pub verification: Verification,
@@ -181,6 +183,9 @@ pub struct Job {
     /// `/v1/jobs/{id}/tasks/summary` has their errors. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub set_aside: Vec<NamedAgent>,
+    /// Absent unless the job has tasks, and asks for `verify` or is a recheck.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verification: Option<TaskVerification>,
     /// Whether tasks can still be added. Absent if not.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub open: bool,
@@ -231,9 +236,18 @@ pub struct Job {
 impl Job {
     /// Returns the task counts of a command or Python job, or `None` for a built-in kind, which has no tasks.
     pub fn tasks(&self) -> Option<TaskProgress> {
-        let has_tasks = [forge_adapters::command::KIND, forge_adapters::python::KIND].contains(&self.kind.as_str());
         let Progress { total, queued, running, succeeded, failed, cancelled, reused, .. } = self.progress;
-        has_tasks.then_some(TaskProgress { total, queued, running, succeeded, failed, cancelled, reused })
+        has_tasks(&self.kind).then_some(TaskProgress { total, queued, running, succeeded, failed, cancelled, reused })
+    }
+
+    /// Returns whether the job's results are spot-checked. Those of tasks are only on request.
+    pub fn is_verifiable(&self) -> bool {
+        !has_tasks(&self.kind) || self.verification.is_some()
+    }
+
+    /// Returns whether the job has failed because a task's result was not confirmed. Its disputes may say why.
+    pub fn has_unconfirmed_task(&self) -> bool {
+        has_tasks(&self.kind) && self.error.as_ref().is_some_and(|error| error.code == FailureCode::Unconfirmed.name())
     }
 
     /// Returns the group that this job stands for in a collapsed list.
@@ -244,6 +258,11 @@ impl Job {
 
     /// Builds the response to `POST /v1/jobs`. It depends only on the submission, so a retry gets identical bytes.
     pub fn at_submission(id: JobId, submitted: &JobSubmitted, at: Timestamp) -> Job {
+        let verification = if has_tasks(&submitted.kind) && submitted.asks_for_checks() {
+            Some(TaskVerification { independence: None, outvoted: Vec::new(), withheld: submitted.recheck.is_none() })
+        } else {
+            None
+        };
         Job {
             id: id.to_string(),
             project: submitted.project.to_string(),
@@ -267,6 +286,7 @@ impl Job {
             progress: Progress::default(),
             provisional_failures: None,
             set_aside: Vec::new(),
+            verification,
             open: submitted.is_open,
             shard_resources: None,
             advice: Vec::new(),
@@ -289,6 +309,10 @@ impl Job {
             wait_timed_out: None,
         }
     }
+}
+
+fn has_tasks(kind: &str) -> bool {
+    [forge_adapters::command::KIND, forge_adapters::python::KIND].contains(&kind)
 }
 
 /// The waiting reason of a queued job that nothing else holds up.

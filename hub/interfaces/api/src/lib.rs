@@ -70,6 +70,7 @@ pub mod submit;
 pub mod table;
 pub mod task;
 pub mod task_log;
+pub mod task_verification;
 pub mod text;
 pub mod tree;
 pub mod usage;

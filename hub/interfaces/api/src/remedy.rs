@@ -188,6 +188,15 @@ pub fn of_job(id: JobId, failure: &Failure, job: &FailedJob<'_>, adapters: &dyn 
             row!("see what the agents reported", "forge logs {id}"),
             retry("connect an anchor that can run the job, so that it can settle disputes, then retry"),
         ],
+        Failure::NotReproducible(_) => vec![
+            row!("seed all random numbers, and keep times, host names and absolute paths out of the results"),
+            row!(
+                "if the machines differ in CPUs or libraries, require software that only like machines declare",
+                "--software NAME",
+                "hub.options(software=...)"
+            ),
+            retry("if only two machines took part, connect a third that can break the tie, then retry"),
+        ],
         Failure::Internal(fault) => vec![
             row!("ask an operator to report the bug", "forge audit events {fault}"),
             retry("retry, in case the bug depends on timing"),

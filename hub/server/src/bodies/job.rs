@@ -10,10 +10,11 @@ use forge_api::job::{
 use forge_api::remedy::{self, FailedJob, Suggestion};
 use forge_api::running::{self, RunningShards};
 use forge_api::set_aside::{NamedAgent, ProvisionalFailures};
+use forge_api::task_verification::{Independence, TaskVerification};
 use forge_api::{advice, submit, text};
 use forge_event::{Credits, Digest, EventIndex, Failure, JobId, JobSubmitted, Timestamp};
 use forge_projections::explain::{Explainer, message};
-use forge_projections::jobs::Job as JobRecord;
+use forge_projections::jobs::{self, Job as JobRecord};
 use forge_projections::ledger::Account;
 use forge_projections::{Adapters, World};
 use serde_json::{Map, Value};
@@ -47,6 +48,7 @@ pub fn job(
             .iter()
             .map(|excluded| NamedAgent { agent: excluded.agent.to_string(), host: excluded.host.clone() })
             .collect(),
+        verification: task_verification(job),
         open: job.accepts_tasks(),
         shard_resources: job.valid_stages().last().map(|(_, stage)| stage.demand.resources().into()),
         advice: reservation_advice(job).unwrap_or_default(),
@@ -75,6 +77,23 @@ fn provisional_failures(id: JobId, world: &World) -> Option<ProvisionalFailures>
     let failures = || world.scheduler.provisional().of_job(id).flat_map(|(_, suspicion)| suspicion.failures());
     let first = failures().min_by_key(|failure| failure.recorded)?;
     Some(ProvisionalFailures { count: failures().count() as u64, detail: super::task::attempt_failure(first)?.detail })
+}
+
+fn task_verification(job: &JobRecord) -> Option<TaskVerification> {
+    let verification = job.task_verification()?;
+    let independence = match verification.independence {
+        _ if job.hold.is_none() => None,
+        jobs::Independence::Provider => Some(Independence::Provider),
+        jobs::Independence::Machine => Some(Independence::Machine),
+        jobs::Independence::Run => Some(Independence::Run),
+    };
+    let mut outvoted = Vec::new();
+    for agent in &verification.outvoted {
+        let mut results = verification.disputes.iter().flat_map(|dispute| &dispute.results);
+        let host = results.find(|result| result.agent == *agent).map(|result| result.host.clone());
+        outvoted.push(NamedAgent { agent: agent.to_string(), host: host.unwrap_or_default() });
+    }
+    Some(TaskVerification { independence, outvoted, withheld: job.withholds_results() })
 }
 
 /// Adds `metadata`, `inputs` and `request`.
@@ -243,8 +262,9 @@ fn percent(id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters, r
         return 100;
     }
     if job.has_tasks() {
-        let skipped = job.skipped_count();
-        return ((job.folded_count - skipped) * 100 / (job.shard_count - skipped).max(1)).min(99);
+        let counts = job.task_counts();
+        let finished = counts.succeeded + counts.failed + counts.cancelled;
+        return (finished * 100 / (job.shard_count - job.skipped_count()).max(1)).min(99);
     }
 
     // The latest stage is the current one, and its position is the number of stages before it.

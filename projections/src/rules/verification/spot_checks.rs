@@ -81,7 +81,8 @@ pub fn answered(world: &mut World, answer: SignedResult) {
     let check = world.verification.spot_checks().get(job, shard);
     let opens_dispute = check.is_some_and(|check| !check.is_disputed() && check.result.digest != answer.digest);
     let was_awaited = world.verification.spot_checks_mut().answer(answer, now);
-    if was_awaited && opens_dispute {
+    // Two results of a task may differ without either being wrong, so only the end of their dispute counts.
+    if was_awaited && opens_dispute && !world.jobs[job].has_tasks() {
         world.jobs.count_wrong_results(job, 1);
     }
 }

@@ -101,6 +101,7 @@ pub fn dispute_ended(world: &mut World, e: &DisputeEnded, adapters: &dyn Adapter
     {
         reviews::compare_times(world, &check, winner.digest);
     }
+    world.jobs.count_wrong_results(e.job, e.outvoted.len() as u64);
 
     for &agent in &e.outvoted {
         world.verification.mark_results(world.jobs[e.job].project(), agent, index);

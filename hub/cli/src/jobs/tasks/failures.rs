@@ -3,7 +3,7 @@
 use super::log_reader::{LogReader, text};
 use super::{checkpoints, losses};
 use crate::jobs::job_output::Diagnosis;
-use crate::jobs::{command_output, explain};
+use crate::jobs::{command_output, explain, verification};
 use crate::session::Session;
 use crate::terminal::fail::Failure;
 use crate::terminal::output::{self, join};
@@ -24,8 +24,9 @@ const EXAMPLES_MAX: usize = 5;
 const EXCERPT_BYTES_MAX: u64 = 1024;
 const EXCERPT_LINES_MAX: usize = 3;
 
-/// Prints the counts and the diagnosis below a table of tasks: to stderr, unless the format is JSON.
+/// Prints the counts and the diagnosis to stderr, below a table of tasks. JSON gets only doubts about the results.
 pub async fn print(session: &Session, job: &Job) -> Result<(), Failure> {
+    verification::print(session.global.format, job);
     if session.global.format.is_json() {
         return Ok(());
     }
@@ -66,7 +67,7 @@ pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure
     let summary = losses::summary(session, job).await?;
     let warnings = Vec::from_iter(losses::undelivered(job).into_iter().chain(losses::discarded(&summary)));
     let groups = summary.failures;
-    let mut failures = Vec::new();
+    let mut failures = verification::disputes(session, job).await?;
     let mut help = Vec::new();
     let mut example_tasks = Vec::new();
     let settings = command_output::settings(job);

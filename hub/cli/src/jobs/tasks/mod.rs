@@ -104,7 +104,9 @@ fn why_no_files(job: &Job, state: TaskState) -> String {
     let id = &job.id;
     let tasks = job.tasks().unwrap_or_default();
     let count = if state == TaskState::Failed { tasks.failed } else { tasks.succeeded };
-    if count == 0 && tasks.failed > 0 {
+    if job.verification.as_ref().is_some_and(|verification| verification.withheld) {
+        format!("the results of {id} have not been verified")
+    } else if count == 0 && tasks.failed > 0 {
         format!("no task of {id} has succeeded; for the others, run `forge job result {id} --failed --save DIR`")
     } else if count == 0 {
         format!("no task of {id} has {state}{}", if job.state.is_final() { "" } else { " yet" })

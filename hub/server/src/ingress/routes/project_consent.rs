@@ -12,7 +12,7 @@ use forge_projections::World;
 
 /// Allows a provider's agents to run the project's commands.
 ///
-/// The provider can then read the programs and inputs of those jobs, and their results are not verified. Each agent's
+/// The provider can then read the programs and inputs of those jobs, and could falsify their results. Each agent's
 /// owner has to agree as well, with `forge agent run --allow-project`.
 #[utoipa::path(put, path = "/v1/projects/{id}/providers/{provider}", operation_id = "allowProvider", tag = "projects",
     params(("id" = String, Path, description = "Project ID or name"), ("provider" = String, Path, description = "Provider ID or name")),
