@@ -189,6 +189,7 @@ def local(
     data: str | os.PathLike[str] | None = None,
     secrets: Sequence[str] = (),
     isolate: bool = False,
+    task_agents: int = 1,
 ) -> LocalClient:
     """Start a hub on this machine, and return a client for it.
 
@@ -198,11 +199,11 @@ def local(
     Parameters
     ----------
     agents : int
-        Number of agents. Only the first runs functions and programs; the others share and verify built-in jobs.
+        Number of agents. All of them share and verify built-in jobs.
     nodes : int
         Number of hub nodes: 1, 3 or 5.
     cpus : int, optional
-        CPUs that each agent offers. By default, the first offers all, and the others one each.
+        CPUs that each agent offers. By default, the `task_agents` divide all, and the others offer one each.
     data : path, optional
         A folder that keeps jobs and results for the next session. By default, they are deleted.
     secrets : sequence of str
@@ -210,6 +211,8 @@ def local(
     isolate : bool
         Run functions and programs in a sandbox, as a cluster would, to check that they name all their `inputs` and
         `outputs`.
+    task_agents : int
+        Number of agents that run functions and programs. To try the option `verify`, use three, and `isolate`.
 
     Examples
     --------
@@ -217,6 +220,8 @@ def local(
     ...     hub.map(abs, [-1, -2])
     [1, 2]
     """
-    options = [f"--agents={agents}", f"--nodes={nodes}", f"--python={sys.executable}"]
+    if task_agents > 1:
+        agents = max(agents, task_agents)
+    options = [f"--agents={agents}", f"--task-agents={task_agents}", f"--nodes={nodes}", f"--python={sys.executable}"]
     options += [f"--secret={secret}" for secret in secrets]
     return LocalClient(options + ([] if cpus is None else [f"--cpus={cpus}"]), data, isolate)

@@ -26,19 +26,19 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 T = TypeVar("T")
 
-_FUNCTION_OPTIONS = _options.ALL_OPTIONS - {"verify"}
 #: The options that each method honours. It rejects the others.
 _APPLICABLE = {
-    "map": _FUNCTION_OPTIONS - {"open", "idle_timeout"},
-    "map_async": _FUNCTION_OPTIONS,
-    "submit": _FUNCTION_OPTIONS - {"open", "idle_timeout"},
-    "executor": _FUNCTION_OPTIONS - {"open", "max_concurrency", "progress", "return_exceptions"},
-    "run": _FUNCTION_OPTIONS - {"packages", "batch_size", "logs", "return_exceptions"},
+    "map": _options.ALL_OPTIONS - {"open", "idle_timeout"},
+    "map_async": _options.ALL_OPTIONS,
+    "submit": _options.ALL_OPTIONS - {"open", "idle_timeout"},
+    "executor": _options.ALL_OPTIONS - {"open", "max_concurrency", "progress", "return_exceptions", "verify"},
+    "run": _options.ALL_OPTIONS - {"packages", "batch_size", "logs", "return_exceptions"},
     "kinds": _options.JobOptions.__optional_keys__,
 }
 #: What to use in place of an option that a method rejects.
 _ALTERNATIVES = {
     ("executor", "max_concurrency"): "limit the number of workers",
+    ("executor", "verify"): "executors and joblib need each value before their job can be verified, so use `map`",
     ("kinds", "seed"): "pass a kind's own `seed` to its method",
     ("kinds", "outputs"): "pass a kind's own `outputs` to its method",
     ("kinds", "time_limit"): "use `deadline`",

@@ -29,9 +29,9 @@ STARTS: dict[str, Callable[..., Any]] = {
 }
 INAPPLICABLE: dict[str, dict[str, Any]] = {
     "map": {"open": True, "idle_timeout": 1},
-    "map_async": {"verify": "high"},
+    "map_async": {},
     "submit": {"open": True},
-    "executor": {"progress": True, "return_exceptions": True},
+    "executor": {"progress": True, "return_exceptions": True, "verify": "high"},
     "run": {"packages": False, "batch_size": 2, "logs": False, "return_exceptions": True},
     "monte_carlo": {"seed": 1},
     "blas": {"retries": 1},

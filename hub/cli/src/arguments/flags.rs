@@ -8,13 +8,15 @@ use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use forge_adapters::fields::{Field, Presence, Type, duration};
 use forge_api::fields::Request;
 use forge_api::readable::binary_bytes;
+use forge_api::submit::VerifyRequest;
 use forge_event::DurationMs;
 use serde_json::{Value, json};
 use std::marker::PhantomData;
 
 /// The fields that commands set themselves, because they need the hub or do not apply to every command.
-const WITHOUT_FLAG: [&str; 10] =
-    ["kind", "image", "conda", "spec", "after", "inputs", "failed_only", "verify", "shard_cells", "expect_plan"];
+const WITHOUT_FLAG: [&str; 9] =
+    ["kind", "image", "conda", "spec", "after", "inputs", "failed_only", "shard_cells", "expect_plan"];
+const VERIFY_MODES: &str = "none, standard, high, critical, redundant:PERCENT or quorum:COPIES[:AGREE]";
 /// Minimum size of a reservation. A smaller value almost certainly means that the unit was forgotten.
 const RESERVATION_BYTES_MIN: u64 = 1_000_000;
 
@@ -104,6 +106,7 @@ impl Flag {
             Type::Map(_) => (if *removes { "K" } else { "K=V" }, " (repeatable)".into()),
             Type::List(..) => ("NAME", " (repeatable)".into()),
             Type::Enum(values) => ("NAME", format!(": {}", values.join(", "))),
+            _ if name == "verify" => ("MODE", format!(": {VERIFY_MODES}")),
             _ if name == "group" => ("NAME", String::new()),
             _ if name == "gpu" => ("GPU", String::new()),
             _ if field.is_duration() => ("DURATION", ", e.g. 90s or 2h".into()),
@@ -160,6 +163,7 @@ impl Flag {
                 bytes.into()
             }
             Type::Integer(_) => text.parse::<u64>()?.into(),
+            _ if self.name == "verify" => json!(verify_mode(text).ok_or_else(|| format!("expected {VERIFY_MODES}"))?),
             // The hub accepts only one unit, so `1h30m` becomes `90m`.
             _ if self.field.is_duration() && duration::parse(text).is_err() => {
                 duration::show(DurationMs(super::time::duration(text)?.as_millis().try_into()?)).into()
@@ -167,6 +171,21 @@ impl Flag {
             _ => text.into(),
         })
     }
+}
+
+/// Parses the value of `--verify`.
+fn verify_mode(text: &str) -> Option<VerifyRequest> {
+    let number = |text: &str| text.parse::<u8>().ok();
+    Some(match text.split(':').collect::<Vec<_>>()[..] {
+        ["none"] => VerifyRequest::None,
+        ["standard"] => VerifyRequest::Standard,
+        ["high"] => VerifyRequest::High,
+        ["critical"] => VerifyRequest::Critical,
+        ["redundant", percent] => VerifyRequest::Redundant { percent: number(percent)? },
+        ["quorum", copies] => VerifyRequest::Quorum { copies: number(copies)?, agree: None },
+        ["quorum", copies, agree] => VerifyRequest::Quorum { copies: number(copies)?, agree: Some(number(agree)?) },
+        _ => return None,
+    })
 }
 
 impl<R: Request> Args for Flags<R> {
@@ -210,6 +229,7 @@ mod tests {
     use super::*;
     use forge_adapters::command::TaskOptions;
     use forge_api::change::{ChangeRequest, RetryRequest};
+    use forge_api::submit::JobRequest;
 
     fn given<R: Request>(line: &str) -> Result<Value, clap::Error> {
         let command = Flags::<R>::augment_args(Command::new("forge").no_binary_name(true));
@@ -233,6 +253,14 @@ mod tests {
         assert_eq!(body.expect("valid"), json!({"requirements": requirements, "time_limit": "90m", "network": true}));
         for line in ["--memory 8", "--label a", "--deadline 5", "--retries many"] {
             assert!(given::<RetryRequest>(line).is_err(), "{line}");
+        }
+    }
+
+    #[test]
+    fn invalid_verification_mode_lists_the_valid_ones() {
+        for text in ["foo", "redundant", "quorum:x", "quorum:3:2:1", "full:9"] {
+            let error = given::<JobRequest>(&format!("--verify {text}")).expect_err("mode is rejected");
+            assert!(error.to_string().contains("critical"), "{text}");
         }
     }
 

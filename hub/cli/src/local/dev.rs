@@ -36,7 +36,7 @@ const DEV_CREDITS: &str = "1000000.000000";
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 /// Port offset between consecutive nodes.
 const PORT_STEP: u16 = 10;
-/// The least memory that an agent other than the first offers, so that it can still compute and spot-check shards.
+/// The least memory that an agent that runs no tasks offers, so that it can still compute and spot-check shards.
 const AGENT_MEMORY_BYTES_MIN: u64 = 512 << 20;
 const STATE_FILE: &str = "dev.json";
 
@@ -48,10 +48,13 @@ pub struct DevOptions {
     /// Number of hub nodes: 1, 3 or 5
     #[arg(long, default_value_t = 1, value_parser = node_count)]
     pub nodes: usize,
-    /// Number of agents; the first runs commands, and is an anchor, whose results settle disputes
+    /// Number of agents; the first is an anchor, whose results settle disputes
     #[arg(long, default_value_t = 4)]
     pub agents: usize,
-    /// CPUs that each agent offers [default: all for the first agent, and 1 for the others]
+    /// How many of the agents run commands and Python functions; use 3 to try `forge run --verify MODE`
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    pub task_agents: u32,
+    /// CPUs that each agent offers [default: an equal share for each task agent, and 1 for the others]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub cpus: Option<u32>,
     /// How to confine commands and Python functions: `required`, `auto` (run them even if this machine cannot), `container` (one that exists only for this agent) or `off`
@@ -233,6 +236,8 @@ async fn start_agents(
         policy.hide(directory);
     }
 
+    let agent_count = options.agents as u32;
+    let task_agent_count = options.task_agents.min(agent_count);
     let fleet = Fleet::default();
     let mut agents = Vec::new();
     for (number, directory) in (1..).zip(directories) {
@@ -245,17 +250,20 @@ async fn start_agents(
             fleet.enrol(&token.context("the hub returned no token")?, &directory).await?;
         }
         let mut config = AgentConfig::new(directory);
-        config.cpus = options.cpus.unwrap_or(if number == 1 { config.cpus } else { 1 });
-        config.memory_bytes = memory_share(config.memory_bytes, number, options.agents as u64);
-        // Only one agent runs commands. With several, tasks would be promised the same CPUs.
+        let runs_tasks = number <= task_agent_count;
+        // The agents that run tasks divide the machine, or tasks would be promised the same CPUs.
+        config.cpus = options.cpus.unwrap_or(if runs_tasks { (config.cpus / task_agent_count).max(1) } else { 1 });
+        config.memory_bytes = memory_share(config.memory_bytes, number, task_agent_count, agent_count);
         if number == 1 {
+            config.gpus = forge_agent::executors::gpus::Inventory::detected().into();
+        }
+        if runs_tasks {
             client.allow_provider(project, &Stored::load(&config.data)?.provider.to_string()).await?;
             let projects = vec![project.into()];
             config.secrets = Secrets::read(&options.secret, &projects, &mut policy).map_err(anyhow::Error::msg)?;
             config.volumes = Volumes::read(&options.volume, &projects, &policy).map_err(anyhow::Error::msg)?;
             config.commands = CommandConsent { projects, network: true, ..CommandConsent::default() };
             config.pythons = pythons.clone();
-            config.gpus = forge_agent::executors::gpus::Inventory::detected().into();
             config.sandbox = options.sandbox;
             config.sandbox.check(&policy, &config.volumes.paths()).map_err(anyhow::Error::msg)?;
         }
@@ -270,16 +278,14 @@ async fn start_agents(
     Ok(agents)
 }
 
-/// Returns the memory that agent `number` offers. The first needs room for large tasks, so the others share a quarter.
-fn memory_share(machine_bytes: u64, number: u64, agent_count: u64) -> u64 {
-    if agent_count == 1 {
-        return machine_bytes;
+/// Returns the memory that agent `number` offers. Tasks can be large, so the agents that run none share a quarter.
+fn memory_share(machine_bytes: u64, number: u32, task_agent_count: u32, agent_count: u32) -> u64 {
+    let other_count = agent_count - task_agent_count;
+    let others_bytes = if other_count == 0 { 0 } else { machine_bytes / 4 };
+    if number <= task_agent_count {
+        return (machine_bytes - others_bytes) / u64::from(task_agent_count);
     }
-    let shared_bytes = machine_bytes / 4;
-    if number == 1 {
-        return machine_bytes - shared_bytes;
-    }
-    (shared_bytes / (agent_count - 1)).max(AGENT_MEMORY_BYTES_MIN)
+    (others_bytes / u64::from(other_count)).max(AGENT_MEMORY_BYTES_MIN)
 }
 
 #[cfg(test)]
@@ -289,9 +295,10 @@ mod tests {
     #[test]
     fn agents_divide_the_machines_memory() {
         const GIB: u64 = 1 << 30;
-        let shares = [1, 2, 3, 4].map(|number| memory_share(24 * GIB, number, 4));
+        let shares = [1, 2, 3, 4].map(|number| memory_share(24 * GIB, number, 1, 4));
         assert_eq!(shares, [18 * GIB, 2 * GIB, 2 * GIB, 2 * GIB]);
-        assert_eq!(memory_share(24 * GIB, 1, 1), 24 * GIB);
-        assert_eq!(memory_share(24 * GIB, 2, 100), AGENT_MEMORY_BYTES_MIN);
+        assert_eq!(memory_share(24 * GIB, 1, 1, 1), 24 * GIB);
+        assert_eq!(memory_share(24 * GIB, 2, 2, 4), 9 * GIB);
+        assert_eq!(memory_share(24 * GIB, 2, 1, 100), AGENT_MEMORY_BYTES_MIN);
     }
 }

@@ -10,7 +10,7 @@ use crate::terminal::output::{Format, shell_word, to_json};
 use anyhow::Context as _;
 use clap::Args;
 use forge_api::Problem;
-use forge_api::submit::{JobRequest, VerifyRequest};
+use forge_api::submit::JobRequest;
 use serde_json::{Value, json};
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -54,9 +54,6 @@ pub struct Submit {
     /// Shard size in cells, the kind's unit of work; does not affect the result
     #[arg(long, value_name = "N")]
     pub shard_cells: Option<u64>,
-    /// Verification mode: none, standard, high, critical, redundant:PERCENT or quorum:COPIES[:AGREE]
-    #[arg(long, value_name = "MODE")]
-    pub verify: Option<String>,
     /// Submit only if the plan's digest starts with this prefix (at least 4 hex digits)
     #[arg(long, value_name = "DIGEST")]
     pub expect_plan: Option<String>,
@@ -157,9 +154,7 @@ impl Submit {
         if self.spec.is_some() && !self.pairs.is_empty() {
             return Err(Failure::usage("`--spec` cannot be combined with KEY=VALUE arguments"));
         }
-        let verify = self.verify.as_deref().map(verify).transpose()?;
-        let submit_only_options =
-            json!({"shard_cells": self.shard_cells, "verify": verify, "expect_plan": self.expect_plan});
+        let submit_only_options = json!({"shard_cells": self.shard_cells, "expect_plan": self.expect_plan});
         let options = [&self.options.given, &submit_only_options].into_iter().filter_map(Value::as_object).flatten();
         for (name, value) in options {
             if !value.is_null() {
@@ -168,25 +163,6 @@ impl Submit {
         }
         Ok(body)
     }
-}
-
-/// Parses the value of `--verify`.
-fn verify(text: &str) -> Result<VerifyRequest, Failure> {
-    let invalid = || {
-        let modes = "none, standard, high, critical, redundant:PERCENT or quorum:COPIES[:AGREE]";
-        Failure::usage(format!("invalid verification mode `{text}`; expected {modes}"))
-    };
-    let number = |text: &str| text.parse::<u8>().map_err(|_| invalid());
-    Ok(match text.split(':').collect::<Vec<_>>()[..] {
-        ["none"] => VerifyRequest::None,
-        ["standard"] => VerifyRequest::Standard,
-        ["high"] => VerifyRequest::High,
-        ["critical"] => VerifyRequest::Critical,
-        ["redundant", percent] => VerifyRequest::Redundant { percent: number(percent)? },
-        ["quorum", copies] => VerifyRequest::Quorum { copies: number(copies)?, agree: None },
-        ["quorum", copies, agree] => VerifyRequest::Quorum { copies: number(copies)?, agree: Some(number(agree)?) },
-        _ => return Err(invalid()),
-    })
 }
 
 /// Parses the job's kind, and rejects a script in its place, which a user of `sbatch` might pass. Any other name is
@@ -260,14 +236,6 @@ mod tests {
                 "shard_cells": 64, "allow_wait": true, "labels": {"team": "ocean"}, "limits": {"max_credits": "25", "deadline": "300s"},
                 "requirements": {"regions": ["eu"]}, "verify": {"mode": "high"}})
         );
-    }
-
-    #[test]
-    fn invalid_verification_mode_lists_the_valid_ones() {
-        for text in ["foo", "redundant", "quorum:x", "quorum:3:2:1", "full:9"] {
-            let failure = super::verify(text).expect_err("mode is rejected");
-            assert!(failure.to_string().contains("critical"), "{text}");
-        }
     }
 
     #[test]

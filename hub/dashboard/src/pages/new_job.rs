@@ -26,8 +26,9 @@ use serde::Deserialize;
 use serde_json::json;
 
 /// Options of the verification menu: the JSON value of `verify`, and its label.
-const VERIFY_OPTIONS: [(&str, &str); 5] = [
-    ("null", "Standard spot checks"),
+const VERIFY_OPTIONS: [(&str, &str); 6] = [
+    ("null", "Default"),
+    (r#"{"mode":"standard"}"#, "Standard spot checks"),
     (r#"{"mode":"high"}"#, "High: recompute 20%"),
     (r#"{"mode":"critical"}"#, "Critical: recompute all"),
     (r#"{"mode":"quorum","copies":3,"agree":2}"#, "Quorum: 2 of 3 must agree"),
@@ -57,7 +58,7 @@ struct Draft {
 }
 
 impl Draft {
-    /// Returns whether the job runs the user's own program, whose results are not verified and have no cost model.
+    /// Returns whether the job runs the user's own program, which has no cost model.
     fn is_command(&self) -> bool {
         self.request.kind == command::KIND
     }
@@ -359,7 +360,7 @@ fn job_options(session: &Session, draft: &Draft) -> Markup {
                     select name="priority" { @for level in 0..=9 { option selected[level == priority] { (level) } } }
                     small { "Each step doubles the job’s share of agents." }
                 }
-                @if !draft.is_command() { label {
+                label {
                     span { "Verification" }
                     select name="verify" {
                         @for (json, label) in VERIFY_OPTIONS {
@@ -371,9 +372,14 @@ fn job_options(session: &Session, draft: &Draft) -> Markup {
                     }
                     small {
                         "How many results other agents recompute."
-                        @if session.shows_credits() { " Standard spot checks are free; higher levels cost extra." }
+                        @if draft.is_command() {
+                            " By default none, because the program has to be deterministic."
+                        } @else {
+                            " The default is standard spot checks."
+                            @if session.shows_credits() { " They are free; higher levels cost extra." }
+                        }
                     }
-                } }
+                }
             }
         }
     }

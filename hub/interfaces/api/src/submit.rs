@@ -42,7 +42,8 @@ request! {
         shard_cells: Option<u64> = optional(Type::Integer(1..=u64::MAX)),
         /// Constraints on the agents that may run the job.
         requirements: Option<RequirementsRequest> = optional(RequirementsRequest::describe()),
-        /// How results are verified. Defaults to `standard`.
+        /// How results are verified. Defaults to `standard` for a built-in kind, and to `none` for a command or a
+        /// Python function, which has to be deterministic for any other mode.
         verify: Option<VerifyRequest> = optional(VerifyRequest::describe()),
         /// Limits on cost, time and retries.
         limits: Option<BTreeMap<JobLimit, Value>> = optional(Type::Object(limit_fields())),

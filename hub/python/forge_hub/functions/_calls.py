@@ -86,6 +86,9 @@ class Caller:
         for name, given in software.items():
             self._options[name] = _program.resolve(transport, name, given, _environment.python_version())
         if host:
+            if self._options.get("verify") not in (None, "none", {"mode": "none"}):
+                fix = "use `local(task_agents=3, isolate=True)`"
+                raise InvalidRequestError("`verify` needs a sandbox for each copy of a call", "invalid_request", [fix])
             self._options.setdefault("time_limit", HOST_TIME_LIMIT)
             if not self._options.setdefault("network", True):
                 raise InvalidRequestError(

@@ -251,6 +251,7 @@ class PythonJob(TaskJob[T]):
         entries = [(entry["saved_path"], entry) for outputs in self._outputs(tasks) for entry in outputs]
         if not entries:
             warn(f"no files were saved to {folder}: job {self.id} has no output files; use the option `outputs`")
+        self._warn_of_doubts()
         _saving.save(self._transport, folder, entries)
         spec = (self._status.get("request") or self.status()["request"])["spec"]
         declared = [*spec.get("outputs", []), *spec.get("optional_outputs", [])]
@@ -388,7 +389,10 @@ class Reader:
         self._page_token = token
         self.has_ended = not token
         watch.bar.unit = "call"
-        watch.bar.show(len(self._seen), job._known_count or job._status["progress"]["total"], self._describe())
+        progress = job._status["progress"]
+        # A verified job's values arrive only at its end.
+        done = progress["succeeded"] + progress["failed"] if "verification" in job._status else len(self._seen)
+        watch.bar.show(done, job._known_count or progress["total"], self._describe())
         if job._output:
             watch.live.show(job._output.live_lines())
         return outcomes
@@ -411,12 +415,13 @@ class Reader:
     def _fail_the_rest(self, watch: Watch) -> list[Outcome]:
         job = self._job
         count = job._count()
-        if len(self._seen) == count > 0 and not self._failed_count:
+        if len(self._seen) == count > 0 and not self._failed_count and "verification" not in job._status:
             # The hub marks the job as succeeded a moment later, and a quick call should not have to wait for that.
             job._status["state"] = "succeeded"
         else:
             job._wait(watch)
         job._is_read = True
+        job._warn_of_doubts()
         if len(self._seen) == count > 0:
             return []
         self.job_error = job._error()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import warnings
-from collections.abc import Generator, Mapping
+from collections.abc import Generator, Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
@@ -177,11 +177,21 @@ class Job(Generic[T]):
             "Result": (status.get("result") or {}).get("summary"),
             "Error": (status.get("error") or {}).get("detail"),
             "Set aside": self._machines_set_aside() or None,
+            "Verification": self._describe_verification(),
         }
         return _display.card(_display.link(f"Job {self.id}", self.url), facts)
 
     def _machines_set_aside(self) -> str:
-        return ", ".join(f"{plain(named['host'])} ({named['agent']})" for named in self._status.get("set_aside", []))
+        return machine_names(self._status.get("set_aside", []))
+
+    def _describe_verification(self) -> str | None:
+        if not (verification := self._status.get("verification")):
+            return None
+        if not (result := self._status["result"]):
+            return "Results withheld" if verification["withheld"] else None
+        confirmed = result["verification"]["spot_checked"]
+        total = self._status["progress"]["total"]
+        return f"{confirmed:,} of {total:,} confirmed by another {verification['independence']}"
 
     def _refresh(self) -> None:
         """Try once to update the status. Displaying a job must not fail or wait for a hub to come back."""
@@ -224,13 +234,18 @@ class Job(Generic[T]):
         watch.bar.close()
         if self._status["state"] != "succeeded":
             raise self._error()
-        self._warn_if_recalled()
+        self._warn_of_doubts()
         return self._read()
 
-    def _warn_if_recalled(self) -> None:
-        if self._status["result"].get("recalled_index"):
+    def _warn_of_doubts(self) -> None:
+        result = self._status["result"] or {}
+        if result.get("recalled_index"):
             reason = "it contains unchecked results from an agent that was later proven wrong"
             warn(f"job {self.id} was recalled: {reason}; run it again with `retry()`")
+        if "verification" in self._status and (skipped := result.get("skipped_checks")):
+            warn(f"job {self.id} skipped {skipped:,} of its spot checks: no eligible agent")
+        if outvoted := self._status.get("verification", {}).get("outvoted"):
+            warn(f"job {self.id} discarded the results of {machine_names(outvoted)}, which other machines outvoted")
 
     def _read(self) -> T:
         """Return the result of the job, which has succeeded. By default, that is its result document."""
@@ -246,7 +261,7 @@ class Job(Generic[T]):
     def _save(self, folder: Path) -> None:
         if self.state != "succeeded":
             raise self._error()
-        self._warn_if_recalled()
+        self._warn_of_doubts()
         _saving.save_result(self._transport, self.id, folder)
 
     def _retry_request(self) -> dict[str, Any]:
@@ -261,3 +276,9 @@ class Job(Generic[T]):
         job = type(self)(self._transport, status)
         job._progress = self._progress
         return job
+
+
+def machine_names(machines: Iterable[Mapping[str, Any]]) -> str:
+    """Return a list such as ``node1 (a7), node2 (a9)``."""
+    names = [f"{each['host']} ({each['agent']})" if each.get("host") else each["agent"] for each in machines]
+    return plain(", ".join(names))

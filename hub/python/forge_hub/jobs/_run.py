@@ -146,10 +146,13 @@ def file_flags(**files: Paths | None) -> list[str]:
 
 
 def _flags(options: Mapping[str, Any]) -> Iterator[str]:
-    for name, value in _options.convert(options, _options.OPTIONS - {"verify"}).items():
+    for name, value in _options.convert(options).items():
         flag = f"--{_FLAGS.get(name, name.replace('_', '-'))}"
         if name in ("after", "after_any"):
             yield from (f"{flag}={job['job']}" for job in value)
+        elif name == "verify":
+            parts = [str(value[field]) for field in ("mode", "percent", "copies", "agree") if field in value]
+            yield f"{flag}={':'.join(parts)}"
         elif isinstance(value, bool):
             yield from [flag] * value
         elif isinstance(value, dict):

@@ -15,7 +15,7 @@ from ..display._screen import plain
 from ..errors import ConflictError, JobError, JobFailedError, NotFoundError, hints, warn
 from ..files import _blobs
 from ..transport._transport import Transport
-from ._job import Job
+from ._job import Job, machine_names
 from ._output import log_chunks
 
 if TYPE_CHECKING:
@@ -203,6 +203,12 @@ class TaskJob(Job[T]):
 
     def _error(self) -> JobError:
         error = super()._error()
+        if self._status.get("verification", {}).get("withheld"):
+            error.detail += "; its unverified results are withheld"
+        if error.code == "unconfirmed":
+            for dispute in self._transport.json("GET", f"{self._path}/disputes")["data"]:
+                if not any(run["outvoted"] for run in dispute["results"]):
+                    error.detail += f"\n  {_describe_dispute(dispute)}"
         if not isinstance(error, JobFailedError) or not self._status["progress"]["failed"]:
             return error
         groups = self._transport.json("GET", f"{self._path}/tasks/summary")["failures"]
@@ -233,6 +239,16 @@ class Recheck(TaskJob[list[dict[str, Any]]]):
         if discarded := self._transport.json("GET", f"{self._path}/tasks/summary").get("discarded"):
             warn(f"job {self.id}: only outputs were compared; {discarded['detail']}")
         return [task for task in report["tasks"] if task["verdict"] != "identical"]
+
+
+def _describe_dispute(dispute: Mapping[str, Any]) -> str:
+    agreeing = machine_names(run for run in dispute["results"] if run["agrees_with_first"])
+    differing = machine_names(run for run in dispute["results"] if not run["agrees_with_first"])
+    differences = [dispute["outcomes"]] if dispute.get("outcomes") else []
+    for each in dispute["differences"]:
+        differences.append(f"{each['product']} `{each['name']}`" if each["name"] else each["product"])
+    line = f"task {dispute['task']} differs between {agreeing} and {differing}"
+    return f"{line}: {', '.join(differences)}" if differences else line
 
 
 def _read_log(transport: Transport, path: str, stream: str, offset: int = 0, only: int | None = None) -> str:

@@ -50,6 +50,9 @@ arguments, which keeps spaces intact: sh -c 'sort \"$1\" | uniq' sh {NAME}
 Without --each, logs keep 256 MiB, and the exit code is the program's, or 123 (out of memory), 124 (time limit), \
 125 (forge failed) or 127 (could not start).
 
+With --verify, other machines run tasks again and compare what they produce, so the program must be deterministic. \
+Its stdout and files appear once the whole job has been verified.
+
 Ctrl-C leaves the job running. Afterwards, see `forge logs last`, `forge cancel last` and \
 `forge job retry last --failed`.";
 
@@ -151,6 +154,11 @@ impl RunOptions {
     /// while it waits.
     pub fn is_detached(&self) -> bool {
         self.detach || self.add_to.is_some() || self.job.given["open"] == true
+    }
+
+    /// Returns whether the job asks for spot checks.
+    pub fn is_verified(&self) -> bool {
+        self.job.given["verify"]["mode"].as_str().is_some_and(|mode| mode != "none")
     }
 
     /// Returns whether no option reads stdin.

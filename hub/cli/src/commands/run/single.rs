@@ -5,7 +5,7 @@ use super::inputs::Inputs;
 use crate::jobs::command_output;
 use crate::jobs::save::{Save, leftovers};
 use crate::jobs::tasks::{self, LogReader};
-use crate::jobs::watch;
+use crate::jobs::{verification, watch};
 use crate::session::Session;
 use crate::terminal::fail::{CommandResult, Failure, INTERRUPTED, NOT_STARTED, OUT_OF_MEMORY, RUN_FAILED, TIMED_OUT};
 use crate::terminal::output::{self, Format};
@@ -110,6 +110,9 @@ async fn follow(session: &Session, options: &RunOptions, id: &str, resumes: bool
     // instead.
     let streams = if format.is_table() { &LogStream::ALL[..] } else { &[] };
     let mut relays: Vec<Relay> = streams.iter().map(|stream| Relay::new(id, *stream, resumes)).collect();
+    // Stdout, the first stream, is part of the result. A verified job holds it back, since a pipe cannot unread a lie.
+    let held_count = usize::from(options.is_verified() && format.is_table());
+    let (held, live) = relays.split_at_mut(held_count);
     // Save the outputs while the logs are still being read, which spares a distant user some round trips.
     let wait_and_save = async {
         let Some(task) = final_task(session, id).await? else { return Ok(None) };
@@ -122,7 +125,14 @@ async fn follow(session: &Session, options: &RunOptions, id: &str, resumes: bool
         Ok::<_, Failure>(Some(task))
     };
     // `map(Ok)` holds back a failure to save until all output has been relayed.
-    let (job, task) = try_join(relay_until_finished(session, id, &mut relays), wait_and_save.map(Ok)).await?;
+    let (job, task) = try_join(relay_until_finished(session, id, live), wait_and_save.map(Ok)).await?;
+    if job.progress.succeeded + job.progress.failed > 0 {
+        relay(session, &job, held).await?;
+    }
+    verification::print(format, &job);
+    for dispute in verification::disputes(session, &job).await? {
+        output::warn(&dispute);
+    }
     if format == Format::Id {
         output::out(&format!("{id}\n"));
     }
