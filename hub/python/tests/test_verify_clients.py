@@ -84,3 +84,10 @@ def test_single_run_withholds_disputed_stdout(team: Cluster) -> None:
         assert re.search(f"{BETWEEN}stdout", shown), shown
         assert "results withheld" in shown
         assert "seed all random numbers" in shown
+
+
+def test_demo_catches_the_dishonest_agent_but_blames_nobody_for_a_random_program() -> None:
+    with Cluster() as user:
+        assert re.search(r"OK demo kind=command tasks=8 .* caught=1$", user.forge("demo -- echo {task}"))
+        failed = user.forge(f"demo --data {user.folder}/demo -- od -N16 /dev/urandom", code=9)
+        assert re.search("FAIL demo job: .* is not reproducible", failed), failed

@@ -3,9 +3,11 @@
 //! Starts three hub nodes and four agents, one of them dishonest, and kills the leader while the job is running. The
 //! hub must detect and remove the dishonest agent. The demo then reruns the job on a fresh single-node cluster,
 //! compares the two results bit for bit, and replays the log offline. `--kind all` adds a small job of every kind.
+//! With a command, it runs the user's own [`program`] instead.
 
 mod checks;
 mod kinds;
+mod program;
 mod run;
 
 pub use run::run;
@@ -27,7 +29,11 @@ pub enum Fault {
 }
 
 #[derive(Args, Clone, Debug)]
-#[command(after_help = "Examples:\n  forge demo\n  forge demo --kind all\n  forge demo --break credit")]
+#[command(after_help = "Examples:
+  forge demo
+  forge demo --kind all
+  forge demo --break credit
+  forge demo --each rate=1..8 --input sim.py -- python3 sim.py {rate}")]
 pub struct DemoOptions {
     /// Job kinds to run
     #[arg(long, default_value = "monte_carlo", value_parser = ["monte_carlo", "all"])]
@@ -41,4 +47,16 @@ pub struct DemoOptions {
     /// Inject a fault, to show that the demo detects it
     #[arg(long = "break", value_enum)]
     pub fault: Option<Fault>,
+    /// Run COMMAND for each row or value, as `forge run` does
+    #[arg(long, value_name = "VALUES", default_value = "run=1..8", requires = "command")]
+    pub each: Vec<String>,
+    /// Files or folders that COMMAND reads
+    #[arg(long, value_name = "PATH[=NAME]", num_args = 1.., requires = "command")]
+    pub input: Vec<String>,
+    /// A file, folder or glob that COMMAND writes, to be compared as well
+    #[arg(long, value_name = "PATH", requires = "command")]
+    pub output: Vec<String>,
+    /// Your own deterministic program, to verify on a fleet with a dishonest agent
+    #[arg(last = true, conflicts_with_all = ["kind", "samples", "fault"])]
+    pub command: Vec<String>,
 }

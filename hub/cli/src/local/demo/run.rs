@@ -2,7 +2,7 @@
 
 use super::checks::{CALL, Failed, black_scholes, expect, parse, tamper_with_credit};
 use super::kinds::{self, FinishedJob};
-use super::{DemoOptions, Fault};
+use super::{DemoOptions, Fault, program};
 use crate::local::offline;
 use crate::terminal::output;
 use anyhow::{Context, Result, anyhow};
@@ -22,7 +22,7 @@ const REFERENCE_CELLS: u64 = 1_000_003;
 const KILL_AT_PERCENT: u64 = 30;
 const JOB_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(30);
-const CREDITS: &str = "1000.000000";
+pub const CREDITS: &str = "1000.000000";
 
 /// Runs the demo and returns the exit code.
 ///
@@ -35,7 +35,12 @@ pub async fn run(options: &DemoOptions) -> Result<u8> {
         None => (fresh_directory()?, false),
     };
     std::fs::create_dir_all(&directory).with_context(|| format!("creating {}", directory.display()))?;
-    match run_steps(options, &directory, started).await {
+    let outcome = if options.command.is_empty() {
+        run_steps(options, &directory, started).await
+    } else {
+        program::run_steps(options, &directory).await
+    };
+    match outcome {
         Ok(line) => {
             if !keep {
                 std::fs::remove_dir_all(&directory).with_context(|| format!("removing {}", directory.display()))?;
@@ -271,7 +276,8 @@ fn check(
 /// Waits for a job to finish, and fails the check `name` unless it succeeded.
 pub async fn succeeded(client: &Client, id: &str, name: &'static str) -> Result<Job> {
     let job = wait_for(client, id, |_| false).await?;
-    let seen = format!("{id} {}: {}", job.state, output::text(&job.error));
+    let detail = job.error.as_ref().map_or("", |error| &error.detail);
+    let seen = format!("{id} {}: {detail}", job.state);
     expect(job.state == JobState::Succeeded, name, seen, "succeeded")?;
     Ok(job)
 }
