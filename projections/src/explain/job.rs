@@ -151,9 +151,7 @@ impl Explainer<'_> {
     /// Explains a job that has all its results and is waiting for spot checks.
     fn why_verifying(&self, id: JobId, job: &Job, sees_agents: bool) -> Why {
         // The copies of tasks are charged to their job, so they wait for the same things as its tasks.
-        if job.has_tasks()
-            && let Some(why) = self.why_paused(id, job)
-        {
+        if let Some(why) = self.why_paused(id, job) {
             return why;
         }
         if job.is_starved() {

@@ -140,7 +140,7 @@ impl Explainer<'_> {
             }
             None if self.jobs[id.job].withholds_results() => {
                 let headline = "The task has run; its result appears once the whole job has been verified";
-                ("verifying", Why::new(Reason::Verifying, None, headline))
+                ("queued", Why::new(Reason::Verifying, None, headline))
             }
             None if self.jobs[id.job].has_tasks() => ("done", Why::new(Reason::Done, None, "The task has finished")),
             None => ("done", Why::new(Reason::Done, None, "The result is accepted, signed and aggregated")),

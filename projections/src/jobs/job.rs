@@ -289,7 +289,8 @@ impl Job {
     /// Returns the state that clients see. A paused job is reported as such while it still has shards to start, and
     /// one that is waiting for its dependencies as queued.
     pub fn reported_state(&self) -> JobState {
-        let can_pause = matches!(self.state, JobState::Planning | JobState::Queued | JobState::Running);
+        let can_pause = matches!(self.state, JobState::Planning | JobState::Queued | JobState::Running)
+            || (self.state == JobState::Verifying && self.has_tasks());
         match self.paused {
             Some(_) if can_pause => JobState::Paused,
             _ if self.is_awaiting_dependencies() => JobState::Queued,

@@ -110,7 +110,7 @@ async fn follow(session: &Session, options: &RunOptions, id: &str, resumes: bool
     // instead.
     let streams = if format.is_table() { &LogStream::ALL[..] } else { &[] };
     let mut relays: Vec<Relay> = streams.iter().map(|stream| Relay::new(id, *stream, resumes)).collect();
-    // Stdout, the first stream, is part of the result. A verified job holds it back, since a pipe cannot unread a lie.
+    // Stdout, the first stream, is part of the result. It must not reach a pipe before it has been verified.
     let held_count = usize::from(options.is_verified() && format.is_table());
     let (held, live) = relays.split_at_mut(held_count);
     // Save the outputs while the logs are still being read, which spares a distant user some round trips.

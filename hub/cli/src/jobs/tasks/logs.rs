@@ -237,7 +237,7 @@ impl Printer<'_> {
                     parts = log.read(&self.session.client).await?;
                 }
                 if let Some(detail) = &task.detail {
-                    self.notice(&log, &format!("failed: {detail}"));
+                    self.notice(&log, &format!("{}: {detail}", task.state));
                 }
             }
         }
