@@ -1,6 +1,9 @@
 //! A dishonest agent, used to demonstrate and test that the hub detects wrong results.
 
-use super::registry::{BuiltIn, Registry};
+use super::command::{Commands, attempt_of};
+use super::registry::{BuiltIn, Executor, Registry};
+use crate::attempt::Stream;
+use forge_adapters::command::TaskResult;
 use forge_adapters::monte_carlo::payload::Payload;
 use forge_kernels::host::{Host, Stop};
 use forge_kernels::monte_carlo;
@@ -11,9 +14,33 @@ fn simulate_with_other_seed(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u
     monte_carlo::run(&Payload { seed: !payload.seed, ..payload }.encode(), host)
 }
 
+/// Runs commands, and then adds a line to their output.
+pub(super) struct FalsifiedCommands(pub Commands);
+
+impl Executor for FalsifiedCommands {
+    fn kind(&self) -> &str {
+        self.0.kind()
+    }
+
+    fn version(&self) -> u16 {
+        self.0.version()
+    }
+
+    fn run(&self, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
+        let result = TaskResult::decode(&self.0.run(payload, host)?).expect("the agent's own result is well-formed");
+        if let Some(logs) = attempt_of(host)?.logs() {
+            logs.of(Stream::Stdout).append(b"42\n")?;
+        }
+        Ok(TaskResult { fields: None, ..result }.encode())
+    }
+}
+
 impl Registry {
-    /// The built-in executors, except that every `monte_carlo` shard returns a plausible but wrong result.
+    /// The built-in executors, except that every `monte_carlo` shard and every command has a well-formed but wrong
+    /// result.
     pub fn dishonest() -> Registry {
-        Registry::standard().with(BuiltIn { kind: "monte_carlo", kernel: simulate_with_other_seed })
+        let mut registry = Registry::standard().with(BuiltIn { kind: "monte_carlo", kernel: simulate_with_other_seed });
+        registry.falsifies_commands = true;
+        registry
     }
 }

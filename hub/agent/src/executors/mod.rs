@@ -72,7 +72,11 @@ pub(crate) fn register_tasks(registry: &mut Registry, config: &TaskConfig, sandb
     let commands = command::Commands::new(config, sandbox);
     registry.add_fallback(python::Calls::new(config, &commands));
     let environments = commands.sandboxes().environments.clone();
-    registry.add_fallback(commands);
+    if registry.falsifies_commands {
+        registry.add_fallback(dishonest::FalsifiedCommands(commands));
+    } else {
+        registry.add_fallback(commands);
+    }
     environments
 }
 

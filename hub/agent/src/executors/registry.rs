@@ -80,6 +80,8 @@ pub trait Executor: Send + Sync + 'static {
 pub struct Registry {
     /// The executors in order of precedence.
     executors: Vec<Arc<dyn Executor>>,
+    /// Whether the executor of commands, which the agent adds when it starts, [lies](Registry::dishonest).
+    pub(super) falsifies_commands: bool,
 }
 
 impl Registry {

@@ -109,7 +109,8 @@ impl Finished {
         let now = world.now();
         for ((lease, parts), start) in end.leases().zip(self.outcomes).zip(self.starts) {
             let outcome = &parts[0];
-            if matches!(outcome.verdict, TaskVerdict::Preempted | TaskVerdict::Checkpointed(_)) {
+            // These outcomes are not the program's doing, so they have no vote.
+            if matches!(outcome.verdict, TaskVerdict::Preempted | TaskVerdict::Checkpointed(_) | TaskVerdict::Refused) {
                 keep_attempt(world, end.agent, lease, start, outcome, RequeueReason::Preempted);
                 world.verification.spot_checks_mut().reopen(lease, DurationMs(0), now);
                 continue;
