@@ -9,9 +9,9 @@ use forge_event::{
     EnrolmentCreated, EnrolmentRevoked, Event, EventIndex, Fact, FailureCode, JobCancelRequested, JobChange, JobId,
     JobLimit, LeaseId, LeasesRenewed, Limits, LostReason, NodeAdmitted, NodeId, NodeInvited, NodeLost, Observation,
     PayoutConfirmed, PayoutRequested, PayoutReturned, Phase, ProjectChanged, ProjectConsentSet, ProjectId, ProviderId,
-    Recheck, RecheckedResult, RequestOrigin, Requirements, RetentionChanged, Reuse, ReviewSettled, Run, Runs, ShardReportedFailed,
-    TasksAdded, TasksCancelRequested, TrustLevel, TrustLevelRequested, VerificationChanged, VerificationSetting,
-    Verify,
+    Recheck, RecheckedResult, RequestOrigin, Requirements, RetentionChanged, Reuse, ReviewSettled, Run, Runs,
+    ShardReportedFailed, TasksAdded, TasksCancelRequested, TrustLevel, TrustLevelRequested, VerificationChanged,
+    VerificationSetting, Verify,
 };
 use forge_projections::adapter::{TaskAdapter, TaskVerdict};
 use forge_projections::{RowOutcome, leader_started};
