@@ -153,8 +153,8 @@ pub fn add_evidence(world: &mut World, id: JobId) {
 /// Records a job's result document, and the agents whose unchecked results went into it.
 pub fn reduced(world: &mut World, e: &JobReduced) {
     let unchecked_agents: BTreeSet<AgentId> = if world.jobs[e.job].is_verifiable() {
-    let stages = world.jobs[e.job].valid_stages();
-    let accumulators = world.aggregation.accumulators();
+        let stages = world.jobs[e.job].valid_stages();
+        let accumulators = world.aggregation.accumulators();
         stages.flat_map(|(stage, _)| accumulators.unchecked_agents((e.job, stage))).collect()
     } else {
         world.scheduler.provisional().succeeded_on(e.job).collect()
