@@ -1,8 +1,8 @@
 //! The record of one job.
 
 use super::Reused;
-use super::{AddedStage, BoundStage, Execution, TaskCounts, TaskTimes, Tasks};
-use crate::adapter::{Adapter, Adapters, Reliance, TaskNeeds};
+use super::{BoundStage, Execution, Stage, TaskCounts, TaskTimes, Tasks};
+use crate::adapter::{Adapter, Adapters, Reliance};
 use crate::demand::Demand;
 use crate::rejection::Rejection;
 use alloc::borrow::Cow;
@@ -11,64 +11,11 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use forge_event::{
     AgentId, Clocks, Credits, Digest, DurationMs, EffectId, Elapsed, EventIndex, Failure, JobChange, JobId, JobLimit,
-    JobSubmitted, KeyId, NodeId, ProjectId, RequestOrigin, Reuse, Run, ShardIndex, Timestamp, TransferId, Verify,
+    JobSubmitted, NodeId, ProjectId, RequestOrigin, Reuse, ShardIndex, Timestamp, TransferId, Verify,
 };
 use serde::{Deserialize, Serialize};
 
 pub use forge_contract::states::JobState;
-
-/// A planned stage.
-#[derive(Clone, Serialize, Deserialize, Debug)]
-pub struct Stage {
-    pub shards: Run,
-    #[serde(serialize_with = "forge_event::byte_string::serialize")]
-    pub plan_body: Arc<[u8]>,
-    /// The `stage.planned` event.
-    pub planned: EventIndex,
-    /// Whether this is the job's last stage.
-    pub last: bool,
-    /// Whether the stage was planned from results that turned out to be wrong. It then contributes nothing.
-    pub discarded: bool,
-    /// Upper bound on the size of the stage's accumulator, which counts against the project's quota.
-    pub accumulator_bytes: u64,
-    /// Run time of a typical shard, according to the adapter's cost model.
-    pub shard_cost_ns: u64,
-    pub reliance: Reliance,
-    /// The spot checks that the stage's price includes, as a percentage of its results.
-    pub checks_percent: u32,
-    /// What each shard demands of its agent.
-    pub demand: Arc<Demand>,
-    /// The resource needs of individual tasks, where they differ from `demand`.
-    pub needs: Arc<TaskNeeds>,
-    /// Set if the stage consists of tasks that were added to an open job.
-    pub added: Option<AddedStage>,
-    /// The API key that submitted the job, or added these tasks.
-    pub submitter: Option<KeyId>,
-}
-
-impl Stage {
-    /// Returns the spec that the stage was planned from.
-    pub fn spec<'a>(&'a self, job: &'a JobSubmitted) -> &'a [u8] {
-        self.added.as_ref().map_or(&job.spec, |added| &added.spec)
-    }
-
-    /// Returns what the first attempt at a shard of this stage demands of its agent.
-    pub fn demand_of(&self, shard: ShardIndex) -> Cow<'_, Demand> {
-        let mut demand = Cow::Borrowed(&*self.demand);
-        if let Some(cpus) = &self.needs.cpus {
-            demand.to_mut().required.cpus = cpus.of(self.local(shard));
-        }
-        if let Some(memory) = &self.needs.memory_mib {
-            demand.to_mut().required.memory_bytes = u64::from(memory.of(self.local(shard))) << 20;
-        }
-        demand
-    }
-
-    /// Returns a shard's zero-based position within the stage.
-    pub fn local(&self, shard: ShardIndex) -> ShardIndex {
-        shard - self.shards.first
-    }
-}
 
 /// The credits reserved for a job.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug)]
