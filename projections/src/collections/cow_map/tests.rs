@@ -1,5 +1,6 @@
 //! Compares the map with `BTreeMap`, and checks its digest and its searches.
 
+use super::root::starts_group;
 use super::*;
 use alloc::collections::{BTreeMap, BTreeSet};
 

@@ -5,6 +5,9 @@
 //! What earlier calls have left in a worker must not fail a later one. So a call that fails on a used worker, in a way that
 //! leftovers can explain, is repeated once on a new worker, within the same attempt.
 
+mod interruption;
+mod reads;
+
 use super::files;
 use super::process::{Process, Tag};
 use super::records::{MEMORY_BYTES_MAX, Records};
@@ -15,13 +18,15 @@ use crate::executors::command::{Capture, attempt_of, outcome_of, outputs};
 use crate::machine;
 use crate::runner::{End, Halt, Observer, Usage};
 use forge_adapters::command::{
-    CallHasher, CallSums, EarlierCalls, FIELDS_BYTES_MAX, Outcome, Pattern, Slice, TaskResult, fields_of,
+    CallHasher, CallSums, EarlierCalls, FIELDS_BYTES_MAX, Outcome, Pattern, TaskResult, fields_of,
 };
 use forge_adapters::python::record::{self, Status};
-use forge_adapters::python::{Call, Payload, Source, Spec, VALUE_BYTES_MAX};
+use forge_adapters::python::{Call, Payload, Spec, VALUE_BYTES_MAX};
 use forge_contract::adapter::Fault;
-use forge_event::{Digest, FailureCode, LeaseId};
+use forge_event::{FailureCode, LeaseId};
 use forge_kernels::host::Stop;
+use interruption::Interruption;
+use reads::READ_BYTES_MAX;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -31,8 +36,6 @@ const START_TIME_MAX: Duration = Duration::from_secs(120);
 const MEASURED_TIME_MIN: Duration = Duration::from_millis(10);
 /// Maximum size of a message that is not a record.
 const MESSAGE_BYTES_MAX: u64 = 4 * FIELDS_BYTES_MAX as u64;
-/// Maximum size of a part of a pickle that is sent to a worker.
-const READ_BYTES_MAX: u64 = 1 << 20;
 /// How much of its standard error is quoted if an interpreter does not start.
 const QUOTED_BYTES_MAX: u64 = 600;
 /// The part of a task's value that is kept free for the records that the agent adds.
@@ -41,32 +44,6 @@ const ADDED_BYTES_MAX: u64 = 16 << 10;
 const DISCARDED_MAX: usize = 3;
 const REPEAT_NOTICE: &[u8] =
     b"forge: repeating the call on a new worker, without the memory and files of earlier calls\n";
-
-/// Why a call has no record from its worker, which has to be replaced.
-enum Interruption {
-    Halt(Halt),
-    InvalidReply,
-    /// The call's record has this many bytes, for which there is no room.
-    TooLarge(u64),
-}
-
-impl From<Halt> for Interruption {
-    fn from(halt: Halt) -> Interruption {
-        Interruption::Halt(halt)
-    }
-}
-
-impl From<Stop> for Interruption {
-    fn from(stop: Stop) -> Interruption {
-        Interruption::Halt(Halt::Stopped(stop))
-    }
-}
-
-impl From<Fault> for Interruption {
-    fn from(fault: Fault) -> Interruption {
-        Stop::from(fault).into()
-    }
-}
 
 /// A lease's calls, and what has become of them so far.
 pub struct Batch<'a> {
@@ -432,37 +409,6 @@ impl<'a> Batch<'a> {
             self.fields = fields_of(&note);
         }
         Ok(Outcome::default())
-    }
-
-    /// Returns the bytes that a worker has asked for, as far as they exist, or `None` if they are not its job's.
-    fn read(&self, request: &[u8]) -> Result<Option<Vec<u8>>, Interruption> {
-        let (name, offset, length): (String, u64, u64) =
-            serde_json::from_slice(request).map_err(|_| Interruption::InvalidReply)?;
-
-        // `name` is "function", "items", the digest of one of the job's objects, or a job whose result is an argument.
-        let object = name.parse::<Digest>().ok().filter(|digest| self.spec.objects.contains(digest));
-        let argument = self.spec.argument_jobs.iter().zip(&self.payload.arguments).find(|(job, _)| **job == name);
-        let object = object.or(argument.map(|(_, digest)| *digest)).map(Source::Blob);
-        let source = match (name.as_str(), &object) {
-            ("function", _) => &self.spec.function,
-            ("items", _) => &self.spec.items,
-            (_, Some(object)) => object,
-            (_, None) => return Ok(None),
-        };
-        let blobs = self.capture.host.blobs();
-        let bytes = source.bytes(blobs)?.saturating_sub(offset).min(length);
-        // A reply has at most `READ_BYTES_MAX` bytes, but download the whole requested range now, because the worker
-        // will ask for the rest next.
-        if let Some(digest) = source.blob()
-            && let Some(shard) = crate::blobs::ShardBlobs::of(self.capture.host)
-        {
-            shard.fetch([Slice { digest, offset, bytes }])?;
-        }
-        let mut part = vec![0; bytes.min(READ_BYTES_MAX) as usize];
-        if !part.is_empty() {
-            source.read(offset, &mut part, blobs)?;
-        }
-        Ok(Some(part))
     }
 
     /// Returns the outcome of a call that has ended its worker, and a description.
