@@ -64,6 +64,9 @@ fn judge(
 }
 
 /// Returns whether a result has the values of more tasks than its lease covers.
+///
+/// If results are compared, failures count too. The hub has hashed the result as a whole, so the digest of a part that
+/// is left after cutting off another would be a mere claim.
 fn exceeds_lease(world: &World, result: &UnsignedResult, adapters: &dyn Adapters) -> bool {
     let job = &world.jobs[result.lease.job];
     if job.has_tasks()
@@ -71,9 +74,10 @@ fn exceeds_lease(world: &World, result: &UnsignedResult, adapters: &dyn Adapters
         && let Some(work) = world.scheduler.work(result.lease.job)
         && let Some(inline) = &result.inline
     {
-        let succeeded = adapter.outcomes(inline).into_iter().filter(|part| part.verdict == TaskVerdict::Succeeded);
-        let value_count: u64 = succeeded.map(|part| u64::from(part.count)).sum();
-        return value_count > work.batch_of(result.lease.shard).count();
+        let mut parts = adapter.outcomes(inline);
+        parts.retain(|part| job.is_verifiable() || part.verdict == TaskVerdict::Succeeded);
+        let task_count: u64 = parts.iter().map(|part| u64::from(part.count)).sum();
+        return task_count > work.batch_of(result.lease.shard).count();
     }
     false
 }

@@ -40,6 +40,28 @@ fn result(task: ShardIndex, should_fail: bool, is_lie: bool) -> Vec<u8> {
     }
 }
 
+#[test]
+fn compared_result_with_a_surplus_failure_is_rejected() {
+    for (reported_count, accepted_count) in [(1, 1), (2, 0)] {
+        let has_anchor = false;
+        let (mut hub, project, agents) = fleet(has_anchor, 1);
+        let submitted = JobSubmitted {
+            adapter_version: fake::TASKS.version,
+            spec: fake::task_spec(1, |_: &str| None),
+            verify: Some(Verify::Critical),
+            ..Hub::submission(project, 1)
+        };
+        let job = JobId::from_event(hub.batch(vec![hub.api_fact(submitted)]).unwrap());
+        hub.run_effect(job).unwrap();
+        let agent = agents.into_iter().find(|agent| !hub.leases(*agent).is_empty()).unwrap();
+        let lease = hub.leases(agent)[0];
+        let mut failures = fake::task_result(TaskVerdict::Failed, 1000);
+        failures.push(reported_count);
+        hub.deliver(agent, lease, failures);
+        assert_eq!(hub.follower.jobs[job].accepted_count, accepted_count);
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 48, failure_persistence: None, ..ProptestConfig::default() })]
 
