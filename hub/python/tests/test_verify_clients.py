@@ -45,6 +45,11 @@ def test_functions_and_programs_are_confirmed(fleet: Client) -> None:
         assert status["result"]["verification"] == {"spot_checked": status["progress"]["total"], "structural": 0}
 
 
+def test_unverified_exception_is_not_unpickled(fleet: Client) -> None:
+    with pytest.raises(forge_hub.CallError, match="raised ValueError"):
+        fleet.options(verify="critical").submit(int, "one").result()
+
+
 def test_random_function_says_what_differed_and_so_does_its_retry(fleet: Client) -> None:
     job = fleet.options(verify="critical").submit(os.urandom, 16)
     with pytest.raises(JobFailedError, match=f"{BETWEEN}value\nhint: seed"):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import linecache
+import pickle
 import re
 from collections.abc import Mapping
 from importlib.resources import files
@@ -31,6 +32,13 @@ _EXCEPTION_FIXES = {
 }
 
 
+class PlainUnpickler(pickle.Unpickler):
+    """Loads strings, bytes and tuples, and runs no code."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        raise pickle.UnpicklingError(f"unexpected reference to {module}.{name}")
+
+
 def raised(
     job: PythonJob[Any], item: int, type_name: str, message: str, traceback: str, pickled: bytes | None
 ) -> BaseException:
@@ -41,6 +49,9 @@ def raised(
     error.traceback = traceback
     error.fixes[:0] = [fix for text, fix in _EXCEPTION_FIXES.items() if re.search(text, f"{type_name}: {message}")]
     error.fixes[:0] = map(_environment.fix_for_missing, _MISSING_MODULE.findall(traceback)[-1:])
+    if "verification" in job._status:
+        # Copies only agree that the call has raised something, so this pickle is one machine's word.
+        return error
     with contextlib.suppress(Exception):
         # Re-raise a remote `SystemExit` or `KeyboardInterrupt` only where the job stands in for a process pool.
         passed_on = BaseException if job._is_pool else Exception

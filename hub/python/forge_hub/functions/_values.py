@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import io
 import json
-import pickle
 import struct
 import threading
 import time
@@ -476,7 +476,7 @@ class Reader:
                 if status == RETURNED:
                     value = _returned.load(self._job, contents)
                 elif status == RAISED:
-                    type_name, message, traceback, pickled = pickle.loads(contents)
+                    type_name, message, traceback, pickled = _failures.PlainUnpickler(io.BytesIO(contents)).load()
                     tracebacks.append(traceback)
                     value = _failures.raised(self._job, item, type_name, message, traceback, pickled)
                 else:
