@@ -9,6 +9,8 @@ use forge_event::{AgentId, AttemptStatus, AttemptsObserved, DurationMs, LeaseId,
 
 /// How often the progress of a long transfer is recorded, each time with a new allowance for its phase.
 const PROGRESS_INTERVAL: DurationMs = DurationMs(600_000);
+/// A build is paid for, so reports of progress extend it only until it has lasted this long.
+const BUILD_TIME_MAX: DurationMs = DurationMs(3 * 3_600_000);
 
 impl World {
     /// Returns how long the program of a live attempt has run by `at`, or `None` unless it is known to have started.
@@ -31,7 +33,12 @@ impl World {
             && attempts.observed(lease).is_none_or(|last_report| !last_report.is_shortened);
         let has_progressed = attempts.observed(lease).is_some_and(|last_report| {
             let is_due = self.at >= self.cluster.time_of(last_report.at).after(PROGRESS_INTERVAL);
-            is_due && last_report.phase != Phase::Running && status.transferred_bytes > last_report.transferred_bytes
+            let may_be_extended = match last_report.phase {
+                Phase::Running => false,
+                Phase::Building => last_report.built < BUILD_TIME_MAX,
+                _ => true,
+            };
+            is_due && may_be_extended && status.transferred_bytes > last_report.transferred_bytes
         });
         // A lease that was set aside during a build has no reservation, so its task cannot start.
         if status.phase > Phase::Building && self.scheduler.is_set_aside(agent, lease) {
