@@ -85,7 +85,7 @@ pub enum Verb {
         #[arg(value_name = "PROJECT")]
         payer: String,
         /// Credits that the project gets back, or 0; the rest is released
-        #[arg(long, value_name = "CREDITS")]
+        #[arg(long = "refund-credits", value_name = "CREDITS")]
         refund: String,
     },
 }
