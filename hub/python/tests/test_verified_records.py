@@ -70,7 +70,7 @@ def test_no_reader_sees_a_result_before_its_job_is_verified(team, member):
 
     wait_until(lambda: any("withheld" in (task.get("detail") or "") for task in get("tasks")["data"]))
     assert_withheld("queued")
-    team.forge(f"job cancel {job}")
+    team.forge(f"cancel {job}")
     assert_withheld("cancelled")
 
     assert "answer" not in team.sh(f"forge job result {job} -o csv || true")

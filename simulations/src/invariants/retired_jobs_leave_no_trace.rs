@@ -15,17 +15,18 @@ use forge_projections::World;
 const SEARCH_EVERY: u64 = 128;
 /// The beginnings of fields that may name a retired job, because their size does not depend on the number of jobs: the
 /// highest retired id, a dependency or a rechecked job in a submission, the last job and the range of jobs that an agent
-/// has worked on, and the evidence for its trust level.
-const FIXED_SIZE_FIELDS: [&str; 6] = [
+/// has worked on, and the evidence for its trust level and for a review of its earnings.
+const FIXED_SIZE_FIELDS: [&str; 7] = [
     "last_job: Some(",
     "retired_max: Some(",
     "Dependency { job: ",
     "Recheck { job: ",
     "jobs: Some((",
     "evidence: Some((",
+    "Review { amount: ",
 ];
 /// Maximum distance between the beginning of one of the `FIXED_SIZE_FIELDS` and a job ID in it.
-const FIELD_BYTES_MAX: usize = 64;
+const FIELD_BYTES_MAX: usize = 80;
 /// The text before the ID of the job that saved a checkpoint. A retry may name that job until the retry itself retires.
 const CHECKPOINT_SOURCE: &str = ", source: ";
 
