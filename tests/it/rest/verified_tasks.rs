@@ -64,6 +64,7 @@ async fn deliver(
     pack: Option<&[u8]>,
 ) -> ResultOutcome {
     let (index, mut attempt) = tokio::select! {
+        biased;
         attempt = agents[0].attempt() => (0, attempt),
         attempt = agents[1].attempt() => (1, attempt),
     };
