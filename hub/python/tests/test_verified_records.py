@@ -62,13 +62,13 @@ def test_no_reader_sees_a_result_before_its_job_is_verified(team, member):
         assert member._transport.request("GET", f"/v1/jobs/{job}/tasks/0/files").data == b""
         events = member.request("GET", "/v1/events?type=result.received,blob.recorded")["data"]
         assert {event["type"] for event in events} <= {"blob.recorded"}
-        uploads = team.get("/v1/events?type=blob.recorded")["data"]
-        assert uploads[-1]["index"] not in [event["index"] for event in events]
+        assert pack["index"] not in [event["index"] for event in events]
         with pytest.raises(forge_hub.NotFoundError):
-            member.request("GET", f"/v1/blobs/{uploads[-1]['data']['digest']}")
+            member.request("GET", f"/v1/blobs/{pack['data']['digest']}")
         assert "answer" in get("tasks/0/log")["data"]
 
     wait_until(lambda: any("withheld" in (task.get("detail") or "") for task in get("tasks")["data"]))
+    pack = team.get("/v1/events?type=blob.recorded")["data"][-1]
     assert_withheld("queued")
     team.forge(f"cancel {job}")
     assert_withheld("cancelled")
