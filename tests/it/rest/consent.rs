@@ -66,8 +66,7 @@ async fn plan_of_a_command_states_its_rate_and_no_maximum_but_the_clients() {
 
     request["limits"] = json!({"max_credits": "5"});
     assert_eq!(client.post("/v1/plans", request.clone()).await.is(200).json()["credits"]["high"], "5.000000");
-    request["verify"] = json!({"mode": "critical"});
-    request["allow_wait"] = true.into();
+    request["verify"] = json!({"mode": "high"});
     let plan = client.post("/v1/plans", request).await.is(200).json();
-    assert_eq!(plan["credits"]["metered"]["per_second"], "0.040000", "every task runs twice");
+    assert_eq!(plan["credits"]["metered"]["per_second"], "0.024000", "a fifth of the tasks run twice");
 }
