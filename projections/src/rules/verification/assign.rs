@@ -92,7 +92,9 @@ pub fn assign_spot_checks(d: &mut Decider<'_>) {
             }
             Some((_, Checker::Busy)) => {
                 jobs_with_busy_checkers.insert(job);
-                let agents = agents_to_withhold(d, &eligibility.demand, 1, &[], |id| eligibility.allows(id));
+                let awaits_anchor = eligibility.awaits_anchor();
+                let is_awaited = |id| eligibility.allows(id) && (!awaits_anchor || d.world.agents[id].anchor);
+                let agents = agents_to_withhold(d, &eligibility.demand, 1, &[], is_awaited);
                 d.withheld.extend(agents);
                 continue;
             }
@@ -150,6 +152,11 @@ impl<'w> Eligibility<'w> {
     /// Returns whether an agent may take the check, given room for it.
     pub fn allows(&self, id: AgentId) -> bool {
         self.world.agents[id].accepts_work() && self.allows_once_connected(id)
+    }
+
+    /// Returns whether the check goes to an anchor even if other agents are idle.
+    fn awaits_anchor(&self) -> bool {
+        self.check.is_disputed() && self.world.agents.anchors().any(|id| self.allows(id))
     }
 
     /// Like [`Eligibility::allows`], but ignores whether the agent is offline or draining.
@@ -253,11 +260,11 @@ fn find(eligibility: &Eligibility<'_>, pending: &Pending, withheld: &BTreeSet<Ag
 
     // Prefer an anchor for these checks. Only a dispute waits for one that is busy.
     if check.by_anchor || check.is_disputed() || check.unanswered() > 0 {
-        let anchors = || world.agents.anchors().filter(is_eligible);
-        if let Some(anchor) = anchors().filter(has_room).min_by_key(|id| (check.asked.contains(id), load(id))) {
+        let anchors = world.agents.anchors().filter(is_eligible);
+        if let Some(anchor) = anchors.filter(has_room).min_by_key(|id| (check.asked.contains(id), load(id))) {
             return Checker::Free(anchor);
         }
-        if check.is_disputed() && anchors().next().is_some() {
+        if eligibility.awaits_anchor() {
             return Checker::Busy;
         }
     }
