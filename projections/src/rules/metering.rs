@@ -250,6 +250,15 @@ pub(super) fn reserve_for(d: &mut Decider<'_>, job: JobId, count: u64) {
     reserve_credits(d, job, amount);
 }
 
+/// Keeps a job in the queue if its next task needs a larger deposit than the one that has just started.
+pub(super) fn reserve_for_next(d: &mut Decider<'_>, job: JobId) {
+    if d.world.jobs[job].is_starved()
+        && let Some(Ok(amount)) = Escrow::of(d.world, job).map(|escrow| escrow.top_up_for_one())
+    {
+        reserve_credits(d, job, amount);
+    }
+}
+
 /// Adjusts the escrow of the jobs with tasks that this batch has changed, and fails those that have run out of credits.
 /// Their results must have been paid for.
 pub(super) fn settle(d: &mut Decider<'_>) {

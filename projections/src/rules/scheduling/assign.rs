@@ -3,7 +3,7 @@
 use super::retry::failed_by;
 use crate::demand::Demand;
 use crate::rules::decide::Decider;
-use crate::rules::metering::{affordable_count, reserve_for};
+use crate::rules::metering::{affordable_count, reserve_for, reserve_for_next};
 use crate::rules::tasks::provisional::allowed_by_failures;
 use crate::rules::verification::outsiders;
 use crate::scheduler::Terms;
@@ -40,6 +40,7 @@ pub(super) fn assign_batches(
     let deadline = d.world.at.after(terms(d.world, job, agent, &shards, role).first_term(&d.world.cluster));
     let epoch = d.world.agents[agent].epoch;
     d.emit(ShardAssigned { job, agent, epoch, shards, attempt, role, deadline, batch_size });
+    reserve_for_next(d, job);
 }
 
 /// Returns the terms on which shards of one stage would be leased to an agent now.
