@@ -242,7 +242,7 @@ impl AddTasksRequest {
         let options = TaskOptions::fields();
         // Of the job's spec, the new tasks inherit only the task options and the settings named here.
         inherited.retain(|name, _| {
-            ["batch_size", "speculate", "unnumbered", "seed", "cpus_from", "memory_from", "time_limit_from"]
+            ["batch_size", "workdir", "speculate", "unnumbered", "seed", "cpus_from", "memory_from", "time_limit_from"]
                 .contains(&name.as_str())
                 || options.iter().any(|option| option.name == name)
         });

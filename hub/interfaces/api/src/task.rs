@@ -91,7 +91,8 @@ pub struct TaskOutput {
     #[serde(flatten)]
     pub entry: FileEntry,
     /// Where the file goes among the outputs of the whole job: `path` if the pattern that declares it differs between all
-    /// tasks, and otherwise `path` in a folder named after the task's parameters.
+    /// tasks, and otherwise `path` in a folder named after the task's parameters. An undeclared change to a `workdir`
+    /// keeps its `path`, which other tasks may have too.
     #[schema(example = "rate-0.1_run-2/plot.png")]
     pub saved_path: String,
 }
@@ -162,6 +163,15 @@ pub struct Task {
     /// Sorted by path. In a list of tasks, this is empty if `output_count` exceeds 24; get the task itself to see them.
     pub outputs: Vec<TaskOutput>,
     pub output_count: u32,
+    /// The folder for the task's version of a file on which tasks differ. Absent unless the spec has a `workdir`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub folder: Option<String>,
+    /// Up to 8 of the files that the task has deleted from its copy of the `workdir`. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub deleted: Vec<String>,
+    /// How many files the task has deleted from that copy. Absent if there are none.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub deleted_count: u64,
     /// The paths of those of the listed `outputs` that were kept only because the task failed. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub undeclared_outputs: Vec<String>,
@@ -185,6 +195,10 @@ pub struct Task {
     pub value_bytes: Option<u64>,
 }
 
+fn is_zero(count: &u64) -> bool {
+    *count == 0
+}
+
 impl Task {
     /// Returns whether the task has attempts that its own fields do not describe, which are worth reading from the log.
     pub fn has_history(&self) -> bool {
@@ -203,7 +217,7 @@ impl Task {
     /// Lists the task's outputs, given its [`TaskList::values`].
     pub fn set_outputs(&mut self, tasks: &TaskList, values: &[String], entries: Vec<TreeEntry>) {
         self.outputs_digest = Some(tree_digest(&entries).to_string());
-        if self.cause.is_some() {
+        if self.cause.is_some() && !tasks.has_workdir() {
             self.undeclared_outputs = tasks.undeclared_paths(self.task, values, &entries);
         }
         self.outputs = TaskOutput::list(tasks, self.task, values, entries);

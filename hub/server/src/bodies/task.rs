@@ -39,6 +39,11 @@ pub fn task(tasks: &TaskList, number: u32, values: Vec<String>, row: Option<&Tas
         task.stderr_bytes = written(result.stderr);
         task.output_count = result.outputs.count() as u32;
         task.discarded = DiscardedFiles::of(&result.discarded);
+        task.deleted_count = result.deleted.names.len() as u64 + u64::from(result.deleted.unnamed_count);
+        task.deleted = result.deleted.names;
+    }
+    if tasks.has_workdir() {
+        task.folder = Some(tasks.folder(number, &values));
     }
     let names = tasks.parameters().iter().map(|parameter| parameter.name.clone());
     Task { params: names.zip(values.into_iter().map(Value::String)).collect(), ..task }

@@ -4,7 +4,7 @@ use super::tasks::plans::{TaskPlans, tasks_of};
 use super::tasks::{StoredTasks, unreadable_job};
 use crate::bodies;
 use crate::handle::Hub;
-use forge_adapters::command::{Slice, TaskList, TaskResult, TaskValue};
+use forge_adapters::command::{EntryKind, Slice, TaskList, TaskResult, TaskValue, merge_changes};
 use forge_adapters::result_format;
 use forge_api::file::{InputFile, output_name};
 use forge_event::{FailureCode, JobId};
@@ -18,6 +18,9 @@ const PART_BYTES: u64 = 256 << 10;
 /// Memory per byte of a result document that is parsed.
 const DOCUMENT_FACTOR: u64 = 8;
 const DOCUMENT: MemoryCause = MemoryCause { pointer: "/spec", fix: "use a job with a smaller result document" };
+/// Memory per byte of a change to a working directory, for the growing lists before and after the merge.
+const CHANGE_FACTOR: u64 = 4;
+const CHANGES: MemoryCause = MemoryCause { pointer: "/after", fix: "use a job with fewer output files" };
 
 /// A job that has finished. All methods block.
 pub struct FinishedJob {
@@ -114,6 +117,8 @@ impl FinishedJob {
         StoredTasks::read(hub, self.id, |stored| -> Result<(), E> {
             let plans = TaskPlans::new(self.id, &self.job, tasks, stored.0);
             let mut succeeded_count = 0;
+            let mut changes = Vec::new();
+            let mut change_bytes = 0;
             for row in stored.rows(self.id, &self.job)? {
                 let TaskRow { task, has_succeeded: true, outcome: RowOutcome::Result(result), .. } = row? else {
                     continue;
@@ -124,8 +129,20 @@ impl FinishedJob {
                 let outputs = TaskResult::decode(&result).unwrap_or_default().outputs.load(blobs)?;
                 let paths = plan.provided_paths(task, &plan.values(task, blobs)?, &outputs);
                 for (path, output) in paths.into_iter().zip(outputs) {
-                    visit(TreeEntry { path, ..output })?;
+                    let entry = TreeEntry { path, ..output };
+                    if !plan.has_workdir() {
+                        visit(entry)?;
+                        continue;
+                    }
+                    // Where a change goes depends on the other tasks.
+                    let target_bytes = if let EntryKind::Link { target } = &entry.kind { target.len() } else { 0 };
+                    change_bytes += size_of::<TreeEntry>() + entry.path.len() + target_bytes;
+                    blobs.reserve((CHANGE_FACTOR * change_bytes as u64).next_power_of_two(), CHANGES)?;
+                    changes.push((task, entry));
                 }
+            }
+            for entry in merge_changes(changes) {
+                visit(entry)?;
             }
             Ok(self.check_complete(succeeded_count)?)
         })

@@ -120,7 +120,10 @@ impl Planned {
             ),
             (TaskChange::Resources, access == old_access && self.required.gpu == earlier.required.gpu),
             (TaskChange::Seed, new.seed == old.seed),
-            (TaskChange::Outputs, new.options.log_limit_bytes == old.options.log_limit_bytes),
+            (
+                TaskChange::Outputs,
+                new.workdir == old.workdir && new.options.log_limit_bytes == old.options.log_limit_bytes,
+            ),
         ])
         .or_else(|| changed_input(self.program.shared_inputs(), earlier.program.shared_inputs()))
     }

@@ -112,6 +112,12 @@ pub fn describe() -> Kind {
         ),
         optional("inputs", Type::Blob, "A JSON manifest of the files that appear in each task's folder."),
         with_default(
+            "workdir",
+            Type::Boolean,
+            false,
+            "Each task gets a private, writable copy of its inputs, and everything that it creates or changes is an output.",
+        ),
+        with_default(
             "task_inputs",
             patterns(),
             json!([]),

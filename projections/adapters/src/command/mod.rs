@@ -58,7 +58,7 @@ pub use task_result::{
 pub(crate) use tasks::task_seed;
 pub use tasks::{Tasks, number};
 pub use template::{Unknown, escape_braces};
-pub use tree::{TREE_BYTES_MAX, TREE_ENTRIES_MAX, tree_digest};
+pub use tree::{TREE_BYTES_MAX, TREE_ENTRIES_MAX, merge_changes, tree_digest};
 
 use crate::canonical::{canonical, parse_checked};
 use crate::faults::Faults;
@@ -203,9 +203,13 @@ impl Adapter for Command {
             Ok(tasks.output_patterns(PlanHead::of(plan).first + shard, tasks.values(shard, blobs)?))
         };
         let keeps_undeclared = || parse_checked::<Spec>(spec).options.secrets.is_empty();
-        let required_count =
-            if PlanHead::of(plan).has_outputs { parse_checked::<Spec>(spec).required_count() } else { 0 };
-        verify::check_blobs(result, patterns, required_count, keeps_undeclared, blobs)
+        let (required_count, has_workdir) = if PlanHead::of(plan).has_outputs {
+            let spec: Spec = parse_checked(spec);
+            (spec.required_count(), spec.workdir)
+        } else {
+            (0, false)
+        };
+        verify::check_blobs(result, patterns, required_count, has_workdir, keeps_undeclared, blobs)
     }
 
     fn tasks(&self) -> Option<&dyn TaskAdapter> {

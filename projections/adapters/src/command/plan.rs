@@ -82,7 +82,13 @@ impl Checked {
         let files = files.and_then(|mut files| {
             // Selecting among the provided files needs every table, so it is skipped if one was invalid.
             if faults.is_empty() {
-                files.extend(grid::select_provided(spec, &tables, provided, blobs)?);
+                let selected = grid::select_provided(spec, &tables, provided, blobs)?;
+                // A working directory often has an earlier run's version of a file that a dependency provides.
+                if spec.workdir {
+                    let paths = BTreeSet::from_iter(selected.iter().map(InputFile::path));
+                    files.retain(|file| !paths.contains(file.path()));
+                }
+                files.extend(selected);
             }
             manifest::sorted(files)
         });
@@ -188,7 +194,7 @@ pub fn plan(spec: &[u8], provided: Vec<Vec<TreeEntry>>, blobs: &dyn Blobs) -> Re
         tasks,
         log_limit_bytes: spec.options.log_limit_bytes,
         first: 0,
-        has_outputs: spec.all_outputs().chain(&spec.checkpoint).next().is_some(),
+        has_outputs: spec.has_outputs() || !spec.checkpoint.is_empty(),
         has_checkpoint: !spec.checkpoint.is_empty(),
     };
     Ok(Plan { shard_count: tasks, body: encode(&PlanBody { head, layout }), last: true })

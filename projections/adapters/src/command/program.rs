@@ -99,6 +99,10 @@ pub struct Invocation {
     pub stdout: Option<String>,
     /// Where the program saves its state, if it can.
     pub checkpoint: Vec<Pattern>,
+    /// The files that the task had created or changed in its copy of a working directory by its last checkpoint.
+    pub resumed_files: Vec<InputFile>,
+    /// The paths that it had deleted by then, one per line.
+    pub resumed_deletions: String,
 }
 
 impl Program {
@@ -126,8 +130,10 @@ impl Program {
             // The agent will create these paths, so it validates them itself instead of trusting the hub.
             let (shared, unshared): (Vec<_>, _) =
                 manifest::sorted(files).ok()?.into_iter().partition(|file| file.is_shared);
-            // Each task needs its own copy of a shared file that it may write to.
-            let (copied, shared) = shared.into_iter().partition(|file| file.is_writable);
+            // Each task needs its own copy of a shared file that it may write to. In a working directory, the agent
+            // instead restores what a task has changed.
+            let has_workdir = tasks.spec().workdir;
+            let (copied, shared) = shared.into_iter().partition(|file| file.is_writable && !has_workdir);
             Some(Program { tasks, argv, env, task_inputs, shared, copied, unshared })
         };
         decode().ok_or_else(invalid)
@@ -143,7 +149,7 @@ impl Program {
         self.tasks.count()
     }
 
-    /// Returns the read-only files that every task gets, sorted by path. Their paths are safe, and collide with no
+    /// Returns the files that are staged once for all tasks, sorted by path. Their paths are safe, and collide with no
     /// other input.
     pub fn shared_inputs(&self) -> &[InputFile] {
         &self.shared
@@ -198,6 +204,7 @@ impl Program {
             outputs,
             stdout,
             checkpoint: self.tasks.checkpoint_patterns(&values)?,
+            ..Invocation::default()
         })
     }
 
@@ -221,15 +228,22 @@ impl Program {
     }
 
     /// Adds the files of a checkpoint to a task's inputs, replacing any of the task's own inputs at the same paths.
+    /// In a working directory they are kept apart, because they still count as the task's changes.
     ///
     /// # Errors
     /// Any error from `blobs`, or what is wrong with the checkpoint, which another agent has written.
     pub fn resume(&self, invocation: &mut Invocation, checkpoint: &Digest, blobs: &dyn Blobs) -> Result<(), Fault> {
+        let index = super::checkpoint::load(checkpoint, blobs)?;
+        if self.spec().workdir {
+            invocation.resumed_files = manifest::sorted(index.entries.into_iter().map(InputFile::from).collect())?;
+            invocation.resumed_deletions = index.deleted;
+            return Ok(());
+        }
         let is_declared =
             |path: &str| invocation.outputs.iter().chain(&invocation.checkpoint).any(|pattern| pattern.matches(path));
         let is_among = |files: &[InputFile], path: &str| files.binary_search_by_key(&path, InputFile::path).is_ok();
         let mut saved = Vec::new();
-        for entry in super::checkpoint::load(checkpoint, blobs)? {
+        for entry in index.entries {
             if is_declared(&entry.path) && !is_among(&self.shared, &entry.path) {
                 saved.push(InputFile { entry, is_shared: false, is_writable: true });
             }

@@ -19,6 +19,9 @@ pub struct Spec {
     pub each: Vec<Axis>,
     /// A [`manifest`](super::manifest).
     pub inputs: Option<Digest>,
+    /// Whether the inputs are each task's private, writable copy, in which every change is an output.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub workdir: bool,
     pub task_inputs: Vec<String>,
     pub outputs: Vec<String>,
     pub optional_outputs: Vec<String>,
@@ -78,6 +81,11 @@ impl Spec {
     /// Returns the patterns of all outputs: the required ones, then stdout, then the optional ones.
     pub fn all_outputs(&self) -> impl Iterator<Item = &String> {
         self.outputs.iter().chain(&self.stdout).chain(&self.optional_outputs)
+    }
+
+    /// Returns whether a task that succeeds can have output files.
+    pub fn has_outputs(&self) -> bool {
+        self.workdir || self.all_outputs().next().is_some()
     }
 
     /// Returns how many of [`Spec::all_outputs`] are required. Those come first.

@@ -32,9 +32,19 @@ impl TaskList {
         task.checked_sub(self.first).is_some_and(|position| u64::from(position) < self.tasks.count())
     }
 
-    /// Returns whether these tasks have declared an output.
+    /// Returns whether these tasks can have output files.
     pub fn has_outputs(&self) -> bool {
-        self.tasks.spec().all_outputs().next().is_some()
+        self.tasks.spec().has_outputs()
+    }
+
+    /// Returns whether these tasks run in a copy of a working directory.
+    pub fn has_workdir(&self) -> bool {
+        self.tasks.spec().workdir
+    }
+
+    /// Returns the name of a task's own folder among saved outputs.
+    pub fn folder(&self, task: u32, values: &[String]) -> String {
+        self.tasks.folder(task, &self.own_values(values))
     }
 
     /// Returns the job's parameters in the order in which they first appear.

@@ -203,6 +203,9 @@ pub struct TaskResult {
     /// The digest of what a verified command has kept of a truncated stdout, whose own digest the hub cannot check.
     #[serde(deserialize_with = "extensible::appended")]
     pub kept_stdout: Option<Digest>,
+    /// The files that the task has deleted from its copy of the working directory.
+    #[serde(deserialize_with = "extensible::appended")]
+    pub deleted: Discarded,
 }
 
 /// The calls of a batch before its last. They have succeeded, because a batch ends with the first call that fails or is
@@ -269,6 +272,7 @@ impl TaskResult {
             outputs: Outputs::default(),
             value: None,
             discarded: Discarded::default(),
+            deleted: Discarded::default(),
             ..self
         }
     }
@@ -392,6 +396,7 @@ mod tests {
             discarded: Discarded { names: vec![long()], unnamed_count: u32::MAX },
             final_checkpoint: Some(kept.digest),
             kept_stdout: Some(kept.digest),
+            deleted: Discarded { names: vec![long()], unnamed_count: u32::MAX },
         };
         assert!(result.encode().len() <= INLINE_BYTES_MAX, "{}", result.encode().len());
     }

@@ -264,13 +264,13 @@ impl Tasks {
     ) -> Result<Vec<TreeEntry>, Fault> {
         let values = self.placeholders(task, parameters);
         let patterns = [self.patterns(&values)?, self.checkpoint_patterns(&values)?].concat();
-        let mut entries = super::checkpoint::load(checkpoint, blobs)?;
+        let mut entries = super::checkpoint::load(checkpoint, blobs)?.entries;
         // Sort and validate the checkpoint's file list, because it comes from an agent and has not been checked yet.
         entries.sort_by(|a, b| a.path.cmp(&b.path));
         super::tree::check(&entries, |entry| entry)?;
         for entry in &entries {
             blobs.ensure_wanted()?;
-            if !patterns.iter().any(|pattern| pattern.matches(&entry.path)) {
+            if !self.spec.workdir && !patterns.iter().any(|pattern| pattern.matches(&entry.path)) {
                 let detail = format!("the checkpoint has the undeclared file {:?}", excerpt(&entry.path));
                 return Err(Fault::new(FailureCode::BadCheckpoint, detail));
             }
@@ -297,6 +297,7 @@ impl Tasks {
     /// Returns where each of a task's `outputs` goes among those of the whole job, given the task's [`Tasks::values`].
     ///
     /// That is its own path if it matches a pattern that differs between all tasks, and `folder/path` otherwise.
+    /// A change to a working directory that matches no pattern also keeps its path.
     /// Patterns that differ can still overlap, as `1*` and `10*` do, so whoever collects the files must look for a
     /// [`collision`](super::collision).
     pub fn saved_paths(&self, task: u32, values: &[String], folder: &str, outputs: &[TreeEntry]) -> Vec<String> {
@@ -308,8 +309,10 @@ impl Tasks {
         let distinct_patterns: Vec<Pattern> = distinct.filter_map(|(output, _)| output.pattern(&values).ok()).collect();
         let is_only_task = self.count() == 1 && !self.layout.folders.are_numbered;
         let is_distinct = |path: &str| is_only_task || distinct_patterns.iter().any(|pattern| pattern.matches(path));
+        let declared = if self.spec.workdir { self.patterns(&values).unwrap_or_default() } else { Vec::new() };
+        let is_change = |path: &str| self.spec.workdir && !declared.iter().any(|pattern| pattern.matches(path));
         let saved = |TreeEntry { path, .. }: &TreeEntry| {
-            if is_distinct(path) { path.clone() } else { format!("{folder}/{path}") }
+            if is_distinct(path) || is_change(path) { path.clone() } else { format!("{folder}/{path}") }
         };
         outputs.iter().map(saved).collect()
     }

@@ -1,9 +1,10 @@
 //! The rules for a file tree, which are the same for inputs and outputs, and its digest.
 
-use super::path::{check_path, collision, resolve_link};
+use super::path::{below, check_path, collision, resolve_link};
 use crate::faults::{FileFault, excerpt};
 use alloc::format;
 use alloc::string::String;
+use alloc::vec::Vec;
 use forge_contract::adapter::{EntryKind, TreeEntry};
 use forge_event::{Digest, FailureCode};
 
@@ -56,6 +57,28 @@ pub(super) fn check<T>(items: &[T], entry: impl Fn(&T) -> &TreeEntry) -> Result<
         Some((a, b)) => format!("`{a}` is a file or a link, but `{b}` needs it to be a folder"),
     };
     Err(FileFault::new(FailureCode::PathCollision, detail, "give each file its own path"))
+}
+
+/// Combines what tasks have changed in their copies of a working directory. Each entry comes with its task's number.
+///
+/// An entry on which the tasks agree appears once. Otherwise each version goes into a folder named after that number.
+pub fn merge_changes(mut changes: Vec<(u32, TreeEntry)>) -> Vec<TreeEntry> {
+    changes.sort_by(|(_, a), (_, b)| a.path.cmp(&b.path));
+    let mut merged = Vec::new();
+    for versions in changes.chunk_by(|(_, a), (_, b)| a.path == b.path) {
+        let (_, first) = &versions[0];
+        let digest = tree_digest([first]);
+        let are_equal = versions.iter().all(|(_, version)| tree_digest([version]) == digest);
+        let must_be_folder = !below(&changes, &first.path, |(_, entry)| entry.path()).is_empty();
+        if are_equal && (first.kind == EntryKind::Folder || !must_be_folder) {
+            merged.push(first.clone());
+            continue;
+        }
+        for (task, version) in versions {
+            merged.push(TreeEntry { path: format!("{task}/{}", version.path), ..version.clone() });
+        }
+    }
+    merged
 }
 
 /// Returns the content digest of a tree whose entries are sorted by path. Modification times and packing do not affect

@@ -19,7 +19,7 @@ const KEPT_BYTES_MAX: u64 = 4_000_000;
 /// Maximum number of [`Discarded::names`]. Together, they are no longer than one path may be.
 const NAMES_MAX: usize = 8;
 
-/// What a task has written and not kept.
+/// A bounded list of the files that a task has written and not kept, or that it has deleted.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Discarded {
     /// The paths of the discarded files or, with a final slash, of folders that contain discarded files.

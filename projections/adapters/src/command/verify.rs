@@ -55,7 +55,7 @@ pub(crate) fn check_limits(result: &TaskResult, log_limit_bytes: u64) -> u32 {
         CHECK_SIZE,
     ) | unless(result.fields.as_deref().is_none_or(|fields| parse_fields(fields).is_some()), CHECK_FIELDS)
         | unless(result.slices().all(|slice| slice.offset.checked_add(slice.bytes).is_some()), CHECK_SLICE)
-        | unless(result.discarded.is_valid(), CHECK_PATH)
+        | unless(result.discarded.is_valid() && result.deleted.is_valid(), CHECK_PATH)
         | unless(are_disjoint(result.slices()), CHECK_SLICE)
 }
 
@@ -96,14 +96,19 @@ pub(crate) fn check_inline_tree(result: &TaskResult) -> u32 {
 ///
 /// If the task has succeeded, each of the first `required_count` patterns must match an output.
 /// `keeps_undeclared` returns whether the task may have [other small files](super::undeclared) if it has failed.
+/// A task that `has_workdir` may have any output.
 pub(crate) fn check_blobs(
     result: &[u8],
     patterns: impl FnOnce() -> Result<Vec<Pattern>, Fault>,
     required_count: usize,
+    has_workdir: bool,
     keeps_undeclared: impl FnOnce() -> bool,
     blobs: &dyn Blobs,
 ) -> Result<u32, Fault> {
     let Some(result) = TaskResult::decode(result) else { return Ok(CHECK_DECODE) };
+    if !has_workdir && !result.deleted.is_empty() {
+        return Ok(CHECK_UNDECLARED);
+    }
     if let Some(checkpoint) = result.checkpoint() {
         // This fails if the blob is missing.
         blobs.bytes(&checkpoint)?;
@@ -140,7 +145,7 @@ pub(crate) fn check_blobs(
     for entry in &entries {
         blobs.ensure_wanted()?;
         let is_declared = patterns.iter().any(|pattern| pattern.matches(&entry.path));
-        let is_allowed = is_declared || (allows_undeclared && allowance.take(entry));
+        let is_allowed = has_workdir || is_declared || (allows_undeclared && allowance.take(entry));
         if !is_allowed {
             return Ok(CHECK_UNDECLARED);
         }

@@ -1,8 +1,8 @@
 //! The fields of a `python` spec, and their limits.
 
 use super::source::{INLINE_BYTES_MAX, is_inline};
-use crate::command::TaskOptions;
 use crate::command::fields::{self as command, formatted};
+use crate::command::{PATH_BYTES_MAX, TaskOptions, check_path};
 use crate::fields::{Kind, Type, list, optional, required, with_default};
 use alloc::vec;
 use serde_json::json;
@@ -70,6 +70,13 @@ fn source() -> Type {
     Type::AnyOf(vec![Type::Blob, Type::Object(vec![inline])])
 }
 
+fn folder() -> Type {
+    let keywords = json!({"minLength": 1, "maxLength": PATH_BYTES_MAX});
+    formatted("`.` or a relative path without `..`", "project", keywords, |text| {
+        text == "." || check_path(text).is_ok()
+    })
+}
+
 fn job() -> Type {
     let keywords = json!({"pattern": "^j(0|[1-9][0-9]{0,18})$"});
     formatted("a job's ID", "j1842", keywords, |text| text.parse::<forge_event::JobId>().is_ok())
@@ -98,6 +105,11 @@ pub fn describe() -> Kind {
             "modules",
             Type::Blob,
             "A JSON manifest of modules and input files. Their folder is the working directory, and comes first on `sys.path`.",
+        ),
+        optional(
+            "workdir",
+            folder(),
+            "The folder within `modules`, or `.`, in which calls run. Each worker has a writable copy, and whatever a call creates or changes there is an output. It requires a `batch_size` of 1.",
         ),
         required("function", source(), "A pickle of a callable that takes one argument."),
         required("items", source(), "The pickled argument of each call, after an index."),

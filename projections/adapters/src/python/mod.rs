@@ -249,8 +249,13 @@ impl Adapter for Python {
     ) -> Result<u32, Fault> {
         let patterns = || Ok(parse_checked::<Spec>(spec).output_patterns(PlanBody::of(plan).first + shard));
         let keeps_undeclared = || false;
-        let required_count = if PlanBody::of(plan).has_outputs { parse_checked::<Spec>(spec).outputs.len() } else { 0 };
-        verify::check_blobs(result, patterns, required_count, keeps_undeclared, blobs)
+        let (required_count, has_workdir) = if PlanBody::of(plan).has_outputs {
+            let spec: Spec = parse_checked(spec);
+            (spec.outputs.len(), spec.workdir.is_some())
+        } else {
+            (0, false)
+        };
+        verify::check_blobs(result, patterns, required_count, has_workdir, keeps_undeclared, blobs)
     }
 
     fn tasks(&self) -> Option<&dyn TaskAdapter> {
@@ -262,7 +267,9 @@ impl TaskAdapter for Python {
     fn check_tasks(&self, spec: &[u8], blobs: &dyn Blobs) -> Result<u64, Vec<SpecFault>> {
         let spec: Spec = parse_checked(spec);
         let modules_check = spec.read_modules(blobs).and_then(|files| {
-            spec.options.check_outside_volumes(files.iter().map(command::InputFile::path))?;
+            let prefix = spec.workdir_prefix();
+            spec.options
+                .check_outside_volumes(files.iter().filter_map(|file| file.path().strip_prefix(prefix.as_str())))?;
             files.iter().try_for_each(|file| file.check_blob(blobs))
         });
         let mut faults = Vec::new();

@@ -20,6 +20,9 @@ pub struct Spec {
     pub packages: Option<Vec<String>>,
     /// A JSON array of [`InputFile`]s.
     pub modules: Option<Digest>,
+    /// The folder within `modules`, or `.`, whose changes are the outputs of each call.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub workdir: Option<String>,
     pub function: Source,
     pub items: Source,
     /// The most calls that may share a lease.
@@ -49,6 +52,7 @@ impl Spec {
     pub fn settings(&self) -> command::Spec {
         command::Spec {
             env: self.env.clone(),
+            workdir: self.workdir.is_some(),
             seed: self.seed,
             options: self.options.clone(),
             outputs: self.outputs.clone(),
@@ -65,9 +69,17 @@ impl Spec {
         Tasks::numbered(count, "item", self.settings())
     }
 
-    /// Returns whether the spec declares any output files.
+    /// Returns whether a call can have output files.
     pub fn has_outputs(&self) -> bool {
-        !(self.outputs.is_empty() && self.optional_outputs.is_empty())
+        self.workdir.is_some() || !self.outputs.is_empty() || !self.optional_outputs.is_empty()
+    }
+
+    /// Returns what the paths in `modules` start with if they are in the folder in which calls run.
+    pub fn workdir_prefix(&self) -> String {
+        match self.workdir.as_deref() {
+            None | Some(".") => String::new(),
+            Some(folder) => alloc::format!("{folder}/"),
+        }
     }
 
     /// Returns the patterns of a call's output files, starting with the required ones.

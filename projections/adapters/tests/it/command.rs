@@ -203,6 +203,49 @@ fn output_keeps_its_path_only_if_no_other_task_has_its_pattern() {
 }
 
 #[test]
+fn any_safe_change_to_a_workdir_is_an_output_with_its_own_path() {
+    let plan = |workdir: bool| {
+        let each = json!([{"name": "n", "from": 1, "to": 2}]);
+        Job::plan(
+            json!({"argv": ["true"], "each": each, "outputs": ["out"], "workdir": workdir}),
+            MemoryBlobs::default(),
+        )
+    };
+    let entries = |paths: &[&str]| Vec::from_iter(paths.iter().map(|path| output(path, Slice::default())));
+    let result = |paths: &[&str], deleted: &str| {
+        let mut result = TaskResult { outputs: Outputs::Inline(entries(paths)), ..TaskResult::default() };
+        result.deleted.names.push(deleted.into());
+        result
+    };
+    let job = plan(true);
+    assert_eq!(Command.options_used(&job.spec), ["command.workdir"]);
+    assert_eq!(job.check(0, &result(&["new", "out"], "old")), (0, 0));
+    assert_eq!(job.check(0, &result(&["new"], "old")), (0, CHECK_INCOMPLETE));
+    assert_eq!(job.check(0, &result(&["out"], "../old")), (CHECK_PATH, 0));
+    assert_eq!(plan(false).check(0, &result(&["out"], "old")), (0, CHECK_UNDECLARED));
+    let tasks = Tasks::of(&job.spec, &job.plan.body).expect("a command");
+    assert_eq!(tasks.saved_paths(0, &["1".into()], "n-1", &entries(&["new", "out"])), ["new", "n-1/out"]);
+}
+
+#[test]
+fn changes_on_which_tasks_differ_go_into_their_folders() {
+    let first = [link("same", "a"), link("log", "a"), link("x", "a")].map(|entry| (0, entry));
+    let second = [link("same", "a"), link("log", "b"), link("x/y", "a")].map(|entry| (1, entry));
+    let merged = command::merge_changes([first, second].concat());
+    assert_eq!(Vec::from_iter(merged.iter().map(TreeEntry::path)), ["0/log", "1/log", "same", "0/x", "x/y"]);
+}
+
+#[test]
+fn output_of_a_dependency_replaces_the_version_in_a_workdir() {
+    let blobs = MemoryBlobs::default();
+    let inputs = blobs.keep(&manifest::encode(&[link("model", "old").into()]));
+    let job = Job::plan(json!({"argv": ["true"], "inputs": inputs, "workdir": true}), blobs);
+    let plan = command::plan(&job.spec, vec![vec![link("model", "new")]], &job.blobs).expect("no collision");
+    let (program, _) = Job { plan, ..job }.run(0);
+    assert_eq!(program.shared_inputs(), [InputFile::from(link("model", "new"))]);
+}
+
+#[test]
 fn hostile_results_are_rejected() {
     let blobs = MemoryBlobs::default();
     let pack = Slice { digest: blobs.keep(&[0; 1000]), offset: 990, bytes: 10 };

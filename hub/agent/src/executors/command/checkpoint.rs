@@ -42,7 +42,7 @@ pub fn save(workspace: &Workspace, invocation: &Invocation, attempt: &Attempt) -
         .blobs()
         .ok_or_else(|| Fault::new(FailureCode::BlobNotGranted, "the task cannot upload its checkpoint"))?;
     let parts = found.iter().flat_map(|file| contents(workspace, file));
-    let (digest, upload) = blobs.spool(parts.chain([Ok(checkpoint::trailer(attempt.lease(), entries))]))?;
+    let (digest, upload) = blobs.spool(parts.chain([Ok(checkpoint::trailer(attempt.lease(), entries, &[]))]))?;
     match blobs.deliver(&digest, &upload) {
         Err(fault) if is_refusal(&fault) => Ok(Outcome::NotStored(fault.detail)),
         delivered => delivered.map(|()| Outcome::Checkpointed(digest)),

@@ -200,7 +200,8 @@ impl<'j> Command<'j> {
                 rows = rows.add(field.name, readable::field(field, value.get("name").unwrap_or(value)));
             }
         }
-        rows.add_if_some("outputs", lines(spec.outputs.clone()))
+        rows.add_if(spec.workdir, "workdir", readable::value(&true.into()))
+            .add_if_some("outputs", lines(spec.outputs.clone()))
             .add_if_some("optional_outputs", lines(spec.optional_outputs.clone()))
             .add_if_some("checkpoint", lines(spec.checkpoint.clone()))
             .add_if_some("stdout", spec.stdout.as_deref())

@@ -167,11 +167,20 @@ fn problems(job: &Job, task: &Task) -> Markup {
                 }
             }
         }
+        @if task.deleted_count > 0 {
+            section #deleted {
+                h2 { "Deleted files" }
+                p { @for path in &task.deleted { code { (clean(path)) } br; } }
+                p class="muted" { "The task deleted " (counted(task.deleted_count, "file")) ", only in its own copy." }
+            }
+        }
         @if let Some(files) = &task.discarded {
             section #discarded {
                 h2 { "Discarded files" }
                 p { (sentence(&format!("the task wrote files that are not outputs: {}", files.list()))) }
-                p class="muted" { "To keep them, submit the job again with these files as outputs." }
+                @if task.folder.is_none() {
+                    p class="muted" { "To keep them, submit the job again with these files as outputs." }
+                }
             }
         }
     }

@@ -39,7 +39,7 @@ class Unpickler(pickle.Unpickler):
 
 
 job = Job()
-os.chdir(job.work)
+os.chdir(Path(job.work, CALL["workdir"] or "."))
 sys.path[:0] = [job.work, str(HERE)]
 function = job.load(job.open("function"))
 item = job.load(job.open("items", *CALL["item"]))

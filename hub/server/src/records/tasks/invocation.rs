@@ -171,6 +171,7 @@ fn of_call(payload: &[u8], task: ShardIndex, blobs: &dyn Blobs) -> Result<Recipe
         "item": [item.start, item.end],
         "position": payload.task,
         "modules": python.modules,
+        "workdir": python.workdir,
     });
     let inline_inputs = BTreeMap::from([
         (CALL_SCRIPT.into(), include_str!("call.py").into()),
@@ -180,6 +181,10 @@ fn of_call(payload: &[u8], task: ShardIndex, blobs: &dyn Blobs) -> Result<Recipe
     let argv = vec![format!("python{}", python.python), CALL_SCRIPT.into()];
     let mut spec = Spec { argv: argv.clone(), ..python.settings() };
     spec.env.values_mut().for_each(|value| *value = escape_braces(value));
+    // The command starts at the root of the modules, whereas a call's outputs are relative to its working directory.
+    for pattern in spec.outputs.iter_mut().chain(&mut spec.optional_outputs) {
+        pattern.insert_str(0, &escape_braces(&python.workdir_prefix()));
+    }
     let mut env = python.env.clone();
     env.insert("FORGE_TASK".into(), task.to_string());
     env.insert("FORGE_SEED".into(), python.item_seed(task).to_string());

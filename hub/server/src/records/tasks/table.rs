@@ -9,8 +9,8 @@ use crate::records::blobs::{blob_problem, lost};
 use crate::records::{FoundJob, JobSnapshot, unreadable};
 use crate::requester::Requester;
 use crate::storage::blobs::{Owner, View as BlobView};
-use forge_adapters::Registry;
 use forge_adapters::command::{Parameter, TaskList, TaskResult, TreeEntry, manifest, tree_digest};
+use forge_adapters::{Registry, python};
 use forge_api::checkpoint::Checkpoint;
 use forge_api::live::LiveUsage;
 use forge_api::remedy::Suggestion;
@@ -300,13 +300,27 @@ impl<'a> Rows<'a> {
         self.plan_of(task)?.values(task, self.blobs).map_err(blob_problem)
     }
 
-    /// Returns the files in the job's manifest.
+    /// Returns the files in the job's manifest or, if its calls have a working directory, the files in that.
     pub fn inputs(self) -> Result<Vec<TreeEntry>, Problem> {
         let submitted = &self.table.job.submitted;
         let adapter = Registry.adapter(&submitted.kind, submitted.adapter_version);
         let Some(digest) = adapter.and_then(|adapter| adapter.manifest(&submitted.spec)) else { return Ok(Vec::new()) };
         let files = manifest::load(&digest, self.blobs).map_err(blob_problem)?;
-        Ok(files.into_iter().map(|file| file.entry).collect())
+        let entries = files.into_iter().map(|file| file.entry);
+        let prefix = match serde_json::from_slice::<python::Spec>(&submitted.spec) {
+            Ok(spec) if spec.workdir.is_some() => spec.workdir_prefix(),
+            _ => return Ok(entries.collect()),
+        };
+        let mut inside = Vec::new();
+        for entry in entries {
+            // The client keeps its own support files in `.forge`.
+            if let Some(path) = entry.path.strip_prefix(&prefix)
+                && !path.starts_with(".forge/")
+            {
+                inside.push(TreeEntry { path: path.into(), ..entry });
+            }
+        }
+        Ok(inside)
     }
 
     /// Describes the files in the job's manifest, and lists the first of them.
