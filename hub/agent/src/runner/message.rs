@@ -61,6 +61,8 @@ pub struct CommandProfile {
     pub has_network: bool,
     pub is_installer: bool,
     pub is_interactive: bool,
+    /// Whether the inputs are a writable copy.
+    pub has_workdir: bool,
     /// Further devices that tasks may read and write.
     pub devices: Vec<String>,
     /// The read-only files and directories in [`WORK`].

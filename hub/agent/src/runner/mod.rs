@@ -40,6 +40,7 @@ pub(crate) mod staging;
 mod supervisor;
 pub(crate) mod tree;
 mod usage;
+pub(crate) mod workdir;
 mod worker;
 mod workspace;
 pub(crate) mod writable;

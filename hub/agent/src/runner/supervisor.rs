@@ -144,6 +144,8 @@ impl Confined {
         if !is_reusable {
             self.kill();
         }
+        // The agent walks a writable copy after each task anyway, so it checks the size of the changes itself.
+        let has_workdir = self.profile.commands.as_ref().is_some_and(|commands| commands.has_workdir);
         let end = match end {
             _ if self.stopping.is_some_and(|stopping| stopping.cause == StopCause::Timeout) => End::TimeExceeded,
             _ if is_out_of_memory => {
@@ -151,7 +153,7 @@ impl Confined {
                 End::MemoryExceeded
             }
             End::Signalled(signal) if signal == Signal::XFSZ.as_raw() => End::DiskExceeded,
-            End::Exited(_) if self.exceeds_scratch(order, &Held::default()) => End::DiskExceeded,
+            End::Exited(_) if !has_workdir && self.exceeds_scratch(order, &Held::default()) => End::DiskExceeded,
             end => end,
         };
         Ok(Report {

@@ -13,7 +13,8 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-const FOLDER_MODE: Mode = Mode::from_raw_mode(0o755);
+/// The mode of the folders in which tasks start.
+pub(super) const FOLDER_MODE: Mode = Mode::from_raw_mode(0o755);
 const READ: OFlags = OFlags::RDONLY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
 /// Opens the directory `name` in `parent`.
@@ -109,6 +110,16 @@ pub fn remove(parent: BorrowedFd<'_>, name: &Path) -> io::Result<()> {
         }
     }
     Ok(unlinkat(parent, name, AtFlags::REMOVEDIR)?)
+}
+
+/// Like [`remove`], for a relative path; see [`open_folders`].
+pub fn remove_path(root: BorrowedFd<'_>, path: &str) -> io::Result<()> {
+    let (folders, name) = path.rsplit_once('/').unwrap_or(("", path));
+    match open_folders(root, folders) {
+        Ok(folder) => remove(folder.as_fd(), name.as_ref()),
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(()),
+        Err(error) => Err(error),
+    }
 }
 
 /// The state of a file or directory before any task ran.

@@ -2,6 +2,8 @@
 //!
 //! The inputs that all tasks share are staged once. Between tasks, everything else is removed.
 
+mod copy;
+
 use super::container::SharedFolders;
 use super::input_space::{Claim, InputSpace};
 use super::launch::Sandbox;
@@ -15,6 +17,7 @@ use super::staging;
 use super::tree::Identity;
 use super::tree::{self, Snapshot};
 use super::usage::ENTRY_BYTES;
+use super::workdir::Workdir;
 use forge_adapters::command::EntryKind;
 use forge_adapters::command::InputFile;
 use forge_kernels::host::{Host, Stop};
@@ -59,6 +62,8 @@ pub struct SharedInputs<'a> {
     pub writable_folders: &'a BTreeSet<String>,
     /// Whether other tasks need the same files. Only then do workspaces share the large ones.
     pub has_other_tasks: bool,
+    /// The [`Workdir::prefix`], if the files are a copy that tasks may change.
+    pub workdir: Option<&'a str>,
 }
 
 /// A sandboxed directory with a job's shared inputs, in which its tasks run one after another.
@@ -76,6 +81,7 @@ pub struct Workspace {
     /// The current task's writable files, as they were staged.
     writable_inputs: BTreeMap<String, Identity>,
     own_input_bytes: u64,
+    workdir: Option<Workdir>,
     /// The path and the copy of each large input, by the inode of the empty file that it is mounted on.
     mounted_inputs: BTreeMap<u64, (String, Arc<SharedCopy>)>,
     has_other_tasks: bool,
@@ -140,6 +146,7 @@ impl Workspace {
             own_inputs: BTreeMap::new(),
             writable_inputs: BTreeMap::new(),
             own_input_bytes: 0,
+            workdir: inputs.workdir.map(Workdir::new),
             mounted_inputs: BTreeMap::new(),
             has_other_tasks: inputs.has_other_tasks,
             work,
@@ -153,20 +160,34 @@ impl Workspace {
         };
         mounts.extend(workspace.stage_shared(inputs, links, host)?);
         let input_bytes: u64 = inputs.files.iter().map(staged_bytes).sum();
-        let inputs = workspace.seal(inputs).map_err(unwritable)?;
-        if !(isolation.has_namespaces() || denies_chmod(isolation) || is_public) {
-            // At this isolation level, nothing stops a task from changing the shared inputs. Count them as disk usage
+        let has_workdir = inputs.workdir.is_some();
+        let inputs = if has_workdir { Vec::new() } else { workspace.seal(inputs).map_err(unwritable)? };
+        if has_workdir || !(isolation.has_namespaces() || denies_chmod(isolation) || is_public) {
+            // Nothing stops a task from changing the shared inputs. Count them as disk usage
             // like its other files, and raise the disk limit by their size.
             workspace.profile.input_inodes.clear();
             workspace.profile.limits.disk_bytes = limits.disk_bytes.map(|bytes| bytes.saturating_add(input_bytes));
         }
-        workspace.profile.commands =
-            Some(CommandProfile { has_network, is_installer, is_interactive, devices, inputs, mounts, image });
+        workspace.profile.commands = Some(CommandProfile {
+            has_network,
+            is_installer,
+            is_interactive,
+            has_workdir,
+            devices,
+            inputs,
+            mounts,
+            image,
+        });
         // The runner creates mount points in the temporary directory, which belong in the snapshot.
         workspace.runner(&mut || host.progress(0, 1))?;
 
+        let mut skipped = workspace.profile.input_inodes.clone();
+        if has_workdir {
+            let (_, identity) = tree::inspect(&workspace.base, WORK).map_err(unwritable)?;
+            skipped.insert(identity.inode);
+        }
         for name in [WORK, HOME, TMP] {
-            let snapshot = Snapshot::take(workspace.base.as_fd(), name.as_ref(), &workspace.profile.input_inodes);
+            let snapshot = Snapshot::take(workspace.base.as_fd(), name.as_ref(), &skipped);
             workspace.snapshots.push((name, snapshot.map_err(unwritable)?));
         }
         Ok(workspace)
@@ -179,13 +200,25 @@ impl Workspace {
         links: Vec<(String, String)>,
         host: &mut dyn Host,
     ) -> Result<Vec<Mount>, Stop> {
-        for file in inputs.files {
-            self.stage(file, Some(inputs.writable_folders), host)?;
+        let prefix = inputs.workdir.unwrap_or_default();
+        if let Some(folder) = prefix.strip_suffix('/') {
+            self.add_folder(folder)?;
+            self.record(folder)?;
         }
         for (name, target) in links {
+            let name = format!("{prefix}{name}");
             symlinkat(target, &self.work, &name).map_err(|error| unwritable(error.into()))?;
             let (_, identity) = tree::inspect(&self.work, &name).map_err(unwritable)?;
+            self.record(&name)?;
             self.sealed_inputs.insert(name, identity);
+        }
+        if inputs.workdir.is_some() {
+            self.fill_workdir(inputs.files, host)?;
+            self.shared_claims.append(&mut self.own_claims);
+            return Ok(Vec::new());
+        }
+        for file in inputs.files {
+            self.stage(file, Some(inputs.writable_folders), host)?;
         }
         let mut mounts = Vec::new();
         for (path, copy) in self.mounted_inputs.values() {
@@ -197,8 +230,8 @@ impl Workspace {
     }
 
     /// Creates an input in the working directory. For an input that all tasks share, `writable_folders` lists the
-    /// folders to which tasks may add files. It is `None` for an input of a single task, whose folders are all
-    /// writable.
+    /// folders to which tasks may add files. It is `None` for an input of a single task or of a writable copy, whose
+    /// folders are all writable.
     fn stage(
         &mut self,
         input: &InputFile,
@@ -251,9 +284,10 @@ impl Workspace {
         }
         let claims = if is_shared { &mut self.shared_claims } else { &mut self.own_claims };
         claims.push(self.space.claim(input)?);
-        let has_write_bit = is_protected || input.is_writable || isolation == Isolation::Container;
+        let is_writable = input.is_writable || self.workdir.is_some();
+        let has_write_bit = is_protected || is_writable || isolation == Isolation::Container;
         let file = staging::copy(&input.entry, path, has_write_bit, host)?;
-        if input.is_writable && is_root() {
+        if is_writable && is_root() {
             fchown(&file, Some(NOBODY), Some(NOBODY)).map_err(unwritable)?;
         }
         Ok(())
@@ -393,7 +427,7 @@ impl Workspace {
             inputs.insert(input.path().into(), staged);
         }
         self.own_input_bytes += staged_bytes(input);
-        Ok(())
+        self.record(input.path())
     }
 
     /// Runs a task. None of its processes is left when this returns.
@@ -439,6 +473,7 @@ impl Workspace {
     }
 
     /// Removes everything that the last task had or made. Returns `None` if it has removed or replaced a shared input.
+    /// A writable copy survives that, and needs [`Workspace::fill_workdir`] before the next task.
     pub fn reset(mut self) -> Option<Workspace> {
         self.own_inputs.clear();
         self.own_input_bytes = 0;
@@ -446,6 +481,13 @@ impl Workspace {
         self.writable_inputs.clear();
         for (name, snapshot) in &self.snapshots {
             snapshot.restore(self.base.as_fd(), name.as_ref()).ok()?;
+        }
+        if let Some(workdir) = &mut self.workdir {
+            workdir.remove_changes(self.work.as_fd()).ok()?;
+            // The links to volumes are not staged again.
+            if !self.sealed_inputs.keys().all(|link| workdir.contains(link)) {
+                return None;
+            }
         }
         Some(self)
     }

@@ -5,6 +5,7 @@ use crate::attempt::Attempt;
 use crate::blobs::is_refusal;
 use crate::machine::disk;
 use crate::runner::Workspace;
+use crate::runner::workdir::Workdir;
 use forge_adapters::command::{EntryKind, Invocation, Outcome, checkpoint};
 use forge_contract::adapter::Fault;
 use forge_event::{Digest, FailureCode};
@@ -41,8 +42,10 @@ pub fn save(workspace: &Workspace, invocation: &Invocation, attempt: &Attempt) -
     let blobs = attempt
         .blobs()
         .ok_or_else(|| Fault::new(FailureCode::BlobNotGranted, "the task cannot upload its checkpoint"))?;
+    let removals = workspace.workdir().map(Workdir::removals).unwrap_or_default();
+    let deleted = Vec::from_iter(removals.into_iter().map(|(path, _)| path));
     let parts = found.iter().flat_map(|file| contents(workspace, file));
-    let (digest, upload) = blobs.spool(parts.chain([Ok(checkpoint::trailer(attempt.lease(), entries, &[]))]))?;
+    let (digest, upload) = blobs.spool(parts.chain([Ok(checkpoint::trailer(attempt.lease(), entries, &deleted))]))?;
     match blobs.deliver(&digest, &upload) {
         Err(fault) if is_refusal(&fault) => Ok(Outcome::NotStored(fault.detail)),
         delivered => delivered.map(|()| Outcome::Checkpointed(digest)),

@@ -17,6 +17,7 @@ use crate::attempt::mask::Mask;
 use crate::attempt::{Attempt, Log, Logs, Stream};
 use crate::blobs::ShardBlobs;
 use crate::machine;
+use crate::runner::workdir::Workdir;
 use crate::runner::{self, End, Limits, Observer, Report, Sandbox, SharedInputs, Workspace};
 use forge_adapters::command::{
     self, FIELDS_BYTES_MAX, InputFile, Invocation, Outcome, Payload, Program, Slice, TaskResult,
@@ -69,13 +70,14 @@ impl Key {
     ) -> Key {
         let written = invocation.outputs.iter().chain(&invocation.checkpoint).map(|pattern| pattern.as_str());
         let own_paths = written.chain(invocation.inputs.iter().map(InputFile::path));
+        let read_only = if program.spec().workdir { &[] } else { program.shared_inputs() };
         Key {
             job,
             program: slice,
             limits,
             devices,
             name: invocation.argv.first().filter(|name| !name.contains('/')).cloned(),
-            writable_folders: writable_folders(program.shared_inputs(), own_paths),
+            writable_folders: writable_folders(read_only, own_paths),
         }
     }
 }
@@ -123,9 +125,10 @@ impl Commands {
         provided: &Provided,
         host: &mut dyn Host,
     ) -> Result<Workspace, Stop> {
-        if let Some((_, workspace, ..)) =
+        if let Some((_, mut workspace, ..)) =
             self.idle.take(|(idle_key, .., idle_provided)| idle_key == key && provided.is_same_as(idle_provided))
         {
+            workspace.fill_workdir(program.shared_inputs(), host)?;
             return Ok(workspace);
         }
         let access = self.sandboxes.access(key.name.as_deref(), key.devices.clone(), provided);
@@ -133,6 +136,7 @@ impl Commands {
             files: program.shared_inputs(),
             writable_folders: &key.writable_folders,
             has_other_tasks: program.task_count() > 1,
+            workdir: if program.spec().workdir { Some("") } else { None },
         };
         self.sandboxes.workspace(self.sandboxes.isolation(provided), key.limits, access, inputs, host)
     }
@@ -168,8 +172,7 @@ impl Commands {
             // Collect the outputs even if the program has failed, because they may help the user to find out why.
             let (files, problem) =
                 outputs::collect(workspace, &invocation.outputs, &invocation.outputs[..invocation.required_count])?;
-            let unfinished =
-                outputs::unfinished(workspace, &files, &report.unfinished_files, invocation.stdout.as_deref());
+            let unfinished = outputs::unfinished(workspace, &files, &report.unfinished_files, invocation);
             *found_outputs = files;
             if outcome.is_success()
                 && let Some(failure) = problem.or(unfinished)
@@ -184,6 +187,7 @@ impl Commands {
         Ok(TaskResult {
             outcome,
             final_checkpoint,
+            deleted: workspace.workdir().map(Workdir::deleted_files).unwrap_or_default(),
             duration_ms: report.duration.as_micros().div_ceil(1000) as u64,
             cpu_ms: cpu_time.as_millis() as u64,
             peak_memory_bytes: report.peak_memory_bytes,
@@ -264,6 +268,7 @@ impl Executor for Commands {
             Capture { logs: &logs, masks: masks(&secrets), host: &mut *host, grace_period, can_checkpoint };
         let report = workspace.run(runner::Action::Exec(process), &mut capture)?;
         capture.finish()?;
+        workspace.find_changes()?;
 
         // If the program could not even be started, the workspace is untouched and can be reused. A misspelt program
         // name fails every task of a job, and should not cost a new sandbox each time.
@@ -305,6 +310,8 @@ fn stage_task(invocation: &Invocation, workspace: &mut Workspace, host: &mut dyn
     for input in &invocation.inputs {
         workspace.add_input(input, host)?;
     }
+    workspace.track_changes()?;
+    workspace.apply_changes(invocation, host)?;
     for pattern in invocation.outputs.iter().chain(&invocation.checkpoint) {
         workspace.add_folder(pattern.folder())?;
     }

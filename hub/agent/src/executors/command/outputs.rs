@@ -1,10 +1,11 @@
-//! Finds the tree that a task has declared as its outputs.
+//! Finds the tree of a task's outputs: those that it has declared and, in a writable copy, all of its changes.
 
 use crate::attempt::{Contents, KeptFolder, OutputFile};
+use crate::runner::workdir::Workdir;
 use crate::runner::{Workspace, parents, tree};
 use forge_adapters::command::{
-    EntryKind, OUTPUT_BYTES_MAX, Outcome, PATH_BYTES_MAX, Pattern, Slice, TREE_BYTES_MAX, TREE_ENTRIES_MAX, TreeEntry,
-    check_path, resolve_link,
+    EntryKind, Invocation, OUTPUT_BYTES_MAX, Outcome, PATH_BYTES_MAX, Pattern, Slice, TREE_BYTES_MAX, TREE_ENTRIES_MAX,
+    TreeEntry, check_path, resolve_link,
 };
 use forge_contract::adapter::Fault;
 use forge_event::{Digest, FailureCode};
@@ -50,7 +51,7 @@ impl Found {
 }
 
 /// Returns what matches `patterns`, sorted by path, and what is wrong with that, if anything. Each of the `required`
-/// patterns must match something.
+/// patterns must match something. In a writable copy, every other change that can be kept is returned too.
 ///
 /// # Errors
 /// `scratch_unreadable` for an error that the task cannot have caused.
@@ -60,7 +61,7 @@ pub fn collect(
     required: &[Pattern],
 ) -> Result<(Vec<Found>, Option<Outcome>), Fault> {
     let mut search = Search::run(workspace, patterns)?;
-    if search.folders.len() > TREE_ENTRIES_MAX {
+    if search.folders.len() > TREE_ENTRIES_MAX || workspace.workdir().is_some_and(Workdir::is_truncated) {
         return Ok((Vec::new(), Some(Outcome::TooManyOutputs)));
     }
     let mut outputs = Vec::new();
@@ -77,7 +78,7 @@ pub fn collect(
         if outputs.len() == TREE_ENTRIES_MAX || tree_bytes > TREE_BYTES_MAX {
             return Ok((outputs, Some(Outcome::TooManyOutputs)));
         }
-        if total_bytes > OUTPUT_BYTES_MAX {
+        if total_bytes > OUTPUT_BYTES_MAX || workspace.changes_exceed_disk(total_bytes) {
             return Ok((Vec::new(), Some(Outcome::OutOfDisk)));
         }
         outputs.push(found);
@@ -91,7 +92,18 @@ pub fn collect(
     Ok((outputs, problem))
 }
 
-/// Returns the outcome for the first output that is unfinished: a killed process had it open for writing.
+/// Returns the changed files that are not among the sorted `outputs`, such as sockets and links that lead outside.
+pub fn lost_changes(workdir: &Workdir, outputs: &[Found]) -> Vec<String> {
+    let mut paths = Vec::new();
+    for (path, kind) in workdir.changes() {
+        if kind != FileType::Directory && outputs.binary_search_by(|output| output.entry.path().cmp(path)).is_err() {
+            paths.push(path.to_owned());
+        }
+    }
+    paths
+}
+
+/// Returns the outcome for the first declared output that is unfinished: a killed process had it open for writing.
 /// `open_files` has the device and inode numbers of such files.
 ///
 /// The file that receives `stdout` is exempt, because every process inherits it, even a server that prints nothing.
@@ -99,7 +111,7 @@ pub(super) fn unfinished(
     workspace: &Workspace,
     outputs: &[Found],
     open_files: &BTreeSet<(u64, u64)>,
-    stdout: Option<&str>,
+    invocation: &Invocation,
 ) -> Option<Outcome> {
     if open_files.is_empty() {
         return None;
@@ -107,7 +119,9 @@ pub(super) fn unfinished(
     for output in outputs {
         let Some(source) = output.source.as_deref() else { continue };
         let Ok(file) = workspace.open_file(source).and_then(|file| file.metadata()) else { continue };
-        if Some(source) != stdout && open_files.contains(&(file.dev(), file.ino())) {
+        let is_declared = invocation.outputs.iter().any(|pattern| pattern.matches(&output.entry.path));
+        let is_stdout = Some(source) == invocation.stdout.as_deref();
+        if is_declared && !is_stdout && open_files.contains(&(file.dev(), file.ino())) {
             return Some(Outcome::UnsafeOutput(output.entry.path.clone()));
         }
     }
@@ -180,6 +194,10 @@ impl<'a> Search<'a> {
     fn run(workspace: &'a Workspace, patterns: &'a [Pattern]) -> Result<Search<'a>, Fault> {
         let mut search =
             Search { workspace, patterns, matches: BTreeMap::new(), folders: BTreeSet::new(), unsafe_path: None };
+        if let Some(workdir) = workspace.workdir() {
+            search.add_changes(workdir);
+            return Ok(search);
+        }
         if patterns.is_empty() {
             return Ok(search);
         }
@@ -191,6 +209,45 @@ impl<'a> Search<'a> {
             search.check(visited, if folder.is_empty() { "." } else { &folder })?;
         }
         Ok(search)
+    }
+
+    /// Records a task's changes to its copy, and the inputs that a pattern names exactly.
+    fn add_changes(&mut self, workdir: &Workdir) {
+        for (path, kind) in workdir.changes() {
+            match kind {
+                FileType::RegularFile | FileType::Directory | FileType::Symlink => self.add(path.into(), kind),
+                _ => self.reject(path),
+            }
+        }
+        for pattern in self.patterns {
+            if !pattern.is_glob()
+                && !self.folders.contains(pattern.as_str())
+                && let Some(kind) = workdir.input(pattern.as_str())
+            {
+                self.add(pattern.as_str().into(), kind);
+            }
+        }
+    }
+
+    /// Records an output. A folder is an output of its own only while none of its contents is.
+    fn add(&mut self, path: String, kind: FileType) {
+        for folder in parents(&path) {
+            if !self.folders.contains(folder) {
+                self.matches.remove(folder);
+                self.folders.insert(folder.into());
+            }
+        }
+        self.matches.insert(path, kind);
+    }
+
+    /// Returns whether an entry is an output only because it has changed in a writable copy.
+    fn is_undeclared_change(&self, path: &str) -> bool {
+        self.workspace.workdir().is_some() && !self.patterns.iter().any(|pattern| pattern.matches(path))
+    }
+
+    /// Returns where an output's path is in the workspace.
+    fn source(&self, path: &str) -> String {
+        format!("{}{path}", self.workspace.workdir().map_or("", Workdir::prefix))
     }
 
     /// Records the matches in a folder, and adds the subfolders that may have more to `pending`.
@@ -218,12 +275,7 @@ impl<'a> Search<'a> {
             }
             match kind {
                 FileType::RegularFile | FileType::Directory | FileType::Symlink if is_match && is_named_safely => {
-                    // A folder is an output of its own only while none of its contents is.
-                    if !self.folders.contains(parent) {
-                        self.matches.remove(parent);
-                        self.folders.extend(parents(&path).map(String::from));
-                    }
-                    self.matches.insert(path, kind);
+                    self.add(path, kind);
                 }
 
                 // Reject a match that is a special file or has an unsafe name, and a link on the way to an output that
@@ -248,7 +300,9 @@ impl<'a> Search<'a> {
             FileType::Symlink => {
                 let (target, mut resolved) = self.read_link(path).ok_or(io::ErrorKind::PermissionDenied)?;
                 let is_link = |parent| self.matches.get(parent) == Some(&FileType::Symlink);
-                if self.matches.contains_key(&resolved)
+                // A change goes back into the user's folder, which has the link's target.
+                if self.is_undeclared_change(path)
+                    || self.matches.contains_key(&resolved)
                     || self.folders.contains(&resolved)
                     || parents(&resolved).any(is_link)
                 {
@@ -260,33 +314,36 @@ impl<'a> Search<'a> {
                     let Some((_, next)) = self.read_link(&resolved) else { break };
                     resolved = next;
                 }
-                match Found::file(self.workspace, path, resolved) {
+                match Found::file(self.workspace, path, self.source(&resolved)) {
                     Err(error) if error.kind() == io::ErrorKind::NotFound => {
                         without_contents(EntryKind::Link { target })
                     }
                     found => found.map_err(|_| io::ErrorKind::PermissionDenied.into()),
                 }
             }
-            _ => Found::file(self.workspace, path, path.into()),
+            _ => Found::file(self.workspace, path, self.source(path)),
         }
     }
 
     /// Returns the relative target of a link that stays in the task's folder, and the path that it points to.
     fn read_link(&self, path: &str) -> Option<(String, String)> {
         let (parent, name) = path.rsplit_once('/').unwrap_or(("", path));
-        let folder = tree::open_folders(self.workspace.work(), parent).ok()?;
+        let folder = tree::open_folders(self.workspace.work(), &self.source(parent)).ok()?;
         let mut target = readlinkat(folder, name, Vec::new()).ok()?.into_string().ok()?;
         let [work, ..] = self.workspace.directories();
         // An absolute target within the working directory is made relative to the link.
-        if let Some(inside) = target.strip_prefix(&format!("{work}/")) {
+        if let Some(inside) = target.strip_prefix(&format!("{work}/{}", self.source(""))) {
             let sibling = inside.strip_prefix(&format!("{parent}/")).map(String::from);
             target = sibling.unwrap_or_else(|| "../".repeat(parents(path).count()) + inside);
         }
         resolve_link(path, &target).filter(|resolved| !resolved.is_empty()).map(|resolved| (target, resolved))
     }
 
-    /// Records the first path that cannot be kept as an output.
+    /// Records the first path that cannot be kept as an output. Only a declared one fails its task.
     fn reject(&mut self, path: &str) {
+        if self.is_undeclared_change(path) {
+            return;
+        }
         // The name is shown to the user, whose terminal must not interpret it.
         let printable = || path.chars().take(PATH_BYTES_MAX).map(|c| if c.is_control() { '?' } else { c }).collect();
         self.unsafe_path.get_or_insert_with(printable);

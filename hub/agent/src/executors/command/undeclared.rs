@@ -1,6 +1,7 @@
 //! Finds the [undeclared](forge_adapters::command::undeclared) files of a command, and decides which of them are kept.
 
-use super::outputs::Found;
+use super::outputs::{Found, lost_changes};
+use crate::runner::workdir::BYTECODE_FOLDER;
 use crate::runner::{Workspace, tree};
 use forge_adapters::command::undeclared::{Allowance, Discarded, KEPT_FILES_MAX};
 use forge_adapters::command::{Invocation, Outcome, Spec, TREE_ENTRIES_MAX, check_path};
@@ -12,8 +13,6 @@ use std::path::Path;
 
 /// The search ends once it has found this many files and folders.
 const ENTRIES_MAX: usize = 10_000;
-/// Python writes this folder next to any module that it imports.
-const BYTECODE_FOLDER: &str = "__pycache__";
 
 /// Handles the files that a task wrote without declaring them. If the task failed and had neither secrets nor
 /// variables, the small ones are added to `outputs`. Returns the files that are discarded.
@@ -26,7 +25,10 @@ pub fn keep_or_discard(
     is_verified: bool,
     outputs: &mut Vec<Found>,
 ) -> Discarded {
-    let mut paths = find(workspace, invocation);
+    let mut paths = match workspace.workdir() {
+        Some(workdir) => lost_changes(workdir, outputs),
+        None => find(workspace, invocation),
+    };
     if paths.is_empty() {
         return Discarded::default();
     }
@@ -38,7 +40,7 @@ pub fn keep_or_discard(
     // Colleagues can read kept files, and any file, such as a crash report, may hold the environment in some encoding.
     let has_private_values = !secrets.is_empty() || !spec.env.is_empty();
     // In a verified job, kept files would be compared, although a crash report differs between runs.
-    if !outcome.is_success() && !has_private_values && !is_verified && has_room {
+    if !outcome.is_success() && !has_private_values && !is_verified && has_room && !spec.workdir {
         keep_small(workspace, &mut paths, outputs);
     }
     let (secret, public): (Vec<_>, Vec<_>) = paths.into_iter().partition(|path| has_secret(path, secrets));

@@ -135,7 +135,8 @@ impl Builder {
         let space = InputSpace::new(self.bytes_max);
         space.check(files.iter()).map_err(|_| failed(&self.too_large()))?;
         staging::fetch(files.iter().map(|file| &file.entry), host)?;
-        let inputs = SharedInputs { files: &files, writable_folders: &BTreeSet::new(), has_other_tasks: false };
+        let inputs =
+            SharedInputs { files: &files, writable_folders: &BTreeSet::new(), has_other_tasks: false, workdir: None };
         let folder = self.data.join(disk::SCRATCH_FOLDER);
         let access = Access { is_installer: true, ..access };
         let workspace = Workspace::new(&self.sandbox, &folder, &space, limits, access, inputs, host)?;

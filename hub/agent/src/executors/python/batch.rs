@@ -17,6 +17,7 @@ use crate::attempt::{Contents, Stream};
 use crate::executors::command::{Capture, attempt_of, outcome_of, outputs};
 use crate::machine;
 use crate::runner::{End, Halt, Observer, Usage};
+use forge_adapters::command::undeclared::Discarded;
 use forge_adapters::command::{
     CallHasher, CallSums, EarlierCalls, FIELDS_BYTES_MAX, Outcome, Pattern, TaskResult, fields_of,
 };
@@ -63,6 +64,9 @@ pub struct Batch<'a> {
     records: Records<'a>,
     sums: CallSums,
     patterns: Vec<Pattern>,
+    /// The changes to a writable copy that cannot be kept.
+    discarded: Discarded,
+    deleted: Discarded,
     folder: &'a Path,
     disk_bytes: u64,
     /// The limit on the records that workers send.
@@ -102,6 +106,8 @@ impl<'a> Batch<'a> {
             records: Records::new(folder),
             sums: CallSums::default(),
             patterns: spec.output_patterns(lease.shard),
+            discarded: Discarded::default(),
+            deleted: Discarded::default(),
             folder,
             disk_bytes,
             value_bytes_max: disk_bytes.clamp(MEMORY_BYTES_MAX as u64, VALUE_BYTES_MAX - ADDED_BYTES_MAX),
@@ -145,7 +151,7 @@ impl<'a> Batch<'a> {
             self.outcome = Outcome::Interrupted;
             return Ok(None);
         }
-        let is_clean = self.patterns.is_empty() || self.collect(&mut process)?;
+        let is_clean = !self.spec.has_outputs() || self.collect(&mut process)?;
         self.report_discarded(&mut process)?;
         if process.is_idle && is_clean { Ok(Some(process)) } else { Ok(None) }
     }
@@ -195,10 +201,18 @@ impl<'a> Batch<'a> {
 
     /// Attaches the outputs of the only call. Returns `false` if it may have left some for the next call to find.
     fn collect(&mut self, process: &mut Process) -> Result<bool, Stop> {
+        process.worker.workspace.find_changes()?;
         let workspace = &process.worker.workspace;
         let required = &self.patterns[..self.spec.outputs.len()];
         let (found, mut problem) = outputs::collect(workspace, &self.patterns, required)?;
-        process.collected = found.iter().map(|found| found.entry.path.clone()).collect();
+        if let Some(workdir) = workspace.workdir() {
+            self.deleted = workdir.deleted_files();
+            for path in outputs::lost_changes(workdir, &found) {
+                self.discarded.add(&String::from_utf8_lossy(&self.capture.masks[0].whole(path.as_bytes())));
+            }
+        } else {
+            process.collected = found.iter().map(|found| found.entry.path.clone()).collect();
+        }
         // Check the outputs' total size before copying them. Sparse files and links take more space as copies, so they
         // could exceed the disk limit although the originals did not.
         let total_bytes: u64 = found.iter().map(|found| found.entry.bytes()).sum();
@@ -254,7 +268,8 @@ impl<'a> Batch<'a> {
 
     /// Sends the remaining calls to a worker, and receives the record of each.
     fn serve(&mut self, process: &mut Process) -> Result<(), Interruption> {
-        if process.job.is_none_or(|(job, _)| job != self.lease.job) {
+        process.worker.workspace.track_changes()?;
+        if self.spec.workdir.is_none() && process.job.is_none_or(|(job, _)| job != self.lease.job) {
             process.files = Some(files::list(&process.worker.workspace));
         }
         let worker_calls_left = self.spec.calls_per_worker.unwrap_or(u32::MAX) - process.calls;
@@ -283,6 +298,7 @@ impl<'a> Batch<'a> {
             memory_bytes: self.capture.host.resources().memory_bytes,
             disk_bytes: self.disk_bytes,
             scratch,
+            workdir: self.spec.workdir.clone(),
             collected: std::mem::take(&mut process.collected),
             folders: self.patterns.iter().map(|pattern| pattern.folder().into()).collect(),
             variables: self.identity.clone(),
@@ -470,6 +486,8 @@ impl<'a> Batch<'a> {
             peak_memory_bytes: self.usage.peak_memory_bytes,
             memory_limit_bytes: self.capture.host.resources().memory_bytes,
             fields: self.fields,
+            discarded: self.discarded,
+            deleted: self.deleted,
             earlier: if self.earlier.count > 0 { Some(self.earlier) } else { None },
             ..TaskResult::default()
         };

@@ -95,7 +95,9 @@ impl Calls {
         access.readable.extend(interpreter.readable.iter().cloned());
         access.job_software = interpreter.prefix();
         let writable = writable_folders(&files, spec.output_patterns(lease.shard).iter().map(Pattern::as_str));
-        let inputs = SharedInputs { files: &files, writable_folders: &writable, has_other_tasks: true };
+        let prefix = spec.workdir_prefix();
+        let workdir = if spec.workdir.is_some() { Some(prefix.as_str()) } else { None };
+        let inputs = SharedInputs { files: &files, writable_folders: &writable, has_other_tasks: true, workdir };
         // The worker process gets no time limit, because it serves many calls, and `Batch` enforces a limit on each of
         // them.
         let mut limits = sandboxes.limits(*reserved, Duration::MAX, &spec.options);

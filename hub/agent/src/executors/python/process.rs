@@ -96,6 +96,12 @@ impl Process {
         self.unread.is_empty() && self.worker.wake()
     }
 
+    /// Returns whether the last scan found that another job's calls have changed the worker's writable copy.
+    pub fn has_foreign_changes(&self, job: JobId) -> bool {
+        let Some(workdir) = self.worker.workspace.workdir() else { return false };
+        self.job.is_some_and(|(last, _)| last != job) && !workdir.is_pristine()
+    }
+
     /// Asks an idle process to exit, without waiting for that. Returns the time at which it is due to be killed.
     pub fn retire(&mut self) -> Instant {
         self.worker.close_input();

@@ -53,6 +53,7 @@ impl WorkerKey {
         owner(self) == owner(other)
             && self.is_verified == other.is_verified
             && a.worker_group == b.worker_group
+            && a.workdir == b.workdir
             && (self.placement.gpus, &self.gpus) == (other.placement.gpus, &other.gpus)
             && (a.options.software(), &self.volumes) == (b.options.software(), &other.volumes)
             && (&a.outputs, &a.optional_outputs, a.calls_per_worker)
@@ -77,9 +78,18 @@ impl Warm {
 
     /// Removes and returns a live process for this key, if possible one that has loaded the function of `job`.
     pub fn take(&self, key: &WorkerKey, job: (JobId, Digest)) -> Option<Process> {
+        let (id, _) = job;
+        let is_suitable =
+            |(idle_key, process): &(WorkerKey, Process)| idle_key.matches(key) && !process.has_foreign_changes(id);
         loop {
             let loaded = self.0.take(|(idle_key, process)| idle_key.matches(key) && process.job == Some(job));
-            let (_, mut process) = loaded.or_else(|| self.0.take(|(idle_key, _)| idle_key.matches(key)))?;
+            let (_, mut process) = loaded.or_else(|| self.0.take(is_suitable))?;
+
+            // A thread of an earlier job may have written a file after that job's last call.
+            let is_new_job = process.job.is_some_and(|(last, _)| last != id);
+            if is_new_job && (process.worker.workspace.find_changes().is_err() || process.has_foreign_changes(id)) {
+                continue;
+            }
 
             // A process that is dead, or whose software is damaged, is dropped, and the next is tried.
             if process.interpreter.is_intact() && process.wake() {

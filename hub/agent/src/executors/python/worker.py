@@ -345,7 +345,11 @@ def main() -> None:
         batch = json.loads(channel.reader.read(channel.length()))
         if batch["is_new_job"]:
             job = Job(channel, work, batch)
-        prepare_outputs(work, batch["collected"], batch["folders"])
+        folder = work
+        if batch["workdir"]:
+            folder = os.path.join(work, batch["workdir"])
+            os.chdir(folder)
+        prepare_outputs(folder, batch["collected"], batch["folders"])
         run(job, batch)
 
 

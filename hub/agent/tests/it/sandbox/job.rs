@@ -2,14 +2,15 @@
 
 use super::runner::SANDBOXES;
 use forge_adapters::command::{self, EntryKind, InputFile, Slice, TaskResult, TreeEntry};
-use forge_agent::attempt::{Attempt, Contents, Placement, Stream};
+use forge_agent::attempt::{Attempt, Contents, Placement, Shutdown, Stream};
 use forge_agent::executors::command::Commands;
 use forge_agent::host::{Host, Stop};
 use forge_agent::runner::Sandbox;
 use forge_agent::{AgentConfig, Executor};
 use forge_conformance::MemoryBlobs;
-use forge_event::{LeaseId, Resources};
+use forge_event::{DurationMs, LeaseId, Resources};
 use forge_projections::adapter::{Adapter, Blobs};
+use forge_protocol::TaskTerms;
 use serde_json::{Value, json};
 use std::any::Any;
 use std::io::Read;
@@ -43,6 +44,7 @@ pub struct Job {
     blobs: MemoryBlobs,
     pub resources: Resources,
     pub placement: Placement,
+    terms: Option<TaskTerms>,
     /// The agent's data directory.
     data: TempDir,
 }
@@ -93,8 +95,17 @@ impl Job {
             blobs,
             resources: Resources::one_cpu(256 << 20),
             placement: Placement::default(),
+            terms: None,
             data,
         }
+    }
+
+    /// Makes tasks resume from a checkpoint with one file.
+    pub fn resume(&mut self, path: &str, text: &str, deleted: &[&str]) {
+        let entry = TreeEntry::of_blob(path.into(), self.blobs.keep(text.as_bytes()), text.len() as u64);
+        let trailer = command::checkpoint::trailer("j7.0.1".parse().expect("a lease"), vec![entry], deleted);
+        let checkpoint = Some(self.blobs.keep(&[text.as_bytes(), &trailer].concat()));
+        self.terms = Some(TaskTerms { checkpoint, time_left: DurationMs(60_000), ..TaskTerms::default() });
     }
 
     /// Drops the executor, and returns the data directory.
@@ -109,7 +120,9 @@ impl Job {
     /// Runs a task, and cancels it once `is_cancelled` returns true for its output so far.
     pub fn try_run(&self, task: u32, is_cancelled: &dyn Fn(&str) -> bool) -> Result<Finished, Stop> {
         let lease: LeaseId = format!("j7.{task}.1").parse().expect("a lease");
-        let mut host = TaskHost { job: self, attempt: Attempt::new(lease, None).placed(self.placement), is_cancelled };
+        let attempt =
+            Attempt::new(lease, None).placed(self.placement).with_terms(self.terms.clone(), Shutdown::default());
+        let mut host = TaskHost { job: self, attempt, is_cancelled };
         let result = self.executor.run(&command::Command.payload(&self.spec, &self.plan, task), &mut host)?;
         let outputs = host.attempt.take_outputs().into_iter().map(|output| {
             let mut text = String::new();

@@ -15,5 +15,7 @@ mod python;
 mod runner;
 #[cfg(target_os = "linux")]
 mod shares;
+#[cfg(target_os = "linux")]
+mod workdir;
 
 const RUNNER: &str = env!("CARGO_BIN_EXE_forge-runner");

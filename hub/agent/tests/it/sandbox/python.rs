@@ -38,6 +38,8 @@ struct Agent {
     version: &'static str,
     placement: Placement,
     submitter: Option<forge_event::KeyId>,
+    job: u32,
+    workdir: Option<&'static str>,
     _data: TempDir,
 }
 
@@ -47,6 +49,7 @@ struct Finished {
     stdout: String,
     /// `returned`, `raised` or the cause, for each call.
     records: Vec<String>,
+    outputs: Vec<String>,
 }
 
 impl Agent {
@@ -62,7 +65,7 @@ impl Agent {
             AgentConfig { cpus: 4, pythons, gpus: super::gpus::declared("a100:2"), ..AgentConfig::new(data.path()) };
         let calls = Calls::new(&config.tasks(), &Commands::new(&config.tasks(), sandbox.clone()));
         let placement = Placement { room: RESERVED.times(3), ..Placement::default() };
-        Some(Agent { calls, version, placement, submitter: None, _data: data })
+        Some(Agent { calls, version, placement, submitter: None, job: 7, workdir: None, _data: data })
     }
 
     fn count(&self) -> String {
@@ -78,6 +81,7 @@ impl Agent {
         let spec = json!({
             "python": self.version,
             "worker_group": "own",
+            "workdir": self.workdir,
             "function": blobs.keep(b"cbuiltins\nexec\n.").to_string(),
             "items": blobs.keep(&Vec::from_iter(index.chain(pickles.concat().into_bytes()))).to_string(),
             "batch_size": statements.len(),
@@ -91,7 +95,7 @@ impl Agent {
             inline_spec: Some(spec),
             arguments: Vec::new(),
         };
-        let attempt = Attempt::new("j7.0.1".parse().expect("a lease"), None).placed(self.placement);
+        let attempt = Attempt::new(format!("j{}.0.1", self.job).parse().expect("a lease"), None).placed(self.placement);
         let terms = TaskTerms {
             attempt: 1,
             batch_size: statements.len() as u32,
@@ -115,7 +119,8 @@ impl Agent {
             }
         };
         let records = record::decode(&value).expect("whole records").into_iter().map(describe).collect();
-        Ok(Finished { outcome: result.outcome, stdout: host.stdout(), records })
+        let outputs = host.attempt.take_outputs().into_iter().map(|output| output.entry.path).collect();
+        Ok(Finished { outcome: result.outcome, stdout: host.stdout(), records, outputs })
     }
 }
 
@@ -287,4 +292,22 @@ fn interpreter_that_does_not_start_is_quoted() {
     let Some(agent) = Agent::new(&SANDBOXES[0]) else { return };
     let (code, detail) = failure(agent.run(&[COUNT], &[("PYTHONHOME", "/nowhere")]));
     assert!(code == FailureCode::PythonNotStarted && detail.contains("encodings"), "{code}: {detail}");
+}
+
+#[test]
+fn only_the_calls_of_one_job_share_their_changes_to_a_workdir() {
+    for workdir in [".", "home/project"] {
+        let Some(mut agent) = Agent::new(&SANDBOXES[0]) else { return };
+        agent.workdir = Some(workdir);
+        assert_eq!(agent.count(), "1");
+        agent.job = 8;
+        assert_eq!(agent.count(), "2", "a worker without changes stays warm");
+        for (job, name, seen) in [(8, "a", "\n"), (8, "a", "a\n"), (8, "b", "a\n"), (9, "c", "\n")] {
+            agent.job = job;
+            let statement = format!("import os; print(*os.listdir()); open('{name}', 'w').write('x')");
+            let ended = agent.run(&[&statement], &[]).expect("the task runs");
+            assert_eq!(ended.stdout, seen);
+            assert_eq!(ended.outputs, [name]);
+        }
+    }
 }
