@@ -1,6 +1,6 @@
 """Measures the overhead of `forge run` against its peers, the latency of live logs, and a job of a million tasks.
 
-    FORGE=target/dist/forge python simulations/benches/commands.py [overhead] [logs] [scale]
+    FORGE=target/dist/forge python simulations/benches/commands.py [overhead] [logs] [scale] [workdir]
 
 `overhead` needs GNU parallel and `pip install hyperqueue`; a missing peer is reported as skipped. Each runs `/bin/true`
 10,000 times on two CPUs. Only Forge Hub records every task durably and runs it in a sandbox. Prints NDJSON.
@@ -15,12 +15,14 @@ import statistics
 import subprocess
 import sys
 import time
+from pathlib import Path
 
-from rig import FORGE, cluster, cpu_seconds, forge
+from rig import FORGE, add_agent, cluster, cpu_seconds, forge, node
 
 TASKS = int(os.environ.get("TASKS", 10_000))
 SCALE_TASKS = 100 * TASKS
 CPU_OF_XARGS_MAX = 1.75
+WORKDIR_RATIO_MAX = 2
 LOG_LINES = 30
 LOG_LATENCY_S_MAX = 2
 
@@ -110,6 +112,30 @@ def scale():
     report(bench="scale", tasks=SCALE_TASKS, submit_s=submit_s, hub_mib_after_tasks=memory, paging_s=paging_s)
 
 
-for bench in (overhead, logs, scale):
+def cpu_of_python_tasks(tasks, sandbox, options):
+    """Returns the CPU time of the hub, the agent and the client, beside a folder of 2,000 files and 40 MB."""
+    with node() as started:
+        add_agent(started, "agent", "--anchor", options=f"--sandbox {sandbox}")
+        for number in range(2000):
+            path = Path(f"project/{number % 40}/{number}.bin")
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(os.urandom(20_000))
+        pids = [process.pid for process in started.processes.values()]
+        before = sum(map(cpu_seconds, pids))
+        _, _, client_s = measure([FORGE, "run", *options, "--each", f"n=1..{tasks}", "--", "python3", "-c", "pass"])
+        return sum(map(cpu_seconds, pids)) - before + client_s
+
+
+def workdir():
+    """Compares short tasks with and without `--workdir`, in the sandbox and without namespaces."""
+    for tasks, sandbox in ((TASKS // 10, "required"), (TASKS // 100, "off")):
+        plain_s = cpu_of_python_tasks(tasks, sandbox, [])
+        workdir_s = cpu_of_python_tasks(tasks, sandbox, ["--workdir", "project"])
+        ratio = workdir_s / plain_s
+        bar = dict(ratio_max=WORKDIR_RATIO_MAX, met=ratio <= WORKDIR_RATIO_MAX) if sandbox == "required" else {}
+        report(bench="workdir", tasks=tasks, sandbox=sandbox, plain_s=plain_s, workdir_s=workdir_s, ratio=ratio, **bar)
+
+
+for bench in (overhead, logs, scale, workdir):
     if bench.__name__ in (sys.argv[1:] or [bench.__name__]):
         bench()
