@@ -75,8 +75,7 @@ def test_folder_leaves_out_private_files_unless_they_are_named(lab, way):
     Path(".forgeignore").write_text("*.pem\n*.sh")
     found, said = send(lab, way, "work", *named)
     assert found == {*ordinary, *named, "work/scan"}
-    assert all(f"`work/{name}`" in said for name in (".env", "a.pem", "module/.git")), said
-    assert "named.pem" not in said
+    assert "not sending" not in said
 
 
 @pytest.mark.needs("git")
@@ -95,7 +94,7 @@ def test_wildcard_names_nothing(lab, way):
     create(["work/a/data", "work/a/id_rsa", "work/a/.env", "work/old/data"])
     Path(".forgeignore").write_text("work\nold")
     found, said = send(lab, way, "work/*/*", "work/*/.env")
-    assert found == {"work/a/data", "work/a/.env"} and "`work/a/id_rsa`" in said
+    assert found == {"work/a/data", "work/a/.env"} and not said
 
 
 def test_values_of_another_job_name_no_private_file(lab):

@@ -45,8 +45,6 @@ def test_files_come_from_urls_and_go_to_a_bucket_without_their_credentials(lab, 
     assert "1 file could not be saved" in lab.sh(f"{forge} job result last --save s3://lab/out", 1)
     lab.sh(f"{forge} run --output d --save s3://lab/out -- sh -c 'mkdir d; echo x > d/file; ln -s file d/link'")
     assert request("GET", f"{web}/out/d/link").data == b"x\n"
-    rerun = lab.sh(f"{forge} run --output d --save s3://lab/out -- sh -c 'mkdir d; echo x > d/file' 2>&1")
-    assert "1 file not from this download, such as `s3://lab/out/d/link`" in rerun
     lab.kill("weed")
     # grep fails if the agent deletes a task's folder meanwhile. The sample sheet shows that the search works.
     search = f"cd {lab.folder}; grep -rl {SECRET} n1 a1 cache {tmp_path}/samples.csv || true"

@@ -1,6 +1,6 @@
 //! The values of `--each`, which `forge run` and `forge submit` share. Several of them form a grid.
 
-use super::input_filter::{self, InputFilter};
+use super::input_filter::InputFilter;
 use crate::terminal::fail::{Failure, USAGE};
 use crate::terminal::output;
 use forge_adapters::command::{Axis, Table};
@@ -222,14 +222,14 @@ pub fn matches(path: &Path) -> Result<Vec<String>, String> {
     let mut paths = Vec::new();
     let mut has_skipped_folders = false;
     let mut filter = InputFilter::default();
-    let mut left_out = Vec::new();
+    let mut has_left_out = false;
     for found in glob::glob_with(&pattern, options).map_err(|error| error.to_string())? {
         let found = found.map_err(|error| error.to_string())?;
         let is_wanted = if wants_folders { found.is_dir() } else { found.is_file() };
         if is_wanted {
             let not_utf8 = |name| format!("the file name {name:?} is not valid UTF-8");
             match filter.check_match(&found, path)? {
-                Some(reason) => left_out.push((reason, found.display().to_string())),
+                Some(_) => has_left_out = true,
                 None => paths.push(found.into_os_string().into_string().map_err(not_utf8)?),
             }
         } else {
@@ -239,8 +239,6 @@ pub fn matches(path: &Path) -> Result<Vec<String>, String> {
             return Err(format!("more than {VALUES_MAX} files match"));
         }
     }
-    let has_left_out = !left_out.is_empty();
-    input_filter::report(left_out);
     match (paths.is_empty(), has_skipped_folders) {
         (false, _) => Ok(paths),
         (true, _) if has_left_out => Err("every match is private or listed in a `.forgeignore`".into()),

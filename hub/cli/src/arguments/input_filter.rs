@@ -1,6 +1,5 @@
 //! Decides what an input folder or a wildcard leaves out. The Python client has the same rule in `_private.py`.
 
-use crate::terminal::output;
 use forge_adapters::command::Pattern;
 use forge_api::private::{holds_credentials, is_version_control};
 use std::collections::HashMap;
@@ -9,8 +8,6 @@ use std::path::{Component, Path, PathBuf};
 const IGNORE_FILE: &str = ".forgeignore";
 /// The folder to which the data files of git-annex and DataLad link.
 const ANNEX: &str = "/.git/annex/objects/";
-/// Maximum number of paths that the warning names for each reason.
-const NAMED_MAX: usize = 5;
 
 /// Why a file or folder is left out.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -18,6 +15,16 @@ pub enum Reason {
     Credentials,
     VersionControl,
     Ignored,
+}
+
+impl Reason {
+    pub fn name(self) -> &'static str {
+        match self {
+            Reason::Credentials => "credentials",
+            Reason::VersionControl => "version control",
+            Reason::Ignored => IGNORE_FILE,
+        }
+    }
 }
 
 /// Decides which files are left out of a job's inputs. Its methods fail if a `.forgeignore` cannot be read, because
@@ -88,28 +95,6 @@ impl InputFilter {
 /// Returns whether a link stands for a data file that git-annex keeps.
 pub fn is_annexed(link: &Path) -> bool {
     link.canonicalize().is_ok_and(|target| target.to_string_lossy().contains(ANNEX))
-}
-
-/// Warns about the paths that have been left out, if there are any.
-pub fn report(mut left_out: Vec<(Reason, String)>) {
-    if left_out.is_empty() {
-        return;
-    }
-    left_out.sort();
-    left_out.dedup();
-    let groups = output::join(left_out.chunk_by(|(one, _), (other, _)| one == other), "; ", |group| {
-        let mut names = output::join(group.iter().take(NAMED_MAX), ", ", |(_, path)| format!("`{path}`"));
-        if group.len() > NAMED_MAX {
-            names += &format!(" and {} more", group.len() - NAMED_MAX);
-        }
-        let (reason, _) = &group[0];
-        match reason {
-            Reason::Credentials => format!("{names} (credentials)"),
-            Reason::VersionControl => format!("{names} (version control)"),
-            Reason::Ignored => format!("{names} ({IGNORE_FILE})"),
-        }
-    });
-    output::warn(&format!("not sending {groups}; to send one, name it as an input"));
 }
 
 /// Returns the reason to leave out a path that is known to hold version control data or credentials.

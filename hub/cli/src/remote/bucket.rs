@@ -101,17 +101,6 @@ impl Bucket {
         Ok(self.objects().await.map_err(|error| failure(&self.url, error))?.into_iter().map(to_remote_file).collect())
     }
 
-    /// Returns the paths of the first objects below the prefix. Empty ones are left out, since they may mark folders.
-    pub async fn names(&self, count_max: usize) -> object_store::Result<Vec<String>> {
-        let listed: Vec<ObjectMeta> = self.store.list(Some(&self.key)).take(count_max).try_collect().await?;
-        let prefix: &str = self.key.as_ref();
-        let name = |object: &ObjectMeta| {
-            let key: &str = object.location.as_ref();
-            key.strip_prefix(prefix).unwrap_or(key).trim_start_matches('/').to_owned()
-        };
-        Ok(listed.iter().filter(|object| object.size > 0).map(name).collect())
-    }
-
     /// Returns the object with this exact key, or else all objects below it. Fails if there are none or too many.
     async fn objects(&self) -> anyhow::Result<Vec<ObjectMeta>> {
         if let Some(object) = self.find(&self.key).await? {

@@ -34,9 +34,8 @@ fn undeclared_files_are_named_with_an_option_that_keeps_them() {
     assert!(!kept.stderr.contains("warning"), "{}", kept.stderr);
     assert_eq!(read(&home, "out/n-2/result.csv"), "1\n");
 
-    let leftover = "not from this download, such as `out/n-2/result.csv`";
-    forge(&home, "run --each n=1,3 --output result.csv --save out", script).with(0).and_error(leftover);
-    forge(&home, "job result last --save out", "").with(0).and_error(leftover);
+    let next_batch = forge(&home, "run --each n=3,4 --output *.png --output result.csv --save out", script).with(0);
+    assert!(!next_batch.stderr.contains("warning"), "{}", next_batch.stderr);
 }
 
 #[test]

@@ -7,6 +7,7 @@ use crate::terminal::fail::CommandResult;
 use crate::terminal::output::{self, Column, column, join, shell_word};
 use forge_api::readable::{bytes, counted, grouped};
 use serde::Serialize;
+use std::collections::BTreeMap;
 
 /// Number of commands, and of files, that are shown.
 const SHOWN_MAX: usize = 5;
@@ -18,6 +19,9 @@ struct Preview {
     commands: Vec<Vec<String>>,
     /// The input files, largest first.
     inputs: Vec<Input>,
+    /// The files and folders that are not sent, each with the reason.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    left_out: BTreeMap<String, &'static str>,
     /// The size of what the hub does not have yet, including tables and the manifest.
     upload_bytes: u64,
     /// The inputs that are URLs, the image and the conda packages. They are neither looked up nor counted.
@@ -51,6 +55,7 @@ const DETAILS: &[Column<Preview>] = &[
             counted(job.inputs.len() as u64, "local file")
         )
     }),
+    column("left out", |job| join(&job.left_out, "\n", |(path, reason)| format!("{path} ({reason})"))),
     column("to download", |job| first_lines(job.remote.iter().cloned(), job.remote.len() as u64)),
     column("after", |job| job.after.join(", ")),
     column("to upload", |job| format!("{}, including tables and the list of files", bytes(job.upload_bytes))),
@@ -90,6 +95,7 @@ pub async fn print(session: &Session, options: &RunOptions, mut job: Prepared) -
     let command = |task| options.command.iter().filter_map(|word| grid.expand(word, task, seed)).collect();
     let commands = (0..job.task_count as u32).take(SHOWN_MAX).map(command).collect();
 
+    let left_out = job.inputs.left_out();
     let mut inputs = Vec::new();
     for (path, input) in job.inputs.files {
         inputs.push(Input { path, bytes: input.bytes, shared: input.role.is_shared });
@@ -98,7 +104,7 @@ pub async fn print(session: &Session, options: &RunOptions, mut job: Prepared) -
     // Only ask which blobs the hub lacks. A dry run must not claim those that it has.
     let claim = false;
     let upload_bytes = upload::missing(session, job.blobs, claim).await?.bytes();
-    let preview = Preview { tasks: job.task_count, commands, inputs, upload_bytes, remote, after };
+    let preview = Preview { tasks: job.task_count, commands, inputs, left_out, upload_bytes, remote, after };
     output::object(session.global.format, &preview, DETAILS);
     Ok(0)
 }

@@ -142,9 +142,10 @@ impl Inputs {
         groups.into_values().collect()
     }
 
-    /// Warns about what folders have left out, unless the user has named it too. Call it after the last input.
-    pub fn report_left_out(&self) {
-        input_filter::report(self.left_out.iter().filter(|(_, name)| !self.contains(name)).cloned().collect());
+    /// Returns what folders have left out and why, unless the user has named it too.
+    pub fn left_out(&self) -> BTreeMap<String, &'static str> {
+        let absent = self.left_out.iter().filter(|(_, name)| !self.contains(name));
+        absent.map(|(reason, name)| (name.clone(), reason.name())).collect()
     }
 
     /// Adds what can be read from `pipe` as a shared file.

@@ -48,7 +48,6 @@ pub fn prepare(options: &RunOptions, mut earlier: Earlier) -> Result<Prepared, F
         });
     }
     let mut parameters = Parameters::new(axes, given_inputs, &options.command, &mut inputs, &mut blobs)?;
-    inputs.report_left_out();
 
     let after = if earlier.after.is_empty() { None } else { Some(earlier.after) };
     let mut job = options.job.given.clone();

@@ -30,7 +30,6 @@ pub async fn update_inputs(session: &Session, id: &str, options: &[String]) -> R
     for text in options {
         inputs.add_option(text, Role::SHARED)?;
     }
-    inputs.report_left_out();
     let original_inputs: Vec<InputFile> = match spec.inputs {
         Some(digest) => {
             let encoded = session.client.send(Request::get(format!("/v1/blobs/{digest}"))).await?.bytes;

@@ -3,7 +3,7 @@
 use super::RunOptions;
 use super::inputs::Inputs;
 use crate::jobs::command_output;
-use crate::jobs::save::{Save, leftovers};
+use crate::jobs::save::Save;
 use crate::jobs::tasks::{self, LogReader};
 use crate::jobs::{verification, watch};
 use crate::session::Session;
@@ -119,7 +119,7 @@ async fn follow(session: &Session, options: &RunOptions, id: &str, resumes: bool
         let Some(save) = &save else { return Ok(Some(task)) };
         try_join(
             save.add_tasks(session, id, std::slice::from_ref(&task)),
-            warn_of_deleted_inputs(session, options, id, &task),
+            note_deleted_inputs(session, options, id, &task),
         )
         .await?;
         Ok::<_, Failure>(Some(task))
@@ -143,9 +143,6 @@ async fn follow(session: &Session, options: &RunOptions, id: &str, resumes: bool
     }
     if let Some(save) = save {
         save.finish(id).await?;
-        if task.state == TaskState::Succeeded {
-            leftovers::warn(session, &job, &save).await;
-        }
         if options.save.is_some() {
             save.warn_if_empty("the task wrote none of its outputs");
         }
@@ -196,9 +193,9 @@ async fn final_task(session: &Session, id: &str) -> Result<Option<Task>, Failure
     }
 }
 
-/// Warns about input files that the task has deleted. Saving never deletes their local copies, which matters in a
+/// Reports the input files that the task has deleted. Saving never deletes their local copies, which matters in a
 /// folder such as a Git repository.
-async fn warn_of_deleted_inputs(session: &Session, options: &RunOptions, id: &str, task: &Task) -> Result<(), Failure> {
+async fn note_deleted_inputs(session: &Session, options: &RunOptions, id: &str, task: &Task) -> Result<(), Failure> {
     if task.outputs.is_empty() || (options.inputs.is_empty() && options.writable_inputs.is_empty()) {
         return Ok(());
     }
@@ -209,10 +206,13 @@ async fn warn_of_deleted_inputs(session: &Session, options: &RunOptions, id: &st
     // An input that matches an output pattern comes back as an output, unless the task has deleted it.
     let deleted = Vec::from_iter(paths.filter(|path| declared.is_output(path) && !kept.contains(path)));
     if let Some(first) = deleted.first() {
-        output::warn(&format!(
-            "the task deleted {}, such as `{first}`, but saving deletes nothing here; for an exact copy, run `forge job result {id} --save NEW_DIR`",
-            counted(deleted.len() as u64, "input file")
-        ));
+        output::note(
+            session.global.format,
+            &format!(
+                "the task deleted {}, such as `{first}`, but saving deletes nothing here; for an exact copy, run `forge job result {id} --save NEW_DIR`",
+                counted(deleted.len() as u64, "input file")
+            ),
+        );
     }
     Ok(())
 }

@@ -1,7 +1,6 @@
 //! `--save`: downloads the files of a job, of its tasks or of a group into a folder, or copies them to a bucket.
 
 mod folder;
-pub mod leftovers;
 mod links;
 mod names;
 pub mod results;
@@ -81,8 +80,6 @@ struct Tally {
     has_lost_files: bool,
     /// The protected paths, such as `.git`, that the user has already been warned about.
     protected: HashSet<String>,
-    /// Whether any output was saved in a folder that is named after its task.
-    has_task_folders: bool,
 }
 
 /// The error for a file that a failed task has kept, but that matches no `--output`, and so must not replace a local
@@ -245,7 +242,6 @@ impl Save {
         };
         stream::iter(groups).map(download).buffer_unordered(DOWNLOADS_MAX).try_collect::<()>().await?;
         links.create();
-        self.tally().has_task_folders |= outputs.iter().any(|output| output.folder().is_some());
         Ok(())
     }
 

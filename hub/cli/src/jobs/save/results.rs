@@ -1,6 +1,6 @@
 //! Saves the result documents and output files of built-in kinds, for one job or for a group.
 
-use super::{DOWNLOADS_MAX, Existing, Save, leftovers};
+use super::{DOWNLOADS_MAX, Existing, Save};
 use crate::jobs::results;
 use crate::session::Session;
 use crate::terminal::fail::Failure;
@@ -14,7 +14,7 @@ use forge_api::task::{TaskOutput, TaskState};
 use forge_client::Request;
 use forge_event::JobId;
 use futures::{StreamExt, TryStreamExt};
-use std::collections::{BTreeSet, HashSet};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 /// What a job that has succeeded leaves to save.
@@ -65,8 +65,6 @@ async fn save(
     jobs: Vec<Outputs>,
 ) -> Result<Vec<PathBuf>, Failure> {
     let save = Save::new(folder, Existing::Keep).await?;
-    let ids: HashSet<JobId> = jobs.iter().map(|outputs| outputs.job).collect();
-    leftovers::warn_of_other_jobs(&save, &ids).await;
     let mut documents = Vec::from_iter(table);
     let mut files = Vec::new();
     for outputs in jobs {

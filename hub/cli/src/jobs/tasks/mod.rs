@@ -15,7 +15,7 @@ pub use rows::Pages;
 pub use table::print as print_rows;
 
 use super::command_output;
-use super::save::{Existing, Save, leftovers};
+use super::save::{Existing, Save};
 use crate::session::Session;
 use crate::terminal::fail::{CommandResult, Failure, OTHER, exit_of_state};
 use crate::terminal::output::{self, Format};
@@ -83,11 +83,7 @@ pub async fn save_all(session: &Session, job: &Job, save: Save, state: TaskState
     while let Some(tasks) = pages.next(&session.client).await? {
         save.add_tasks(session, &job.id, &tasks).await?;
     }
-    conclude(session, job, &save, &why_no_files(job, state)).await?;
-    if state == TaskState::Succeeded {
-        leftovers::warn(session, job, &save).await;
-    }
-    Ok(())
+    conclude(session, job, &save, &why_no_files(job, state)).await
 }
 
 /// Completes a save, and says how much it has saved or why there was nothing.
