@@ -75,6 +75,7 @@ fn retry_replaces_and_adds_inputs_and_keeps_the_successful_rows() {
 #[test]
 fn single_command_behaves_like_a_local_one() {
     let (home, _dev) = start(&[("made", "stale")]);
+    forge(&home, "run --output made", "echo fresh > made").with(0).and_error("replacing 1");
     let run = forge(&home, "run --output made", r"printf 'a\377\033[0m'; printf oops >&2; echo fresh > made").with(0);
     assert_eq!((&*run.stdout, &*run.stderr), ("a\u{ff}\u{1b}[0m", "oops"));
     assert_eq!(fs::read_to_string(home.path("project/made")).expect("a file"), "fresh\n");

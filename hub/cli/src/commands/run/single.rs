@@ -143,6 +143,9 @@ async fn follow(session: &Session, options: &RunOptions, id: &str, resumes: bool
     }
     if let Some(save) = save {
         save.finish(id).await?;
+        if save.has_replaced() {
+            output::note(format, &save.summary());
+        }
         if options.save.is_some() {
             save.warn_if_empty("the task wrote none of its outputs");
         }

@@ -4,6 +4,7 @@ mod folder;
 mod links;
 mod names;
 pub mod results;
+mod tally;
 mod tree;
 mod unpack;
 
@@ -11,7 +12,7 @@ use crate::remote::{self, bucket::Bucket};
 use crate::session::Session;
 use crate::terminal::fail::{Failure, OTHER};
 use crate::terminal::output::{self};
-use folder::{Folder, Staged};
+use folder::Folder;
 use forge_adapters::command::Pattern;
 use forge_api::Code;
 use forge_api::readable::{bytes, counted};
@@ -23,15 +24,13 @@ use futures::TryStreamExt;
 use futures::{StreamExt, stream};
 use links::Links;
 use names::{Protected, check, pattern_for_any_task};
-use std::collections::HashSet;
 use std::fs::File;
-use std::fs::Permissions;
 use std::io::{self, Seek, Write};
 use std::os::unix::fs::MetadataExt;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
+use tally::Tally;
 use unpack::Unpacker;
 
 /// Number of concurrent downloads.
@@ -40,8 +39,6 @@ const DOWNLOADS_MAX: usize = 32;
 const SEPARATE_BYTES_MIN: u64 = 1 << 20;
 /// Maximum number of files that are synced one by one. For more, it is faster to sync the file system at the end.
 const SYNCED_MAX: usize = 256;
-/// Maximum number of files that are named as not saved.
-const REPORTED_MAX: u64 = 10;
 /// Size of each read from a file that is on the disk already.
 const READ_BYTES: usize = 1 << 20;
 
@@ -68,18 +65,6 @@ pub struct Save {
     tally: Mutex<Tally>,
     /// Limits the open files of all tasks together.
     downloads: tokio::sync::Semaphore,
-}
-
-#[derive(Default)]
-struct Tally {
-    /// The device and inode of each saved file. Unlike names, they also reveal a collision where case is ignored.
-    saved: HashSet<(u64, u64)>,
-    bytes: u64,
-    replaced: u64,
-    skipped: u64,
-    has_lost_files: bool,
-    /// The protected paths, such as `.git`, that the user has already been warned about.
-    protected: HashSet<String>,
 }
 
 /// The error for a file that a failed task has kept, but that matches no `--output`, and so must not replace a local
@@ -131,6 +116,11 @@ impl Save {
             output::warn(&format!("no files were saved to {}: {reason}", self.path.display()));
         }
         tally.saved.is_empty()
+    }
+
+    /// Returns whether an output has replaced a local file that had other contents.
+    pub fn has_replaced(&self) -> bool {
+        self.tally().replaced > 0
     }
 
     /// Says how much has been saved.
@@ -405,66 +395,6 @@ impl Save {
             format!("save to an empty folder with `forge job result {job} --save DIR`")
         };
         Err(Failure::new(OTHER, "not_saved", detail).with_fix(fix))
-    }
-}
-
-impl Tally {
-    /// Counts a file that was not saved, and warns about the first few. Protected and unwanted files do not count.
-    fn skip(&mut self, name: &str, folder: &Path, error: &io::Error) {
-        if let Some(Protected::VersionControl(path) | Protected::Hidden(path) | Protected::Hooks(path)) =
-            error.get_ref().and_then(|inner| inner.downcast_ref::<Protected>())
-        {
-            if self.protected.len() < REPORTED_MAX as usize && self.protected.insert(path.clone()) {
-                output::warn(&error.to_string());
-            }
-            return;
-        }
-        if error.get_ref().is_some_and(|inner| inner.is::<Unwanted>()) {
-            return;
-        }
-        self.skipped += 1;
-        if self.skipped <= REPORTED_MAX {
-            output::warn(&format!("{name:?} was not saved to {}: {error}", folder.display()));
-        }
-    }
-
-    /// Moves a downloaded file into place and counts it. Unless it `may_replace`, a different file is an error.
-    fn commit(&mut self, staged: Staged, may_replace: bool) -> io::Result<()> {
-        let identity = |file: &File| file.metadata().map(|metadata| (metadata.dev(), metadata.ino()));
-        let mut saved_identity = identity(&staged.file)?;
-        let bytes = staged.file.metadata()?.len();
-        // Saved files must be durable, because the user may delete the job next. The first ones are synced
-        // individually, and any further ones together at the end.
-        if self.saved.len() < SYNCED_MAX {
-            staged.file.sync_all()?;
-        }
-        match staged.existing()? {
-            None => staged.commit()?,
-            Some(existing) if self.saved.contains(&identity(&existing)?) && hash(&existing)? != hash(&staged.file)? => {
-                return Err(io::Error::other("another output has the same name"));
-            }
-            // Even an identical file is replaced, because `make` looks at its modification time.
-            Some(existing) if may_replace && !self.saved.contains(&identity(&existing)?) => {
-                // Keep the old read and write permissions, so that a private file stays private. Shifting by two turns
-                // each read bit into its execute bit, so only those who may read the file may run it.
-                let old_mode = existing.metadata()?.mode();
-                let new_mode = staged.file.metadata()?.mode();
-                let executable_where_readable = new_mode & (old_mode >> 2) & 0o111;
-                staged.file.set_permissions(Permissions::from_mode((old_mode & 0o666) | executable_where_readable))?;
-                staged.commit()?;
-                self.replaced += 1;
-            }
-            Some(existing) if hash(&existing)? == hash(&staged.file)? => saved_identity = identity(&existing)?,
-            Some(_) => return Err(io::Error::other("it already exists with different contents")),
-        }
-        self.count(saved_identity, bytes);
-        Ok(())
-    }
-
-    fn count(&mut self, identity: (u64, u64), bytes: u64) {
-        if self.saved.insert(identity) {
-            self.bytes += bytes;
-        }
     }
 }
 

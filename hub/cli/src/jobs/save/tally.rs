@@ -1,0 +1,88 @@
+//! The record of what a save has written and skipped, which keeps one output from replacing another.
+
+use super::folder::Staged;
+use super::names::Protected;
+use super::{SYNCED_MAX, Unwanted, hash};
+use crate::terminal::output;
+use std::collections::HashSet;
+use std::fs::{File, Permissions};
+use std::io;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::Path;
+
+/// Maximum number of files that are named as not saved.
+const REPORTED_MAX: u64 = 10;
+
+#[derive(Default)]
+pub struct Tally {
+    /// The device and inode of each saved file. Unlike names, they also reveal a collision where case is ignored.
+    pub saved: HashSet<(u64, u64)>,
+    pub bytes: u64,
+    /// The number of local files whose contents were replaced with different ones.
+    pub replaced: u64,
+    pub skipped: u64,
+    pub has_lost_files: bool,
+    /// The protected paths, such as `.git`, that the user has already been warned about.
+    pub protected: HashSet<String>,
+}
+
+impl Tally {
+    /// Counts a file that was not saved, and warns about the first few. Protected and unwanted files do not count.
+    pub fn skip(&mut self, name: &str, folder: &Path, error: &io::Error) {
+        if let Some(Protected::VersionControl(path) | Protected::Hidden(path) | Protected::Hooks(path)) =
+            error.get_ref().and_then(|inner| inner.downcast_ref::<Protected>())
+        {
+            if self.protected.len() < REPORTED_MAX as usize && self.protected.insert(path.clone()) {
+                output::warn(&error.to_string());
+            }
+            return;
+        }
+        if error.get_ref().is_some_and(|inner| inner.is::<Unwanted>()) {
+            return;
+        }
+        self.skipped += 1;
+        if self.skipped <= REPORTED_MAX {
+            output::warn(&format!("{name:?} was not saved to {}: {error}", folder.display()));
+        }
+    }
+
+    /// Moves a downloaded file into place and counts it. Unless it `may_replace`, a different file is an error.
+    pub fn commit(&mut self, staged: Staged, may_replace: bool) -> io::Result<()> {
+        let identity = |file: &File| file.metadata().map(|metadata| (metadata.dev(), metadata.ino()));
+        let mut saved_identity = identity(&staged.file)?;
+        let bytes = staged.file.metadata()?.len();
+        // Saved files must be durable, because the user may delete the job next. The first ones are synced
+        // individually, and any further ones together at the end.
+        if self.saved.len() < SYNCED_MAX {
+            staged.file.sync_all()?;
+        }
+        match staged.existing()? {
+            None => staged.commit()?,
+            Some(existing) if self.saved.contains(&identity(&existing)?) && hash(&existing)? != hash(&staged.file)? => {
+                return Err(io::Error::other("another output has the same name"));
+            }
+            // Even an identical file is replaced, because `make` looks at its modification time.
+            Some(existing) if may_replace && !self.saved.contains(&identity(&existing)?) => {
+                // Keep the old read and write permissions, so that a private file stays private. Shifting by two turns
+                // each read bit into its execute bit, so only those who may read the file may run it.
+                let old_mode = existing.metadata()?.mode();
+                let new_mode = staged.file.metadata()?.mode();
+                let executable_where_readable = new_mode & (old_mode >> 2) & 0o111;
+                staged.file.set_permissions(Permissions::from_mode((old_mode & 0o666) | executable_where_readable))?;
+                let differs = existing.metadata()?.len() != bytes || hash(&existing)? != hash(&staged.file)?;
+                staged.commit()?;
+                self.replaced += u64::from(differs);
+            }
+            Some(existing) if hash(&existing)? == hash(&staged.file)? => saved_identity = identity(&existing)?,
+            Some(_) => return Err(io::Error::other("it already exists with different contents")),
+        }
+        self.count(saved_identity, bytes);
+        Ok(())
+    }
+
+    pub fn count(&mut self, identity: (u64, u64), bytes: u64) {
+        if self.saved.insert(identity) {
+            self.bytes += bytes;
+        }
+    }
+}
