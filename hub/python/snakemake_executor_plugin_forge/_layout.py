@@ -100,7 +100,7 @@ def find_volume(forge: Forge, options: Options, group: str, folder: Path) -> Vol
     paths = [f"{name}/{folder.relative_to(path)}" for name, path in candidates]
     script.write_text(f"set -- {shlex.join(paths)}\n{_PROBE}")
     flags = options.with_defaults({"--name": "find the workflow's volume", "--group": group, "--memory": "64MB"})
-    job_id = forge.submit([*flags, f"--input={script}", "--", "bash", script.name], folder / "probe.json")
+    job_id = forge.submit([*flags, f"--input={script}={script.name}", "--", "bash", script.name], folder / "probe.json")
     try:
         task, failure = forge.finish(job_id, options, None)
     except KeyboardInterrupt:

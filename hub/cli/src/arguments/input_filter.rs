@@ -1,13 +1,18 @@
 //! Decides what an input folder or a wildcard leaves out. The Python client has the same rule in `_private.py`.
 
-use forge_adapters::command::Pattern;
+use forge_adapters::command::{Pattern, check_path};
 use forge_api::private::{holds_credentials, is_version_control};
+use rustix::fs::{Access, access};
 use std::collections::HashMap;
 use std::path::{Component, Path, PathBuf};
 
-const IGNORE_FILE: &str = ".forgeignore";
+pub const IGNORE_FILE: &str = ".forgeignore";
 /// The folder to which the data files of git-annex and DataLad link.
 const ANNEX: &str = "/.git/annex/objects/";
+/// The entries that mark a folder as a virtual environment, a conda environment or a cache.
+const GENERATED_MARKERS: [&str; 3] = ["pyvenv.cfg", "conda-meta", "CACHEDIR.TAG"];
+/// Maximum size of a file that travels with a working directory without being named.
+const WORKDIR_FILE_BYTES_MAX: u64 = 100 << 20;
 
 /// Why a file or folder is left out.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -15,6 +20,10 @@ pub enum Reason {
     Credentials,
     VersionControl,
     Ignored,
+    /// This reason and the following ones apply only to a working directory.
+    Generated,
+    TooLarge,
+    Unsupported,
 }
 
 impl Reason {
@@ -23,6 +32,9 @@ impl Reason {
             Reason::Credentials => "credentials",
             Reason::VersionControl => "version control",
             Reason::Ignored => IGNORE_FILE,
+            Reason::Generated => "environment or cache",
+            Reason::TooLarge => "over 100 MiB",
+            Reason::Unsupported => "unreadable, special or badly named",
         }
     }
 }
@@ -92,6 +104,39 @@ impl InputFilter {
     }
 }
 
+/// Returns why a working directory leaves out an entry that an input folder would have, or would fail on.
+pub fn check_workdir_entry(path: &Path, stays_link: bool) -> Option<Reason> {
+    let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+    if check_path(name).is_err() {
+        return Some(Reason::Unsupported);
+    }
+    if stays_link {
+        return None;
+    }
+    let Ok(metadata) = path.metadata() else { return Some(Reason::Unsupported) };
+    let is_ordinary = metadata.is_file() || (metadata.is_dir() && !is_circular(path));
+    if !is_ordinary || access(path, Access::READ_OK).is_err() {
+        Some(Reason::Unsupported)
+    } else if metadata.is_dir() && is_generated(path) {
+        Some(Reason::Generated)
+    } else if metadata.is_file() && metadata.len() > WORKDIR_FILE_BYTES_MAX {
+        Some(Reason::TooLarge)
+    } else {
+        None
+    }
+}
+
+/// Returns whether a path is a link to one of the folders that it is in.
+fn is_circular(path: &Path) -> bool {
+    let is_target = |folder: &Path| folder.canonicalize().ok() == path.canonicalize().ok();
+    path.is_symlink() && absolute(path).ancestors().skip(1).any(is_target)
+}
+
+/// Returns whether a folder is an environment or a cache.
+fn is_generated(folder: &Path) -> bool {
+    folder.ends_with("__pycache__") || GENERATED_MARKERS.iter().any(|marker| folder.join(marker).exists())
+}
+
 /// Returns whether a link stands for a data file that git-annex keeps.
 pub fn is_annexed(link: &Path) -> bool {
     link.canonicalize().is_ok_and(|target| target.to_string_lossy().contains(ANNEX))
@@ -106,12 +151,14 @@ fn well_known(path: &Path) -> Option<Reason> {
 }
 
 /// Makes a path absolute and resolves each `..`. Other links stay, so that a `.forgeignore` above one applies below it.
-fn absolute(path: &Path) -> PathBuf {
+pub fn absolute(path: &Path) -> PathBuf {
     let mut absolute = std::env::current_dir().unwrap_or_default();
     for component in path.components().filter(|component| *component != Component::CurDir) {
-        absolute.push(component);
         if component == Component::ParentDir {
             absolute = absolute.canonicalize().unwrap_or(absolute);
+            absolute.pop();
+        } else {
+            absolute.push(component);
         }
     }
     absolute

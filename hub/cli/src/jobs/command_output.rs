@@ -32,6 +32,11 @@ pub fn settings(job: &Job) -> Option<Spec> {
     spec(job).or_else(|| Some(python_spec(job)?.settings()))
 }
 
+/// Returns whether a job's tasks run in a copy of a working directory.
+pub fn has_workdir(job: &Job) -> bool {
+    spec(job).is_some_and(|spec| spec.workdir) || python_spec(job).is_some_and(|spec| spec.workdir.is_some())
+}
+
 /// Formats what a Python job calls as `simulate (Python 3.12, up to 25 calls per batch)`.
 pub fn function(spec: &python::Spec) -> String {
     let batch =
@@ -57,6 +62,9 @@ pub fn options(job: &Job, spec: &Spec) -> Vec<String> {
         }
     };
     let mut options: Vec<(&str, String)> = spec.each.iter().map(|each| ("each", axis(each))).collect();
+    if spec.workdir {
+        options.push(("workdir", ".".into()));
+    }
     options.extend(spec.task_inputs.iter().map(|input| ("input", input.clone())));
     options.extend(spec.outputs.iter().map(|output| ("output", output.clone())));
     options.extend(spec.optional_outputs.iter().map(|output| ("optional-output", output.clone())));

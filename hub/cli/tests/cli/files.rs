@@ -134,6 +134,37 @@ fn folder_that_is_both_input_and_output_is_updated_in_place() {
 }
 
 #[test]
+fn tasks_in_a_working_directory_merge_their_results_and_keep_their_differences_apart() {
+    let (home, _dev) = start(&[("log", "start\n"), ("old", ""), (".env", "")]);
+    let preview = forge(&home, "run --workdir . --dry-run", "true").with(0).stdout;
+    assert!(preview.contains(".env (credentials)"), "{preview}");
+    let script =
+        "n=$FORGE_PARAM_n; mkdir -p out; echo $n > out/$n; echo $n >> log; ln -sf out/$n last; rm old; [ $n = 1 ]";
+    // The second run replaces what the first has saved, because that is sent with the folder.
+    for extra in ["", "date +%N > log; "] {
+        let run = forge(&home, "run --workdir . --each n=1,2", &format!("{extra}{script}")).with(3);
+        assert!(!run.stderr.contains("warning"), "{}", run.stderr);
+        run.and_error("kept here: `old`");
+        assert_eq!(shell(&home, "cat old log out/* n-2/last; tail -qn +2 n-*/log"), "start\n1\n2\n2\n1\n2\n");
+    }
+}
+
+#[test]
+fn paths_in_another_working_directory_keep_their_places() {
+    let (home, _dev) = start(&[]);
+    shell(
+        &home,
+        "mkdir -p study/data; echo a > study/data/a; echo b > study/data/a.idx; echo data > study/.forgeignore",
+    );
+    let inputs = "--each f=@study/data/a --each s=a --input study/data/{s}.idx";
+    let line = format!("run --workdir study {inputs} --stdout {}", home.path("project/study/both"));
+    forge(&home, &line, "cat $FORGE_PARAM_f data/a data/a.idx; : > .forgeignore")
+        .with(0)
+        .and_error("not saving `.forgeignore`");
+    assert_eq!(shell(&home, "cat study/both study/.forgeignore"), "a\na\nb\ndata\n");
+}
+
+#[test]
 fn saved_links_lead_only_to_outputs() {
     let (home, _dev) = start(&[]);
     shell(&home, "mkdir data; echo > data/secret");

@@ -1,5 +1,6 @@
 //! Finds the local files that become a job's inputs, and decides where tasks see them.
 
+use super::workdir;
 use crate::arguments::each;
 use crate::arguments::input_filter::{self, InputFilter, Reason};
 use crate::remote::url::{self, is_url};
@@ -72,6 +73,10 @@ pub struct Inputs {
     left_out: Vec<(Reason, String)>,
     /// The local folders whose contents go to the top of a task's folder, as with `--input .`.
     top_folders: Vec<PathBuf>,
+    /// The value of `--workdir`. An input in that folder has the same place in a task's folder.
+    pub workdir: Option<PathBuf>,
+    /// Whether these are the contents of a working directory, which leaves out more than an input folder does.
+    is_workdir: bool,
 }
 
 impl Inputs {
@@ -101,10 +106,41 @@ impl Inputs {
             None if !exists(text) && !is_url(text) && text.contains(['*', '?', '[']) => {
                 let paths = each::matches(Path::new(text));
                 let paths = paths.map_err(|detail| Failure::usage(format!("`--input {text}`: {detail}")))?;
-                paths.iter().try_for_each(|path| self.add(path, &default_name(path), role))
+                paths.iter().try_for_each(|path| self.add(path, &self.name_for(path), role))
             }
-            None => self.add(text, &default_name(text), role),
+            None => self.add(text, &self.name_for(text), role),
         }
+    }
+
+    /// Returns the path at which tasks see a local path that the user has not renamed.
+    fn name_for(&self, path: &str) -> String {
+        workdir::locate(self.workdir.as_deref(), path).unwrap_or_else(|| default_name(path))
+    }
+
+    /// Adds the contents of the working directory, if there is one. Call it after the named inputs, which take
+    /// precedence and do not count towards its limits.
+    pub fn add_workdir(&mut self) -> Result<(), Failure> {
+        let Some(folder) = self.workdir.clone() else { return Ok(()) };
+        if !folder.is_dir() {
+            return Err(Failure::usage(format!("`--workdir {}` is not a folder", folder.display())));
+        }
+        let mut found = Inputs { is_workdir: true, ..Inputs::default() };
+        let walked = found.walk(&folder, "", "", Role::SHARED, &mut Vec::new());
+        // The walk fails in a huge folder, for which the check of the size has the better message.
+        let unnamed = found.files.iter().filter(|(name, _)| !self.contains(name));
+        workdir::check_size(&Vec::from_iter(unnamed.map(|(name, input)| (name.as_str(), input.bytes))))?;
+        walked?;
+
+        for (name, input) in found.files {
+            if let Some(named) = self.files.get_mut(&name) {
+                named.role.is_shared = true;
+            } else if !self.contains(&name) {
+                self.insert(&name, input)?;
+            }
+        }
+        self.left_out.extend(found.left_out);
+        self.top_folders.push(folder);
+        Ok(())
     }
 
     /// Adds a file or a pipe, or a folder without its private files. An empty `name` is the task's folder.
@@ -194,24 +230,30 @@ impl Inputs {
 
         for entry in fs::read_dir(path).map_err(|error| unreadable(path, &error))? {
             let entry = entry.map_err(|error| unreadable(path, &error))?;
-            let child = entry.file_name().into_string().map_err(|_| invalid("has a file whose name is not UTF-8"))?;
+            let child = entry.file_name().to_string_lossy().into_owned();
             let child = if name.is_empty() { child } else { format!("{name}/{child}") };
-            if let Some(reason) = self.filter.check(&entry.path(), &named_folder).map_err(Failure::usage)? {
+            let path_in_root = child[root.len()..].trim_start_matches('/');
+            let target = fs::read_link(entry.path()).ok().and_then(|target| target.to_str().map(String::from));
+            // A link that stays inside the root remains a link, unless it stands for a git-annex file.
+            let is_inside = target.as_ref().is_some_and(|target| resolve_link(path_in_root, target).is_some());
+            let stays_link = is_inside && !input_filter::is_annexed(&entry.path());
+
+            let mut reason = self.filter.check(&entry.path(), &named_folder).map_err(Failure::usage)?;
+            if reason.is_none() && self.is_workdir {
+                reason = input_filter::check_workdir_entry(&entry.path(), stays_link);
+            }
+            if let Some(reason) = reason {
                 self.left_out.push((reason, child));
                 continue;
             }
-            let path_in_root = child[root.len()..].trim_start_matches('/');
-            match fs::read_link(entry.path()).map(|target| target.into_os_string().into_string()) {
-                // A link that stays inside the root remains a link, unless it stands for a git-annex file.
-                Ok(Ok(target))
-                    if resolve_link(path_in_root, &target).is_some() && !input_filter::is_annexed(&entry.path()) =>
-                {
-                    self.insert(&child, Input::new(Source::Link(target), role))?
-                }
+            if entry.file_name().to_str().is_none() {
+                return Err(invalid("has a file whose name is not UTF-8"));
+            }
+            match target {
+                Some(target) if stays_link => self.insert(&child, Input::new(Source::Link(target), role))?,
                 // Any other link is followed, and becomes the root of what is below it.
-                Ok(_) => self.walk(&entry.path(), &child, &child, role, ancestors)?,
-                // The entry is not a link.
-                Err(_) => self.walk(&entry.path(), &child, root, role, ancestors)?,
+                _ if entry.path().is_symlink() => self.walk(&entry.path(), &child, &child, role, ancestors)?,
+                _ => self.walk(&entry.path(), &child, root, role, ancestors)?,
             }
         }
         ancestors.pop();
@@ -331,13 +373,16 @@ pub fn default_name(path: &str) -> String {
 }
 
 /// Names the paths that one pattern matches. Those outside the current folder lose the folders that all of them share.
-pub fn names_of_matches(paths: &[String]) -> Vec<String> {
+pub fn names_of_matches(workdir: Option<&Path>, paths: &[String]) -> Vec<String> {
     let Some(first) = paths.first() else { return Vec::new() };
     let shared_with_first = |path: &String| components(path).zip(components(first)).take_while(|(a, b)| a == b).count();
     let folder_count = components(first).count().saturating_sub(1);
     let common_count = paths.iter().map(shared_with_first).fold(folder_count, usize::min);
     let without_common_folders = |path| components(path).skip(common_count).collect::<Vec<_>>().join("/");
-    paths.iter().map(|path| relative(path).unwrap_or_else(|| without_common_folders(path.as_str()))).collect()
+    paths
+        .iter()
+        .map(|path| workdir::locate(workdir, path).unwrap_or_else(|| without_common_folders(path.as_str())))
+        .collect()
 }
 
 #[cfg(test)]
@@ -348,7 +393,7 @@ mod tests {
     #[test]
     fn paths_outside_the_current_folder_are_shortened() {
         assert_eq!(["./a//b/", "../a/b", "/x/b", ".", ".."].map(default_name), ["a/b", "b", "b", "", ""]);
-        let names = |paths: &[&str]| names_of_matches(&paths.iter().map(ToString::to_string).collect::<Vec<_>>());
+        let names = |paths: &[&str]| names_of_matches(None, &paths.iter().map(ToString::to_string).collect::<Vec<_>>());
         assert_eq!(names(&["/d/1/x.tif", "/d/2/x.tif"]), ["1/x.tif", "2/x.tif"]);
         assert_eq!(names(&["../d/x.tif"]), ["x.tif"]);
         assert_eq!(names(&["./d/x.tif"]), ["d/x.tif"]);

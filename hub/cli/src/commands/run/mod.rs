@@ -12,6 +12,7 @@ mod retry;
 mod sbatch;
 mod single;
 mod upload;
+mod workdir;
 
 pub use options::RunOptions;
 pub use retry::update_inputs;
@@ -30,7 +31,7 @@ use serde_json::json;
 /// Checks the options, uploads the inputs and submits the job. Unless detached, it then waits for the outcome.
 pub async fn run(session: &Session, options: &RunOptions) -> CommandResult {
     let format = session.global.format;
-    if options.save.is_some() && options.all_outputs().is_empty() {
+    if options.save.is_some() && options.workdir.is_none() && options.all_outputs().is_empty() {
         return Err(Failure::usage("`--save` would have nothing to download, because the job has no outputs")
             .with_fix("name what the program writes with `--output PATH`, or keep all of it with `--output '*'`"));
     }
@@ -41,9 +42,9 @@ pub async fn run(session: &Session, options: &RunOptions) -> CommandResult {
     let Prepared { mut body, mut blobs, task_count, inputs, .. } = prepared;
     // Create the folder for the outputs now, so that a failure does not come after hours of computing.
     let outputs = options.all_outputs();
-    let save = if !outputs.is_empty() && (options.save.is_some() || options.is_single()) {
-        let folder = options.save.as_deref().unwrap_or(".".as_ref());
-        Some(Save::new(folder, Existing::Replace(&outputs)).await?)
+    let folder = options.save.as_deref().or(options.workdir.as_deref());
+    let save = if folder.is_some() || (options.is_single() && !outputs.is_empty()) {
+        Some(Save::new(folder.unwrap_or(".".as_ref()), Existing::Replace(&outputs)).await?)
     } else {
         None
     };
@@ -88,6 +89,11 @@ pub async fn run(session: &Session, options: &RunOptions) -> CommandResult {
             );
         }
         output::hint(format, &format!("follow it with `forge watch {id}` or `forge logs {id} --follow`"));
+        if let Some(workdir) = &options.workdir {
+            let folder = workdir.to_string_lossy();
+            let folder = output::shell_word(&folder);
+            output::hint(format, &format!("afterwards, get its files with `forge job result {id} --save {folder}`"));
+        }
         return Ok(0);
     }
     match format {

@@ -1,5 +1,6 @@
 //! The command line of `forge run`.
 
+use super::workdir;
 use crate::arguments::flags::Flags;
 use crate::submission::after::After;
 use clap::{Arg, Args};
@@ -13,9 +14,9 @@ const JOB: &str = "The job";
 /// The flags that `-h` shows, each with a description that fits on one line of an 80-column terminal.
 const COMMON_FLAGS: [(&str, &str); 12] = [
     ("each", "One task per value or row: i=1..9, FILE.csv"),
+    ("workdir", "Run in a copy of this folder; get its changes"),
     ("input", "Files or folders that the program reads"),
     ("output", "A file that it writes and you want to keep"),
-    ("save", "Download the outputs to this folder"),
     ("image", "Container image to run in"),
     ("conda", "Conda packages, or an environment file"),
     ("detach", "Submit the job and return at once"),
@@ -27,10 +28,12 @@ const COMMON_FLAGS: [(&str, &str); 12] = [
 ];
 
 const SHORT_HELP: &str = "Examples:
-  forge run --cpus 4 --memory 8GiB --input job.sh -- bash job.sh
+  forge run --cpus 4 --memory 8GiB --workdir . -- bash job.sh
   forge run --each 'f=@*.tif' --output '{f.stem}.txt' --save out -- ocr {f}";
 
 const LONG_HELP: &str = "Examples:
+  A script that needs the files around it, and writes its results there:
+    forge run --workdir . --each seed=1..10 -- python3 train.py {seed}
   One task per row of a CSV file that has a column `rate`, and a table of the results:
     forge run --each params.csv --input sim.py -- python3 sim.py --rate {rate}
   A grid of 300 tasks, with the table as CSV:
@@ -73,6 +76,9 @@ pub struct RunOptions {
     /// stdin) or JOB: (its tasks); repeat for a grid
     #[arg(long, value_name = "VALUES")]
     pub each: Vec<String>,
+    /// Start each task in a private copy of this folder, and bring back what it creates or changes
+    #[arg(long, value_name = "DIR")]
+    pub workdir: Option<PathBuf>,
     /// Files, folders or URLs (https, s3) to read; 'reads/{NAME}.fq' or 'JOB:{NAME}.bam' gives each task its own
     #[arg(long = "input", value_name = "PATH[=NAME]", num_args = 1..)]
     pub inputs: Vec<String>,
@@ -88,7 +94,7 @@ pub struct RunOptions {
     /// Keep all of stdout as this output file, in place of a log
     #[arg(long, value_name = "PATH")]
     pub stdout: Option<String>,
-    /// Download the outputs to this folder or s3:// URL [default without --each: .]
+    /// Download the outputs to this folder or s3:// URL [default: the --workdir, or . without --each]
     #[arg(long, value_name = "DIR", conflicts_with = "open")]
     pub save: Option<PathBuf>,
     #[command(flatten)]
@@ -142,7 +148,12 @@ pub struct RunOptions {
 
 impl RunOptions {
     pub fn all_outputs(&self) -> Vec<String> {
-        self.outputs.iter().chain(&self.stdout).chain(&self.optional_outputs).cloned().collect()
+        self.output_paths(self.outputs.iter().chain(&self.stdout).chain(&self.optional_outputs))
+    }
+
+    /// Returns the paths in a task's folder that the values of an option such as `--output` stand for.
+    pub fn output_paths<'a>(&self, values: impl IntoIterator<Item = &'a String>) -> Vec<String> {
+        values.into_iter().map(|text| workdir::output_path(self.workdir.as_deref(), text)).collect()
     }
 
     /// Returns whether `forge run` stands in for the program, as opposed to reporting on a job.

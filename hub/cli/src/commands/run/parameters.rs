@@ -3,8 +3,9 @@
 use super::arguments;
 use super::inputs::{self, Inputs, Role};
 use super::upload::Blobs;
+use super::workdir::locate;
 use crate::arguments::each::Each;
-use crate::arguments::input_filter::{InputFilter, Reason};
+use crate::arguments::input_filter::{InputFilter, Reason, absolute};
 use crate::remote::url::{self, is_url};
 use crate::terminal::fail::{Failure, USAGE};
 use crate::terminal::output::join;
@@ -12,7 +13,7 @@ use bytes::Bytes;
 use forge_adapters::command::{self, Axis, Grid, Table, TaskInput, Unknown};
 use forge_event::Digest;
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
 /// Maximum size of a list of values inside the spec. A longer list is uploaded as a table, because a spec's size is
 /// limited.
@@ -87,7 +88,8 @@ impl Parameters {
             let renamed =
                 text.rsplit_once('=').filter(|(path, _)| grid.is_bounded(&[]) && !exists(&text) && exists(path));
             let renamed = if is_url(&text) { inputs::rename_url(&text) } else { renamed };
-            let (local, name) = renamed.unwrap_or((&text, default_name(&text)));
+            let default_name = default_name(inputs.workdir.as_deref(), &text);
+            let (local, name) = renamed.unwrap_or((&text, &default_name));
             if inputs::relative(local).is_none() && argv.iter().any(|word| word.contains(local)) {
                 return Err(Failure::usage(format!("tasks see `{local}` as `{name}`"))
                     .with_fix(format!("write {name} in the command")));
@@ -107,7 +109,9 @@ impl Parameters {
         let path_parameters = templated.iter().filter_map(|input| input.name.leading_parameter());
         let path_parameters = BTreeSet::from_iter(path_parameters.map(|index| &grid.names()[index]));
         for (axis, origin) in each {
-            let axis = for_tasks(axis, |name| origin == Origin::User && path_parameters.contains(name))?;
+            let axis = for_tasks(axis, inputs.workdir.as_deref(), |name| {
+                origin == Origin::User && path_parameters.contains(name)
+            })?;
             if let Each::Table { source, csv, .. } = &axis {
                 blobs.add(source, csv.clone().into());
             }
@@ -201,31 +205,33 @@ impl TemplatedInput {
 
 /// Returns the path at which tasks see a templated input. A template outside the current folder loses the folders
 /// before its first placeholder.
-fn default_name(template: &str) -> &str {
+fn default_name(workdir: Option<&Path>, template: &str) -> String {
     let is_remote = is_url(template);
     let template = if is_remote { url::location(template) } else { template };
     let fixed = template.split('{').next().unwrap_or_default();
-    match fixed.rfind('/') {
-        Some(end) if is_remote || inputs::relative(fixed).is_none() => &template[end + 1..],
-        _ => template,
+    let Some(end) = fixed.rfind('/') else { return template.into() };
+    let (folder, rest) = template.split_at(end + 1);
+    let located = if is_remote { None } else { locate(workdir, folder) };
+    match located {
+        Some(_) if located == inputs::relative(folder) => template.into(),
+        Some(name) if !name.is_empty() => format!("{name}/{rest}"),
+        _ => rest.into(),
     }
 }
 
 /// Returns an axis as tasks get it. `is_path` tells which parameters can name any local file.
-fn for_tasks(each: Each, is_path: impl Fn(&String) -> bool) -> Result<Each, Failure> {
-    let current_folder = std::env::current_dir().unwrap_or_default();
-    let is_outside_path = |(name, value): (&String, &str)| is_path(name) && inputs::relative(value).is_none();
+fn for_tasks(each: Each, workdir: Option<&Path>, is_path: impl Fn(&String) -> bool) -> Result<Each, Failure> {
     let value_for_tasks = |(name, value): (&String, &str)| {
-        if is_outside_path((name, value)) { make_relative(&current_folder, value) } else { value.to_owned() }
+        if is_path(name) && !value.is_empty() { make_relative(workdir, value) } else { value.to_owned() }
     };
     let (values, name): (Vec<String>, _) = match each {
-        Each::Files { name, paths } => (inputs::names_of_matches(&paths), name),
+        Each::Files { name, paths } => (inputs::names_of_matches(workdir, &paths), name),
         Each::Inline(Axis::Values { name, values }) => {
             (values.iter().map(|value| value_for_tasks((&name, value))).collect(), name)
         }
         Each::Table { ref source, ref table, .. } => {
             let rows = || (0..table.row_count()).map(|row| table.columns().iter().zip(table.row(row)));
-            if !rows().flatten().any(is_outside_path) {
+            if rows().flatten().all(|(name, value)| value_for_tasks((name, value)) == value) {
                 return Ok(each);
             }
             let rows = rows().map(|row| row.map(value_for_tasks).collect());
@@ -242,20 +248,16 @@ fn for_tasks(each: Each, is_path: impl Fn(&String) -> bool) -> Result<Each, Fail
     table_of(format!("{name}.csv"), [name].into_iter().chain(values).map(|value| vec![value]))
 }
 
-/// Makes a path relative: to the folder `base` if it is inside, and otherwise to the root, as `tar` does. A URL
+/// Makes a path relative: to the task's folder if it has a place there, and otherwise to the root, as `tar` does. A URL
 /// becomes `HOST/PATH`, as with `wget --force-directories`.
-fn make_relative(base: &Path, path: &str) -> String {
+fn make_relative(workdir: Option<&Path>, path: &str) -> String {
     if is_url(path) {
         return url::location(path).into();
     }
-    let mut absolute = PathBuf::new();
-    for component in base.join(path).components() {
-        match component {
-            Component::ParentDir => drop(absolute.pop()),
-            other => absolute.push(other),
-        }
+    let relative = locate(workdir, path).unwrap_or_else(|| absolute(Path::new(path)).display().to_string());
+    if inputs::relative(path).as_ref() == Some(&relative) {
+        return path.into();
     }
-    let relative = absolute.strip_prefix(base).unwrap_or(&absolute).to_string_lossy();
     let relative = if relative.is_empty() { "." } else { relative.trim_start_matches('/') };
     format!("{relative}{}", if path.ends_with('/') { "/" } else { "" })
 }

@@ -34,6 +34,7 @@ pub struct Prepared {
 pub fn prepare(options: &RunOptions, mut earlier: Earlier) -> Result<Prepared, Failure> {
     check_options(options)?;
     let mut inputs = Inputs::new(&options.all_outputs());
+    inputs.workdir.clone_from(&options.workdir);
     let mut blobs = Blobs::default();
     let local = options.inputs.iter().filter(|text| earlier::reference(text).is_none());
     let mut given_inputs = Vec::from_iter(local.map(|text| (text.clone(), Role::SHARED)));
@@ -48,6 +49,7 @@ pub fn prepare(options: &RunOptions, mut earlier: Earlier) -> Result<Prepared, F
         });
     }
     let mut parameters = Parameters::new(axes, given_inputs, &options.command, &mut inputs, &mut blobs)?;
+    inputs.add_workdir()?;
 
     let after = if earlier.after.is_empty() { None } else { Some(earlier.after) };
     let mut job = options.job.given.clone();
@@ -156,11 +158,12 @@ fn spec(options: &RunOptions, parameters: &Parameters, job: &mut Value) -> Resul
         argv: options.command.clone(),
         each: parameters.axes.clone(),
         inputs: None,
+        workdir: options.workdir.is_some(),
         task_inputs: parameters.task_inputs.clone(),
-        outputs: options.outputs.clone(),
-        optional_outputs: options.optional_outputs.clone(),
-        stdout: options.stdout.clone(),
-        checkpoint: options.checkpoint.clone(),
+        outputs: options.output_paths(&options.outputs),
+        optional_outputs: options.output_paths(&options.optional_outputs),
+        stdout: options.output_paths(&options.stdout).pop(),
+        checkpoint: options.output_paths(&options.checkpoint),
         cpus_from: take_column(job.get_mut("requirements"), "cpus"),
         memory_from: take_column(job.get_mut("requirements"), "memory_bytes"),
         time_limit_from: take_column(Some(&mut task), "time_limit"),

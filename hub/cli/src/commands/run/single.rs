@@ -104,7 +104,13 @@ pub async fn run(session: &Session, options: &RunOptions, body: &Value, save: Op
 }
 
 /// Relays the job's only task until it ends, saves its outputs, and returns its exit code.
-async fn follow(session: &Session, options: &RunOptions, id: &str, resumes: bool, save: Option<Save>) -> CommandResult {
+async fn follow(
+    session: &Session,
+    options: &RunOptions,
+    id: &str,
+    resumes: bool,
+    mut save: Option<Save>,
+) -> CommandResult {
     let format = session.global.format;
     // Only the table formats relay the task's stdout and stderr. With `-o json` and the like, the task's row is printed
     // instead.
@@ -116,7 +122,7 @@ async fn follow(session: &Session, options: &RunOptions, id: &str, resumes: bool
     // Save the outputs while the logs are still being read, which spares a distant user some round trips.
     let wait_and_save = async {
         let Some(task) = final_task(session, id).await? else { return Ok(None) };
-        let Some(save) = &save else { return Ok(Some(task)) };
+        let (Some(save), None) = (&save, &options.workdir) else { return Ok(Some(task)) };
         try_join(
             save.add_tasks(session, id, std::slice::from_ref(&task)),
             note_deleted_inputs(session, options, id, &task),
@@ -141,7 +147,12 @@ async fn follow(session: &Session, options: &RunOptions, id: &str, resumes: bool
         let failed_only = false;
         tasks::print_rows(session, &job, failed_only).await?;
     }
-    if let Some(save) = save {
+    if options.workdir.is_some()
+        && let Some(save) = &mut save
+    {
+        save.add_changes(session, &job, None).await?;
+        save.finish(id).await?;
+    } else if let Some(save) = save {
         save.finish(id).await?;
         if save.has_replaced() {
             output::note(format, &save.summary());

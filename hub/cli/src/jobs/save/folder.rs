@@ -113,6 +113,14 @@ impl Staged {
         }
     }
 
+    /// Removes the symbolic link that has the file's name, if there is one.
+    pub fn remove_link(&self) -> io::Result<()> {
+        if rustix::fs::readlinkat(&self.directory, &self.name, Vec::new()).is_ok() {
+            rustix::fs::unlinkat(&self.directory, &self.name, AtFlags::empty())?;
+        }
+        Ok(())
+    }
+
     /// Gives the file its name. This replaces an existing file instead of writing to it, so its hard links are safe.
     pub fn commit(mut self) -> io::Result<()> {
         rustix::fs::renameat(&self.directory, &self.temporary, &self.directory, &self.name)?;

@@ -4,6 +4,7 @@
 //! with the next job. The file system decides where a link leads, so it does not matter what it passes through.
 
 use super::Save;
+use super::names::parents;
 use forge_adapters::command::resolve_link;
 use forge_api::task::TaskOutput;
 use forge_api::tree::{FileEntry, FileType};
@@ -38,7 +39,7 @@ impl<'a> Links<'a> {
         for output in outputs {
             if has_links && admit(output).is_ok() {
                 let path = output.saved_path.as_str();
-                folders.extend(path.match_indices('/').map(|(end, _)| &path[..end]));
+                folders.extend(parents(path));
                 if output.entry.r#type == FileType::Folder {
                     folders.insert(path);
                 }
@@ -70,11 +71,12 @@ impl<'a> Links<'a> {
         // Each pass creates the links that are safe, and retains the others. A link to another link may become safe
         // only in a later pass, once its target exists.
         for _ in 0..HOPS_MAX {
-            links.retain(|TaskOutput { entry, saved_path }| {
+            links.retain(|link| {
+                let TaskOutput { entry, saved_path } = link;
                 let Some(target) = entry.target.as_ref().filter(|target| self.is_safe(saved_path, target)) else {
                     return true;
                 };
-                save.note(saved_path, save.folder.add_link(saved_path, target, save.declared.is_some()));
+                save.note(saved_path, self.add(link, target));
                 false
             });
         }
@@ -83,7 +85,17 @@ impl<'a> Links<'a> {
         }
     }
 
-    /// Returns whether a link may be created: it leads only to outputs, or is there already.
+    /// Creates a link, which neither replaces another output nor can be replaced by one.
+    fn add(&self, link: &TaskOutput, target: &str) -> io::Result<()> {
+        let save = self.save;
+        let path = &link.saved_path;
+        let existing = save.local_path().join(path).symlink_metadata();
+        let is_saved_file = existing.is_ok_and(|found| save.tally().saved.contains(&(found.dev(), found.ino())));
+        let is_first_link = save.tally().links.insert(path.clone());
+        save.folder.add_link(path, target, is_first_link && !is_saved_file && save.may_replace(link))
+    }
+
+    /// Returns whether a link may be created: it is there already, or leads to an output or into the working directory.
     fn is_safe(&self, link: &str, target: &str) -> bool {
         let Some(path) = resolve_link(link, target) else { return false };
         if path.is_empty() {
@@ -101,7 +113,8 @@ impl<'a> Links<'a> {
                 && self.may_be_output(path)
                 && (parent(path) == parent(link) || is_output(parent(path)))
         };
-        is_output(&path) || may_dangle(&path) || is_unchanged()
+        let is_sent = self.save.sent.as_ref().is_some_and(|sent| sent.contains(&path));
+        is_output(&path) || is_sent || may_dangle(&path) || is_unchanged()
     }
 
     /// Returns whether an output of this task would be allowed at `saved_path`.

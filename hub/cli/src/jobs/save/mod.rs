@@ -1,5 +1,6 @@
 //! `--save`: downloads the files of a job, of its tasks or of a group into a folder, or copies them to a bucket.
 
+mod changes;
 mod folder;
 mod links;
 mod names;
@@ -12,6 +13,7 @@ use crate::remote::{self, bucket::Bucket};
 use crate::session::Session;
 use crate::terminal::fail::{Failure, OTHER};
 use crate::terminal::output::{self};
+use changes::Sent;
 use folder::Folder;
 use forge_adapters::command::Pattern;
 use forge_api::Code;
@@ -23,7 +25,7 @@ use forge_event::Digest;
 use futures::TryStreamExt;
 use futures::{StreamExt, stream};
 use links::Links;
-use names::{Protected, check, pattern_for_any_task};
+use names::{Protected, check, check_change, pattern_for_any_task};
 use std::fs::File;
 use std::io::{self, Seek, Write};
 use std::os::unix::fs::MetadataExt;
@@ -59,8 +61,10 @@ pub struct Save {
     bucket: Option<(Bucket, tempfile::TempDir)>,
     /// The `--output` patterns whose matches may replace local files. `None` for [`Existing::Keep`].
     declared: Option<Vec<Pattern>>,
-    /// Whether the folder was new or empty, and so is neither a home directory nor a project.
-    was_empty: bool,
+    /// What the job was sent, if it has a working directory. Only those files may then be replaced.
+    sent: Option<Sent>,
+    /// Whether undeclared, hidden names may be saved at the top: the folder was empty, or the user's own job ran in it.
+    allows_hidden: bool,
     started: SystemTime,
     tally: Mutex<Tally>,
     /// Limits the open files of all tasks together.
@@ -87,7 +91,7 @@ impl Save {
         let local_path = bucket.as_ref().map_or(path, |(_, temporary)| temporary.path());
         let folder = Folder::create(local_path);
         let folder = folder.map_err(|error| Failure::usage(format!("cannot save to {}: {error}", path.display())))?;
-        let was_empty = local_path.read_dir().is_ok_and(|mut entries| entries.next().is_none());
+        let allows_hidden = local_path.read_dir().is_ok_and(|mut entries| entries.next().is_none());
         let declared = match existing {
             Existing::Keep => None,
             Existing::Replace(outputs) => Some(outputs.iter().map(|output| pattern_for_any_task(output)).collect()),
@@ -96,7 +100,8 @@ impl Save {
             folder,
             path: path.into(),
             declared,
-            was_empty,
+            sent: None,
+            allows_hidden,
             bucket,
             started: SystemTime::now(),
             tally: Mutex::default(),
@@ -144,14 +149,31 @@ impl Save {
 
     /// Checks that an output of a task may be saved in this folder.
     fn admit(&self, task: u32, output: &TaskOutput) -> io::Result<()> {
+        if self.sent.is_some() {
+            return check_change(
+                self.declared.as_deref().unwrap_or_default(),
+                self.local_path(),
+                self.allows_hidden,
+                task,
+                output,
+            );
+        }
         check(self.declared.as_deref(), task, output)?;
         // The job may be someone else's, with an output such as `.ssh/authorized_keys`. Hidden top-level names are
         // therefore refused, unless this user declared the outputs or the folder was empty.
         let outermost = output.saved_path.split('/').next().unwrap_or_default();
-        if self.declared.is_none() && !self.was_empty && outermost.starts_with('.') {
+        if self.declared.is_none() && !self.allows_hidden && outermost.starts_with('.') {
             return Err(io::Error::other(Protected::Hidden(outermost.into())));
         }
         Ok(())
+    }
+
+    /// Returns whether an output may take the place of what is at its `saved_path`.
+    fn may_replace(&self, output: &TaskOutput) -> bool {
+        match &self.sent {
+            Some(sent) => sent.has_room(self.local_path(), output),
+            None => self.declared.is_some(),
+        }
     }
 
     /// Saves the outputs of some tasks.
@@ -163,17 +185,23 @@ impl Save {
             .await
     }
 
-    /// Saves a task's outputs, after fetching their full list if `task` has only a part of it.
     async fn add_task(&self, session: &Session, job: &str, task: &Task) -> Result<(), Failure> {
-        let url = format!("/v1/jobs/{job}/tasks/{}", task.task);
-        let mut outputs = task.outputs.clone();
-        if outputs.len() < task.output_count as usize {
-            match session.client.json::<Task>(Request::get(&url)).await {
-                Ok(task) => outputs = task.outputs,
-                Err(error) => return self.skip_if_lost(error, [format!("task {}", task.task).as_str()].into_iter()),
+        let task = self.with_all_outputs(session, job, task.clone()).await?;
+        self.add_files(session, &format!("/v1/jobs/{job}/tasks/{}", task.task), "", &task, &task.outputs).await
+    }
+
+    /// Fetches a task again if a list has omitted its outputs. If they are lost, it reports that and the task has none.
+    async fn with_all_outputs(&self, session: &Session, job: &str, task: Task) -> Result<Task, Failure> {
+        if task.outputs.len() >= task.output_count as usize {
+            return Ok(task);
+        }
+        match session.client.json::<Task>(Request::get(format!("/v1/jobs/{job}/tasks/{}", task.task))).await {
+            Ok(whole) => Ok(whole),
+            Err(error) => {
+                self.skip_if_lost(error, [format!("task {}", task.task).as_str()].into_iter())?;
+                Ok(Task { output_count: 0, ..task })
             }
         }
-        self.add_files(session, &url, "", task, &outputs).await
     }
 
     /// Saves the last checkpoints of those of these tasks that have one.
@@ -319,8 +347,8 @@ impl Save {
         if metadata.len() != file.entry.bytes || !has_digest(&file.entry, hash(&existing).ok()?) {
             return None;
         }
-        // Without declared outputs, existing files are never replaced, so this one only has to be counted.
-        if self.declared.is_none() {
+        // A file that may not be replaced only has to be counted.
+        if !self.may_replace(file) {
             self.tally().count((metadata.dev(), metadata.ino()), metadata.len());
             return Some(());
         }
@@ -370,7 +398,7 @@ impl Save {
         }
         let put = async |path: PathBuf| {
             let name = path.to_string_lossy();
-            let may_replace = self.declared.is_some();
+            let may_replace = self.declared.is_some() && self.sent.is_none();
             self.note(&name, bucket.put(&name, &root.join(&path), may_replace).await);
         };
         stream::iter(files).for_each_concurrent(remote::TRANSFERS_MAX, put).await;

@@ -1,9 +1,12 @@
 //! The names under which the outputs of a task may be saved.
 
+use crate::arguments::input_filter::IGNORE_FILE;
 use forge_adapters::command::Pattern;
-use forge_api::private::is_version_control;
+use forge_api::private::{holds_credentials, is_version_control};
 use forge_api::task::TaskOutput;
+use forge_api::tree::FileType;
 use std::io;
+use std::path::Path;
 
 /// Why an output is skipped: in its location, a file could be run as the user. This is only a warning, since a task may
 /// well have cloned a repository.
@@ -15,16 +18,15 @@ pub enum Protected {
     Hidden(String),
     #[error("leaving out `{0}` (version control), because its hooks would run as you")]
     Hooks(String),
+    #[error("not saving `{0}` ({1}); to save it, name it as an output when you run the job")]
+    Unnamed(String, &'static str),
 }
 
 /// Checks that the hub's name for an output is one that the user can expect.
 pub fn check(declared: Option<&[Pattern]>, task: u32, output: &TaskOutput) -> io::Result<()> {
-    // A task's own folder is named after its number or its parameters, as in `7` or `rate-0.1`.
-    let is_own_folder = |folder: &str| folder == task.to_string() || (folder.contains('-') && !folder.starts_with('.'));
-    let is_own_name = output.saved_path == output.entry.path || output.folder().is_some_and(is_own_folder);
     let is_declared =
         declared.is_none_or(|patterns| patterns.iter().any(|pattern| pattern.matches(&output.entry.path)));
-    if !(is_own_name && is_declared) {
+    if !(has_own_name(task, output) && is_declared) {
         return Err(io::Error::other("it is not a declared output"));
     }
     check_version_control(declared.unwrap_or_default(), &output.entry.path).map_err(io::Error::other)?;
@@ -38,6 +40,56 @@ pub fn check(declared: Option<&[Pattern]>, task: u32, output: &TaskOutput) -> io
         return Err(io::Error::other("it is hidden, and no --output that starts with a dot matches it"));
     }
     Ok(())
+}
+
+/// Checks that a change to a working directory may be saved below `root`. A protected name has to be `declared`.
+pub fn check_change(
+    declared: &[Pattern],
+    root: &Path,
+    allows_hidden: bool,
+    task: u32,
+    output: &TaskOutput,
+) -> io::Result<()> {
+    if !has_own_name(task, output) {
+        return Err(io::Error::other("it is not in the task's own folder"));
+    }
+    let path = output.entry.path.as_str();
+    check_version_control(declared, path).map_err(io::Error::other)?;
+    let is_named =
+        |part: &str| declared.iter().any(|pattern| pattern.as_str().starts_with(part) && pattern.matches(path));
+    let root = std::path::absolute(root)?;
+    for part in parents(path).chain([path]) {
+        let local = root.join(part);
+        let kind = if part == path { output.entry.r#type } else { FileType::Folder };
+        let is_private = match kind {
+            FileType::Link => holds_credentials(&local, true) || holds_credentials(&local, false),
+            _ => holds_credentials(&local, kind == FileType::Folder),
+        };
+        if is_private && !is_named(part) {
+            return Err(io::Error::other(Protected::Unnamed(part.into(), "credentials")));
+        }
+    }
+    // A task must not decide what the next job is sent.
+    if Path::new(&path.to_lowercase()).ends_with(IGNORE_FILE) && !is_named(path) {
+        return Err(io::Error::other(Protected::Unnamed(path.into(), "it decides what is sent")));
+    }
+    if path.starts_with('.') && !allows_hidden && !is_named(".") {
+        let outermost = parents(path).next().unwrap_or(path);
+        return Err(io::Error::other(Protected::Unnamed(outermost.into(), "hidden")));
+    }
+    Ok(())
+}
+
+/// Returns whether an output is to be saved under its path, directly or in its task's folder.
+fn has_own_name(task: u32, output: &TaskOutput) -> bool {
+    // A task's own folder is named after its number or its parameters, as in `7` or `rate-0.1`.
+    let is_own_folder = |folder: &str| folder == task.to_string() || (folder.contains('-') && !folder.starts_with('.'));
+    output.saved_path == output.entry.path || output.folder().is_some_and(is_own_folder)
+}
+
+/// Returns the folders that a path is in, starting with the outermost.
+pub fn parents(path: &str) -> impl Iterator<Item = &str> {
+    path.match_indices('/').map(move |(end, _)| &path[..end])
 }
 
 /// Checks that a pattern spells out each version-control folder in a path. A hook there would run outside any sandbox.

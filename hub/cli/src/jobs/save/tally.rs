@@ -17,6 +17,8 @@ const REPORTED_MAX: u64 = 10;
 pub struct Tally {
     /// The device and inode of each saved file. Unlike names, they also reveal a collision where case is ignored.
     pub saved: HashSet<(u64, u64)>,
+    /// The paths of the saved links.
+    pub links: HashSet<String>,
     pub bytes: u64,
     /// The number of local files whose contents were replaced with different ones.
     pub replaced: u64,
@@ -29,8 +31,12 @@ pub struct Tally {
 impl Tally {
     /// Counts a file that was not saved, and warns about the first few. Protected and unwanted files do not count.
     pub fn skip(&mut self, name: &str, folder: &Path, error: &io::Error) {
-        if let Some(Protected::VersionControl(path) | Protected::Hidden(path) | Protected::Hooks(path)) =
-            error.get_ref().and_then(|inner| inner.downcast_ref::<Protected>())
+        if let Some(
+            Protected::VersionControl(path)
+            | Protected::Hidden(path)
+            | Protected::Hooks(path)
+            | Protected::Unnamed(path, _),
+        ) = error.get_ref().and_then(|inner| inner.downcast_ref::<Protected>())
         {
             if self.protected.len() < REPORTED_MAX as usize && self.protected.insert(path.clone()) {
                 output::warn(&error.to_string());

@@ -84,12 +84,16 @@ impl<'a> Unpacker<'a> {
             let modified = if ns < 0 { epoch - distance } else { SystemTime::now().min(epoch + distance) };
             staged.file.set_modified(modified)?;
         }
+        let may_replace = self.save.may_replace(file);
+        if may_replace && self.save.sent.is_some() {
+            staged.remove_link()?;
+            return self.save.tally().commit(staged, may_replace);
+        }
         // An output that is older than this save is an input that the task did not change. It must not replace a local
         // file that the user has edited since the save began.
         let is_recent =
             |file: &File| file.metadata().and_then(|found| found.modified()).is_ok_and(|time| time > self.save.started);
         let is_stale = !is_recent(&staged.file) && staged.existing()?.is_some_and(|local| is_recent(&local));
-        let may_replace = self.save.declared.is_some() && !is_stale;
-        self.save.tally().commit(staged, may_replace)
+        self.save.tally().commit(staged, may_replace && !is_stale)
     }
 }

@@ -77,8 +77,17 @@ pub async fn result(session: &Session, job: &Job, failed_only: bool, save: Optio
     Ok(0)
 }
 
-/// Saves the outputs of all tasks in a state, and says so.
-pub async fn save_all(session: &Session, job: &Job, save: Save, state: TaskState) -> Result<(), Failure> {
+/// Saves the outputs of all tasks in a state, and says so. As in a local run, a working directory gets the changes of
+/// the tasks that failed along with those of the tasks that succeeded.
+pub async fn save_all(session: &Session, job: &Job, mut save: Save, state: TaskState) -> Result<(), Failure> {
+    let is_withheld = job.verification.as_ref().is_some_and(|verification| verification.withheld);
+    if command_output::has_workdir(job) && !is_withheld {
+        let selected = if state == TaskState::Succeeded { None } else { Some(state) };
+        save.add_changes(session, job, selected).await?;
+        save.finish(&job.id).await?;
+        output::note(session.global.format, &save.summary());
+        return Ok(());
+    }
     let mut pages = rows::Pages::new(&job.id, Some(state));
     while let Some(tasks) = pages.next(&session.client).await? {
         save.add_tasks(session, &job.id, &tasks).await?;
@@ -126,5 +135,5 @@ fn hint_at_outputs(format: Format, job: &Job) {
 }
 
 fn has_outputs(job: &Job) -> bool {
-    command_output::spec(job).is_some_and(|spec| spec.all_outputs().next().is_some())
+    command_output::spec(job).is_some_and(|spec| spec.has_outputs())
 }
