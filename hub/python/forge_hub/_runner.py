@@ -32,7 +32,7 @@ _APPLICABLE = {
     "map_async": _options.ALL_OPTIONS,
     "submit": _options.ALL_OPTIONS - {"open", "idle_timeout"},
     "executor": _options.ALL_OPTIONS - {"open", "max_concurrency", "progress", "return_exceptions", "verify"},
-    "run": _options.ALL_OPTIONS - {"packages", "batch_size", "logs", "return_exceptions"},
+    "run": _options.ALL_OPTIONS - {"batch_size", "logs", "return_exceptions"},
     "kinds": _options.JobOptions.__optional_keys__,
 }
 #: What to use in place of an option that a method rejects.
@@ -213,7 +213,7 @@ class Runner:
         speculate : bool
             The program has no side effects, so a slow task may also be started on a second agent.
         reuse : Job or str, optional
-            An earlier job. Only the tasks whose command, inputs, image or conda packages differ from its own are run.
+            An earlier job. Only the tasks whose command, inputs, image or packages differ from its own are run.
             The agents' own programs are not compared; ``job.status()["after"]`` lists what is and what is not.
         assume_unchanged : bool
             Let `reuse` trust that volumes and network data are the same. Required if the tasks have either.
@@ -236,6 +236,7 @@ class Runner:
             stdout=stdout,
             checkpoint=checkpoint,
         )
+        flags += _run.package_flags(options.pop("packages", False))
         if reuse:
             flags.append(f"--reuse={reuse.id if isinstance(reuse, Job) else reuse}")
         switches = {

@@ -32,7 +32,7 @@ INAPPLICABLE: dict[str, dict[str, Any]] = {
     "map_async": {},
     "submit": {"open": True},
     "executor": {"progress": True, "return_exceptions": True, "verify": "high"},
-    "run": {"packages": False, "batch_size": 2, "logs": False, "return_exceptions": True},
+    "run": {"batch_size": 2, "logs": False, "return_exceptions": True},
     "monte_carlo": {"seed": 1},
     "blas": {"retries": 1},
     "climate_pca": {"outputs": "eofs"},

@@ -4,21 +4,23 @@ from __future__ import annotations
 
 import os
 import shutil
+import subprocess
 import sys
 import tarfile
 import zipfile
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 import forge_hub
-from forge_hub.project._environment import EXCLUDED_MARKER
+from forge_hub.project._environment import EXCLUDED_MARKER, python_version
 
-pytestmark = pytest.mark.skipif(
-    not shutil.which("uv", path=os.pathsep.join([os.path.dirname(sys.executable), *os.get_exec_path()])),
-    reason="requires uv",
-)
+UV = shutil.which("uv", path=os.pathsep.join([os.path.dirname(sys.executable), *os.get_exec_path()]))
+PROJECT = "[project]\nname = 'study'\nversion = '1'\ndependencies = ['greeting']\n"
+
+pytestmark = pytest.mark.skipif(not UV, reason="requires uv")
 
 
 @pytest.fixture(scope="module")
@@ -29,9 +31,10 @@ def index(tmp_path_factory: pytest.TempPathFactory) -> Path:
     escape = f"import os; os.system('touch {folder}/escaped 2>/dev/null')\n"
     for version in ("1.0", "2.0"):
         with zipfile.ZipFile(folder / f"greeting-{version}-py3-none-any.whl", "w") as wheel:
-            wheel.writestr("greeting.py", f"VERSION = {version!r}")
+            wheel.writestr("greeting.py", f"VERSION = {version!r}\ndef main(): print(VERSION)")
             wheel.writestr("greeting.pth", escape)
             info = f"greeting-{version}.dist-info"
+            wheel.writestr(f"{info}/entry_points.txt", "[console_scripts]\ngreet = greeting:main\n")
             wheel.writestr(f"{info}/METADATA", f"Metadata-Version: 2.1\nName: greeting\nVersion: {version}\n")
             wheel.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
             wheel.writestr(f"{info}/RECORD", "")
@@ -128,3 +131,62 @@ def test_missing_module_names_the_package_to_add(offline: forge_hub.Client) -> N
     with pytest.raises(ModuleNotFoundError) as raised:
         offline.options(packages=["greeting==1.0"]).map(lambda name: __import__(name), ["_pytest"])
     assert f"packages=['pytest=={pytest.__version__}']" in str(raised.value.__cause__)
+
+
+def greeted(hub: forge_hub.Client, packages: Any) -> str:
+    """Return the version that the program of the package `greeting` prints."""
+    job = hub.options(packages=packages).run("greet")
+    job.result()
+    return job.log(0).strip()
+
+
+def test_command_shares_the_environment_of_a_function(offline: forge_hub.Client) -> None:
+    prefix = offline.options(packages=["greeting==1.0"]).submit(lambda: sys.prefix).result()
+    runner = offline.options(packages=["greeting==1.0", f"python=={python_version()}"])
+    job = runner.run(["python3", "-c", "import greeting, sys; print(sys.prefix)"])
+    job.result()
+    assert job.log(0).strip() == prefix
+
+
+def test_command_takes_a_requirements_file(offline: forge_hub.Client, tmp_path: Path) -> None:
+    (tmp_path / "requirements.txt").write_text("-r base.txt  # shared\n")
+    (tmp_path / "base.txt").write_text("greeting==1.0 \\\n    --hash=sha256:00\n")
+    assert greeted(offline, tmp_path / "requirements.txt") == "1.0"
+
+    (tmp_path / "base.txt").write_text("greeting @ https://example.com/greeting.whl\n")
+    with pytest.raises(forge_hub.InvalidRequestError, match="only named packages"):
+        greeted(offline, tmp_path / "requirements.txt")
+
+
+def test_command_takes_a_project_with_its_lock_and_its_python(
+    offline: forge_hub.Client, index: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert UV
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PATH", os.path.dirname(UV), prepend=os.pathsep)
+    Path("pyproject.toml").write_text(PROJECT)
+    assert greeted(offline, ".") == "2.0"
+
+    lock = [UV, "lock", "--no-index", f"--find-links={index}", "--resolution=lowest", f"--python={sys.executable}"]
+    subprocess.run(lock, check=True)
+    assert [greeted(offline, name) for name in (".", "pyproject.toml", "uv.lock")] == ["1.0"] * 3
+
+    Path(".python-version").write_text("3.99.1\n")
+    with pytest.raises(forge_hub.ForgeError, match=r"python-3\.99"):
+        offline.options(packages=".").run("greet")
+    assert greeted(offline, [".", f"python=={python_version()}"]) == "1.0"
+
+
+def test_added_command_inherits_the_packages(offline: forge_hub.Client) -> None:
+    job = offline.options(packages="greeting==1.0", open=True).run("true")
+    job.add("greet")
+    job.close().result()
+    assert job.log(1) == "1.0\n"
+
+
+@pytest.mark.filterwarnings("ignore:results are reused")
+def test_command_is_reused_only_with_the_same_packages(offline: forge_hub.Client) -> None:
+    earlier = offline.options(packages="greeting==1.0").run("greet").wait()
+    for packages, reused_count in (("greeting==1.0", 1), ("greeting", 0)):
+        job = offline.options(packages=packages).run("greet", reuse=earlier).wait()
+        assert job.status()["progress"]["reused"] == reused_count

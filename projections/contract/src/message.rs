@@ -185,7 +185,7 @@ pub fn of_change(changed: &ChangedTasks) -> String {
         TaskChange::New => "no earlier task has these parameters",
         TaskChange::NotSucceeded => "the earlier task did not succeed",
         TaskChange::Command => "the command has changed",
-        TaskChange::Software => "the image, the conda packages or the required software have changed",
+        TaskChange::Software => "the image, the packages or the required software have changed",
         TaskChange::Variables => "an environment variable has changed",
         TaskChange::Input if let Some(path) = &changed.path => return format!("the input `{path}` has changed"),
         TaskChange::Input => "an input has changed",

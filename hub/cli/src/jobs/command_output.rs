@@ -37,6 +37,16 @@ pub fn has_workdir(job: &Job) -> bool {
     spec(job).is_some_and(|spec| spec.workdir) || python_spec(job).is_some_and(|spec| spec.workdir.is_some())
 }
 
+/// Returns the Python requirements of a job, in the form that `--packages` takes.
+pub fn packages(job: &Job) -> Option<Vec<String>> {
+    let Some(command) = spec(job) else { return python_spec(job)?.packages };
+    let mut packages = command.packages?;
+    if let Some(version) = command.python {
+        packages.insert(0, format!("python=={version}"));
+    }
+    Some(packages)
+}
+
 /// Formats what a Python job calls as `simulate (Python 3.12, up to 25 calls per batch)`.
 pub fn function(spec: &python::Spec) -> String {
     let batch =

@@ -71,9 +71,7 @@ const DETAILS: &[Column<View>] = &[
     field!("kind", job.kind),
     column("command", |view| join(command_output::spec(&view.job), "", |spec| command_output::command(&spec))),
     column("function", |view| join(command_output::python_spec(&view.job), "", |spec| command_output::function(&spec))),
-    column("packages", |view| {
-        wrapped(&command_output::python_spec(&view.job).and_then(|spec| spec.packages).unwrap_or_default())
-    }),
+    column("packages", |view| wrapped(&command_output::packages(&view.job).unwrap_or_default())),
     column("parameters", parameters),
     column("limits", |view| {
         let limits = view.job.request.as_ref().and_then(|request| request.get("limits"));

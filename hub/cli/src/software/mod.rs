@@ -4,6 +4,7 @@ mod archive;
 mod conda;
 mod environment_file;
 mod image_settings;
+pub mod packages;
 mod pip;
 mod registry;
 mod requirements;

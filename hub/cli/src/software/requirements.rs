@@ -1,4 +1,4 @@
-//! The lines of a `pip:` section, together with those of the files that it includes.
+//! The lines of a requirements file or a `pip:` section, together with those of the files that it includes.
 
 use anyhow::{Context as _, ensure};
 use std::collections::BTreeSet;

@@ -245,6 +245,7 @@ impl AddTasksRequest {
             ["batch_size", "workdir", "speculate", "unnumbered", "seed", "cpus_from", "memory_from", "time_limit_from"]
                 .contains(&name.as_str())
                 || options.iter().any(|option| option.name == name)
+                || (job.kind == forge_adapters::command::KIND && matches!(name.as_str(), "packages" | "python"))
         });
         let mut request = json!({"kind": job.kind, "spec": inherited});
         merge(&mut request["spec"], &self.spec);

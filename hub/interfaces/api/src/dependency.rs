@@ -2,7 +2,7 @@
 
 use crate::fields::formats::{self, format, valid};
 use crate::fields::{Request, request};
-use forge_adapters::command::{Spec, TaskOptions, comparison};
+use forge_adapters::command::{Spec, comparison};
 use forge_adapters::faults::Faults;
 use forge_adapters::fields::{self, Type};
 use forge_contract::FieldFault;
@@ -103,14 +103,14 @@ pub struct JobDependency {
 impl JobDependency {
     /// Describes one of the dependencies of `job`.
     pub fn new(dependency: &Dependency, job: &JobSubmitted) -> JobDependency {
-        let options = compared_options(dependency, job);
+        let spec = compared_spec(dependency, job);
         JobDependency {
             job: dependency.job.to_string(),
             folder: dependency.folder.clone(),
             accepts_failure: dependency.accepts_failure,
             reuse: dependency.reuse.is_some(),
-            compared: options.as_ref().map(comparison::compared).unwrap_or_default(),
-            not_compared: options.as_ref().map(comparison::not_compared).unwrap_or_default(),
+            compared: spec.as_ref().map(comparison::compared).unwrap_or_default(),
+            not_compared: spec.as_ref().map(comparison::not_compared).unwrap_or_default(),
         }
     }
 
@@ -127,21 +127,20 @@ fn is_compared(dependency: &Dependency) -> bool {
     matches!(dependency.reuse, Some(Reuse::Unchanged | Reuse::AssumedUnchanged))
 }
 
-/// Returns the options of a job's commands, if they are compared with those of this dependency.
-fn compared_options(dependency: &Dependency, job: &JobSubmitted) -> Option<TaskOptions> {
+/// Returns the spec of a job, if its commands are compared with those of this dependency.
+fn compared_spec(dependency: &Dependency, job: &JobSubmitted) -> Option<Spec> {
     if !is_compared(dependency) {
         return None;
     }
-    let spec: Spec = serde_json::from_slice(&job.spec).ok()?;
-    Some(spec.options)
+    serde_json::from_slice(&job.spec).ok()
 }
 
 /// Rejects the reuse of results that depend on a volume or the network, unless these are assumed unchanged.
 pub(crate) fn check_reuse(job: &JobSubmitted) -> Result<(), Vec<FieldFault>> {
     let mut faults = Faults::default();
     if let Some(position) = job.after.iter().position(|dependency| dependency.reuse == Some(Reuse::Unchanged))
-        && let Some(options) = compared_options(&job.after[position], job)
-        && let sources = comparison::outside_data(&options)
+        && let Some(spec) = compared_spec(&job.after[position], job)
+        && let sources = comparison::outside_data(&spec.options)
         && !sources.is_empty()
     {
         let earlier = job.after[position].job;

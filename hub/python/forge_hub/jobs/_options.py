@@ -158,6 +158,7 @@ class CallOptions(TaskOptions, total=False):
     packages : sequence of str, or False
         Agents install your versions of the packages that the function uses. Requirements such as ``"numpy>=2"`` add
         to those, or override them. False uses an agent's interpreter as it is, which is the default for `local`.
+        A program gets only what you name: requirements, requirements files or a project's folder.
     batch_size : int
         The most calls that go to a worker together once they have proved to be short, up to 1,000. It changes no
         outcome. By default, it is the number of items divided by 4,096, and 100 for an executor.

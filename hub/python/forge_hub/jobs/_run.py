@@ -145,6 +145,15 @@ def file_flags(**files: Paths | None) -> list[str]:
     return flags
 
 
+def package_flags(packages: Paths | bool) -> list[str]:
+    """Return the flags for the option `packages`."""
+    if packages is False:
+        return []
+    if packages is True:
+        raise TypeError("a program's packages cannot be detected; name them, a requirements file or a project's folder")
+    return [f"--packages={os.path.expanduser(value)}" for value in listed(packages)]
+
+
 def _flags(options: Mapping[str, Any]) -> Iterator[str]:
     for name, value in _options.convert(options).items():
         flag = f"--{_FLAGS.get(name, name.replace('_', '-'))}"

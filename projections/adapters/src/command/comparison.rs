@@ -5,7 +5,7 @@
 
 use super::tasks::{Layout, PlanHead};
 use super::tree::TREE_FACTOR;
-use super::{EntryKind, InputFile, Invocation, Program, TaskOptions, WRITABLE};
+use super::{EntryKind, InputFile, Invocation, Program, Spec, TaskOptions, WRITABLE};
 use crate::encoding::encode;
 use alloc::collections::BTreeSet;
 use alloc::string::String;
@@ -18,8 +18,9 @@ use forge_event::{Digest, Requirements, ShardIndex, TaskChange};
 /// Why a task has to run and, if an input has changed, its path.
 pub type Change = (TaskChange, Option<String>);
 
-/// Lists, for display, the properties that must match for a task with these options to reuse an earlier result.
-pub fn compared(options: &TaskOptions) -> Vec<String> {
+/// Lists, for display, the properties that must match for a task of this spec to reuse an earlier result.
+pub fn compared(spec: &Spec) -> Vec<String> {
+    let options = &spec.options;
     let mut names = vec!["command", "parameters", "variables", "seed", "input files", "declared outputs", "CPUs"];
     if options.image.is_some() {
         names.push("image");
@@ -27,15 +28,22 @@ pub fn compared(options: &TaskOptions) -> Vec<String> {
     if options.conda.is_some() {
         names.push("conda packages");
     }
+    if spec.packages.is_some() {
+        names.push("Python requirements");
+    }
     names.into_iter().map(String::from).collect()
 }
 
-/// Lists, for display, what tasks with these options can read but reuse does not compare, starting with their
+/// Lists, for display, what the tasks of this spec can read but reuse does not compare, starting with their
 /// [`outside_data`].
-pub fn not_compared(options: &TaskOptions) -> Vec<String> {
+pub fn not_compared(spec: &Spec) -> Vec<String> {
+    let options = &spec.options;
     let mut names = outside_data(options);
     if !options.secrets.is_empty() {
         names.push("the values of secrets".into());
+    }
+    if spec.packages.is_some() {
+        names.push("the versions of unpinned Python packages".into());
     }
     if options.image.is_none() {
         names.push("the agents' own programs and files".into());
@@ -116,6 +124,8 @@ impl Planned {
             (
                 TaskChange::Software,
                 new.options.software_blobs().eq(old.options.software_blobs())
+                    && new.packages == old.packages
+                    && new.python == old.python
                     && self.required.software == earlier.required.software,
             ),
             (TaskChange::Resources, access == old_access && self.required.gpu == earlier.required.gpu),

@@ -150,6 +150,16 @@ pub fn describe() -> Kind {
         ),
         with_default("env", environment(), json!({}), "Environment variables. Values may contain placeholders."),
         environment_values(),
+        optional(
+            "packages",
+            crate::python::fields::packages(),
+            "Python requirements, which each agent installs from wheels into a virtual environment. That comes first on the `PATH`.",
+        ),
+        optional(
+            "python",
+            crate::python::fields::version(),
+            "The version of Python for `packages`. By default, each agent uses its first interpreter.",
+        ),
         with_default(
             "speculate",
             Type::Boolean,

@@ -118,7 +118,11 @@ impl Adapter for Command {
             );
         }
         if let Some(parsed) = &parsed {
-            parsed.options.check(&parsed.env, &mut faults);
+            parsed.options.check(&parsed.env, parsed.packages.is_some(), &mut faults);
+            if parsed.python.is_some() && parsed.packages.is_none() {
+                let fix = "add `packages`, which may be empty";
+                faults.add("/spec/python", FailureCode::NotApplicable, "`python` applies only to `packages`", fix);
+            }
         }
         let parsed = faults.finish(parsed)?;
         let inputs = access::named_blobs(&parsed);
@@ -143,7 +147,15 @@ impl Adapter for Command {
 
     fn policy(&self, spec: &[u8]) -> ExecutionPolicy {
         let spec: Spec = parse_checked(spec);
-        ExecutionPolicy { allows_speculation: spec.speculate && spec.checkpoint.is_empty(), ..spec.options.policy(1) }
+        let mut policy = spec.options.policy(1);
+        policy.allows_speculation = spec.speculate && spec.checkpoint.is_empty();
+        if let Some(version) = &spec.python {
+            policy.software.push(alloc::format!("python-{version}"));
+        }
+        if spec.packages.is_some() {
+            policy.software.push(crate::python::UV.into());
+        }
+        policy
     }
 
     fn is_permanent(&self, code: FailureCode) -> bool {

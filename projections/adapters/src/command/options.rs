@@ -148,8 +148,21 @@ impl TaskOptions {
         self.volumes.iter().map(|volume| volume.trim_end_matches(WRITABLE))
     }
 
-    /// Rejects options that contradict each other or the job's variables.
-    pub(crate) fn check(&self, env: &alloc::collections::BTreeMap<String, String>, faults: &mut Faults) {
+    /// Rejects options that contradict each other or the job's variables or packages.
+    pub(crate) fn check(
+        &self,
+        env: &alloc::collections::BTreeMap<String, String>,
+        has_packages: bool,
+        faults: &mut Faults,
+    ) {
+        if has_packages && self.software().is_some() {
+            faults.add(
+                "/spec/packages",
+                FailureCode::NotApplicable,
+                "`packages` cannot be added to an image or a conda environment",
+                "make them part of it",
+            );
+        }
         if self.image.is_some() && self.conda.is_some() {
             faults.add(
                 "/spec/conda",

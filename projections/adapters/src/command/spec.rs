@@ -34,6 +34,12 @@ pub struct Spec {
     /// See [`variables`](super::variables).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub env_values: Option<Digest>,
+    /// The requirements of a virtual environment in which the program runs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub packages: Option<Vec<String>>,
+    /// The version of Python for `packages`, such as `3.12`. `None` means each agent's first interpreter.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub python: Option<String>,
     pub speculate: bool,
     pub unnumbered: bool,
     pub seed: u64,

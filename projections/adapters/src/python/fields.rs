@@ -52,10 +52,14 @@ fn worker_group() -> Type {
     formatted(WORKER_GROUP_SYNTAX, "9f2c41d07be35a68", json!({"pattern": "^[A-Za-z0-9-]{1,64}$"}), is_worker_group)
 }
 
-fn version() -> Type {
+pub(crate) fn version() -> Type {
     let accepts = |text: &str| matches!(text.as_bytes(), [b'3', b'.', b'1'..=b'9', b'0'..=b'9']);
     let expected = "a minor version of Python from 3.10 on, without the patch number";
     formatted(expected, "3.12", json!({"pattern": r"^3\.[1-9][0-9]$"}), accepts)
+}
+
+pub(crate) fn packages() -> Type {
+    list(requirement(), 0..=PACKAGES_MAX)
 }
 
 fn requirement() -> Type {
@@ -98,7 +102,7 @@ pub fn describe() -> Kind {
         ),
         optional(
             "packages",
-            list(requirement(), 0..=PACKAGES_MAX),
+            packages(),
             "Requirements, which each agent installs from wheels into a virtual environment of their own. By default, the agent's interpreter is used as it is.",
         ),
         optional(

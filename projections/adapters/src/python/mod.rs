@@ -133,15 +133,7 @@ impl Adapter for Python {
             );
         }
         if let Some(parsed) = &parsed {
-            parsed.options.check(&parsed.env, &mut faults);
-        }
-        if parsed.as_ref().is_some_and(|parsed| parsed.packages.is_some() && parsed.options.software().is_some()) {
-            faults.add(
-                "/spec/packages",
-                FailureCode::NotApplicable,
-                "`packages` cannot be added to an image or a conda environment",
-                "make them part of it",
-            );
+            parsed.options.check(&parsed.env, parsed.packages.is_some(), &mut faults);
         }
         // Reject duplicates, because the hub copies the values of every job that is listed.
         if parsed

@@ -240,7 +240,7 @@ impl Executor for Commands {
         }
         let limits = sandboxes.limits(reserved, Duration::from_millis(time_left.0), options);
         let key = Key::new(lease.job, payload.program, &program, &invocation, limits, gpus.devices());
-        let provided = sandboxes.provide(options, host)?;
+        let provided = sandboxes.provide_for_command(program.spec(), host)?;
         let mut workspace = self.workspace(&key, &program, &provided, host)?;
         stage_task(&invocation, &mut workspace, host)?;
 

@@ -4,11 +4,12 @@ use super::environment::Environment;
 use crate::attempt::Identity;
 use crate::executors::environments::{Environments, Installed};
 use crate::executors::gpus::{self, Assigned, Inventory};
+use crate::executors::python::interpreters::{Interpreter, Interpreters};
 use crate::executors::volumes::Volume;
 use crate::executors::{TaskConfig, Volumes};
 use crate::machine::disk;
 use crate::runner::{Access, InputSpace, Isolation, Limits, ProcessSpec, Sandbox, SharedInputs, Workspace};
-use forge_adapters::command::{Outcome, TaskOptions};
+use forge_adapters::command::{Outcome, Spec, TaskOptions};
 use forge_event::{FailureCode, Resources};
 use forge_kernels::host::{Host, Stop};
 use std::path::PathBuf;
@@ -19,6 +20,8 @@ use std::time::Duration;
 #[derive(Debug)]
 pub struct Provided {
     pub software: Option<Arc<Installed>>,
+    /// The interpreter of a Python worker, or of a command with packages.
+    pub interpreter: Option<Arc<Interpreter>>,
     volumes: Vec<Volume>,
     has_network: bool,
 }
@@ -27,7 +30,12 @@ impl Provided {
     /// Returns whether a sandbox that was set up for an `earlier` task of the same job has the same folders.
     pub fn is_same_as(&self, earlier: &Provided) -> bool {
         self.software.as_ref().map(Arc::as_ptr) == earlier.software.as_ref().map(Arc::as_ptr)
+            && self.python_prefix() == earlier.python_prefix()
             && self.volumes == earlier.volumes
+    }
+
+    fn python_prefix(&self) -> Option<PathBuf> {
+        self.interpreter.as_ref()?.prefix()
     }
 }
 
@@ -42,6 +50,7 @@ pub struct Sandboxes {
     pub gpus: Arc<Inventory>,
     pub secrets: crate::executors::Secrets,
     pub environments: Arc<Environments>,
+    pub interpreters: Interpreters,
     pub volumes: Volumes,
     allows_network: bool,
     is_interactive: bool,
@@ -57,8 +66,10 @@ impl Sandboxes {
         policy.hide(&config.data);
         let sandbox = sandbox.with_policy(policy);
         let disk_bytes = config.disk_bytes;
+        let environments = Arc::new(Environments::new(config, sandbox.for_software()));
         Sandboxes {
-            environments: Arc::new(Environments::new(config, sandbox.for_software())),
+            interpreters: Interpreters::new(config, environments.clone()),
+            environments,
             volumes: config.volumes.clone(),
             scratch: config.data.join(disk::SCRATCH_FOLDER),
             environment: Environment::new(config.launcher.clone(), sandbox.policy()),
@@ -121,9 +132,24 @@ impl Sandboxes {
         }
         Ok(Provided {
             software: self.environments.of_job(project, options, host)?,
+            interpreter: None,
             volumes,
             has_network: options.network,
         })
+    }
+
+    /// Like [`Sandboxes::provide`], and also builds the virtual environment of a command that has packages.
+    ///
+    /// # Errors
+    /// See [`Sandboxes::provide`] and [`Interpreters::get`].
+    pub fn provide_for_command(&self, spec: &Spec, host: &mut dyn Host) -> Result<Provided, Stop> {
+        let mut provided = self.provide(&spec.options, host)?;
+        if let Some(packages) = spec.packages.as_deref() {
+            let project = super::attempt_of(host)?.placement().project;
+            provided.interpreter =
+                Some(self.interpreters.get(project, spec.python.as_deref(), Some(packages), host)?);
+        }
+        Ok(provided)
     }
 
     /// Returns the level at which a job's tasks run.
@@ -163,6 +189,10 @@ impl Sandboxes {
                 }
             }
         }
+        if let Some(interpreter) = &provided.interpreter {
+            access.readable.extend_from_slice(&interpreter.readable);
+            access.job_software = interpreter.prefix();
+        }
         access
     }
 
@@ -195,9 +225,17 @@ impl Sandboxes {
     ) -> ProcessSpec {
         let visible_gpus = gpus.names(workspace.isolation());
         let reserved = Resources { cpus: reserved.cpus.clamp(1, self.cpus), ..reserved };
+        let mut all_variables = Vec::new();
+        // An image or a conda environment has its own variables.
+        if let Some(interpreter) = &provided.interpreter
+            && provided.software.is_none()
+        {
+            all_variables = interpreter.variables(self.environment.search_path(), workspace.isolation());
+        }
+        all_variables.extend_from_slice(variables);
         self.environment.program(
             argv,
-            variables,
+            &all_variables,
             identity,
             reserved,
             visible_gpus,

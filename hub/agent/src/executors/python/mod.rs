@@ -23,7 +23,7 @@ use forge_contract::adapter::{Adapter, Blobs, Fault};
 use forge_event::{Digest, LeaseId};
 use forge_kernels::host::{Host, Stop};
 use forge_protocol::message::WorkerGroup;
-use interpreters::{Interpreter, Interpreters};
+use interpreters::Interpreter;
 use process::Process;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -38,7 +38,6 @@ const SPECS_MAX: usize = 32;
 pub struct Calls {
     warm: Warm,
     sandboxes: Arc<Sandboxes>,
-    interpreters: Interpreters,
     /// The cached job specs with their digests, oldest first.
     specs: Mutex<VecDeque<(Digest, Arc<Spec>)>>,
 }
@@ -47,13 +46,7 @@ impl Calls {
     /// Returns the executor of the agent with this configuration. It shares the sandbox and the GPUs of `commands`.
     pub fn new(config: &TaskConfig, commands: &Commands) -> Calls {
         let sandboxes = commands.sandboxes().clone();
-        Calls {
-            warm: Warm::new(config.cpus as usize),
-            interpreters: Interpreters::new(config, sandboxes.environments.clone()),
-
-            sandboxes,
-            specs: Mutex::default(),
-        }
+        Calls { warm: Warm::new(config.cpus as usize), sandboxes, specs: Mutex::default() }
     }
 
     /// Returns the spec of a payload's job, from the cache if possible.
@@ -82,18 +75,22 @@ impl Calls {
         let WorkerKey { placement, reserved, gpus, spec, .. } = key;
         let sandboxes = &self.sandboxes;
         self.warm.make_room(*placement);
-        let provided = sandboxes.provide(&spec.options, capture.host)?;
+        let mut provided = sandboxes.provide(&spec.options, capture.host)?;
         let interpreter = match provided.software.clone() {
             Some(software) => Arc::new(Interpreter::within(software, &spec.python)?),
-            None => self.interpreters.get(placement.project, &spec.python, spec.packages.as_deref(), capture.host)?,
+            None => sandboxes.interpreters.get(
+                placement.project,
+                Some(&spec.python),
+                spec.packages.as_deref(),
+                capture.host,
+            )?,
         };
+        provided.interpreter = Some(interpreter.clone());
         let isolation = sandboxes.isolation(&provided);
         let files = spec.module_files(capture.host.blobs())?;
         sandboxes.input_space.check(files.iter())?;
 
-        let mut access = sandboxes.access(None, gpus.devices(), &provided);
-        access.readable.extend(interpreter.readable.iter().cloned());
-        access.job_software = interpreter.prefix();
+        let access = sandboxes.access(None, gpus.devices(), &provided);
         let writable = writable_folders(&files, spec.output_patterns(lease.shard).iter().map(Pattern::as_str));
         let prefix = spec.workdir_prefix();
         let workdir = if spec.workdir.is_some() { Some(prefix.as_str()) } else { None };
@@ -109,14 +106,6 @@ impl Calls {
         let workspace = sandboxes.workspace(isolation, limits, access, inputs, capture.host)?;
 
         let mut variables = Vec::from_iter(attempt_of(capture.host)?.hash_seed());
-        if provided.software.is_none() {
-            if isolation != Isolation::Host {
-                // The agent's values would override the job's pinned packages. Python ignores empty ones.
-                variables.extend(["PYTHONHOME", "PYTHONPATH"].map(|name| (name.to_owned(), String::new())));
-            }
-            let (folder, _) = interpreter.program.rsplit_once('/').unwrap_or_default();
-            variables.push(("PATH".to_owned(), format!("{folder}:{}", sandboxes.environment.search_path())));
-        }
         variables.extend(spec.env.clone());
         variables.extend(secrets);
         let program = sandboxes.program(

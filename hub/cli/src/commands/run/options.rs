@@ -99,7 +99,10 @@ pub struct RunOptions {
     pub save: Option<PathBuf>,
     #[command(flatten)]
     pub software: crate::software::SoftwareOptions,
-    /// Run only the tasks whose command, inputs, image or conda packages differ from this job's
+    /// Use these Python packages: a requirement such as 'numpy>=2', a requirements file, or a project's folder (repeatable)
+    #[arg(long, value_name = "SPEC", conflicts_with_all = ["image", "conda"])]
+    pub packages: Vec<String>,
+    /// Run only the tasks whose command, inputs, image or packages differ from this job's
     #[arg(long, value_name = "JOB", conflicts_with_all = ["open", "add_to"])]
     pub reuse: Option<String>,
     /// Submit the job and return at once

@@ -154,6 +154,7 @@ fn spec(options: &RunOptions, parameters: &Parameters, job: &mut Value) -> Resul
     if options.each.is_empty() && task["log_limit_bytes"].is_null() {
         task["log_limit_bytes"] = command::LOG_BYTES_MAX.into();
     }
+    let environment = crate::software::packages::VirtualEnvironment::read(&options.packages)?;
     Ok(Spec {
         argv: options.command.clone(),
         each: parameters.axes.clone(),
@@ -169,6 +170,8 @@ fn spec(options: &RunOptions, parameters: &Parameters, job: &mut Value) -> Resul
         time_limit_from: take_column(Some(&mut task), "time_limit"),
         env_values: None,
         env: options.env.iter().map(|text| variable(text)).collect::<Result<_, _>>()?,
+        packages: environment.packages,
+        python: environment.python,
         speculate: options.speculate,
         unnumbered: options.unnumbered,
         seed: options.seed.unwrap_or_default(),
@@ -235,6 +238,8 @@ fn option_at(options: &RunOptions, pointer: &str) -> String {
         format!("`--each {}`", forge_adapters::faults::excerpt(each))
     } else if pointer.ends_with("/assume_unchanged") {
         "`--assume-unchanged`".into()
+    } else if matches!(field, "packages" | "python") {
+        "`--packages`".into()
     } else if field == "argv" {
         "the command".into()
     } else {

@@ -190,9 +190,9 @@ impl<'j> Command<'j> {
             let text = display_text(&lines.join("\n"));
             Some(html! { @for line in text.lines() { code { (line) } br; } })
         };
-        let packages = self.python.as_ref().and_then(|python| lines(python.packages.clone()?));
+        let packages = self.python.as_ref().map_or(&spec.packages, |python| &python.packages);
         let options = json!(spec.options);
-        let mut rows = rows.add_if_some("packages", packages);
+        let mut rows = rows.add_if_some("packages", packages.clone().and_then(lines));
         for field in TaskOptions::fields().iter() {
             let value = &options[field.name];
             if !value.is_null() {

@@ -200,6 +200,11 @@ impl Pythons {
         self.probe().into_iter().flatten().collect()
     }
 
+    /// Returns the uv that an agent with these interpreters would use.
+    pub fn find_uv(&self) -> Option<PathBuf> {
+        self.uv(&self.current())
+    }
+
     /// Finds uv on the `PATH`, next to an interpreter, where `pip install uv` puts it, or next to this program.
     pub(super) fn uv(&self, pythons: &[Python]) -> Option<PathBuf> {
         let mut paths = Vec::from_iter(on_path("uv", &self.search_path));

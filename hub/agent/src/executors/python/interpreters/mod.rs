@@ -10,6 +10,7 @@ pub use discovery::{PythonError, Pythons};
 
 use crate::executors::TaskConfig;
 use crate::executors::environments::{Environments, Installed, Recipe};
+use crate::runner::Isolation;
 use discovery::Python;
 use forge_adapters::encoding::encode;
 use forge_event::{Digest, FailureCode, ProjectId};
@@ -21,7 +22,7 @@ use std::sync::Arc;
 /// An interpreter that is ready to run in a sandbox. Its environment is not evicted while someone holds it.
 #[derive(Debug)]
 pub struct Interpreter {
-    /// The absolute path of the executable. Its folder belongs first on the worker's `PATH`.
+    /// The absolute path of the executable.
     pub program: String,
     /// The paths that a sandbox has to read in order to run the interpreter.
     pub readable: Vec<PathBuf>,
@@ -35,6 +36,20 @@ impl Interpreter {
     /// Returns the prefix of the interpreter's environment, or `None` for one of the machine's own interpreters.
     pub fn prefix(&self) -> Option<PathBuf> {
         self.environment.as_ref().map(|environment| environment.prefix().into())
+    }
+
+    /// Returns the variables that activate the interpreter, given the agent's `PATH`.
+    pub fn variables(&self, search_path: &str, isolation: Isolation) -> Vec<(String, String)> {
+        let (folder, _) = self.program.rsplit_once('/').unwrap_or_default();
+        let mut variables = vec![("PATH".to_owned(), format!("{folder}:{search_path}"))];
+        if let Some(prefix) = self.prefix() {
+            variables.push(("VIRTUAL_ENV".to_owned(), prefix.to_string_lossy().into_owned()));
+        }
+        if isolation != Isolation::Host {
+            // The agent's values would override the job's pinned packages. Python ignores empty ones.
+            variables.extend(["PYTHONHOME", "PYTHONPATH"].map(|name| (name.to_owned(), String::new())));
+        }
+        variables
     }
 
     /// Returns whether the interpreter and its environment have been neither replaced nor damaged.
@@ -79,20 +94,21 @@ impl Interpreters {
         Interpreters { pythons: config.pythons.clone(), environments }
     }
 
-    /// Returns the interpreter of a `version` such as `3.11`: with `packages`, in an environment that has only those.
+    /// Returns the interpreter of a `version` such as `3.11`, or by default the first. With `packages`, it is in an
+    /// environment that has only those.
     ///
     /// # Errors
     /// Fails with `python_not_found`, `environment_failed` or `agent_disk_full`, or if `host` cancels.
     pub fn get(
         &self,
         project: ProjectId,
-        version: &str,
+        version: Option<&str>,
         packages: Option<&[String]>,
         host: &mut dyn Host,
     ) -> Result<Arc<Interpreter>, Stop> {
         let pythons = self.pythons.current();
-        let Some(python) = pythons.iter().find(|python| python.version == version) else {
-            let detail = format!("this agent does not have Python {version}");
+        let Some(python) = pythons.iter().find(|python| version.is_none_or(|version| python.version == version)) else {
+            let detail = format!("this agent does not have Python {}", version.unwrap_or("3"));
             return Err(Stop::failed(FailureCode::PythonNotFound, detail));
         };
         let Some(packages) = packages else {
@@ -107,7 +123,7 @@ impl Interpreters {
         let packages = Vec::from_iter(std::collections::BTreeSet::from_iter(packages.iter().cloned()));
 
         // A change to the interpreter or to uv's settings gives another cache key, and so a new environment.
-        let tools = Digest::of(&encode(&(version, &python.executable, python.stamp, Settings::read())));
+        let tools = Digest::of(&encode(&(&python.version, &python.executable, python.stamp, Settings::read())));
         let key = (project, Recipe::Wheels { tools, packages: packages.clone() });
         let installed = self
             .environments

@@ -168,6 +168,7 @@ fn print(session: &Session, folder: &Path, task: &TaskInvocation) {
         ("seed", task.env.get("FORGE_SEED").cloned().unwrap_or_default()),
         ("inputs", format!("{} ({size})", counted(task.inputs.len() as u64, "file"))),
         ("software", task.spec.options.software().map_or("this machine's".into(), |(_, given)| given.name.clone())),
+        ("installs", task.spec.packages.as_deref().unwrap_or_default().join(" ")),
         ("needs packages", task.packages.join(" ")),
         ("needs options", needs.join(" ")),
     ];

@@ -1,0 +1,126 @@
+//! `--packages`: turns requirements, requirements files and projects into the list that agents install with uv.
+//!
+//! Nothing is solved or downloaded here, and none of a project's code runs.
+
+use super::requirements::Requirements;
+use crate::terminal::fail::Failure;
+use crate::terminal::output;
+use anyhow::{Context as _, ensure};
+use forge_adapters::python::is_requirement;
+use serde::Deserialize;
+use std::path::Path;
+use std::process::Command;
+
+const PROJECT_FILE: &str = "pyproject.toml";
+const LOCK_FILE: &str = "uv.lock";
+/// A value that ends in one of these names a file, although it would be valid as the name of a package.
+const EXTENSIONS: [&str; 4] = [".txt", ".in", ".toml", ".lock"];
+
+/// The fields of a command's spec that describe its virtual environment.
+#[derive(Default)]
+pub struct VirtualEnvironment {
+    pub packages: Option<Vec<String>>,
+    pub python: Option<String>,
+}
+
+impl VirtualEnvironment {
+    /// Reads the values of `--packages`.
+    pub fn read(values: &[String]) -> Result<VirtualEnvironment, Failure> {
+        let mut environment = VirtualEnvironment::default();
+        for value in values {
+            environment.add(value).map_err(|error| Failure::usage(format!("`--packages {value}`: {error:#}")))?;
+        }
+        Ok(environment)
+    }
+
+    fn add(&mut self, value: &str) -> anyhow::Result<()> {
+        let packages = self.packages.get_or_insert_default();
+        let path = Path::new(value);
+        if let Some(version) = value.strip_prefix("python==") {
+            self.python = Some(version.into());
+        } else if let Some(folder) = project_folder(path) {
+            packages.extend(of_project(folder)?);
+            if self.python.is_none() {
+                self.python = pinned_python(folder);
+            }
+        } else if EXTENSIONS.iter().any(|extension| value.ends_with(extension)) {
+            let text = std::fs::read_to_string(path).context("cannot read the file")?;
+            packages.extend(parse(&text, path.parent().unwrap_or(path))?);
+        } else {
+            ensure!(
+                is_requirement(value),
+                "expected a requirement such as 'numpy>=2', a requirements file, or a folder with a {PROJECT_FILE}"
+            );
+            packages.push(value.into());
+        }
+        // The order is irrelevant to an agent, so it must not prevent reuse either.
+        packages.sort();
+        packages.dedup();
+        Ok(())
+    }
+}
+
+/// Returns the folder of the project that `path` names, by that folder or by one of the project's two files.
+fn project_folder(path: &Path) -> Option<&Path> {
+    if path.join(PROJECT_FILE).is_file() {
+        return Some(path);
+    }
+    let is_project_file = path.ends_with(PROJECT_FILE) || path.ends_with(LOCK_FILE);
+    if is_project_file && path.is_file() { path.parent() } else { None }
+}
+
+/// Returns a project's dependencies, at their locked versions if it has a lock file.
+fn of_project(folder: &Path) -> anyhow::Result<Vec<String>> {
+    if folder.join(LOCK_FILE).is_file() {
+        return parse(&export_lock(folder)?, folder);
+    }
+    let settings: toml::Table = toml::from_str(&std::fs::read_to_string(folder.join(PROJECT_FILE))?)?;
+    let declared = settings.get("project").and_then(|project| project.get("dependencies"));
+    let declared = declared.context("the project has no `project.dependencies`; name a requirements file instead")?;
+    // On an index, the name of a dependency that has its own source may belong to a stranger.
+    let sources = settings.get("tool").and_then(|tool| tool.get("uv")?.get("sources"));
+    ensure!(sources.is_none(), "the project has `tool.uv.sources`, but no {LOCK_FILE}; run `uv lock`");
+    parse(&Vec::<String>::deserialize(declared.clone())?.join("\n"), folder)
+}
+
+/// Has uv convert a lock file to a requirements file, because the format of the former is private to uv.
+fn export_lock(folder: &Path) -> anyhow::Result<String> {
+    let uv = forge_agent::Pythons::default().find_uv().context("reading a lock file needs uv on the PATH")?;
+    let mut export = Command::new(uv);
+    export.args(["export", "--frozen", "--offline", "--color=never", "--no-default-groups", "--no-emit-project"]);
+    // The folder of a bare file name is empty.
+    export.current_dir(Path::new(".").join(folder));
+    let exported = export.output().context("cannot run uv")?;
+    ensure!(exported.status.success(), "`uv export` failed: {}", String::from_utf8_lossy(&exported.stderr).trim());
+    Ok(String::from_utf8(exported.stdout)?)
+}
+
+/// Returns the minor version in a project's `.python-version`, unless that names something else, such as an environment.
+fn pinned_python(folder: &Path) -> Option<String> {
+    let text = std::fs::read_to_string(folder.join(".python-version")).ok()?;
+    let rest = text.lines().find_map(|line| line.strip_prefix("3."))?;
+    let minor: u32 = rest.trim().split('.').next()?.parse().ok()?;
+    Some(format!("3.{minor}"))
+}
+
+/// Returns the requirements in a requirements file and in those that it includes, without their hashes.
+fn parse(text: &str, folder: &Path) -> anyhow::Result<Vec<String>> {
+    let mut lines = Requirements::default();
+    lines.add(text, folder)?;
+    for option in &lines.options {
+        // The option's value may contain a password.
+        let name = option.split([' ', '=', ':']).next().unwrap_or_default();
+        output::warn(&format!("{name} in the requirements has no effect: agents use their own index and settings"));
+    }
+    let mut packages = Vec::new();
+    for line in &lines.packages {
+        let requirement = line.split("--hash").next().unwrap_or_default().trim();
+        ensure!(
+            is_requirement(requirement),
+            "agents install only named packages from their index, and not {requirement:?}; \
+             remove it, or use the `pip:` section of a conda environment file"
+        );
+        packages.push(requirement.to_owned());
+    }
+    Ok(packages)
+}
