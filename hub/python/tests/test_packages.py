@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import sys
 import tarfile
+import warnings
 import zipfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -131,6 +132,22 @@ def test_missing_module_names_the_package_to_add(offline: forge_hub.Client) -> N
     with pytest.raises(ModuleNotFoundError) as raised:
         offline.options(packages=["greeting==1.0"]).map(lambda name: __import__(name), ["_pytest"])
     assert f"packages=['pytest=={pytest.__version__}']" in str(raised.value.__cause__)
+
+
+def test_warning_filters_of_scikit_learn_need_no_packages(
+    offline: forge_hub.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    joblib = pytest.importorskip("joblib")
+    parallel = pytest.importorskip("sklearn.utils.parallel")
+    category = pytest.importorskip("sklearn.exceptions").ConvergenceWarning
+    library = tmp_path / "site-packages/only_here.py"
+    library.parent.mkdir()
+    library.write_text("class Noise(Warning): pass")
+    monkeypatch.syspath_prepend(library.parent)
+    warnings.simplefilter("ignore", __import__("only_here").Noise)
+    warnings.simplefilter("error", category)
+    with joblib.parallel_config(backend="forge", client=offline), pytest.raises(category):
+        parallel.Parallel(n_jobs=2)([parallel.delayed(warnings.warn)("slow", category)])
 
 
 def greeted(hub: forge_hub.Client, packages: Any) -> str:

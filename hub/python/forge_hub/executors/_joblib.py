@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from joblib.parallel import AutoBatchingMixin, ParallelBackendBase
 
 from ..errors import ForgeWarning
-from ..functions import _calls, _memmaps
+from ..functions import _calls, _memmaps, _pickling
 from . import _pool
 
 if TYPE_CHECKING:
@@ -86,6 +86,10 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         # The size of a batch depends on timing, so its calls must not share their arguments.
         futures = []
         for function, args, kwargs in func.items:
+            # scikit-learn attaches the process's warning filters, to which any imported library may have added.
+            if type(function).__module__ == "sklearn.utils.parallel" and hasattr(function, "warning_filters"):
+                function = copy.copy(function)
+                function.warning_filters = _pickling.portable_filters(function.warning_filters)
             single = copy.copy(func)
             single.items = [(function, args, kwargs)]
             futures.append(self._workers.submit(_calls.name_of(function), single, (), {}, (args, kwargs)))

@@ -104,6 +104,23 @@ class _ProjectPath:
         return None if in_main_project(path) is None else _ProjectPath(path)
 
 
+@dataclass
+class _WarningCategory:
+    """A library's class in a warning filter, which is no reason to install that library."""
+
+    name: str
+
+
+def portable_filters(filters: list[Any]) -> list[Any]:
+    """Return a copy of `warnings.filters` whose pickle needs no packages."""
+    portable = []
+    for action, message, category, *place in filters:
+        if isinstance(category, type) and _code.is_global(category) and not _code.is_own(category.__module__):
+            category = _WarningCategory(f"{category.__module__}:{category.__qualname__}")
+        portable.append((action, message, category, *place))
+    return portable
+
+
 class Pickler(RecordingPickler):
     """Writes pickles to a spool. `inputs` checks the paths in them, and `reduce` can override how an object is sent."""
 
@@ -165,6 +182,8 @@ class Pickler(RecordingPickler):
             self._packed.jobs |= obj._packed.jobs
             self.uses.update(obj._uses)
             return _remote.shared, (obj._packed.digest,)
+        if kind is _WarningCategory:
+            return _remote.warning_category, (obj.name,)
         if issubclass(kind, Job):
             if obj.kind != "python":
                 raise UnpicklableError(

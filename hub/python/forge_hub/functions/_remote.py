@@ -15,6 +15,7 @@ import json
 import mmap
 import os
 import pickle
+import pkgutil
 import stat
 import struct
 import sys
@@ -102,6 +103,14 @@ def located(path: str) -> str:
             is_mounted = _context["has_volumes"] and os.path.exists(os.path.dirname(path))
             return path if is_mounted else f"{_context['cwd']}/{copy}{path[len(root) :].replace(separator, '/')}"
     return path
+
+
+def warning_category(name: str) -> Any:
+    """Return the category of a warning filter, or one that matches nothing if this worker lacks its library."""
+    try:
+        return pkgutil.resolve_name(name)
+    except (ImportError, AttributeError):
+        return type("AbsentWarning", (Warning,), {})
 
 
 def writable_array(rebuild: Callable[..., Any], buffer: bytes | memoryview, *layout: Any) -> Any:
