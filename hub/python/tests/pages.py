@@ -8,6 +8,7 @@
 | any, with `title="NAME"` | It is saved as the file NAME |
 
 Output may be abridged: lines can be left out, and `…` stands for any text. `VOLATILE` lists what may differ.
+A warning cannot be left out: an example fails if it prints one that the page does not show.
 A hub or an agent is left running once it is ready, as if in another terminal.
 
 A comment such as `<!-- test: exit 3 -->` on the line before a block changes this. Semicolons separate directives.
@@ -45,6 +46,7 @@ FENCE = re.compile(
 )
 DIRECTIVE = re.compile(r"given( \w+)+|exit \d+|eventually|skip \(.+\)")
 SERVER = re.compile(r"(\w+=\S+ )*forge (dev|hub start|agent run)\b[^&]*")
+WARNING = re.compile(r'^(\[.*\] )?warning: |ForgeWarning: |"notice": ?"warning"')
 VOLATILE = {
     "<id>": r"\b([ajkptv]\d+|s[0-9a-f]{10})\b",
     "<amount>": r"\b[\d.]+ (µs|ms|s|B|[kMG]B|[KMG]iB|credits)\b",
@@ -144,6 +146,15 @@ def missing_line(shown: str, printed: str) -> str | None:
     return None
 
 
+def unshown_warning(shown: str, printed: str) -> str | None:
+    """Returns the first warning in `printed` that matches none in `shown`."""
+    expected = list(filter(WARNING.search, shown.splitlines()))
+    for warning in filter(WARNING.search, printed.splitlines()):
+        if all(missing_line(line, warning) for line in expected):
+            return warning
+    return None
+
+
 class Reader:
     """A shell and a Python interpreter in a folder of their own. Closing it kills whatever they started."""
 
@@ -194,6 +205,9 @@ class Reader:
             code, printed = self.run(language, script)
             missing = missing_line(shown, printed)
             if code == expected and missing is None:
+                warning = unshown_warning(shown, printed)
+                is_fixture = script.startswith("given ")
+                assert is_fixture or not warning, f"{script}\nprinted a warning that the page does not show:\n{warning}"
                 return
             problem = f"exited with {code}, not {expected}" if code != expected else f"did not print `{missing}`"
             assert time.monotonic() < deadline, f"{script}\n{problem}:\n{printed}"

@@ -198,6 +198,19 @@ def test_wrong_block_fails(markdown: str, reader: Reader) -> None:
         reader.follow(block)
 
 
+@pytest.mark.parametrize(
+    ("language", "script", "shown"),
+    [
+        ("sh", "echo warning: too late >&2", "warning: too …"),
+        ("python", "import forge_hub; forge_hub.errors.warn('too late')", "…ForgeWarning: too late"),
+    ],
+)
+def test_warning_fails_unless_it_is_shown(language: str, script: str, shown: str, reader: Reader) -> None:
+    with pytest.raises(AssertionError, match="does not show"):
+        reader.check(language, script.replace("late", "early"), "…")
+    reader.check(language, script, shown)
+
+
 def test_output_may_be_abridged_but_not_reordered() -> None:
     printed = "job  j12\nelapsed  1.5 s\nmean  7.1 ± 0.1\n"
     assert missing_line("job j28\nmean 7.1 …", printed) is None
