@@ -39,7 +39,6 @@ def test_map_agrees_with_the_built_in(hub: Client) -> None:
     assert hub.map(str.upper, (word for word in "ab")) == ["A", "B"]
 
 
-@pytest.mark.filterwarnings("ignore:.*does not affect the job")
 def test_submit_passes_every_keyword_to_the_function(hub: Client) -> None:
     job = hub.submit(dict, [("a", 1)], function=2, name=3, memory=4, self=5)
     assert job.result() == {"a": 1, "function": 2, "name": 3, "memory": 4, "self": 5}
@@ -244,3 +243,11 @@ def test_arguments_are_deleted_with_their_job(hub: Client) -> None:
     assert blobs() - before
     job.delete()
     assert not blobs() - before
+
+
+def test_failure_names_the_variable_that_the_call_lacked(hub: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("ONLY_HERE", "1")
+    for name, is_named in {"ONLY_HERE": True, "NOWHERE": False}.items():
+        with pytest.raises(KeyError) as raised:
+            hub.submit(lambda name: os.environ[name], name).result()
+        assert ("hub.options(env=" in str(raised.value.__cause__)) == is_named

@@ -34,7 +34,6 @@ def reported(job: Job[Any]) -> str:
     return str(job.wait().status()["result"]["digest"])
 
 
-@pytest.mark.filterwarnings("ignore:.*not outputs")
 def test_commands_have_the_digest_of_their_bytes_across_agents_retries_and_reuse(hub: Client, host: Client) -> None:
     file_counts = {"a": 1, "b": 30, "c": 2}
 

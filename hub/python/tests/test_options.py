@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import os
 from collections.abc import Callable
 from pathlib import Path
@@ -13,7 +12,7 @@ import numpy as np
 import pytest
 from proxy import Proxy
 
-from forge_hub import CallOptions, Client, CommandJob, ForgeWarning, InvalidRequestError, PythonJob
+from forge_hub import CallOptions, Client, CommandJob, InvalidRequestError, PythonJob
 
 STARTS: dict[str, Callable[..., Any]] = {
     "map": lambda hub, **keywords: hub.map(abs, [1], **keywords),
@@ -51,24 +50,12 @@ def test_misplaced_option_is_rejected_before_any_request(client: Client, proxy: 
     assert not proxy.requests
 
 
-@pytest.mark.filterwarnings("ignore:.*does not affect the job")
+@pytest.mark.filterwarnings("error::forge_hub.ForgeWarning")
 def test_every_keyword_reaches_the_function(hub: Client) -> None:
     keywords = dict.fromkeys([*CallOptions.__optional_keys__, "self", "function", "items"], 7)
     assert hub.map(dict, [()], **keywords) == [keywords]
     assert hub.map_async(dict, [()], **keywords).result() == [keywords]
     assert hub.submit(lambda **given: given, **keywords).result() == keywords
-
-
-@pytest.mark.filterwarnings("error::forge_hub.ForgeWarning")
-def test_option_that_disappears_into_kwargs_causes_a_warning(hub: Client) -> None:
-    def train(rate: int, **settings: Any) -> Any:
-        return settings
-
-    with pytest.warns(ForgeWarning, match=r"hub\.options\(memory="):
-        assert hub.map(train, [1], memory="2G") == [{"memory": "2G"}]
-    hub.map(train, [], seed=7)
-    hub.map(functools.partial(train, memory="2G"), [])
-    hub.map(functools.wraps(lambda rate, memory: None)(train), [], memory="2G")
 
 
 def test_keywords_of_a_map_are_copied_and_resolved_like_arguments(hub: Client) -> None:

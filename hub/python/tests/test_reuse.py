@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from cluster import Cluster
 
-from forge_hub import Client, ForgeError, ForgeWarning
+from forge_hub import Client, ForgeError
 
 
 def test_retries_keep_scattered_batches_of_values_when_the_originals_are_deleted(host: Client, tmp_path: Path) -> None:
@@ -48,14 +48,6 @@ def test_reuse_says_what_it_has_not_compared(lab: Cluster) -> None:
         for said in (lab.sh(line), lab.sh("forge job show compared")):
             assert "compared: command, " in said
             assert "not compared: the agents' own programs" in said
-
-
-def test_reuse_warns_of_upgrades_unless_it_has_the_users_word(host: Client, recwarn: pytest.WarningsRecorder) -> None:
-    earlier = host.run("true").wait()
-    host.run("true", reuse=earlier, assume_unchanged=True).wait()
-    assert not any("upgraded" in str(warning.message) for warning in recwarn)
-    with pytest.warns(ForgeWarning, match="installed on the agents has been upgraded"):
-        host.run("true", reuse=earlier).wait()
 
 
 def test_reuse_with_a_volume_or_the_network_needs_the_users_word(host: Client) -> None:

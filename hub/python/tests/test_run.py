@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from pathlib import Path
 
 import pytest
@@ -104,13 +103,27 @@ def test_mistakes_are_rejected_before_anything_runs(hub: forge_hub.Client) -> No
         hub.run("true", each={"a": []})
 
 
-def test_discarded_files_are_named_while_the_job_runs(hub: forge_hub.Client) -> None:
-    job = hub.run(["sh", "-c", "touch result.csv; sleep {s}"], each={"s": [0, 600]})
-    with warnings.catch_warnings():
-        warnings.simplefilter("error", forge_hub.ForgeWarning)
-        with pytest.raises(forge_hub.ForgeWarning, match=r"outputs=\['result.csv'\]"):
-            job.wait(60)
-    assert job.cancel()
+@pytest.mark.filterwarnings("error::forge_hub.ForgeWarning")
+def test_scratch_file_causes_no_warning(hub: forge_hub.Client) -> None:
+    hub.run("touch scratch result.csv", outputs="result.csv").result()
+
+
+@pytest.mark.parametrize(
+    ("error", "option"),
+    [
+        ("Temporary failure in name resolution", "network=True"),
+        ("CUTOFF: unbound variable", "env="),
+        ("No module named 'absent'", "packages="),
+        ("a.csv: No such file or directory", "inputs="),
+    ],
+)
+def test_failure_names_the_option_for_what_it_lacked(
+    hub: forge_hub.Client, monkeypatch: pytest.MonkeyPatch, error: str, option: str
+) -> None:
+    monkeypatch.setenv("CUTOFF", "0.9")
+    with pytest.raises(forge_hub.JobFailedError) as raised:
+        hub.run(["sh", "-c", 'echo "$0" >&2; exit 1', error], each={"n": [1, 2]}).result()
+    assert str(raised.value).count(option) == 1
 
 
 def test_checkpoint_can_be_downloaded_resumed_and_ignored(hub: forge_hub.Client) -> None:

@@ -2,7 +2,6 @@
 
 use super::input_filter::InputFilter;
 use crate::terminal::fail::{Failure, USAGE};
-use crate::terminal::output;
 use forge_adapters::command::{Axis, Table};
 use std::io::Read;
 use std::path::Path;
@@ -72,9 +71,6 @@ fn parameter(name: String, values: &str) -> Result<Each, Invalid> {
     if let Some(Range { from, to, step, decimals: 0, width: 0 }) = Range::parse(values)? {
         return Ok(Each::Inline(Axis::Range { name, from, to, step: step.unsigned_abs() }));
     }
-    if let Some(range) = intended_range(values) {
-        output::warn(&format!("`--each {name}={values}` is a single value; for a range, write `{name}={range}`"));
-    }
     let mut listed = Vec::new();
     for item in split(values) {
         match Range::parse(&item)? {
@@ -86,15 +82,6 @@ fn parameter(name: String, values: &str) -> Result<Each, Invalid> {
         check_count(listed.len())?;
     }
     Ok(Each::Inline(Axis::Values { name, values: listed }))
-}
-
-/// Returns `1..3` for `1-3` or `1:3`, as other tools write a range. Such a value is not rejected, because a program may
-/// well expect it.
-fn intended_range(text: &str) -> Option<String> {
-    let (from, to) = text.split_once(['-', ':'])?;
-    let first: u64 = from.parse().ok()?;
-    let last: u64 = to.parse().ok()?;
-    if first < last { Some(format!("{from}..{to}")) } else { None }
 }
 
 fn check_count(count: usize) -> Result<(), Invalid> {
@@ -276,15 +263,6 @@ mod tests {
     fn lists_keep_their_spelling() {
         assert_eq!(values("x=0.10,1e3,1..3,../a,b=c"), "0.10 1e3 1 2 3 ../a b=c");
         assert_eq!(values(r"x=a\,b,c"), "a,b c");
-    }
-
-    #[test]
-    fn ranges_of_other_tools_are_noticed() {
-        assert_eq!(intended_range("1-3").as_deref(), Some("1..3"));
-        assert_eq!(intended_range("01:10").as_deref(), Some("01..10"));
-        for text in ["-3", "1e-3", "2024-05", "2024-05-17", "1-10,11-20", "a-z"] {
-            assert_eq!(intended_range(text), None, "{text}");
-        }
     }
 
     #[test]

@@ -22,8 +22,10 @@ const WIDTH: usize = 100;
 /// What further requests have found out about a job, as lines of text.
 #[derive(Default)]
 pub struct Diagnosis {
-    /// Warnings about work that the job has not kept, such as discarded files.
-    pub warnings: Vec<String>,
+    /// The warning that a retry could not resume from some checkpoints.
+    pub warning: Option<String>,
+    /// The files that tasks wrote and the job has not kept.
+    pub discarded: Option<String>,
     /// When the first few tasks last saved their state.
     pub checkpoints: Vec<String>,
     /// The failed tasks, by cause.
@@ -100,7 +102,8 @@ const DETAILS: &[Column<View>] = &[
     column("error", |view| if view.diagnosis.replaces_error { String::new() } else { error(&view.job) }),
     column("failures", |view| view.diagnosis.failures.join("\n")),
     column("checkpoints", |view| view.diagnosis.checkpoints.join("\n")),
-    column("warning", |view| view.diagnosis.warnings.join("\n")),
+    column("warning", |view| view.diagnosis.warning.clone().unwrap_or_default()),
+    column("discarded", |view| view.diagnosis.discarded.clone().unwrap_or_default()),
     column("help", |view| view.diagnosis.help.join("\n")),
     column("progress", |view| if view.job.state.is_final() { String::new() } else { percent(view) }),
     column("shards", |view| shards(&view.job)),

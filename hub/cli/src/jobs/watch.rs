@@ -9,7 +9,6 @@ use forge_api::event::LogEntry;
 use forge_api::event_text::describe;
 use forge_api::job::{Job, JobState};
 use forge_client::{Body, Request, RetryPolicy};
-use futures::FutureExt;
 use serde_json::{Map, Value};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -96,13 +95,9 @@ pub async fn until_finished(session: &Session, id: &str) -> Result<Body<Job>, Fa
     let mut progress = Progress::new(session.global.format);
     // Only a progress bar needs frequent updates.
     let poll = if progress.has_bar() { POLL_INTERVAL } else { LONG_POLL };
-    // While waiting, warn early about files that tasks have discarded. Errors are ignored, because the same warning is
-    // printed when the job ends. Afterwards this future stays pending, so that it never ends the `select!`.
-    let warnings = tasks::losses::warn_early(session, id, progress.clone()).then(|_| std::future::pending());
     let job = tokio::select! { biased;
         _ = tokio::signal::ctrl_c() => None,
         job = poll_until_finished(session, id, poll, |job| show_progress(&mut progress, job)) => Some(job),
-        never = warnings => never,
     };
     progress.clear();
     job.unwrap_or_else(|| Err(detached(session, id)))

@@ -49,14 +49,6 @@ impl Progress {
         }
     }
 
-    /// Prints a warning above the bar, which clones share.
-    pub fn warn(&self, text: &str) {
-        match &self.bar {
-            Some(bar) => bar.suspend(|| output::warn(text)),
-            None => output::warn(text),
-        }
-    }
-
     pub fn clear(&self) {
         if let Some(bar) = &self.bar {
             bar.finish_and_clear();

@@ -23,12 +23,13 @@ fn undeclared_files_are_named_with_an_option_that_keeps_them() {
     let run = "run --each n=1,2 --writable-input untouched";
     let script = "echo $FORGE_TASK > result.csv; touch frame$FORGE_TASK.png";
     let advice = "forge run --output '*.png' --output result.csv ";
-    forge(&home, run, script).with(0).and_error(": `frame0.png`, `result.csv` in task 0").and_error(advice);
-    forge(&home, &format!("{run} --reuse last"), script).with(0).and_error("(2 reused)").and_error(advice);
-    assert!(forge(&home, "job show last", "").with(0).stdout.contains(advice));
+    forge(&home, run, script).with(0);
+    forge(&home, &format!("{run} --reuse last"), script).with(0).and_error("(2 reused)");
+    let shown = forge(&home, "job show last", "").with(0).stdout;
+    assert!(shown.contains(": `frame0.png`, `result.csv` in task 0") && shown.contains(advice), "{shown}");
     forge(&home, "job result last --save out", "").with(0).and_error("no files were saved").and_error("has no outputs");
     forge(&home, "run --save out", script).with(2).and_error("`--output PATH`");
-    forge(&home, "run", script).with(0).and_error(advice);
+    assert_eq!(forge(&home, "run", script).with(0).stderr, "");
 
     let kept = forge(&home, &format!("{run} --output *.png --output result.csv --save out"), script).with(0);
     assert!(!kept.stderr.contains("warning"), "{}", kept.stderr);

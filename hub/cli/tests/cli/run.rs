@@ -34,7 +34,6 @@ fn script_runs_over_a_csv_in_one_command() {
     let script = r#"[ $1 = 3 ] && { echo too big >&2; exit 7; }; echo $1 > out; echo "{\"twice\": $(($1 * 2))}""#;
     let (home, _dev) =
         start(&[("params.csv", "n,note\n1,a\n2,\"b, c\"\n3,d\n"), ("ragged.csv", "n\n1\n2,3\n"), ("sim.sh", script)]);
-    forge(&home, "run --each params.csv -- sh sim.sh {n}", "").with(2).and_error("add `--input sim.sh`");
     forge(&home, "run --each ragged.csv --input sim.sh -- sh sim.sh {n}", "").with(2).and_error("ragged.csv: line 3");
     forge(&home, "run -- echo {n}", "").with(2).and_error("`--each NAME=A,B,C`");
     assert_eq!(home.json(&["blob", "list"])["data"], json!([]), "a rejected command uploads nothing");
@@ -97,5 +96,45 @@ fn single_command_behaves_like_a_local_one() {
 
     fs::write(home.path("stdin"), "piped").expect("a file");
     assert_eq!(forge(&home, "run --stdin -- cat", "").with(0).stdout, "piped");
-    forge(&home, "run -- cat", "").with(0).and_error("pass `--stdin`");
+    assert_eq!(forge(&home, "run -- cat", "").with(0).stdout, "");
+}
+
+#[test]
+fn correct_commands_are_quiet() {
+    let (home, _dev) = start(&[("train", "1\n")]);
+    fs::write(home.path("stdin"), "the rest of a loop's list").expect("a file");
+    for (line, script) in [
+        ("run -- echo train :::", ""),
+        ("run --each split=train --each pages=1-3 -- echo {split} {pages} {}", ""),
+        ("run --each f=@train --output out", "cat {f} > scratch; sort scratch > out"),
+        ("run", "cat train || true"),
+    ] {
+        let said = forge(&home, line, script).with(0).stderr;
+        assert!(!["warning", "help:", "discarded"].iter().any(|word| said.contains(word)), "{line}: {said}");
+    }
+}
+
+#[test]
+fn failure_names_once_what_its_tasks_lacked() {
+    let (home, _dev) = start(&[("fail.sh", "echo \"$@\" >&2; exit 1"), ("units.py", ""), ("my data", "")]);
+    let fail = |options: &str, error: &str| {
+        forge(&home, &format!("run {options}--input fail.sh -- sh fail.sh {error}"), "").stderr
+    };
+    for (error, option) in [
+        ("curl: (6) Could not resolve host: example.org", "`--network`"),
+        ("ModuleNotFoundError: No module named 'units'", "`--input units.py`"),
+        ("ModuleNotFoundError: No module named 'scipy'", "`--packages`"),
+        ("/bin/sh: can't open file '/task/units.py'", "`--input units.py`"),
+        ("fail.sh: my data: No such file or directory", "`--input 'my data'`"),
+        ("KeyError: 'PATH'", "`--env PATH`"),
+    ] {
+        for options in ["", "--each n=1,2 "] {
+            let said = fail(options, error);
+            assert_eq!(said.matches(option).count(), 1, "{said}");
+        }
+    }
+    for error in ["fail.sh: absent: not found", "KeyError: 'absent'", "units.py is wrong"] {
+        assert_eq!(fail("", error).trim_end(), error);
+    }
+    forge(&home, "run -- ./fail.sh", "").and_error("`--input fail.sh`");
 }

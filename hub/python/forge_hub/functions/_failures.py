@@ -12,6 +12,7 @@ from importlib.resources import files
 from typing import TYPE_CHECKING, Any
 
 from ..errors import CallError, WorkerError, hints
+from ..jobs import _lacks
 from ..project import _environment
 from . import _returned
 
@@ -49,6 +50,8 @@ def raised(
     error.traceback = traceback
     error.fixes[:0] = [fix for text, fix in _EXCEPTION_FIXES.items() if re.search(text, f"{type_name}: {message}")]
     error.fixes[:0] = map(_environment.fix_for_missing, _MISSING_MODULE.findall(traceback)[-1:])
+    if not job._is_in_place:
+        error.fixes[:0] = _lacks.of_task(f"{type_name}: {message}", job._status)
     if "verification" in job._status:
         # Copies only agree that the call has raised something, so this pickle is one machine's word.
         return error

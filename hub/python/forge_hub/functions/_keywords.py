@@ -7,13 +7,9 @@ import inspect
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
-from ..errors import warn
 from ..jobs import _options
 
 T = TypeVar("T")
-
-#: Options whose names are also everyday arguments, so that passing them to ``**kwargs`` is no sign of a mistake.
-_EVERYDAY_NAMES = frozenset({"name", "group", "labels", "seed", "batch_size", "image", "inputs", "outputs"})
 
 
 def bind(function: Callable[..., T], kwargs: Mapping[str, Any]) -> Callable[..., T]:
@@ -23,28 +19,20 @@ def bind(function: Callable[..., T], kwargs: Mapping[str, Any]) -> Callable[...,
 
 
 def check(function: Callable[..., Any], kwargs: Mapping[str, Any]) -> None:
-    """Raise `TypeError` if the function would reject a keyword, and warn if it may swallow an option unnoticed."""
+    """Raise `TypeError` if the function would reject a keyword."""
     if not kwargs or not callable(function):
         return
     function_name = getattr(function, "__name__", type(function).__name__)
-    declared, accepts_others = _parameters(function, follow_wrapped=False)
+    declared, accepts_others = _parameters(function)
     undeclared = kwargs.keys() - declared
     if not accepts_others:
         _options.reject_keywords(function_name, undeclared)
-        return
-    # A decorator usually passes its keywords on to the function that it wraps.
-    wrapped, _ = _parameters(function, follow_wrapped=True)
-    for name in sorted((undeclared - wrapped - _EVERYDAY_NAMES) & _options.ALL_OPTIONS):
-        warn(
-            f"`{name}` is passed to {function_name}(), and does not affect the job; to set the option, use "
-            f"`hub.options({name}=...)`, or to silence this warning, pass it with `functools.partial`"
-        )
 
 
-def _parameters(function: Callable[..., Any], *, follow_wrapped: bool) -> tuple[set[str], bool]:
+def _parameters(function: Callable[..., Any]) -> tuple[set[str], bool]:
     """Return the keywords that a function declares, and whether it may accept others."""
     try:
-        parameters = inspect.signature(function, follow_wrapped=follow_wrapped).parameters.values()
+        parameters = inspect.signature(function, follow_wrapped=False).parameters.values()
     except (TypeError, ValueError, NameError):  # Many compiled functions have no signature.
         return set(), True
     names = {each.name for each in parameters if each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY)}

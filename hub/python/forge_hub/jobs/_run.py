@@ -12,18 +12,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ..display._progress import Watch
-from ..errors import InvalidRequestError, hints, warn
+from ..errors import InvalidRequestError, JobError, warn
 from ..files._inputs import PathLike, Paths, listed
 from ..transport import _program
 from ..transport._transport import Transport
-from . import _options
+from . import _lacks, _options
 from ._tasks import TaskJob, TaskTable
 
 if TYPE_CHECKING:
     from typing_extensions import Self, Unpack
 
-#: The length of a long poll until the first task has succeeded.
-FIRST_TASK_POLL_SECONDS = 2.0
 #: The options whose flag is not their name.
 _FLAGS = {"labels": "label", "regions": "region", "secrets": "secret", "volumes": "volume"}
 
@@ -31,8 +29,7 @@ _FLAGS = {"labels": "label", "regions": "region", "secrets": "secret", "volumes"
 class CommandJob(TaskJob[TaskTable]):
     """A job that runs a program. Its result is the table of its tasks."""
 
-    #: The topics of the warnings that have been issued.
-    _warned: frozenset[str] = frozenset()
+    _has_warned_of_checkpoints = False
 
     def add(
         self,
@@ -81,33 +78,16 @@ class CommandJob(TaskJob[TaskTable]):
         return folder
 
     def _wait(self, watch: Watch) -> None:
-        # The first results show whether files are being discarded, while cancelling the job is still worth it.
-        while not self._finished() and not self._has_own_success():
-            wait = min(watch.next_wait(), FIRST_TASK_POLL_SECONDS)
-            self._status = self._transport.json("GET", self._path, wait=wait)
-            watch.show(self._status)
-            self._warn_of_lost_checkpoints()
-        if not self._finished():
-            self._warn_of_discarded_files()
         super()._wait(watch)
-        self._warn_of_lost_checkpoints()
-        self._warn_of_discarded_files()
-
-    def _has_own_success(self) -> bool:
-        progress = self._status["progress"]
-        return bool(progress["succeeded"] > progress["reused"])
-
-    def _warn_of_lost_checkpoints(self) -> None:
-        if "checkpoints" not in self._warned and (warning := self._status.get("resumed", {}).get("warning")):
-            self._warned |= {"checkpoints"}
+        if not self._has_warned_of_checkpoints and (warning := self._status.get("resumed", {}).get("warning")):
+            self._has_warned_of_checkpoints = True
             warn(warning)
 
-    def _warn_of_discarded_files(self) -> None:
-        if "discarded" in self._warned:
-            return
-        if discarded := self._transport.json("GET", f"{self._path}/tasks/summary").get("discarded"):
-            self._warned |= {"discarded"}
-            warn("; ".join([f"job {self.id}: {discarded['detail']}", *hints(discarded)]))
+    def _error(self) -> JobError:
+        error = super()._error()
+        if self._status["progress"]["failed"]:
+            error.fixes[:0] = _lacks.of_command(error.detail, self._status)
+        return error
 
     def _read(self) -> TaskTable:
         return self.tasks()

@@ -284,7 +284,10 @@ pub async fn list(session: &Session, List { filters, limit, all, expand, summary
     if page.data.is_empty()
         && let Some(name) = filters.own_group_name()
     {
-        output::warn(&format!("`{name}` means your own group; for a colleague's, add --owner NAME or use its ID"));
+        output::note(
+            session.global.format,
+            &format!("`{name}` means your own group; for a colleague's, add --owner NAME or use its ID"),
+        );
     }
     if let Some((group, _)) = page.data.iter().find_map(|job| job.collapsed()) {
         output::hint(session.global.format, &format!("list a group's jobs with `forge jobs --group {}`", group.id));

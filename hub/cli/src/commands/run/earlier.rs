@@ -36,19 +36,6 @@ pub fn reference(text: &str) -> Option<(&str, &str)> {
     if is_local || path.starts_with('/') { None } else { Some((job, path)) }
 }
 
-/// Warns if a job reuses earlier results without an image, because the programs installed on the agents may have been
-/// upgraded since. `--assume-unchanged` turns the warning off.
-pub fn warn_of_unseen_upgrades(request: &serde_json::Value) {
-    let mut after = request["after"].as_array().into_iter().flatten();
-    let is_unconfirmed = after.any(|earlier| earlier["reuse"] == true && earlier["assume_unchanged"] != true);
-    if is_unconfirmed && request["spec"]["image"].is_null() {
-        warn(
-            "results are reused even if a program that is installed on the agents has been upgraded since; \
-             if none has, `--assume-unchanged` turns this warning off",
-        );
-    }
-}
-
 impl Earlier {
     /// Looks up the jobs, and waits for those that `--each` ranges over.
     pub async fn resolve(session: &Session, options: &RunOptions) -> Result<Earlier, Failure> {

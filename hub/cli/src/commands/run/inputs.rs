@@ -304,12 +304,6 @@ impl Inputs {
         let is_folder = self.files.range(folder.clone()..).next().is_some_and(|(path, _)| path.starts_with(&folder));
         self.files.contains_key(name) || is_behind_link || is_folder
     }
-
-    /// Returns the name under which tasks see a local file, if it is an input.
-    pub fn name_of(&self, local: &Path) -> Option<&str> {
-        let has_local_source = |input: &Input| matches!(&input.source, Source::File(path) if path == local);
-        self.files.iter().find(|(_, input)| has_local_source(input)).map(|(name, _)| name.as_str())
-    }
 }
 
 /// Returns whether the value of an `--input` names a local file as it is, with or without `=NAME`.

@@ -1,7 +1,6 @@
 //! `forge run`: the user's own program, once or for each combination of parameters.
 
 mod add;
-mod arguments;
 mod dry_run;
 mod earlier;
 mod inputs;
@@ -48,14 +47,9 @@ pub async fn run(session: &Session, options: &RunOptions) -> CommandResult {
     } else {
         None
     };
-    let has_warned_about_stdin = options.ignores_stdin() && arguments::warn_about_stdin();
     let architecture = crate::software::architecture(body["requirements"]["cpu_class"].as_str());
     if let Some((field, software)) = options.software.resolve(session, architecture).await? {
         body["spec"][field] = json!(software);
-    }
-    // Only these runs need the warning now. The others end with a note on what was compared to reuse results.
-    if options.is_detached() || format.is_json() {
-        earlier::warn_of_unseen_upgrades(&body);
     }
     // Reading the inputs can take minutes, so it comes last.
     if !inputs.files.is_empty() {
@@ -68,12 +62,7 @@ pub async fn run(session: &Session, options: &RunOptions) -> CommandResult {
     }
 
     if options.is_single() {
-        let done = single::run(session, options, &body, save).await;
-        // Check stdin again: a slow producer may not have written anything before the first check.
-        if options.ignores_stdin() && !has_warned_about_stdin {
-            arguments::warn_about_stdin();
-        }
-        return done;
+        return single::run(session, options, &body, save).await;
     }
     if let Some(name) = &options.add_to {
         return add::run(session, name, &body["spec"]).await;

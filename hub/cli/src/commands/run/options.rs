@@ -174,11 +174,6 @@ impl RunOptions {
     pub fn is_verified(&self) -> bool {
         self.job.given["verify"]["mode"].as_str().is_some_and(|mode| mode != "none")
     }
-
-    /// Returns whether no option reads stdin.
-    pub fn ignores_stdin(&self) -> bool {
-        !self.stdin && self.each.iter().all(|each| each != "-" && !each.ends_with("=-"))
-    }
 }
 
 #[cfg(test)]

@@ -1,6 +1,5 @@
 //! The axes of a job, and the local files that differ between its tasks.
 
-use super::arguments;
 use super::inputs::{self, Inputs, Role};
 use super::upload::Blobs;
 use super::workdir::locate;
@@ -12,7 +11,7 @@ use crate::terminal::output::join;
 use bytes::Bytes;
 use forge_adapters::command::{self, Axis, Grid, Table, TaskInput, Unknown};
 use forge_event::Digest;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 /// Maximum size of a list of values inside the spec. A longer list is uploaded as a table, because a spec's size is
@@ -148,19 +147,6 @@ impl Parameters {
 
     pub fn grid(&self) -> Grid<'_> {
         Grid::new(&self.axes, &self.tables, Table::columns)
-    }
-
-    /// Returns the parameters whose values are the paths of inputs.
-    pub fn files(&self) -> Vec<String> {
-        self.task_inputs.iter().filter_map(|text| arguments::placeholder(text)).map(String::from).collect()
-    }
-
-    /// Returns the first value of each parameter that may be the name of a file which tasks do not get.
-    pub fn first_values(&self) -> BTreeMap<String, String> {
-        let grid = self.grid();
-        let files = self.files();
-        let others = grid.combination(0).filter(|(name, value)| !files.contains(name) && value.parse::<i64>().is_err());
-        others.map(|(name, value)| (name.clone(), value)).collect()
     }
 }
 

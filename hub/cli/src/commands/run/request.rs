@@ -1,6 +1,5 @@
 //! Builds a submission from the options of `forge run`, and checks all of it before anything is uploaded.
 
-use super::arguments;
 use super::earlier::{self, Earlier};
 use super::inputs::{Inputs, Role};
 use super::options::RunOptions;
@@ -61,14 +60,8 @@ pub fn prepare(options: &RunOptions, mut earlier: Earlier) -> Result<Prepared, F
     for text in &earlier.inputs {
         parameters.parse_input(text)?;
     }
-    let mut provided_by_earlier_jobs = earlier.inputs.clone();
-    provided_by_earlier_jobs
-        .extend(after.iter().flatten().map(|after| after.folder.as_ref().unwrap_or(&after.job).clone()));
     parameters.task_inputs.extend(earlier.inputs);
     spec.task_inputs.clone_from(&parameters.task_inputs);
-    arguments::check(options, &spec.options, &inputs, &parameters.first_values(), &provided_by_earlier_jobs)?;
-    arguments::warn_about_parallel_syntax(&options.command, &parameters.axes);
-    arguments::warn_about_script(&options.command, &parameters.files());
     if let Some(warning) = sbatch::warning(&options.command, &inputs) {
         output::warn(&warning);
     }
@@ -136,7 +129,8 @@ fn inherit(options: &RunOptions, job: &Value, spec: &mut Value) -> Result<(), Fa
 
 /// Returns the parameter that an option's value names, if it is written as `{NAME}`.
 fn column(value: &Value) -> Option<String> {
-    arguments::placeholder(value.as_str()?).map(String::from)
+    let name = value.as_str()?.strip_prefix('{')?.strip_suffix('}')?;
+    if command::is_name(name) { Some(name.into()) } else { None }
 }
 
 /// Removes `field` from the given options if its value is a `{NAME}` placeholder, and returns the name.

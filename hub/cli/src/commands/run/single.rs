@@ -162,8 +162,16 @@ async fn follow(
         }
     }
     tasks::note_reuse(format, &job);
-    if task.discarded.is_some() {
-        tasks::losses::warn(session, &job).await?;
+    tasks::losses::warn(&job);
+    if task.discarded.is_some()
+        && let Some(line) = tasks::losses::discarded(&tasks::losses::summary(session, &job).await?)
+    {
+        tasks::losses::note_discarded(format, &job, &line);
+    }
+    if task.state == TaskState::Failed {
+        for hint in tasks::lacks::hints(session, &job, std::slice::from_ref(&task)).await {
+            output::note(format, &format!("help: {hint}"));
+        }
     }
     if let Some(step) = tasks::losses::kept_files(id, &task) {
         output::note(format, &step);

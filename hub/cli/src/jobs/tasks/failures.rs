@@ -1,7 +1,7 @@
 //! The failures of a job's tasks by cause, and the command that retries them.
 
 use super::log_reader::{LogReader, text};
-use super::{checkpoints, losses};
+use super::{checkpoints, lacks, losses};
 use crate::jobs::job_output::Diagnosis;
 use crate::jobs::{command_output, explain, verification};
 use crate::session::Session;
@@ -41,7 +41,7 @@ pub async fn print(session: &Session, job: &Job) -> Result<(), Failure> {
     };
     let cost = if job.credits.unlimited { String::new() } else { format!("; {} credits", credits(&job.credits.spent)) };
     output::err(&format!("{id}{state}{counts}{cost}"));
-    let Diagnosis { warnings, failures, replaces_error, help, .. } = diagnose(session, job).await?;
+    let Diagnosis { discarded, failures, replaces_error, help, .. } = diagnose(session, job).await?;
     if let Some(error) = &job.error
         && !replaces_error
         && job.state != JobState::Cancelled
@@ -51,8 +51,9 @@ pub async fn print(session: &Session, job: &Job) -> Result<(), Failure> {
     for line in &failures {
         output::err(&format!("  {line}"));
     }
-    for warning in &warnings {
-        output::warn(warning);
+    losses::warn(job);
+    if let Some(line) = &discarded {
+        losses::note_discarded(session.global.format, job, line);
     }
     for line in &help {
         output::styled(Style::new().green(), "help:", &format!(" {line}"));
@@ -65,7 +66,8 @@ pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure
     let id = &job.id;
     let tasks = job.tasks().unwrap_or_default();
     let summary = losses::summary(session, job).await?;
-    let warnings = Vec::from_iter(losses::undelivered(job).into_iter().chain(losses::discarded(&summary)));
+    let warning = losses::undelivered(job);
+    let discarded = losses::discarded(&summary);
     let groups = summary.failures;
     let mut failures = verification::disputes(session, job).await?;
     let mut help = Vec::new();
@@ -93,6 +95,7 @@ pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure
     failures.extend(agent_errors(session, id, "provisional failure on", &summary.provisional_failures).await?);
     failures.extend(agent_errors(session, id, "set aside", &summary.set_aside).await?);
 
+    help.extend(lacks::hints(session, job, &example_tasks).await);
     if example_tasks.iter().any(|task| task.stdout_bytes.max(task.stderr_bytes) > Some(0)) {
         help.push(format!("read their output: forge logs {id} --failed"));
     }
@@ -135,7 +138,7 @@ pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure
     }
     // The list of failed tasks replaces the job's error, unless the failures caused other tasks to be cancelled.
     let replaces_error = is_caused_by_tasks && tasks.failed > 0 && tasks.cancelled == 0;
-    Ok(Diagnosis { checkpoints, warnings, failures, replaces_error, help, ..Diagnosis::default() })
+    Ok(Diagnosis { checkpoints, warning, discarded, failures, replaces_error, help, ..Diagnosis::default() })
 }
 
 /// Formats a group as `2 tasks (3, 17): exited with code 1`.

@@ -1,18 +1,13 @@
-//! Warnings about work that a job has not kept, and where to find what it has.
+//! The work that a job has not kept, and where to find what it has.
 
 use super::rows;
 use crate::session::Session;
 use crate::terminal::fail::Failure;
-use crate::terminal::output;
-use crate::terminal::progress::Progress;
+use crate::terminal::output::{self, Format};
 use forge_adapters::command;
 use forge_api::job::Job;
 use forge_api::remedy::Suggestion;
 use forge_api::task::{Task, TaskSummary};
-use std::time::Duration;
-
-/// How often a job is checked until its first task has ended.
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Returns the summary of a job, or an empty one if it can have neither failures nor discarded files.
 pub async fn summary(session: &Session, job: &Job) -> Result<TaskSummary, Failure> {
@@ -25,7 +20,7 @@ pub async fn summary(session: &Session, job: &Job) -> Result<TaskSummary, Failur
 }
 
 /// Names the files that tasks have discarded, and the option that keeps them.
-pub(super) fn discarded(summary: &TaskSummary) -> Option<String> {
+pub fn discarded(summary: &TaskSummary) -> Option<String> {
     let discarded = summary.discarded.as_ref()?;
     let steps = output::join(&discarded.suggestions, "; ", Suggestion::for_cli);
     Some(output::escaped_line(&format!("{}; {steps}", discarded.detail)))
@@ -36,42 +31,20 @@ pub(super) fn undelivered(job: &Job) -> Option<String> {
     job.resumed.as_ref()?.warning.clone()
 }
 
-/// Warns if any of a job's tasks has discarded files or lost a checkpoint.
-pub async fn warn(session: &Session, job: &Job) -> Result<(), Failure> {
-    for warning in undelivered(job).into_iter().chain(discarded(&summary(session, job).await?)) {
+/// Warns if any of a job's tasks has lost a checkpoint.
+pub fn warn(job: &Job) {
+    if let Some(warning) = undelivered(job) {
         output::warn(&warning);
     }
-    Ok(())
 }
 
-/// Warns about discarded files as soon as the first tasks have ended, while cancelling the others is still worth it.
-pub async fn warn_early(session: &Session, id: &str, progress: Progress) -> Result<(), Failure> {
-    let mut had_failures = false;
-    let mut has_warned_of_checkpoints = false;
-    loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        let job = session.client.poll_job(id, Duration::ZERO).await?;
-        if job.kind != command::KIND || job.state.is_final() {
-            return Ok(());
-        }
-        if !has_warned_of_checkpoints && let Some(warning) = undelivered(&job) {
-            progress.warn(&warning);
-            has_warned_of_checkpoints = true;
-        }
-        let tasks = job.tasks().unwrap_or_default();
-        // Look for discarded files after the first failed task, and again after the first successful one. The failed
-        // task may have stopped before it wrote any, so only a success ends the search.
-        let has_succeeded = tasks.succeeded > tasks.reused;
-        if (has_succeeded || (tasks.failed > 0 && !had_failures))
-            && let Some(warning) = discarded(&summary(session, &job).await?)
-        {
-            progress.warn(&warning);
-            return Ok(());
-        }
-        if has_succeeded {
-            return Ok(());
-        }
-        had_failures = tasks.failed > 0;
+/// Prints the line about [`discarded`] files if they may be more than scratch files: after a failure, or on a terminal
+/// if the job keeps no files at all.
+pub fn note_discarded(format: Format, job: &Job, line: &str) {
+    if job.progress.failed > 0 {
+        output::note(format, line);
+    } else if !super::has_outputs(job) {
+        output::hint(format, line);
     }
 }
 

@@ -2,6 +2,7 @@
 
 pub mod checkpoints;
 mod failures;
+pub mod lacks;
 mod log_reader;
 pub mod logs;
 pub mod losses;
@@ -43,7 +44,7 @@ pub async fn finish(session: &Session, job: &Job, save: Option<Save>) -> Command
     };
     failures::print(session, job).await?;
     if format.is_json() {
-        losses::warn(session, job).await?;
+        losses::warn(job);
     }
     save_result.map(|()| exit_of_state(job.state).unwrap_or(OTHER))
 }
