@@ -35,7 +35,7 @@ fn script_runs_over_a_csv_in_one_command() {
     let (home, _dev) =
         start(&[("params.csv", "n,note\n1,a\n2,\"b, c\"\n3,d\n"), ("ragged.csv", "n\n1\n2,3\n"), ("sim.sh", script)]);
     forge(&home, "run --each ragged.csv --input sim.sh -- sh sim.sh {n}", "").with(2).and_error("ragged.csv: line 3");
-    forge(&home, "run -- echo {n}", "").with(2).and_error("`--each NAME=A,B,C`");
+    forge(&home, "run --output {n} -- true", "").with(2).and_error("`--each NAME=A,B,C`");
     assert_eq!(home.json(&["blob", "list"])["data"], json!([]), "a rejected command uploads nothing");
 
     let line = "run --each params.csv --input sim.sh --output out --save saved -o csv -- sh sim.sh {n}";
@@ -79,6 +79,8 @@ fn single_command_behaves_like_a_local_one() {
     assert_eq!((&*run.stdout, &*run.stderr), ("a\u{ff}\u{1b}[0m", "oops"));
     assert_eq!(fs::read_to_string(home.path("project/made")).expect("a file"), "fresh\n");
     assert_eq!(forge(&home, "run", "exit 42").with(42).stderr, "");
+    assert_eq!(forge(&home, "run --env A={a}", "echo {print} {task} $A").with(0).stdout, "{print} 0 {a}\n");
+    assert!(forge(&home, "run --dry-run -- awk {print}", "").with(0).stdout.contains("awk '{print}'"));
     forge(&home, "run", "kill -SEGV $$").with(139);
     forge(&home, "run --time-limit 1ms", "sleep 600").with(124);
     forge(&home, "run --output absent", "true").with(125).and_error("absent");

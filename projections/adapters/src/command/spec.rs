@@ -81,7 +81,19 @@ impl Spec {
         if !are_axes_valid {
             return None;
         }
-        Some(serde_json::from_value(valid).expect("`Spec` matches its description"))
+        let mut spec: Spec = serde_json::from_value(valid).expect("`Spec` matches its description");
+        spec.escape_literal_braces();
+        Some(spec)
+    }
+
+    /// Makes an unknown `{name}` in the command or a variable literal, if there are no parameters that it could be a
+    /// misspelling of. It is escaped here because agents reject unknown placeholders.
+    pub fn escape_literal_braces(&mut self) {
+        if self.each.is_empty() {
+            for text in self.argv.iter_mut().chain(self.env.values_mut()) {
+                *text = super::template::escape_unknown(text);
+            }
+        }
     }
 
     /// Returns the patterns of all outputs: the required ones, then stdout, then the optional ones.

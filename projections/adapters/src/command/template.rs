@@ -7,6 +7,8 @@ use alloc::borrow::Cow;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
+use core::convert::Infallible;
+use core::ops::Range;
 
 /// Longer text between braces is never a placeholder.
 const PLACEHOLDER_BYTES_MAX: usize = 2 * NAME_BYTES_MAX;
@@ -86,11 +88,17 @@ impl Template {
     /// # Errors
     /// If a placeholder is unknown.
     pub fn parse(text: &str, names: &[String]) -> Result<Template, Unknown> {
+        Template::scan(text, |inner| placeholder(&text[inner], names))
+    }
+
+    /// Splits `text` into parts. `interpret` gets the range between each pair of braces that may be a placeholder.
+    fn scan<E>(text: &str, mut interpret: impl FnMut(Range<usize>) -> Result<Option<Part>, E>) -> Result<Template, E> {
         let mut parts = Vec::new();
         let mut literal = String::new();
         let mut rest = text;
         let mut open_escapes = 0usize;
         while let Some(next) = rest.chars().next() {
+            let at = text.len() - rest.len();
             let mut consumed_bytes = next.len_utf8();
             // A doubled brace consumes two bytes but is written once. `${name}` is left for the shell to expand.
             if rest.starts_with("{{") {
@@ -102,7 +110,7 @@ impl Template {
             } else if next == '{'
                 && !literal.ends_with('$')
                 && let Some(end) = rest.bytes().take(PLACEHOLDER_BYTES_MAX).position(|byte| byte == b'}')
-                && let Some(part) = placeholder(&rest[1..end], names)?
+                && let Some(part) = interpret(at + 1..at + end)?
             {
                 if !literal.is_empty() {
                     parts.push(Part::Text(core::mem::take(&mut literal)));
@@ -158,6 +166,22 @@ pub fn escape_braces(text: &str) -> String {
         escaped.push(character);
     }
     escaped
+}
+
+/// Doubles the braces of each placeholder that a job without parameters does not know.
+pub(super) fn escape_unknown(text: &str) -> String {
+    let mut escaped = String::new();
+    let mut copied_bytes = 0;
+    let Ok(_) = Template::scan::<Infallible>(text, |range| {
+        let inner = &text[range.clone()];
+        if let Ok(part) = placeholder(inner, &[]) {
+            return Ok(part);
+        }
+        escaped.extend([&text[copied_bytes..range.start], "{", inner, "}"]);
+        copied_bytes = range.end;
+        Ok(Some(Part::Text(inner.into())))
+    });
+    escaped + &text[copied_bytes..]
 }
 
 /// Interprets the text between two braces. Returns `None` if it does not look like a placeholder.
@@ -240,6 +264,13 @@ mod tests {
         {
             assert_eq!(render(text).as_deref(), Ok(text));
         }
+    }
+
+    #[test]
+    fn escaping_makes_only_unknown_placeholders_literal() {
+        let escaped = escape_unknown("é{print} {task} {{x}} {{{x}}} ${x} {a:{x.y}}");
+        assert_eq!(render(&escaped).as_deref(), Ok("é{print} 3 {x} {{x}} ${x} {a:{x.y}}"));
+        assert_eq!(escape_unknown(&escaped), escaped);
     }
 
     #[test]

@@ -92,7 +92,9 @@ pub async fn print(session: &Session, options: &RunOptions, mut job: Prepared) -
 
     let grid = job.parameters.grid();
     let seed = options.seed.unwrap_or_default();
-    let command = |task| options.command.iter().filter_map(|word| grid.expand(word, task, seed)).collect();
+    let argv =
+        Vec::from_iter(job.body["spec"]["argv"].as_array().into_iter().flatten().filter_map(|word| word.as_str()));
+    let command = |task| argv.iter().filter_map(|word| grid.expand(word, task, seed)).collect();
     let commands = (0..job.task_count as u32).take(SHOWN_MAX).map(command).collect();
 
     let left_out = job.inputs.left_out();

@@ -53,6 +53,7 @@ pub fn prepare(options: &RunOptions, mut earlier: Earlier) -> Result<Prepared, F
     let after = if earlier.after.is_empty() { None } else { Some(earlier.after) };
     let mut job = options.job.given.clone();
     let mut spec = spec(options, &parameters, &mut job)?;
+    spec.escape_literal_braces();
     let tables: Vec<&[u8]> = parameters.csv.iter().map(|table| &table[..]).collect();
     let task_count = command::validate(&spec, &tables, &upload::manifest_without_blobs(&inputs));
     let task_count = task_count.map_err(|faults| rejected(options, faults.into_iter().map(Into::into).collect()))?;
@@ -183,21 +184,7 @@ fn variable(text: &str) -> Result<(String, String), Failure> {
     })?;
     // This value comes from the user's environment, so its braces are literal text. Escape them, or they would be read
     // as placeholders.
-    Ok((text.into(), escape_braces(&value)))
-}
-
-/// Doubles every opening brace, and the closing brace that belongs to it.
-fn escape_braces(text: &str) -> String {
-    let mut escaped = String::new();
-    let mut depth = 0usize;
-    for c in text.chars() {
-        escaped.push(c);
-        if c == '{' || (c == '}' && depth > 0) {
-            escaped.push(c);
-            depth = if c == '{' { depth + 1 } else { depth - 1 };
-        }
-    }
-    escaped
+    Ok((text.into(), command::escape_braces(&value)))
 }
 
 /// Names a job after the start of its command, so that it can be told from others in a list.
@@ -288,6 +275,6 @@ mod tests {
 
     #[test]
     fn inherited_variable_has_no_placeholders() {
-        assert_eq!(escape_braces("}{a:{b}}}"), "}{{a:{{b}}}}}");
+        assert_eq!(command::escape_braces("}{a:{b}}}"), "}{{a:{{b}}}}}");
     }
 }
