@@ -44,6 +44,8 @@ pub enum TopLevel {
     },
     /// Run your own program on the cluster: once, or for each row of a table
     Run(run::RunOptions),
+    /// Run a Slurm batch script in a copy of the current folder
+    Sbatch(run::Sbatch),
     /// Pin container images and conda packages
     #[command(subcommand)]
     Software(crate::software::Verb),

@@ -55,6 +55,10 @@ pub fn run(cli: Cli) -> CommandResult {
             .with_fix("to change one project's retention or quota, use `forge project set PROJECT`"));
     }
     match command {
+        TopLevel::Sbatch(script) => {
+            let command = TopLevel::Run(script.to_run(global.format)?);
+            run(Cli { global, command })
+        }
         TopLevel::Context(verb) => context::run(&global, verb),
         TopLevel::Join { invitation } => local::block(invite::join(global, &invitation))?,
         TopLevel::Dev(args) => local::run_dev(&global, args),
@@ -164,6 +168,7 @@ async fn run_command(session: &Session, command: TopLevel) -> CommandResult {
         TopLevel::Context(_)
         | TopLevel::Completions { .. }
         | TopLevel::Join { .. }
+        | TopLevel::Sbatch(_)
         | TopLevel::Dev(_)
         | TopLevel::Demo(_)
         | TopLevel::Doctor(_)

@@ -5,7 +5,7 @@ use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
 
 /// Commands that users know from Slurm and other tools, each with its counterpart.
 const COMMANDS: &[(&[&str], &str)] = &[
-    (&["sbatch", "qsub", "bsub"], "forge run --detach --input job.sh -- bash job.sh"),
+    (&["qsub", "bsub"], "forge run --detach --input job.sh -- bash job.sh"),
     (&["srun", "exec"], "forge run -- COMMAND"),
     (&["squeue", "qstat", "queue", "status", "list", "ls", "ps"], "forge jobs"),
     (&["scancel", "qdel", "kill", "stop"], "forge cancel JOB"),
@@ -41,6 +41,7 @@ const IRREVERSIBLE: [&str; 4] = ["delete", "remove", "revoke", "prune"];
 
 /// Flags of `sbatch`, each with its counterpart in `forge run`.
 const FLAGS: &[(&[&str], &str)] = &[
+    (&["--array", "-a"], "forge sbatch --array=1-100 job.sh"),
     (&["--array", "-a"], "forge run --each i=1..100 -- COMMAND {i}"),
     (&["--time", "--time-limit", "-t"], "forge run --time-limit 01:00:00 -- COMMAND"),
     (&["--cpus-per-task", "--ntasks", "--cores", "-c", "-n"], "forge run --cpus 4 -- COMMAND"),
@@ -124,21 +125,6 @@ fn counterparts<'a>(table: &[(&[&str], &'a str)], word: &str) -> Vec<&'a str> {
 
 fn look_up(table: &[(&[&str], &str)], word: &str) -> Vec<String> {
     counterparts(table, word).iter().map(|line| format!("try `{line}`")).collect()
-}
-
-/// Returns the flags of `forge run` that take the place of a flag of `sbatch`.
-pub fn in_place_of_sbatch_flag(flag: &str) -> Vec<&'static str> {
-    match flag {
-        // These flags are not in `FLAGS`, because the command line accepts them.
-        "--mem" => vec!["--memory"],
-        "--gpus" => vec!["--gpu"],
-        "--output" | "-o" => vec!["--stdout"],
-        _ => {
-            // Each counterpart is an example command line, from which the first long flag is taken.
-            let lines = counterparts(FLAGS, flag).into_iter();
-            lines.filter_map(|line| line.split(' ').find(|word| word.starts_with("--") && *word != "--")).collect()
-        }
-    }
 }
 
 /// Returns a tip for each top-level or job command named `word`. If there is none, returns one for each such command

@@ -181,8 +181,8 @@ fn parse_kind(text: &str) -> Result<String, String> {
         _ => "bash",
     };
     Err(format!(
-        "expected a built-in kind; run a script with `forge run --input {file} -- {interpreter} {file}`, and replace \
-         any #SBATCH lines with options such as --cpus, --memory and --time-limit"
+        "expected a built-in kind; run a script with `forge run --input {file} -- {interpreter} {file}`, or a Slurm \
+         script with `forge sbatch {file}`"
     ))
 }
 

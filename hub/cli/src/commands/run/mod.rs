@@ -15,6 +15,7 @@ mod workdir;
 
 pub use options::RunOptions;
 pub use retry::update_inputs;
+pub use sbatch::Sbatch;
 
 use crate::jobs::save::{Existing, Save};
 use crate::jobs::{job_output, tasks, watch};

@@ -63,7 +63,7 @@ pub fn prepare(options: &RunOptions, mut earlier: Earlier) -> Result<Prepared, F
     }
     parameters.task_inputs.extend(earlier.inputs);
     spec.task_inputs.clone_from(&parameters.task_inputs);
-    if let Some(warning) = sbatch::warning(&options.command, &inputs) {
+    if let Some(warning) = sbatch::warning(options, &inputs) {
         output::warn(&warning);
     }
 
