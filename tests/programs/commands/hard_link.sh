@@ -1,0 +1,4 @@
+#!/bin/sh
+# Keep a result under a second name.
+set -eu
+ln results/north.txt results/kept.txt

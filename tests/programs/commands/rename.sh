@@ -1,0 +1,4 @@
+#!/bin/sh
+# Rename a result.
+set -eu
+mv results/north.txt results/north-v1.txt

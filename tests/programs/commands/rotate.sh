@@ -1,0 +1,6 @@
+#!/bin/sh
+# Set the results aside and start afresh.
+set -eu
+mv results previous
+mkdir results
+echo fresh > results/history.txt

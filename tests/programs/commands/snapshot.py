@@ -1,0 +1,5 @@
+"""Copy the results."""
+
+import shutil
+
+shutil.copytree("results", "snapshots/first")

@@ -1,0 +1,5 @@
+"""Convert temperatures."""
+
+
+def kelvin(c):
+    return c + 273.15
