@@ -41,11 +41,11 @@ def is_version_control(name: str) -> bool:
     return _DISREGARDED.sub("", name).lower().rstrip(". ") in _SPELLINGS
 
 
-def well_known(path: Path) -> str | None:
-    """Return why an absolute path is private, whatever a `.forgeignore` says."""
+def well_known(path: Path, is_folder: bool = False) -> str | None:
+    """Return why an absolute path is private, whatever a `.forgeignore` says. With `is_folder`, it need not exist."""
     if is_version_control(path.name):
         return "version control"
-    is_folder = os.path.isdir(path)
+    is_folder = is_folder or os.path.isdir(path)
     is_listed = (path.as_posix().lower() + "/" * is_folder).endswith(_ENDINGS)
     is_data = is_folder and any(all(os.path.exists(path / name) for name in names) for names in DATA_DIRECTORIES)
     return "credentials" if is_listed or is_data else None
@@ -73,9 +73,13 @@ class InputFilter:
 
     def admits(self, path: Path, root: Path) -> bool:
         """Return whether an entry is uploaded with the folder `root`, which the user has named."""
-        if reason := self.check_name(path) or self._check_target(path, root):
+        if reason := self.check(path, root):
             self._left_out[path] = reason
         return not reason
+
+    def check(self, path: Path, root: Path) -> str | None:
+        """Return why an entry of the folder `root` is left out, if it is."""
+        return self.check_name(path) or self._check_target(path, root)
 
     def admits_match(self, match: str, pattern: str) -> bool:
         """Return whether a pattern's match is uploaded. Components that the pattern spells out count as named."""

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import glob
 import itertools
 import json
 import os
+import posixpath
 import re
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -59,28 +61,51 @@ def save(
             raise ConflictError(f"two different outputs would be saved as `{path}`", "path_collision")
     for part in sorted(protected)[:NAMED_MAX]:
         warn(f"not saving {part}")
-    groups: dict[object, list[Entry]] = {}
     for entry in by_path.values():
-        target = _prepare(folder, entry["path"])
+        target = folder / entry["path"]
+        if not declared and os.path.lexists(target) and not has(target, entry):
+            raise ConflictError(f"{target} exists and has other contents", "conflict", ["save to another folder"])
+    write(transport, folder, {entry["path"]: entry for entry in by_path.values()})
+
+
+def has(target: Path, entry: Entry) -> bool:
+    """Return whether a local path has the contents of an entry."""
+    if entry["type"] == "folder":
+        return target.is_dir()
+    if entry["type"] == "link":
+        return target.is_symlink() and target.readlink() == Path(entry["target"])
+    return target.is_file() and _blobs.digest_of_file(target) == entry["digest"]
+
+
+def parents(path: str) -> Iterator[str]:
+    """Yield the folders of a relative path, innermost first."""
+    while path := path.rpartition("/")[0]:
+        yield path
+
+
+def write(transport: Transport, folder: Path, entries: Mapping[str, Entry], sent: Iterable[str] = ()) -> None:
+    """Create or replace these paths. A link has to lead to one of them, or to one that was `sent`."""
+    groups: dict[object, list[Entry]] = {}
+    for path, entry in entries.items():
+        target = _prepare(folder, path)
         if entry["type"] == "folder":
             target.mkdir(exist_ok=True)
-        elif entry["type"] == "file" and not (target.is_file() and _blobs.digest_of_file(target) == entry["digest"]):
-            if os.path.lexists(target) and not declared:
-                raise ConflictError(f"{target} exists and has other contents", "conflict", ["save to another folder"])
+        elif entry["type"] == "file" and has(target, entry):
+            _set_attributes(target, entry)
+        elif entry["type"] == "file":
             is_small = entry.get("bytes", BUNDLE_BYTES) < BUNDLE_BYTES
-            groups.setdefault((entry["bundle"], entry["offset"] // BUNDLE_BYTES) if is_small else target, []).append(
-                entry
-            )
+            group = (entry["bundle"], entry["offset"] // BUNDLE_BYTES) if is_small else target
+            groups.setdefault(group, []).append({**entry, "path": path})
     _blobs.in_parallel(lambda group: _download(transport, folder, group), list(groups.values()))
-    saved = {each for entry in by_path.values() for each in (Path(entry["path"]), *Path(entry["path"]).parents[:-1])}
-    for entry in by_path.values():
+    known = {each for path in (*entries, *sent) for each in (path, *parents(path))}
+    for path, entry in entries.items():
         if entry["type"] != "link":
             continue
-        if Path(os.path.normpath(Path(entry["path"]).parent / entry["target"])) not in saved:
-            warn(f"the link `{entry['path']}` is not saved, because it leads to no output")
+        if posixpath.normpath(posixpath.join(posixpath.dirname(path), entry["target"])) not in known:
+            warn(f"the link `{path}` is not saved, because it leads to no output")
             continue
-        if (link := _prepare(folder, entry["path"])).is_symlink():
-            link.unlink()
+        link = _prepare(folder, path)
+        link.unlink(missing_ok=True)
         link.symlink_to(entry["target"])
 
 
@@ -101,9 +126,23 @@ def warn_of_leftovers(folder: Path, outputs: Iterable[str], saved: Iterable[str]
 
 def _protected_part(folder: Path, path: str, declared: Sequence[str]) -> str | None:
     """Describe the part of a path that the user would have had to name, because a file there may run as the user."""
-    names = Path(path).parts
+    if part := version_control_part(folder, path, declared):
+        return part
+    if declared and path.startswith(".") and not any(each[0].startswith(".") for each in patterns_for(path, declared)):
+        return f"`{path.partition('/')[0]}` (hidden)"
+    return None
+
+
+def patterns_for(path: str, declared: Sequence[str]) -> list[list[str]]:
+    """Return the components of each declared output that covers a path."""
     patterns = (re.sub(r"\{\w+\}", "*", pattern).split("/") for pattern in declared)
-    matching = [parts for parts in patterns if matches([*parts, "**"], names)]
+    return [parts for parts in patterns if matches([*parts, "**"], Path(path).parts)]
+
+
+def version_control_part(folder: Path, path: str, declared: Sequence[str]) -> str | None:
+    """Describe the version-control folder that a path leads into, unless a declared output spells it out."""
+    names = Path(path).parts
+    matching = patterns_for(path, declared)
     named_count = max((sum(map(is_version_control, parts)) for parts in matching), default=0)
     positions = [at for at, name in enumerate(names) if is_version_control(name)]
     # The outermost folder is the only one that may be a link.
@@ -113,8 +152,6 @@ def _protected_part(folder: Path, path: str, declared: Sequence[str]) -> str | N
         positions[:0] = [0 for step in steps if is_version_control(step.name)]
     if len(positions) > named_count:
         return f"`{'/'.join(names[: positions[named_count] + 1])}` (version control)"
-    if declared and path.startswith(".") and not any(parts[0].startswith(".") for parts in matching):
-        return f"`{names[0]}` (hidden)"
     return None
 
 
@@ -139,10 +176,20 @@ def _download(transport: Transport, folder: Path, files: list[Entry]) -> None:
         contents = [data[each["offset"] - start : each["offset"] - start + each["bytes"]] for each in files]
     for entry, known in zip(files, contents, strict=True):
         _blobs.save(transport, entry["url"], entry["digest"], target := folder / entry["path"], known)
-        if entry.get("executable"):
-            target.chmod((mode := target.stat().st_mode) | (mode & 0o444) >> 2)
-        if entry.get("mtime_ns"):
-            os.utime(target, ns=(now := time.time_ns(), min(entry["mtime_ns"], now)))
+        _set_attributes(target, entry)
+
+
+def _set_attributes(target: Path, entry: Entry) -> None:
+    mode = target.stat().st_mode
+    if entry.get("executable"):
+        target.chmod(mode | (mode & 0o444) >> 2)
+    elif mode & 0o100:
+        # Some file systems show every file as executable.
+        with contextlib.suppress(PermissionError):
+            target.chmod(mode & ~0o111)
+    if entry.get("mtime_ns"):
+        now = time.time_ns()
+        os.utime(target, ns=(now, min(entry["mtime_ns"], now)))
 
 
 def save_result(transport: Transport, job_id: str, folder: Path) -> None:

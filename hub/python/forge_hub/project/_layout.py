@@ -6,12 +6,13 @@ import functools
 import os
 import posixpath
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import PurePath
 from typing import Any
 
 from ..files._inputs import Inputs, build_pack
+from ..files._saving import parents
 from ._disk import File
 
 #: Local files keep their absolute paths below this folder, and thus their positions relative to each other.
@@ -77,10 +78,10 @@ class Environment:
         }
         if not targets:
             return entries
-        links = {place: target for place, target in targets.items() if targets.keys().isdisjoint(_parents(place))}
+        links = {place: target for place, target in targets.items() if targets.keys().isdisjoint(parents(place))}
         replaced = links.keys() | _folders_of(links)
         kept = [
-            each for each in entries if each["path"] not in replaced and links.keys().isdisjoint(_parents(each["path"]))
+            each for each in entries if each["path"] not in replaced and links.keys().isdisjoint(parents(each["path"]))
         ]
         return kept + [
             {"path": place, "type": "link", "target": "../" * place.count("/") + target}
@@ -103,10 +104,5 @@ class Environment:
         return any(path.endswith(".py") or not inputs.covers(target + path) for path in inside)
 
 
-def _parents(path: str) -> Iterator[str]:
-    while path := path.rpartition("/")[0]:
-        yield path
-
-
 def _folders_of(paths: Iterable[str]) -> set[str]:
-    return {folder for path in paths for folder in _parents(path)}
+    return {folder for path in paths for folder in parents(path)}

@@ -1,0 +1,142 @@
+"""Saves what tasks have changed in their working directory. The CLI has the same rule; see `test_paths.py`."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from ..display._screen import plain
+from ..errors import ConflictError, warn
+from ..transport._transport import Transport
+from . import _blobs, _saving
+from ._private import NAMED_MAX, well_known
+from ._saving import Entry, parents
+
+
+class Change(NamedTuple):
+    """One task's version of a path."""
+
+    #: The task's folder, such as ``n-1``.
+    task_folder: str
+    #: The output, whose ``saved_path`` is where it goes unless there is a conflict.
+    entry: Entry
+
+
+def read(transport: Transport, job_path: str) -> tuple[list[Change], dict[str, Entry]]:
+    """Return the changes of a job's tasks, and the entries that were sent, by path. Print what tasks have deleted."""
+    rows = []
+    deleted: set[str] = set()
+    for row in transport.items(f"{job_path}/tasks"):
+        deleted.update(row.get("deleted", ()))
+        if row["output_count"]:
+            rows.append(row)
+    if deleted:
+        print(plain(f"Deleted by tasks, and kept here: {_quote(deleted)}"), file=sys.stderr)
+    if not rows:
+        return [], {}
+    sent = {entry["path"]: entry for entry in transport.json("GET", f"{job_path}/inputs")["files"]}
+    outputs = _blobs.in_parallel(lambda row: _saving.outputs_of(transport, job_path, row["task"]), rows)
+    changes = []
+    for row, entries in zip(rows, outputs, strict=True):
+        changes += [Change(row["folder"], entry) for entry in entries]
+    return changes, sent
+
+
+def save(
+    transport: Transport, folder: Path, changes: Iterable[Change], sent: Mapping[str, Entry], declared: Sequence[str]
+) -> None:
+    """Save each path on which the tasks agree, and put the versions of the others into their tasks' folders.
+
+    A local file is replaced only if it is as it was `sent`. `declared` has the outputs that the user has named here.
+    """
+    versions: dict[str, list[Change]] = defaultdict(list)
+    protected = set()
+    for change in changes:
+        path = change.entry["saved_path"]
+        if part := _protected_part(folder, path, declared):
+            protected.add(part)
+        else:
+            versions[path].append(change)
+    if protected:
+        warn(f"not saving {', '.join(sorted(protected)[:NAMED_MAX])}; to save one, name it as an output")
+    folders = {parent for path in versions for parent in parents(path)}
+    differing = {path for path, each in versions.items() if _differ(each, is_folder=path in folders)}
+    placed: dict[str, Entry] = {}
+    diverted = []
+    kept = []
+    for path, each in versions.items():
+        if not differing.isdisjoint([path, *parents(path)]):
+            diverted += each
+        elif _is_free(folder, path, each[0].entry, sent.get(path)):
+            placed[path] = each[0].entry
+        else:
+            kept.append(path)
+            diverted += each
+    refused = []
+    for task_folder, entry in diverted:
+        path = f"{task_folder}/{entry['path']}"
+        if _is_free(folder, path, entry, sent.get(path)) and not _collides(path, entry, placed, folders):
+            placed[path] = entry
+        else:
+            refused.append(path)
+    _saving.write(transport, folder, placed, sent)
+    if differing:
+        print(plain(f"Tasks differ on {_quote(differing)}, so each version is in its task's folder"), file=sys.stderr)
+    if refused:
+        detail = f"cannot save {_quote(refused)} in {folder}, which has other contents there"
+        raise ConflictError(detail, "conflict", ["save the job to an empty folder"])
+    if kept:
+        problem = f"not replacing {_quote(kept)}, which was not sent or has changed since"
+        warn(f"{problem}; each task's version is in its folder, such as `{versions[kept[0]][0].task_folder}`")
+
+
+def _protected_part(folder: Path, path: str, declared: Sequence[str]) -> str | None:
+    if part := _saving.version_control_part(folder, path, declared):
+        return part
+    if not _saving.patterns_for(path, declared):
+        for step in (path, *parents(path)):
+            if reason := well_known(folder.absolute() / step, is_folder=step != path):
+                return f"`{step}` ({reason})"
+    return None
+
+
+def _contents(entry: Entry) -> object:
+    return entry["type"], entry["digest"], entry["target"], entry["executable"]
+
+
+def _differ(versions: list[Change], is_folder: bool) -> bool:
+    """Return whether tasks disagree about a path. It `is_folder` if one of them has a file below it."""
+    first = versions[0].entry
+    if is_folder and first["type"] != "folder":
+        return True
+    return any(_contents(entry) != _contents(first) for _, entry in versions)
+
+
+def _collides(path: str, entry: Entry, placed: Mapping[str, Entry], folders: set[str]) -> bool:
+    """Return whether another output is in the way of an entry."""
+    if any(placed[parent]["type"] != "folder" for parent in parents(path) if parent in placed):
+        return True
+    if path in folders:
+        return bool(entry["type"] != "folder")
+    return _contents(placed.get(path, entry)) != _contents(entry)
+
+
+def _is_free(folder: Path, path: str, entry: Entry, sent: Entry | None) -> bool:
+    """Return whether saving an entry loses nothing but what was sent."""
+    for parent in parents(path):
+        is_inner_link = "/" in parent and (folder / parent).is_symlink()
+        if is_inner_link or (os.path.lexists(folder / parent) and not (folder / parent).is_dir()):
+            return False
+    target = folder / path
+    if not os.path.lexists(target) or _saving.has(target, entry):
+        return True
+    return sent is not None and "folder" not in (sent["type"], entry["type"]) and _saving.has(target, sent)
+
+
+def _quote(paths: Iterable[str]) -> str:
+    names = [f"`{path}`" for path in sorted(paths)]
+    return ", ".join(names[:NAMED_MAX]) + (" and more" if len(names) > NAMED_MAX else "")
