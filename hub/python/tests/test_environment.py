@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from forge_hub import ForgeWarning, InvalidRequestError
-from forge_hub.project import _environment, _tree
+from forge_hub.project import _environment
 from forge_hub.project._environment import RecordingPickler, capture
 from forge_hub.project._layout import SITE_PACKAGES, Environment, mirrored
 
@@ -162,10 +162,9 @@ def test_this_package_is_shipped_without_its_optional_dependencies() -> None:
     assert pinned & {"blake3", "forge-hub", "joblib", "numpy", "tqdm", "urllib3"} == {"blake3", "tqdm", "urllib3"}
 
 
-def test_large_files_are_reported(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_data_is_left_out_and_large_code_is_rejected(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write(project, {"heavy/__init__.py": "#" * 2000, "heavy/weights.bin": "0" * (2 << 20)})
-    with pytest.warns(ForgeWarning, match=r"weights\.bin` \(over 1 MiB"):
-        assert own(capture(["heavy"], pin=False)) == ["heavy/__init__.py"]
+    assert own(capture(["heavy"], pin=False)) == ["heavy/__init__.py"]
     (project / "heavy/weights.bin").unlink()
     monkeypatch.setattr(_environment, "BYTES_MAX", 1000)
     with pytest.raises(InvalidRequestError, match="with `heavy`"):
@@ -221,9 +220,8 @@ def test_pure_package_that_was_built_here_is_shipped(project: Path, monkeypatch,
 
 @pytest.fixture
 def script(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Pretend that this process runs a script in `project`, and has submitted nothing."""
+    """Pretend that this process runs a script in `project`."""
     monkeypatch.setattr(sys.modules["__main__"], "__file__", str(project / "run.py"))
-    monkeypatch.setattr(_tree, "mentions", set())
 
 
 @pytest.mark.parametrize(
@@ -254,8 +252,6 @@ def test_secrets_and_ignored_files_stay_home(project: Path, script: None) -> Non
     for number, target in enumerate(["../outside", "..", ".", ".env", "patients/a", "missing"]):
         (project / f"link{number}").symlink_to(target)
     assert own(capture([], pin=False)) == sent
-    with pytest.warns(ForgeWarning, match=r"`a.csv` \(.gitignore\); `link0` \(a link out"):
-        needs(notebook("def f(): return 'a.csv', 'link0'"))
 
 
 def test_home_folder_is_never_a_project(project: Path, script: None, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -264,15 +260,12 @@ def test_home_folder_is_never_a_project(project: Path, script: None, monkeypatch
     assert own(capture(["at_home"], pin=False)) == ["at_home.py"]
 
 
-def test_changed_file_is_sent_once_calls_mention_it(project: Path, script: None) -> None:
+def test_changed_file_is_sent_with_the_next_job(project: Path, script: None) -> None:
     write(project, {"scores.csv": "old"})
     first = capture([], pin=False)
-    with pytest.warns(ForgeWarning, match="changes to `out/0.json`, `scores.csv`,") as caught:
-        for number in range(3):
-            write(project, dict.fromkeys(["scores.csv", f"out/{number}.json", "run.log"], str(number)))
-            assert capture([], pin=False) is first
-    assert len(caught) == 1
-    _, found = needs(notebook("def f(): return 'scores.csv'"), pin=False)
+    assert capture([], pin=False) is first
+    write(project, {"scores.csv": "2"})
+    found = capture([], pin=False)
     assert found.files[mirrored(str(project / "scores.csv"))].contents == b"2"
 
 

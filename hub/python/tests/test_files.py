@@ -118,8 +118,6 @@ def test_input_in_a_sibling_folder_is_found(hub: Client, monkeypatch: pytest.Mon
     monkeypatch.chdir("notebooks")
     runner = hub.options(inputs="../data")
     assert runner.submit(lambda folder: (folder / "b.txt").read_text(), Path("../data")).result() == "bb"
-    with pytest.warns(ForgeWarning, match="they have it as `data/b.txt`"):
-        runner.submit(repr, "../data/b.txt")
 
 
 def test_output_that_is_left_open_is_reported(hub: Client) -> None:
@@ -167,13 +165,17 @@ def test_files_that_do_not_travel_are_reported(hub: Client) -> None:
     with pytest.warns(ForgeWarning, match="several calls wrote `same`"):
         hub.options(outputs="same").map(Path("same").write_text, "xyz")
     assert Path("same").read_text() == "z"
-    for argument in ("data", ".", "data/*.txt", Path("data").absolute(), {"storage": "sqlite:///data/a.txt"}):
-        with pytest.warns(ForgeWarning, match=r"add it to `hub.options\(inputs=") as caught:
-            hub.submit(repr, argument)
-        assert caught[0].filename == __file__
-    with pytest.warns(ForgeWarning, match="data/a.txt"):
-        hub.submit(lambda: os.path.exists("data/a.txt"))
-    hub.submit(repr, {"data": "a/b"})
+
+
+def test_file_that_was_left_out_is_named_only_if_a_call_looks_for_it(hub: Client) -> None:
+    def warnings_of(function: object, path: str, inputs: str | None = None) -> str:
+        return hub.options(inputs=inputs).submit(function, path).wait().log(stream="stderr")
+
+    assert "looked for `data/*`" in warnings_of(glob.glob, "data/*")
+    assert "looked for `data/*.txt`" in warnings_of(glob.glob, "data/*.txt", "data/a.txt")
+    assert warnings_of(glob.glob, "data/*.txt", "data") == ""
+    assert warnings_of(glob.glob, "absent/*") == ""
+    assert warnings_of(repr, "data/a.txt") == ""
 
 
 def test_result_of_a_built_in_kind_is_saved_without_the_program(hub: Client, monkeypatch: pytest.MonkeyPatch) -> None:

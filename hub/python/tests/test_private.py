@@ -109,8 +109,7 @@ def test_shipped_package_leaves_out_private_files(tmp_path, monkeypatch):
     create(f"parcel/{name}" for name in ("__init__.py", "data.csv", ".env", "id_rsa", "token.json"))
     Path(".forgeignore").write_text("*.json")
     importlib.invalidate_caches()
-    with pytest.warns(ForgeWarning, match=r"`parcel/.env`, `parcel/id_rsa` \(credentials"):
-        files = _environment.capture(["parcel"], pin=False).files
+    files = _environment.capture(["parcel"], pin=False).files
     assert [path.partition("/parcel/")[2] for path in files if "/parcel/" in path] == ["__init__.py", "data.csv"]
 
 

@@ -37,12 +37,14 @@ warnings.simplefilter("error", forge_hub.ForgeWarning)
 with forge_hub.Client(*sys.argv[1:]) as client:
     hub = client.options(packages=False)
     with hub.executor(1) as pool:
+        captured = pool.submit(read, "a.yaml").result()
         for name, text in [("a.yaml", "1"), ("a.yaml", "2"), ("new.json", "3")]:
             (ROOT / "conf" / name).write_text(text)
-            assert hub.map(read, [name]) == [pool.submit(read, name).result()] == [read(name)]
-        first = pool.submit(worker).result()
-        (ROOT / "run.log").write_text("progress")
-        assert pool.submit(worker).result() == first
+            assert hub.map(read, [name]) == [read(name)]
+            assert pool.submit(read, "a.yaml").result() == captured
+    first = hub.submit(worker).result()
+    (ROOT / "run.log").write_text("progress")
+    assert hub.submit(worker).result() == first
     hub.options(inputs="data/large", outputs="results/*").submit(measure).result()
 """
 MODEL = """
@@ -60,16 +62,13 @@ def test_paths_from_file_lead_to_current_files(hub: forge_hub.LocalClient, tmp_p
     assert (tmp_path / "results/sizes").read_text() == "[1, 2000000]"
 
 
-def test_ignored_folder_is_reported_once_a_call_can_reach_it(hub: forge_hub.LocalClient, tmp_path: Path) -> None:
+def test_ignored_folder_is_reported_once_a_call_looks_for_it(hub: forge_hub.LocalClient, tmp_path: Path) -> None:
     script = """if True:
-        import forge_hub, sys, tools, warnings
+        import forge_hub, sys, tools
         hub = forge_hub.Client(*sys.argv[1:]).options(packages=False)
-        with warnings.catch_warnings(record=True) as warned, hub.executor(1) as pool:
-            pool.submit(tools.idle).result()
-            assert not warned, warned[0]
-            pool.submit(tools.read).result()
-        assert "without `data`" in str(warned[0].message) and warned[0].filename == __file__, warned[0]"""
-    tools = "import pathlib\nDATA = pathlib.Path(__file__).parent / 'data'\ndef idle(): pass\ndef read(): DATA.exists()"
+        assert not hub.submit(tools.idle).wait().log(stream="stderr")
+        assert f"looked for `{tools.DATA}`" in hub.submit(tools.read).wait().log(stream="stderr")"""
+    tools = "import os\nDATA = os.path.dirname(__file__) + '/data'\ndef idle(): pass\ndef read(): list(os.walk(DATA))"
     write(tmp_path, {"run.py": script, "tools.py": tools, ".gitignore": "data", "data/a": ""})
     variables = os.environ | {"PYTHONPATH": str(Path(forge_hub.__file__).parents[1])}
     subprocess.run([sys.executable, "run.py", hub.url, hub.key], cwd=tmp_path, env=variables, check=True)

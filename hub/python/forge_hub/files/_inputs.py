@@ -1,22 +1,26 @@
-"""The input files of calls, and the warning about files that calls name but do not get."""
+"""The input files of calls."""
 
 from __future__ import annotations
 
+import contextlib
 import fnmatch
 import functools
 import glob
 import inspect
+import itertools
 import json
 import os
+import posixpath
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path, PurePath
 from typing import Any
 
-from ..errors import InvalidRequestError, warn
+from ..errors import InvalidRequestError
 from ..transport._transport import Transport
 from . import _blobs
 from ._private import InputFilter
+from ._saving import parents
 from ._spool import Part, Spool
 
 PathLike = str | os.PathLike[str]
@@ -26,11 +30,8 @@ FILES_MAX = 100_000
 #: Maximum size of a file that is uploaded in a pack, together with other small files.
 PACKED_BYTES_MAX = 1 << 20
 PACK_BYTES = 16 << 20
-#: How many strings a job or an executor looks up on the disk.
-LOOKUPS_MAX = 1000
-PATH_CHARACTERS_MAX = 1024
-#: Paths that are not checked as missing inputs: system folders, Python code, and network shares, which are slow.
-_NOT_DATA = re.compile(r"/(bin|dev|etc|lib|proc|sys|usr)\b|/(tmp/?)?$|[\\/]{2}|.*\.py$")
+#: How many entries of a folder are examined for files that calls do not get.
+LISTED_MAX = 500
 
 
 def listed(paths: Any) -> list[Any]:
@@ -72,16 +73,16 @@ def _find(patterns: Paths) -> dict[str, Path]:
     return {path: source for path, source in found.items() if not (path in filled and source.is_dir())}
 
 
-def _walk(path: Path, parents: tuple[Path, ...], private: InputFilter) -> Iterator[Path]:
-    root = parents[0] if parents else path
+def _walk(path: Path, ancestors: tuple[Path, ...], private: InputFilter) -> Iterator[Path]:
+    root = ancestors[0] if ancestors else path
     if path.is_file():
         yield path
-    elif not path.is_dir() or path.resolve() in parents:
+    elif not path.is_dir() or path.resolve() in ancestors:
         raise InvalidRequestError(
             f"the input {path} is a special file, or a broken or circular link", "invalid_request"
         )
     elif entries := sorted(entry for entry in path.iterdir() if private.admits(entry, root)):
-        inside = (*parents, path.resolve())
+        inside = (*ancestors, path.resolve())
         for entry in entries:
             yield from _walk(entry, inside, private)
     elif path != Path.cwd():
@@ -143,13 +144,13 @@ def build_pack(files: dict[str, bytes]) -> tuple[bytes, list[dict[str, Any]]]:
 
 
 class Inputs:
-    """The option `inputs` of one job or executor. It warns about the first local file that calls will miss.
+    """The option `inputs` of one job or executor.
 
     `in_project` makes an absolute path relative to the project that travels with the calls, or returns None.
     """
 
     def __init__(
-        self, given: Any, outputs: Sequence[str], warns: bool, in_project: Callable[[str], str | None] = lambda _: None
+        self, given: Any, outputs: Sequence[str], in_project: Callable[[str], str | None] = lambda _: None
     ) -> None:
         self._in_project = in_project
         self._shared = _find([each for each in given if not callable(each)])
@@ -158,15 +159,11 @@ class Inputs:
         #: The manifest entries of files that the hub has from an earlier job.
         self._kept: list[dict[str, Any]] = []
         self._own: dict[str, Path] = {}
-        #: The strings in the calls that may be paths.
-        self.mentioned: set[str] = set()
-        self._has_warned = False
         self._folder = Path.cwd()
         for path, source in self._shared.items():
             if self._is_output(f"{path}/") and source.is_file():
                 fix = "inputs are read-only; leave it out of them, or have each call write new files"
                 raise InvalidRequestError(f"`{path}` is both an input and an output", "path_collision", [fix])
-        self.warns = warns
 
     def keep(self, transport: Transport, manifest_digest: str) -> list[dict[str, Any]]:
         """Give all calls the shared inputs of earlier ones, in place of local files, and return their entries."""
@@ -210,9 +207,6 @@ class Inputs:
                 with source.open("rb") as file:
                     parts = [spool.add(chunk) for chunk in iter(functools.partial(file.read, PACK_BYTES), b"")]
                 files.append((path, 0o555 if source.stat().st_mode & 0o100 else 0o444, parts))
-        if self.warns:
-            for value in (*args, *kwargs.values()):
-                self.notice(value, is_argument=True)
         return files
 
     def relocate(self, path: Path) -> Path:
@@ -242,15 +236,17 @@ class Inputs:
                 places[self._folder / literal] = literal
         return places
 
-    @functools.cached_property
-    def key(self) -> frozenset[object]:
-        """A value that is equal for jobs with the same shared inputs and outputs."""
-        return frozenset([*self._shared.values(), *self.outputs])
-
-    def has(self, source: str) -> bool:
-        """Return whether an absolute path here is that of a shared input, of a folder with one, or of an output."""
-        relative = source.removeprefix(f"{self._folder}{os.sep}").replace(os.sep, "/")
-        return Path(source) in self.places or self._is_output(f"{relative}/")
+    def left_out(self) -> list[str]:
+        """Return the relative paths that exist here, but not in the folder of a call."""
+        left_out = []
+        sent = {each for path in self._shared for each in (path, *parents(path))}
+        for folder in ("", *{parent for path in self._shared for parent in parents(path)}):
+            with contextlib.suppress(OSError), os.scandir(self._folder / folder) as listing:
+                for entry in itertools.islice(listing, LISTED_MAX):
+                    path = posixpath.join(folder, entry.name)
+                    if path not in sent and entry.name != "__pycache__" and not self._is_output(f"{path}/"):
+                        left_out.append(path)
+        return left_out
 
     def covers(self, path: str) -> bool:
         """Return whether a path on a worker is that of a shared input or of an output."""
@@ -265,41 +261,3 @@ class Inputs:
             else fnmatch.fnmatch("/".join(names[: output.count("/") + 1]), output)
             for output in self.outputs
         )
-
-    def notice_in_project(self, path: str) -> bool:
-        """Return whether a relocated path is in the project, which warns by itself of what it leaves out."""
-        relative = self._in_project(path)
-        if relative is not None and not relative.endswith(".py") and len(self.mentioned) < LOOKUPS_MAX:
-            self.mentioned.update((path, relative))
-        return relative is not None
-
-    def notice(self, value: Any, is_argument: bool = False) -> None:
-        """Warn if a value names a local file that calls do not get. A mere word counts only if it `is_argument`."""
-        if issubclass(type(value), PurePath):
-            if self.notice_in_project(str(self.relocate(Path(value)))):
-                return
-            value, is_argument = self.relocate(Path(value)).as_posix(), True
-        if not (self.warns and type(value) is str and len(value) < PATH_CHARACTERS_MAX) or value in self.mentioned:
-            return
-        if not (is_argument or re.search(r"\w[./\\]|[./\\]\w", value)):
-            return
-        self.mentioned.add(value)
-        self.warns = len(self.mentioned) < LOOKUPS_MAX
-        path = re.sub("^(sqlite:/|file:)//", "", value)
-        if self._has_warned or not path.isprintable() or _NOT_DATA.match(path) or not self._is_missing(path):
-            return
-        self._has_warned = True
-        if place := self._place_of(os.path.expanduser(path)):
-            fix = f"they have it as `{place.as_posix()}`, so use that name, or pass it to them as a `Path`"
-        else:
-            fix = "if they need it, add it to `hub.options(inputs=...)`"
-        warn(f"`{value}` exists on this machine, but calls will not find it; {fix}")
-
-    def _is_missing(self, path: str) -> bool:
-        if "*" in os.path.basename(path) and "*" not in os.path.dirname(path) and re.search(r"\w", path):
-            path = next(glob.iglob(path), "").replace(os.sep, "/")
-        if not os.path.exists(os.path.expanduser(path)) or os.path.exists(f"{path}/__init__.py"):
-            return False
-        prefix = f"{PurePath(path).as_posix()}/".removeprefix("./")
-        is_sent = any(f"{known}/".startswith(prefix) for known in (*self._own, *self._shared, *self.outputs))
-        return "\\" in path or not (is_sent or self._is_output(prefix))

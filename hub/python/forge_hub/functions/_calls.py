@@ -19,12 +19,12 @@ from ..errors import ConflictError, ForgeError, InvalidRequestError
 from ..files._inputs import Inputs, listed, prepare_in_place
 from ..files._spool import SPOOLED_BYTES_MIN, Spool
 from ..jobs import _options
-from ..project import _environment, _roots, _tree
+from ..project import _environment, _roots
 from ..project._host import Host
 from ..project._layout import Environment
 from ..transport import _program
 from ..transport._transport import Transport
-from . import _logging, _settings, _workers
+from . import _logging, _lookups, _settings, _workers
 from ._pickling import Packed, Pickler, Ref
 from ._shipping import CONTEXT_PATH, OWN_BLOB_BYTES_MIN, Item, Shipper
 from ._values import SINGLE_CALL_LABEL, PythonJob
@@ -52,7 +52,7 @@ _CONTAINERS = frozenset({list, tuple, dict})
 _STATIC_ITERABLES = frozenset({list, tuple, range, itertools.repeat})
 _REMOTE = {
     f".forge/forge{name}": files("forge_hub.functions").joinpath(name).read_bytes()
-    for name in ("_remote.py", "_replica.py", "_logging.py")
+    for name in ("_remote.py", "_replica.py", "_logging.py", "_lookups.py")
 }
 
 
@@ -172,10 +172,10 @@ class Sender:
         outputs = [path for paths in caller._outputs.values() for path in paths]
         if caller._host:
             prepare_in_place(caller._inputs, outputs)
-            self._folder, self.inputs = None, Inputs((), (), warns=False)
+            self._folder, self.inputs = None, Inputs((), ())
         else:
             self._folder = Path.cwd() if outputs else None
-            self.inputs = Inputs(caller._inputs, outputs, warns=True, in_project=_roots.in_main_project)
+            self.inputs = Inputs(caller._inputs, outputs, in_project=_roots.in_main_project)
             self.fields |= caller._outputs
         #: What workers inherit, as of the first call, and the entries of the uploaded inputs.
         self._context: dict[str, Any] = {}
@@ -194,8 +194,8 @@ class Sender:
         self._strings: dict[int, tuple[Any, Ref[Any] | None]] = {}
         #: The fields that select a worker, with the modules and the files that they provide.
         self._environment: tuple[dict[str, Any], set[str], Environment] | None = None
-        #: The path-like strings in calls that have already been considered when choosing the project's files.
-        self._mentioned: set[str] = set()
+        #: The checksums of the local paths that workers lack.
+        self._left_out: list[int] = []
 
     def pack_initializer(self, initializer: Callable[[], object], call: Packed | None = None) -> Packed:
         """Copy what each worker calls first, unless that has been done for the epoch of this call."""
@@ -287,6 +287,7 @@ class Sender:
             else:
                 has_volumes = bool(caller._options.get("volumes"))
                 context |= {"roots": found.roots, "separator": os.sep, "has_volumes": has_volumes}
+                self._left_out = _lookups.describe(self.inputs.left_out()) + _lookups.describe(found.left_out)
             if self._uploaded is None:
                 self._uploaded = self.inputs.upload(self._transport)
             modules = _REMOTE | {CONTEXT_PATH: json.dumps(context).encode()}
@@ -301,14 +302,13 @@ class Sender:
         return self._environment[0]
 
     def _capture(self, imported: set[str]) -> Environment:
-        new = self.inputs.mentioned - self._mentioned
-        self._mentioned |= new
-        _tree.mention(new)
+        """Read the project, unless it has been read for earlier calls that need the same modules."""
+        if self._environment and self._environment[1] == imported:
+            return self._environment[2]
         return _environment.capture(
             imported,
             pin=self._caller._pin,
             requirements=self._caller._packages or (),
-            inputs=self.inputs,
             loaded=self._epoch.sources_by_path,
         )
 
@@ -376,6 +376,7 @@ class Sender:
                 is_head_a_name=self._is_head_a_name,
                 is_pool=self.pool is not None,
                 logging=_logging.describe(),
+                left_out=self._left_out,
             )
             spec |= {"python": _environment.python_version(), "name": name, "worker_group": self.workers.name}
             response = send(spec | environment | self.fields)

@@ -21,7 +21,7 @@ from typing import Any, Generic, NamedTuple, NewType, NoReturn, TypeVar
 from ..errors import UnpicklableError
 from ..files._blobs import digest_of
 from ..files._inputs import Inputs
-from ..files._spool import SHARED_BYTES_MIN, Part, Span, Spool, Writer
+from ..files._spool import Part, Span, Spool, Writer
 from ..jobs._job import Job
 from ..project._environment import RecordingPickler
 from ..project._roots import in_main_project
@@ -122,7 +122,7 @@ def portable_filters(filters: list[Any]) -> list[Any]:
 
 
 class Pickler(RecordingPickler):
-    """Writes pickles to a spool. `inputs` checks the paths in them, and `reduce` can override how an object is sent."""
+    """Writes pickles to a spool. `inputs` relocates their paths, and `reduce` can override how an object is sent."""
 
     def __init__(
         self,
@@ -163,13 +163,6 @@ class Pickler(RecordingPickler):
         if self._has_generator:
             own = [each for _, each in self.memo.copy().values() if _code.is_own(type(each).__module__)]
             _generators.warn_of_copies([*own, *self._copied, value], what, self.is_for_one_call)
-        if (
-            self._inputs
-            and self._inputs.warns
-            and all(not isinstance(part, Span) or len(part.piece) < 4 * SHARED_BYTES_MIN for part in packed.stream)
-        ):
-            for _, each in self.memo.copy().values():
-                self._inputs.notice(each)
         return packed
 
     def reducer_override(self, obj: Any) -> Any:
@@ -226,8 +219,6 @@ class Pickler(RecordingPickler):
             name = _ProjectPath.of(obj.co_filename) or obj.co_filename
             return rebuild, tuple(name if field in ("<dynamic-code>", obj.co_filename) else field for field in fields)
         if kind is _ProjectPath:
-            if self._inputs:
-                self._inputs.notice_in_project(obj.path)
             return _remote.located, (obj.path,)
         if issubclass(kind, type):
             sent_classes.add(obj)

@@ -27,9 +27,10 @@ from typing import TYPE_CHECKING, Any
 import cloudpickle
 
 if TYPE_CHECKING or __package__:
-    from . import _logging, _replica
+    from . import _logging, _lookups, _replica
 else:
     import forge_logging as _logging
+    import forge_lookups as _lookups
     import forge_replica as _replica
 
 __tracebackhide__ = True
@@ -318,6 +319,7 @@ class Function:
             _adopt_context(job.work)
         #: The worker's temporary home folder, until this job has been warned about the files in it.
         self._home: str | None = _context.get("home")
+        _lookups.watch(job.work, settings["left_out"])
         if settings["sources"]:
             _replica.use_sources(Loader().load_from(settings["sources"][0]))
         if settings["is_pool"]:
@@ -326,6 +328,20 @@ class Function:
             _used.clear()
 
     def __call__(self, item: Any) -> Any:
+        _lookups.missed = None
+        try:
+            return self._call(item)
+        except FileNotFoundError:
+            # The exception has a hint of its own.
+            _lookups.missed = None
+            raise
+        finally:
+            if _lookups.missed:
+                fix = "to send it, name it in `hub.options(inputs=...)`"
+                print(f"warning: the call looked for `{_lookups.missed}`, which was left out; {fix}", file=sys.stderr)
+                _lookups.watch(self.job.work, ())
+
+    def _call(self, item: Any) -> Any:
         if item is None:
             raise RuntimeError("this retry has only the calls that had failed; to repeat all, retry the original job")
         _used.append(set())

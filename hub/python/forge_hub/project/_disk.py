@@ -75,8 +75,6 @@ class Watch:
 
     def __init__(self) -> None:
         self._stamps: dict[str, object] = {}
-        #: The result also depends on whether calls mention these names.
-        self.names: set[str] = set()
         #: The result holds only until one of these modules is imported.
         self.modules: set[str] = set()
 

@@ -23,7 +23,6 @@ from typing import Any
 import cloudpickle
 
 from ..errors import InvalidRequestError, warn
-from ..files._inputs import Inputs
 from ..files._private import InputFilter
 from . import _disk, _roots, _tree
 from ._disk import File, Watch
@@ -38,7 +37,6 @@ BYTES_MAX = 64 << 20
 #: Compiling a larger package would take seconds, so only its loaded modules are searched for imports.
 SCANNED_FILES_MAX = 300
 SEARCHES_KEPT_MAX = 8
-TREES_KEPT_MAX = 64
 #: Tells an agent not to install a package, even as a dependency of another.
 EXCLUDED_MARKER = "; sys_platform == 'never'"
 
@@ -47,7 +45,6 @@ _CODE = re.compile(r"\.(py|dylib|so(\.\d+)*)$")
 _OWN_IMPORTS = ("blake3", "packaging", "tqdm", "urllib3", *(["tomli"] if sys.version_info < (3, 11) else []))
 
 _lock = threading.RLock()
-_tree_of = functools.lru_cache(maxsize=TREES_KEPT_MAX)(_tree.Tree)
 #: Recent results, oldest first, each with what it depends on.
 _searches: dict[object, tuple[Environment, Watch]] = {}
 
@@ -60,11 +57,10 @@ class RecordingPickler(cloudpickle.Pickler):  # type: ignore[misc]
         self.imported = imported
 
     def record_imports(self, function: types.FunctionType) -> None:
-        """Add the modules that a function imports when it runs, and record the files that it may open."""
+        """Add the modules that a function imports when it runs."""
         package = function.__globals__.get("__package__") or ""
         found = references(function.__code__)
         self.imported.update(package if name.startswith(".") else name for name in found.modules)
-        _mention_literals(found.strings)
 
     def reducer_override(self, obj: Any) -> Any:
         reduced = super().reducer_override(obj)
@@ -84,15 +80,11 @@ class RecordingPickler(cloudpickle.Pickler):  # type: ignore[misc]
         return reduced
 
 
-_mention_literals = functools.lru_cache(maxsize=4096)(_tree.mention)
-
-
 def capture(
     imported: Iterable[str],
     *,
     pin: bool,
     requirements: Sequence[str] = (),
-    inputs: Inputs | None = None,
     loaded: Callable[[], dict[str, bytes]] = dict,
 ) -> Environment:
     """Return what the project and the modules in `imported` need. If nothing has changed, that is the same object.
@@ -105,8 +97,6 @@ def capture(
         Whether to include installed packages. Otherwise they are left to the agent.
     requirements : sequence of str
         Further packages. Each replaces the pin of its name, and leaves its dependencies to the agent's resolver.
-    inputs : Inputs, optional
-        The job's inputs and outputs, which travel by themselves.
     loaded : callable
         Returns the source that this process has imported, by real path, which is sent instead of later edits.
 
@@ -116,11 +106,9 @@ def capture(
         If the local modules exceed `FILES_MAX` or `BYTES_MAX`, or cannot be read.
     """
     names = frozenset(str(name).partition(".")[0] for name in imported)
-    inputs = inputs or Inputs((), (), warns=False)
     key = (
         names,
         pin,
-        inputs.key,
         tuple(requirements),
         tuple(sys.path),
         os.getcwd(),
@@ -130,10 +118,10 @@ def capture(
     )
     with _lock:
         known, watch = _searches.pop(key, (None, Watch()))
-        if known is None or watch.has_changed() or not watch.names.isdisjoint(_tree.mentions):
+        if known is None or watch.has_changed():
             search = _Search(pin, requirements, loaded())
             try:
-                found = search.environment(names, inputs)
+                found = search.environment(names)
             except OSError as error:
                 raise InvalidRequestError(f"cannot ship a local module: {error}", "modules_unreadable") from error
             if known is None or known != found:
@@ -149,7 +137,7 @@ def capture(
 def minimal() -> Environment:
     """Return what every worker needs: this cloudpickle, because only the same version is sure to load its pickles."""
     files = _module_files("cloudpickle", os.path.dirname(cloudpickle.__file__), Watch())
-    return Environment({path: _disk.read(source) for path, source in sorted(files)}, [], [], {})
+    return Environment({path: _disk.read(source) for path, source in sorted(files)}, [], [], {}, [])
 
 
 def local_sources(imported: Iterable[str]) -> tuple[dict[str, bytes], set[str]]:
@@ -189,6 +177,7 @@ class _Search:
         #: The files to ship, by their paths on a worker, and the local code among them, by its paths here.
         self._files: dict[str, File | None] = {}
         self._code: dict[str, File] = {}
+        self._left_out: list[str] = []
         self._bytes = 0
         self._roots: set[str] = set()
         #: The file or the folder of each local top-level module, with its path on a worker.
@@ -199,7 +188,7 @@ class _Search:
         self._has_declarations = False
         self._pending: list[str] = []
 
-    def environment(self, imported: Iterable[str], inputs: Inputs) -> Environment:
+    def environment(self, imported: Iterable[str]) -> Environment:
         # The local folders on the import path, in which a module that is missing now may appear later.
         search_path = [os.path.realpath(folder) for folder in map(str, sys.path) if is_local(folder + os.sep)]
         for folder in search_path:
@@ -209,9 +198,7 @@ class _Search:
         for text in self._requirements:
             self._ship_for_chosen(text)
         self.run(imported)
-        self._private.report()
-        self._ship_trees(inputs)
-        self.watch.names -= self.watch.names & _tree.mentions
+        self._ship_trees()
         parents = sorted({place.rpartition("/")[0] for place in self._modules.values()})
         listed = [place for place in map(mirrored, search_path) if place in self._files or place in parents]
         import_path = list(dict.fromkeys([*listed, *parents, SITE_PACKAGES]))
@@ -219,7 +206,7 @@ class _Search:
         # With nothing to install, an agent needs no environment.
         has_packages = not all(text.endswith(EXCLUDED_MARKER) for text in self._packages)
         files = dict(sorted((self._files | minimal().files).items()))
-        return Environment(files, sorted(self._packages) if has_packages else [], import_path, roots)
+        return Environment(files, sorted(self._packages) if has_packages else [], import_path, roots, self._left_out)
 
     def run(self, imported: Iterable[str]) -> None:
         seen = {"", "__main__", "__mp_main__", "cloudpickle"}
@@ -256,7 +243,6 @@ class _Search:
         files = _module_files(name, location, self.watch, self._private)
         code = {source: self._ship(name, f"{parent}/{path}", source) for path, source in files}
         self._code |= code
-        _tree.mention([name])
         self._follow(code)
         if root := _roots.root_of(folder):
             self._add_project(root, is_main=not _roots.script() and Path.cwd().is_relative_to(root))
@@ -272,9 +258,6 @@ class _Search:
             sources &= set(map(os.path.realpath, filter(is_local, loaded)))
         for source in sources:
             self._pending.extend(code[source].references.modules)
-            if source != _roots.script():
-                # In a module that this process has imported, the tracker finds what calls can reach.
-                _mention_literals(code[source].references.strings, source not in self._loaded)
 
     def _add_project(self, root: str, is_main: bool) -> None:
         if root in self._roots:
@@ -288,14 +271,16 @@ class _Search:
                 self._has_declarations = True
                 self._require_text(text)
 
-    def _ship_trees(self, inputs: Inputs) -> None:
+    def _ship_trees(self) -> None:
         """Ship each project, and the data of the packages that are not part of one."""
         folders = {root: mirrored(root) for root in sorted(self._roots)} | self._modules
         for folder, place in folders.items():
             is_whole = folder in self._roots or os.path.isfile(os.path.join(folder, "__init__.py"))
             if is_whole and place not in self._files:
-                for path, file in _tree_of(folder).update(self.watch, self._code, self._loaded, inputs.has).items():
+                tree = _tree.Tree(folder, self.watch)
+                for path, file in tree.read(self._code, self._loaded).items():
                     self._files.setdefault(place + path.removeprefix(folder).replace(os.sep, "/"), file)
+                self._left_out += map(mirrored, tree.left_out)
 
     def _visit_installed(self, name: str, location: str) -> None:
         providers = self._installed.by_module.get(name, [])

@@ -1,4 +1,4 @@
-"""Finds the modules that code imports, and the strings by which it may name files."""
+"""Finds the modules that code imports, and its string literals."""
 
 from __future__ import annotations
 

@@ -40,6 +40,8 @@ class Environment:
     import_path: list[str]
     #: Where each project is, by its absolute path here.
     roots: dict[str, str]
+    #: The files and folders of the projects that do not travel.
+    left_out: list[str]
 
     @functools.cached_property
     def _packed(self) -> tuple[dict[str, bytes], list[dict[str, Any]]]:

@@ -166,8 +166,6 @@ class _Retry:
                 contents = list(parts)
                 self._check_unchanged(path, _blobs.digest_of(*contents))
                 files.append((path, mode, [self._sender._spool.add(part) for part in contents]))
-                # The calls name these files, which are not missing.
-                self._sender.inputs.warns = False
         seen = call.function.items[0][1:] if is_joblib_batch(call.function) else None
         return self._sender.pack(*call, f"call {task}", seen, files)
 

@@ -20,7 +20,6 @@ from typing import Any
 from ...errors import UnpicklableError, warn
 from ...files._inputs import Inputs
 from ...files._spool import Spool
-from ...project import _tree
 from .. import _replica
 from .._pickling import Packed, Pickler, Snapshot
 from . import _code, _environ, _imports, _reflection
@@ -355,7 +354,6 @@ class _Search:
         for home, code in uses.functions:
             if (home, code) not in self._seen:
                 self._seen.add((home, code))
-                _tree.reach_code(code)
                 self.environ |= _environ.read_by(code)
                 self._add_function(self._module(home), _code.names_in(code))
         for kind in uses.classes:

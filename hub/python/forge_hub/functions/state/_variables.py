@@ -13,7 +13,6 @@ import time
 import types
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from pathlib import PurePath
 from typing import Any
 
 from cloudpickle.cloudpickle import _dynamic_class_reduce
@@ -22,7 +21,6 @@ from ...errors import UnpicklableError
 from ...files._blobs import digest_of
 from ...files._inputs import Inputs
 from ...files._spool import Spool
-from ...project import _tree
 from ...project._roots import in_main_project, main_prefixes
 from .. import _replica
 from .._pickling import Packed, Pickler
@@ -183,8 +181,6 @@ class Variables:
         fingerprint = Fingerprint(obj)
         if record and record.verify(variable.path, comparisons):
             variable.version = _replica.imported_version(obj, record.name)
-            texts = [str(obj)] if issubclass(type(obj), PurePath) else _strings_in(fingerprint)
-            _tree.reach(in_main_project(text) or text for text in texts)
             if variable.path in record.doubtful:
                 variable.problem = "may have been changed before `forge_hub` was imported, which should come first"
         elif record and obj is True and variable.path in record.source.names.guards:
@@ -266,9 +262,6 @@ class Variables:
                 return False
             if not all(self._verify(each, comparisons) for each in dependencies):
                 return False
-        value = copy.objects[0]
-        if not (type(value) is str and inputs.notice_in_project(value)):
-            inputs.notice(value)
         return True
 
     def _pickler(
@@ -340,8 +333,6 @@ class _ReferencingPickler(_ValuePickler):
 
     def persistent_id(self, obj: Any) -> Any:
         if type(obj) is str and in_main_project(obj) is not None:
-            if self._inputs:
-                self._inputs.notice_in_project(obj)
             return obj
         if id(obj) not in self._references:
             return None
