@@ -64,10 +64,6 @@ def test_inputs_arrive_and_each_call_has_its_own_outputs(hub: Client) -> None:
     assert job.result() == [([f"data/{name}.out"], []) for name in "abc"]
     assert [os.path.getsize(f"data/{name}.out") for name in "abc"] == [0, 4, 3_000_000]
     assert (job.save("saved") / "1/data/b.out").read_text() == "bbbb"
-    Path("saved/3/data").mkdir(parents=True)
-    Path("saved/3/data/d.out").touch()
-    with pytest.warns(ForgeWarning, match="such as `saved/3/data/d.out`"):
-        job.save("saved")
     Path("saved/1/data/b.out").write_text("mine")
     with pytest.raises(ConflictError, match="other contents"):
         job.save("saved")
@@ -182,8 +178,6 @@ def test_result_of_a_built_in_kind_is_saved_without_the_program(hub: Client, mon
     monkeypatch.setenv("FORGE", "missing")
     folder = (job := hub.kinds.blas([[2.0]], [[3.0]])).save("product")
     assert numpy.load(folder / "C.npy") == 6 and "C" in json.loads((folder / f"{job.id}.json").read_text())
-    with pytest.warns(ForgeWarning, match=f"also has the results of {job.id};"):
-        hub.kinds.blas([[3.0]], [[2.0]]).save(folder)
 
 
 def test_environment_variable_that_calls_lack_is_named(hub: Client, monkeypatch: pytest.MonkeyPatch) -> None:

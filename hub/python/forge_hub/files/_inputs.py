@@ -49,14 +49,12 @@ def _matches(given: PathLike) -> list[str]:
 def _find(patterns: Paths) -> dict[str, Path]:
     """Return the files and empty folders, by their path on the worker. One outside this folder goes by its name."""
     found: dict[str, Path] = {}
-    named: set[Path] = set()
     private = InputFilter()
     for pattern in map(os.path.expanduser, listed(patterns)):
         matches = [Path(os.path.abspath(match)) for match in _matches(pattern) if private.admits_match(match, pattern)]
         if not matches:
             detail = f"every match of the input `{pattern}` is private or listed in a `.forgeignore`"
             raise InvalidRequestError(detail, "invalid_request", ["to send a file anyway, name it without wildcards"])
-        named.update(matches)
         for match in matches:
             base = Path.cwd() if match.is_relative_to(Path.cwd()) else match.parent
             for source in _walk(match, (), private):
@@ -67,7 +65,6 @@ def _find(patterns: Paths) -> dict[str, Path]:
                 if len(found) > FILES_MAX:
                     fix = "put small files into an archive"
                     raise InvalidRequestError(f"`inputs` has more than {FILES_MAX:,} files", "too_many_inputs", [fix])
-    private.report(named)
     # A folder whose contents were all left out was recorded as empty, but another pattern may have filled it.
     filled = {folder.as_posix() for path in found for folder in PurePath(path).parents}
     return {path: source for path, source in found.items() if not (path in filled and source.is_dir())}

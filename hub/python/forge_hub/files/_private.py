@@ -6,11 +6,11 @@ import contextlib
 import fnmatch
 import os
 import re
-from collections.abc import Container, Sequence
+from collections.abc import Sequence
 from pathlib import Path, PurePath
 from typing import NamedTuple
 
-from ..errors import InvalidRequestError, warn
+from ..errors import InvalidRequestError
 
 VERSION_CONTROL = (".bzr", ".git", ".hg", ".jj", ".svn")
 #: How the paths of credentials end. A final slash marks a folder.
@@ -25,7 +25,7 @@ CREDENTIALS = (
 DATA_DIRECTORIES = (("node.key", "node.toml"), ("agent.key", "agent.toml"))
 IGNORE_FILE = ".forgeignore"
 GIT_IGNORE_FILE = ".gitignore"
-#: How many paths a warning names for each reason.
+#: How many paths a message names.
 NAMED_MAX = 5
 
 #: The folder to which the data files of git-annex and DataLad link.
@@ -52,7 +52,7 @@ def well_known(path: Path, is_folder: bool = False) -> str | None:
 
 
 class InputFilter:
-    """Decides what folders and wildcards leave out, and remembers that for one warning. Paths are absolute.
+    """Decides what folders and wildcards leave out. Paths are absolute.
 
     The files of a `project` travel without having been named, so its `.gitignore` files apply too.
     """
@@ -69,13 +69,10 @@ class InputFilter:
         self.exclude_file = _exclude_file(self._repository) if self._repository else None
         #: The rules by folder and ignore file, strongest first, each with the depth of the folder that defines it.
         self._rules: dict[tuple[Path, str], list[tuple[int, _Rule]]] = {}
-        self._left_out: dict[Path, str] = {}
 
     def admits(self, path: Path, root: Path) -> bool:
         """Return whether an entry is uploaded with the folder `root`, which the user has named."""
-        if reason := self.check(path, root):
-            self._left_out[path] = reason
-        return not reason
+        return not self.check(path, root)
 
     def check(self, path: Path, root: Path) -> str | None:
         """Return why an entry of the folder `root` is left out, if it is."""
@@ -87,18 +84,6 @@ class InputFilter:
         steps = (*reversed(Path(match).parents), Path(match))
         unnamed = (Path(os.path.abspath(step)) for step in steps if step.name not in named)
         return all(self.admits(step, step.parent) for step in unnamed)
-
-    def report(self, named: Container[Path] = ()) -> None:
-        """Warn about what has been left out, unless the user has `named` it too."""
-        groups = []
-        for reason in ("credentials", "version control", IGNORE_FILE):
-            paths = sorted(path for path, why in self._left_out.items() if why == reason and path not in named)
-            if paths:
-                names = (str(path).removeprefix(os.getcwd() + os.sep) for path in paths[:NAMED_MAX])
-                more = f" and {len(paths) - NAMED_MAX} more" if len(paths) > NAMED_MAX else ""
-                groups.append(f"`{'`, `'.join(names)}`{more} ({reason})")
-        if groups:
-            warn(f"not sending {'; '.join(groups)}; to send one, name it as an input")
 
     def _check_target(self, path: Path, root: Path) -> str | None:
         if not (path.is_symlink() and os.path.exists(path)) or _ANNEX in (target := path.resolve()).as_posix():

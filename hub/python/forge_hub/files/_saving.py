@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import glob
 import itertools
 import json
 import os
@@ -27,8 +26,6 @@ Entry = Mapping[str, Any]
 
 #: Smaller files are downloaded together, about this much at a time.
 BUNDLE_BYTES = 1 << 20
-#: Maximum number of paths that are examined for files of an earlier run.
-EXAMINED_MAX = 100_000
 
 
 def outputs_of(transport: Transport, job_path: str, task: int) -> list[Entry]:
@@ -107,21 +104,6 @@ def write(transport: Transport, folder: Path, entries: Mapping[str, Entry], sent
         link = _prepare(folder, path)
         link.unlink(missing_ok=True)
         link.symlink_to(entry["target"])
-
-
-def warn_of_leftovers(folder: Path, outputs: Iterable[str], saved: Iterable[str]) -> None:
-    """Warn of a file that matches a job's `outputs`, directly or in a call's folder, but was not `saved` from it."""
-    patterns = [re.sub(r"\{\w+\}", "*", output) for output in outputs]
-    patterns += [f"[0-9]*/{pattern}" for pattern in patterns]
-    patterns += [f"{pattern}/**" for pattern in patterns]
-    found = (name for pattern in patterns for name in glob.iglob(pattern, root_dir=folder, recursive=True))
-    own = {os.path.realpath(folder / name) for name in saved}
-    for name in itertools.islice(found, EXAMINED_MAX):
-        path = folder / name
-        if path.is_file() and os.path.realpath(path) not in own:
-            fix = "for this job's files alone, save to an empty folder"
-            warn(f"the outputs also match files not from this download, such as `{path}`; {fix}")
-            return
 
 
 def _protected_part(folder: Path, path: str, declared: Sequence[str]) -> str | None:
@@ -204,10 +186,6 @@ def save_result(transport: Transport, job_id: str, folder: Path) -> None:
         entries.append((collapse_rfc2231_value(name), {"type": "file", "digest": digest, "url": f"/v1/blobs/{digest}"}))
     entries.append((f"{job_id}.json", {"type": "file", "digest": _blobs.digest_of(document), "url": url}))
     save(transport, folder, entries)
-    for path in itertools.islice(folder.iterdir(), EXAMINED_MAX):
-        if re.fullmatch(r"j\d+\.json", path.name) and path.stem != job_id:
-            warn(f"`{folder}` also has the results of {path.stem}; to keep jobs apart, save to an empty folder")
-            return
 
 
 def _digests(value: Any) -> Iterator[str]:

@@ -253,9 +253,6 @@ class PythonJob(TaskJob[T]):
             warn(f"no files were saved to {folder}: job {self.id} has no output files; use the option `outputs`")
         self._warn_of_doubts()
         _saving.save(self._transport, folder, entries)
-        spec = (self._status.get("request") or self.status()["request"])["spec"]
-        declared = [*spec.get("outputs", []), *spec.get("optional_outputs", [])]
-        _saving.warn_of_leftovers(folder, declared, (path for path, _ in entries))
 
     def _outputs(self, tasks: list[int]) -> list[list[_saving.Entry]]:
         return _blobs.in_parallel(lambda task: _saving.outputs_of(self._transport, self._path, task), tasks)
