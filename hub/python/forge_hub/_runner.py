@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn, ParamSpec, TypeVar
 
 from .errors import InvalidRequestError
 from .executors._executor import Executor
+from .files._destination import WorkdirDestination
 from .files._inputs import PathLike, Paths, listed
 from .functions import _keywords
 from .functions._calls import Caller
@@ -228,7 +230,9 @@ class Runner:
         _options.reject_keywords("run", misplaced)
         options = self._client._task_options(self._options_for("run"))
         progress = options.pop("progress", None)
+        workdir = Path(options.pop("workdir")).expanduser().resolve() if "workdir" in options else None
         flags = _run.file_flags(
+            workdir=workdir,
             inputs=[*listed(options.pop("inputs", None)), *listed(inputs)],
             writable_inputs=writable_inputs,
             outputs=[*listed(options.pop("outputs", None)), *listed(outputs)],
@@ -248,6 +252,10 @@ class Runner:
         transport = self._client._transport
         job = CommandJob(transport, _run.submit(transport, command, each, flags, options))
         job._progress = progress
+        if workdir:
+            spec = job.status()["request"]["spec"]
+            declared = [path for name in ("outputs", "optional_outputs", "stdout") for path in listed(spec.get(name))]
+            job._workdir = WorkdirDestination(workdir, declared, merges_outputs=False)
         return job
 
     @property

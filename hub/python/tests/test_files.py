@@ -160,7 +160,9 @@ def test_files_that_do_not_travel_are_reported(hub: Client) -> None:
         hub.submit(lambda: Path("lost.csv").touch()).result()
     with pytest.warns(ForgeWarning, match="several calls wrote `same`"):
         hub.options(outputs="same").map(Path("same").write_text, "xyz")
-    assert Path("same").read_text() == "z"
+    assert [Path(path).read_text() for path in ("same", "0/same", "1/same", "2/same")] == list("zxyz")
+    hub.options(outputs=Path("equal").absolute()).map(Path("equal").write_text, "xx")
+    assert glob.glob("**/equal", recursive=True) == ["equal"]
 
 
 def test_file_that_was_left_out_is_named_only_if_a_call_looks_for_it(hub: Client) -> None:

@@ -105,6 +105,9 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         workers, self._workers = self._workers, None
         if workers:
             workers.close()
+            if workers.sender.workdir_place:
+                # The calls' files have to be here when `Parallel` returns.
+                workers.join()
         self.reset_batch_stats()
 
     def abort_everything(self, ensure_ready: bool = True) -> None:

@@ -25,7 +25,7 @@ from concurrent.futures.process import BrokenProcessPool
 from typing import Any, NamedTuple
 
 from ..display._progress import Watch
-from ..errors import ConflictError, ForgeError, NotFoundError, calling_line, warning_origin
+from ..errors import ConflictError, ForgeError, NotFoundError, calling_line, warn, warning_origin
 from ..functions._calls import Caller, Sender
 from ..functions._pickling import Packed
 from ..functions._values import REFRESH_SECONDS, Outcome, PythonJob, Reader
@@ -162,6 +162,7 @@ class Pool:
         self._finish_times: deque[float] = deque(maxlen=RELEASED_AHEAD_MAX)
         #: The earlier jobs that may have unfinished calls, followed by the one that takes new calls.
         self._feeds: list[_Feed] = []
+        self._workdir_jobs: list[PythonJob[Any]] = []
         self._is_sending = self._is_closed = False
         self._has_sent_all = threading.Event()
         self._origin = calling_line()
@@ -306,6 +307,11 @@ class Pool:
                 self._look_up(getattr(job, "id", job)).wait(progress=False)
             while self._send_next():
                 pass
+            for job in self._workdir_jobs:
+                try:
+                    job._save_changes()
+                except (ForgeError, OSError, BrokenProcessPool) as error:
+                    warn(f"the files of job {job.id} were not saved: {error}")
         except BaseException as error:
             self.abort(error)
         finally:
@@ -415,6 +421,8 @@ class Pool:
                 jobs = _options._list(self.caller._options.get(option, ()))
                 options[option] = [job for job in jobs if self._find(getattr(job, "id", job))]
         job = self.sender.start(name, items, BATCH_SIZE, **options)
+        if job._workdir:
+            self._workdir_jobs.append(job)
         with self._lock:
             self._feeds = [*self._awaited_feeds(), _Feed(job)]
         return range(len(items))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import posixpath
 import sys
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
@@ -13,7 +14,7 @@ from ..display._screen import plain
 from ..errors import ConflictError, warn
 from ..transport._transport import Transport
 from . import _blobs, _saving
-from ._private import NAMED_MAX, well_known
+from ._private import IGNORE_FILE, NAMED_MAX, well_known
 from ._saving import Entry, parents
 
 
@@ -47,17 +48,25 @@ def read(transport: Transport, job_path: str) -> tuple[list[Change], dict[str, E
 
 
 def save(
-    transport: Transport, folder: Path, changes: Iterable[Change], sent: Mapping[str, Entry], declared: Sequence[str]
+    transport: Transport,
+    folder: Path,
+    changes: Iterable[Change],
+    sent: Mapping[str, Entry] | None,
+    declared: Sequence[str],
 ) -> None:
     """Save each path on which the tasks agree, and put the versions of the others into their tasks' folders.
 
     A local file is replaced only if it is as it was `sent`. `declared` has the outputs that the user has named here.
+    For a colleague's job, `sent` is None: it replaces nothing, and creates hidden names only in an empty folder.
     """
     versions: dict[str, list[Change]] = defaultdict(list)
     protected = set()
+    is_empty = not (folder.is_dir() and any(folder.iterdir()))
+    allows_hidden = is_empty or (sent is not None and folder.resolve() != Path(os.path.expanduser("~")).resolve())
+    sent = sent or {}
     for change in changes:
         path = change.entry["saved_path"]
-        if part := _protected_part(folder, path, declared):
+        if part := _protected_part(folder, path, declared, allows_hidden):
             protected.add(part)
         else:
             versions[path].append(change)
@@ -83,6 +92,7 @@ def save(
             placed[path] = entry
         else:
             refused.append(path)
+    _retarget_links(placed, diverted)
     _saving.write(transport, folder, placed, sent)
     if differing:
         print(plain(f"Tasks differ on {_quote(differing)}, so each version is in its task's folder"), file=sys.stderr)
@@ -94,13 +104,32 @@ def save(
         warn(f"{problem}; each task's version is in its folder, such as `{versions[kept[0]][0].task_folder}`")
 
 
-def _protected_part(folder: Path, path: str, declared: Sequence[str]) -> str | None:
+def _retarget_links(placed: dict[str, Entry], diverted: list[Change]) -> None:
+    """Keep a task's links leading to their targets if only one of the two has gone into the task's folder."""
+    moved = {(entry["bundle"], entry["path"]): f"{task_folder}/{entry['path']}" for task_folder, entry in diverted}
+    for path, link in placed.items():
+        if link["type"] == "link" and link["saved_path"] == link["path"]:
+            target = posixpath.normpath(posixpath.join(posixpath.dirname(link["path"]), link["target"]))
+            target = moved.get((link["bundle"], target), target)
+            if posixpath.normpath(posixpath.join(posixpath.dirname(path), link["target"])) != target:
+                placed[path] = {**link, "target": "../" * path.count("/") + target}
+
+
+def _protected_part(folder: Path, path: str, declared: Sequence[str], allows_hidden: bool) -> str | None:
+    """Describe the part of a path that the user would have had to name as an output."""
     if part := _saving.version_control_part(folder, path, declared):
         return part
-    if not _saving.patterns_for(path, declared):
-        for step in (path, *parents(path)):
-            if reason := well_known(folder.absolute() / step, is_folder=step != path):
-                return f"`{step}` ({reason})"
+    named = ["/".join(parts) for parts in _saving.patterns_for(path, declared)]
+    for step in (path, *parents(path)):
+        # A link can stand in for a folder such as `.ssh`.
+        local = folder.absolute() / step
+        holds_credentials = "credentials" in (well_known(local), well_known(local, is_folder=True))
+        if holds_credentials and not any(pattern.startswith(step) for pattern in named):
+            return f"`{step}` (credentials)"
+    if posixpath.basename(path).lower() == IGNORE_FILE and path not in named:
+        return f"`{path}` (it decides what is sent)"
+    if path.startswith(".") and not allows_hidden and not any(pattern.startswith(".") for pattern in named):
+        return f"`{path.partition('/')[0]}` (hidden)"
     return None
 
 
@@ -128,13 +157,14 @@ def _collides(path: str, entry: Entry, placed: Mapping[str, Entry], folders: set
 def _is_free(folder: Path, path: str, entry: Entry, sent: Entry | None) -> bool:
     """Return whether saving an entry loses nothing but what was sent."""
     for parent in parents(path):
-        is_inner_link = "/" in parent and (folder / parent).is_symlink()
-        if is_inner_link or (os.path.lexists(folder / parent) and not (folder / parent).is_dir()):
+        if (folder / parent).is_symlink() or (folder / parent).is_file():
             return False
     target = folder / path
     if not os.path.lexists(target) or _saving.has(target, entry):
         return True
-    return sent is not None and "folder" not in (sent["type"], entry["type"]) and _saving.has(target, sent)
+    if sent is None or "folder" in (sent["type"], entry["type"]):
+        return False
+    return target.is_symlink() == (sent["type"] == "link") and _saving.has(target, sent)
 
 
 def _quote(paths: Iterable[str]) -> str:

@@ -12,13 +12,13 @@ import json
 import os
 import posixpath
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path, PurePath
 from typing import Any
 
 from ..errors import InvalidRequestError
 from ..transport._transport import Transport
-from . import _blobs
+from . import _blobs, _workdir
 from ._private import InputFilter
 from ._saving import parents
 from ._spool import Part, Spool
@@ -46,7 +46,23 @@ def _matches(given: PathLike) -> list[str]:
     raise InvalidRequestError(f"no file matches the input `{pattern}`", "invalid_request")
 
 
-def _find(patterns: Paths) -> dict[str, Path]:
+def _within(folder: Path, path: PathLike) -> Path | None:
+    """Return the part of a path below a resolved folder. Links above the folder are resolved, but none inside it."""
+    absolute = Path(os.path.abspath(path))
+    if absolute.is_relative_to(folder):
+        return absolute.relative_to(folder)
+    for ancestor in (absolute, *absolute.parents):
+        if Path(os.path.realpath(ancestor)) == folder:
+            return absolute.relative_to(ancestor)
+    return None
+
+
+def output_path(folder: Path, given: PathLike) -> str:
+    """Return an output's path relative to a resolved folder. One outside it is left for the hub to reject."""
+    return (_within(folder, folder / given) or PurePath(given)).as_posix()
+
+
+def _find(patterns: Paths, workdir: Path | None) -> dict[str, Path]:
     """Return the files and empty folders, by their path on the worker. One outside this folder goes by its name."""
     found: dict[str, Path] = {}
     private = InputFilter()
@@ -56,9 +72,10 @@ def _find(patterns: Paths) -> dict[str, Path]:
             detail = f"every match of the input `{pattern}` is private or listed in a `.forgeignore`"
             raise InvalidRequestError(detail, "invalid_request", ["to send a file anyway, name it without wildcards"])
         for match in matches:
-            base = Path.cwd() if match.is_relative_to(Path.cwd()) else match.parent
+            place = _within(workdir or Path.cwd(), match) or _within(Path.cwd(), match) or Path(match.name)
             for source in _walk(match, (), private):
-                if found.setdefault(path := source.relative_to(base).as_posix(), source) != source:
+                path = (place / source.relative_to(match)).as_posix()
+                if path != "." and not found.setdefault(path, source).samefile(source):
                     raise InvalidRequestError(
                         f"the inputs {found[path]} and {source} would both be `{path}`", "path_collision"
                     )
@@ -82,7 +99,7 @@ def _walk(path: Path, ancestors: tuple[Path, ...], private: InputFilter) -> Iter
         inside = (*ancestors, path.resolve())
         for entry in entries:
             yield from _walk(entry, inside, private)
-    elif path != Path.cwd():
+    else:
         yield path
 
 
@@ -141,30 +158,42 @@ def build_pack(files: dict[str, bytes]) -> tuple[bytes, list[dict[str, Any]]]:
 
 
 class Inputs:
-    """The option `inputs` of one job or executor.
+    """The options `inputs` and `workdir` of one job or executor.
 
     `in_project` makes an absolute path relative to the project that travels with the calls, or returns None.
     """
 
     def __init__(
-        self, given: Any, outputs: Sequence[str], in_project: Callable[[str], str | None] = lambda _: None
+        self,
+        given: Any,
+        outputs: Sequence[str],
+        in_project: Callable[[str], str | None] = lambda _: None,
+        workdir: Path | None = None,
     ) -> None:
         self._in_project = in_project
-        self._shared = _find([each for each in given if not callable(each)])
+        self._workdir = workdir
+        self._selection = _workdir.select(workdir) if workdir else _workdir.Selection()
+        named = _find([each for each in given if not callable(each)], workdir)
+        filled = {parent for path in named for parent in parents(path)}
+        self._shared = {path: source for path, source in self._selection.files.items() if path not in filled} | named
+        self._links = {path: target for path, target in self._selection.links.items() if path not in named}
         self.selectors: list[Callable[..., Paths]] = [each for each in given if callable(each)]
         self.outputs = [re.sub(r"\{\w+\}", "*", pattern) for pattern in outputs]
         #: The manifest entries of files that the hub has from an earlier job.
         self._kept: list[dict[str, Any]] = []
         self._own: dict[str, Path] = {}
-        self._folder = Path.cwd()
+        self._folder = workdir or Path.cwd()
         for path, source in self._shared.items():
-            if self._is_output(f"{path}/") and source.is_file():
+            if not workdir and self._is_output(f"{path}/") and source.is_file():
                 fix = "inputs are read-only; leave it out of them, or have each call write new files"
                 raise InvalidRequestError(f"`{path}` is both an input and an output", "path_collision", [fix])
 
-    def keep(self, transport: Transport, manifest_digest: str) -> list[dict[str, Any]]:
+    def keep(self, transport: Transport, spec: Mapping[str, Any]) -> list[dict[str, Any]]:
         """Give all calls the shared inputs of earlier ones, in place of local files, and return their entries."""
-        manifest = json.load(_blobs.read_blob(transport, manifest_digest))
+        manifest = json.load(_blobs.read_blob(transport, spec["modules"]))
+        if place := spec.get("workdir"):
+            inside = [entry for entry in manifest if entry["path"].startswith(f"{place}/")]
+            manifest = [entry | {"path": entry["path"].removeprefix(f"{place}/")} for entry in inside]
         self._kept = [entry for entry in manifest if entry["path"].split("/")[0] != ".forge"]
         self._shared = {entry["path"]: Path.cwd() / entry["path"] for entry in self._kept}
         return self._kept
@@ -177,7 +206,9 @@ class Inputs:
         small = {}
         size = 0
         for path, source in self._shared.items():
-            if source.is_dir():
+            if path in self._links:
+                entries.append({"path": path, "type": "link", "target": self._links[path]})
+            elif source.is_dir():
                 entries.append({"path": path, "type": "folder"})
             elif (length := source.stat().st_size) > PACKED_BYTES_MAX:
                 entries.append({"path": path, "digest": _blobs.upload_file(transport, source), "bytes": length})
@@ -198,7 +229,9 @@ class Inputs:
         """Return the files that only the call with these arguments gets."""
         files = []
         if self.selectors:
-            self._own = _find([path for selector in self.selectors for path in _selected(selector, args, kwargs)])
+            self._own = _find(
+                [path for selector in self.selectors for path in _selected(selector, args, kwargs)], self._workdir
+            )
         for path, source in self._own.items():
             if path not in self._shared and source.is_file():
                 with source.open("rb") as file:
@@ -210,6 +243,8 @@ class Inputs:
         """Return where a worker finds an input that is named by an absolute path, or by one through ``..``."""
         if not path.is_absolute() and ".." not in path.parts:
             return path
+        if self._workdir and path.is_absolute() and (inside := _within(self._workdir, path)):
+            return inside
         if path.is_absolute() and not self.selectors and self._in_project(str(path)) is not None:
             # The project's copy has links to the shared inputs, next to its own files.
             return path
@@ -235,6 +270,8 @@ class Inputs:
 
     def left_out(self) -> list[str]:
         """Return the relative paths that exist here, but not in the folder of a call."""
+        if self._workdir:
+            return [path for path in self._selection.left_out if not path.endswith("__pycache__")]
         left_out = []
         sent = {each for path in self._shared for each in (path, *parents(path))}
         for folder in ("", *{parent for path in self._shared for parent in parents(path)}):

@@ -157,7 +157,12 @@ def _download(transport: Transport, folder: Path, files: list[Entry]) -> None:
         data = _blobs.read_range(transport, files[0]["bundle"], start, end)
         contents = [data[each["offset"] - start : each["offset"] - start + each["bytes"]] for each in files]
     for entry, known in zip(files, contents, strict=True):
-        _blobs.save(transport, entry["url"], entry["digest"], target := folder / entry["path"], known)
+        target = folder / entry["path"]
+        previous = target.stat() if target.is_file() else None
+        _blobs.save(transport, entry["url"], entry["digest"], target, known)
+        if previous and previous.st_mode != target.stat().st_mode:
+            # A private file stays private.
+            target.chmod(previous.st_mode & 0o666)
         _set_attributes(target, entry)
 
 

@@ -8,20 +8,22 @@ import functools
 import itertools
 import json
 import os
+import posixpath
 import types
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from importlib.resources import files
-from pathlib import Path, PurePath
+from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 
 from ..errors import ConflictError, ForgeError, InvalidRequestError
-from ..files._inputs import Inputs, listed, prepare_in_place
+from ..files._destination import OutputDestination, WorkdirDestination
+from ..files._inputs import Inputs, PathLike, listed, output_path, prepare_in_place
 from ..files._spool import SPOOLED_BYTES_MIN, Spool
 from ..jobs import _options
 from ..project import _environment, _roots
 from ..project._host import Host
-from ..project._layout import Environment
+from ..project._layout import Environment, mirrored
 from ..transport import _program
 from ..transport._transport import Transport
 from . import _logging, _lookups, _settings, _workers
@@ -76,8 +78,11 @@ class Caller:
         self._progress: bool | None = self._options.pop("progress", None)
         self._returns_exceptions = bool(self._options.pop("return_exceptions", False))
         self._inputs = listed(self._options.pop("inputs", None))
+        self._workdir: PathLike | None = self._options.pop("workdir", None)
+        #: Where the workers of an earlier job that this caller continues have their working directory.
+        self._workdir_place: str | None = None
         self._outputs = {
-            name: [PurePath(path).as_posix() for path in listed(self._options.pop(name, None))]
+            name: [output_path(self._folder(), path) for path in listed(self._options.pop(name, None))]
             for name in ("outputs", "optional_outputs")
         }
         self._pin = pins_packages
@@ -94,6 +99,10 @@ class Caller:
                 raise InvalidRequestError(
                     "`network=False` needs a sandbox", "invalid_request", ["use `local(isolate=True)`"]
                 )
+
+    def _folder(self) -> Path:
+        """Return the local folder that the folder of a call stands for."""
+        return Path(self._workdir or ".").expanduser().resolve()
 
     def _use_packages(self, packages: Any) -> None:
         if packages is not None:
@@ -128,6 +137,7 @@ class Caller:
             caller._host = None
             caller._pin = False
         caller._outputs = {name: first[name] for name in self._outputs}
+        caller._workdir_place = first.get("workdir")
         caller._options = self._options | {"env": first["env"]}
         return caller
 
@@ -138,7 +148,7 @@ class Caller:
         sender = Sender(caller, self._transport.waiting())
         sender.fields["packages"] = first.get("packages")
         if job._is_attached and first.get("modules"):
-            sender.inputs.keep(job._transport, first["modules"])
+            sender.inputs.keep(job._transport, first)
         items = sender.pack_map(function, iterables)
         job._imported |= sender.imported
         job._classes |= sender.tracker.classes
@@ -170,13 +180,20 @@ class Sender:
         self.is_executor = False
         self.imported: set[str] = set()
         outputs = [path for paths in caller._outputs.values() for path in paths]
+        self._folder = caller._folder()
+        #: The working directory's path on a worker, or empty if calls have none.
+        self.workdir_place = caller._workdir_place or ""
         if caller._host:
-            prepare_in_place(caller._inputs, outputs)
-            self._folder, self.inputs = None, Inputs((), ())
+            prepare_in_place(caller._inputs, [os.path.join(caller._workdir or "", path) for path in outputs])
+            self.inputs = Inputs((), ())
         else:
-            self._folder = Path.cwd() if outputs else None
-            self.inputs = Inputs(caller._inputs, outputs, in_project=_roots.in_main_project)
+            workdir = self._folder if caller._workdir else None
+            self.inputs = Inputs(caller._inputs, outputs, _roots.in_main_project, workdir)
             self.fields |= caller._outputs
+            if workdir:
+                self.workdir_place = mirrored(str(workdir))
+            if self.workdir_place:
+                self.fields["workdir"] = self.workdir_place
         #: What workers inherit, as of the first call, and the entries of the uploaded inputs.
         self._context: dict[str, Any] = {}
         self._uploaded: list[dict[str, Any]] | None = None
@@ -209,7 +226,7 @@ class Sender:
         if not self._context:
             self._context = {"pool": self.pool, "settings": _settings.describe(self.is_executor)}
             if self._caller._host:
-                self._context |= self._caller._host.process(self._caller._given_environ())
+                self._context |= self._caller._host.process(self._caller._given_environ(), self._caller._folder())
         return CallPickler(self._spool, self.tracker, self.reduce)
 
     def pack(
@@ -287,11 +304,18 @@ class Sender:
             else:
                 has_volumes = bool(caller._options.get("volumes"))
                 context |= {"roots": found.roots, "separator": os.sep, "has_volumes": has_volumes}
-                self._left_out = _lookups.describe(self.inputs.left_out()) + _lookups.describe(found.left_out)
+                context["workdir"] = self.workdir_place
+                left_out = [posixpath.join(self.workdir_place, path) for path in self.inputs.left_out()]
+                in_project = found.missing(self.inputs, self.workdir_place)
+                self._left_out = _lookups.describe(left_out) + _lookups.describe(in_project)
             if self._uploaded is None:
                 self._uploaded = self.inputs.upload(self._transport)
             modules = _REMOTE | {CONTEXT_PATH: json.dumps(context).encode()}
-            entries = found.entries(self.inputs) + [each for each in self._uploaded if each["path"] not in found.files]
+            if self.workdir_place:
+                entries = found.entries_with_workdir(self.workdir_place, self._uploaded)
+            else:
+                entries = found.entries(self.inputs)
+                entries = entries + [each for each in self._uploaded if each["path"] not in found.files]
             fields: dict[str, Any] = {"modules": self._shipper.manifest(modules, entries, found.blobs(entries))}
             if caller._packages is not None or found.packages:
                 fields["packages"] = found.packages
@@ -315,7 +339,10 @@ class Sender:
     def start(self, name: str, items: Sequence[Item], batch_size: int, **overrides: Any) -> PythonJob[Any]:
         """Submit a job. `batch_size` is a default, and `overrides` are `TaskOptions`."""
         caller = self._caller
-        batch_size = caller._batch_size if caller._batch_size is not None else 1 if self._folder else batch_size
+        if caller._batch_size is not None:
+            batch_size = caller._batch_size
+        elif self.workdir_place or self.inputs.outputs:
+            batch_size = 1
 
         def submit(spec: dict[str, Any]) -> Any:
             options = {"name": name} | caller._options | overrides
@@ -327,16 +354,23 @@ class Sender:
 
         status = self._post(submit, name, items)
         job = PythonJob[Any](self._transport, status)
-        job._own(None if status.get("open") else len(items), caller._logs, self._folder, self.pool is not None)
+        job._own(None if status.get("open") else len(items), caller._logs, self.pool is not None)
         job._next_task = len(items)
         job._progress = caller._progress
         job._returns_exceptions = caller._returns_exceptions
-        job._declared = [path for paths in caller._outputs.values() for path in paths]
+        self.set_destination(job)
         job._is_in_place = caller._host is not None
         job._imported = self.imported
         job._classes = self.tracker.classes
         job._caller = caller
         return job
+
+    def set_destination(self, job: PythonJob[Any]) -> None:
+        """Have a job's files come back to this machine."""
+        if self.workdir_place:
+            job._workdir = WorkdirDestination(self._folder, self.inputs.outputs, merges_outputs=True)
+        elif self.inputs.outputs:
+            job._destination = OutputDestination(self._folder, self.inputs.outputs)
 
     def add(self, job: PythonJob[Any], name: str, items: Sequence[Item]) -> range:
         """Add calls to an open job, and return their numbers."""

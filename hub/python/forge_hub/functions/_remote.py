@@ -102,7 +102,7 @@ def located(path: str) -> str:
         if (path + separator).startswith(root + separator):
             # A volume may provide the original, which is complete and may be writable.
             is_mounted = _context["has_volumes"] and os.path.exists(os.path.dirname(path))
-            return path if is_mounted else f"{_context['cwd']}/{copy}{path[len(root) :].replace(separator, '/')}"
+            return path if is_mounted else f"{_context['work']}/{copy}{path[len(root) :].replace(separator, '/')}"
     return path
 
 
@@ -255,7 +255,9 @@ def _broken(what: str, cause: BaseException, is_fatal: bool) -> Exception:
 def _adopt_context(work: str) -> None:
     """Take on what a process pool's worker would inherit. `_host` describes it."""
     with open(f"{work}/.forge/context.json", "rb") as file:
-        _context.update({"cwd": work} | json.load(file))
+        _context.update(json.load(file), work=work)
+    _context["folder"] = os.path.normpath(os.path.join(work, _context.get("workdir", "")))
+    _context.setdefault("cwd", _context["folder"])
     if "environ" in _context:
         import multiprocessing
 
@@ -368,7 +370,7 @@ class Function:
                 while files:
                     self._stage(cleanup, *files.pop())
                 value = function(*args, **kwargs)
-            _report_open_outputs(self.job.work)
+            _report_open_outputs(_context["folder"])
         self._report_home()
         return value
 
@@ -432,13 +434,13 @@ class Function:
 
     def _stage(self, cleanup: contextlib.ExitStack, path: str, mode: int, parts: list[Part]) -> None:
         """Create an input file that only this call has."""
-        target = self.job.work
+        target = _context["folder"]
         for name in path.split("/")[:-1]:
             if not os.path.isdir(target := f"{target}/{name}"):
                 os.mkdir(target)
                 cleanup.callback(_try, os.rmdir, target)
         with open(
-            os.open(target := f"{self.job.work}/{path}", os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode), "wb"
+            os.open(target := f"{_context['folder']}/{path}", os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode), "wb"
         ) as file:
             cleanup.callback(_try, os.unlink, target)
             for part in parts:

@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 from ..display._progress import Watch
 from ..errors import AuthenticationError, CallError, ForgeError, JobCancelledError, JobError, warn
-from ..files import _blobs, _saving
+from ..files import _blobs, _changes, _saving
+from ..files._destination import OutputDestination
 from ..jobs._output import Output
 from ..jobs._tasks import TaskJob
 from ..transport import _waiting
@@ -66,11 +67,7 @@ class PythonJob(TaskJob[T]):
         self._is_pool = self._is_read = self._is_in_place = False
         self._warnings: set[str] = set()
         self._output: Output | None = Output(self._transport, self.id, not self._is_single)
-        #: Where output files go, and the call that wrote each of those that have been saved.
-        self._folder: Path | None = None
-        self._saved: dict[str, int] = {}
-        #: The output patterns that the user has given in this process.
-        self._declared: list[str] = []
+        self._destination: OutputDestination | None = None
         #: The `Caller` for further calls, without options if the job was attached, and the modules that values need.
         self._caller: Any = None
         self._imported: set[str] = set()
@@ -83,12 +80,11 @@ class PythonJob(TaskJob[T]):
         self._reader = Reader(weakref.proxy(self))
         self._outcomes: dict[int, Outcome] = {}
 
-    def _own(self, count: int | None, logs: bool, folder: Path | None, is_pool: bool) -> None:
+    def _own(self, count: int | None, logs: bool, is_pool: bool) -> None:
         """Record how this process has submitted the job."""
         self._is_trusted = True
         self._is_attached = False
         self._known_count = count
-        self._folder = folder
         self._is_pool = is_pool
         self._output = Output(self._transport, self.id, not (self._is_single or is_pool)) if logs else None
 
@@ -184,7 +180,7 @@ class PythonJob(TaskJob[T]):
         function : callable, optional
             The corrected function. By default, it is the one that now has the name of the job's function.
         **options
-            What to change: `inputs`, `packages`, and the options of `Job.retry`.
+            What to change: `inputs`, `workdir`, `packages`, and the options of `Job.retry`.
         """
         from .repeating import _retry
 
@@ -247,29 +243,20 @@ class PythonJob(TaskJob[T]):
     def _save(self, folder: Path) -> None:
         if self._is_in_place:
             raise ForgeError("with `local()`, calls write straight to your folder, so there is nothing to download")
+        self._warn_of_doubts()
+        if (self._status.get("request") or self.status()["request"])["spec"].get("workdir"):
+            changes, sent = _changes.read(self._transport, self._path)
+            is_own = self._is_trusted or self._author[0] == self._user_id()
+            _changes.save(self._transport, folder, changes, sent if is_own else None, ())
+            return
         tasks = [row["task"] for row in self._transport.items(f"{self._path}/tasks") if row["output_count"]]
         entries = [(entry["saved_path"], entry) for outputs in self._outputs(tasks) for entry in outputs]
         if not entries:
             warn(f"no files were saved to {folder}: job {self.id} has no output files; use the option `outputs`")
-        self._warn_of_doubts()
         _saving.save(self._transport, folder, entries)
 
     def _outputs(self, tasks: list[int]) -> list[list[_saving.Entry]]:
         return _blobs.in_parallel(lambda task: _saving.outputs_of(self._transport, self._path, task), tasks)
-
-    def _save_in_place(self, folder: Path, tasks: list[int]) -> None:
-        """Put the outputs of some calls where they would be if those had run here, one after another."""
-        entries: dict[str, tuple[int, _saving.Entry]] = {}
-        for task, outputs in zip(tasks, self._outputs(tasks), strict=True):
-            for entry in outputs:
-                other = entries[path][0] if (path := entry["path"]) in entries else self._saved.get(path, -1)
-                if other not in (-1, task) and entry["type"] != "folder":
-                    fix = f'`hub.job("{self.id}").save(FOLDER)` keeps all versions'
-                    self._warn_once("collision", f"several calls wrote `{path}`, and the last one's is kept; {fix}")
-                if task > other:
-                    entries[path] = (task, entry)
-        _saving.save(self._transport, folder, [(path, entry) for path, (_, entry) in entries.items()], self._declared)
-        self._saved |= {path: task for path, (task, _) in entries.items()}
 
     def _retried(self, status: Mapping[str, Any]) -> Self:
         job = super()._retried(status)
@@ -285,8 +272,8 @@ class PythonJob(TaskJob[T]):
         job._is_in_place = self._is_in_place
         job._output = self._output and job._output
         job._author = self._author
-        job._folder = self._folder
-        job._declared = self._declared
+        job._destination = self._destination
+        job._workdir = self._workdir
         job._imported = self._imported
         job._classes = self._classes
 
@@ -300,15 +287,18 @@ class PythonJob(TaskJob[T]):
             self._known_count = int(self.status()["metadata"].get("items", 0))
         return self._known_count
 
+    def _user_id(self) -> str | None:
+        link = self._transport.link
+        if link.user_id is None:
+            link.user_id = self._transport.json("GET", "/v1/users/self")["id"]
+        return link.user_id
+
     def _check_trust(self) -> None:
         """Refuse the pickles of another user, whether this process would load them or one of its calls."""
         if self._is_trusted:
             return
-        link = self._transport.link
-        if link.user_id is None:
-            link.user_id = self._transport.json("GET", "/v1/users/self")["id"]
         owner_id, owner = self._author
-        if owner_id != link.user_id:
+        if owner_id != self._user_id():
             detail = f"job {self.id} belongs to {owner}, and unpickling its values could run any code as you"
             fix = f"if you trust {owner}, use `hub.job({self.id!r}, trust={owner!r})`"
             raise AuthenticationError(detail, "untrusted_owner", [fix])
@@ -377,10 +367,13 @@ class Reader:
                 self._first_failure = self._first_failure or kind
                 self._failed_count += 1
             self._seen.add(item)
-        if job._folder:
-            job._save_in_place(job._folder, [item for item, _, has_failed in outcomes if not has_failed])
+        if job._destination:
+            job._destination.save(
+                job._transport, job._path, [item for item, _, has_failed in outcomes if not has_failed]
+            )
         if not (token := page.headers.get("Forge-Next-Page-Token")):
             outcomes += self._fail_the_rest(watch)
+            job._save_changes()
         if kept is not None:
             kept |= {outcome.item: outcome for outcome in outcomes}
         self._page_token = token

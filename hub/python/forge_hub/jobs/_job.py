@@ -14,6 +14,7 @@ from ..display._progress import Watch
 from ..display._screen import plain
 from ..errors import ConflictError, ForgeError, ForgeWarning, JobCancelledError, JobError, JobFailedError, hints, warn
 from ..files import _saving
+from ..files._destination import WorkdirDestination
 from ..transport import _waiting
 from ..transport._transport import Transport
 from . import _options
@@ -50,6 +51,8 @@ class Job(Generic[T]):
         self._result: tuple[T] | None = None
         #: The option `progress`.
         self._progress: bool | None = None
+        #: Set if this process has submitted the job with the option `workdir`.
+        self._workdir: WorkdirDestination | None = None
 
     @property
     def url(self) -> str:
@@ -75,6 +78,7 @@ class Job(Generic[T]):
         """Wait until the job has finished, however it ends, and return it. The parameters are those of `result`."""
         with self._watch(timeout, progress) as watch, _waiting.until(watch.deadline):
             self._follow(watch)
+            self._save_changes()
         return self
 
     def result(self, timeout: float | None = None, *, progress: bool | None = None) -> T:
@@ -148,7 +152,8 @@ class Job(Generic[T]):
 
     def save(self, folder: str | os.PathLike[str]) -> Path:
         """Wait for the job, download its output files like ``forge job result --save``, and return the folder."""
-        self.wait()
+        with self._watch(None, None) as watch:
+            self._follow(watch)
         folder = Path(folder).expanduser()
         self._save(folder)
         if self.state != "succeeded":
@@ -232,10 +237,15 @@ class Job(Generic[T]):
         """Wait for the job and return its result. A kind that reads results while the job runs overrides this."""
         self._wait(watch)
         watch.bar.close()
+        self._save_changes()
         if self._status["state"] != "succeeded":
             raise self._error()
         self._warn_of_doubts()
         return self._read()
+
+    def _save_changes(self) -> None:
+        if self._workdir:
+            self._workdir.save(self._transport, self._path)
 
     def _warn_of_doubts(self) -> None:
         result = self._status["result"] or {}
@@ -275,6 +285,7 @@ class Job(Generic[T]):
     def _retried(self, status: Mapping[str, Any]) -> Self:
         job = type(self)(self._transport, status)
         job._progress = self._progress
+        job._workdir = self._workdir
         return job
 
 

@@ -148,6 +148,9 @@ class CallOptions(TaskOptions, total=False):
 
     Attributes
     ----------
+    workdir : path
+        Run in a writable copy of this folder, which a worker's calls share. What they create or change comes back
+        when the job has ended, or the executor is shut down. It also applies to `Runner.run`.
     inputs : path, callable, or an iterable of them
         Files, folders or globs that every call finds in its working directory, read-only. A callable gets the
         arguments of each call, with those keywords that it accepts, and returns the paths that only that call needs.
@@ -168,6 +171,7 @@ class CallOptions(TaskOptions, total=False):
         Return the exception of a call that fails in place of its value, instead of raising it.
     """
 
+    workdir: PathLike | None
     inputs: PathLike | Callable[..., Paths] | Iterable[PathLike | Callable[..., Paths]] | None
     outputs: Paths | None
     optional_outputs: Paths | None

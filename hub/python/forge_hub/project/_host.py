@@ -6,6 +6,7 @@ import multiprocessing
 import os
 import sys
 from collections.abc import Collection, Iterable, Mapping
+from pathlib import Path
 from typing import Any
 
 from . import _environment
@@ -24,15 +25,15 @@ class Host:
         self._roots: set[str] = set()
         self._edits = 0
 
-    def process(self, overridden: Collection[str]) -> dict[str, Any]:
-        """Describe the process as it is now, except for some environment variables."""
+    def process(self, overridden: Collection[str], folder: Path) -> dict[str, Any]:
+        """Describe the process as it is now, except for its folder and some environment variables."""
         environ = dict(os.environ)
         changed = {name for name, _ in environ.items() ^ self._environ.items()}.difference(overridden)
         return {
             "environ": {name: environ.get(name) for name in sorted(changed)},
-            "cwd": os.getcwd(),
+            "cwd": str(folder),
             # The folder may be replaced by another of the same name.
-            "inode": os.stat(".").st_ino,
+            "inode": folder.stat().st_ino,
             "path": [os.path.abspath(folder) for folder in sys.path],
             "argv": list(map(str, sys.argv)),
             # Proxies need it to reach their `multiprocessing.Manager`.

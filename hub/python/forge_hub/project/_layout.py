@@ -90,6 +90,20 @@ class Environment:
             for place, target in links.items()
         ]
 
+    def entries_with_workdir(self, place: str, contents: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        """Return the entries of a manifest in which a working directory replaces the project's files at `place`."""
+        above = {place, *parents(place)}
+        kept = [each for each in self._packed[1] if each["path"] not in above and place not in parents(each["path"])]
+        moved = [each | {"path": f"{place}/{each['path']}"} for each in contents]
+        return kept + (moved or [{"path": place, "type": "folder"}])
+
+    def missing(self, inputs: Inputs, workdir_place: str) -> list[str]:
+        """Return the paths that are left out, and that neither the inputs nor a working directory provide."""
+        if workdir_place:
+            return [path for path in self.left_out if workdir_place not in parents(path)]
+        provided = set(map(self._place_of, inputs.places))
+        return [path for path in self.left_out if path not in provided]
+
     def _place_of(self, source: PurePath) -> str | None:
         for root, place in self.roots.items():
             if str(source).startswith(root + os.sep):

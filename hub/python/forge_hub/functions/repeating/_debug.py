@@ -151,6 +151,11 @@ def _write_files(spec: StoredSpec, item: Any, work: Path) -> None:
         else:
             chunks = spec.job.chunks(entry.get("blob") or entry["digest"], entry.get("offset", 0), entry["bytes"])
             _write(target, 0o555 if entry.get("executable") else 0o444, chunks)
+    if workdir := json.loads((work / CONTEXT_PATH).read_bytes()).get("workdir"):
+        work = _saving._prepare(work, workdir)
+        for file in work.rglob("*"):
+            if not file.is_symlink():
+                file.chmod(file.stat().st_mode | 0o200)
     for path, mode, parts in spec.own_files(item):
         _write(_saving._prepare(work, path), mode, parts)
 
@@ -170,7 +175,7 @@ def _working_in(work: Path, spec: Mapping[str, Any]) -> Iterator[None]:
     sys.path[:] = [*map(os.path.abspath, sys.path), *(str(work / folder) for folder in context["import_path"])]
     try:
         # The calls of `local()` run in the user's own folder.
-        os.chdir(context.get("cwd", work))
+        os.chdir(context.get("cwd", work / context.get("workdir", "")))
         _inputs.prepare_in_place((), [*spec["outputs"], *spec["optional_outputs"]])
         yield
     finally:

@@ -26,7 +26,7 @@ from ._stored import Call, StoredJob, StoredSpec
 #: joblib raises an exception before its job has been stopped, so an open job gets this long to end.
 CLOSING_SECONDS = 1.0
 
-_OPTIONS = _options.RETRY_OPTIONS | {"inputs", "packages"}
+_OPTIONS = _options.RETRY_OPTIONS | {"inputs", "packages", "workdir"}
 _NOT_SUCCEEDED = {"state": "failed,cancelled,queued,running"}
 
 
@@ -100,10 +100,13 @@ class _Retry:
         caller._use_packages(self._options.pop("packages", None))
         if "inputs" in self._options:
             caller._inputs = listed(self._options.pop("inputs"))
+        caller._workdir = self._options.pop("workdir", caller._workdir)
         return caller
 
     def submit(self) -> PythonJob[Any]:
-        if not self._caller._inputs:
+        if self._sender.workdir_place and self._caller._inputs and not self._caller._workdir:
+            raise TypeError("the job has a working directory, so pass `workdir` together with `inputs`")
+        if not (self._caller._inputs or self._caller._workdir):
             self._keep_shared_inputs()
         if initializer := self._first.spec.settings["initializer"]:
             self._sender.pack_initializer(self._first.load(initializer[0]))
@@ -119,6 +122,8 @@ class _Retry:
         name = self._request["spec"]["name"] if self._corrected is None else name_of(self._corrected)
         job = self._job._retried(self._sender._post(self._send, name, items))
         job._caller = self._caller
+        if self._caller._workdir != self._job._caller._workdir:
+            self._sender.set_destination(job)
         job._imported = self._job._imported | self._sender.imported
         job._classes = self._job._classes | self._sender.tracker.classes
         if job._output:
@@ -199,10 +204,11 @@ class _Retry:
         return function
 
     def _keep_shared_inputs(self) -> None:
-        for entry in self._sender.inputs.keep(self._job._transport, self._request["spec"]["modules"]):
+        for entry in self._sender.inputs.keep(self._job._transport, self._request["spec"]):
             self._check_unchanged(entry["path"], entry.get("digest"))
 
     def _check_unchanged(self, path: str, digest: str | None) -> None:
         if "inputs" not in self._warnings and os.path.isfile(path) and _blobs.digest_of_file(Path(path)) != digest:
             problem = f"`{path}` differs from the job's input of that name, which the retry keeps"
-            self._warnings["inputs"] = f"{problem}; to send the current files, pass `inputs` to `retry`"
+            option = "workdir" if self._sender.workdir_place else "inputs"
+            self._warnings["inputs"] = f"{problem}; to send the current files, pass `{option}` to `retry`"

@@ -1,0 +1,56 @@
+"""Every way to start a job honours `workdir`. `test_paths.py` has the rules for what travels and comes back."""
+
+from __future__ import annotations
+
+import glob
+import os
+from pathlib import Path
+
+import joblib
+import pytest
+
+from forge_hub import Client
+
+pytestmark = pytest.mark.filterwarnings("error::forge_hub.ForgeWarning")
+
+
+@pytest.fixture(autouse=True)
+def _folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("work").mkdir()
+    Path("work/rate").write_text("1")
+
+
+@pytest.mark.parametrize("kind", ["hub", "host"])
+def test_each_job_continues_from_the_files_of_the_last(kind: str, request: pytest.FixtureRequest) -> None:
+    runner = request.getfixturevalue(kind).options(workdir="work")
+    runner.map(os.system, ["printf 2 >>rate"])
+    runner.submit(os.system, "printf 3 >>rate").wait()
+    with runner.executor(1) as pool:
+        pool.submit(os.system, "printf 4 >>rate")
+    with joblib.parallel_config("forge", client=runner):
+        joblib.Parallel(2)([joblib.delayed(os.system)("printf 5 >>rate")])
+    runner.run("sh -c 'printf 6 >>rate'").result()
+    assert Path("work/rate").read_text() == "123456"
+
+
+def test_calls_of_a_worker_share_its_copy(hub: Client) -> None:
+    with hub.options(workdir="work").executor(1) as pool:
+        pool.submit(Path("work/new").absolute().write_text, "x").result()
+        assert pool.submit(Path("new").read_text).result() == "x"
+    assert sorted(os.listdir("work")) == ["new", "rate"]
+
+
+def test_ignored_folder_is_reported_or_sent_as_an_input(hub: Client) -> None:
+    os.renames("work/rate", "work/data/rate")
+    Path("work/.forgeignore").write_text("data")
+    runner = hub.options(workdir="work")
+    assert "looked for `data/*`" in runner.submit(glob.glob, "data/*").wait().log(stream="stderr")
+    assert runner.options(inputs="work/data").map(glob.glob, ["data/*"]) == [["data/rate"]]
+
+
+def test_retry_gets_the_folder_as_it_is_now(hub: Client) -> None:
+    job = hub.options(workdir="work").submit(os.rename, "late", "result").wait()
+    Path("work/late").write_text("x")
+    job.retry().result()
+    assert Path("work/result").read_text() == "x"
