@@ -1,9 +1,9 @@
 //! Turns Slurm's options into those of `forge run`. What depends on the job's ID is left to `launch.sh`, in the task.
 
 use super::directives::{Array, Directives};
-use forge_adapters::command::escape_braces;
 use crate::terminal::fail::Failure;
 use crate::terminal::output::join;
+use forge_adapters::command::escape_braces;
 use std::path::Component;
 
 const LAUNCH: &str = include_str!("launch.sh");
