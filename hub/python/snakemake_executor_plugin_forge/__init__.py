@@ -1,4 +1,4 @@
-"""``snakemake --executor forge``: runs each job with ``forge run``, which carries its files there and back."""
+"""``snakemake --executor forge``: runs each job with ``forge run --workdir``."""
 
 import os
 import shlex
@@ -39,7 +39,7 @@ class ExecutorSettings(ExecutorSettingsBase):
     )
     folder_mb: int = field(
         default=FOLDER_MB,
-        metadata={"help": "Megabytes of the workflow's folder that each job gets besides its declared inputs."},
+        metadata={"help": "Megabytes of other jobs' inputs and outputs that a job gets without declaring them."},
     )
     ignore_software: bool = field(
         default=False,
@@ -70,10 +70,10 @@ class Executor(RealExecutor):
         self.workflow.storage_settings.shared_fs_usage |= {SharedFSUsage.INPUT_OUTPUT}
         self._state = Path(".snakemake/forge").absolute()
         self._state.mkdir(parents=True, exist_ok=True)
+        Path(".snakemake/.forgeignore").write_text("*\n")
         self._scratch = tempfile.TemporaryDirectory(prefix="run-", dir=self._state)
-        self._folder = Folder(self.workflow, self.executor_settings.folder_mb * 10**6, self._state / "not-sent.tsv")
+        self._folder = Folder(self.workflow, self.executor_settings.folder_mb * 10**6)
         self._variables = Variables(self.executor_settings.inherited_variables, self._folder.sources)
-        self._warned_rules: set[str] = set()
         self._resolved: dict[tuple[str, ...], Path] = {}
         self._volumes: dict[tuple[str, ...], Any] = {}
         # Commands inherit these threads' signal mask, so Ctrl-C cannot end a submission before it returns its job's ID.
@@ -113,7 +113,6 @@ class Executor(RealExecutor):
 
         info = SubmittedJobInfo(job)
         self.report_job_submission(info)
-        self._warn_about_rounded_gpu(job)
         options = Options([*self._options, *shlex.split(job.resources.get("forge_options", ""))])
         arguments = []
         try:
@@ -134,11 +133,6 @@ class Executor(RealExecutor):
             return None
         if task.resume(has_ended=bool(earlier.get("ended_at"))):
             self.logger.info(f"Attaching to {earlier['id']} ({task.name}), which an earlier run has submitted")
-            if task.options.volumes:
-                self.logger.warning(
-                    f"{earlier['id']} ({task.name}) may have read undeclared files on a volume, which are not checked "
-                    "for changes. If you have changed one since that run, use --forcerun"
-                )
             return earlier["id"]
         if not earlier.get("ended_at"):
             self.logger.info(f"Cancelling {earlier['id']} ({task.name}) of an earlier run, which is out of date")
@@ -152,16 +146,6 @@ class Executor(RealExecutor):
         if key not in self._volumes:
             self._volumes[key] = find_volume(self._forge, options, self._group, Path(self._scratch.name))
         return self._volumes[key]
-
-    def _warn_about_rounded_gpu(self, job: Any) -> None:
-        """Snakemake rounds a float as it reads a rule, so a plugin cannot tell ``gpu=0.25`` from ``gpu=0``."""
-        for member in job if job.is_group() else [job]:
-            if member.resources.get("gpu") == 0 and member.name not in self._warned_rules:
-                self._warned_rules.add(member.name)
-                self.logger.warning(
-                    f"Rule {member.name} asks for 0 GPUs. If you meant a share, which Snakemake rounds, "
-                    'quote it: gpu="0.25"'
-                )
 
     def _software(self, task: Any) -> list[str]:
         """Return the option for a job's image or conda environment, which is resolved once for the workflow."""
@@ -183,8 +167,8 @@ class Executor(RealExecutor):
                 self.logger.info(f"Submitted job {info.job.jobid} ({task.name}) as {info.external_jobid}")
             task.unstage()
             with tempfile.TemporaryDirectory(dir=self._scratch.name) as saved:
-                _, failure = self._forge.finish(info.external_jobid, task.options, Path(saved))
-                task.collect(info.external_jobid, Path(saved), failure)
+                row, failure = self._forge.finish(info.external_jobid, task.options, Path(saved))
+                task.collect(row, Path(saved), failure)
         except Exception as error:  # Snakemake would wait for ever for a job that is not reported.
             task.unstage()
             if not self._forge.is_interrupted:

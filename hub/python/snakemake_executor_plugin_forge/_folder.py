@@ -1,109 +1,79 @@
-"""Chooses the files of the workflow's folder that a job gets without declaring them. All paths are absolute."""
+"""The working directory of a job: the workflow's folder without what other jobs are writing. All paths are absolute."""
 
 import os
-import re
-import stat
+import shutil
 import time
-from collections import deque
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterable
 from pathlib import Path
 from typing import Any
 
 from snakemake.io import is_flagged
 from snakemake.sourcecache import LocalSourceFile
 
-from forge_hub.files._private import IGNORE_FILE, NAMED_MAX, InputFilter, is_version_control
+from forge_hub.files import _inputs, _workdir
+from forge_hub.files._private import IGNORE_FILE, InputFilter, well_known
 
-from ._forge import warn
-from ._layout import is_within
+from ._layout import Layout, is_within, is_within_any
 
-#: The most files and folders that are considered for one job.
-ENTRIES_MAX = 5000
 #: A file that was changed less than this before the run, such as its log, may still be changing.
 SETTLED_SECONDS = 60
-#: What Snakemake and Python keep for themselves.
-_BOOKKEEPING = {".snakemake", "__pycache__", IGNORE_FILE}
-#: The entries by which a virtual environment and a conda environment are recognised.
-_INSTALLATIONS = {"pyvenv.cfg", "conda-meta"}
-#: A task's file cannot have a backslash, a control character or bytes that are not UTF-8 in its name.
-_UNSUPPORTED = re.compile("[\\\\\x00-\x1f\x7f-\x9f\ud800-\udfff]")
-_UNORDERED = "temporary, or an output of a job that this one does not depend on"
-
-
-@dataclass
-class Selection:
-    files: dict[str, os.stat_result] = field(default_factory=dict)
-    folders: list[str] = field(default_factory=list)
-    #: The reason for each path that is not sent.
-    left_out: dict[str, str] = field(default_factory=dict)
-    #: Paths that exceed a limit. The task has broken links in their place, so that a glob does not just miss them.
-    excess: list[str] = field(default_factory=list)
 
 
 class Folder:
     """The working directory and the Snakefile's folder. Only the scheduler's thread changes it."""
 
-    def __init__(self, workflow: Any, bytes_max: int, list_path: Path) -> None:
+    def __init__(self, workflow: Any, declared_bytes_max: int) -> None:
         self._dag = workflow.dag
-        self._bytes_max = bytes_max
+        self._declared_bytes_max = declared_bytes_max
         self._settled_before = time.time() - SETTLED_SECONDS
-        self._filter = InputFilter()
-        self._admitted: dict[str, bool] = {}
         self._known_jobs: set[Any] = set()
+        self._inputs: set[str] = set()
         #: The products that appear or disappear during this run.
         self._changing: set[str] = set()
-        self._reported: set[str] = set()
-        self._list_path = list_path
-        list_path.unlink(missing_ok=True)
         #: The outputs, logs and benchmarks of all jobs.
         self.products: set[str] = set()
         #: The Snakefiles, configuration files and scripts.
         self.sources = _sources(workflow)
         #: The text of each Snakefile at the start of the run, which later edits do not affect.
         self.snakefiles = {path: Path(path).read_text(encoding="utf-8") for path in _snakefiles(workflow)}
-        folders = {os.getcwd(), *filter(os.path.isdir, [os.path.abspath(str(workflow.basedir))])}
-        self.roots = sorted(folders, key=len, reverse=True)
+        self.roots = {os.getcwd(), *filter(os.path.isdir, [os.path.abspath(str(workflow.basedir))])}
 
     def refresh(self) -> None:
         """Take note of new jobs, such as those that follow a checkpoint."""
         for job in set(self._dag.jobs) - self._known_jobs:
             self._known_jobs.add(job)
-            products = set(map(os.path.abspath, job.products()))
-            self.products |= products
+            self._inputs.update(map(os.path.abspath, job.input))
+            self.products.update(map(os.path.abspath, job.products()))
             if self._dag.needrun(job):
-                self._changing |= products
+                self._changing.update(map(os.path.abspath, job.products()))
 
     def contains(self, path: str) -> bool:
         return any(is_within(path, root) for root in self.roots)
 
-    def is_settled(self, path: str, status: os.stat_result) -> bool:
-        return status.st_mtime < self._settled_before and path not in self._changing
+    def steps(self, path: str) -> list[Path]:
+        """Return a path and its parents, as far as they are not the workflow's folder or above it."""
+        steps = (Path(path), *Path(path).parents)
+        return [step for step in steps if not any(is_within(root, str(step)) for root in self.roots)]
 
-    def select(self, jobs: list[Any], is_skipped: Callable[[str], bool]) -> Selection:
-        """Return the smallest files that fit the limit."""
-        selection = self._scan(self._upstream(jobs), is_skipped)
+    def select(self, jobs: list[Any], layout: Layout, skipped: set[str]) -> tuple[set[str], dict[str, str]]:
+        """Return what some jobs get without declaring it, and why other paths are left out."""
+        left_out = dict.fromkeys(self._changing - self._upstream(jobs), "temporary, or not from an earlier job")
+        # A workflow's data is often far larger than a working directory may be, and each job needs little of it.
+        declared = filter(self.contains, (self._inputs | self.products) - left_out.keys())
         total_bytes = 0
-        for size, path in sorted((status.st_size, path) for path, status in selection.files.items()):
+        for size, path in sorted((os.path.getsize(path), path) for path in declared if os.path.isfile(path)):
             total_bytes += size
-            if total_bytes > self._bytes_max:
-                del selection.files[path]
-                selection.left_out[path] = f"the folder exceeds --forge-folder-mb={self._bytes_max // 10**6}"
-                selection.excess.append(path)
-        return selection
-
-    def report(self, left_out: dict[str, str]) -> None:
-        """Name each path that is left out, once. Outputs are only listed, since most jobs lack most of them."""
-        new = {path: reason for path, reason in left_out.items() if path not in self._reported}
-        self._reported.update(new)
-        with self._list_path.open("a", errors="backslashreplace") as file:
-            file.writelines(f"{os.path.relpath(path)}\t{reason}\n" for path, reason in sorted(new.items()))
-        if notable := {path: reason for path, reason in new.items() if path not in self.products}:
-            warn(self.explain(notable))
-
-    def explain(self, left_out: dict[str, str]) -> str:
-        fix = f"a rule that needs one has to list it under `input:` (all are in {os.path.relpath(self._list_path)})"
-        return f"not sent: {describe(left_out)}; {fix}"
+            if total_bytes > self._declared_bytes_max:
+                left_out[path] = "beyond --forge-folder-mb"
+        skipped = {*skipped, *left_out, *self.roots, *map(str, Path.home().resolve().glob(".*"))}
+        skipped.update(os.path.join(root, ".snakemake") for root in self.roots)
+        paths = set()
+        for root in self.roots:
+            if not layout.is_in_place(root):
+                found = _workdir.select(Path(root), lambda name, root=root: os.path.join(root, name) in skipped)
+                paths.update(os.path.join(root, name) for name in found.files)
+                left_out |= {os.path.join(root, name): reason for name, reason in found.left_out.items()}
+        return paths, left_out
 
     def _upstream(self, jobs: list[Any]) -> set[str]:
         """Return the products that are certain to be complete, and to stay, while these jobs run."""
@@ -112,73 +82,54 @@ class Folder:
         products = (path for job in {*earlier, *checkpoints} for path in job.products())
         return {os.path.abspath(path) for path in products if not is_flagged(path, "temp")}
 
-    def _scan(self, upstream: set[str], is_skipped: Callable[[str], bool]) -> Selection:
-        """Walk the folders from the top, following links, until `ENTRIES_MAX` is reached."""
-        found = Selection()
-        room = ENTRIES_MAX
-        pending = deque((root, root) for root in self.roots if not is_skipped(root))
-        while pending:
-            folder, root = pending.popleft()
-            try:
-                names = set(os.listdir(folder)) - _BOOKKEEPING
-            except OSError as error:
-                found.left_out[folder] = error.strerror
-                continue
-            paths = {os.path.join(folder, name) for name in names}
-            paths = {path for path in paths if path not in self.roots and not is_skipped(path)}
-            unordered = (paths & self._changing) - upstream
-            found.left_out |= dict.fromkeys(unordered, _UNORDERED)
-            paths -= unordered
-            if names & _INSTALLATIONS and folder != root:
-                found.left_out[folder] = "installed software"
-            elif len(paths) > room:
-                found.left_out[folder] = f"the folder has more than {ENTRIES_MAX} entries"
-                found.excess.append(folder)
+    def stage(self, stage: Path, layout: Layout, selected: set[str], sent: Collection[str]) -> list[str]:
+        """Link a job's files into two folders, since a command line cannot hold them all, and return their options.
+
+        `common` has the settled files among those `selected`, which are uploaded once for all jobs. `own` has the rest.
+        """
+        for part in ("common", "own"):
+            (stage / part).mkdir(parents=True)
+        # Every staged file has been named or checked, so the workflow's `.forgeignore` does not apply to them.
+        (stage / IGNORE_FILE).write_text("!*\n")
+        options = [f"--workdir={stage}/common", f"--input={stage}/own=."]
+        for path in sent:
+            place = layout.place(path)
+            target = os.path.realpath(path)
+            if os.path.basename(path) == IGNORE_FILE or (path not in selected and is_private(path)):
+                options.append(f"--input={place}" if place == os.path.relpath(path) else f"--input={path}={place}")
+            elif os.path.isdir(path) and not (os.path.islink(path) and self.contains(target)):
+                (stage / "own" / place).mkdir(parents=True, exist_ok=True)
+            elif os.path.islink(path) and os.path.isfile(path) and target in sent:
+                _entry(stage / "own", place).symlink_to(os.path.relpath(layout.place(target), Path(place).parent))
+            elif path not in selected or (os.path.isfile(path) and is_within_any(path, self._changing)):
+                _entry(stage / "own", place).symlink_to(path)
+            elif os.path.isfile(path) and os.path.getmtime(path) > self._settled_before:
+                shutil.copy2(path, _entry(stage / "own", place))  # An upload fails if its file changes.
             else:
-                room -= len(paths)
-                found.folders.append(folder)
-                for path in sorted(paths):
-                    if self._visit(path, root, found):
-                        pending.append((path, root))
-        return found
-
-    def _visit(self, path: str, root: str, found: Selection) -> bool:
-        """Record an entry, and return whether it is a folder to descend into."""
-        parent, name = os.path.split(path)
-        if is_version_control(name):
-            return False
-        if path not in self._admitted:
-            is_personal = name.startswith(".") and parent == os.path.realpath(os.path.expanduser("~"))
-            self._admitted[path] = not is_personal and self._filter.admits(Path(path), Path(root))
-        try:
-            status = os.stat(path)
-        except OSError as error:
-            found.left_out[path] = error.strerror
-            return False
-        if not self._admitted[path]:
-            found.left_out[path] = f"private, or listed in {IGNORE_FILE}"
-        elif _UNSUPPORTED.search(name):
-            found.left_out[path] = "unsupported name"
-        elif stat.S_ISREG(status.st_mode) and os.access(path, os.R_OK):
-            found.files[path] = status
-        elif not stat.S_ISDIR(status.st_mode):
-            found.left_out[path] = "not a readable file"
-        elif is_within(os.path.realpath(parent), os.path.realpath(path)):
-            found.left_out[path] = "a link to a folder that contains it"
-        else:
-            return True
-        return False
+                _entry(stage / "common", place).symlink_to(path)
+        return options
 
 
-def describe(reasons: dict[str, str]) -> str:
-    """Name the first few paths for each reason."""
-    groups = []
-    for reason in sorted(set(reasons.values())):
-        paths = sorted(path for path, why in reasons.items() if why == reason)
-        names = ", ".join(f"`{repr(os.path.relpath(path))[1:-1]}`" for path in paths[:NAMED_MAX])
-        more = f" and {len(paths) - NAMED_MAX} more" if len(paths) > NAMED_MAX else ""
-        groups.append(f"{names}{more} ({reason})")
-    return "; ".join(groups)
+def _entry(folder: Path, place: str) -> Path:
+    (folder / place).parent.mkdir(parents=True, exist_ok=True)
+    return folder / place
+
+
+def is_private(path: str) -> bool:
+    """Return whether a path is, or leads into, credentials or version control."""
+    target = Path(path).resolve()
+    return any(well_known(step) for step in {Path(path), *Path(path).parents, target, *target.parents})
+
+
+def contents(paths: Iterable[str]) -> set[str]:
+    """Return the files and empty folders that travel if these paths are named as inputs."""
+    private = InputFilter()
+    return {str(file) for path in filter(os.path.exists, paths) for file in _inputs._walk(Path(path), (), private)}
+
+
+def stamp(path: str) -> str:
+    """Return a text that changes whenever a file does. It is empty for anything else."""
+    return f"{os.path.getsize(path)} {os.stat(path).st_mtime_ns}" if os.path.isfile(path) else ""
 
 
 def scripts(rules: Iterable[Any]) -> set[str]:

@@ -41,6 +41,10 @@ def is_within(path: str, folder: str) -> bool:
     return path == folder or path.startswith(os.path.join(folder, ""))
 
 
+def is_within_any(path: str, folders: set[str]) -> bool:
+    return not folders.isdisjoint([path, *map(str, Path(path).parents)])
+
+
 class Layout:
     """Maps local paths to paths in a task's folder.
 
@@ -64,8 +68,9 @@ class Layout:
             return OUTSIDE + path
         return path.removeprefix(self._workdir).lstrip("/") or "."
 
-    def local(self, place: str) -> str:
+    def local(self, place: str | Path) -> str:
         """Return the absolute path that a place stands for, which may be anywhere."""
+        place = os.path.normpath(place)
         if is_within(place, OUTSIDE):
             return os.path.normpath("/" + place.removeprefix(OUTSIDE).lstrip("/"))
         return os.path.abspath(place)

@@ -3,8 +3,6 @@
 A plain ``shell:`` rule runs as it is, so that its image or agent needs no Python. Any other job starts Snakemake there.
 """
 
-from __future__ import annotations
-
 import glob
 import hashlib
 import json
@@ -17,22 +15,21 @@ from pathlib import Path
 from typing import Any
 
 from snakemake.io import is_flagged
+from snakemake.logging import logger
 from snakemake.shell import shell
 from snakemake_interface_common.exceptions import WorkflowError
 
-from . import _software
-from ._folder import Folder, Selection, describe, scripts, start_folder
-from ._forge import Options, warn
-from ._layout import TOP, Layout, Volume
-from ._returns import CONFLICT, LOCK, PRODUCTS, Changes, Returns
-from ._staging import Stage, links, stamp, stamps
+from forge_hub.files._private import NAMED_MAX, InputFilter
+
+from . import _returns, _software
+from ._folder import Folder, contents, is_private, scripts, stamp, start_folder
+from ._forge import Options
+from ._layout import TOP, Layout, Volume, is_within_any
 from ._values import program
 from ._variables import Variables
 
 #: The least memory for Bash, and for Snakemake. A rule's own figure does not include them.
 MEMORY_MB_MIN = {False: 64, True: 512}
-#: Maximum number of logs that are declared as separate outputs, which come back even if the task is killed.
-LOGS_MAX = 16
 #: How much of a file is searched for Snakemake's first message.
 LOG_START_BYTES = 1 << 16
 #: The options of a spawned Snakemake that describe this machine, and those that name files which travel.
@@ -56,7 +53,6 @@ class Task:
         self._workflow = job.dag.workflow
         self._members = sorted(job, key=_identity) if job.is_group() else [job]
         self._folder = folder
-        self._state = state
         self._record = state / "jobs" / _digest(list(map(_identity, self._members)))
         self.receipt = self._record / "job.json"
         self.options = options
@@ -75,12 +71,17 @@ class Task:
         self._relocate = self._layout.relocator([*folder.roots, *map(os.path.dirname, [*inputs, *products])])
         self._variables = variables.values
         self._exports = variables.exports(self._relocate)
-        self._inputs = set(map(os.path.abspath, inputs))
         self._products = set(map(os.path.abspath, products))
-        self._logs = self._products & {os.path.abspath(path) for member in self._members for path in member.log}
-        plain_logs = (path for path in self._logs if re.fullmatch(r"\w[\w./-]*", self._layout.place(path)))
-        self._named_logs = sorted(plain_logs)[:LOGS_MAX]
-        self._numbered = sorted(self._products.difference(self._named_logs))
+        self._private = sorted(filter(is_private, self._products))
+        sources = (path for path in folder.sources - self._products if not self._layout.is_in_place(path))
+        self._named = {*map(os.path.abspath, inputs), *sources} - {os.getcwd()}
+        volumes = (os.path.abspath(volume.partition(":")[0]) for volume in options.volumes)
+        given = (os.path.abspath(path) for value in options.inputs for path in glob.glob(value.rpartition("=")[2]))
+        skipped = {*filter(os.path.isdir, self._named), *self._products, *volumes, *given}
+        self._selected, left_out = folder.select(self._members, self._layout, skipped)
+        self._sent = {path: stamp(path) for path in self._selected | contents(self._named)}
+        lacking = filter(os.path.exists, left_out.keys() - self._named - skipped)
+        self._left_out = _first([f"{os.path.relpath(path)!r} ({left_out[path]})" for path in sorted(lacking)])
 
     def _travelling(self, paths: Iterable[Any]) -> list[str]:
         """Return the paths that have to be copied. For a job with a volume, outside ones are taken to be on it."""
@@ -101,37 +102,22 @@ class Task:
         """Return whether the recorded job did what this one would, and if so, prepare for its files."""
         dag = self._job.dag
         is_forced = any(member.rule in dag.forcerules for member in self._members)
-        if is_forced or self._read_record()["fingerprint"] != self._fingerprint() or self._has_outdated_files():
+        record = json.loads((self._record / "sent.json").read_text())
+        if is_forced or record["fingerprint"] != self._fingerprint():
             return False
+        for path, version in sorted(record["sent"].items() ^ self._sent.items()):
+            # Snakemake itself creates and removes products, and folders.
+            is_in_both = path in record["sent"] and path in self._sent
+            is_expected = not is_in_both and (not version or is_within_any(path, self._folder.products))
+            if not is_expected and not _is_snakemake_log(path):
+                logger.info(f"{self.name} runs again, because `{os.path.relpath(path)}` has changed")
+                return False
         if self._layout.volume:
             # Its outputs are the only copy, and may have been deleted since.
             outputs = (path for path in self._job.output if not is_flagged(path, "touch"))
             return not has_ended or all(map(os.path.lexists, outputs))
         self._remove_outputs()
         return True
-
-    def _has_outdated_files(self) -> bool:
-        """Return whether the job would now be sent different files, and if so, name one in a warning."""
-        record = self._read_record()
-        for path in [*self._changed_files(record), *self._new_files(record)]:
-            if not _is_snakemake_log(path):
-                warn(f"{self.name} runs again, because `{os.path.relpath(path)}` has changed since it was submitted")
-                return True
-        return False
-
-    def _changed_files(self, record: dict[str, Any]) -> list[str]:
-        """Return the sent files that have changed or are gone, except the products that Snakemake removes."""
-        sent = record["sent"]
-        current = dict(stamps(sent))
-        removed = (sent.keys() - current.keys()) & self._folder.products
-        return sorted(path for path in sent.keys() - removed - self._products if current.get(path) != sent[path])
-
-    def _new_files(self, record: dict[str, Any]) -> list[str]:
-        """Return the paths that have appeared in the workflow's folder, except the products of its jobs."""
-        selection = self._select(self._folder.products)
-        unsent = {*selection.files, *selection.excess} - record["sent"].keys()
-        excess = set(map(Path, record["excess"]))
-        return sorted(path for path in unsent if excess.isdisjoint([Path(path), *Path(path).parents]))
 
     def _fingerprint(self) -> str:
         """Return a digest of everything whose change would make Snakemake run a finished job again."""
@@ -140,43 +126,35 @@ class Task:
             declared.update(map(os.path.abspath, glob.glob(value.partition("=")[0], recursive=True)))
         return _digest(
             [
-                self._code(),
+                [_shell_command(member) or member.rule.run_func_src for member in self._members],
+                [stamp(path) for path in sorted(scripts(member.rule for member in self._members))],
                 self.needs_snakemake and [self._program(), self._workflow.config],
                 self.software and _software.digest(id(self._workflow), *self.software),
-                sorted(stamps(declared - {os.getcwd()})),
+                [(path, stamp(path)) for path in sorted(contents(declared - {os.getcwd()}))],
                 [(name, os.environ[name]) for name in sorted({*self._workflow.envvars, *self._variables})],
-                [self._numbered, self._named_logs, self._layout.place(".")],
+                [sorted(self._products), self._layout.place(".")],
             ]
         )
-
-    def _code(self) -> str:
-        texts = [_shell_command(member) or member.rule.run_func_src or "" for member in self._members]
-        files = sorted(scripts(member.rule for member in self._members))
-        return "\n".join([*texts, *(Path(file).read_text(errors="replace") for file in files)])
-
-    def _read_record(self) -> dict[str, Any]:
-        return json.loads((self._record / "sent.json").read_text())
 
     def prepare(self, group: str, spawn_command: str) -> list[str]:
         """Remove the job's old outputs, stage its files, and return the arguments of `forge run` but the software."""
         self._remove_outputs()
         shutil.rmtree(self._record, ignore_errors=True)
-        stage = Stage(self._record / "stage", self._layout)
-        selection = self._select(self._products)
-        sent, left_out = self._stage_files(stage, selection)
+        # An input folder may have had some of those outputs.
+        self._sent = {path: version for path, version in self._sent.items() if os.path.exists(path)}
+        files = self._folder.stage(self._record / "stage", self._layout, self._selected, self._sent)
+        own = self._record / "stage/own"
         if self.needs_snakemake:
-            (stage.own / ".forge-main.py").write_text(self._program())
+            (own / ".forge-main.py").write_text(self._program())
             snakefiles = {self._layout.place(path): text for path, text in self._folder.snakefiles.items()}
-            (stage.own / ".forge-snakefiles.json").write_text(json.dumps(snakefiles))
+            (own / ".forge-snakefiles.json").write_text(json.dumps(snakefiles))
         body = self._snakemake_body(spawn_command) if self.needs_snakemake else self._shell_body()
-        (stage.own / ".forge-task.sh").write_text(self._script(body, sent))
-        record = {"fingerprint": self._fingerprint(), "sent": sent, "excess": selection.excess, "left_out": left_out}
+        (own / ".forge-task.sh").write_text(self._script(body))
+        record = {"fingerprint": self._fingerprint(), "sent": self._sent}
         (self._record / "sent.json").write_text(json.dumps(record))
         return [
-            *stage.options(),
+            *files,
             *(f"--env={name}" for name in self._variables if name not in self._exports),
-            f"--output={PRODUCTS}",
-            *(f"--optional-output={self._layout.place(path)}" for path in self._named_logs),
             *self.options.with_defaults({"--name": self.name, "--group": group, **self._resources()}),
             *("--", "bash", ".forge-task.sh"),
         ]
@@ -192,34 +170,6 @@ class Task:
                 self._workflow.async_run(member.prepare() if member is self._job else member.remove_existing_output())
             finally:
                 member.rule.shadow_depth = shadow_depth
-
-    def _named(self) -> set[str]:
-        """Return the inputs and the sources, which are sent whatever their size."""
-        sources = {path for path in self._folder.sources - self._products if not self._layout.is_in_place(path)}
-        return (self._inputs | sources) - {os.getcwd()}
-
-    def _given(self) -> list[str]:
-        """Return the paths that the user's own `--input` options fill."""
-        return [os.path.abspath(path) for value in self.options.inputs for path in glob.glob(value.rpartition("=")[2])]
-
-    def _select(self, products: set[str]) -> Selection:
-        """Return what the job gets of the workflow's folder, without these products."""
-        volumes = [os.path.abspath(volume.partition(":")[0]) for volume in self.options.volumes]
-        skipped = {*filter(os.path.isdir, self._named()), *self._given(), *volumes}
-        return self._folder.select(
-            self._members, lambda path: path in products or path in skipped or self._layout.is_in_place(path)
-        )
-
-    def _stage_files(self, stage: Stage, selection: Selection) -> tuple[dict[str, str], str | None]:
-        """Return the stamps of the files that are sent, and a sentence about those that are not."""
-        named = self._named()
-        # The folder's selection does not depend on a job's input files, so that jobs share its upload.
-        left_out = {path: reason for path, reason in selection.left_out.items() if path not in named}
-        self._folder.report(left_out)
-        stage.add_undeclared(selection, self._folder, [*named, *self._products, *self._given(), os.getcwd()])
-        stage.add_declared(named - selection.files.keys())
-        sent = dict(stamps(named)) | {path: stamp(status) for path, status in selection.files.items()}
-        return sent, self._folder.explain(left_out) if left_out else None
 
     def _resources(self) -> dict[str, str]:
         resources = self._job.resources
@@ -241,7 +191,7 @@ class Task:
         default = self._workflow.resource_settings._parsed_default_resources.get("disk")
         return any(name.startswith("disk") and own.raw != default.raw for name, own in job.rule.resources.items())
 
-    def _script(self, body: str, sent: dict[str, str]) -> str:
+    def _script(self, body: str) -> str:
         layout = self._layout
         if before := self._workflow.remote_execution_settings.precommand:
             body = f"{before} || exit\n{body}"
@@ -249,13 +199,12 @@ class Task:
         texts = {"body": body, "workdir": layout.place("."), "volume": layout.volume.name if layout.volume else ""}
         lists = {
             "stale": self._removed_outputs(),
-            "folders": sorted(set(map(os.path.dirname, self._products))),
-            "products": self._numbered,
-            "logs": self._named_logs,
+            "products": sorted(self._products),
+            "updated": sorted(self._products & self._named),
+            "private": self._private,
         }
         lines = [f"{name}={shlex.quote(text)}" for name, text in texts.items()]
         lines += [f"{name}=({shlex.join(map(layout.place, paths))})" for name, paths in lists.items()]
-        lines.append(f"links=({shlex.join(links(sent, layout))})")
         return "\n".join([*lines, Path(__file__).with_name("task.sh").read_text()])
 
     def _removed_outputs(self) -> list[Any]:
@@ -291,47 +240,44 @@ class Task:
         command = self._relocate(command).replace("<TBD>", "@FORGE_TMPDIR@")
         return f'echo {shlex.quote(command)} > "$TMPDIR/.forge-rule.sh"\n{name} "$TMPDIR/.forge-rule.sh"'
 
-    def collect(self, job_id: str, saved: Path, failure: str | None) -> None:
+    def collect(self, row: dict[str, Any], saved: Path, failure: str | None) -> None:
         """Move the files that have come back to their places, and raise the job's `failure` or any that this causes."""
-        record = self._read_record()
-        try:
-            refused = self._install(job_id, saved, record["sent"])
-        finally:
-            shutil.rmtree(self._record)
+        shutil.rmtree(self._record)
+        ignored = InputFilter()
+        changes = _returns.read(saved, self._layout, self._private)
+        changes = {path: change for path, change in changes.items() if not self._is_discarded(path, ignored)}
+        with _returns.LOCK:
+            # An `update()` folder comes back whole.
+            for path in self._products & self._named:
+                if not failure:
+                    shutil.rmtree(path, ignore_errors=True)
+            refused = _returns.apply(changes, self._folder, self._sent, self._named, self._products)
+        if deleted := list(filter(os.path.exists, map(self._layout.local, row.get("deleted", ())))):
+            logger.info(f"Deleted by {self.name}, but kept here: {_first(list(map(os.path.relpath, deleted)))}")
         problems = [failure] if failure else []
         if refused:
             fix = "list such a file under `output:`, or discard it with `shadow:` or in a .forgeignore"
-            if CONFLICT in refused.values():
-                fix += "; jobs that share a file have to run one after another"
-            problems.append(f"{job_id} made undeclared changes that were not applied: {describe(refused)}; {fix}")
-        if failure and record["left_out"]:
-            problems.append(record["left_out"])
+            problems.append(f"undeclared changes were not applied: {_first(refused)}; {fix}")
+        if failure and self._left_out:
+            problems.append(f"not sent: {self._left_out}; a rule that needs one has to list it under `input:`")
         if problems:
             raise WorkflowError("\n".join(problems))
 
-    def _install(self, job_id: str, saved: Path, sent: dict[str, str]) -> dict[str, str]:
-        """Return why undeclared changes were refused. None of them is applied then, so that the job can run again."""
-        changes = Changes.read(saved, self._layout)
-        returns = Returns(changes, self._folder, sent, self._inputs | self._products, self._code())
-        copies = {path: saved / PRODUCTS / str(number) for number, path in enumerate(self._numbered)}
-        copies |= {path: saved / self._layout.place(path) for path in self._named_logs}
-        with LOCK:
-            paths = {path for path in changes.paths() if not (self._is_shadowed(path) or returns.is_ignored(path))}
-            refused = {path: reason for path in paths if (reason := returns.refusal(path))}
-            if not refused:
-                returns.apply(paths, self._state / "replaced" / job_id)
-            for path, copy in sorted(copies.items()):
-                if copy.exists() and path not in self._logs:
-                    shutil.rmtree(path, ignore_errors=True)
-                returns.install(path, copy)
-        return refused
-
-    def _is_shadowed(self, path: str) -> bool:
-        """Return whether a local run would have discarded an undeclared file with its shadow directory."""
+    def _is_discarded(self, path: str, ignored: InputFilter) -> bool:
+        """Return whether a change is undeclared, and either ignored or gone with a local run's shadow directory."""
+        if is_within_any(path, self._products):
+            return False
+        if any(step.name.startswith(".snakemake") or ignored.check_name(step) for step in self._folder.steps(path)):
+            return True
         if None in self._shadows:
             return False
         # A shallow shadow directory links to the top-level folders, so files written in those are kept.
         return not ("shallow" in self._shadows and os.path.isdir(os.path.relpath(path).split("/")[0]))
+
+
+def _first(items: list[str]) -> str:
+    more = f" and {len(items) - NAMED_MAX} more" if len(items) > NAMED_MAX else ""
+    return ", ".join(items[:NAMED_MAX]) + more
 
 
 def _is_snakemake_log(path: str) -> bool:

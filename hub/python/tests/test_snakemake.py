@@ -64,7 +64,7 @@ rule slow:
     shell: "echo why > {log}; tail -f /dev/null"
 rule hostile:
     output: "stolen"
-    shell: "cd forge-products; mkdir data; ln -s data 0"
+    shell: "ln -s data/a.fq stolen"
 """
 
 
@@ -130,11 +130,6 @@ def test_rule_can_ask_for_a_share_of_a_gpu(lab):
     rule = 'rule:\n    output: "a"\n    resources: gpu="0.25", gpu_model="z9"\n    shell: "touch a"'
     Path("Snakefile").write_text(rule)
     assert "requirement gpu=z9:0.25" in lab.sh(SNAKEMAKE, 1)
-
-
-def test_share_of_a_gpu_that_is_rounded_to_none_is_reported(lab):
-    Path("Snakefile").write_text('rule fit:\n    output: "a"\n    resources: gpu=0.25\n    shell: "touch a"')
-    assert "Rule fit asks for 0 GPUs" in lab.sh(f"{SNAKEMAKE} 2>&1")
 
 
 def test_job_has_the_values_of_the_client_and_changes_only_its_own_files(lab):

@@ -35,14 +35,14 @@ rule split:
 """
 FAULTY = """
 rule all:
-    input: "a.done", "b.done", "sum"
+    input: "a.done", "b.done", "sum", "data/large"
 rule append:
     output: touch("{name}.done")
     shell: "echo line >> shared"
 rule sum:
     output: "sum"
     container: "missing.tar"
-    shell: "cat data/* > sum"
+    shell: "cat data/small data/large > sum"
 """
 QUOTED = """
 rule all:
@@ -102,10 +102,20 @@ def test_directory_ends_up_as_after_a_local_run(lab):
     write({"code/Snakefile": UNDECLARED, "code/helper.py": "WORD = 'word'", "code/table": "table", "code/tool": ""})
     for folder, command in {"local": f"TMPDIR=$PWD {LOCAL} --force-use-threads", "remote": SNAKEMAKE}.items():
         write({f"{folder}/{name}": name for name in ("data", "data.index", "notes", "old", "replaced")})
-        lab.sh(f"{command} --snakefile code/Snakefile --directory {folder}")
-    assert tree("remote") == tree("local")
-    (backups,) = Path("remote/.snakemake/forge/replaced").iterdir()
-    assert (backups / "remote/old").read_text() == "old"
+        said = lab.sh(f"{command} --snakefile code/Snakefile --directory {folder} 2>&1")
+    assert tree("remote") == tree("local") | {"old": "old"}
+    assert "but kept here: old" in said
+
+
+def test_outputs_come_back_whole_and_through_the_users_links(lab, tmp_path_factory):
+    outputs = 'update(directory("db")), "results/.hidden", "results/shell"'
+    command = "rm db/old; echo > db/new; touch results/.hidden; ln -s /bin/sh results/shell"
+    write({"Snakefile": f"rule:\n    output: {outputs}\n    shell: {command!r}", "db/old": "", "db/kept": ""})
+    disk = tmp_path_factory.mktemp("disk")
+    Path("results").symlink_to(disk)
+    lab.sh(f"{SNAKEMAKE} --forceall")
+    assert lab.sh("ls db") == "kept\nnew\n"
+    assert (disk / ".hidden").exists() and not (disk / "shell").is_symlink()
 
 
 def test_wildcard_of_a_run_rule_can_have_quotes_and_commas(lab):
@@ -116,48 +126,49 @@ def test_wildcard_of_a_run_rule_can_have_quotes_and_commas(lab):
 
 
 def test_file_that_is_left_out_or_written_twice_is_an_error(lab):
-    write({"Snakefile": FAULTY, "data/small": "1", "data/large": "1" * 1_000_001})
+    write({"Snakefile": FAULTY, "shared": "", "data/small": "1", "data/large": "1" * 1_000_001})
     said = lab.sh(f"{SNAKEMAKE} --jobs 3 --keep-going --forge-ignore-software --forge-folder-mb 1", 1)
-    assert "`data/large` (the folder exceeds --forge-folder-mb=1)" in said and not Path("sum").exists()
-    assert "`shared` (another job or you changed it meanwhile)" in said
+    assert "'data/large' (beyond --forge-folder-mb)" in said and not Path("sum").exists()
+    assert "'shared' (it was not sent, or has changed since)" in said
     lab.sh(f"{SNAKEMAKE} --forge-ignore-software")
     assert (Path("shared").read_text(), Path("sum").stat().st_size) == ("line\nline\n", 1_000_002)
 
 
 def test_dishonest_agent_reaches_neither_code_nor_private_files_nor_edits(tmp_path, monkeypatch):
-    from snakemake_executor_plugin_forge._layout import Layout, is_within
-    from snakemake_executor_plugin_forge._returns import Changes, Returns
-    from snakemake_executor_plugin_forge._staging import stamps
+    from snakemake_executor_plugin_forge._folder import Folder, contents, stamp
+    from snakemake_executor_plugin_forge._returns import apply
 
     (work := tmp_path / "work").mkdir()
     monkeypatch.chdir(work)
     write(dict.fromkeys(["config.json", "run.sh", "edited", "plain", ".git/hooks/a", ".env"], "mine"))
     Path("hooks").symlink_to(".git/hooks")
-    sent = dict(stamps([str(work)]))
+    sent = {path: stamp(path) for path in contents([str(work)])}
     write({"edited": "my edit", "created": "mine"})
     allowed = ["plain", "new/file", "new/.zarray"]
-    forbidden = ["../a", "/a", "forge-root/a", ".bashrc", ".snakemake/a", "a/.GIT/config", "hooks/b", "a/.envrc"]
+    forbidden = ["../a", ".bashrc", ".snakemake/a", "a/.GIT/config", "hooks/b", "a/.envrc"]
     forbidden += ["config.json", "run.sh", "Snakefile", "yaml.py", "profiles/default/config.yaml", "edited", "created"]
-    listing = "".join(f"file\0{path}\0{0}\0" for path in allowed + forbidden) + "link\0new/file\0../.env\0"
-    write({"../forge-products/changes": listing, "../forge-products/0": "theirs"})
-    folder = SimpleNamespace(
-        roots=[str(work)], sources={str(work / "config.json")}, contains=lambda path: is_within(path, str(work))
+    workflow = SimpleNamespace(
+        dag=None, basedir=work, included=[], rules=[], configfiles=["config.json"], overwrite_workdir=work
     )
-    changes = Changes.read(tmp_path, Layout([], None))
-    returns = Returns(changes, folder, sent, set(), "")
-    assert {os.path.relpath(path) for path in changes.paths() if not returns.refusal(path)} == set(allowed)
-    returns.install(str(work / "new/file"), tmp_path / "forge-products/0")
-    assert Path("new/file").read_text() == "theirs"
+    folder = Folder(workflow, 0)
+    for path in allowed + forbidden:
+        write({"../copy": "theirs"})
+        refused = apply({os.path.abspath(path): tmp_path / "copy"}, folder, sent, set(), set())
+        is_applied = Path(path).exists() and Path(path).read_text() == "theirs"
+        assert (is_applied, bool(refused)) == (path in allowed, path in forbidden), path
+    output = str(work / "output")
+    for target in work / ".env", work, tmp_path:
+        assert apply({output: str(target)}, folder, sent, set(), {output}) and not os.path.lexists(output), target
 
 
 def test_restarted_snakemake_attaches_to_the_jobs_that_are_up_to_date(volume_lab, tmp_path, monkeypatch):
     (tmp_path / "work").mkdir()
     monkeypatch.chdir(tmp_path / "work")
     write({"Snakefile": GATED, "finished.in": "1", "running.in": "2", "changed.in": "3", "data.txt": ""})
-    write({"nohup.out": "Building DAG of jobs...", "large": "1" * 1_000_001})
+    write({"nohup.out": "Building DAG of jobs..."})
     write({"../extra": "", "earlier/a": ""})
     gates = volume_lab.folder / "volume"
-    command = [*SNAKEMAKE.split(), "--jobs=3", "--nolock", "--forge-folder-mb=1"]
+    command = [*SNAKEMAKE.split(), "--jobs=3", "--nolock"]
     command.append(f"--forge-options=--input {tmp_path}/extra=extra --volume v --memory 64MB")
 
     def start():
@@ -165,8 +176,7 @@ def test_restarted_snakemake_attaches_to_the_jobs_that_are_up_to_date(volume_lab
         process = subprocess.Popen(
             command, env=volume_lab.variables, stderr=subprocess.PIPE, text=True, process_group=0
         )
-        # A job with a volume is never attached to without this warning.
-        lines = (line for line in process.stderr if line.startswith("Submitted") or "files on a volume" in line)
+        lines = (line for line in process.stderr if line.startswith(("Submitted", "Attaching")))
         named = [next(lines) for _ in range(3)]
         return process, {re.search(r"wait (\w+)", line)[1]: re.search(r"j\d+", line)[0] for line in named}
 

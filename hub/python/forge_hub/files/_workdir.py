@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -32,7 +33,7 @@ class Selection:
     left_out: dict[str, str] = field(default_factory=dict)
 
 
-def select(folder: Path) -> Selection:
+def select(folder: Path, is_skipped: Callable[[str], bool] = lambda _path: False) -> Selection:
     """Return what travels of a folder. Raises `InvalidRequestError` if that exceeds `BYTES_MAX` or `FILES_MAX`."""
     root = folder.resolve()
     if not root.is_dir():
@@ -45,6 +46,8 @@ def select(folder: Path) -> Selection:
         is_empty = True
         for source in sorted(parent.iterdir()):
             path = source.relative_to(root).as_posix()
+            if is_skipped(path):
+                continue
             target = _target_within(source, root)
             reason = private.check(source, root) or _check_contents(source, is_link=target is not None)
             if reason or path == ".forge":
