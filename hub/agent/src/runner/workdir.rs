@@ -6,6 +6,7 @@ use super::listing::if_reachable;
 use super::tree;
 use forge_adapters::command::undeclared::Discarded;
 use forge_adapters::command::{TREE_ENTRIES_MAX, check_path};
+use forge_api::private::GENERATED_MARKERS;
 use rustix::fs::{AtFlags, FileType, Mode, fchmod, statat};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -199,7 +200,15 @@ impl Workdir {
     }
 
     fn output_path<'p>(&self, path: &'p str) -> Option<&'p str> {
-        if is_bytecode(path) { None } else { path.strip_prefix(&self.prefix) }
+        let is_generated = super::parents(path).chain([path]).any(|folder| self.is_new_cache(folder));
+        if is_generated || is_bytecode(path) { None } else { path.strip_prefix(&self.prefix) }
+    }
+
+    /// Returns whether a task has created an environment or a cache. Its user's was not sent, and must not be mixed
+    /// with it.
+    fn is_new_cache(&self, folder: &str) -> bool {
+        let has_marker = |marker: &&str| self.contains(&format!("{folder}/{marker}"));
+        !self.original.contains_key(folder) && GENERATED_MARKERS.iter().any(has_marker)
     }
 
     /// Removes every entry that differs from the original. The caller has to stage the missing inputs again.

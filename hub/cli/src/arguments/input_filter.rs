@@ -9,8 +9,6 @@ use std::path::{Component, Path, PathBuf};
 pub const IGNORE_FILE: &str = ".forgeignore";
 /// The folder to which the data files of git-annex and DataLad link.
 const ANNEX: &str = "/.git/annex/objects/";
-/// The entries that mark a folder as a virtual environment, a conda environment or a cache.
-const GENERATED_MARKERS: [&str; 3] = ["pyvenv.cfg", "conda-meta", "CACHEDIR.TAG"];
 /// Maximum size of a file that travels with a working directory without being named.
 const WORKDIR_FILE_BYTES_MAX: u64 = 100 << 20;
 
@@ -134,7 +132,8 @@ fn is_circular(path: &Path) -> bool {
 
 /// Returns whether a folder is an environment or a cache.
 fn is_generated(folder: &Path) -> bool {
-    folder.ends_with("__pycache__") || GENERATED_MARKERS.iter().any(|marker| folder.join(marker).exists())
+    folder.ends_with("__pycache__")
+        || forge_api::private::GENERATED_MARKERS.iter().any(|marker| folder.join(marker).exists())
 }
 
 /// Returns whether a link stands for a data file that git-annex keeps.

@@ -4,6 +4,8 @@
 
 use std::path::Path;
 
+/// The entries that mark their folder as an environment or a cache, which travels in neither direction.
+pub const GENERATED_MARKERS: [&str; 3] = ["pyvenv.cfg", "conda-meta", "CACHEDIR.TAG"];
 /// The folders of version control systems. In a submodule or a worktree, `.git` is a file.
 const VERSION_CONTROL: [&str; 5] = [".bzr", ".git", ".hg", ".jj", ".svn"];
 
