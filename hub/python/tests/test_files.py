@@ -156,8 +156,8 @@ def test_output_that_is_missing_or_leads_outside_fails_its_call(hub: Client) -> 
 
 
 def test_files_that_do_not_travel_are_reported(hub: Client) -> None:
-    with pytest.warns(ForgeWarning, match="discarded, such as 'lost.csv'"):
-        hub.submit(lambda: Path("lost.csv").touch()).result()
+    job = hub.submit(lambda: Path("lost.csv").touch()).wait()
+    assert hub.request("GET", f"/v1/jobs/{job.id}/tasks/0")["discarded"]["names"] == ["lost.csv"]
     with pytest.warns(ForgeWarning, match="several calls wrote `same`"):
         hub.options(outputs="same").map(Path("same").write_text, "xyz")
     assert [Path(path).read_text() for path in ("same", "0/same", "1/same", "2/same")] == list("zxyz")
@@ -189,8 +189,9 @@ def test_environment_variable_that_calls_lack_is_named(hub: Client, monkeypatch:
     assert hub.submit(cutoff).result() == "0.5"
     monkeypatch.setenv("CUTOFF", "0.9")
     assert hub.options(env={"CUTOFF": "0.9"}).submit(cutoff).result() == cutoff()
-    with pytest.warns(ForgeWarning, match="`CUTOFF` is set here"):
-        hub.submit(lambda: cutoff()).result()
+    with pytest.raises(KeyError) as raised:
+        hub.submit(lambda: os.environ["CUTOFF"]).result()
+    assert "`CUTOFF` is set here" in str(raised.value.__cause__)
 
 
 def test_file_in_the_workers_home_is_named(hub: Client) -> None:

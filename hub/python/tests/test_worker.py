@@ -22,7 +22,6 @@ def rows(hub: forge_hub.Client, job: forge_hub.Job[Any]) -> list[dict[str, Any]]
     return list(hub._transport.items(f"/v1/jobs/{job.id}/tasks", {}))
 
 
-@pytest.mark.filterwarnings("ignore:.*discarded")
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux enforces the memory limit")
 def test_each_way_to_end_a_worker_fails_one_call_of_its_batch(hub: forge_hub.Client) -> None:
     def misbehave(how: str) -> str:

@@ -199,7 +199,6 @@ class Sender:
         self._uploaded: list[dict[str, Any]] | None = None
         self._spool, self._shipper = Spool(), Shipper(transport, is_open=pool is not None)
         self.tracker = Tracker(self.imported, self.inputs)
-        self.tracker.given_environ = None if caller._host else caller._given_environ()
         #: The initializer's pickle for each epoch that has calls.
         self._initializers: weakref.WeakKeyDictionary[_imports.Epoch, Packed] = weakref.WeakKeyDictionary()
         #: The epoch (the imports between two module reloads) of the calls that are being sent.

@@ -27,7 +27,7 @@ _MISSING_MODULE = re.compile(r"^ModuleNotFoundError: No module named '(\w+)'", r
 _REMEDIES = json.loads(files("forge_hub.functions").joinpath("_remedies.json").read_bytes())
 #: Hints for code that works in the caller's process but not on a worker, keyed by a pattern of the exception.
 _EXCEPTION_FIXES = {
-    "^FileNotFoundError": "on a cluster, send the files that calls read with `hub.options(inputs=...)`",
+    "^FileNotFoundError": 'send files with `hub.options(inputs=...)`, or your folder with `workdir="."`',
     "^OSError: .*Read-only file system": "the project and inputs are read-only; use `hub.options(outputs=...)`",
     "^ValueError: .*read-only": "shared and memory-mapped arrays are read-only; use `.copy()` in the function",
 }

@@ -45,7 +45,6 @@ Call = tuple[Envelope, str | None]
 RECORD = struct.Struct("<BQ")
 RETURNED = 0
 RAISED = 1
-DISCARDED = 3
 #: The function of cloudpickle that fills in a class that was pickled by value.
 FILL_CLASS = "_class_setstate"
 _SHIPPED_MODULES = {"forge_hub.functions._remote": __name__, "forge_hub.functions._replica": _replica.__name__}

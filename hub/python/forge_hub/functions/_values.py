@@ -21,7 +21,7 @@ from ..jobs._tasks import TaskJob
 from ..transport import _waiting
 from ..transport._transport import Transport
 from . import _failures, _keywords, _returned
-from ._remote import DISCARDED, RAISED, RECORD, RETURNED
+from ._remote import RAISED, RECORD, RETURNED
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -479,12 +479,4 @@ class Reader:
                 status = RAISED
                 value.__cause__ = cause
             outcomes.append(Outcome(item, value, status != RETURNED))
-        if offset < len(records) and records[offset] == DISCARDED:
-            try:
-                paths = ", ".join(map(repr, json.loads(bytes(records[offset + RECORD.size :]))))
-            except (ValueError, TypeError):
-                # Verification does not cover this note, so it must not keep the values from their reader.
-                return outcomes
-            message = f"job {self._job.id} wrote files that are discarded, such as {paths}"
-            self._job._warn_once("discarded", f"{message}; list them in the option `outputs`")
         return outcomes

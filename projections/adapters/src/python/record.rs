@@ -19,7 +19,7 @@ pub enum Status {
     Raised = 1,
     /// A JSON object with the `cause` and the `detail` of any other failure.
     Failed = 2,
-    /// Not a call: a JSON array with some of the files that the calls before it wrote, although they are not outputs.
+    /// Not a call, but a list of discarded files from an agent of release 0.1. It is ignored.
     Discarded = 3,
 }
 

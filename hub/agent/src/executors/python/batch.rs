@@ -41,8 +41,6 @@ const MESSAGE_BYTES_MAX: u64 = 4 * FIELDS_BYTES_MAX as u64;
 const QUOTED_BYTES_MAX: u64 = 600;
 /// The part of a task's value that is kept free for the records that the agent adds.
 const ADDED_BYTES_MAX: u64 = 16 << 10;
-/// Maximum number of discarded files that are named.
-const DISCARDED_MAX: usize = 3;
 const REPEAT_NOTICE: &[u8] =
     b"forge: repeating the call on a new worker, without the memory and files of earlier calls\n";
 
@@ -152,7 +150,7 @@ impl<'a> Batch<'a> {
             return Ok(None);
         }
         let is_clean = !self.spec.has_outputs() || self.collect(&mut process)?;
-        self.report_discarded(&mut process)?;
+        self.report_discarded(&mut process);
         if process.is_idle && is_clean { Ok(Some(process)) } else { Ok(None) }
     }
 
@@ -208,7 +206,7 @@ impl<'a> Batch<'a> {
         if let Some(workdir) = workspace.workdir() {
             self.deleted = workdir.deleted_files();
             for path in outputs::lost_changes(workdir, &found) {
-                self.discarded.add(&String::from_utf8_lossy(&self.capture.masks[0].whole(path.as_bytes())));
+                self.discard(&path);
             }
         } else {
             process.collected = found.iter().map(|found| found.entry.path.clone()).collect();
@@ -240,18 +238,22 @@ impl<'a> Batch<'a> {
     }
 
     /// Tells a job, once for each worker, that it writes files which are not outputs.
-    fn report_discarded(&mut self, process: &mut Process) -> Result<(), Fault> {
+    fn report_discarded(&mut self, process: &mut Process) {
         // `process.files` lists the files from before the job's first call. It is `None` once the job has been told.
-        let Some(before) = &process.files else { return Ok(()) };
+        let Some(before) = &process.files else { return };
         let after = files::list(&process.worker.workspace);
         let written = after.difference(before).map(|(path, ..)| path);
-        let discarded = written.filter(|path| process.collected.binary_search(path).is_err());
-        let paths = Vec::from_iter(discarded.take(DISCARDED_MAX).cloned());
-        if paths.is_empty() {
-            return Ok(());
+        for path in written.filter(|path| process.collected.binary_search(path).is_err()) {
+            self.discard(path);
         }
-        process.files = None;
-        self.records.append(&record::encode(Status::Discarded, &serde_json::to_vec(&paths).expect("paths are JSON")))
+        if !self.discarded.is_empty() {
+            process.files = None;
+        }
+    }
+
+    /// Lists a file among the discarded ones, with any secret in its name masked.
+    fn discard(&mut self, path: &str) {
+        self.discarded.add(&String::from_utf8_lossy(&self.capture.masks[0].whole(path.as_bytes())));
     }
 
     /// Waits until a new worker reports that its interpreter has started.

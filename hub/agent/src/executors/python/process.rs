@@ -59,7 +59,7 @@ pub struct Process {
     pub calls: u32,
     /// The outputs of the worker's last call, which it deletes before the next call.
     pub collected: Vec<String>,
-    /// The worker's files when the job began. `None` once the job has been warned that undeclared files are discarded.
+    /// The worker's files when the job began. `None` once the job has been told that undeclared files are discarded.
     pub files: Option<super::files::Listing>,
     /// Whether the worker has finished a batch, and is waiting for the next.
     pub is_idle: bool,

@@ -50,6 +50,7 @@ struct Finished {
     /// `returned`, `raised` or the cause, for each call.
     records: Vec<String>,
     outputs: Vec<String>,
+    discarded: Vec<String>,
 }
 
 impl Agent {
@@ -112,7 +113,7 @@ impl Agent {
         let describe = |(status, contents): (Status, &[u8])| match status {
             Status::Returned => "returned".into(),
             Status::Raised => "raised".into(),
-            Status::Discarded => String::from_utf8_lossy(contents).into(),
+            Status::Discarded => panic!("discarded files belong in the result"),
             Status::Failed => {
                 let failure: serde_json::Value = serde_json::from_slice(contents).expect("a failure is JSON");
                 failure["cause"].as_str().expect("a cause").to_owned()
@@ -120,7 +121,13 @@ impl Agent {
         };
         let records = record::decode(&value).expect("whole records").into_iter().map(describe).collect();
         let outputs = host.attempt.take_outputs().into_iter().map(|output| output.entry.path).collect();
-        Ok(Finished { outcome: result.outcome, stdout: host.stdout(), records, outputs })
+        Ok(Finished {
+            outcome: result.outcome,
+            stdout: host.stdout(),
+            records,
+            outputs,
+            discarded: result.discarded.names,
+        })
     }
 }
 
@@ -183,9 +190,9 @@ fn worker_that_stalls_around_a_record_makes_only_the_calls_that_are_reported() {
 #[test]
 fn file_that_is_not_an_output_is_reported_once_at_every_level() {
     for agent in SANDBOXES.iter().filter_map(Agent::new) {
-        let write = |name| agent.run(&[&format!("open('{name}', 'w').close()")], &[]).expect("the task runs").records;
-        assert_eq!(write("a.csv"), ["returned", r#"["a.csv"]"#]);
-        assert_eq!(write("b.csv"), ["returned"]);
+        let write = |name| agent.run(&[&format!("open('{name}', 'w').close()")], &[]).expect("the task runs").discarded;
+        assert_eq!(write("a.csv"), ["a.csv"]);
+        assert_eq!(write("b.csv"), [""; 0]);
     }
 }
 

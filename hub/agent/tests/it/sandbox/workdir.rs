@@ -42,6 +42,12 @@ fn change_that_cannot_be_kept_fails_only_if_it_is_declared() {
 }
 
 #[test]
+fn new_cache_is_not_an_output() {
+    let spec = in_workdir("mkdir -p cache/v; touch cache/CACHEDIR.TAG cache/v/a result");
+    assert_eq!(Job::new(&SANDBOXES[0], spec, &FILES).run(0).outputs, ["result="]);
+}
+
+#[test]
 fn declared_outputs_may_exist_already() {
     let spec = with(in_workdir("echo new; echo c > data/deep/c"), "outputs", json!(["data", "kept"]));
     let ended = Job::new(&SANDBOXES[0], with(spec, "stdout", json!("log")), &FILES).run(0);

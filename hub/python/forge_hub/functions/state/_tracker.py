@@ -22,7 +22,7 @@ from ...files._inputs import Inputs
 from ...files._spool import Spool
 from .. import _replica
 from .._pickling import Packed, Pickler, Snapshot
-from . import _code, _environ, _imports, _reflection
+from . import _code, _imports, _reflection
 from ._code import SCRIPT, Uses
 from ._comparisons import Comparisons
 from ._source import absolute
@@ -60,13 +60,10 @@ class Tracker:
     ----------
     tracks_script : bool
         False to copy the script's globals with each call, as loky does. Cached functions still keep their caches.
-    given_environ : set or None
-        The environment variables that calls are given. None if calls inherit all.
     """
 
     def __init__(self, imported: set[str], inputs: Inputs) -> None:
         self.tracks_script = True
-        self.given_environ: set[str] | None = None
         self.imported = imported
         self.inputs = inputs
         self.comparisons = Comparisons(inputs)
@@ -119,7 +116,6 @@ class Tracker:
     def _report(self, search: _Search) -> None:
         self._assigned |= search.assigned
         self._report_unnamed(search)
-        self._report_environ(search)
         for variable in search.found:
             problem = variable.problem
             if isinstance(problem, UnpicklableError):
@@ -131,15 +127,6 @@ class Tracker:
             if problem:
                 effect = "workers keep their own value, if they have one"
                 self._warn_once("unsent", variable.label, f"`{variable.label}` {problem}; {effect}")
-
-    def _report_environ(self, search: _Search) -> None:
-        """Warn about the environment variables that calls lack. They are not sent unasked, since they may be secret."""
-        if self.given_environ is None:
-            return
-        for name in sorted(search.environ - self.given_environ):
-            problem = f"the environment variable `{name}` is set here, but calls will not get it"
-            fix = "pass it with `hub.options(env=...)`, or with `secrets=` if it is a credential"
-            self._warn_once("environ", name, f"{problem}; {fix}")
 
     def _report_unnamed(self, search: _Search) -> None:
         """Warn about the script's data that travels only because code computes names. It may be secret, or large."""
@@ -256,8 +243,6 @@ class _Search:
         #: The variables that code spells out, unlike those that it might reach by a computed name.
         self.named: set[Variable] = set()
         self.assigned: set[_replica.Key] = set()
-        #: The environment variables that the code reads.
-        self.environ: set[str] = set()
         self.values: dict[Value, None] = {}
         #: The modules and classes that were reached. Where a new variable would matter, the value has their names so
         #: far.
@@ -354,7 +339,6 @@ class _Search:
         for home, code in uses.functions:
             if (home, code) not in self._seen:
                 self._seen.add((home, code))
-                self.environ |= _environ.read_by(code)
                 self._add_function(self._module(home), _code.names_in(code))
         for kind in uses.classes:
             for each in (*kind.__mro__, type(kind)):
