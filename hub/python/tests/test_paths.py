@@ -125,3 +125,18 @@ def test_clients_save_the_same_files(way, case, lab):
 
     expect(case, run)
     assert describe_folder() == case["files"]
+
+
+def test_retry_of_a_command_replaces_partial_files_unless_they_were_edited(lab, monkeypatch):
+    Path("project").mkdir()
+    monkeypatch.chdir("project")
+    with forge_hub.Client() as hub:
+        job = hub.options(workdir=".").run(["sh", "-c", "echo $FORGE_JOB | tee out edited; false"])
+        with pytest.raises(forge_hub.JobFailedError):
+            job.result()
+        Path("edited").write_text("mine")
+        retry = job.retry()
+        with pytest.warns(forge_hub.ForgeWarning, match="edited"), pytest.raises(forge_hub.JobFailedError):
+            retry.result()
+    assert Path("out").read_text().strip() == retry.id
+    assert Path("edited").read_text() == "mine"

@@ -150,6 +150,19 @@ fn tasks_in_a_working_directory_merge_their_results_and_keep_their_differences_a
 }
 
 #[test]
+fn retry_replaces_partial_files_unless_they_were_edited() {
+    let (home, _dev) = start(&[("state", "partial")]);
+    let script = "cat state > out; cat state > edited; grep -q whole state";
+    forge(&home, "run --workdir . --each n=1,2", script).with(3);
+    shell(&home, "echo mine > edited; echo other > state");
+    forge(&home, "job retry last --failed --input state", "").with(3);
+    shell(&home, "echo whole > state");
+    forge(&home, "job retry last --failed --input state", "").with(0).and_error("to get its files");
+    forge(&home, "job result last --save .", "").with(0);
+    assert_eq!(shell(&home, "cat out edited n-1/edited"), "whole\nmine\nwhole\n");
+}
+
+#[test]
 fn paths_in_another_working_directory_keep_their_places() {
     let (home, _dev) = start(&[]);
     shell(

@@ -6,16 +6,20 @@ import os
 import posixpath
 import sys
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from ..display._screen import plain
-from ..errors import ConflictError, warn
+from ..errors import ConflictError, NotFoundError, warn
 from ..transport._transport import Transport
 from . import _blobs, _saving
 from ._private import IGNORE_FILE, NAMED_MAX, well_known
 from ._saving import Entry, parents
+
+#: Maximum number of earlier jobs whose partial files a retry replaces.
+RETRIED_JOBS_MAX = 20
 
 
 class Change(NamedTuple):
@@ -27,7 +31,7 @@ class Change(NamedTuple):
     entry: Entry
 
 
-def read(transport: Transport, job_path: str) -> tuple[list[Change], dict[str, Entry]]:
+def read(transport: Transport, job_path: str, folder: Path) -> tuple[list[Change], dict[str, Entry]]:
     """Return the changes of a job's tasks, and the entries that were sent, by path. Print what tasks have deleted."""
     rows = []
     deleted: set[str] = set()
@@ -44,7 +48,26 @@ def read(transport: Transport, job_path: str) -> tuple[list[Change], dict[str, E
     changes = []
     for row, entries in zip(rows, outputs, strict=True):
         changes += [Change(row["folder"], entry) for entry in entries]
+    # An earlier job may have been deleted.
+    with suppress(NotFoundError):
+        for task_folder, entry in _partial_files(transport, job_path):
+            for path in (entry["saved_path"], f"{task_folder}/{entry['path']}"):
+                if _saving.has(folder / path, entry):
+                    sent[path] = entry
     return changes, sent
+
+
+def _partial_files(transport: Transport, job_path: str) -> Iterator[Change]:
+    """Yield what failed tasks wrote in the jobs that this one retries. It counts as sent, so that it is replaced."""
+    for _ in range(RETRIED_JOBS_MAX):
+        retried = transport.json("GET", job_path).get("labels", {}).get("retry-of")
+        if not retried:
+            return
+        job_path = f"{posixpath.dirname(job_path)}/{retried}"
+        for row in transport.items(f"{job_path}/tasks"):
+            if row["state"] == "failed" and row["output_count"] and row.get("folder"):
+                for entry in _saving.outputs_of(transport, job_path, row["task"]):
+                    yield Change(row["folder"], entry)
 
 
 def save(

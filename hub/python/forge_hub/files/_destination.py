@@ -34,7 +34,7 @@ class WorkdirDestination:
         with self._lock:
             if job_path in self._saved_jobs:
                 return
-            changes, sent = _changes.read(transport, job_path)
+            changes, sent = _changes.read(transport, job_path, self._folder)
             if self._merges_outputs:
                 changes = [Change(name, {**entry, "saved_path": entry["path"]}) for name, entry in changes]
             versions = {(name, entry["path"], entry["digest"]) for name, entry in changes}

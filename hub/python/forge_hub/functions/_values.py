@@ -245,7 +245,7 @@ class PythonJob(TaskJob[T]):
             raise ForgeError("with `local()`, calls write straight to your folder, so there is nothing to download")
         self._warn_of_doubts()
         if (self._status.get("request") or self.status()["request"])["spec"].get("workdir"):
-            changes, sent = _changes.read(self._transport, self._path)
+            changes, sent = _changes.read(self._transport, self._path, folder)
             is_own = self._is_trusted or self._author[0] == self._user_id()
             _changes.save(self._transport, folder, changes, sent if is_own else None, ())
             return

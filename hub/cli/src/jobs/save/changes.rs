@@ -10,6 +10,7 @@ use crate::session::Session;
 use crate::terminal::fail::{AUTH, Failure, NOT_FOUND};
 use crate::terminal::output;
 use forge_adapters::command::resolve_link;
+use forge_api::change::RETRY_OF;
 use forge_api::job::Job;
 use forge_api::task::{Task, TaskOutput, TaskState};
 use forge_api::tree::{FileEntry, FileType, InputTree};
@@ -21,6 +22,8 @@ use std::path::Path;
 
 /// Maximum number of paths that a message names.
 const NAMED_MAX: usize = 5;
+/// Maximum number of earlier jobs whose partial files a retry replaces.
+const RETRIED_JOBS_MAX: usize = 20;
 
 /// The entries that a job was sent, by path.
 #[derive(Default)]
@@ -45,15 +48,18 @@ impl Sent {
         if output.entry.r#type == FileType::Folder {
             return found.is_dir();
         }
-        let is_same = |entry: &FileEntry| match &entry.target {
-            Some(target) => local.read_link().is_ok_and(|found| found == Path::new(target)),
-            None => {
-                found.is_file()
-                    && found.len() == entry.bytes
-                    && hash_file(&local).is_ok_and(|digest| Some(digest.to_string()) == entry.digest)
-            }
-        };
-        self.0.get(&output.saved_path).is_some_and(is_same) || is_same(&output.entry)
+        self.0.get(&output.saved_path).is_some_and(|sent| holds(&local, sent)) || holds(&local, &output.entry)
+    }
+}
+
+/// Returns whether a local file or link has the contents of an entry.
+fn holds(local: &Path, entry: &FileEntry) -> bool {
+    match &entry.target {
+        Some(target) => local.read_link().is_ok_and(|found| found == Path::new(target)),
+        None => {
+            local.symlink_metadata().is_ok_and(|found| found.is_file() && found.len() == entry.bytes)
+                && hash_file(local).is_ok_and(|digest| Some(digest.to_string()) == entry.digest)
+        }
     }
 }
 
@@ -69,6 +75,11 @@ impl Save {
         if self.declared.is_some() || is_own(session, job).await? {
             let inputs: InputTree = session.client.json(Request::get(format!("/v1/jobs/{}/inputs", job.id))).await?;
             sent.0.extend(inputs.files.into_iter().map(|entry| (entry.path.clone(), entry)));
+            match self.add_partial_files(session, job, &mut sent).await {
+                // An earlier job may have been deleted.
+                Err(failure) if matches!(failure.exit, AUTH | NOT_FOUND) => {}
+                other => other?,
+            }
             // Shells run the hidden files of a home directory.
             let home = std::env::home_dir().and_then(|home| home.canonicalize().ok());
             self.allows_hidden |= self.local_path().canonicalize().ok() != home;
@@ -113,6 +124,27 @@ impl Save {
             output::note(format, &format!("deleted by the job, but kept here: {}", list(&deleted, count_min)));
         }
         self.add_tasks(session, &job.id, &tasks).await
+    }
+
+    /// Counts as sent what failed tasks of the jobs that `job` retries have left here, so that it is replaced.
+    async fn add_partial_files(&self, session: &Session, job: &Job, sent: &mut Sent) -> Result<(), Failure> {
+        let mut retried = job.labels.get(RETRY_OF).cloned();
+        for _ in 0..RETRIED_JOBS_MAX {
+            let Some(id) = retried else { break };
+            let earlier: Job = session.client.json(Request::get(format!("/v1/jobs/{id}"))).await?;
+            for task in self.tasks_with_changes(session, &id, Some(TaskState::Failed)).await? {
+                let Some(folder) = &task.folder else { continue };
+                for change in &task.outputs {
+                    for path in [change.saved_path.clone(), format!("{folder}/{}", change.entry.path)] {
+                        if holds(&self.local_path().join(&path), &change.entry) {
+                            sent.0.insert(path, change.entry.clone());
+                        }
+                    }
+                }
+            }
+            retried = earlier.labels.get(RETRY_OF).cloned();
+        }
+        Ok(())
     }
 
     async fn tasks_with_changes(

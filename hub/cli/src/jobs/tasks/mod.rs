@@ -38,7 +38,13 @@ pub async fn finish(session: &Session, job: &Job, save: Option<Save>) -> Command
     let save_result = match save {
         Some(save) => save_all(session, job, save, TaskState::Succeeded).await,
         None => {
-            hint_at_outputs(format, job);
+            if command_output::has_workdir(job) {
+                // `forge run` saves by itself, so even a script's log has to say that this command does not.
+                let command = format!("forge job result {} --save .", job.id);
+                output::note(format, &format!("to get its files, go to the working directory and run `{command}`"));
+            } else {
+                hint_at_outputs(format, job);
+            }
             Ok(())
         }
     };
