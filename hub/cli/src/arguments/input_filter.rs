@@ -131,7 +131,7 @@ fn is_circular(path: &Path) -> bool {
 }
 
 /// Returns whether a folder is an environment or a cache.
-fn is_generated(folder: &Path) -> bool {
+pub fn is_generated(folder: &Path) -> bool {
     folder.ends_with("__pycache__")
         || forge_api::private::GENERATED_MARKERS.iter().any(|marker| folder.join(marker).exists())
 }

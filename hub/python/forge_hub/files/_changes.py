@@ -17,6 +17,7 @@ from ..transport._transport import Transport
 from . import _blobs, _saving
 from ._private import IGNORE_FILE, NAMED_MAX, well_known
 from ._saving import Entry, parents
+from ._workdir import is_generated
 
 #: Maximum number of earlier jobs whose partial files a retry replaces.
 RETRIED_JOBS_MAX = 20
@@ -116,6 +117,7 @@ def save(
         else:
             refused.append(path)
     _retarget_links(placed, diverted)
+    _drop_exposing_links(folder, placed, sent)
     _saving.write(transport, folder, placed, sent)
     if differing:
         print(plain(f"Tasks differ on {_quote(differing)}, so each version is in its task's folder"), file=sys.stderr)
@@ -138,6 +140,28 @@ def _retarget_links(placed: dict[str, Entry], diverted: list[Change]) -> None:
                 placed[path] = {**link, "target": "../" * path.count("/") + target}
 
 
+def _drop_exposing_links(folder: Path, placed: dict[str, Entry], sent: Iterable[str]) -> None:
+    """Remove each new link through which a later job could be sent what this one was not."""
+    known = {each for path in sent for each in (path, *parents(path))}
+    exposing = []
+    for path, link in list(placed.items()):
+        if link["type"] == "link" and not _saving.has(folder / path, link):
+            target = posixpath.normpath(posixpath.join(posixpath.dirname(path), link["target"]))
+            if _has_unsent_files(folder, target, known):
+                exposing.append(path)
+                del placed[path]
+    if exposing:
+        warn(f"not saving links to files that were not sent: {_quote(exposing)}")
+
+
+def _has_unsent_files(folder: Path, path: str, sent: set[str]) -> bool:
+    try:
+        contents = [f"{path}/{entry.name}" for entry in (folder / path).iterdir()]
+    except OSError:
+        return False
+    return any(inner not in sent or _has_unsent_files(folder, inner, sent) for inner in contents)
+
+
 def _protected_part(folder: Path, path: str, declared: Sequence[str], allows_hidden: bool) -> str | None:
     """Describe the part of a path that the user would have had to name as an output."""
     if part := _saving.version_control_part(folder, path, declared):
@@ -149,6 +173,9 @@ def _protected_part(folder: Path, path: str, declared: Sequence[str], allows_hid
         holds_credentials = "credentials" in (well_known(local), well_known(local, is_folder=True))
         if holds_credentials and not any(pattern.startswith(step) for pattern in named):
             return f"`{step}` (credentials)"
+        # Python runs even a new file in an environment, where version control would not show it.
+        if is_generated(local) and not any(pattern.startswith(step) for pattern in named):
+            return f"`{step}` (environment or cache)"
     if posixpath.basename(path).lower() == IGNORE_FILE and path not in named:
         return f"`{path}` (it decides what is sent)"
     if path.startswith(".") and not allows_hidden and not any(pattern.startswith(".") for pattern in named):
@@ -183,6 +210,9 @@ def _is_free(folder: Path, path: str, entry: Entry, sent: Entry | None) -> bool:
         if (folder / parent).is_symlink() or (folder / parent).is_file():
             return False
     target = folder / path
+    if target.is_symlink() and entry["type"] == "file":
+        # The file behind a link may be outside the folder, even if it has the same contents.
+        return sent is not None and sent["type"] == "link" and _saving.has(target, sent)
     if not os.path.lexists(target) or _saving.has(target, entry):
         return True
     if sent is None or "folder" in (sent["type"], entry["type"]):

@@ -87,8 +87,9 @@ def write(transport: Transport, folder: Path, entries: Mapping[str, Entry], sent
         target = _prepare(folder, path)
         if entry["type"] == "folder":
             target.mkdir(exist_ok=True)
-        elif entry["type"] == "file" and has(target, entry):
-            _set_attributes(target, entry)
+        elif entry["type"] == "file" and has(target, entry) and not (target.is_symlink() and path in sent):
+            if not target.is_symlink():
+                _set_attributes(target, entry)
         elif entry["type"] == "file":
             is_small = entry.get("bytes", BUNDLE_BYTES) < BUNDLE_BYTES
             group = (entry["bundle"], entry["offset"] // BUNDLE_BYTES) if is_small else target

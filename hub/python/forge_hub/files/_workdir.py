@@ -66,6 +66,11 @@ def select(folder: Path, is_skipped: Callable[[str], bool] = lambda _path: False
     return selection
 
 
+def is_generated(folder: Path) -> bool:
+    """Return whether a folder is an environment or a cache."""
+    return folder.name == "__pycache__" or any(os.path.exists(folder / name) for name in CACHE_MARKERS)
+
+
 def _target_within(link: Path, root: Path) -> str | None:
     """Return the target of a relative link that leads to the same file in a copy of `root`."""
     if not link.is_symlink() or link.parent.resolve() != link.parent:
@@ -92,7 +97,7 @@ def _check_contents(source: Path, is_link: bool) -> str | None:
         return f"over {FILE_BYTES_MAX >> 20} MiB" if source.stat().st_size > FILE_BYTES_MAX else None
     if not source.is_dir():
         return "a special file"
-    if source.name == "__pycache__" or any(os.path.exists(source / name) for name in CACHE_MARKERS):
+    if is_generated(source):
         return "an environment or a cache"
     if source.is_symlink() and any(source.samefile(parent) for parent in source.parents):
         return "a circular link"

@@ -37,6 +37,19 @@ impl Sent {
         is_folder || self.0.contains_key(path)
     }
 
+    /// Returns whether a path below `root` is a folder with something in it that was not sent.
+    fn omits_part_of(&self, root: &Path, path: &str) -> bool {
+        let Ok(entries) = root.join(path).read_dir() else { return false };
+        for entry in entries {
+            let Ok(entry) = entry else { return true };
+            let inner = format!("{path}/{}", entry.file_name().to_string_lossy());
+            if !self.contains(&inner) || self.omits_part_of(root, &inner) {
+                return true;
+            }
+        }
+        false
+    }
+
     /// Returns whether an output's place below `root` is free, or holds either what was sent or the output itself.
     pub fn has_room(&self, root: &Path, output: &TaskOutput) -> bool {
         let is_blocked = |folder: &str| root.join(folder).symlink_metadata().is_ok_and(|found| !found.is_dir());
@@ -89,6 +102,7 @@ impl Save {
         let disputed = disputed_paths(&tasks);
         let mut differing = BTreeSet::new();
         let mut displaced = BTreeSet::new();
+        let mut exposing = BTreeSet::new();
         for task in &mut tasks {
             let folder = task.folder.clone().unwrap_or_else(|| task.task.to_string());
             for change in &mut task.outputs {
@@ -106,6 +120,13 @@ impl Save {
                 }
             }
             retarget_links(&mut task.outputs);
+            for link in task.outputs.extract_if(.., |change| self.exposes_unsent_files(change)) {
+                exposing.insert(link.saved_path);
+            }
+            task.output_count = task.outputs.len() as u32;
+        }
+        if !exposing.is_empty() {
+            output::warn(&format!("not saving links to files that were not sent: {}", list(&exposing, 0)));
         }
 
         let format = session.global.format;
@@ -145,6 +166,15 @@ impl Save {
             retried = earlier.labels.get(RETRY_OF).cloned();
         }
         Ok(())
+    }
+
+    /// Returns whether a change is a new link through which a later job could be sent what this one was not.
+    fn exposes_unsent_files(&self, change: &TaskOutput) -> bool {
+        let (Some(sent), Some(target)) = (&self.sent, &change.entry.target) else { return false };
+        let Some(path) = resolve_link(&change.saved_path, target) else { return false };
+        let root = self.local_path();
+        let is_unchanged = root.join(&change.saved_path).read_link().is_ok_and(|old| old == Path::new(target));
+        !is_unchanged && sent.omits_part_of(root, &path)
     }
 
     async fn tasks_with_changes(

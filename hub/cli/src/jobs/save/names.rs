@@ -1,6 +1,6 @@
 //! The names under which the outputs of a task may be saved.
 
-use crate::arguments::input_filter::IGNORE_FILE;
+use crate::arguments::input_filter::{IGNORE_FILE, is_generated};
 use forge_adapters::command::Pattern;
 use forge_api::private::{holds_credentials, is_version_control};
 use forge_api::task::TaskOutput;
@@ -67,6 +67,10 @@ pub fn check_change(
         };
         if is_private && !is_named(part) {
             return Err(io::Error::other(Protected::Unnamed(part.into(), "credentials")));
+        }
+        // Python runs even a new file in an environment, where version control would not show it.
+        if kind != FileType::File && is_generated(&local) && !is_named(part) {
+            return Err(io::Error::other(Protected::Unnamed(part.into(), "environment or cache")));
         }
     }
     // A task must not decide what the next job is sent.
