@@ -73,6 +73,12 @@ class Folder:
                 found = _workdir.select(Path(root), lambda name, root=root: os.path.join(root, name) in skipped)
                 paths.update(os.path.join(root, name) for name in found.files)
                 left_out |= {os.path.join(root, name): reason for name, reason in found.left_out.items()}
+        # A link to a folder stands for the files that travel of that folder.
+        for link in [path for path in paths if os.path.islink(path) and os.path.isdir(path)]:
+            target = os.path.realpath(link)
+            if not is_within(link, target):
+                found = _workdir.select(Path(target), lambda name, root=target: os.path.join(root, name) in left_out)
+                paths.update(os.path.join(link, name) for name in found.files)
         return paths, left_out
 
     def _upstream(self, jobs: list[Any]) -> set[str]:
@@ -97,7 +103,7 @@ class Folder:
             target = os.path.realpath(path)
             if os.path.basename(path) == IGNORE_FILE or (path not in selected and is_private(path)):
                 options.append(f"--input={place}" if place == os.path.relpath(path) else f"--input={path}={place}")
-            elif os.path.isdir(path) and not (os.path.islink(path) and self.contains(target)):
+            elif os.path.isdir(path):
                 (stage / "own" / place).mkdir(parents=True, exist_ok=True)
             elif os.path.islink(path) and os.path.isfile(path) and target in sent:
                 _entry(stage / "own", place).symlink_to(os.path.relpath(layout.place(target), Path(place).parent))

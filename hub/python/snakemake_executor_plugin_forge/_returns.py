@@ -48,6 +48,8 @@ def apply(changes: Changes, folder: Folder, sent: dict[str, str], declared: set[
         is_edited = path in sent and sent[path] != stamp(path)
         if isinstance(change, str) and change not in targets and not is_within_any(change, products):
             refused[path] = "a link to something that the job was not sent"
+        elif isinstance(change, str) and not is_within_any(change, declared) and _has_others(change, targets):
+            refused[path] = "a link to a folder with files that the job was not sent"
         elif is_within_any(path, products):
             accepted.append(path)
         elif _is_present(path, change) and not is_edited:
@@ -64,6 +66,10 @@ def apply(changes: Changes, folder: Folder, sent: dict[str, str], declared: set[
     for path in sorted(accepted, key=lambda path: Path(path).parent.resolve(), reverse=True):
         _install(Path(path), changes[path])
     return [f"{os.path.relpath(path)!r} ({reason})" for path, reason in sorted(refused.items())]
+
+
+def _has_others(folder: str, known: set[str]) -> bool:
+    return any(str(path) not in known for path in Path(folder).rglob("*"))
 
 
 def _is_present(path: str, change: Path | str) -> bool:

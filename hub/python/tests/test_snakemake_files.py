@@ -118,6 +118,14 @@ def test_outputs_come_back_whole_and_through_the_users_links(lab, tmp_path_facto
     assert (disk / ".hidden").exists() and not (disk / "shell").is_symlink()
 
 
+def test_link_to_a_folder_sends_no_ignored_file(lab):
+    write({"Snakefile": 'rule:\n    output: "seen"\n    shell: "ls alias/ > seen"', ".forgeignore": "/data/key"})
+    write({"data/key": "", "data/table": ""})
+    Path("alias").symlink_to("data")
+    lab.sh(SNAKEMAKE)
+    assert Path("seen").read_text() == "table\n"
+
+
 def test_wildcard_of_a_run_rule_can_have_quotes_and_commas(lab):
     name = "O'Brien,\"5'\",3'"
     write({"Snakefile": QUOTED.format(name=name)})
@@ -140,10 +148,10 @@ def test_dishonest_agent_reaches_neither_code_nor_private_files_nor_edits(tmp_pa
 
     (work := tmp_path / "work").mkdir()
     monkeypatch.chdir(work)
-    write(dict.fromkeys(["config.json", "run.sh", "edited", "plain", ".git/hooks/a", ".env"], "mine"))
+    write(dict.fromkeys(["config.json", "run.sh", "edited", "plain", "data/a", ".git/hooks/a", ".env"], "mine"))
     Path("hooks").symlink_to(".git/hooks")
     sent = {path: stamp(path) for path in contents([str(work)])}
-    write({"edited": "my edit", "created": "mine"})
+    write({"edited": "my edit", "created": "mine", "data/unsent": "mine"})
     allowed = ["plain", "new/file", "new/.zarray"]
     forbidden = ["../a", ".bashrc", ".snakemake/a", "a/.GIT/config", "hooks/b", "a/.envrc"]
     forbidden += ["config.json", "run.sh", "Snakefile", "yaml.py", "profiles/default/config.yaml", "edited", "created"]
@@ -157,7 +165,7 @@ def test_dishonest_agent_reaches_neither_code_nor_private_files_nor_edits(tmp_pa
         is_applied = Path(path).exists() and Path(path).read_text() == "theirs"
         assert (is_applied, bool(refused)) == (path in allowed, path in forbidden), path
     output = str(work / "output")
-    for target in work / ".env", work, tmp_path:
+    for target in work / ".env", work / "data", work, tmp_path:
         assert apply({output: str(target)}, folder, sent, set(), {output}) and not os.path.lexists(output), target
 
 
