@@ -22,6 +22,22 @@ from ._workdir import is_generated
 #: Maximum number of earlier jobs whose partial files a retry replaces.
 RETRIED_JOBS_MAX = 20
 
+#: How the names of a user's scripts end, in lower case. `.gitignore` decides what a project sends.
+_CODE_ENDINGS = (
+    ".bash",
+    ".gitignore",
+    ".jl",
+    ".pl",
+    ".py",
+    ".r",
+    ".rprofile",
+    ".sbatch",
+    ".sh",
+    ".smk",
+    "makefile",
+    "snakefile",
+)
+
 
 class Change(NamedTuple):
     """One task's version of a path."""
@@ -90,7 +106,7 @@ def save(
     sent = sent or {}
     for change in changes:
         path = change.entry["saved_path"]
-        if part := _protected_part(folder, path, declared, allows_hidden):
+        if part := _protected_part(folder, change.entry, declared, allows_hidden):
             protected.add(part)
         else:
             versions[path].append(change)
@@ -162,8 +178,9 @@ def _has_unsent_files(folder: Path, path: str, sent: set[str]) -> bool:
     return any(inner not in sent or _has_unsent_files(folder, inner, sent) for inner in contents)
 
 
-def _protected_part(folder: Path, path: str, declared: Sequence[str], allows_hidden: bool) -> str | None:
+def _protected_part(folder: Path, entry: Entry, declared: Sequence[str], allows_hidden: bool) -> str | None:
     """Describe the part of a path that the user would have had to name as an output."""
+    path = entry["saved_path"]
     if part := _saving.version_control_part(folder, path, declared):
         return part
     named = ["/".join(parts) for parts in _saving.patterns_for(path, declared)]
@@ -178,6 +195,9 @@ def _protected_part(folder: Path, path: str, declared: Sequence[str], allows_hid
             return f"`{step}` (environment or cache)"
     if posixpath.basename(path).lower() == IGNORE_FILE and path not in named:
         return f"`{path}` (it decides what is sent)"
+    is_code = path.lower().endswith(_CODE_ENDINGS) and (folder / path).is_file()
+    if is_code and path not in named and not _saving.has(folder / path, entry):
+        return f"`{path}` (it would replace your code)"
     if path.startswith(".") and not allows_hidden and not any(pattern.startswith(".") for pattern in named):
         return f"`{path.partition('/')[0]}` (hidden)"
     return None

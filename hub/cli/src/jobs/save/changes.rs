@@ -3,7 +3,7 @@
 //! A change goes to its own path if all tasks agree on it, and it replaces nothing but what was sent. Otherwise it goes
 //! into its task's folder. The Python client has the same rule, and `tests/paths` has the fixtures for both.
 
-use super::names::parents;
+use super::names::{holds, parents};
 use super::{DOWNLOADS_MAX, Save};
 use crate::jobs::tasks::Pages;
 use crate::session::Session;
@@ -15,7 +15,7 @@ use forge_api::job::Job;
 use forge_api::task::{Task, TaskOutput, TaskState};
 use forge_api::tree::{FileEntry, FileType, InputTree};
 use forge_api::user::User;
-use forge_client::{Request, hash_file};
+use forge_client::Request;
 use futures::{StreamExt, TryStreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -62,17 +62,6 @@ impl Sent {
             return found.is_dir();
         }
         self.0.get(&output.saved_path).is_some_and(|sent| holds(&local, sent)) || holds(&local, &output.entry)
-    }
-}
-
-/// Returns whether a local file or link has the contents of an entry.
-fn holds(local: &Path, entry: &FileEntry) -> bool {
-    match &entry.target {
-        Some(target) => local.read_link().is_ok_and(|found| found == Path::new(target)),
-        None => {
-            local.symlink_metadata().is_ok_and(|found| found.is_file() && found.len() == entry.bytes)
-                && hash_file(local).is_ok_and(|digest| Some(digest.to_string()) == entry.digest)
-        }
     }
 }
 

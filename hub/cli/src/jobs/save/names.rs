@@ -4,9 +4,14 @@ use crate::arguments::input_filter::{IGNORE_FILE, is_generated};
 use forge_adapters::command::Pattern;
 use forge_api::private::{holds_credentials, is_version_control};
 use forge_api::task::TaskOutput;
-use forge_api::tree::FileType;
+use forge_api::tree::{FileEntry, FileType};
+use forge_client::hash_file;
 use std::io;
 use std::path::Path;
+
+/// How the names of a user's scripts end, in lower case. `.gitignore` decides what a Python project sends.
+const CODE_ENDINGS: [&str; 12] =
+    [".bash", ".gitignore", ".jl", ".pl", ".py", ".r", ".rprofile", ".sbatch", ".sh", ".smk", "makefile", "snakefile"];
 
 /// Why an output is skipped: in its location, a file could be run as the user. This is only a warning, since a task may
 /// well have cloned a repository.
@@ -77,11 +82,27 @@ pub fn check_change(
     if Path::new(&path.to_lowercase()).ends_with(IGNORE_FILE) && !is_named(path) {
         return Err(io::Error::other(Protected::Unnamed(path.into(), "it decides what is sent")));
     }
+    let local = root.join(path);
+    let is_code = CODE_ENDINGS.iter().any(|ending| path.to_lowercase().ends_with(ending)) && local.is_file();
+    if is_code && !is_named(path) && !holds(&local, &output.entry) {
+        return Err(io::Error::other(Protected::Unnamed(path.into(), "it would replace your code")));
+    }
     if path.starts_with('.') && !allows_hidden && !is_named(".") {
         let outermost = parents(path).next().unwrap_or(path);
         return Err(io::Error::other(Protected::Unnamed(outermost.into(), "hidden")));
     }
     Ok(())
+}
+
+/// Returns whether a local file or link has the contents of an entry.
+pub fn holds(local: &Path, entry: &FileEntry) -> bool {
+    match &entry.target {
+        Some(target) => local.read_link().is_ok_and(|found| found == Path::new(target)),
+        None => {
+            local.symlink_metadata().is_ok_and(|found| found.is_file() && found.len() == entry.bytes)
+                && hash_file(local).is_ok_and(|digest| Some(digest.to_string()) == entry.digest)
+        }
+    }
 }
 
 /// Returns whether an output is to be saved under its path, directly or in its task's folder.
