@@ -9,7 +9,7 @@ import time
 import warnings
 from dataclasses import dataclass, field
 
-from ._imports import References, references
+from ._imports import imports_within
 
 CACHED_FILES_MAX = 20_000
 #: A file this recent can change again without a new timestamp. Some file systems have only whole seconds.
@@ -39,15 +39,15 @@ class File:
     stamp: object = field(default=None, compare=False)
 
     @functools.cached_property
-    def references(self) -> References:
-        """The modules and strings that the file refers to as Python code."""
+    def imports(self) -> frozenset[str]:
+        """The modules that the file may import as Python code."""
         try:
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore")
-                return references(compile(self.contents, "<module>", "exec", dont_inherit=True))
+                return imports_within(compile(self.contents, "<module>", "exec", dont_inherit=True))
         except (SyntaxError, ValueError):
             # If the worker imports this file, it reports the error.
-            return References()
+            return frozenset()
 
 
 _files: dict[str, File] = {}

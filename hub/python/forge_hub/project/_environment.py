@@ -27,7 +27,7 @@ from ..files._private import InputFilter
 from . import _disk, _roots, _tree
 from ._disk import File, Watch
 from ._distributions import Distribution, applicable, installed, is_installed, name_of
-from ._imports import references
+from ._imports import imports_within
 from ._layout import SITE_PACKAGES, Environment, mirrored
 from ._roots import is_local
 
@@ -59,8 +59,8 @@ class RecordingPickler(cloudpickle.Pickler):  # type: ignore[misc]
     def record_imports(self, function: types.FunctionType) -> None:
         """Add the modules that a function imports when it runs."""
         package = function.__globals__.get("__package__") or ""
-        found = references(function.__code__)
-        self.imported.update(package if name.startswith(".") else name for name in found.modules)
+        found = imports_within(function.__code__)
+        self.imported.update(package if name.startswith(".") else name for name in found)
 
     def reducer_override(self, obj: Any) -> Any:
         reduced = super().reducer_override(obj)
@@ -257,7 +257,7 @@ class _Search:
             loaded = (str(vars(module).get("__file__")) for module in modules)
             sources &= set(map(os.path.realpath, filter(is_local, loaded)))
         for source in sources:
-            self._pending.extend(code[source].references.modules)
+            self._pending.extend(code[source].imports)
 
     def _add_project(self, root: str, is_main: bool) -> None:
         if root in self._roots:
@@ -294,7 +294,7 @@ class _Search:
     def _require_loaded_extras(self, distribution: Distribution) -> None:
         """Add the optional dependencies that this process has imported. All installed ones could take gigabytes."""
         for found in filter(None, map(self._installed.by_name.get, distribution.optional_dependencies)):
-            if any(module in sys.modules for module in found.modules):
+            if any(module in sys.modules for module in found):
                 self._require(found)
             else:
                 self.watch.modules |= found.modules
@@ -343,7 +343,7 @@ class _Search:
         elif found.files:
             self._ship_installed(found.name, found.files.items())
         else:
-            for name in found.modules:
+            for name in found:
                 for location in _locations(name):
                     self._ship_installed(name, _module_files(name, location, self.watch))
 

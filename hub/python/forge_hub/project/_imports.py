@@ -1,39 +1,22 @@
-"""Finds the modules that code imports, and its string literals."""
+"""Finds the modules that code imports."""
 
 from __future__ import annotations
 
 import dis
 import functools
 import types
-from typing import NamedTuple
 
 _IMPORT_NAME = dis.opmap["IMPORT_NAME"]
 
 
-class References(NamedTuple):
-    """What some code refers to, including its nested functions."""
-
-    #: The modules that the code may import. See `imported_by`.
-    modules: frozenset[str] = frozenset()
-    strings: frozenset[str] = frozenset()
-
-
 @functools.lru_cache(maxsize=1024)
-def references(code: types.CodeType) -> References:
-    """Return the imports and the string literals of some code."""
-    modules: set[str] = set()
-    strings: set[str] = set()
-    pending: list[object] = [code]
-    while pending:
-        constant = pending.pop()
-        if isinstance(constant, str):
-            strings.add(constant)
-        elif isinstance(constant, (tuple, frozenset)):
-            pending.extend(constant)
-        elif isinstance(constant, types.CodeType):
-            pending.extend(constant.co_consts)
-            modules.update(imported_by(constant))
-    return References(frozenset(modules), frozenset(strings))
+def imports_within(code: types.CodeType) -> frozenset[str]:
+    """Return the modules that some code or its nested functions may import. See `imported_by`."""
+    modules = imported_by(code)
+    for constant in code.co_consts:
+        if isinstance(constant, types.CodeType):
+            modules |= imports_within(constant)
+    return frozenset(modules)
 
 
 def imported_by(code: types.CodeType) -> set[str]:
