@@ -150,6 +150,9 @@ def unshown_warning(shown: str, printed: str) -> str | None:
     """Returns the first warning in `printed` that matches none in `shown`."""
     expected = list(filter(WARNING.search, shown.splitlines()))
     for warning in filter(WARNING.search, printed.splitlines()):
+        # The pages' machines are played by loopback addresses here.
+        if "only loopback addresses" in warning:
+            continue
         if all(missing_line(line, warning) for line in expected):
             return warning
     return None

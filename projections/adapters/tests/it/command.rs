@@ -317,8 +317,8 @@ fn hostile_results_are_rejected() {
         assert_eq!(job.check(0, &result), bits, "{:.300}", format!("{result:?}"));
     }
     let bytes = honest.encode();
-    // The last byte is an optional field that agents of release 0.1 do not send.
-    for length in 0..bytes.len() - 1 {
+    // The last three bytes are optional fields that agents of release 0.1 do not send.
+    for length in 0..bytes.len() - 3 {
         assert_eq!(Command.check_result(&job.spec, &job.plan.body, 0, &bytes[..length]), CHECK_DECODE);
     }
 }
