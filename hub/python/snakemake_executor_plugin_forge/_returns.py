@@ -9,6 +9,8 @@ import shutil
 import threading
 from pathlib import Path
 
+from forge_hub.files._changes import CODE_ENDINGS, has_unsent_files
+
 from ._folder import Folder, is_private, stamp
 from ._layout import Layout, is_within_any
 
@@ -16,7 +18,7 @@ from ._layout import Layout, is_within_any
 _LOADED_NAMES = {"snakefile", "makefile", "gnumakefile", ".forgeignore", ".rprofile", ".snakemake"}
 _LOADED_SUFFIXES = {".smk", ".py", ".pyc", ".pth", ".so"}
 #: A file of this kind may be created, but not changed.
-_SCRIPT_SUFFIXES = {".sh", ".bash", ".r", ".rmd", ".jl", ".rs", ".pl", ".ipynb", ".xsh", ".hy", ".yaml", ".yml"}
+_SCRIPT_ENDINGS = (*CODE_ENDINGS, ".rmd", ".rs", ".ipynb", ".xsh", ".hy", ".yaml", ".yml")
 #: Held from the check of a job's changes to their end, so that two jobs cannot both replace one version of a file.
 LOCK = threading.Lock()
 
@@ -48,7 +50,11 @@ def apply(changes: Changes, folder: Folder, sent: dict[str, str], declared: set[
         is_edited = path in sent and sent[path] != stamp(path)
         if isinstance(change, str) and change not in targets and not is_within_any(change, products):
             refused[path] = "a link to something that the job was not sent"
-        elif isinstance(change, str) and not is_within_any(change, declared) and _has_others(change, targets):
+        elif (
+            isinstance(change, str)
+            and not is_within_any(change, declared)
+            and has_unsent_files(Path(), change, targets)
+        ):
             refused[path] = "a link to a folder with files that the job was not sent"
         elif is_within_any(path, products):
             accepted.append(path)
@@ -66,10 +72,6 @@ def apply(changes: Changes, folder: Folder, sent: dict[str, str], declared: set[
     for path in sorted(accepted, key=lambda path: Path(path).parent.resolve(), reverse=True):
         _install(Path(path), changes[path])
     return [f"{os.path.relpath(path)!r} ({reason})" for path, reason in sorted(refused.items())]
-
-
-def _has_others(folder: str, known: set[str]) -> bool:
-    return any(str(path) not in known for path in Path(folder).rglob("*"))
 
 
 def _is_present(path: str, change: Path | str) -> bool:
@@ -92,7 +94,7 @@ def _protection(path: str, folder: Folder) -> str | None:
         suffix = step.suffix.lower()
         is_loaded = step.name.lower() in _LOADED_NAMES or suffix in _LOADED_SUFFIXES or str(step) in folder.sources
         is_profile = step.name.lower() == "profiles" and path.lower().endswith(".yaml")
-        is_script = step.is_file() and (suffix in _SCRIPT_SUFFIXES or os.access(step, os.X_OK))
+        is_script = step.is_file() and (step.name.lower().endswith(_SCRIPT_ENDINGS) or os.access(step, os.X_OK))
         if is_loaded or is_profile or is_script:
             return "code"
     return None

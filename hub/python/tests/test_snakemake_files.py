@@ -149,11 +149,21 @@ def test_dishonest_agent_reaches_neither_code_nor_private_files_nor_edits(tmp_pa
     (work := tmp_path / "work").mkdir()
     monkeypatch.chdir(work)
     write(dict.fromkeys(["config.json", "run.sh", "edited", "plain", "data/a", ".git/hooks/a", ".env"], "mine"))
+    write({"job.sbatch": "mine", "data/.gitignore": "mine"})
     Path("hooks").symlink_to(".git/hooks")
     sent = {path: stamp(path) for path in contents([str(work)])}
     write({"edited": "my edit", "created": "mine", "data/unsent": "mine"})
     allowed = ["plain", "new/file", "new/.zarray"]
-    forbidden = ["../a", ".bashrc", ".snakemake/a", "a/.GIT/config", "hooks/b", "a/.envrc"]
+    forbidden = [
+        "../a",
+        ".bashrc",
+        ".snakemake/a",
+        "a/.GIT/config",
+        "hooks/b",
+        "a/.envrc",
+        "job.sbatch",
+        "data/.gitignore",
+    ]
     forbidden += ["config.json", "run.sh", "Snakefile", "yaml.py", "profiles/default/config.yaml", "edited", "created"]
     workflow = SimpleNamespace(
         dag=None, basedir=work, included=[], rules=[], configfiles=["config.json"], overwrite_workdir=work

@@ -23,7 +23,7 @@ from ._workdir import is_generated
 RETRIED_JOBS_MAX = 20
 
 #: How the names of a user's scripts end, in lower case. `.gitignore` decides what a project sends.
-_CODE_ENDINGS = (
+CODE_ENDINGS = (
     ".bash",
     ".gitignore",
     ".jl",
@@ -163,19 +163,19 @@ def _drop_exposing_links(folder: Path, placed: dict[str, Entry], sent: Iterable[
     for path, link in list(placed.items()):
         if link["type"] == "link" and not _saving.has(folder / path, link):
             target = posixpath.normpath(posixpath.join(posixpath.dirname(path), link["target"]))
-            if _has_unsent_files(folder, target, known):
+            if has_unsent_files(folder, target, known):
                 exposing.append(path)
                 del placed[path]
     if exposing:
         warn(f"not saving links to files that were not sent: {_quote(exposing)}")
 
 
-def _has_unsent_files(folder: Path, path: str, sent: set[str]) -> bool:
+def has_unsent_files(folder: Path, path: str, sent: set[str]) -> bool:
     try:
         contents = [f"{path}/{entry.name}" for entry in (folder / path).iterdir()]
     except OSError:
         return False
-    return any(inner not in sent or _has_unsent_files(folder, inner, sent) for inner in contents)
+    return any(inner not in sent or has_unsent_files(folder, inner, sent) for inner in contents)
 
 
 def _protected_part(folder: Path, entry: Entry, declared: Sequence[str], allows_hidden: bool) -> str | None:
@@ -195,7 +195,7 @@ def _protected_part(folder: Path, entry: Entry, declared: Sequence[str], allows_
             return f"`{step}` (environment or cache)"
     if posixpath.basename(path).lower() == IGNORE_FILE and path not in named:
         return f"`{path}` (it decides what is sent)"
-    is_code = path.lower().endswith(_CODE_ENDINGS) and (folder / path).is_file()
+    is_code = path.lower().endswith(CODE_ENDINGS) and (folder / path).is_file()
     if is_code and path not in named and not _saving.has(folder / path, entry):
         return f"`{path}` (it would replace your code)"
     if path.startswith(".") and not allows_hidden and not any(pattern.startswith(".") for pattern in named):
