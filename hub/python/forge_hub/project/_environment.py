@@ -294,7 +294,7 @@ class _Search:
     def _require_loaded_extras(self, distribution: Distribution) -> None:
         """Add the optional dependencies that this process has imported. All installed ones could take gigabytes."""
         for found in filter(None, map(self._installed.by_name.get, distribution.optional_dependencies)):
-            if any(module in sys.modules for module in found):
+            if any(module in sys.modules for module in found.modules):
                 self._require(found)
             else:
                 self.watch.modules |= found.modules
@@ -343,7 +343,7 @@ class _Search:
         elif found.files:
             self._ship_installed(found.name, found.files.items())
         else:
-            for name in found:
+            for name in found.modules:
                 for location in _locations(name):
                     self._ship_installed(name, _module_files(name, location, self.watch))
 
