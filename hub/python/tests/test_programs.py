@@ -19,6 +19,8 @@ from software import agent_software
 
 PROGRAMS = ROOT / "tests/programs"
 STRIDE = 1 if os.environ.get("FORGE_FULL") == "1" else 5
+#: Without namespaces or root, the sandbox denies `chmod`, which could reach the files of the agent's owner.
+USES_CHMOD = {"chmod.sh", "generate.sh", "snapshot.py"}
 
 
 class ClusterWithoutNamespaces(Cluster):
@@ -29,19 +31,36 @@ class ClusterWithoutNamespaces(Cluster):
         return ["unshare", "--map-root-user", "sh", "-ec", script, "-"] if name == "a1" else []
 
 
+class RootClusterWithoutNamespaces(Cluster):
+    """Its agent is root, and cannot create namespaces, as in a container."""
+
+    ENTER = """
+        (while [ /proc/$$/ns/user -ef /proc/self/ns/user ]; do :; done
+        for ids in uid gid; do echo 0 0 4294967295 > /proc/$$/${ids}_map; done) &
+        exec unshare --user sh -c 'until grep -q . /proc/self/gid_map; do :; done; exec "$@"' - "$@"
+    """
+    DENY = 'for limit in /proc/sys/user/max_*_namespaces; do echo 0 > $limit; done; exec "$@"'
+
+    def launcher(self, name: str | None) -> list[str]:
+        return ["sh", "-ec", self.ENTER, "-", "sh", "-ec", self.DENY, "-"] if name == "a1" else []
+
+
 def has_namespaces(cluster: Cluster) -> bool:
     return bool({"sandbox-full", "sandbox-namespaces"} & set(agent_software(cluster)))
 
 
-@pytest.fixture(scope="module", params=["namespaces", "no-namespaces"])
+@pytest.fixture(scope="module", params=["namespaces", "no-namespaces", "root-without-namespaces"])
 def team(_lab: Cluster, request: pytest.FixtureRequest) -> Iterator[Cluster]:
     wants_namespaces = request.param == "namespaces"
+    wants_root = request.param.startswith("root")
     if has_namespaces(_lab) == wants_namespaces:
         yield _lab
     elif wants_namespaces:
         pytest.skip("this machine lacks namespaces")
+    elif wants_root and (os.geteuid() != 0 or "4294967295" not in Path("/proc/self/uid_map").read_text()):
+        pytest.skip("this requires the machine's root")
     else:
-        with ClusterWithoutNamespaces() as started:
+        with RootClusterWithoutNamespaces() if wants_root else ClusterWithoutNamespaces() as started:
             started.start_team()
             started.add_agent()
             assert not has_namespaces(started)
@@ -84,6 +103,11 @@ def test_a_program_leaves_the_same_files_as_a_local_run(team: Cluster, tmp_path:
     assert done.returncode == 0, done.stderr
 
     done = team.run([FORGE, "run", "--workdir", ".", "--", *command], cwd=remote, timeout=WAIT_SECONDS_MAX)
+    is_root = os.geteuid() == 0 and not isinstance(team, ClusterWithoutNamespaces)
+    if name in USES_CHMOD and not (is_root or has_namespaces(team)):
+        assert done.returncode != 0
+        assert "unless it runs as root, chmod" in done.stderr
+        return
     assert done.returncode == 0, done.stderr
     assert "warning:" not in done.stdout + done.stderr
     expected = snapshot(local)
