@@ -36,7 +36,7 @@ class RootClusterWithoutNamespaces(Cluster):
 
     ENTER = """
         (while [ /proc/$$/ns/user -ef /proc/self/ns/user ]; do :; done
-        for ids in uid gid; do echo 0 0 4294967295 > /proc/$$/${ids}_map; done) &
+        for ids in uid gid; do awk '{print $1, $1, $3}' /proc/self/${ids}_map > /proc/$$/${ids}_map; done) &
         exec unshare --user sh -c 'until grep -q . /proc/self/gid_map; do :; done; exec "$@"' - "$@"
     """
     DENY = 'for limit in /proc/sys/user/max_*_namespaces; do echo 0 > $limit; done; exec "$@"'
@@ -57,8 +57,8 @@ def team(_lab: Cluster, request: pytest.FixtureRequest) -> Iterator[Cluster]:
         yield _lab
     elif wants_namespaces:
         pytest.skip("this machine lacks namespaces")
-    elif wants_root and (os.geteuid() != 0 or "4294967295" not in Path("/proc/self/uid_map").read_text()):
-        pytest.skip("this requires the machine's root")
+    elif wants_root and os.geteuid() != 0:
+        pytest.skip("this requires root")
     else:
         with RootClusterWithoutNamespaces() if wants_root else ClusterWithoutNamespaces() as started:
             started.start_team()
