@@ -301,8 +301,8 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     let client = &session.client;
     match verb {
         Verb::List { state, trust_level, slow, under_review, enrolment, limit } => {
-            let slow = slow.then(|| "true".into());
-            let under_review = under_review.then(|| "true".into());
+            let slow = if slow { Some("true".into()) } else { None };
+            let under_review = if under_review { Some("true".into()) } else { None };
             let enrolment = enrolment.map(|id| id.to_string());
             let filters = [
                 ("state", state),

@@ -236,8 +236,11 @@ pub struct Job {
 impl Job {
     /// Returns the task counts of a command or Python job, or `None` for a built-in kind, which has no tasks.
     pub fn tasks(&self) -> Option<TaskProgress> {
+        if !has_tasks(&self.kind) {
+            return None;
+        }
         let Progress { total, queued, running, succeeded, failed, cancelled, reused, .. } = self.progress;
-        has_tasks(&self.kind).then_some(TaskProgress { total, queued, running, succeeded, failed, cancelled, reused })
+        Some(TaskProgress { total, queued, running, succeeded, failed, cancelled, reused })
     }
 
     /// Returns whether the job's results are spot-checked. Those of tasks are only on request.
