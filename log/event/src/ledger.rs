@@ -165,7 +165,7 @@ pub struct CreditForfeited {
 pub struct ReviewSettled {
     pub agent: AgentId,
     pub project: ProjectId,
-    /// What the project gets back. The rest is released like any held earnings.
+    /// The credits that the project gets back. The rest is released like any held earnings.
     pub refund: Credits,
 }
 

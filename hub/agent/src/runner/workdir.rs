@@ -60,9 +60,9 @@ pub struct Workdir {
     original: Listing,
     /// The paths of the current task's own inputs.
     own: BTreeSet<String>,
-    /// What the last task started with.
+    /// The entries that the last task started with.
     previous: Listing,
-    /// What the last scan found, and the inputs that have been staged since.
+    /// The entries that the last scan found, and the inputs that have been staged since.
     current: Listing,
     /// Whether the last scan stopped because there were too many entries.
     is_truncated: bool,

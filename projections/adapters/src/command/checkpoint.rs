@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 pub const EXIT_CODE: u8 = 85;
 const INDEX: MemoryCause = MemoryCause { pointer: "/spec/checkpoint", fix: "save the state in fewer files" };
 
-/// What a checkpoint consists of.
+/// The contents of a checkpoint.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Index {
     /// The attempt that saved the checkpoint. This makes the blob unique, so that it can be deleted as soon as a newer

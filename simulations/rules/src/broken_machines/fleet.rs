@@ -17,7 +17,7 @@ const IDLE_TIME_MAX: DurationMs = DurationMs(500_000);
 /// A job also counts as stuck after this many attempts.
 const ATTEMPTS_MAX: u64 = 20 * TASK_COUNT;
 
-/// What became of a job.
+/// The outcome of a job.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Run {
     pub has_ended: bool,

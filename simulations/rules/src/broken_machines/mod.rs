@@ -36,7 +36,7 @@ pub enum BadInputs {
     All,
 }
 
-/// What becomes of a task on a broken machine.
+/// The way in which a task fails on a broken machine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Breakage {
     Exits,

@@ -61,7 +61,7 @@ pub struct Save {
     bucket: Option<(Bucket, tempfile::TempDir)>,
     /// The `--output` patterns whose matches may replace local files. `None` for [`Existing::Keep`].
     declared: Option<Vec<Pattern>>,
-    /// What the job was sent, if it has a working directory. Only those files may then be replaced.
+    /// The job's input files, if it has a working directory. Only those may then be replaced.
     sent: Option<Sent>,
     /// Whether undeclared, hidden names may be saved at the top: the folder was empty, or the user's own job ran in it.
     allows_hidden: bool,

@@ -16,12 +16,12 @@ use std::path::{Path, PathBuf};
 
 /// How much of the end of each task's stderr is searched.
 const STDERR_BYTES_MAX: u64 = 4096;
-/// What common programs print, in lower case, when they lack something.
+/// Phrases that common programs print, in lower case, when they lack something.
 const NO_NETWORK: &[&str] =
     &["name resolution", "service not known", "resolve host", "network is unreachable", "urlopen error"];
 const NO_FILE: &[&str] = &["no such file", "not found", "not exist", "cannot open", "can't open", "cannot run"];
 const NO_VARIABLE: &[&str] = &["keyerror", "unbound variable", "not set", "environment variable"];
-/// What surrounds a name in an error message, apart from spaces.
+/// The characters that surround a name in an error message, apart from spaces.
 const DELIMITERS: [char; 10] = ['\'', '"', '`', '‘', '’', ':', ',', '(', ')', '$'];
 
 /// Returns at most one hint for each kind of thing that these failed tasks of a command lacked. Failed requests are
@@ -44,7 +44,7 @@ pub async fn hints(session: &Session, job: &Job, failed: &[Task]) -> Vec<String>
     Evidence { spec, sent, errors: errors.join("\n") }.hints()
 }
 
-/// What some failed tasks were given, and what they reported.
+/// The settings and error messages of some failed tasks.
 struct Evidence {
     spec: Spec,
     sent: Vec<PathBuf>,
