@@ -34,7 +34,7 @@ _APPLICABLE = {
     "map_async": _options.ALL_OPTIONS,
     "submit": _options.ALL_OPTIONS - {"open", "idle_timeout"},
     "executor": _options.ALL_OPTIONS - {"open", "max_concurrency", "progress", "return_exceptions", "verify"},
-    "run": _options.ALL_OPTIONS - {"batch_size", "logs", "return_exceptions"},
+    "run": _options.ALL_OPTIONS - {"batch_size", "logs", "return_exceptions", "send"},
     "kinds": _options.JobOptions.__optional_keys__,
 }
 #: What to use in place of an option that a method rejects.

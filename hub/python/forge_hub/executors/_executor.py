@@ -15,7 +15,7 @@ from typing import Any, ParamSpec, TypeVar
 
 from ..functions import _remote
 from ..functions._calls import Caller, name_of
-from ..functions.state._comparisons import one_submission
+from ..functions.state._tracker import one_submission
 from ._pool import Pool
 
 P = ParamSpec("P")

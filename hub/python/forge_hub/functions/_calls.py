@@ -26,7 +26,7 @@ from ..project._host import Host
 from ..project._layout import Environment, mirrored
 from ..transport import _program
 from ..transport._transport import Transport
-from . import _logging, _lookups, _settings, _workers
+from . import _logging, _lookups, _sealing, _settings, _workers
 from ._pickling import Packed, Pickler, Ref
 from ._shipping import CONTEXT_PATH, OWN_BLOB_BYTES_MIN, Item, Shipper
 from ._values import SINGLE_CALL_LABEL, PythonJob
@@ -54,7 +54,7 @@ _CONTAINERS = frozenset({list, tuple, dict})
 _STATIC_ITERABLES = frozenset({list, tuple, range, itertools.repeat})
 _REMOTE = {
     f".forge/forge{name}": files("forge_hub.functions").joinpath(name).read_bytes()
-    for name in ("_remote.py", "_replica.py", "_logging.py", "_lookups.py")
+    for name in ("_remote.py", "_replica.py", "_logging.py", "_lookups.py", "_sealing.py")
 }
 
 
@@ -74,6 +74,7 @@ class Caller:
         self._host = host
         self._options = {name: value for name, value in options.items() if value is not None}
         self._batch_size: int | None = self._options.pop("batch_size", None)
+        self.send = _options._list(self._options.pop("send", ()))
         self._logs = self._options.pop("logs", None) is not False
         self._progress: bool | None = self._options.pop("progress", None)
         self._returns_exceptions = bool(self._options.pop("return_exceptions", False))
@@ -178,6 +179,7 @@ class Sender:
         self.workers = _workers.of_client(caller._transport)
         self.reduce: Callable[[Any], Any] | None = None
         self.is_executor = False
+        self.env: dict[str, str] | None = caller._options.get("env")
         self.imported: set[str] = set()
         outputs = [path for paths in caller._outputs.values() for path in paths]
         self._folder = caller._folder()
@@ -198,7 +200,7 @@ class Sender:
         self._context: dict[str, Any] = {}
         self._uploaded: list[dict[str, Any]] | None = None
         self._spool, self._shipper = Spool(), Shipper(transport, is_open=pool is not None)
-        self.tracker = Tracker(self.imported, self.inputs)
+        self.tracker = Tracker(self.imported, self.inputs, caller.send)
         #: The initializer's pickle for each epoch that has calls.
         self._initializers: weakref.WeakKeyDictionary[_imports.Epoch, Packed] = weakref.WeakKeyDictionary()
         #: The epoch (the imports between two module reloads) of the calls that are being sent.
@@ -344,13 +346,14 @@ class Sender:
             batch_size = 1
 
         def submit(spec: dict[str, Any]) -> Any:
-            options = {"name": name} | caller._options | overrides
+            options = {"name": name} | caller._options | overrides | {"env": self.env}
             body = _options.submission("python", spec | {"batch_size": batch_size}, options)
             # An argument has to succeed, even if `after_any` names it too.
             after = [*body.get("after", ()), *({"job": job} for job in spec["argument_jobs"])]
             body["after"] = list({each["job"]: each for each in after}.values())
             return self._transport.json("POST", "/v1/jobs", body=body)
 
+        self.add_key(items, is_open=bool((caller._options | overrides).get("open")))
         status = self._post(submit, name, items)
         job = PythonJob[Any](self._transport, status)
         job._own(None if status.get("open") else len(items), caller._logs, self.pool is not None)
@@ -364,6 +367,13 @@ class Sender:
         job._caller = caller
         return job
 
+    def add_key(self, items: Sequence[Item], is_open: bool) -> None:
+        """Put a key into the `env` of a new job on a shared hub, if it has private state or may get some later."""
+        packs = itertools.chain(self._head or (), self._initializers.values(), items)
+        is_private = any(type(each) is Packed and each.snapshot and each.snapshot.private for each in packs)
+        if not self._caller._host and (is_open or is_private):
+            self.env = {**(self.env or {}), _sealing.KEY_VARIABLE: _sealing.PROCESS_KEY}
+
     def set_destination(self, job: PythonJob[Any]) -> None:
         """Have a job's files come back to this machine."""
         if self.workdir_place:
@@ -375,7 +385,7 @@ class Sender:
         """Add calls to an open job, and return their numbers."""
 
         def append(spec: dict[str, Any]) -> Any:
-            body = _options.place({"spec": spec}, {"env": self._caller._options.get("env")})
+            body = _options.place({"spec": spec}, {"env": self.env})
             body |= {"first": job._next_task, "nonce": os.urandom(16).hex()}
             conflict_count = 0
             while True:
@@ -396,6 +406,7 @@ class Sender:
     def _post(self, send: Callable[[dict[str, Any]], Any], name: str, items: Sequence[Item]) -> Any:
         """Upload what some calls need, and pass their spec to `send`."""
         head = self._head[1] if self._head else None
+        self._shipper.key = (self.env or {}).get(_sealing.KEY_VARIABLE)
         first = head or items[0]
         if isinstance(first, Packed) and first.epoch and first.epoch is not self._epoch:
             self._epoch = first.epoch
@@ -409,6 +420,7 @@ class Sender:
                 is_head_a_name=self._is_head_a_name,
                 is_pool=self.pool is not None,
                 logging=_logging.describe(),
+                libraries=self._libraries(),
                 left_out=self._left_out,
             )
             spec |= {"python": _environment.python_version(), "name": name, "worker_group": self.workers.name}
@@ -429,6 +441,13 @@ class Sender:
                     raise
             forget()
         return attempt()
+
+    def _libraries(self) -> list[str]:
+        """Return the libraries that the calls may import, and that a worker thus has to configure first."""
+        names = set(self.imported)
+        for record in self._epoch.reachable(names):
+            names |= record.imports
+        return sorted({name.partition(".")[0] for name in names} & {"pandas", "sklearn"})
 
     def _forget_modules(self) -> None:
         self._transport.link.manifests.clear()

@@ -28,6 +28,7 @@ _REMEDIES = json.loads(files("forge_hub.functions").joinpath("_remedies.json").r
 #: Hints for code that works in the caller's process but not on a worker, keyed by a pattern of the exception.
 _EXCEPTION_FIXES = {
     "^FileNotFoundError": 'send files with `hub.options(inputs=...)`, or your folder with `workdir="."`',
+    "^NameError": 'a call gets only the globals that its code names; send others with `hub.options(send="NAME")`',
     "^OSError: .*Read-only file system": "the project and inputs are read-only; use `hub.options(outputs=...)`",
     "^ValueError: .*read-only": "shared and memory-mapped arrays are read-only; use `.copy()` in the function",
 }
@@ -62,6 +63,8 @@ def raised(
             # A frozen dataclass refuses plain assignment.
             BaseException.__setattr__(original, "__cause__", error)
             notes = [*vars(original).get("__notes__", ()), _next_steps(job.id, item)]
+            if isinstance(original, NameError):
+                notes.insert(-1, _EXCEPTION_FIXES["^NameError"])
             BaseException.__setattr__(original, "__notes__", notes)
             return original
     return error

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import collections
+import functools
+import gc
 import sys
+import types
 from typing import Any
 
 from ..errors import warn
-from ._replica import SEED_EACH_CALL, is_generator
 from .state import _code
-from .state._fingerprint import Fingerprint
 
 #: Maximum number of generators that are remembered, to notice a second call with the same one.
 REMEMBERED_MAX = 256
@@ -18,6 +19,17 @@ _sent: collections.deque[Any] = collections.deque(maxlen=REMEMBERED_MAX)
 
 #: The variable that holds a module's global generator, by the module of the generator's class.
 _GLOBAL = {"random": "_inst", "numpy.random.mtrand": "_rand"}
+_GENERATOR_TYPES = {
+    ("random", "Random"),
+    ("numpy.random._generator", "Generator"),
+    ("numpy.random.mtrand", "RandomState"),
+}
+SEED_EACH_CALL = "different calls can draw the same numbers; pass each call its own seed or generator"
+
+
+def is_generator(obj: Any) -> bool:
+    """Return whether this is a random number generator."""
+    return (str(type(obj).__module__), type(obj).__name__) in _GENERATOR_TYPES
 
 
 def global_name(obj: Any) -> str | None:
@@ -28,12 +40,29 @@ def global_name(obj: Any) -> str | None:
     return None
 
 
+def _held_by(values: list[Any]) -> list[Any]:
+    """Return these values, and what the containers and the user's objects among them hold."""
+    found: dict[int, Any] = {}
+    pending = list(values)
+    while pending:
+        value = pending.pop()
+        if id(value) in found:
+            continue
+        found[id(value)] = value
+        kind = type(value)
+        if kind is types.FunctionType:
+            pending += [value.__closure__, value.__defaults__, value.__kwdefaults__]
+        elif kind in (list, tuple, dict, types.CellType, functools.partial) or _code.is_own(kind.__module__):
+            pending += gc.get_referents(value)
+    return list(found.values())
+
+
 def warn_of_copies(values: list[Any], what: str, is_for_one_call: bool) -> None:
     """Warn if several calls get a copy of a generator that these values hold.
 
     The objects of libraries are not searched, because many fitted models keep a generator that they no longer use.
     """
-    for generator in filter(is_generator, Fingerprint(values).shareable):
+    for generator in filter(is_generator, _held_by(values)):
         if global_name(generator):
             continue
         if is_for_one_call and generator not in _sent:

@@ -55,6 +55,11 @@ class Packed:
     snapshot: Snapshot | None = None
     epoch: _imports.Epoch | None = None
 
+    def size(self) -> int:
+        return sum(
+            part.end - part.start if isinstance(part, Span) else len(part) for part in self.stream + self.buffers
+        )
+
     @functools.cached_property
     def digest(self) -> str:
         parts = [
@@ -66,8 +71,11 @@ class Packed:
 class Snapshot(NamedTuple):
     """The versions of some variables, for `_replica`, and the pickle of each version."""
 
+    version: str
     packed: Packed
     values: dict[str, Packed]
+    #: The versions that hold `sys.argv`, variables of modules or their hashes.
+    private: set[str]
 
 
 class Ref(Generic[T]):
@@ -204,7 +212,7 @@ class Pickler(RecordingPickler):
         if generator := _generators.global_name(obj):
             self.imported.add(kind.__module__)
             return pkgutil.resolve_name, (generator,)
-        self._has_generator |= _replica.is_generator(obj)
+        self._has_generator |= _generators.is_generator(obj)
         if id(obj) in _PORTABLE_NAMES:
             return pkgutil.resolve_name, (_PORTABLE_NAMES[id(obj)],)
         if kind is NewType and obj.__module__ == _code.SCRIPT:
@@ -225,13 +233,11 @@ class Pickler(RecordingPickler):
             if _code.is_tracked_class(obj):
                 self.uses.classes[obj] = None
                 return self.reduce_own(obj)
-        elif kind is types.FunctionType or kind is _code.CachedFunction or _code.is_jitted(obj):
+        elif kind is types.FunctionType or kind is _code.CachedFunction:
             if _code.is_own(obj.__module__) or (kind is types.FunctionType and _code.home_of(obj)):
                 return self.reduce_own(obj)
             if kind is _code.CachedFunction and not _code.is_global(obj):
                 return self.reduce_copy(obj)
-        elif issubclass(kind, types.ModuleType) and _code.is_own(obj.__name__):
-            self.uses.modules[obj.__name__] = None
         return super().reducer_override(obj)
 
     def reduce_own(self, obj: Any) -> Any:
@@ -239,16 +245,13 @@ class Pickler(RecordingPickler):
         if not isinstance(obj, type):
             if obj.__module__ == _code.SCRIPT or not _code.is_global(obj):
                 return self.reduce_copy(obj)
-            self.uses.variables[obj.__module__, obj.__qualname__.partition(".")[0]] = None
+            self.imported.add(obj.__module__)
         return super().reducer_override(obj)
 
     def reduce_copy(self, function: Any) -> Any:
         """Reduce a function to a copy, which has its own copy of its globals."""
         if type(function) is _code.CachedFunction:
             return _replica.make_cached, (function.__wrapped__, function.cache_parameters())
-        if _code.is_jitted(function):
-            # numba would use its own pickler, which copies the globals.
-            return _replica.make_jitted, (type(function), function._reduce_states())
         if _code.is_single_dispatch(function):
             return _replica.make_single_dispatch, (dict(function.registry),)
         self._note(function, None)
@@ -265,11 +268,16 @@ class Pickler(RecordingPickler):
         self._note(function, module)
         _, _, (attributes, slots), *rest = self._dynamic_function_reduce(function)
         slots["__globals__"] = {}
-        # cloudpickle lists the submodules that the function reaches through a package. The snapshot has the user's.
-        submodules = slots["_cloudpickle_submodules"]
-        submodules[:] = [each for each in submodules if not _code.is_own(getattr(each, "__name__", None))]
         return _replica.make_function, (function.__code__, module), (attributes, slots), *rest
 
     def _note(self, function: types.FunctionType, module: str | None) -> None:
         self.record_imports(function)
-        self.uses.functions[module, function.__code__] = None
+        if module == _code.SCRIPT:
+            read, assigned = _code.globals_in(function.__code__)
+            self.uses.globals |= dict.fromkeys(sorted(read | assigned))
+            self.uses.assigned |= assigned
+            if function.__globals__.get("__package__"):
+                # Relative imports need it.
+                self.uses.globals["__package__"] = None
+        elif module:
+            self.imported.add(module)

@@ -27,11 +27,12 @@ from typing import TYPE_CHECKING, Any
 import cloudpickle
 
 if TYPE_CHECKING or __package__:
-    from . import _logging, _lookups, _replica
+    from . import _logging, _lookups, _replica, _sealing
 else:
     import forge_logging as _logging
     import forge_lookups as _lookups
     import forge_replica as _replica
+    import forge_sealing as _sealing
 
 __tracebackhide__ = True
 
@@ -254,7 +255,7 @@ def _broken(what: str, cause: BaseException, is_fatal: bool) -> Exception:
 def _adopt_context(work: str) -> None:
     """Take on what a process pool's worker would inherit. `_host` describes it."""
     with open(f"{work}/.forge/context.json", "rb") as file:
-        _context.update(json.load(file), work=work)
+        _context.update(json.load(file), work=work, key=os.environ.pop(_sealing.KEY_VARIABLE, ""))
     _context["folder"] = os.path.normpath(os.path.join(work, _context.get("workdir", "")))
     _context.setdefault("cwd", _context["folder"])
     if "environ" in _context:
@@ -293,14 +294,24 @@ def _adopt_settings(settings: dict[str, Any]) -> None:
     with contextlib.suppress(ImportError):
         if settings["numpy"]:
             import_module("numpy").seterr(**settings["numpy"])
-    with contextlib.suppress(ImportError):
-        for name, value in settings["pandas"].items():
-            import_module("pandas").set_option(name, value)
-    with contextlib.suppress(ImportError):
-        if settings["sklearn"]:
-            import_module("sklearn").set_config(**settings["sklearn"])
     for action, text, kind, module in settings.get("warnings", ()):
         warnings.filterwarnings(action, text, getattr(builtins, kind), module)
+
+
+def _adopt_library_settings() -> None:
+    """Configure pandas and scikit-learn once they are imported. A worker's version may lack some of the settings."""
+    import warnings
+
+    settings = _context.get("settings", {})
+    if pandas := sys.modules.get("pandas"):
+        for name, value in settings.pop("pandas", {}).items():
+            with warnings.catch_warnings(), contextlib.suppress(KeyError, ValueError):
+                warnings.simplefilter("ignore")
+                if pandas.get_option(name) != value:
+                    pandas.set_option(name, value)
+    if sklearn := sys.modules.get("sklearn"):
+        known = sklearn.get_config()
+        sklearn.set_config(**{name: value for name, value in settings.pop("sklearn", {}).items() if name in known})
 
 
 class Function:
@@ -321,6 +332,10 @@ class Function:
         #: The worker's temporary home folder, until this job has been warned about the files in it.
         self._home: str | None = _context.get("home")
         _lookups.watch(job.work, settings["left_out"])
+        for library in settings["libraries"]:
+            with contextlib.suppress(ImportError):
+                __import__(library)
+        _adopt_library_settings()
         if settings["sources"]:
             _replica.use_sources(Loader().load_from(settings["sources"][0]))
         if settings["is_pool"]:
@@ -390,6 +405,7 @@ class Function:
         """Apply the client's settings after the imports, which is the order that they had there."""
         if self._module_count != len(sys.modules):
             self._module_count = len(sys.modules)
+            _adopt_library_settings()
             _logging.adopt(self.settings["logging"])
 
     def _load(self, item: Any) -> Any:
@@ -413,6 +429,8 @@ class Function:
         def load(key: str) -> tuple[Any, int]:
             stream, buffers = envelope = self.settings["state"][key]
             size = sum(part[2] if isinstance(part, tuple) else len(part) for part in stream + buffers)
+            if key in self.settings["sealed"]:
+                envelope = pickle.loads(_sealing.unseal(_context["key"], Loader().load_from(envelope)))
             return Loader().load_from(envelope), size
 
         _replica.current.install(snapshot, load)

@@ -8,20 +8,17 @@ It may import only the standard library and cloudpickle.
 from __future__ import annotations
 
 import contextlib
-import copy
 import functools
+import hashlib
 import importlib.util
-import itertools
 import linecache
-import marshal
-import random
 import re
 import sys
 import types
 import weakref
-import zlib
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from pathlib import PurePath
 from typing import Any
 
 import cloudpickle.cloudpickle as cloudpickle
@@ -36,23 +33,16 @@ Key = tuple[OwnerKey, str]
 #: Unpickles a snapshot or a version, and returns it with the size of its pickle.
 Load = Callable[[str], tuple[Any, int]]
 
-#: The versions that have no pickle. `IMPORTED` is followed by a checksum.
+#: The version of a variable that does not exist.
 DELETED = "deleted"
-IMPORTED = "imported"
 #: The `__dict__` of an enum's member counts as a variable of the enum, with the member's name and this suffix.
 MEMBER_SUFFIX = " (attributes)"
 CLASSES_MAX = 1024
 EVICTED_BYTES_MIN = 1 << 20
-#: About how many items of an imported value its checksum covers.
-CHECKED_ITEMS_MAX = 1000
+#: How deep `plain_hash` looks into containers.
+PLAIN_DEPTH_MAX = 3
 #: Matches absolute paths, which are expected to differ between machines.
 _ABSOLUTE_PATH = re.compile(r"(^|[\s=:])/(?!/\w)")
-_GENERATOR_TYPES = {
-    ("random", "Random"),
-    ("numpy.random._generator", "Generator"),
-    ("numpy.random.mtrand", "RandomState"),
-}
-SEED_EACH_CALL = "different calls can draw the same numbers; pass each call its own seed or generator"
 
 
 class ABSENT:
@@ -66,63 +56,39 @@ def read_variable(owner: Any, name: str) -> Any:
     return vars(owner).get(name, ABSENT)
 
 
-def is_generator(obj: Any) -> bool:
-    """Return whether this is a random number generator."""
-    return (str(type(obj).__module__), type(obj).__name__) in _GENERATOR_TYPES
+def label(key: Key) -> str:
+    return ".".join(filter(None, (*key[0], key[1])))
 
 
-def imported_version(value: Any, module: str) -> str:
-    """Return the version of a variable that workers get by import. Its checksum is too short to reveal a secret."""
-    if is_generator(value):
-        return f"{IMPORTED} {copy.deepcopy(value).random():.6f}"
-    checksum = 0
-    found = [value]
-    for each in found:
-        if type(each) in (type(None), bool, int, float):
-            checksum = zlib.crc32(marshal.dumps(each, 2), checksum)
-        elif type(each) is str:
-            text = each.replace("\\", "/")
-            if not _ABSOLUTE_PATH.search(text):
-                checksum = zlib.crc32(marshal.dumps(text, 2), checksum)
-        elif len(found) < CHECKED_ITEMS_MAX:
-            found += itertools.islice(_plain_parts(each, module), CHECKED_ITEMS_MAX)
-    return f"{IMPORTED} {checksum & 0xFFF}"
+def is_imported(key: Key) -> bool:
+    """Return whether a variable belongs to a module that workers import, or to one of its classes."""
+    return key[0][0] not in ("", "__main__")
 
 
-def _plain_parts(obj: Any, module: str) -> Iterable[Any]:
-    """Return what a container or a record holds. Other objects, such as locks, may differ between processes."""
-    kind = type(obj)
-    if issubclass(kind, dict):
-        # The order of the keys may come from a set, or from the listing of a folder.
-        keys = _sorted_keys(dict.keys(obj))
-        return [dict.__len__(obj), *keys, *(dict.get(obj, key) for key in keys)]
-    if kind in (set, frozenset):
-        return [len(obj), *_sorted_keys(obj)]
-    if kind in (list, tuple):
-        return itertools.chain([len(obj)], obj)
-    if kind is getattr(sys.modules.get("numpy"), "ndarray", None):
-        return [*obj.shape, *obj.flat[:CHECKED_ITEMS_MAX].tolist()]
-    is_record = kind.__module__ == module or kind.__name__ in ("Namespace", "SimpleNamespace")
-    if is_record or "__dataclass_fields__" in vars(kind):
-        with contextlib.suppress(AttributeError):
-            attributes = object.__getattribute__(obj, "__dict__")
-            return [attributes.get(name) for name in _sorted_keys(attributes) if not str(name).startswith("_")]
-    return ()
-
-
-def _sorted_keys(keys: Collection[Any]) -> list[Any]:
-    if len(keys) > CHECKED_ITEMS_MAX:
-        return []
-    return sorted((key for key in list(keys) if type(key) in (str, int)), key=repr)
+def plain_hash(value: Any, depth: int = 0) -> str:
+    """Return a hash of the numbers, Booleans, strings and relative paths in a value, or "" if it has none."""
+    kind = type(value)
+    text = ""
+    if value is None or kind in (bool, int, float):
+        text = hex(value) if kind is int else repr(value)
+    elif kind is str or issubclass(kind, PurePath):
+        path = str(value).replace("\\", "/")
+        if not _ABSOLUTE_PATH.search(path):
+            text = ascii(path)
+    elif depth < PLAIN_DEPTH_MAX and kind in (list, tuple):
+        text = "".join(plain_hash(each, depth + 1) for each in value)
+    elif depth < PLAIN_DEPTH_MAX and kind is dict:
+        # The order of the keys may come from a set.
+        text = "".join(sorted(plain_hash(item, depth) for item in value.items()))
+    return hashlib.sha256(text.encode()).hexdigest()[:16] if text else ""
 
 
 class _Value:
-    """A loaded pickle: a variable's object, followed by the objects in it to which other pickles can refer."""
+    """A loaded pickle: the objects of the variables that were pickled together."""
 
     def __init__(self) -> None:
         self.objects: list[Any] = []
         self.size = 0
-        self.dependencies: set[_Value] = set()
 
 
 class Replica:
@@ -137,51 +103,36 @@ class Replica:
         self._originals: dict[Key, Any] = {}
         self._values: weakref.WeakValueDictionary[str, _Value] = weakref.WeakValueDictionary()
         self._owners: dict[OwnerKey, Any] = {}
-        self._cache_versions: dict[Key, list[str]] = {}
-        self._loading: list[_Value] = []
         self._load: Load
 
     def install(self, digest: str | None, load: Load) -> None:
         """Make the variables of a snapshot current. A call without one uses none of the user's code."""
         self.digest = None
         self.classes = set()
-        if digest is None:
-            return
         self._load = load
-        snapshot, _ = load(digest)
-        self._import(snapshot["modules"])
+        snapshot = load(digest)[0] if digest else {"modules": [], "classes": [], "versions": {}}
+        versions = snapshot["versions"]
+        self._import(snapshot)
         self.classes = {self.owner(key) for key in snapshot["classes"]}
-        for key, version in snapshot["versions"].items():
+        for key in list(self._installed):
+            # A snapshot has all changes to modules, and all variables of its classes.
+            if key not in versions and (is_imported(key) or key[0] in snapshot["classes"]):
+                self._uninstall(key)
+        for key, version in versions.items():
+            if is_imported(key) and key[0][0] not in sys.modules:
+                continue
             if not version:
                 self._original(key)
             elif key not in self._installed or self._installed[key][0] != version:
-                self._install(key, version)
-        for key in list(self._installed):
-            # If the snapshot lists all variables of an owner, any other was added by a later snapshot.
-            if key not in snapshot["versions"] and key[0] in snapshot["listed"]:
-                self._uninstall(key)
-        for key, version in snapshot["caches"].items():
-            if self._cache_versions.get(key, version) != version and (not key[0][0] or key[0][0] in sys.modules):
-                _clear_cache(getattr(self.owner(key[0]), key[1], None))
-            self._cache_versions[key] = version
-        for key, expected in snapshot["subclasses"].items():
-            kind = self.owner(key)
-            if (found := subclass_names(kind)) != expected:
-                problem = f"`{kind.__name__}.__subclasses__()` is {found} on this worker, but {expected} on the client"
-                print(f"warning: {problem}; keep the classes in a list instead", file=sys.stderr)
+                self._install(key, version, snapshot["positions"].get(key, 0))
         self._limit_classes()
         self.digest = digest
 
-    def _install(self, key: Key, version: str) -> None:
+    def _install(self, key: Key, version: str, position: int) -> None:
         is_first = key not in self._installed
         original = self._original(key)
         value = None
-        if version.startswith(IMPORTED):
-            if not is_first:
-                self._assign(key, original)
-            else:
-                _check_import(key, original, version)
-        elif version == DELETED:
+        if version == DELETED:
             # An initializer may have created a variable of the script in a way that the client cannot see.
             if not (is_first and key[0] == ("__main__", "")):
                 self._assign(key, ABSENT)
@@ -191,13 +142,13 @@ class Replica:
             if not key[0][1]:
                 self._assign(key, original)
             value = self._value(version)
-            self._assign(key, value.objects[0])
+            self._assign(key, value.objects[position])
         self._installed[key] = (version, value)
 
     def _uninstall(self, key: Key) -> None:
         self.digest = None
-        if not self._installed.pop(key)[0].startswith(IMPORTED):
-            self._assign(key, self._originals[key])
+        del self._installed[key]
+        self._assign(key, self._originals[key])
 
     def _read(self, key: Key) -> Any:
         return read_variable(self.owner(key[0]), key[1])
@@ -220,11 +171,7 @@ class Replica:
         value = self._values.get(version)
         if value is None:
             value = _Value()
-            self._loading.append(value)
-            try:
-                value.objects, value.size = self._load(version)
-            finally:
-                self._loading.pop()
+            value.objects, value.size = self._load(version)
             self._values[version] = value
         return value
 
@@ -232,9 +179,7 @@ class Replica:
         """Return an object of another version, or of an imported variable, for the pickle that is being loaded."""
         if not isinstance(place, str):
             return self._original((place, position))
-        dependency = self._value(place)
-        self._loading[-1].dependencies.add(dependency)
-        return dependency.objects[position]
+        return self._value(place).objects[position]
 
     def owner(self, key: OwnerKey) -> Any:
         """Return a module or a class."""
@@ -249,22 +194,31 @@ class Replica:
                 self._owners[key] = self._original(((module, outer), name))
         return self._owners[key]
 
-    def _import(self, modules: list[str]) -> None:
+    def _import(self, snapshot: dict[str, Any]) -> None:
         """Import modules as a new worker would, so that ``from config import RATE`` gets the original value."""
-        missing = [name for name in modules if name not in sys.modules]
+        if snapshot.get("argv"):
+            sys.argv = snapshot["argv"]
+        missing = [name for name in snapshot["modules"] if name not in sys.modules]
         if not missing:
             return
         with contextlib.ExitStack() as restore:
-            for key, (version, _) in self._installed.items():
-                if key[0][0] not in ("", "__main__") and not version.startswith(IMPORTED):
-                    restore.callback(self._assign, key, self._read(key))
-                    self._assign(key, self._originals[key])
-            for name in missing:
-                before = _seeded_generators()
-                importlib.import_module(name)
-                for library, _ in sorted(_seeded_generators() - before):
-                    problem = f"importing `{name}` seeds `{library}` on each worker"
-                    print(f"warning: {problem}, so {SEED_EACH_CALL}", file=sys.stderr)
+            for key in filter(is_imported, self._installed):
+                restore.callback(self._assign, key, self._read(key))
+                self._assign(key, self._originals[key])
+            # A module is listed after those that it imports, and a cycle has to be entered where the client entered it.
+            for name in reversed(missing):
+                # A call that needs the module imports it again, and then gets the error.
+                with contextlib.suppress(Exception):
+                    importlib.import_module(name)
+        for key, expected in snapshot["hashes"].items():
+            if key[0][0] in missing and key[0][0] in sys.modules and key not in snapshot["versions"]:
+                self._check_import(key, expected)
+
+    def _check_import(self, key: Key, expected: str) -> None:
+        if plain_hash(self._read(key)) != expected:
+            target = key[0][0] if key[0][1] else label(key)
+            fix = f'to send yours, use `hub.options(send="{target}")`'
+            print(f"ForgeWarning: a worker's import gave `{label(key)}` a different value; {fix}", file=sys.stderr)
 
     def _limit_classes(self) -> None:
         unused = [kind for key, kind in self._owners.items() if not key[0] and kind not in self.classes]
@@ -275,7 +229,7 @@ class Replica:
         """Have the next snapshot that needs a class install all of its attributes again."""
         for owner in [key for key, each in self._owners.items() if each is kind]:
             del self._owners[owner]
-            for table in (self._installed, self._originals, self._cache_versions):
+            for table in (self._installed, self._originals):
                 for key in [key for key in table if key[0] == owner]:
                     del table[key]
 
@@ -283,54 +237,13 @@ class Replica:
         """Free the large versions that are not `needed`, except where a call has assigned something else."""
         for key, (version, value) in list(self._installed.items()):
             is_unwanted = value and value.size >= EVICTED_BYTES_MIN and version not in needed
-            if value and is_unwanted and self._read(key) is value.objects[0]:
+            if value and is_unwanted and any(self._read(key) is each for each in value.objects):
                 self._uninstall(key)
 
     def undo(self) -> None:
         """Give all variables their original values, after a call was repeated in the client's own process."""
         for key, original in self._originals.items():
             self._assign(key, original)
-
-
-def _seeded_generators() -> set[tuple[str, object]]:
-    """Return the module and the state of each global generator that shows signs of having been seeded."""
-    seeded: set[tuple[str, object]] = set()
-    *words, position = random.getstate()[1]
-    # Seeding leaves a Mersenne Twister at the end of its state, and the next draw moves it to the start.
-    if position == len(words):
-        seeded.add(("random", tuple(words)))
-    # `numpy.random.seed` discards the seed sequence that came from the operating system.
-    with contextlib.suppress(KeyError, AttributeError):
-        bits = sys.modules["numpy.random.mtrand"]._rand._bit_generator
-        if bits._seed_seq is None:
-            seeded.add(("numpy.random", bits.state["state"]["key"].tobytes()))
-    return seeded
-
-
-def _check_import(key: Key, value: Any, version: str) -> None:
-    """Compare an imported value with the client's `version`. A generator should differ, and all else should agree."""
-    name = ".".join(filter(None, (*key[0], key[1])))
-    agrees = version == imported_version(value, key[0][0])
-    if is_generator(value):
-        if agrees:
-            print(f"warning: each worker's import gives `{name}` the same seed, so {SEED_EACH_CALL}", file=sys.stderr)
-    elif not agrees:
-        problem = f"importing its module gave `{name}` another value on this worker than on the client"
-        fix = "if they should agree, import `forge_hub` before your modules, or pass it as an argument"
-        print(f"warning: {problem}; {fix}", file=sys.stderr)
-
-
-def subclass_names(kind: type) -> list[str]:
-    subclasses: list[type] = type.__subclasses__(kind)
-    return [each.__name__ for each in subclasses]
-
-
-def _clear_cache(function: Any) -> None:
-    if hasattr(function, "cache_clear"):
-        function.cache_clear()
-    elif hasattr(function, "recompile"):
-        # numba compiles the values of globals into a function.
-        function.recompile()
 
 
 current = Replica()
@@ -359,10 +272,6 @@ def make_cached(wrapped: Callable[..., Any], parameters: dict[str, Any]) -> Any:
     return functools.lru_cache(**parameters)(wrapped)
 
 
-def make_jitted(kind: Any, state: dict[str, Any]) -> Any:
-    return kind._rebuild(**state)
-
-
 def make_single_dispatch(registry: dict[type, Any]) -> Any:
     dispatcher = functools.singledispatch(registry[object])
     for kind, implementation in registry.items():
@@ -384,11 +293,7 @@ def make_class(make: Callable[..., type], *arguments: Any) -> type:
 def fill_class(kind: type, state: Any) -> None:
     if kind in _empty:
         _empty.remove(kind)
-        attributes, slots, members = state
-        cloudpickle._class_setstate(kind, (attributes, slots))
-        if members:
-            for name, member in getattr(kind, "__members__", {}).items():
-                vars(member).update(members[name])
+        cloudpickle._class_setstate(kind, state[:2])
 
 
 def fill_copied_class(kind: type, state: Any) -> None:

@@ -37,23 +37,28 @@ def describe(is_executor: bool) -> dict[str, Any]:
 
 
 def _pandas_options() -> dict[str, Any]:
-    registered = getattr(sys.modules.get("pandas._config.config"), "_registered_options", {})
-    # `get_option` would warn about each deprecated option.
-    groups = getattr(getattr(sys.modules.get("pandas"), "options", None), "d", {})
-    values = {f"{group}.{name}": value for group in _PANDAS_GROUPS for name, value in groups.get(group, {}).items()}
-    return _changed(values, {name: option.defval for name, option in registered.items()})
+    pandas: Any = sys.modules.get("pandas")
+    if not hasattr(pandas, "options"):
+        return {}
+    values = {}
+    with warnings.catch_warnings():
+        # Reading a deprecated option warns.
+        warnings.simplefilter("ignore")
+        for group in sorted(set(dir(pandas.options)).intersection(_PANDAS_GROUPS)):
+            for name in dir(getattr(pandas.options, group)):
+                values[f"{group}.{name}"] = pandas.get_option(f"{group}.{name}")
+    return _relevant(values)
 
 
 def _sklearn_config() -> dict[str, Any]:
-    config: Any = sys.modules.get("sklearn._config")
-    defaults = getattr(config, "_global_config", None)
-    return _changed(config.get_config(), defaults) if defaults else {}
+    sklearn: Any = sys.modules.get("sklearn")
+    return _relevant(sklearn.get_config()) if hasattr(sklearn, "get_config") else {}
 
 
-def _changed(values: dict[str, Any], defaults: dict[str, Any]) -> dict[str, Any]:
-    changed = {}
+def _relevant(values: dict[str, Any]) -> dict[str, Any]:
+    relevant = {}
     for name, value in values.items():
-        if name not in _IGNORED and value != defaults.get(name, value):
+        if name not in _IGNORED:
             # JSON has no NumPy scalars.
-            changed[name] = value.item() if hasattr(value, "item") else value
-    return changed
+            relevant[name] = value.item() if hasattr(value, "item") else value
+    return relevant

@@ -11,9 +11,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, cast
 
 from ..files import _blobs, _inputs
-from ..files._spool import SHARED_BYTES_MIN, File, Part, Piece, Span
+from ..files._spool import SHARED_BYTES_MIN, File, Part, Piece, Span, Spool
 from ..transport._transport import Transport
-from . import _remote
+from . import _remote, _sealing
 from ._pickling import Packed
 
 #: A call: its arguments if they are all scalars, or else its pickle. A retry has None for a call that has succeeded.
@@ -38,6 +38,9 @@ class Shipper:
     def __init__(self, transport: Transport, is_open: bool) -> None:
         self._transport = transport
         self._is_open = is_open
+        #: The job's key for `_sealing`, and the private pickles of the latest calls, by version.
+        self.key: str | None = None
+        self._sealed: dict[str, Packed] = {}
         #: The blob and the offset of each piece, by digest.
         self._places: dict[str, tuple[str, int]] = {}
 
@@ -49,9 +52,13 @@ class Shipper:
         """Return `function`, `items`, `objects` and `argument_jobs`. `named` has the pickles common to all items."""
         own = [item for item in items if isinstance(item, Packed)]
         common = list(filter(None, named.values()))
-        snapshots = {each.snapshot.packed.digest: each.snapshot for each in (*common, *own) if each.snapshot}
+        snapshots = {each.snapshot.version: each.snapshot for each in (*common, *own) if each.snapshot}
         state = {version: value for each in snapshots.values() for version, value in each.values.items()}
         state |= {digest: each.packed for digest, each in snapshots.items()}
+        private = {version for each in snapshots.values() for version in each.private}
+        if self.key:
+            self._sealed = {each: self._sealed.get(each) or _seal(self.key, state[each]) for each in sorted(private)}
+            state |= self._sealed
         common += state.values()
         refs = {key: value for packed in (*common, *own) for key, value in packed.refs.items()}
         may_recur = self._is_open or len(items) == 1
@@ -65,12 +72,13 @@ class Shipper:
             return locate(packed.stream, bytes), locate(packed.buffers, inline)
 
         def call(packed: Packed, inline: type = bytes) -> _remote.Call:
-            return envelope(packed, inline), packed.snapshot.packed.digest if packed.snapshot else None
+            return envelope(packed, inline), packed.snapshot.version if packed.snapshot else None
 
         arguments = {
             **settings,
             **{name: packed and call(packed) for name, packed in named.items()},
             "state": {key: envelope(each) for key, each in state.items()},
+            "sealed": list(self._sealed),
             "shared": {key: envelope(each) for key, each in refs.items()},
         }
         # `forge_remote.Function(job, arguments)`, which cannot be pickled from here. Protocol 3 has no frames.
@@ -87,7 +95,7 @@ class Shipper:
                 pickle.dump([call(item, bytearray), files], pickles, 5)
                 index.append(len(pickles))
         return {
-            "function": self._source([function], "function"),
+            "function": self._source([function], "function", may_inline=not private),
             "items": self._source([index.tobytes(), pickles], "items"),
             "objects": sorted({blob for blob, _ in places.values()}),
             "argument_jobs": sorted({job for packed in (*common, *own) for job in packed.jobs}),
@@ -119,8 +127,8 @@ class Shipper:
         self._places |= places
         return places
 
-    def _source(self, parts: Sequence[_blobs.Contents], name: str) -> str | dict[str, str]:
-        if sum(map(len, parts)) <= INLINE_BYTES_MAX:
+    def _source(self, parts: Sequence[_blobs.Contents], name: str, may_inline: bool = True) -> str | dict[str, str]:
+        if may_inline and sum(map(len, parts)) <= INLINE_BYTES_MAX:
             return {"base64": base64.b64encode(b"".join(part[0 : len(part)] for part in parts)).decode()}
         if (digest := _blobs.digest_of(*parts)) not in self._places:
             self._places[digest] = (_blobs.upload(self._transport, parts, name, digest), 0)
@@ -151,6 +159,16 @@ class Shipper:
             _blobs.in_parallel(upload, _blobs.claim(self._transport, new))
             self._places |= {digest: (digest, 0) for digest in new}
         return manifest_digest
+
+
+def _seal(key: str, packed: Packed) -> Packed:
+    """Return a pickle of the encrypted envelope of another."""
+
+    def read(parts: list[Part]) -> list[bytes]:
+        return [part.piece[part.start : part.end] if isinstance(part, Span) else part for part in parts]
+
+    sealed = _sealing.seal(key, pickle.dumps((read(packed.stream), read(packed.buffers)), 5))
+    return Packed([Spool().add(pickle.dumps(sealed, 5))], refs=packed.refs, jobs=packed.jobs)
 
 
 def _write_scalars(items: Iterator[Item], file: File, index: array.array[int]) -> None:

@@ -10,6 +10,7 @@ import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from datetime import timedelta
 from decimal import Decimal
+from types import ModuleType
 from typing import Any, Protocol, TypedDict
 
 from ..errors import InvalidRequestError
@@ -169,6 +170,9 @@ class CallOptions(TaskOptions, total=False):
         Whether to show what the calls print. The default is True.
     return_exceptions : bool
         Return the exception of a call that fails in place of its value, instead of raising it.
+    send : module, str, or a sequence of them
+        Also send your values of these modules or variables, such as ``"config"``, ``"config.RATE"`` or the name of a
+        global of the script.
     """
 
     workdir: PathLike | None
@@ -179,6 +183,7 @@ class CallOptions(TaskOptions, total=False):
     batch_size: int | None
     logs: bool | None
     return_exceptions: bool | None
+    send: ModuleType | str | Sequence[ModuleType | str] | None
 
 
 def size_bytes(value: Size) -> int:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import contextlib
 import itertools
+import re
 import sys
 import threading
 import time
@@ -14,7 +15,7 @@ from typing import Any
 
 from ..display._live import can_redraw, write
 from ..display._screen import Screen
-from ..errors import InvalidRequestError
+from ..errors import InvalidRequestError, warn
 from ..files import _blobs
 from ..transport._transport import Transport
 
@@ -28,6 +29,7 @@ CHUNKS_MAX = 8
 #: How long a running task's traceback is held back, since the caller will probably get the exception instead.
 TRACEBACK_HOLD_SECONDS = 10.0
 
+_WARNING = re.compile(r"^ForgeWarning: (.*)\n", re.MULTILINE)
 _STREAMS = ("stdout", "stderr")
 
 
@@ -120,6 +122,7 @@ class Output:
         #: The tasks whose output is shown, and whether any other has had some.
         self._admitted: set[int] = set()
         self._is_full = False
+        self._warned: set[str] = set()
         self._finished: set[int] = set()
 
     def follow(self) -> None:
@@ -207,7 +210,17 @@ class Output:
     def _prefix(self, stream: _Stream) -> str:
         return f"[{stream.task}] " if self._is_numbered else ""
 
+    def _raise_warnings(self, stream: _Stream) -> None:
+        """Turn the warnings that workers have printed into warnings of this process, once each."""
+        messages = _WARNING.findall(stream.pending)
+        stream.pending = _WARNING.sub("", stream.pending)
+        for message in messages:
+            if message not in self._warned:
+                self._warned.add(message)
+                warn(message)
+
     def _show(self, stream: _Stream) -> None:
+        self._raise_warnings(stream)
         text = stream.pending
         stream.pending = ""
         if not (text or stream.is_truncated) or not self._admit(stream.task):

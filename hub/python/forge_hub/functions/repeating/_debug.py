@@ -21,6 +21,7 @@ from ...files import _inputs, _saving
 from .. import _pickling, _remote, _replica
 from .._shipping import CONTEXT_PATH
 from .._values import PythonJob
+from ..state import _imports
 from ._stored import Call, StoredJob, StoredSpec, Substitutes
 
 #: The placeholder that the hub shows for the value of a colleague's environment variable.
@@ -80,7 +81,7 @@ def _prepare(spec: StoredSpec, item: Any) -> Call:
     }
 
     def load_version(key: str) -> tuple[Any, int]:
-        return spec.load(spec.settings["state"][key], substitutes), 0
+        return spec.load_state(key, substitutes), 0
 
     if spec.settings["initializer"]:
         envelope, snapshot = spec.settings["initializer"]
@@ -100,7 +101,27 @@ class _TemporaryReplica(_replica.Replica):
 
     def __init__(self) -> None:
         super().__init__()
+        self._loaded: list[Any] = []
         self._contents: dict[int, tuple[Any, Any]] = {}
+
+    def _import(self, snapshot: dict[str, Any]) -> None:
+        self._original((("sys", ""), "argv"))
+        super()._import(snapshot)
+        for module in snapshot["modules"]:
+            if module in sys.modules:
+                self._rewind(_imports.find(module))
+
+    def _rewind(self, record: _imports.Import) -> None:
+        """Give a module's variables the objects that its import gave them, once."""
+        for key, (value, _) in record.baselines.items():
+            if key not in self._originals:
+                self._original(key)
+                self._assign(key, value)
+
+    def _value(self, version: str) -> Any:
+        # The pickles of release 0.1 refer to objects in versions that no variable holds.
+        self._loaded.append(super()._value(version))
+        return self._loaded[-1]
 
     def _original(self, key: _replica.Key) -> Any:
         original = super()._original(key)

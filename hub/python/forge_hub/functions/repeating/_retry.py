@@ -115,11 +115,13 @@ class _Retry:
             for function in code.shared_functions:
                 self._note_stored(function)
         for module in _imports.epoch.sources(self._sender.imported, only_edited=True):
-            if not _imports.epoch.imports[module].is_patched():
+            # `%autoreload` applies edits to functions without an import.
+            if not any(map(callable, _imports.epoch.imports[module].changes().values())):
                 warn(f"the retry lacks your edits to `{module}` since its import; use `importlib.reload` first")
         for message in self._warnings.values():
             warn(message)
         name = self._request["spec"]["name"] if self._corrected is None else name_of(self._corrected)
+        self._sender.add_key(items, is_open=False)
         job = self._job._retried(self._sender._post(self._send, name, items))
         job._caller = self._caller
         if self._caller._workdir != self._job._caller._workdir:
@@ -134,6 +136,8 @@ class _Retry:
         body = _options.place({"failed_only": True, "limits": {"idle_timeout": None}}, self._options)
         body |= body.pop("spec", {})
         body["spec"] = {"packages": None} | spec
+        if self._sender.env:
+            body["spec"]["env"] = self._sender.env
         after = [*body.get("after", self._request.get("after", ())), *({"job": job} for job in spec["argument_jobs"])]
         body["after"] = list({each["job"]: each for each in after}.values())
         return self._job._transport.json("POST", f"{self._job._path}/retry", body=body)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import io
 import json
+import os
 import pickle
 import struct
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -12,7 +13,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from ...files import _blobs
-from .. import _remote
+from .. import _remote, _replica, _sealing
 from .._values import PythonJob
 
 #: A blob's digest, or an object with its bytes in ``base64``.
@@ -100,6 +101,18 @@ class StoredSpec:
     def load(self, envelope: _remote.Envelope, substitutes: Substitutes) -> Any:
         return self._load_last([envelope], substitutes)
 
+    def load_state(self, version: str, substitutes: Substitutes) -> Any:
+        """Load a snapshot or a version of some variables. The job's `env` must be in this process's environment."""
+        value = self.load(self.settings["state"][version], substitutes)
+        if version in self.settings.get("sealed", ()):
+            envelope = pickle.loads(_sealing.unseal(os.environ.get(_sealing.KEY_VARIABLE, ""), value))
+            return self.load(envelope, substitutes)
+        if isinstance(value, dict) and "positions" not in value:
+            # A snapshot of release 0.1 also lists the variables that are left to an import.
+            versions = {key: each for key, each in value["versions"].items() if not str(each).startswith("imported")}
+            return value | {"versions": versions, "positions": {}, "hashes": {}}
+        return value
+
     def load_call(self, item: Any, substitutes: Substitutes) -> Call:
         head = [self.settings["head"][0]] if self.settings["head"] else []
         if type(item) is tuple:
@@ -145,5 +158,8 @@ class _Loader(_remote.Loader):
         self._substitutes = {id(original): substitute for original, substitute in substitutes.items()}
 
     def find_class(self, module: str, name: str) -> Any:
+        if (module, name) == (_replica.__name__, "make_jitted"):
+            # Release 0.1 stored numba's functions in this way.
+            return lambda kind, state: kind(state["py_func"], state["locals"], state["targetoptions"])
         found = super().find_class(module, name)
         return self._substitutes.get(id(found), found)

@@ -1,0 +1,86 @@
+"""Hashes small values, so that this process can tell later whether something inside them has changed."""
+
+from __future__ import annotations
+
+import hashlib
+import marshal
+import types
+from dataclasses import dataclass, field
+from typing import Any
+
+import cloudpickle
+
+from . import _code
+
+#: A value is *small* if its pickle has at most this size.
+SMALL_BYTES_MAX = 64 << 10
+
+
+@dataclass
+class Digest:
+    hash: bytes
+    #: The objects whose IDs were hashed. Holding them keeps those IDs from being reused.
+    held: list[Any] = field(compare=False)
+
+
+def digest(value: Any) -> Digest | None:
+    """Return the digest of a value, or None if it is not small."""
+    if type(value) is types.FunctionType and not any(_function_state(value)):
+        # Most variables of a module are such functions, and each submission looks at all of them.
+        return Digest(b"%d" % id(value.__code__), [value.__code__])
+    file = _HashingFile()
+    pickler = _DigestPickler(file)
+    try:
+        pickler.dump(value)
+    except Exception:
+        return None
+    return Digest(file.hash.digest(), pickler.held)
+
+
+def _function_state(function: types.FunctionType) -> tuple[Any, ...]:
+    return function.__defaults__, function.__kwdefaults__, function.__closure__, vars(function)
+
+
+class _HashingFile:
+    def __init__(self) -> None:
+        self.hash = hashlib.sha256()
+        self._size = 0
+
+    def write(self, data: Any) -> None:
+        view = memoryview(data)
+        self._size += view.nbytes
+        if self._size > SMALL_BYTES_MAX:
+            raise OverflowError("the value is not small")
+        self.hash.update(view.tobytes())
+
+
+class _DigestPickler(cloudpickle.Pickler):  # type: ignore[misc]
+    """Writes a pickle that is never loaded. Classes, modules and what cannot be pickled count by identity."""
+
+    def __init__(self, file: _HashingFile) -> None:
+        super().__init__(file, protocol=5)
+        self.held: list[Any] = []
+
+    def reducer_override(self, obj: Any) -> Any:
+        kind = type(obj)
+        if obj is int:
+            return NotImplemented
+        if kind is types.FunctionType and _code.is_single_dispatch(obj):
+            return self._by_identity(obj, dict(obj.registry))
+        if kind is types.FunctionType:
+            # Later versions of the format depend on reference counts.
+            return self._by_identity(obj, marshal.dumps(obj.__code__, 2), *_function_state(obj))
+        if kind is _code.CachedFunction:
+            return self._by_identity(obj, obj.__wrapped__)
+        if issubclass(kind, (type, types.ModuleType)):
+            return self._by_identity(obj)
+        if kind in self.dispatch_table:
+            return NotImplemented
+        try:
+            return obj.__reduce_ex__(5)
+        except Exception:
+            return self._by_identity(obj)
+
+    def _by_identity(self, obj: Any, *state: Any) -> Any:
+        self.held.append(obj)
+        return int, (id(obj),), state
