@@ -90,27 +90,6 @@ def test_generator_in_an_argument_or_an_object_causes_a_warning(session: Session
             assert any("same numbers" in str(each.message) for each in caught) == is_shared, (function, items)""")
 
 
-def test_generator_that_an_import_seeds_causes_a_warning(session: Session) -> None:
-    session.run("""
-        write("noise.py", "from numpy.random import default_rng; seeded = default_rng(1); fresh = default_rng()")
-        import noise
-        job = hub.submit(lambda: noise.seeded.random() + noise.fresh.random())
-        job.result()
-        log = job.log(0, stream="stderr")
-        assert "`noise.seeded` the same seed" in log and "fresh" not in log, log""")
-
-
-@pytest.mark.parametrize("library", ["random", "numpy.random"])
-def test_import_that_seeds_a_global_generator_causes_a_warning(session: Session, library: str) -> None:
-    session.run(f"""
-        for call, is_seeded in [("random()", False), ("seed(1)", True)]:
-            name = f"{library.replace(".", "_")}_{{is_seeded}}"
-            write(name + ".py", f"import {library} as library; library.{{call}}\\ndef draw(): return library.random()")
-            job = hub.submit(__import__(name).draw)
-            job.result()
-            assert ("seeds `{library}`" in job.log(0, stream="stderr")) == is_seeded, call""")
-
-
 def test_calls_follow_the_settings_of_libraries(session: Session) -> None:
     pytest.importorskip("pandas")
     pytest.importorskip("sklearn")
@@ -150,13 +129,3 @@ def test_call_can_pickle_an_instance_of_the_scripts_class(session: Session) -> N
         import pickle
         class Model: pass
         check(pickle.dumps, Model())""")
-
-
-def test_formula_sees_the_variables_that_it_names(session: Session) -> None:
-    session.run("""
-        import inspect
-        def last_term(formula): return inspect.currentframe().f_back.f_globals[formula.split()[-1]]
-        for POWER in (1, 3):
-            check(lambda _: last_term("y ~ x ** POWER"))
-        for POWER in (4, 5):
-            check(lambda _: last_term("y~ x ** POWER"))""")

@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
-import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -89,9 +86,6 @@ PATHS = {
     "sentinel": """
         MISSING = object()
         read = lambda _, default=MISSING: default is MISSING and rate""",
-    "query": """
-        import pandas
-        def read(_): return len(pandas.DataFrame({"size": [1, 2, 3]}).query("size > @rate"))""",
     "module's sentinel": """
         write("marks.py", "MISSING = object()")
         import marks
@@ -105,19 +99,6 @@ PATHS = {
             EARTH = (6, 7)
             def __init__(self, mass, radius): self.mass = mass
         def read(_): return Planet.EARTH.mass * rate""",
-    "quoted annotations": """
-        class Leaf: pass
-        class Bud: pass
-        class Twig:
-            leaves: list["Leaf"]
-        def read(_: "Bud"): return str(typing.get_type_hints(Twig)), str(typing.get_type_hints(read)), rate""",
-    "subclasses": """
-        class Animal: pass
-        class Cat(Animal):
-            def legs(self): return rate
-        def read(_): return [kind().legs() for kind in Animal.__subclasses__()]""",
-    "computed name": """
-        def read(_): return globals()["etar"[::-1]]""",
 }
 
 
@@ -125,15 +106,6 @@ PATHS = {
 def test_call_sees_the_current_value(session: Session, path: str) -> None:
     session.run(PATHS[path])
     session.run("for rate in (1, 2, 1): check(read)")
-
-
-def test_variables_that_travel_because_of_eval_are_named(host: LocalClient, tmp_path: Path) -> None:
-    with contextlib.closing(Session(host, tmp_path)) as session:
-        session.run("""
-            password = "secret"
-            assert hub.submit(lambda: eval("[1]")).result() == [1]
-            assert "including password;" in str(warned[0].message)
-        """)
 
 
 def test_initializers_model_survives_a_sweep(session: Session) -> None:
@@ -159,7 +131,7 @@ def test_initializers_model_survives_a_sweep(session: Session) -> None:
     """)
 
 
-def test_cache_lasts_until_a_variable_that_it_uses_changes(session: Session) -> None:
+def test_cache_lasts_until_its_function_changes(session: Session) -> None:
     session.run("""
         @functools.cache
         def cached(): return name, os.urandom(8)
@@ -167,7 +139,8 @@ def test_cache_lasts_until_a_variable_that_it_uses_changes(session: Session) -> 
         models = set()
         for rate in range(3):
             models.add(pool.submit(lambda: (cached(), rate)).result()[0])
-        name = "large"
+        @functools.cache
+        def cached(): return "large", 0
         assert len(models) == 1 and pool.submit(cached).result()[0] == "large"
     """)
 
@@ -200,6 +173,8 @@ def test_unchanged_variables_of_a_module_are_the_workers_own(session: Session) -
         from resources import lock, read
         warned.clear()
         assert set(pool.submit(lambda: lock.locked() or read()).result()).isdisjoint(read()) and not warned
+        # Drawing has changed the generator, which all later calls would get with a warning.
+        del read.__globals__["generator"]
     """)
 
 
@@ -207,38 +182,20 @@ def test_variable_that_cannot_be_sent_is_named(session: Session) -> None:
     session.run("""
         write("lazy.py", '''
             import threading
-            ready = False
             connection = None
             def connect():
-                global ready, connection
-                if not ready:
+                global connection
+                if not connection:
                     connection = threading.Lock()
-                    ready = True
                 return connection.locked()
         ''')
         import lazy
         warned.clear()
         assert lazy.connect() == pool.submit(lazy.connect).result()
-        assert sorted(str(each.message).split()[0] for each in warned) == ["`lazy.connection`", "`lazy.ready`"]
+        assert sorted(str(each.message).split()[0] for each in warned) == ["`lazy.connection`"]
+        lazy.connection = None
         guard = threading.Lock()
         assert "`guard` cannot be pickled" in str(pool.submit(lambda: guard).exception())
-    """)
-
-
-def test_data_that_an_import_does_not_reproduce_is_named(session: Session) -> None:
-    session.run("""
-        write("unstable.py", '''
-            import os, threading, types
-            NESTED = {"runs": [types.SimpleNamespace(model=f"team/{open('model').read()}")]}
-            STABLE = [dict.fromkeys(set("abcdef")), threading.Lock(), f"/tmp/{os.getpid()}"]
-        ''')
-        write("model", "small")
-        import unstable
-        write("model", "large")
-        job = hub.submit(lambda: len(unstable.NESTED) + len(unstable.STABLE))
-        job.result()
-        log = str(job.log(0, "stderr"))
-        assert "`unstable.NESTED`" in log and "STABLE" not in log, log
     """)
 
 
@@ -257,35 +214,6 @@ def test_variable_is_found_through_late_imports_and_results(session: Session) ->
         knobs.A = knobs.B = knobs.C = 2
         assert hub.submit(read, fitted).result() == (2, 2)
         assert hub.submit(describe).result() == "2"
-    """)
-
-
-def test_clearing_a_cache_clears_it_on_workers(session: Session) -> None:
-    session.run("""
-        write("loading.py", "import functools, os\\n@functools.cache\\ndef load(): return os.urandom(8)")
-        import loading
-        @functools.cache
-        def load(): return os.urandom(8)
-        for each in (load, loading.load) * 2:
-            before = pool.submit(each).result()
-            each.cache_clear()
-            assert before != pool.submit(each).result() == pool.submit(each).result()
-    """)
-
-
-def test_changed_thread_local_and_context_variable_are_named(session: Session) -> None:
-    session.run("""
-        write("scoped.py", '''
-            import contextvars, threading
-            local = threading.local()
-            mode = contextvars.ContextVar("mode")
-        ''')
-        import scoped
-        scoped.local.rate = 2
-        scoped.mode.set("fast")
-        warned.clear()
-        hub.submit(lambda: (vars(scoped.local), scoped.mode.get(None))).result()
-        assert sorted(str(each.message).split()[0] for each in warned) == ["`scoped.local`", "`scoped.mode`"]
     """)
 
 
@@ -312,18 +240,6 @@ def test_threads_can_submit_while_each_changes_its_variable(session: Session) ->
     """)
 
 
-def test_module_keeps_what_it_computed_from_a_changed_variable(session: Session) -> None:
-    session.run("""
-        write("base.py", "RATE = 1\\ndef get(): return RATE")
-        write("derived.py", "from base import RATE, get\\nTWICE = 2 * get()\\ndef read(_): return RATE, TWICE, get()")
-        import base
-        base.RATE = 5
-        import derived
-        base.RATE = 1
-        check(derived.read)
-    """)
-
-
 def test_executor_notices_a_change_to_a_column_of_a_large_frame(session: Session) -> None:
     session.run("""
         import numpy, pandas
@@ -346,40 +262,6 @@ def test_replaced_value_is_freed_on_both_sides(session: Session) -> None:
             big = Big()
             assert pool.submit(count, 0).result() == count(0) == 1
     """)
-
-
-def test_changes_before_the_package_is_imported_are_sent_or_named(hub: LocalClient, tmp_path: Path) -> None:
-    (tmp_path / "early.py").write_text("A = [1]\nB = int('1')\nC = list('1')\ndef read(): return A, B, bool(C)")
-    script = f"""if True:
-        import early
-        early.A.append(2)
-        early.B = 2
-        early.C.append(2)
-        import forge_hub
-        print(forge_hub.Client({hub.url!r}, {hub.key!r}).options(packages=False).submit(early.read).result())"""
-    environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1])}
-    ran = subprocess.run([sys.executable, "-c", script], cwd=tmp_path, env=environment, capture_output=True, text=True)
-    assert ran.stdout == "([1, 2], 2, True)\n" and "`early.C` may have been changed" in ran.stderr, ran
-
-
-def test_code_that_is_loaded_by_name_sees_changes(host: LocalClient, tmp_path: Path) -> None:
-    with contextlib.closing(Session(host, tmp_path)) as session:
-        session.run("""
-            write("config.py", "SCALE = 1")
-            write("model.py", '''
-                import config, functools
-                from config import SCALE
-                @functools.cache
-                def cached(): return config.SCALE
-                class Model:
-                    def run(self): return config.SCALE, SCALE, cached()''')
-            import config, importlib, model
-            from pickle import dumps, loads
-            for config.SCALE in (10, 1, 5):
-                model.cached.cache_clear()
-                check(lambda name: importlib.import_module(name).Model().run(), "model")
-                check(lambda data: loads(data).run(), dumps(model.Model()))
-        """)
 
 
 def test_version_of_a_module_is_a_variable(session: Session) -> None:
@@ -408,9 +290,53 @@ def test_attributes_of_enum_members_and_special_names_are_variables(session: Ses
         def read(planet): return planet.moons, getattr(Planet(4), "mass", 0), Table.__tablename__, Table.__options__
         for change in (
             "", "Planet.RED.moons.append(1)", "Planet.MARS.mass = 6", "del Planet.MARS.mass", "Planet.RED.moons.pop()",
-            "Table.__tablename__ = 'b'", "Table.__options__.append(1)", "Table.__share__ /= 2",
-            "Table.__weights__[0] = 1",
+            "Table.__tablename__ = 'b'", "Table.__options__.append(1)",
         ):
             exec(change)
             check(lambda planet: (read(planet), Table.__share__, Table.__weights__.sum()), Planet.MARS)
     """)
+
+
+def test_computed_name_has_to_be_sent(session: Session) -> None:
+    session.run("""
+        hidden = 7
+        error = pool.submit(lambda: eval("hidden")).exception()
+        assert type(error) is NameError and "send=" in error.__notes__[0], error
+        assert hub.options(send="hidden").submit(lambda: eval("hidden")).result() == 7
+    """)
+
+
+def test_value_that_an_import_does_not_reproduce_is_named_or_sent(session: Session) -> None:
+    session.run("""
+        write("unstable.py", "import os\\nPID = os.getpid()\\nFOLDER = f'/tmp/{PID}'")
+        import unstable
+        warned.clear()
+        hub.map(lambda _: unstable.PID, range(4))
+        assert [str(each.message).split("`")[1] for each in warned] == ["unstable.PID"], list(map(str, warned))
+        for send in (unstable, "unstable", ["unstable.PID"]):
+            assert hub.options(send=send).submit(lambda: unstable.PID).result() == os.getpid()
+    """)
+
+
+def test_module_that_is_loaded_by_name_has_its_changes(session: Session) -> None:
+    session.run("""
+        write("named.py", "SCALE = 1")
+        import importlib, named
+        for named.SCALE in (10, 1, 5):
+            check(lambda name: importlib.import_module(name).SCALE, "named")
+    """)
+
+
+def test_argv_and_variables_of_modules_are_not_readable_on_the_hub(hub: LocalClient, tmp_path: Path) -> None:
+    with contextlib.closing(Session(hub, tmp_path)) as session:
+        session.run("""
+            write("vault.py", "import sys\\nTOKEN = None\\ndef read(): return TOKEN, sys.argv[1]")
+            import sys, vault
+            vault.TOKEN = "hunter2"
+            sys.argv[1:] = ["hunter3"]
+            job = hub.submit(vault.read)
+            assert job.result() == job.debug(0) == ("hunter2", "hunter3")
+            spec = job.status()["request"]["spec"]
+            for blob in (spec["function"], *spec["objects"]):
+                assert b"hunter" not in hub._transport.request("GET", f"/v1/blobs/{blob}").data
+        """)

@@ -71,7 +71,6 @@ class Packed:
 class Snapshot(NamedTuple):
     """The versions of some variables, for `_replica`, and the pickle of each version."""
 
-    version: str
     packed: Packed
     values: dict[str, Packed]
     #: The versions that hold `sys.argv`, variables of modules or their hashes.

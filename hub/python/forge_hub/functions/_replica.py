@@ -196,8 +196,9 @@ class Replica:
 
     def _import(self, snapshot: dict[str, Any]) -> None:
         """Import modules as a new worker would, so that ``from config import RATE`` gets the original value."""
-        if snapshot.get("argv"):
-            sys.argv = snapshot["argv"]
+        hashes = {}
+        if snapshot.get("imports"):
+            sys.argv, hashes = self._load(snapshot["imports"])[0]
         missing = [name for name in snapshot["modules"] if name not in sys.modules]
         if not missing:
             return
@@ -210,7 +211,7 @@ class Replica:
                 # A call that needs the module imports it again, and then gets the error.
                 with contextlib.suppress(Exception):
                     importlib.import_module(name)
-        for key, expected in snapshot["hashes"].items():
+        for key, expected in hashes.items():
             if key[0][0] in missing and key[0][0] in sys.modules and key not in snapshot["versions"]:
                 self._check_import(key, expected)
 

@@ -52,7 +52,7 @@ class Shipper:
         """Return `function`, `items`, `objects` and `argument_jobs`. `named` has the pickles common to all items."""
         own = [item for item in items if isinstance(item, Packed)]
         common = list(filter(None, named.values()))
-        snapshots = {each.snapshot.version: each.snapshot for each in (*common, *own) if each.snapshot}
+        snapshots = {each.snapshot.packed.digest: each.snapshot for each in (*common, *own) if each.snapshot}
         state = {version: value for each in snapshots.values() for version, value in each.values.items()}
         state |= {digest: each.packed for digest, each in snapshots.items()}
         private = {version for each in snapshots.values() for version in each.private}
@@ -72,7 +72,7 @@ class Shipper:
             return locate(packed.stream, bytes), locate(packed.buffers, inline)
 
         def call(packed: Packed, inline: type = bytes) -> _remote.Call:
-            return envelope(packed, inline), packed.snapshot.version if packed.snapshot else None
+            return envelope(packed, inline), packed.snapshot.packed.digest if packed.snapshot else None
 
         arguments = {
             **settings,

@@ -8,6 +8,7 @@ import json
 import os
 import pickle
 import struct
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -110,7 +111,11 @@ class StoredSpec:
         if isinstance(value, dict) and "positions" not in value:
             # A snapshot of release 0.1 also lists the variables that are left to an import.
             versions = {key: each for key, each in value["versions"].items() if not str(each).startswith("imported")}
-            return value | {"versions": versions, "positions": {}, "hashes": {}}
+            return value | {"versions": versions, "positions": {}}
+        if isinstance(value, dict) and self.settings["sealed"] and _sealing.KEY_VARIABLE not in os.environ:
+            print("Running without the owner's `sys.argv` and module variables, which are private.", file=sys.stderr)
+            versions = {key: each for key, each in value["versions"].items() if each not in self.settings["sealed"]}
+            return value | {"versions": versions, "imports": None}
         return value
 
     def load_call(self, item: Any, substitutes: Substitutes) -> Call:

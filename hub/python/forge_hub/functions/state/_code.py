@@ -88,7 +88,9 @@ def variable_names(owner: Any) -> list[str]:
             if isinstance(owner, types.ModuleType):
                 is_data = not _MODULE_BOOKKEEPING.fullmatch(name)
             else:
-                is_data = type(value) in (*METHOD_TYPES, str, int, float) and not _CLASS_BOOKKEEPING.fullmatch(name)
+                is_data = type(value) in (*METHOD_TYPES, str, int, float, list) and not _CLASS_BOOKKEEPING.fullmatch(
+                    name
+                )
             if is_data:
                 names.append(name)
         elif type(value).__name__ not in _SLOT_TYPES:

@@ -160,13 +160,13 @@ def _register(record: Import) -> None:
     global epoch
     if previous := epoch.imports.get(record.name):
         following = Epoch(epoch.number + 1)
-        stale = {(key[1], id(value)) for key, (value, _) in previous.baselines.items()}
+        stale = {id(value) for value, _ in previous.baselines.values() if callable(value)}
         for other in list(epoch.imports.values()):
             if other is previous:
                 continue
-            # What `from module import name` took from the previous import counts as assigned: no worker can repeat it.
+            # A function or a class of the previous import counts as assigned, because no worker can import it.
             for key, (value, _) in list(other.baselines.items()):
-                if (key[1], id(value)) in stale and record.name in other.imports:
+                if id(value) in stale and getattr(value, "__module__", None) == record.name:
                     del other.baselines[key]
             following.add(other)
         epoch = following

@@ -16,6 +16,8 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+import cloudpickle
+
 from ...errors import InvalidRequestError, UnpicklableError, warn
 from ...files._inputs import Inputs
 from ...files._spool import Spool
@@ -65,7 +67,6 @@ class Tracker:
         self.tracks_script = True
         self.imported = imported
         self.inputs = inputs
-        self.spool = Spool()
         #: The user's classes that the calls can reach, and whose instances they thus may return.
         self.classes: weakref.WeakSet[type] = weakref.WeakSet()
         #: The globals that the initializer or a call assigns, and which workers thus can do without.
@@ -188,7 +189,7 @@ class _Capture:
         self.snapshot = self._pack()
         self._imports = self._describe_imports()
         self._digest = digest(self._read(changes))
-        if self._digest and self._has_raced():
+        if self._digest and (self._has_raced() or any(map(_is_copied, self._digest.held))):
             self._digest = None
         # A capture must not keep a replaced value alive.
         self._objects.clear()
@@ -284,7 +285,7 @@ class _Capture:
     def _pickle(self, keys: list[Key]) -> tuple[Value, dict[int, Any]]:
         variables = {key: self._objects[key] for key in keys}
         what = f"the variable `{self._label(keys[0])}`"
-        return _variables.pack(variables, what, self._origins, self._tracker.inputs, self._tracker.spool)
+        return _variables.pack(variables, what, self._origins, self._tracker.inputs)
 
     def _report_errors(self) -> None:
         for key, error in self._errors.items():
@@ -311,10 +312,16 @@ class _Capture:
         records = self._modules(values)
         if not (records or self._versions or values):
             return None
+        imports = None
+        if records:
+            hashes = {key: each for record in records for key, each in record.hashes.items()}
+            packed = Pickler(Spool(), set()).pack([list(map(str, sys.argv)), hashes], "`sys.argv`")
+            imports = _sealing.private_hash(packed.digest)
+            values.append(Value(imports, packed, Uses(), set()))
+            private.add(imports)
         contents = {
             "modules": [record.name for record in records],
-            "argv": list(map(str, sys.argv)) if records else None,
-            "hashes": {key: each for record in records for key, each in record.hashes.items()},
+            "imports": imports,
             "classes": list(self._classes),
             "versions": self._versions,
             "positions": positions,
@@ -323,10 +330,7 @@ class _Capture:
         for value in values:
             packed.refs |= value.packed.refs
             packed.jobs |= value.packed.jobs
-        version = _sealing.private_hash(packed.digest)
-        if records:
-            private.add(version)
-        return Snapshot(version, packed, {value.version: value.packed for value in values}, private)
+        return Snapshot(packed, {value.version: value.packed for value in values}, private)
 
     def _has_instances(self, keys: tuple[Key, ...]) -> bool:
         is_code = all(issubclass(type(self._objects[key]), (type, *_code.METHOD_TYPES)) for key in keys)
@@ -341,6 +345,15 @@ class _Capture:
             if name != SCRIPT and _code.is_own(name):
                 _imports.find(name)
         return _imports.epoch.reachable(imported)
+
+
+def _is_copied(obj: Any) -> bool:
+    """Return whether a function or a class is pickled with variables of its own, which a digest does not cover."""
+    if cloudpickle.list_registry_pickle_by_value():
+        return True
+    if type(obj) is types.FunctionType:
+        return not (_code.home_of(obj) or _code.is_global(obj))
+    return isinstance(obj, type) and not (_code.is_tracked_class(obj) or _code.is_global(obj))
 
 
 def _count_large(label: str) -> None:

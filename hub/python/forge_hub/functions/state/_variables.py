@@ -10,6 +10,7 @@ import enum
 import functools
 import logging
 import types
+import weakref
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
@@ -25,6 +26,8 @@ from . import _code, _imports
 
 _SINGLETONS = (type, types.ModuleType, types.FunctionType, enum.Enum, logging.Logger)
 _being_defined: set[type] = set()
+#: The pickle of each version, so that queued calls hold only one copy.
+_pickles: weakref.WeakValueDictionary[str, Packed] = weakref.WeakValueDictionary()
 
 
 class Value(NamedTuple):
@@ -37,25 +40,25 @@ class Value(NamedTuple):
 
 
 def pack(
-    variables: dict[Key, Any], what: str, origins: Mapping[int, Key], inputs: Inputs, spool: Spool
+    variables: dict[Key, Any], what: str, origins: Mapping[int, Key], inputs: Inputs
 ) -> tuple[Value, dict[int, Any]]:
     """Return the pickle of some variables, and the mutable objects in it by ID.
 
     `origins` has the objects that a worker takes from its own imports.
     """
     objects = list(variables.values())
-    pickler = _ValuePickler(spool, inputs, origins)
+    pickler = _ValuePickler(inputs, origins)
     packed = pickler.pack(objects, what)
     memo = pickler.memo.copy()
     prefixes = tuple(prefix[:-1] for prefix in main_prefixes())
     has_path = any(type(obj) is str and obj.startswith(prefixes) for _, obj in memo.values())
     if has_path or not origins.keys().isdisjoint(memo.keys()):
-        pickler = _ReferencingPickler(spool, inputs, origins)
+        pickler = _ReferencingPickler(inputs, origins)
         packed = pickler.pack(objects, what)
         memo = pickler.memo.copy()
     mutable = {id(obj): obj for _, obj in memo.values() if _is_mutable(type(obj))}
     version = _sealing.private_hash(f"{list(variables)} {packed.digest}")
-    return Value(version, packed, pickler.uses, pickler.imported), mutable
+    return Value(version, _pickles.setdefault(version, packed), pickler.uses, pickler.imported), mutable
 
 
 def _is_mutable(kind: Any) -> bool:
@@ -75,7 +78,7 @@ def class_key(kind: type) -> OwnerKey:
 @functools.lru_cache(maxsize=_replica.CLASSES_MAX)
 def define(kind: Any, _epoch: _imports.Epoch) -> tuple[Value, list[str]]:
     """Return the definition of a class, and the names of the variables that it had then."""
-    pickler = _ValuePickler(Spool(), None, {})
+    pickler = _ValuePickler(None, {})
     _being_defined.add(kind)
     try:
         packed = pickler.pack([kind], f"the class `{kind.__qualname__}`")
@@ -88,8 +91,8 @@ def define(kind: Any, _epoch: _imports.Epoch) -> tuple[Value, list[str]]:
 class _ValuePickler(Pickler):
     """Pickles the user's functions by value, since their names may stand for others by the time it is loaded."""
 
-    def __init__(self, spool: Spool, inputs: Inputs | None, origins: Mapping[int, Key]) -> None:
-        super().__init__(spool, set(), inputs=inputs)
+    def __init__(self, inputs: Inputs | None, origins: Mapping[int, Key]) -> None:
+        super().__init__(Spool(), set(), inputs=inputs)
         self._origins = origins
 
     def reducer_override(self, obj: Any) -> Any:
