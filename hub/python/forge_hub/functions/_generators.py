@@ -17,8 +17,8 @@ REMEMBERED_MAX = 256
 #: The generators that the most recent calls got a copy of.
 _sent: collections.deque[Any] = collections.deque(maxlen=REMEMBERED_MAX)
 
-#: The variable that holds a module's global generator, by the module of the generator's class.
-_GLOBAL = {"random": "_inst", "numpy.random.mtrand": "_rand"}
+#: The modules whose functions are methods of a global generator, by the package of the generator's class.
+_GLOBAL = {"random": "random", "numpy": "numpy.random"}
 _GENERATOR_TYPES = {
     ("random", "Random"),
     ("numpy.random._generator", "Generator"),
@@ -34,9 +34,10 @@ def is_generator(obj: Any) -> bool:
 
 def global_name(obj: Any) -> str | None:
     """Return the importable name of a global generator, which `random.choice` or a SciPy distribution holds."""
-    module = str(type(obj).__module__)
-    if module in _GLOBAL and obj is getattr(sys.modules[module], _GLOBAL[module], None):
-        return f"{module}:{_GLOBAL[module]}"
+    module = _GLOBAL.get(str(type(obj).__module__).partition(".")[0], "")
+    method = getattr(sys.modules.get(module), "shuffle", None)
+    if method and obj is getattr(method, "__self__", None):
+        return f"{module}:shuffle.__self__"
     return None
 
 
