@@ -79,4 +79,4 @@ __all__ = [
 ]
 
 _imports.observe()
-_joblib_hook.install(_client.current)
+_joblib_hook.install(_client.joblib_backend)

@@ -9,12 +9,13 @@ import weakref
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
-from ._runner import Runner
+from ._runner import Runner, joblib_caller
 from .display import _display
 from .errors import CallError, JobError, NotFoundError
 from .executors import _pool
 from .functions import _workers
 from .functions._calls import Caller
+from .functions._core import error_origins, python_core_of
 from .functions._pickling import Ref
 from .functions._values import PythonJob
 from .jobs import _run
@@ -47,9 +48,16 @@ _serial = itertools.count()
 def current() -> Client:
     """Return the most recent client that is still open, or else a new `Client()`."""
     for _, client in sorted(_clients.items(), reverse=True):
-        if not client._transport.link.is_closed:
+        if not client._transport.link.is_closed:  # noqa: SLF001
             return client
     return Client()
+
+
+def joblib_backend(client: Runner | None = None, **options: Any) -> Any:
+    """Return the backend ``"forge"``. This imports joblib."""
+    from .executors._joblib import Backend
+
+    return Backend(client or current(), joblib_caller, **options)
 
 
 class Client(Runner):
@@ -172,10 +180,10 @@ class Client(Runner):
             error = job.__cause__ if isinstance(job.__cause__, CallError) else job
             if not isinstance(error, JobError):
                 raise NotFoundError(f"this {type(job).__name__} does not come from a job", "not_found")
-            if isinstance(error, CallError) and error._job:
+            if origin := error_origins.get(error):
                 # Attach anew, because an executor's own job handle stops working when the executor is aborted.
                 handle = self.job(error.job_id)
-                error._job._hand_over(handle)
+                origin.hand_over(python_core_of(handle))
                 return handle
             job = error.job_id
         if not re.fullmatch(r"j\d+", job):
@@ -189,7 +197,7 @@ class Client(Runner):
         if isinstance(attached, PythonJob):
             trusted = [trust] if isinstance(trust, str) else trust
             # A user must not be able to impersonate another by choosing the other's ID as a name.
-            attached._is_trusted = any(
+            python_core_of(attached).is_trusted = any(
                 user == status.get("owner_id" if re.fullmatch(r"u\d+", user) else "owner") for user in trusted
             )
         return attached
@@ -216,5 +224,5 @@ class Client(Runner):
         kind: type[Job[Any]] = Recheck if "recheck_of" in status else _JOB_CLASSES.get(status["kind"], Job)
         job = kind(self._transport, status)
         if isinstance(job, PythonJob):
-            job._caller = self._new_caller({})
+            python_core_of(job).caller = self._new_caller({})
         return job

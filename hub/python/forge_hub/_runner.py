@@ -15,10 +15,11 @@ from .functions import _keywords
 from .functions._calls import Caller
 from .functions._values import PythonJob
 from .jobs import _options, _run
-from .jobs._job import Job
+from .jobs._job import Job, core_of
 from .jobs._options import CallOptions
 from .jobs._run import CommandJob
 from .kinds._methods import Kinds
+from .transport._transport import Transport
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -56,6 +57,11 @@ class Runner:
 
     def __init__(self, client: Client, options: Mapping[str, Any]) -> None:
         self._parent = client
+        # A client is the runner that has the connection and the defaults, which all others share.
+        root: Runner = client
+        self._transport: Transport = root._transport
+        self._task_options: Callable[[Mapping[str, Any]], dict[str, Any]] = root._task_options
+        self._new_caller: Callable[[Mapping[str, Any]], Caller] = root._new_caller
         self._options = options
         #: The `Caller` is reused between jobs, because it has already resolved their image or conda packages.
         self._cached_caller: Caller | None = None
@@ -109,7 +115,7 @@ class Runner:
         [1024, 9]
         """
         function = _keywords.bind(function, kwargs)
-        job = self._caller("map")._map(function, (items, *more_items))
+        job = self._caller("map").start_map(function, (items, *more_items))
         return job.result() if job else []
 
     def map_async(
@@ -124,7 +130,7 @@ class Runner:
         >>> values = await hub.map_async(simulate, rates)
         """
         function = _keywords.bind(function, kwargs)
-        if job := self._caller("map_async")._map(function, (items, *more_items)):
+        if job := self._caller("map_async").start_map(function, (items, *more_items)):
             return job
         raise InvalidRequestError("there are no items", "bad_items", ["a job needs at least one; `map` accepts none"])
 
@@ -228,7 +234,7 @@ class Runner:
         >>> job.result().to_pandas()
         """
         _options.reject_keywords("run", misplaced)
-        options = self._client._task_options(self._options_for("run"))
+        options = self._task_options(self._options_for("run"))
         progress = options.pop("progress", None)
         workdir = Path(options.pop("workdir")).expanduser().resolve() if "workdir" in options else None
         flags = _run.file_flags(
@@ -249,19 +255,19 @@ class Runner:
             "--assume-unchanged": assume_unchanged,
         }
         flags += [switch for switch, is_set in switches.items() if is_set]
-        transport = self._client._transport
+        transport = self._transport
         job = CommandJob(transport, _run.submit(transport, command, each, flags, options))
-        job._progress = progress
+        core_of(job).progress = progress
         if workdir:
             spec = job.status()["request"]["spec"]
             declared = [path for name in ("outputs", "optional_outputs", "stdout") for path in listed(spec.get(name))]
-            job._workdir = WorkdirDestination(workdir, declared, merges_outputs=False)
+            core_of(job).workdir = WorkdirDestination(workdir, declared, merges_outputs=False)
         return job
 
     @property
     def kinds(self) -> Kinds:
         """The built-in kinds: `monte_carlo`, `blas`, `climate_pca`, `cat_model` and `ffmpeg`."""
-        return Kinds(self._client._transport, lambda: self._options_for("kinds"))
+        return Kinds(self._transport, lambda: self._options_for("kinds"))
 
     @property
     def _client(self) -> Client:
@@ -279,8 +285,16 @@ class Runner:
     def _caller(self, method: str) -> Caller:
         options = self._options_for(method)
         if self._cached_caller is None:
-            self._cached_caller = self._client._new_caller(options)
+            self._cached_caller = self._new_caller(options)
         return self._cached_caller
+
+
+def joblib_caller(runner: Runner, options: dict[str, Any], default_env: dict[str, Any]) -> Caller:
+    """Return the caller for a joblib backend, whose options override those of `runner`."""
+    runner = runner.options(**options)
+    if default_env:
+        runner = runner.options(env=default_env | runner._options.get("env", {}))  # noqa: SLF001
+    return runner._caller("executor")  # noqa: SLF001
 
 
 def _snapshot(value: Any) -> Any:

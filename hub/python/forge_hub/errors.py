@@ -107,11 +107,6 @@ class CallError(JobFailedError):
     type_name: str | None = None
     message: str | None = None
     traceback: str | None = None
-    #: The job handle that raised this error, for `Client.job`. It is valid only in this process.
-    _job: Any = None
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), self.args, vars(self) | {"_job": None}
 
 
 class WorkerError(CallError, BrokenProcessPool):

@@ -130,7 +130,7 @@ def is_private(path: str) -> bool:
 def contents(paths: Iterable[str]) -> set[str]:
     """Return the files and empty folders that travel if these paths are named as inputs."""
     private = InputFilter()
-    return {str(file) for path in filter(os.path.exists, paths) for file in _inputs._walk(Path(path), (), private)}
+    return {str(file) for path in filter(os.path.exists, paths) for file in _inputs.walk(Path(path), (), private)}
 
 
 def stamp(path: str) -> str:

@@ -35,19 +35,20 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
     supports_retrieve_callback = True
     supports_inner_max_num_threads = True
 
-    def __init__(self, client: Runner, **options: Any) -> None:
+    def __init__(self, client: Runner, new_caller: Callable[..., _calls.Caller], **options: Any) -> None:
         super().__init__(**options)
         self._client = client
+        self._new_caller = new_caller
         self._options: dict[str, Any] = dict(self.backend_kwargs)
         self._workers: _pool.Pool | None = None
         self._concurrency: int | None = None
 
     def _caller(self) -> _calls.Caller:
         options = {name: value for name, value in self._options.items() if name not in ("initializer", "initargs")}
+        limits = {}
         if self.inner_max_num_threads is not None:
             limits = dict.fromkeys(self.MAX_NUM_THREADS_VARS, self.inner_max_num_threads)
-            options["env"] = limits | (options.get("env", self._client._options.get("env")) or {})
-        return self._client.options(**options)._caller("executor")
+        return self._new_caller(self._client, options, limits)
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
         if n_jobs == 0:
@@ -74,7 +75,7 @@ class Backend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
         options = self._options
         self.terminate()
         self._workers = _pool.Pool(caller, self._n_jobs, options.get("initializer"), options.get("initargs", ()), True)
-        self._workers.sender.reduce = _memmaps.share if caller._host else None
+        self._workers.sender.reduce = _memmaps.share if caller.host else None
         self.MIN_IDEAL_BATCH_DURATION = self._workers.horizon()
         self.MAX_IDEAL_BATCH_DURATION = 10 * self.MIN_IDEAL_BATCH_DURATION
 

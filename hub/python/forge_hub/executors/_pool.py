@@ -27,11 +27,13 @@ from typing import Any, NamedTuple
 from ..display._progress import Watch
 from ..errors import ConflictError, ForgeError, NotFoundError, calling_line, warn, warning_origin
 from ..functions._calls import Caller, Sender
+from ..functions._core import PythonCore, python_core_of
 from ..functions._pickling import Packed
-from ..functions._values import REFRESH_SECONDS, Outcome, PythonJob, Reader
+from ..functions._values import REFRESH_SECONDS, Outcome, Reader
 from ..functions._workers import WorkerGroup
 from ..jobs import _options
-from ..jobs._job import Job
+from ..jobs._core import JobCore
+from ..jobs._job import Job, core_of
 from ..project import _environment
 from ..transport import _waiting
 from ..transport._transport import Transport
@@ -75,7 +77,7 @@ if hasattr(os, "register_at_fork"):
 def close_all(transport: Transport | None, abort: bool) -> None:
     """Shut down the pools of one client, or of all."""
     for pool in list(_active):
-        if transport in (None, pool.caller._transport):
+        if transport in (None, pool.caller.transport):
             if abort:
                 pool.abort(BrokenProcessPool("the client was closed"))
             pool.close()
@@ -86,10 +88,10 @@ def concurrency(caller: Caller) -> int:
     """Return how many calls with these options the cluster can run at once, or 1 if none."""
     nothing = {"base64": base64.b64encode(struct.pack("<3Q", 1, 0, 2) + b"N.").decode()}
     spec = {"python": _environment.python_version(), "function": nothing, "items": nothing}
-    plan = caller._transport.json(
+    plan = caller.transport.json(
         "POST",
         "/v1/plans",
-        body=_options.submission("python", spec, caller._options | {"after": None, "idle_timeout": None}),
+        body=_options.submission("python", spec, caller.options | {"after": None, "idle_timeout": None}),
     )
     return max(1, int(plan["capacity"]["concurrency"]))
 
@@ -99,15 +101,15 @@ class _Call(NamedTuple):
     name: str
     packed: Packed
 
-    def unfinished_jobs(self) -> list[Job[Any]]:
+    def unfinished_jobs(self) -> list[JobCore]:
         """Return the jobs among its arguments whose end the hub has not reported yet."""
-        return [job for job in self.packed.jobs.values() if not job._status.get("ended_at")]
+        return [job for job in self.packed.jobs.values() if not job.status.get("ended_at")]
 
 
 class _Feed:
     """One of a pool's jobs, and the calls that wait for its values."""
 
-    def __init__(self, job: PythonJob[Any]) -> None:
+    def __init__(self, job: PythonCore) -> None:
         self.job = job
         self.reader = Reader(job)
         self.watch = Watch(job.id, None, False)
@@ -139,7 +141,7 @@ class Pool:
         #: Why no call can run any more.
         self.broken: BaseException | None = None
         self._aborted_at = 0.0
-        self.sender = Sender(caller, caller._transport.waiting(self._check), os.urandom(16).hex())
+        self.sender = Sender(caller, caller.transport.waiting(self._check), os.urandom(16).hex())
         self._initializer = initializer and functools.partial(initializer, *initargs)
         self.sender.is_executor = not is_for_joblib
         self.sender.tracker.tracks_script = initializer is not None or not is_for_joblib
@@ -147,7 +149,7 @@ class Pool:
         if is_for_joblib:
             self.sender.pool = _identity(packed) if packed else "joblib"
         if not is_for_joblib:
-            self.sender.workers = WorkerGroup(caller._transport)
+            self.sender.workers = WorkerGroup(caller.transport)
         self._packing = threading.RLock()
         # Never complete a future while holding this lock: its callbacks may submit calls.
         self._lock = threading.Condition()
@@ -162,7 +164,7 @@ class Pool:
         self._finish_times: deque[float] = deque(maxlen=RELEASED_AHEAD_MAX)
         #: The earlier jobs that may have unfinished calls, followed by the one that takes new calls.
         self._feeds: list[_Feed] = []
-        self._workdir_jobs: list[PythonJob[Any]] = []
+        self._workdir_jobs: list[PythonCore] = []
         self._is_sending = self._is_closed = False
         self._has_sent_all = threading.Event()
         self._origin = calling_line()
@@ -173,7 +175,7 @@ class Pool:
 
     def horizon(self) -> float:
         """Return how many seconds of work keep a worker busy while its next calls are on their way."""
-        return HORIZON_SECONDS + HORIZON_ROUND_TRIPS * min(self.sender._transport.link.delay, 1)
+        return HORIZON_SECONDS + HORIZON_ROUND_TRIPS * min(self.sender.transport.link.delay, 1)
 
     def submit(
         self, name: str, function: Any, args: tuple[Any, ...], kwargs: dict[str, Any], seen: Any = None
@@ -303,13 +305,13 @@ class Pool:
 
     def _send_all(self) -> None:
         try:
-            for job in _options._list(self.caller._options.get("after", ())):
+            for job in _options.as_list(self.caller.options.get("after", ())):
                 self._look_up(getattr(job, "id", job)).wait(progress=False)
             while self._send_next():
                 pass
             for job in self._workdir_jobs:
                 try:
-                    job._save_changes()
+                    job.save_changes()
                 except (ForgeError, OSError, BrokenProcessPool) as error:
                     warn(f"the files of job {job.id} were not saved: {error}")
         except BaseException as error:
@@ -320,7 +322,7 @@ class Pool:
             deadline = time.monotonic() + FINISH_SECONDS
             for feed in reversed(self._feeds):
                 with contextlib.suppress(ForgeError, TimeoutError), _waiting.until(deadline):
-                    self.caller._transport.request("POST", f"{feed.job._path}/{action}", body={})
+                    self.caller.transport.request("POST", f"{feed.job.path}/{action}", body={})
             if not self._is_for_joblib:
                 self.sender.workers.retire()
             _active.discard(self)
@@ -331,7 +333,7 @@ class Pool:
                 continue
             # If the job has been closed or deleted, the next addition finds that out.
             with contextlib.suppress(ForgeError, TimeoutError), _waiting.until(time.monotonic() + KEEPALIVE_SECONDS):
-                self.caller._transport.request("POST", f"{self._feeds[-1].job._path}/keepalive")
+                self.caller.transport.request("POST", f"{self._feeds[-1].job.path}/keepalive")
 
     def _send_next(self) -> bool:
         self._unblock()
@@ -359,12 +361,12 @@ class Pool:
         return True
 
     def _look_up(self, job: str) -> Job[Any]:
-        return Job(self.sender._transport, self.sender._transport.json("GET", f"/v1/jobs/{job}"))
+        return Job(self.sender.transport, self.sender.transport.json("GET", f"/v1/jobs/{job}"))
 
-    def _find(self, job: str) -> Job[Any] | None:
+    def _find(self, job: str) -> JobCore | None:
         """Return a job, unless it has been deleted."""
         try:
-            return self._look_up(job)
+            return core_of(self._look_up(job))
         except NotFoundError:
             return None
 
@@ -376,7 +378,7 @@ class Pool:
             gone = set()
         for job in {job for call in blocked for job in call.unfinished_jobs()}:
             try:
-                job._status = self._look_up(job.id)._status
+                job.status = core_of(self._look_up(job.id)).status
             except NotFoundError:
                 gone.add(job)  # The hub will reject the call.
         with self._lock:
@@ -395,7 +397,7 @@ class Pool:
         with self._lock:
             self._feeds[-1].futures.update(zip(tasks, (call.future for call in calls), strict=True))
 
-    def _add(self, job: PythonJob[Any], name: str, items: list[Packed]) -> range | None:
+    def _add(self, job: PythonCore, name: str, items: list[Packed]) -> range | None:
         """Add calls to a job, and return their numbers. Return None if it has been closed or deleted."""
         try:
             return self.sender.add(job, name, items)
@@ -403,25 +405,25 @@ class Pool:
             found = self._find(job.id)
             if found is None:
                 return None
-            if _was_stopped(found._status, self.caller._options.get("max_failures")):
-                self.abort(found._error())
+            if _was_stopped(found.status, self.caller.options.get("max_failures")):
+                self.abort(found.error())
                 raise
-            if found._status.get("open"):
+            if found.status.get("open"):
                 raise
             return None
 
     def _start(self, name: str, items: list[Packed]) -> range:
         """Start a job with these calls, and return their numbers."""
         options: dict[str, Any] = {"open": True, "max_concurrency": self._max_workers}
-        options["idle_timeout"] = self.caller._options.get("idle_timeout", IDLE_SECONDS)
+        options["idle_timeout"] = self.caller.options.get("idle_timeout", IDLE_SECONDS)
         if self._feeds:
             # Retention may have deleted the previous job's files, and the jobs that it has waited for.
             self.sender.forget_uploads()
             for option in ("after", "after_any"):
-                jobs = _options._list(self.caller._options.get(option, ()))
+                jobs = _options.as_list(self.caller.options.get(option, ()))
                 options[option] = [job for job in jobs if self._find(getattr(job, "id", job))]
-        job = self.sender.start(name, items, BATCH_SIZE, **options)
-        if job._workdir:
+        job = python_core_of(self.sender.start(name, items, BATCH_SIZE, **options))
+        if job.workdir:
             self._workdir_jobs.append(job)
         with self._lock:
             self._feeds = [*self._awaited_feeds(), _Feed(job)]

@@ -73,7 +73,7 @@ def _find(patterns: Paths, workdir: Path | None) -> dict[str, Path]:
             raise InvalidRequestError(detail, "invalid_request", ["to send a file anyway, name it without wildcards"])
         for match in matches:
             place = _within(workdir or Path.cwd(), match) or _within(Path.cwd(), match) or Path(match.name)
-            for source in _walk(match, (), private):
+            for source in walk(match, (), private):
                 path = (place / source.relative_to(match)).as_posix()
                 if path != "." and not found.setdefault(path, source).samefile(source):
                     raise InvalidRequestError(
@@ -87,7 +87,7 @@ def _find(patterns: Paths, workdir: Path | None) -> dict[str, Path]:
     return {path: source for path, source in found.items() if not (path in filled and source.is_dir())}
 
 
-def _walk(path: Path, ancestors: tuple[Path, ...], private: InputFilter) -> Iterator[Path]:
+def walk(path: Path, ancestors: tuple[Path, ...], private: InputFilter) -> Iterator[Path]:
     root = ancestors[0] if ancestors else path
     if path.is_file():
         yield path
@@ -98,7 +98,7 @@ def _walk(path: Path, ancestors: tuple[Path, ...], private: InputFilter) -> Iter
     elif entries := sorted(entry for entry in path.iterdir() if private.admits(entry, root)):
         inside = (*ancestors, path.resolve())
         for entry in entries:
-            yield from _walk(entry, inside, private)
+            yield from walk(entry, inside, private)
     else:
         yield path
 

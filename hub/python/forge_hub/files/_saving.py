@@ -84,7 +84,7 @@ def write(transport: Transport, folder: Path, entries: Mapping[str, Entry], sent
     """Create or replace these paths. A link has to lead to one of them, or to one that was `sent`."""
     groups: dict[object, list[Entry]] = {}
     for path, entry in entries.items():
-        target = _prepare(folder, path)
+        target = prepare(folder, path)
         if entry["type"] == "folder":
             target.mkdir(exist_ok=True)
         elif entry["type"] == "file" and has(target, entry) and not (target.is_symlink() and path in sent):
@@ -102,7 +102,7 @@ def write(transport: Transport, folder: Path, entries: Mapping[str, Entry], sent
         if posixpath.normpath(posixpath.join(posixpath.dirname(path), entry["target"])) not in known:
             warn(f"the link `{path}` is not saved, because it leads to no output")
             continue
-        link = _prepare(folder, path)
+        link = prepare(folder, path)
         link.unlink(missing_ok=True)
         link.symlink_to(entry["target"])
 
@@ -138,7 +138,7 @@ def version_control_part(folder: Path, path: str, declared: Sequence[str]) -> st
     return None
 
 
-def _prepare(folder: Path, name: str) -> Path:
+def prepare(folder: Path, name: str) -> Path:
     """Create the folders of an output. Only the outermost may be a link, such as the user's own to a larger disk."""
     path = Path(name)
     if ".." in path.parts or path.anchor or (os.name == "nt" and ":" in name):

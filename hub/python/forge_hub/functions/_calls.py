@@ -27,9 +27,10 @@ from ..project._layout import Environment, mirrored
 from ..transport import _program
 from ..transport._transport import Transport
 from . import _logging, _lookups, _sealing, _settings, _workers
+from ._core import SINGLE_CALL_LABEL, PythonCore, python_core_of
 from ._pickling import Packed, Pickler, Ref
 from ._shipping import CONTEXT_PATH, OWN_BLOB_BYTES_MIN, Item, Shipper
-from ._values import SINGLE_CALL_LABEL, PythonJob
+from ._values import PythonJob
 from .state import _imports
 from .state._code import is_global
 from .state._tracker import CallPickler, Tracker
@@ -70,89 +71,89 @@ class Caller:
         if software:
             host = None
             pins_packages = False
-        self._transport = transport
-        self._host = host
-        self._options = {name: value for name, value in options.items() if value is not None}
-        self._batch_size: int | None = self._options.pop("batch_size", None)
-        self.send = _options._list(self._options.pop("send", ()))
-        self._logs = self._options.pop("logs", None) is not False
-        self._progress: bool | None = self._options.pop("progress", None)
-        self._returns_exceptions = bool(self._options.pop("return_exceptions", False))
-        self._inputs = listed(self._options.pop("inputs", None))
-        self._workdir: PathLike | None = self._options.pop("workdir", None)
+        self.transport = transport
+        self.host = host
+        self.options = {name: value for name, value in options.items() if value is not None}
+        self.batch_size: int | None = self.options.pop("batch_size", None)
+        self.send = _options.as_list(self.options.pop("send", ()))
+        self.logs = self.options.pop("logs", None) is not False
+        self.progress: bool | None = self.options.pop("progress", None)
+        self.returns_exceptions = bool(self.options.pop("return_exceptions", False))
+        self.inputs = listed(self.options.pop("inputs", None))
+        self.workdir: PathLike | None = self.options.pop("workdir", None)
         #: Where the workers of an earlier job that this caller continues have their working directory.
-        self._workdir_place: str | None = None
-        self._outputs = {
-            name: [output_path(self._folder(), path) for path in listed(self._options.pop(name, None))]
+        self.workdir_place: str | None = None
+        self.outputs = {
+            name: [output_path(self.folder(), path) for path in listed(self.options.pop(name, None))]
             for name in ("outputs", "optional_outputs")
         }
-        self._pin = pins_packages
-        self._packages: list[str] | None = None
-        self._use_packages(self._options.pop("packages", None))
+        self.pin = pins_packages
+        self.packages: list[str] | None = None
+        self.use_packages(self.options.pop("packages", None))
         for name, given in software.items():
-            self._options[name] = _program.resolve(transport, name, given, _environment.python_version())
+            self.options[name] = _program.resolve(transport, name, given, _environment.python_version())
         if host:
-            if self._options.get("verify") not in (None, "none", {"mode": "none"}):
+            if self.options.get("verify") not in (None, "none", {"mode": "none"}):
                 fix = "use `local(task_agents=3, isolate=True)`"
                 raise InvalidRequestError("`verify` needs a sandbox for each copy of a call", "invalid_request", [fix])
-            self._options.setdefault("time_limit", HOST_TIME_LIMIT)
-            if not self._options.setdefault("network", True):
+            self.options.setdefault("time_limit", HOST_TIME_LIMIT)
+            if not self.options.setdefault("network", True):
                 raise InvalidRequestError(
                     "`network=False` needs a sandbox", "invalid_request", ["use `local(isolate=True)`"]
                 )
 
-    def _folder(self) -> Path:
+    def folder(self) -> Path:
         """Return the local folder that the folder of a call stands for."""
-        return Path(self._workdir or ".").expanduser().resolve()
+        return Path(self.workdir or ".").expanduser().resolve()
 
-    def _use_packages(self, packages: Any) -> None:
+    def use_packages(self, packages: Any) -> None:
         if packages is not None:
-            self._pin = packages is not False
-            self._packages = None if packages in (True, False) else _options._list(packages)
+            self.pin = packages is not False
+            self.packages = None if packages in (True, False) else _options.as_list(packages)
 
-    def _given_environ(self) -> set[str]:
+    def given_environ(self) -> set[str]:
         """Return the names of the environment variables that the options set."""
-        return {*self._options.get("env", ()), *listed(self._options.get("secrets"))}
+        return {*self.options.get("env", ()), *listed(self.options.get("secrets"))}
 
     def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> PythonJob[T]:
         """Start ``function(*args, **kwargs)``, like `Client.submit`."""
         name = name_of(function)
-        sender = Sender(self, self._transport)
+        sender = Sender(self, self.transport)
         item = sender.pack(function, args, kwargs, "the function, a variable that it uses, or an argument")
-        labels = {**self._options.get("labels", {}), **SINGLE_CALL_LABEL}
+        labels = {**self.options.get("labels", {}), **SINGLE_CALL_LABEL}
         return sender.start(name, [item], 1, labels=labels)
 
-    def _map(self, function: Callable[..., T], iterables: Sequence[Iterable[Any]]) -> PythonJob[list[T]] | None:
+    def start_map(self, function: Callable[..., T], iterables: Sequence[Iterable[Any]]) -> PythonJob[list[T]] | None:
         """Start a map, unless it has no items."""
         name = name_of(function)
-        sender = Sender(self, self._transport)
+        sender = Sender(self, self.transport)
         items = sender.pack_map(function, iterables)
         batch_size = min(-(-len(items) // BATCHES_WANTED_MAX), BATCH_SIZE_MAX)
         return sender.start(name, items, batch_size) if items else None
 
-    def _continuing(self, first: Mapping[str, Any]) -> Caller:
+    def continuing(self, first: Mapping[str, Any]) -> Caller:
         """Return a caller for further calls of the job whose spec is `first`."""
         # Other jobs share this caller, and must not inherit from this one.
         caller = copy.copy(self)
         if first.get("image") or first.get("conda"):
-            caller._host = None
-            caller._pin = False
-        caller._outputs = {name: first[name] for name in self._outputs}
-        caller._workdir_place = first.get("workdir")
-        caller._options = self._options | {"env": first["env"]}
+            caller.host = None
+            caller.pin = False
+        caller.outputs = {name: first[name] for name in self.outputs}
+        caller.workdir_place = first.get("workdir")
+        caller.options = self.options | {"env": first["env"]}
         return caller
 
-    def _add(self, job: PythonJob[Any], function: Any, iterables: Sequence[Iterable[Any]]) -> range:
-        first = (job._status.get("request") or job.status()["request"])["spec"]
-        caller = self._continuing(first)
+    def add(self, job: PythonCore, function: Any, iterables: Sequence[Iterable[Any]]) -> range:
+        first = (job.status.get("request") or job.fetch_status()["request"])["spec"]
+        caller = self.continuing(first)
         name = name_of(function)
-        sender = Sender(caller, self._transport.waiting())
+        sender = Sender(caller, self.transport.waiting())
         sender.fields["packages"] = first.get("packages")
-        if job._is_attached and first.get("modules"):
-            sender.inputs.keep(job._transport, first)
+        if job.is_attached and first.get("modules"):
+            sender.inputs.keep(job.transport, first)
         items = sender.pack_map(function, iterables)
-        job._imported |= sender.imported
-        job._classes |= sender.tracker.classes
+        job.imported |= sender.imported
+        job.classes |= sender.tracker.classes
         return sender.add(job, name, items) if items else range(0)
 
 
@@ -173,25 +174,25 @@ class Sender:
 
     def __init__(self, caller: Caller, transport: Transport, pool: str | None = None) -> None:
         self._caller = caller
-        self._transport = transport
+        self.transport = transport
         self.pool = pool
         self.fields: dict[str, Any] = {}
-        self.workers = _workers.of_client(caller._transport)
+        self.workers = _workers.of_client(caller.transport)
         self.reduce: Callable[[Any], Any] | None = None
         self.is_executor = False
-        self.env: dict[str, str] | None = caller._options.get("env")
+        self.env: dict[str, str] | None = caller.options.get("env")
         self.imported: set[str] = set()
-        outputs = [path for paths in caller._outputs.values() for path in paths]
-        self._folder = caller._folder()
+        outputs = [path for paths in caller.outputs.values() for path in paths]
+        self._folder = caller.folder()
         #: The working directory's path on a worker, or empty if calls have none.
-        self.workdir_place = caller._workdir_place or ""
-        if caller._host:
-            prepare_in_place(caller._inputs, [os.path.join(caller._workdir or "", path) for path in outputs])
+        self.workdir_place = caller.workdir_place or ""
+        if caller.host:
+            prepare_in_place(caller.inputs, [os.path.join(caller.workdir or "", path) for path in outputs])
             self.inputs = Inputs((), ())
         else:
-            workdir = self._folder if caller._workdir else None
-            self.inputs = Inputs(caller._inputs, outputs, _roots.in_main_project, workdir)
-            self.fields |= caller._outputs
+            workdir = self._folder if caller.workdir else None
+            self.inputs = Inputs(caller.inputs, outputs, _roots.in_main_project, workdir)
+            self.fields |= caller.outputs
             if workdir:
                 self.workdir_place = mirrored(str(workdir))
             if self.workdir_place:
@@ -199,7 +200,7 @@ class Sender:
         #: What workers inherit, as of the first call, and the entries of the uploaded inputs.
         self._context: dict[str, Any] = {}
         self._uploaded: list[dict[str, Any]] | None = None
-        self._spool, self._shipper = Spool(), Shipper(transport, is_open=pool is not None)
+        self.spool, self._shipper = Spool(), Shipper(transport, is_open=pool is not None)
         self.tracker = Tracker(self.imported, self.inputs, caller.send)
         #: The initializer's pickle for each epoch that has calls.
         self._initializers: weakref.WeakKeyDictionary[_imports.Epoch, Packed] = weakref.WeakKeyDictionary()
@@ -226,9 +227,9 @@ class Sender:
     def _pickler(self) -> CallPickler:
         if not self._context:
             self._context = {"pool": self.pool, "settings": _settings.describe(self.is_executor)}
-            if self._caller._host:
-                self._context |= self._caller._host.process(self._caller._given_environ(), self._caller._folder())
-        return CallPickler(self._spool, self.tracker, self.reduce)
+            if self._caller.host:
+                self._context |= self._caller.host.process(self._caller.given_environ(), self._caller.folder())
+        return CallPickler(self.spool, self.tracker, self.reduce)
 
     def pack(
         self,
@@ -247,7 +248,7 @@ class Sender:
         seen_args, seen_kwargs = seen or (args, kwargs)
         # The keywords of a map are bound to its function.
         bound = function.keywords if self.inputs.selectors and isinstance(function, functools.partial) else {}
-        own_files = kept_files or self.inputs.select(seen_args, bound | seen_kwargs, self._spool)
+        own_files = kept_files or self.inputs.select(seen_args, bound | seen_kwargs, self.spool)
         if self._head and not own_files and all(map(_is_scalar, args)):
             return args
         if not seen:
@@ -277,7 +278,7 @@ class Sender:
 
     def pack_map(self, function: Any, iterables: Sequence[Iterable[Any]]) -> list[Item]:
         """Pack a call for each item, while holding only one of them in memory."""
-        self._spool = Spool(is_static=_STATIC_ITERABLES.issuperset(map(type, iterables)))
+        self.spool = Spool(is_static=_STATIC_ITERABLES.issuperset(map(type, iterables)))
         # The function is pickled once, unless a generator could change what it holds between two calls.
         if is_global(function) or types.GeneratorType not in map(type, iterables):
             self.pack_head(function)
@@ -295,22 +296,22 @@ class Sender:
         """Upload the project and the inputs, unless they are unchanged, and return their part of a spec."""
         caller = self._caller
         imported = set(self.imported)
-        in_place = caller._host is not None and not caller._pin
+        in_place = caller.host is not None and not caller.pin
         found = _environment.minimal() if in_place else self._capture(imported)
         if self._environment is None or self._environment[1:] != (imported, found):
             context = self._context | {"import_path": found.import_path, "reloads": self._epoch.number}
             context["outputs"] = self.inputs.outputs
-            if caller._host:
-                context |= caller._host.modules(imported, self._context["path"]) if in_place else {"path": []}
+            if caller.host:
+                context |= caller.host.modules(imported, self._context["path"]) if in_place else {"path": []}
             else:
-                has_volumes = bool(caller._options.get("volumes"))
+                has_volumes = bool(caller.options.get("volumes"))
                 context |= {"roots": found.roots, "separator": os.sep, "has_volumes": has_volumes}
                 context["workdir"] = self.workdir_place
                 left_out = [posixpath.join(self.workdir_place, path) for path in self.inputs.left_out()]
                 in_project = found.missing(self.inputs, self.workdir_place)
                 self._left_out = _lookups.describe(left_out) + _lookups.describe(in_project)
             if self._uploaded is None:
-                self._uploaded = self.inputs.upload(self._transport)
+                self._uploaded = self.inputs.upload(self.transport)
             modules = _REMOTE | {CONTEXT_PATH: json.dumps(context).encode()}
             if self.workdir_place:
                 entries = found.entries_with_workdir(self.workdir_place, self._uploaded)
@@ -318,7 +319,7 @@ class Sender:
                 entries = found.entries(self.inputs)
                 entries = entries + [each for each in self._uploaded if each["path"] not in found.files]
             fields: dict[str, Any] = {"modules": self._shipper.manifest(modules, entries, found.blobs(entries))}
-            if caller._packages is not None or found.packages:
+            if caller.packages is not None or found.packages:
                 fields["packages"] = found.packages
             # Workers on this machine read the files later, when any of them may have been edited.
             sources = self._epoch.sources(imported, only_edited=not in_place)
@@ -332,78 +333,79 @@ class Sender:
             return self._environment[2]
         return _environment.capture(
             imported,
-            pin=self._caller._pin,
-            requirements=self._caller._packages or (),
+            pin=self._caller.pin,
+            requirements=self._caller.packages or (),
             loaded=self._epoch.sources_by_path,
         )
 
     def start(self, name: str, items: Sequence[Item], batch_size: int, **overrides: Any) -> PythonJob[Any]:
         """Submit a job. `batch_size` is a default, and `overrides` are `TaskOptions`."""
         caller = self._caller
-        if caller._batch_size is not None:
-            batch_size = caller._batch_size
+        if caller.batch_size is not None:
+            batch_size = caller.batch_size
         elif self.workdir_place or self.inputs.outputs:
             batch_size = 1
 
         def submit(spec: dict[str, Any]) -> Any:
-            options = {"name": name} | caller._options | overrides | {"env": self.env}
+            options = {"name": name} | caller.options | overrides | {"env": self.env}
             body = _options.submission("python", spec | {"batch_size": batch_size}, options)
             # An argument has to succeed, even if `after_any` names it too.
             after = [*body.get("after", ()), *({"job": job} for job in spec["argument_jobs"])]
             body["after"] = list({each["job"]: each for each in after}.values())
-            return self._transport.json("POST", "/v1/jobs", body=body)
+            return self.transport.json("POST", "/v1/jobs", body=body)
 
-        self.add_key(items, is_open=bool((caller._options | overrides).get("open")))
-        status = self._post(submit, name, items)
-        job = PythonJob[Any](self._transport, status)
-        job._own(None if status.get("open") else len(items), caller._logs, self.pool is not None)
-        job._next_task = len(items)
-        job._progress = caller._progress
-        job._returns_exceptions = caller._returns_exceptions
+        self.add_key(items, is_open=bool((caller.options | overrides).get("open")))
+        status = self.post(submit, name, items)
+        handle = PythonJob[Any](self.transport, status)
+        job = python_core_of(handle)
+        job.own(None if status.get("open") else len(items), caller.logs, self.pool is not None)
+        job.next_task = len(items)
+        job.progress = caller.progress
+        job.returns_exceptions = caller.returns_exceptions
         self.set_destination(job)
-        job._is_in_place = caller._host is not None
-        job._imported = self.imported
-        job._classes = self.tracker.classes
-        job._caller = caller
-        return job
+        job.is_in_place = caller.host is not None
+        job.imported = self.imported
+        job.classes = self.tracker.classes
+        job.caller = caller
+        return handle
 
     def add_key(self, items: Sequence[Item], is_open: bool) -> None:
         """Put a key into the `env` of a new job on a shared hub, if it has private state or may get some later."""
         packs = itertools.chain(self._head or (), self._initializers.values(), items)
         is_private = any(type(each) is Packed and each.snapshot and each.snapshot.private for each in packs)
-        if not self._caller._host and (is_open or is_private):
+        if not self._caller.host and (is_open or is_private):
             self.env = {**(self.env or {}), _sealing.KEY_VARIABLE: _sealing.PROCESS_KEY}
 
-    def set_destination(self, job: PythonJob[Any]) -> None:
+    def set_destination(self, job: PythonCore) -> None:
         """Have a job's files come back to this machine."""
         if self.workdir_place:
-            job._workdir = WorkdirDestination(self._folder, self.inputs.outputs, merges_outputs=True)
+            job.workdir = WorkdirDestination(self._folder, self.inputs.outputs, merges_outputs=True)
         elif self.inputs.outputs:
-            job._destination = OutputDestination(self._folder, self.inputs.outputs)
+            job.destination = OutputDestination(self._folder, self.inputs.outputs)
 
-    def add(self, job: PythonJob[Any], name: str, items: Sequence[Item]) -> range:
+    def add(self, job: PythonCore, name: str, items: Sequence[Item]) -> range:
         """Add calls to an open job, and return their numbers."""
 
         def append(spec: dict[str, Any]) -> Any:
             body = _options.place({"spec": spec}, {"env": self.env})
-            body |= {"first": job._next_task, "nonce": os.urandom(16).hex()}
+            body |= {"first": job.next_task, "nonce": os.urandom(16).hex()}
             conflict_count = 0
             while True:
                 try:
-                    return self._transport.json("POST", f"{job._path}/tasks", body=body)
+                    return self.transport.json("POST", f"{job.path}/tasks", body=body)
                 except ConflictError as error:
                     if "next_task" not in error.problem or conflict_count == CONFLICTS_MAX:
                         raise
                     body["first"] = error.problem["next_task"]
                     conflict_count += 1
 
-        added = self._post(append, name, items)
+        added = self.post(append, name, items)
         tasks = range(added["first"], added["first"] + added["count"])
         self.workers.note_job(job.id)
-        job._next_task = tasks.stop
+        job.next_task = tasks.stop
         return tasks
 
-    def _post(self, send: Callable[[dict[str, Any]], Any], name: str, items: Sequence[Item]) -> Any:
+    def post(self, send: Callable[[dict[str, Any]], Any], name: str, items: Sequence[Item]) -> Any:
         """Upload what some calls need, and pass their spec to `send`."""
         head = self._head[1] if self._head else None
         self._shipper.key = (self.env or {}).get(_sealing.KEY_VARIABLE)
@@ -427,7 +429,7 @@ class Sender:
             response = send(spec | environment | self.fields)
             if new_job := response.get("id"):
                 self.workers.note_job(new_job)
-                self._transport.link.manifests.append(environment["modules"])
+                self.transport.link.manifests.append(environment["modules"])
             return response
 
         # A file may have been deleted with the last job that used it. Most likely, that is one of the modules.
@@ -450,7 +452,7 @@ class Sender:
         return sorted({name.partition(".")[0] for name in names} & {"pandas", "sklearn"})
 
     def _forget_modules(self) -> None:
-        self._transport.link.manifests.clear()
+        self.transport.link.manifests.clear()
         self._environment = None
 
     def forget_uploads(self) -> None:

@@ -9,15 +9,13 @@ import pickle
 import re
 from collections.abc import Mapping
 from importlib.resources import files
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ..errors import CallError, WorkerError, hints
 from ..jobs import _lacks
 from ..project import _environment
 from . import _returned
-
-if TYPE_CHECKING:
-    from ._values import PythonJob
+from ._core import PythonCore, error_origins
 
 _WORKER_CAUSES = ("exit", "signal", "out_of_memory", "unpickling")
 _FRAME_WITHOUT_SOURCE = re.compile(r'^  File "(.+)", line (\d+), in .+\n(?!    )', re.MULTILINE)
@@ -42,7 +40,7 @@ class PlainUnpickler(pickle.Unpickler):
 
 
 def raised(
-    job: PythonJob[Any], item: int, type_name: str, message: str, traceback: str, pickled: bytes | None
+    job: PythonCore, item: int, type_name: str, message: str, traceback: str, pickled: bytes | None
 ) -> BaseException:
     traceback = _FRAME_WITHOUT_SOURCE.sub(_add_source, traceback)
     error = call_error(job, item, "exception", f"raised {type_name}: {message}\n\n{traceback.rstrip()}")
@@ -51,14 +49,14 @@ def raised(
     error.traceback = traceback
     error.fixes[:0] = [fix for text, fix in _EXCEPTION_FIXES.items() if re.search(text, f"{type_name}: {message}")]
     error.fixes[:0] = map(_environment.fix_for_missing, _MISSING_MODULE.findall(traceback)[-1:])
-    if not job._is_in_place:
-        error.fixes[:0] = _lacks.of_task(f"{type_name}: {message}", job._status)
-    if "verification" in job._status:
+    if not job.is_in_place:
+        error.fixes[:0] = _lacks.of_task(f"{type_name}: {message}", job.status)
+    if "verification" in job.status:
         # Copies only agree that the call has raised something, so this pickle is one machine's word.
         return error
     with contextlib.suppress(Exception):
         # Re-raise a remote `SystemExit` or `KeyboardInterrupt` only where the job stands in for a process pool.
-        passed_on = BaseException if job._is_pool else Exception
+        passed_on = BaseException if job.is_pool else Exception
         if pickled is not None and isinstance(original := _returned.load(job, pickled), passed_on):
             # A frozen dataclass refuses plain assignment.
             BaseException.__setattr__(original, "__cause__", error)
@@ -70,18 +68,16 @@ def raised(
     return error
 
 
-def call_error(
-    job: PythonJob[Any], item: int, cause: str, what: str, row: Mapping[str, Any] | None = None
-) -> CallError:
+def call_error(job: PythonCore, item: int, cause: str, what: str, row: Mapping[str, Any] | None = None) -> CallError:
     fixes = hints(row or _REMEDIES.get(cause, {}))
-    if not (job._is_single or job._is_pool) and job._known_count != 1:
+    if not (job.is_single or job.is_pool) and job.known_count != 1:
         fixes.append(f'`hub.job("{job.id}").result(return_exceptions=True)` has the values of the other calls')
-    subject = "the call" if job._is_single else f"call {item}"
+    subject = "the call" if job.is_single else f"call {item}"
     kind = WorkerError if cause in _WORKER_CAUSES else CallError
     error = kind(f"{subject} of job {job.id} {what}", cause, fixes, job.id)
     error.item = item
     error.fixes.append(_next_steps(job.id, item))
-    job._claim(error)
+    error_origins[error] = job
     return error
 
 

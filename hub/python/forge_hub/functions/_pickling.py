@@ -22,10 +22,12 @@ from ..errors import UnpicklableError
 from ..files._blobs import digest_of
 from ..files._inputs import Inputs
 from ..files._spool import Part, Span, Spool, Writer
+from ..jobs._core import JobCore
 from ..jobs._job import Job
 from ..project._environment import RecordingPickler
 from ..project._roots import in_main_project
 from . import _generators, _memmaps, _remote, _replica
+from ._core import python_core_of
 from .state import _code, _imports
 
 T = TypeVar("T")
@@ -48,7 +50,7 @@ class Packed:
     stream: list[Part] = field(default_factory=list)
     buffers: list[Part] = field(default_factory=list)
     refs: dict[str, Packed] = field(default_factory=dict)
-    jobs: dict[str, Job[Any]] = field(default_factory=dict)
+    jobs: dict[str, JobCore] = field(default_factory=dict)
     #: The path, the mode and the contents of each input file that only this call has.
     files: list[tuple[str, int, list[Part]]] = field(default_factory=list)
     #: The variables that a call needs, and the imports that it was submitted with.
@@ -177,11 +179,11 @@ class Pickler(RecordingPickler):
         if kind is types.FunctionType and obj.__module__ in (_remote.__name__, _replica.__name__):
             return NotImplemented
         if kind is Ref:
-            self.imported |= obj._imported
-            self._packed.refs |= obj._packed.refs | {obj._packed.digest: obj._packed}
-            self._packed.jobs |= obj._packed.jobs
-            self.uses.update(obj._uses)
-            return _remote.shared, (obj._packed.digest,)
+            self.imported |= obj._imported  # noqa: SLF001
+            self._packed.refs |= obj._packed.refs | {obj._packed.digest: obj._packed}  # noqa: SLF001
+            self._packed.jobs |= obj._packed.jobs  # noqa: SLF001
+            self.uses.update(obj._uses)  # noqa: SLF001
+            return _remote.shared, (obj._packed.digest,)  # noqa: SLF001
         if kind is _WarningCategory:
             return _remote.warning_category, (obj.name,)
         if issubclass(kind, Job):
@@ -189,11 +191,12 @@ class Pickler(RecordingPickler):
                 raise UnpicklableError(
                     f"a `{obj.kind}` job cannot be an argument", "unpicklable", ["pass its `result()`"]
                 )
-            obj._check_trust()
-            self.imported |= obj._imported
-            self.uses.classes |= dict.fromkeys(sorted(obj._classes, key=lambda each: each.__qualname__))
-            self._packed.jobs[obj.id] = obj
-            return _remote.result_of, (obj.id, obj._is_single)
+            job = python_core_of(obj)
+            job.check_trust()
+            self.imported |= job.imported
+            self.uses.classes |= dict.fromkeys(sorted(job.classes, key=lambda each: each.__qualname__))
+            self._packed.jobs[job.id] = job
+            return _remote.result_of, (job.id, job.is_single)
         if self._reduce and (reduced := self._reduce(obj)):
             return reduced
         if reduced := _memmaps.protect(obj):

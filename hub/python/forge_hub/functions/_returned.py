@@ -22,26 +22,26 @@ from ._pickling import sent_classes
 from .state import _code
 
 if TYPE_CHECKING:
-    from ._values import PythonJob
+    from ._core import PythonCore
 
 #: A pickle that contains none of these names needs no `_Unpickler`, which is slower to start.
 _SPECIAL_NAMES = re.compile(f"{_remote.FILL_CLASS}|PosixPath".encode())
 
 
-def load(job: PythonJob[Any], pickled: bytes | memoryview) -> Any:
+def load(job: PythonCore, pickled: bytes | memoryview) -> Any:
     """Unpickle what a call of `job` returned or raised."""
-    if job._is_attached:
+    if job.is_attached:
         unpickler = _AttachedUnpickler(pickled)
         effect = "its values keep the job's classes, which `==`, `isinstance` and `except` do not match with yours"
         try:
             value = unpickler.load()
         except _Redefined as name:
             problem = f"job {job.id} has a definition of `{name}` that differs from yours"
-            job._warn_once("redefined", f"{problem}, so {effect}")
+            job.warn_once("redefined", f"{problem}, so {effect}")
         else:
             if unpickler.undefined:
                 problem = f"job {job.id} has a class `{min(unpickler.undefined)}` that your script has not defined"
-                job._warn_once("undefined", f"{problem}, so {effect}; define it before you attach to the job")
+                job.warn_once("undefined", f"{problem}, so {effect}; define it before you attach to the job")
             return value
     if len(pickled) < SHARED_BYTES_MIN and not _SPECIAL_NAMES.search(pickled):
         return pickle.loads(pickled)

@@ -7,20 +7,18 @@ import json
 import struct
 import threading
 import time
-import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 from ..display._progress import Watch
-from ..errors import AuthenticationError, CallError, ForgeError, JobCancelledError, JobError, warn
+from ..errors import ForgeError, JobCancelledError, JobError, warn
 from ..files import _blobs, _changes, _saving
-from ..files._destination import OutputDestination
-from ..jobs._output import Output
 from ..jobs._tasks import TaskJob
 from ..transport import _waiting
 from ..transport._transport import Transport
 from . import _failures, _keywords, _returned
+from ._core import PythonCore, python_core_of
 from ._remote import RAISED, RECORD, RETURNED
 
 if TYPE_CHECKING:
@@ -28,8 +26,6 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-#: The label of a job whose result is the value of its only call, and not a list.
-SINGLE_CALL_LABEL = {"python-result": "value"}
 #: How often the state of a job and the output of its running tasks are read.
 REFRESH_SECONDS = 0.5
 
@@ -53,40 +49,16 @@ class PythonJob(TaskJob[T]):
     While you wait for it, what the calls print is shown.
     """
 
+    _core_class = PythonCore
+    _core: PythonCore
+
     def __init__(self, transport: Transport, status: Mapping[str, Any]) -> None:
         super().__init__(transport, status)
-        self._is_single = SINGLE_CALL_LABEL.items() <= status["labels"].items()
-        self._known_count: int | None = None
-        #: The number of the next call to be added, unless another client has added some.
-        self._next_task: int = status["progress"]["total"]
-        #: Whether this process has submitted the job, or has been told to trust its owner.
-        self._is_trusted = False
-        self._is_attached = True
-        #: The ID and the name of the user whose code the job runs. A retry keeps those of the original job.
-        self._author = (status.get("owner_id"), status.get("owner"))
-        self._is_pool = self._is_read = self._is_in_place = False
-        self._warnings: set[str] = set()
-        self._output: Output | None = Output(self._transport, self.id, not self._is_single)
-        self._destination: OutputDestination | None = None
-        #: The `Caller` for further calls, without options if the job was attached, and the modules that values need.
-        self._caller: Any = None
-        self._imported: set[str] = set()
-        #: The user's classes whose instances its values may hold.
-        self._classes: weakref.WeakSet[type] = weakref.WeakSet()
-        self._returns_exceptions = False
         #: Guards the reader, which the thread of a cancelled ``await`` may still be using.
         self._reader_lock = threading.RLock()
         #: What `result` has read so far.
-        self._reader = Reader(weakref.proxy(self))
+        self._reader = Reader(self._core)
         self._outcomes: dict[int, Outcome] = {}
-
-    def _own(self, count: int | None, logs: bool, is_pool: bool) -> None:
-        """Record how this process has submitted the job."""
-        self._is_trusted = True
-        self._is_attached = False
-        self._known_count = count
-        self._is_pool = is_pool
-        self._output = Output(self._transport, self.id, not (self._is_single or is_pool)) if logs else None
 
     def result(
         self, timeout: float | None = None, *, progress: bool | None = None, return_exceptions: bool | None = None
@@ -117,7 +89,7 @@ class PythonJob(TaskJob[T]):
             If they have not finished in time. They keep running.
         """
         if return_exceptions is None:
-            return_exceptions = self._returns_exceptions
+            return_exceptions = self._core.returns_exceptions
         with self._watch(timeout, progress) as watch:
             while not self._reader.has_ended:
                 self._advance(watch, watch.next_wait())
@@ -130,7 +102,7 @@ class PythonJob(TaskJob[T]):
         if job_error and not (return_exceptions and outcomes):
             raise job_error.with_traceback(None)
         values = [outcome.value for outcome in outcomes]
-        return cast(T, values[0] if self._is_single else values)
+        return cast(T, values[0] if self._core.is_single else values)
 
     def as_completed(
         self, timeout: float | None = None, *, progress: bool | None = None, return_exceptions: bool | None = None
@@ -139,9 +111,9 @@ class PythonJob(TaskJob[T]):
 
         Values are downloaded as you go and are not kept, so they need not fit into memory together.
         """
-        reader = Reader(self)
+        reader = Reader(self._core)
         if return_exceptions is None:
-            return_exceptions = self._returns_exceptions
+            return_exceptions = self._core.returns_exceptions
         with self._watch(timeout, progress) as watch:
             while not reader.has_ended:
                 for item, value, has_failed in reader.read(watch, watch.next_wait()):
@@ -149,7 +121,7 @@ class PythonJob(TaskJob[T]):
                         raise value.with_traceback(None)
                     watch.live.make_way()
                     yield item, value
-        if reader.job_error and not self._count():
+        if reader.job_error and not self._core.count():
             raise reader.job_error
 
     def add(
@@ -168,7 +140,7 @@ class PythonJob(TaskJob[T]):
         >>> job.close().result()
         """
         function = _keywords.bind(function, kwargs)
-        return cast(range, self._caller._add(self, function, (items, *more_items)))
+        return cast(range, self._core.caller.add(self._core, function, (items, *more_items)))
 
     def retry(self, function: Callable[..., Any] | None = None, /, **options: Any) -> Self:
         """Wait for the job, and start one that repeats the calls that did not succeed. Its result has all values.
@@ -184,7 +156,9 @@ class PythonJob(TaskJob[T]):
         """
         from .repeating import _retry
 
-        return cast("Self", _retry.retry(self, function, options))
+        if job := _retry.retry(self, function, options):
+            return cast("Self", job)
+        return super().retry(**options)
 
     def debug(self, task: int | None = None, *, step: bool | None = None) -> Any:
         """Repeat a call in this process, and return its value. If it raises, open `pdb` there and return None.
@@ -201,14 +175,14 @@ class PythonJob(TaskJob[T]):
         """
         from .repeating import _debug
 
-        return _debug.debug(self, task, step)
+        return _debug.debug(self._core, task, step)
 
     def status(self) -> dict[str, Any]:
         """Return the job as the REST API describes it now, with its progress, cost and request."""
         super().status()
-        if self._is_read:
+        if self._core.is_read:
             self.wait(progress=False)
-        return self._status
+        return self._core.status
 
     def delete(self) -> None:
         """Delete a finished job from the hub, with its values."""
@@ -216,15 +190,15 @@ class PythonJob(TaskJob[T]):
         super().delete()
 
     def _follow(self, watch: Watch) -> None:
-        if self._output is None or self._is_read:
-            self._wait(watch)
+        if self._core.output is None or self._core.is_read:
+            self._core.wait(watch)
             return
-        while not self._finished():
-            self._poll(watch, watch.next_wait(REFRESH_SECONDS))
-            self._output.finish_latest(self._finished())
-            if self._status["progress"]["running"]:
-                self._output.follow()
-            watch.live.show(self._output.live_lines())
+        while not self._core.finished():
+            self._core.poll(watch, watch.next_wait(REFRESH_SECONDS))
+            self._core.output.finish_latest(self._core.finished())
+            if self._core.status["progress"]["running"]:
+                self._core.output.follow()
+            watch.live.show(self._core.output.live_lines())
 
     def _advance(self, watch: Watch, wait: float) -> bool:
         if self._reader_lock.acquire(timeout=wait):
@@ -235,73 +209,28 @@ class PythonJob(TaskJob[T]):
                 self._reader_lock.release()
         return self._reader.has_ended
 
-    def _warn_once(self, topic: str, message: str) -> None:
-        if topic not in self._warnings:
-            self._warnings.add(topic)
-            warn(message)
-
     def _save(self, folder: Path) -> None:
-        if self._is_in_place:
+        if self._core.is_in_place:
             raise ForgeError("with `local()`, calls write straight to your folder, so there is nothing to download")
-        self._warn_of_doubts()
-        if (self._status.get("request") or self.status()["request"])["spec"].get("workdir"):
-            changes, sent = _changes.read(self._transport, self._path, folder)
-            is_own = self._is_trusted or self._author[0] == self._user_id()
-            _changes.save(self._transport, folder, changes, sent if is_own else None, ())
+        self._core.warn_of_doubts()
+        if (self._core.status.get("request") or self.status()["request"])["spec"].get("workdir"):
+            changes, sent = _changes.read(self._core.transport, self._core.path, folder)
+            is_own = self._core.is_trusted or self._core.author[0] == self._core.user_id()
+            _changes.save(self._core.transport, folder, changes, sent if is_own else None, ())
             return
-        tasks = [row["task"] for row in self._transport.items(f"{self._path}/tasks") if row["output_count"]]
+        tasks = [row["task"] for row in self._core.transport.items(f"{self._core.path}/tasks") if row["output_count"]]
         entries = [(entry["saved_path"], entry) for outputs in self._outputs(tasks) for entry in outputs]
         if not entries:
             warn(f"no files were saved to {folder}: job {self.id} has no output files; use the option `outputs`")
-        _saving.save(self._transport, folder, entries)
+        _saving.save(self._core.transport, folder, entries)
 
     def _outputs(self, tasks: list[int]) -> list[list[_saving.Entry]]:
-        return _blobs.in_parallel(lambda task: _saving.outputs_of(self._transport, self._path, task), tasks)
+        return _blobs.in_parallel(lambda task: _saving.outputs_of(self._core.transport, self._core.path, task), tasks)
 
     def _retried(self, status: Mapping[str, Any]) -> Self:
         job = super()._retried(status)
-        self._hand_over(job)
+        self._core.hand_over(python_core_of(job))
         return job
-
-    def _hand_over(self, job: PythonJob[Any]) -> None:
-        """Give another handle what only this process knows about the job."""
-        job._is_trusted = self._is_trusted
-        job._caller = self._caller
-        job._returns_exceptions = self._returns_exceptions
-        job._is_attached = self._is_attached
-        job._is_in_place = self._is_in_place
-        job._output = self._output and job._output
-        job._author = self._author
-        job._destination = self._destination
-        job._workdir = self._workdir
-        job._imported = self._imported
-        job._classes = self._classes
-
-    def _claim(self, error: CallError) -> None:
-        """Attach this job handle to an error. A reader cannot, as it may have only a weak reference."""
-        error._job = self
-
-    def _count(self) -> int:
-        """Return the number of calls, which is known once no more values can follow."""
-        if self._known_count is None:
-            self._known_count = int(self.status()["metadata"].get("items", 0))
-        return self._known_count
-
-    def _user_id(self) -> str | None:
-        link = self._transport.link
-        if link.user_id is None:
-            link.user_id = self._transport.json("GET", "/v1/users/self")["id"]
-        return link.user_id
-
-    def _check_trust(self) -> None:
-        """Refuse the pickles of another user, whether this process would load them or one of its calls."""
-        if self._is_trusted:
-            return
-        owner_id, owner = self._author
-        if owner_id != self._user_id():
-            detail = f"job {self.id} belongs to {owner}, and unpickling its values could run any code as you"
-            fix = f"if you trust {owner}, use `hub.job({self.id!r}, trust={owner!r})`"
-            raise AuthenticationError(detail, "untrusted_owner", [fix])
 
 
 class _Seen:
@@ -336,7 +265,7 @@ class Reader:
         The outcome of the calls that the job never completed.
     """
 
-    def __init__(self, job: PythonJob[Any]) -> None:
+    def __init__(self, job: PythonCore) -> None:
         self._job = job
         self.has_ended = False
         self.job_error: JobError | None = None
@@ -355,11 +284,11 @@ class Reader:
 
     def _read_page(self, watch: Watch, wait: float, kept: dict[int, Outcome] | None) -> list[Outcome]:
         job = self._job
-        job._check_trust()
+        job.check_trust()
         self._look_at_running(watch)
         wait = max(0, min(wait, self._refreshed + REFRESH_SECONDS - time.monotonic()))
         query = {"page_token": self._page_token}
-        page = job._transport.request("GET", f"{job._path}/values", query=query, wait=wait)
+        page = job.transport.request("GET", f"{job.path}/values", query=query, wait=wait)
         outcomes = self._read_frames(memoryview(page.data), watch)
         for item, value, has_failed in outcomes:
             if has_failed and item not in self._seen:
@@ -367,33 +296,31 @@ class Reader:
                 self._first_failure = self._first_failure or kind
                 self._failed_count += 1
             self._seen.add(item)
-        if job._destination:
-            job._destination.save(
-                job._transport, job._path, [item for item, _, has_failed in outcomes if not has_failed]
-            )
+        if job.destination:
+            job.destination.save(job.transport, job.path, [item for item, _, has_failed in outcomes if not has_failed])
         if not (token := page.headers.get("Forge-Next-Page-Token")):
             outcomes += self._fail_the_rest(watch)
-            job._save_changes()
+            job.save_changes()
         if kept is not None:
             kept |= {outcome.item: outcome for outcome in outcomes}
         self._page_token = token
         self.has_ended = not token
         watch.bar.unit = "call"
-        progress = job._status["progress"]
+        progress = job.status["progress"]
         # A verified job's values arrive only at its end.
-        done = progress["succeeded"] + progress["failed"] if "verification" in job._status else len(self._seen)
-        watch.bar.show(done, job._known_count or progress["total"], self._describe())
-        if job._output:
-            watch.live.show(job._output.live_lines())
+        done = progress["succeeded"] + progress["failed"] if "verification" in job.status else len(self._seen)
+        watch.bar.show(done, job.known_count or progress["total"], self._describe())
+        if job.output:
+            watch.live.show(job.output.live_lines())
         return outcomes
 
     def _look_at_running(self, watch: Watch) -> None:
         job = self._job
         if self._page_token and time.monotonic() >= self._refreshed + REFRESH_SECONDS:
-            job._status = job._transport.json("GET", job._path)
-            self._note = watch.note(job._status)
-            if job._output and job._status["progress"]["running"]:
-                job._output.follow()
+            job.fetch_status()
+            self._note = watch.note(job.status)
+            if job.output and job.status["progress"]["running"]:
+                job.output.follow()
             self._refreshed = time.monotonic()
 
     def _describe(self) -> str:
@@ -404,17 +331,17 @@ class Reader:
 
     def _fail_the_rest(self, watch: Watch) -> list[Outcome]:
         job = self._job
-        count = job._count()
-        if len(self._seen) == count > 0 and not self._failed_count and "verification" not in job._status:
+        count = job.count()
+        if len(self._seen) == count > 0 and not self._failed_count and "verification" not in job.status:
             # The hub marks the job as succeeded a moment later, and a quick call should not have to wait for that.
-            job._status["state"] = "succeeded"
+            job.status["state"] = "succeeded"
         else:
-            job._wait(watch)
-        job._is_read = True
-        job._warn_of_doubts()
+            job.wait(watch)
+        job.is_read = True
+        job.warn_of_doubts()
         if len(self._seen) == count > 0:
             return []
-        self.job_error = job._error()
+        self.job_error = job.error()
         return [Outcome(item, self.job_error, True) for item in range(count) if item not in self._seen]
 
     def _read_frames(self, page: memoryview, watch: Watch) -> list[Outcome]:
@@ -438,7 +365,7 @@ class Reader:
             if has_printed:
                 printed.append(task)
         if without_value:
-            for row in job._transport.items(f"{job._path}/tasks", _LATEST_FAILURES):
+            for row in job.transport.items(f"{job.path}/tasks", _LATEST_FAILURES):
                 if (item := row["task"]) in without_value:
                     without_value.remove(item)
                     outcomes.append(
@@ -450,8 +377,8 @@ class Reader:
                     )
                 if not without_value:
                     break
-        if printed and job._output:
-            job._output.finish(printed, tracebacks)
+        if printed and job.output:
+            job.output.finish(printed, tracebacks)
         return outcomes
 
     def _read_records(self, items: range, records: memoryview, tracebacks: list[str]) -> list[Outcome]:

@@ -12,6 +12,7 @@ from ..display._progress import Watch
 from ..transport._waiting import Threads
 
 if TYPE_CHECKING:
+    from ._core import JobCore
     from ._job import Job
 
 T = TypeVar("T")
@@ -25,15 +26,15 @@ POLL_SECONDS = 0.25
 _permits: weakref.WeakValueDictionary[object, asyncio.Semaphore] = weakref.WeakValueDictionary()
 
 
-async def result(job: Job[T]) -> T:
-    """Wait for a job, and return its result."""
-    key = (asyncio.get_running_loop(), id(job._transport.link))
+async def result(job: Job[T], core: JobCore, advance: Callable[[Watch, float], bool]) -> T:
+    """Call `advance` until it returns True, and return the job's result."""
+    key = (asyncio.get_running_loop(), id(core.transport.link))
     permits = _permits.setdefault(key, asyncio.Semaphore(THREADS_MAX))
     # There is no bar by default, because `gather` would show one for each job.
-    with Watch(job.id, None, bool(job._progress)) as watch:
+    with Watch(job.id, None, bool(core.progress)) as watch:
         is_ready = False
         while not is_ready:
-            is_ready = await _in_thread(permits, lambda: job._advance(watch, POLL_SECONDS))
+            is_ready = await _in_thread(permits, lambda: advance(watch, POLL_SECONDS))
     return await _in_thread(permits, lambda: job.result(progress=False))
 
 

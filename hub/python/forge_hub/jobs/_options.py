@@ -212,7 +212,7 @@ def _duration(value: Duration) -> str:
     return f"{math.ceil((value.total_seconds() if isinstance(value, timedelta) else value) * 1000)}ms"
 
 
-def _list(value: Any) -> list[Any]:
+def as_list(value: Any) -> list[Any]:
     return list(value) if isinstance(value, Collection) and not isinstance(value, str) else [value]
 
 
@@ -222,11 +222,11 @@ def _strings(value: Mapping[str, Any]) -> dict[str, str]:
 
 def _software(value: Any) -> Any:
     """Return an `image` or `conda` option as the values of its CLI flag, unless it is already resolved."""
-    return value if isinstance(value, dict) else [os.fspath(part) for part in _list(value)]
+    return value if isinstance(value, dict) else [os.fspath(part) for part in as_list(value)]
 
 
 def _after(jobs: Any, **fields: bool) -> list[dict[str, Any]]:
-    return [{"job": getattr(job, "id", job), **fields} for job in _list(jobs)]
+    return [{"job": getattr(job, "id", job), **fields} for job in as_list(jobs)]
 
 
 def _verify(value: str | Mapping[str, Any]) -> Mapping[str, Any]:
@@ -250,8 +250,8 @@ _FIELDS: dict[str, tuple[str, Callable[[Any], Any]]] = {
         "requirements.gpu",
         lambda gpu: (f"{float(gpu):g}" if gpu else None) if isinstance(gpu, numbers.Real) else gpu,
     ),
-    "regions": ("requirements.regions", _list),
-    "software": ("requirements.software", _list),
+    "regions": ("requirements.regions", as_list),
+    "software": ("requirements.software", as_list),
     "max_credits": ("limits.max_credits", lambda credits: credits if isinstance(credits, str) else f"{credits:.6f}"),
     "deadline": ("limits.deadline", _duration),
     "idle_timeout": ("limits.idle_timeout", _duration),
@@ -268,8 +268,8 @@ _FIELDS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "max_failures": ("spec.max_failures", _same),
     "max_memory": ("spec.max_memory_bytes", _reservation),
     "env": ("spec.env", _strings),
-    "secrets": ("spec.secrets", _list),
-    "volumes": ("spec.volumes", _list),
+    "secrets": ("spec.secrets", as_list),
+    "volumes": ("spec.volumes", as_list),
     "image": ("spec.image", _software),
     "conda": ("spec.conda", _software),
     "network": ("spec.network", _same),

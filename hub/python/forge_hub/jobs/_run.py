@@ -17,7 +17,7 @@ from ..files._inputs import PathLike, Paths, listed
 from ..transport import _program
 from ..transport._transport import Transport
 from . import _lacks, _options
-from ._tasks import TaskJob, TaskTable
+from ._tasks import TaskCore, TaskJob, TaskTable
 
 if TYPE_CHECKING:
     from typing_extensions import Self, Unpack
@@ -26,10 +26,28 @@ if TYPE_CHECKING:
 _FLAGS = {"labels": "label", "regions": "region", "secrets": "secret", "volumes": "volume"}
 
 
+class CommandCore(TaskCore):
+    """Adds the warnings and the hints that apply only to programs."""
+
+    _has_warned_of_checkpoints = False
+
+    def wait(self, watch: Watch) -> None:
+        super().wait(watch)
+        if not self._has_warned_of_checkpoints and (warning := self.status.get("resumed", {}).get("warning")):
+            self._has_warned_of_checkpoints = True
+            warn(warning)
+
+    def error(self) -> JobError:
+        error = super().error()
+        if self.status["progress"]["failed"]:
+            error.fixes[:0] = _lacks.of_command(error.detail, self.status)
+        return error
+
+
 class CommandJob(TaskJob[TaskTable]):
     """A job that runs a program. Its result is the table of its tasks."""
 
-    _has_warned_of_checkpoints = False
+    _core_class = CommandCore
 
     def add(
         self,
@@ -64,7 +82,7 @@ class CommandJob(TaskJob[TaskTable]):
             stdout=stdout,
             checkpoint=checkpoint,
         )
-        added = submit(self._transport, command, each, [*flags, f"--job={self.id}"], options)
+        added = submit(self._core.transport, command, each, [*flags, f"--job={self.id}"], options)
         return range(added["first"], added["first"] + added["count"])
 
     def retry(self, *, from_start: bool = False, **options: Any) -> Self:
@@ -74,26 +92,16 @@ class CommandJob(TaskJob[TaskTable]):
     def save_checkpoints(self, folder: PathLike) -> Path:
         """Download the last checkpoint of each task without waiting for the job, and return the folder."""
         folder = Path(folder).expanduser()
-        _program.run(self._transport, ["job", "result", self.id, "-o", "json", "--checkpoints", f"--save={folder}"])
+        _program.run(
+            self._core.transport, ["job", "result", self.id, "-o", "json", "--checkpoints", f"--save={folder}"]
+        )
         return folder
-
-    def _wait(self, watch: Watch) -> None:
-        super()._wait(watch)
-        if not self._has_warned_of_checkpoints and (warning := self._status.get("resumed", {}).get("warning")):
-            self._has_warned_of_checkpoints = True
-            warn(warning)
-
-    def _error(self) -> JobError:
-        error = super()._error()
-        if self._status["progress"]["failed"]:
-            error.fixes[:0] = _lacks.of_command(error.detail, self._status)
-        return error
 
     def _read(self) -> TaskTable:
         return self.tasks()
 
     def _save(self, folder: Path) -> None:
-        _program.run(self._transport, ["job", "result", self.id, "-o", "json", f"--save={folder}"])
+        _program.run(self._core.transport, ["job", "result", self.id, "-o", "json", f"--save={folder}"])
 
 
 def submit(

@@ -15,7 +15,8 @@ from ..display._screen import plain
 from ..errors import ConflictError, JobError, JobFailedError, NotFoundError, hints, warn
 from ..files import _blobs
 from ..transport._transport import Transport
-from ._job import Job, machine_names
+from ._core import JobCore, machine_names
+from ._job import Job
 from ._output import log_chunks
 
 if TYPE_CHECKING:
@@ -73,14 +74,14 @@ class Task:
     live: dict[str, Any] | None = field(repr=False, compare=False)
     attempt: int | None = field(repr=False)
     _listed: list[dict[str, Any]] | None = field(repr=False, compare=False)
-    _job: TaskJob[Any] = field(repr=False, compare=False)
+    _job: JobCore = field(repr=False, compare=False)
 
     @cached_property
     def digests(self) -> dict[str, str]:
         """The BLAKE3 digest of each of its output files, by path."""
         outputs = self._listed
         if outputs is None:
-            outputs = self._job._transport.json("GET", f"{self._job._path}/tasks/{self.task}")["outputs"]
+            outputs = self._job.transport.json("GET", f"{self._job.path}/tasks/{self.task}")["outputs"]
         return {output["path"]: output["digest"] for output in outputs if output["type"] == "file"}
 
     @property
@@ -90,18 +91,18 @@ class Task:
 
     def attempts(self) -> list[dict[str, Any]]:
         """Fetch the task's attempts, oldest first, each with its ``n``, ``agent``, ``outcome`` and ``detail``."""
-        return list(self._job._transport.json("GET", f"/v1/shards/{self._job.id}.{self.task}")["attempts"])
+        return list(self._job.transport.json("GET", f"/v1/shards/{self._job.id}.{self.task}")["attempts"])
 
     def log(self, stream: Literal["stdout", "stderr"] = "stdout", attempt: int | None = None) -> str:
         """Return what the task has printed so far, by default in its latest attempt."""
-        return self._job.log(self.task, stream, attempt)
+        return _read_log(self._job.transport, f"{self._job.path}/tasks/{self.task}/log", stream, only=attempt)
 
     def read(self, path: str) -> bytes:
         """Return the contents of one of its output files, verified against its digest."""
         if path not in self.digests:
             raise NotFoundError(f"task {self.task} has no output file `{path}`", "not_found")
-        url = f"{self._job._path}/tasks/{self.task}/files/{quote(path)}"
-        return _blobs.read(self._job._transport, url, self.digests[path]).getvalue()
+        url = f"{self._job.path}/tasks/{self.task}/files/{quote(path)}"
+        return _blobs.read(self._job.transport, url, self.digests[path]).getvalue()
 
 
 _COLUMNS = ("state", "cause", "detail", "exit_code", "signal", "duration_ms", "cpu_ms", "peak_memory_bytes", "agent")
@@ -142,28 +143,58 @@ class TaskTable(list[Task]):
         return _display.table(rows, len(self))
 
 
+class TaskCore(JobCore):
+    """Explains the failure of a job by those of its tasks."""
+
+    def error(self) -> JobError:
+        error = super().error()
+        if self.status.get("verification", {}).get("withheld"):
+            error.detail += "; its unverified results are withheld"
+        if error.code == "unconfirmed":
+            for dispute in self.transport.json("GET", f"{self.path}/disputes")["data"]:
+                if not any(run["outvoted"] for run in dispute["results"]):
+                    error.detail += f"\n  {_describe_dispute(dispute)}"
+        if not isinstance(error, JobFailedError) or not self.status["progress"]["failed"]:
+            return error
+        groups = self.transport.json("GET", f"{self.path}/tasks/summary")["failures"]
+        lines = [error.detail]
+        for group in groups[:CAUSES_MAX]:
+            more = f" and {group['count'] - 1:,} more" if group["count"] > 1 else ""
+            lines.append(f"  task {group['tasks'][0]}{more}: {group['detail']}")
+        if groups:
+            first = groups[0]["tasks"][0]
+            written = self.transport.json("GET", f"{self.path}/tasks/{first}")["stderr_bytes"] or 0
+            start = max(0, written - STDERR_BYTES_MAX)
+            if tail := _read_log(self.transport, f"{self.path}/tasks/{first}/log", "stderr", start).strip():
+                lines += [f"stderr of task {first}:", *(f"  {line}" for line in tail.splitlines())]
+        fixes = dict.fromkeys([*(hint for group in groups[:CAUSES_MAX] for hint in hints(group)), *error.fixes])
+        return JobFailedError(plain("\n".join(lines)), error.code, fixes, self.id)
+
+
 class TaskJob(Job[T]):
     """A job that runs your own program or function."""
 
+    _core_class = TaskCore
+
     def tasks(self, state: str | None = None) -> TaskTable:
         """Return the tasks, or only those in one state, without waiting. This works after a failure too."""
-        rows = self._transport.items(f"{self._path}/tasks", {"state": state})
+        rows = self._core.transport.items(f"{self._core.path}/tasks", {"state": state})
         return TaskTable(self._task(row) for row in rows)
 
     def log(self, task: int = 0, stream: Literal["stdout", "stderr"] = "stdout", attempt: int | None = None) -> str:
         """Return what a task has printed so far. A gap in a log that exceeded `log_limit` is marked."""
-        return _read_log(self._transport, f"{self._path}/tasks/{task}/log", stream, only=attempt)
+        return _read_log(self._core.transport, f"{self._core.path}/tasks/{task}/log", stream, only=attempt)
 
     def machines_set_aside(self) -> list[dict[str, Any]]:
         """Return the machines on which the job's tasks failed while they succeeded elsewhere.
 
         Each has its ``agent``, its ``host`` and its error as ``detail``, and the ``task`` and ``attempt`` for `log`.
         """
-        return list(self._transport.json("GET", f"{self._path}/tasks/summary").get("set_aside", []))
+        return list(self._core.transport.json("GET", f"{self._core.path}/tasks/summary").get("set_aside", []))
 
     def close(self) -> Self:
         """Close an open job, which then ends with its last task, and return it."""
-        self._status = self._transport.json("POST", f"{self._path}/close", body={})
+        self._core.status = self._core.transport.json("POST", f"{self._core.path}/close", body={})
         return self
 
     def cancel_tasks(self, tasks: Iterable[int]) -> None:
@@ -171,8 +202,10 @@ class TaskJob(Job[T]):
         numbers = [int(task) for task in tasks]
         for start in range(0, len(numbers), CANCELLED_TASKS_MAX):
             try:
-                self._transport.request(
-                    "POST", f"{self._path}/tasks/cancel", body={"tasks": numbers[start : start + CANCELLED_TASKS_MAX]}
+                self._core.transport.request(
+                    "POST",
+                    f"{self._core.path}/tasks/cancel",
+                    body={"tasks": numbers[start : start + CANCELLED_TASKS_MAX]},
                 )
             except ConflictError:
                 if not self.done():
@@ -189,41 +222,17 @@ class TaskJob(Job[T]):
             Required if the tasks have the network, a writable volume or secrets, or could run without a sandbox.
         """
         body = {"sample": sample, "allow_side_effects": allow_side_effects}
-        return Recheck(self._transport, self._transport.json("POST", f"{self._path}/recheck", body=body))
+        return Recheck(self._core.transport, self._core.transport.json("POST", f"{self._core.path}/recheck", body=body))
 
     def _task(self, row: Mapping[str, Any]) -> Task:
         copied = {name: row.get(name) for name in ("task", "params", "fields", "phase", "live", "attempt", *_COLUMNS)}
         values: dict[str, Any] = copied | {
             "_listed": row["outputs"] if len(row["outputs"]) == row["output_count"] else None
         }
-        return Task(**values, _job=self)
+        return Task(**values, _job=self._core)
 
     def _retry_request(self) -> dict[str, Any]:
         return {"failed_only": True}
-
-    def _error(self) -> JobError:
-        error = super()._error()
-        if self._status.get("verification", {}).get("withheld"):
-            error.detail += "; its unverified results are withheld"
-        if error.code == "unconfirmed":
-            for dispute in self._transport.json("GET", f"{self._path}/disputes")["data"]:
-                if not any(run["outvoted"] for run in dispute["results"]):
-                    error.detail += f"\n  {_describe_dispute(dispute)}"
-        if not isinstance(error, JobFailedError) or not self._status["progress"]["failed"]:
-            return error
-        groups = self._transport.json("GET", f"{self._path}/tasks/summary")["failures"]
-        lines = [error.detail]
-        for group in groups[:CAUSES_MAX]:
-            more = f" and {group['count'] - 1:,} more" if group["count"] > 1 else ""
-            lines.append(f"  task {group['tasks'][0]}{more}: {group['detail']}")
-        if groups:
-            first = groups[0]["tasks"][0]
-            written = self._transport.json("GET", f"{self._path}/tasks/{first}")["stderr_bytes"] or 0
-            start = max(0, written - STDERR_BYTES_MAX)
-            if tail := _read_log(self._transport, f"{self._path}/tasks/{first}/log", "stderr", start).strip():
-                lines += [f"stderr of task {first}:", *(f"  {line}" for line in tail.splitlines())]
-        fixes = dict.fromkeys([*(hint for group in groups[:CAUSES_MAX] for hint in hints(group)), *error.fixes])
-        return JobFailedError(plain("\n".join(lines)), error.code, fixes, self.id)
 
 
 class Recheck(TaskJob[list[dict[str, Any]]]):
@@ -234,9 +243,9 @@ class Recheck(TaskJob[list[dict[str, Any]]]):
     """
 
     def _collect(self, watch: Watch) -> list[dict[str, Any]]:
-        self._wait(watch)
-        report = self._transport.json("GET", f"{self._path}/recheck")
-        if discarded := self._transport.json("GET", f"{self._path}/tasks/summary").get("discarded"):
+        self._core.wait(watch)
+        report = self._core.transport.json("GET", f"{self._core.path}/recheck")
+        if discarded := self._core.transport.json("GET", f"{self._core.path}/tasks/summary").get("discarded"):
             warn(f"job {self.id}: only outputs were compared; {discarded['detail']}")
         return [task for task in report["tasks"] if task["verdict"] != "identical"]
 

@@ -49,7 +49,7 @@ class BuiltinJob(Job[T]):
         self._label = label
 
     def _read(self) -> T:
-        result = _results.DECODERS[self.kind](self._transport, self._document(is_labelled=self._label is not None))
+        result = _results.DECODERS[self.kind](self._core.transport, self._document(is_labelled=self._label is not None))
         return cast(T, self._label(result) if self._label else result)
 
     def _save(self, folder: Path) -> None:
@@ -61,13 +61,13 @@ class BuiltinJob(Job[T]):
         document = _results.exact(super()._read())
         for warning in document.get("warnings") or ():
             warn(f"job {self.id}: {warning}")
-        unsent = self._status["labels"].get(UNSENT_LABEL)
+        unsent = self._core.status["labels"].get(UNSENT_LABEL)
         if unsent and not is_labelled:
             warn(f"job {self.id}: the stored result lacks metadata that only the submitting process has: {unsent}")
         return document
 
     def _retried(self, status: Mapping[str, Any]) -> Self:
-        job = super()._retried(status)
+        job: Self = super()._retried(status)
         job._label = self._label
         return job
 

@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 
 from ..files._inputs import PathLike
 from ..jobs import _options
-from ..jobs._job import Job
+from ..jobs._job import Job, core_of
 from ..transport._transport import Transport
 from . import _kinds
 from ._results import DECODERS, Estimate, Losses, Video
@@ -143,5 +143,5 @@ class Kinds:
         return {**fields, **options}
 
     def _started(self, job: Job[T]) -> Job[T]:
-        job._progress = self._options().get("progress")
+        core_of(job).progress = self._options().get("progress")
         return job

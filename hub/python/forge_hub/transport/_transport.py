@@ -132,7 +132,7 @@ class Transport:
             self.check_open()
             check()
 
-        other = self.copy()
+        other: Transport = self.copy()
         other._check = check_both
         other.waits_for_hub = True
         return other

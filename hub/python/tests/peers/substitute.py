@@ -25,13 +25,14 @@ elif os.environ.get("PEER") == "cpython":
 elif os.environ.get("PEER") == "joblib":
     import joblib
 
+    from forge_hub._runner import joblib_caller
     from forge_hub.executors._joblib import Backend
 
     class LokyBackend(Backend):
         default_n_jobs = 1  # Ours is -1, like Dask's, but then ours is never the default backend.
 
         def __init__(self, **options):
-            super().__init__(hub(), **options)
+            super().__init__(hub(), joblib_caller, **options)
 
         def _open(self):
             super()._open()

@@ -19,8 +19,8 @@ from typing import Any
 from ...errors import NotFoundError
 from ...files import _inputs, _saving
 from .. import _pickling, _remote, _replica
+from .._core import PythonCore
 from .._shipping import CONTEXT_PATH
-from .._values import PythonJob
 from ..state import _imports
 from ._stored import Call, StoredJob, StoredSpec, Substitutes
 
@@ -30,7 +30,7 @@ _HIDDEN = "<hidden>"
 _DANGEROUS_CAUSES = ("exit", "signal", "out_of_memory", "timeout")
 
 
-def debug(job: PythonJob[Any], task: int | None, step: bool | None) -> Any:
+def debug(job: PythonCore, task: int | None, step: bool | None) -> Any:
     """See `PythonJob.debug`."""
     with contextlib.ExitStack() as restore:
         folder = Path(restore.enter_context(tempfile.TemporaryDirectory(prefix="forge-debug-")))
@@ -49,10 +49,10 @@ def debug(job: PythonJob[Any], task: int | None, step: bool | None) -> Any:
         return _run(spec, item, bool(step))
 
 
-def _row(job: PythonJob[Any], task: int | None) -> Any:
+def _row(job: PythonCore, task: int | None) -> Any:
     if task is not None:
-        return job._transport.json("GET", f"{job._path}/tasks/{task}")
-    for row in job._transport.items(f"{job._path}/tasks", {"state": "failed", "limit": 1}):
+        return job.transport.json("GET", f"{job.path}/tasks/{task}")
+    for row in job.transport.items(f"{job.path}/tasks", {"state": "failed", "limit": 1}):
         return row
     raise NotFoundError(f"no call of job {job.id} has failed", "not_found", ["name a call, as in `debug(0)`"])
 
@@ -164,7 +164,7 @@ def _set_environment(restore: contextlib.ExitStack, variables: Mapping[str, str]
 def _write_files(spec: StoredSpec, item: Any, work: Path) -> None:
     work.mkdir()
     for entry in spec.manifest():
-        target = _saving._prepare(work, entry["path"])
+        target = _saving.prepare(work, entry["path"])
         if entry.get("type") == "folder":
             target.mkdir(exist_ok=True)
         elif entry.get("type") == "link":
@@ -173,12 +173,12 @@ def _write_files(spec: StoredSpec, item: Any, work: Path) -> None:
             chunks = spec.job.chunks(entry.get("blob") or entry["digest"], entry.get("offset", 0), entry["bytes"])
             _write(target, 0o555 if entry.get("executable") else 0o444, chunks)
     if workdir := json.loads((work / CONTEXT_PATH).read_bytes()).get("workdir"):
-        work = _saving._prepare(work, workdir)
+        work = _saving.prepare(work, workdir)
         for file in work.rglob("*"):
             if not file.is_symlink():
                 file.chmod(file.stat().st_mode | 0o200)
     for path, mode, parts in spec.own_files(item):
-        _write(_saving._prepare(work, path), mode, parts)
+        _write(_saving.prepare(work, path), mode, parts)
 
 
 def _write(target: Path, mode: int, chunks: Iterable[bytes | bytearray]) -> None:

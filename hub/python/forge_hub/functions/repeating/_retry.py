@@ -17,6 +17,7 @@ from ...files import _blobs
 from ...files._inputs import listed
 from ...jobs import _options
 from .._calls import Caller, Sender, name_of
+from .._core import PythonCore, python_core_of
 from .._shipping import Item
 from .._values import PythonJob
 from ..state import _code, _imports
@@ -31,17 +32,18 @@ _NOT_SUCCEEDED = {"state": "failed,cancelled,queued,running"}
 
 
 def retry(job: PythonJob[Any], function: Callable[..., Any] | None, options: Mapping[str, Any]) -> Any:
-    """See `PythonJob.retry`."""
+    """See `PythonJob.retry`. Returns None if the calls can only be repeated as they were submitted."""
     _options.convert(dict.fromkeys(options), _OPTIONS)
+    core = python_core_of(job)
     if job.status().get("open"):
-        job._transport.request("GET", job._path, wait=CLOSING_SECONDS)
+        core.transport.request("GET", core.path, wait=CLOSING_SECONDS)
     if job.status().get("open") and not job.done():
         fix = "shut down its executor, or call `close()` on the job; then retry it"
         raise ConflictError(f"job {job.id} is still open for more calls", "invalid_transition", [fix])
     if job.wait().state == "succeeded":
         raise ConflictError(f"all calls of job {job.id} have succeeded", "invalid_transition")
     with tempfile.TemporaryDirectory(prefix="forge-retry-") as folder:
-        attempt = _Retry(job, StoredJob(job, Path(folder)), function, dict(options))
+        attempt = _Retry(core, StoredJob(core, Path(folder)), function, dict(options))
         try:
             return attempt.submit()
         except UnpicklableError as error:
@@ -49,12 +51,12 @@ def retry(job: PythonJob[Any], function: Callable[..., Any] | None, options: Map
             if error.code != UNDEFINED or attempt.has_additions or not is_unchanged:
                 raise
             warn(f"{error.detail}, so the retry runs the code and the variables that job {job.id} was submitted with")
-    return job._resubmit(job._retry_request(), options)
+    return None
 
 
 class _Retry:
-    def __init__(self, job: PythonJob[Any], stored: StoredJob, function: Any, options: dict[str, Any]) -> None:
-        status = job.status()
+    def __init__(self, job: PythonCore, stored: StoredJob, function: Any, options: dict[str, Any]) -> None:
+        status = job.fetch_status()
         self._job = job
         self._request = status["request"]
         self._corrected = function
@@ -69,7 +71,7 @@ class _Retry:
         self._caller = self._new_caller()
         # An initializer needs workers of its own.
         pool = os.urandom(16).hex() if self._first.spec.settings["initializer"] else None
-        self._sender = Sender(self._caller, job._transport, pool)
+        self._sender = Sender(self._caller, job.transport, pool)
         self._sender.is_executor = self._first.spec.settings["is_pool"]
         self._warnings: dict[str, str] = {}
         self._sender.reduce = self._note_stored
@@ -85,7 +87,7 @@ class _Retry:
         if not is_planned:
             return {task: code for task in code.spec.tasks if code.spec.item(task) is not None}
         tasks = {}
-        for row in self._job._transport.items(f"{self._job._path}/tasks", _NOT_SUCCEEDED):
+        for row in self._job.transport.items(f"{self._job.path}/tasks", _NOT_SUCCEEDED):
             if row["task"] not in code.spec.tasks:
                 code = CurrentCode(stored.spec_of(stored.invocation(row["task"])))
             if code.spec.item(row["task"]) is not None:
@@ -93,20 +95,20 @@ class _Retry:
         return tasks
 
     def _new_caller(self) -> Caller:
-        caller: Caller = self._job._caller._continuing(self._request["spec"])
-        caller._options |= {name: self._request["spec"].get(name) for name in ("secrets", "volumes")}
-        if self._job._is_attached:
-            caller._use_packages(self._request["spec"].get("packages"))
-        caller._use_packages(self._options.pop("packages", None))
+        caller: Caller = self._job.caller.continuing(self._request["spec"])
+        caller.options |= {name: self._request["spec"].get(name) for name in ("secrets", "volumes")}
+        if self._job.is_attached:
+            caller.use_packages(self._request["spec"].get("packages"))
+        caller.use_packages(self._options.pop("packages", None))
         if "inputs" in self._options:
-            caller._inputs = listed(self._options.pop("inputs"))
-        caller._workdir = self._options.pop("workdir", caller._workdir)
+            caller.inputs = listed(self._options.pop("inputs"))
+        caller.workdir = self._options.pop("workdir", caller.workdir)
         return caller
 
     def submit(self) -> PythonJob[Any]:
-        if self._sender.workdir_place and self._caller._inputs and not self._caller._workdir:
+        if self._sender.workdir_place and self._caller.inputs and not self._caller.workdir:
             raise TypeError("the job has a working directory, so pass `workdir` together with `inputs`")
-        if not (self._caller._inputs or self._caller._workdir):
+        if not (self._caller.inputs or self._caller.workdir):
             self._keep_shared_inputs()
         if initializer := self._first.spec.settings["initializer"]:
             self._sender.pack_initializer(self._first.load(initializer[0]))
@@ -122,15 +124,18 @@ class _Retry:
             warn(message)
         name = self._request["spec"]["name"] if self._corrected is None else name_of(self._corrected)
         self._sender.add_key(items, is_open=False)
-        job = self._job._retried(self._sender._post(self._send, name, items))
-        job._caller = self._caller
-        if self._caller._workdir != self._job._caller._workdir:
+        handle = PythonJob[Any](self._job.transport, self._sender.post(self._send, name, items))
+        job = python_core_of(handle)
+        self._job.hand_over(job)
+        job.progress = self._job.progress
+        job.caller = self._caller
+        if self._caller.workdir != self._job.caller.workdir:
             self._sender.set_destination(job)
-        job._imported = self._job._imported | self._sender.imported
-        job._classes = self._job._classes | self._sender.tracker.classes
-        if job._output:
-            job._output.rerun = set(self._tasks)
-        return job
+        job.imported = self._job.imported | self._sender.imported
+        job.classes = self._job.classes | self._sender.tracker.classes
+        if job.output:
+            job.output.rerun = set(self._tasks)
+        return handle
 
     def _send(self, spec: dict[str, Any]) -> Any:
         body = _options.place({"failed_only": True, "limits": {"idle_timeout": None}}, self._options)
@@ -140,7 +145,7 @@ class _Retry:
             body["spec"]["env"] = self._sender.env
         after = [*body.get("after", self._request.get("after", ())), *({"job": job} for job in spec["argument_jobs"])]
         body["after"] = list({each["job"]: each for each in after}.values())
-        return self._job._transport.json("POST", f"{self._job._path}/retry", body=body)
+        return self._job.transport.json("POST", f"{self._job.path}/retry", body=body)
 
     def _pack_all(self) -> list[Item]:
         head = self._pack_head()
@@ -174,7 +179,7 @@ class _Retry:
             for path, mode, parts in stored:
                 contents = list(parts)
                 self._check_unchanged(path, _blobs.digest_of(*contents))
-                files.append((path, mode, [self._sender._spool.add(part) for part in contents]))
+                files.append((path, mode, [self._sender.spool.add(part) for part in contents]))
         seen = call.function.items[0][1:] if is_joblib_batch(call.function) else None
         return self._sender.pack(*call, f"call {task}", seen, files)
 
@@ -208,7 +213,7 @@ class _Retry:
         return function
 
     def _keep_shared_inputs(self) -> None:
-        for entry in self._sender.inputs.keep(self._job._transport, self._request["spec"]):
+        for entry in self._sender.inputs.keep(self._job.transport, self._request["spec"]):
             self._check_unchanged(entry["path"], entry.get("digest"))
 
     def _check_unchanged(self, path: str, digest: str | None) -> None:

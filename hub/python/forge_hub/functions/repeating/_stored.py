@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 from ...files import _blobs
 from .. import _remote, _replica, _sealing
+from .._core import PythonCore, python_core_of
 from .._values import PythonJob
 
 #: A blob's digest, or an object with its bytes in ``base64``.
@@ -36,8 +37,8 @@ class Call(NamedTuple):
 class StoredJob:
     """A job whose blobs are downloaded to `folder` as they are needed. Raises unless its pickles are trusted."""
 
-    def __init__(self, job: PythonJob[Any], folder: Path) -> None:
-        job._check_trust()
+    def __init__(self, job: PythonCore, folder: Path) -> None:
+        job.check_trust()
         self._job = job
         self._folder = folder
 
@@ -50,13 +51,13 @@ class StoredJob:
             return base64.b64decode(source["base64"])[offset:][:size]
         path = self._folder / bytes.fromhex(source.removeprefix("blake3:")).hex()
         if not path.exists():
-            _blobs.save(self._job._transport, f"/v1/blobs/{source}", source, path)
+            _blobs.save(self._job.transport, f"/v1/blobs/{source}", source, path)
         with path.open("rb") as file:
             file.seek(offset)
             return file.read(size)
 
     def invocation(self, task: int) -> Any:
-        return self._job._transport.json("GET", f"{self._job._path}/tasks/{task}/invocation")
+        return self._job.transport.json("GET", f"{self._job.path}/tasks/{task}/invocation")
 
     def spec_of(self, invocation: Mapping[str, Any]) -> StoredSpec:
         call = json.loads(invocation["inline_inputs"][".forge/call.json"])
@@ -64,10 +65,10 @@ class StoredJob:
 
     def argument_job(self, job_id: str) -> PythonJob[Any]:
         """Return a job that a call has as an argument. Whoever submitted the call has trusted it."""
-        transport = self._job._transport
+        transport = self._job.transport
         job = PythonJob[Any](transport, transport.json("GET", f"/v1/jobs/{job_id}"))
-        job._is_trusted = True
-        job._output = None
+        python_core_of(job).is_trusted = True
+        python_core_of(job).output = None
         return job
 
 

@@ -1,0 +1,99 @@
+"""What this process knows about a job of Python calls, behind its `PythonJob`."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Mapping
+from typing import Any, cast
+
+from ..errors import AuthenticationError, warn
+from ..files._destination import OutputDestination
+from ..jobs._job import Job, core_of
+from ..jobs._output import Output
+from ..jobs._tasks import TaskCore
+from ..transport._transport import Transport
+
+#: The label of a job whose result is the value of its only call, and not a list.
+SINGLE_CALL_LABEL = {"python-result": "value"}
+#: The job that raised each error, for `Client.job`.
+error_origins: weakref.WeakKeyDictionary[BaseException, PythonCore] = weakref.WeakKeyDictionary()
+
+
+class PythonCore(TaskCore):
+    """How a job was submitted, whether its pickles are trusted, and where its output goes."""
+
+    def __init__(self, transport: Transport, status: Mapping[str, Any]) -> None:
+        super().__init__(transport, status)
+        self.is_single = SINGLE_CALL_LABEL.items() <= status["labels"].items()
+        self.known_count: int | None = None
+        #: The number of the next call to be added, unless another client has added some.
+        self.next_task: int = status["progress"]["total"]
+        #: Whether this process has submitted the job, or has been told to trust its owner.
+        self.is_trusted = False
+        self.is_attached = True
+        #: The ID and the name of the user whose code the job runs. A retry keeps those of the original job.
+        self.author = (status.get("owner_id"), status.get("owner"))
+        self.is_pool = self.is_read = self.is_in_place = False
+        self._warnings: set[str] = set()
+        self.output: Output | None = Output(self.transport, self.id, not self.is_single)
+        self.destination: OutputDestination | None = None
+        #: The `Caller` for further calls, without options if the job was attached, and the modules that values need.
+        self.caller: Any = None
+        self.imported: set[str] = set()
+        #: The user's classes whose instances its values may hold.
+        self.classes: weakref.WeakSet[type] = weakref.WeakSet()
+        self.returns_exceptions = False
+
+    def own(self, count: int | None, logs: bool, is_pool: bool) -> None:
+        """Record how this process has submitted the job."""
+        self.is_trusted = True
+        self.is_attached = False
+        self.known_count = count
+        self.is_pool = is_pool
+        self.output = Output(self.transport, self.id, not (self.is_single or is_pool)) if logs else None
+
+    def warn_once(self, topic: str, message: str) -> None:
+        if topic not in self._warnings:
+            self._warnings.add(topic)
+            warn(message)
+
+    def hand_over(self, job: PythonCore) -> None:
+        """Give another handle what only this process knows about the job."""
+        job.is_trusted = self.is_trusted
+        job.caller = self.caller
+        job.returns_exceptions = self.returns_exceptions
+        job.is_attached = self.is_attached
+        job.is_in_place = self.is_in_place
+        job.output = self.output and job.output
+        job.author = self.author
+        job.destination = self.destination
+        job.workdir = self.workdir
+        job.imported = self.imported
+        job.classes = self.classes
+
+    def count(self) -> int:
+        """Return the number of calls, which is known once no more values can follow."""
+        if self.known_count is None:
+            self.known_count = int(self.fetch_status()["metadata"].get("items", 0))
+        return self.known_count
+
+    def user_id(self) -> str | None:
+        link = self.transport.link
+        if link.user_id is None:
+            link.user_id = self.transport.json("GET", "/v1/users/self")["id"]
+        return link.user_id
+
+    def check_trust(self) -> None:
+        """Refuse the pickles of another user, whether this process would load them or one of its calls."""
+        if self.is_trusted:
+            return
+        owner_id, owner = self.author
+        if owner_id != self.user_id():
+            detail = f"job {self.id} belongs to {owner}, and unpickling its values could run any code as you"
+            fix = f"if you trust {owner}, use `hub.job({self.id!r}, trust={owner!r})`"
+            raise AuthenticationError(detail, "untrusted_owner", [fix])
+
+
+def python_core_of(job: Job[Any]) -> PythonCore:
+    """Like `core_of`, for a job of Python calls."""
+    return cast(PythonCore, core_of(job))

@@ -1,0 +1,74 @@
+"""What this process knows about a job. Users hold a `Job`, and the package works with its core."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from ..display._progress import Watch
+from ..display._screen import plain
+from ..errors import JobCancelledError, JobError, JobFailedError, hints, warn
+from ..files._destination import WorkdirDestination
+from ..transport._transport import Transport
+
+FINISHED = ("succeeded", "failed", "cancelled")
+
+
+class JobCore:
+    """The last status of a job, and how to wait for its end."""
+
+    def __init__(self, transport: Transport, status: Mapping[str, Any]) -> None:
+        self.id: str = status["id"]
+        self.transport = transport.waiting()
+        self.path = f"/v1/jobs/{self.id}"
+        #: The REST representation that was seen last.
+        self.status: dict[str, Any] = dict(status)
+        #: The option `progress`.
+        self.progress: bool | None = None
+        #: Set if this process has submitted the job with the option `workdir`.
+        self.workdir: WorkdirDestination | None = None
+
+    def fetch_status(self) -> dict[str, Any]:
+        self.status = dict(self.transport.json("GET", self.path))
+        return self.status
+
+    def finished(self) -> bool:
+        return self.status["state"] in FINISHED
+
+    def wait(self, watch: Watch) -> None:
+        while not self.finished():
+            self.poll(watch, watch.next_wait())
+
+    def poll(self, watch: Watch, wait: float) -> None:
+        status = self.transport.json("GET", self.path, wait=wait)
+        # Another thread may have seen the job finish meanwhile.
+        if not self.finished():
+            self.status = status
+        watch.show(self.status)
+
+    def save_changes(self) -> None:
+        if self.workdir:
+            self.workdir.save(self.transport, self.path)
+
+    def warn_of_doubts(self) -> None:
+        result = self.status["result"] or {}
+        if result.get("recalled_index"):
+            reason = "it contains unchecked results from an agent that was later proven wrong"
+            warn(f"job {self.id} was recalled: {reason}; run it again with `retry()`")
+        if "verification" in self.status and (skipped := result.get("skipped_checks")):
+            warn(f"job {self.id} skipped {skipped:,} of its spot checks: no eligible agent")
+        if outvoted := self.status.get("verification", {}).get("outvoted"):
+            warn(f"job {self.id} discarded the results of {machine_names(outvoted)}, which other machines outvoted")
+
+    def error(self) -> JobError:
+        """Return the exception for the job, which has failed or been cancelled."""
+        if self.status["state"] == "cancelled":
+            return JobCancelledError(f"job {self.id} was cancelled", "cancelled", job_id=self.id)
+        error = self.status["error"]
+        return JobFailedError(f"job {self.id} failed: {error['detail']}", error["code"], hints(error), self.id)
+
+
+def machine_names(machines: Iterable[Mapping[str, Any]]) -> str:
+    """Return a list such as ``node1 (a7), node2 (a9)``."""
+    names = [f"{each['host']} ({each['agent']})" if each.get("host") else each["agent"] for each in machines]
+    return plain(", ".join(names))
