@@ -185,6 +185,7 @@ class _Loader(SourceFileLoader):
                 del record.baselines[(self.name, ""), name]
                 record.owners.pop(name, None)
         record.baselines = {key: each for key, each in record.baselines.items() if key[0][1] in record.owners}
+        record.hashes = {key: each for key, each in record.hashes.items() if key in record.baselines}
         _register(record)
 
 
