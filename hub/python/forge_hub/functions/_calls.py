@@ -26,7 +26,7 @@ from ..project._host import Host
 from ..project._layout import Environment, mirrored
 from ..transport import _program
 from ..transport._transport import Transport
-from . import _logging, _lookups, _sealing, _settings, _workers
+from . import _captions, _logging, _lookups, _sealing, _settings, _workers
 from ._core import SINGLE_CALL_LABEL, PythonCore, python_core_of
 from ._pickling import Packed, Pickler, Ref
 from ._shipping import CONTEXT_PATH, OWN_BLOB_BYTES_MIN, Item, Shipper
@@ -55,7 +55,7 @@ _CONTAINERS = frozenset({list, tuple, dict})
 _STATIC_ITERABLES = frozenset({list, tuple, range, itertools.repeat})
 _REMOTE = {
     f".forge/forge{name}": files("forge_hub.functions").joinpath(name).read_bytes()
-    for name in ("_remote.py", "_replica.py", "_logging.py", "_lookups.py", "_sealing.py")
+    for name in ("_remote.py", "_replica.py", "_logging.py", "_lookups.py", "_sealing.py", "_captions.py")
 }
 
 
@@ -260,6 +260,7 @@ class Sender:
         first = _likely_shared([*([] if seen else [function]), *seen_args, *seen_kwargs.values()])
         packed = pickler.pack_call((first, function, args, kwargs), what, may_have_changed=self._head is None)
         packed.files = own_files
+        packed.caption = _captions.of_arguments(_captions.parameter_names(function), args, kwargs)
         return packed
 
     def _shared_if_constant(self, value: Any, position: int) -> Any:
@@ -272,6 +273,7 @@ class Sender:
 
     def pack_head(self, function: Any) -> None:
         """Copy the function that all calls have."""
+        self._shipper.parameter_names = _captions.parameter_names(function)
         pickler = self._pickler()
         self._head = (pickler, pickler.pack_call(function, "the function, or a variable that it uses,"))
         self._is_head_a_name = is_global(function)

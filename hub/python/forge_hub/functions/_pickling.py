@@ -56,6 +56,8 @@ class Packed:
     #: The variables that a call needs, and the imports that it was submitted with.
     snapshot: Snapshot | None = None
     epoch: _imports.Epoch | None = None
+    #: What the table of tasks shows of a call's arguments.
+    caption: bytes = b""
 
     def size(self) -> int:
         return sum(

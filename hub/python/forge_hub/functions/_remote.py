@@ -27,8 +27,9 @@ from typing import TYPE_CHECKING, Any
 import cloudpickle
 
 if TYPE_CHECKING or __package__:
-    from . import _logging, _lookups, _replica, _sealing
+    from . import _captions, _logging, _lookups, _replica, _sealing
 else:
+    import forge_captions as _captions
     import forge_logging as _logging
     import forge_lookups as _lookups
     import forge_replica as _replica
@@ -321,6 +322,7 @@ class Function:
         global _current
         _current = self
         self.job = job
+        job.dump = lambda value: _captions.dump(job, value)
         self.settings = settings
         #: The function, if its pickle is just a name, so that loading it again would make no copy.
         self._named: Any = None

@@ -13,7 +13,7 @@ from typing import Any, cast
 from ..files import _blobs, _inputs
 from ..files._spool import SHARED_BYTES_MIN, File, Part, Piece, Span, Spool
 from ..transport._transport import Transport
-from . import _remote, _sealing
+from . import _captions, _remote, _sealing
 from ._pickling import Packed
 
 #: A call: its arguments if they are all scalars, or else its pickle. A retry has None for a call that has succeeded.
@@ -41,6 +41,8 @@ class Shipper:
         #: The job's key for `_sealing`, and the private pickles of the latest calls, by version.
         self.key: str | None = None
         self._sealed: dict[str, Packed] = {}
+        #: The names of the arguments in the items that are tuples.
+        self.parameter_names: Sequence[str] = ()
         #: The blob and the offset of each piece, by digest.
         self._places: dict[str, tuple[str, int]] = {}
 
@@ -87,12 +89,13 @@ class Shipper:
         index = array.array("Q", [len(items), 0])
         for kind, run in itertools.groupby(items, type):
             if kind is not Packed:
-                _write_scalars(run, pickles, index)
+                _write_scalars(run, self.parameter_names, pickles, index)
                 continue
             for item in cast(Iterator[Packed], run):
                 files = [(path, mode, locate(parts, bytes)) for path, mode, parts in item.files]
                 # An item is loaded for just one call, whose arrays can thus use its buffers.
                 pickle.dump([call(item, bytearray), files], pickles, 5)
+                pickles.write(item.caption)
                 index.append(len(pickles))
         return {
             "function": self._source([function], "function", may_inline=not private),
@@ -171,9 +174,11 @@ def _seal(key: str, packed: Packed) -> Packed:
     return Packed([Spool().add(pickle.dumps(sealed, 5))], refs=packed.refs, jobs=packed.jobs)
 
 
-def _write_scalars(items: Iterator[Item], file: File, index: array.array[int]) -> None:
-    """Append the pickle of each item to `file`, and the offset of its end to `index`."""
-    while pickles := [pickle.dumps(item, 5) for item in itertools.islice(items, JOINED_ITEMS_MAX)]:
+def _write_scalars(items: Iterator[Any], names: Sequence[str], file: File, index: array.array[int]) -> None:
+    """Append the pickle and the caption of each item to `file`, and the offset of its end to `index`."""
+    while calls := list(itertools.islice(items, JOINED_ITEMS_MAX)):
+        captions = _captions.of_scalar_calls(names, calls) if calls[0] else itertools.repeat(b"")
+        pickles = [pickle.dumps(call, 5) + caption for call, caption in zip(calls, captions, strict=False)]
         start = len(file)
         index.extend(start + end for end in itertools.accumulate(map(len, pickles)))
         file.write(b"".join(pickles))

@@ -121,7 +121,7 @@ pub fn describe() -> Kind {
             "batch_size",
             Type::Integer(1..=BATCH_SIZE_MAX),
             1,
-            "The most calls that go to a worker together, once they have proved to be short. Each has its own outcome. Return values become `fields` only if this is 1.",
+            "The most calls that go to a worker together, once they have proved to be short. Each has its own outcome.",
         ),
         with_default(
             "objects",

@@ -153,8 +153,8 @@ fn folder_prefix(dependency: &mut DependencyRequest) -> String {
     }
 }
 
-/// Waits for a job to finish, and returns the pages of its tasks that have succeeded.
-async fn succeeded_tasks(session: &Session, dependency: &DependencyRequest) -> Result<Pages, Failure> {
+/// Waits for a job to finish, and returns its kind and the pages of its tasks that have succeeded.
+async fn succeeded_tasks(session: &Session, dependency: &DependencyRequest) -> Result<(String, Pages), Failure> {
     let job = watch::until_finished(session, &dependency.job).await?;
     if dependency.accepts_failure.is_none() {
         check_can_succeed(&session.client, &dependency.job).await?;
@@ -169,15 +169,19 @@ async fn succeeded_tasks(session: &Session, dependency: &DependencyRequest) -> R
             job.id
         ));
     }
-    Ok(Pages::new(&dependency.job, Some(TaskState::Succeeded)))
+    Ok((job.kind.clone(), Pages::new(&dependency.job, Some(TaskState::Succeeded))))
 }
 
 /// Returns a table with the parameters of each task of a job that has succeeded.
 async fn each_task(session: &Session, dependency: &DependencyRequest) -> Result<Each, Failure> {
-    let mut pages = succeeded_tasks(session, dependency).await?;
+    let (kind, mut pages) = succeeded_tasks(session, dependency).await?;
     let mut rows = Vec::new();
     while let Some(tasks) = pages.next::<Task>(&session.client).await? {
-        for Task { params, .. } in tasks.into_iter().filter(|task| !task.params.is_empty()) {
+        for Task { mut params, .. } in tasks.into_iter().filter(|task| !task.params.is_empty()) {
+            // Calls can differ in which arguments they show, and a name such as `seed` is not valid for a parameter.
+            if kind == forge_adapters::python::KIND {
+                params.retain(|name, _| name == "item");
+            }
             // The first row is the header.
             if rows.is_empty() {
                 rows.push(Vec::from_iter(params.keys().cloned()));
@@ -201,7 +205,7 @@ async fn each_file(
     let prefix = folder_prefix(dependency);
     let pattern = Pattern::new(glob);
     let job = &dependency.job;
-    let mut pages = succeeded_tasks(session, dependency).await?;
+    let (_, mut pages) = succeeded_tasks(session, dependency).await?;
     let mut values = Vec::new();
     let mut example_path_for_error = None;
     while let Some(tasks) = pages.next::<Task>(&session.client).await? {

@@ -33,6 +33,8 @@ pub enum Column {
     Common(&'static str),
     /// An index into the job's parameters.
     Parameter(usize),
+    /// An argument of Python calls.
+    Argument(String),
     Field(String),
 }
 
@@ -61,6 +63,9 @@ impl Order {
         if let Some(index) = table.parameters().iter().position(|known| known.name == name) {
             return Ok(Order::By(Column::Parameter(index)));
         }
+        if table.has_calls() && sort.starts_with("params.") {
+            return Ok(Order::By(Column::Argument(name.into())));
+        }
         if let Some(field) = sort.strip_prefix("fields.") {
             return Ok(Order::By(Column::Field(field.into())));
         }
@@ -87,6 +92,14 @@ impl Key {
         Key::Number(if number.is_sign_negative() { !bits } else { bits | (1 << 63) })
     }
 
+    fn parameter(value: &str) -> Option<Key> {
+        match number(value) {
+            Some(number) => Some(Key::number(number)),
+            None if value.is_empty() => None,
+            None => Some(Key::text(value)),
+        }
+    }
+
     fn text(text: &str) -> Key {
         Key::Text(text[..text.floor_char_boundary(KEY_BYTES_MAX)].into())
     }
@@ -103,15 +116,9 @@ impl Column {
     /// Returns the value by which this column sorts a task, or `None` if the task has none.
     fn key(&self, rows: Rows<'_>, entry: &Entry) -> Result<Option<Key>, Problem> {
         Ok(match self {
-            Column::Parameter(index) => {
-                let value = rows.values(entry.task)?.swap_remove(*index);
-                match number(&value) {
-                    Some(number) => Some(Key::number(number)),
-                    None if value.is_empty() => None,
-                    None => Some(Key::text(&value)),
-                }
-            }
-            Column::Field(name) => entry.result().and_then(|result| match result.parsed_fields().get(name)? {
+            Column::Parameter(index) => Key::parameter(&rows.values(entry.task)?[*index]),
+            Column::Argument(name) => rows.arguments(entry).get(name).and_then(Value::as_str).and_then(Key::parameter),
+            Column::Field(name) => rows.fields(entry).get(name).and_then(|value| match value {
                 Value::Null => None,
                 Value::Number(number) => number.as_f64().map(Key::number),
                 Value::String(text) => Some(Key::text(text)),
@@ -242,11 +249,14 @@ impl Listing {
             }
             if is_admitted {
                 let task = rows.task(&entry, forge_api::task::LISTED_OUTPUTS_MAX)?;
-                let parameter_sizes =
-                    task.params.iter().map(|(name, value)| name.len() + value.as_str().map_or(0, str::len));
+                let cell_sizes = task
+                    .params
+                    .iter()
+                    .chain(&task.fields)
+                    .map(|(name, value)| name.len() + value.as_str().map_or(0, str::len));
                 estimated_page_bytes +=
                     task.outputs.iter().map(|output| size_of_val(output) + output.saved_path.len()).sum::<usize>();
-                estimated_page_bytes += entry.result_bytes().len() + parameter_sizes.sum::<usize>();
+                estimated_page_bytes += entry.result_bytes().len() + cell_sizes.sum::<usize>();
                 filled.tasks.push(task);
             }
             filled.last = Some(key(&entry));

@@ -4,6 +4,7 @@ use super::table::{Entry, Rows};
 use crate::bodies;
 use crate::records::attempts::tasks::agent_failure;
 use crate::records::unreadable;
+use forge_adapters::command::number;
 use forge_adapters::command::undeclared::Discarded;
 use forge_api::Problem;
 use forge_api::discarded::{DiscardedFiles, DiscardedSummary};
@@ -17,6 +18,8 @@ use std::collections::{BTreeMap, BTreeSet};
 const SCAN_BYTES_MAX: usize = 256 << 20;
 /// Maximum number of distinct fields that become columns.
 const FIELDS_MAX: usize = 256;
+/// The arguments of this many Python calls determine the columns.
+const CALLS_MAX: u64 = 4096;
 /// Maximum number of tasks that a group of failures lists.
 const EXAMPLES_MAX: usize = 10;
 /// Once there are this many groups of failures, all further exception types share one group.
@@ -73,7 +76,8 @@ pub fn summarize(rows: Rows<'_>) -> Result<TaskSummary, Problem> {
         bytes += entry.result_bytes().len();
         let result = entry.result().unwrap_or_default();
         discards.add(entry.task, has_succeeded, &result.discarded);
-        for (name, value) in result.parsed_fields() {
+        for (name, value) in rows.fields(&entry) {
+            bytes += name.len() + value.as_str().map_or(0, str::len);
             let position = fields.len();
             if position == FIELDS_MAX && !fields.contains_key(&name) {
                 complete = false;
@@ -99,7 +103,7 @@ pub fn summarize(rows: Rows<'_>) -> Result<TaskSummary, Problem> {
         provisional_failures,
         set_aside,
         discarded,
-        columns: columns(rows, fields),
+        columns: columns(rows, fields)?,
         complete,
     })
 }
@@ -138,7 +142,7 @@ fn set_aside(rows: Rows<'_>) -> Result<Vec<AgentFailure>, Problem> {
 }
 
 /// Returns the columns of a job's table: its parameters, and then its result fields in order of appearance.
-fn columns(rows: Rows<'_>, fields: Fields) -> Vec<TaskColumn> {
+fn columns(rows: Rows<'_>, fields: Fields) -> Result<Vec<TaskColumn>, Problem> {
     let mut fields: Vec<_> = fields.into_iter().collect();
     fields.sort_by_key(|(_, (position, _))| *position);
     let column = |source, name, numeric| TaskColumn { source, name, numeric };
@@ -149,7 +153,32 @@ fn columns(rows: Rows<'_>, fields: Fields) -> Vec<TaskColumn> {
         .map(|parameter| column(ColumnSource::Params, parameter.name.clone(), parameter.is_numeric));
     let fields =
         fields.into_iter().map(|(name, (_, is_numeric))| column(ColumnSource::Fields, name, is_numeric == Some(true)));
-    parameters.chain(fields).collect()
+    // Arguments replace the parameter `item`, which only repeats the task's number.
+    let mut columns = argument_columns(rows)?;
+    if columns.is_empty() {
+        columns.extend(parameters);
+    }
+    columns.extend(fields);
+    Ok(columns)
+}
+
+/// Returns a column for each argument of a job's first Python calls, in order of appearance.
+fn argument_columns(rows: Rows<'_>) -> Result<Vec<TaskColumn>, Problem> {
+    let mut columns: Vec<TaskColumn> = Vec::new();
+    if !rows.table.has_calls() {
+        return Ok(columns);
+    }
+    for entry in rows.entries(0..rows.table.count().min(CALLS_MAX), false)? {
+        for (name, value) in rows.arguments(&entry?) {
+            let numeric = value.as_str().and_then(number).is_some();
+            if let Some(column) = columns.iter_mut().find(|column| column.name == name) {
+                column.numeric &= numeric;
+            } else if columns.len() < FIELDS_MAX {
+                columns.push(TaskColumn { source: ColumnSource::Params, name, numeric });
+            }
+        }
+    }
+    Ok(columns)
 }
 
 /// The tasks that have discarded files.

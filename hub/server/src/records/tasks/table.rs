@@ -1,5 +1,6 @@
 //! A job's tasks as of one state: the finished ones from their rows on disk, and the others from the scheduler.
 
+use super::captions::Captions;
 use super::checkpoints::{self, LastCheckpoint};
 use super::plans::{TaskPlans, tasks_of};
 use crate::bodies;
@@ -21,6 +22,8 @@ use forge_event::{AgentId, AttemptNumber, EventIndex, FailureCode, JobId, LeaseI
 use forge_projections::adapter::Blobs;
 use forge_projections::jobs::Job;
 use forge_projections::{Adapters, EndedAttempt, RowOutcome, TaskRow, World};
+use serde_json::{Map, Value};
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
@@ -111,6 +114,11 @@ impl TaskTable {
         self.tasks.as_ref().map_or(&[], TaskList::parameters)
     }
 
+    /// Returns whether the tasks are Python calls.
+    pub(super) fn has_calls(&self) -> bool {
+        self.job.submitted.kind == python::KIND
+    }
+
     /// Returns the remedies of a failed task that apply to this job. A recheck has no options that could be changed.
     pub fn applicable(&self, remedies: Vec<Suggestion>) -> Vec<Suggestion> {
         if self.job.submitted.recheck.is_some() { Vec::new() } else { remedies }
@@ -152,7 +160,17 @@ impl TaskTable {
             let blobs = meter.watch(&view);
             let scan = |reader: &Reader| {
                 let plans = table.tasks.as_ref().map(|tasks| TaskPlans::new(table.id, &table.job, tasks, reader));
-                Ok(query(Rows { table: &table, plans: plans.as_ref(), reader, blobs: &blobs }))
+                let captions = RefCell::new(Captions::new(&hub, reader, &blobs));
+                let arguments = |job: JobId, task: ShardIndex| captions.borrow_mut().arguments(job, task);
+                let returned = |row: &TaskRow| captions.borrow_mut().fields(row);
+                Ok(query(Rows {
+                    table: &table,
+                    plans: plans.as_ref(),
+                    read_arguments: &arguments,
+                    read_fields: &returned,
+                    reader,
+                    blobs: &blobs,
+                }))
             };
             hub.retired().scan(scan).map_err(unreadable)?
         };
@@ -197,11 +215,16 @@ impl From<TaskRow> for Entry {
     }
 }
 
+/// A task's arguments or fields, by name.
+pub type Cells = Map<String, Value>;
+
 /// A table with access to its rows and its parameters. All methods block.
 #[derive(Clone, Copy)]
 pub struct Rows<'a> {
     pub table: &'a TaskTable,
     plans: Option<&'a TaskPlans<'a>>,
+    read_arguments: &'a dyn Fn(JobId, ShardIndex) -> Option<Cells>,
+    read_fields: &'a dyn Fn(&TaskRow) -> Option<Cells>,
     pub(super) reader: &'a Reader,
     pub blobs: &'a dyn Blobs,
 }
@@ -300,6 +323,25 @@ impl<'a> Rows<'a> {
         self.plan_of(task)?.values(task, self.blobs).map_err(blob_problem)
     }
 
+    /// Returns the arguments in the caption of a Python call. A command has none.
+    pub(super) fn arguments(self, entry: &Entry) -> Cells {
+        if !self.table.has_calls() {
+            return Cells::new();
+        }
+        // A retry need not have the items of the calls that it reuses.
+        let (job, task) = entry.row.as_ref().map_or((self.table.id, entry.task), TaskRow::ran_as);
+        (self.read_arguments)(job, task).unwrap_or_default()
+    }
+
+    /// Returns the fields that a task's agent has reported, or else those in the caption of its return value.
+    pub(super) fn fields(self, entry: &Entry) -> Cells {
+        let reported = entry.result().unwrap_or_default().parsed_fields();
+        match &entry.row {
+            Some(row) if reported.is_empty() && self.table.has_calls() => (self.read_fields)(row).unwrap_or_default(),
+            _ => reported,
+        }
+    }
+
     /// Returns the files in the job's manifest or, if its calls have a working directory, the files in that.
     pub fn inputs(self) -> Result<Vec<TreeEntry>, Problem> {
         let submitted = &self.table.job.submitted;
@@ -394,6 +436,10 @@ impl<'a> Rows<'a> {
         let tasks = &*self.plan_of(entry.task)?;
         let values = self.values(entry.task)?;
         let mut task = bodies::task(tasks, entry.task, values.clone(), entry.row.as_ref());
+        task.params.extend(self.arguments(entry));
+        if task.fields.is_empty() {
+            task.fields = self.fields(entry);
+        }
         if (1..=outputs_max).contains(&(task.output_count as usize)) {
             task.set_outputs(tasks, &values, self.outputs(entry)?);
         }
