@@ -13,6 +13,8 @@ from concurrent.futures import ProcessPoolExecutor
 
 import script_settings
 
+import forge_hub
+
 script_settings.DIGITS = decimal.getcontext().prec = 5
 script_settings.OPTIONS["mode"] = "exact"
 warnings.simplefilter("error", UserWarning)
@@ -57,8 +59,6 @@ def count(default=MISSING):
 
 if __name__ == "__main__":
     if sys.argv[1] == "forge":
-        import forge_hub
-
         Pool = forge_hub.local(cpus=2).executor
     else:
         Pool = functools.partial(ProcessPoolExecutor, mp_context=multiprocessing.get_context("fork"))

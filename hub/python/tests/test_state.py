@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import os
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -306,9 +309,45 @@ def test_computed_name_has_to_be_sent(session: Session) -> None:
     """)
 
 
+def test_computed_name_never_finds_what_an_earlier_call_was_sent(session: Session) -> None:
+    session.run("""
+        with hub.executor(1) as single:
+            notes = []
+            single.submit(lambda: notes.append(1)).result()
+            assert type(single.submit(lambda: eval("notes")).exception()) is NameError
+            assert single.submit(lambda: notes).result() == [1]
+    """)
+
+
+def test_module_that_imports_the_package_keeps_later_assignments(tmp_path: Path) -> None:
+    (tmp_path / "library.py").write_text("import forge_hub\nRATE = 1\ndef rate(): return RATE")
+    script = "import library\nlibrary.RATE = 5\nprint(library.forge_hub.local(cpus=1).submit(library.rate).result())"
+    (tmp_path / "main.py").write_text(script)
+    env = os.environ | {"PYTHONPATH": str(Path(__file__).parent.parent)}
+    done = subprocess.run([sys.executable, "main.py"], cwd=tmp_path, env=env, capture_output=True, text=True)
+    assert (done.stdout, done.stderr) == ("5\n", "")
+
+
+def test_module_that_only_a_call_imports_gets_argv(hub: LocalClient, tmp_path: Path) -> None:
+    with contextlib.closing(Session(hub, tmp_path)) as session:
+        session.run("""
+            write("late.py", "import sys\\nARGUMENTS = sys.argv[1:]")
+            import sys
+            sys.argv[1:] = ["--rate", "5"]
+            def read():
+                import late
+                return late.ARGUMENTS
+            assert hub.submit(read).result() == ["--rate", "5"]
+        """)
+
+
 def test_value_that_an_import_does_not_reproduce_is_named_or_sent(session: Session) -> None:
     session.run("""
         write("unstable.py", "import os\\nPID = os.getpid()\\nFOLDER = f'/tmp/{PID}'")
+        write("parsed.py", "import argparse, os\\nOPTIONS = argparse.Namespace(seed=os.getpid())")
+        import parsed
+        hub.submit(lambda: parsed.OPTIONS).result()
+        assert "`parsed.OPTIONS`" in str(warned[-1].message)
         import unstable
         warned.clear()
         hub.map(lambda _: unstable.PID, range(4))

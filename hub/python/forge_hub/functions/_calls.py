@@ -12,7 +12,6 @@ import posixpath
 import types
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from importlib.resources import files
 from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 
@@ -29,7 +28,7 @@ from ..transport._transport import Transport
 from . import _captions, _logging, _lookups, _sealing, _settings, _workers
 from ._core import SINGLE_CALL_LABEL, PythonCore, python_core_of
 from ._pickling import Packed, Pickler, Ref
-from ._shipping import CONTEXT_PATH, OWN_BLOB_BYTES_MIN, Item, Shipper
+from ._shipping import CONTEXT_PATH, OWN_BLOB_BYTES_MIN, WORKER_MODULES, Item, Shipper
 from ._values import PythonJob
 from .state import _imports
 from .state._code import is_global
@@ -53,10 +52,6 @@ _SCALARS = frozenset({type(None), bool, int, float})
 _CONTAINERS = frozenset({list, tuple, dict})
 #: Iterating over these runs none of the user's code, which could change an array between two calls.
 _STATIC_ITERABLES = frozenset({list, tuple, range, itertools.repeat})
-_REMOTE = {
-    f".forge/forge{name}": files("forge_hub.functions").joinpath(name).read_bytes()
-    for name in ("_remote.py", "_replica.py", "_logging.py", "_lookups.py", "_sealing.py", "_captions.py")
-}
 
 
 class Caller:
@@ -314,7 +309,7 @@ class Sender:
                 self._left_out = _lookups.describe(left_out) + _lookups.describe(in_project)
             if self._uploaded is None:
                 self._uploaded = self.inputs.upload(self.transport)
-            modules = _REMOTE | {CONTEXT_PATH: json.dumps(context).encode()}
+            modules = WORKER_MODULES | {CONTEXT_PATH: json.dumps(context).encode()}
             if self.workdir_place:
                 entries = found.entries_with_workdir(self.workdir_place, self._uploaded)
             else:

@@ -186,6 +186,8 @@ class Pickler(RecordingPickler):
             self._packed.jobs |= obj._packed.jobs  # noqa: SLF001
             self.uses.update(obj._uses)  # noqa: SLF001
             return _remote.shared, (obj._packed.digest,)  # noqa: SLF001
+        if kind is object and (sentinel := _code.name_in_script(obj)):
+            return _replica.sentinel, (sentinel,)
         if kind is _WarningCategory:
             return _remote.warning_category, (obj.name,)
         if issubclass(kind, Job):

@@ -427,7 +427,7 @@ class Function:
             self._named = function
         return (function, item, {}) if type(item) is tuple else loader.load_from(envelope, _map)[1:]
 
-    def _install(self, snapshot: str | None) -> None:
+    def _install(self, snapshot: str | None, is_initializer: bool = False) -> None:
         def load(key: str) -> tuple[Any, int]:
             stream, buffers = envelope = self.settings["state"][key]
             size = sum(part[2] if isinstance(part, tuple) else len(part) for part in stream + buffers)
@@ -435,12 +435,12 @@ class Function:
                 envelope = pickle.loads(_sealing.unseal(_context["key"], Loader().load_from(envelope)))
             return Loader().load_from(envelope), size
 
-        _replica.current.install(snapshot, load)
+        _replica.current.install(snapshot, load, is_initializer)
 
     def _initialize(self) -> None:
         global _is_initialized
         envelope, snapshot = self.settings["initializer"]
-        self._install(snapshot)
+        self._install(snapshot, is_initializer=True)
         initializer = Loader().load_from(envelope)
         self._adopt_logging()
         try:

@@ -8,10 +8,12 @@ It may import only the standard library and cloudpickle.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import functools
 import hashlib
 import importlib.util
 import linecache
+import numbers
 import re
 import sys
 import types
@@ -37,6 +39,7 @@ Load = Callable[[str], tuple[Any, int]]
 DELETED = "deleted"
 #: The `__dict__` of an enum's member counts as a variable of the enum, with the member's name and this suffix.
 MEMBER_SUFFIX = " (attributes)"
+_SCRIPT: OwnerKey = ("__main__", "")
 CLASSES_MAX = 1024
 EVICTED_BYTES_MIN = 1 << 20
 #: How deep `plain_hash` looks into containers.
@@ -69,14 +72,18 @@ def plain_hash(value: Any, depth: int = 0) -> str:
     """Return a hash of the numbers, Booleans, strings and relative paths in a value, or "" if it has none."""
     kind = type(value)
     text = ""
-    if value is None or kind in (bool, int, float):
+    if value is None or kind in (bool, int):
         text = hex(value) if kind is int else repr(value)
+    elif issubclass(kind, numbers.Number):
+        text = str(value)
     elif kind is str or issubclass(kind, PurePath):
         path = str(value).replace("\\", "/")
         if not _ABSOLUTE_PATH.search(path):
             text = ascii(path)
     elif depth < PLAIN_DEPTH_MAX and kind in (list, tuple):
         text = "".join(plain_hash(each, depth + 1) for each in value)
+    elif depth < PLAIN_DEPTH_MAX and (dataclasses.is_dataclass(kind) or kind.__name__.endswith("Namespace")):
+        text = plain_hash(getattr(value, "__dict__", {}), depth)
     elif depth < PLAIN_DEPTH_MAX and kind is dict:
         # The order of the keys may come from a set.
         text = "".join(sorted(plain_hash(item, depth) for item in value.items()))
@@ -101,17 +108,25 @@ class Replica:
         self._installed: dict[Key, tuple[str, _Value | None]] = {}
         #: What each variable held before its first snapshot.
         self._originals: dict[Key, Any] = {}
+        #: The script's globals that only earlier calls have named. They may be stale, so the current call lacks them.
+        self._hidden: dict[Key, Any] = {}
+        #: The initializer's variables, which are never hidden, because the objects that it has made may need them.
+        self._permanent: set[Key] = set()
         self._values: weakref.WeakValueDictionary[str, _Value] = weakref.WeakValueDictionary()
         self._owners: dict[OwnerKey, Any] = {}
         self._load: Load
 
-    def install(self, digest: str | None, load: Load) -> None:
+    def install(self, digest: str | None, load: Load, is_initializer: bool = False) -> None:
         """Make the variables of a snapshot current. A call without one uses none of the user's code."""
         self.digest = None
         self.classes = set()
         self._load = load
         snapshot = load(digest)[0] if digest else {"modules": [], "classes": [], "versions": {}}
         versions = snapshot["versions"]
+        if is_initializer:
+            self._permanent = set(versions)
+        while self._hidden:
+            self._assign(*self._hidden.popitem())
         self._import(snapshot)
         self.classes = {self.owner(key) for key in snapshot["classes"]}
         for key in list(self._installed):
@@ -125,8 +140,18 @@ class Replica:
                 self._original(key)
             elif key not in self._installed or self._installed[key][0] != version:
                 self._install(key, version, snapshot["positions"].get(key, 0))
+        for key in self._installed.keys() - versions.keys() - self._permanent:
+            if key[0] == _SCRIPT and self._is_clients(key):
+                self._hidden[key] = self._read(key)
+                self._assign(key, self._originals[key])
         self._limit_classes()
         self.digest = digest
+
+    def _is_clients(self, key: Key) -> bool:
+        """Return whether a variable still has the object that was installed, and not one that a call assigned."""
+        _, value = self._installed[key]
+        obj = self._hidden.get(key, self._read(key))
+        return value is not None and any(obj is each for each in value.objects)
 
     def _install(self, key: Key, version: str, position: int) -> None:
         is_first = key not in self._installed
@@ -134,7 +159,7 @@ class Replica:
         value = None
         if version == DELETED:
             # An initializer may have created a variable of the script in a way that the client cannot see.
-            if not (is_first and key[0] == ("__main__", "")):
+            if not (is_first and key[0] == _SCRIPT):
                 self._assign(key, ABSENT)
         else:
             # Drop the previous value before loading the new one, so that the two need not fit into memory together.
@@ -148,6 +173,7 @@ class Replica:
     def _uninstall(self, key: Key) -> None:
         self.digest = None
         del self._installed[key]
+        self._hidden.pop(key, None)
         self._assign(key, self._originals[key])
 
     def _read(self, key: Key) -> Any:
@@ -238,7 +264,7 @@ class Replica:
         """Free the large versions that are not `needed`, except where a call has assigned something else."""
         for key, (version, value) in list(self._installed.items()):
             is_unwanted = value and value.size >= EVICTED_BYTES_MIN and version not in needed
-            if value and is_unwanted and any(self._read(key) is each for each in value.objects):
+            if is_unwanted and self._is_clients(key):
                 self._uninstall(key)
 
     def undo(self) -> None:
@@ -251,6 +277,7 @@ current = Replica()
 #: The classes that `make_class` has made, and those of them that have no attributes yet.
 made: weakref.WeakSet[type] = weakref.WeakSet()
 _empty: weakref.WeakSet[type] = weakref.WeakSet()
+_sentinels: dict[str, object] = {}
 
 # Pickles call the following functions.
 
@@ -262,6 +289,11 @@ def owner(key: OwnerKey) -> Any:
 def look_up(module: str, path: str) -> Any:
     found = functools.reduce(getattr, path.split("."), current.owner((module, "")))
     return getattr(found, "__func__", found)
+
+
+def sentinel(name: str) -> object:
+    """Return the one object that stands for the script's ``name = object()`` in all pickles."""
+    return _sentinels.setdefault(name, object())
 
 
 def make_function(code: types.CodeType, module: str) -> types.FunctionType:

@@ -8,6 +8,7 @@ import itertools
 import json
 import pickle
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from importlib import resources
 from typing import Any, cast
 
 from ..files import _blobs, _inputs
@@ -21,6 +22,11 @@ Item = tuple[Any, ...] | Packed | None
 
 #: The file that says what a worker inherits, and which pool it belongs to.
 CONTEXT_PATH = ".forge/context.json"
+#: The modules of this package that run on workers, by their paths there.
+WORKER_MODULES = {
+    f".forge/forge{name}": resources.files("forge_hub.functions").joinpath(name).read_bytes()
+    for name in ("_remote.py", "_replica.py", "_logging.py", "_lookups.py", "_sealing.py", "_captions.py")
+}
 INLINE_BYTES_MAX = 8 << 10
 #: A piece of this size is a blob of its own, which later jobs need not upload again. Smaller ones share one.
 OWN_BLOB_BYTES_MIN = 1 << 20

@@ -85,7 +85,7 @@ def _prepare(spec: StoredSpec, item: Any) -> Call:
 
     if spec.settings["initializer"]:
         envelope, snapshot = spec.settings["initializer"]
-        _replica.current.install(snapshot, load_version)
+        _replica.current.install(snapshot, load_version, is_initializer=True)
         spec.load(envelope, substitutes)()
     _replica.current.install(spec.snapshot_of(item), load_version)
     return spec.load_call(item, substitutes)

@@ -68,6 +68,11 @@ def is_global(obj: Any) -> bool:
     return getattr(found, "__func__", found) is obj
 
 
+def name_in_script(obj: Any) -> str | None:
+    """Return the first of the script's globals that holds an object."""
+    return next((name for name, value in list(vars(sys.modules[SCRIPT]).items()) if value is obj), None)
+
+
 def is_tracked_class(kind: type) -> bool:
     """Return whether a class's attributes are variables. A class that a module's function makes is a mere value."""
     return kind.__module__ == SCRIPT or (is_own(kind.__module__) and "<locals>" not in kind.__qualname__)

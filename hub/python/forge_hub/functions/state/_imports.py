@@ -15,6 +15,7 @@ import sys
 import traceback
 import types
 import warnings
+import weakref
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
@@ -203,11 +204,30 @@ class _Finder:
         return None
 
 
+def is_importable(name: str) -> bool:
+    """Return whether this names a local module that has not been imported yet."""
+    package = name.partition(".")[0]
+    spec = None if package in sys.modules else PathFinder.find_spec(package)
+    return spec is not None and any(
+        _code.is_own_file(package, path) for path in spec.submodule_search_locations or [str(spec.origin)]
+    )
+
+
+def _add_unobserved(name: str) -> None:
+    if name not in epoch.imports and _code.is_own(name):
+        find(name)
+
+
 def observe() -> None:
     """Take the baselines of the local modules that are imported already, and of each further one."""
     frames = [frame for frame, _ in traceback.walk_stack(inspect.currentframe()) if frame.f_code.co_name == "<module>"]
-    running = {_code.SCRIPT, *(frame.f_globals.get("__name__") for frame in frames)}
+    running = {frame.f_globals.get("__name__"): frame.f_code for frame in frames}
     for name, module in list(sys.modules.items()):
-        if type(module) is types.ModuleType and _code.is_own(name) and module.__name__ not in running:
-            epoch.add(Import(name, module, _read(module)))
+        if type(module) is not types.ModuleType or module is sys.modules[_code.SCRIPT]:
+            continue
+        if name in running:
+            # This module is importing us. Python drops its code when that import ends.
+            weakref.finalize(running[name], _add_unobserved, name).atexit = False
+        else:
+            _add_unobserved(name)
     sys.meta_path.insert(sys.meta_path.index(PathFinder) if PathFinder in sys.meta_path else 0, _Finder())

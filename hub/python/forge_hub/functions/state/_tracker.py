@@ -126,16 +126,11 @@ class CallPickler(Pickler):
         return packed
 
     def reducer_override(self, obj: Any) -> Any:
-        if type(obj) is object:
-            # Pickle a sentinel by reference: it is compared by identity, which a copy would lose.
-            if origin := _imports.epoch.origins.get(id(obj)):
-                (module, path), name = origin
-                self.imported.add(module)
-                return _replica.look_up, (module, f"{path}.{name}" if path else name)
-            for name, value in list(vars(sys.modules[SCRIPT]).items()):
-                if value is obj:
-                    self.uses.globals[name] = None
-                    return _replica.look_up, (SCRIPT, name)
+        if type(obj) is object and (origin := _imports.epoch.origins.get(id(obj))):
+            # A module's sentinel is compared by identity, which a copy would lose.
+            (module, path), name = origin
+            self.imported.add(module)
+            return _replica.look_up, (module, f"{path}.{name}" if path else name)
         return super().reducer_override(obj)
 
     def reduce_own(self, obj: Any) -> Any:
@@ -310,10 +305,11 @@ class _Capture:
                 if _replica.is_imported(key):
                     private.add(value.version)
         records = self._modules(values)
-        if not (records or self._versions or values):
+        needs_argv = records or any(map(_imports.is_importable, self._tracker.imported))
+        if not (needs_argv or self._versions or values):
             return None
         imports = None
-        if records:
+        if needs_argv:
             hashes = {key: each for record in records for key, each in record.hashes.items()}
             packed = Pickler(Spool(), set()).pack([list(map(str, sys.argv)), hashes], "`sys.argv`")
             imports = _sealing.private_hash(packed.digest)

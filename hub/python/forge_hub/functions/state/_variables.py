@@ -56,13 +56,16 @@ def pack(
         pickler = _ReferencingPickler(inputs, origins)
         packed = pickler.pack(objects, what)
         memo = pickler.memo.copy()
-    mutable = {id(obj): obj for _, obj in memo.values() if _is_mutable(type(obj))}
+    mutable = {id(obj): obj for _, obj in memo.values() if _is_mutable(obj)}
     version = _sealing.private_hash(f"{list(variables)} {packed.digest}")
     return Value(version, _pickles.setdefault(version, packed), pickler.uses, pickler.imported), mutable
 
 
-def _is_mutable(kind: Any) -> bool:
-    if kind.__hash__ is None or kind is object:
+def _is_mutable(obj: Any) -> bool:
+    kind: Any = type(obj)
+    if kind is object:
+        return not _code.name_in_script(obj)
+    if kind.__hash__ is None:
         return True
     return bool(kind.__dictoffset__) and not issubclass(kind, _SINGLETONS) and kind.__module__ != "typing"
 
