@@ -255,11 +255,14 @@ class Pickler(RecordingPickler):
         return super().reducer_override(obj)
 
     def reduce_copy(self, function: Any) -> Any:
-        """Reduce a function to a copy, which has its own copy of its globals."""
+        """Reduce a function to a copy, which has its own copy of the script's globals."""
         if type(function) is _code.CachedFunction:
             return _replica.make_cached, (function.__wrapped__, function.cache_parameters())
         if _code.is_single_dispatch(function):
             return _replica.make_single_dispatch, (dict(function.registry),)
+        home = _code.home_of(function)
+        if home and home != _code.SCRIPT and _code.needs_its_module(function):
+            return self.reduce_bound(function, home)
         self._note(function, None)
         make, (code, module, *others), (attributes, slots), *rest = self._dynamic_function_reduce(function)
         self._copied += [function, *slots["__globals__"].values()]

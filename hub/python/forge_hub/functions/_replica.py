@@ -45,7 +45,7 @@ EVICTED_BYTES_MIN = 1 << 20
 #: How deep `plain_hash` looks into containers.
 PLAIN_DEPTH_MAX = 3
 #: Matches absolute paths, which are expected to differ between machines.
-_ABSOLUTE_PATH = re.compile(r"(^|[\s=:])/(?!/\w)")
+_ABSOLUTE_PATH = re.compile(r"(^|[\s=:])/(?!/\w|\s)")
 
 
 class ABSENT:
@@ -80,11 +80,17 @@ def plain_hash(value: Any, depth: int = 0) -> str:
         path = str(value).replace("\\", "/")
         if not _ABSOLUTE_PATH.search(path):
             text = ascii(path)
-    elif depth < PLAIN_DEPTH_MAX and kind in (list, tuple):
+    elif depth >= PLAIN_DEPTH_MAX:
+        return ""
+    elif issubclass(kind, (list, tuple)):
         text = "".join(plain_hash(each, depth + 1) for each in value)
-    elif depth < PLAIN_DEPTH_MAX and (dataclasses.is_dataclass(kind) or kind.__name__.endswith("Namespace")):
+    elif dataclasses.is_dataclass(kind):
+        text = plain_hash([getattr(value, field.name, None) for field in dataclasses.fields(kind)], depth)
+    elif kind.__name__ in ("Namespace", "SimpleNamespace"):
         text = plain_hash(getattr(value, "__dict__", {}), depth)
-    elif depth < PLAIN_DEPTH_MAX and kind is dict:
+    elif kind is types.FunctionType:
+        text = plain_hash([*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values()], depth)
+    elif issubclass(kind, dict):
         # The order of the keys may come from a set.
         text = "".join(sorted(plain_hash(item, depth) for item in value.items()))
     return hashlib.sha256(text.encode()).hexdigest()[:16] if text else ""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import builtins
 import dis
 import enum
 import functools
@@ -123,6 +124,16 @@ def globals_in(code: types.CodeType) -> tuple[set[str], set[str]]:
             read |= inner_read
             assigned |= inner_assigned
     return read - {"__builtins__", "__name__"}, assigned
+
+
+def needs_its_module(function: types.FunctionType) -> bool:
+    """Return whether a function names any global other than a module, or a library's function or class."""
+    read, assigned = globals_in(function.__code__)
+    for name in read:
+        value = function.__globals__.get(name, getattr(builtins, name, None))
+        if not isinstance(value, types.ModuleType) and (not is_global(value) or is_own(value.__module__)):
+            return True
+    return bool(assigned)
 
 
 @dataclass

@@ -54,7 +54,8 @@ class Import:
             is_fixed = type(value) in _IMMUTABLE or issubclass(type(value), (type, types.ModuleType))
             found = None if is_fixed else digest(value)
             self.baselines[key] = (value, found)
-            if (is_fixed or found) and (plain := plain_hash(value)):
+            is_library_code = _code.is_global(value) and not _code.is_own(value.__module__)
+            if (is_fixed or found) and not is_library_code and (plain := plain_hash(value)):
                 self.hashes[key] = plain
             inner = f"{path}.{name}" if path else name
             if issubclass(type(value), type) and (value.__module__, value.__qualname__) == (self.name, inner):

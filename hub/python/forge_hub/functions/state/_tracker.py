@@ -146,11 +146,8 @@ class CallPickler(Pickler):
         elif is_tracked and isinstance(obj, type):
             with _lock:
                 return _replica.owner, (_variables.class_key(obj),)
-        elif type(obj) is types.FunctionType:
-            home = _code.home_of(obj)
-            # Bind only to a module that workers load anyway. A lambda alone should not make them import its module.
-            if home and (tracker.tracks_script if home == SCRIPT else home in self.imported):
-                return self.reduce_bound(obj, home)
+        elif type(obj) is types.FunctionType and tracker.tracks_script and _code.home_of(obj) == SCRIPT:
+            return self.reduce_bound(obj, SCRIPT)
         return super().reduce_own(obj)
 
 
