@@ -359,10 +359,10 @@ def test_value_that_an_import_does_not_reproduce_is_named_or_sent(session: Sessi
 
 def test_closure_shares_the_variables_of_its_module(session: Session) -> None:
     session.run("""
-        write("lazy.py", "M = None\\ndef load():\\n global M\\n M = 7\\ndef make(): return lambda: load() or M")
-        import lazy
-        assert hub.submit(lazy.make()).result() == 7
-        assert hub.submit(lambda get: get(), hub.put(lazy.make())).result() == 7
+        write("maker.py", "M = None\\ndef load():\\n global M\\n M = 7\\ndef make(): return lambda: load() or M")
+        import maker
+        assert hub.submit(maker.make()).result() == 7
+        assert hub.submit(lambda get: get(), hub.put(maker.make())).result() == 7
     """)
 
 

@@ -308,6 +308,7 @@ EVERY_EDIT = [([token], "edited", True) for token in TOKENS]
     uses_ipython=st.booleans(),
 )
 @example(sequence=EVERY_EDIT, clause="".join(CLAUSES), is_isolated=True, uses_ipython=True)
+@example(sequence=[(["literal", RELOAD], "study.read", True)], clause="", is_isolated=False, uses_ipython=True)
 def test_calls_keep_the_contract(
     hub: LocalClient,
     host: LocalClient,

@@ -79,11 +79,12 @@ def test_unpicklable_value_is_an_exception(hub: forge_hub.Client) -> None:
         hub.submit(lambda: threading.Lock()).result()
 
 
-def test_only_small_flat_dictionaries_become_fields(hub: forge_hub.Client) -> None:
+def test_only_numbers_and_small_flat_dictionaries_become_fields(hub: forge_hub.Client) -> None:
     flat = {"loss": np.float32(0.5), "n": np.int64(3), "bad": float("nan"), "name": "é"}
     job = hub.map_async(lambda value: value, [flat, {"a": [1]}, {1: 2}, {"a": "x" * 5000}, 7])
     job.result()
-    assert [row["fields"] for row in rows(hub, job)] == [{"loss": 0.5, "n": 3, "bad": None, "name": "é"}, *[{}] * 4]
+    expected = [{"loss": 0.5, "n": 3, "bad": None, "name": "é"}, {}, {}, {}, {"result": 7}]
+    assert [row["fields"] for row in rows(hub, job)] == expected
 
 
 def test_output_of_c_code_belongs_to_its_task(hub: forge_hub.Client) -> None:

@@ -3,6 +3,7 @@
 import functools
 import os
 import types
+import warnings
 
 
 @functools.cache
@@ -16,6 +17,9 @@ if "FORGE_JOB" in os.environ:
     pass  # This is one of our workers.
 elif os.environ.get("PEER") == "cpython":
     import concurrent.futures
+
+    # The suite counts as the user's code, and has the process ID in its names for temporary files.
+    warnings.filterwarnings("ignore", "a worker's import gave `test.support.os_helper.TESTFN")
 
     class ProcessPoolExecutor:
         def __new__(cls, max_workers=None, mp_context=None, **options):

@@ -53,6 +53,9 @@ class Import:
             value = read_variable(owner, name)
             is_fixed = type(value) in _IMMUTABLE or issubclass(type(value), (type, types.ModuleType))
             found = None if is_fixed else digest(value)
+            if origin := epoch.origins.get(id(value)):
+                # Workers get the object as the earlier import made it, whatever has happened to it since.
+                _, found = epoch.imports[origin[0][0]].baselines[origin]
             self.baselines[key] = (value, found)
             is_library_code = _code.is_global(value) and not _code.is_own(value.__module__)
             if (is_fixed or found) and not is_library_code and (plain := plain_hash(value)):
