@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-import marshal
+import pathlib
 import types
 from dataclasses import dataclass, field
 from typing import Any
@@ -14,20 +14,23 @@ from . import _code
 
 #: A value is *small* if its pickle has at most this size.
 SMALL_BYTES_MAX = 64 << 10
+IMMUTABLE = frozenset({type(None), bool, int, float, str, bytes, type(pathlib.Path())})
 
 
 @dataclass
 class Digest:
-    hash: bytes
+    hash: object
     #: The objects whose IDs were hashed. Holding them keeps those IDs from being reused.
     held: list[Any] = field(compare=False)
 
 
 def digest(value: Any) -> Digest | None:
     """Return the digest of a value, or None if it is not small."""
-    if type(value) is types.FunctionType and not any(_function_state(value)):
+    if type(value) is types.FunctionType and not (value.__closure__ or value.__kwdefaults__ or value.__dict__):
         # Most variables of a module are such functions, and each submission looks at all of them.
-        return Digest(b"%d" % id(value.__code__), [value.__code__])
+        defaults = value.__defaults__
+        if not defaults or IMMUTABLE.issuperset(map(type, defaults)):
+            return Digest((id(value.__code__), id(defaults)), [value.__code__, defaults])
     file = _HashingFile()
     pickler = _DigestPickler(file)
     try:
@@ -35,10 +38,6 @@ def digest(value: Any) -> Digest | None:
     except Exception:
         return None
     return Digest(file.hash.digest(), pickler.held)
-
-
-def _function_state(function: types.FunctionType) -> tuple[Any, ...]:
-    return function.__defaults__, function.__kwdefaults__, function.__closure__, vars(function)
 
 
 class _HashingFile:
@@ -55,7 +54,7 @@ class _HashingFile:
 
 
 class _DigestPickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """Writes a pickle that is never loaded. Classes, modules and what cannot be pickled count by identity."""
+    """Writes a pickle that is never loaded. Classes, modules, code and what cannot be pickled count by identity."""
 
     def __init__(self, file: _HashingFile) -> None:
         super().__init__(file, protocol=5)
@@ -68,11 +67,11 @@ class _DigestPickler(cloudpickle.Pickler):  # type: ignore[misc]
         if kind is types.FunctionType and _code.is_single_dispatch(obj):
             return self._by_identity(obj, dict(obj.registry))
         if kind is types.FunctionType:
-            # Later versions of the format depend on reference counts.
-            return self._by_identity(obj, marshal.dumps(obj.__code__, 2), *_function_state(obj))
+            state = (obj.__code__, obj.__defaults__, obj.__kwdefaults__, obj.__closure__, vars(obj))
+            return self._by_identity(obj, *state)
         if kind is _code.CachedFunction:
             return self._by_identity(obj, obj.__wrapped__)
-        if issubclass(kind, (type, types.ModuleType)):
+        if issubclass(kind, (type, types.ModuleType, types.CodeType)):
             return self._by_identity(obj)
         if kind in self.dispatch_table:
             return NotImplemented

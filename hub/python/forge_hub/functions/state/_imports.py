@@ -26,9 +26,7 @@ from ...project import _distributions
 from ...project._imports import imports_within
 from .._replica import ABSENT, Key, plain_hash, read_variable
 from . import _code
-from ._digest import Digest, digest
-
-_IMMUTABLE = (type(None), bool, int, float, str, bytes)
+from ._digest import IMMUTABLE, Digest, digest
 
 
 class Import:
@@ -51,7 +49,7 @@ class Import:
         for name in _code.variable_names(owner):
             key = ((self.name, path), name)
             value = read_variable(owner, name)
-            is_fixed = type(value) in _IMMUTABLE or issubclass(type(value), (type, types.ModuleType))
+            is_fixed = type(value) in IMMUTABLE or issubclass(type(value), (type, types.ModuleType))
             found = None if is_fixed else digest(value)
             if origin := epoch.origins.get(id(value)):
                 # Workers get the object as the earlier import made it, whatever has happened to it since.
