@@ -1,4 +1,4 @@
-//! Length-prefixed frames on a QUIC stream. The prefix is a little-endian `u32`.
+//! Length-prefixed frames, and their transfer on a QUIC stream. The prefix is a little-endian `u32`.
 
 use crate::link::{FRAME_BYTES_MAX, FrameReceiver, FrameSender};
 use bytes::{Buf, Bytes, BytesMut};
@@ -25,11 +25,7 @@ pub(crate) struct QuicReceiver {
 impl FrameSender for QuicSender {
     fn send(&mut self, frame: Bytes) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(async move {
-            if frame.len() > FRAME_BYTES_MAX {
-                return Err(too_long(io::ErrorKind::InvalidInput));
-            }
-            let length = u32::try_from(frame.len()).map_err(io::Error::other)?;
-            let mut parts = [Bytes::copy_from_slice(&length.to_le_bytes()), frame];
+            let mut parts = [length_prefix(&frame)?, frame];
             self.0.write_all_chunks(&mut parts).await.map_err(write_error)
         })
     }
@@ -38,23 +34,6 @@ impl FrameSender for QuicSender {
 impl QuicReceiver {
     pub fn new(stream: RecvStream) -> QuicReceiver {
         QuicReceiver { stream, buffer: BytesMut::new(), first: None, closed: None }
-    }
-
-    /// Removes the first frame from the buffer, if it is complete.
-    fn take_buffered_frame(&mut self) -> io::Result<Option<Bytes>> {
-        let Some(length) = self.buffer.first_chunk::<LENGTH_BYTES>() else { return Ok(None) };
-        let length = u32::from_le_bytes(*length) as usize;
-        if length > FRAME_BYTES_MAX {
-            return Err(too_long(io::ErrorKind::InvalidData));
-        }
-        let missing = (LENGTH_BYTES + length).saturating_sub(self.buffer.len());
-        if missing > 0 {
-            // Bounded, so that a peer cannot force large allocations by announcing large frames.
-            self.buffer.reserve(missing.min(READ_BYTES));
-            return Ok(None);
-        }
-        self.buffer.advance(LENGTH_BYTES);
-        Ok(Some(self.buffer.split_to(length).freeze()))
     }
 }
 
@@ -65,7 +44,7 @@ impl FrameReceiver for QuicReceiver {
                 return Ok(Some(frame));
             }
             loop {
-                if let Some(frame) = self.take_buffered_frame()? {
+                if let Some(frame) = take_frame(&mut self.buffer)? {
                     return Ok(Some(frame));
                 }
                 let in_order = true;
@@ -79,12 +58,38 @@ impl FrameReceiver for QuicReceiver {
     }
 }
 
+/// Returns the bytes that precede `frame`, or an error if it is too long.
+pub(crate) fn length_prefix(frame: &[u8]) -> io::Result<Bytes> {
+    if frame.len() > FRAME_BYTES_MAX {
+        return Err(too_long(io::ErrorKind::InvalidInput));
+    }
+    let length = u32::try_from(frame.len()).map_err(io::Error::other)?;
+    Ok(Bytes::copy_from_slice(&length.to_le_bytes()))
+}
+
+/// Removes the first frame from the buffer, if it is complete.
+pub(crate) fn take_frame(buffer: &mut BytesMut) -> io::Result<Option<Bytes>> {
+    let Some(length) = buffer.first_chunk::<LENGTH_BYTES>() else { return Ok(None) };
+    let length = u32::from_le_bytes(*length) as usize;
+    if length > FRAME_BYTES_MAX {
+        return Err(too_long(io::ErrorKind::InvalidData));
+    }
+    let missing = (LENGTH_BYTES + length).saturating_sub(buffer.len());
+    if missing > 0 {
+        // Bounded, so that a peer cannot force large allocations by announcing large frames.
+        buffer.reserve(missing.min(READ_BYTES));
+        return Ok(None);
+    }
+    buffer.advance(LENGTH_BYTES);
+    Ok(Some(buffer.split_to(length).freeze()))
+}
+
 fn too_long(kind: io::ErrorKind) -> io::Error {
     io::Error::new(kind, format!("frame exceeds {FRAME_BYTES_MAX} bytes"))
 }
 
 /// Preserves the cause of a lost connection, which quinn's own conversion reduces to "connection lost".
-fn connection_lost(reason: ConnectionError) -> io::Error {
+pub(crate) fn connection_lost(reason: ConnectionError) -> io::Error {
     io::Error::new(io::ErrorKind::NotConnected, reason)
 }
 

@@ -37,6 +37,12 @@ impl Versions {
         peers.get(&Some(node)).filter(|peer| peer.connections.iter().any(is_open)).map(|peer| peer.version)
     }
 
+    /// Returns the connections that have exchanged greetings, and are still in use.
+    pub fn connections(&self) -> Vec<Arc<Connection>> {
+        let peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        peers.values().flat_map(|peer| &peer.connections).filter_map(Weak::upgrade).collect()
+    }
+
     /// Exchanges greetings on a new connection to or from `node`, and returns the peer's version.
     ///
     /// # Errors

@@ -13,6 +13,7 @@ mod link;
 mod quic;
 mod settings;
 mod socket;
+mod tcp;
 mod tls;
 pub mod tunnel;
 

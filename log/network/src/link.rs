@@ -31,10 +31,13 @@ pub enum LinkKind {
     Blob = 8,
     /// Handled by the hub: join requests from new nodes.
     Join = 9,
+    /// Like `Blob`, for a transfer that is worth a TCP connection of its own. The peer may not see such a link close
+    /// until both of its halves are dropped.
+    LargeBlob = 10,
 }
 
 impl LinkKind {
-    const ALL: [LinkKind; 9] = [
+    const ALL: [LinkKind; 10] = [
         LinkKind::Heartbeat,
         LinkKind::Append,
         LinkKind::Vote,
@@ -44,16 +47,17 @@ impl LinkKind {
         LinkKind::Forward,
         LinkKind::Blob,
         LinkKind::Join,
+        LinkKind::LargeBlob,
     ];
 
     /// Returns whether the link carries files, which must not use up the streams or the congestion window of Raft.
     pub fn is_bulk(self) -> bool {
-        matches!(self, LinkKind::Snapshot | LinkKind::Archive | LinkKind::Blob)
+        matches!(self, LinkKind::Snapshot | LinkKind::Archive | LinkKind::Blob | LinkKind::LargeBlob)
     }
 
     /// Returns whether the hub handles the link. Its messages depend on the cluster format, unlike those of the log.
     pub fn is_for_hub(self) -> bool {
-        matches!(self, LinkKind::Forward | LinkKind::Blob | LinkKind::Join)
+        matches!(self, LinkKind::Forward | LinkKind::Blob | LinkKind::LargeBlob | LinkKind::Join)
     }
 
     pub(crate) fn from_code(code: u8) -> Option<LinkKind> {

@@ -1,5 +1,5 @@
 //! Links over QUIC: one stream per link, and two outgoing connections per peer, of which one is for bulk transfers.
-//! A join link has its own connection.
+//! A join link has its own connection, and a link for a large blob uses TCP where it can.
 
 use crate::accept::accept;
 use crate::framing::{QuicReceiver, QuicSender, write_error};
@@ -8,6 +8,7 @@ use crate::identity::{Identity, PublicKey};
 use crate::link::{INBOX_LINKS_MAX, Inbox, Link, LinkKind, Transport};
 use crate::settings::{ConnectionSettings, round_trips};
 use crate::socket::bind_endpoint;
+use crate::tcp::{TcpAcceptor, TcpDialer};
 use crate::tls::TLS_NAME;
 use forge_event::{NodeId, Version};
 use futures::FutureExt;
@@ -18,7 +19,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
-use tokio::net::lookup_host;
+use tokio::net::{TcpListener, lookup_host};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -67,6 +68,7 @@ pub trait Directory: Send + Sync + 'static {
 /// The production [`Transport`].
 pub struct QuicTransport {
     dialer: Dialer,
+    tcp: TcpAcceptor,
     /// The request queue of each [`Dialer::keep_connected`] task, by peer and by whether it is for bulk transfers.
     peers: Mutex<HashMap<(NodeId, bool), mpsc::Sender<Waiting>>>,
 }
@@ -76,10 +78,11 @@ type Waiting = oneshot::Sender<io::Result<Greeted>>;
 
 /// An outgoing connection, and the versions of its two ends.
 #[derive(Clone)]
-struct Greeted {
+pub(crate) struct Greeted {
     connection: Arc<Connection>,
     own: Version,
     peer: Version,
+    pub tcp: Arc<TcpDialer>,
 }
 
 #[derive(Clone)]
@@ -93,7 +96,7 @@ struct Dialer {
 }
 
 impl QuicTransport {
-    /// Listens for peers. Must be called within a Tokio runtime, which then drives all links.
+    /// Listens for peers. Must be called within a Tokio runtime, which then drives all QUIC links.
     ///
     /// # Errors
     /// If the address cannot be bound.
@@ -122,10 +125,11 @@ impl QuicTransport {
         config.max_udp_payload_size(PACKET_BYTES_MAX).map_err(io::Error::other)?;
         let endpoint = bind_endpoint(listen, config, Some(server))?;
         let (inbox, incoming) = mpsc::channel(INBOX_LINKS_MAX);
+        let tcp = TcpAcceptor::new(&identity, directory.clone(), versions.clone(), inbox.downgrade());
         let runtime = tokio::runtime::Handle::current();
         runtime.spawn(accept(endpoint.clone(), directory.clone(), versions.clone(), inbox));
         let dialer = Dialer { versions, endpoint, identity, directory, runtime };
-        Ok((Arc::new(QuicTransport { dialer, peers: Mutex::new(HashMap::new()) }), incoming))
+        Ok((Arc::new(QuicTransport { dialer, tcp, peers: Mutex::new(HashMap::new()) }), incoming))
     }
 
     /// Returns the bound address, including the assigned port if port 0 was requested.
@@ -134,6 +138,12 @@ impl QuicTransport {
     /// If the socket is closed.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.dialer.endpoint.local_addr()
+    }
+
+    /// Accepts [`LinkKind::LargeBlob`] links until the future is dropped. `listener` must be bound to
+    /// [`QuicTransport::local_addr`]. Without this, peers open such links over QUIC.
+    pub fn accept_tcp(&self, listener: TcpListener) -> BoxFuture<'static, ()> {
+        Box::pin(self.tcp.clone().run(listener))
     }
 
     /// Opens a join link to the node with key `pin`, which need not be in the directory.
@@ -158,7 +168,7 @@ impl QuicTransport {
     }
 
     /// Requests the connection to a peer, connecting first if necessary.
-    fn connection(&self, to: NodeId, kind: LinkKind) -> io::Result<oneshot::Receiver<io::Result<Greeted>>> {
+    pub(crate) fn connection(&self, to: NodeId, kind: LinkKind) -> io::Result<oneshot::Receiver<io::Result<Greeted>>> {
         let queue = {
             let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
             // Each peer has two connections, one for bulk links and one for the rest. A task per connection serves a
@@ -243,7 +253,8 @@ impl Dialer {
         };
         let connection = Arc::new(timeout(CONNECT_DEADLINE, connect).await??);
         let peer = timeout(CONNECT_DEADLINE, self.versions.greet(&connection, self.directory.node_of(&pin))).await??;
-        Ok(Greeted { connection, own: self.versions.own, peer })
+        let tcp = Arc::new(TcpDialer::new(self.identity.clone(), connection.clone(), self.endpoint.local_addr()?));
+        Ok(Greeted { connection, own: self.versions.own, peer, tcp })
     }
 }
 
@@ -275,11 +286,16 @@ fn not_in_directory(node: NodeId) -> io::Error {
     io::Error::new(io::ErrorKind::NotFound, format!("{node} is not in the directory"))
 }
 
-/// Opens a link as a new stream. A link for the hub requires both nodes to have the same cluster format.
+/// Opens a link. A link for the hub requires both nodes to have the same cluster format.
 async fn open(greeted: &Greeted, kind: LinkKind) -> io::Result<Link> {
-    let Greeted { connection, own, peer } = greeted;
+    let Greeted { connection, own, peer, tcp } = greeted;
     if kind.is_for_hub() && own.format != peer.format {
         return Err(io::Error::new(io::ErrorKind::Unsupported, own.advice(*peer)));
+    }
+    if kind == LinkKind::LargeBlob
+        && let Some(link) = tcp.clone().open().await
+    {
+        return Ok(link);
     }
     let deadline = if kind.is_bulk() { BULK_OPEN_DEADLINE } else { CONNECT_DEADLINE };
     let opened = timeout(deadline, async {

@@ -22,6 +22,12 @@ impl Identity {
     /// Builds a server configuration for the given ALPN `protocols`. Any client with an Ed25519 key can connect, so the
     /// caller must authorise the key returned by [`peer_key`].
     pub fn server_config(&self, protocols: &[&[u8]]) -> quinn::ServerConfig {
+        let tls = self.server_tls(protocols);
+        let tls = QuicServerConfig::try_from(tls).expect("the provider supports QUIC's initial cipher suite");
+        quinn::ServerConfig::with_crypto(Arc::new(tls))
+    }
+
+    pub(crate) fn server_tls(&self, protocols: &[&[u8]]) -> rustls::ServerConfig {
         let mut tls = rustls::ServerConfig::builder_with_provider(PROVIDER.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .expect("the provider supports TLS 1.3")
@@ -32,12 +38,17 @@ impl Identity {
         tls.max_early_data_size = 0;
         // Disable session resumption so that every connection authenticates its key.
         tls.send_tls13_tickets = 0;
-        let tls = QuicServerConfig::try_from(tls).expect("the provider supports QUIC's initial cipher suite");
-        quinn::ServerConfig::with_crypto(Arc::new(tls))
+        tls
     }
 
     /// Builds a client configuration that accepts only servers whose key is among `pins`.
     pub fn client_config(&self, protocol: &[u8], pins: &[PublicKey]) -> quinn::ClientConfig {
+        let tls = self.client_tls(protocol, pins);
+        let tls = QuicClientConfig::try_from(tls).expect("the provider supports QUIC's initial cipher suite");
+        quinn::ClientConfig::new(Arc::new(tls))
+    }
+
+    pub(crate) fn client_tls(&self, protocol: &[u8], pins: &[PublicKey]) -> rustls::ClientConfig {
         let mut tls = rustls::ClientConfig::builder_with_provider(PROVIDER.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .expect("the provider supports TLS 1.3")
@@ -47,8 +58,7 @@ impl Identity {
             .expect("the certificate matches the key");
         tls.alpn_protocols = vec![protocol.to_vec()];
         tls.resumption = rustls::client::Resumption::disabled();
-        let tls = QuicClientConfig::try_from(tls).expect("the provider supports QUIC's initial cipher suite");
-        quinn::ClientConfig::new(Arc::new(tls))
+        tls
     }
 }
 
@@ -64,7 +74,7 @@ pub fn application_protocol(connection: &quinn::Connection) -> Option<Vec<u8>> {
 }
 
 /// Extracts a certificate's Ed25519 key. Fails for any other type of key.
-fn certified_key(certificate: &CertificateDer<'_>) -> Result<PublicKey, Error> {
+pub(crate) fn certified_key(certificate: &CertificateDer<'_>) -> Result<PublicKey, Error> {
     let info = ParsedCertificate::try_from(certificate)?.subject_public_key_info();
     let key = info.as_ref().strip_prefix(&SPKI_PREFIX).and_then(|key| key.try_into().ok());
     key.ok_or(Error::InvalidCertificate(CertificateError::BadEncoding))

@@ -96,7 +96,7 @@ impl Server {
                 LinkKind::Snapshot => server.receive_snapshot(link).await,
                 LinkKind::Archive => server.archive.clone().serve(link, server.progress.applied.subscribe()).await,
                 // These kinds were passed to the hub above.
-                LinkKind::Forward | LinkKind::Blob | LinkKind::Join => Ok(()),
+                LinkKind::Forward | LinkKind::Blob | LinkKind::LargeBlob | LinkKind::Join => Ok(()),
             };
             if let Err(error) = served {
                 tracing::debug!(%from, ?kind, %error, "peer link failed");

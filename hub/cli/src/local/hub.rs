@@ -31,7 +31,7 @@ pub struct ListenFlags {
     /// Listen address for agents (QUIC over UDP)
     #[arg(long, value_name = "ADDR:PORT")]
     pub listen_agents: Option<SocketAddr>,
-    /// Listen address for other nodes (QUIC over UDP)
+    /// Listen address for other nodes (UDP and TCP)
     #[arg(long, value_name = "ADDR:PORT")]
     pub listen_peers: Option<SocketAddr>,
     /// Host name or IP address at which others reach this node; with a port, agents and peers use the next two

@@ -11,12 +11,12 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-/// Default ports for REST (TCP), agents (UDP) and peers (UDP).
+/// Default ports for REST (TCP), agents (UDP) and peers (both).
 pub const REST_PORT: u16 = 7400;
 pub const AGENTS_PORT: u16 = 7401;
 pub const PEERS_PORT: u16 = 7402;
 
-/// The addresses on which a node listens: TCP for REST, and UDP for agents and for other nodes.
+/// The addresses on which a node listens: TCP for REST, UDP for agents, and both for other nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct Listen {
     pub rest: SocketAddr,

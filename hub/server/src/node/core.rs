@@ -135,7 +135,7 @@ async fn serve_links(peers: Peers, mut inbox: Inbox, joining: mpsc::Sender<Incom
                         links.spawn(peers::serve(peers.clone(), from, incoming.link));
                     }
                     // If the queue is full, the link is dropped and the peer retries here or elsewhere.
-                    (LinkKind::Blob, Peer::Member(_)) => drop(blobs.try_send(incoming)),
+                    (LinkKind::Blob | LinkKind::LargeBlob, Peer::Member(_)) => drop(blobs.try_send(incoming)),
                     (LinkKind::Join, _) => drop(joining.try_send(incoming)),
                     // Drop any other link, including a forwarding or blob link from a non-member.
                     _ => {}

@@ -219,6 +219,11 @@ impl Node {
         let limits = RestLimits::of(&file.limits, descriptors);
         let tls = Some(certificates.tls.clone());
         listen.rest = serve_rest(services.clone(), listen.rest, tls, limits, listeners.clone(), &mut servers)?;
+        // The node works without this listener, so it comes last: REST may have the same port number.
+        match tokio::net::TcpListener::bind(listen.peers).await {
+            Ok(listener) => drop(tasks.spawn(run_until(stop.clone(), transport.accept_tcp(listener)))),
+            Err(error) => warn!(address = %listen.peers, %error, "cannot listen for peers on TCP; large blobs use UDP"),
+        }
 
         let file = NodeFile { listen, ..file };
         let (addresses, announced) = watch::channel(file.addresses()?);
