@@ -19,6 +19,7 @@ use forge_network::{Identity, Inbox, Incoming, LinkKind, Peer, Transport};
 use futures::future::BoxFuture;
 use std::path::PathBuf;
 use std::sync::Arc;
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -39,6 +40,8 @@ pub struct NodeResources {
     /// Replaces the default number of log entries between snapshots.
     pub snapshot_entries: Option<std::num::NonZeroU64>,
     pub crashes: Crashes,
+    /// Replaces the current runtime for the planner, whose transfers of blobs must stay off the log thread.
+    pub planner_runtime: Option<Handle>,
     /// The program that an upgrade switches to.
     pub installed: Option<Arc<dyn Installed>>,
     /// Replaces the built-in adapters in the sequencer, so that tests and the simulator can make the rules panic.
@@ -100,7 +103,9 @@ pub fn start(parts: CoreParts) -> Core {
     let peers = Peers::new(hub.clone(), transport, resources.log_dir).with_installed(resources.installed);
     let sessions = dispatcher.sessions().clone();
     let peers = peers.with_agents(move |agent, request| sessions.ask(agent, request));
-    tasks.spawn(run_until(stop.clone(), Planner::new(hub.clone(), blobs.clone(), budget.clone()).run()));
+    let planner = Planner::new(hub.clone(), blobs.clone(), budget.clone());
+    let planner_runtime = resources.planner_runtime.unwrap_or_else(Handle::current);
+    tasks.spawn_on(run_until(stop.clone(), planner.run()), &planner_runtime);
     tasks.spawn(run_until(stop.clone(), maintenance::run(peers.clone(), metrics, resources.snapshot_entries)));
     tasks.spawn(run_until(stop.clone(), crate::retention::run(hub.clone())));
 

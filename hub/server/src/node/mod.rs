@@ -173,7 +173,9 @@ impl Node {
         let ca = certificates.ca.subscribe();
         let serves_tls = !file.plain_rest;
         let rest = RestAccess { ca_pem: Arc::new(move || serves_tls.then(|| ca.borrow().certificate.clone())) };
-        let resources = NodeResources { installed, bucket, rest: Some(rest), ..NodeResources::default() };
+        let planner_runtime = Some(tokio::runtime::Handle::current());
+        let resources =
+            NodeResources { installed, bucket, rest: Some(rest), planner_runtime, ..NodeResources::default() };
         let opening =
             open(node, dir.to_owned(), file.clone(), identity.clone(), resources, metrics.clone(), stop.clone());
         let (transport, started) = log_thread.run(opening).await.map_err(NodeError::Thread)??;
