@@ -6,18 +6,20 @@
 mod damage;
 mod index;
 mod pins;
+mod prefix;
 mod reader;
 mod space;
 mod verify;
 
 pub use pins::SWEEP_GRACE;
+pub use prefix::Prefix;
 pub use reader::BlobFile;
 
 use crate::clock::changed_at;
 use forge_event::{Digest, Timestamp};
 use forge_log::files::{GrowingFile, private_folder, sync_folder};
 use index::{Index, Indexer};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -34,6 +36,8 @@ pub struct BlobDir {
     root: PathBuf,
     /// Uploads in progress. Each has a single writer.
     open: Mutex<BTreeSet<String>>,
+    /// The length of each [`Prefix`], by the path of its upload.
+    followed: Mutex<BTreeMap<PathBuf, tokio::sync::watch::Sender<u64>>>,
     /// Recorded blobs with no intact copy on any node.
     lost: Mutex<BTreeSet<Digest>>,
     pins: Mutex<pins::Pins>,
@@ -72,6 +76,7 @@ impl BlobDir {
         let dir = BlobDir {
             root,
             open: Mutex::default(),
+            followed: Mutex::default(),
             lost: Mutex::default(),
             pins: Mutex::default(),
             incidents: Mutex::default(),
@@ -415,7 +420,9 @@ impl Upload<'_> {
     /// Fails on I/O errors.
     pub fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.indexer.update(bytes);
-        self.file.write_all(bytes)
+        self.file.write_all(bytes)?;
+        self.lock.dir.announce_prefix(&self.path, self.indexer.bytes());
+        Ok(())
     }
 
     /// Verifies the digest and publishes the blob. On a mismatch, the upload is deleted.
