@@ -143,6 +143,30 @@ async fn output_can_arrive_in_parts_that_resume_and_share_its_limit() {
 }
 
 #[tokio::test]
+async fn parts_in_place_fit_the_limit_of_one_output() {
+    let mut cluster = LocalCluster::start().await;
+    let leased = lease(&mut cluster).await;
+    let node = cluster.client().with_key("");
+    let output = Vec::from_iter(0..TILE_BYTES as u8);
+    let path = upload_path(&leased.access, &output);
+    let size = TILE_BYTES.to_string();
+    let put = async |name: &str, number: usize, body: &[u8]| {
+        let number = number.to_string();
+        let headers = [(name, number.as_str()), ("forge-size", size.as_str())];
+        node.try_send(Method::PUT, &path, &headers, Some(body.to_vec())).await.expect("a response")
+    };
+    let send = async |contents: &[u8], part_count: usize| {
+        for part in (0..part_count).rev() {
+            put("forge-part", part, &contents[TILE_BYTES * part / 8..TILE_BYTES * (part + 1) / 8]).await.is(204);
+        }
+        put("forge-join", 8, &[]).await
+    };
+    assert_eq!(send(&output, 7).await.problem(), "digest_mismatch");
+    assert_eq!(send(&[0; TILE_BYTES], 8).await.problem(), "digest_mismatch");
+    assert_eq!(send(&output, 8).await.is(201).json()["bytes"], TILE_BYTES);
+}
+
+#[tokio::test]
 async fn lease_opens_the_files_of_its_own_task_only() {
     let mut cluster = LocalCluster::start().await;
     let client = cluster.client();

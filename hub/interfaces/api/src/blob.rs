@@ -23,12 +23,19 @@ pub const WARNING_HEADER: &str = "forge-warning";
 pub const PART_HEADER: &str = "forge-part";
 /// Request header that completes a multipart upload. Its value is the number of parts to join; the request has no body.
 pub const JOIN_HEADER: &str = "forge-join";
+/// Request header with the size of a blob whose parts follow [`part_range`], and can thus be written in place.
+pub const SIZE_HEADER: &str = "forge-size";
 /// Maximum number of parts of one blob.
 pub const PARTS_MAX: u64 = 8;
 /// Maximum number of jobs that are listed for one blob.
 pub const JOBS_MAX: usize = 10;
 /// Maximum blob size in a signed URL: the largest integer that is exact in any JSON notation.
 const SIGNED_BYTES_MAX: u64 = (1 << 53) - 1;
+
+/// Returns the place of a part in a blob that is split evenly into [`PARTS_MAX`] parts.
+pub fn part_range(blob_bytes: u64, part: u64) -> core::ops::Range<u64> {
+    blob_bytes * part / PARTS_MAX..blob_bytes * (part + 1) / PARTS_MAX
+}
 
 fn url_ttl() -> Type {
     formats::ttl::<1, 3_600_000>("a duration between 1ms and 1h")

@@ -6,7 +6,7 @@ use crate::error::{Error, Result};
 use crate::transfer::{Transfer, successful};
 use bytes::Bytes;
 use forge_api::Code;
-use forge_api::blob::{IMPLICIT_HEADER, JOIN_HEADER, PART_HEADER, PARTS_MAX};
+use forge_api::blob::{IMPLICIT_HEADER, JOIN_HEADER, PART_HEADER, PARTS_MAX, SIZE_HEADER, part_range};
 use forge_api::file::{OCTET_STREAM, content_disposition};
 use futures::future::{BoxFuture, join_all};
 use futures::{StreamExt, stream};
@@ -148,12 +148,12 @@ impl Uploading<'_> {
 
         let this = &*self;
         let parts = (0..PARTS_MAX).map(|part| async move {
-            let range = bytes * part / PARTS_MAX..bytes * (part + 1) / PARTS_MAX;
+            let range = part_range(bytes, part);
             let Some(offset) = this.offset(Some(part), range.end - range.start).await? else { return Ok(()) };
             this.send(Some(part), range, offset).await
         });
         join_all(parts).await.into_iter().collect::<Result<()>>()?;
-        let join = self.request(&link.shared, None, 0..0).header(JOIN_HEADER, PARTS_MAX);
+        let join = self.request(&link.shared, None, 0..0).header(JOIN_HEADER, PARTS_MAX).header(SIZE_HEADER, bytes);
         successful(self.transfer.send(join, || 0).await?).await.map(drop)
     }
 
@@ -161,7 +161,7 @@ impl Uploading<'_> {
     fn request(&self, http: &reqwest::Client, part: Option<u64>, range: Range<u64>) -> RequestBuilder {
         let mut request = self.transfer.request_on(http, Method::PUT);
         if let Some(part) = part {
-            request = request.header(PART_HEADER, part);
+            request = request.header(PART_HEADER, part).header(SIZE_HEADER, self.contents.bytes());
         }
         request
             .header("content-type", OCTET_STREAM)

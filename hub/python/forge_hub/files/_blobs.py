@@ -175,7 +175,7 @@ def _put(
 
     def send_part(node: str, part: int) -> None:
         start = size * part // PARTS
-        headers = {"Forge-Part": str(part)}
+        headers = {"Forge-Part": str(part), "Forge-Size": str(size)}
         length = size * (part + 1) // PARTS - start
         if (offset := ask(node, headers, length)) is not None:
             put(node, headers, offset, length - offset, body(start, offset, length))
@@ -194,7 +194,7 @@ def _put(
         try:
             for part in parts:
                 part.result()
-            put(node, {"Forge-Join": str(PARTS)}, 0, 0)
+            put(node, {"Forge-Join": str(PARTS), "Forge-Size": str(size)}, 0, 0)
         except ForgeError as error:
             # These errors may be due to splitting: parts take extra space, and the node may have discarded one.
             if error.code not in ("digest_mismatch", "quota_exceeded"):

@@ -6,7 +6,7 @@ use crate::ingress::request::ApiRequest;
 use crate::ingress::response::ApiError;
 use crate::ingress::state::RestState;
 use crate::records;
-use crate::storage::blobs::{BlobError, BlobStore, Grant, Holder, LEASE_ENDED, Operation, Owner, Partial};
+use crate::storage::blobs::{BlobError, BlobStore, Grant, Holder, LEASE_ENDED, Operation, Owner, Part, Partial};
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, Method};
@@ -131,7 +131,7 @@ impl BlobRequest {
     }
 
     /// Names the caller's upload of a blob, or of one of its parts.
-    pub fn partial(&self, digest: Digest, part: Option<u64>) -> Partial {
+    pub fn partial(&self, digest: Digest, part: Option<Part>) -> Partial {
         Partial { project: self.project, user: self.user(), uploader: self.lease(), digest, part }
     }
 }

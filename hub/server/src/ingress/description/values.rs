@@ -1,7 +1,7 @@
 //! Constraints on path, query and header parameters, for the OpenAPI document.
 
 use forge_adapters::Registry;
-use forge_api::blob::{JOIN_HEADER, PART_HEADER, PARTS_MAX};
+use forge_api::blob::{JOIN_HEADER, PART_HEADER, PARTS_MAX, SIZE_HEADER};
 use forge_api::ledger::PayoutState;
 use forge_api::page;
 use forge_api::project::KeyState;
@@ -92,6 +92,7 @@ fn path_values(path: &str, name: &str) -> Option<Value> {
 fn header_values(name: &str) -> Option<Value> {
     match name.to_ascii_lowercase().as_str() {
         PART_HEADER => Some(numbers(0, PARTS_MAX - 1)),
+        SIZE_HEADER => Some(numbers(0, crate::storage::blobs::BLOB_BYTES_MAX)),
         JOIN_HEADER => Some(numbers(1, PARTS_MAX)),
         _ => None,
     }

@@ -5,14 +5,14 @@ use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::state::RestState;
 use crate::ingress::upload_queues::{Slot, Uploader};
 use crate::storage::blobs::{
-    self, BLOB_BYTES_MAX, BlobDir, BlobError, LimitError, Operation, Partial, Reservation, UploadError, Writer,
+    self, BLOB_BYTES_MAX, BlobDir, BlobError, LimitError, Operation, Part, Partial, Reservation, UploadError, Writer,
 };
 use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::http::{HeaderName, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use forge_api::blob::{IMPLICIT_HEADER, JOIN_HEADER, PART_HEADER, PARTS_MAX, StoredBlob};
+use forge_api::blob::{IMPLICIT_HEADER, JOIN_HEADER, PART_HEADER, PARTS_MAX, SIZE_HEADER, StoredBlob};
 use forge_api::{Code, Problem, file};
 use forge_event::{BlobRecorded, Digest, FailureCode};
 use forge_projections::tenants::Project;
@@ -37,6 +37,7 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
     params(("digest" = String, Path), ("Upload-Offset" = Option<u64>, Header), ("Content-Disposition" = Option<String>, Header),
         ("Forge-Part" = Option<u64>, Header, description = "The number of this part, from 0"),
         ("Forge-Join" = Option<u64>, Header, description = "The number of parts that make up the blob. Excludes `Forge-Part` and `Upload-Offset`"),
+        ("Forge-Size" = Option<u64>, Header, description = "The size of the blob, sent with each part and with `Forge-Join`, so that the parts are written in place. There must then be 8, and part n starts at byte size * n / 8, rounded down"),
         ("Forge-Implicit" = Option<String>, Header, description = "With `1`, the blob is deleted with the last job that uses it, or after a day if none does")),
     request_body(content = String, content_type = "application/octet-stream"),
     responses((status = 200, description = "The project already has the blob", body = StoredBlob), (status = 201, body = StoredBlob),
@@ -50,8 +51,9 @@ pub async fn put(
 ) -> ApiResult {
     let digest = digest_in(&digest)?;
     let offset = byte_count(&request, UPLOAD_OFFSET)?.unwrap_or(0);
-    let part = part_number(&request, PART_HEADER, 0..PARTS_MAX)?;
-    let join_count = part_number(&request, JOIN_HEADER, 1..PARTS_MAX + 1)?;
+    let blob_bytes = number_in(&request, SIZE_HEADER, 0..BLOB_BYTES_MAX + 1)?;
+    let part = number_in(&request, PART_HEADER, 0..PARTS_MAX)?.map(|number| Part { number, blob_bytes });
+    let join_count = number_in(&request, JOIN_HEADER, 1..PARTS_MAX + 1)?;
     let dir = request.blobs.dir().map_err(blob_error)?.clone();
     // Agents always upload, even if the blob exists. Skipping the upload would reveal that they are doing a spot check.
     if request.lease().is_none()
@@ -80,8 +82,18 @@ pub async fn put(
         }
         // Admit the upload before consuming its parts, so that a rejected `Forge-Join` can be retried.
         let slot = wait_for_slot(&rest, &request).await?;
-        let upload = Upload::admit(request, Some(digest), partial, 0)?;
-        let parts = (0..count).map(|part| Partial { part: Some(part), ..partial });
+        let mut upload = Upload::admit(request, Some(digest), partial, 0)?;
+        if let Some(bytes) = blob_bytes {
+            if !upload.request.blobs.join_parts(partial, bytes).map_err(blob_error)? {
+                return Err(Problem::new(Code::DigestMismatch, "the parts are incomplete; nothing was stored").into());
+            }
+            // Resuming the upload at its end verifies it.
+            reserve_up_to(&upload.request, &mut upload.reservation, bytes)?;
+            upload.from = bytes;
+            upload.declared_bytes = bytes;
+            return upload.run(Body::empty(), slot).await;
+        }
+        let parts = (0..count).map(|number| Partial { part: Some(Part { number, blob_bytes }), ..partial });
         let parts = upload.request.blobs.take_parts(parts).map_err(blob_error)?;
         return upload.run(Body::from_stream(parts), slot).await;
     }
@@ -101,7 +113,7 @@ pub async fn put(
 }
 
 /// Parses the header `name`, if it is present, as a number within `range`.
-fn part_number(request: &BlobRequest, name: &str, range: std::ops::Range<u64>) -> Result<Option<u64>, Problem> {
+fn number_in(request: &BlobRequest, name: &str, range: std::ops::Range<u64>) -> Result<Option<u64>, Problem> {
     let Some(value) = request.headers.get(name) else { return Ok(None) };
     if let Ok(text) = value.to_str()
         && let Ok(number) = text.parse()

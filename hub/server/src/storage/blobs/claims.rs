@@ -1,6 +1,7 @@
 //! Accounts for the bytes on this node's disk that the log does not know yet: blobs being written, and interrupted
 //! uploads. Pure.
 
+use super::dir::Part;
 use forge_event::{AgentId, Digest, LeaseId, ProjectId, UserId};
 use forge_projections::adapter::UploadLimit;
 use std::cmp::Reverse;
@@ -19,7 +20,7 @@ pub struct Partial {
     pub uploader: Option<(AgentId, LeaseId)>,
     /// The blob's digest, or a random value if it is not known yet.
     pub digest: Digest,
-    pub part: Option<u64>,
+    pub part: Option<Part>,
 }
 
 impl Partial {
@@ -27,7 +28,11 @@ impl Partial {
     pub fn owner(&self) -> String {
         let uploader = self.uploader.map(|(agent, lease)| format!("-{agent}-{lease}")).unwrap_or_default();
         let user = self.user.map(|user| format!("-{user}")).unwrap_or_default();
-        format!("{}{user}{uploader}{}", self.project, self.part.map(|part| format!("-{part}")).unwrap_or_default())
+        let whole = format!("{}{user}{uploader}", self.project);
+        match self.part {
+            Some(part) => part.owner(&whole),
+            None => whole,
+        }
     }
 
     /// The inverse of [`Partial::owner`].
@@ -39,7 +44,8 @@ impl Partial {
             _ => None,
         };
         let user = fields.get(1).and_then(|field| field.parse().ok());
-        Some(Partial { project: fields[0].parse().ok()?, user, uploader, digest, part: fields.last()?.parse().ok() })
+        let part = Part::parse(owner).map(|(_, part)| part);
+        Some(Partial { project: fields[0].parse().ok()?, user, uploader, digest, part })
     }
 }
 
@@ -184,13 +190,16 @@ mod tests {
             user: None,
             uploader: None,
             digest: Digest([1; 32]),
-            part: Some(number),
+            part: Some(Part { number, blob_bytes: None }),
         };
         (0..INTERRUPTED_MAX as u64 + 2).for_each(|number| claims.set_interrupted(upload(number), 10));
         claims.set_interrupted(upload(0), 0);
         assert_eq!(claims.evict(PROJECT, u64::MAX, |_| true), [upload(1)]);
         assert_eq!(claims.evict(PROJECT, 10 * INTERRUPTED_MAX as u64 - 11, |_| true), [upload(2), upload(3)]);
-        assert_eq!(claims.evict(PROJECT, 10, |found| matches!(found.part, Some(7 | 9))), [upload(7)]);
+        assert_eq!(
+            claims.evict(PROJECT, 10, |found| matches!(found.part, Some(Part { number: 7 | 9, .. }))),
+            [upload(7)]
+        );
     }
 
     #[test]
@@ -198,7 +207,7 @@ mod tests {
         let mut claims = Claims::default();
         let first =
             Partial { project: PROJECT, user: Some(UserId(5)), uploader: None, digest: Digest([1; 32]), part: None };
-        let tiny = |number| Partial { user: Some(UserId(6)), part: Some(number), ..first };
+        let tiny = |number| Partial { user: Some(UserId(6)), part: Some(Part { number, blob_bytes: None }), ..first };
         claims.set_interrupted(first, 1000);
         (0..INTERRUPTED_MAX as u64).for_each(|number| claims.set_interrupted(tiny(number), 1));
         assert_eq!(claims.evict(PROJECT, u64::MAX, |_| true), [tiny(0)]);
@@ -208,7 +217,7 @@ mod tests {
     fn uploads_are_recognised_after_a_restart() {
         let lease = LeaseId { job: forge_event::JobId(7), shard: 3, attempt: 1 };
         for (user, uploader) in [(None, None), (Some(UserId(5)), None), (None, Some((AgentId(9), lease)))] {
-            for part in [None, Some(5)] {
+            for part in [None, Some(Part { number: 5, blob_bytes: None }), Part::all(100).last()] {
                 let upload = Partial { project: PROJECT, user, uploader, digest: Digest([1; 32]), part };
                 assert_eq!(Partial::parse(&upload.owner(), upload.digest), Some(upload));
             }

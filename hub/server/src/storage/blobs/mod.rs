@@ -28,7 +28,7 @@ mod view;
 pub use bucket::{Bucket, BucketConfig, Parts, StoreError};
 pub use catalog::{Owner, visit_all};
 pub use claims::Partial;
-pub use dir::{BlobDir, Prefix, SWEEP_GRACE, UploadError};
+pub use dir::{BlobDir, Part, Prefix, SWEEP_GRACE, UploadError};
 pub use peers::serve;
 pub use reservation::{LimitError, Reservation, Writer};
 pub use transfer::{UPLOADS_MAX, receive, receive_part, receive_unnamed};

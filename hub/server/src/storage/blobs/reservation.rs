@@ -5,7 +5,7 @@
 //! the limits again when it records the blob.
 
 use super::claims::{Account, Claims, Denied, Partial};
-use super::{BlobDir, BlobError, BlobStore, LEASE_ENDED, Parts, transfer};
+use super::{BlobDir, BlobError, BlobStore, LEASE_ENDED, Part, Parts, transfer};
 use forge_event::{LeaseId, ProjectId};
 use forge_projections::adapter::UploadLimit;
 use std::sync::{MutexGuard, PoisonError};
@@ -97,6 +97,18 @@ impl BlobStore {
         let files = files.collect::<Result<_, _>>()?;
         self.delete_interrupted(&parts);
         Ok(transfer::concatenate(files))
+    }
+
+    /// Turns the parts that were written in place into the upload `whole`, or deletes them if any is incomplete.
+    /// Returns whether they were joined.
+    ///
+    /// # Errors
+    /// Fails on I/O errors.
+    pub fn join_parts(&self, whole: Partial, blob_bytes: u64) -> Result<bool, BlobError> {
+        let is_joined = self.dir()?.join(&whole.owner(), &whole.digest, blob_bytes)?;
+        let parts = Vec::from_iter(Part::all(blob_bytes).map(|part| Partial { part: Some(part), ..whole }));
+        self.delete_interrupted(&parts);
+        Ok(is_joined)
     }
 
     /// Deletes the interrupted uploads of attempts that have ended.

@@ -5,12 +5,14 @@
 
 mod damage;
 mod index;
+mod parts;
 mod pins;
 mod prefix;
 mod reader;
 mod space;
 mod verify;
 
+pub use parts::Part;
 pub use pins::SWEEP_GRACE;
 pub use prefix::Prefix;
 pub use reader::BlobFile;
@@ -35,7 +37,7 @@ const PART_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 pub struct BlobDir {
     root: PathBuf,
     /// Uploads in progress. Each has a single writer.
-    open: Mutex<BTreeSet<String>>,
+    open: Mutex<BTreeSet<PathBuf>>,
     /// The length of each [`Prefix`], by the path of its upload.
     followed: Mutex<BTreeMap<PathBuf, tokio::sync::watch::Sender<u64>>>,
     /// Recorded blobs with no intact copy on any node.
@@ -147,7 +149,7 @@ impl BlobDir {
     /// Returns whether `owner` is currently uploading this blob.
     pub fn is_busy(&self, owner: &str, digest: &Digest) -> bool {
         let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        open.contains(&self.upload_path(owner, digest).display().to_string())
+        open.contains(&self.upload_path(owner, digest))
     }
 
     /// Returns how many bytes of an upload have been received.
@@ -158,9 +160,8 @@ impl BlobDir {
     /// Returns the owner, digest and size of every partial upload that can be listed.
     pub fn partial_uploads(&self) -> Vec<(String, Digest, u64)> {
         let describe = |file: fs::DirEntry| {
-            let name = file.file_name().into_string().ok()?;
-            let (owner, hex) = name.strip_suffix(".part")?.rsplit_once('-')?;
-            Some((owner.into(), Digest(forge_event::digest::unhex(hex)?), file.metadata().ok()?.len()))
+            let (owner, digest) = upload_of(&file)?;
+            Some((owner, digest, file.metadata().ok()?.len()))
         };
         let Ok(files) = self.upload_dir().and_then(fs::read_dir) else { return Vec::new() };
         files.flatten().filter_map(describe).collect()
@@ -173,9 +174,10 @@ impl BlobDir {
     pub fn discard_upload(&self, owner: &str, digest: &Digest) -> io::Result<()> {
         let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         let part = self.upload_path(owner, digest);
-        if open.contains(&part.display().to_string()) {
+        if open.contains(&part) {
             return Ok(());
         }
+        self.free_in_place(&open, owner, digest)?;
         if_exists(fs::remove_file(part)).map(drop)
     }
 
@@ -190,17 +192,24 @@ impl BlobDir {
     /// [`UploadError::Busy`], [`UploadError::Offset`] if `from` is not where the upload left off, or an I/O error.
     pub fn upload(&self, owner: &str, digest: Digest, from: u64) -> Result<Upload<'_>, UploadError> {
         let path = self.upload_path(owner, &digest);
-        let name = path.display().to_string();
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        if !open.insert(name.clone()) {
+        if !open.insert(path.clone()) {
             return Err(UploadError::Busy);
         }
         drop(open);
 
-        let lock = UploadLock { dir: self, name };
+        let lock = UploadLock { dir: self, path: path.clone() };
         self.upload_dir()?;
         let file = OpenOptions::new().create(true).truncate(false).read(true).write(true).open(&path)?;
         let uploaded_bytes = file.metadata()?.len();
+        if let Some(shared) = self.open_in_place(owner, &digest, uploaded_bytes)? {
+            // Such a part cannot restart, because its bytes would stay in the shared file without being counted.
+            if from != uploaded_bytes {
+                return Err(UploadError::Offset { at: uploaded_bytes });
+            }
+            let shared = GrowingFile::for_blob(shared, self.space().margin_bytes)?;
+            return Ok(Upload { digest, path, file: shared, progress: Some(file), indexer: Indexer::default(), lock });
+        }
         if from == 0 && uploaded_bytes > 0 {
             // Uploading from byte 0 restarts the upload.
             file.set_len(0)?;
@@ -210,7 +219,7 @@ impl BlobDir {
         // Hash the bytes that are already there, which also moves the file's position to its end.
         let indexer = Indexer::of_file(&file)?;
         let file = GrowingFile::for_blob(file, self.space().margin_bytes)?;
-        Ok(Upload { digest, path, file, indexer, lock })
+        Ok(Upload { digest, path, file, progress: None, indexer, lock })
     }
 
     /// Stores `parts` as a blob and returns its digest and size.
@@ -319,12 +328,23 @@ impl BlobDir {
         for file in fs::read_dir(self.upload_dir()?)? {
             let file = file?;
             let busy = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-            if !busy.contains(&file.path().display().to_string()) && age(&file.metadata()?, now) > PART_AGE_MAX {
+            let Some(meta) = if_exists(file.metadata())? else { continue };
+            if !busy.contains(&file.path()) && age(&meta, now) > PART_AGE_MAX {
+                if let Some((owner, digest)) = upload_of(&file) {
+                    self.free_in_place(&busy, &owner, &digest)?;
+                }
                 fs::remove_file(file.path())?;
             }
         }
         Ok(())
     }
+}
+
+/// Returns the owner and digest of a partial upload's file.
+fn upload_of(file: &fs::DirEntry) -> Option<(String, Digest)> {
+    let name = file.file_name().into_string().ok()?;
+    let (owner, hex) = name.strip_suffix(".part")?.rsplit_once('-')?;
+    Some((owner.into(), Digest(forge_event::digest::unhex(hex)?)))
 }
 
 /// Maps `NotFound` to `None`.
@@ -394,12 +414,12 @@ impl NewBlob<'_> {
 #[derive(Debug)]
 struct UploadLock<'f> {
     dir: &'f BlobDir,
-    name: String,
+    path: PathBuf,
 }
 
 impl Drop for UploadLock<'_> {
     fn drop(&mut self) {
-        self.dir.open.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.name);
+        self.dir.open.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.path);
     }
 }
 
@@ -409,6 +429,8 @@ pub struct Upload<'f> {
     digest: Digest,
     path: PathBuf,
     file: GrowingFile,
+    /// For a part that is written in place, the file whose length counts its bytes. They are hashed after the join.
+    progress: Option<File>,
     indexer: Indexer,
     lock: UploadLock<'f>,
 }
@@ -419,8 +441,11 @@ impl Upload<'_> {
     /// # Errors
     /// Fails on I/O errors.
     pub fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.indexer.update(bytes);
         self.file.write_all(bytes)?;
+        if let Some(progress) = &self.progress {
+            return progress.set_len(progress.metadata()?.len() + bytes.len() as u64);
+        }
+        self.indexer.update(bytes);
         self.lock.dir.announce_prefix(&self.path, self.indexer.bytes());
         Ok(())
     }

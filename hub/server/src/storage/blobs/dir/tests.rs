@@ -34,6 +34,60 @@ fn interrupted_upload_can_be_resumed() {
 }
 
 #[test]
+fn parts_resume_in_place_and_are_joined_only_without_a_writer() {
+    let dir = dir("parts");
+    let bytes = Vec::from_iter(0..80_u8);
+    let digest = Digest::of(&bytes);
+    let owners = Vec::from_iter(Part::all(80).map(|part| part.owner("p3")));
+    for (owner, part) in owners.iter().zip(bytes.chunks(10)).rev() {
+        dir.upload(owner, digest, 0).expect("start part").append(&part[..3]).expect("append");
+        assert!(!dir.join("p3", &digest, 80).expect("disk I/O"));
+        assert!(matches!(dir.upload(owner, digest, 0), Err(UploadError::Offset { at: 3 })));
+        dir.upload(owner, digest, 3).expect("resume part").append(&part[3..]).expect("append");
+    }
+    let writer = dir.upload(&owners[2], digest, 10).expect("resume part");
+    assert!(!dir.join("p3", &digest, 80).expect("disk I/O"));
+    drop(writer);
+    assert!(dir.join("p3", &digest, 80).expect("disk I/O"));
+    assert_eq!(dir.upload("p3", digest, 80).and_then(Upload::finish).expect("blob is intact"), 80);
+    let _ = fs::remove_dir_all(&dir.root);
+}
+
+#[test]
+fn discarded_part_frees_its_bytes_in_the_shared_file() {
+    let dir = dir("evict");
+    let digest = Digest::default();
+    let owners = Vec::from_iter(Part::all(80).map(|part| part.owner("p3")));
+    let sizes_without = |owner: &str| {
+        dir.discard_upload(owner, &digest).expect("disk I/O");
+        let files = fs::read_dir(dir.root.join("incoming")).expect("disk I/O").flatten();
+        Vec::from_iter(files.map(|file| file.metadata().expect("disk I/O").len()))
+    };
+    dir.upload(&owners[0], digest, 0).expect("start part").append(b"bytes").expect("append");
+    assert_eq!(sizes_without(&owners[1]), [5, 5], "an empty part leaves the others alone");
+    let writer = dir.upload(&owners[1], digest, 0).expect("start part");
+    assert_eq!(sizes_without(&owners[0]), [0, 0]);
+    drop(writer);
+    assert_eq!(sizes_without(&owners[1]).len(), 0);
+    let _ = fs::remove_dir_all(&dir.root);
+}
+
+#[test]
+fn follower_reads_an_upload_before_and_after_it_is_published() {
+    let dir = dir("follow");
+    let digest = Digest::of(b"bytes");
+    let prefix = dir.follow("p3", &digest);
+    let read = || prefix.read(0..*prefix.length.borrow()).expect("read prefix");
+    let mut upload = dir.upload("p3", digest, 0).expect("start upload");
+    upload.append(b"by").expect("append");
+    assert_eq!(read(), "by");
+    upload.append(b"tes").expect("append");
+    upload.finish().expect("blob is intact");
+    assert_eq!(read(), "bytes");
+    let _ = fs::remove_dir_all(&dir.root);
+}
+
+#[test]
 fn deleted_directory_is_recreated() {
     let dir = dir("anew");
     for uploads in [true, false] {
