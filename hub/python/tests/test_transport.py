@@ -47,6 +47,16 @@ def far(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> bool
     return bool(request.param)
 
 
+def test_burst_of_late_responses_does_not_make_the_hub_distant() -> None:
+    link = _transport.Link("", ())
+    for seconds in [0.001] + [0.2] * 100:
+        link.record_delay(seconds)
+    assert link.delay == 0.001
+    link.delay_set_at -= _transport.DELAY_HOLD_SECONDS
+    link.record_delay(0.2)
+    assert link.delay == 0.002
+
+
 def test_upload_resumes_and_is_not_repeated(client: forge_hub.Client, proxy: Proxy, far: bool) -> None:
     data = os.urandom(6_000_000)
     proxy.faults = ["cut request"]

@@ -33,6 +33,8 @@ pub const DOWNLOAD_CONNECTIONS_MAX: usize = 16;
 const UPLOAD_CONNECTIONS_MAX: usize = 8;
 /// Minimum latency at which transfers use several connections. Below it, one connection saturates the link.
 const LONG_DELAY_MIN: Duration = Duration::from_millis(20);
+/// The latency estimate at most doubles in this time, however many responses are late, because a busy hub is late too.
+const DELAY_HOLD: Duration = Duration::from_secs(10);
 /// The bandwidth is updated after this much time or data.
 const SAMPLE_TIME: Duration = Duration::from_secs(2);
 const SAMPLE_BYTES: u64 = 32 << 20;
@@ -54,6 +56,7 @@ pub struct Link {
 #[derive(Default)]
 struct Observations {
     delay: Option<Duration>,
+    delay_set_at: Option<Instant>,
     bandwidth: Option<u64>,
     /// The size and duration of the current sample of the bandwidth.
     sample_bytes: u64,
@@ -153,9 +156,12 @@ impl Link {
 
     /// Updates the latency estimate with the response time of one request.
     pub fn record_delay(&self, time: Duration) {
-        let delay = &mut self.observations().delay;
-        // The estimate rises slowly, because a response can be late for reasons other than latency.
-        *delay = Some(delay.map_or(time, |previous| time.min(previous * 5 / 4)));
+        let mut observations = self.observations();
+        let previous = observations.delay.unwrap_or(time);
+        if time <= previous || observations.delay_set_at.is_none_or(|at| at.elapsed() >= DELAY_HOLD) {
+            observations.delay = Some(time.min(2 * previous));
+            observations.delay_set_at = Some(Instant::now());
+        }
     }
 
     /// Returns the recent rate of all downloads together, in bytes per second.
@@ -202,6 +208,19 @@ impl Link {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn link_is_long_only_if_responses_stay_late() {
+        let link = Link::new(&Config::default()).expect("a link");
+        link.record_delay(LONG_DELAY_MIN / 4);
+        for is_long in [false, false, true] {
+            for _ in 0..100 {
+                link.record_delay(10 * LONG_DELAY_MIN);
+            }
+            assert_eq!(link.is_long(), is_long, "{:?}", link.delay());
+            tokio::time::advance(DELAY_HOLD).await;
+        }
+    }
 
     #[test]
     fn bandwidth_adds_up_parallel_downloads_and_ignores_idle_time() {

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use forge_api::Code;
 use forge_api::blob::{IMPLICIT_HEADER, JOIN_HEADER, PART_HEADER, PARTS_MAX, SIZE_HEADER, part_range};
 use forge_api::file::{OCTET_STREAM, content_disposition};
-use futures::future::{BoxFuture, join_all};
+use futures::future::{BoxFuture, join_all, try_join_all};
 use futures::{StreamExt, stream};
 use reqwest::{Method, RequestBuilder};
 use std::fs::File;
@@ -146,12 +146,22 @@ impl Uploading<'_> {
             }
         }
 
-        let this = &*self;
-        let parts = (0..PARTS_MAX).map(|part| async move {
+        let questions = (0..PARTS_MAX).map(|part| {
             let range = part_range(bytes, part);
-            let Some(offset) = this.offset(Some(part), range.end - range.start).await? else { return Ok(()) };
-            this.send(Some(part), range, offset).await
+            self.offset(Some(part), range.end - range.start)
         });
+        let offsets = try_join_all(questions).await?;
+        // These responses have measured the delay again. The first may have waited for a handshake or a busy node.
+        if !link.is_long() && offsets.iter().all(|offset| *offset == Some(0)) {
+            self.is_split = Some(false);
+            return self.send(None, 0..bytes, 0).await;
+        }
+        let mut parts = Vec::new();
+        for (part, offset) in (0..PARTS_MAX).zip(offsets) {
+            if let Some(offset) = offset {
+                parts.push(self.send(Some(part), part_range(bytes, part), offset));
+            }
+        }
         join_all(parts).await.into_iter().collect::<Result<()>>()?;
         let join = self.request(&link.shared, None, 0..0).header(JOIN_HEADER, PARTS_MAX).header(SIZE_HEADER, bytes);
         successful(self.transfer.send(join, || 0).await?).await.map(drop)

@@ -50,6 +50,8 @@ OVERTIME_SECONDS = 2.0
 REPLICATED_BYTES_PER_SECOND_MIN = 256 << 10
 #: Minimum latency at which transfers use several connections. Below it, one connection saturates the link.
 FAR_SECONDS_MIN = 0.02
+#: The latency estimate at most doubles in this time, however many responses are late, because a busy hub is late too.
+DELAY_HOLD_SECONDS = 10.0
 #: Another node is preferred only if it responds this much sooner, handshakes included.
 NEARER_SECONDS_MIN = 0.05
 #: How long the hub serves downloads itself after its object store has failed.
@@ -87,6 +89,7 @@ class Link:
     has_answered: bool = False
     #: The time of the quickest recent response.
     delay: float = math.inf
+    delay_set_at: float = -math.inf
     has_warned: bool = False
     #: The `Forge-Version` header of the latest response.
     hub_version: str = ""
@@ -96,6 +99,13 @@ class Link:
     #: The manifests of recent jobs, which probably still hold them and their files.
     manifests: deque[str] = field(default_factory=lambda: deque(maxlen=16))
     outage: _waiting.Outage = field(default_factory=_waiting.Outage)
+
+    def record_delay(self, seconds: float) -> None:
+        """Update the latency estimate with the response time of one request."""
+        now = time.monotonic()
+        if seconds <= self.delay or now >= self.delay_set_at + DELAY_HOLD_SECONDS:
+            self.delay = min(seconds, 2 * self.delay)
+            self.delay_set_at = now
 
 
 class Transport:
@@ -374,8 +384,7 @@ class Transport:
         )
         self.link.has_answered = True
         if not wait:
-            # The latency estimate rises slowly, because a response can also be late for other reasons.
-            self.link.delay = min(time.monotonic() - started, 1.25 * self.link.delay)
+            self.link.record_delay(time.monotonic() - started)
         if advertised := response.headers.get("Forge-Nodes"):
             # The key must not leave TLS because a node advertises a plain URL.
             schemes = ("https://",) if node.startswith("https:") else ("https://", "http://")
