@@ -6,6 +6,7 @@ use super::{BlobDir, UploadError};
 use crate::blocking::{block_on, spawn_blocking};
 use bytes::Bytes;
 use forge_event::Digest;
+use forge_protocol::blocks::BLOCK_BYTES;
 use futures::{Stream, StreamExt};
 use std::io;
 use std::ops::Range;
@@ -120,7 +121,7 @@ async fn write<T: Send + 'static>(
     let slot = timeout(UPLOAD_PERMIT_TIMEOUT, UPLOADS.acquire()).await.map_err(|_| UploadError::Cut)?;
     let _slot = slot.map_err(io::Error::other)?;
     // `None` tells the writer that the upload is complete. If the channel closes without it, the upload was cut off.
-    let (to_disk, mut queue) = mpsc::channel::<Option<Vec<u8>>>(1);
+    let (to_disk, mut queue) = mpsc::channel::<Option<Bytes>>(1);
     let is_replica = owner == super::peers::OWNER;
     let target = dir.clone();
     let owner = owner.to_owned();
@@ -174,7 +175,7 @@ async fn write<T: Send + 'static>(
 async fn next_batch(
     parts: &mut (impl Stream<Item = Result<Bytes, UploadError>> + Unpin),
     rest: &mut Bytes,
-) -> (Vec<u8>, Option<Result<(), UploadError>>) {
+) -> (Bytes, Option<Result<(), UploadError>>) {
     let mut batch = Vec::new();
     while batch.len() < BATCH_BYTES {
         if rest.is_empty() {
@@ -182,14 +183,18 @@ async fn next_batch(
             let next = if batch.is_empty() { Ok(parts.next().await) } else { timeout(BATCH_DELAY, parts.next()).await };
             match next {
                 Err(_) => break,
-                Ok(None) => return (batch, Some(Ok(()))),
-                Ok(Some(Err(error))) => return (batch, Some(Err(error))),
+                Ok(None) => return (batch.into(), Some(Ok(()))),
+                Ok(Some(Err(error))) => return (batch.into(), Some(Err(error))),
                 Ok(Some(Ok(chunk))) => *rest = chunk,
             }
+        }
+        // Peers send whole blocks, which are large and aligned already, and need not be copied.
+        if batch.is_empty() && (rest.len() as u64).is_multiple_of(BLOCK_BYTES) {
+            return (std::mem::take(rest), None);
         }
         let room = BATCH_BYTES - batch.len();
         batch.reserve_exact(room);
         batch.extend_from_slice(&rest.split_to(room.min(rest.len())));
     }
-    (batch, None)
+    (batch.into(), None)
 }
