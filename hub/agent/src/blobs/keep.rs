@@ -5,14 +5,14 @@ use super::{ShardBlobs, Upload};
 use crate::machine::disk;
 use forge_event::Digest;
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::Arc;
 
 /// Smaller outputs of tasks are not kept. There can be millions, and a download costs little more than an entry.
 const OUTPUT_BYTES_MIN: u64 = 256 << 10;
 
 impl ShardBlobs {
-    /// Caches a blob with output files of tasks. It may stay for as long as the hub has their job's files.
+    /// Caches a blob with output files or values of tasks. It may stay for as long as the hub has their job's files.
     pub(crate) fn keep_output(&self, digest: Digest, upload: &Upload) {
         if upload.bytes() >= OUTPUT_BYTES_MIN {
             self.keep(&Arc::new(User { is_producer: true, ..User::clone(&self.user) }), digest, upload);
@@ -23,12 +23,22 @@ impl ShardBlobs {
     pub(super) fn keep(&self, user: &Arc<User>, digest: Digest, upload: &Upload) {
         let cache = &self.blobs.cache;
         if cache.has_room_to_keep(upload.bytes())
+            && !self.link_to_cache(user, digest, upload)
             && let Err(error) = self.copy_to_cache(user, digest, upload)
         {
             tracing::debug!(%digest, %error, "cannot keep an upload in the cache");
             cache.delete(&digest);
         }
         cache.evict(0);
+    }
+
+    /// Caches an upload without writing it again, and returns whether that was possible.
+    ///
+    /// Only the agent's own unnamed files qualify. A task could still change a file that has a name.
+    fn link_to_cache(&self, user: &Arc<User>, digest: Digest, upload: &Upload) -> bool {
+        let Upload::File { file, bytes } = upload else { return false };
+        let qualifies = file.metadata().is_ok_and(|metadata| metadata.nlink() == 0 && metadata.len() == *bytes);
+        qualifies && self.blobs.cache.adopt(user, digest, file).is_ok()
     }
 
     /// Copies an upload into the cache, unless some of the blob is cached already or is being downloaded.

@@ -341,10 +341,24 @@ fn output_serves_later_jobs_and_is_reported_with_the_job_that_wrote_it() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
+fn unnamed_file_is_kept_without_a_copy() {
+    let rig = Rig::new(Hub::with([pattern(CHUNK_BYTES)]), AMPLE_CACHE_BYTES);
+    let (digest, upload) = rig.shard().spool([Ok(pattern(CHUNK_BYTES))].into_iter()).expect("write a file");
+    rig.shard().keep_output(digest, &upload);
+    rig.read(0, 0..CHUNK_BYTES).expect("read");
+    assert_eq!(rig.downloaded_bytes(), 0);
+    let Upload::File { file, .. } = upload else { panic!("a spooled upload is a file") };
+    assert_eq!(file.metadata().expect("read the metadata").nlink(), 1);
+}
+
+#[test]
 fn output_is_not_kept_if_it_has_changed_or_would_crowd_the_cache() {
     let rig = Rig::new(Hub::with([pattern(BLOCK_BYTES), pattern(3 * BLOCK_BYTES)]), 8 * BLOCK_BYTES);
     for (blob, contents) in [(0, vec![0; BLOCK_BYTES as usize]), (1, pattern(3 * BLOCK_BYTES))] {
-        let (_, file) = rig.shard().spool([Ok(contents)].into_iter()).expect("write a file");
+        let path = rig.data.path().join("output");
+        fs::write(&path, &contents).expect("write a file");
+        let file = Upload::File { file: Arc::new(File::open(path).expect("open")), bytes: contents.len() as u64 };
         rig.shard().keep_output(rig.hub.blobs[blob].0, &file);
         assert!(!rig.is_cached(blob), "blob {blob}");
     }

@@ -7,13 +7,16 @@ use forge_event::{Digest, JobId, ProjectId};
 use forge_protocol::CachedBlobs;
 use forge_protocol::blocks::{BLOCK_BYTES, are_blocks_of};
 use forge_protocol::limits::CACHED_BLOBS_MAX;
+use rustix::fs::{AtFlags, CWD, linkat};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::SystemTime;
 
 /// Maximum number of jobs for which a blob counts as verified.
 const JOBS_MAX: usize = 32;
@@ -90,6 +93,25 @@ impl Cache {
         }
         drop(verified_for);
         Ok((entry, file))
+    }
+
+    /// Makes an unnamed file the cached copy of a blob, unless there is one. Its first reader verifies it.
+    ///
+    /// # Errors
+    /// If the file cannot be linked, which takes Linux's `O_TMPFILE` and the cache's file system.
+    pub fn adopt(&self, user: &Arc<User>, digest: Digest, file: &File) -> io::Result<()> {
+        let bytes = file.metadata()?.len();
+        let path = self.folder.join(digest.hex());
+        let mut index = self.index();
+        if index.entries.contains_key(&digest) {
+            return Ok(());
+        }
+        fs::create_dir_all(&self.folder)?;
+        file.set_permissions(Permissions::from_mode(0o444))?;
+        linkat(CWD, format!("/proc/self/fd/{}", file.as_raw_fd()), CWD, &path, AtFlags::SYMLINK_FOLLOW)?;
+        let entry = Entry::new(digest, bytes, path, None);
+        index.insert(SystemTime::now(), entry.clone());
+        entry.note_user(user)
     }
 
     /// Returns the next blobs to ask the hub about. After the last ones, `cursor` is `None` again.

@@ -165,13 +165,12 @@ impl Finished {
             (digest, upload) =
                 self.blobs.spool(concatenate(pieces.iter_mut().map(|piece| &mut **piece)).chain([Ok(trailer)]))?;
         }
-        let has_files =
-            !self.outputs.is_empty() && pieces.iter().any(|piece| matches!(piece.source, Source::Contents(_)));
+        let has_products = pieces.iter().any(|piece| matches!(piece.source, Source::Contents(_)));
         for piece in pieces {
             move_slice(&mut piece.slice, digest, 0);
         }
         self.blobs.deliver(&digest, &upload)?;
-        if has_files {
+        if has_products {
             self.blobs.keep_output(digest, &upload);
         }
         Ok(())
