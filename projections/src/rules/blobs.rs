@@ -222,6 +222,9 @@ pub(super) fn recorded(world: &mut World, by: Option<&RequestOrigin>, e: &BlobRe
         blobs.record(e, owner, is_output, now);
     } else if is_new {
         blobs.record_of_task(e.project, lease.job, owner, e.bytes);
+        if world.has_blob_access(agent, lease) {
+            world.scheduler.record_upload(agent, e.digest, e.bytes);
+        }
         let blob = TaskBlob {
             digest: e.digest,
             bytes: e.bytes,

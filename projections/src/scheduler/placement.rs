@@ -17,6 +17,8 @@ use serde::{Deserialize, Serialize};
 const CACHE_HOLDERS_SEEN_MAX: usize = 64;
 /// The number of shared inputs that an agent is assumed to keep in its cache.
 const CACHED_INPUTS_MAX: usize = 16;
+/// Smaller uploads are not tracked. Many are packs, which would only displace the agent's inputs.
+const TRACKED_UPLOAD_BYTES_MIN: u64 = 8 << 20;
 /// A pool's agent is chosen ahead of its rank only if its cache saves this much time.
 const POOLED_SAVING_US_MIN: u64 = 1_000_000;
 /// The penalty for a machine that is fully loaded by other processes.
@@ -28,7 +30,7 @@ const REGION_PENALTY_PERMILLE: u64 = 100;
 /// Where inputs are cached and where each job's shards have gone.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub(super) struct Locality {
-    /// The agents that have run a shard with each shared input.
+    /// The agents that have run a shard with each shared input, or have uploaded it.
     holders: CowMap<(Digest, AgentId), ()>,
     /// The shared inputs of each agent, with those that were used recently in the second half.
     cached: CowMap<AgentId, Vec<Digest>>,
@@ -50,20 +52,24 @@ impl Locality {
     pub fn record_download(&mut self, job: &Job, shard: ShardIndex, agent: AgentId) {
         let Some(stage) = job.stage_of(shard) else { return };
         for (input, _) in stage.needs.inputs.shared() {
-            // The list is an LRU cache. An input among its newer entries is far from eviction, and need not move.
-            if let Some(cached) = self.cached.get(&agent)
-                && cached.iter().rev().take(CACHED_INPUTS_MAX / 2).any(|entry| entry == input)
-            {
-                continue;
-            }
-            let cached = self.cached.get_or_default(agent);
-            cached.retain(|entry| entry != input);
-            if cached.len() == CACHED_INPUTS_MAX {
-                self.holders.remove(&(cached.remove(0), agent));
-            }
-            cached.push(*input);
-            self.holders.insert((*input, agent), ());
+            self.record_cached(*input, agent);
         }
+    }
+
+    fn record_cached(&mut self, input: Digest, agent: AgentId) {
+        // The list is an LRU cache. An input among its newer entries is far from eviction, and need not move.
+        if let Some(cached) = self.cached.get(&agent)
+            && cached.iter().rev().take(CACHED_INPUTS_MAX / 2).any(|entry| *entry == input)
+        {
+            return;
+        }
+        let cached = self.cached.get_or_default(agent);
+        cached.retain(|entry| *entry != input);
+        if cached.len() == CACHED_INPUTS_MAX {
+            self.holders.remove(&(cached.remove(0), agent));
+        }
+        cached.push(input);
+        self.holders.insert((input, agent), ());
     }
 
     pub fn forget_job(&mut self, job: JobId) {
@@ -153,6 +159,13 @@ impl Scheduler {
     pub(crate) fn record_start(&mut self, job: &Job, lease: LeaseId, agent: AgentId) {
         self.locality.record_download(job, lease.shard, agent);
         self.workers.update(agent, |worker| worker.last_job = Some(lease.job));
+    }
+
+    /// Records that an agent has a blob that one of its tasks has written, and that a later job may read.
+    pub(crate) fn record_upload(&mut self, agent: AgentId, digest: Digest, bytes: u64) {
+        if bytes >= TRACKED_UPLOAD_BYTES_MIN {
+            self.locality.record_cached(digest, agent);
+        }
     }
 
     /// Returns the expected time until an agent has the result of one more shard, with penalties, in nanoseconds.
