@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import os
 import pickle
 import random
 import tracemalloc
 import types
+import zlib
 from collections.abc import Callable
 from typing import Any
 
@@ -14,7 +16,7 @@ import numpy
 import pandas
 import pytest
 
-from forge_hub import Client, JobFailedError, LocalClient, UnpicklableError
+from forge_hub import Client, JobFailedError, LocalClient, UnpicklableError, local
 from forge_hub.files import _blobs
 from forge_hub.files._spool import Span, Spool, Writer
 from forge_hub.functions import _shipping
@@ -120,6 +122,26 @@ def test_job_stands_for_its_result(hub: Client, uploads: list[int]) -> None:
     assert sum(uploads) < 20_000
     with pytest.raises(UnpicklableError, match=r"pass its `result\(\)`"):
         hub.submit(abs, hub.kinds.monte_carlo("pi", samples=100))
+
+
+def test_large_values_stay_in_their_blobs_and_outlive_their_job(hub: Client) -> None:
+    sizes = [10, 5000, 2 << 20, 3 << 20, 20]
+    values = hub.options(batch_size=1).map_async(os.urandom, sizes)
+    reader = hub.submit(lambda parts: list(map(zlib.crc32, parts)), values)
+    assert reader.result() == list(map(zlib.crc32, values.result()))
+    hub.request("DELETE", f"/v1/jobs/{values.id}")
+    invocation = hub.request("GET", f"/v1/jobs/{reader.id}/tasks/0/invocation")
+    parts = json.loads(invocation["inline_inputs"][".forge/call.json"])["arguments"][values.id]
+    mebibytes = {file["digest"]: file["bytes"] >> 20 for file in invocation["inputs"] if file.get("digest")}
+    assert [mebibytes[part] for part in parts] == [0, 2, 3, 0]
+
+
+def test_call_runs_where_its_large_argument_was_computed() -> None:
+    with local(task_agents=3, isolate=True) as hub:
+        values = [hub.submit(os.urandom, 30 << 20) for _ in range(3)]
+        producers = [hub.request("GET", f"/v1/jobs/{job.wait().id}/tasks/0")["agent"] for job in values]
+        readers = [hub.submit(len, value).wait() for value in values]
+        assert [hub.request("GET", f"/v1/jobs/{job.id}/tasks/0")["agent"] for job in readers] == producers
 
 
 def test_job_of_another_project_is_no_argument(hub: LocalClient) -> None:

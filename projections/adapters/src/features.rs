@@ -36,7 +36,7 @@ pub fn of_tasks() -> Features {
     let kinds = || KINDS.iter().filter(|kind| has_tasks(kind.adapter.kind()));
     let versions = kinds().map(|kind| Features::adapter(kind.adapter.kind(), kind.adapter.version()));
     let options = kinds().flat_map(|kind| options_of(&(kind.describe)())).map(|option| option.name);
-    versions.chain(options).chain([Features::VERIFY.into()]).collect()
+    versions.chain(options).chain([Features::VERIFY.into(), python::ARGUMENT_PARTS.into()]).collect()
 }
 
 /// Returns the options that a canonical spec sets to something other than their default.

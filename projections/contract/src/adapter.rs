@@ -22,7 +22,7 @@ pub use tree::{EntryKind, Slice, TreeEntry};
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt::Debug;
-use forge_event::{Digest, FailureCode, Resources, ShardIndex};
+use forge_event::{Digest, FailureCode, JobId, Resources, ShardIndex};
 
 /// A problem with one field of a spec.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -145,6 +145,14 @@ pub trait Blobs {
     /// If the work must stop.
     fn ensure_wanted(&self) -> Result<(), Fault> {
         Ok(())
+    }
+
+    /// Makes the job hold blobs of the job `source` as if it had [put](Blobs::put) them, but without a copy.
+    ///
+    /// # Errors
+    /// `blob_missing`, `blob_quota_exceeded`, or `blob_unwritable`, which is the default: only the hub's store has jobs.
+    fn hold(&self, source: JobId, _digests: &[Digest]) -> Result<(), Fault> {
+        Err(Fault::new(FailureCode::BlobUnwritable, alloc::format!("this blob store has no blobs of {source}")))
     }
 
     /// Declares one of the job's blobs an output file. The project keeps it, under this name, if the job succeeds.

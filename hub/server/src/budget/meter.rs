@@ -1,6 +1,6 @@
 //! Holds running work to its grant of memory, and stops it once it is no longer wanted.
 
-use forge_event::{Digest, FailureCode};
+use forge_event::{Digest, FailureCode, JobId};
 use forge_projections::adapter::{Blobs, Fault, MemoryCause, UNRESERVED_BYTES_MAX};
 use std::cell::{Cell, OnceCell};
 use std::sync::Arc;
@@ -115,6 +115,11 @@ impl Blobs for Metered<'_> {
     fn put(&self, parts: &mut dyn Iterator<Item = Result<Vec<u8>, Fault>>) -> Result<(Digest, u64), Fault> {
         self.ensure_wanted()?;
         self.blobs.put(&mut parts.map(|part| self.ensure_wanted().and(part)))
+    }
+
+    fn hold(&self, source: JobId, digests: &[Digest]) -> Result<(), Fault> {
+        self.ensure_wanted()?;
+        self.blobs.hold(source, digests)
     }
 
     fn keep_as(&self, digest: &Digest, name: &str) -> Result<(), Fault> {

@@ -1,7 +1,7 @@
 //! Restricts the downloads under a task's lease to the blobs that it reads.
 //!
 //! A command's program lists the files of all its tasks, so knowing a digest proves nothing. The Python calls of one
-//! plan all read the same blobs, none of which comes from an attempt: the hub copies the values of earlier jobs.
+//! plan all read the same blobs, none of which comes from their attempts: the job holds the values of earlier jobs.
 
 use super::blob_request::BlobRequest;
 use super::state::RestState;

@@ -7,13 +7,14 @@ use crate::handle::Hub;
 use crate::records::job_files::{self, FinishedJob};
 use crate::storage::blobs::View;
 use forge_adapters::command::TREE_ENTRIES_MAX;
+use forge_adapters::python::ARGUMENT_PARTS;
 use forge_event::limits::LISTED_INPUTS_MAX;
 use forge_event::{
     Dependency, Digest, EffectFailure, EventIndex, Fact, FailureCode, JobId, JobInputsListed, JobSubmitted, ProjectId,
 };
 use forge_projections::adapter::{Blobs, Fault, MemoryCause, Plan, TaskAdapter, TreeEntry};
 use forge_projections::jobs::JobState;
-use forge_projections::{Command, CommandError, Committed, Rejection, rules};
+use forge_projections::{Command, CommandError, Committed, Rejection, World, rules};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -21,6 +22,9 @@ use tokio::runtime::Handle;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The name under which a dependency provides its result document, unless its result is a table of tasks.
 const DOCUMENT_NAME: &str = "result.json";
+/// Maximum number of blobs with the values of a plan's argument jobs. Every payload lists them, and
+/// the state has an entry for each.
+const ARGUMENT_PARTS_MAX: usize = 512;
 const PROVIDED: MemoryCause = MemoryCause { pointer: "/after", fix: "depend on jobs with fewer output files" };
 
 /// Makes a job hold its input files, so that they are not deleted: those in its manifest and, once its dependencies
@@ -108,7 +112,12 @@ pub fn plan_tasks(
     blobs: &dyn Blobs,
 ) -> Result<Plan, EffectFailure> {
     let mut files = provided_files(hub, &submitted.after, blobs)?;
-    for id in adapter.argument_jobs(&submitted.spec) {
+    let argument_jobs = adapter.argument_jobs(&submitted.spec);
+    let mut spare_parts = 0;
+    if !argument_jobs.is_empty() && hub.read(agents_read_parts) {
+        spare_parts = ARGUMENT_PARTS_MAX.saturating_sub(argument_jobs.len());
+    }
+    for id in argument_jobs {
         let is_valid_argument = |earlier: &FinishedJob| {
             earlier.job.state == JobState::Succeeded
                 && rules::require_ordinary(id, &earlier.job, "read its values").is_ok()
@@ -118,9 +127,18 @@ pub fn plan_tasks(
         let argument = FinishedJob::read(hub, id)?
             .filter(is_valid_argument)
             .ok_or_else(|| Fault::new(FailureCode::UnknownJob, detail()))?;
-        files.push(vec![argument.store_values(hub, blobs)?]);
+        let parts = argument.provide_values(hub, 1 + spare_parts, blobs)?;
+        spare_parts = 1 + spare_parts - parts.len();
+        files.push(parts);
     }
     Ok(adapter.plan_with_files(&submitted.spec, files, blobs)?)
+}
+
+/// Returns whether all agents are known to read an argument from several blobs. One that cannot may be the only agent
+/// that suits the job.
+fn agents_read_parts(world: &World) -> bool {
+    let mut offers = world.agents.iter().filter_map(|(_, agent)| agent.capabilities.features.as_ref()).peekable();
+    offers.peek().is_some() && offers.all(|features| features.contains(ARGUMENT_PARTS))
 }
 
 /// Returns the output files of each dependency, under its folder.

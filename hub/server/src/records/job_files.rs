@@ -7,12 +7,14 @@ use crate::handle::Hub;
 use forge_adapters::command::{EntryKind, Slice, TaskList, TaskResult, TaskValue, merge_changes};
 use forge_adapters::result_format;
 use forge_api::file::{InputFile, output_name};
-use forge_event::{FailureCode, JobId};
+use forge_event::{Digest, FailureCode, JobId};
 use forge_projections::adapter::{Blobs, Fault, MemoryCause, Metadata, TreeEntry};
 use forge_projections::jobs::{Job, JobResult, JobState};
 use forge_projections::{RowOutcome, TaskRow};
 use serde_json::Value;
 
+/// Smaller values are copied into a common blob, which costs less than a download for each.
+const REFERENCE_BYTES_MIN: u64 = 1 << 20;
 /// Size of the parts in which values are copied.
 const PART_BYTES: u64 = 256 << 10;
 /// Memory per byte of a result document that is parsed.
@@ -41,16 +43,29 @@ pub fn document(result: &JobResult, blobs: &dyn Blobs) -> Result<Vec<u8>, Fault>
     blobs.whole(&result.digest, result.bytes)
 }
 
-/// Returns a task's return value in chunks. The first task of a batch holds the values of the whole batch.
-fn value_parts<'b>(row: &TaskRow, blobs: &'b dyn Blobs) -> Box<dyn Iterator<Item = Result<Vec<u8>, Fault>> + 'b> {
-    let result = match &row.outcome {
-        RowOutcome::Result(result) if row.task == row.batch.first => TaskResult::decode(result),
+/// Returns a task's return value. The first task of a batch holds the values of the whole batch.
+fn value_of(row: TaskRow) -> Option<TaskValue> {
+    match row.outcome {
+        RowOutcome::Result(result) if row.task == row.batch.first => TaskResult::decode(&result)?.value,
         _ => None,
-    };
-    match result.and_then(|result| result.value) {
-        None => Box::new(std::iter::empty()),
-        Some(TaskValue::Inline(bytes)) => Box::new(std::iter::once(Ok(bytes))),
-        Some(TaskValue::Stored(Slice { digest, offset, bytes }, _)) => {
+    }
+}
+
+/// Returns the digest and the size of a value's blob, if the value is large and the blob contains nothing else.
+fn own_blob(value: &Result<TaskValue, Fault>, blobs: &dyn Blobs) -> Option<(Digest, u64)> {
+    let Ok(TaskValue::Stored(Slice { digest, offset: 0, bytes }, _)) = *value else { return None };
+    if bytes >= REFERENCE_BYTES_MIN && blobs.bytes(&digest) == Ok(bytes) { Some((digest, bytes)) } else { None }
+}
+
+/// Returns the contents of a value in chunks.
+fn chunks<'b>(
+    value: Result<TaskValue, Fault>,
+    blobs: &'b dyn Blobs,
+) -> Box<dyn Iterator<Item = Result<Vec<u8>, Fault>> + 'b> {
+    match value {
+        Err(fault) => Box::new(std::iter::once(Err(fault))),
+        Ok(TaskValue::Inline(bytes)) => Box::new(std::iter::once(Ok(bytes))),
+        Ok(TaskValue::Stored(Slice { digest, offset, bytes }, _)) => {
             Box::new((0..bytes).step_by(PART_BYTES as usize).map(move |start| {
                 let mut part = vec![0; (bytes - start).min(PART_BYTES) as usize];
                 blobs.read(&digest, offset + start, &mut part).map(|()| part)
@@ -148,24 +163,37 @@ impl FinishedJob {
         })
     }
 
-    /// Copies the records of a Python job's calls into one file, in the order of its items.
+    /// Returns at most `parts_max` files with the records of a Python job's calls, in the order of its items. The job
+    /// that `blobs` belongs to then holds them.
+    ///
+    /// A large value stays in its own blob. Consecutive small ones are copied into one, as are all beyond the limit.
     ///
     /// # Errors
     /// Any error from `blobs`, or `job_unreadable`.
-    pub fn store_values(&self, hub: &Hub, blobs: &dyn Blobs) -> Result<TreeEntry, Fault> {
-        let mut count = 0;
-        let (digest, bytes) = StoredTasks::read(hub, self.id, |stored| {
-            let mut parts = stored.rows(self.id, &self.job)?.flat_map(|row| {
-                count += 1;
-                match row {
-                    Ok(row) => value_parts(&row, blobs),
-                    Err(fault) => Box::new(std::iter::once(Err(fault))),
+    pub fn provide_values(&self, hub: &Hub, parts_max: usize, blobs: &dyn Blobs) -> Result<Vec<TreeEntry>, Fault> {
+        let mut row_count = 0;
+        let mut parts = Vec::new();
+        let mut referenced = Vec::new();
+        StoredTasks::read(hub, self.id, |stored| -> Result<(), Fault> {
+            let rows = stored.rows(self.id, &self.job)?.inspect(|_| row_count += 1);
+            let mut values = rows.filter_map(|row| row.map(value_of).transpose()).peekable();
+            while let Some(first) = values.next() {
+                let must_take_rest = parts.len() + 1 == parts_max && values.peek().is_some();
+                if !must_take_rest && let Some((digest, bytes)) = own_blob(&first, blobs) {
+                    referenced.push(digest);
+                    parts.push((digest, bytes));
+                    continue;
                 }
-            });
-            blobs.put(&mut parts)
+                let following =
+                    std::iter::from_fn(|| values.next_if(|value| must_take_rest || own_blob(value, blobs).is_none()));
+                let mut contents = std::iter::once(first).chain(following).flat_map(|value| chunks(value, blobs));
+                parts.push(blobs.put(&mut contents)?);
+            }
+            Ok(())
         })?;
-        self.check_complete(count)?;
-        Ok(TreeEntry::of_blob(self.id.to_string(), digest, bytes))
+        self.check_complete(row_count)?;
+        blobs.hold(self.id, &referenced)?;
+        Ok(parts.into_iter().map(|(digest, bytes)| TreeEntry::of_blob(self.id.to_string(), digest, bytes)).collect())
     }
 
     /// Checks that a scan found one row for each successful task. It may not if the job was deleted meanwhile.

@@ -22,10 +22,10 @@ pub use spec::Spec;
 
 use crate::canonical::{canonical, parse_checked};
 use crate::command::verify::{self, CHECK_DECODE, CHECK_INCOMPLETE, CHECK_UNDECLARED};
-use crate::command::{self, Command, TaskResult, TreeEntry};
+use crate::command::{self, Command, Slice, TaskResult, TreeEntry};
 use crate::faults::Faults;
 use crate::results::Document;
-use crate::{encoding, json};
+use crate::{encoding, extensible, json};
 use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -44,6 +44,8 @@ use serde_json::Value;
 pub const KIND: &str = "python";
 /// The software that an agent declares if it can build an environment with a job's `packages`.
 pub const UV: &str = "uv";
+/// The feature of an agent that can read [`Payload::argument_parts`].
+pub const ARGUMENT_PARTS: &str = "python.argument_parts";
 /// Maximum size of a task's value, which is the records of all its calls. The project's blob quota applies as well.
 pub const VALUE_BYTES_MAX: u64 = 16 << 30;
 /// The spec travels with each task while all its copies together are no larger than this. Beyond that, it is a blob.
@@ -63,11 +65,14 @@ struct PlanBody {
     first: u32,
     /// See [`Payload::arguments`].
     arguments: Vec<Digest>,
+    /// See [`Payload::argument_parts`].
+    #[serde(deserialize_with = "extensible::appended")]
+    argument_parts: Vec<Vec<Slice>>,
 }
 
 impl PlanBody {
     /// Counts a job's items, sizes its inputs, and decides whether its spec travels as a blob.
-    fn new(spec: &[u8], arguments: Vec<Digest>, blobs: &dyn Blobs) -> Result<PlanBody, Fault> {
+    fn new(spec: &[u8], mut argument_parts: Vec<Vec<Slice>>, blobs: &dyn Blobs) -> Result<PlanBody, Fault> {
         let parsed: Spec = parse_checked(spec);
         let has_outputs = parsed.has_outputs();
         let Spec { items, batch_size, options, function, objects, .. } = parsed;
@@ -75,8 +80,14 @@ impl PlanBody {
         let items = items::count(&items, blobs)?;
         let with_size = |digest: Digest| (digest, blobs.bytes(&digest).unwrap_or(0));
         let mean_kib = ((item_bytes / u64::from(items.max(1))) >> 10) as u32;
-        let inputs =
-            Inputs::new(objects.into_iter().chain(function.blob()).map(with_size), vec![Column::new(1, [mean_kib])]);
+        let pickles = objects.into_iter().chain(function.blob()).map(with_size);
+        let values = argument_parts.iter().flatten().map(|part| (part.digest, part.bytes));
+        let inputs = Inputs::new(pickles.chain(values), vec![Column::new(1, [mean_kib])]);
+        // Every agent can read `arguments`, so the plan uses them if it can.
+        let mut arguments = Vec::new();
+        if argument_parts.iter().all(|parts| parts.len() == 1) {
+            arguments.extend(argument_parts.drain(..).map(|parts| parts[0].digest));
+        }
         // An inline spec is copied for every batch, so it becomes a blob if the copies would be too large together.
         let is_spec_stored = u64::from(items.div_ceil(batch_size)) * spec.len() as u64 > SPEC_COPIES_BYTES_MAX;
         Ok(PlanBody {
@@ -88,6 +99,7 @@ impl PlanBody {
             has_outputs,
             first: 0,
             arguments,
+            argument_parts,
         })
     }
 
@@ -135,7 +147,7 @@ impl Adapter for Python {
         if let Some(parsed) = &parsed {
             parsed.options.check(&parsed.env, parsed.packages.is_some(), &mut faults);
         }
-        // Reject duplicates, because the hub copies the values of every job that is listed.
+        // Reject duplicates, because the hub collects the values of every job that is listed.
         if parsed
             .as_ref()
             .is_some_and(|parsed| BTreeSet::from_iter(&parsed.argument_jobs).len() < parsed.argument_jobs.len())
@@ -208,7 +220,8 @@ impl Adapter for Python {
     fn payload(&self, spec: &[u8], plan: &[u8], shard: ShardIndex) -> Vec<u8> {
         let body = PlanBody::of(plan);
         let inline_spec = if body.is_spec_stored { None } else { Some(spec.to_vec()) };
-        Payload { task: shard, items: body.items, spec: body.spec, inline_spec, arguments: body.arguments }.encode()
+        let PlanBody { items, spec, arguments, argument_parts, .. } = body;
+        Payload { task: shard, items, spec, inline_spec, arguments, argument_parts }.encode()
     }
 
     fn shard_uploads(&self, _spec: &[u8], plan: &[u8], _shard: ShardIndex) -> UploadLimit {
@@ -280,6 +293,10 @@ impl TaskAdapter for Python {
         crate::features::used_by(&fields::describe(), spec)
     }
 
+    fn feature_of_plan(&self, plan: &[u8]) -> Option<&'static str> {
+        if PlanBody::of(plan).argument_parts.is_empty() { None } else { Some(ARGUMENT_PARTS) }
+    }
+
     fn unrepeatable_option(&self, spec: &[u8]) -> Option<&'static str> {
         parse_checked::<Spec>(spec).options.unrepeatable()
     }
@@ -289,7 +306,8 @@ impl TaskAdapter for Python {
     }
 
     fn plan_with_files(&self, spec: &[u8], trees: Vec<Vec<TreeEntry>>, blobs: &dyn Blobs) -> Result<Plan, Fault> {
-        let arguments = trees.iter().flatten().map(|file| file.stored().copied().unwrap_or_default().digest).collect();
+        let arguments =
+            trees.iter().map(|files| files.iter().filter_map(TreeEntry::stored).copied().collect()).collect();
         let body = PlanBody::new(spec, arguments, blobs)?;
         if body.is_spec_stored {
             blobs.put(&mut core::iter::once(Ok(spec.to_vec())))?;

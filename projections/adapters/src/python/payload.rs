@@ -3,10 +3,10 @@
 use super::items;
 use super::spec::Spec;
 use crate::{encoding, extensible};
-use alloc::format;
 use alloc::vec::Vec;
+use alloc::{format, vec};
 use core::ops::Range;
-use forge_contract::adapter::{Blobs, Fault};
+use forge_contract::adapter::{Blobs, Fault, Slice};
 use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::{Digest, FailureCode};
 use serde::{Deserialize, Serialize};
@@ -23,6 +23,9 @@ pub struct Payload {
     pub inline_spec: Option<Vec<u8>>,
     /// For each of [`Spec::argument_jobs`], the blob with the records of its calls.
     pub arguments: Vec<Digest>,
+    /// Replaces `arguments` if any job's records are in several blobs. Each slice is a whole blob of whole records.
+    #[serde(deserialize_with = "extensible::appended")]
+    pub argument_parts: Vec<Vec<Slice>>,
 }
 
 /// One call of the function.
@@ -58,6 +61,18 @@ impl Payload {
             spec.map_err(|error| Fault::new(FailureCode::BadPayload, format!("invalid spec: {error}")))?;
         crate::command::variables::reveal(&mut spec.env, spec.env_values, blobs)?;
         Ok(spec)
+    }
+
+    /// Returns the blobs that have the records of the argument job at `position`, in order.
+    ///
+    /// # Errors
+    /// Any error from `blobs`, or `bad_payload`.
+    pub fn argument(&self, position: usize, blobs: &dyn Blobs) -> Result<Vec<Slice>, Fault> {
+        if let Some(&digest) = self.arguments.get(position) {
+            return Ok(vec![Slice { digest, offset: 0, bytes: blobs.bytes(&digest)? }]);
+        }
+        let parts = self.argument_parts.get(position).cloned();
+        parts.ok_or_else(|| Fault::new(FailureCode::BadPayload, "the payload lacks an argument job"))
     }
 
     /// Returns the calls of a batch of `count` tasks, starting with this task. There is at least one call. Only the

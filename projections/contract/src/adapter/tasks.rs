@@ -26,12 +26,17 @@ pub trait TaskAdapter: Adapter {
         None
     }
 
+    /// Returns a feature that an agent needs in order to read a plan's payloads, whatever the spec's options.
+    fn feature_of_plan(&self, _plan: &[u8]) -> Option<&'static str> {
+        None
+    }
+
     /// Returns whether a job can read the output files of its dependencies.
     fn accepts_files(&self) -> bool {
         false
     }
 
-    /// Returns the jobs whose values a spec's tasks read. Each provides them as one file, in this order.
+    /// Returns the jobs whose values a spec's tasks read. Each provides them as a list of files, in this order.
     fn argument_jobs(&self, _spec: &[u8]) -> Vec<JobId> {
         Vec::new()
     }

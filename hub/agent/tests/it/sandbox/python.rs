@@ -95,6 +95,7 @@ impl Agent {
             spec: Digest::of(&spec),
             inline_spec: Some(spec),
             arguments: Vec::new(),
+            argument_parts: Vec::new(),
         };
         let attempt = Attempt::new(format!("j{}.0.1", self.job).parse().expect("a lease"), None).placed(self.placement);
         let terms = TaskTerms {

@@ -22,6 +22,8 @@ class Job:
     disk_bytes = 0
 
     def open(self, name, start=0, end=None):
+        if name in CALL["arguments"]:
+            return io.BytesIO(b"".join(self.open(part).read() for part in CALL["arguments"][name])[start:end])
         source = CALL["sources"].get(name, name)
         if isinstance(source, dict):
             return io.BytesIO(base64.b64decode(source["base64"])[start:end])

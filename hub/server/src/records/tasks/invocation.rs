@@ -154,20 +154,26 @@ fn of_call(payload: &[u8], task: ShardIndex, blobs: &dyn Blobs) -> Result<Recipe
     let payload = python::Payload::decode(payload).ok_or_else(bad_payload)?;
     let python = payload.load_spec(blobs)?;
     let item = payload.calls(&python, 1, blobs)?.pop().ok_or_else(bad_payload)?.pickle;
-    let mut sources = BTreeMap::from([("function", python.function.clone()), ("items", python.items.clone())]);
-    let arguments = payload.arguments.iter().copied().map(Source::Blob);
-    sources.extend(python.argument_jobs.iter().map(String::as_str).zip(arguments));
+    let sources = BTreeMap::from([("function", python.function.clone()), ("items", python.items.clone())]);
+    let mut pickles: BTreeSet<Digest> =
+        sources.values().filter_map(Source::blob).chain(python.objects.clone()).collect();
+    let mut arguments = BTreeMap::new();
+    for (position, job) in python.argument_jobs.iter().enumerate() {
+        let digests = Vec::from_iter(payload.argument(position, blobs)?.iter().map(|part| part.digest));
+        pickles.extend(&digests);
+        arguments.insert(job, digests);
+    }
 
     let mut files = python.module_files(blobs)?;
     // The modules must be writable, because a call adds its own files to their folders.
     files.iter_mut().for_each(|file| file.is_writable = true);
-    let pickles: BTreeSet<Digest> = sources.values().filter_map(Source::blob).chain(python.objects.clone()).collect();
     for digest in pickles {
         files.push(TreeEntry::of_blob(format!(".forge/blobs/{}", digest.hex()), digest, blobs.bytes(&digest)?).into());
     }
     // With `position` and `modules`, a client can repeat the other calls of the same spec without asking for each.
     let call = json!({
         "sources": sources,
+        "arguments": arguments,
         "item": [item.start, item.end],
         "position": payload.task,
         "modules": python.modules,

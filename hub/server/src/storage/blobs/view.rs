@@ -13,7 +13,7 @@ use forge_event::{BlobRecorded, Digest, FailureCode, JobId, KeyId, ProjectId, Re
 use forge_projections::adapter::{Blobs, Fault};
 use forge_projections::{CommandError, Rejection};
 use forge_protocol::blocks::BLOCK_BYTES;
-use futures::TryStreamExt;
+use futures::{StreamExt, TryStreamExt, stream};
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::io;
@@ -21,6 +21,8 @@ use tokio::runtime::Handle;
 
 /// Maximum number of blobs that a view keeps open.
 const OPEN_MAX: usize = 8;
+/// Maximum number of blobs that a view records at a time.
+const RECORDING_MAX: usize = 16;
 
 /// A blocking view of one project's blobs that implements [`Blobs`].
 pub struct View<'h> {
@@ -232,6 +234,11 @@ impl<'h> View<'h> {
         Ok(digest)
     }
 
+    fn is_kept_by(&self, job: JobId, digest: &Digest) -> Result<bool, Fault> {
+        let bytes = Owner::KeptBy(self.project, job).bytes_of(&self.store.hub, digest);
+        Ok(bytes.map_err(|error| unreadable(self.interrupt_if_transient(error.into())))?.is_some())
+    }
+
     /// Returns the blob's size as recorded in the state.
     fn recorded_bytes(&self, digest: &Digest) -> Option<u64> {
         self.store.hub.read(|world| world.tenants.blobs().bytes_of(digest))
@@ -293,15 +300,34 @@ impl Blobs for View<'_> {
 
         let mut reservation = self.store.reserve(project, Writer::Hub);
         let (digest, bytes) = self.write(project, &mut reservation, parts)?;
-        if Owner::KeptBy(project, job)
-            .bytes_of(&self.store.hub, &digest)
-            .map_err(|error| unreadable(self.interrupt_if_transient(error.into())))?
-            .is_none()
-        {
+        if !self.is_kept_by(job, &digest)? {
             let blob = BlobRecorded { project, digest, bytes, job: Some(job), ..BlobRecorded::default() };
             self.wait_for(self.store.record(None, blob)).map_err(|e| unwritable(&e))?;
         }
         Ok((digest, bytes))
+    }
+
+    fn hold(&self, source: JobId, digests: &[Digest]) -> Result<(), Fault> {
+        let Some(job) = self.job else { return Ok(()) };
+        let project = self.project;
+        let mut records = Vec::new();
+        for &digest in digests {
+            if !self.is_kept_by(job, &digest)? {
+                let bytes = self.bytes_for(Owner::Job(project, source), &digest)?;
+                records.push(BlobRecorded { project, digest, bytes, job: Some(job), ..BlobRecorded::default() });
+            }
+        }
+        let store = self.store;
+        let is_dependency = store.hub.read(|world| world.jobs.dependencies().dependents(source).any(|id| id == job));
+        let commits = stream::iter(records).map(|blob| async move {
+            if is_dependency {
+                return store.commit(None, blob).await.map(drop);
+            }
+            // Any other source may be deleted before the commit, so its copies have to be confirmed like a new blob's.
+            store.fetch(blob.digest).await?;
+            store.record(None, blob).await.map(drop)
+        });
+        self.wait_for(commits.buffer_unordered(RECORDING_MAX).try_collect::<()>()).map_err(|error| unwritable(&error))
     }
 
     fn keep_as(&self, digest: &Digest, name: &str) -> Result<(), Fault> {

@@ -7,6 +7,8 @@ use forge_event::Digest;
 
 /// Maximum size of a part of a pickle that is sent to a worker.
 pub(super) const READ_BYTES_MAX: u64 = 1 << 20;
+/// Maximum number of an argument's blobs that are downloaded ahead of the worker.
+const FETCHED_SLICES_MAX: usize = 8;
 
 impl Batch<'_> {
     /// Returns the bytes that a worker has asked for, as far as they exist, or `None` if they are not its job's.
@@ -15,9 +17,11 @@ impl Batch<'_> {
             serde_json::from_slice(request).map_err(|_| Interruption::InvalidReply)?;
 
         // `name` is "function", "items", the digest of one of the job's objects, or a job whose result is an argument.
-        let object = name.parse::<Digest>().ok().filter(|digest| self.spec.objects.contains(digest));
-        let argument = self.spec.argument_jobs.iter().zip(&self.payload.arguments).find(|(job, _)| **job == name);
-        let object = object.or(argument.map(|(_, digest)| *digest)).map(Source::Blob);
+        if let Some(position) = self.spec.argument_jobs.iter().position(|job| *job == name) {
+            let parts = self.payload.argument(position, self.capture.host.blobs())?;
+            return self.read_slices(&select(&parts, offset, length)).map(Some);
+        }
+        let object = name.parse::<Digest>().ok().filter(|digest| self.spec.objects.contains(digest)).map(Source::Blob);
         let source = match (name.as_str(), &object) {
             ("function", _) => &self.spec.function,
             ("items", _) => &self.spec.items,
@@ -26,17 +30,42 @@ impl Batch<'_> {
         };
         let blobs = self.capture.host.blobs();
         let bytes = source.bytes(blobs)?.saturating_sub(offset).min(length);
-        // A reply has at most `READ_BYTES_MAX` bytes, but download the whole requested range now, because the worker
-        // will ask for the rest next.
-        if let Some(digest) = source.blob()
-            && let Some(shard) = crate::blobs::ShardBlobs::of(self.capture.host)
-        {
-            shard.fetch([Slice { digest, offset, bytes }])?;
+        if let Some(digest) = source.blob() {
+            return self.read_slices(&[Slice { digest, offset, bytes }]).map(Some);
         }
-        let mut part = vec![0; bytes.min(READ_BYTES_MAX) as usize];
-        if !part.is_empty() {
-            source.read(offset, &mut part, blobs)?;
+        let mut reply = vec![0; bytes as usize];
+        if !reply.is_empty() {
+            source.read(offset, &mut reply, blobs)?;
         }
-        Ok(Some(part))
+        Ok(Some(reply))
     }
+
+    /// Returns the first [`READ_BYTES_MAX`] bytes of the concatenated slices.
+    fn read_slices(&self, slices: &[Slice]) -> Result<Vec<u8>, Interruption> {
+        // Download more than the reply, because the worker will ask for the rest next.
+        if let Some(shard) = crate::blobs::ShardBlobs::of(self.capture.host) {
+            shard.fetch(slices.iter().copied().take(FETCHED_SLICES_MAX))?;
+        }
+        let mut reply = Vec::new();
+        for slice in select(slices, 0, READ_BYTES_MAX) {
+            let start = reply.len();
+            reply.resize(start + slice.bytes as usize, 0);
+            self.capture.host.blobs().read(&slice.digest, slice.offset, &mut reply[start..])?;
+        }
+        Ok(reply)
+    }
+}
+
+/// Returns the slices that make up a range of the concatenated `parts`, as far as it exists. None is empty.
+fn select(parts: &[Slice], mut offset: u64, mut length: u64) -> Vec<Slice> {
+    let mut selected = Vec::new();
+    for part in parts {
+        let bytes = part.bytes.saturating_sub(offset).min(length);
+        if bytes > 0 {
+            selected.push(Slice { digest: part.digest, offset: part.offset + offset, bytes });
+        }
+        offset = offset.saturating_sub(part.bytes);
+        length -= bytes;
+    }
+    selected
 }
