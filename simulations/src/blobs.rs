@@ -14,7 +14,7 @@ use forge_hub::Hub;
 use forge_hub::storage::blobs::{self, BlobError, BlobStore, Holder, LimitError, Writer};
 use forge_projections::genesis::PROJECT;
 use forge_projections::{CommandError, Rejection};
-use futures::TryStreamExt;
+use futures::{StreamExt, TryStreamExt};
 use std::time::Duration;
 
 /// Time after which a request is retried.
@@ -112,6 +112,17 @@ async fn authorise(
 }
 
 pub async fn put(hub: Hub, store: BlobStore, access: Access, body: Bytes) -> Result<(), TransferError> {
+    put_with_pause(hub, store, access, body, std::future::ready(())).await
+}
+
+/// Like [`put`], but the second half of the body arrives only after `pause`.
+pub async fn put_with_pause(
+    hub: Hub,
+    store: BlobStore,
+    access: Access,
+    mut body: Bytes,
+    pause: impl Future<Output = ()>,
+) -> Result<(), TransferError> {
     let digest = Digest::of(&body);
     let bytes = body.len() as u64;
     let uploader = authorise((&hub, &store), &access, "PUT", &digest).await?;
@@ -125,8 +136,17 @@ pub async fn put(hub: Hub, store: BlobStore, access: Access, body: Bytes) -> Res
         LimitError::LeaseEnded => TransferError::Denied,
     })?;
     let dir = store.dir().map_err(|_| TransferError::Transient)?;
-    let parts = futures::stream::iter([Ok(body)]);
+    if bytes >= blobs::LARGE_BLOB_BYTES_MIN {
+        store.start_relay(partial);
+    }
+    let first_half = body.split_to(body.len() / 2);
+    let second_half = futures::stream::once(async move {
+        pause.await;
+        Ok(body)
+    });
+    let parts = futures::stream::iter([Ok(first_half)]).chain(second_half);
     blobs::receive(dir, &owner, digest, 0, parts).await.map_err(|_| TransferError::Transient)?;
+    store.complete_relay(partial, digest);
     let by = RequestOrigin { key: Some(forge_projections::genesis::ADMIN_KEY), ..RequestOrigin::default() };
     let job = uploader.map(|(_, lease)| lease.job);
     let is_implicit = uploader.is_none() && digest.0[0] < 64;

@@ -14,10 +14,12 @@ use crate::trace::{Kind, Trace};
 use crate::{lock, setup};
 use bytes::Bytes;
 use forge_event::{Digest, NodeId, NodeRemoved};
+use forge_hub::storage::blobs::{LARGE_BLOB_BYTES_MIN, RELAY_OWNER};
 use forge_hub::storage::scrub::ScrubConfig;
 use forge_log::{Log, Status};
 use forge_protocol::blocks::BLOCK_BYTES;
 use futures::TryStreamExt;
+use std::collections::BTreeSet;
 use std::num::NonZeroU32;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -29,6 +31,8 @@ const STEPS: u64 = 8;
 /// log.
 const FIRST_FILES: u64 = 120;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How long a large upload pauses halfway, which is enough for its relay to reach every node.
+const UPLOAD_PAUSE: Duration = Duration::from_secs(2);
 const RUN_TIMEOUT: Duration = Duration::from_secs(900);
 const SCRUB_PERIOD_SECONDS: NonZeroU32 = NonZeroU32::new(30).expect("nonzero");
 /// Rot that nobody reads is repaired within a period, a pass and the time for copying.
@@ -97,6 +101,66 @@ impl Run<'_> {
         let node = *self.rng.pick(&self.members);
         self.read_all(node).await;
         self.rot_unread(node).await;
+        self.break_relays(node).await;
+    }
+
+    /// Uploads large files to `origin`, and crashes each node in turn halfway through one.
+    async fn break_relays(&mut self, origin: u64) {
+        let mut longest_chain: usize = 0;
+        for victim in self.members.clone() {
+            self.tolerance().await;
+            let mut contents = vec![0; (LARGE_BLOB_BYTES_MIN + self.rng.below(BLOCK_BYTES)) as usize];
+            self.rng.fill(&mut contents);
+            let contents = Bytes::from(contents);
+            let voters = self.voters(origin);
+            let (hub, died) = self.cluster.hub(origin).expect("the node is running");
+            let store = self.cluster.blobs(origin).expect("the node is running");
+            let crash = async {
+                sleep(UPLOAD_PAUSE).await;
+                longest_chain = longest_chain.max(self.relay_file_count());
+                self.trace.count_fault("crash during a relay");
+                self.cluster.crash(victim);
+            };
+            let upload = blobs::put_with_pause(hub, store, Access::Key, contents.clone(), crash);
+            if died.run_until_cancelled(upload).await == Some(Ok(())) {
+                if self.voters(origin) == voters {
+                    let recorded = BTreeSet::from([Digest::of(&contents)]);
+                    let files = Vec::from_iter(voters.iter().map(|voter| self.cluster.blob_files(*voter)));
+                    self.oracle.observe(&Observation::BlobFiles {
+                        recorded: &recorded,
+                        files: &files,
+                        is_swept: false,
+                    });
+                }
+                lock(&self.acknowledged).push(contents);
+            }
+            self.cluster.start(victim).await;
+            // The run times out if a partial file is left behind.
+            while self.relay_file_count() > 0 {
+                sleep(UPLOAD_PAUSE).await;
+            }
+        }
+        if longest_chain < 2 {
+            self.oracle.observe(&Observation::Stuck { what: "no node passed on an incomplete upload".into() });
+        }
+        let reader = *self.rng.pick(&self.members);
+        self.read_all(reader).await;
+    }
+
+    /// Returns the voters as `node` knows them, or none if it is down.
+    fn voters(&self, node: u64) -> Vec<u64> {
+        let Some(log) = self.cluster.log(node) else { return Vec::new() };
+        log.status().members.into_iter().filter(|member| member.voter).map(|member| member.node.0).collect()
+    }
+
+    /// Counts the partial files of relays on the running nodes.
+    fn relay_file_count(&self) -> usize {
+        let mut count = 0;
+        for store in self.members.iter().filter_map(|node| self.cluster.blobs(*node)) {
+            let uploads = store.dir().expect("a node has a blob directory").partial_uploads();
+            count += uploads.iter().filter(|(owner, ..)| owner == RELAY_OWNER).count();
+        }
+        count
     }
 
     /// Corrupts some files of a node, and checks that it repairs them without a reader's help.

@@ -224,6 +224,7 @@ impl Upload {
             return Ok(StatusCode::NO_CONTENT.into_response());
         };
         drop(slot);
+        self.request.blobs.complete_relay(self.partial, digest);
         let Upload { request, expected, .. } = &self;
         let existed = expected.is_none()
             && request.hub.read(|world| world.tenants.blobs().visible(request.project, &digest).is_some());
@@ -241,12 +242,17 @@ impl Upload {
         let is_ahead = *from > dir.uploaded(&owner, name);
         // If a chunk exceeds a limit, the stream can only report `Cut`, so the actual reason is kept here.
         let mut limit_error = None;
+        let mut is_relayed = false;
         let parts = chunks(body, abandoned).map(|chunk| {
             let chunk = chunk?;
             if is_ahead {
                 return Err(UploadError::Busy);
             }
             length += chunk.len() as u64;
+            if !is_relayed && partial.part.is_none() && length.max(*declared_bytes) >= blobs::LARGE_BLOB_BYTES_MIN {
+                request.blobs.start_relay(*partial);
+                is_relayed = true;
+            }
             // Reserving for every chunk would be slow, so the reservation doubles until it reaches the declared size.
             let wanted_bytes = length.checked_next_power_of_two().unwrap_or(length).min(*declared_bytes).max(length);
             limit_error = reserve_up_to(request, reservation, wanted_bytes).err();

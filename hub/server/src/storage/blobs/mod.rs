@@ -2,7 +2,8 @@
 //!
 //! A blob is hashed on arrival (`dir/`) and replicated to a quorum of voters (`peers.rs`) before `blob.recorded` is
 //! committed. A node that lacks a blob fetches it from its peers. `repair.rs` replaces missing and corrupt
-//! files, and `sweep.rs` deletes those that `catalog.rs` does not have.
+//! files, and `sweep.rs` deletes those that `catalog.rs` does not have. `relay.rs` passes a large blob on while
+//! it is still arriving.
 //!
 //! Until a blob is recorded, `reservation.rs` holds its share of the quota.
 //!
@@ -18,6 +19,7 @@ mod garbage;
 mod monitor;
 mod node_removal;
 mod peers;
+mod relay;
 mod repair;
 mod reservation;
 mod sweep;
@@ -30,6 +32,7 @@ pub use catalog::{Owner, visit_all};
 pub use claims::Partial;
 pub use dir::{BlobDir, Part, Prefix, SWEEP_GRACE, UploadError};
 pub use peers::serve;
+pub use relay::{LARGE_BLOB_BYTES_MIN, RELAY_OWNER};
 pub use reservation::{LimitError, Reservation, Writer};
 pub use transfer::{UPLOADS_MAX, receive, receive_part, receive_unnamed};
 pub use url::{Grant, Holder, Operation};
@@ -101,6 +104,7 @@ pub struct BlobStore {
     dir: Option<Arc<BlobDir>>,
     bucket: Option<Bucket>,
     claims: Arc<Mutex<claims::Claims>>,
+    relays: Arc<relay::Relays>,
 }
 
 impl BlobStore {
@@ -112,8 +116,11 @@ impl BlobStore {
         dir: Option<BlobDir>,
         bucket: Option<Bucket>,
     ) -> BlobStore {
+        if let Some(dir) = &dir {
+            relay::delete_leftovers(dir);
+        }
         let claims = Arc::new(Mutex::new(dir.as_ref().map(reservation::left_on_disk).unwrap_or_default()));
-        BlobStore { hub, identity, transport, dir: dir.map(Arc::new), bucket, claims }
+        BlobStore { hub, identity, transport, dir: dir.map(Arc::new), bucket, claims, relays: Arc::default() }
     }
 
     /// Repairs, sweeps and monitors this node's blobs, until the future is dropped.

@@ -1,7 +1,8 @@
 //! Transfers blobs between nodes, one blob per link.
 
 use super::dir::BlobFile;
-use super::{BlobDir, BlobError, BlobStore, SWEEP_GRACE, UploadError, transfer};
+use super::relay::{self, LARGE_BLOB_BYTES_MIN, RelayId};
+use super::{BlobDir, BlobError, BlobStore, Owner, SWEEP_GRACE, UploadError, transfer};
 use crate::handle::COMMAND_TIMEOUT;
 use crate::storage::job_records;
 use bytes::Bytes;
@@ -16,12 +17,12 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
-const FRAME_BYTES: u64 = forge_protocol::blocks::BLOCK_BYTES;
+pub(super) const FRAME_BYTES: u64 = forge_protocol::blocks::BLOCK_BYTES;
 /// Maximum number of times that a node is asked for a blob. A node that finds its copy corrupt no longer offers it on a
 /// retry.
 const TRIES_MAX: usize = 3;
 /// Timeout for receiving a frame, on a connection that it may share with a hundred other transfers.
-const FRAME_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const FRAME_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for a sender, which has up to 16 frames in its buffer and cannot see them arrive. If they stall, the receiver
 /// closes the link much sooner.
 const SEND_TIMEOUT: Duration = FRAME_TIMEOUT.saturating_mul(16);
@@ -38,46 +39,60 @@ pub(super) const OWNER: &str = "peers";
 
 /// The opening frame of a link.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
-enum BlobRequest {
+pub(super) enum BlobRequest {
     /// Asks for a blob.
     Get { digest: Digest },
     /// Offers a blob.
-    Put {
-        digest: Digest,
-        bytes: u64,
-        /// Whether the node has confirmed the blob a moment ago, and need not verify it again.
-        is_repeat: bool,
-    },
+    Put(Offer),
+    /// Offers a place in a relay's chain.
+    Relay { id: RelayId, announced: Digest },
+}
+
+/// A blob that the sender has stored, and wants the receiver to confirm.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub(super) struct Offer {
+    digest: Digest,
+    bytes: u64,
+    /// Whether the node has confirmed the blob a moment ago, and need not verify it again.
+    is_repeat: bool,
+    /// The relay that should deliver the blob.
+    relay: Option<RelayId>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
-enum BlobResponse {
+pub(super) enum BlobResponse {
     /// Response to `Get`: the node has this many bytes, and waits for `Send`.
     Has { bytes: u64 },
     /// Response to `Get`: this node does not have the blob.
     NotFound,
     /// Response to `Put`: the blob is durably stored.
     Stored,
-    /// Response to `Put` or `Has`: send the data starting at this offset.
+    /// Response to `Put`, `Relay` or `Has`: send the data starting at this offset.
     Send { from: u64 },
     /// Response to `Put`: try again later.
     Busy,
+    /// Response to `Put`: the node is waiting for the relay, and will respond again.
+    Arriving,
+}
+
+fn link_kind(blob_bytes: u64) -> LinkKind {
+    if blob_bytes >= LARGE_BLOB_BYTES_MIN { LinkKind::LargeBlob } else { LinkKind::Blob }
 }
 
 fn invalid_data(what: &'static str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
-async fn send_message<T: Serialize>(link: &mut Link, message: &T) -> io::Result<()> {
+pub(super) async fn send_message<T: Serialize>(link: &mut Link, message: &T) -> io::Result<()> {
     let frame = postcard::to_stdvec(message).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
     timeout(FRAME_TIMEOUT, link.send(Bytes::from(frame))).await?
 }
 
-async fn recv_frame(link: &mut Link) -> io::Result<Bytes> {
+pub(super) async fn recv_frame(link: &mut Link) -> io::Result<Bytes> {
     timeout(FRAME_TIMEOUT, link.recv()).await??.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
 }
 
-async fn recv_response(link: &mut Link, wait: Duration) -> io::Result<BlobResponse> {
+pub(super) async fn recv_response(link: &mut Link, wait: Duration) -> io::Result<BlobResponse> {
     let frame = timeout(wait, link.recv()).await??.ok_or(io::ErrorKind::UnexpectedEof)?;
     postcard::from_bytes(&frame).map_err(|_| invalid_data("invalid response"))
 }
@@ -92,7 +107,8 @@ pub async fn serve(store: BlobStore, mut link: Link) {
         }
         match postcard::from_bytes(&request).map_err(|_| invalid_data("invalid request"))? {
             BlobRequest::Get { digest } => serve_get(&dir, &mut link, digest).await,
-            BlobRequest::Put { digest, bytes, is_repeat } => serve_put(&dir, &mut link, digest, bytes, is_repeat).await,
+            BlobRequest::Put(offer) => serve_put(&store, &dir, &mut link, offer).await,
+            BlobRequest::Relay { id, announced } => relay::serve(&store, &dir, &mut link, id, announced).await,
         }
     };
     if let Err(error) = served.await {
@@ -140,14 +156,21 @@ pub(super) async fn wait_for_transfer(dir: &Arc<BlobDir>, digest: &Digest) {
 }
 
 /// Receives a blob that a peer offers, unless this node has an intact copy, and confirms that it is stored.
-async fn serve_put(dir: &Arc<BlobDir>, link: &mut Link, digest: Digest, bytes: u64, is_repeat: bool) -> io::Result<()> {
+async fn serve_put(store: &BlobStore, dir: &Arc<BlobDir>, link: &mut Link, offer: Offer) -> io::Result<()> {
+    let Offer { digest, bytes, is_repeat, relay } = offer;
     let _pin = dir.pin(digest);
+    let mut is_verified = is_repeat;
+    // A node that already had the blob has declined the relay.
+    if let Some(id) = relay
+        && (dir.bytes(&digest)?.is_none() || store.relays.knows(id))
+    {
+        is_verified = store.relays.wait(id, digest, link).await?;
+    }
     wait_for_transfer(dir, &digest).await;
-    // Verify an existing copy before confirming it, because a corrupt one must not count towards a quorum. A repeated
-    // offer skips this, since the copy was verified a moment ago.
+    // Verify an existing copy before confirming it, because a corrupt one must not count towards a quorum.
     let local = dir.clone();
     let verification = transfer::blocking(move || local.is_intact(&digest));
-    if dir.bytes(&digest)?.is_some() && (is_repeat || matches!(verification.await, Ok(Some(true)))) {
+    if dir.bytes(&digest)?.is_some() && (is_verified || matches!(verification.await, Ok(Some(true)))) {
         return send_message(link, &BlobResponse::Stored).await;
     }
     let from = dir.uploaded(OWNER, &digest);
@@ -179,13 +202,18 @@ async fn receive(
 }
 
 /// Offers a blob to a node, sends whatever that lacks, and waits for its confirmation.
-async fn push(store: BlobStore, to: NodeId, digest: Digest, bytes: u64, is_repeat: bool) -> io::Result<()> {
+async fn push(store: BlobStore, to: NodeId, offer: Offer) -> io::Result<()> {
+    let Offer { digest, bytes, is_repeat, .. } = offer;
+    let kind = if is_repeat { LinkKind::Blob } else { link_kind(bytes) };
     let dir = store.dir().map_err(io::Error::other)?.clone();
-    let mut link = timeout(FRAME_TIMEOUT, store.transport.open(to, LinkKind::Blob)).await??;
-    send_message(&mut link, &BlobRequest::Put { digest, bytes, is_repeat }).await?;
+    let mut link = timeout(FRAME_TIMEOUT, store.transport.open(to, kind)).await??;
+    send_message(&mut link, &BlobRequest::Put(offer)).await?;
     // Use the long timeout, because the peer waits for any other transfer of the same blob before it responds.
-    let first = recv_response(&mut link, SEND_TIMEOUT).await?;
-    match first {
+    let mut response = recv_response(&mut link, SEND_TIMEOUT).await?;
+    while response == BlobResponse::Arriving {
+        response = recv_response(&mut link, SEND_TIMEOUT).await?;
+    }
+    match response {
         BlobResponse::Stored => return Ok(()),
         BlobResponse::Send { from } if from <= bytes => {
             send(&transfer::open(&dir, digest).await?, &mut link, from).await?
@@ -203,12 +231,12 @@ async fn push(store: BlobStore, to: NodeId, digest: Digest, bytes: u64, is_repea
 async fn keep_pushing(
     store: BlobStore,
     voter: NodeId,
-    (digest, bytes): (Digest, u64),
+    mut offer: Offer,
     outcomes: mpsc::Sender<(NodeId, Option<Instant>)>,
 ) {
-    for round in 0.. {
-        let is_repeat = round > 0;
-        let pushed = push(store.clone(), voter, digest, bytes, is_repeat).await;
+    let digest = offer.digest;
+    loop {
+        let pushed = push(store.clone(), voter, offer).await;
         let pushed = pushed.inspect_err(|error| tracing::debug!(%digest, %error, "failed to replicate blob to peer"));
         let confirmed = pushed.ok().map(|()| Instant::now());
         let should_repeat = outcomes.send((voter, confirmed)).await.is_ok() && confirmed.is_some();
@@ -216,6 +244,7 @@ async fn keep_pushing(
         if !should_repeat || timeout(CONFIRM_INTERVAL, outcomes.closed()).await.is_ok() {
             return;
         }
+        offer = Offer { is_repeat: true, relay: None, ..offer };
     }
 }
 
@@ -225,19 +254,19 @@ pub(super) async fn replicate(store: &BlobStore, digest: Digest, bytes: u64) -> 
     let hub = &store.hub;
     let node = hub.node();
     let voters: Vec<NodeId> = hub.log().status().members.into_iter().filter(|m| m.voter).map(|m| m.node).collect();
+    let offer = Offer { digest, bytes, is_repeat: false, relay: relay::find_or_start(store, digest, bytes) };
     let quorum_size = voters.len() / 2 + 1;
     let own_copies = if voters.contains(&node) { 1 } else { 0 };
     let mut voters_left = voters.len();
     let (sender, mut outcomes) = mpsc::channel(quorum_size);
     for voter in voters.iter().copied().filter(|voter| *voter != node) {
-        tokio::spawn(keep_pushing(store.clone(), voter, (digest, bytes), sender.clone()));
+        tokio::spawn(keep_pushing(store.clone(), voter, offer, sender.clone()));
     }
     drop(sender);
     let members: Vec<NodeId> = hub.read(|world| world.cluster.members().map(|(id, _)| id).collect());
     // Standbys get the blob too, so that they stay ready for promotion, but the quorum does not wait for them.
     for standby in members.into_iter().filter(|member| *member != node && !voters.contains(member)) {
-        let is_repeat = false;
-        tokio::spawn(push(store.clone(), standby, digest, bytes, is_repeat));
+        tokio::spawn(push(store.clone(), standby, offer));
     }
 
     let mut confirmed: BTreeMap<NodeId, Instant> = BTreeMap::new();
@@ -264,6 +293,11 @@ pub(super) async fn fetch(store: &BlobStore, digest: Digest) -> Result<u64, Blob
     let others = hub.log().status().members.into_iter().map(|member| member.node).filter(|node| *node != hub.node());
     let mut tries_by_node = BTreeMap::from_iter(others.map(|node| (node, 0)));
     let mut unreachable = 0;
+    let recorded_bytes = Owner::Cluster.bytes_of(hub, &digest).ok().flatten();
+    let kind = link_kind(recorded_bytes.unwrap_or(0));
+    if let Some(ended) = store.relays.arrival(digest) {
+        ended.cancelled().await;
+    }
     loop {
         wait_for_transfer(dir, &digest).await;
         if let Some(bytes) = dir.bytes(&digest)? {
@@ -276,7 +310,7 @@ pub(super) async fn fetch(store: &BlobStore, digest: Digest) -> Result<u64, Blob
         }
 
         let mut answers: FuturesUnordered<_> =
-            tries_by_node.keys().map(|&node| async move { (node, ask(store, node, digest).await) }).collect();
+            tries_by_node.keys().map(|&node| async move { (node, ask(store, node, kind, digest).await) }).collect();
         while let Some((node, answer)) = answers.next().await {
             if answer.is_err() {
                 unreachable += 1;
@@ -301,8 +335,8 @@ pub(super) async fn fetch(store: &BlobStore, digest: Digest) -> Result<u64, Blob
 }
 
 /// Returns a link on which a node will send a blob, and the blob's size, or `None` if the node does not have it.
-async fn ask(store: &BlobStore, node: NodeId, digest: Digest) -> io::Result<Option<(Link, u64)>> {
-    let mut link = timeout(FRAME_TIMEOUT, store.transport.open(node, LinkKind::Blob)).await??;
+async fn ask(store: &BlobStore, node: NodeId, kind: LinkKind, digest: Digest) -> io::Result<Option<(Link, u64)>> {
+    let mut link = timeout(FRAME_TIMEOUT, store.transport.open(node, kind)).await??;
     send_message(&mut link, &BlobRequest::Get { digest }).await?;
     let BlobResponse::Has { bytes } = recv_response(&mut link, FRAME_TIMEOUT).await? else { return Ok(None) };
     Ok(Some((link, bytes)))

@@ -124,7 +124,7 @@ impl Repair<'_> {
                 found.total_count = old_total_count;
                 Vec::new()
             } else {
-                compare(&shared_store.hub, &dir, is_routine, &mut found)?
+                compare(&shared_store, &dir, is_routine, &mut found)?
             };
             Ok((found, missing))
         })
@@ -207,13 +207,19 @@ impl Repair<'_> {
 }
 
 /// Counts the blobs into `health`, and returns up to [`MISSING_MAX`] of those that are missing.
-fn compare(hub: &Hub, dir: &BlobDir, is_routine: bool, health: &mut BlobHealth) -> io::Result<Vec<(Digest, u64)>> {
+fn compare(
+    store: &BlobStore,
+    dir: &BlobDir,
+    is_routine: bool,
+    health: &mut BlobHealth,
+) -> io::Result<Vec<(Digest, u64)>> {
+    let hub = &store.hub;
     let mut missing = Vec::new();
     visit_all(&hub.read(Clone::clone), hub.retired(), |digest, bytes| {
         health.total_count += 1;
         // A new blob is already on a majority of voters, so this node stays healthy while its own copy is still
         // arriving.
-        let is_arriving = is_routine && dir.is_busy(peers::OWNER, &digest);
+        let is_arriving = is_routine && (dir.is_busy(peers::OWNER, &digest) || store.relays.arrival(digest).is_some());
         if is_arriving {
             // The transfer may still fail, so the next pass has to look again.
             dir.note_change();

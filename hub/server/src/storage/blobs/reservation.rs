@@ -122,6 +122,7 @@ impl BlobStore {
     fn delete_interrupted(&self, uploads: &[Partial]) {
         let Some(dir) = &self.dir else { return };
         for upload @ Partial { digest, .. } in uploads {
+            self.relays.abandon(*upload);
             self.claims().set_interrupted(*upload, 0);
             if let Err(error) = dir.discard_upload(&upload.owner(), digest) {
                 tracing::warn!(%error, %digest, "failed to delete an interrupted upload");
