@@ -219,6 +219,10 @@ impl Hop {
         let digest = self.stored.borrow().ok_or(io::ErrorKind::UnexpectedEof)?;
         let dir = self.store.dir().map_err(io::Error::other)?;
         let file = transfer::open(dir, digest).await?;
+        // The peer would keep what it has been sent, although only the blob's size counts against the quota.
+        if offset > file.bytes() {
+            return Err(io::Error::other("the upload was replaced by a shorter one"));
+        }
         while offset < file.bytes() {
             let frame = transfer::read(&file, offset..file.bytes(), FRAME_BYTES).await?;
             offset += frame.len() as u64;
