@@ -194,7 +194,10 @@ impl Upload {
         let uploaded_bytes = dir.uploaded(&partial.owner(), &partial.digest);
         check_request(&request, declared_bytes)?;
         reservation.check(declared_bytes).map_err(limit_problem)?;
-        reservation.grow_to(from.min(uploaded_bytes)).map_err(limit_problem)?;
+        // A part that is written in place cannot restart, so its bytes stay on the disk whatever the offset.
+        let is_in_place = partial.part.is_some_and(|part| part.blob_bytes.is_some());
+        let kept_bytes = if is_in_place { uploaded_bytes } else { from.min(uploaded_bytes) };
+        reservation.grow_to(kept_bytes).map_err(limit_problem)?;
         let missing_bytes = declared_bytes.saturating_sub(uploaded_bytes);
         // A client is told at once that its blob cannot fit. A task's job has to wait instead, which takes a storage
         // fault of the whole cluster, so a task is turned away only once real bytes have filled the disk.
