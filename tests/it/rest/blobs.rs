@@ -313,6 +313,45 @@ async fn blob_survives_node_loss_and_disk_corruption() {
     assert_eq!(std::fs::read(&file).expect("read the blob"), blob);
 }
 
+/// Returns the names of the blobs and partial uploads on a node's disk.
+fn blob_files(cluster: &LocalCluster, node: &str) -> Vec<String> {
+    let mut names = Vec::new();
+    for folder in std::fs::read_dir(format!("{}/blobs", cluster.data_dir(node))).expect("a directory").flatten() {
+        for file in std::fs::read_dir(folder.path()).expect("a directory").flatten() {
+            names.push(file.file_name().into_string().expect("an ASCII name"));
+        }
+    }
+    names.retain(|name| !name.ends_with(".blocks"));
+    names
+}
+
+#[tokio::test]
+async fn relayed_wrong_bytes_leave_nothing_behind_and_do_not_disturb_the_right_upload() {
+    let cluster = LocalCluster::start_three().await;
+    let nodes = cluster.running_nodes();
+    let blob = bytes(6 << 20, 12);
+    let wrong = Bytes::from(bytes(blob.len(), 13));
+    let path = format!("/v1/blobs/{}", Digest::of(&blob));
+    let (finish, finished) = tokio::sync::oneshot::channel::<()>();
+    let attacker = cluster.client_of(&nodes[0]);
+    let sending = attacker.put_with_pause(&path, wrong.slice(..5 << 20), finished, wrong.slice(5 << 20..));
+    for node in &nodes {
+        let has_partial_file = async || blob_files(&cluster, node).iter().any(|name| name.ends_with(".part"));
+        until_true("the wrong bytes reach the node", has_partial_file).await;
+    }
+
+    let digest = upload(&cluster.client_of(&nodes[1]), &blob).await;
+    finish.send(()).expect("the upload is waiting");
+    assert_eq!(sending.await.expect("the sender does not panic"), 422);
+
+    let hex = digest.trim_start_matches("blake3:");
+    for node in &nodes {
+        until_true("the node has only the right blob", async || blob_files(&cluster, node) == [hex]).await;
+        let file = format!("{}/blobs/{}/{hex}", cluster.data_dir(node), &hex[..2]);
+        assert!(std::fs::read(file).expect("read the blob") == blob, "the copy on {node} differs from the upload");
+    }
+}
+
 /// Resumes an upload until it succeeds.
 async fn resume_upload(client: &Client, path: &str, blob: &Bytes) {
     until("the upload completes", async || {
