@@ -8,7 +8,8 @@ finish within that share is printed with an "error". Every result is checked.
 
 Each system is used as its manual recommends: ray.put and Client.scatter for the shared array, and an initializer for
 loky, all inside the timed part. Ray has no Executor, so its "submit" is f.remote(). "map_trivial" is the plain map, and
-"map_trivial_batched" has 100 items in each task. "cpu_s" covers the client and all of its descendants.
+"map_trivial_batched" maps a function that loops over 100 items. Only Forge Hub runs "map_trivial_batch_size", whose
+tasks also have 100 items, but give each its own outcome. "cpu_s" covers the client and all of its descendants.
 
 The last lines compare Forge Hub with its targets: no case takes over 1.25 times as long as with Dask, and the batched
 map at most 1.5 times as long as with Ray. One call, and a map of 16, cost no more CPU time than with Dask.
@@ -104,7 +105,7 @@ class Forge(System):
     def map(self, function, xs):
         return self.hub.options(progress=False).map(function, xs)
 
-    def increment_batched(self, xs):
+    def increment_with_batch_size(self, xs):
         return self.hub.options(batch_size=BATCH, progress=False).map(increment, xs)
 
     def share(self, array, xs):
@@ -194,11 +195,13 @@ CASES = [
     "large_results",
     "executor_submits",
     "map_trivial_batched",
+    "map_trivial_batch_size",
     "map_trivial",
 ]
+FORGE_ONLY_CASES = {"map_trivial_batch_size"}
 # A case, a metric, a peer, and the highest acceptable ratio of Forge Hub's figure to that peer's.
 TARGETS = [
-    *((case, "seconds", "dask", 1.25) for case in CASES),
+    *((case, "seconds", "dask", 1.25) for case in CASES if case not in FORGE_ONLY_CASES),
     ("map_trivial_batched", "seconds", "ray", 1.5),
     ("single_call", "cpu_s", "dask", 1),
     ("rounds_of_16", "cpu_s", "dask", 1),
@@ -289,6 +292,8 @@ def measure(name, size, cases):
 
         counting("executor_submits", size["submits"], lambda xs: system.submit_each(increment, xs))
         counting("map_trivial_batched", size["items"], system.increment_batched)
+        if name == "forge":
+            counting("map_trivial_batch_size", size["items"], system.increment_with_batch_size)
         counting("map_trivial", size["items"], lambda xs: system.map(increment, xs))
     finally:
         system.close()
@@ -299,6 +304,8 @@ def supervise(name, seconds, is_tiny, cases):
 
     Returns the figures of each case whose result was correct.
     """
+    if name != "forge":
+        cases = [case for case in cases if case not in FORGE_ONLY_CASES]
     command = [sys.executable, __file__, "--child", name, *(["--tiny"] if is_tiny else [])]
     command += [f"--case={case}" for case in cases]
     child = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, start_new_session=True)
