@@ -1,4 +1,4 @@
-"""The cluster that the benchmarks in Python measure, and the CPU time and memory of its processes."""
+"""The cluster that the benchmarks in Python measure, and the CPU time, memory and writes of its processes."""
 
 import contextlib
 import os
@@ -71,6 +71,16 @@ def own_cpu_ns(pid):
     """Returns the CPU time of a process itself, including the threads that have ended, in nanoseconds."""
     # Python lacks clock_getcpuclockid(3), which returns this ID on Linux.
     return time.clock_gettime_ns(~pid << 3 | 2)
+
+
+def written_bytes(pid):
+    """Returns the bytes that a process and its descendants have written to files on a disk, synced or not."""
+    try:
+        with open(f"/proc/{pid}/io") as file:
+            counts = dict(line.split(":") for line in file)
+    except OSError:
+        return 0
+    return int(counts["write_bytes"]) + sum(map(written_bytes, children(pid)))
 
 
 def resident_bytes(pid):
