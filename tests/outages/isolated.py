@@ -48,4 +48,4 @@ class IsolatedCluster(Cluster):
         role = {"n": "node", "a": "agent"}.get(name.rstrip(string.digits), "client")
         shim = self.folder / "shim" / role
         shim.mkdir(parents=True, exist_ok=True)
-        return ["env", f"LD_PRELOAD={self.folder}/shim.so", f"OUTAGE_SHIM={shim}"]
+        return ["env", f"LD_PRELOAD={self.folder}/shim.so", f"OUTAGE_SHIM={shim}", f"OUTAGE_NAME={name}"]

@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 
 import faults
+import replication
 import store
 from faults import OUTAGE_SECONDS
 from isolated import IsolatedCluster
@@ -177,7 +178,7 @@ FAULTS = {
     "clock-forward": partial(Cell.step_clocks, seconds=CLOCK_STEP_SECONDS),
     "clock-back": partial(Cell.step_clocks, seconds=-CLOCK_STEP_SECONDS),
 }
-CELLS = [f"{fault}:{node_count}" for fault in FAULTS for node_count in (1, 3)]
+CELLS = [f"{fault}:{node_count}" for fault in FAULTS for node_count in (1, 3)] + ["replication:3"]
 
 
 def run_cells(cells, job_count):
@@ -198,14 +199,17 @@ def run_cells(cells, job_count):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("names", nargs="*", metavar="FAULT[:NODES]", help=f"{', '.join(FAULTS)} (default: all)")
+    kinds = [*FAULTS, "replication"]
+    parser.add_argument("names", nargs="*", metavar="FAULT[:NODES]", help=f"{', '.join(kinds)} (default: all)")
     parser.add_argument("--jobs", type=int, default=3, help="how many cells run at once (default: 3)")
     arguments = parser.parse_args()
-    names = set(arguments.names or FAULTS)
-    if unknown := names.difference(FAULTS, CELLS):
+    names = set(arguments.names or kinds)
+    if unknown := names.difference(kinds, CELLS):
         parser.error(f"unknown cells: {', '.join(unknown)}")
     cells = [cell for cell in CELLS if cell in names or cell.partition(":")[0] in names]
-    if len(cells) == 1:
+    if cells == ["replication:3"]:
+        run(cells[0], replication.strike_each_node, IsolatedCluster)
+    elif len(cells) == 1:
         fault, node_count = cells[0].split(":")
         run(cells[0], lambda cluster, report: Cell(cluster, report).run(fault, int(node_count)), IsolatedCluster)
     elif failed := run_cells(cells, arguments.jobs):

@@ -4,6 +4,7 @@
 //   clock          a symbolic link whose target is the clock's offset in seconds
 //   read/MARKER    while this file exists, opening a file whose first page contains MARKER does not return
 //   write/MARKER   the same for a write whose data contains MARKER
+//   NAME/MARKER    like write/MARKER, but only in the process whose $OUTAGE_NAME is NAME
 // A thread that is held up says so by making the file non-empty.
 #define _GNU_SOURCE
 #include <dirent.h>
@@ -26,17 +27,17 @@ static const char *folder(void) {
     return path ? path : "/nonexistent";
 }
 
-static void hold(const char *operation, int file, const void *data, ssize_t size) {
+static void hold(const char *subfolder, int file, const void *data, ssize_t size) {
     struct stat status;
     if (size <= 0 || fstat(file, &status) != 0 || !S_ISREG(status.st_mode)) return;
     char path[PATH_MAX];
-    snprintf(path, sizeof path, "%s/%s", folder(), operation);
+    snprintf(path, sizeof path, "%s/%s", folder(), subfolder);
     DIR *markers = opendir(path);
     if (!markers) return;
     for (struct dirent *entry; (entry = readdir(markers));) {
         const char *marker = entry->d_name;
         if (marker[0] == '.' || !memmem(data, size, marker, strlen(marker))) continue;
-        snprintf(path, sizeof path, "%s/%s/%s", folder(), operation, marker);
+        snprintf(path, sizeof path, "%s/%s/%s", folder(), subfolder, marker);
         while (truncate(path, 1) == 0) usleep(POLL_US);
     }
     closedir(markers);
@@ -57,13 +58,19 @@ int open64(const char *path, int flags, ...) {
     return file;
 }
 
-ssize_t write(int file, const void *data, size_t size) {
+static void hold_write(int file, const void *data, size_t size) {
     hold("write", file, data, size);
+    const char *name = getenv("OUTAGE_NAME");
+    if (name) hold(name, file, data, size);
+}
+
+ssize_t write(int file, const void *data, size_t size) {
+    hold_write(file, data, size);
     return syscall(SYS_write, file, data, size);
 }
 
 ssize_t pwrite64(int file, const void *data, size_t size, off64_t offset) {
-    hold("write", file, data, size);
+    hold_write(file, data, size);
     return syscall(SYS_pwrite64, file, data, size, offset);
 }
 

@@ -17,6 +17,7 @@ import faults
 import forge_hub
 from cluster import wait_until
 from isolated import IsolatedCluster
+from replication import Upload
 from scenario import CALL_OPTIONS, run
 
 MIB = 1 << 20
@@ -25,6 +26,8 @@ RETENTION_SECONDS = 120
 STEP_SECONDS_MAX = 300
 #: An input of this size is a blob of its own.
 INPUT_BYTES = 1_100_000
+#: Nodes relay a file of this size while they receive it, and it fits into the slack for their growth.
+UPLOAD_MEGABYTES = 6
 #: Each fault with its victims. n1 and a1 are never restarted, so that their growth shows.
 FAULTS = [
     (faults.killed, ["n2", "n3"]),
@@ -170,11 +173,16 @@ class Soak:
         seconds = random.choice([5, 15, faults.OUTAGE_SECONDS])
         faults.transfer_leadership(self.cluster)
         self.report.note(f"{' '.join(victims)} {fault.__name__} for {seconds} s; {self.cluster.leader()} leads")
+        upload = Upload(self.cluster, random.choice(self.cluster.nodes), UPLOAD_MEGABYTES)
         with ExitStack() as outage:
             for name in victims:
                 outage.enter_context(fault(self.cluster, name))
+            upload.release()
             self.is_over.wait(seconds)
         self.cluster.wait_until_healthy()
+        upload.check_acknowledged()
+        upload.check_repaired()
+        upload.delete()
         self.cluster.forge("audit prune --older-than 30s --export pruned --yes", seconds=STEP_SECONDS_MAX)
 
     def sample(self, _):
