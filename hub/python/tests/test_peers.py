@@ -126,7 +126,7 @@ def test_files_of_mapped_arrays_go_with_their_worker(host: Client) -> None:
     numpy = pytest.importorskip("numpy")
 
     def mapped_files(_: Any) -> list[str]:
-        return re.findall(r"/\S+/\.forge-\w+", Path("/proc/self/maps").read_text())
+        return re.findall(r"/\S+/blobs/\w+", Path("/proc/self/maps").read_text())
 
     with host.executor(1) as pool:
         files = pool.submit(mapped_files, numpy.ones(1 << 18)).result()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import multiprocessing
 import os
@@ -67,6 +68,40 @@ def test_large_items_and_values_arrive_intact(hub: forge_hub.Client) -> None:
     for batch_size in (1, 4):
         for item, value in zip(items, hub.options(batch_size=batch_size).map(np.negative, items), strict=True):
             np.testing.assert_array_equal(value, -item)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@pytest.mark.parametrize("form", ["argument", "put", "global"])
+def test_workers_map_one_file_that_they_cannot_change(hub: forge_hub.Client, form: str) -> None:
+    def attack(array: Any) -> tuple[int, str, float]:
+        lines = Path("/proc/self/maps").read_text().splitlines()
+        *_, inode, path = next(line for line in lines if line.startswith(f"{array.ctypes.data:x}-")).split()
+        descriptors = [each for each in Path("/proc/self/fd").iterdir() if os.path.realpath(each) == path]
+        for target in [Path(path), *descriptors]:
+            with contextlib.suppress(OSError):
+                target.chmod(0o666)
+            with contextlib.suppress(OSError), target.open("r+b") as file:
+                file.write(bytes(8))
+        return len(descriptors), inode, array[0]
+
+    array = np.ones(1 << 18)
+    script: dict[str, Any] = {"__name__": "__main__", "attack": attack, "array": array}
+    exec("def use_global(_): return attack(array)", script)
+    function = script["use_global"] if form == "global" else attack
+    argument = {"argument": array, "put": hub.put(array), "global": None}[form]
+    # Calls with different variables never share a worker.
+    first, second = (hub.options(env={"WORKER": name}).submit(function, argument).result() for name in "ab")
+    descriptor_count, inode, value = first
+    assert descriptor_count > 0 and value == 1 and second[1:] == (inode, 1)
+
+
+def test_writes_to_a_mapped_argument_reach_no_other_call(hub: forge_hub.Client) -> None:
+    def increment(array: Any) -> float:
+        array += 1
+        return float(array.mean())
+
+    arrays = [np.full(1 << 18, 1.0), np.full(1 << 18, 5.0)]
+    assert hub.options(batch_size=3).map(increment, arrays * 3) == [2, 6] * 3
 
 
 def test_value_beyond_the_scratch_space_fails_only_its_call(hub: forge_hub.Client) -> None:

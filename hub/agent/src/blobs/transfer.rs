@@ -29,6 +29,8 @@ pub const POSTPONED: FailureCode = FailureCode::Overloaded;
 const RETURN_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of cached clients. Shards from earlier sessions may list other nodes.
 const CLIENTS_MAX: usize = 4;
+/// The size of a huge page. Workers map a file with far fewer page faults if it was written in such chunks.
+const WRITE_BYTES: usize = 2 << 20;
 
 /// The HTTP clients of an agent.
 #[derive(Default)]
@@ -190,13 +192,25 @@ async fn try_download(
 ) -> Result<(), Error> {
     let path = format!("/v1/blobs/{}?{}", grant.digest, grant.query);
     let mut hasher = BlockHasher::starting_at(range.start);
-    let write: Sink<'_> = &mut |chunk| {
-        file.write_all_at(chunk, hasher.offset()).map_err(|error| Error::File { path: "blob cache".into(), error })?;
-        hasher.update(chunk);
-        transferred_bytes.fetch_add(chunk.len() as u64, Ordering::Relaxed);
-        Ok(())
+    let receive = async {
+        let mut write = |bytes: &[u8]| {
+            let written = file.write_all_at(bytes, hasher.offset());
+            hasher.update(bytes);
+            written.map_err(|error| Error::File { path: "blob cache".into(), error })
+        };
+        let mut pending = Vec::new();
+        let gather: Sink<'_> = &mut |chunk| {
+            transferred_bytes.fetch_add(chunk.len() as u64, Ordering::Relaxed);
+            pending.extend_from_slice(chunk);
+            while pending.len() >= WRITE_BYTES {
+                write(&pending[..WRITE_BYTES])?;
+                pending.drain(..WRITE_BYTES);
+            }
+            Ok(())
+        };
+        client.receive_with(&path, range.clone(), caches, gather).await?;
+        write(&pending)
     };
-    let receive = client.receive_with(&path, range.clone(), caches, write);
     let is_intact = if range == (0..grant.bytes) {
         receive.await?;
         let (digest, _) = hasher.finish_blob();

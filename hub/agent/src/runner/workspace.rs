@@ -3,6 +3,7 @@
 //! The inputs that all tasks share are staged once. Between tasks, everything else is removed.
 
 mod copy;
+mod links;
 
 use super::container::SharedFolders;
 use super::input_space::{Claim, InputSpace};
@@ -20,6 +21,7 @@ use super::usage::ENTRY_BYTES;
 use super::workdir::Workdir;
 use forge_adapters::command::EntryKind;
 use forge_adapters::command::InputFile;
+use forge_event::Digest;
 use forge_kernels::host::{Host, Stop};
 use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, fchmod, mkdirat, openat, renameat, symlinkat, unlinkat};
 use rustix::io::Errno;
@@ -47,6 +49,8 @@ pub struct Access {
     pub is_installer: bool,
     /// Whether the tasks read this process's stdin and, with namespaces, may trace processes as a debugger does.
     pub is_interactive: bool,
+    /// Whether the tasks get blobs through [`Workspace::link_blob`].
+    pub maps_blobs: bool,
     pub mounts: Vec<Mount>,
     /// The names and targets of symbolic links in the working directory.
     pub links: Vec<(String, String)>,
@@ -84,6 +88,8 @@ pub struct Workspace {
     workdir: Option<Workdir>,
     /// The path and the copy of each large input, by the inode of the empty file that it is mounted on.
     mounted_inputs: BTreeMap<u64, (String, Arc<SharedCopy>)>,
+    /// The blobs that tasks can map, with their sizes.
+    linked_blobs: Vec<(Digest, u64)>,
     has_other_tasks: bool,
     work: OwnedFd,
     base: OwnedFd,
@@ -148,6 +154,7 @@ impl Workspace {
             own_input_bytes: 0,
             workdir: inputs.workdir.map(Workdir::new),
             mounted_inputs: BTreeMap::new(),
+            linked_blobs: Vec::new(),
             has_other_tasks: inputs.has_other_tasks,
             work,
             base,
@@ -159,6 +166,9 @@ impl Workspace {
             own_claims: Vec::new(),
         };
         mounts.extend(workspace.stage_shared(inputs, links, host)?);
+        if access.maps_blobs {
+            mounts.push(workspace.create_link_folder().map_err(unwritable)?);
+        }
         let input_bytes: u64 = inputs.files.iter().map(staged_bytes).sum();
         let has_workdir = inputs.workdir.is_some();
         let inputs = if has_workdir { Vec::new() } else { workspace.seal(inputs).map_err(unwritable)? };

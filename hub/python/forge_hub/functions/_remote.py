@@ -16,6 +16,7 @@ import mmap
 import os
 import pickle
 import pkgutil
+import shutil
 import stat
 import struct
 import sys
@@ -156,9 +157,16 @@ def _make_room(needed: Iterable[Hashable] = ()) -> None:
         gc.collect()  # A function refers to itself through its globals.
 
 
-def _read(part: Part) -> bytearray:
+def _map_shared(part: tuple[str, int, int]) -> mmap.mmap | None:
+    """Map the machine's only copy of a buffer copy-on-write, if the agent offers that. Those of 0.1 never do."""
+    return _current.job.map(*part) if hasattr(_current.job, "map") else None
+
+
+def _read(part: Part) -> bytearray | mmap.mmap:
     if not isinstance(part, tuple):
         return part if isinstance(part, bytearray) else bytearray(part)
+    if mapping := _map_shared(part):
+        return mapping
     name, offset, size = part
     _current.job.open(name, offset, offset + size).readinto(buffer := bytearray(size))
     return buffer
@@ -168,16 +176,16 @@ def _copy(part: Part, file: Any) -> None:
     if not isinstance(part, tuple):
         file.write(part)
         return
-    source = _current.job.open(part[0], part[1], part[1] + part[2])
-    while chunk := source.read(COPY_BYTES):
-        file.write(chunk)
+    shutil.copyfileobj(_current.job.open(part[0], part[1], part[1] + part[2]), file, COPY_BYTES)
 
 
 def _map(part: Part) -> bytearray | mmap.mmap:
-    """Like `_read`, but a large buffer is copied only as far as the call writes to it."""
+    """Like `_read`, but a large buffer that the agent cannot share is kept in a file for the next calls."""
     room = min(_current.job.disk_bytes // CACHE_DIVISOR, _current.job.memory_bytes)
     if not isinstance(part, tuple) or not MAPPED_BYTES_MIN <= part[2] <= room:
         return _read(part)
+    if part not in _mapped and (mapping := _map_shared(part)):
+        return mapping
     _used[-1].add(part)
     try:
         if (path := _mapped.pop(part, None)) is None:

@@ -6,6 +6,7 @@
 //! leftovers can explain, is repeated once on a new worker, within the same attempt.
 
 mod interruption;
+mod mappings;
 mod reads;
 
 use super::files;
@@ -385,8 +386,8 @@ impl<'a> Batch<'a> {
                     continue;
                 }
 
-                // These two have a body, which is read below.
-                Tag::Note | Tag::Read if bytes <= MESSAGE_BYTES_MAX => {}
+                // These have a body, which is read below.
+                Tag::Note | Tag::Read | Tag::Map if bytes <= MESSAGE_BYTES_MAX => {}
                 _ => return Err(Interruption::InvalidReply),
             }
             let mut message = vec![0; bytes as usize];
@@ -399,7 +400,7 @@ impl<'a> Batch<'a> {
             // Extend the call's deadline by the time that this read takes, so that a slow download does not count
             // towards the function's time limit.
             let start = Instant::now();
-            let part = self.read(&message)?;
+            let part = if tag == Tag::Map { self.link(&message, process)? } else { self.read(&message)? };
             deadline += start.elapsed();
             process.send(&[part.as_deref()], deadline, &mut self.capture)?;
         };

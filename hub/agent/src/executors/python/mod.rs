@@ -90,7 +90,8 @@ impl Calls {
         let files = spec.module_files(capture.host.blobs())?;
         sandboxes.input_space.check(files.iter())?;
 
-        let access = sandboxes.access(None, gpus.devices(), &provided);
+        let mut access = sandboxes.access(None, gpus.devices(), &provided);
+        access.maps_blobs = true;
         let writable = writable_folders(&files, spec.output_patterns(lease.shard).iter().map(Pattern::as_str));
         let prefix = spec.workdir_prefix();
         let workdir = if spec.workdir.is_some() { Some(prefix.as_str()) } else { None };

@@ -44,6 +44,9 @@ pub enum Tag {
     /// Asks whether the next call may start although the [`Cutoff`] has passed. An empty reply permits it, and a length
     /// of -1 ends the batch.
     Late,
+    /// `[digest, size, digests]` as JSON: an object to map, and those that are still mapped. The reply is the path of
+    /// a read-only file, or nothing if the worker has to read the object instead.
+    Map,
     Unknown,
 }
 
@@ -177,6 +180,7 @@ impl Process {
             6 => Tag::Last,
             7 => Tag::Leftovers,
             8 => Tag::Late,
+            9 => Tag::Map,
             _ => Tag::Unknown,
         };
         Ok((tag, u64::from_le_bytes(length)))

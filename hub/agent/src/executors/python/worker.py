@@ -10,12 +10,14 @@ import faulthandler
 import gc
 import io
 import json
+import mmap
 import os
 import pickle
 import struct
 import sys
 import traceback
 import types
+import weakref
 from time import CLOCK_MONOTONIC, clock_gettime_ns
 from typing import Any
 
@@ -29,9 +31,13 @@ READY = 5
 LAST = 6
 LEFTOVERS = 7
 LATE = 8
+MAP = 9
 HEADER = struct.Struct("<BQ")
 LENGTH = struct.Struct("<q")
 READ_BYTES_MAX = 1 << 20
+MAPPED_BYTES_MIN = 1 << 20
+# Each mapping holds a file descriptor.
+MAPPINGS_MAX = 128
 FIELDS_BYTES_MAX = 4096
 SUMMARY_CHARACTERS_MAX = 1000
 SCALARS = (type(None), bool, int, float, str)
@@ -41,6 +47,9 @@ BATCH_BYTES_MAX = 1 << 19
 # Besides Python's own, these are the exceptions of PyTorch, CuPy and TensorFlow for a full GPU.
 MEMORY_ERRORS = {"MemoryError", "OutOfMemoryError", "ResourceExhaustedError"}
 EXHAUSTION_ERRNOS = (errno.ENOMEM, errno.ENOSPC, errno.EDQUOT, errno.EMFILE)
+
+# The name of the object behind each mapping that is in use, whichever job it was made for.
+mappings: weakref.WeakKeyDictionary[mmap.mmap, str] = weakref.WeakKeyDictionary()
 
 
 class Channel:
@@ -141,6 +150,8 @@ class Job:
         self.disk_bytes = batch["disk_bytes"]
         self.is_verified = batch["is_verified"]
         self.function: Any = None
+        # The files that the agent has provided. With each new one, it removes those that are not mapped.
+        self.paths: dict[str, bytes] = {}
         # Whether earlier calls may have caused the latest exception.
         self.suspects_leftovers = False
         # The client ships cloudpickle among the job's modules. A function may choose another pickler for its values.
@@ -148,6 +159,25 @@ class Job:
 
     def open(self, name: str, start: int = 0, end: int = sys.maxsize) -> io.BufferedReader:
         return io.BufferedReader(Download(self.channel, name, start, end))
+
+    def map(self, name: str, start: int, size: int) -> mmap.mmap | None:
+        """Map the machine's only copy of a large, whole object copy-on-write. Return None if it has to be read."""
+        if start > 0 or size < MAPPED_BYTES_MIN or len(mappings) >= MAPPINGS_MAX:
+            return None
+        if name not in self.paths:
+            in_use = set(mappings.values())
+            self.paths = {other: path for other, path in self.paths.items() if other in in_use}
+            self.channel.send(MAP, [json.dumps([name, size, list(in_use)]).encode()])
+            if (length := self.channel.length()) < 0:
+                return None
+            self.paths[name] = self.channel.reader.read(length)
+        try:
+            with open(self.paths[name], "rb", buffering=0) as file:
+                mapping = mmap.mmap(file.fileno(), size, access=mmap.ACCESS_COPY)
+        except OSError:
+            return None
+        mappings[mapping] = name
+        return mapping
 
     def load(self, file: Any) -> Any:
         unpickler = Unpickler(file)
