@@ -58,6 +58,9 @@ class Forward(http.server.BaseHTTPRequestHandler):
         if self.server.rewrite and data and response.headers["Content-Type"] == "application/json":
             data = json.dumps(json.loads(data, object_hook=self.server.rewrite)).encode()
             response.headers.replace_header("Content-Length", str(len(data)))
+        if fault == "flip bit" and data:
+            middle = len(data) // 2
+            data = data[:middle] + bytes([data[middle] ^ 1]) + data[middle + 1 :]
         self.send_response_only(response.status)
         for name, value in response.getheaders():
             self.send_header(name, value)

@@ -158,3 +158,13 @@ def test_client_verifies_tls_and_outlasts_the_leader(cluster: Cluster, leader_cl
         assert before.result() == after.result()
         assert client.url != leader
         assert [job.id for job in client.jobs()] == [after.id, before.id]
+
+
+def test_large_value_is_checked_against_its_digest(client: forge_hub.Client, proxy: Proxy) -> None:
+    job = client.submit(bytes, 3 << 20)
+    proxy.rule = lambda _, path: "flip bit" if "/values" in path else None
+    with pytest.raises(forge_hub.ForgeError, match="checksum mismatch in the value of call 0"):
+        job.result()
+    proxy.rule = lambda _, path: None
+    proxy.faults = ["cut response"] * 2
+    assert job.result() == bytes(3 << 20)

@@ -28,6 +28,8 @@ T = TypeVar("T")
 
 #: How often the state of a job and the output of its running tasks are read.
 REFRESH_SECONDS = 0.5
+#: Minimum size of a page that is received into the buffer of its reader.
+_BUFFERED_BYTES_MIN = 1 << 20
 
 _FRAME = struct.Struct("<IIBBQ")
 _WITHOUT_VALUE = 2
@@ -270,6 +272,8 @@ class Reader:
         self.has_ended = False
         self.job_error: JobError | None = None
         self._page_token: str | None = None
+        #: Holds one large page after another, because touching new memory costs more than receiving the bytes.
+        self._buffer = bytearray()
         self._seen = _Seen()
         self._failed_count = 0
         #: The kind of the first failure.
@@ -287,9 +291,8 @@ class Reader:
         job.check_trust()
         self._look_at_running(watch)
         wait = max(0, min(wait, self._refreshed + REFRESH_SECONDS - time.monotonic()))
-        query = {"page_token": self._page_token}
-        page = job.transport.request("GET", f"{job.path}/values", query=query, wait=wait)
-        outcomes = self._read_frames(memoryview(page.data), watch)
+        page, headers = job.transport.retrying(lambda node: self._download(node, wait))
+        outcomes = self._read_frames(page, headers.get("Forge-Value-Digest"))
         for item, value, has_failed in outcomes:
             if has_failed and item not in self._seen:
                 kind = str(value.code) if isinstance(value, ForgeError) else type(value).__name__
@@ -298,7 +301,8 @@ class Reader:
             self._seen.add(item)
         if job.destination:
             job.destination.save(job.transport, job.path, [item for item, _, has_failed in outcomes if not has_failed])
-        if not (token := page.headers.get("Forge-Next-Page-Token")):
+        if not (token := headers.get("Forge-Next-Page-Token")):
+            self._buffer = bytearray()
             outcomes += self._fail_the_rest(watch)
             job.save_changes()
         if kept is not None:
@@ -313,6 +317,24 @@ class Reader:
         if job.output:
             watch.live.show(job.output.live_lines())
         return outcomes
+
+    def _download(self, node: str, wait: float) -> tuple[memoryview, Mapping[str, str]]:
+        """Return the next page, which is valid until the next download, and its headers."""
+        job = self._job
+        query = {"page_token": self._page_token}
+        with job.transport.send(node, "GET", f"{job.path}/values", query=query, wait=wait, stream=True) as response:
+            size = int(response.headers.get("Content-Length", 0))
+            if size < _BUFFERED_BYTES_MIN or "Content-Encoding" in response.headers:
+                self._buffer = bytearray()
+                return memoryview(response.data), response.headers
+            if size > len(self._buffer):
+                self._buffer = bytearray(size)
+            page = memoryview(self._buffer)
+            end = 0
+            for chunk in response.stream(_blobs.CHUNK_BYTES):
+                page[end : end + len(chunk)] = chunk
+                end += len(chunk)
+            return page[:end], response.headers
 
     def _look_at_running(self, watch: Watch) -> None:
         job = self._job
@@ -344,7 +366,7 @@ class Reader:
         self.job_error = job.error()
         return [Outcome(item, self.job_error, True) for item in range(count) if item not in self._seen]
 
-    def _read_frames(self, page: memoryview, watch: Watch) -> list[Outcome]:
+    def _read_frames(self, page: memoryview, last_digest: str | None) -> list[Outcome]:
         job = self._job
         outcomes = []
         printed = []
@@ -361,6 +383,9 @@ class Reader:
                 outcomes.append(Outcome(task, error, True))
             else:
                 records = page[offset - size : offset]
+                if last_digest and offset >= len(page) and _blobs.digest_of(records) != last_digest:
+                    problem = f"checksum mismatch in the value of call {task} of job {job.id}"
+                    raise ForgeError(problem, "digest_mismatch")
                 outcomes += self._read_records(range(task, task + count), records, tracebacks.setdefault(task, []))
             if has_printed:
                 printed.append(task)

@@ -11,10 +11,11 @@ use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::view::View;
-use crate::records::blobs::read_slice;
+use crate::records::blobs::{bytes_of, read_slice};
 use crate::records::tasks::order::{Filter, Listing, Order};
 use crate::records::tasks::value_page::{Cursor, LINGER, ValuePage, Values};
 use crate::records::tasks::{TaskTable, overview};
+use crate::storage::blobs::Owner;
 use axum::body::Body;
 use axum::extract::Path;
 use axum::http::{HeaderValue, StatusCode, header};
@@ -100,7 +101,8 @@ async fn open(request: &ApiRequest, id: &str) -> Result<(View, Arc<TaskTable>), 
         ("page_token" = Option<String>, Query, description = "The `Forge-Next-Page-Token` of the previous page"),
         ("wait" = Option<String>, Query, description = "Wait up to this long (at most 60s) for a frame")),
     responses((status = 200, description = "The frames", content_type = "application/octet-stream",
-        headers(("Forge-Next-Page-Token" = String, description = "Absent if no more frames can follow")))),
+        headers(("Forge-Next-Page-Token" = String, description = "Absent if no more frames can follow"),
+            ("Forge-Value-Digest" = String, description = "The digest of the last frame's value, if that is a large blob of its own")))),
     security(("key" = ["read-jobs"])))]
 pub async fn values(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let mut paging = PageRequest::parse(&request, &[], Direction::Ascending)?;
@@ -132,6 +134,11 @@ pub async fn values(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_LENGTH, length.into());
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    if let Some(value) = streamed
+        && bytes_of(request.hub(), Owner::Project(values.project), &value.digest)? == Some(value.bytes)
+    {
+        response::set_header(headers, response::VALUE_DIGEST, &value.digest.to_string());
+    }
     if let Some(Cursor { sequence, task_count }) = next {
         paging.moment = Some(task_count);
         response::set_header(headers, response::NEXT_PAGE_TOKEN, &paging.token(sequence));
