@@ -24,7 +24,7 @@ use crate::blobs::ShardBlobs;
 use crate::runner::SandboxPolicy;
 use build::BuildWait;
 use forge_adapters::command::{CallSums, Outcome, TreeEntry};
-use forge_event::{AttemptStatus, DurationMs, EventIndex, Features, LeaseId, Phase, ProjectId, Resources};
+use forge_event::{AttemptStatus, Digest, DurationMs, EventIndex, Features, LeaseId, Phase, ProjectId, Resources};
 use forge_kernels::host::{Host, Stop};
 use forge_protocol::{TaskSample, TaskTerms};
 use gauge::Gauge;
@@ -127,6 +127,8 @@ pub enum Contents {
     File {
         file: File,
         bytes: u64,
+        /// The digest of those bytes, if they were hashed while they were written.
+        digest: Option<Digest>,
     },
     /// A file that is opened only when it is read, because its task has too many outputs to keep them all open.
     Closed {

@@ -154,7 +154,9 @@ pub fn open(outputs: Vec<Found>, workspace: Workspace) -> Result<(Vec<OutputFile
     let open = |Found { entry, source, is_declared }| {
         let contents = match (source, entry.bytes()) {
             (Some(path), bytes) if opens_later => Contents::Closed { folder: folder.clone(), path, bytes },
-            (Some(path), bytes) if bytes > READ_BYTES_MAX => Contents::File { file: folder.open(&path)?, bytes },
+            (Some(path), bytes) if bytes > READ_BYTES_MAX => {
+                Contents::File { file: folder.open(&path)?, bytes, digest: None }
+            }
             (source, bytes) => {
                 let mut contents = vec![0; bytes as usize];
                 if let Some(path) = source {

@@ -3,7 +3,7 @@
 use crate::attempt::Contents;
 use crate::machine::disk;
 use forge_contract::adapter::Fault;
-use forge_event::FailureCode;
+use forge_event::{Digest, FailureCode};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -19,13 +19,15 @@ pub struct Records<'a> {
     /// The file with the first `spilled` bytes of the records. `memory` has the rest.
     file: Option<File>,
     spilled: u64,
+    /// The hash of the spilled bytes, or `None` once some of them have been discarded.
+    hasher: Option<blake3::Hasher>,
     memory: Vec<u8>,
 }
 
 impl<'a> Records<'a> {
     /// Returns an empty buffer that spills to a file in `folder`.
     pub fn new(folder: &'a Path) -> Records<'a> {
-        Records { folder, file: None, spilled: 0, memory: Vec::new() }
+        Records { folder, file: None, spilled: 0, hasher: Some(blake3::Hasher::new()), memory: Vec::new() }
     }
 
     /// Returns the size of the records so far.
@@ -39,24 +41,35 @@ impl<'a> Records<'a> {
     /// `agent_disk_full` or `scratch_unwritable`.
     pub fn append(&mut self, bytes: &[u8]) -> Result<(), Fault> {
         self.memory.extend_from_slice(bytes);
-        if self.memory.len() > MEMORY_BYTES_MAX { self.spill().map_err(unwritable) } else { Ok(()) }
+        // Aligned blocks are the fastest to hash and to write.
+        while self.memory.len() > MEMORY_BYTES_MAX {
+            self.spill(MEMORY_BYTES_MAX).map_err(unwritable)?;
+        }
+        Ok(())
     }
 
     /// Keeps only the first `bytes`.
     pub fn truncate(&mut self, bytes: u64) {
-        self.spilled = self.spilled.min(bytes);
+        if bytes < self.spilled {
+            self.spilled = bytes;
+            self.hasher = None;
+        }
         self.memory.truncate((bytes - self.spilled) as usize);
     }
 
-    /// Moves the records in memory to the file, which is created on first use.
-    fn spill(&mut self) -> io::Result<()> {
+    /// Moves the first `bytes` in memory to the file, which is created on first use.
+    fn spill(&mut self, bytes: usize) -> io::Result<()> {
         let file = match self.file.take() {
             Some(file) => file,
             None => fs::create_dir_all(self.folder).and_then(|()| tempfile::tempfile_in(self.folder))?,
         };
-        self.file.insert(file).write_all_at(&self.memory, self.spilled)?;
-        self.spilled = self.bytes();
-        self.memory.clear();
+        let block = &self.memory[..bytes];
+        self.file.insert(file).write_all_at(block, self.spilled)?;
+        if let Some(hasher) = &mut self.hasher {
+            hasher.update(block);
+        }
+        self.spilled += bytes as u64;
+        self.memory.drain(..bytes);
         Ok(())
     }
 
@@ -66,10 +79,11 @@ impl<'a> Records<'a> {
     /// See [`Records::append`].
     pub fn finish(mut self) -> Result<Contents, Fault> {
         if self.spilled > 0 {
-            self.spill().map_err(unwritable)?;
+            self.spill(self.memory.len()).map_err(unwritable)?;
         }
+        let digest = self.hasher.map(|hasher| Digest(hasher.finalize().into()));
         Ok(match self.file {
-            Some(file) if self.spilled > 0 => Contents::File { file, bytes: self.spilled },
+            Some(file) if self.spilled > 0 => Contents::File { file, bytes: self.spilled, digest },
             _ => Contents::Bytes(self.memory),
         })
     }
@@ -95,9 +109,12 @@ mod tests {
             let found = match records.finish().expect("finish") {
                 Contents::Closed { .. } => unreachable!("records are in no folder"),
                 Contents::Bytes(bytes) => bytes,
-                Contents::File { file, bytes } => {
+                Contents::File { file, bytes, digest } => {
                     let mut found = vec![0; bytes as usize];
-                    file.read_exact_at(&mut found, 0).map(|()| found).expect("read")
+                    file.read_exact_at(&mut found, 0).expect("read");
+                    let expected = if dropped == large { None } else { Some(Digest::of(&found)) };
+                    assert_eq!(digest, expected, "{kept} kept, {dropped} dropped");
+                    found
                 }
             };
             assert!(found == [vec![1; kept], vec![3]].concat(), "{kept} kept, {dropped} dropped");

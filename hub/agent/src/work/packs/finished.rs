@@ -149,10 +149,14 @@ impl Finished {
         let (mut digest, mut upload) = match &mut pieces[..] {
             // A single file is uploaded in place, without a copy.
             [piece] if let Some(file) = piece.source.open()? => {
-                // Reading the piece computes its digest.
-                for part in concatenate([&mut **piece].into_iter()) {
-                    part?;
-                    self.blobs.check_cancelled()?;
+                if let Source::Contents(Contents::File { digest: Some(digest), .. }) = piece.source {
+                    piece.digest = *digest;
+                } else {
+                    // Reading the piece computes its digest.
+                    for part in concatenate([&mut **piece].into_iter()) {
+                        part?;
+                        self.blobs.check_cancelled()?;
+                    }
                 }
                 (piece.digest, Upload::File { file: Arc::new(file), bytes: piece.bytes() })
             }

@@ -22,7 +22,7 @@ fn finished(blobs: ShardBlobs, shard: u32, stdout: &[u8], outputs: &[&[u8]]) -> 
     let output = |(number, bytes): (usize, &&[u8])| {
         let mut file = tempfile::tempfile().expect("create a file");
         file.write_all(bytes).expect("write");
-        let contents = Contents::File { file, bytes: bytes.len() as u64 };
+        let contents = Contents::File { file, bytes: bytes.len() as u64, digest: None };
         OutputFile { entry: TreeEntry::of_blob(number.to_string(), Digest::default(), 0), contents, is_declared: true }
     };
     attempt.attach(outputs.iter().enumerate().map(output).collect());
