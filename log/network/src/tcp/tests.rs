@@ -110,7 +110,8 @@ async fn both_ends_break_with_their_parent() {
     tokio::spawn(pair.server.accept_tcp(listener));
     let (mut ours, mut theirs) = pair.open(LinkKind::LargeBlob).await;
     pair.client.close();
-    within(ours.send(Bytes::new())).await.expect_err("the client's end is broken");
+    within(ours.recv()).await.expect_err("the client cannot receive");
+    within(ours.send(Bytes::new())).await.expect_err("the client cannot send");
     within(theirs.recv()).await.expect_err("the server's end is broken");
 }
 
