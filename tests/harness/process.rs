@@ -29,13 +29,18 @@ use tracing_subscriber::{EnvFilter, Layer};
 
 /// Interval between a shard's checkpoints. It is short, because test shards finish quickly.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(20);
+/// How long the process waits for its blocking threads before it exits.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 fn main() -> anyhow::Result<ExitCode> {
     forge_agent::runner::init();
-    run()
+    let runtime = tokio::runtime::Runtime::new()?;
+    let outcome = runtime.block_on(run());
+    // The thread of a paused reduction never ends.
+    runtime.shutdown_timeout(EXIT_TIMEOUT);
+    outcome
 }
 
-#[tokio::main]
 async fn run() -> anyhow::Result<ExitCode> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let dir = Path::new(arguments.last().map_or("", String::as_str));
@@ -80,7 +85,7 @@ async fn node(dir: &Path) -> anyhow::Result<ExitCode> {
         line = first_line() => line?,
         () = node.removed() => {
             node.drain().await;
-            // Returning would block on the pending stdin read.
+            // Returning would wait for the pending stdin read.
             std::process::exit(0);
         }
     };
