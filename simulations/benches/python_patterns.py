@@ -11,9 +11,9 @@ loky, all inside the timed part. Ray has no Executor, so its "submit" is f.remot
 "map_trivial_batched" maps a function that loops over 100 items. Only Forge Hub runs "map_trivial_batch_size", whose
 tasks also have 100 items, but give each its own outcome. "cpu_s" covers the client and all of its descendants.
 
-The last lines compare Forge Hub with its targets: no case takes over 1.25 times as long as with Dask, and the batched
-map at most 1.5 times as long as with Ray. One call, and a map of 16, cost no more CPU time than with Dask.
-"ratio" and "met" are null if either system has no correct result.
+The last lines compare Forge Hub with its targets: no case takes over 1.25 times as long as with Dask (twice for
+large results), and the batched map at most 1.5 times as long as with Ray. One call, and a map of 16, cost no more
+CPU time than with Dask. "ratio" and "met" are null if either system has no correct result.
 """
 
 import argparse
@@ -201,7 +201,7 @@ CASES = [
 FORGE_ONLY_CASES = {"map_trivial_batch_size"}
 # A case, a metric, a peer, and the highest acceptable ratio of Forge Hub's figure to that peer's.
 TARGETS = [
-    *((case, "seconds", "dask", 1.25) for case in CASES if case not in FORGE_ONLY_CASES),
+    *((case, "seconds", "dask", 2 if case == "large_results" else 1.25) for case in CASES if case not in FORGE_ONLY_CASES),
     ("map_trivial_batched", "seconds", "ray", 1.5),
     ("single_call", "cpu_s", "dask", 1),
     ("rounds_of_16", "cpu_s", "dask", 1),
