@@ -26,8 +26,24 @@ pub fn estimate(value: f64, error: f64) -> Estimate {
     if !(error.is_finite() && error > 0.0) {
         return Estimate { value: rounded(value), error: "0".into(), unit };
     }
-    let places = places(error, 2);
-    Estimate { value: decimal(value, places), error: decimal(error, places), unit }
+    Estimate { value: supported(value, error), error: supported(error, error), unit }
+}
+
+/// Rounds an estimate and the ends of its interval to two significant digits of the interval's half-width.
+pub fn interval(value: f64, low: f64, high: f64) -> [String; 3] {
+    let (scale, unit) = unit_of(value);
+    let half_width = (high - low) / 2.0 / scale;
+    if !(half_width.is_finite() && half_width > 0.0) {
+        return [value, low, high].map(large);
+    }
+    [value, low, high].map(|number| supported(number / scale, half_width) + unit)
+}
+
+/// Rounds a value at the second significant digit of its uncertainty, on either side of the decimal point.
+fn supported(value: f64, uncertainty: f64) -> String {
+    let step: f64 = (1..exponent(uncertainty, 2)).map(|_| 10.0).product();
+    let steps = format!("{:.0}", value / step).parse::<f64>().unwrap_or(f64::NAN);
+    decimal(if step > 1.0 { steps * step } else { value }, places(uncertainty, 2))
 }
 
 /// Rounds to six significant digits, without trailing zeros.
@@ -127,9 +143,17 @@ mod tests {
         assert_eq!(shown(10.450583572185565, 0.0013127), "10.4506 ± 0.0013");
         assert_eq!(shown(3.141552, 0.000164), "3.14155 ± 0.00016");
         assert_eq!(shown(-0.5, 0.0996), "−0.50 ± 0.10");
-        assert_eq!(shown(12345.6, 1234.6), "12,346 ± 1,235");
+        assert_eq!(shown(12345.6, 1234.6), "12,300 ± 1,200");
         assert_eq!(shown(543_812_345.0, 2_100_000.0), "543.8 ± 2.1 million");
         assert_eq!(shown(4.0, 0.0), "4 ± 0");
+    }
+
+    #[test]
+    fn intervals_keep_two_digits_of_their_half_width() {
+        assert_eq!(interval(2.32638, 2.31899, 2.33371), ["2.3264", "2.3190", "2.3337"]);
+        assert_eq!(interval(33_123_456.0, 9e6, 46e6), ["33 million", "9 million", "46 million"]);
+        assert_eq!(interval(123_456.0, 110_111.0, 139_999.0), ["123,000", "110,000", "140,000"]);
+        assert_eq!(interval(3.0, 3.0, 3.0), ["3", "3", "3"]);
     }
 
     #[test]
