@@ -98,7 +98,7 @@ fn task_verification(job: &JobRecord) -> Option<TaskVerification> {
 
 /// Adds `metadata`, `inputs` and `request`.
 pub fn with_details(mut body: Job, id: JobId, job: &JobRecord, world: &World, adapters: &dyn Adapters) -> Job {
-    let adapter = adapters.adapter(&job.submitted.kind, job.submitted.adapter_version);
+    let adapter = adapters.newest(&job.submitted.kind);
     let plans: Vec<&[u8]> = world.jobs[id].valid_stages().map(|(_, stage)| &*stage.plan_body).collect();
     body.metadata = adapter.map(|adapter| adapter.metadata(&job.submitted.spec, &plans));
     if job.additions().is_some()
