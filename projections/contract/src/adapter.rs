@@ -287,6 +287,9 @@ pub trait Adapter: Sync + Send + Debug {
     }
 
     /// Describes a job for users, given its spec and the plans of its stages so far.
+    ///
+    /// A finished job may be from an earlier version, whose spec and plans this must accept too. The key `warnings`
+    /// lists drawbacks of the plan, which a result document cannot mention because it does not depend on the plan.
     fn metadata(&self, _spec: &[u8], _plans: &[&[u8]]) -> Metadata {
         Metadata::new()
     }

@@ -2,15 +2,25 @@
 
 use crate::job::Job;
 use forge_adapters::results::report::Report;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 /// The label in which a client lists the metadata of a job's inputs that it could not send, such as row names.
 pub const UNSENT_LABEL: &str = "unsent-metadata";
 
-/// Returns a warning if the job's inputs had metadata that its stored result lacks.
-pub fn unsent_warning(job: &Job) -> Option<String> {
-    let unsent = job.labels.get(UNSENT_LABEL)?;
-    Some(format!("the stored result lacks metadata that only the submitting process has: {unsent}"))
+/// Returns the warnings that follow from a job rather than from its result document: the drawbacks of its plan, and
+/// metadata of its inputs that the stored result lacks.
+pub fn job_warnings(job: &Job) -> Vec<String> {
+    let mut warnings = job.metadata.as_ref().map(plan_warnings).unwrap_or_default();
+    if let Some(unsent) = job.labels.get(UNSENT_LABEL) {
+        warnings.push(format!("the stored result lacks metadata that only the submitting process has: {unsent}"));
+    }
+    warnings
+}
+
+/// Returns the drawbacks of a plan, given the job's metadata.
+pub fn plan_warnings(metadata: &Map<String, Value>) -> Vec<String> {
+    let warnings = metadata.get("warnings").and_then(Value::as_array).into_iter().flatten();
+    warnings.filter_map(Value::as_str).map(String::from).collect()
 }
 
 /// Prepares a job's result document for display. Returns `None` if this build does not know the job's kind or cannot
@@ -19,6 +29,6 @@ pub fn of(job: &Job, document: &[u8]) -> Option<Report> {
     let spec = job.request.as_ref().and_then(|request| request.get("spec")).unwrap_or(&Value::Null);
     let format = forge_adapters::result_format(&job.kind)?;
     let mut report = (format.report)(document, spec, &job.metadata.clone().unwrap_or_default()).ok()?;
-    report.warnings.extend(unsent_warning(job));
+    report.warnings.extend(job_warnings(job));
     Some(report)
 }

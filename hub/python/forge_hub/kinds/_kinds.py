@@ -59,7 +59,8 @@ class BuiltinJob(Job[T]):
     def _document(self, *, is_labelled: bool) -> Any:
         """Return the result document, and issue the warnings that every way of getting the result shares."""
         document = _results.exact(super()._read())
-        for warning in document.get("warnings") or ():
+        metadata = self._core.status.get("metadata") or {}
+        for warning in (*(document.get("warnings") or ()), *metadata.get("warnings", ())):
             warn(f"job {self.id}: {warning}")
         unsent = self._core.status["labels"].get(UNSENT_LABEL)
         if unsent and not is_labelled:

@@ -6,6 +6,7 @@ use forge_api::plan::{
     Replication, ShardDuration,
 };
 use forge_api::remedy::Suggestion;
+use forge_api::report::plan_warnings;
 use forge_api::text;
 use forge_event::{Credits, Digest, DurationMs, JobSubmitted};
 use forge_projections::World;
@@ -73,6 +74,7 @@ pub fn of(world: &World, validated: &Validated, plan: &FirstStage, sees_agents: 
     if !plan.last {
         warnings.push("this job has several stages; the estimates cover only the first".into());
     }
+    warnings.extend(plan_warnings(&adapter.metadata(&fact.spec, &[&plan.body])));
     warnings.extend(credit_warnings(world, fact, cost_to_start));
     let limit = fact.limits.max_credits();
     // Only a single stage at a fixed price has a known total. Otherwise, the job's credit limit is the upper bound.

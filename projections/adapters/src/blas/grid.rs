@@ -18,6 +18,8 @@ pub const TILE_ENTRIES_MAX: u64 = 1 << 23;
 const SHARD_PS: u64 = 1_000_000_000_000;
 /// The planner does not make shards shorter than this to occupy more CPUs.
 const SHARD_PS_MIN: u64 = 20_000_000_000;
+/// A product that takes this long is expected to run in parallel.
+const PARALLEL_NS_MIN: u128 = 250_000_000;
 /// Maximum side of a square tile chosen by the planner.
 const SIDE_MAX: u64 = 2048;
 /// Minimum side chosen by the planner. A smaller tile spends more time reading its panels than multiplying them.
@@ -84,6 +86,17 @@ impl Grid {
     /// Returns the number of tiles that are computed.
     pub fn tile_count(&self) -> u64 {
         if self.lower_only { self.band_lengths().sum() } else { self.counts().iter().product() }
+    }
+
+    /// Returns a warning if a large product has a single tile, as that of a tall matrix with itself does.
+    pub fn serial_warning(&self) -> Option<&'static str> {
+        if self.tile_count() > 1 || self.costs().total() < PARALLEL_NS_MIN {
+            return None;
+        }
+        Some(
+            "this job cannot run in parallel, because its output is a single tile; set a smaller `tile`, or split the \
+             inner dimension across several jobs and add their results",
+        )
     }
 
     /// Whether it takes the hub only milliseconds to check every tile in full.

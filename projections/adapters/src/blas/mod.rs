@@ -190,6 +190,9 @@ impl Adapter for Blas {
         let (dtype, shape, inner, tile) = match plans.last().map(|plan| Stage::decode(plan)) {
             None => return metadata,
             Some(Stage::Product(grid)) => {
+                if let Some(warning) = grid.serial_warning() {
+                    metadata.insert("warnings".into(), [warning].as_slice().into());
+                }
                 let Grid { product, tile_shape: [_, height, width], .. } = grid;
                 (product.dtype, product.shape(), product.a.shape()[2], [height, width])
             }

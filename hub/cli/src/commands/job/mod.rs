@@ -367,12 +367,11 @@ async fn result(session: &Session, id: &str, save: Option<PathBuf>, failed_only:
     if !session.global.format.is_table() {
         results::warn_if_recalled(&job);
     }
-    // These formats print the raw result document. It lacks the warning from `unsent_warning`, which is derived from
-    // the job, so print that one to stderr.
-    if matches!(session.global.format, Format::Json | Format::Ndjson | Format::Wide)
-        && let Some(warning) = forge_api::report::unsent_warning(&job)
-    {
-        output::warn(&warning);
+    // These formats print the raw result document, which lacks the warnings that follow from the job.
+    if matches!(session.global.format, Format::Json | Format::Ndjson | Format::Wide) {
+        for warning in forge_api::report::job_warnings(&job) {
+            output::warn(&warning);
+        }
     }
     match session.global.format {
         Format::Json | Format::Ndjson => {
