@@ -4,6 +4,7 @@
 
 use super::lexer::{Lexer, Token};
 use super::{DEPTH_MAX, ExprFault, FUNCTIONS, Names, OPS_MAX, Op, TEXT_BYTES_MAX, VARIABLES_MAX, Variable};
+use crate::faults::OWN_MODEL_FIX;
 use crate::faults::{excerpt, nearest};
 use crate::results::format::counted;
 use alloc::format;
@@ -77,7 +78,7 @@ pub(super) fn parse(text: &str, names: Names<'_>) -> Result<(Vec<Op>, Vec<Variab
     let mut lexer = Lexer::new(text);
     if text.len() > TEXT_BYTES_MAX {
         let detail = format!("expression is {} bytes; the limit is {TEXT_BYTES_MAX}", text.len());
-        return Err(lexer.fault_of(FailureCode::ExpressionTooLarge, 0, detail, "shorten it"));
+        return Err(lexer.fault_of(FailureCode::ExpressionTooLarge, 0, detail, OWN_MODEL_FIX));
     }
     let (next, at) = lexer.next()?;
     let mut parser = Parser { lexer, next, at, names, ops: Vec::new(), variables: Vec::new(), depth: 0 };
@@ -187,7 +188,7 @@ impl<'a> Parser<'a> {
             let fix = match (name, nearest(name, &functions)) {
                 ("log", _) => "did you mean `ln`?".into(),
                 (_, Some(near)) => format!("did you mean `{near}`?"),
-                (_, None) => format!("available functions: {}", functions.join(", ")),
+                (_, None) => format!("use one of {}; {OWN_MODEL_FIX}", functions.join(", ")),
             };
             let detail = format!("unknown function `{}`", excerpt(name));
             return Err(self.lexer.fault_of(FailureCode::UnknownName, at, detail, &fix));
@@ -313,6 +314,6 @@ impl<'a> Parser<'a> {
     }
 
     fn too_large(&self, detail: String) -> ExprFault {
-        self.lexer.fault_of(FailureCode::ExpressionTooLarge, self.at, detail, "shorten it")
+        self.lexer.fault_of(FailureCode::ExpressionTooLarge, self.at, detail, OWN_MODEL_FIX)
     }
 }
