@@ -3,9 +3,10 @@
 use crate::matrices::Matrix;
 use forge_adapters::Registry;
 use forge_adapters::null::Payload;
-use forge_kernels::host::Bare;
+use forge_conformance::{MemoryBlobs, TestJob};
+use forge_kernels::host::{Bare, Host, Stop};
 use forge_kernels::monte_carlo::{self, ShardRun};
-use forge_projections::adapter::{Adapters, CheckedSpec, JobProgress, NoBlobs, PlanHints};
+use forge_projections::adapter::{Adapters, CheckedSpec};
 
 /// Computes a shard's result. Returns `None` if the payload is invalid.
 pub fn compute(kind: &str, payload: &[u8]) -> Option<Vec<u8>> {
@@ -23,7 +24,8 @@ pub fn half_result(kind: &str, payload: &[u8]) -> Option<(u64, Vec<u8>)> {
     }
     let mut run = ShardRun::new(payload, &mut Bare).ok()?;
     let half = run.payload.count / 2;
-    if half > 0 && run.advance(half) { Some((half, run.result())) } else { None }
+    // A shard that would have to store a blob sends no checkpoint.
+    if half > 0 && run.advance(half) { Some((half, run.result(&Bare).ok()?)) } else { None }
 }
 
 /// Returns how long a well-behaved agent takes for a shard.
@@ -41,18 +43,15 @@ pub fn duration_ms(kind: &str, payload: &[u8]) -> u64 {
 pub fn expected_document(kind: &str, spec: &[u8]) -> Vec<u8> {
     let adapter = Registry.newest(kind).and_then(|adapter| adapter.reducer()).expect("an admitted job's kind is known");
     let value = serde_json::from_slice(spec).expect("an admitted spec is JSON");
-    let shard_cells = if kind == "monte_carlo" { Some(u64::MAX >> 1) } else { None };
-    let hints = PlanHints { shard_cells, cpus: 1 };
-    let CheckedSpec { spec, inputs } = adapter.check_spec(&value, None).expect("an admitted spec is valid");
+    let CheckedSpec { inputs, .. } = adapter.check_spec(&value, None).expect("an admitted spec is valid");
     if let [input] = inputs[..] {
         return Matrix::with_digest(input).expect("clients factor only known matrices").document();
     }
-    let plan = adapter.plan(&JobProgress::new(&spec), hints, &NoBlobs).expect("this adapter plans without blobs");
-    let mut accumulator = adapter.new_accumulator(&spec, &plan.body);
-    for shard in 0..plan.shard_count as u32 {
-        let payload = adapter.payload(&spec, &plan.body, shard);
-        let result = compute(kind, &payload).expect("the adapter's payload is valid");
-        accumulator.fold(shard, &result);
-    }
-    accumulator.finish().expect("all shards are folded")
+    let run = |payload: &[u8], host: &mut dyn Host| match kind {
+        "monte_carlo" => monte_carlo::run(payload, host),
+        _ => compute(kind, payload).ok_or(Stop::BadPayload),
+    };
+    let job = TestJob { adapter, spec: value, groupings: Vec::new(), blobs: &MemoryBlobs::default(), run: &run };
+    let shard_cells = if kind == "monte_carlo" { Some(u64::MAX >> 1) } else { None };
+    job.job(shard_cells, false).expect("an admitted job succeeds")
 }

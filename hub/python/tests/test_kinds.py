@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -44,7 +45,16 @@ def test_portfolio_takes_arrays_and_has_quantiles(hub: forge_hub.Client) -> None
     exact = NormalDist(0, math.sqrt(weights @ covariance @ weights)).inv_cdf(0.05)
     assert returns.quantiles == {0.05: pytest.approx(exact, rel=0.03)}
     assert returns.histogram and returns.histogram.counts == pytest.approx([25_000] * 2, rel=0.03)
-    assert "p5" in returns._repr_html_()
+    low, high = returns.quantile_intervals[0.05]
+    assert low < returns.quantiles[0.05] < high < low + 0.02
+    assert returns.histogram.counts_stderr == pytest.approx([50_000**0.5 / 2] * 2, rel=0.01)
+    assert re.search(r"p5.*-0\.\d{4} \(95% CI -0\.\d{4} to .*-0\.\d{4} ± 0\.00\d\d<", returns._repr_html_(), re.S)
+
+
+def test_product_that_cannot_run_in_parallel_says_so(hub: forge_hub.Client) -> None:
+    job = hub.kinds.blas(np.ones((80_000, 256), "i1"), op="syrk", transA=True)
+    with pytest.warns(forge_hub.ForgeWarning, match="cannot run in parallel"):
+        assert job.result()[0, 0] == 80_000
 
 
 def test_model_takes_files_and_arrays_that_exceed_a_request(hub: forge_hub.Client, tmp_path: Path) -> None:

@@ -429,6 +429,13 @@ impl Job {
         self.submitted.limits.get(JobLimit::IdleTimeout).map(DurationMs)
     }
 
+    /// Returns whether the shards of a stage may read or write blobs. If not, their payloads and results are all there is.
+    pub fn uses_blobs(&self, stage: &Stage, adapter: &dyn Adapter) -> bool {
+        self.has_tasks()
+            || !self.submitted.inputs.is_empty()
+            || adapter.shard_uploads(stage.spec(&self.submitted), &stage.plan_body, 0).blobs > 0
+    }
+
     /// Returns the adapter of a job that is unfinished.
     ///
     /// # Panics

@@ -63,9 +63,8 @@ impl Rechecker<'_> {
                     _ => adapter.check_result(spec, plan, shard_in_stage, bytes),
                 };
 
-                // For jobs with tasks or inputs, a recorded failure may come from a check that reads blobs, which an
-                // export lacks.
-                if failed_checks == 0 && (job.has_tasks() || !submitted.inputs.is_empty()) && e.checks.bits != 0 {
+                // A recorded failure may come from a check that reads blobs, which an export lacks.
+                if failed_checks == 0 && e.checks.bits != 0 && job.uses_blobs(stage, adapter) {
                     continue;
                 }
                 if failed_checks != e.checks.bits {

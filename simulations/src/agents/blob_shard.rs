@@ -19,6 +19,7 @@ struct ShardFiles {
 pub(super) async fn run(
     mut transfers: Transfers,
     access: BlobAccess,
+    kind: String,
     payload: Vec<u8>,
 ) -> Result<Vec<u8>, FailureCode> {
     let code = |error| match error {
@@ -31,7 +32,8 @@ pub(super) async fn run(
         let bytes = transfers.download(&Access::Signed(grant.query), grant.digest).await.map_err(code)?;
         files.inputs.insert(grant.digest, bytes);
     }
-    let result = forge_kernels::blas::run(&payload, &mut files).map_err(|stop| match stop {
+    let kernel = if kind == "blas" { forge_kernels::blas::run } else { forge_kernels::monte_carlo::run };
+    let result = kernel(&payload, &mut files).map_err(|stop| match stop {
         Stop::Failed { code, .. } => code,
         Stop::BadPayload | Stop::Cancelled => FailureCode::BadPayload,
     })?;

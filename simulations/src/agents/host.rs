@@ -175,7 +175,7 @@ impl SimHost {
             let network = network.clone();
             let trace = trace.clone();
             let transfers = Transfers { from: Endpoint::Agent(*number), cluster, network, trace, rng: rng.fork() };
-            shard.transferring = Some(Box::pin(blob_shard::run(transfers, access, payload.clone())));
+            shard.transferring = Some(Box::pin(blob_shard::run(transfers, access, kind.clone(), payload.clone())));
         }
         None
     }

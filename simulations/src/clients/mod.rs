@@ -163,6 +163,11 @@ impl Client {
             let samples = 100 * rng.between(1, 3);
             let spec = match rng.below(2) {
                 0 => json!({"model": "pi", "samples": samples, "seed": 7}),
+                // The shards of this job store blobs, although it has no inputs.
+                _ if samples == 300 => json!({
+                    "model": "expr", "samples": samples, "seed": 11, "params": {"expression": "z0"},
+                    "quantiles": [0.4, 0.9], "exact_tail": true
+                }),
                 _ => json!({
                     "model": "european", "samples": samples, "seed": 11,
                     "params": {"spot": 100.0, "strike": 105.0, "rate": 0.03, "dividend_yield": 0.0, "volatility": 0.2,

@@ -1,8 +1,10 @@
 //! The conformance suite for adapters. It checks every property that the hub relies on, given a spec and its kernel.
 //! A failed check panics with the rule that was violated.
 
+mod coverage;
 mod memory_blobs;
 
+pub use coverage::assert_coverage;
 pub use memory_blobs::MemoryBlobs;
 
 use forge_contract::adapter::{
@@ -18,6 +20,8 @@ use std::ops::Range;
 
 /// Maximum number of shards in a stage of a test job.
 const SHARDS_MAX: u64 = 4096;
+/// Maximum size of a result or a checkpoint. The log records these, and it holds decisions, not data.
+pub const RESULT_BYTES_MAX: usize = 2048;
 /// Maximum number of stages, so that an adapter that never finishes planning fails the test.
 const STAGES_MAX: usize = 256;
 
@@ -240,7 +244,9 @@ impl TestJob<'_> {
             agent.assert_within(self.adapter.shard_uploads(spec, &plan.body, shard));
             let bits = self.adapter.check_blobs(spec, &plan.body, shard, &result, self.blobs);
             assert_eq!(bits, Ok(0), "an honest result must pass its blob checks (shard {shard})");
-            assert!(result.len() <= INLINE_BYTES_MAX, "a result must fit inline");
+            for logged in agent.checkpoints.iter().map(|(_, checkpoint)| checkpoint).chain([&result]) {
+                assert!(logged.len() <= RESULT_BYTES_MAX, "a result of {} bytes belongs in a blob", logged.len());
+            }
             if checked {
                 self.checkpoints_match_partial_results(spec, &plan, shard, &agent.checkpoints);
             }

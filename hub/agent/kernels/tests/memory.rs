@@ -188,6 +188,13 @@ fn bootstrap_stays_within_its_reservations() {
 }
 
 #[test]
+fn exact_tails_stay_within_their_reservations() {
+    let spec = json!({"model": "expr", "params": {"expression": "u0"}, "samples": 1_000_000,
+        "quantiles": [0.45, 0.55], "exact_tail": true});
+    run("monte_carlo", spec, Some(1_000_000), &MemoryBlobs::default(), &forge_kernels::monte_carlo::run);
+}
+
+#[test]
 fn catastrophe_model_stays_within_its_reservations() {
     let blobs = &MemoryBlobs::default();
     // Make the file expensive to hold in memory: every line is a separate track with a 50-character name.

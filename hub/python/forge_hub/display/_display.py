@@ -63,3 +63,11 @@ def estimate(value: float, error: float | None) -> str:
     if not -12 <= places <= 12:
         return f"{value:.10g} ± {error:.1e}"
     return " ± ".join(f"{round(number, places):,.{max(places, 0)}f}" for number in (value, error))
+
+
+def interval(value: float, low: float, high: float) -> str:
+    """Return ``2.326 (95% CI 2.303 to 2.350)``, rounded to two significant digits of the interval's half-width."""
+    if low == high:
+        return f"{value:.10g}"
+    shown = [estimate(number, (high - low) / 2).partition(" ± ")[0] for number in (value, low, high)]
+    return "{} (95% CI {} to {})".format(*shown)

@@ -36,12 +36,16 @@ def exact(value: Any) -> Any:
 
 @dataclass(frozen=True)
 class Histogram:
-    """The `counts` between `edges`, as for ``matplotlib.pyplot.stairs``, and those `under` and `over` all bins."""
+    """The `counts` between `edges`, as for ``matplotlib.pyplot.stairs``, and those `under` and `over` all bins.
+
+    `counts_stderr` has the standard error of each count.
+    """
 
     counts: list[int]
     edges: list[float]
     under: int
     over: int
+    counts_stderr: list[float] = field(default_factory=list)
 
 
 @dataclass(frozen=True, repr=False)
@@ -52,10 +56,14 @@ class Estimate:
     ----------
     mean : float
     stderr, variance : float or None
-        The standard error of the mean and the sample variance, if they were among the `outputs`.
+        The standard error of the mean, and the sample variance if it was among the `outputs`.
+    variance_stderr : float or None
     samples : int
     quantiles, expected_shortfall : dict of float to float
         For each requested probability, the quantile and the mean of the tail beyond it.
+    quantile_intervals : dict of float to tuple of float
+        The 95% confidence interval of each quantile.
+    expected_shortfall_stderr : dict of float to float
     histogram : Histogram or None
     document : dict
         The complete result document.
@@ -75,6 +83,9 @@ class Estimate:
     document: Document
     assets: tuple[Any, ...] | None = None
     attrs: dict[str, Any] = field(default_factory=dict, compare=False)
+    variance_stderr: float | None = None
+    quantile_intervals: dict[float, tuple[float, float]] = field(default_factory=dict)
+    expected_shortfall_stderr: dict[float, float] = field(default_factory=dict)
 
     def __float__(self) -> float:
         return self.mean
@@ -86,9 +97,16 @@ class Estimate:
         return _display.estimate(self.mean, self.stderr)
 
     def _repr_html_(self) -> str:
-        facts = {"Mean ± standard error": repr(self), "Samples": f"{self.samples:,}", "Variance": self.variance}
+        variance = None if self.variance is None else _display.estimate(self.variance, self.variance_stderr)
+        facts = {"Mean ± standard error": repr(self), "Samples": f"{self.samples:,}", "Variance": variance}
         rows = [
-            {"Quantile": f"p{100 * q:g}", "Value": value, "Expected shortfall": self.expected_shortfall[q]}
+            {
+                "Quantile": f"p{100 * q:g}",
+                "Value": _display.interval(value, *self.quantile_intervals.get(q, (value, value))),
+                "Expected shortfall": _display.estimate(
+                    self.expected_shortfall[q], self.expected_shortfall_stderr.get(q)
+                ),
+            }
             for q, value in self.quantiles.items()
         ]
         return _display.card("Monte Carlo estimate", facts, _display.table(rows) if rows else "")
@@ -173,7 +191,9 @@ class Video:
 
 
 def _estimate(_: Transport, document: Document) -> Estimate:
-    quantiles, bins = document["quantiles"] or (), document["hist"]
+    quantiles = document["quantiles"] or ()
+    with_errors = [each for each in quantiles if "low" in each]  # the documents of release 0.1 have none
+    bins = document["hist"]
     return Estimate(
         mean=document["mean"],
         stderr=document["stderr"],
@@ -181,8 +201,11 @@ def _estimate(_: Transport, document: Document) -> Estimate:
         samples=document["samples"],
         quantiles={each["q"]: each["value"] for each in quantiles},
         expected_shortfall={each["q"]: each["expected_shortfall"] for each in quantiles},
-        histogram=bins and Histogram(bins["counts"], bins["edges"], bins["under"], bins["over"]),
+        histogram=bins and Histogram(bins["counts"], bins["edges"], bins["under"], bins["over"], bins.get("counts_stderr", [])),
         document=document,
+        variance_stderr=document.get("variance_stderr"),
+        quantile_intervals={each["q"]: (each["low"], each["high"]) for each in with_errors},
+        expected_shortfall_stderr={each["q"]: each["expected_shortfall_stderr"] for each in with_errors},
     )
 
 

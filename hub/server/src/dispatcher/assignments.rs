@@ -36,6 +36,7 @@ struct Job {
     spec: Arc<[u8]>,
     adapter: &'static dyn Adapter,
     has_tasks: bool,
+    uses_blobs: bool,
 }
 
 /// A per-session cache of jobs.
@@ -108,7 +109,7 @@ impl JobCache {
             task,
             hand_back_after: if job.has_tasks { hub.read(prefetch_timeout) } else { None },
             payload: job.adapter.payload(&job.spec, &plan, shard),
-            blobs: if job.uses_blobs() {
+            blobs: if job.uses_blobs {
                 blob_access(dispatcher, job, &plan, shard, agent, lease, is_first_of_job)
             } else {
                 None
@@ -119,7 +120,7 @@ impl JobCache {
     /// Returns the checks that read blobs, if the job uses any. They are slow, so they run outside the session task.
     pub fn blob_checks(&mut self, hub: &Hub, lease: LeaseId) -> Option<BlobChecks> {
         let (job, plan, shard) = self.job(hub, lease)?;
-        if !job.uses_blobs() {
+        if !job.uses_blobs {
             return None;
         }
         Some(BlobChecks { job: job.clone(), id: lease.job, plan: (&*plan).into(), shard })
@@ -262,7 +263,7 @@ impl BlobChecks {
     /// Returns the checks for a checkpoint, whose cells form shard 0 of `plan`, or `None` if the job is gone or uses no
     /// blobs.
     pub fn for_checkpoint(hub: &Hub, lease: LeaseId, plan: Vec<u8>) -> Option<BlobChecks> {
-        let job = Job::read(hub, lease).filter(Job::uses_blobs)?;
+        let job = Job::read(hub, lease).filter(|job| job.uses_blobs)?;
         Some(BlobChecks { job, id: lease.job, plan: plan.into(), shard: 0 })
     }
 
@@ -373,13 +374,9 @@ impl Job {
                 spec: stage.spec(&job.submitted).into(),
                 adapter,
                 has_tasks: job.has_tasks(),
+                uses_blobs: job.uses_blobs(stage, adapter),
             })
         })
-    }
-
-    /// Returns `false` for jobs without inputs or tasks, whose payloads and results are entirely inline.
-    fn uses_blobs(&self) -> bool {
-        self.has_tasks || !self.submitted.inputs.is_empty()
     }
 
     /// Returns whether a result may be compared by digests that its agent has computed.

@@ -1,146 +1,126 @@
-//! Merges shard summaries into the job's accumulator.
+//! Merges the results of shards: their moments as they arrive, and their distributions once the job is complete.
 
 use super::document;
-use super::fine_sketch;
 use super::hist::Histogram;
 use super::plan;
-use super::sketch::{self, Sketch};
-use super::spec::{Output, Spec};
-use super::summary::{FORMAT, Summary};
-use super::tail::{self, TailValue};
+use super::sketch::Sketch;
+use super::spec::Spec;
+use super::summary::{ShardResult, Summary};
+use super::tail::Largest;
 use super::verify;
+use crate::encoding::{decode, encode};
 use crate::exact_sum::{SQUARE_LIMBS, SUM_LIMBS, SquareSum, Sum};
 use crate::results::Document;
 use alloc::boxed::Box;
-use alloc::collections::BTreeSet;
+use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use forge_contract::adapter::{Accumulator, Estimate};
-use forge_event::ShardIndex;
-
-/// The statistics of all samples merged so far.
-#[derive(Clone, Debug)]
-pub(super) struct SampleAccumulator {
-    spec: Arc<Spec>,
-    /// Everything except the sums and the tails, which are kept in forms that merge faster.
-    merged: Summary,
-    sum: Sum,
-    squares: SquareSum,
-    /// Each tail's maximum length and its values in descending order.
-    tails: [(usize, BTreeSet<TailValue>); 2],
-}
+use forge_contract::adapter::{Accumulator, Blobs, Estimate, Fault, FinishedStage, MemoryCause};
+use forge_event::{Digest, FailureCode, Runs, ShardIndex};
 
 /// Approximate size of an accumulator and its spec, excluding heap memory.
 ///
 /// A constant rather than `size_of`, because [`bytes_max`] is part of the replicated state and must not depend on the
 /// compiler.
 const FIXED_BYTES: usize = 2008;
+/// Approximate memory for one entry of [`Distributions`].
+const DIGEST_BYTES: usize = 64;
+/// Memory that the reduction needs for each value of a tail: in a blob, among the candidates, and with running sums.
+const TAIL_VALUE_BYTES: u64 = 80;
 
-/// Returns an upper bound on [`Accumulator::bytes`].
-pub(super) fn bytes_max(spec: &Spec) -> u64 {
-    let hist = spec.edges().map_or(0, |edges| 8 * edges.len() as u64);
-    let buckets = [sketch::BUCKETS_MAX, fine_sketch::BUCKETS_MAX].map(|most| spec.samples.min(most as u64));
-    let sketch = if spec.wants(Output::Quantiles) { 16 * (buckets[0] + buckets[1]) } else { 0 };
-    FIXED_BYTES as u64 + hist + sketch + 24 * plan::keep(spec).iter().sum::<u64>()
+/// The blobs that hold the shards' distributions, each with the number of results that name it.
+type Distributions = BTreeMap<Digest, u64>;
+
+/// The moments of all samples merged so far.
+#[derive(Clone, Debug)]
+pub(super) struct SampleAccumulator {
+    spec: Arc<Spec>,
+    /// Everything except the sums, which are kept in a form that merges faster.
+    merged: Summary,
+    sum: Sum,
+    squares: SquareSum,
+    distributions: Distributions,
+}
+
+/// Returns an upper bound on [`Accumulator::bytes`]. It allows for every shard to be resumed once.
+pub(super) fn bytes_max(spec: &Spec, shard_count: u64) -> u64 {
+    let blob_count = if spec.needs_distribution() { 2 * shard_count } else { 0 };
+    FIXED_BYTES as u64 + blob_count * DIGEST_BYTES as u64
 }
 
 impl SampleAccumulator {
     pub(super) fn new(spec: Spec) -> Self {
-        let merged = Summary {
-            format: FORMAT,
-            hist: spec.edges().map(|edges| Histogram::new(edges.len())),
-            sketch: spec.wants(Output::Quantiles).then(Sketch::default),
-            ..Summary::default()
-        };
-        let tails = plan::keep(&spec).map(|tail_length| (tail_length as usize, BTreeSet::new()));
-        SampleAccumulator { spec: Arc::new(spec), merged, sum: Sum::default(), squares: SquareSum::default(), tails }
+        SampleAccumulator {
+            spec: Arc::new(spec),
+            merged: Summary::default(),
+            sum: Sum::default(),
+            squares: SquareSum::default(),
+            distributions: Distributions::new(),
+        }
     }
 
     /// Decodes an accumulator, or returns `None` unless the encoding is canonical and fits the spec.
     pub(super) fn decode(spec: Spec, bytes: &[u8]) -> Option<Self> {
-        let summary = Summary::decode(bytes)?;
-        let mut accumulator = SampleAccumulator::new(spec);
-        let bins = |hist: &Option<Histogram>| hist.as_ref().map(|h| h.counts.len());
-        let has_requested_parts = bins(&summary.hist) == bins(&accumulator.merged.hist)
-            && summary.sketch.is_some() == accumulator.merged.sketch.is_some();
-        let has_canonical_sums = summary.sum.is_canonical(SUM_LIMBS) && summary.squares.is_canonical(SQUARE_LIMBS);
-        // Each value must be counted exactly once, which also keeps later sums from overflowing.
-        let finite = verify::finite_count(&summary)?;
-        let has_consistent_counts =
-            summary.hist.as_ref().is_none_or(|h| h.total() == Some(summary.count - summary.nan))
-                && summary.sketch.as_ref().is_none_or(|s| s.total() == Some(finite));
-        if !has_requested_parts
-            || !has_canonical_sums
-            || !has_consistent_counts
-            || summary.count > accumulator.spec.samples
-        {
+        let (moments, distributions): (Summary, Distributions) = decode(bytes)?;
+        verify::finite_count(&moments)?;
+        let has_canonical_sums = moments.sum.is_canonical(SUM_LIMBS) && moments.squares.is_canonical(SQUARE_LIMBS);
+        if !has_canonical_sums || moments.count > spec.samples {
             return None;
         }
-        accumulator.add(&summary);
+        let mut accumulator = SampleAccumulator::new(spec);
+        accumulator.add(&moments, distributions);
         if accumulator.encode() == bytes { Some(accumulator) } else { None }
     }
 
-    /// Merges the statistics of further samples into the accumulator.
-    fn add(&mut self, more: &Summary) {
-        self.merged.merge(more);
-        self.sum.add_sum(&more.sum);
-        self.squares.add_sum(&more.squares);
-        for ((keep, tail), more) in self.tails.iter_mut().zip(&more.tails) {
-            tail::merge(tail, *keep, more);
+    /// Merges further samples into the accumulator.
+    fn add(&mut self, moments: &Summary, distributions: impl IntoIterator<Item = (Digest, u64)>) {
+        self.merged.merge(moments);
+        self.sum.add_sum(&moments.sum);
+        self.squares.add_sum(&moments.squares);
+        assert!(self.merged.count <= self.spec.samples, "a shard is folded once");
+        for (blob, count) in distributions {
+            *self.distributions.entry(blob).or_default() += count;
         }
     }
 
-    /// Returns the statistics so far. A fine sketch with a single bucket is omitted, since it can be reconstructed.
-    fn summary(&self) -> Summary {
-        Summary {
-            sum: self.sum.canonical(),
-            squares: self.squares.canonical(),
-            tails: self.tails.each_ref().map(|(_, tail)| tail.iter().copied().collect()),
-            fine_sketch: self.merged.fine_sketch.clone().filter(|fine| fine.len() > 1),
-            ..self.merged.clone()
-        }
+    fn moments(&self) -> Summary {
+        Summary { sum: self.sum.canonical(), squares: self.squares.canonical(), ..self.merged.clone() }
     }
 }
 
 impl Accumulator for SampleAccumulator {
     fn fold(&mut self, _shard: ShardIndex, result: &[u8]) {
-        let summary = Summary::decode_checked(result).expect("a folded result has passed its checks");
-        self.add(&summary);
-        assert!(self.merged.count <= self.spec.samples, "a shard is folded once");
+        let result: ShardResult = postcard::from_bytes(result).expect("a folded result has passed its checks");
+        self.add(&result.moments, result.distribution.map(|blob| (blob, 1)));
     }
 
-    /// An encoded accumulator has the same format as a shard result.
     fn merge(&mut self, other: &[u8]) {
-        self.fold(0, other);
+        let (moments, distributions): (Summary, Distributions) = decode(other).expect("an encoded accumulator");
+        self.add(&moments, distributions);
     }
 
     fn encode(&self) -> Vec<u8> {
-        self.summary().encode()
+        encode(&(self.moments(), &self.distributions))
     }
 
     fn bytes(&self) -> usize {
-        let hist = self.merged.hist.as_ref().map_or(0, |h| 8 * h.counts.len());
-        let sketch = self.merged.sketch.as_ref().map_or(0, |s| 16 * s.len());
-        let tails: usize = self.tails.iter().map(|(_, tail)| 24 * tail.len()).sum();
-        let fine = self.merged.fine_sketch.as_ref().map_or(0, |n| 16 * n.len());
-        FIXED_BYTES + hist + sketch + tails + fine
+        FIXED_BYTES + DIGEST_BYTES * self.distributions.len()
     }
 
     fn finish(&self) -> Option<Vec<u8>> {
         assert_eq!(self.merged.count, self.spec.samples, "all samples have been folded");
-        Some(document::document(&self.spec, &self.summary()).encode())
+        if self.spec.needs_distribution() {
+            return None;
+        }
+        Some(document::document(&self.spec, &self.moments()).encode())
     }
 
     fn estimate(&self) -> Option<Estimate> {
-        let Summary { count, nan, positive_infinite, negative_infinite, .. } = self.merged;
-        let sum = self.sum.canonical();
-        let squares = self.squares.canonical();
-        // Skip the histogram, sketches and tails, which may be large.
-        let summary = Summary { count, nan, positive_infinite, negative_infinite, sum, squares, ..Summary::default() };
-        let value = document::mean(&summary);
-        let error = document::standard_error(document::variance(&summary)?, summary.count);
+        let moments = self.moments();
+        let error = document::standard_error(document::variance(&moments)?, moments.count);
+        let value = document::mean(&moments);
         if value.is_finite() && error.is_finite() {
-            Some(Estimate { samples: summary.count, value, error })
+            Some(Estimate { samples: moments.count, value, error })
         } else {
             None
         }
@@ -150,3 +130,54 @@ impl Accumulator for SampleAccumulator {
         Box::new(self.clone())
     }
 }
+
+/// Returns the statistics of all samples of a finished stage, including their distribution if the job needs it.
+///
+/// # Errors
+/// If a blob cannot be read, or `wrong_output` if the shards' tails do not contain that of the job.
+pub(super) fn summary(spec: &Spec, stage: &FinishedStage<'_>, blobs: &dyn Blobs) -> Result<Summary, Fault> {
+    let (moments, distributions): (Summary, Distributions) =
+        decode(&stage.accumulator.encode()).expect("an encoded accumulator");
+    if !spec.needs_distribution() {
+        return Ok(moments);
+    }
+    let lengths = plan::tail_lengths(spec);
+    blobs.reserve(TAIL_VALUE_BYTES * (lengths[0] + lengths[1]), TAIL_MEMORY)?;
+    let mut merged = Summary {
+        hist: spec.edges().map(|edges| Histogram::new(edges.len())),
+        sketch: if spec.needs_sketch() { Some(Sketch::default()) } else { None },
+        ..Summary::default()
+    };
+    let mut largest = lengths.map(Largest::new);
+    // No value that a shard has left out of a tail exceeds this.
+    let mut omitted_max = [f64::NEG_INFINITY; 2];
+    for (blob, count) in &distributions {
+        let part: Summary = decode(&blobs.whole(blob, plan::distribution_bytes_max(lengths))?)
+            .ok_or_else(|| Fault::new(FailureCode::BlobUnreadable, "a shard's distribution is malformed"))?;
+        for _ in 0..*count {
+            merged.merge(&part);
+            for (side, tail) in part.tails.iter().enumerate() {
+                for value in tail {
+                    largest[side].add(value.value());
+                }
+                if let Some(last) = tail.last()
+                    && (tail.len() as u64) < part.count - part.nan
+                {
+                    omitted_max[side] = omitted_max[side].max(last.value());
+                }
+            }
+        }
+    }
+    let tails = largest.map(|mut largest| largest.tail());
+    for (tail, omitted_max) in tails.iter().zip(omitted_max) {
+        // A shard had more than its share of the tail, which takes a wrong result, though possibly another shard's.
+        if tail.last().is_some_and(|last| last.value() < omitted_max) {
+            return Err(Fault::wrong_output(Runs::span(0, (stage.shard_count - 1) as ShardIndex)));
+        }
+    }
+    Ok(Summary { tails, sum: moments.sum, squares: moments.squares, ..merged })
+}
+
+/// What makes checks and reductions need memory.
+pub(super) const TAIL_MEMORY: MemoryCause =
+    MemoryCause { pointer: "/spec/exact_tail", fix: "use `exact_tail=false`, or quantiles closer to 0 or 1" };

@@ -1,7 +1,7 @@
 //! Computes the result document from the summary of all samples.
 
-use super::quantiles::quantiles;
-use super::result::{Histogram, MonteCarloResult};
+use super::quantiles::{kurtosis, quantiles};
+use super::result::{Histogram, MonteCarloResult, count_stderr};
 use super::spec::{Output, Spec};
 use super::summary::Summary;
 use super::warnings;
@@ -15,19 +15,22 @@ pub fn document(spec: &Spec, summary: &Summary) -> MonteCarloResult {
     let mean = mean(summary);
     let variance = variance(summary);
     let stderr = variance.map(|variance| standard_error(variance, summary.count));
+    let reported_variance = if spec.wants(Output::Variance) { variance } else { None };
     let of_spec = warnings::of_spec(spec).into_iter().map(|warning| format!("{}; {}", warning.detail, warning.fix));
     MonteCarloResult {
         samples: summary.count,
         nan: summary.nan,
         inf: summary.positive_infinite + summary.negative_infinite,
         mean: Float(mean),
-        variance: if spec.wants(Output::Variance) { variance.map(Float) } else { None },
-        stderr: if spec.wants(Output::Stderr) { stderr.map(Float) } else { None },
+        variance: reported_variance.map(Float),
+        variance_stderr: reported_variance.map(|variance| Float(variance_stderr(summary, variance))),
+        stderr: stderr.map(Float),
         min: Float(summary.min.value()),
         max: Float(summary.max.value()),
         hist: spec.edges().zip(summary.hist.as_ref()).map(|(edges, hist)| Histogram {
             edges: edges.iter().copied().map(Float).collect(),
             counts: hist.counts.clone(),
+            counts_stderr: hist.counts.iter().map(|count| Float(count_stderr(*count, summary.count))).collect(),
             under: hist.under,
             over: hist.over,
             nan: summary.nan,
@@ -61,6 +64,12 @@ pub fn variance(summary: &Summary) -> Option<f64> {
     }
     let spread = summary.squares.integer() * count - summary.sum.integer().sqr();
     Some(rounded_quotient(spread, &(UBig::from(count) * (count - 1)), SQUARE_UNIT))
+}
+
+/// The standard error of the variance, `s²·√((κ − (n−3)/(n−1)) / n)` for the kurtosis κ.
+fn variance_stderr(summary: &Summary, variance: f64) -> f64 {
+    let count = summary.count as f64;
+    variance * libm::sqrt((kurtosis(summary) - (count - 3.0) / (count - 1.0)) / count)
 }
 
 /// The standard error `sqrt(variance / n)`. It uses the rounded variance so that readers can reproduce it.

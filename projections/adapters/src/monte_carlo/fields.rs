@@ -2,8 +2,9 @@
 
 use super::covariance::ASSETS_MAX;
 use super::expr::{CONSTANTS_MAX, VARIABLES_MAX};
+use super::hist::EDGES_MAX;
 use super::spec::{SAMPLES_MAX, STEPS_MAX};
-use super::tail::TAIL_LENGTH_MAX;
+use super::tail::TAIL_SAMPLES_MAX;
 use crate::fields::{
     Entries, Field, Kind, Type, Variant, above, between, list, number, optional, required, with_default,
 };
@@ -14,8 +15,6 @@ use serde_json::{Value, json};
 
 const MODELS: [&str; 9] =
     ["pi", "european", "asian", "barrier", "integral", "expr", "heston", "portfolio_var", "bootstrap"];
-/// Limits on the lists that determine the size of the result document, which stays near 1 MB.
-const EDGES_MAX: usize = 10_001;
 const QUANTILES_MAX: usize = 1_000;
 const OUTPUTS: [&str; 5] = ["mean", "variance", "stderr", "hist", "quantiles"];
 
@@ -148,7 +147,7 @@ pub fn describe() -> Kind {
             json!({"column": "blake3:6437b3ac38465133ffb63b75273a8db548c558465d79db03fd359c6cd5bd9d85"}),
         ),
     ];
-    const { assert!(CONSTANTS_MAX == 256 && TAIL_LENGTH_MAX == 1_000_000, "update the limits in the descriptions") };
+    const { assert!(CONSTANTS_MAX == 256 && TAIL_SAMPLES_MAX == 1_000_000, "update the limits in the descriptions") };
     Kind {
         name: "monte_carlo",
         summary: "Monte Carlo estimates of a model's mean, variance, histogram, quantiles and expected shortfall.",
@@ -172,8 +171,8 @@ pub fn describe() -> Kind {
             optional(
                 "outputs",
                 list(Type::Enum(&OUTPUTS), 0..=OUTPUTS.len()),
-                "Statistics to compute. Defaults to `mean` and `stderr`, \
-                 plus `hist` and `quantiles` if those fields are set, and `variance` for `bootstrap`.",
+                "Statistics to compute. `mean` and `stderr` are always included. The default adds \
+                 `hist` and `quantiles` if those fields are set, and `variance` for `bootstrap`.",
             ),
             optional(
                 "hist",

@@ -6,6 +6,7 @@
 
 use super::sketch::{FRACTION_BITS, Sketch, is_normal};
 use super::summary::Summary;
+use crate::encoding::at_most;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
@@ -181,6 +182,7 @@ fn one_bucket(summary: &Summary) -> Option<u64> {
 #[derive(Serialize, Deserialize)]
 struct Stored {
     shift: u8,
+    #[serde(deserialize_with = "at_most::<_, _, BUCKETS_MAX>")]
     gaps: Vec<(u64, u64)>,
 }
 

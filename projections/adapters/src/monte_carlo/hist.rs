@@ -1,8 +1,12 @@
 //! A histogram with fixed bin edges.
 
+use crate::encoding::at_most;
 use alloc::vec;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
+
+/// Maximum number of bin edges, which keeps the result document near 2 MB.
+pub const EDGES_MAX: usize = 10_001;
 
 /// Counts per bin. As in NumPy, bins are half-open except the last, which includes its right edge.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -12,6 +16,7 @@ pub struct Histogram {
     /// Values above the last edge.
     pub over: u64,
     /// One count per bin, so one fewer than there are edges.
+    #[serde(deserialize_with = "at_most::<_, _, EDGES_MAX>")]
     pub counts: Vec<u64>,
 }
 

@@ -25,22 +25,25 @@ pub mod verify;
 mod warnings;
 
 use crate::canonical::parse_checked;
+use crate::encoding::decode;
 use crate::faults::Faults;
 use crate::json;
+use crate::results::Document;
 use alloc::boxed::Box;
 use alloc::format;
 use alloc::vec::Vec;
 use core::ops::Range;
 use forge_contract::adapter::{
     Accumulator, Adapter, Blobs, CheckedSpec, Fault, JobProgress, Metadata, Plan, PlanHints, Reducer, ShardCosts,
-    SpecFault,
+    SpecFault, UploadLimit,
 };
-use forge_event::limits::INLINE_BYTES_MAX;
+use forge_event::limits::{CHECKPOINT_STEPS_MAX, INLINE_BYTES_MAX};
 use forge_event::{Digest, FailureCode, Resources, ShardIndex};
 use model::Model;
 use plan::ShardLayout;
 use serde_json::Value;
 use spec::Spec;
+use summary::ShardResult;
 
 /// The adapter for `monte_carlo` jobs.
 #[derive(Clone, Copy, Debug, Default)]
@@ -56,7 +59,7 @@ impl Adapter for MonteCarlo {
     }
 
     fn version(&self) -> u16 {
-        3
+        4
     }
 
     fn reducer(&self) -> Option<&dyn Reducer> {
@@ -70,7 +73,7 @@ impl Adapter for MonteCarlo {
         if faults.is_empty()
             && let Some(parsed) = &parsed
         {
-            plan::check_sizes(parsed, shard_cells, &mut faults);
+            plan::check_shard_count(parsed, shard_cells, &mut faults);
             if matches!(parsed.model(), Model::PortfolioVar { .. }) && parsed.canonical().len() > INLINE_BYTES_MAX {
                 let detail = format!("the covariance makes the spec exceed {INLINE_BYTES_MAX} bytes");
                 let fix = "save it with numpy.save, upload the file, and pass its digest instead";
@@ -121,11 +124,14 @@ impl Adapter for MonteCarlo {
         ShardCosts::even(spec.samples, cells, plan::sample_cost_ns(&spec, values))
     }
 
-    fn shard_resources(&self, _spec: &[u8], plan: &Plan) -> Resources {
-        // The bootstrap column grows by doubling while it is read, and the median needs a count per value. The limits
-        // of a spec keep the buffers of every other model, and the statistics, within a few megabytes.
-        const VALUE_BYTES: u64 = 3 * 8;
-        crate::memory::shard_resources(layout(&plan.body).values.saturating_mul(VALUE_BYTES))
+    fn shard_resources(&self, spec: &[u8], plan: &Plan) -> Resources {
+        // The bootstrap column grows by doubling while it is read, and the median needs a count per value. A tail has
+        // twice as many candidates as values, and is copied to be stored. Everything else takes a few megabytes.
+        const COLUMN_VALUE_BYTES: u64 = 3 * 8;
+        const TAIL_VALUE_BYTES: u64 = 6 * 8;
+        let ShardLayout { cells, values, .. } = layout(&plan.body);
+        let tail_values: u64 = plan::tail_shares(&parse_checked(spec), cells).iter().sum();
+        crate::memory::shard_resources(values.saturating_mul(COLUMN_VALUE_BYTES) + tail_values * TAIL_VALUE_BYTES)
     }
 
     fn metadata(&self, spec: &[u8], plans: &[&[u8]]) -> Metadata {
@@ -152,8 +158,30 @@ impl Adapter for MonteCarlo {
         parse_checked::<Spec>(spec).model().blob().copied().into_iter().collect()
     }
 
+    fn shard_uploads(&self, spec: &[u8], plan: &[u8], _shard: ShardIndex) -> UploadLimit {
+        let spec = parse_checked::<Spec>(spec);
+        // One blob for each checkpoint, and one for the result.
+        let blobs = if spec.needs_distribution() { CHECKPOINT_STEPS_MAX + 1 } else { 0 };
+        UploadLimit { bytes: blobs * plan::distribution_bytes_max(plan::tail_shares(&spec, layout(plan).cells)), blobs }
+    }
+
     fn check_result(&self, spec: &[u8], plan: &[u8], shard: ShardIndex, result: &[u8]) -> u32 {
         verify::check(&parse_checked::<Spec>(spec), layout(plan), shard, result)
+    }
+
+    fn result_blobs(&self, _spec: &[u8], _plan: &[u8], result: &[u8]) -> Vec<Digest> {
+        decode::<ShardResult>(result).and_then(|result| result.distribution).into_iter().collect()
+    }
+
+    fn check_blobs(
+        &self,
+        spec: &[u8],
+        _plan: &[u8],
+        _shard: ShardIndex,
+        result: &[u8],
+        blobs: &dyn Blobs,
+    ) -> Result<u32, Fault> {
+        verify::check_distribution(&parse_checked(spec), result, blobs)
     }
 }
 
@@ -169,8 +197,18 @@ impl Reducer for MonteCarlo {
         ShardLayout { part: Some((first + cells.start, cells.end - cells.start)), ..whole }.encode()
     }
 
+    fn reduce(&self, past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fault> {
+        let spec = parse_checked::<Spec>(past.spec);
+        let summary = accumulator::summary(&spec, &past.stages[0], blobs)?;
+        Ok(document::document(&spec, &summary).encode())
+    }
+
+    fn accumulator_bytes_max(&self, spec: &[u8], plan: &Plan) -> u64 {
+        accumulator::bytes_max(&parse_checked::<Spec>(spec), plan.shard_count)
+    }
+
     fn accumulator_bytes_expected(&self, spec: &[u8]) -> u64 {
-        accumulator::bytes_max(&parse_checked::<Spec>(spec))
+        accumulator::bytes_max(&parse_checked::<Spec>(spec), 1)
     }
 
     fn new_accumulator(&self, spec: &[u8], _plan: &[u8]) -> Box<dyn Accumulator> {

@@ -23,8 +23,10 @@ pub struct Payload {
     pub edges: Option<Vec<f64>>,
     /// Whether to build quantile sketches.
     pub sketch: bool,
-    /// Lengths of the exact lower and upper tail, or 0 if one is not needed.
-    pub keep: [u64; 2],
+    /// Lengths of the whole job's exact lower and upper tail, or 0 if one is not needed.
+    pub tail_lengths: [u64; 2],
+    /// Number of samples in the whole job.
+    pub samples: u64,
 }
 
 impl Payload {
@@ -40,10 +42,10 @@ impl Payload {
             && payload.format == FORMAT
             && payload.edges.as_ref().is_none_or(|edges| edges.len() >= 2 && edges.is_sorted_by(|a, b| a < b))
             && payload.count >= 1
-            && payload.first.checked_add(payload.count).is_some()
-            && payload.keep.iter().all(|length| *length <= super::tail::TAIL_LENGTH_MAX)
+            && payload.first.checked_add(payload.count).is_some_and(|end| end <= payload.samples)
+            && payload.tail_lengths.iter().all(|length| *length <= 2 * super::tail::TAIL_SAMPLES_MAX)
             && !(payload.antithetic && matches!(payload.model, Model::Bootstrap { .. }))
             && payload.model.is_valid();
-        is_valid.then_some(payload)
+        if is_valid { Some(payload) } else { None }
     }
 }

@@ -1,24 +1,26 @@
-//! Splits samples into shards whose results are small enough to store inline.
+//! Splits samples into shards, and bounds what each of them stores.
 
 use super::expr::Variable;
-use super::fine_sketch;
 use super::model::Model;
 use super::payload::{self, Payload};
-use super::sketch::{BUCKETS_MAX, KEYS};
-use super::spec::{Output, Spec};
-use super::tail::TAIL_LENGTH_MAX;
-use crate::exact_sum::{SQUARE_LIMBS, SUM_LIMBS};
+use super::quantiles::interval_ranks;
+use super::spec::Spec;
+use super::tail::{self, TAIL_SAMPLES_MAX};
 use crate::faults::Faults;
-use crate::shard_size::{EqualShards, cells_per_shard, largest_fit};
+use crate::shard_size::{EqualShards, cells_per_shard};
 use alloc::format;
 use alloc::vec::Vec;
 use forge_contract::adapter::{Plan, PlanHints};
-use forge_event::limits::{INLINE_BYTES_MAX, JOB_SHARDS_MAX};
+use forge_event::limits::JOB_SHARDS_MAX;
 use forge_event::{FailureCode, ShardIndex};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of shards when the planner chooses the shard size.
 pub const SHARDS_PLANNED_MAX: u64 = 1 << 20;
+/// The same for a job whose shards each store a blob, which counts against the project's quota.
+const BLOB_SHARDS_PLANNED_MAX: u64 = 1 << 15;
+/// Upper bound on the encoding of a summary without its tails: up to 9 bytes for each bin and bucket.
+const DISTRIBUTION_BYTES_MAX: u64 = 256 << 10;
 
 /// Returns the estimated time per sample for the model and its moments, at least 1 ns.
 ///
@@ -54,8 +56,8 @@ pub fn cell_cost_ns(model: &Model, antithetic: bool, column_length: u64) -> u64 
 /// Returns the estimated run time per sample, including the requested outputs.
 pub fn sample_cost_ns(spec: &Spec, values: u64) -> u64 {
     let hist = spec.edges().map_or(0, |edges| 1 + u64::from(edges.len().ilog2()));
-    let tails = keep(spec).into_iter().filter(|length| *length > 0).count() as u64;
-    let quantiles = if spec.wants(Output::Quantiles) { 4 + tails } else { 0 };
+    let tails = tail_lengths(spec).into_iter().filter(|length| *length > 0).count() as u64;
+    let quantiles = if spec.needs_sketch() { 4 + tails } else { 0 };
     cell_cost_ns(&spec.model(), spec.antithetic, values) + hist + quantiles
 }
 
@@ -103,8 +105,8 @@ pub fn plan(spec: &Spec, values: u64, hints: PlanHints) -> Plan {
 
 fn choose_cells(spec: &Spec, values: u64, hints: PlanHints) -> u64 {
     let cost = sample_cost_ns(spec, values);
-    let cells = cells_per_shard(spec.samples, cost, hints).max(spec.samples.div_ceil(SHARDS_PLANNED_MAX));
-    cells.min(cells_max(spec).expect("a checked spec fits inline"))
+    let shards_max = if spec.needs_distribution() { BLOB_SHARDS_PLANNED_MAX } else { SHARDS_PLANNED_MAX };
+    cells_per_shard(spec.samples, cost, hints).max(spec.samples.div_ceil(shards_max))
 }
 
 /// Returns the payload of a shard.
@@ -119,8 +121,9 @@ pub fn payload(spec: &Spec, layout: ShardLayout, shard: ShardIndex) -> Payload {
         first,
         count,
         edges: spec.edges().cloned(),
-        sketch: spec.wants(Output::Quantiles),
-        keep: keep(spec),
+        sketch: spec.needs_sketch(),
+        tail_lengths: tail_lengths(spec),
+        samples: spec.samples,
     }
 }
 
@@ -143,99 +146,42 @@ pub fn place_in_tail(q: f64, count: u64) -> Option<(usize, u64)> {
 }
 
 /// Returns the lengths of the exact lower and upper tail, or 0 for one that is not needed.
-pub fn keep(spec: &Spec) -> [u64; 2] {
+pub fn tail_lengths(spec: &Spec) -> [u64; 2] {
     let mut lengths = [0; 2];
     if !spec.exact_tail {
         return lengths;
     }
-    for (tail, rank) in spec.quantiles().iter().filter_map(|q| place_in_tail(*q, spec.samples)) {
-        // Reaching the zero-based `rank` takes `rank + 1` values. Keep one more, because the expected shortfall can
-        // give a fractional weight to the value just beyond the quantile.
-        let length = rank + 2;
-        if length <= TAIL_LENGTH_MAX {
-            lengths[tail] = length.min(spec.samples).max(lengths[tail]);
+    for &q in spec.quantiles() {
+        let Some((tail, rank)) = place_in_tail(q, spec.samples) else { continue };
+        if rank + 1 < TAIL_SAMPLES_MAX {
+            // The tail reaches the inner end of the quantile's interval, and at least the value just inside the
+            // quantile, to which the expected shortfall can give a fractional weight.
+            let [low, high] = interval_ranks(q, spec.samples);
+            let interval_length = if tail == 0 { high + 1 } else { spec.samples as i64 - low };
+            let length = (interval_length as u64).max(rank + 2).min(spec.samples);
+            lengths[tail] = lengths[tail].max(length);
         }
     }
     lengths
 }
 
-/// Returns the largest shard size whose result is guaranteed to fit inline, or `None` if not even one sample does.
-pub fn cells_max(spec: &Spec) -> Option<u64> {
-    let fits = |cells: u64| result_bytes_max(spec, cells) <= INLINE_BYTES_MAX as u64;
-    if fits(spec.samples) {
-        return Some(spec.samples);
-    }
-    match largest_fit(spec.samples, fits) {
-        0 => None,
-        cells => Some(cells),
-    }
+/// Returns the most values that a shard of `count` samples keeps of the lower and the upper tail.
+pub fn tail_shares(spec: &Spec, count: u64) -> [u64; 2] {
+    tail_lengths(spec).map(|length| tail::share(length, count, spec.samples))
 }
 
-/// Adds a fault if a shard result might not fit inline, or if there would be too many shards.
-pub fn check_sizes(spec: &Spec, shard_cells: Option<u64>, faults: &mut Faults) {
-    let inline = INLINE_BYTES_MAX;
-    let shard_cells_max = cells_max(spec).filter(|cells| spec.samples.div_ceil(*cells) <= SHARDS_PLANNED_MAX);
-    let Some(shard_cells_max) = shard_cells_max else {
-        let (pointer, fix) = match (keep(spec) != [0; 2], spec.edges()) {
-            (true, _) => ("/spec/exact_tail", "use `exact_tail=false`, or request quantiles closer to 0 or 1"),
-            (false, Some(_)) => ("/spec/hist/edges", "use fewer bins or fewer samples"),
-            (false, None) => ("/spec/quantiles", "use fewer samples, or omit `quantiles`"),
-        };
-        let detail = format!("shard results could exceed {inline} bytes, even with {SHARDS_PLANNED_MAX} shards");
-        faults.add(pointer, FailureCode::TooLargeInline, detail, fix);
-        return;
-    };
-    let Some(cells) = shard_cells else { return };
-    let shard_cells_min = spec.samples.div_ceil(JOB_SHARDS_MAX).max(1);
-    if cells < shard_cells_min {
+/// Returns an upper bound on the size of an encoded summary with tails of these lengths.
+pub fn distribution_bytes_max(tail_lengths: [u64; 2]) -> u64 {
+    DISTRIBUTION_BYTES_MAX + 8 * (tail_lengths[0] + tail_lengths[1])
+}
+
+/// Adds a fault if the client's shard size would make too many shards.
+pub fn check_shard_count(spec: &Spec, shard_cells: Option<u64>, faults: &mut Faults) {
+    let shard_cells_min = spec.samples.div_ceil(JOB_SHARDS_MAX);
+    if let Some(cells) = shard_cells.filter(|cells| *cells < shard_cells_min) {
         let detail = format!("{cells} cells per shard would exceed the limit of {JOB_SHARDS_MAX} shards");
         faults.add("/shard_cells", FailureCode::OutOfRange, detail, &format!("use at least {shard_cells_min}"));
-    } else if cells.min(spec.samples) > shard_cells_max {
-        let detail = format!("the result of a shard with {cells} cells could exceed {inline} bytes");
-        faults.add(
-            "/shard_cells",
-            FailureCode::TooLargeInline,
-            detail,
-            &format!("use at most {shard_cells_max}, or omit it"),
-        );
     }
-}
-
-/// Returns an upper bound on the size of a shard's result.
-pub fn result_bytes_max(spec: &Spec, cells: u64) -> u64 {
-    // 64 bytes cover the summary's counts, minimum, maximum and option tags. The exact sum and the sum of squares take
-    // 4 bytes per limb, plus 16 for their headers.
-    let fixed = 64 + 4 * (SUM_LIMBS + SQUARE_LIMBS) as u64 + 16;
-    let hist = spec.edges().map_or(0, |edges| 4 + (edges.len() as u64 + 1) * number_bytes(cells));
-    let sketch = if spec.wants(Output::Quantiles) { sketch_bytes_max(&spec.model(), cells) } else { 0 };
-    let tails = keep(spec).map(|k| number_bytes(k) + k.min(cells) * (8 + number_bytes(spec.samples)));
-    fixed + hist + sketch + tails[0] + tails[1]
-}
-
-/// Returns an upper bound on the encoded size of the sketches of `cells` samples.
-fn sketch_bytes_max(model: &Model, cells: u64) -> u64 {
-    // A payoff is never negative, so it uses the bucket keys of only one sign. A sample of π has only two values.
-    let keys = if model.is_payoff() { 1 } else { 2 } * u64::from(KEYS);
-    let buckets = cells.min(if *model == Model::Pi { 2 } else { BUCKETS_MAX as u64 });
-    // A key delta takes one byte below 128, two below 16384, and three otherwise.
-    let gap_bytes = buckets + (keys / 128).min(buckets) + (keys / 16_384).min(buckets);
-    // The counts sum to `cells`. In the worst case, as many as possible need an extra varint byte.
-    let mut count_bytes = buckets;
-    let mut samples_left = cells - buckets;
-    for bits in [7, 14, 21, 28, 35] {
-        let samples_per_extra_byte = (1u64 << bits) - (1u64 << (bits - 7));
-        let longer_counts = (samples_left / samples_per_extra_byte).min(buckets);
-        count_bytes += longer_counts;
-        samples_left -= longer_counts * samples_per_extra_byte;
-    }
-    // Clustered values have few coarse buckets, but also have a fine sketch, whose key deltas take up to six bytes.
-    let clustered_bytes = cells.min(fine_sketch::BUCKETS_MAX as u64 + fine_sketch::SPAN) * (6 + number_bytes(cells));
-    32 + clustered_bytes.max(gap_bytes + count_bytes)
-}
-
-/// Returns the size of a postcard varint that can hold values up to `most`.
-fn number_bytes(most: u64) -> u64 {
-    u64::from(64 - most.max(1).leading_zeros()).div_ceil(7)
 }
 
 #[cfg(test)]
@@ -266,6 +212,13 @@ mod tests {
         assert_eq!(plan(&spec(0.2, json!({"samples": 1000})), 0, hints(64)).shard_count, 1);
         let most = spec(0.2, json!({"samples": 1u64 << 40}));
         assert!(plan(&most, 0, hints(1_000_000)).shard_count <= SHARDS_PLANNED_MAX);
+    }
+
+    #[test]
+    fn exact_tail_does_not_multiply_the_shards() {
+        let exact = spec(0.2, json!({"samples": 1_000_000_000, "quantiles": [0.9995], "exact_tail": true}));
+        assert_eq!(tail_lengths(&exact), [0, 501_387]);
+        assert_eq!(plan(&exact, 0, hints(1)).shard_count, 12);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Computes quantiles and expected shortfalls from the sketches and the exact tails.
+//! Computes quantiles and expected shortfalls, with their errors, from the sketches and the exact tails.
 
 use super::plan;
 use super::result::Quantile;
@@ -6,6 +6,7 @@ use super::spec::Spec;
 use super::summary::Summary;
 use super::tail::SIGNS;
 use crate::results::Float;
+use crate::results::report::Z_95;
 use alloc::vec::Vec;
 use core::cmp::{max_by, min_by};
 
@@ -24,22 +25,38 @@ pub fn quantiles(spec: &Spec, summary: &Summary) -> Vec<Quantile> {
         |tail| spec.quantiles().iter().filter_map(|q| in_tail(*q)).filter(move |found| found.0 == tail);
     let floor = exact_quantiles_in(0).map(|(_, value)| value).max_by(f64::total_cmp).unwrap_or(f64::NEG_INFINITY);
     let ceiling = exact_quantiles_in(1).map(|(_, value)| value).min_by(f64::total_cmp).unwrap_or(f64::INFINITY);
+    // Returns a lower (`sign` −1) or an upper (+1) bound on the sample of a zero-based rank, which may be out of range.
+    let bound = |rank: i64, sign: f64| {
+        let Some(rank) = u64::try_from(rank).ok().filter(|rank| *rank < count) else { return sign * f64::INFINITY };
+        if let Some(value) = exact[0].at(rank).or(exact[1].at(count - 1 - rank)) {
+            return value;
+        }
+        let value = ascending.at(rank).expect("the sketch counts every sample");
+        let widened = value * (1.0 + sign * value.signum() * sketch_error);
+        widened.max(summary.min.value()).min(summary.max.value())
+    };
     let quantile = |&q: &f64| {
         let samples_beyond = q.min(1.0 - q) * count as f64;
-        let (value, error, shortfall) = match in_tail(q) {
-            Some((tail, value)) => (value, 0.0, exact[tail].mean(samples_beyond)),
+        let (value, error, side) = match in_tail(q) {
+            Some((tail, value)) => (value, 0.0, &exact[tail]),
             None => {
                 let value = ascending
                     .at(plan::rank(q, count))
                     .map_or(f64::NAN, |value| max_by(min_by(value, ceiling, f64::total_cmp), floor, f64::total_cmp));
-                let side = if q > 0.5 { &descending } else { &ascending };
-                (value, sketch_error, side.mean(samples_beyond))
+                (value, sketch_error, if q > 0.5 { &descending } else { &ascending })
             }
         };
+        let shortfall = side.mean(samples_beyond);
+        // The sketch's rounding is taken to be uniform within its bound.
+        let rounding_error = error * shortfall / libm::sqrt(3.0);
+        let [low_rank, high_rank] = interval_ranks(q, count);
         Quantile {
             q: Float(q),
             value: Float(value),
+            low: Some(Float(bound(low_rank, -1.0))),
+            high: Some(Float(bound(high_rank, 1.0))),
             expected_shortfall: Float(shortfall),
+            expected_shortfall_stderr: Some(Float(libm::hypot(side.mean_error(samples_beyond, count), rounding_error))),
             rule: "lower".into(),
             exact: error == 0.0,
             relative_error: Float(error),
@@ -48,9 +65,34 @@ pub fn quantiles(spec: &Spec, summary: &Summary) -> Vec<Quantile> {
     spec.quantiles().iter().map(quantile).collect()
 }
 
+/// Returns the zero-based ranks of the samples that enclose quantile `q` of the model with a probability of 95%.
+///
+/// The number of samples below that quantile is binomial, whatever the distribution. A rank is out of range if there
+/// are too few samples for a bound on that side. Source: W. J. Conover, *Practical Nonparametric Statistics*, 3.2.
+pub(super) fn interval_ranks(q: f64, count: u64) -> [i64; 2] {
+    let expected = q * count as f64;
+    let margin = Z_95 * libm::sqrt(expected * (1.0 - q));
+    [libm::floor(expected - margin) as i64 - 1, libm::ceil(expected + margin) as i64]
+}
+
+/// Returns the kurtosis of finite samples, according to their sketch, or 1 if the sketch cannot tell them apart.
+pub(super) fn kurtosis(summary: &Summary) -> f64 {
+    let (mut buckets, _) = sketched(summary);
+    buckets.retain(|(_, count)| *count > 0);
+    // Dividing by the largest magnitude keeps the fourth powers in range.
+    let scale = summary.min.value().abs().max(summary.max.value().abs());
+    let average = |term: &dyn Fn(f64) -> f64| {
+        buckets.iter().map(|(value, count)| term(value / scale) * *count as f64).sum::<f64>() / summary.count as f64
+    };
+    let mean = average(&|value| value);
+    let square = |value: f64| (value - mean) * (value - mean);
+    let variance = average(&square);
+    if variance > 0.0 { average(&|value| square(value) * square(value)) / (variance * variance) } else { 1.0 }
+}
+
 /// Returns the approximate value and count of all samples in ascending order, and a bound on their relative error.
 fn sketched(summary: &Summary) -> (Vec<(f64, u64)>, f64) {
-    let sketch = summary.sketch.as_ref().expect("a job with quantiles has a sketch");
+    let sketch = summary.sketch.as_ref().expect("the job needs a sketch");
     let (mut buckets, error): (Vec<_>, _) = match &summary.fine_sketch {
         Some(fine) => (fine.buckets(), fine.relative_error()),
         None => (sketch.buckets().collect(), sketch.relative_error()),
@@ -105,6 +147,24 @@ impl Side {
             Some(run) if run.start == 0 => run.value,
             Some(run) => (run.sum_before + run.value * (count - run.start as f64)) / count,
         }
+    }
+
+    /// Returns the standard error of [`Side::mean`], if the first `count` samples are the tail of `total`.
+    ///
+    /// It is that of the mean excess over the quantile, which allows for the quantile being uncertain too. Source:
+    /// B. J. Manistre and G. H. Hancock, "Variance of the CTE estimator", North American Actuarial Journal 9 (2005).
+    fn mean_error(&self, count: f64, total: u64) -> f64 {
+        let (tail, rest) = self.0.split_at(self.0.partition_point(|run| run.end as f64 <= count));
+        let Some(quantile) = rest.first() else { return f64::NAN };
+        let mut sum = 0.0;
+        let mut squares = 0.0;
+        for run in tail {
+            let excess = run.value - quantile.value;
+            let samples = (run.end - run.start) as f64;
+            sum += excess * samples;
+            squares += excess * excess * samples;
+        }
+        if count < 1.0 { f64::NAN } else { libm::sqrt(squares - sum * sum / total as f64) / count }
     }
 }
 

@@ -3,7 +3,7 @@
 use super::model::{Gbm, Right};
 use super::params::Params;
 use crate::fields::{Field, Type, optional, required};
-use crate::results::format::{counted, estimate, grouped, percent, round_step, rounded, rounded_to};
+use crate::results::format::{counted, estimate, grouped, interval, round_step, rounded, rounded_to};
 use crate::results::report::{Chart, Content, FollowUp, Report, Summary, Table, Z_95};
 use crate::results::{Document, Float, Numbers, list_of, unsigned, warnings_field};
 use alloc::string::{String, ToString};
@@ -26,6 +26,8 @@ pub struct MonteCarloResult {
     pub inf: u64,
     pub mean: Float,
     pub variance: Option<Float>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub variance_stderr: Option<Float>,
     pub stderr: Option<Float>,
     pub min: Float,
     pub max: Float,
@@ -40,6 +42,8 @@ pub struct MonteCarloResult {
 pub struct Histogram {
     pub edges: Vec<Float>,
     pub counts: Vec<u64>,
+    #[serde(default)]
+    pub counts_stderr: Vec<Float>,
     /// Number of samples below the first bin.
     pub under: u64,
     /// Number of samples above the last bin.
@@ -53,10 +57,45 @@ pub struct Histogram {
 pub struct Quantile {
     pub q: Float,
     pub value: Float,
+    /// The ends of the 95% confidence interval.
+    pub low: Option<Float>,
+    pub high: Option<Float>,
     pub expected_shortfall: Float,
+    pub expected_shortfall_stderr: Option<Float>,
     pub rule: String,
     pub exact: bool,
     pub relative_error: Float,
+}
+
+/// Returns the standard error of a bin's count. Agresti and Coull's adjustment keeps that of an empty bin above zero.
+pub(super) fn count_stderr(count: u64, samples: u64) -> f64 {
+    let share = (count as f64 + 2.0) / (samples as f64 + 4.0);
+    libm::sqrt(samples as f64 * share * (1.0 - share))
+}
+
+impl Quantile {
+    /// Formats the quantile times `sign`, with its interval.
+    fn value_text(&self, sign: f64) -> String {
+        let value = sign * self.value.0;
+        let Some((low, high)) = self.low.zip(self.high) else { return self.without_error(value) };
+        let (low, high) = if sign < 0.0 { (-high.0, -low.0) } else { (low.0, high.0) };
+        let [value, low, high] = interval(value, low, high);
+        format!("{value} (95% CI {low} to {high})")
+    }
+
+    /// Formats the expected shortfall times `sign`, with its standard error.
+    fn shortfall_text(&self, sign: f64) -> String {
+        let shortfall = sign * self.expected_shortfall.0;
+        match self.expected_shortfall_stderr.and_then(Float::finite) {
+            Some(error) => estimate(shortfall, error).to_string(),
+            None => self.without_error(shortfall),
+        }
+    }
+
+    /// Formats a value with the digits that the sketch supports.
+    fn without_error(&self, value: f64) -> String {
+        rounded_to(value, if self.exact { 6 } else { 3 })
+    }
 }
 
 impl Document for MonteCarloResult {
@@ -68,6 +107,7 @@ impl Document for MonteCarloResult {
         let histogram = vec![
             required("edges", list_of(float()), "Bin edges, ascending."),
             required("counts", list_of(unsigned()), "Number of samples in each bin."),
+            optional("counts_stderr", list_of(float()), "Standard error of each count."),
             required("under", unsigned(), "Number of samples below the first bin."),
             required("over", unsigned(), "Number of samples above the last bin."),
             required("nan", unsigned(), "Number of NaN samples."),
@@ -75,12 +115,19 @@ impl Document for MonteCarloResult {
         let quantile = vec![
             required("q", float(), "The probability."),
             required("value", float(), "The quantile."),
+            optional(
+                "low",
+                float(),
+                "Lower end of the quantile's 95% confidence interval; −∞ if there are too few samples.",
+            ),
+            optional("high", float(), "Upper end of that interval, which covers both sampling and `relative_error`."),
             required(
                 "expected_shortfall",
                 float(),
                 "Mean of the tail beyond the quantile (CVaR): the lowest fraction `q` of the samples if `q` is at most \
                  0.5, and the highest fraction 1 − `q` otherwise. Like `value`, it is negative for a portfolio's loss.",
             ),
+            optional("expected_shortfall_stderr", float(), "Its standard error, from sampling and `relative_error`."),
             required("rule", Type::Enum(&["lower"]), "The quantile definition, as in NumPy's `method`."),
             required(
                 "exact",
@@ -100,7 +147,8 @@ impl Document for MonteCarloResult {
             required("inf", unsigned(), "Number of infinite samples."),
             required("mean", float(), "Sample mean."),
             optional("variance", float(), "Unbiased sample variance; `null` if not requested or for a single sample."),
-            optional("stderr", float(), "Standard error of the mean; `null` if not requested or for a single sample."),
+            optional("variance_stderr", float(), "Standard error of `variance`."),
+            optional("stderr", float(), "Standard error of the mean; `null` for a single sample."),
             required("min", float(), "Smallest sample."),
             required("max", float(), "Largest sample."),
             optional("hist", Type::Object(histogram), "Histogram; `null` if not requested."),
@@ -110,13 +158,23 @@ impl Document for MonteCarloResult {
     }
 
     fn numbers(&self) -> Numbers {
-        let moments = [("mean", Some(self.mean)), ("stderr", self.stderr), ("variance", self.variance)];
-        let quantiles =
-            self.quantiles.iter().flatten().flat_map(|Quantile { q, value, expected_shortfall, .. }| {
-                [(format!("quantile_{}", q.0), value.0), (format!("expected_shortfall_{}", q.0), expected_shortfall.0)]
-            });
-        let moments = moments.into_iter().filter_map(|(name, value)| Some((name.into(), value?.0)));
-        moments.chain(quantiles).chain([("min".into(), self.min.0), ("max".into(), self.max.0)]).collect()
+        let mut numbers = Numbers::new();
+        let mut add = |name: String, value: Option<Float>| numbers.extend(value.map(|value| (name, value.0)));
+        add("mean".into(), Some(self.mean));
+        add("stderr".into(), self.stderr);
+        add("variance".into(), self.variance);
+        add("variance_stderr".into(), self.variance_stderr);
+        for quantile in self.quantiles.iter().flatten() {
+            let q = quantile.q.0;
+            add(format!("quantile_{q}"), Some(quantile.value));
+            add(format!("quantile_{q}_low"), quantile.low);
+            add(format!("quantile_{q}_high"), quantile.high);
+            add(format!("expected_shortfall_{q}"), Some(quantile.expected_shortfall));
+            add(format!("expected_shortfall_{q}_stderr"), quantile.expected_shortfall_stderr);
+        }
+        add("min".into(), Some(self.min));
+        add("max".into(), Some(self.max));
+        numbers
     }
 
     fn summary(&self) -> Summary {
@@ -136,27 +194,29 @@ impl Document for MonteCarloResult {
             match params {
                 // The uncertainty of the statistic is the spread of the resamples, not the error of their mean.
                 Some(Params::Bootstrap { .. }) => {
-                    report
-                        .statistic("Bootstrap standard error", rounded_to(error * libm::sqrt(self.samples as f64), 3));
+                    let spread = error * libm::sqrt(self.samples as f64);
+                    let spread_error = self.variance_stderr.map(|error| error.0 / (2.0 * spread));
+                    report.statistic("Bootstrap standard error", Summary::estimate(spread, spread_error).to_string());
                 }
                 _ => report.statistic("95% CI", format!("{}{} to {}{}", low.value, low.unit, high.value, high.unit)),
             }
         }
-        for (label, value) in [("Variance", self.variance), ("Min", Some(self.min)), ("Max", Some(self.max))] {
-            report.statistics.extend(value.map(|value| (label.into(), rounded(value.0))));
+        if let Some(variance) = self.variance {
+            let error = self.variance_stderr.and_then(Float::finite);
+            report.statistic("Variance", Summary::estimate(variance.0, error).to_string());
         }
-        for Quantile { q, value, expected_shortfall, relative_error, .. } in self.quantiles.iter().flatten() {
-            // Show only the digits that the quantile's error bound justifies: three at the sketch's usual 0.4%, and up
-            // to six if the bound is tighter.
-            let digits = 3 + [1e-3, 1e-4, 1e-5].iter().filter(|bound| relative_error.0 < **bound).count() as i32;
-            let label = if q.0 == 0.5 { "Median".into() } else { format!("p{}", rounded(q.0 * 100.0)) };
-            report.statistic(label, rounded_to(value.0, digits));
-            if matches!(params, Some(Params::PortfolioVar { .. })) && q.0 <= 0.1 {
-                let level = rounded(100.0 - q.0 * 100.0);
-                report.statistic(format!("{level}% VaR"), rounded_to(-value.0, digits));
-                report.statistic(format!("{level}% ES"), rounded_to(-expected_shortfall.0, digits));
-            } else if q.0 <= 0.1 || q.0 >= 0.9 {
-                report.statistic(format!("ES at p{}", rounded(q.0 * 100.0)), rounded_to(expected_shortfall.0, digits));
+        report.statistic("Min", rounded(self.min.0));
+        report.statistic("Max", rounded(self.max.0));
+        for quantile in self.quantiles.iter().flatten() {
+            let q = quantile.q.0;
+            let label = if q == 0.5 { "Median".into() } else { format!("p{}", rounded(q * 100.0)) };
+            report.statistic(&label, quantile.value_text(1.0));
+            if matches!(params, Some(Params::PortfolioVar { .. })) && q <= 0.1 {
+                let level = rounded(100.0 - q * 100.0);
+                report.statistic(format!("{level}% VaR"), quantile.value_text(-1.0));
+                report.statistic(format!("{level}% ES"), quantile.shortfall_text(-1.0));
+            } else if q <= 0.1 || q >= 0.9 {
+                report.statistic(format!("ES at {label}"), quantile.shortfall_text(1.0));
             }
         }
         report.statistic("Samples", grouped(self.samples));
@@ -191,7 +251,8 @@ impl MonteCarloResult {
         let mut rows = Vec::new();
         let mut bars = Vec::new();
         let mut add_row = |bin: String, count: u64| {
-            rows.push(vec![bin, grouped(count), percent(share(count))]);
+            let error = count_stderr(count, self.samples) / self.samples as f64;
+            rows.push(vec![bin, grouped(count), format!("{}%", estimate(100.0 * share(count), 100.0 * error))]);
             bars.push(count as f64);
         };
         if hist.under > 0

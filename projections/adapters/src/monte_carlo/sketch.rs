@@ -4,6 +4,7 @@
 //! holds for subnormals. If the values fill more than [`BUCKETS_MAX`] buckets, which takes some 30 orders of magnitude,
 //! all buckets are widened, as in UDDSketch (Epicoco et al., 2020). The width depends only on the set of values.
 
+use crate::encoding::at_most;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +18,7 @@ const OCTAVES: usize = 1074 + 1024;
 const OCTAVE_OF_FIELD: u32 = 1074 - 1023;
 /// Number of possible keys.
 pub const KEYS: u32 = (OCTAVES * BUCKETS_PER_OCTAVE) as u32;
-/// Maximum number of buckets, which keeps the result of a shard of any size small.
+/// Maximum number of buckets, which bounds the sketch of any number of samples.
 pub const BUCKETS_MAX: usize = 12_288;
 /// The shift at which all possible keys fit in [`BUCKETS_MAX`] buckets.
 const SHIFT_MAX: u8 = 6;
@@ -172,7 +173,9 @@ fn merge_side(into: &mut Vec<(u32, u64)>, other: &[(u32, u64)]) {
 struct Stored {
     shift: u8,
     zero: u64,
+    #[serde(deserialize_with = "at_most::<_, _, BUCKETS_MAX>")]
     positive: Vec<(u32, u64)>,
+    #[serde(deserialize_with = "at_most::<_, _, BUCKETS_MAX>")]
     negative: Vec<(u32, u64)>,
 }
 

@@ -4,7 +4,7 @@ use super::fields::describe;
 use super::model::Model;
 use super::params::Params;
 use crate::canonical::canonical;
-use crate::faults::Faults;
+use crate::faults::{Faults, OWN_MODEL_FIX};
 use alloc::format;
 use alloc::vec;
 use alloc::vec::Vec;
@@ -67,6 +67,16 @@ impl Spec {
         self.outputs.iter().flatten().any(|wanted| *wanted == output)
     }
 
+    /// Returns whether the job needs a sketch: for its quantiles, or for the error of its variance.
+    pub fn needs_sketch(&self) -> bool {
+        self.wants(Output::Quantiles) || self.wants(Output::Variance)
+    }
+
+    /// Returns whether the job needs more than the moments of its samples, so that each shard stores a blob.
+    pub fn needs_distribution(&self) -> bool {
+        self.needs_sketch() || self.wants(Output::Hist)
+    }
+
     /// Returns the bin edges, if a histogram was requested.
     pub fn edges(&self) -> Option<&Vec<f64>> {
         self.hist.as_ref().map(|hist| &hist.edges)
@@ -95,6 +105,10 @@ impl Spec {
                 }
                 (_, code) => code,
             };
+            let is_typo = fault.fix.as_ref().is_some_and(|fix| fix.starts_with("did you mean"));
+            if fault.code == FailureCode::UnknownModel && !is_typo {
+                fault.fix = Some(OWN_MODEL_FIX.into());
+            }
         }
         let mut spec: Spec = read?;
         spec.params.check(faults);

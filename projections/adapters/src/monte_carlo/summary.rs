@@ -1,4 +1,4 @@
-//! Summary statistics of a set of samples, used both as a shard's result and as a job's encoded accumulator.
+//! Summary statistics of a set of samples, and the result of a shard.
 //!
 //! Merging is exact because every component is an integer, a count or a set.
 
@@ -6,14 +6,20 @@ use super::fine_sketch::FineSketch;
 use super::hist::Histogram;
 use super::order;
 use super::sketch::Sketch;
-use super::tail::TailValue;
 use crate::exact_sum::CanonicalSum;
 use crate::json::CANONICAL_NAN;
 use alloc::vec::Vec;
+use forge_event::Digest;
 use serde::{Deserialize, Serialize};
 
-/// Version of the encoding.
-pub const FORMAT: u8 = 1;
+/// The result of a shard. The log records it, so whatever depends on the number of bins or samples is in a blob.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ShardResult {
+    /// The [`Summary::moments`] of the samples.
+    pub moments: Summary,
+    /// The blob with their whole [`Summary`], if the job needs more than the moments.
+    pub distribution: Option<Digest>,
+}
 
 /// The little-endian bit pattern of a double.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -41,7 +47,6 @@ impl FloatBits {
 /// NaN, unless all values are NaN.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Summary {
-    pub format: u8,
     /// Number of samples, including NaN and infinities.
     pub count: u64,
     /// Number of samples that are NaN.
@@ -58,9 +63,8 @@ pub struct Summary {
     /// Quantile sketch of the finite values.
     pub sketch: Option<Sketch>,
     /// The lower and upper [tail](super::tail) of the non-NaN values, each in descending order.
-    pub tails: [Vec<TailValue>; 2],
-    /// Present if the values are clustered but span several fine buckets. Appended to the encoding only if present.
-    #[serde(skip)]
+    pub tails: [Vec<FloatBits>; 2],
+    /// Present if the values are clustered but span several fine buckets.
     pub fine_sketch: Option<FineSketch>,
 }
 
@@ -93,32 +97,11 @@ impl Summary {
         }
     }
 
-    /// Returns the canonical encoding.
-    pub fn encode(&self) -> Vec<u8> {
-        let mut bytes = postcard::to_allocvec(self).expect("summaries are serializable");
-        if let Some(fine) = &self.fine_sketch {
-            bytes.extend(postcard::to_allocvec(fine).expect("sketches are serializable"));
-        }
-        bytes
-    }
-
-    /// Decodes a summary. Returns `None` unless `bytes` is a canonical encoding.
-    pub fn decode(bytes: &[u8]) -> Option<Summary> {
-        let summary = Summary::decode_checked(bytes)?;
-        // Encode again and compare, because postcard also accepts non-canonical input, such as overlong varints.
-        if summary.encode() == bytes { Some(summary) } else { None }
-    }
-
-    /// Decodes bytes that [`Summary::decode`] has already accepted.
-    pub fn decode_checked(bytes: &[u8]) -> Option<Summary> {
-        let (mut summary, mut rest) = postcard::take_from_bytes::<Summary>(bytes).ok()?;
-        // A fine sketch, if there is one, follows the summary.
-        if !rest.is_empty() {
-            let (fine, behind) = postcard::take_from_bytes(rest).ok()?;
-            summary.fine_sketch = Some(fine);
-            rest = behind;
-        }
-        if rest.is_empty() && summary.format == FORMAT { Some(summary) } else { None }
+    /// Returns the counts, the sums and the extremes, without the histogram, the sketches and the tails.
+    pub fn moments(&self) -> Summary {
+        let sum = self.sum.clone();
+        let squares = self.squares.clone();
+        Summary { sum, squares, hist: None, sketch: None, tails: Default::default(), fine_sketch: None, ..*self }
     }
 }
 

@@ -1,67 +1,85 @@
 //! The extreme order statistics, for exact quantiles and expected shortfalls.
 //!
-//! A tail holds the largest values. The lower tail is that of the negated samples.
+//! A tail holds the largest values, in descending order. The lower tail is that of the negated samples.
 
 use super::order;
-use alloc::collections::BTreeSet;
+use super::summary::FloatBits;
+use alloc::vec::Vec;
 use core::cmp::Reverse;
-use serde::{Deserialize, Serialize};
 
-/// Maximum tail length. Quantiles that would need a longer tail are estimated from the sketch.
-pub const TAIL_LENGTH_MAX: u64 = 1_000_000;
+/// A quantile is exact if fewer samples than this lie beyond it. Other quantiles are estimated from the sketch.
+pub const TAIL_SAMPLES_MAX: u64 = 1_000_000;
 
 /// What the samples are multiplied by in the lower and the upper tail. Every pair of tails is in this order.
 pub const SIGNS: [f64; 2] = [-1.0, 1.0];
 
-/// A tail value, tagged with its sample index so that the tails of different shards are disjoint.
+/// Returns how many values a shard of `count` samples keeps, for a job that needs the `length` largest of `samples`.
 ///
-/// Sorts by descending value, then by ascending sample index.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct TailValue {
-    value: Reverse<i64>,
-    sample: u64,
+/// Samples are independent and identically distributed, so the number of those `length` that fall into the shard is
+/// hypergeometric. By Bernstein's inequality, it exceeds its mean μ by 14√μ + 64 with a probability below e⁻⁹⁶, or
+/// 2⁻¹³⁸. The reduction checks that it did not.
+pub fn share(length: u64, count: u64, samples: u64) -> u64 {
+    let mean = (u128::from(length) * u128::from(count)).div_ceil(u128::from(samples)) as u64;
+    (mean + 14 * (mean.isqrt() + 1) + 64).min(length).min(count)
 }
 
-impl TailValue {
-    /// Pairs a value with the index of its sample.
-    pub fn new(value: f64, sample: u64) -> Self {
-        TailValue { value: Reverse(order::key(value.to_bits())), sample }
-    }
-
-    pub fn value(self) -> f64 {
-        f64::from_bits(order::bits(self.value.0))
-    }
-
-    /// Returns the index of the sample.
-    pub fn sample(self) -> u64 {
-        self.sample
-    }
+/// Selects the largest values of a stream.
+#[derive(Clone, Debug)]
+pub struct Largest {
+    length: usize,
+    /// The [`order::key`] of up to twice `length` candidates.
+    kept: Vec<Reverse<i64>>,
+    /// The key that a value must exceed to be a candidate.
+    threshold: i64,
 }
 
-impl Serialize for TailValue {
-    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        (order::bits(self.value.0).to_le_bytes(), self.sample).serialize(serializer)
+impl Largest {
+    /// Prepares to select `length` values.
+    pub fn new(length: u64) -> Largest {
+        let length = length as usize;
+        let threshold = if length == 0 { i64::MAX } else { i64::MIN };
+        Largest { length, kept: Vec::with_capacity(2 * length), threshold }
     }
-}
 
-impl<'de> Deserialize<'de> for TailValue {
-    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let (bits, sample) = <([u8; 8], u64)>::deserialize(deserializer)?;
-        Ok(TailValue::new(f64::from_bits(u64::from_le_bytes(bits)), sample))
-    }
-}
-
-/// Merges a sorted `tail` into `merged`, retaining the `keep` largest values.
-pub fn merge(merged: &mut BTreeSet<TailValue>, keep: usize, tail: &[TailValue]) {
-    // Tail values sort largest first, so the last is the smallest, and `worst < value` means that this value and all
-    // after it rank behind everything kept.
-    for value in tail {
-        if merged.len() >= keep && merged.last().is_some_and(|worst| worst < value) {
-            break;
+    /// Adds a value, unless it is NaN.
+    #[inline]
+    pub fn add(&mut self, value: f64) {
+        let key = order::key(value.to_bits());
+        if key <= self.threshold || value.is_nan() {
+            return;
         }
-        merged.insert(*value);
-        if merged.len() > keep {
-            merged.pop_last();
+        self.kept.push(Reverse(key));
+        if self.kept.len() == 2 * self.length {
+            self.threshold = self.kept.select_nth_unstable(self.length - 1).1.0;
+            self.kept.truncate(self.length);
         }
+    }
+
+    /// Returns the selected values in descending order.
+    pub fn tail(&mut self) -> Vec<FloatBits> {
+        self.kept.sort_unstable();
+        self.kept.truncate(self.length);
+        self.kept.iter().map(|key| FloatBits::new(f64::from_bits(order::bits(key.0)))).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn largest_values_are_selected_with_their_ties() {
+        let mut largest = Largest::new(3);
+        for value in [1.0, 5.0, -0.0, f64::NAN, 5.0, 0.0, 2.0, 7.0, 5.0, 1.0] {
+            largest.add(value);
+        }
+        assert_eq!(largest.tail(), [7.0, 5.0, 5.0].map(FloatBits::new));
+    }
+
+    #[test]
+    fn shards_keep_little_more_than_the_tail_in_total() {
+        assert_eq!(share(1_000_000, 100_000_000, 100_000_000), 1_000_000);
+        assert_eq!(share(1_000_000, 100_000_000, 10_000_000_000), 11_478);
+        assert_eq!([share(0, 50, 100), share(90, 7, 100)], [0, 7]);
     }
 }

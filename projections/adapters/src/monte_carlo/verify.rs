@@ -1,18 +1,22 @@
 //! Consistency checks on a shard's result. They are exact, run in linear time, and never reject an honest result.
 
+use super::accumulator::TAIL_MEMORY;
 use super::fine_sketch::FineSketch;
 use super::model::Model;
 use super::order;
 use super::plan::{self, ShardLayout};
 use super::sketch::Sketch;
-use super::spec::{Output, Spec};
-use super::summary::Summary;
+use super::spec::Spec;
+use super::summary::{ShardResult, Summary};
+use super::tail::SIGNS;
+use crate::encoding::decode;
 use crate::exact_sum::{SQUARE_LIMBS, SUM_LIMBS, integer_of};
+use alloc::vec::Vec;
 use dashu_int::IBig;
+use forge_contract::adapter::{Blobs, Fault};
 use forge_event::ShardIndex;
-use forge_event::limits::INLINE_BYTES_MAX;
 
-/// The result is not a canonical summary, or is too large.
+/// The result or its blob is malformed, or they do not belong together.
 pub const CHECK_FORM: u32 = 1 << 0;
 /// The sample count is wrong, or less than the number of non-finite values.
 pub const CHECK_COUNT: u32 = 1 << 1;
@@ -28,20 +32,20 @@ pub const CHECK_RANGE: u32 = 1 << 5;
 pub const CHECK_SUM_BOUNDS: u32 = 1 << 6;
 /// `n·Σx² ≥ (Σx)²` does not hold.
 pub const CHECK_CAUCHY_SCHWARZ: u32 = 1 << 7;
-/// A tail is missing, was not requested, is unsorted, or belongs to another shard.
+/// A tail is missing, was not requested, is unsorted, or contradicts the sketch.
 pub const CHECK_TAIL: u32 = 1 << 8;
 /// A value is outside the model's range.
 pub const CHECK_MODEL: u32 = 1 << 9;
 /// The values are clustered, but the fine sketch is missing.
 pub const CHECK_FINE_SKETCH: u32 = 1 << 10;
 
-/// Runs all checks and returns a bit mask of those that failed.
+/// Checks the moments in a result, and returns a bit mask of the checks that failed.
 pub fn check(spec: &Spec, layout: ShardLayout, shard: ShardIndex, result: &[u8]) -> u32 {
-    if result.len() > INLINE_BYTES_MAX {
+    let Some(ShardResult { moments: summary, distribution }) = decode(result) else { return CHECK_FORM };
+    if summary != summary.moments() || distribution.is_some() != spec.needs_distribution() {
         return CHECK_FORM;
     }
-    let Some(summary) = Summary::decode(result) else { return CHECK_FORM };
-    let Some((first, count)) = layout.range(spec.samples, shard) else { return CHECK_FORM };
+    let Some((_, count)) = layout.range(spec.samples, shard) else { return CHECK_FORM };
     let Some(finite) = finite_count(&summary) else { return CHECK_COUNT };
     if summary.count != count {
         return CHECK_COUNT;
@@ -49,19 +53,44 @@ pub fn check(spec: &Spec, layout: ShardLayout, shard: ShardIndex, result: &[u8])
     if !summary.sum.is_canonical(SUM_LIMBS) || !summary.squares.is_canonical(SQUARE_LIMBS) {
         return CHECK_SUM_FORM;
     }
-    let mut failed_checks = 0;
-    let mut check = |bit: u32, passed: bool| failed_checks |= if passed { 0 } else { bit };
-    check(CHECK_HIST, hist_is_consistent(spec, &summary));
-    check(CHECK_SKETCH, sketch_is_consistent(spec, &summary, finite));
+    failed([
+        (CHECK_RANGE, range_is_consistent(&summary, finite)),
+        (CHECK_SUM_BOUNDS, sum_is_bounded(&summary, finite)),
+        (CHECK_CAUCHY_SCHWARZ, cauchy_schwarz_holds(&summary, finite)),
+        (CHECK_MODEL, model_allows(&spec.model(), &summary)),
+    ])
+}
+
+/// Checks the blob of a result that has passed [`check`], and returns a bit mask of the checks that failed.
+///
+/// # Errors
+/// If the blob cannot be read.
+pub fn check_distribution(spec: &Spec, result: &[u8], blobs: &dyn Blobs) -> Result<u32, Fault> {
+    let Some(ShardResult { moments, distribution: Some(blob) }) = decode(result) else { return Ok(0) };
+    let Some(finite) = finite_count(&moments) else { return Ok(CHECK_COUNT) };
+    let shares = plan::tail_shares(spec, moments.count);
+    let bytes = blobs.bytes(&blob)?;
+    if bytes > plan::distribution_bytes_max(shares) {
+        return Ok(CHECK_FORM);
+    }
+    // The encoding, and lists that grow by doubling while they are decoded.
+    blobs.reserve(4 * bytes, TAIL_MEMORY)?;
+    let summary = decode::<Summary>(&blobs.whole(&blob, bytes)?);
+    let Some(summary) = summary.filter(|summary| summary.moments() == moments) else { return Ok(CHECK_FORM) };
     let is_fine_sketch_missing = summary.fine_sketch.is_none()
         && summary.sketch.as_ref().is_some_and(|sketch| FineSketch::is_needed(&summary, sketch));
-    check(CHECK_FINE_SKETCH, !is_fine_sketch_missing);
-    check(CHECK_RANGE, range_is_consistent(&summary, finite));
-    check(CHECK_SUM_BOUNDS, sum_is_bounded(&summary, finite));
-    check(CHECK_CAUCHY_SCHWARZ, cauchy_schwarz_holds(&summary, finite));
-    check(CHECK_TAIL, tails_are_consistent(spec, &summary, first));
-    check(CHECK_MODEL, model_allows(&spec.model(), &summary));
-    failed_checks
+    Ok(failed([
+        (CHECK_HIST, hist_is_consistent(spec, &summary)),
+        (CHECK_SKETCH, sketch_is_consistent(spec, &summary, finite)),
+        (CHECK_FINE_SKETCH, !is_fine_sketch_missing),
+        (CHECK_RANGE, range_is_consistent(&summary, finite)),
+        (CHECK_TAIL, (0..2).all(|side| tail_is_consistent(&summary, side, shares[side]))),
+    ]))
+}
+
+/// Combines the bits of the checks that did not pass.
+fn failed<const COUNT: usize>(checks: [(u32, bool); COUNT]) -> u32 {
+    checks.into_iter().filter(|(_, passed)| !passed).map(|(bit, _)| bit).sum()
 }
 
 /// Returns the number of finite values, or `None` if the non-finite counts exceed the sample count.
@@ -84,9 +113,9 @@ fn hist_is_consistent(spec: &Spec, summary: &Summary) -> bool {
 /// Checks that there is a sketch only if it was requested, and that it counts the `finite` values.
 fn sketch_is_consistent(spec: &Spec, summary: &Summary, finite: u64) -> bool {
     match &summary.sketch {
-        None => !spec.wants(Output::Quantiles) && summary.fine_sketch.is_none(),
+        None => !spec.needs_sketch() && summary.fine_sketch.is_none(),
         Some(sketch) => {
-            spec.wants(Output::Quantiles)
+            spec.needs_sketch()
                 && sketch.total() == Some(finite)
                 && sketch.has_valid_width()
                 && FineSketch::fits(summary, sketch)
@@ -168,17 +197,29 @@ fn cauchy_schwarz_holds(summary: &Summary, finite: u64) -> bool {
     is_within_extremes && squares * finite >= IBig::from(sum.sqr())
 }
 
-/// Checks that each exact tail is sorted, has the planned length, and holds only samples of the shard from `first` on.
-fn tails_are_consistent(spec: &Spec, summary: &Summary, first: u64) -> bool {
-    let is_in_shard = |sample: u64| sample >= first && sample - first < summary.count;
-    // The lower tail stores its values negated.
-    let extremes = [-summary.min.value(), summary.max.value()];
-    summary.tails.iter().zip(plan::keep(spec)).zip(extremes).all(|((tail, keep), extreme)| {
-        let has_valid_values = tail.iter().all(|entry| !entry.value().is_nan() && is_in_shard(entry.sample()));
-        let starts_at_extreme = tail.first().is_none_or(|entry| entry.value().to_bits() == extreme.to_bits());
-        let has_planned_length = tail.len() as u64 == keep.min(summary.count - summary.nan);
-        has_valid_values && has_planned_length && starts_at_extreme && tail.is_sorted_by(|a, b| a < b)
-    })
+/// Checks that a tail has the planned length, descends from the extreme, and agrees with the sketch value by value.
+fn tail_is_consistent(summary: &Summary, side: usize, share: u64) -> bool {
+    let tail = &summary.tails[side];
+    if tail.len() as u64 != share.min(summary.count - summary.nan) {
+        return false;
+    }
+    let (Some(first), Some(sketch)) = (tail.first(), &summary.sketch) else { return tail.is_empty() };
+    let extreme = [summary.min, summary.max][side];
+    let starts_at_extreme = first.value().to_bits() == (SIGNS[side] * extreme.value()).to_bits();
+    let is_sorted = tail.is_sorted_by(|a, b| a.value().total_cmp(&b.value()).is_ge());
+
+    let mut buckets = Vec::from([(f64::NEG_INFINITY, summary.negative_infinite)]);
+    buckets.extend(sketch.buckets());
+    buckets.push((f64::INFINITY, summary.positive_infinite));
+    if side == 1 {
+        buckets.reverse();
+    }
+    let midpoints = buckets.into_iter().flat_map(|(midpoint, count)| (0..count).map(move |_| SIGNS[side] * midpoint));
+    let fits_sketch = tail.iter().map(|value| value.value()).zip(midpoints).all(|(value, midpoint)| {
+        let tolerance = sketch.relative_error() * value.abs() + f64::MIN_POSITIVE;
+        value == midpoint || (value.is_finite() && (value - midpoint).abs() <= tolerance)
+    });
+    starts_at_extreme && is_sorted && fits_sketch
 }
 
 /// Checks that the model can produce the minimum and the maximum.

@@ -174,7 +174,7 @@ impl Found {
                           pairs, which are less spread out than the model's values";
             self.add("/antithetic", FailureCode::AntitheticDistribution, detail, "use `antithetic=false`");
         }
-        if spec.exact_tail && plan::keep(spec) == [0; 2] {
+        if spec.exact_tail && plan::tail_lengths(spec) == [0; 2] {
             let detail = "`exact_tail` has no effect: it applies to quantiles other than the median with fewer \
                           than a million samples beyond them";
             self.add("/exact_tail", FailureCode::NoExactTail, detail, "use `exact_tail=false`");

@@ -8,6 +8,7 @@ use forge_adapters::results::{Document, File, Float};
 use forge_adapters::{
     blas, cat_model, climate_pca, command, descriptions, ffmpeg, monte_carlo, null, python, result_format,
 };
+use forge_contract::adapter::Adapter;
 use serde_json::{Value, json};
 
 fn float(value: f64) -> Value {
@@ -52,7 +53,7 @@ fn statistics(report: &Report) -> String {
 fn monte_carlo_report(hist: Value, spec: Value) -> Report {
     let quantile = json!({"q": float(0.01), "value": float(-2.3456), "expected_shortfall": float(-2.7), "rule": "lower", "exact": false, "relative_error": float(0.004)});
     let document = json!({"samples": 10_000, "nan": 0, "inf": 2, "mean": float(10.4), "variance": null,
-        "stderr": float(0.15), "min": float(0.0), "max": float(300.0), "hist": hist, "quantiles": [quantile],
+        "variance_stderr": float(0.1), "stderr": float(0.15), "min": float(0.0), "max": float(300.0), "hist": hist, "quantiles": [quantile],
         "warnings": ["odd input"]});
     report::<monte_carlo::result::MonteCarloResult>(document, spec, Value::Null)
 }
@@ -70,7 +71,32 @@ fn monte_carlo_reports_its_interval_var_and_density() {
     assert_eq!(report.warnings, ["odd input"]);
     let Content::Chart(chart, table) = &report.sections[0].content else { panic!("{report:?}") };
     assert_eq!(chart.bars, [[0.0, 1.0, 0.5], [1.0, 5.0, 0.1]]);
-    assert_eq!(table.rows[2], ["above 5", "1,000", "10.0%"]);
+    assert_eq!(table.rows[2], ["above 5", "1,000", "10.00 ± 0.30%"]);
+}
+
+#[test]
+fn monte_carlo_rounds_each_estimate_to_its_error() {
+    let quantile = json!({"q": float(0.01), "value": float(-2.34567), "low": float(-2.4211), "high": float(-2.2744),
+        "expected_shortfall": float(-2.71828), "expected_shortfall_stderr": float(0.0462), "rule": "lower",
+        "exact": true, "relative_error": float(0.0)});
+    let document = json!({"samples": 10_000, "nan": 0, "inf": 0, "mean": float(0.0123), "stderr": float(0.01),
+        "variance": float(1.01234), "variance_stderr": float(0.0143), "min": float(-4.0), "max": float(4.0),
+        "quantiles": [quantile], "warnings": ["odd input"]});
+    let spec = json!({"model": "portfolio_var", "params": {"weights": [1], "mean": [0], "covariance": [[1]]}});
+    let shown = statistics(&report::<monte_carlo::result::MonteCarloResult>(document, spec, Value::Null));
+    assert!(shown.contains("Variance: 1.012 ± 0.014"), "{shown}");
+    assert!(shown.contains("99% VaR: 2.346 (95% CI 2.274 to 2.421); 99% ES: 2.718 ± 0.046"), "{shown}");
+}
+
+#[test]
+fn model_beyond_the_built_in_ones_leads_to_the_guide() {
+    let loan_book = (0..200).map(|n| format!("if(u{n}<0.1,1,0)")).collect::<Vec<_>>().join("+");
+    let expression = |text: &str| json!({"model": "expr", "params": {"expression": text}});
+    let too_long = "1+".repeat(3000) + "1";
+    for spec in [json!({"model": "sabr"}), expression(&loan_book), expression(&too_long), expression("poisson(3)")] {
+        let faults = monte_carlo::MonteCarlo.check_spec(&spec, None).expect_err("no built-in model fits");
+        assert!(faults[0].fix.as_ref().is_some_and(|fix| fix.contains("guides/monte-carlo.md")), "{faults:?}");
+    }
 }
 
 #[test]

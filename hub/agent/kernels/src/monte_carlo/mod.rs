@@ -12,7 +12,6 @@ mod heston;
 mod paths;
 mod portfolio;
 mod sketch;
-mod tail;
 
 use crate::host::{Host, Stop};
 use crate::math::{Simd, vectorized};
@@ -22,16 +21,16 @@ use draws::Draws;
 use evaluator::{Evaluator, LANES};
 use exact_sums::ExactSums;
 use fine_sketch::FineSketchBuilder;
+use forge_adapters::encoding::encode;
 use forge_adapters::monte_carlo::bootstrap as column;
 use forge_adapters::monte_carlo::covariance;
 use forge_adapters::monte_carlo::hist::Histogram;
 use forge_adapters::monte_carlo::model::Model;
 use forge_adapters::monte_carlo::payload::Payload;
 use forge_adapters::monte_carlo::plan;
-use forge_adapters::monte_carlo::summary::{FORMAT, MinMax, Summary};
-use forge_adapters::monte_carlo::tail::SIGNS;
+use forge_adapters::monte_carlo::summary::{MinMax, ShardResult, Summary};
+use forge_adapters::monte_carlo::tail::{self, Largest, SIGNS};
 use sketch::SketchBuilder;
-use tail::TailBuilder;
 
 /// Time between progress reports, according to the cost model.
 const BATCH_NS: u64 = 2_000_000;
@@ -52,7 +51,7 @@ pub struct ShardRun {
     range: MinMax,
     hist: Option<Histogram>,
     sketch: Option<SketchBuilder>,
-    tails: [Option<TailBuilder>; 2],
+    tails: [Largest; 2],
     fine_sketch: FineSketchBuilder,
 }
 
@@ -85,15 +84,10 @@ impl ShardRun {
             _ => {}
         }
         let cost = plan::cell_cost_ns(&payload.model, payload.antithetic, column.len() as u64);
-        let keep = payload.keep.map(|k| k.min(payload.count) as usize);
         // The batch size is a multiple of `step`, so that it fills the vector registers. The bootstrap model, the only
         // one with a `column`, computes one sample at a time, so any size suits it.
         let step = if column.is_empty() { BATCH_SAMPLES_MIN } else { 1 };
         let draws = Draws::new(payload.seed, payload.stream, simd);
-        let tail = |side: usize| match keep[side] {
-            0 => None,
-            count => Some(TailBuilder::new(count, SIGNS[side])),
-        };
         Ok(ShardRun {
             batch: (BATCH_NS / cost).clamp(1, BATCH_SAMPLES_MAX).next_multiple_of(step),
             done: 0,
@@ -102,7 +96,7 @@ impl ShardRun {
             range: MinMax::default(),
             hist: payload.edges.as_ref().map(|edges| Histogram::new(edges.len())),
             sketch: payload.sketch.then(SketchBuilder::default),
-            tails: [tail(0), tail(1)],
+            tails: payload.tail_lengths.map(|length| Largest::new(tail::share(length, payload.count, payload.samples))),
             fine_sketch: FineSketchBuilder::default(),
             payload,
         })
@@ -134,18 +128,29 @@ impl ShardRun {
             sketch.add(values);
             self.fine_sketch.add(values);
         }
-        for tail in self.tails.iter_mut().flatten() {
-            tail.add(first, values);
+        for (side, tail) in self.tails.iter_mut().enumerate() {
+            if self.payload.tail_lengths[side] > 0 {
+                for value in values.iter() {
+                    tail.add(SIGNS[side] * value);
+                }
+            }
         }
     }
 
-    /// Returns the encoded result for the samples computed so far.
-    pub fn result(&mut self) -> Vec<u8> {
+    /// Returns the encoded result for the samples computed so far, and stores their distribution if it is needed.
+    ///
+    /// # Errors
+    /// [`Stop::Failed`] if the distribution cannot be stored.
+    pub fn result(&mut self, host: &dyn Host) -> Result<Vec<u8>, Stop> {
         let (sum, squares) = self.sums.sums();
         let sum = sum.canonical();
         let squares = squares.canonical();
+        let tails = [0, 1].map(|side| {
+            let mut tail = self.tails[side].tail();
+            tail.truncate(tail::share(self.payload.tail_lengths[side], self.done, self.payload.samples) as usize);
+            tail
+        });
         let summary = Summary {
-            format: FORMAT,
             count: self.done,
             nan: self.sums.nan,
             positive_infinite: self.sums.positive_infinite,
@@ -156,25 +161,28 @@ impl ShardRun {
             max: self.range.max(),
             hist: self.hist.clone(),
             sketch: self.sketch.as_ref().map(SketchBuilder::sketch),
-            tails: self.tails.clone().map(|tail| tail.map(TailBuilder::finish).unwrap_or_default()),
+            tails,
             fine_sketch: self.fine_sketch.clone().finish(),
         };
-        summary.encode()
+        let has_distribution = summary.hist.is_some() || summary.sketch.is_some();
+        let distribution = if has_distribution { Some(host.put(&encode(&summary))?) } else { None };
+        Ok(encode(&ShardResult { moments: summary.moments(), distribution }))
     }
 }
 
 /// Runs a shard to completion, reporting progress and checkpoints.
 ///
 /// # Errors
-/// Any error of [`ShardRun::new`], or [`Stop::Cancelled`].
+/// Any error of [`ShardRun::new`] or [`ShardRun::result`], or [`Stop::Cancelled`].
 pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     let mut run = ShardRun::new(payload, host)?;
     while run.advance(run.batch) {
         host.progress(run.done, run.payload.count)?;
         if host.wants_checkpoint(run.done, run.payload.count) {
-            host.checkpoint(run.done, run.result());
+            let result = run.result(host)?;
+            host.checkpoint(run.done, result);
         }
     }
     host.progress(run.done, run.payload.count)?;
-    Ok(run.result())
+    run.result(host)
 }

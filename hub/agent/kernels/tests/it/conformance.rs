@@ -1,10 +1,11 @@
 //! The conformance suite for `null` and `monte_carlo`.
 
 use forge_adapters::Registry;
+use forge_adapters::monte_carlo::MonteCarlo;
 use forge_adapters::null::Payload;
 use forge_conformance::{Kernel, MemoryBlobs, TestJob};
 use forge_contract::adapter::Adapters;
-use forge_kernels::host::{Bare, Host, Stop};
+use forge_kernels::host::{Host, Stop};
 use forge_kernels::monte_carlo as kernel;
 use serde_json::{Value, json};
 
@@ -12,13 +13,9 @@ fn null(payload: &[u8], _: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     Ok(vec![0; Payload::decode(payload).ok_or(Stop::BadPayload)?.result_bytes as usize])
 }
 
-fn monte_carlo(payload: &[u8], _: &mut dyn Host) -> Result<Vec<u8>, Stop> {
-    kernel::run(payload, &mut Bare)
-}
-
 fn check(kind: &str, spec: Value, groupings: &[Option<u64>]) -> String {
     let adapter = Registry.newest(kind).and_then(|adapter| adapter.reducer()).expect("the kind is known");
-    let run: Kernel<'_> = if kind == "null" { &null } else { &monte_carlo };
+    let run: Kernel<'_> = if kind == "null" { &null } else { &kernel::run };
     let test_job = TestJob { adapter, spec, groupings: groupings.to_vec(), blobs: &MemoryBlobs::default(), run };
     String::from_utf8(test_job.check()).expect("UTF-8")
 }
@@ -69,6 +66,17 @@ fn options_conform() {
 }
 
 #[test]
+fn large_distributions_stay_out_of_the_log() {
+    // Values of both signs and all magnitudes fill the sketch, and a tenth of them are in a tail.
+    let wild = "if(u1 < 0.5, -1, 1) * exp((u0 - 0.5) * 1420)";
+    let spec = json!({"model": "expr", "params": {"expression": wild}, "samples": 60_000, "outputs": ALL,
+        "hist": {"edges": Vec::from_iter(0..=5000)}, "quantiles": [0.05, 0.5, 0.95], "exact_tail": true});
+    let blobs = &MemoryBlobs::default();
+    let job = TestJob { adapter: &MonteCarlo, spec, groupings: Vec::new(), blobs, run: &kernel::run };
+    assert_eq!(job.job(None, false).expect("the job succeeds"), job.job(Some(9_000), false).expect("the job succeeds"));
+}
+
+#[test]
 fn non_finite_samples_are_counted_and_reported() {
     // exp overflows for most paths, and infinity times a payoff of zero is NaN.
     let params = json!({"spot": 1e300, "strike": 1, "rate": -800, "dividend_yield": -1e4, "volatility": 90, "maturity": 1,
@@ -93,7 +101,7 @@ fn barrier_breached_at_inception_counts_as_hit() {
         let spec = json!({"model": model, "params": params, "samples": 3000, "seed": 7});
         let adapter = Registry.newest("monte_carlo").and_then(|adapter| adapter.reducer()).expect("the kind is known");
         let blobs = &MemoryBlobs::default();
-        let test_job = TestJob { adapter, spec, groupings: Vec::new(), blobs, run: &monte_carlo };
+        let test_job = TestJob { adapter, spec, groupings: Vec::new(), blobs, run: &kernel::run };
         let document = test_job.job(Some(700), false).expect("the job succeeds");
         serde_json::from_slice::<Value>(&document).expect("JSON")
     };

@@ -2,25 +2,24 @@
 
 use forge_adapters::Registry;
 use forge_adapters::npy::{Dtype, Header};
-use forge_conformance::{MemoryBlobs, MemoryHost};
-use forge_contract::adapter::{Adapters, Blobs, JobProgress, NoBlobs, PlanHints};
+use forge_conformance::{Kernel, MemoryBlobs, MemoryHost, finished_stages};
+use forge_contract::adapter::{Adapters, JobProgress, PlanHints};
 use forge_event::digest::hex;
-use forge_kernels::host::Bare;
 use forge_kernels::monte_carlo as kernel;
 use serde_json::{Value, json};
 
 /// Returns the plan and the first shard's payload, result and accumulator in hex, followed by the result document.
-fn encodings(kind: &str, spec: Value, shard_cells: Option<u64>, run: fn(&[u8]) -> Vec<u8>) -> [String; 5] {
-    encodings_on(&NoBlobs, kind, spec, shard_cells, &run)
+fn encodings(kind: &str, spec: Value, shard_cells: Option<u64>, run: Kernel<'_>) -> [String; 5] {
+    encodings_on(&MemoryBlobs::default(), kind, spec, shard_cells, run)
 }
 
-/// Like [`encodings`], for a planner that reads blobs.
+/// Like [`encodings`], for a job with inputs.
 fn encodings_on(
-    blobs: &dyn Blobs,
+    blobs: &MemoryBlobs,
     kind: &str,
     spec: Value,
     shard_cells: Option<u64>,
-    run: &dyn Fn(&[u8]) -> Vec<u8>,
+    run: Kernel<'_>,
 ) -> [String; 5] {
     let adapter = Registry.newest(kind).and_then(|adapter| adapter.reducer()).expect("the kind is known");
     let spec = adapter.check_spec(&spec, shard_cells).expect("valid spec").spec;
@@ -30,18 +29,15 @@ fn encodings_on(
     let mut first = None;
     for shard in 0..plan.shard_count as u32 {
         let payload = adapter.payload(&spec, &plan.body, shard);
-        let result = run(&payload);
+        let result = run(&payload, &mut MemoryHost::new(blobs)).expect("valid payload");
         accumulator.fold(shard, &result);
         first.get_or_insert_with(|| [hex(&payload), hex(&result), hex(&accumulator.encode())]);
     }
     let [payload, result, state] = first.expect("a job has a shard");
-    [
-        hex(&plan.body),
-        payload,
-        result,
-        state,
-        String::from_utf8(accumulator.finish().expect("a result document")).expect("UTF-8"),
-    ]
+    let body = hex(&plan.body);
+    let done = [(plan, accumulator)];
+    let document = adapter.reduce(&JobProgress { spec: &spec, stages: &finished_stages(&done) }, blobs);
+    [body, payload, result, state, String::from_utf8(document.expect("a result document")).expect("UTF-8")]
 }
 
 /// Compares encodings with a golden file, which `UPDATE_GOLDEN=1` regenerates.
@@ -57,26 +53,25 @@ fn check(name: &str, found: [String; 5]) {
 
 #[test]
 fn null_matches_golden_file() {
-    let found = encodings("null", json!({"shards": 3, "sleep_us": 7, "payload_bytes": 2}), None, |_| vec![0, 0]);
+    let found =
+        encodings("null", json!({"shards": 3, "sleep_us": 7, "payload_bytes": 2}), None, &|_, _| Ok(vec![0, 0]));
     check("null", found);
 }
 
 #[test]
 fn pi_and_barrier_match_golden_files() {
-    let run = |payload: &[u8]| kernel::run(payload, &mut Bare).expect("valid payload");
     let pi = json!({"model": "pi", "samples": 10, "seed": 1});
-    check("pi", encodings("monte_carlo", pi, Some(4), run));
+    check("pi", encodings("monte_carlo", pi, Some(4), &kernel::run));
     let barrier = json!({"model": "barrier", "samples": 40, "seed": 2, "stream": 3, "antithetic": true,
         "params": {"spot": 100, "strike": 95, "rate": 0.03, "dividend_yield": 0.01, "volatility": 0.25, "maturity": 0.5,
             "option": "call", "steps": 3, "barrier": 90, "direction": "down", "knock": "out"},
         "outputs": ["mean", "variance", "stderr", "hist", "quantiles"], "hist": {"edges": [0, 5, 10]},
         "quantiles": [0.25, 0.9], "exact_tail": true});
-    check("barrier", encodings("monte_carlo", barrier, Some(16), run));
+    check("barrier", encodings("monte_carlo", barrier, Some(16), &kernel::run));
 }
 
 #[test]
 fn other_models_match_golden_files() {
-    let run = |payload: &[u8]| kernel::run(payload, &mut Bare).expect("valid payload");
     for (model, params) in [
         ("integral", json!({"expression": "if(x0 < x1, 1, x1^2)", "lower": [0, -1], "upper": [1, 1.5]})),
         ("expr", json!({"expression": "tanh(a*z0) + u1^b", "constants": {"b": 3, "a": 0.5}})),
@@ -89,7 +84,7 @@ fn other_models_match_golden_files() {
     ] {
         let spec = json!({"model": model, "samples": 12, "seed": 2, "stream": 3, "antithetic": model != "portfolio_var", "params": params,
             "outputs": ["mean", "variance", "stderr", "quantiles"], "quantiles": [0.25, 0.9], "exact_tail": true});
-        check(model, encodings("monte_carlo", spec, Some(5), run));
+        check(model, encodings("monte_carlo", spec, Some(5), &kernel::run));
     }
 }
 
@@ -100,7 +95,6 @@ fn bootstrap_matches_golden_file() {
     [1.5f64, -2.0, 0.25].iter().for_each(|value| file.extend(value.to_le_bytes()));
     let spec = json!({"model": "bootstrap", "samples": 12, "seed": 2, "stream": 3,
         "params": {"column": blobs.keep(&file).to_string(), "statistic": "median"}});
-    let run = |payload: &[u8]| kernel::run(payload, &mut MemoryHost::new(&blobs)).expect("valid payload");
-    let found = encodings_on(&blobs, "monte_carlo", spec, Some(5), &run);
+    let found = encodings_on(&blobs, "monte_carlo", spec, Some(5), &kernel::run);
     check("bootstrap", found);
 }

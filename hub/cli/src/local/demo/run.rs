@@ -74,10 +74,7 @@ fn job(samples: u64, shard_cells: Option<u64>) -> Value {
         "spot": CALL.spot, "strike": CALL.strike, "rate": CALL.rate, "dividend_yield": 0.0,
         "volatility": CALL.volatility, "maturity": CALL.maturity, "option": "call",
     });
-    let spec = json!({
-        "model": "european", "params": params, "samples": samples, "seed": 42,
-        "outputs": ["mean", "variance", "stderr"],
-    });
+    let spec = json!({"model": "european", "params": params, "samples": samples, "seed": 42});
     // At this level, every result of a new agent is spot-checked.
     let verify = json!({"mode": "high"});
     json!({"kind": "monte_carlo", "name": "european call", "spec": spec, "shard_cells": shard_cells, "verify": verify})

@@ -174,9 +174,6 @@ fn outputs(cases: &mut Cases) {
         ],
     );
     of.accepted("a single sample", "/samples", json!(1));
-    let tail = json!({"model": "pi", "samples": 1_000_000, "seed": 1, "outputs": ["quantiles"], "quantiles": [0.51],
-        "exact_tail": true});
-    cases.of(KIND, &tail).shard_cells(100_000, "too_large_inline");
 }
 
 fn expressions(cases: &mut Cases) {

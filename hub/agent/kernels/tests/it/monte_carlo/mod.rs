@@ -1,6 +1,7 @@
 //! Tests of `monte_carlo` and their shared fixtures: a job runner and parsers for the oracle data.
 
 mod checks;
+mod coverage;
 mod expression;
 mod models;
 mod oracle_models;
@@ -11,8 +12,7 @@ mod warnings;
 
 use forge_adapters::Registry;
 use forge_adapters::monte_carlo::payload::Payload;
-use forge_adapters::monte_carlo::summary::Summary;
-use forge_conformance::{MemoryBlobs, MemoryHost};
+use forge_conformance::{MemoryBlobs, TestJob};
 use forge_contract::adapter::{Adapters, JobProgress, PlanHints, Reducer};
 use forge_kernels::math::Simd;
 use forge_kernels::monte_carlo as kernel;
@@ -25,23 +25,15 @@ fn adapter() -> &'static dyn Reducer {
     REGISTRY.newest("monte_carlo").and_then(|adapter| adapter.reducer()).expect("built-in kind")
 }
 
-/// Runs a job and returns its result document, its summary and its first shard's payload.
-fn run(spec: &Value, shard_cells: Option<u64>, blobs: &MemoryBlobs) -> (Value, Summary, Payload) {
+/// Runs a job and returns its result document and its first shard's payload.
+fn run(spec: &Value, shard_cells: Option<u64>, blobs: &MemoryBlobs) -> (Value, Payload) {
     let adapter = adapter();
+    let job = TestJob { adapter, spec: spec.clone(), groupings: Vec::new(), blobs, run: &kernel::run };
+    let document = job.job(shard_cells, false).expect("the job succeeds");
     let spec = adapter.check_spec(spec, shard_cells).expect("valid spec").spec;
-    adapter.check_inputs(&spec, blobs).expect("valid inputs");
     let plan = adapter.plan(&JobProgress::new(&spec), PlanHints { shard_cells, cpus: 4 }, blobs).expect("a plan");
-    let mut accumulator = adapter.new_accumulator(&spec, &plan.body);
-    let payload = |shard| adapter.payload(&spec, &plan.body, shard);
-    for shard in 0..plan.shard_count as u32 {
-        let result = kernel::run(&payload(shard), &mut MemoryHost::new(blobs)).expect("valid payload");
-        assert_eq!(adapter.check_result(&spec, &plan.body, shard, &result), 0);
-        accumulator.fold(shard, &result);
-    }
-    let document = accumulator.finish().expect("a result document");
-    let document = serde_json::from_slice(&document).expect("a document is JSON");
-    let summary = Summary::decode(&accumulator.encode()).expect("an encoded accumulator is a summary");
-    (document, summary, Payload::decode(&payload(0)).expect("valid payload"))
+    let payload = Payload::decode(&adapter.payload(&spec, &plan.body, 0)).expect("valid payload");
+    (serde_json::from_slice(&document).expect("a document is JSON"), payload)
 }
 
 /// Evaluates a payload's first samples in batches of the given sizes, and asserts that SIMD does not change a bit.

@@ -3,7 +3,7 @@
 use super::{adapter, evaluated, run};
 
 use forge_adapters::npy::{Dtype, Header};
-use forge_conformance::{MemoryBlobs, TestJob};
+use forge_conformance::{MemoryBlobs, MemoryHost, TestJob};
 use forge_contract::adapter::{JobProgress, NoBlobs, PlanHints, SpecFault};
 use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::{Digest, FailureCode};
@@ -88,11 +88,11 @@ fn simd_and_baseline_give_the_same_result() {
     for model in ["integral", "expr", "heston", "portfolio_var"] {
         let mut spec = good(model);
         spec["samples"] = json!(5_000);
-        let (_, _, payload) = run(&spec, Some(5_000), &MemoryBlobs::default());
+        let (_, payload) = run(&spec, Some(5_000), &MemoryBlobs::default());
         let [baseline, detected] = [Simd::BASELINE, Simd::detect()].map(|simd| {
             let mut shard = ShardRun::with_simd(&payload.encode(), &mut Bare, simd).expect("valid payload");
             shard.advance(payload.count);
-            shard.result()
+            shard.result(&MemoryHost::new(&MemoryBlobs::default())).expect("a result")
         });
         assert_eq!(baseline, detected, "{model}");
     }
@@ -120,21 +120,6 @@ fn non_finite_values_are_counted() {
     let document = conforming(spec, &MemoryBlobs::default());
     assert!(document["nan"].as_u64() > Some(50) && document["inf"].as_u64() > Some(100), "{document}");
     assert_eq!(document["mean"]["value"], Value::Null);
-}
-
-#[test]
-fn results_fit_inline_for_any_distribution() {
-    // Values of both signs and all magnitudes, so the planner cannot assume a range.
-    let wild = "if(u1 < 0.5, -1, 1) * exp((u0 - 0.5) * 1420)";
-    let spec = json!({"model": "expr", "params": {"expression": wild}, "samples": 3_000_000, "seed": 1,
-        "outputs": ["quantiles"], "quantiles": [0.5]});
-    let spec = adapter().check_spec(&spec, None).expect("valid spec").spec;
-    let hints = PlanHints { shard_cells: None, cpus: 1 };
-    let plan = adapter().plan(&JobProgress::new(&spec), hints, &NoBlobs).expect("planning needs no blobs");
-    let result = kernel::run(&adapter().payload(&spec, &plan.body, 0), &mut Bare).expect("a payload");
-    assert_eq!(adapter().check_result(&spec, &plan.body, 0, &result), 0);
-    assert!(result.len() <= INLINE_BYTES_MAX && result.len() > INLINE_BYTES_MAX / 4, "{}", result.len());
-    assert!(plan.shard_count <= 4, "the size of a result does not force small shards: {}", plan.shard_count);
 }
 
 #[test]
@@ -257,9 +242,8 @@ fn large_covariance_is_stored_as_a_triangle() {
 fn quantiles(middle: f64, spread: f64, exact_tail: bool) -> (Vec<f64>, Vec<f64>) {
     let spec = json!({"model": "expr", "params": {"expression": format!("{middle:?} + {spread:?}*z0")}, "samples": 20_000,
         "seed": 1, "outputs": ["quantiles"], "quantiles": LEVELS, "exact_tail": exact_tail});
-    let run = |payload: &[u8], _: &mut dyn forge_kernels::host::Host| kernel::run(payload, &mut Bare);
     let test_job =
-        TestJob { adapter: adapter(), spec, groupings: Vec::new(), blobs: &MemoryBlobs::default(), run: &run };
+        TestJob { adapter: adapter(), spec, groupings: Vec::new(), blobs: &MemoryBlobs::default(), run: &kernel::run };
     let document = test_job.job(None, false).expect("the job succeeds");
     assert_eq!(test_job.job(Some(2_500), false).as_ref(), Ok(&document), "sharding does not affect the result");
     let document: Value = serde_json::from_slice(&document).expect("JSON");
@@ -275,12 +259,10 @@ const LEVELS: [f64; 7] = [0.001, 0.01, 0.25, 0.5, 0.5001, 0.99, 0.999];
 #[test]
 fn quantiles_of_clustered_values_are_ordered_and_within_their_error_bound() {
     let spec = json!({"model": "expr", "params": {"expression": "z0"}, "samples": 1, "seed": 1});
-    let mut normals = evaluated(&run(&spec, None, &MemoryBlobs::default()).2, &[], &[250; 80]);
+    let mut normals = evaluated(&run(&spec, None, &MemoryBlobs::default()).1, &[], &[250; 80]);
     normals.sort_by(f64::total_cmp);
     for (middle, spread) in [(1e9, 1e5), (-1e9, 1e5), (300.0, 1.0), (100.0, 20.0)] {
-        // The `exact_tail` option is slow in a debug build, so it is tested only in the one case where `middle` is
-        // negative.
-        for exact_tail in [false, true].into_iter().filter(|exact_tail| !exact_tail || middle < 0.0) {
+        for exact_tail in [false, true] {
             let (values, errors) = quantiles(middle, spread, exact_tail);
             assert!(values.is_sorted(), "{middle} {exact_tail}: {values:?}");
             for ((q, value), error) in LEVELS.iter().zip(&values).zip(&errors) {
@@ -330,16 +312,7 @@ fn extreme_heston_parameters_pass_the_checks() {
                     spec["outputs"] = json!(ALL);
                     spec["hist"] = json!({"edges": [0, 1]});
                     spec["quantiles"] = json!([0.2, 0.9]);
-                    let checked = adapter().check_spec(&spec, None).expect("valid spec").spec;
-                    let hints = PlanHints { shard_cells: None, cpus: 1 };
-                    let plan =
-                        adapter().plan(&JobProgress::new(&checked), hints, &NoBlobs).expect("planning needs no blobs");
-                    let result =
-                        kernel::run(&adapter().payload(&checked, &plan.body, 0), &mut Bare).expect("a payload");
-                    assert_eq!(adapter().check_result(&checked, &plan.body, 0, &result), 0, "{spec}");
-                    let mut accumulator = adapter().new_accumulator(&checked, &plan.body);
-                    accumulator.fold(0, &result);
-                    assert!(accumulator.finish().is_some());
+                    run(&spec, None, &MemoryBlobs::default());
                 }
             }
         }

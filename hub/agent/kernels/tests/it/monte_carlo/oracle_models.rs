@@ -23,8 +23,8 @@ fn every_sample_matches_an_independent_recomputation() {
         if !column.is_empty() {
             store_column(&mut spec, &column, &blobs);
         }
-        let (document, _, _) = run(&spec, Some(10), &blobs);
-        let (whole, _, payload) = run(&spec, Some(97), &blobs);
+        let (document, _) = run(&spec, Some(10), &blobs);
+        let (whole, payload) = run(&spec, Some(97), &blobs);
         assert_eq!(document, whole, "the sharding does not matter");
 
         assert_matches(&evaluated(&payload, &column, &[3, 64, 1, 29]), &document, expected, &spec);
@@ -49,7 +49,7 @@ fn number(value: &Value) -> f64 {
 fn means_are_within_four_standard_errors_of_closed_forms() {
     for row in forms()["means"].as_array().expect("rows") {
         let spec = json!({"model": row["model"], "params": row["params"], "samples": 400_000, "seed": 20261123});
-        let (document, _, _) = run(&spec, None, &MemoryBlobs::default());
+        let (document, _) = run(&spec, None, &MemoryBlobs::default());
         let mean = number(&document["mean"]["value"]);
         let stderr = number(&document["stderr"]["value"]);
         let expected = number(&row["value"]);
@@ -94,7 +94,7 @@ fn bootstrap_means_have_the_theoretical_mean_and_variance() {
     let mut spec = json!({"model": "bootstrap", "params": {"statistic": "mean"}, "samples": samples as u64, "seed": 3,
         "outputs": ["mean", "variance", "stderr"]});
     store_column(&mut spec, &doubles(&resampled["column"]), &blobs);
-    let (document, _, _) = run(&spec, None, &blobs);
+    let (document, _) = run(&spec, None, &blobs);
     let value = |field: &str| number(&document[field]["value"]);
     assert!((value("mean") - number(&resampled["mean"])).abs() <= 4.0 * value("stderr"));
     assert!((value("variance") / number(&resampled["variance"]) - 1.0).abs() <= 4.0 * (2.5 / samples).sqrt());

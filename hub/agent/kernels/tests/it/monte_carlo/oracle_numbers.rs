@@ -2,7 +2,7 @@
 
 use super::{bits, double, rows};
 use forge_adapters::monte_carlo::document::{mean, standard_error, variance};
-use forge_adapters::monte_carlo::summary::{FORMAT, Summary};
+use forge_adapters::monte_carlo::summary::Summary;
 use forge_kernels::math::Simd;
 use forge_kernels::monte_carlo::exact_sums::ExactSums;
 use serde_json::Value;
@@ -52,7 +52,7 @@ fn summary(values: &[f64]) -> Summary {
     let (sum, squares) = gather.sums();
     let sum = sum.canonical();
     let squares = squares.canonical();
-    Summary { format: FORMAT, count: values.len() as u64, sum, squares, ..Summary::default() }
+    Summary { count: values.len() as u64, sum, squares, ..Summary::default() }
 }
 
 #[test]

@@ -11,8 +11,8 @@ fn every_sample_matches_an_independent_recomputation() {
         let spec = &row["spec"];
         let expected = &row["expected"];
         let blobs = MemoryBlobs::default();
-        let (document, _, payload) = run(spec, Some(50), &blobs);
-        let (whole, _, whole_payload) = run(spec, Some(331), &blobs);
+        let (document, payload) = run(spec, Some(50), &blobs);
+        let (whole, whole_payload) = run(spec, Some(331), &blobs);
         assert_eq!(document, whole, "the sharding does not matter");
         assert_ne!(payload, whole_payload);
 

@@ -1,9 +1,10 @@
 //! Property tests: results are independent of sharding and merge order, and no input makes the checks panic.
 
-use super::adapter;
-use forge_adapters::monte_carlo::summary::Summary;
+use super::{adapter, run};
+use forge_adapters::encoding::{decode, encode};
+use forge_adapters::monte_carlo::summary::ShardResult;
+use forge_conformance::{MemoryBlobs, MemoryHost};
 use forge_contract::adapter::{JobProgress, NoBlobs, Plan, PlanHints};
-use forge_kernels::host::Bare;
 use forge_kernels::monte_carlo as kernel;
 use proptest::prelude::*;
 use serde_json::{Value, json};
@@ -56,34 +57,17 @@ fn planned(spec: &Value, shard_cells: Option<u64>) -> (Vec<u8>, Plan) {
 }
 
 fn result(spec: &[u8], plan: &Plan, shard: u32) -> Vec<u8> {
-    kernel::run(&adapter().payload(spec, &plan.body, shard), &mut Bare).expect("valid payload")
+    kernel::run(&adapter().payload(spec, &plan.body, shard), &mut MemoryHost::new(&MemoryBlobs::default()))
+        .expect("valid payload")
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 48, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn results_do_not_depend_on_shards_or_order(spec in spec(), cells in 1..300u64, order in any::<u64>()) {
-        let (checked, whole) = planned(&spec, Some(1000));
-        let mut accumulator = adapter().new_accumulator(&checked, &whole.body);
-        accumulator.fold(0, &result(&checked, &whole, 0));
-        let document = accumulator.finish().expect("a result document");
-        let state = accumulator.encode();
-
-        let (checked, plan) = planned(&spec, Some(cells));
-        let mut shards: Vec<u32> = (0..plan.shard_count as u32).collect();
-        shards.sort_by_key(|s| u64::from(*s + 1).wrapping_mul(order | 1).rotate_left(23).wrapping_mul(0x9E37_79B9_7F4A_7C15));
-        let mut accumulator = adapter().new_accumulator(&checked, &plan.body);
-        for (i, shard) in shards.iter().enumerate() {
-            let result = result(&checked, &plan, *shard);
-            prop_assert_eq!(adapter().check_result(&checked, &plan.body, *shard, &result), 0);
-            accumulator.fold(*shard, &result);
-            if i % 5 == 1 {
-                accumulator = adapter().decode_accumulator(&checked, &plan.body, &accumulator.encode()).expect("an encoded accumulator can be decoded");
-            }
-        }
-        prop_assert_eq!(accumulator.encode(), state);
-        prop_assert_eq!(accumulator.finish().expect("a result document"), document);
+    fn results_do_not_depend_on_shards_or_order(spec in spec(), cells in 1..300u64) {
+        let blobs = MemoryBlobs::default();
+        prop_assert_eq!(run(&spec, Some(cells), &blobs).0, run(&spec, Some(1000), &blobs).0);
     }
 
     #[test]
@@ -104,9 +88,11 @@ proptest! {
     #[test]
     fn accumulator_with_more_nans_than_samples_is_rejected(spec in spec(), nan in 1..u64::MAX) {
         let (checked, plan) = planned(&spec, Some(100));
-        let mut summary = Summary::decode(&result(&checked, &plan, 0)).expect("a result is a summary");
-        summary.nan = summary.count.saturating_add(nan);
-        prop_assert!(adapter().decode_accumulator(&checked, &plan.body, &summary.encode()).is_none());
+        let ShardResult { mut moments, .. } = decode(&result(&checked, &plan, 0)).expect("a result");
+        // The zero is the length of the list of blobs.
+        prop_assert!(adapter().decode_accumulator(&checked, &plan.body, &encode(&(&moments, 0u8))).is_some());
+        moments.nan = moments.count.saturating_add(nan);
+        prop_assert!(adapter().decode_accumulator(&checked, &plan.body, &encode(&(&moments, 0u8))).is_none());
     }
 
     #[test]
