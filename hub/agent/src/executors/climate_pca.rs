@@ -59,8 +59,8 @@ fn read_slab(
     }
     let is_valid = |source: &Source| {
         source.grid.is_consistent()
-            && source.member.is_consistent()
-            && source.annotations.is_consistent(&source.grid, source.member.samples)
+            && source.contents.is_consistent()
+            && source.annotations.is_consistent(&source.grid, source.contents.samples)
             && source.sample_values().is_multiple_of(source.runs)
             && source.version_stride.is_none_or(|stride| source.grid.points().is_multiple_of(stride))
             && !slab.is_empty()

@@ -68,7 +68,7 @@ fn extract(variable: Option<&str>, first: u64) -> Result<(), Fault> {
     if first == 0 {
         source.inspect(&file).map_err(to_job_fault)?;
     }
-    let end = source.member.samples.min(first + slab_samples(&file.header, &source));
+    let end = source.contents.samples.min(first + slab_samples(&file.header, &source));
     let slab = source.read(&file, first..end).map_err(to_job_fault)?;
     let written = fs::write(SOURCE, encode(&source)).and_then(|()| fs::write(SLAB, slab));
     written.map_err(|error| disk::fault(FailureCode::ScratchUnwritable, "the scratch directory", &error))
@@ -78,7 +78,7 @@ fn extract(variable: Option<&str>, first: u64) -> Result<(), Fault> {
 fn slab_samples(header: &Header, source: &Source) -> u64 {
     let [usual_samples, samples_max] =
         [SLAB_BYTES, hdf5_slab_bytes_max(header.file_bytes)].map(|bytes| (bytes / source.sample_bytes()).max(1));
-    if source.member.samples <= usual_samples {
+    if source.contents.samples <= usual_samples {
         return usual_samples;
     }
     let read_chunk_samples = || {

@@ -129,8 +129,8 @@ pub fn of_source(
     source: &Source,
     slab: &[u8],
 ) -> Result<Vec<f64>, SpecFault> {
-    let name = &source.member.variable;
-    let samples = source.member.samples;
+    let name = &source.contents.variable;
+    let samples = source.contents.samples;
     if samples > 1 {
         let detail = format!("`{name}` has an axis of length {samples} that is not recognized as spatial");
         return Err(fault(detail, "set `area_var` to a variable without time, whose `standard_name` is \"cell_area\""));

@@ -3,7 +3,7 @@
 use super::calendar::Times;
 use super::grid::{Coordinate, Grid, ROUNDING_DEGREES};
 use super::members::{Members, field_fault};
-use super::source::{Member, SAMPLES_MAX};
+use super::source::{Contents, SAMPLES_MAX};
 use super::spec::{Center, Latitude, MEMBERS_MAX, MODES_DEFAULT, Output, Spec, Weights};
 use super::stage::Size;
 use super::{area, memory, timeline, units};
@@ -48,7 +48,7 @@ pub struct Catalog {
     /// The covariance divisor.
     pub divisor: u64,
     pub units: String,
-    /// The coarsest [`Member::resolution`].
+    /// The coarsest [`Contents::resolution`].
     pub resolution: f64,
     pub warnings: Vec<String>,
 }
@@ -62,7 +62,7 @@ impl Catalog {
         spec: &Spec,
         members: &Members,
         mut grid: Grid,
-        files: &[Member],
+        files: &[Contents],
         areas: Option<Vec<f64>>,
         blobs: &dyn Blobs,
     ) -> Result<Catalog, SpecFault> {
@@ -77,7 +77,7 @@ impl Catalog {
             let detail = format!("2 to {SAMPLES_MAX} samples are required, got {samples}");
             return Err(field_fault(members.pointer(), code, detail, fix));
         }
-        let held_bytes: u64 = files.iter().map(Member::memory_bytes).sum();
+        let held_bytes: u64 = files.iter().map(Contents::memory_bytes).sum();
         memory::reserve(blobs, held_bytes + memory::members_bytes(members) + memory::catalog_bytes(samples, points))
             .map_err(|fault| FileFault::from(fault).at(members.pointer()))?;
         let (spans, mut warnings) = spans(members, files);
@@ -157,7 +157,7 @@ pub fn strict_fault(members: &Members, warning: &str) -> SpecFault {
 
 /// Compares each member with the first. Returns each one's span (its range of samples and its unit conversion), and the
 /// warnings about individual files.
-fn spans(members: &Members, files: &[Member]) -> (Vec<Span>, Vec<String>) {
+fn spans(members: &Members, files: &[Contents]) -> (Vec<Span>, Vec<String>) {
     let reference = &files[0];
     let mut seen_blobs = BTreeSet::new();
     // Each warning, the first member that it applies to, and the number of further ones.

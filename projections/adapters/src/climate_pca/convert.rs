@@ -7,7 +7,7 @@ use super::area::{self, AreaFile};
 use super::catalog::Catalog;
 use super::grid::Grid;
 use super::members::{FILES_MAX, Members, field_fault, job_fault};
-use super::source::{Format, Member, SAMPLES_MAX};
+use super::source::{Contents, Format, SAMPLES_MAX};
 use super::spec::Spec;
 use super::stage::{Conversion, Input, Piece, ShardResult};
 use super::{cf, memory};
@@ -58,7 +58,7 @@ pub struct Listing {
     /// The grid of the first file, which the others match.
     pub grid: Grid,
     #[serde(deserialize_with = "at_most::<_, _, RUN_FILES_MAX>")]
-    pub members: Vec<Member>,
+    pub files: Vec<Contents>,
     #[serde(deserialize_with = "at_most::<_, _, RUN_PIECES_MAX>")]
     pub pieces: Vec<Piece>,
     /// The area of each point in canonical order, if this shard read them.
@@ -79,14 +79,14 @@ impl Listing {
         }
         memory::reserve(blobs, held_bytes + memory::listing_bytes(bytes))?;
         let Some(listing) = decode::<Listing>(&blobs.whole(blob, LISTING_BYTES_MAX)?) else { return Ok(None) };
-        let Listing { grid, areas, members, pieces, annotations, .. } = &listing;
+        let Listing { grid, areas, files, pieces, annotations, .. } = &listing;
         // This is a closure so that the sum is taken only after each piece has been checked, and cannot overflow.
         let sample_count = || pieces.iter().map(|piece| piece.samples).sum::<u64>();
         let is_valid = grid.is_consistent()
             && areas.as_ref().is_none_or(|areas| areas.len() as u64 == grid.points() && area::check(areas).is_ok())
-            && members.iter().all(Member::is_consistent)
+            && files.iter().all(Contents::is_consistent)
             && pieces.iter().all(|piece| (1..=SAMPLES_MAX).contains(&piece.samples))
-            && members.iter().map(|member| member.samples).sum::<u64>() == sample_count()
+            && files.iter().map(|file| file.samples).sum::<u64>() == sample_count()
             && annotations.is_consistent(grid, sample_count());
         Ok(if is_valid { Some(listing) } else { None })
     }
@@ -162,7 +162,7 @@ pub fn check_headers(spec: &Spec, blobs: &dyn Blobs) -> Result<(), SpecFault> {
     // Called only to check the limit on the total size.
     sizes(&members, blobs)?;
     let mut first_grid: Option<Grid> = None;
-    let mut files: Vec<Member> = Vec::new();
+    let mut files: Vec<Contents> = Vec::new();
     let metered = Metered { blobs, read_bytes: Cell::new(0) };
     let mut held_bytes = memory::members_bytes(&members);
     for (index, (blob, _)) in members.files.iter().enumerate() {
@@ -171,14 +171,14 @@ pub fn check_headers(spec: &Spec, blobs: &dyn Blobs) -> Result<(), SpecFault> {
             return Ok(());
         }
         let (_, source) = cf::open(&metered, blob, format, &selection).map_err(|fault| members.blame(index, fault))?;
-        held_bytes += source.member.memory_bytes();
+        held_bytes += source.contents.memory_bytes();
         let grid_bytes = memory::POINT_BYTES * source.grid.points();
         memory::reserve(blobs, held_bytes + grid_bytes).map_err(unreadable(&members, index))?;
         match &first_grid {
             Some(first_grid) => first_grid.check_matches(&source.grid).map_err(|fault| members.blame(index, fault))?,
             None => first_grid = Some(source.grid),
         }
-        files.push(source.member);
+        files.push(source.contents);
     }
     let grid = first_grid.expect("a spec has members");
     let blame_area = |fault| FileFault::from(fault).at(area::POINTER);
@@ -252,7 +252,7 @@ pub struct Combined {
 pub fn combine(spec: &Spec, results: &[ShardResult], blobs: &dyn Blobs) -> Result<Combined, Fault> {
     let members = Members::of(spec, blobs).map_err(job_fault)?;
     let mut first_grid: Option<Grid> = None;
-    let mut files: Vec<Member> = Vec::new();
+    let mut files: Vec<Contents> = Vec::new();
     let mut pieces: Vec<Piece> = Vec::new();
     let mut held_bytes = memory::members_bytes(&members);
     let mut areas = None;
@@ -274,8 +274,8 @@ pub fn combine(spec: &Spec, results: &[ShardResult], blobs: &dyn Blobs) -> Resul
                 annotations = listing.annotations;
             }
         }
-        held_bytes += listing.members.iter().map(Member::memory_bytes).sum::<u64>();
-        files.extend(listing.members);
+        held_bytes += listing.files.iter().map(Contents::memory_bytes).sum::<u64>();
+        files.extend(listing.files);
         pieces.extend(listing.pieces);
         if pieces.len() > PIECES_MAX {
             let detail = format!("the uncompressed field exceeds {PIECES_MAX} pieces of {} MiB", PIECE_BYTES_MAX >> 20);

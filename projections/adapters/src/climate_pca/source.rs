@@ -32,7 +32,7 @@ const COMPARED_VALUES_MAX: u64 = 1 << 20;
 
 /// What a file says about its samples.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
-pub struct Member {
+pub struct Contents {
     pub samples: u64,
     /// The name of the analysed variable. Empty if unknown, like `units`.
     pub variable: String,
@@ -46,7 +46,7 @@ pub struct Member {
     pub warnings: Vec<String>,
 }
 
-impl Member {
+impl Contents {
     /// Whether a description from an untrusted source is within the limits.
     pub fn is_consistent(&self) -> bool {
         let fits = |times: &Times| {
@@ -61,7 +61,7 @@ impl Member {
     /// Returns an upper bound on the memory that this description takes.
     pub fn memory_bytes(&self) -> u64 {
         let texts: usize = self.warnings.iter().chain([&self.variable, &self.units]).map(|text| text.len() + 64).sum();
-        (3 * size_of::<Member>() + texts) as u64 + 16 * self.samples
+        (3 * size_of::<Contents>() + texts) as u64 + 16 * self.samples
     }
 }
 
@@ -69,7 +69,7 @@ impl Member {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Source {
     pub grid: Grid,
-    pub member: Member,
+    pub contents: Contents,
     pub decoding: Decoding,
     /// The index of the variable in the header.
     pub variable: usize,
@@ -98,7 +98,7 @@ impl Source {
             if self.is_moving_coordinate(file, variable)? {
                 let name = excerpt(&variable.name);
                 let effect = "all samples were given the positions of the first; regrid them to a fixed grid";
-                self.member.warnings.push(format!("`{name}` changes over time, but {effect}"));
+                self.contents.warnings.push(format!("`{name}` changes over time, but {effect}"));
                 break;
             }
         }
@@ -116,7 +116,7 @@ impl Source {
         let sample_dimension = self.axis.map(|axis| field.dimensions[axis]);
         let axis = variable.dimensions.iter().position(|dimension| Some(*dimension) == sample_dimension);
         let count = file.header().shape(variable).into_iter().fold(1, u64::saturating_mul);
-        let points = count / self.member.samples;
+        let points = count / self.contents.samples;
         let Some(axis) = axis else { return Ok(false) };
         if !is_coordinate || !(1..=self.grid.points()).contains(&points) {
             return Ok(false);
@@ -124,8 +124,8 @@ impl Source {
 
         let samples_per_read = (COMPARED_VALUES_MAX / points).max(1);
         // Compare each sample with the one before it.
-        for first in (1..self.member.samples).step_by(samples_per_read as usize) {
-            let end = self.member.samples.min(first + samples_per_read);
+        for first in (1..self.contents.samples).step_by(samples_per_read as usize) {
+            let end = self.contents.samples.min(first + samples_per_read);
             let earlier = file.read(variable, Some((axis, first - 1..end - 1)))?;
             if file.read(variable, Some((axis, first..end)))? != earlier {
                 return Ok(true);

@@ -2,7 +2,7 @@
 
 use super::calendar::Times;
 use super::members::{Members, field_fault};
-use super::source::Member;
+use super::source::Contents;
 use super::spec::{Center, Deseasonalize, Spec};
 use super::stage::Size;
 use crate::results::format::counted;
@@ -14,7 +14,7 @@ use forge_contract::adapter::SpecFault;
 use forge_event::FailureCode;
 
 /// Returns the times of all samples, or `None` unless all members have comparable ones.
-pub fn join(members: &Members, files: &[Member], warnings: &mut Vec<String>) -> Option<Times> {
+pub fn join(members: &Members, files: &[Contents], warnings: &mut Vec<String>) -> Option<Times> {
     let calendar = files.iter().find_map(|file| file.times.as_ref())?.calendar;
     let mut seconds = Vec::new();
     for (index, file) in files.iter().enumerate() {
@@ -33,7 +33,7 @@ pub fn join(members: &Members, files: &[Member], warnings: &mut Vec<String>) -> 
 }
 
 /// Returns warnings about repeated times, backward steps and gaps.
-fn irregularities(members: &Members, files: &[Member], times: &Times) -> Vec<String> {
+fn irregularities(members: &Members, files: &[Contents], times: &Times) -> Vec<String> {
     let seconds = &times.seconds;
     // The index of the file that each sample comes from.
     let file_of_sample: Vec<u32> =
@@ -79,7 +79,7 @@ fn irregularities(members: &Members, files: &[Member], times: &Times) -> Vec<Str
 pub fn groups(
     spec: &Spec,
     members: &Members,
-    files: &[Member],
+    files: &[Contents],
     warnings: &mut Vec<String>,
 ) -> Result<(Vec<u32>, u64), SpecFault> {
     // The index and size of each group, by member, month and day. A part of the key that does not matter is 0.
@@ -128,7 +128,7 @@ pub fn groups(
 pub fn trend_times(
     size: Size,
     members: &Members,
-    files: &[Member],
+    files: &[Contents],
     times: Option<&Times>,
     groups: &[u32],
     warnings: &mut Vec<String>,

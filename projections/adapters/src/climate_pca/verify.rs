@@ -7,7 +7,7 @@ use super::anomalies::{Anomalies, PARTLY_MISSING, bits_of, dot, doubles, restore
 use super::convert::{Listing, RUN_PIECES_MAX};
 use super::memory;
 use super::solution::{self, NEGLIGIBLE, Solution};
-use super::source::{Format, Member};
+use super::source::{Contents, Format};
 use super::stage::{Conversion, Input, ShardResult, Stage, Step};
 use crate::check_rng::CheckRng;
 use crate::npy::{Dtype, Header};
@@ -74,12 +74,12 @@ fn check_listing(conversion: &Conversion, shard: usize, result: &[Digest], blobs
     let is_complete = |listing: &Listing| {
         // Later stages are priced by the number of values, so an agent must not be able to inflate it. An uncompressed
         // file cannot have more values than bytes.
-        let fits = |(member, file): (&Member, &Input)| {
-            file.format == Format::Hdf5 || member.samples * listing.grid.points() <= file.bytes
+        let fits = |(contents, file): (&Contents, &Input)| {
+            file.format == Format::Hdf5 || contents.samples * listing.grid.points() <= file.bytes
         };
-        listing.members.len() == files.len()
+        listing.files.len() == files.len()
             && listing.areas.is_some() == conversion.area_of(shard).is_some()
-            && listing.members.iter().zip(files).all(fits)
+            && listing.files.iter().zip(files).all(fits)
             && listing.pieces.iter().map(|piece| &piece.blob).eq(&result[1..])
     };
     let Some(listing) = Listing::read(blobs, &result[0], 0)?.filter(is_complete) else { return Ok(CHECK_FORM) };

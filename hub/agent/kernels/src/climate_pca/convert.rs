@@ -12,7 +12,7 @@ use forge_adapters::climate_pca::cf;
 use forge_adapters::climate_pca::convert::{Listing, PIECE_BYTES_MAX, RUN_PIECES_MAX, SLAB_BYTES};
 use forge_adapters::climate_pca::grid::Grid;
 use forge_adapters::climate_pca::members::{Members, job_fault, unnamed};
-use forge_adapters::climate_pca::source::{Format, Member, PlainFile, Source};
+use forge_adapters::climate_pca::source::{Contents, Format, PlainFile, Source};
 use forge_adapters::climate_pca::spec::{Mask, Selection};
 use forge_adapters::climate_pca::stage::{Conversion, Input, Piece, ShardResult};
 use forge_adapters::encoding::encode;
@@ -51,11 +51,11 @@ pub fn run(
         samples: 0,
         dtype: Dtype::F32,
     };
-    let mut members = Vec::new();
+    let mut files = Vec::new();
     for (index, input) in inputs.iter().enumerate() {
         let part = (index as u64, inputs.len() as u64);
         match output.add(input, &conversion.selection, part, host, hdf5) {
-            Ok(member) => members.push(member),
+            Ok(contents) => files.push(contents),
             Err(Stop::Failed { code, detail }) => {
                 let manifest_members =
                     conversion.manifest.and_then(|manifest| Members::of_manifest(&manifest, host.blobs()).ok());
@@ -75,7 +75,7 @@ pub fn run(
         Stop::Failed { code, detail } => Stop::failed(code, format!("cell areas: {}", area::reworded(&detail))),
         other => other,
     })?;
-    let listing = Listing { grid, members, pieces: output.pieces, areas, annotations: output.annotations };
+    let listing = Listing { grid, files, pieces: output.pieces, areas, annotations: output.annotations };
     let pieces = listing.pieces.iter().map(|piece| piece.blob);
     Ok(ShardResult(core::iter::once(host.put(&encode(&listing))?).chain(pieces).collect()))
 }
@@ -117,7 +117,7 @@ fn open<'a>(
     let mut described = source.clone();
     described.inspect(&PlainFile { blobs: host.blobs(), blob: &input.blob, header: &header })?;
     let slabs = move |first: u64, host: &mut dyn Host| {
-        let end = source.member.samples.min(first + (SLAB_BYTES / source.sample_bytes()).max(1));
+        let end = source.contents.samples.min(first + (SLAB_BYTES / source.sample_bytes()).max(1));
         Ok(source.read(&PlainFile { blobs: host.blobs(), blob: &input.blob, header: &header }, first..end)?)
     };
     Ok((described, Box::new(slabs)))
@@ -145,7 +145,7 @@ impl Output {
         part: (u64, u64),
         host: &mut dyn Host,
         hdf5: Hdf5Reader<'_>,
-    ) -> Result<Member, Stop> {
+    ) -> Result<Contents, Stop> {
         let (mut source, mut slabs) = open(input, selection, host, hdf5)?;
         let annotations = core::mem::take(&mut source.annotations);
         if let Some(grid) = &self.grid {
@@ -166,7 +166,7 @@ impl Output {
         let fill_marker = if selection.mask == Mask::Fill { f64::NAN } else { f64::INFINITY };
         let order = source.grid.order(source.is_fortran);
         let (file_index, file_count) = part;
-        let samples = source.member.samples;
+        let samples = source.contents.samples;
         let mut stored = vec![0.0; source.sample_values() as usize];
         let run_points = stored.len() / source.runs as usize;
         let run_bytes = (source.sample_bytes() / source.runs) as usize;
@@ -193,9 +193,9 @@ impl Output {
                 sample += 1;
             }
         }
-        let mut member = Member { resolution: source.decoding.resolution(f64::max(high, -low)), ..source.member };
-        member.warnings.extend([low, high].into_iter().find_map(sentinel_warning));
-        Ok(member)
+        let mut contents = Contents { resolution: source.decoding.resolution(f64::max(high, -low)), ..source.contents };
+        contents.warnings.extend([low, high].into_iter().find_map(sentinel_warning));
+        Ok(contents)
     }
 
     /// Appends the values of a sample in this `order`. Flushes the earlier samples first if it would not fit.

@@ -73,7 +73,7 @@ impl Annotations {
                 Companion { name: name.clone(), role, axes, attributes, values }
             });
             match companion {
-                Ok(companion) if companion.is_consistent(&source.grid, source.member.samples) => {
+                Ok(companion) if companion.is_consistent(&source.grid, source.contents.samples) => {
                     annotations.keep(companion)
                 }
                 Ok(_) => annotations.omissions.add(Reason::Unsupported, &name),
@@ -130,7 +130,7 @@ fn references<'a>(variable: &'a Variable, attributes: &[&str]) -> BTreeSet<&'a s
 }
 
 /// The axes and the values of a variable, or why they cannot be copied.
-type Contents = Result<(Vec<Axis>, AttributeValue), Reason>;
+type Copied = Result<(Vec<Axis>, AttributeValue), Reason>;
 
 struct Reader<'a> {
     file: &'a dyn Dataset,
@@ -200,7 +200,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a variable's axes and values, or returns the reason why the output omits it.
-    fn contents(&self, variable: &Variable, role: Role) -> Result<Contents, FileFault> {
+    fn contents(&self, variable: &Variable, role: Role) -> Result<Copied, FileFault> {
         let mut axes = Vec::from_iter(variable.dimensions.iter().filter_map(|dimension| self.axis(*dimension)));
         if axes.contains(&Axis::Sample) && axes.iter().any(|axis| matches!(axis, Axis::Grid(_))) {
             return Ok(Err(Reason::PerValue));
