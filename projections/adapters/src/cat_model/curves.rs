@@ -1,6 +1,8 @@
 //! Exceedance curves: OEP and exceedance frequency from the ELT, and AEP and TVaR from simulated years.
 
+use super::ensemble::Ensemble;
 use crate::exact_sum::{Sum, total};
+use crate::results::report::Z_95;
 use crate::shard_size::largest_fit;
 use alloc::vec::Vec;
 use core::cmp::Ordering;
@@ -9,6 +11,14 @@ use core::cmp::Ordering;
 pub const BATCHES: usize = 10;
 /// Number of events between stored prefix sums.
 const PREFIX_STRIDE: usize = 4096;
+
+/// A loss and the bounds of its 95% confidence interval. The upper bound is infinite if the sample is too small.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub struct Interval {
+    pub loss: f64,
+    pub low: f64,
+    pub high: f64,
+}
 
 /// The annual rate of exceedance as a function of loss.
 #[derive(Debug)]
@@ -70,9 +80,35 @@ impl Exceedance {
         self.smallest(|rate| 1.0 - core_math::exp(-rate) <= 1.0 / period)
     }
 
+    /// Returns a loss that is exceeded at the annual `rate`, with its confidence interval. Its bounds are the losses at
+    /// the ends of the interval for that rate.
+    pub fn interval(&self, loss: f64, rate: f64, ensemble: &Ensemble<'_>) -> Interval {
+        let margin = Z_95 * ensemble.standard_error(|event| exceeds(event, loss));
+        if margin == 0.0 || rate.is_infinite() {
+            return Interval { loss, low: loss, high: loss };
+        }
+        // A count of rare events is discrete and skewed. The two corrections cancel at the lower end of its interval,
+        // and add up to one event at the upper end.
+        let position = self.events.partition_point(|(event, _)| *event > loss);
+        let event_rate = self.events.get(position).map_or(0.0, |(_, rate)| *rate);
+        let low = self.smallest(|exceeded| exceeded <= rate + margin + event_rate);
+        let high = if margin < rate { self.smallest(|exceeded| exceeded <= rate - margin) } else { f64::INFINITY };
+        Interval { loss, low, high }
+    }
+
     /// Returns the rate of the event with the largest loss, if any.
     pub fn rate_of_largest(&self) -> Option<f64> {
         self.events.first().map(|(_, rate)| *rate)
+    }
+}
+
+/// Returns 1 if `loss` exceeds `threshold`, and 0 if it falls short. A tie counts as a half, because an estimated
+/// threshold is itself one of the losses, and the true one may lie on either side of it.
+fn exceeds(loss: f64, threshold: f64) -> f64 {
+    match loss.total_cmp(&threshold) {
+        Ordering::Less => 0.0,
+        Ordering::Equal => 0.5,
+        Ordering::Greater => 1.0,
     }
 }
 
@@ -84,6 +120,8 @@ fn descending(a: f64, b: f64) -> Ordering {
 #[derive(Debug)]
 pub struct Annual {
     sorted: Vec<f64>,
+    /// The total loss of the worst 0, 1, 2, … years.
+    totals: Vec<f64>,
     /// [`BATCHES`] equal-sized batches of years, each sorted in descending order. Leftover years are excluded.
     batches: Vec<Vec<f64>>,
 }
@@ -100,27 +138,56 @@ impl Annual {
         let batches = (0..BATCHES)
             .map(|i| largest_first(years[i * years_per_batch..(i + 1) * years_per_batch].to_vec()))
             .collect();
-        Annual { sorted: largest_first(years), batches }
+        let sorted = largest_first(years);
+        let mut totals = alloc::vec![0.0; sorted.len() + 1];
+        for (rank, loss) in sorted.iter().enumerate() {
+            totals[rank + 1] = totals[rank] + loss;
+        }
+        Annual { sorted, totals, batches }
     }
 
-    /// Returns the aggregate annual (AEP) loss for a return period, and the bounds of its 95% confidence interval.
+    /// Returns the aggregate annual (AEP) loss for a return period.
     ///
-    /// The interval is distribution-free, based on order statistics. With too few years, its upper bound is infinite.
-    pub fn loss(&self, period: f64) -> (f64, f64, f64) {
-        let value = quantile(&self.sorted, period);
+    /// The interval is based on order statistics. Their ranks allow for both the simulated years and the perturbed tracks.
+    pub fn loss(&self, period: f64, ensemble: &Ensemble<'_>) -> Interval {
+        let loss = quantile(&self.sorted, period);
         let count = self.sorted.len();
+        // One more event pushes those years over `loss` that fall short of it by less than the event's loss.
+        let years_over = self.years_over(loss);
+        let track_margin = Z_95 * ensemble.standard_error(|event| self.years_over(loss - event) - years_over);
+        // The two errors are independent, so they add in quadrature.
+        let widening = |bound: usize| {
+            let year_margin = (bound as f64 - count as f64 / period).abs();
+            libm::round(libm::sqrt(year_margin * year_margin + track_margin * track_margin) - year_margin) as usize
+        };
         let (least, most) = binomial_range(count, 1.0 / period);
+        let least = least.saturating_sub(widening(least));
+        let most = most + widening(most);
         // With 95% confidence, between `least` and `most` years exceed the true quantile. The years are sorted with the
         // largest loss first, so the smaller count gives the upper bound.
         let high = least.checked_sub(1).map_or(f64::INFINITY, |rank| self.sorted[rank]);
         let low = self.sorted.get(most).copied().unwrap_or(0.0);
-        (value, low, high)
+        Interval { loss, low, high }
     }
 
-    /// Returns the TVaR, the mean loss of the worst `1/period` of years, and its batch-means standard error.
+    /// Returns the number of years whose loss [`exceeds`] a threshold.
+    fn years_over(&self, threshold: f64) -> f64 {
+        let above = self.sorted.partition_point(|loss| *loss > threshold);
+        let tied = self.sorted[above..].partition_point(|loss| *loss == threshold);
+        above as f64 + 0.5 * tied as f64
+    }
+
+    /// Returns the mean amount by which a year's loss exceeds a threshold, which is the stop-loss premium.
+    fn stop_loss(&self, threshold: f64) -> f64 {
+        let above = self.sorted.partition_point(|loss| *loss > threshold);
+        (self.totals[above] - above as f64 * threshold) / self.sorted.len() as f64
+    }
+
+    /// Returns the TVaR, the mean loss of the worst `1/period` of years, and its standard error. The years' part of
+    /// that comes from batch means.
     ///
     /// The standard error is NaN if a batch has fewer than `period` years.
-    pub fn tail(&self, period: f64) -> (f64, f64) {
+    pub fn tail(&self, period: f64, ensemble: &Ensemble<'_>) -> (f64, f64) {
         let value = tail_mean(&self.sorted, period);
         let years_per_batch = self.batches.first().map_or(0, Vec::len);
         if (years_per_batch as f64) < period {
@@ -130,7 +197,11 @@ impl Annual {
         let n = BATCHES as f64;
         let mean = total(means.iter().copied()) / n;
         let squares = total(means.iter().map(|m| (m - mean) * (m - mean)));
-        (value, libm::sqrt(squares / (n - 1.0) / n))
+        // The TVaR is the AEP loss plus `period` times the stop-loss premium above it.
+        let threshold = quantile(&self.sorted, period);
+        let premium = self.stop_loss(threshold);
+        let track_error = period * ensemble.standard_error(|event| self.stop_loss(threshold - event) - premium);
+        (value, libm::sqrt(squares / (n - 1.0) / n + track_error * track_error))
     }
 }
 
@@ -196,6 +267,9 @@ pub fn binomial_range(n: usize, p: f64) -> (usize, usize) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cat_model::spec::Spec;
+    use crate::faults::Faults;
+    use forge_event::Digest;
 
     #[test]
     fn return_periods_are_exact_with_ties_and_equal_rates() {
@@ -232,12 +306,17 @@ mod tests {
 
     #[test]
     fn tvar_is_the_mean_of_the_worst_years() {
+        let spec = serde_json::json!({"tracks": Digest::default(), "exposure": Digest::default()});
+        let spec = Spec::read(&spec, &mut Faults::default()).expect("a valid spec");
+        let unperturbed = &Ensemble { spec: &spec, losses: &[] };
         let years = Annual::new((1..=100).map(f64::from).collect());
-        assert_eq!(years.loss(10.0), (90.0, 84.0, 96.0));
-        assert_eq!(years.tail(10.0).0, 95.5);
-        assert_eq!(years.tail(8.0).0, ((89..=100).sum::<i32>() as f64 + 0.5 * 88.0) / 12.5);
-        assert!(years.tail(11.0).1.is_nan() && years.tail(10.0).1 > 0.0);
+        let tail = |period| years.tail(period, unperturbed);
+        assert_eq!(years.loss(10.0, unperturbed), Interval { loss: 90.0, low: 84.0, high: 96.0 });
+        assert_eq!(tail(10.0).0, 95.5);
+        assert_eq!(tail(8.0).0, ((89..=100).sum::<i32>() as f64 + 0.5 * 88.0) / 12.5);
+        assert!(tail(11.0).1.is_nan() && tail(10.0).1 > 0.0);
         let few = Annual::new(alloc::vec![3.0]);
-        assert_eq!((few.loss(100.0), few.tail(100.0).0), ((3.0, 3.0, f64::INFINITY), 3.0));
+        assert_eq!(few.loss(100.0, unperturbed), Interval { loss: 3.0, low: 3.0, high: f64::INFINITY });
+        assert_eq!(few.tail(100.0, unperturbed).0, 3.0);
     }
 }

@@ -1,13 +1,14 @@
 //! Computes the result document and writes the event loss table as CSV.
 
-use super::curves::{Annual, Exceedance};
+use super::curves::{Annual, Exceedance, Interval};
 use super::elt::{self, ROW_BYTES, Row, floats};
+use super::ensemble::Ensemble;
 use super::formats::{Events, Parsed, YEAR_BYTES};
 use super::memory;
 use super::plan::records;
-use super::result::{AggregateLoss, CatModelResult, Loss, Losses, TailLoss};
+use super::result::{CatModelResult, Loss, Losses, TailLoss};
 use super::spec::Spec;
-use crate::exact_sum::{total, total_of_products};
+use crate::exact_sum::total_of_products;
 use crate::results::format::{counted, percent};
 use crate::results::{Document, Float};
 use crate::shard_results::ShardResults;
@@ -86,7 +87,7 @@ pub fn document(
     if rate_of_largest.is_none() {
         warnings.push(why_zero(spec, wind_max, ground_up.as_ref().is_some_and(|(_, largest)| largest.is_some())));
     }
-    warnings.extend(range_warnings(spec, rate_of_largest));
+    warnings.extend(range_warnings(spec, &gross, rate_of_largest));
     let total_value = Float(parsed.exposure.total_value);
     let ground_up = ground_up.map(|(losses, _)| losses);
     Ok(CatModelResult { cells, total_value, years: spec.years, elt, gross, ground_up, warnings }.encode())
@@ -95,49 +96,40 @@ pub fn document(
 /// Returns the statistics of either the gross or the ground-up losses, and the rate of the largest event if any has a
 /// loss.
 fn losses(spec: &Spec, Perspective { events, years }: Perspective) -> (Losses, Option<f64>) {
-    let rate = |cell: usize| spec.cell_rate((cell as u64 / spec.cells_per_track()) as usize);
-    let losses_and_rates = events.iter().enumerate().map(|(cell, loss)| (*loss, rate(cell)));
-    let curve = Exceedance::new(losses_and_rates.clone());
-    let periods = || spec.return_periods.iter().copied();
-    let points = |loss: fn(&Exceedance, f64) -> f64| {
-        periods().map(|return_period| Loss { return_period, loss: Float(loss(&curve, return_period)) }).collect()
+    let ensemble = &Ensemble { spec, losses: &events };
+    let curve = Exceedance::new(ensemble.events());
+    let annual = spec.years_simulated.map(|_| Annual::new(years));
+    let mut losses = Losses {
+        aal: Float(total_of_products(ensemble.events())),
+        aal_stderr: Float(if spec.members == 0 { f64::NAN } else { ensemble.standard_error(|loss| loss) }),
+        oep: Vec::new(),
+        frequency: Vec::new(),
+        aep: Vec::new(),
+        tvar: Vec::new(),
     };
-    let mut aep = Vec::new();
-    let mut tvar = Vec::new();
-    if spec.years_simulated.is_some() {
-        let annual = Annual::new(years);
-        for return_period in periods() {
-            let (loss, low, high) = annual.loss(return_period);
-            aep.push(AggregateLoss { return_period, loss: Float(loss), low: Float(low), high: Float(high) });
-            let (loss, stderr) = annual.tail(return_period);
-            tvar.push(TailLoss { return_period, loss: Float(loss), stderr: Float(stderr) });
+    for &return_period in &spec.return_periods {
+        let point = |Interval { loss, low, high }| Loss {
+            return_period,
+            loss: Float(loss),
+            low: Some(Float(low)),
+            high: Some(Float(high)),
+        };
+        let probability = 1.0 / return_period;
+        let oep = curve.interval(curve.occurrence(return_period), -core_math::log1p(-probability), ensemble);
+        losses.oep.push(point(oep));
+        losses.frequency.push(point(curve.interval(curve.frequency(return_period), probability, ensemble)));
+        let Some(annual) = &annual else { continue };
+        let mut aep = annual.loss(return_period, ensemble);
+        let (loss, mut stderr) = annual.tail(return_period, ensemble);
+        // However many years are simulated, they cannot show the events that too small an ensemble lacks.
+        if oep.high.is_infinite() {
+            aep.high = f64::INFINITY;
+            stderr = f64::NAN;
         }
+        losses.aep.push(point(aep));
+        losses.tvar.push(TailLoss { return_period, loss: Float(loss), stderr: Float(stderr) });
     }
-    let losses = Losses {
-        aal: Float(total_of_products(losses_and_rates)),
-        aal_stderr: Float(standard_error(spec, &events)),
-        oep: points(Exceedance::occurrence),
-        frequency: points(Exceedance::frequency),
-        aep,
-        tvar,
-    };
     (losses, curve.rate_of_largest())
-}
-
-/// Returns the standard error of the average annual loss, `√Σ λ² s² / n`. Each track has the annual rate λ, and its n
-/// cells count as random draws with variance s². The result is NaN if n is 1.
-fn standard_error(spec: &Spec, losses: &[f64]) -> f64 {
-    let n = spec.cells_per_track() as usize;
-    if n < 2 {
-        return f64::NAN;
-    }
-    let squares = losses.chunks(n).enumerate().map(|(track, losses)| {
-        let mean = total(losses.iter().copied()) / n as f64;
-        let variance = total(losses.iter().map(|loss| (loss - mean) * (loss - mean))) / (n as f64 - 1.0);
-        let lambda = spec.cell_rate(track) * n as f64;
-        lambda * lambda * variance / n as f64
-    });
-    libm::sqrt(total(squares))
 }
 
 /// Returns a warning if the length of the historical record had to be inferred, or if the spec's `years` disagrees with
@@ -171,7 +163,7 @@ fn why_zero(spec: &Spec, wind_max: f64, has_damage: bool) -> String {
 }
 
 /// Warns of parts of the vulnerability curve and of return periods that the job does not cover.
-fn range_warnings(spec: &Spec, rate_of_largest: Option<f64>) -> Vec<String> {
+fn range_warnings(spec: &Spec, gross: &Losses, rate_of_largest: Option<f64>) -> Vec<String> {
     let mut warnings = Vec::new();
     let ignored_damage = spec.vulnerability.ratio_max(spec.wind_threshold);
     if spec.wind_threshold > 0.0 && ignored_damage > 0.0 {
@@ -187,6 +179,12 @@ fn range_warnings(spec: &Spec, rate_of_largest: Option<f64>) -> Vec<String> {
         warnings.push(format!(
             "the event set is too short for return periods of {period} years or more, where the curves are limited by \
              its largest event; use a longer catalogue or more `members`"
+        ));
+    }
+    if let Some(Loss { return_period, .. }) = gross.oep.iter().find(|point| point.is_unbounded()) {
+        warnings.push(format!(
+            "at return periods of {return_period} years or more, there are too few events for an upper confidence \
+             bound; use more `members`"
         ));
     }
     if let Some(years) = spec.years_simulated

@@ -62,14 +62,14 @@ fn rates_bytes(spec: &Spec) -> u64 {
 /// Reserves the memory for the result document.
 ///
 /// The losses of all events and years are kept for each financial perspective. For one at a time, the events are sorted
-/// with their rates and the years are copied into batches.
+/// with their rates, the events of one track are copied, and the years are summed and copied into batches.
 ///
 /// # Errors
 /// If the hub cannot provide that much memory now.
 pub fn reserve_document(spec: &Spec, events: u64, parsed: &Parsed, blobs: &dyn Blobs) -> Result<(), Fault> {
     let perspectives = if parsed.exposure.steps > 0 { 2 } else { 1 };
-    let event_bytes = (8 * perspectives + 16) * events;
-    let year_bytes = (8 * perspectives + 8) * spec.years_simulated.unwrap_or(0);
+    let event_bytes = (8 * perspectives + 16) * events + 8 * spec.cells_per_track();
+    let year_bytes = (8 * perspectives + 16) * spec.years_simulated.unwrap_or(0);
     let cause = if event_bytes >= year_bytes { EVENTS } else { YEARS };
     blobs.reserve(event_bytes + year_bytes + rates_bytes(spec), cause)
 }

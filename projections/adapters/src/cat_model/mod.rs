@@ -9,6 +9,7 @@ mod curves;
 mod decode;
 mod document;
 pub mod elt;
+mod ensemble;
 pub mod exposure;
 pub(crate) mod fields;
 pub mod formats;
@@ -70,7 +71,7 @@ impl Adapter for CatModel {
     }
 
     fn version(&self) -> u16 {
-        4
+        5
     }
 
     fn reducer(&self) -> Option<&dyn Reducer> {

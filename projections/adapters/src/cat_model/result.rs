@@ -1,7 +1,7 @@
 //! The result document of a `cat_model` job.
 
 use crate::fields::{Field, Type, number, optional, required};
-use crate::results::format::{counted, grouped, large, rounded};
+use crate::results::format::{counted, estimate, grouped, interval, large, rounded};
 use crate::results::report::{Chart, Content, Report, Series, Summary, Table};
 use crate::results::{Document, File, Float, Numbers, list_of, unsigned, warnings_field};
 use alloc::string::{String, ToString};
@@ -33,28 +33,19 @@ pub struct Losses {
     pub aal_stderr: Float,
     pub oep: Vec<Loss>,
     pub frequency: Vec<Loss>,
-    pub aep: Vec<AggregateLoss>,
+    pub aep: Vec<Loss>,
     pub tvar: Vec<TailLoss>,
 }
 
-/// A point on an exceedance curve: the loss for a return period in years.
+/// A point on an exceedance curve: the loss for a return period, with its 95% confidence interval.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Loss {
     /// The return period, in years.
     #[serde(serialize_with = "integer_if_whole")]
     pub return_period: f64,
     pub loss: Float,
-}
-
-/// The AEP loss for a return period, with its 95% confidence interval.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub struct AggregateLoss {
-    /// The return period, in years.
-    #[serde(serialize_with = "integer_if_whole")]
-    pub return_period: f64,
-    pub loss: Float,
-    pub low: Float,
-    pub high: Float,
+    pub low: Option<Float>,
+    pub high: Option<Float>,
 }
 
 /// The TVaR for a return period, with its standard error.
@@ -83,10 +74,11 @@ impl Document for CatModelResult {
                 [required("return_period", number(), "Return period.").unit("years"), float("loss", "The loss.")];
             required(name, list_of(Type::Object([&point, more].concat())), description)
         };
-        let interval = [
-            float("low", "Lower bound of the 95% confidence interval."),
-            float("high", "Upper bound; infinite if too few years were simulated."),
-        ];
+        let interval = |presence: fn(&'static str, Type, &'static str) -> Field| {
+            let low = "Lower bound of the 95% confidence interval, which covers all the randomness in the job.";
+            let high = "Upper bound; infinite if there are too few perturbed copies or simulated years.";
+            [presence("low", Float::describe(), low), presence("high", Float::describe(), high)]
+        };
         let losses = vec![
             float("aal", "Average annual loss (AAL)."),
             float(
@@ -94,17 +86,25 @@ impl Document for CatModelResult {
                 "Standard error of the AAL. It reflects the perturbations only, not the length of the historical record, \
                  and is NaN without perturbed copies.",
             ),
-            curve("oep", "Occurrence exceedance probability (OEP) curve: the largest event loss in a year.", &[]),
-            curve("frequency", "Exceedance frequency curve: the event loss exceeded once per return period.", &[]),
+            curve(
+                "oep",
+                "Occurrence exceedance probability (OEP) curve: the largest event loss in a year.",
+                &interval(optional),
+            ),
+            curve(
+                "frequency",
+                "Exceedance frequency curve: the event loss exceeded once per return period.",
+                &interval(optional),
+            ),
             curve(
                 "aep",
                 "Aggregate exceedance probability (AEP) curve: the total loss in a year. Empty without `years_simulated`.",
-                &interval,
+                &interval(required),
             ),
             curve(
                 "tvar",
                 "Tail value at risk (TVaR): the mean annual loss beyond the AEP loss. Empty without `years_simulated`.",
-                &[float("stderr", "Standard error; NaN if too few years were simulated.")],
+                &[float("stderr", "Standard error; NaN if there are too few perturbed copies or simulated years.")],
             ),
         ];
         let mut fields = vec![
@@ -129,9 +129,18 @@ impl Document for CatModelResult {
         for (prefix, losses) in [("", Some(&self.gross)), ("ground_up_", self.ground_up.as_ref())] {
             let Some(Losses { aal, aal_stderr, oep, aep, tvar, .. }) = losses else { continue };
             numbers.extend([(format!("{prefix}aal"), aal.0), (format!("{prefix}aal_stderr"), aal_stderr.0)]);
-            numbers.extend(oep.iter().map(|point| (format!("{prefix}oep_{}", point.return_period), point.loss.0)));
-            numbers.extend(aep.iter().map(|point| (format!("{prefix}aep_{}", point.return_period), point.loss.0)));
-            numbers.extend(tvar.iter().map(|point| (format!("{prefix}tvar_{}", point.return_period), point.loss.0)));
+            for (curve, points) in [("oep", oep), ("aep", aep)] {
+                for point in points {
+                    let name = format!("{prefix}{curve}_{}", point.return_period);
+                    let [low, high] = point.bounds().unwrap_or([f64::NAN; 2]);
+                    numbers.push((name.clone(), point.loss.0));
+                    numbers.extend([(format!("{name}_low"), low), (format!("{name}_high"), high)]);
+                }
+            }
+            for point in tvar {
+                let name = format!("{prefix}tvar_{}", point.return_period);
+                numbers.extend([(name.clone(), point.loss.0), (format!("{name}_stderr"), point.stderr.0)]);
+            }
         }
         numbers
     }
@@ -171,20 +180,12 @@ impl Losses {
 
     /// Draws the AEP and OEP curves against the return period.
     fn chart(&self, events: u64) -> Chart {
-        let aep = Series {
-            name: "AEP (annual total), with 95% CI".into(),
-            points: self.aep.iter().map(|row| [row.return_period, row.loss.0]).collect(),
-            band: self.aep.iter().map(|row| [row.return_period, row.low.0, row.high.0]).collect(),
-        };
-        let oep = Series {
-            name: "OEP (largest event)".into(),
-            points: self.oep.iter().map(|row| [row.return_period, row.loss.0]).collect(),
-            band: Vec::new(),
-        };
+        let aep = series("AEP (annual total)", &self.aep);
+        let oep = series("OEP (largest event)", &self.oep);
         let mut notes = Vec::from([counted(events, "event"), format!("AAL {}", self.aal())]);
-        if let Some(unbounded) = self.aep.iter().find(|row| row.high.finite().is_none()) {
+        if let Some(unbounded) = self.aep.iter().chain(&self.oep).find(|point| point.is_unbounded()) {
             let years = rounded(unbounded.return_period);
-            notes.push(format!("Too few simulated years for a CI at {years} years and beyond"));
+            notes.push(format!("Too few samples for an upper bound at {years} years and beyond"));
         }
         Chart {
             x_label: "Return period (years)".into(),
@@ -198,22 +199,73 @@ impl Losses {
 
     /// Tabulates the losses, with one row per return period.
     fn table(&self) -> Table {
+        let has_oep_interval = self.oep.iter().any(Loss::is_uncertain);
         let mut rows = Vec::new();
         for (index, oep) in self.oep.iter().enumerate() {
-            let mut row = vec![format!("{} years", rounded(oep.return_period)), large(oep.loss.0)];
+            let [loss, bounds] = oep.cells();
+            let mut row = vec![format!("{} years", rounded(oep.return_period)), loss];
+            if has_oep_interval {
+                row.push(bounds);
+            }
             if let (Some(aep), Some(tvar)) = (self.aep.get(index), self.tvar.get(index)) {
-                let interval = match aep.high.finite() {
-                    Some(high) => format!("{} to {}", large(aep.low.0), large(high)),
-                    None => format!("at least {}", large(aep.low.0)),
-                };
-                row.extend([large(aep.loss.0), interval, large(tvar.loss.0)]);
+                row.extend(aep.cells());
+                row.push(match tvar.stderr.finite() {
+                    Some(stderr) => estimate(tvar.loss.0, stderr).to_string(),
+                    None => format!("{} ± ?", rough(tvar.loss.0)),
+                });
             }
             rows.push(row);
         }
         let mut columns = vec!["Return period", "OEP"];
+        if has_oep_interval {
+            columns.push("OEP 95% CI");
+        }
         if !self.aep.is_empty() {
-            columns.extend(["AEP", "AEP 95% CI", "TVaR"]);
+            columns.extend(["AEP", "AEP 95% CI", "TVaR ± SE"]);
         }
         Table { columns, rows, bars: Vec::new() }
     }
+}
+
+impl Loss {
+    fn bounds(&self) -> Option<[f64; 2]> {
+        Some([self.low?.0, self.high?.0])
+    }
+
+    fn is_uncertain(&self) -> bool {
+        self.bounds().is_some_and(|[low, high]| low < high)
+    }
+
+    /// Whether the sample is too small for an upper confidence bound.
+    pub fn is_unbounded(&self) -> bool {
+        self.bounds().is_some_and(|[_, high]| high.is_infinite())
+    }
+
+    /// Formats the loss and its interval.
+    fn cells(&self) -> [String; 2] {
+        let [low, high] = self.bounds().unwrap_or([self.loss.0; 2]);
+        if self.is_unbounded() {
+            return [rough(self.loss.0), format!("at least {}", rough(low))];
+        }
+        let [loss, low, high] = interval(self.loss.0, low, high);
+        // A word such as "million" is written once for both bounds.
+        let unit = high.find(' ').map_or("", |space| &high[space..]);
+        [loss, format!("{} to {high}", low.trim_end_matches(unit))]
+    }
+}
+
+/// Rounds an estimate whose error is unknown to two significant digits.
+fn rough(value: f64) -> String {
+    let [value, _, _] = interval(value, 0.0, 2.0 * value);
+    value
+}
+
+/// Returns an exceedance curve as a line, inside its confidence band if it has one.
+fn series(name: &str, curve: &[Loss]) -> Series {
+    let points = curve.iter().map(|point| [point.return_period, point.loss.0]).collect();
+    if !curve.iter().any(Loss::is_uncertain) {
+        return Series { name: name.into(), points, band: Vec::new() };
+    }
+    let band = curve.iter().filter_map(|point| point.bounds().map(|[low, high]| [point.return_period, low, high]));
+    Series { name: format!("{name}, with 95% CI"), points, band: band.collect() }
 }

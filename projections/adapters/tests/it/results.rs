@@ -108,14 +108,20 @@ fn monte_carlo_without_a_histogram_suggests_round_bins() {
 
 #[test]
 fn cat_model_reports_its_ep_curves() {
-    let loss = json!([{"return_period": 100, "loss": float(1.5e9), "low": float(1e9), "high": float(f64::INFINITY),
-        "stderr": float(f64::NAN)}]);
+    let loss = json!([
+        {"return_period": 50, "loss": float(33_123_456.0), "low": float(9e6), "high": float(46e6), "stderr": float(2.34e6)},
+        {"return_period": 100, "loss": float(1.543e9), "low": float(1e9), "high": float(f64::INFINITY), "stderr": float(f64::NAN)},
+    ]);
     let document = json!({"cells": 100, "total_value": float(2e10), "aal": float(12.5), "aal_stderr": float(0.5),
         "elt": file(), "oep": loss, "frequency": loss, "aep": loss, "tvar": loss, "warnings": []});
     let report = report::<cat_model::result::CatModelResult>(document, Value::Null, Value::Null);
     assert_eq!(report.summary.to_string(), "12.50 ± 0.50 per year");
     let Content::Chart(chart, table) = &report.sections[0].content else { panic!("{report:?}") };
-    assert_eq!(table.rows, [["100 years", "1.5 billion", "1.5 billion", "at least 1 billion", "1.5 billion"]]);
+    assert_eq!(
+        table.rows[0],
+        ["50 years", "33 million", "9 to 46 million", "33 million", "9 to 46 million", "33.1 ± 2.3 million"]
+    );
+    assert_eq!(table.rows[1][3..], ["1.5 billion", "at least 1.0 billion", "1.5 billion ± ?"]);
     assert!(chart.notes.iter().any(|note| note.contains("at 100 years and beyond")), "{chart:?}");
 }
 

@@ -2,6 +2,7 @@
 
 mod catalogues;
 mod checks;
+mod coverage;
 mod faults;
 mod golden;
 mod inputs;

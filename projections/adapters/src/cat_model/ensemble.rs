@@ -1,0 +1,59 @@
+//! The sampling error that comes from perturbing the tracks.
+//!
+//! To first order, every statistic changes by a sum over the events of their rate times a function of their loss, the
+//! statistic's influence function. The events of one track are independent draws, so such a sum has the variance of a
+//! stratified sample. The tracks themselves count as given: the length of the historical record is no source of error.
+//!
+//! Source: R. S. Woodruff, "Confidence intervals for medians and other position measures", JASA 47 (1952) 635.
+
+use super::spec::Spec;
+use crate::exact_sum::total;
+use alloc::vec::Vec;
+
+/// The losses of all events, in cell order.
+#[derive(Clone, Copy, Debug)]
+pub struct Ensemble<'a> {
+    pub spec: &'a Spec,
+    pub losses: &'a [f64],
+}
+
+impl Ensemble<'_> {
+    /// Returns each event's loss and annual rate.
+    pub fn events(&self) -> impl Iterator<Item = (f64, f64)> {
+        let cells_per_track = self.spec.cells_per_track() as usize;
+        self.losses.iter().enumerate().map(move |(cell, loss)| (*loss, self.spec.cell_rate(cell / cells_per_track)))
+    }
+
+    /// Returns the standard error of `Σ rate · influence(loss)`, which is 0 without perturbed tracks. An event without a
+    /// loss has no influence.
+    ///
+    /// That is `√Σ λ² s² / n`, where each track has the annual rate λ, and its n events have the variance s².
+    pub fn standard_error(&self, influence: impl Fn(f64) -> f64) -> f64 {
+        if self.spec.members == 0 {
+            return 0.0;
+        }
+        let n = self.spec.cells_per_track() as usize;
+        let mut draws = Vec::with_capacity(n);
+        let squares = self.losses.chunks(n).enumerate().map(|(track, losses)| {
+            draws.clear();
+            draws.extend(losses.iter().map(|loss| if *loss > 0.0 { influence(*loss) } else { 0.0 }));
+            let lambda = self.spec.cell_rate(track) * n as f64;
+            lambda * lambda * variance(&draws) / n as f64
+        });
+        libm::sqrt(total(squares))
+    }
+}
+
+/// Returns the sample variance. A single draw has none, so its square stands in, which errs on the high side.
+fn variance(draws: &[f64]) -> f64 {
+    if let [draw] = draws {
+        return draw * draw;
+    }
+    // Most tracks of a catalogue miss the exposure, and exact sums are slow.
+    if draws.iter().all(|draw| *draw == 0.0) {
+        return 0.0;
+    }
+    let n = draws.len() as f64;
+    let mean = total(draws.iter().copied()) / n;
+    total(draws.iter().map(|draw| (draw - mean) * (draw - mean))) / (n - 1.0)
+}
