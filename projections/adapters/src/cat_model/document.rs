@@ -20,6 +20,10 @@ use forge_contract::adapter::{Blobs, Fault, FinishedStage};
 /// If the tracks span at least this many years, a much larger `years` in the spec produces a warning.
 const SPAN_YEARS_MIN: f64 = 10.0;
 
+/// The model has no coastline, so it cannot tell which members this affects.
+const NO_DECAY: &str = "perturbed storms do not weaken over land: they keep the original's intensity wherever they go, \
+                        which can overstate inland losses; a catalogue such as STORM with `members=0` includes the decay";
+
 /// The losses of one financial perspective, in cell order.
 struct Perspective {
     events: Vec<f64>,
@@ -54,6 +58,7 @@ pub fn document(
     // The events' losses are collected while the event loss table is being written.
     let results = ShardResults::of(events);
     let mut wind_max = 0.0f64;
+    let mut has_perturbed_loss = false;
     let lines = records::<ROW_BYTES>(&results, blobs).map(|piece| {
         let piece = piece?;
         let mut text = String::new();
@@ -66,6 +71,7 @@ pub fn document(
                 perspective.events.push(loss);
             }
             wind_max = wind_max.max(row.max_wind);
+            has_perturbed_loss |= row.member > 0 && row.ground_up > 0.0;
             row.csv(spec.cell_rate(row.track as usize), &ids[(row.track - first) as usize], &mut text);
         }
         Ok(text.into_bytes())
@@ -86,6 +92,9 @@ pub fn document(
     warnings.extend(record_warning(given_spec, parsed));
     if rate_of_largest.is_none() {
         warnings.push(why_zero(spec, wind_max, ground_up.as_ref().is_some_and(|(_, largest)| largest.is_some())));
+    }
+    if has_perturbed_loss {
+        warnings.push(NO_DECAY.into());
     }
     warnings.extend(range_warnings(spec, &gross, rate_of_largest));
     let total_value = Float(parsed.exposure.total_value);

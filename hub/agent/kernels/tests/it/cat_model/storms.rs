@@ -166,3 +166,14 @@ fn length_of_the_record_is_inferred_and_cross_checked() {
     assert!(warning(&run(&two, json!({"years": 3})), "`years` is 3, but").is_some());
     assert!(warning(&run(TRACKS, json!({})), "have no dates").is_some());
 }
+
+#[test]
+fn perturbed_storms_are_said_not_to_weaken_over_land() {
+    let tracks = "track,node,dt_h,lat,lon,pcen_mb\na,0,0,25,-79,930\na,1,6,25.5,-80.5,930\n";
+    for (members, lat, is_warned) in [(9, 25.5, true), (0, 25.5, false), (9, 45.0, false)] {
+        // It is a caveat of the model, so `strict` accepts it.
+        let spec = json!({"members": members, "years": 10, "strict": true});
+        let document = Job::new(tracks, &format!("lat,lon,value\n{lat},-80.5,1\n"), spec).run();
+        assert_eq!(super::warning(&document, "over land").is_some(), is_warned, "{document}");
+    }
+}
