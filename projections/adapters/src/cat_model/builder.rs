@@ -160,13 +160,14 @@ impl Builder {
                 &format!("the file exceeds the limit of {TRACKS_MAX} tracks"),
             ));
         }
-        if id.len() > ID_BYTES {
-            let what = format!("truncated to {ID_BYTES} bytes in the event loss table");
+        // A shortened or altered ID could be taken for that of another storm.
+        if id.len() > ID_BYTES || id.contains('\n') {
+            let what = format!("left out of the event loss table for exceeding {ID_BYTES} bytes or one line");
             self.warnings.count(FailureCode::LongId, ("storm ID", &what), format_args!("on line {line}"));
+        } else {
+            self.labels.push_str(id);
         }
-        let truncated_id = id.char_indices().take_while(|(offset, c)| offset + c.len_utf8() <= ID_BYTES);
-        // `labels` has one line per track, so control characters become spaces.
-        self.labels.extend(truncated_id.map(|(_, c)| if c.is_control() { ' ' } else { c }).chain(['\n']));
+        self.labels.push('\n');
         self.current = (self.storms.len(), String::new());
         self.storms.push(Storm { line, seconds: None });
         Ok(())

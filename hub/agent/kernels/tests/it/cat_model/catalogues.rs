@@ -90,12 +90,12 @@ fn errors_name_the_cause() {
 }
 
 #[test]
-fn guesses_and_truncated_ids_cause_warnings() {
+fn guesses_and_long_ids_cause_warnings() {
     let unnamed = table(["cyclone,time,lat,lon,pcen", "a,{date},25.5,{lon},940"]);
     for (tracks, text) in [
         (unnamed.clone() + &unnamed.replace("a,2001-09", "b,2001-10"), "for lack of an ID column"),
         (table(["sid,time_step,lat,lon,pcen", "a,{step},25.5,{lon},940"]), "`time_step` was read as hours"),
-        (table([NATIVE[0], &NATIVE[1].replace('a', &"台".repeat(22))]), "1 storm ID truncated"),
+        (table([NATIVE[0], &NATIVE[1].replace('a', &"台".repeat(22))]), "1 storm ID left out"),
     ] {
         let document = job(&tracks, json!({})).run();
         assert!(warning(&document, text).is_some(), "{text}: {document}");
@@ -120,5 +120,17 @@ fn only_columns_that_the_published_formats_lack_are_reported() {
         let extended = job(&table([header.as_str(), row.as_str()]), json!({})).run();
         let expected = format!("ignored track columns: {expected}");
         assert!(warning(&extended, &expected).is_some(), "{header}: {extended}");
+    }
+}
+
+#[test]
+fn storm_id_is_whole_or_absent() {
+    for (id, shown) in
+        [("x".repeat(64), "x".repeat(64)), ("x".repeat(65), String::new()), ("a\nb".into(), String::new())]
+    {
+        let tracks = format!("track,node,dt_h,lat,lon,pcen_mb\n\"{id}\",0,0,25,-80,950\n");
+        let job = Job::new(&tracks, "lat,lon,value\n25,-80,1\n", json!({}));
+        let elt = job.elt(&job.run());
+        assert!(elt.ends_with(&format!(",{shown}\n")), "{elt}");
     }
 }
