@@ -11,7 +11,7 @@ use super::spec::Format;
 use super::table::{Row, each_row};
 use super::tracks::{ID_BYTES, Node};
 use super::{hurdat2, ibtracs, mapping, storm, track_csv};
-use crate::faults::Faults;
+use crate::faults::{Faults, OWN_MODEL_FIX};
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use alloc::{format, vec};
@@ -149,6 +149,9 @@ fn read(
             Err(fault) if (pointer, fault.code) == ("/spec/tracks", FailureCode::MissingColumn) => {
                 let fix = "say what the file's columns hold, as in `tracks_columns.lat=NAME`";
                 faults.add(pointer, fault.code, fault.detail, fix);
+            }
+            Err(fault) if fault.code == FailureCode::OtherPeril => {
+                faults.add(pointer, fault.code, fault.detail, OWN_MODEL_FIX);
             }
             Err(fault) => faults.add(pointer, fault.code, fault.detail, "fix the file and upload it again"),
             Ok(warnings) => {

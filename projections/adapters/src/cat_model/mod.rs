@@ -39,7 +39,7 @@ pub mod vulnerability;
 pub mod wind;
 
 use crate::canonical::{canonical, parse_checked};
-use crate::faults::Faults;
+use crate::faults::{Faults, OWN_MODEL_FIX};
 use crate::json;
 use crate::shard_results::{ENTRY_BYTES, ShardResults};
 use alloc::boxed::Box;
@@ -65,6 +65,16 @@ fn loaded(spec: &[u8], blobs: &dyn Blobs) -> Result<Spec, Fault> {
     Ok(Spec { rates: spec.rates.map(|rates| rates.loaded(blobs)).transpose()?, ..spec })
 }
 
+/// Whether a spec was rejected for naming a peril, a wind field or a kind of curve that is not built in.
+fn asks_for_another_model(fault: &SpecFault) -> bool {
+    let field = fault.pointer.rsplit('/').next().unwrap_or_default();
+    match fault.code {
+        FailureCode::UnknownValue => matches!(field, "wind" | "kind"),
+        FailureCode::UnknownField => matches!(field, "peril" | "hazard" | "model"),
+        _ => false,
+    }
+}
+
 impl Adapter for CatModel {
     fn kind(&self) -> &'static str {
         "cat_model"
@@ -81,6 +91,9 @@ impl Adapter for CatModel {
     fn check_spec(&self, spec: &Value, shard_cells: Option<u64>) -> Result<CheckedSpec, Vec<SpecFault>> {
         let mut faults = Faults::default();
         let parsed = Spec::read(spec, &mut faults);
+        for fault in faults.iter_mut().filter(|fault| asks_for_another_model(fault)) {
+            fault.fix = Some(alloc::format!("the built-in model is of tropical cyclone wind; {OWN_MODEL_FIX}"));
+        }
         faults.check_shard_cells(shard_cells);
         let parsed = faults.finish(parsed)?;
         let mut inputs = alloc::vec![parsed.tracks, parsed.exposure];

@@ -94,3 +94,18 @@ fn arbitrary_bytes_never_panic() {
         }
     }
 }
+
+#[test]
+fn refusal_of_another_model_leads_to_the_guide() {
+    for (job, is_other_model) in [
+        (with("/wind", json!("W06")), true),
+        (with("/vulnerability/kind", json!("lognormal")), true),
+        (with("/peril", json!("flood")), true),
+        (Job::new(TRACKS, "lat,lon,value,LocPerilsCovered\n25,-80,1,QEQ\n", base_spec()), true),
+        (with("/sed", json!(1)), false),
+    ] {
+        let faults = check(&job).expect_err("a refusal");
+        let fix = faults[0].fix.as_deref().unwrap_or_default();
+        assert_eq!(fix.contains("guides/monte-carlo.md"), is_other_model, "{faults:?}");
+    }
+}
