@@ -8,6 +8,7 @@ use super::memory;
 use super::plan::records;
 use super::result::{CatModelResult, Loss, Losses, TailLoss};
 use super::spec::Spec;
+use super::texts::END;
 use crate::exact_sum::total_of_products;
 use crate::results::format::{counted, percent};
 use crate::results::{Document, Float};
@@ -88,7 +89,10 @@ pub fn document(
     let mut statistics = perspectives.into_iter().map(|perspective| losses(spec, perspective));
     let (gross, rate_of_largest) = statistics.next().expect("there are always gross losses");
     let ground_up = statistics.next();
-    let mut warnings = parsed.warnings.clone();
+    let mut warnings = Vec::new();
+    if let Some(texts) = parsed.warnings {
+        warnings.extend(texts.read(blobs)?.split_terminator(END).map(String::from));
+    }
     warnings.extend(record_warning(given_spec, parsed));
     if rate_of_largest.is_none() {
         warnings.push(why_zero(spec, wind_max, ground_up.as_ref().is_some_and(|(_, largest)| largest.is_some())));

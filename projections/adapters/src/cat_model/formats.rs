@@ -3,12 +3,12 @@
 use super::mapping::Mapping;
 use super::spec::{Format, Spec, Wind};
 use super::terms::STEP_BYTES;
+use super::texts::Texts;
 use super::tracks::{ID_BYTES, NODE_BYTES};
 use super::vulnerability::Vulnerability;
 use crate::encoding;
 use crate::shard_size::EqualShards;
 use alloc::boxed::Box;
-use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::Digest;
 use serde::de::DeserializeOwned;
@@ -121,10 +121,21 @@ pub struct Parsed {
     pub work: Work,
     /// The largest number of nodes in a resampled track.
     pub track_nodes_max: u64,
-    pub warnings: Vec<String>,
+    /// `None` if there are no warnings.
+    pub warnings: Option<Texts>,
 }
 
 impl Parsed {
+    /// Returns all blobs that parsing has stored.
+    pub fn blobs(&self) -> Vec<Digest> {
+        [self.tracks.blob, self.exposure.blob].into_iter().chain(self.texts().map(|texts| texts.blob)).collect()
+    }
+
+    /// Returns the blobs of texts.
+    pub fn texts(&self) -> impl Iterator<Item = Texts> {
+        self.warnings.into_iter()
+    }
+
     /// Returns the number of years that the tracks span, if the file says.
     pub fn span(&self) -> Option<f64> {
         self.years.map(|(first, last)| f64::from(last) - f64::from(first) + 1.0)
@@ -198,6 +209,22 @@ pub enum Stage {
     Years(Years),
     /// A range of cells from another stage, used to resume a shard. Has a single shard, 0.
     Part { of: Box<Stage>, first: u64, count: u64 },
+}
+
+/// The first fields of a [`Stage`], which a job's metadata shows. They must not change, because the plans of finished
+/// jobs of every version are read in this way.
+#[derive(Clone, Copy, Debug, Deserialize)]
+pub enum Outline {
+    Parse,
+    Events { shards: EqualShards, grid: Grid, tracks: TrackBlob, exposure: ExposureBlob },
+    Years { shards: EqualShards, events: Digest, event_count: u64 },
+}
+
+impl Outline {
+    /// Decodes the start of a plan.
+    pub fn of(plan: &[u8]) -> Option<Outline> {
+        postcard::from_bytes::<(u8, Outline)>(plan).ok().map(|(_, outline)| outline)
+    }
 }
 
 /// The plan of the stage that computes the event loss table.

@@ -9,10 +9,12 @@ use super::header::Header;
 use super::screening::Screening;
 use super::spec::Format;
 use super::table::{Row, each_row};
+use super::texts::{END, Texts};
 use super::tracks::{ID_BYTES, Node};
 use super::{hurdat2, ibtracs, mapping, storm, track_csv};
-use crate::faults::{Faults, OWN_MODEL_FIX};
+use crate::faults::{Faults, FileFault, OWN_MODEL_FIX};
 use alloc::boxed::Box;
+use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
 use forge_contract::adapter::{Blobs, Fault, SpecFault};
@@ -20,7 +22,9 @@ use forge_event::{Digest, FailureCode};
 
 /// How much of each file the hub parses.
 pub const HUB_BYTES_MAX: u64 = 512 * 1024;
-/// Size of the pieces in which tracks are stored.
+/// Maximum size of the warnings about both files. There is at most one of each kind, and they take a few KiB.
+pub const WARNINGS_BYTES_MAX: u64 = 32 * 1024;
+/// Size of the pieces in which tracks and texts are stored.
 const PIECE_BYTES: usize = 1 << 18;
 
 /// Errors confined to one row. Official best tracks contain a few, so like tropycal we skip those rows with a warning.
@@ -142,6 +146,7 @@ fn read(
         ("/spec/exposure", exposure, files.strict),
     ];
     let mut faults = Faults::default();
+    let mut warning_texts = String::new();
     for ((pointer, outcome, is_strict), screening_warnings) in
         outcomes.into_iter().zip(screening.warnings(parsed.exposure.total_value))
     {
@@ -160,11 +165,25 @@ fn read(
                 for fault in warnings.faults().filter(|fault| is_strict && fault.code != FailureCode::OtherPeril) {
                     faults.add(pointer, fault.code, fault.detail, "fix the file, or set `strict=false`");
                 }
-                parsed.warnings.extend([warnings.texts(), screening_warnings.texts()].concat());
+                for text in [warnings.texts(), screening_warnings.texts()].concat() {
+                    warning_texts.push_str(&text);
+                    warning_texts.push(END);
+                }
             }
         }
     }
-    faults.finish(Some(parsed))
+    faults.finish(Some(()))?;
+    parsed.warnings = store_texts(&warning_texts, store).map_err(|fault| vec![FileFault::from(fault).at("/spec")])?;
+    Ok(parsed)
+}
+
+/// Stores texts that are each followed by [`END`], unless there are none.
+fn store_texts(joined: &str, store: &dyn Fn(Pieces<'_>) -> Result<Digest, Fault>) -> Result<Option<Texts>, Fault> {
+    if joined.is_empty() {
+        return Ok(None);
+    }
+    let blob = store(&mut joined.as_bytes().chunks(PIECE_BYTES).map(|piece| Ok(piece.to_vec())))?;
+    Ok(Some(Texts::new(blob, joined)))
 }
 
 /// Completes, screens and stores the tracks one by one. Returns whether any is usable.

@@ -30,6 +30,7 @@ pub mod spec;
 mod storm;
 mod table;
 pub mod terms;
+pub mod texts;
 pub(crate) mod time;
 mod track_csv;
 pub mod tracks;
@@ -50,7 +51,7 @@ use forge_contract::adapter::{
     ShardCosts, SpecFault, UploadLimit,
 };
 use forge_event::{Digest, FailureCode, Resources, ShardIndex};
-use formats::{Parsed, RESULT_BYTES_MAX, ShardResult, Stage};
+use formats::{Outline, Parsed, RESULT_BYTES_MAX, ShardResult, Stage};
 use rates::Rates;
 use serde_json::Value;
 use spec::Spec;
@@ -144,22 +145,21 @@ impl Adapter for CatModel {
         let spec: Spec = parse_checked(spec);
         let mut metadata =
             json::object([("wind", spec.wind.name().into()), ("events_per_track", spec.cells_per_track().into())]);
-        for stage in plans.iter().map(|plan| plan::stage(plan)) {
-            metadata.extend(match stage {
-                Stage::Parse { .. } => Metadata::new(),
-                Stage::Events(stage) => json::object([
-                    ("tracks", stage.grid.tracks.into()),
-                    ("points", stage.parsed.exposure.points.into()),
-                    ("total_value", stage.parsed.exposure.total_value.into()),
-                    ("cells", stage.shards.cells.into()),
-                    ("shard_cells", stage.shards.cells_per_shard.into()),
+        for outline in plans.iter().filter_map(|plan| Outline::of(plan)) {
+            metadata.extend(match outline {
+                Outline::Parse => Metadata::new(),
+                Outline::Events { shards, grid, exposure, .. } => json::object([
+                    ("tracks", grid.tracks.into()),
+                    ("points", exposure.points.into()),
+                    ("total_value", exposure.total_value.into()),
+                    ("cells", shards.cells.into()),
+                    ("shard_cells", shards.cells_per_shard.into()),
                 ]),
-                Stage::Years(stage) => json::object([
-                    ("events_with_loss", stage.event_count.into()),
-                    ("years_simulated", stage.shards.cells.into()),
-                    ("shard_years", stage.shards.cells_per_shard.into()),
+                Outline::Years { shards, event_count, .. } => json::object([
+                    ("events_with_loss", event_count.into()),
+                    ("years_simulated", shards.cells.into()),
+                    ("shard_years", shards.cells_per_shard.into()),
                 ]),
-                Stage::Part { .. } => panic!("partial plans are only used to resume shards"),
             });
         }
         metadata
@@ -185,7 +185,7 @@ impl Adapter for CatModel {
         let stage = plan::stage(plan);
         if let Stage::Parse { file_bytes, .. } = stage {
             let (tracks, exposure) = memory::parsed_max(file_bytes);
-            return UploadLimit { bytes: tracks.bytes() + exposure.bytes(), blobs: 2 };
+            return UploadLimit { bytes: tracks.bytes() + exposure.bytes() + inputs::WARNINGS_BYTES_MAX, blobs: 3 };
         }
         let cells = stage.range(shard).map_or(0, |(_, count)| count);
         // An attempt uploads one blob per checkpoint, and one for its result. A checkpoint holds all cells computed so
@@ -200,9 +200,7 @@ impl Adapter for CatModel {
 
     fn result_blobs(&self, _spec: &[u8], plan: &[u8], result: &[u8]) -> Vec<Digest> {
         match plan::stage(plan) {
-            Stage::Parse { .. } => {
-                formats::decode(result).iter().flat_map(|p: &Parsed| [p.tracks.blob, p.exposure.blob]).collect()
-            }
+            Stage::Parse { .. } => formats::decode(result).iter().flat_map(Parsed::blobs).collect(),
             _ => formats::decode::<ShardResult>(result).map(|part| part.blob).into_iter().collect(),
         }
     }

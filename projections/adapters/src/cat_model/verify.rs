@@ -5,6 +5,7 @@
 
 use super::elt::{ROW_BYTES, Row, floats, pieces};
 use super::formats::{Events, Parsed, ShardResult, Stage, YEAR_BYTES, Years, decode};
+use super::inputs::WARNINGS_BYTES_MAX;
 use super::memory::parsed_max;
 use super::plan::stage;
 use super::spec::Spec;
@@ -16,7 +17,7 @@ use forge_event::ShardIndex;
 pub const FORM: u32 = 1;
 /// Failed check: the number of cells differs from the plan, or the parsed totals are implausible.
 pub const COUNT: u32 = 1 << 1;
-/// Failed check: a blob has the wrong size.
+/// Failed check: a blob has the wrong size, or does not hold the texts that the result describes.
 pub const LENGTH: u32 = 1 << 2;
 /// Failed check: a row names the wrong track or ensemble member.
 pub const CELLS: u32 = 1 << 3;
@@ -31,16 +32,13 @@ pub const DAMAGE: u32 = 1 << 7;
 /// Failed check: the gross or ground-up loss of a simulated year is impossible.
 pub const YEAR: u32 = 1 << 8;
 
-/// Maximum size of the result of parsing, which must fit into the next plan. Its warnings take a few KiB at most.
-pub const PARSED_BYTES_MAX: usize = 32 * 1024;
+/// Maximum size of the result of parsing, whose size does not depend on the files.
+pub const PARSED_BYTES_MAX: usize = 512;
 
 /// Runs the checks that do not need the result's blobs, and returns a bit mask of those that failed.
 pub fn check(plan: &[u8], shard: ShardIndex, result: &[u8]) -> u32 {
     let stage = stage(plan);
     if let Stage::Parse { file_bytes, .. } = stage {
-        if result.len() > PARSED_BYTES_MAX {
-            return FORM;
-        }
         let Some(parsed) = decode::<Parsed>(result) else { return FORM };
         return if is_plausible(&parsed, file_bytes) { 0 } else { COUNT };
     }
@@ -63,6 +61,7 @@ fn is_plausible(parsed: &Parsed, file_bytes: [u64; 2]) -> bool {
         && is_non_negative(tracks.wind_max)
         && is_non_negative(exposure.total_value)
         && exposure.total_value <= VALUE_MAX
+        && parsed.warnings.is_none_or(|warnings| warnings.bytes <= WARNINGS_BYTES_MAX)
         && parsed.years.is_none_or(|(first, last)| first <= last)
         && work.nodes <= parsed.track_nodes_max.saturating_mul(tracks.count.into())
 }
@@ -74,7 +73,13 @@ fn is_plausible(parsed: &Parsed, file_bytes: [u64; 2]) -> bool {
 pub fn check_blob(spec: &Spec, plan: &[u8], shard: ShardIndex, result: &[u8], blobs: &dyn Blobs) -> Result<u32, Fault> {
     let stage = stage(plan);
     if let Stage::Parse { .. } = stage {
-        let Some(Parsed { tracks, exposure, .. }) = decode(result) else { return Ok(FORM) };
+        let Some(parsed) = decode::<Parsed>(result) else { return Ok(FORM) };
+        for texts in parsed.texts() {
+            if !texts.is_intact(blobs)? {
+                return Ok(LENGTH);
+            }
+        }
+        let Parsed { tracks, exposure, .. } = parsed;
         let sizes = [blobs.bytes(&tracks.blob)?, blobs.bytes(&exposure.blob)?];
         return Ok(if sizes == [tracks.bytes(), exposure.bytes()] { 0 } else { LENGTH });
     }

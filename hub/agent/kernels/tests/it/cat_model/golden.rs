@@ -63,3 +63,19 @@ fn encodings_match_the_golden_file() {
     }
     assert_eq!(found, include_str!("../../golden/cat_model.txt"), "golden file mismatch; got:\n{found}");
 }
+
+#[test]
+fn finished_job_of_the_first_release_stays_readable() {
+    let lines: Vec<&str> = include_str!("../../golden/cat_model-0.1.txt").lines().collect();
+    let unhex = |line: &str| -> Vec<u8> {
+        (0..line.len()).step_by(2).map(|at| u8::from_str_radix(&line[at..at + 2], 16).expect("hex")).collect()
+    };
+    let adapter = Registry.newest("cat_model").expect("a built-in kind");
+    let metadata = adapter.metadata(lines[0].as_bytes(), &[&unhex(lines[1]), &unhex(lines[5])]);
+    let expected = json!({"wind": "H10", "events_per_track": 4, "tracks": 2, "points": 3, "total_value": 1_250_001.5,
+        "cells": 8, "shard_cells": 5, "events_with_loss": 6, "years_simulated": 25, "shard_years": 5});
+    assert_eq!(json!(metadata), expected);
+    let format = forge_adapters::result_format("cat_model").expect("a built-in kind");
+    let report = (format.report)(lines[9].as_bytes(), &json!({}), &metadata).expect("a readable document");
+    assert_eq!((report.summary.to_string().as_str(), report.sections.len()), ("4,800 ± 4,600 per year", 2));
+}
