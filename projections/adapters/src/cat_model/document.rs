@@ -178,7 +178,7 @@ fn why_zero(spec: &Spec, wind_max: f64, has_damage: bool) -> String {
 /// Warns of parts of the vulnerability curve and of return periods that the job does not cover.
 fn range_warnings(spec: &Spec, gross: &Losses, rate_of_largest: Option<f64>) -> Vec<String> {
     let mut warnings = Vec::new();
-    let ignored_damage = spec.vulnerability.ratio_max(spec.wind_threshold);
+    let ignored_damage = spec.ratio_max(spec.wind_threshold);
     if spec.wind_threshold > 0.0 && ignored_damage > 0.0 {
         warnings.push(format!(
             "winds below {} m/s are ignored although they damage up to {}; set `wind_threshold=0` to include them",

@@ -2,8 +2,9 @@
 //!
 //! The blob holds the points in the order of a k-d tree (see [`split`]), followed by their [`Step`]s.
 
+use super::classes::Classes;
 use super::elt::floats;
-use super::formats::POINT_BYTES;
+use super::formats::{Files, POINT_BYTES};
 use super::geo::wrapped;
 use super::header::Header;
 use super::perils::Scope;
@@ -59,17 +60,19 @@ pub struct Point {
     pub value: f64,
     /// Number of [`Step`]s; 0 without policy terms.
     pub steps: u8,
+    /// The position of its vulnerability curve among [`Spec::curves`](super::spec::Spec::curves).
+    pub curve: u8,
 }
 
 impl Point {
     /// Decodes the fixed-size binary form.
     pub fn decode(bytes: &[u8; POINT_BYTES]) -> Point {
         let [lat, lon, value] = floats(bytes);
-        Point { lat, lon, value, steps: bytes[24] }
+        Point { lat, lon, value, steps: bytes[24], curve: bytes[25] }
     }
 
     fn encode(&self) -> impl Iterator<Item = u8> + use<> {
-        [self.lat, self.lon, self.value].into_iter().flat_map(f64::to_le_bytes).chain([self.steps])
+        [self.lat, self.lon, self.value].into_iter().flat_map(f64::to_le_bytes).chain([self.steps, self.curve])
     }
 }
 
@@ -108,7 +111,8 @@ impl Exposure {
     ///
     /// # Errors
     /// Fails on the first malformed row, or if the file has no locations or too many.
-    pub fn read(blobs: &dyn Blobs, digest: &Digest, bytes_max: u64) -> Result<Exposure, Fault> {
+    pub fn read(blobs: &dyn Blobs, files: &Files, bytes_max: u64) -> Result<Exposure, Fault> {
+        let digest = &files.exposure;
         let (locations_max, steps_max) = counts_max(blobs.bytes(digest)?.min(bytes_max));
         let mut exposure = Exposure {
             locations: Vec::with_capacity(locations_max as usize),
@@ -117,10 +121,10 @@ impl Exposure {
             warnings: Warnings::default(),
         };
         // The first row is the header, from which the reader for the other rows is built.
-        let mut reader: Option<Reader> = None;
+        let mut reader: Option<Reader<'_>> = None;
         let is_whole = each_row(blobs, digest, bytes_max, &mut |row| match &mut reader {
             Some(reader) => reader.row(row, &mut exposure),
-            None => Reader::new(Header::new(row)).map(|new| reader = Some(new)),
+            None => Reader::new(files, Header::new(row)).map(|new| reader = Some(new)),
         })?;
         exposure.merge_rows();
         if is_whole && exposure.locations.is_empty() {
@@ -209,11 +213,12 @@ fn arrange(locations: &mut [Location]) {
 
 /// Parses an exposure row by row.
 #[derive(Debug)]
-struct Reader {
+struct Reader<'a> {
     header: Header,
     lat: usize,
     lon: usize,
     terms: terms::Columns,
+    classes: Classes<'a>,
     /// The columns that together identify an OED location.
     key: Vec<usize>,
     /// The perils that are covered, and those to which the row's terms apply.
@@ -225,12 +230,13 @@ struct Reader {
     steps: Vec<Step>,
 }
 
-impl Reader {
+impl<'a> Reader<'a> {
     /// Finds the columns to read, and those that will be ignored.
-    fn new(header: Header) -> Result<Reader, Fault> {
+    fn new(files: &'a Files, header: Header) -> Result<Reader<'a>, Fault> {
         let lat = header.require(&["lat", "latitude"])?;
         let lon = header.require(&["lon", "longitude", "long", "lng"])?;
         let terms = terms::Columns::new(&header)?;
+        let classes = Classes::new(files, &header)?;
         // These columns identify a location, provided that the file has location numbers.
         let key = match header.find(&["locnumber"])? {
             Some(column) => [Some(column), header.find(&["accnumber"])?, header.find(&["portnumber"])?],
@@ -238,8 +244,8 @@ impl Reader {
         };
         let perils = [header.find(&["locperilscovered"])?, header.find(&["locperil"])?];
         let currency = header.find(&["loccurrency", "currency"])?;
-        let used: Vec<usize> =
-            terms.used().chain([lat, lon]).chain(perils.into_iter().flatten()).chain(currency).collect();
+        let mut used = classes.used();
+        used.extend(terms.used().chain([lat, lon]).chain(perils.into_iter().flatten()).chain(currency));
         let is_label = |name: &str| name.is_empty() || LABELS.iter().any(|label| name.ends_with(label));
         let ignored =
             header.names().iter().enumerate().filter(|(column, name)| !used.contains(column) && !is_label(name));
@@ -248,7 +254,7 @@ impl Reader {
         let key = key.into_iter().flatten().collect();
         let first_currency = String::new();
         let steps = Vec::new();
-        Ok(Reader { header, lat, lon, terms, key, perils, currency, first_currency, ignored, steps })
+        Ok(Reader { header, lat, lon, terms, classes, key, perils, currency, first_currency, ignored, steps })
     }
 
     /// Adds a row's location and policy terms to the exposure, or skips the row with a warning if it is incomplete.
@@ -289,13 +295,14 @@ impl Reader {
                 && !text.bytes().all(|byte| b"0.,".contains(&byte))
                 && (scope == Scope::Terms || !is_term(&self.header.names()[*column]));
         }
-        let Exposure { locations, steps, .. } = exposure;
+        let Exposure { locations, steps, warnings, .. } = exposure;
+        let curve = if scope == Scope::Uncovered { 0 } else { self.classes.curve(&self.header, row, warnings)? };
         if locations.len() == POINTS_MAX || steps.len() + self.steps.len() > STEPS_MAX {
             let detail = format!("the exposure exceeds the limit of {POINTS_MAX} rows or {STEPS_MAX} policy terms");
             return Err(fault(row.line, FailureCode::TooManyPoints, &detail));
         }
         // `+ 0.0` turns -0 into 0.
-        let point = Point { lat, lon: wrapped(lon), value: value + 0.0, steps: self.steps.len() as u8 };
+        let point = Point { lat, lon: wrapped(lon), value: value + 0.0, steps: self.steps.len() as u8, curve };
         let line = row.line as u32;
         let first_step = steps.len() as u32;
         locations.push(Location { point, line, first_step, key: self.key(row), scope });

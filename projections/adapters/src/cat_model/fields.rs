@@ -1,7 +1,7 @@
 //! Field descriptions for `cat_model` specs.
 
 use super::rates::RATE_MAX;
-use super::spec::{MEMBERS_MAX, PERIOD_MAX, PERIODS_MAX, TABLE_MAX, WIND_NAMES, YEARS_MAX};
+use super::spec::{CURVES_MAX, MEMBERS_MAX, PERIOD_MAX, PERIODS_MAX, TABLE_MAX, WIND_NAMES, YEARS_MAX};
 use super::tracks::TRACKS_MAX;
 use crate::fields::{Entries, Kind, Type, between, list, optional, required, with_default};
 use alloc::boxed::Box;
@@ -60,6 +60,8 @@ pub fn describe() -> Kind {
         required("mdr", list(between(0.0, 1.0), 1..=TABLE_MAX), "Mean damage ratio at each wind speed."),
     ];
     let columns = Entries { key: Type::String, value: Type::String, count_max: 16, nullable: false };
+    let curve = Type::AnyOf(vec![Type::Object(analytic), Type::Object(table)]);
+    let curves = Entries { key: Type::String, value: curve.clone(), count_max: CURVES_MAX, nullable: false };
     Kind {
         name: "cat_model",
         summary: "Tropical cyclone catastrophe model. Computes an event loss table (ELT), the average annual loss (AAL), and OEP and AEP curves.",
@@ -96,9 +98,16 @@ pub fn describe() -> Kind {
             with_default("wind_threshold", between(0.0, 100.0), 17.5, "Wind speeds below this threshold are ignored.").unit("m/s"),
             with_default(
                 "vulnerability",
-                Type::AnyOf(vec![Type::Object(analytic), Type::Object(table)]),
+                curve,
                 json!({"kind": "analytic"}),
                 "Vulnerability curve: mean damage ratio as a function of the 1-minute sustained wind. The default is Emanuel's curve for the United States.",
+            ),
+            optional("vulnerability_by", Type::String, "Exposure column that chooses each location's curve from `vulnerabilities`. Where it is blank, `vulnerability` applies."),
+            with_default(
+                "vulnerabilities",
+                Type::Map(Box::new(curves)),
+                json!({}),
+                "A curve like `vulnerability` for each value of that column, as in `vulnerabilities.wood.v_half=60`.",
             ),
             optional(
                 "years",

@@ -9,6 +9,7 @@ use super::vulnerability::Vulnerability;
 use crate::encoding;
 use crate::shard_size::EqualShards;
 use alloc::boxed::Box;
+use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::Digest;
 use serde::de::DeserializeOwned;
@@ -26,8 +27,8 @@ pub const RATE_MAX: f64 = 600.0;
 pub const EVENT_BYTES: usize = 24;
 /// Size of a simulated year: its gross and ground-up loss.
 pub const YEAR_BYTES: usize = 16;
-/// Size of an encoded exposure point: three little-endian floats and a byte.
-pub const POINT_BYTES: usize = 25;
+/// Size of an encoded exposure point: three little-endian floats and two bytes.
+pub const POINT_BYTES: usize = 26;
 
 /// The input files, and the fields of the [`Spec`] that affect how they are read.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -40,13 +41,26 @@ pub struct Files {
     /// The time step, in hours, that tracks are resampled to. See `Spec::dt_h`.
     pub dt_h: Option<f64>,
     pub strict: bool,
+    pub vulnerability_by: Option<String>,
+    /// The keys of the spec's `vulnerabilities`, in ascending order.
+    pub curve_names: Vec<String>,
 }
 
 impl Files {
     /// Extracts the input files and their parsing options from a spec.
     pub fn of(spec: &Spec) -> Files {
         let Spec { tracks, tracks_format, exposure, wind, dt_h, strict, .. } = *spec;
-        Files { tracks, tracks_format, tracks_columns: spec.tracks_columns.clone(), exposure, wind, dt_h, strict }
+        Files {
+            tracks,
+            tracks_format,
+            tracks_columns: spec.tracks_columns.clone(),
+            exposure,
+            wind,
+            dt_h,
+            strict,
+            vulnerability_by: spec.vulnerability_by.clone(),
+            curve_names: spec.vulnerabilities.keys().cloned().collect(),
+        }
     }
 }
 
@@ -162,7 +176,8 @@ pub struct Hazard {
     pub wind: Wind,
     /// The wind speed threshold, in m/s.
     pub threshold: f64,
-    pub vulnerability: Vulnerability,
+    /// See [`Spec::curves`].
+    pub curves: Vec<Vulnerability>,
     /// See [`Spec::dt_h`].
     pub dt_h: Option<f64>,
     /// `None` if there are no perturbed members.

@@ -109,7 +109,7 @@ fn read(
 ) -> Result<Parsed, Vec<SpecFault>> {
     let mut parsed = Parsed::default();
     // The locations are dropped before the tracks are read, so that the two never take memory together.
-    let exposure = Exposure::read(blobs, &files.exposure, bytes_max).and_then(|exposure| {
+    let exposure = Exposure::read(blobs, files, bytes_max).and_then(|exposure| {
         parsed.exposure.blob = store(&mut exposure.encode().map(Ok))?;
         parsed.exposure.points = exposure.locations.len() as u32;
         parsed.exposure.steps = exposure.step_count();
@@ -153,6 +153,13 @@ fn read(
         match outcome {
             Err(fault) if (pointer, fault.code) == ("/spec/tracks", FailureCode::MissingColumn) => {
                 let fix = "say what the file's columns hold, as in `tracks_columns.lat=NAME`";
+                faults.add(pointer, fault.code, fault.detail, fix);
+            }
+            Err(fault) if (pointer, fault.code) == ("/spec/exposure", FailureCode::MissingColumn) => {
+                faults.add(pointer, fault.code, fault.detail, "add the column to the file, or correct its name");
+            }
+            Err(fault) if (pointer, fault.code) == ("/spec/exposure", FailureCode::UnknownValue) => {
+                let fix = "give that value a curve, as in `vulnerabilities.wood.v_half=60`, or correct it in the file";
                 faults.add(pointer, fault.code, fault.detail, fix);
             }
             Err(fault) if fault.code == FailureCode::OtherPeril => {

@@ -5,6 +5,7 @@
 //! optional stage simulates years from the ELT, one year per cell.
 
 mod builder;
+mod classes;
 mod curves;
 mod decode;
 mod document;

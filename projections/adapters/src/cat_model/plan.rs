@@ -279,7 +279,7 @@ impl Stage {
                 hazard: Hazard {
                     wind: spec.wind,
                     threshold: spec.wind_threshold,
-                    vulnerability: spec.vulnerability.clone(),
+                    curves: spec.curves().cloned().collect(),
                     dt_h: spec.dt_h,
                     perturb: spec.perturb,
                     seed: spec.seed,

@@ -6,8 +6,10 @@ use super::mapping::{self, Mapping};
 use super::rates::Rates;
 use super::vulnerability::Vulnerability;
 use crate::canonical::{canonical, without_minus_zero};
-use crate::faults::Faults;
+use crate::faults::{Faults, excerpt};
+use alloc::collections::BTreeMap;
 use alloc::format;
+use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::limits::INLINE_BYTES_MAX;
 use forge_event::{Digest, FailureCode};
@@ -22,6 +24,10 @@ pub const YEARS_MAX: u64 = 10_000_000;
 pub const PERIODS_MAX: usize = 64;
 /// Maximum number of points in a vulnerability table, which is sent in every payload.
 pub const TABLE_MAX: usize = 512;
+/// Maximum number of named curves, so that a byte can number them along with the default one.
+pub const CURVES_MAX: usize = 255;
+/// Maximum number of points in all vulnerability tables together.
+const TABLES_MAX: usize = 3072;
 /// Maximum return period, in years.
 pub(super) const PERIOD_MAX: f64 = 1e9;
 
@@ -90,7 +96,15 @@ pub struct Spec {
     pub stream: u64,
     /// Treat warnings as errors.
     pub strict: bool,
+    /// The exposure column whose values are the keys of `vulnerabilities`.
+    pub vulnerability_by: Option<String>,
+    #[serde(default)]
+    pub vulnerabilities: BTreeMap<String, NamedCurve>,
 }
+
+/// A value of [`Spec::vulnerabilities`].
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct NamedCurve(#[serde(with = "VulnerabilityJson")] Vulnerability);
 
 /// The JSON representation of [`Vulnerability`]. Payloads use postcard, which does not support tagged enums.
 #[derive(Serialize, Deserialize)]
@@ -104,6 +118,16 @@ impl Spec {
     /// Number of events per track: the perturbed members, plus the original if it is included.
     pub fn cells_per_track(&self) -> u64 {
         u64::from(self.members) + u64::from(self.include_original)
+    }
+
+    /// Returns the default vulnerability curve, and then the named ones in the order of their names.
+    pub fn curves(&self) -> impl Iterator<Item = &Vulnerability> {
+        core::iter::once(&self.vulnerability).chain(self.vulnerabilities.values().map(|curve| &curve.0))
+    }
+
+    /// Returns the highest mean damage ratio of any curve, over all wind speeds up to `wind`.
+    pub fn ratio_max(&self, wind: f64) -> f64 {
+        self.curves().map(|curve| curve.ratio_max(wind)).fold(0.0, f64::max)
     }
 
     /// Sets `years` to the span of the tracks, or to 1 if they have no dates, unless the rates are given.
@@ -148,7 +172,7 @@ impl Spec {
         if spec.members == 0 {
             spec.perturb = None;
         }
-        check_vulnerability(&spec.vulnerability, faults);
+        check_curves(&spec, faults);
         if spec.years.is_some() && spec.rates.is_some() {
             faults.add(
                 "/spec/rates",
@@ -160,20 +184,45 @@ impl Spec {
         faults.check_ascending("/spec/return_periods", &spec.return_periods);
         if canonical(&spec).len() > INLINE_BYTES_MAX {
             let detail = format!("the spec exceeds {INLINE_BYTES_MAX} bytes");
-            let fix = "upload the rates as a file with `rates=@rates.npy`, or use `years` instead";
-            faults.add("/spec/rates", FailureCode::TooLargeInline, detail, fix);
+            let (pointer, fix) = match spec.rates {
+                Some(Rates::Each(_)) => {
+                    ("/spec/rates", "upload the rates as a file with `rates=@rates.npy`, or use `years` instead")
+                }
+                _ => ("/spec/vulnerabilities", "use fewer curves, wind speeds or digits"),
+            };
+            faults.add(pointer, FailureCode::TooLargeInline, detail, fix);
         }
         Some(spec)
     }
 }
 
+/// Checks each vulnerability curve, and that the named ones come with a column that chooses among them.
+fn check_curves(spec: &Spec, faults: &mut Faults) {
+    check_vulnerability("/spec/vulnerability", &spec.vulnerability, faults);
+    for (name, curve) in &spec.vulnerabilities {
+        let token = excerpt(name).replace('~', "~0").replace('/', "~1");
+        check_vulnerability(&format!("/spec/vulnerabilities/{token}"), &curve.0, faults);
+    }
+    match (&spec.vulnerability_by, spec.vulnerabilities.is_empty()) {
+        (Some(_), true) => faults.missing("/spec/vulnerabilities", r#"{"VALUE OF THE COLUMN": {"v_half": 60}}"#),
+        (None, false) => faults.missing("/spec/vulnerability_by", r#""NAME OF AN EXPOSURE COLUMN""#),
+        _ => {}
+    }
+    let points = |curve: &Vulnerability| if let Vulnerability::Table { v, .. } = curve { v.len() } else { 0 };
+    let point_count: usize = spec.curves().map(points).sum();
+    if point_count > TABLES_MAX {
+        let detail = format!("the curves have {point_count} points in total, which exceeds the limit of {TABLES_MAX}");
+        faults.add("/spec/vulnerabilities", FailureCode::OutOfRange, detail, "use fewer curves or wind speeds");
+    }
+}
+
 /// Adds a fault if the curve's wind speeds are out of order, or do not each have a damage ratio.
-fn check_vulnerability(vulnerability: &Vulnerability, faults: &mut Faults) {
+fn check_vulnerability(pointer: &str, vulnerability: &Vulnerability, faults: &mut Faults) {
     match vulnerability {
         Vulnerability::Analytic { v_threshold, v_half } if v_half <= v_threshold => {
             let detail = format!("`v_half` ({v_half:?} m/s) must be greater than `v_threshold` ({v_threshold:?} m/s)");
             faults.add(
-                "/spec/vulnerability/v_half",
+                format!("{pointer}/v_half"),
                 FailureCode::OutOfRange,
                 detail,
                 "Emanuel (2011) uses `vulnerability.v_threshold=25.7` and `vulnerability.v_half=74.7`",
@@ -183,13 +232,13 @@ fn check_vulnerability(vulnerability: &Vulnerability, faults: &mut Faults) {
             let detail =
                 format!("`v` and `mdr` must be non-empty and of equal length, got {} and {}", v.len(), mdr.len());
             faults.add(
-                "/spec/vulnerability/mdr",
+                format!("{pointer}/mdr"),
                 FailureCode::LengthMismatch,
                 detail,
                 "provide one damage ratio per wind speed",
             );
         }
-        Vulnerability::Table { v, .. } => faults.check_ascending("/spec/vulnerability/v", v),
+        Vulnerability::Table { v, .. } => faults.check_ascending(&format!("{pointer}/v"), v),
         Vulnerability::Analytic { .. } => {}
     }
 }

@@ -123,9 +123,9 @@ fn row_bits(spec: &Spec, stage: &Events, cell: u64, row: &Row) -> u32 {
     require(HITS, row.points_hit <= exposure.points);
     require(HITS, has_hits == (row.max_wind > 0.0) && (!has_hits || row.max_wind >= spec.wind_threshold));
     require(HITS, has_hits || row.ground_up == 0.0);
-    if is_non_negative(row.max_wind) {
+    if is_non_negative(row.max_wind) && row.ground_up != 0.0 {
         // No point's damage ratio can exceed that of the peak wind. The margin covers rounding and underflow.
-        let loss_max = spec.vulnerability.ratio_max(row.max_wind) * exposure.total_value;
+        let loss_max = spec.ratio_max(row.max_wind) * exposure.total_value;
         require(DAMAGE, row.ground_up <= loss_max * (1.0 + 1e-12) + f64::MIN_POSITIVE);
     }
     failed_checks

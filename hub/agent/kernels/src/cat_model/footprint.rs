@@ -183,7 +183,7 @@ impl<'a> Footprint<'a> {
             for (lane, wind) in peaks.into_iter().enumerate().take(leaf.count).filter(|(_, wind)| *wind >= self.least) {
                 row.points_hit += 1;
                 row.max_wind = row.max_wind.max(wind);
-                let ratio = self.hazard.vulnerability.ratio(wind);
+                let ratio = self.hazard.curves[usize::from(leaf.curve[lane])].ratio(wind);
                 let damage = leaf.value[lane] * ratio;
                 if damage > 0.0 {
                     ground_up.add(damage);

@@ -45,14 +45,14 @@ pub fn run_with(simd: Simd, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u
         Payload::Parse(files) => parse(&files, host),
         Payload::Events { hazard, grid, tracks, exposure, first, count } => {
             let end = first.checked_add(count).ok_or(Stop::BadPayload)?;
-            let is_valid = hazard.vulnerability.is_valid()
+            let is_valid = hazard.curves.iter().all(|curve| curve.is_valid())
                 && (1..=MEMBERS_MAX + 1).contains(&grid.cells_per_track)
                 && grid.first_member <= 1
                 && grid.tracks == tracks.count;
             if !is_valid || !(1..=SHARD_CELLS_MAX).contains(&count) || end > grid.cells() {
                 return Err(Stop::BadPayload);
             }
-            let portfolio = Portfolio::read(&exposure, host)?;
+            let portfolio = Portfolio::read(&exposure, hazard.curves.len(), host)?;
             events(&Shard { simd, hazard, grid, tracks, portfolio }, first, count, host)
         }
         Payload::Years { events, event_count, seed, stream, first, count } => {
