@@ -282,7 +282,7 @@ async fn eof_maps_use_the_coordinates_of_a_netcdf4_file() {
     let page = browser.get(&format!("/jobs/{}", job.id)).await.text;
     // The file covers longitudes 0 to 6 and latitudes 80 to -80 in steps of 40.
     assert!(page.contains(">2°E<") && page.contains(">60°N<") && page.contains("#coast"), "{page}");
-    assert!(page.contains("<title>PC 2</title>") && page.contains(">Time step<"), "{page}");
+    assert!(page.contains("<title>PC 2</title>") && page.contains(">Sample<"), "{page}");
     assert!(page.contains(";name=eofs.npy\" download>eofs.npy</a>") && page.contains(">sst.nc</a>"), "{page}");
     assert_eq!(browser.get(&format!("/jobs/{}/images/0/1", job.id)).await.status, 200);
     assert_eq!(browser.get(&format!("/jobs/{}/images/0/2", job.id)).await.status, 404);

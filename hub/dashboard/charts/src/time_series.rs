@@ -9,7 +9,7 @@ use std::io::Read;
 
 /// Maximum number of points in a line.
 const POINTS_MAX: u64 = 300;
-const X_LABEL: &str = "Time step";
+const X_LABEL: &str = "Sample";
 
 /// The charts of a [`TimeSeries`] section.
 #[derive(Clone, Debug)]
@@ -94,7 +94,7 @@ impl Lines {
         };
         let mut notes = series.notes.clone();
         if rows_per_bin > 1 {
-            notes.push(format!("Mean and range of every {} time steps", grouped(rows_per_bin)));
+            notes.push(format!("Mean and range of every {} samples", grouped(rows_per_bin)));
         }
         Ok(Lines { charts: lines.into_iter().enumerate().map(chart).collect(), table, notes })
     }
@@ -133,7 +133,7 @@ mod tests {
     fn long_series_keeps_its_peaks() {
         let values = (0..30_001).flat_map(|row| [f64::from(row), if row == 20_000 { 101.0 } else { 0.0 }, 7.0]);
         let lines = read(&[30_001, 3], values).expect("a valid array");
-        assert_eq!(lines.notes, ["Mean and range of every 101 time steps"]);
+        assert_eq!(lines.notes, ["Mean and range of every 101 samples"]);
         assert_eq!(lines.charts[0].series[0].points.last(), Some(&[29_998.5, 29_998.5]));
         let spiky = &lines.charts[1].series[0];
         assert_eq!((spiky.points[198], spiky.band[198]), ([20_048.0, 1.0], [20_048.0, 0.0, 101.0]));

@@ -38,9 +38,9 @@ pub fn job_fault(fault: SpecFault) -> Fault {
     Fault::new(code, fix.map_or_else(|| detail.clone(), |fix| format!("{detail}; {fix}")))
 }
 
-/// Returns the name of a member in messages if no manifest names it.
+/// Returns the name of a file in messages if no manifest names it.
 pub fn unnamed(index: usize) -> String {
-    format!("member {index}")
+    format!("file {index}")
 }
 
 impl Members {
@@ -92,7 +92,7 @@ impl Members {
         Ok(Members { files, is_manifest: true })
     }
 
-    /// Returns the name of a member in messages.
+    /// Returns the name of a file in messages.
     pub fn name(&self, index: usize) -> String {
         match self.files.get(index) {
             Some((_, name)) if !name.is_empty() => format!("`{name}`"),
@@ -105,7 +105,7 @@ impl Members {
         if self.is_manifest { "/spec/manifest" } else { "/spec/members" }
     }
 
-    /// Attributes an error to one member.
+    /// Attributes an error to one file.
     pub fn blame(&self, index: usize, mut fault: SpecFault) -> SpecFault {
         if fault.pointer.is_empty() {
             fault.pointer = if self.is_manifest { self.pointer().into() } else { format!("/spec/members/{index}") };

@@ -20,7 +20,7 @@ const PC_LABELS: [&str; Heatmaps::SLICES_MAX] = ["PC 1", "PC 2", "PC 3", "PC 4",
 /// The result document of a `climate_pca` job.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct ClimatePcaResult {
-    /// Number of time steps.
+    /// Number of samples: the time steps of all members.
     pub n: u64,
     /// Number of grid points.
     pub p: u64,
@@ -47,7 +47,7 @@ impl Document for ClimatePcaResult {
     fn fields() -> Vec<Field> {
         let floats = || list_of(Float::describe());
         vec![
-            required("n", unsigned(), "Number of time steps."),
+            required("n", unsigned(), "Number of samples: the time steps of all members."),
             required("p", unsigned(), "Number of grid points."),
             required("p_valid", unsigned(), "Number of grid points without missing values."),
             required("eigenvalues", floats(), "Variance of each mode, descending."),
@@ -109,10 +109,10 @@ impl Document for ClimatePcaResult {
 
     fn report(&self, _spec: &Value, metadata: &Metadata) -> Report {
         let caption =
-            format!("EOF analysis of {} at {}", counted(self.n, "time step"), counted(self.p_valid, "grid point"));
+            format!("EOF analysis of {} at {}", counted(self.n, "sample"), counted(self.p_valid, "grid point"));
         let mut report = Report { caption, warnings: self.warnings.clone(), ..Report::default() };
         report.statistic("Explained variance", self.summary().number);
-        report.statistic("Time steps", grouped(self.n));
+        report.statistic("Samples", grouped(self.n));
         report.statistic("Valid grid points", format!("{} of {}", grouped(self.p_valid), grouped(self.p)));
         if !self.degenerate.is_empty() {
             let pairs: Vec<String> =
@@ -129,8 +129,8 @@ impl Document for ClimatePcaResult {
         if let Some(file) = self.netcdf {
             report.file("netcdf", "EOFs and PCs with coordinates", "nc", file);
         }
-        for (member, file) in self.reconstruction.iter().flatten().enumerate() {
-            report.file(format!("reconstruction.{member}"), format!("Reconstruction, member {member}"), "npy", *file);
+        for (index, file) in self.reconstruction.iter().flatten().enumerate() {
+            report.file(format!("reconstruction.{index}"), format!("Reconstruction {index}"), "npy", *file);
         }
         if let Some(array) = eofs
             && let Some(grid) = metadata.get("grid")

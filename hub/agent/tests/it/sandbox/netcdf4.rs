@@ -90,7 +90,7 @@ fn an_unknown_variable_gets_a_suggestion() {
     let (code, detail) = reported("packed.nc", "tt");
     assert_eq!(
         (code, &*detail),
-        (FailureCode::UnknownVariable, "member 0: there is no variable `tt`; did you mean `var=t`?")
+        (FailureCode::UnknownVariable, "file 0: there is no variable `tt`; did you mean `var=t`?")
     );
     assert!(reported("group.nc", "t").1.ends_with("did you mean `var=model/run/t`?"));
     assert!(reported("packed.nc", "precipitation").1.contains("available variables: "));

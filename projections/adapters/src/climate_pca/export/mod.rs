@@ -95,7 +95,7 @@ impl<'a> Builder<'a> {
         }
     }
 
-    /// Adds the dimension of the samples, their times if known, and their members unless they form one time series.
+    /// Adds the dimension of the samples, and their dates if known.
     fn add_samples(&mut self) {
         let catalog = self.catalog;
         // Name the dimension `time` only if the times strictly increase, as the CF conventions require of a dimension's
@@ -116,12 +116,6 @@ impl<'a> Builder<'a> {
                 .with("units", &format!("seconds since {year:04}-01-01 00:00:00"))
                 .with("calendar", times.calendar.name());
             self.add_described(time, |companion| companion.role == Role::Time);
-        }
-        if !is_series {
-            let members = (0..catalog.size.samples).map(|sample| catalog.member_of(sample) as f64).collect();
-            let name = self.coordinate_name("member", &[SAMPLE]);
-            self.variables
-                .push(Variable::new(&name, &[SAMPLE], Number::BigI32, members).with("long_name", "input file"));
         }
     }
 

@@ -107,7 +107,7 @@ fn unusable_areas_and_trends_are_rejected_at_submission() {
         (with(json!({"area_var": "sst"})), "an axis of length 12"),
         (with(json!({"area_var": "cell"})), "did you mean `area_var=cells`"),
         (with(json!({"area_var": "cells", "weights": "none"})), "cannot be combined"),
-        (with(json!({"detrend": true, "center": "member"})), "member 1: a trend requires"),
+        (with(json!({"detrend": true, "center": "member"})), "file 1: a trend requires"),
         (spec_of(&blobs, &[member(0, 2)], json!({"detrend": true})), "leave no anomalies"),
     ] {
         let faults = ClimatePca.check_spec(&spec, None).and_then(|spec| ClimatePca.check_inputs(&spec.spec, &blobs));

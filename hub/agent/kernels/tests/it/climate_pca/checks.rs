@@ -201,7 +201,7 @@ fn invalid_values_are_located() {
         let files = [npy(&[9, 6, 5], &field(9, 6, 5, 1)), npy(&[9, 6, 5], &values)];
         let (found, detail) = outcome(&blobs, spec_of(&blobs, &files, json!({}))).expect_err("an invalid value");
         assert!(found == code && ClimatePca.is_permanent(code), "{found}");
-        assert!(detail.starts_with("member 1: sample 4, grid point [4, 1] "), "{detail}");
+        assert!(detail.starts_with("file 1: sample 4, grid point [4, 1] "), "{detail}");
     }
     let filled = [netcdf(false, GRID, 0, &[variable(&[0, 1, 2], SHORT).number("_FillValue", SHORT, 0.0)])];
     let fault = outcome(&blobs, spec_of(&blobs, &filled, json!({"mask": "nan"}))).expect_err("a fill value");
@@ -220,7 +220,7 @@ fn partly_missing_points_are_masked_with_a_warning() {
     values[8 * 30 + 21] = f64::NAN;
     values[7 * 30 + 2] = f64::NAN;
     let mut reported = job(&values, false).expect("the job succeeds");
-    let warning = "excluded 2 grid points with missing values in some samples, such as [0, 2] in sample 7 of member 0";
+    let warning = "excluded 2 grid points with missing values in some samples, such as [0, 2] in sample 7 of file 0";
     assert_eq!(reported.as_object_mut().and_then(|fields| fields.remove("warnings")), Some(json!([warning])));
     assert_eq!(job(&values, true).expect_err("a gap").0, FailureCode::MaskDiffers);
     values.chunks_exact_mut(30).for_each(|sample| (sample[21], sample[2]) = (f64::NAN, f64::NAN));

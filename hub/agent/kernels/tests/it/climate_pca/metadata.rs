@@ -100,7 +100,7 @@ fn directions_longitudes_and_units_are_aligned_with_the_first_file() {
     other.indices[1].reverse();
     other.indices[2].rotate_left(5);
     let parts = [part(0..8), other, Part { units: ("kelvin", 0.0), ..part(16..24) }];
-    assert_eq!(agrees(&parts), ["member 1: converted from the units `degrees_Celsius` to `K`"]);
+    assert_eq!(agrees(&parts), ["file 1: converted from the units `degrees_Celsius` to `K`"]);
     let found = warnings_of(&[part(0..8), Part { units: ("psu", 0.0), ..part(8..16) }]);
     assert!(found[0].ends_with("were not converted"), "{found:?}");
 }
@@ -120,11 +120,11 @@ fn irregular_grids_are_weighted_point_by_point_with_a_warning() {
 fn irregular_time_axes_are_reported() {
     let member = |days| Part { units: ("K", 1.0), ..part(days) };
     for (parts, expected) in [
-        ([part(0..9), part(7..12)], "the time axis has 2 repeated times (the first at 2000-01-08 in member 1)"),
-        ([part(9..12), part(0..9)], "the time axis has 1 backward step (the first at 2000-01-01 in member 1)"),
-        ([part(0..9), part(10..12)], "the time axis has 1 gap (the first at 2000-01-11 in member 1)"),
-        ([part(0..9), Part { calendar: "noleap", ..part(9..12) }], "member 1 has no times in the `standard` calendar"),
-        ([part(0..9), part(0..9)], "member 1: an identical file is listed earlier"),
+        ([part(0..9), part(7..12)], "the time axis has 2 repeated times (the first at 2000-01-08 in file 1)"),
+        ([part(9..12), part(0..9)], "the time axis has 1 backward step (the first at 2000-01-01 in file 1)"),
+        ([part(0..9), part(10..12)], "the time axis has 1 gap (the first at 2000-01-11 in file 1)"),
+        ([part(0..9), Part { calendar: "noleap", ..part(9..12) }], "file 1 has no times in the `standard` calendar"),
+        ([part(0..9), part(0..9)], "file 1: an identical file is listed earlier"),
     ] {
         let found = warnings_of(&parts);
         assert!(found.first().is_some_and(|first| first.starts_with(expected)), "{found:?}");
@@ -240,7 +240,7 @@ fn a_guess_between_fields_is_reported() {
         let spec = spec_of(&blobs, &[netcdf(false, GRID, 0, &variables)], json!({}));
         warnings(&outcome(&blobs, spec).expect("the job succeeds"))
     };
-    let expected = "member 0: analysed `t`, not `sp`, because it has the most dimensions; choose one, as in `var=t`";
+    let expected = "file 0: analysed `t`, not `sp`, because it has the most dimensions; choose one, as in `var=t`";
     assert_eq!(found("sp", &[0, 1, 2], field(8, 4, 5, 2)), [expected]);
     assert_eq!(found("lsm", &[1, 2], vec![1.0; 20]), [""; 0]);
 }
