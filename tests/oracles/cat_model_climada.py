@@ -14,7 +14,7 @@ import numpy
 import xarray
 
 from climada.engine import ImpactCalc
-from climada.entity import Exposures, ImpactFuncSet, ImpfTropCyclone
+from climada.entity import Exposures, ImpactFunc, ImpactFuncSet, ImpfTropCyclone
 from climada.hazard import Centroids, TCTracks, TropCyclone
 from oracle import DATA, publish, rounded
 
@@ -35,6 +35,24 @@ def track(name, rows, number):
     names = dict(name=name, sid=name, orig_event_flag=True, data_provider="own", id_no=float(number), category=5)
     units = dict(max_sustained_wind_unit="kn", central_pressure_unit="mb")
     return xarray.Dataset(series, coords=coordinates, attrs=units | names)
+
+
+def by_location(hazard, lat, lon, value):
+    """Each location's average annual loss, with three curves that take turns, and without and with policy terms."""
+    curves = [
+        ImpfTropCyclone.from_emanuel_usa(impf_id=1),
+        ImpfTropCyclone.from_emanuel_usa(impf_id=2, v_thresh=20.0, v_half=58.8, scale=0.9),
+        ImpactFunc("TC", 3, numpy.array([0.0, 15, 40, 55, 90]), numpy.array([0, 0, 0.02, 0.3, 0.8]), numpy.ones(5)),
+    ]
+    hazard.frequency = 0.1 / numpy.arange(1, hazard.size + 1)
+    columns = {"impf_TC": 1 + numpy.arange(len(value)) % 3, "deductible": value / 128, "cover": value / 4}
+    calculation = ImpactCalc(Exposures(lat=lat, lon=lon, value=value, data=columns), ImpactFuncSet(curves), hazard)
+    return {
+        "curves": {str(curve.id): {"v": curve.intensity.tolist(), "mdr": curve.mdd.tolist()} for curve in curves},
+        "rates": hazard.frequency.tolist(),
+        "ground_up": calculation.impact(ignore_cover=True, ignore_deductible=True).eai_exp.tolist(),
+        "gross": calculation.impact().eai_exp.tolist(),
+    }
 
 
 def main():
@@ -60,6 +78,8 @@ def main():
             "table": impact.at_event.tolist(),
             "analytic": (x**3 / (1 + x**3) @ value).tolist(),
         }
+        if ours == "H08":
+            found["locations"] = by_location(hazard, lat, lon, value)
     publish("cat_model_climada.json", json.dumps(rounded(found), separators=(",", ":")) + "\n")
 
 

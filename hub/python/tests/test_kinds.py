@@ -168,12 +168,29 @@ def test_cat_model_takes_and_returns_dataframes(hub: forge_hub.Client) -> None:
     demo = Path(__file__).parents[2] / "cli/src/local/demo"
     fields = {"members": 3, "years": 10, "years_simulated": 1000, "return_periods": [20, 25]}
     frames = pd.read_csv(demo / "storm.csv", index_col="track"), pd.read_csv(demo / "towns.csv")
-    losses = hub.kinds.cat_model(*frames, **fields).result()
-    assert losses.aal == hub.kinds.cat_model(demo / "storm.csv", demo / "towns.csv", **fields).result().aal > 0
+    with pytest.warns(forge_hub.ForgeWarning) as warned:
+        losses = hub.kinds.cat_model(*frames, **fields).result()
+        assert losses.aal == hub.kinds.cat_model(demo / "storm.csv", demo / "towns.csv", **fields).result().aal > 0
+    assert any("over land" in str(each.message) for each in warned)
     assert losses.aal == pytest.approx((losses.elt["rate"] * losses.elt["loss"]).sum())
     assert list(losses.curves.index) == [20, 25]
-    assert list(losses.curves) == ["oep", "frequency", "aep", "aep_low", "aep_high", "tvar", "tvar_stderr"]
+    intervals = [curve + bound for curve in ("oep", "frequency", "aep") for bound in ("", "_low", "_high")]
+    assert list(losses.curves) == [*intervals, "tvar", "tvar_stderr"]
     assert "AAL" in losses._repr_html_()
+    assert "OEP (95% CI)" in repr(losses)
+
+
+@pytest.mark.parametrize("group_by", ["id", ["zone", "id"]])
+def test_losses_by_group_have_the_labels_of_the_exposure(hub: forge_hub.Client, group_by: str | list[str]) -> None:
+    storm = Path(__file__).parents[2] / "cli/src/local/demo/storm.csv"
+    columns = {"id": [30, 4, 100], "zone": ["007", "NA", "007"], "kind": [1, 2, 1]}
+    exposure = pd.DataFrame({"lat": 25.6, "lon": -80.3, "value": 1e6, **columns}).set_index("id")
+    curves = {1: {"v": [0], "mdr": np.array([0.25])}, 2: {"v": [0], "mdr": [0.5]}}
+    fields = {"vulnerability_by": "kind", "vulnerabilities": curves, "wind_threshold": 0, "return_periods": []}
+    groups = hub.kinds.cat_model(storm, exposure, years=8, group_by=group_by, **fields).result().groups
+    assert groups is not None
+    labels = exposure.reset_index().set_index(group_by).index
+    assert groups["aal"].to_dict() == dict(zip(labels, [31_250, 62_500, 31_250], strict=True))
 
 
 @pytest.mark.skipif(not shutil.which("ffmpeg"), reason="ffmpeg is not installed")

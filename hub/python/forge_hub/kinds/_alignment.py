@@ -194,11 +194,13 @@ def _on_grid(value: Any, name: str, field: Any, dim: Hashable) -> Any:
 
 
 def cat_model(spec: Spec) -> Label | None:
-    """Align the rates with the storms, and the damage ratios with their wind speeds."""
+    """Align the rates with the storms and the damage ratios with their wind speeds, and keep the labels' types."""
     if isinstance(spec.get("vulnerability"), Mapping):
-        curve = dict(spec["vulnerability"])
-        _labels.align(curve, {"v": "v", "mdr": "v"})
-        spec["vulnerability"] = {name: _labels.vector(value) for name, value in curve.items()}
+        spec["vulnerability"] = _curve(spec["vulnerability"])
+    if isinstance(spec.get("vulnerabilities"), Mapping):
+        spec["vulnerabilities"] = {str(name): _curve(curve) for name, curve in spec["vulnerabilities"].items()}
+    if isinstance(spec.get("group_by"), str):
+        spec["group_by"] = [spec["group_by"]]
     ids = None
     if is_a(spec.get("tracks"), "pandas", "DataFrame"):
         spec["tracks"], ids = _storms(spec["tracks"], spec.get("tracks_columns", {}))
@@ -211,13 +213,39 @@ def cat_model(spec: Spec) -> Label | None:
         arguments = {"tracks": dict.fromkeys(ids), "rates": spec["rates"]}
         _labels.align(arguments, {"tracks": "s", "rates": "s"})
         spec["rates"] = arguments["rates"]
-    if ids is None:
-        return None
-    # The table has the IDs as text, but a join with the caller's needs their type.
-    typed = {str(each).strip(): each for each in ids}
-    return lambda losses: dataclasses.replace(
-        losses, elt=losses.elt.assign(storm_id=[typed.get(text, text) for text in losses.elt["storm_id"]])
-    )
+    labels = {}
+    if spec.get("group_by") and is_a(spec.get("exposure"), "pandas", "DataFrame"):
+        exposure = _arrays.flat(spec["exposure"])
+        wanted = set(map(_arrays.normalized, spec["group_by"]))
+        labels = {
+            name: exposure[name].dropna().unique().tolist() for name in exposure if _arrays.normalized(name) in wanted
+        }
+
+    def label(losses: Any) -> Any:
+        elt = losses.elt
+        if ids is not None:
+            elt = elt.assign(storm_id=list(map(_typed(ids), elt["storm_id"])))
+        groups = losses.groups
+        for name, values in labels.items():
+            groups = groups.rename(index=_typed(values), level=str(name).strip())
+        return dataclasses.replace(losses, elt=elt, groups=groups)
+
+    return label
+
+
+def _typed(labels: Iterable[Any]) -> Callable[[str], Any]:
+    """Return a function that finds a label by its text. The hub's tables have text, but a join needs the type."""
+    by_text = {str(each).strip(): each for each in labels}
+    return lambda text: by_text.get(text, text)
+
+
+def _curve(curve: Any) -> Any:
+    """Return a vulnerability curve whose damage ratios are in the order of its wind speeds."""
+    if not isinstance(curve, Mapping):
+        return curve
+    curve = dict(curve)
+    _labels.align(curve, {"v": "v", "mdr": "v"})
+    return {name: _labels.vector(value) for name, value in curve.items()}
 
 
 def _storms(tracks: Any, mapping: Mapping[str, str]) -> tuple[Any, list[Any] | None]:

@@ -118,6 +118,10 @@ def _metadata_of(kind: str, spec: dict[str, Any]) -> Metadata:
     for name in ("params", "vulnerability", "hist"):
         if isinstance(arguments.get(name), dict):
             arguments |= arguments.pop(name)
+    if isinstance(arguments.get("vulnerabilities"), dict):
+        for name, curve in arguments.pop("vulnerabilities").items():
+            if isinstance(curve, dict):
+                arguments |= {f"{name}_{key}": value for key, value in curve.items()}
     metadata = Metadata()
     for name, value in arguments.items():
         metadata.record(name, value, _alignment.result_axes(kind, spec, name))

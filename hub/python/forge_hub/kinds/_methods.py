@@ -108,8 +108,8 @@ class Kinds:
         exposure : DataFrame or path
             OED locations, or the columns ``lat``, ``lon`` and ``value``.
         **fields
-            `members`, `years_simulated`, `return_periods` and the other fields that ``forge submit cat_model --help``
-            lists.
+            `members`, `years_simulated`, `return_periods`, `group_by` and the other fields that
+            ``forge submit cat_model --help`` lists.
         """
         return self._submit("cat_model", tracks=tracks, exposure=exposure, **fields)
 

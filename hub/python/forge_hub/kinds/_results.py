@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import struct
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -121,14 +122,17 @@ class Losses:
     aal, aal_stderr : float
         The average annual loss, and its standard error, which is NaN without synthetic tracks.
     curves : pandas.DataFrame
-        Losses by return period: ``oep`` and ``frequency``, and with `years_simulated` also ``aep``, ``aep_low``,
-        ``aep_high``, ``tvar`` and ``tvar_stderr``.
+        Losses by return period: ``oep`` and ``frequency``, and with `years_simulated` also ``aep``, ``tvar`` and
+        ``tvar_stderr``. Columns such as ``aep_low`` and ``aep_high`` bound the 95% confidence intervals.
     elt : pandas.DataFrame
         The event loss table, with each event's ``storm_id``.
     document : dict
         The complete result document, including the ``ground_up`` losses.
     attrs : dict
         The names and attributes of the arguments, under keys such as ``exposure_currency``.
+    groups : pandas.DataFrame or None
+        With `group_by`, each group's ``aal``, ``aal_stderr``, ``ground_up_aal`` and ``ground_up_aal_stderr``, indexed
+        by its labels. ``math.fsum(groups.aal)`` equals `aal`.
     """
 
     aal: float
@@ -137,13 +141,47 @@ class Losses:
     elt: pandas.DataFrame
     document: Document
     attrs: dict[str, Any] = field(default_factory=dict, compare=False)
+    groups: pandas.DataFrame | None = None
 
     def __repr__(self) -> str:
-        return f"AAL {_display.estimate(self.aal, self.aal_stderr)} from {len(self.elt):,} events\n{self.curves}"
+        aal = _display.estimate(self.aal, self.aal_stderr)
+        return f"AAL {aal} from {len(self.elt):,} events\n{self._rounded_curves().to_string()}"
 
     def _repr_html_(self) -> str:
         facts = {"AAL": _display.estimate(self.aal, self.aal_stderr), "Events": f"{len(self.elt):,}"}
-        return _display.card("Modelled losses", facts, self.curves.to_html(float_format="{:,.0f}".format))
+        return _display.card("Modelled losses", facts, self._rounded_curves().to_html())
+
+    def _rounded_curves(self) -> pandas.DataFrame:
+        """Return the curves as text, with the digits that their errors support."""
+        import pandas
+
+        columns = {}
+        for name in ("oep", "aep"):
+            if name in self.curves:
+                points = self.document[name]
+                cells = [_interval(each["loss"], each.get("low"), each.get("high")) for each in points]
+                columns[f"{name.upper()} (95% CI)"] = cells
+        if "tvar" in self.curves:
+            columns["TVaR ± SE"] = [_tail(each["loss"], each["stderr"]) for each in self.document["tvar"]]
+        return pandas.DataFrame(columns, index=self.curves.index)
+
+
+def _rounded(value: float, uncertainty: float) -> str:
+    """Round a value at the second significant digit of its uncertainty."""
+    return _display.estimate(value, uncertainty).partition(" ± ")[0]
+
+
+def _interval(value: float, low: float | None, high: float | None) -> str:
+    if low is None or high is None or low == high:
+        return f"{value:,.0f}"
+    if math.isinf(high):
+        return f"{_rounded(value, value)} (at least {_rounded(low, low)})"
+    half_width = (high - low) / 2
+    return f"{_rounded(value, half_width)} ({_rounded(low, half_width)} to {_rounded(high, half_width)})"
+
+
+def _tail(value: float, error: float) -> str:
+    return f"{_rounded(value, value)} ± ?" if math.isnan(error) else _display.estimate(value, error)
 
 
 @dataclass(frozen=True)
@@ -243,7 +281,18 @@ def _losses(transport: Transport, document: Document) -> Losses:
     # IDs such as `007` and `NA` are neither numbers nor missing.
     elt = pandas.read_csv(file, dtype={"storm_id": str}, keep_default_na=False, float_precision="round_trip")
     frame = pandas.DataFrame(curves).rename_axis("return_period")
-    return Losses(document["aal"], document["aal_stderr"], frame, elt, document)
+    return Losses(document["aal"], document["aal_stderr"], frame, elt, document, groups=_groups(transport, document))
+
+
+def _groups(transport: Transport, document: Document) -> pandas.DataFrame | None:
+    import pandas
+
+    if not document.get("groups"):
+        return None
+    file = _blobs.read_blob(transport, document["groups"]["digest"])
+    table = pandas.read_csv(file, dtype=str, keep_default_na=False)
+    label_count = len(document["largest_groups"][0]["label"])
+    return table.set_index(list(table.columns[:label_count])).astype(float)
 
 
 def _video(transport: Transport, document: Document) -> Video:

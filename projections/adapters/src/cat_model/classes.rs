@@ -1,30 +1,50 @@
-//! The exposure columns that the spec names, which choose each location's vulnerability curve.
+//! The exposure columns that the spec names, which choose each location's vulnerability curve and its group.
 
 use super::formats::Files;
 use super::header::{Header, normalized};
 use super::table::{Row, fault, is_missing};
+use super::texts::END;
 use crate::faults::excerpt;
 use crate::warnings::Warnings;
+use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 use forge_contract::adapter::Fault;
-use forge_event::FailureCode;
+use forge_event::{Digest, FailureCode};
 
-/// Assigns a curve to each row of an exposure.
+/// Separates the values of a group's columns in its label. The table parser rejects files that contain it.
+pub const SEPARATOR: &str = "\x1f";
+/// Maximum size of a group's label.
+const LABEL_BYTES_MAX: usize = 512;
+
+/// Returns the maximum size of all labels of an exposure file of this size. A Latin-1 byte can become two in UTF-8, and
+/// a row may omit its last separators.
+pub fn labels_bytes_max(files: &Files, file_bytes: u64) -> u64 {
+    if files.group_by.is_empty() { 0 } else { (4 * file_bytes).min(128 << 20) }
+}
+
+/// Assigns a curve and a group to each row of an exposure.
 #[derive(Debug)]
 pub struct Classes<'a> {
     curve_column: Option<usize>,
     /// The keys of the spec's `vulnerabilities`, in ascending order.
     curve_names: &'a [String],
+    group_columns: Vec<usize>,
+    /// The number of each group, by the digest of its label. Groups are numbered in order of appearance.
+    groups: BTreeMap<Digest, u32>,
+    /// The names of the groups' columns and then each group's label, each followed by [`END`]. Empty without groups.
+    pub labels: String,
+    labels_bytes_max: usize,
 }
 
 impl<'a> Classes<'a> {
-    /// Finds the columns that the spec names.
+    /// Finds the columns that the spec names, given the first row of a file of this size.
     ///
     /// # Errors
-    /// Fails with `missing_column` or `duplicate_column`.
-    pub fn new(files: &'a Files, header: &Header) -> Result<Classes<'a>, Fault> {
+    /// Fails with `missing_column`, `duplicate_column` or `out_of_range`.
+    pub fn new(files: &'a Files, file_bytes: u64, first: &Row<'_>) -> Result<Classes<'a>, Fault> {
+        let header = Header::new(first);
         let find = |field: &str, name: &String| {
             header.find(&[&normalized(name)])?.ok_or_else(|| {
                 let missing = header.missing(&[&excerpt(name)]);
@@ -32,12 +52,24 @@ impl<'a> Classes<'a> {
             })
         };
         let curve_column = files.vulnerability_by.as_ref().map(|name| find("vulnerability_by", name)).transpose()?;
-        Ok(Classes { curve_column, curve_names: &files.curve_names })
+        let mut classes = Classes {
+            curve_column,
+            curve_names: &files.curve_names,
+            group_columns: files.group_by.iter().map(|name| find("group_by", name)).collect::<Result<_, _>>()?,
+            groups: BTreeMap::new(),
+            labels: String::new(),
+            labels_bytes_max: labels_bytes_max(files, file_bytes) as usize,
+        };
+        if !classes.group_columns.is_empty() {
+            classes.labels.reserve_exact(classes.labels_bytes_max);
+            classes.add_label(&classes.label(first), first.line)?;
+        }
+        Ok(classes)
     }
 
     /// Returns the columns that are read.
     pub fn used(&self) -> Vec<usize> {
-        self.curve_column.into_iter().collect()
+        self.group_columns.iter().copied().chain(self.curve_column).collect()
     }
 
     /// Returns the position of a row's curve among [`Spec::curves`](super::spec::Spec::curves).
@@ -58,5 +90,40 @@ impl<'a> Classes<'a> {
         let detail =
             format!("`{}` is `{}`, which is not a key of `vulnerabilities`", header.given(column), excerpt(name));
         Err(fault(row.line, FailureCode::UnknownValue, &detail))
+    }
+
+    /// Returns the number of a row's group, which is 0 without groups.
+    ///
+    /// # Errors
+    /// Fails with `out_of_range` if the labels are too long.
+    pub fn group(&mut self, row: &Row<'_>) -> Result<u32, Fault> {
+        if self.group_columns.is_empty() {
+            return Ok(0);
+        }
+        let label = self.label(row);
+        let next = self.groups.len() as u32;
+        let group = *self.groups.entry(Digest::of(label.as_bytes())).or_insert(next);
+        if group == next {
+            self.add_label(&label, row.line)?;
+        }
+        Ok(group)
+    }
+
+    fn label(&self, row: &Row<'_>) -> String {
+        let values: Vec<&str> = self.group_columns.iter().map(|column| row.field(*column)).collect();
+        values.join(SEPARATOR)
+    }
+
+    fn add_label(&mut self, label: &str, line: u64) -> Result<(), Fault> {
+        if label.len() > LABEL_BYTES_MAX || self.labels.len() + label.len() >= self.labels_bytes_max {
+            let detail = format!(
+                "the values in `group_by` exceed {LABEL_BYTES_MAX} bytes for one group, or {} for all",
+                self.labels_bytes_max
+            );
+            return Err(fault(line, FailureCode::OutOfRange, &detail));
+        }
+        self.labels.push_str(label);
+        self.labels.push(END);
+        Ok(())
     }
 }

@@ -4,6 +4,7 @@ use super::curves::{Annual, Exceedance, Interval};
 use super::elt::{self, ROW_BYTES, Row, floats};
 use super::ensemble::Ensemble;
 use super::formats::{Events, Parsed, YEAR_BYTES};
+use super::groups;
 use super::memory;
 use super::plan::records;
 use super::result::{CatModelResult, Loss, Losses, TailLoss};
@@ -103,7 +104,22 @@ pub fn document(
     warnings.extend(range_warnings(spec, &gross, rate_of_largest));
     let total_value = Float(parsed.exposure.total_value);
     let ground_up = ground_up.map(|(losses, _)| losses);
-    Ok(CatModelResult { cells, total_value, years: spec.years, elt, gross, ground_up, warnings }.encode())
+    let mut result = CatModelResult {
+        cells,
+        total_value,
+        years: spec.years,
+        elt,
+        gross,
+        ground_up,
+        groups: None,
+        group_count: None,
+        largest_groups: None,
+        warnings,
+    };
+    if let (Some(grouping), Some(labels)) = (&stage.grouping, parsed.labels) {
+        groups::add_to_result(&mut result, spec, grouping, labels, &results, blobs)?;
+    }
+    Ok(result.encode())
 }
 
 /// Returns the statistics of either the gross or the ground-up losses, and the rate of the largest event if any has a

@@ -56,11 +56,17 @@ impl Row {
         let Row { track, member, loss, ground_up, max_wind, points_hit } = self;
         write(out, format_args!("{track},{member},{loss:?},0x{:016x},", loss.to_bits()));
         write(out, format_args!("{max_wind:?},0x{:016x},{points_hit},{rate:?},{ground_up:?},", max_wind.to_bits()));
-        if id.contains([',', '"', '\r', '\n']) {
-            write(out, format_args!("\"{}\"\n", id.replace('"', "\"\"")));
-        } else {
-            out.extend([id, "\n"]);
-        }
+        csv_field(id, out);
+        out.push('\n');
+    }
+}
+
+/// Appends a text as a CSV field, quoted if necessary.
+pub fn csv_field(text: &str, out: &mut String) {
+    if text.contains([',', '"', '\r', '\n']) {
+        write(out, format_args!("\"{}\"", text.replace('"', "\"\"")));
+    } else {
+        out.push_str(text);
     }
 }
 
@@ -85,10 +91,20 @@ pub fn pieces<const BYTES: usize>(
     digest: Digest,
     count: u64,
 ) -> impl Iterator<Item = Result<Vec<[u8; BYTES]>, Fault>> {
+    pieces_from(blobs, digest, 0, count)
+}
+
+/// Like [`pieces`], for records that start at the offset `start`.
+pub fn pieces_from<const BYTES: usize>(
+    blobs: &dyn Blobs,
+    digest: Digest,
+    start: u64,
+    count: u64,
+) -> impl Iterator<Item = Result<Vec<[u8; BYTES]>, Fault>> {
     const PIECE_RECORDS: u64 = 8192;
     (0..count).step_by(PIECE_RECORDS as usize).map(move |first| {
         let mut records = alloc::vec![[0; BYTES]; (count - first).min(PIECE_RECORDS) as usize];
-        blobs.read(&digest, first * BYTES as u64, records.as_flattened_mut())?;
+        blobs.read(&digest, start + first * BYTES as u64, records.as_flattened_mut())?;
         Ok(records)
     })
 }

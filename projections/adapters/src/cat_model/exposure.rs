@@ -62,17 +62,21 @@ pub struct Point {
     pub steps: u8,
     /// The position of its vulnerability curve among [`Spec::curves`](super::spec::Spec::curves).
     pub curve: u8,
+    /// The number of its group; 0 without groups.
+    pub group: u32,
 }
 
 impl Point {
     /// Decodes the fixed-size binary form.
     pub fn decode(bytes: &[u8; POINT_BYTES]) -> Point {
         let [lat, lon, value] = floats(bytes);
-        Point { lat, lon, value, steps: bytes[24], curve: bytes[25] }
+        let group = u32::from_le_bytes([bytes[26], bytes[27], bytes[28], bytes[29]]);
+        Point { lat, lon, value, steps: bytes[24], curve: bytes[25], group }
     }
 
     fn encode(&self) -> impl Iterator<Item = u8> + use<> {
-        [self.lat, self.lon, self.value].into_iter().flat_map(f64::to_le_bytes).chain([self.steps, self.curve])
+        let floats = [self.lat, self.lon, self.value].into_iter().flat_map(f64::to_le_bytes);
+        floats.chain([self.steps, self.curve]).chain(self.group.to_le_bytes())
     }
 }
 
@@ -103,6 +107,8 @@ pub struct Exposure {
     pub locations: Vec<Location>,
     steps: Vec<Step>,
     pub total_value: f64,
+    /// See [`Classes::labels`].
+    pub labels: String,
     pub warnings: Warnings,
 }
 
@@ -113,18 +119,20 @@ impl Exposure {
     /// Fails on the first malformed row, or if the file has no locations or too many.
     pub fn read(blobs: &dyn Blobs, files: &Files, bytes_max: u64) -> Result<Exposure, Fault> {
         let digest = &files.exposure;
-        let (locations_max, steps_max) = counts_max(blobs.bytes(digest)?.min(bytes_max));
+        let file_bytes = blobs.bytes(digest)?.min(bytes_max);
+        let (locations_max, steps_max) = counts_max(file_bytes);
         let mut exposure = Exposure {
             locations: Vec::with_capacity(locations_max as usize),
             steps: Vec::with_capacity(steps_max as usize),
             total_value: 0.0,
+            labels: String::new(),
             warnings: Warnings::default(),
         };
         // The first row is the header, from which the reader for the other rows is built.
         let mut reader: Option<Reader<'_>> = None;
         let is_whole = each_row(blobs, digest, bytes_max, &mut |row| match &mut reader {
             Some(reader) => reader.row(row, &mut exposure),
-            None => Reader::new(files, Header::new(row)).map(|new| reader = Some(new)),
+            None => Reader::new(files, file_bytes, row).map(|new| reader = Some(new)),
         })?;
         exposure.merge_rows();
         if is_whole && exposure.locations.is_empty() {
@@ -134,6 +142,7 @@ impl Exposure {
         }
         if let Some(reader) = reader {
             reader.report_ignored(&mut exposure.warnings);
+            exposure.labels = reader.classes.labels;
         }
         exposure.total_value = total(exposure.locations.iter().map(|location| location.point.value));
         if exposure.total_value > VALUE_MAX {
@@ -232,11 +241,12 @@ struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     /// Finds the columns to read, and those that will be ignored.
-    fn new(files: &'a Files, header: Header) -> Result<Reader<'a>, Fault> {
+    fn new(files: &'a Files, file_bytes: u64, first: &Row<'_>) -> Result<Reader<'a>, Fault> {
+        let header = Header::new(first);
         let lat = header.require(&["lat", "latitude"])?;
         let lon = header.require(&["lon", "longitude", "long", "lng"])?;
         let terms = terms::Columns::new(&header)?;
-        let classes = Classes::new(files, &header)?;
+        let classes = Classes::new(files, file_bytes, first)?;
         // These columns identify a location, provided that the file has location numbers.
         let key = match header.find(&["locnumber"])? {
             Some(column) => [Some(column), header.find(&["accnumber"])?, header.find(&["portnumber"])?],
@@ -301,8 +311,9 @@ impl<'a> Reader<'a> {
             let detail = format!("the exposure exceeds the limit of {POINTS_MAX} rows or {STEPS_MAX} policy terms");
             return Err(fault(row.line, FailureCode::TooManyPoints, &detail));
         }
+        let group = self.classes.group(row)?;
         // `+ 0.0` turns -0 into 0.
-        let point = Point { lat, lon: wrapped(lon), value: value + 0.0, steps: self.steps.len() as u8, curve };
+        let point = Point { lat, lon: wrapped(lon), value: value + 0.0, steps: self.steps.len() as u8, curve, group };
         let line = row.line as u32;
         let first_step = steps.len() as u32;
         locations.push(Location { point, line, first_step, key: self.key(row), scope });

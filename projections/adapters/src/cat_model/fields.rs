@@ -1,7 +1,9 @@
 //! Field descriptions for `cat_model` specs.
 
 use super::rates::RATE_MAX;
-use super::spec::{CURVES_MAX, MEMBERS_MAX, PERIOD_MAX, PERIODS_MAX, TABLE_MAX, WIND_NAMES, YEARS_MAX};
+use super::spec::{
+    CURVES_MAX, GROUP_COLUMNS_MAX, MEMBERS_MAX, PERIOD_MAX, PERIODS_MAX, TABLE_MAX, WIND_NAMES, YEARS_MAX,
+};
 use super::tracks::TRACKS_MAX;
 use crate::fields::{Entries, Kind, Type, between, list, optional, required, with_default};
 use alloc::boxed::Box;
@@ -80,6 +82,7 @@ pub fn describe() -> Kind {
                 "The track file's own column names, as in `tracks_columns.vmax_ms=Wind`. The keys are `track` (the storm ID), `lat`, `lon`, `year`, `basin`, `node`; one of `time`, `dt_h`, `step_1h`, `step_3h` and `step_6h`; and `vmax`, `pcen`, `penv` and `rmax`, each with its unit.",
             ),
             required("exposure", Type::Blob, "Exposure file: an OED location file, or CSV with the columns `lat,lon,value` and optionally `deductible,limit`."),
+            with_default("group_by", list(Type::String, 0..=GROUP_COLUMNS_MAX), json!([]), "Exposure columns by whose values to break down the AAL, such as `State`, or `AccNumber,LocNumber` for single locations."),
             with_default("members", Type::Integer(0..=MEMBERS_MAX), 0, "Number of synthetic tracks to generate from each input track. They keep its intensity, even over land."),
             with_default("include_original", Type::Boolean, true, "Include the unperturbed tracks in the event set."),
             with_default("perturb", Type::Object(perturb), json!({}), "Random walk parameters for the synthetic tracks."),

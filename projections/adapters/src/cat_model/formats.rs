@@ -1,5 +1,6 @@
 //! Plans, payloads and results, encoded with postcard.
 
+use super::groups::Grouping;
 use super::mapping::Mapping;
 use super::spec::{Format, Spec, Wind};
 use super::terms::STEP_BYTES;
@@ -27,8 +28,8 @@ pub const RATE_MAX: f64 = 600.0;
 pub const EVENT_BYTES: usize = 24;
 /// Size of a simulated year: its gross and ground-up loss.
 pub const YEAR_BYTES: usize = 16;
-/// Size of an encoded exposure point: three little-endian floats and two bytes.
-pub const POINT_BYTES: usize = 26;
+/// Size of an encoded exposure point: three little-endian floats, two bytes and a `u32`.
+pub const POINT_BYTES: usize = 30;
 
 /// The input files, and the fields of the [`Spec`] that affect how they are read.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -44,6 +45,7 @@ pub struct Files {
     pub vulnerability_by: Option<String>,
     /// The keys of the spec's `vulnerabilities`, in ascending order.
     pub curve_names: Vec<String>,
+    pub group_by: Vec<String>,
 }
 
 impl Files {
@@ -60,6 +62,7 @@ impl Files {
             strict,
             vulnerability_by: spec.vulnerability_by.clone(),
             curve_names: spec.vulnerabilities.keys().cloned().collect(),
+            group_by: spec.group_by.clone(),
         }
     }
 }
@@ -137,6 +140,8 @@ pub struct Parsed {
     pub track_nodes_max: u64,
     /// `None` if there are no warnings.
     pub warnings: Option<Texts>,
+    /// The names of the groups' columns, and then the label of each group. `None` without `group_by`.
+    pub labels: Option<Texts>,
 }
 
 impl Parsed {
@@ -147,7 +152,7 @@ impl Parsed {
 
     /// Returns the blobs of texts.
     pub fn texts(&self) -> impl Iterator<Item = Texts> {
-        self.warnings.into_iter()
+        self.warnings.into_iter().chain(self.labels)
     }
 
     /// Returns the number of years that the tracks span, if the file says.
@@ -250,6 +255,7 @@ pub struct Events {
     pub parsed: Parsed,
     /// Estimated run time of one event.
     pub event_ns: u64,
+    pub grouping: Option<Grouping>,
 }
 
 /// The plan of the stage that simulates years.
@@ -272,11 +278,27 @@ pub struct Years {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Payload {
     Parse(Files),
-    Events { hazard: Hazard, grid: Grid, tracks: TrackBlob, exposure: ExposureBlob, first: u64, count: u64 },
-    Years { events: Digest, event_count: u64, seed: u64, stream: u64, first: u64, count: u64 },
+    Events {
+        hazard: Hazard,
+        grid: Grid,
+        tracks: TrackBlob,
+        exposure: ExposureBlob,
+        grouping: Option<Grouping>,
+        first: u64,
+        count: u64,
+    },
+    Years {
+        events: Digest,
+        event_count: u64,
+        seed: u64,
+        stream: u64,
+        first: u64,
+        count: u64,
+    },
 }
 
-/// The result of a shard of events or years: a cell count and the blob that holds the rows.
+/// The result of a shard of events or years: a cell count and the blob that holds the rows, followed by any
+/// [records of groups](super::groups).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ShardResult {
     pub cells: u64,

@@ -111,6 +111,7 @@ fn read(
     // The locations are dropped before the tracks are read, so that the two never take memory together.
     let exposure = Exposure::read(blobs, files, bytes_max).and_then(|exposure| {
         parsed.exposure.blob = store(&mut exposure.encode().map(Ok))?;
+        parsed.labels = store_texts(&exposure.labels, store)?;
         parsed.exposure.points = exposure.locations.len() as u32;
         parsed.exposure.steps = exposure.step_count();
         parsed.exposure.total_value = exposure.total_value;

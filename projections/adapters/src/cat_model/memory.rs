@@ -1,9 +1,10 @@
 //! Upper bounds on the memory for parsing the inputs, computing a shard, and reducing a job.
 
 use super::builder::{RECORD_BYTES, STORM_BYTES, rows_max};
+use super::classes::labels_bytes_max;
 use super::elt::ROW_BYTES;
 use super::exposure::{Location, counts_max};
-use super::formats::{EVENT_BYTES, ExposureBlob, Parsed, Stage, TrackBlob, YEAR_BYTES};
+use super::formats::{EVENT_BYTES, ExposureBlob, Files, Parsed, Stage, TrackBlob, YEAR_BYTES};
 use super::inputs::HUB_BYTES_MAX;
 use super::spec::Spec;
 use super::terms::Step;
@@ -13,11 +14,14 @@ use forge_contract::adapter::{Blobs, Fault, MemoryCause};
 const FILES: MemoryCause = MemoryCause { pointer: "/spec/tracks", fix: "split the tracks across several jobs" };
 const EVENTS: MemoryCause = MemoryCause { pointer: "/spec/members", fix: "use fewer members or tracks" };
 const YEARS: MemoryCause = MemoryCause { pointer: "/spec/years_simulated", fix: "simulate fewer years" };
+const GROUPS: MemoryCause = MemoryCause { pointer: "/spec/group_by", fix: "use columns with fewer distinct values" };
 
 /// Memory for the screening's grids and its map of the exposure.
 const TABLES_BYTES: u64 = 4 << 20;
-/// Kernel memory per exposure point: its position, value, peak wind and index of terms, and its share of the k-d tree.
+/// Kernel memory per exposure point: its position, value, peak wind, curve, group and index of terms, and its share of the k-d tree.
 const POINT_BYTES: u64 = 48;
+/// Memory per group: its entry in the parser's index, its sums in the kernel, or its line of the result.
+const GROUP_BYTES: u64 = 136;
 
 /// Returns the largest blobs that files of these sizes can be parsed into.
 pub fn parsed_max([track_file_bytes, exposure_file_bytes]: [u64; 2]) -> (TrackBlob, ExposureBlob) {
@@ -31,17 +35,19 @@ pub fn parsed_max([track_file_bytes, exposure_file_bytes]: [u64; 2]) -> (TrackBl
 }
 
 /// Returns the memory for parsing files of these sizes, one after the other.
-fn parse_bytes(file_bytes: [u64; 2]) -> u64 {
+fn parse_bytes(files: &Files, file_bytes: [u64; 2]) -> u64 {
     let (tracks, exposure) = parsed_max(file_bytes);
     // The extra 12 bytes per location are for the list of line numbers of repeated locations: 4 bytes each, times 3
     // because the list grows by doubling.
     let location_bytes = (size_of::<Location>() as u64 + 12) * u64::from(exposure.points);
     let step_bytes = size_of::<Step>() as u64 * u64::from(exposure.steps);
+    let groups = if files.group_by.is_empty() { 0 } else { u64::from(exposure.points) };
+    let group_bytes = GROUP_BYTES * groups + labels_bytes_max(files, file_bytes[1]);
     // The storm IDs are one string, which takes up to 3 times its length while it grows by doubling. That length is at
     // most 2 times the file's size, because a Latin-1 byte can become two in UTF-8.
     let id_bytes = 3 * (2 * file_bytes[0]).min((ID_BYTES as u64 + 1) * u64::from(tracks.count));
     let track_bytes = id_bytes + RECORD_BYTES * rows_max(file_bytes[0]) + STORM_BYTES * u64::from(tracks.count);
-    TABLES_BYTES + track_bytes.max(location_bytes + step_bytes)
+    TABLES_BYTES + track_bytes.max(location_bytes + step_bytes + group_bytes)
 }
 
 /// Reserves the memory for as much of both files as the hub parses.
@@ -51,7 +57,7 @@ fn parse_bytes(file_bytes: [u64; 2]) -> u64 {
 pub fn reserve_inputs(spec: &Spec, blobs: &dyn Blobs) -> Result<(), Fault> {
     // An unreadable file counts as empty here. The parser reports the error later, at the file's spec field.
     let file_bytes = [spec.tracks, spec.exposure].map(|digest| blobs.bytes(&digest).unwrap_or(0).min(HUB_BYTES_MAX));
-    blobs.reserve(parse_bytes(file_bytes) + rates_bytes(spec), FILES)
+    blobs.reserve(parse_bytes(&Files::of(spec), file_bytes) + rates_bytes(spec), FILES)
 }
 
 /// Returns the memory for three copies of the rates: the file, the decoded values and a copy of the spec.
@@ -70,19 +76,33 @@ pub fn reserve_document(spec: &Spec, events: u64, parsed: &Parsed, blobs: &dyn B
     let perspectives = if parsed.exposure.steps > 0 { 2 } else { 1 };
     let event_bytes = (8 * perspectives + 16) * events + 8 * spec.cells_per_track();
     let year_bytes = (8 * perspectives + 16) * spec.years_simulated.unwrap_or(0);
+    let group_bytes = parsed.labels.map_or(0, |labels| GROUP_BYTES * u64::from(labels.count) + labels.bytes);
+    // The groups are added up once the losses of the events and years have been dropped.
+    if group_bytes > event_bytes + year_bytes {
+        return blobs.reserve(group_bytes + rates_bytes(spec), GROUPS);
+    }
     let cause = if event_bytes >= year_bytes { EVENTS } else { YEARS };
     blobs.reserve(event_bytes + year_bytes + rates_bytes(spec), cause)
+}
+
+/// Reserves the memory for checking the labels of the groups.
+///
+/// # Errors
+/// If the hub cannot provide that much memory now.
+pub fn reserve_labels(parsed: &Parsed, blobs: &dyn Blobs) -> Result<(), Fault> {
+    parsed.labels.map_or(Ok(()), |labels| blobs.reserve(labels.bytes, GROUPS))
 }
 
 /// Returns the memory with which an agent computes a shard. Its output is copied for each upload.
 pub fn kernel_bytes(stage: &Stage) -> u64 {
     match stage {
-        Stage::Parse { file_bytes, .. } => parse_bytes(*file_bytes),
+        Stage::Parse { files, file_bytes } => parse_bytes(files, *file_bytes),
         Stage::Events(stage) => {
             let exposure = &stage.parsed.exposure;
             let tables =
                 POINT_BYTES * u64::from(exposure.points) + size_of::<Step>() as u64 * u64::from(exposure.steps);
-            tables + 2 * ROW_BYTES as u64 * stage.shards.cells_per_shard
+            let group_bytes = stage.grouping.map_or(0, |grouping| GROUP_BYTES * u64::from(grouping.groups));
+            tables + group_bytes + 2 * ROW_BYTES as u64 * stage.shards.cells_per_shard
         }
         Stage::Years(stage) => {
             EVENT_BYTES as u64 * stage.event_count + 2 * YEAR_BYTES as u64 * stage.shards.cells_per_shard

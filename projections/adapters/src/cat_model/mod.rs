@@ -16,6 +16,7 @@ pub(crate) mod fields;
 pub mod formats;
 mod gaps;
 pub mod geo;
+pub mod groups;
 mod header;
 mod hurdat2;
 mod ibtracs;
@@ -184,11 +185,16 @@ impl Adapter for CatModel {
 
     fn shard_uploads(&self, _spec: &[u8], plan: &[u8], shard: ShardIndex) -> UploadLimit {
         let stage = plan::stage(plan);
-        if let Stage::Parse { file_bytes, .. } = stage {
+        if let Stage::Parse { files, file_bytes } = stage {
             let (tracks, exposure) = memory::parsed_max(file_bytes);
-            return UploadLimit { bytes: tracks.bytes() + exposure.bytes() + inputs::WARNINGS_BYTES_MAX, blobs: 3 };
+            let texts_bytes = inputs::WARNINGS_BYTES_MAX + classes::labels_bytes_max(&files, file_bytes[1]);
+            return UploadLimit { bytes: tracks.bytes() + exposure.bytes() + texts_bytes, blobs: 4 };
         }
         let cells = stage.range(shard).map_or(0, |(_, count)| count);
+        if let Some(grouping) = stage.grouping() {
+            let records_bytes = u64::from(grouping.groups) * groups::RECORD_BYTES as u64;
+            return UploadLimit::one_blob(cells * stage.cell_bytes() + records_bytes);
+        }
         // An attempt uploads one blob per checkpoint, and one for its result. A checkpoint holds all cells computed so
         // far, so any of these blobs can be as large as the result.
         let blobs = forge_event::limits::CHECKPOINT_STEPS_MAX + 1;
@@ -222,6 +228,8 @@ impl Reducer for CatModel {
     fn resumable_cells(&self, _spec: &[u8], plan: &[u8], shard: ShardIndex) -> Option<u64> {
         match plan::stage(plan) {
             Stage::Parse { .. } => None,
+            // Each checkpoint would hold the records of all groups.
+            stage if stage.grouping().is_some() => None,
             stage => stage.range(shard).map(|(_, count)| count),
         }
     }

@@ -5,6 +5,7 @@ use super::formats::{
     EVENT_BYTES, Events, Files, Grid, Hazard, Parsed, Payload, RATE_MAX, SHARD_CELLS_MAX, ShardResult, Stage,
     YEAR_BYTES, Years, decode, encode,
 };
+use super::groups::{Grouping, RECORD_BYTES};
 use super::inputs::{self, HUB_BYTES_MAX};
 use super::memory;
 use super::rates::Rates;
@@ -25,6 +26,8 @@ use forge_event::{Digest, FailureCode, ShardIndex};
 pub const CELLS_MAX: u64 = 1 << 22;
 /// Maximum number of shards per stage.
 pub const SHARDS_MAX: u64 = 1 << 16;
+/// Maximum size of the records of groups, over all shards. A job with many groups therefore has few shards.
+const RECORDS_BYTES_MAX: u64 = 2 << 30;
 
 // The cost model, measured on one CPU with AVX-512.
 /// Time to parse one byte of the track or exposure file.
@@ -126,7 +129,7 @@ pub fn first(spec: &Spec, hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, F
         return Ok(Plan { shard_count: 1, body: encode(&Stage::Parse { files, file_bytes }), last: false });
     }
     memory::reserve_inputs(spec, blobs)?;
-    events(spec, inputs::parse(&files, blobs)?, hints)
+    events(spec, inputs::parse(&files, blobs)?, hints, blobs)
 }
 
 /// Plans the ELT stage from the result of the shard that parsed the files.
@@ -134,13 +137,13 @@ pub fn first(spec: &Spec, hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, F
 /// # Errors
 /// Fails if the job exceeds a limit that [`check_inputs`] could not check in full.
 pub fn after_parsing(spec: &Spec, parsed: Parsed, hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, Fault> {
-    let plan = events(spec, parsed.clone(), hints)?;
+    let plan = events(spec, parsed.clone(), hints, blobs)?;
     reserve_document(spec, &parsed, blobs)?;
     Ok(plan)
 }
 
 /// Plans the stage that computes the event loss table, unless the tracks exceed a limit.
-fn events(spec: &Spec, parsed: Parsed, hints: PlanHints) -> Result<Plan, Fault> {
+fn events(spec: &Spec, parsed: Parsed, hints: PlanHints, blobs: &dyn Blobs) -> Result<Plan, Fault> {
     let is_whole = true;
     check_limits(spec, &parsed, is_whole).map_err(|faults| {
         let SpecFault { pointer, code, detail, fix } = &faults[0];
@@ -148,8 +151,16 @@ fn events(spec: &Spec, parsed: Parsed, hints: PlanHints) -> Result<Plan, Fault> 
     })?;
     let grid = Grid::new(spec, parsed.tracks.count);
     let event_ns = event_ns(spec, &parsed);
-    let shards = equal_shards(grid.cells(), event_ns, hints);
-    let body = encode(&Stage::Events(Events { shards, grid, parsed, event_ns }));
+    let mut shards = equal_shards(grid.cells(), event_ns, hints);
+    let mut grouping = None;
+    if let Some(labels) = parsed.labels {
+        let spec = spec.with_span(parsed.span());
+        grouping = Some(Grouping::new(&spec, grid.tracks, parsed.exposure.total_value, labels, blobs)?);
+        let shards_max = RECORDS_BYTES_MAX / (RECORD_BYTES as u64 * u64::from(labels.count));
+        let cells_min = shards.cells.div_ceil(shards_max).min(SHARD_CELLS_MAX);
+        shards.cells_per_shard = shards.cells_per_shard.max(cells_min);
+    }
+    let body = encode(&Stage::Events(Events { shards, grid, parsed, event_ns, grouping }));
     Ok(Plan { shard_count: shards.count(), body, last: spec.years_simulated.is_none() })
 }
 
@@ -288,6 +299,7 @@ impl Stage {
                 grid: stage.grid,
                 tracks: stage.parsed.tracks,
                 exposure: stage.parsed.exposure,
+                grouping: stage.grouping,
                 first,
                 count,
             },
@@ -311,9 +323,15 @@ impl Stage {
             Stage::Years(stage) => vec![stage.events],
             Stage::Part { of, .. } => of.blobs(),
         };
+        blobs.extend(self.grouping().map(|grouping| grouping.weights));
         blobs.sort();
         blobs.dedup();
         blobs
+    }
+
+    /// Returns how the stage's shards count losses by group, if they do.
+    pub fn grouping(&self) -> Option<Grouping> {
+        if let Stage::Events(stage) = self.whole() { stage.grouping } else { None }
     }
 
     /// Size of an event or a year in the blob of a result.

@@ -23,7 +23,20 @@ pub struct CatModelResult {
     pub gross: Losses,
     /// Losses before deductibles and limits, or `None` if the exposure has no policy terms.
     pub ground_up: Option<Losses>,
+    /// The table of losses by group. This and the next two are `None` without `group_by`.
+    pub groups: Option<File>,
+    pub group_count: Option<u64>,
+    pub largest_groups: Option<Vec<Group>>,
     pub warnings: Vec<String>,
+}
+
+/// The gross average annual loss of a group of locations.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Group {
+    /// The group's value in each column of `group_by`.
+    pub label: Vec<String>,
+    pub aal: Float,
+    pub aal_stderr: Float,
 }
 
 /// The statistics of one financial perspective.
@@ -120,7 +133,23 @@ impl Document for CatModelResult {
         ];
         fields.extend(losses.clone());
         let ground_up = "Losses before deductibles and limits, if the exposure has any. The other losses are gross.";
-        fields.extend([optional("ground_up", Type::Object(losses), ground_up), warnings_field()]);
+        let group = vec![
+            required("label", list_of(Type::String), "The group's value in each column of `group_by`."),
+            float("aal", "Its gross AAL."),
+            float("aal_stderr", "Standard error; NaN without perturbed copies."),
+        ];
+        fields.extend([
+            optional("ground_up", Type::Object(losses), ground_up),
+            optional(
+                "groups",
+                File::describe(),
+                "Losses by group as CSV: the columns of `group_by`, `aal`, `aal_stderr`, `ground_up_aal` and \
+                 `ground_up_aal_stderr`. The correctly rounded sum of the groups' AALs is the job's.",
+            ),
+            optional("group_count", unsigned(), "Number of groups."),
+            optional("largest_groups", list_of(Type::Object(group)), "The 10 groups with the largest gross AAL."),
+            warnings_field(),
+        ]);
         fields
     }
 
@@ -168,6 +197,16 @@ impl Document for CatModelResult {
         };
         for (title, losses) in sections.into_iter().filter(|(_, losses)| !losses.oep.is_empty()) {
             report.section(title, Content::Chart(losses.chart(self.cells), losses.table()));
+        }
+        if let (Some(file), Some(count), Some(largest)) = (self.groups, self.group_count, &self.largest_groups) {
+            report.statistic("Groups", grouped(count));
+            report.file("groups", "Losses by group", "csv", file);
+            let table = Table {
+                columns: vec!["Group", "AAL"],
+                rows: largest.iter().map(Group::cells).collect(),
+                bars: largest.iter().map(|group| group.aal.0).collect(),
+            };
+            report.section("Largest groups", Content::Table(table));
         }
         report
     }
@@ -224,6 +263,12 @@ impl Losses {
             columns.extend(["AEP", "AEP 95% CI", "TVaR ± SE"]);
         }
         Table { columns, rows, bars: Vec::new() }
+    }
+}
+
+impl Group {
+    fn cells(&self) -> Vec<String> {
+        vec![self.label.join(", "), Summary::estimate(self.aal.0, self.aal_stderr.finite()).to_string()]
     }
 }
 

@@ -28,6 +28,8 @@ pub const TABLE_MAX: usize = 512;
 pub const CURVES_MAX: usize = 255;
 /// Maximum number of points in all vulnerability tables together.
 const TABLES_MAX: usize = 3072;
+/// Maximum number of columns that together define a group.
+pub const GROUP_COLUMNS_MAX: usize = 8;
 /// Maximum return period, in years.
 pub(super) const PERIOD_MAX: f64 = 1e9;
 
@@ -100,6 +102,9 @@ pub struct Spec {
     pub vulnerability_by: Option<String>,
     #[serde(default)]
     pub vulnerabilities: BTreeMap<String, NamedCurve>,
+    /// The exposure columns whose values together define a group of locations.
+    #[serde(default)]
+    pub group_by: Vec<String>,
 }
 
 /// A value of [`Spec::vulnerabilities`].

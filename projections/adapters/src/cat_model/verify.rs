@@ -3,10 +3,12 @@
 //! The bounds never reject an honest result. The hub does not recompute events, so a wrong loss within the bounds can
 //! only be caught by a spot check.
 
+use super::classes::labels_bytes_max;
 use super::elt::{ROW_BYTES, Row, floats, pieces};
-use super::formats::{Events, Parsed, ShardResult, Stage, YEAR_BYTES, Years, decode};
+use super::formats::{Events, Files, Parsed, ShardResult, Stage, YEAR_BYTES, Years, decode};
+use super::groups::{EVENT_UNITS_MAX, Grouping, RECORD_BYTES, Record, Sums, each_record};
 use super::inputs::WARNINGS_BYTES_MAX;
-use super::memory::parsed_max;
+use super::memory::{parsed_max, reserve_labels};
 use super::plan::stage;
 use super::spec::Spec;
 use super::terms::VALUE_MAX;
@@ -31,6 +33,8 @@ pub const HITS: u32 = 1 << 6;
 pub const DAMAGE: u32 = 1 << 7;
 /// Failed check: the gross or ground-up loss of a simulated year is impossible.
 pub const YEAR: u32 = 1 << 8;
+/// Failed check: the records of the groups are malformed, or do not add up to the losses of the events.
+pub const GROUPS: u32 = 1 << 9;
 
 /// Maximum size of the result of parsing, whose size does not depend on the files.
 pub const PARSED_BYTES_MAX: usize = 512;
@@ -38,9 +42,9 @@ pub const PARSED_BYTES_MAX: usize = 512;
 /// Runs the checks that do not need the result's blobs, and returns a bit mask of those that failed.
 pub fn check(plan: &[u8], shard: ShardIndex, result: &[u8]) -> u32 {
     let stage = stage(plan);
-    if let Stage::Parse { file_bytes, .. } = stage {
+    if let Stage::Parse { files, file_bytes } = stage {
         let Some(parsed) = decode::<Parsed>(result) else { return FORM };
-        return if is_plausible(&parsed, file_bytes) { 0 } else { COUNT };
+        return if is_plausible(&parsed, &files, file_bytes) { 0 } else { COUNT };
     }
     let Some(part) = decode::<ShardResult>(result) else { return FORM };
     match stage.range(shard) {
@@ -51,10 +55,16 @@ pub fn check(plan: &[u8], shard: ShardIndex, result: &[u8]) -> u32 {
 
 /// Whether parsing files of these sizes could have produced `parsed`. Later shards check the blobs against `parsed`
 /// when they read them.
-fn is_plausible(parsed: &Parsed, file_bytes: [u64; 2]) -> bool {
+fn is_plausible(parsed: &Parsed, files: &Files, file_bytes: [u64; 2]) -> bool {
     let Parsed { tracks, exposure, work, .. } = parsed;
     let (tracks_max, exposure_max) = parsed_max(file_bytes);
-    (1..=tracks_max.count).contains(&tracks.count)
+    // The first label holds the names of the columns.
+    let are_labels_plausible = parsed.labels.map_or(files.group_by.is_empty(), |labels| {
+        (2..=exposure_max.points + 1).contains(&labels.count)
+            && (1..=labels_bytes_max(files, file_bytes[1])).contains(&labels.bytes)
+    });
+    are_labels_plausible
+        && (1..=tracks_max.count).contains(&tracks.count)
         && (tracks.count..=tracks_max.nodes).contains(&tracks.nodes)
         && (1..=exposure_max.points).contains(&exposure.points)
         && exposure.steps <= exposure_max.steps
@@ -74,6 +84,7 @@ pub fn check_blob(spec: &Spec, plan: &[u8], shard: ShardIndex, result: &[u8], bl
     let stage = stage(plan);
     if let Stage::Parse { .. } = stage {
         let Some(parsed) = decode::<Parsed>(result) else { return Ok(FORM) };
+        reserve_labels(&parsed, blobs)?;
         for texts in parsed.texts() {
             if !texts.is_intact(blobs)? {
                 return Ok(LENGTH);
@@ -84,18 +95,28 @@ pub fn check_blob(spec: &Spec, plan: &[u8], shard: ShardIndex, result: &[u8], bl
         return Ok(if sizes == [tracks.bytes(), exposure.bytes()] { 0 } else { LENGTH });
     }
     let Some(part) = decode::<ShardResult>(result) else { return Ok(FORM) };
-    let Some((mut cell, count)) = stage.range(shard) else { return Ok(COUNT) };
-    if blobs.bytes(&part.blob)? != count * stage.cell_bytes() {
+    let Some((first, count)) = stage.range(shard) else { return Ok(COUNT) };
+    let Some(records_bytes) = blobs.bytes(&part.blob)?.checked_sub(count * stage.cell_bytes()) else {
+        return Ok(LENGTH);
+    };
+    let groups = stage.grouping().map_or(0, |grouping| u64::from(grouping.groups));
+    if !records_bytes.is_multiple_of(RECORD_BYTES as u64) || records_bytes > groups * RECORD_BYTES as u64 {
         return Ok(LENGTH);
     }
     let mut failed_checks = 0;
     match stage.whole() {
         Stage::Events(stage) => {
+            let mut cell = first;
             for piece in pieces::<ROW_BYTES>(blobs, part.blob, count) {
                 for row in piece? {
                     failed_checks |= row_bits(spec, stage, cell, &Row::decode(&row));
                     cell += 1;
                 }
+            }
+            if let Some(grouping) = &stage.grouping
+                && failed_checks == 0
+            {
+                failed_checks = group_bits(grouping, ShardResult { cells: count, ..part }, blobs)?;
             }
         }
         Stage::Years(stage) => {
@@ -129,6 +150,36 @@ fn row_bits(spec: &Spec, stage: &Events, cell: u64, row: &Row) -> u32 {
         require(DAMAGE, row.ground_up <= loss_max * (1.0 + 1e-12) + f64::MIN_POSITIVE);
     }
     failed_checks
+}
+
+/// Returns [`GROUPS`] unless the records of a result fit its rows, which must have passed their own checks.
+fn group_bits(grouping: &Grouping, part: ShardResult, blobs: &dyn Blobs) -> Result<u32, Fault> {
+    let mut of_rows = Sums::default();
+    let mut truncations = 0;
+    for piece in pieces::<ROW_BYTES>(blobs, part.blob, part.cells) {
+        let piece = piece?;
+        let [first, last] = [0, piece.len() - 1].map(|at| Row::decode(&piece[at]).track);
+        let weights = grouping.weights(first..=last, blobs)?;
+        for row in piece.iter().map(Row::decode) {
+            let weight = weights[(row.track - first) as usize];
+            of_rows.add(&Sums { aal: [row.loss, row.ground_up].map(|loss| (weight * loss) as u128), squares: [0; 2] });
+            truncations += u128::from(row.points_hit);
+        }
+    }
+    let squares_max = 2 * EVENT_UNITS_MAX as u128 * u128::from(part.cells);
+    let mut of_groups = Sums::default();
+    let mut previous = None;
+    let mut is_valid = true;
+    each_record(part, blobs, |Record { group, sums }| {
+        let [gross, ground_up] = sums.aal;
+        is_valid &= previous < Some(group) && group < grouping.groups;
+        is_valid &= gross <= ground_up && sums.squares.iter().all(|squares| *squares <= squares_max);
+        previous = Some(group);
+        of_groups.add(&sums);
+    })?;
+    // The two sums differ by a few roundings of each event's loss, and by less than a unit for each point that it hits.
+    let agree = |(rows, groups): (u128, u128)| rows.abs_diff(groups) <= (rows >> 48) + truncations;
+    Ok(if is_valid && of_rows.aal.into_iter().zip(of_groups.aal).all(agree) { 0 } else { GROUPS })
 }
 
 /// Returns [`YEAR`] if a simulated year cannot have these losses, and otherwise 0.

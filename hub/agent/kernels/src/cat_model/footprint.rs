@@ -167,8 +167,9 @@ impl<'a> Footprint<'a> {
     }
 
     /// Returns the storm's losses as a row of the event loss table, and clears the footprint for the next storm. The
-    /// row's `track` and `member` are left at 0 for the caller to set.
-    pub fn take_losses(&mut self) -> Row {
+    /// row's `track` and `member` are left at 0 for the caller to set. Calls `on_loss` with the group and the gross and
+    /// ground-up loss of each damaged point.
+    pub fn take_losses(&mut self, mut on_loss: impl FnMut(u32, [f64; 2])) -> Row {
         let mut row = Row { track: 0, member: 0, loss: 0.0, ground_up: 0.0, max_wind: 0.0, points_hit: 0 };
         if self.touched.is_empty() {
             return row;
@@ -187,16 +188,18 @@ impl<'a> Footprint<'a> {
                 let damage = leaf.value[lane] * ratio;
                 if damage > 0.0 {
                     ground_up.add(damage);
-                    match &steps[leaf.steps[lane] as usize..leaf.steps[lane + 1] as usize] {
-                        // No point has policy terms, so the ground-up total serves as the insured loss below.
-                        _ if steps.is_empty() => {}
-
+                    let loss = match &steps[leaf.steps[lane] as usize..leaf.steps[lane + 1] as usize] {
                         // This point has no policy terms, so it is insured in full.
-                        [] => insured.add(damage),
+                        [] => damage,
                         // The insured loss is a sum over the policy's coverages, which rounding can push above the
                         // total damage, so it is capped at the damage.
-                        terms => insured.add(gross(terms, ratio).max(0.0).min(damage)),
+                        terms => gross(terms, ratio).max(0.0).min(damage),
+                    };
+                    // If no point has policy terms, the ground-up total serves as the insured loss below.
+                    if !steps.is_empty() {
+                        insured.add(loss);
                     }
+                    on_loss(leaf.group[lane], [loss, damage]);
                 }
             }
         }

@@ -5,6 +5,7 @@ mod geo;
 mod perturb;
 mod portfolio;
 mod resample;
+mod tally;
 mod wind;
 mod years;
 
@@ -16,9 +17,11 @@ use alloc::{format, vec};
 use core::cell::{Cell, RefCell};
 use footprint::Footprint;
 use forge_adapters::cat_model::elt::{ROW_BYTES, Row};
+use forge_adapters::cat_model::exposure::POINTS_MAX;
 use forge_adapters::cat_model::formats::{
     Files, Grid, Hazard, Payload, SHARD_CELLS_MAX, ShardResult, TrackBlob, decode, encode,
 };
+use forge_adapters::cat_model::groups::Grouping;
 use forge_adapters::cat_model::inputs;
 use forge_adapters::cat_model::spec::MEMBERS_MAX;
 use forge_adapters::cat_model::tracks::{NODE_BYTES, Node, TRACK_NODES_MAX};
@@ -26,6 +29,7 @@ use forge_contract::adapter::{Blobs, Fault};
 use forge_event::{Digest, FailureCode};
 use perturb::Walk;
 use portfolio::Portfolio;
+use tally::Tally;
 
 /// Runs a shard.
 ///
@@ -43,17 +47,19 @@ pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
 pub fn run_with(simd: Simd, payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     match decode(payload).ok_or(Stop::BadPayload)? {
         Payload::Parse(files) => parse(&files, host),
-        Payload::Events { hazard, grid, tracks, exposure, first, count } => {
+        Payload::Events { hazard, grid, tracks, exposure, grouping, first, count } => {
+            let groups = grouping.map_or(1, |grouping| grouping.groups);
             let end = first.checked_add(count).ok_or(Stop::BadPayload)?;
             let is_valid = hazard.curves.iter().all(|curve| curve.is_valid())
                 && (1..=MEMBERS_MAX + 1).contains(&grid.cells_per_track)
+                && groups as usize <= POINTS_MAX
                 && grid.first_member <= 1
                 && grid.tracks == tracks.count;
             if !is_valid || !(1..=SHARD_CELLS_MAX).contains(&count) || end > grid.cells() {
                 return Err(Stop::BadPayload);
             }
-            let portfolio = Portfolio::read(&exposure, hazard.curves.len(), host)?;
-            events(&Shard { simd, hazard, grid, tracks, portfolio }, first, count, host)
+            let portfolio = Portfolio::read(&exposure, hazard.curves.len(), groups, host)?;
+            events(&Shard { simd, hazard, grid, tracks, portfolio, grouping }, first, count, host)
         }
         Payload::Years { events, event_count, seed, stream, first, count } => {
             if !(1..=SHARD_CELLS_MAX).contains(&count) || first.checked_add(count).is_none() {
@@ -109,22 +115,31 @@ struct Shard {
     grid: Grid,
     tracks: TrackBlob,
     portfolio: Portfolio,
+    grouping: Option<Grouping>,
 }
 
-/// Computes and stores `count` rows of the event loss table, starting at cell `first`.
+/// Computes and stores `count` rows of the event loss table, starting at cell `first`, and their sums by group.
 fn events(shard: &Shard, first: u64, count: u64, host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
-    let Shard { simd, hazard, grid, tracks, portfolio } = shard;
+    let Shard { simd, hazard, grid, tracks, portfolio, grouping } = shard;
     let generator = Generator::new(hazard.seed, hazard.stream);
     let mut rows = Vec::with_capacity(count as usize * ROW_BYTES);
     let mut footprint = Footprint::new(*simd, portfolio, hazard);
     let mut nodes = Vec::new();
     let mut walk = None;
-    for done in 0..count {
-        let (track, member) = grid.cell(first + done);
+    let mut tally = grouping.map(|grouping| Tally::new(grouping.groups));
+    // The tally compares each event with the previous one of its track, even if that belongs to another shard.
+    let continues_track = !first.is_multiple_of(grid.cells_per_track);
+    let start = if tally.is_some() && continues_track { first - 1 } else { first };
+    for cell in start..first + count {
+        let done = cell.saturating_sub(first);
+        let (track, member) = grid.cell(cell);
         // The members of a track are consecutive cells, so each track is read once.
-        if done == 0 || member == grid.first_member {
+        if cell == start || member == grid.first_member {
             nodes = resample::resampled(&read_track(tracks, track, host)?, hazard.dt_h);
             walk = hazard.perturb.map(|perturb| Walk::new(&nodes, perturb));
+            if let (Some(tally), Some(grouping)) = (&mut tally, grouping) {
+                tally.start_track(grouping.weights(track..=track, host.blobs())?[0]);
+            }
         }
         let perturbed = match (&walk, member) {
             // Member 0 is the original track.
@@ -133,17 +148,34 @@ fn events(shard: &Shard, first: u64, count: u64, host: &mut dyn Host) -> Result<
             (None, _) => return Err(Stop::BadPayload),
         };
         footprint.add_track(perturbed.as_deref().unwrap_or(&nodes), &mut || host.progress(done, count))?;
-        let row = Row { track, member, ..footprint.take_losses() };
+        let losses = match &mut tally {
+            None => footprint.take_losses(|_, _| {}),
+            Some(tally) => {
+                let losses = footprint.take_losses(|group, losses| tally.add(group, losses));
+                if cell >= first {
+                    tally.count_event(member > grid.first_member || grid.cells_per_track == 1);
+                }
+                tally.end_event();
+                losses
+            }
+        };
+        if cell < first {
+            continue;
+        }
+        let row = Row { track, member, ..losses };
         // `wind_max` may come from another agent, which parsed the tracks. If it is too low, fail here, because the hub
         // would reject the row and blame this agent.
         if row.max_wind > tracks.wind_max {
             return Err(unreadable("the tracks"));
         }
         rows.extend_from_slice(&row.encode());
-        checkpoint(host, done + 1, count, &rows)?;
+        if tally.is_none() {
+            checkpoint(host, done + 1, count, &rows)?;
+        }
     }
     host.progress(count, count)?;
-    let blob = host.put(&rows)?;
+    let records = tally.iter().flat_map(Tally::encode);
+    let (blob, _) = host.blobs().put(&mut core::iter::once(rows).chain(records).map(Ok))?;
     Ok(encode(&ShardResult { cells: count, blob }))
 }
 

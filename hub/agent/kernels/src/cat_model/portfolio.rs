@@ -23,6 +23,7 @@ pub struct Leaf {
     pub value: Lanes,
     /// The position of each point's vulnerability curve.
     pub curve: [u8; LEAF_POINTS],
+    pub group: [u32; LEAF_POINTS],
     /// Each point's range in [`Portfolio::steps`] starts here, and ends where the next one starts.
     pub steps: [u32; LEAF_POINTS + 1],
     pub count: usize,
@@ -90,11 +91,11 @@ pub struct Portfolio {
 }
 
 impl Portfolio {
-    /// Loads a parsed exposure from its blob, for a model with this many vulnerability curves.
+    /// Loads a parsed exposure from its blob, for a model with this many vulnerability curves and groups.
     ///
     /// # Errors
     /// Fails if the host does, or with `blob_unreadable` if the blob does not match its description.
-    pub fn read(exposure: &ExposureBlob, curves: usize, host: &mut dyn Host) -> Result<Portfolio, Stop> {
+    pub fn read(exposure: &ExposureBlob, curves: usize, groups: u32, host: &mut dyn Host) -> Result<Portfolio, Stop> {
         let points = exposure.points as usize;
         let step_count = exposure.steps as usize;
         let is_small = (1..=POINTS_MAX).contains(&points) && step_count <= STEPS_MAX;
@@ -106,9 +107,9 @@ impl Portfolio {
         let mut steps_end = 0;
         for piece in pieces::<POINT_BYTES>(host.blobs(), exposure.blob, points as u64) {
             for point in piece?.iter().map(Point::decode) {
-                let Point { lat, lon, value, steps, curve } = point;
+                let Point { lat, lon, value, steps, curve, group } = point;
                 let is_valid = lat.abs() <= 90.0 && lon.abs() <= 180.0 && value.is_finite() && value >= 0.0;
-                if !is_valid || usize::from(curve) >= curves {
+                if !is_valid || usize::from(curve) >= curves || group >= groups {
                     return Err(unreadable("the points"));
                 }
                 if leaves.last().is_none_or(|leaf: &Leaf| leaf.count == LEAF_POINTS) {
@@ -116,13 +117,22 @@ impl Portfolio {
                     // bounding box.
                     let [lat, lon, value] = [lat, lon, 0.0].map(|number| [number; LEAF_POINTS]);
                     let steps = [steps_end; LEAF_POINTS + 1];
-                    leaves.push(Leaf { lat, lon, value, curve: [0; LEAF_POINTS], steps, count: 0 });
+                    leaves.push(Leaf {
+                        lat,
+                        lon,
+                        value,
+                        curve: [0; LEAF_POINTS],
+                        group: [0; LEAF_POINTS],
+                        steps,
+                        count: 0,
+                    });
                 }
                 let leaf = leaves.last_mut().expect("a leaf was added");
                 leaf.lat[leaf.count] = lat;
                 leaf.lon[leaf.count] = lon;
                 leaf.value[leaf.count] = value;
                 leaf.curve[leaf.count] = curve;
+                leaf.group[leaf.count] = group;
                 leaf.count += 1;
                 steps_end += u32::from(steps);
                 leaf.steps[leaf.count] = steps_end;

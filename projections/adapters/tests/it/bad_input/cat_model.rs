@@ -22,6 +22,35 @@ pub fn add(cases: &mut Cases) {
     tracks_alone(cases, &good);
     best_tracks(cases, &good);
     exposures(cases, &good);
+    named_columns(cases, &good);
+}
+
+fn named_columns(cases: &mut Cases, good: &Value) {
+    let exposure = format!("lat,lon,value,Class,Notes\n25.7,-80.2,1,wood,{}\n", "x".repeat(600));
+    let mut good = with(good, "/exposure", cases.keep(exposure.as_bytes()));
+    good["vulnerability_by"] = json!("class");
+    good["vulnerabilities"] = json!({"wood": {"v_half": 60}});
+    let mut of = cases.of(KIND, &good);
+    of.accepted("groups and curves by column", "/group_by", json!(["class", "lat"]));
+    let table = json!({"v": Vec::from_iter(0..512), "mdr": vec![0; 512]});
+    let tables: Value = (0..7).map(|name| (name.to_string(), table.clone())).collect();
+    of.fields(
+        "invalid curves by column",
+        [
+            ("/vulnerability_by", json!(null), "", "missing_field"),
+            ("/vulnerabilities", json!({}), "", "missing_field"),
+            ("/vulnerabilities", tables, "", "out_of_range"),
+            ("/vulnerabilities/wood/v_half", json!(20), "", "out_of_range"),
+        ],
+    );
+    for (at, value, code) in [
+        ("/vulnerability_by", json!("roof"), "missing_column"),
+        ("/vulnerabilities", json!({"steel": {}}), "unknown_value"),
+        ("/group_by", json!(["state"]), "missing_column"),
+        ("/group_by", json!(["notes"]), "out_of_range"),
+    ] {
+        of.spec("columns that do not fit the spec", with(&good, at, value), "/exposure", code);
+    }
 }
 
 /// Stores a track file in the native CSV format.

@@ -33,7 +33,7 @@ fn defaults_are_filled_in_and_the_order_is_fixed() {
     let mut job = with("/wind_threshold", json!("REMOVE"));
     let [tracks, exposure] = ["tracks", "exposure"].map(|name| job.spec[name].clone());
     job.spec["stream"] = json!("7");
-    let expected = r#","members":3,"include_original":true,"perturb":{"max_shift_ini":0.75,"max_dspeed_rel":0.3,"max_ddirection":0.00873,"autocorr_dspeed":0.85,"autocorr_ddirection":0.5},"dt_h":0.0,"wind":"H08","wind_threshold":17.5,"vulnerability":{"kind":"analytic","v_threshold":25.7,"v_half":74.7},"years":10.0,"rates":null,"years_simulated":null,"return_periods":[10.0,50.0],"seed":42,"stream":7,"strict":false,"vulnerability_by":null,"vulnerabilities":{}}"#;
+    let expected = r#","members":3,"include_original":true,"perturb":{"max_shift_ini":0.75,"max_dspeed_rel":0.3,"max_ddirection":0.00873,"autocorr_dspeed":0.85,"autocorr_ddirection":0.5},"dt_h":0.0,"wind":"H08","wind_threshold":17.5,"vulnerability":{"kind":"analytic","v_threshold":25.7,"v_half":74.7},"years":10.0,"rates":null,"years_simulated":null,"return_periods":[10.0,50.0],"seed":42,"stream":7,"strict":false,"vulnerability_by":null,"vulnerabilities":{},"group_by":[]}"#;
     let start = format!(r#"{{"tracks":{tracks},"tracks_format":"auto","tracks_columns":{{}},"exposure":{exposure}"#);
     assert_eq!(check(&job), Ok(start + expected));
 }

@@ -5,6 +5,7 @@ mod checks;
 mod coverage;
 mod faults;
 mod golden;
+mod groups;
 mod inputs;
 mod large;
 mod storms;
@@ -21,6 +22,7 @@ use serde_json::{Value, json};
 
 const TRACKS: &str = include_str!("../../../../../../tests/oracles/data/cat_model_tracks.csv");
 const EXPOSURE: &str = include_str!("../../../../../../tests/oracles/data/cat_model_exposure.csv");
+const CLIMADA: &str = include_str!("../../../../../../tests/oracles/data/cat_model_climada.json");
 const ORACLE: &str = include_str!("../../../../../../tests/oracles/data/cat_model.json");
 
 /// The base spec: analytic vulnerability, and each original track plus three perturbed members.
@@ -168,9 +170,7 @@ fn curves_match_the_python_oracle() {
 
 #[test]
 fn winds_and_losses_match_climada() {
-    let oracle: Value =
-        serde_json::from_str(include_str!("../../../../../../tests/oracles/data/cat_model_climada.json"))
-            .expect("the oracle writes JSON");
+    let oracle: Value = serde_json::from_str(CLIMADA).expect("the oracle writes JSON");
     for (wind, expected) in oracle["models"].as_object().expect("models") {
         for kind in ["analytic", "table"] {
             let mut spec = base_spec();
