@@ -7,7 +7,7 @@ use forge_adapters::climate_pca::cf;
 use forge_adapters::climate_pca::convert::{SLAB_BYTES, hdf5_slab_bytes_max};
 use forge_adapters::climate_pca::members::job_fault;
 use forge_adapters::climate_pca::netcdf::{AttributeValue, Dimension, Header, Variable};
-use forge_adapters::climate_pca::source::{Dataset, Source};
+use forge_adapters::climate_pca::source::{Dataset, Slab, Source};
 use forge_adapters::encoding::encode;
 use forge_adapters::faults::FileFault;
 use forge_adapters::number::Number;
@@ -68,7 +68,7 @@ fn extract(variable: Option<&str>, first: u64) -> Result<(), Fault> {
     if first == 0 {
         source.inspect(&file).map_err(to_job_fault)?;
     }
-    let end = source.contents.samples.min(first + slab_samples(&file.header, &source));
+    let end = first + slab_samples(&file.header, &source);
     let slab = source.read(&file, first..end).map_err(to_job_fault)?;
     let written = fs::write(SOURCE, encode(&source)).and_then(|()| fs::write(SLAB, slab));
     written.map_err(|error| disk::fault(FailureCode::ScratchUnwritable, "the scratch directory", &error))
@@ -78,12 +78,14 @@ fn extract(variable: Option<&str>, first: u64) -> Result<(), Fault> {
 fn slab_samples(header: &Header, source: &Source) -> u64 {
     let [usual_samples, samples_max] =
         [SLAB_BYTES, hdf5_slab_bytes_max(header.file_bytes)].map(|bytes| (bytes / source.sample_bytes()).max(1));
-    if source.contents.samples <= usual_samples {
+    if source.contents.steps() <= usual_samples {
         return usual_samples;
     }
     let read_chunk_samples = || {
-        let chunks = Hdf5File::open(INPUT).ok()?.dataset(&header.variables[source.variable].name).ok()?.chunks()?;
-        Some(u64::from(*chunks.get(source.axis?)?))
+        let field = &header.variables[source.variable];
+        let time_axis = field.dimensions.iter().position(|dimension| Some(*dimension) == source.axes.time)?;
+        let chunks = Hdf5File::open(INPUT).ok()?.dataset(&field.name).ok()?.chunks()?;
+        Some(u64::from(*chunks.get(time_axis)?))
     };
     let chunk_samples = read_chunk_samples().unwrap_or(1).clamp(1, samples_max);
     (usual_samples / chunk_samples).max(1) * chunk_samples
@@ -151,12 +153,12 @@ impl Dataset for Netcdf4 {
         &self.header
     }
 
-    /// Returns a variable's values as big-endian bytes. A `slab` limits one axis to a range.
-    fn read(&self, variable: &Variable, slab: Option<(usize, Range<u64>)>) -> Result<Vec<u8>, FileFault> {
+    /// Returns a variable's values as big-endian bytes.
+    fn read(&self, variable: &Variable, slab: &Slab) -> Result<Vec<u8>, FileFault> {
         let mut selections =
             vec![NcSliceInfoElem::Slice { start: 0, end: u64::MAX, step: 1 }; variable.dimensions.len()];
         let mut shape = self.header.shape(variable);
-        if let Some((axis, Range { start, end })) = slab {
+        for (axis, Range { start, end }) in slab.iter().cloned() {
             selections[axis] = NcSliceInfoElem::Slice { start, end, step: 1 };
             shape[axis] = end - start;
         }

@@ -1,4 +1,4 @@
-//! Combines the descriptions of all members into the *catalog*: what later stages need besides the values.
+//! Combines the descriptions of all files into the *catalog*: what later stages need besides the values.
 
 use super::calendar::Times;
 use super::grid::{Coordinate, Grid, ROUNDING_DEGREES};
@@ -6,7 +6,7 @@ use super::members::{Members, field_fault};
 use super::source::{Contents, SAMPLES_MAX};
 use super::spec::{Center, Latitude, MEMBERS_MAX, MODES_DEFAULT, Output, Spec, Weights};
 use super::stage::Size;
-use super::{area, memory, timeline, units};
+use super::{area, cf, memory, timeline, units};
 use crate::faults::FileFault;
 use alloc::collections::BTreeSet;
 use alloc::string::String;
@@ -24,6 +24,8 @@ const FILE_WARNINGS_MAX: usize = 16;
 /// The samples of one member, and the conversion of its values to the units of the first.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Span {
+    /// The index of the input file.
+    pub file: usize,
     pub first: u64,
     pub samples: u64,
     pub scale: f64,
@@ -54,7 +56,7 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    /// Builds the catalog from the first member's grid, a description of each member, and any cell areas.
+    /// Builds the catalog from the first file's grid, the contents of each file, and any cell areas.
     ///
     /// # Errors
     /// If the members do not suit the spec or exceed a limit, or if there is a warning and the spec is `strict`.
@@ -77,16 +79,17 @@ impl Catalog {
             let detail = format!("2 to {SAMPLES_MAX} samples are required, got {samples}");
             return Err(field_fault(members.pointer(), code, detail, fix));
         }
+        cf::check_members(files.iter().map(|file| file.members).sum())?;
         let held_bytes: u64 = files.iter().map(Contents::memory_bytes).sum();
         memory::reserve(blobs, held_bytes + memory::members_bytes(members) + memory::catalog_bytes(samples, points))
             .map_err(|fault| FileFault::from(fault).at(members.pointer()))?;
         let (spans, mut warnings) = spans(members, files);
         let times = timeline::join(members, files, &mut warnings);
         let (groups, group_count) = timeline::groups(spec, members, files, &mut warnings)?;
-        let size = size(spec, members, samples, points, group_count)?;
-        let trend_times = timeline::trend_times(size, members, files, times.as_ref(), &groups, &mut warnings)?;
+        let size = size(spec, members, &spans, points, group_count)?;
+        let trend_times = timeline::trend_times(size, members, files, &spans, &groups, &mut warnings)?;
         // If each member is centred on its own mean, each loses `ddof` degrees of freedom.
-        let lost_degrees = spec.ddof * if spec.center == Center::Member { files.len() as u64 } else { 1 };
+        let lost_degrees = spec.ddof * if spec.center == Center::Member { spans.len() as u64 } else { 1 };
         if lost_degrees >= samples {
             let detail = format!("{samples} samples leave no degrees of freedom with `ddof` {}", spec.ddof);
             return Err(field_fault("/spec/ddof", FailureCode::OutOfRange, detail, "set `ddof=1`, or add samples"));
@@ -95,6 +98,9 @@ impl Catalog {
             Some(Latitude::Blob(blob)) => Some(latitudes_of(blob, &grid, blobs).map_err(|f| f.at("/spec/lat"))?),
             _ => None,
         };
+        if areas.is_none() && given_latitudes.is_none() && spec.weights != Some(Weights::None) {
+            check_fixed_latitudes(members, files)?;
+        }
         let is_netcdf = !files[0].variable.is_empty();
         let weights = match areas {
             Some(areas) => area::weights(areas),
@@ -109,7 +115,7 @@ impl Catalog {
         {
             return Err(strict_fault(members, warning));
         }
-        let resolution = files.iter().zip(&spans).map(|(file, span)| file.resolution * span.scale).fold(0.0, f64::max);
+        let resolution = spans.iter().map(|span| files[span.file].resolution * span.scale).fold(0.0, f64::max);
         let divisor = samples - lost_degrees;
         let units = files[0].units.clone();
         Ok(Catalog {
@@ -155,12 +161,20 @@ pub fn strict_fault(members: &Members, warning: &str) -> SpecFault {
     field_fault(members.pointer(), FailureCode::StrictWarning, warning, "correct the files, or set `strict=false`")
 }
 
-/// Compares each member with the first. Returns each one's span (its range of samples and its unit conversion), and the
+/// Checks that the files' latitudes can give each grid point one weight.
+fn check_fixed_latitudes(members: &Members, files: &[Contents]) -> Result<(), SpecFault> {
+    let Some(index) = files.iter().position(|file| file.has_moving_latitudes) else { return Ok(()) };
+    let detail = "its latitudes differ between samples, but a grid point can have only one weight";
+    let fix = "regrid the samples to a fixed grid, or set `weights=none`";
+    Err(members.blame(index, field_fault("/spec/weights", FailureCode::LatDiffers, detail, fix)))
+}
+
+/// Compares each file with the first. Returns each member's span (its range of samples and its unit conversion), and the
 /// warnings about individual files.
 fn spans(members: &Members, files: &[Contents]) -> (Vec<Span>, Vec<String>) {
     let reference = &files[0];
     let mut seen_blobs = BTreeSet::new();
-    // Each warning, the first member that it applies to, and the number of further ones.
+    // Each warning, the first file that it applies to, and the number of further ones.
     let mut distinct_warnings: Vec<(String, usize, u64)> = Vec::new();
     let mut spans = Vec::with_capacity(files.len());
     let mut first = 0;
@@ -196,8 +210,10 @@ fn spans(members: &Members, files: &[Contents]) -> (Vec<Span>, Vec<String>) {
             }
         }
         let (scale, offset) = conversion.unwrap_or((1.0, 0.0));
-        spans.push(Span { first, samples: file.samples, scale, offset });
-        first += file.samples;
+        for _ in 0..file.members {
+            spans.push(Span { file: index, first, samples: file.steps(), scale, offset });
+            first += file.steps();
+        }
     }
     let warnings = distinct_warnings.into_iter().map(|(warning, index, more)| match more {
         0 => format!("{}: {warning}", members.name(index)),
@@ -207,14 +223,15 @@ fn spans(members: &Members, files: &[Contents]) -> (Vec<Span>, Vec<String>) {
 }
 
 /// Chooses the number of modes, and checks the limits that depend on the size of the problem.
-fn size(spec: &Spec, members: &Members, samples: u64, points: u64, groups: u64) -> Result<Size, SpecFault> {
+fn size(spec: &Spec, members: &Members, spans: &[Span], points: u64, groups: u64) -> Result<Size, SpecFault> {
+    let samples: u64 = spans.iter().map(|span| span.samples).sum();
     if samples == groups {
         let detail = "every sample would be its own mean, so all anomalies would be zero";
         let fix = "add samples, or set `center=grand` and `deseasonalize=none`";
         return Err(field_fault(members.pointer(), FailureCode::TooFewSamples, detail, fix));
     }
     // Detrending fits one trend per member if each has its own mean, and otherwise one in all.
-    let trends = u64::from(spec.detrend) * if spec.center == Center::Member { members.files.len() as u64 } else { 1 };
+    let trends = u64::from(spec.detrend) * if spec.center == Center::Member { spans.len() as u64 } else { 1 };
     let coefficients = groups + trends;
     if samples <= coefficients {
         let detail = format!("{samples} samples leave no anomalies once the means and trends are removed");
@@ -251,7 +268,7 @@ fn size(spec: &Spec, members: &Members, samples: u64, points: u64, groups: u64) 
             "request fewer modes, or use a coarser grid",
         ));
     }
-    if spec.wants(Output::Reconstruction) && members.files.len() > MEMBERS_MAX {
+    if spec.wants(Output::Reconstruction) && spans.len() > MEMBERS_MAX {
         let detail = format!("`reconstruction` writes one file per member, and is limited to {MEMBERS_MAX} members");
         return Err(field_fault(
             "/spec/outputs",

@@ -14,8 +14,8 @@ pub fn describe() -> Kind {
             optional(
                 "members",
                 list(Type::Blob, 1..=MEMBERS_MAX),
-                "Input files on a common grid: consecutive parts of one record, or ensemble members. Required unless \
-                 `manifest` is given.",
+                "Input files on a common grid: consecutive parts of one record, or ensemble members. A NetCDF file \
+                 may hold a whole ensemble along a dimension such as `member`. Required unless `manifest` is given.",
             ),
             optional(
                 "manifest",

@@ -1,7 +1,7 @@
 //! The `climate_pca` kind: EOF analysis of gridded climate data from a single run or an ensemble.
 //!
-//! A *member* is one input file, a *sample* one of its time steps, and a *point* one grid point. Y is the samples ×
-//! points matrix of weighted anomalies.
+//! A *member* is an input file, or one index of its member dimension if it has one. A *sample* is one time step of one
+//! member, and a *point* one grid point. Y is the samples × points matrix of weighted anomalies, member by member.
 //!
 //! | Stage | A shard computes | Afterwards, the hub |
 //! |---|---|---|
@@ -34,6 +34,7 @@ pub mod solution;
 pub mod source;
 pub mod spec;
 pub mod stage;
+pub mod time_axis;
 mod timeline;
 mod units;
 pub mod verify;
@@ -115,7 +116,7 @@ impl Adapter for ClimatePca {
     }
 
     fn version(&self) -> u16 {
-        5
+        6
     }
 
     fn reducer(&self) -> Option<&dyn Reducer> {

@@ -3,6 +3,7 @@
 //! A cell is a grid point in the mean stage, and a matrix entry in the Gram stage.
 
 use super::anomalies::{Anomalies, PARTLY_MISSING};
+use super::catalog::Span;
 use super::map::Outline;
 use super::members::{Members, job_fault};
 use super::source::Format;
@@ -91,8 +92,8 @@ fn matrix(spec: &Spec, past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blo
         Stage::Convert(conversion) => conversion.runs,
         Stage::Compute(..) => Vec::new(),
     });
-    let files = runs.flat_map(|(_, run)| run).zip(&catalog.spans);
-    let unpaid_ns: u64 = files.map(|(input, span)| unpaid_ns(&input, span.samples * size.points)).sum();
+    let files = runs.flat_map(|(_, run)| run).zip(catalog.spans.chunk_by(|one, other| one.file == other.file));
+    let unpaid_ns: u64 = files.map(|(input, spans)| unpaid_ns(&input, spans, size.points)).sum();
     let (catalog, _) = blobs.put(&mut core::iter::once(Ok(encode(&catalog))))?;
     // The number of grid points in each shard of the mean stage.
     let mean_points = cells_per_shard(size.points, size.samples * READ_NS, hints)
@@ -173,9 +174,10 @@ pub fn check_mask(spec: &Spec, anomalies: &Anomalies<'_>, blobs: &dyn Blobs) -> 
         for sample in 0..size.samples {
             anomalies.values(blobs, sample, point as u64, &mut bytes, &mut value)?;
             if value[0].is_nan() {
-                let member = catalog.member_of(sample);
-                let name = Members::of(spec, blobs).map_err(job_fault)?.name(member);
-                place = Some(format!("in sample {} of {name}", sample - catalog.spans[member].first));
+                let file = catalog.spans[catalog.member_of(sample)].file;
+                let first = catalog.spans[catalog.spans.partition_point(|span| span.file < file)].first;
+                let name = Members::of(spec, blobs).map_err(job_fault)?.name(file);
+                place = Some(format!("in sample {} of {name}", sample - first));
                 break;
             }
         }
@@ -230,9 +232,15 @@ fn conversion_ns<'a>(inputs: impl Iterator<Item = &'a Input>) -> u64 {
     inputs.map(file_ns).sum()
 }
 
-/// Returns the time for converting a file with this many values that [`conversion_ns`] does not cover.
-fn unpaid_ns(input: &Input, values: u64) -> u64 {
-    if input.format == Format::Hdf5 { (values * HDF5_VALUE_NS).saturating_sub(input.bytes * HDF5_BYTE_NS) } else { 0 }
+/// Returns the time for converting a file with these members that [`conversion_ns`] does not cover.
+fn unpaid_ns(input: &Input, members: &[Span], points: u64) -> u64 {
+    if input.format != Format::Hdf5 {
+        return 0;
+    }
+    let values: u64 = members.iter().map(|member| member.samples * points).sum();
+    // The sandbox is started again for each further member.
+    let restarts_ns = (members.len() as u64 - 1) * HDF5_FILE_NS;
+    (values * HDF5_VALUE_NS).saturating_sub(input.bytes * HDF5_BYTE_NS) + restarts_ns
 }
 
 /// Estimates the run time of the eigensolver, which multiplies either by the Gram matrix or twice by the anomalies.

@@ -84,7 +84,7 @@ impl Document for ClimatePcaResult {
             optional(
                 "reconstruction",
                 list_of(File::describe()),
-                "One `.npy` file per input file, reconstructed from the retained modes.",
+                "One `.npy` file per input file, or per member of a file that has several, reconstructed from the retained modes.",
             ),
             warnings_field(),
         ]

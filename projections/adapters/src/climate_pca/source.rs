@@ -2,12 +2,13 @@
 
 use super::annotations::Annotations;
 use super::attributes::Decoding;
-use super::calendar::{TIME_MAX, Times};
-use super::cf::split_path;
+use super::cf::{base_name, split_path};
 use super::grid::{Grid, TEXT_BYTES_MAX};
+use super::members::FILES_MAX;
 use super::memory;
 use super::netcdf::{HEADER_MEMORY_BYTES, Header, Variable};
 use super::spec::Layout;
+use super::time_axis::TimeAxis;
 use crate::encoding::at_most;
 use crate::faults::{FileFault, excerpt};
 use alloc::string::String;
@@ -20,6 +21,8 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum number of samples across all members.
 pub const SAMPLES_MAX: u64 = 1 << 22;
+/// Maximum number of members across all files.
+pub const ENSEMBLE_MAX: u64 = FILES_MAX as u64;
 /// Maximum number of warnings about one file.
 pub const WARNINGS_MAX: usize = 12;
 /// The HDF5 signature. It may follow a user block, whose size is a power of two starting at 512.
@@ -29,15 +32,23 @@ const USER_BLOCKS: [u64; 5] = [0, 512, 1024, 2048, 4096];
 const SMALL_COORDINATE_MAX: u64 = 1 << 14;
 /// A coordinate that has a time axis is compared in blocks of about this many values.
 const COMPARED_VALUES_MAX: u64 = 1 << 20;
+/// Runs of values that start at most this many bytes apart are read together, in blocks of [`BLOCK_BYTES`].
+const NEAR_BYTES_MAX: u64 = 4 << 10;
+const BLOCK_BYTES: u64 = 256 << 10;
 
 /// What a file says about its samples.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Contents {
+    /// The number of time steps of all members together.
     pub samples: u64,
+    /// The length of the member dimension, or 1.
+    pub members: u64,
     /// The name of the analysed variable. Empty if unknown, like `units`.
     pub variable: String,
     pub units: String,
-    pub times: Option<Times>,
+    pub times: TimeAxis,
+    /// Whether the latitudes differ between samples. Known after [`Source::inspect`].
+    pub has_moving_latitudes: bool,
     /// The coordinate of a vertical axis of length 1.
     pub level: Option<f64>,
     /// The spacing of the values that the file can represent, or 0. Known after the conversion.
@@ -47,21 +58,82 @@ pub struct Contents {
 }
 
 impl Contents {
+    /// Returns the number of time steps of each member.
+    pub fn steps(&self) -> u64 {
+        self.samples / self.members
+    }
+
     /// Whether a description from an untrusted source is within the limits.
     pub fn is_consistent(&self) -> bool {
-        let fits = |times: &Times| {
-            times.seconds.len() as u64 == self.samples
-                && times.seconds.iter().all(|time| (-TIME_MAX..=TIME_MAX).contains(time))
-        };
         (1..=SAMPLES_MAX).contains(&self.samples)
-            && self.times.iter().all(fits)
+            && (1..=ENSEMBLE_MAX).contains(&self.members)
+            && self.samples.is_multiple_of(self.members)
+            && self.times.is_consistent([self.steps(), self.samples])
             && self.warnings.iter().chain([&self.variable, &self.units]).all(|text| text.len() <= TEXT_BYTES_MAX)
     }
 
     /// Returns an upper bound on the memory that this description takes.
     pub fn memory_bytes(&self) -> u64 {
         let texts: usize = self.warnings.iter().chain([&self.variable, &self.units]).map(|text| text.len() + 64).sum();
-        (3 * size_of::<Contents>() + texts) as u64 + 16 * self.samples
+        (3 * size_of::<Contents>() + texts) as u64 + 16 * self.samples + 256 * (self.members - 1)
+    }
+}
+
+/// The dimensions that count a field's samples, as indices into the header.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct SampleAxes {
+    /// `None` if the field is a single sample.
+    pub time: Option<usize>,
+    pub member: Option<usize>,
+}
+
+/// Restrictions of some axes of a variable, each to a range of indices.
+pub type Slab = [(usize, Range<u64>)];
+
+impl SampleAxes {
+    /// Whether a dimension is one of the two.
+    pub fn contains(self, dimension: usize) -> bool {
+        [self.time, self.member].contains(&Some(dimension))
+    }
+
+    /// Returns the part of a variable that belongs to some time steps of one member.
+    pub fn slab(self, variable: &Variable, member: u64, steps: Range<u64>) -> Vec<(usize, Range<u64>)> {
+        let mut slab = Vec::new();
+        for (axis, dimension) in variable.dimensions.iter().enumerate() {
+            if Some(*dimension) == self.member {
+                slab.push((axis, member..member + 1));
+            } else if Some(*dimension) == self.time {
+                slab.push((axis, steps.clone()));
+            }
+        }
+        slab
+    }
+
+    /// Returns how many members and time steps a variable distinguishes, which is 1 for a dimension that it lacks.
+    pub fn lengths(self, header: &Header, variable: &Variable) -> [u64; 2] {
+        [self.member, self.time].map(|dimension| match dimension {
+            Some(dimension) if variable.dimensions.contains(&dimension) => header.dimensions[dimension].length,
+            _ => 1,
+        })
+    }
+
+    /// Repeats and reorders the values of a variable so that each sample has its own. The variable's other dimensions,
+    /// if any, must be its last.
+    pub fn broadcast<T: Copy>(self, header: &Header, variable: &Variable, values: &[T]) -> Vec<T> {
+        let [own_members, own_steps] = self.lengths(header, variable);
+        let [members, steps] = [self.member, self.time].map(|at| at.map_or(1, |at| header.dimensions[at].length));
+        let first_dimension = variable.dimensions.iter().copied().find(|dimension| self.contains(*dimension));
+        let [member_stride, step_stride] =
+            if first_dimension == self.member { [own_steps, 1] } else { [1, own_members] };
+        let width = values.len() / (own_members * own_steps) as usize;
+        let mut all = Vec::new();
+        for member in 0..members {
+            for step in 0..steps {
+                let index = member % own_members * member_stride + step % own_steps * step_stride;
+                all.extend(&values[index as usize * width..][..width]);
+            }
+        }
+        all
     }
 }
 
@@ -73,15 +145,14 @@ pub struct Source {
     pub decoding: Decoding,
     /// The index of the variable in the header.
     pub variable: usize,
-    /// The position of the sample axis among the variable's dimensions, or `None` if the variable is a single sample.
-    pub axis: Option<usize>,
-    /// The product of the dimensions before the sample axis: the number of separate runs that a sample is stored in.
+    pub axes: SampleAxes,
+    /// The number of separate runs that a sample is stored in, one for each index of the spatial axes before time.
     pub runs: u64,
     /// Whether the first axis of the grid varies fastest.
     pub is_fortran: bool,
     /// If a sample is stored in two versions, as ERA5 and ERA5T are, the distance between the two versions of a value.
     pub version_stride: Option<u64>,
-    /// The index of the time coordinate in the header.
+    /// The index in the header of the coordinate that has the dates.
     pub time_variable: Option<usize>,
     /// Empty until an agent fills it in with [`Source::inspect`].
     pub annotations: Annotations,
@@ -94,14 +165,17 @@ impl Source {
     /// See [`Dataset::read`].
     pub fn inspect(&mut self, file: &dyn Dataset) -> Result<(), FileFault> {
         self.annotations = Annotations::read(file, self)?;
+        let mut moving = Vec::new();
         for variable in &file.header().variables {
             if self.is_moving_coordinate(file, variable)? {
-                let name = excerpt(&variable.name);
-                let effect = "all samples were given the positions of the first; regrid them to a fixed grid";
-                self.contents.warnings.push(format!("`{name}` changes over time, but {effect}"));
-                break;
+                moving.push(excerpt(base_name(variable)));
             }
         }
+        if let Some(name) = moving.first() {
+            let effect = "all were given the positions of the first; regrid them to a fixed grid";
+            self.contents.warnings.push(format!("`{name}` differs between samples, but {effect}"));
+        }
+        self.contents.has_moving_latitudes = self.grid.latitude.iter().any(|latitude| moving.contains(&latitude.name));
         Ok(())
     }
 
@@ -113,22 +187,25 @@ impl Source {
         let is_coordinate = field.name.starts_with(group)
             && variable.kind.is_some()
             && self.grid.coordinates().any(|coordinate| coordinate.name == name);
-        let sample_dimension = self.axis.map(|axis| field.dimensions[axis]);
-        let axis = variable.dimensions.iter().position(|dimension| Some(*dimension) == sample_dimension);
+        let [members, steps] = self.axes.lengths(file.header(), variable);
         let count = file.header().shape(variable).into_iter().fold(1, u64::saturating_mul);
-        let points = count / self.contents.samples;
-        let Some(axis) = axis else { return Ok(false) };
-        if !is_coordinate || !(1..=self.grid.points()).contains(&points) {
+        let points = count / (members * steps);
+        if !is_coordinate || members * steps == 1 || !(1..=self.grid.points()).contains(&points) {
             return Ok(false);
         }
 
-        let samples_per_read = (COMPARED_VALUES_MAX / points).max(1);
-        // Compare each sample with the one before it.
-        for first in (1..self.contents.samples).step_by(samples_per_read as usize) {
-            let end = self.contents.samples.min(first + samples_per_read);
-            let earlier = file.read(variable, Some((axis, first - 1..end - 1)))?;
-            if file.read(variable, Some((axis, first..end)))? != earlier {
+        let read = |member, steps| file.read(variable, &self.axes.slab(variable, member, steps));
+        let steps_per_read = (COMPARED_VALUES_MAX / points).max(1);
+        // Compare each member's first sample with that of the member before it, and its other samples with each other.
+        for member in 0..members {
+            if member > 0 && read(member, 0..1)? != read(member - 1, 0..1)? {
                 return Ok(true);
+            }
+            for first in (1..steps).step_by(steps_per_read as usize) {
+                let end = steps.min(first + steps_per_read);
+                if read(member, first..end)? != read(member, first - 1..end - 1)? {
+                    return Ok(true);
+                }
             }
         }
         Ok(false)
@@ -153,12 +230,16 @@ impl Source {
         }
     }
 
-    /// Reads the stored values of some samples, in the file's order.
+    /// Reads the stored values of some samples, in the file's order. It stops early at the end of a member.
     ///
     /// # Errors
     /// See [`Dataset::read`].
     pub fn read(&self, file: &dyn Dataset, samples: Range<u64>) -> Result<Vec<u8>, FileFault> {
-        file.read(&file.header().variables[self.variable], self.axis.map(|axis| (axis, samples)))
+        let field = &file.header().variables[self.variable];
+        let steps = self.contents.steps();
+        let first = samples.start % steps;
+        let end = steps.min(first + (samples.end - samples.start));
+        file.read(field, &self.axes.slab(field, samples.start / steps, first..end))
     }
 }
 
@@ -166,11 +247,11 @@ impl Source {
 pub trait Dataset {
     fn header(&self) -> &Header;
 
-    /// Returns the stored values of a numeric variable in row-major order. `slab` restricts one axis to a range.
+    /// Returns the stored values of a numeric variable in row-major order. The axes of `slab` must ascend.
     ///
     /// # Errors
     /// If the file cannot be read.
-    fn read(&self, variable: &Variable, slab: Option<(usize, Range<u64>)>) -> Result<Vec<u8>, FileFault>;
+    fn read(&self, variable: &Variable, slab: &Slab) -> Result<Vec<u8>, FileFault>;
 
     /// Returns the strings of a text variable, with NUL between them. A character array has `width` bytes for each.
     ///
@@ -191,17 +272,32 @@ impl Dataset for PlainFile<'_> {
         self.header
     }
 
-    fn read(&self, variable: &Variable, slab: Option<(usize, Range<u64>)>) -> Result<Vec<u8>, FileFault> {
+    fn read(&self, variable: &Variable, slab: &Slab) -> Result<Vec<u8>, FileFault> {
         let shape = self.header.shape(variable);
         let value_bytes = variable.kind.map_or(1, |kind| kind.bytes());
         let bytes_from = |axis: usize| shape[axis..].iter().product::<u64>() * value_bytes;
-        // The values are `runs` contiguous ranges of bytes, `stride` apart, of which `run` is the first.
-        let (runs, stride, run) = match slab {
+        // The values are contiguous runs of bytes, one for each index of the axes before the last restricted one.
+        let (mut outer, run) = match slab.last() {
             Some((axis, range)) => {
                 let inner = bytes_from(axis + 1);
-                (shape[..axis].iter().product(), bytes_from(axis), range.start * inner..range.end * inner)
+                (Vec::from_iter(shape[..*axis].iter().map(|length| 0..*length)), range.start * inner..range.end * inner)
             }
-            None => (1, 0, 0..bytes_from(0)),
+            None => (Vec::new(), 0..bytes_from(0)),
+        };
+        for (axis, range) in &slab[..slab.len().saturating_sub(1)] {
+            outer[*axis] = range.clone();
+        }
+        let stride = bytes_from(outer.len());
+        let runs: u64 = outer.iter().map(|range| range.end - range.start).product();
+        let run_start = |mut index: u64| {
+            let mut start = run.start;
+            let mut stride = stride;
+            for (range, length) in outer.iter().zip(&shape).rev() {
+                start += (range.start + index % (range.end - range.start)) * stride;
+                index /= range.end - range.start;
+                stride *= length;
+            }
+            start
         };
         let count = runs * (run.end - run.start) / value_bytes;
         if count > SMALL_COORDINATE_MAX {
@@ -213,16 +309,30 @@ impl Dataset for PlainFile<'_> {
         let contiguous_bytes = if is_interleaved { bytes_from(1) } else { u64::MAX };
         let mut bytes = vec![0; (count * value_bytes) as usize];
         let mut rest = &mut bytes[..];
+        // If the member dimension is the last, a run is a single value, which is too little for a read of its own.
+        let is_scattered = runs > 1 && stride <= NEAR_BYTES_MAX;
+        let mut block = Vec::new();
+        let mut block_offset = 0;
         for index in 0..runs {
-            let mut position = index * stride + run.start;
-            let end = index * stride + run.end;
+            let mut position = run_start(index);
+            let end = position + (run.end - run.start);
             while position < end {
                 let (part, after) =
                     rest.split_at_mut((end - position).min(contiguous_bytes - position % contiguous_bytes) as usize);
                 let offset = variable.begin
                     + position / contiguous_bytes * self.header.record_bytes
                     + position % contiguous_bytes;
-                self.blobs.read(self.blob, offset, part)?;
+                if is_scattered {
+                    if offset < block_offset || offset + part.len() as u64 > block_offset + block.len() as u64 {
+                        let block_bytes = BLOCK_BYTES.min(self.header.file_bytes.saturating_sub(offset));
+                        block.resize(part.len().max(block_bytes as usize), 0);
+                        block_offset = offset;
+                        self.blobs.read(self.blob, offset, &mut block)?;
+                    }
+                    part.copy_from_slice(&block[(offset - block_offset) as usize..][..part.len()]);
+                } else {
+                    self.blobs.read(self.blob, offset, part)?;
+                }
                 position += part.len() as u64;
                 rest = after;
             }
@@ -232,7 +342,7 @@ impl Dataset for PlainFile<'_> {
 
     fn read_text(&self, variable: &Variable, width: usize) -> Result<String, FileFault> {
         let mut text = String::new();
-        for padded in self.read(variable, None)?.chunks(width) {
+        for padded in self.read(variable, &[])?.chunks(width) {
             let bytes = padded.split(|byte| *byte == 0).next().unwrap_or_default();
             match core::str::from_utf8(bytes) {
                 Ok(string) => text.push_str(string),

@@ -1,10 +1,12 @@
-//! Joins the members' time axes, reports their irregularities, and groups the samples that share a mean.
+//! Joins the files' time axes, reports their irregularities, and groups the samples that share a mean.
 
 use super::calendar::Times;
+use super::catalog::Span;
 use super::members::{Members, field_fault};
 use super::source::Contents;
 use super::spec::{Center, Deseasonalize, Spec};
 use super::stage::Size;
+use super::time_axis::TimeAxis;
 use crate::results::format::counted;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -13,57 +15,61 @@ use alloc::{format, vec};
 use forge_contract::adapter::SpecFault;
 use forge_event::FailureCode;
 
-/// Returns the times of all samples, or `None` unless all members have comparable ones.
+/// Returns the dates of all samples, or `None` unless all files have comparable ones.
 pub fn join(members: &Members, files: &[Contents], warnings: &mut Vec<String>) -> Option<Times> {
-    let calendar = files.iter().find_map(|file| file.times.as_ref())?.calendar;
+    let calendar = files.iter().find_map(|file| file.times.dates())?.calendar;
     let mut seconds = Vec::new();
     for (index, file) in files.iter().enumerate() {
-        let Some(times) = file.times.as_ref().filter(|times| times.calendar.is_comparable(calendar)) else {
+        let Some(times) = file.times.dates().filter(|times| times.calendar.is_comparable(calendar)) else {
             let name = members.name(index);
             let calendar = calendar.name();
             warnings
                 .push(format!("{name} has no times in the `{calendar}` calendar, so the time axis was not checked"));
             return None;
         };
-        seconds.extend(&times.seconds);
+        seconds.extend(times.seconds.iter().cycle().take(file.samples as usize));
     }
-    let times = Times { calendar, seconds };
-    warnings.extend(irregularities(members, files, &times));
-    Some(times)
+    warnings.extend(irregularities(members, files));
+    Some(Times { calendar, seconds })
 }
 
-/// Returns warnings about repeated times, backward steps and gaps.
-fn irregularities(members: &Members, files: &[Contents], times: &Times) -> Vec<String> {
-    let seconds = &times.seconds;
-    // The index of the file that each sample comes from.
-    let file_of_sample: Vec<u32> =
-        (0..).zip(files).flat_map(|(index, file)| (0..file.samples).map(move |_| index)).collect();
-    // The runs of an ensemble all have the same times, which is no irregularity. If a later file starts again at the
+/// Returns warnings about repeated times, backward steps and gaps. The files' times must be comparable.
+fn irregularities(members: &Members, files: &[Contents]) -> Vec<String> {
+    let mut times = Vec::new();
+    // The index of the file that each time comes from, and the times with which a member starts.
+    let mut file_of_sample = Vec::new();
+    let mut member_starts = Vec::new();
+    for (index, file) in (0u32..).zip(files) {
+        let first = times.len();
+        times.extend(file.times.values());
+        file_of_sample.resize(times.len(), index);
+        member_starts.extend((first..times.len()).step_by(file.steps() as usize));
+    }
+    // The runs of an ensemble all have the same times, which is no irregularity. If a later member starts again at the
     // first time and the whole sequence repeats exactly, check only its first occurrence.
-    let restart = (1..seconds.len())
-        .find(|sample| seconds[*sample] == seconds[0] && file_of_sample[*sample] != file_of_sample[sample - 1]);
+    let restart = member_starts.into_iter().skip(1).find(|sample| times[*sample] == times[0]);
     let run_length = restart
-        .filter(|run_length| seconds.chunks(*run_length).all(|run| *run == seconds[..*run_length]))
-        .unwrap_or(seconds.len());
+        .filter(|run_length| times.chunks(*run_length).all(|run| *run == times[..*run_length]))
+        .unwrap_or(times.len());
     let mut samples_by_time: Vec<usize> = (0..run_length).collect();
-    samples_by_time.sort_by_key(|sample| seconds[*sample]);
+    samples_by_time.sort_by(|one, other| times[*one].total_cmp(&times[*other]));
     // Yields the length of each step in time, and the sample at which it ends.
-    let steps = || samples_by_time.windows(2).map(|pair| (seconds[pair[1]] - seconds[pair[0]], pair[1]));
-    let mut positive_steps: Vec<i64> = steps().map(|(step, _)| step).filter(|step| *step > 0).collect();
-    positive_steps.sort_unstable();
-    let median_step = positive_steps.get(positive_steps.len().saturating_sub(1) / 2).copied().unwrap_or(0);
+    let steps = || samples_by_time.windows(2).map(|pair| (times[pair[1]] - times[pair[0]], pair[1]));
+    let mut positive_steps: Vec<f64> = steps().map(|(step, _)| step).filter(|step| *step > 0.0).collect();
+    positive_steps.sort_by(f64::total_cmp);
+    let median_step = positive_steps.get(positive_steps.len().saturating_sub(1) / 2).copied().unwrap_or(0.0);
 
     let report = |found: &mut dyn Iterator<Item = usize>, noun: &str, consequence: &str| {
         let first = found.next()?;
         let count = counted(1 + found.count() as u64, noun);
         let name = members.name(file_of_sample[first] as usize);
-        let date = times.calendar.format(seconds[first]);
+        let date = files[0].times.format(times[first]);
         Some(format!("the time axis has {count} (the first at {date} in {name}); {consequence}"))
     };
-    let mut repeats = steps().filter(|(step, _)| *step == 0).map(|(_, sample)| sample);
-    let mut reversals = (1..run_length).filter(|sample| seconds[*sample] < seconds[sample - 1]);
+    let mut repeats = steps().filter(|(step, _)| *step == 0.0).map(|(_, sample)| sample);
+    let mut reversals = (1..run_length).filter(|sample| times[*sample] < times[sample - 1]);
     // Months differ in length, so only a step of more than 1.5 times the median is a gap.
-    let mut gaps = steps().filter(|(step, _)| 2 * step > 3 * median_step).map(|(_, sample)| sample);
+    let mut gaps = steps().filter(|(step, _)| *step > 1.5 * median_step).map(|(_, sample)| sample);
     let reports = [
         report(&mut repeats, "repeated time", "every copy counts as a sample"),
         report(&mut reversals, "backward step", "the PCs are in the order of the files"),
@@ -75,27 +81,31 @@ fn irregularities(members: &Members, files: &[Contents], times: &Times) -> Vec<S
 /// Returns the group of each sample and the number of groups. Anomalies are taken from the mean of the group.
 ///
 /// # Errors
-/// `no_time` if the seasonal cycle is to be removed from a file without dates.
+/// `no_time` if the seasonal cycle is to be removed from a file without dates, or see [`check_members_are_apart`].
 pub fn groups(
     spec: &Spec,
     members: &Members,
     files: &[Contents],
     warnings: &mut Vec<String>,
 ) -> Result<(Vec<u32>, u64), SpecFault> {
+    if spec.center == Center::Member {
+        check_members_are_apart(members, files)?;
+    }
     // The index and size of each group, by member, month and day. A part of the key that does not matter is 0.
     let mut groups_by_key: BTreeMap<(u32, u8, u8), (u32, u32)> = BTreeMap::new();
     let mut groups = Vec::new();
+    let mut first_member = 0;
     for (index, file) in files.iter().enumerate() {
-        let member = if spec.center == Center::Member { index as u32 } else { 0 };
-        for sample in 0..file.samples as usize {
-            let (month, day) = match (spec.deseasonalize, &file.times) {
+        for sample in 0..file.samples {
+            let member = if spec.center == Center::Member { (first_member + sample / file.steps()) as u32 } else { 0 };
+            let (month, day) = match (spec.deseasonalize, file.times.dates()) {
                 (Deseasonalize::None, _) => (0, 0),
                 (period, Some(times)) => {
-                    let (_, month, day) = times.calendar.date(times.seconds[sample]);
+                    let (_, month, day) = times.calendar.date(times.seconds[sample as usize % times.seconds.len()]);
                     (month as u8, if period == Deseasonalize::Daily { day as u8 } else { 0 })
                 }
                 (_, None) => {
-                    let detail = "removing the seasonal cycle requires a time coordinate";
+                    let detail = "removing the seasonal cycle requires a time coordinate with dates";
                     let fix = "add one with units such as \"days since 1970-01-01\", or set `deseasonalize=none`";
                     return Err(
                         members.blame(index, field_fault("/spec/deseasonalize", FailureCode::NoTime, detail, fix))
@@ -107,6 +117,7 @@ pub fn groups(
             *size += 1;
             groups.push(*group);
         }
+        first_member += file.members;
     }
     // A short record naturally has only one 29 February, which deserves no warning.
     let singleton_count =
@@ -116,6 +127,80 @@ pub fn groups(
         warnings.push(format!("the anomalies are zero in {samples}, whose mean has no other sample"));
     }
     Ok((groups, groups_by_key.len() as u64))
+}
+
+/// Checks that each member can be given its own mean.
+///
+/// # Errors
+/// `conflict` if the times show that members are stacked along one axis, or continue from one ensemble's file to the next.
+fn check_members_are_apart(members: &Members, files: &[Contents]) -> Result<(), SpecFault> {
+    for (index, file) in files.iter().enumerate() {
+        let refuse = |detail: &str, fix: &str| {
+            let fix = format!("{fix}, or set `center=grand`");
+            Err(members.blame(index, field_fault("/spec/center", FailureCode::Conflict, detail, fix)))
+        };
+        let times = file.times.values();
+        let Some((start, later)) = times.split_first() else { continue };
+        if file.members == 1 && later.contains(start) {
+            let detail = "its times start again, so it seems to hold several members along one axis";
+            return refuse(detail, "give them a dimension `member`");
+        }
+        let Some(previous) = files[..index].last() else { continue };
+        if file.members > 1
+            && file.members == previous.members
+            && file.times.is_comparable(&previous.times)
+            && previous.times.values().iter().all(|time| time < start)
+        {
+            let detail = "it continues the members of the previous file, but each file would have its own means";
+            return refuse(detail, "join the files along time");
+        }
+    }
+    Ok(())
+}
+
+/// Returns the time of each sample on the axis of its trend.
+///
+/// # Errors
+/// `no_time` if a time coordinate cannot be decoded, or one trend spans times that cannot be compared.
+fn sample_times(
+    size: Size,
+    members: &Members,
+    files: &[Contents],
+    warnings: &mut Vec<String>,
+) -> Result<Vec<f64>, SpecFault> {
+    let mut times = Vec::new();
+    let mut earlier_steps = 0;
+    for (index, file) in files.iter().enumerate() {
+        let refuse = |detail: String, fix: &str| {
+            let fix = format!("{fix}, or set `detrend=false`");
+            Err(members.blame(index, field_fault("/spec/detrend", FailureCode::NoTime, detail, fix)))
+        };
+        let own: Vec<f64> = match &file.times {
+            TimeAxis::Unreadable(name) => {
+                let detail = format!("a trend requires times, but `{name}` cannot be read as such");
+                return refuse(detail, "give the samples a complete coordinate of dates or numbers");
+            }
+            TimeAxis::Absent => (earlier_steps..earlier_steps + file.steps()).map(|step| step as f64).collect(),
+            known => known.values(),
+        };
+        if size.trends == 1 && !file.times.is_comparable(&files[0].times) {
+            let detail = "one trend spans all files, but its times cannot be compared with those of the first".into();
+            return refuse(detail, "give all files times in the same calendar or units, set `center=member`");
+        }
+        times.extend(own.iter().cycle().take(file.samples as usize));
+        earlier_steps += file.steps();
+    }
+    // `.npy` files, which have no variable name, never have times, so for them warn only if one trend spans several.
+    let lacks_times = files.iter().any(|file| file.times == TimeAxis::Absent);
+    if lacks_times && (files.len() as u64 > size.trends || !files[0].variable.is_empty()) {
+        warnings.push("without times, the trend assumes that the samples are consecutive and equally spaced".into());
+    }
+    // Dates have been checked already. Numbers matter only to the trend.
+    let reference = &files[0].times;
+    if matches!(reference, TimeAxis::Numbers { .. }) && files.iter().all(|file| file.times.is_comparable(reference)) {
+        warnings.extend(irregularities(members, files));
+    }
+    Ok(times)
 }
 
 /// Returns the time of each sample minus the mean time of its group, or nothing if no trend is removed.
@@ -129,19 +214,15 @@ pub fn trend_times(
     size: Size,
     members: &Members,
     files: &[Contents],
-    times: Option<&Times>,
+    spans: &[Span],
     groups: &[u32],
     warnings: &mut Vec<String>,
 ) -> Result<Vec<f64>, SpecFault> {
     if size.trends == 0 {
         return Ok(Vec::new());
     }
-    // Warn if there are no dates. `.npy` files, which have no variable name, never have any, so for them warn only if
-    // one trend spans several files.
-    if times.is_none() && (files.len() as u64 > size.trends || !files[0].variable.is_empty()) {
-        warnings.push("without dates, the trend assumes that the samples are consecutive and equally spaced".into());
-    }
-    let time = |sample: usize| times.map_or(sample as f64, |times| (times.seconds[sample] - times.seconds[0]) as f64);
+    let times = sample_times(size, members, files, warnings)?;
+    let time = |sample: usize| times[sample] - times[0];
     let mut totals = vec![(0.0, 0.0); size.groups as usize];
     for (sample, group) in groups.iter().enumerate() {
         let (sum, count) = &mut totals[*group as usize];
@@ -150,12 +231,10 @@ pub fn trend_times(
     }
     let means = groups.iter().map(|group| totals[*group as usize]).map(|(sum, count)| sum / count);
     let centered: Vec<f64> = means.enumerate().map(|(sample, mean)| time(sample) - mean).collect();
-    // Each trend needs times that vary. There is either one trend per file, or a single one for all samples.
-    let mut rest = &centered[..];
-    for (index, file) in files.iter().enumerate().take(size.trends as usize) {
-        let times_of_trend;
-        (times_of_trend, rest) = rest.split_at(if size.trends > 1 { file.samples } else { size.samples } as usize);
-        if times_of_trend.iter().all(|time| *time == 0.0) {
+    // Each trend needs times that vary. There is either one trend per member, or a single one for all samples.
+    for span in spans.iter().take(size.trends as usize) {
+        let samples = if size.trends > 1 { span.samples } else { size.samples };
+        if centered[span.first as usize..][..samples as usize].iter().all(|time| time * time == 0.0) {
             let detail = "a trend requires samples at different times that share a mean";
             let fault = field_fault(
                 "/spec/detrend",
@@ -163,7 +242,7 @@ pub fn trend_times(
                 detail,
                 "use a longer record, or set `detrend=false`",
             );
-            return Err(if size.trends > 1 { members.blame(index, fault) } else { fault });
+            return Err(if size.trends > 1 { members.blame(span.file, fault) } else { fault });
         }
     }
     Ok(centered)

@@ -26,7 +26,7 @@ const SENTINELS: [f32; 10] = [-99.9, -99.99, -999.0, -999.9, -9999.0, -99999.0, 
 const SENTINEL_MAGNITUDE: f64 = 9.9e19;
 
 /// A function that reads a NetCDF-4 file. It returns the file's description and a slab: the raw values of one or more
-/// consecutive samples (time steps), starting at the given index. The slab must have the size that the description
+/// consecutive samples of one member, starting at the given index. The slab must have the size that the description
 /// implies.
 pub type Hdf5Reader<'a> = &'a mut dyn FnMut(&Input, &Selection, u64, &mut dyn Host) -> Result<(Source, Vec<u8>), Stop>;
 /// Returns the slab that starts at a sample.
@@ -117,7 +117,7 @@ fn open<'a>(
     let mut described = source.clone();
     described.inspect(&PlainFile { blobs: host.blobs(), blob: &input.blob, header: &header })?;
     let slabs = move |first: u64, host: &mut dyn Host| {
-        let end = source.contents.samples.min(first + (SLAB_BYTES / source.sample_bytes()).max(1));
+        let end = first + (SLAB_BYTES / source.sample_bytes()).max(1);
         Ok(source.read(&PlainFile { blobs: host.blobs(), blob: &input.blob, header: &header }, first..end)?)
     };
     Ok((described, Box::new(slabs)))

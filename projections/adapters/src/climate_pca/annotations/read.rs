@@ -186,10 +186,10 @@ impl<'a> Reader<'a> {
     fn axis(&self, dimension: usize) -> Option<Axis> {
         let name = excerpt(&self.file.header().dimensions[dimension].name);
         let length = self.file.header().dimensions[dimension].length;
-        let Some(position) = self.field.dimensions.iter().position(|own| *own == dimension) else {
+        if !self.field.dimensions.contains(&dimension) {
             return Some(Axis::Other(name, length));
-        };
-        if Some(position) == self.source.axis {
+        }
+        if self.source.axes.contains(dimension) {
             return Some(Axis::Sample);
         }
         match self.source.grid.axes.iter().position(|(own, _)| *own == name) {
@@ -202,11 +202,13 @@ impl<'a> Reader<'a> {
     /// Reads a variable's axes and values, or returns the reason why the output omits it.
     fn contents(&self, variable: &Variable, role: Role) -> Result<Copied, FileFault> {
         let mut axes = Vec::from_iter(variable.dimensions.iter().filter_map(|dimension| self.axis(*dimension)));
+        // The dimensions of time and of the members become a single one.
+        axes.dedup_by(|one, other| *one == Axis::Sample && *other == Axis::Sample);
         if axes.contains(&Axis::Sample) && axes.iter().any(|axis| matches!(axis, Axis::Grid(_))) {
             return Ok(Err(Reason::PerValue));
         }
         // A file without a sample axis holds one sample. Its bounds get that axis so that files can be joined along it.
-        if role == Role::TimeBounds && self.source.axis.is_none() {
+        if role == Role::TimeBounds && self.source.axes.time.is_none() {
             axes.insert(0, Axis::Sample);
         }
         let count = self.file.header().shape(variable).into_iter().fold(1, u64::saturating_mul);
@@ -228,6 +230,9 @@ impl<'a> Reader<'a> {
             }
         };
         match values {
+            Ok(Some(values)) if self.source.axes.member.is_some() && axes.contains(&Axis::Sample) => {
+                Ok(self.per_sample(variable, values).map(|values| (axes, values)))
+            }
             Ok(values) => Ok(values.map(|values| (axes, values)).ok_or(Reason::Unsupported)),
             // The analysis does not need the variable, so a type that the library cannot read must not fail the job.
             Err(fault) if fault.code == FailureCode::NetcdfUnreadable => Ok(Err(Reason::Unsupported)),
@@ -235,9 +240,30 @@ impl<'a> Reader<'a> {
         }
     }
 
+    /// Gives each sample of an ensemble the values of its member and its time step.
+    fn per_sample(&self, variable: &Variable, values: AttributeValue) -> Result<AttributeValue, Reason> {
+        let header = self.file.header();
+        let samples = self.source.axes;
+        let [members, steps] = samples.lengths(header, variable);
+        let copies = self.source.contents.samples / (members * steps);
+        if bytes_of(&values).saturating_mul(copies) > BYTES_MAX {
+            return Err(Reason::TooLarge);
+        }
+        match values {
+            AttributeValue::Numbers(kind, numbers) => {
+                Ok(AttributeValue::Numbers(kind, samples.broadcast(header, variable, &numbers)))
+            }
+            AttributeValue::Text(text) => {
+                let strings = Vec::from_iter(text.split('\0'));
+                Ok(AttributeValue::Text(samples.broadcast(header, variable, &strings).join("\0")))
+            }
+            AttributeValue::UserDefined => Err(Reason::Unsupported),
+        }
+    }
+
     /// Reads a numeric variable in the units of the output, or returns `None` if it cannot be converted.
     fn numbers(&self, variable: &Variable, kind: Number, role: Role) -> Result<Option<AttributeValue>, FileFault> {
-        let bytes = self.file.read(variable, None)?;
+        let bytes = self.file.read(variable, &[])?;
         let mut numbers = vec![0.0; bytes.len() / kind.bytes() as usize];
         kind.decode(&bytes, &mut numbers);
         if role == Role::TimeBounds

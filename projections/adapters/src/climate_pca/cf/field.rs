@@ -5,7 +5,8 @@ use crate::climate_pca::attributes::Decoding;
 use crate::climate_pca::calendar::Times;
 use crate::climate_pca::grid::Coordinate;
 use crate::climate_pca::netcdf::{Dimension, Variable};
-use crate::climate_pca::source::Dataset;
+use crate::climate_pca::source::{Dataset, SampleAxes, Slab};
+use crate::climate_pca::time_axis::{NUMBER_MAX, TimeAxis};
 use crate::faults::{FileFault, excerpt};
 use alloc::collections::BTreeSet;
 use alloc::string::String;
@@ -33,7 +34,7 @@ pub const LONGITUDE: Role = Role {
     axis: "",
 };
 const TIME: Role = Role {
-    names: &["time", "t", "date", "valid_time", "time_counter", "year", "month", "day"],
+    names: &["time", "times", "t", "date", "valid_time", "time_counter", "year", "month", "day"],
     standard_name: "time",
     units: &[],
     axis: "T",
@@ -44,8 +45,9 @@ pub const VERTICAL: Role = Role {
     units: &["pa", "hpa", "millibar", "millibars", "mbar"],
     axis: "Z",
 };
-pub const ENSEMBLE: Role = Role {
-    names: &["member", "member_id", "number", "realization", "ens", "ensemble"],
+/// The Python client has the same names.
+const ENSEMBLE: Role = Role {
+    names: &["member", "member_id", "number", "realization", "ens", "ensemble", "ensemble_member"],
     standard_name: "realization",
     units: &[],
     axis: "E",
@@ -141,14 +143,24 @@ impl<'a> Field<'a> {
         self.dimension(dimension).length
     }
 
-    /// Yields the possible coordinates that have only this dimension.
-    fn along(&self, dimension: usize) -> impl Iterator<Item = &'a Variable> {
-        self.candidates.iter().copied().filter(move |other| other.dimensions == [dimension])
+    /// Yields the possible coordinates that have this dimension, and no other long one but that of the members.
+    fn along(&self, dimension: Option<usize>) -> impl Iterator<Item = &'a Variable> {
+        let counts = |at: &usize| self.length(*at) > 1 && (Some(*at) == dimension || !self.is_ensemble(*at));
+        let counted: Vec<usize> = self.variable.dimensions.iter().copied().filter(counts).collect();
+        let wanted = dimension.filter(counts);
+        let fits =
+            move |other: &&Variable| other.dimensions.iter().copied().filter(|at| counted.contains(at)).eq(wanted);
+        self.candidates.iter().copied().filter(fits)
     }
 
     /// Returns a dimension's coordinate variable, which has the same name.
     pub fn coordinate_variable(&self, dimension: usize) -> Option<&'a Variable> {
-        self.along(dimension).find(|other| base_name(other) == self.dimension(dimension).name)
+        let is_own = |other: &&Variable| other.dimensions == [dimension] && self.is_named_after(other, dimension);
+        self.candidates.iter().copied().find(is_own)
+    }
+
+    fn is_named_after(&self, variable: &Variable, dimension: usize) -> bool {
+        base_name(variable) == self.dimension(dimension).name
     }
 
     /// Returns whether a dimension has this role, by its name or by the attributes of its coordinate.
@@ -159,6 +171,10 @@ impl<'a> Field<'a> {
 
     pub fn is_time(&self, dimension: usize) -> bool {
         self.has_role(dimension, &TIME) || self.coordinate_variable(dimension).is_some_and(has_dates)
+    }
+
+    pub fn is_ensemble(&self, dimension: usize) -> bool {
+        self.has_role(dimension, &ENSEMBLE)
     }
 
     /// Whether nothing suggests that a dimension is horizontal. `spanned` lists the dimensions of latitude and
@@ -173,8 +189,15 @@ impl<'a> Field<'a> {
         all().find(|other| role.is_declared_by(other)).or_else(|| all().find(|other| role.matches(other)))
     }
 
-    /// Returns the dimension that counts samples, or `None` if the variable is a single sample.
-    pub fn sample_dimension(&self, lat_lon_dimensions: &[usize], warnings: &mut Vec<String>) -> Option<usize> {
+    /// Returns the dimensions that count the samples.
+    pub fn sample_axes(&self, lat_lon_dimensions: &[usize], warnings: &mut Vec<String>) -> SampleAxes {
+        let time = self.time_dimension(lat_lon_dimensions, warnings);
+        let is_member = |at: &usize| Some(*at) != time && self.length(*at) > 1 && self.is_ensemble(*at);
+        SampleAxes { time, member: self.variable.dimensions.iter().copied().find(is_member) }
+    }
+
+    /// Returns the dimension of time, or the one that takes its place. It is `None` if the variable is a single sample.
+    fn time_dimension(&self, lat_lon_dimensions: &[usize], warnings: &mut Vec<String>) -> Option<usize> {
         let candidates = || self.variable.dimensions.iter().copied().filter(|at| !is_versions(self.dimension(*at)));
         let is_long = |dimension: &usize| self.length(*dimension) > 1;
         let times = || candidates().filter(|dimension| self.is_time(*dimension));
@@ -183,11 +206,12 @@ impl<'a> Field<'a> {
                 self.is_extra(*dimension, lat_lon_dimensions) && !self.has_role(*dimension, &VERTICAL)
             })
         };
-        // In order of preference: several times, ensemble members or dates; a single time; the record dimension.
+        let is_dated = |at: &usize| !self.is_ensemble(*at) && self.along(Some(*at)).any(has_dates);
+        // In order of preference: several times, dates or ensemble members; a single time; the record dimension.
         let recognized = times()
             .find(is_long)
-            .or_else(|| candidates().filter(is_long).find(|dimension| self.has_role(*dimension, &ENSEMBLE)))
-            .or_else(|| unassigned().filter(is_long).find(|dimension| self.along(*dimension).any(has_dates)))
+            .or_else(|| unassigned().filter(is_long).find(is_dated))
+            .or_else(|| candidates().filter(is_long).find(|dimension| self.is_ensemble(*dimension)))
             .or_else(|| times().next())
             .or_else(|| unassigned().find(|dimension| self.dimension(*dimension).record));
         // A variable of cell areas is not expected to have samples, so no dimension is guessed for it.
@@ -199,11 +223,10 @@ impl<'a> Field<'a> {
         Some(guess)
     }
 
-    /// Reads the values of a possible coordinate variable. Along the dimension `fixed`, only the first index is read.
-    fn values(&self, variable: &Variable, fixed: Option<usize>) -> Result<Vec<f64>, FileFault> {
+    /// Reads the values of a possible coordinate variable.
+    fn values(&self, variable: &Variable, slab: &Slab) -> Result<Vec<f64>, FileFault> {
         let (decoding, _) = Decoding::of(variable)?;
-        let axis = variable.dimensions.iter().position(|dimension| Some(*dimension) == fixed);
-        let bytes = self.file.read(variable, axis.map(|axis| (axis, 0..1)))?;
+        let bytes = self.file.read(variable, slab)?;
         let mut values = vec![0.0; bytes.len() / decoding.number.bytes() as usize];
         // Ignore `valid_range` for coordinates. It is often copied from a file with other conventions, and would mark
         // good values as missing.
@@ -215,39 +238,76 @@ impl<'a> Field<'a> {
     pub fn coordinate(
         &self,
         variable: &Variable,
-        sample: Option<usize>,
+        samples: SampleAxes,
         space: &[usize],
     ) -> Result<Coordinate, FileFault> {
         let axes = variable.dimensions.iter().filter_map(|dimension| space.iter().position(|axis| axis == dimension));
         let name = excerpt(base_name(variable));
         let units = excerpt(text(variable, "units"));
-        Ok(Coordinate { name, units, axes: axes.collect(), values: self.values(variable, sample)? })
+        let values = self.values(variable, &samples.slab(variable, 0, 0..1))?;
+        Ok(Coordinate { name, units, axes: axes.collect(), values })
     }
 
-    /// Finds the time coordinate of the samples, which may be a scalar if there is only one.
-    pub fn time(&self, sample: Option<usize>) -> Option<&'a Variable> {
-        let long = |dimension: &usize| self.length(*dimension) > 1;
-        // Apart from dimensions of length 1, the coordinate must span exactly the samples.
-        let fits = |other: &&Variable| other.dimensions.iter().copied().filter(long).eq(sample.filter(long));
-        let dated = self.candidates.iter().copied().filter(fits).filter(|other| has_dates(other));
+    /// Finds the coordinate that has the dates of the samples, which may be a scalar if there is only one.
+    pub fn dates(&self, samples: SampleAxes) -> Option<&'a Variable> {
+        let dated = self.along(samples.time).filter(|other| has_dates(other));
         // Prefer a variable whose attributes declare it as the time to one that only has a matching name. In files
         // converted from GRIB, `time` is the start of the forecast, and `valid_time` is the one that we need.
         dated.min_by_key(|other| (!TIME.is_declared_by(other), !TIME.matches(other)))
     }
 
-    /// Decodes the time coordinate.
-    pub fn times(&self, coordinate: Option<&Variable>, warnings: &mut Vec<String>) -> Result<Option<Times>, FileFault> {
-        let Some(coordinate) = coordinate else { return Ok(None) };
+    /// Reads the times of the samples: their dates if they have any, and otherwise plain numbers.
+    pub fn times(&self, samples: SampleAxes, warnings: &mut Vec<String>) -> Result<TimeAxis, FileFault> {
+        let Some(coordinate) = self.dates(samples) else { return self.numeric_times(samples) };
         let units = text(coordinate, "units");
         let calendar = text(coordinate, "calendar");
-        let times = Times::decode(units, calendar, &self.values(coordinate, None)?);
-        if times.is_none() {
-            warnings.push(format!(
-                "ignored the time coordinate, which has missing values or unsupported units (`{}`) or calendar (`{}`)",
-                excerpt(units),
-                excerpt(calendar)
-            ));
+        if let Some(times) = Times::decode(units, calendar, &self.time_values(coordinate, samples)?) {
+            return Ok(TimeAxis::Dates(times));
         }
-        Ok(times)
+        warnings.push(format!(
+            "ignored the time coordinate, which has missing values or unsupported units (`{}`) or calendar (`{}`)",
+            excerpt(units),
+            excerpt(calendar)
+        ));
+        Ok(unreadable(coordinate))
     }
+
+    /// Reads the times of a field that has no dates.
+    fn numeric_times(&self, samples: SampleAxes) -> Result<TimeAxis, FileFault> {
+        if samples.time.is_some_and(|dimension| self.is_ensemble(dimension)) {
+            return Ok(TimeAxis::Absent);
+        }
+        let is_own = |other: &Variable| samples.time.is_some_and(|dimension| self.is_named_after(other, dimension));
+        let tells_time = |other: &&Variable| TIME.matches(other) || is_own(other);
+        let mut found: Vec<&Variable> = self.along(samples.time).filter(tells_time).collect();
+        found.sort_by_key(|other| (!TIME.is_declared_by(other), !is_own(other)));
+        let Some(coordinate) = found.first() else {
+            // A variable without a numeric type holds text, such as WRF's `Times`.
+            let is_text = |other: &&Variable| other.kind.is_none() && other.dimensions.first() == samples.time.as_ref();
+            let labels = self.file.header().variables.iter().filter(is_text).find(tells_time);
+            return Ok(labels.map_or(TimeAxis::Absent, unreadable));
+        };
+        let values = self.time_values(coordinate, samples)?;
+        // A name alone does not show that a coordinate is the whole time: `year` and `month` may each be a part of it.
+        let is_whole = TIME.is_declared_by(coordinate)
+            || is_own(coordinate)
+            || (found.len() == 1 && values.is_sorted_by(|earlier, later| earlier < later));
+        if is_whole && values.iter().all(|time| time.abs() <= NUMBER_MAX) {
+            Ok(TimeAxis::Numbers { units: excerpt(text(coordinate, "units")), values })
+        } else {
+            Ok(unreadable(coordinate))
+        }
+    }
+
+    /// Reads a time coordinate as a [`TimeAxis`] holds it.
+    fn time_values(&self, coordinate: &Variable, samples: SampleAxes) -> Result<Vec<f64>, FileFault> {
+        let header = self.file.header();
+        let values = self.values(coordinate, &[])?;
+        let [members, _] = samples.lengths(header, coordinate);
+        Ok(if members > 1 { samples.broadcast(header, coordinate, &values) } else { values })
+    }
+}
+
+fn unreadable(coordinate: &Variable) -> TimeAxis {
+    TimeAxis::Unreadable(excerpt(base_name(coordinate)))
 }

@@ -9,7 +9,7 @@ use super::attributes::Decoding;
 use super::grid::{AXES_MAX, Coordinate, Grid, POINTS_MAX, ROUNDING_DEGREES, wrap};
 use super::members::{field_fault, file_fault};
 use super::netcdf::{Dimension, Header, Variable};
-use super::source::{Contents, Dataset, Format, PlainFile, SAMPLES_MAX, Source};
+use super::source::{Contents, Dataset, ENSEMBLE_MAX, Format, PlainFile, SAMPLES_MAX, SampleAxes, Source};
 use super::spec::Selection;
 use crate::faults::{excerpt, nearest};
 use crate::npy;
@@ -17,7 +17,7 @@ use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
-use field::{ENSEMBLE, Field, LATITUDE, LONGITUDE, VERTICAL};
+use field::{Field, LATITUDE, LONGITUDE, VERTICAL};
 use forge_contract::adapter::{Blobs, SpecFault};
 use forge_event::{Digest, FailureCode};
 
@@ -90,17 +90,17 @@ fn open_npy(array: npy::Header) -> Result<(Header, Source), SpecFault> {
         file_bytes: array.file_bytes(),
     };
     // In Fortran order, the sample axis is stored last, so a range of samples is one contiguous run per grid point.
-    let (axis, runs) = if array.fortran { (rank - 1, grid.points()) } else { (0, 1) };
-    let contents = Contents { samples: array.shape[0], ..Contents::default() };
+    let runs = if array.fortran { grid.points() } else { 1 };
+    let contents = Contents { samples: array.shape[0], members: 1, ..Contents::default() };
     let decoding = Decoding::plain(array.number);
-    let axis = Some(axis);
+    let axes = SampleAxes { time: Some(0), member: None };
     let is_fortran = array.fortran;
     let source = Source {
         grid,
         contents,
         decoding,
         variable: 0,
-        axis,
+        axes,
         runs,
         is_fortran,
         version_stride: None,
@@ -108,6 +108,15 @@ fn open_npy(array: npy::Header) -> Result<(Header, Source), SpecFault> {
         annotations: Annotations::default(),
     };
     Ok((header, source))
+}
+
+/// Checks the number of members in one file, or in all.
+pub(super) fn check_members(members: u64) -> Result<(), SpecFault> {
+    if members <= ENSEMBLE_MAX {
+        return Ok(());
+    }
+    let detail = format!("got {members} ensemble members; the limit is {ENSEMBLE_MAX}");
+    Err(field_fault("/spec/members", FailureCode::TooLarge, detail, "use fewer members"))
 }
 
 fn check_size(samples: u64, grid: &Grid) -> Result<(), SpecFault> {
@@ -142,48 +151,51 @@ pub fn describe(file: &dyn Dataset, name: Option<&str>) -> Result<Source, SpecFa
     }
     let (decoding, mut warnings) = Decoding::of(variable).map_err(|fault| fault.at(""))?;
 
-    // Tell the dimension of the samples from those of space.
+    // Tell the dimensions of the samples from those of space.
     let field = Field::new(file, variable);
     let [latitude, longitude] = [LATITUDE, LONGITUDE].map(|role| field.horizontal(&role));
     let lat_lon_dimensions: Vec<usize> =
         latitude.iter().chain(&longitude).flat_map(|found| found.dimensions.clone()).collect();
-    let sample_dimension = field.sample_dimension(&lat_lon_dimensions, &mut warnings);
+    let sample_axes = field.sample_axes(&lat_lon_dimensions, &mut warnings);
     // Warn only about other variables that vary in time. The user cannot have meant a constant one, such as a land
     // mask.
     if let Some(other) =
-        lower_rank_fields.iter().find(|other| sample_dimension.is_some_and(|at| other.dimensions.contains(&at)))
+        lower_rank_fields.iter().find(|other| sample_axes.time.is_some_and(|at| other.dimensions.contains(&at)))
     {
         let other = excerpt(&other.name);
         let guess = format!("analysed `{name}`, not `{other}`, because it has the most dimensions");
         warnings.push(format!("{guess}; choose one, as in `var={name}`"));
     }
-    let version_stride = version_stride(&field, variable, sample_dimension);
+    let version_stride = version_stride(&field, variable, sample_axes);
     let is_spatial =
-        |at: &usize| Some(*at) != sample_dimension && field.length(*at) > 1 && !is_versions(field.dimension(*at));
+        |at: &usize| !sample_axes.contains(*at) && field.length(*at) > 1 && !is_versions(field.dimension(*at));
     let space: Vec<usize> = variable.dimensions.iter().copied().filter(is_spatial).collect();
     if !(1..=AXES_MAX).contains(&space.len()) {
         return Err(wrong_rank(&format!("expected 1 to {AXES_MAX} spatial dimensions"), choose_another));
     }
     for dimension in &space {
         let axis = field.name(*dimension);
-        if field.has_role(*dimension, &ENSEMBLE) || field.is_time(*dimension) {
-            let what = format!("`{axis}` is a second sample dimension");
-            return Err(wrong_rank(&what, "store each ensemble member or forecast in its own file"));
+        if field.is_ensemble(*dimension) || field.is_time(*dimension) {
+            let what = format!("`{axis}` is a second dimension of time or of members");
+            return Err(wrong_rank(&what, "select one of its values, or stack it with the members as `member`"));
         }
-        if field.has_role(*dimension, &VERTICAL)
-            || (space.len() == AXES_MAX && field.is_extra(*dimension, &lat_lon_dimensions))
-        {
-            let count = field.length(*dimension);
-            warnings.push(format!("all {count} levels of `{axis}` were analysed together, with equal weights"));
+        let count = field.length(*dimension);
+        let levels = format!("all {count} levels of `{axis}` were analysed together, with equal weights");
+        if field.has_role(*dimension, &VERTICAL) {
+            warnings.push(levels);
+        } else if space.len() == AXES_MAX && field.is_extra(*dimension, &lat_lon_dimensions) {
+            warnings.push(format!("{levels}; if they are ensemble members, rename the dimension to `member`"));
         }
     }
 
     // Read the coordinates of the grid.
     let axes = space.iter().map(|dimension| (field.name(*dimension), field.length(*dimension))).collect();
     let mut grid = Grid { axes, latitude: None, longitude: None, others: Vec::new() };
-    let samples = sample_dimension.map_or(1, |dimension| field.length(dimension));
+    let [members, steps] = sample_axes.lengths(header, variable);
+    check_members(members)?;
+    let samples = members.saturating_mul(steps);
     check_size(samples, &grid)?;
-    let read = |found: &Variable| field.coordinate(found, sample_dimension, &space).map_err(|fault| fault.at(""));
+    let read = |found: &Variable| field.coordinate(found, sample_axes, &space).map_err(|fault| fault.at(""));
     grid.latitude = latitude.map(read).transpose()?.map(|found| in_degrees(found, "degrees_north"));
     grid.longitude = longitude.map(read).transpose()?.map(|found| in_degrees(found, "degrees_east"));
     let others = space.iter().filter(|dimension| !lat_lon_dimensions.contains(dimension));
@@ -195,21 +207,21 @@ pub fn describe(file: &dyn Dataset, name: Option<&str>) -> Result<Source, SpecFa
     let is_level =
         |found: &&&Variable| VERTICAL.matches(found) && header.shape(found).iter().all(|length| *length == 1);
     let level = field.candidates.iter().find(is_level).map(|found| read(found)).transpose()?;
-    let time = field.time(sample_dimension);
-    let times = field.times(time, &mut warnings).map_err(|fault| fault.at(""))?;
+    let time = field.dates(sample_axes);
+    let times = field.times(sample_axes, &mut warnings).map_err(|fault| fault.at(""))?;
     let time_variable = time.and_then(|time| header.variables.iter().position(|other| other.name == time.name));
-    let axis = variable.dimensions.iter().position(|dimension| Some(*dimension) == sample_dimension);
     let units = excerpt(text(variable, "units"));
     let level = level.map(|found| found.values[0]);
-    let contents = Contents { samples, variable: name, units, times, level, resolution: 0.0, warnings };
-    // A range of samples is stored as one contiguous run for each index of the axes before the sample axis.
-    let runs = shape[..axis.unwrap_or(0)].iter().product();
+    let contents = Contents { samples, members, variable: name, units, times, level, warnings, ..Contents::default() };
+    let before_time = |at: &&usize| sample_axes.time.is_some_and(|time| **at != time);
+    let outer = variable.dimensions.iter().take_while(before_time).filter(|at| !sample_axes.contains(**at));
+    let runs = outer.map(|at| field.length(*at)).product();
     Ok(Source {
         grid,
         contents,
         decoding,
         variable: index,
-        axis,
+        axes: sample_axes,
         runs,
         is_fortran: false,
         version_stride,
@@ -220,9 +232,9 @@ pub fn describe(file: &dyn Dataset, name: Option<&str>) -> Result<Source, SpecFa
 
 /// ERA5 files can hold each value twice, as final and as preliminary (ERA5T) data. If this variable does, returns how
 /// many elements apart the two versions of a value are within one time step.
-fn version_stride(field: &Field<'_>, variable: &Variable, sample: Option<usize>) -> Option<u64> {
+fn version_stride(field: &Field<'_>, variable: &Variable, samples: SampleAxes) -> Option<u64> {
     let at = variable.dimensions.iter().position(|dimension| is_versions(field.dimension(*dimension)))?;
-    let inner = variable.dimensions[at + 1..].iter().filter(|dimension| Some(**dimension) != sample);
+    let inner = variable.dimensions[at + 1..].iter().filter(|dimension| !samples.contains(**dimension));
     Some(inner.map(|dimension| field.length(*dimension)).fold(1, u64::saturating_mul))
 }
 

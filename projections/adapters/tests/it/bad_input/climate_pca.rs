@@ -191,7 +191,10 @@ fn variables(cases: &mut Cases, good: &Value) {
     cases.of(KIND, good).spec("several fields", spec, "/var", "unknown_variable");
     let ensemble = netcdf(false, &[("time", 8), ("member", 4), ("x", 5)], 0, &two[..1]);
     let spec = json!({"members": [cases.keep(&ensemble)]});
-    cases.of(KIND, good).spec("an ensemble in one file", spec, "/members/0", "wrong_rank");
+    cases.of(KIND, &spec).accepted("an ensemble in one file", "/center", json!("member"));
+    let forecasts = netcdf(false, &[("time", 8), ("date", 4), ("x", 5)], 0, &two[..1]);
+    let spec = json!({"members": [cases.keep(&forecasts)]});
+    cases.of(KIND, good).spec("two time axes", spec, "/members/0", "wrong_rank");
     let mut values = field(8, 4, 5, 1);
     values.iter_mut().skip(3).step_by(20).for_each(|x| *x = 1e20);
     let filled = Variable::new("t", &[0, 1, 2], FLOAT, values).number("missing_value", DOUBLE, 1e20);

@@ -172,7 +172,7 @@ fn the_netcdf_output_has_the_arrays_and_the_coordinates() {
     let header = Header::read(&blobs, &blob).expect("a NetCDF file");
     let read = |name: &str| {
         let variable = header.variables.iter().find(|variable| variable.name == name).expect(name);
-        let bytes = PlainFile { blobs: &blobs, blob: &blob, header: &header }.read(variable, None).expect("its values");
+        let bytes = PlainFile { blobs: &blobs, blob: &blob, header: &header }.read(variable, &[]).expect("its values");
         let values: Vec<f64> = bytes.as_chunks().0.iter().map(|bytes| f64::from_be_bytes(*bytes)).collect();
         ((header.shape(variable), values), variable.text("units"))
     };

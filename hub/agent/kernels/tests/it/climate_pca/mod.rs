@@ -5,6 +5,7 @@ mod attributes;
 mod bad_input;
 mod checks;
 mod conformance;
+mod coordinates;
 #[path = "../../../../../../projections/adapters/tests/it/bad_input/files.rs"]
 mod files;
 mod golden;
