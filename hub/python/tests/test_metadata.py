@@ -313,5 +313,5 @@ def test_grid_that_moves_is_reported(hub: LocalClient, tmp_path: Path, format: s
     latitudes = [[10.0, 20, 30], [10, 20, 30 + drift], [10, 20, 30]]
     field = ARRAY.assign_coords(time=DAYS, lat=(ARRAY.dims, latitudes))
     field.rename("o3").to_netcdf(tmp_path / "field.nc", format=format)
-    _, said = recorded(hub.kinds.climate_pca(tmp_path / "field.nc", modes=1).result)
-    assert ("`lat` changes over time" in said) == bool(drift)
+    _, said = recorded(hub.kinds.climate_pca(tmp_path / "field.nc", modes=1, weights="none").result)
+    assert ("`lat` differs between samples" in said) == bool(drift)

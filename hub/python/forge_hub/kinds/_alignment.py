@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 import os
 import sys
-from collections.abc import Callable, Hashable, Iterable, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
 from typing import Any
 
 from . import _arrays, _fields, _labels
@@ -130,20 +130,21 @@ def climate_pca(spec: Spec, dim: Hashable) -> Label | None:
         points = _labels.align(arguments, {name: (name, "p") if name in named else "p" for name in arguments})
         arguments |= {name: _labels.vector(arguments[name]) for name in arguments.keys() - named.keys()}
         label = _fields.eof_frames(points["p"], [points.get(name) for name in named])
-        if spec.get("detrend"):
-            for name in named:
-                _require_even_steps(name, points.get(name))
+        _require_plain_rows(spec, {name: points.get(name) for name in named})
     elif is_a(first, "xarray", "DataArray"):
-        _fields.require_dim(first, dim)
+        samples = _fields.sample_dims(first, dim)
         if "area" not in spec and spec.get("area_var") in members[0].coords:
             arguments["area"] = members[0][spec.pop("area_var")]
-        arguments = {name: _on_grid(value, name, first, dim) for name, value in arguments.items()}
+        arguments = {name: _on_grid(value, name, first, samples) for name, value in arguments.items()}
         label = _fields.eof_labels(members, dim)
     elif first is None or isinstance(first, (str, os.PathLike)):
         for name, value in arguments.items():
             # The hub matches numeric coordinates itself, except those of `lat`, which is a plain array.
             is_netcdf = is_a(value, "xarray", "DataArray") and name != "lat"
-            indexes = [value.indexes[key] for key in value.indexes if key != dim] if is_netcdf else _labels.of(value)
+            indexes = _labels.of(value)
+            if is_netcdf:
+                samples = _fields.sample_dims(value, dim) if name in named else {dim: "time"}
+                indexes = [value.indexes[key] for key in value.indexes if key not in samples]
             if any(own is not None and not (is_netcdf and own.dtype.kind in "fiu") for own in indexes):
                 raise misaligned(f"cannot align the labels of `{name}` with a file", "open the file with xarray")
     elif is_a(arguments.get("area"), "xarray", "DataArray"):
@@ -156,10 +157,26 @@ def climate_pca(spec: Spec, dim: Hashable) -> Label | None:
     return label
 
 
+def _require_plain_rows(spec: Spec, indexes: Mapping[str, Any]) -> None:
+    """Reject the indexes of DataFrames that bear on the analysis, because the hub sees only the rows' positions."""
+    labelled = {name: index for name, index in indexes.items() if index is not None and not _labels.is_default(index)}
+    has_own_means = spec.get("center") == "member"
+    for name, index in labelled.items():
+        if has_own_means and index.nlevels > 1:
+            raise misaligned(f"cannot tell the members of `{name}` apart", "pass a DataArray with a member dimension")
+        if spec.get("detrend"):
+            _require_even_steps(name, index)
+    if spec.get("detrend") and len(labelled) > 1 and not has_own_means:
+        first, *later = labelled.values()
+        _require_even_steps("members", first.append(later))
+
+
 def _require_even_steps(name: str, index: Any) -> None:
-    """Reject a DataFrame's index if its dates or numbers have gaps, because the hub sees only the rows' positions."""
-    if index is None or len(index) < 3 or not (hasattr(index, "asi8") or index.dtype.kind in "fiu"):
+    """Reject an index unless it has dates or numbers without gaps."""
+    if len(index) < 3:
         return
+    if not (hasattr(index, "asi8") or index.dtype.kind in "fiu"):
+        raise misaligned(f"cannot detrend `{name}`: its index has neither dates nor numbers", "use to_datetime()")
     times = (index.values if index.dtype.kind in "fiu" else index.asi8).astype(float)
     steps = times[1:] - times[:-1]
     # Months differ in length by up to 11%.
@@ -167,12 +184,12 @@ def _require_even_steps(name: str, index: Any) -> None:
         raise misaligned(f"cannot detrend `{name}`: its index is unevenly spaced", "pass a DataArray with dates")
 
 
-def _on_grid(value: Any, name: str, field: Any, dim: Hashable) -> Any:
+def _on_grid(value: Any, name: str, field: Any, samples: Collection[Hashable]) -> Any:
     """Return a labelled member, area or latitude as a DataArray in the order of `field`, as far as the hub cannot."""
     import pandas
     import xarray
 
-    grid = {key: size for key, size in field.sizes.items() if key != dim and size > 1}
+    grid = {key: size for key, size in field.sizes.items() if key not in samples and size > 1}
     if not _labels.of(value):
         return value
     if not isinstance(value, xarray.DataArray):
@@ -180,7 +197,7 @@ def _on_grid(value: Any, name: str, field: Any, dim: Hashable) -> Any:
         value = xarray.DataArray(value.rename_axis(*grid) if len(grid) == value.ndim == 1 else value)
     value = value.transpose(..., *(key for key in field.dims if key in value.dims))
     for at, key in enumerate(value.dims):
-        if key == dim or value.sizes[key] == 1:
+        if key in samples or value.sizes[key] == 1:
             continue
         own = value.indexes.get(key)
         wanted = field.indexes.get(key)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from typing import Any
 
 from ..errors import InvalidRequestError
@@ -16,46 +16,141 @@ _NAME = re.compile(r"[A-Za-z]\w{0,39}", re.ASCII)
 _STALE = ("valid_min", "valid_max", "valid_range", "coordinates")
 #: SciPy stores attributes in its own objects, where these names would replace its fields.
 _RESERVED = ("data", "dimensions", "isrec", "itemsize", "maskandscale", "shape", "typecode")
+#: The customary names of dimensions, as in the hub.
+_ENSEMBLE_NAMES = ("member", "member_id", "number", "realization", "ens", "ensemble", "ensemble_member")
+_TIME_NAMES = ("time", "times", "t", "date", "valid_time", "time_counter", "year", "month", "day")
+#: Matches the name or the attributes of every coordinate that the hub takes for latitudes.
+_LATITUDE = re.compile(r"lat|degrees?_?n", re.IGNORECASE)
 _PER_MODE = ["eigenvalue", "variance_fraction", "north_error"]
 _RESULT_NAMES = {*_PER_MODE, "mode", "eof", "pc", "weight"}
 
 
-def require_dim(field: Any, dim: Hashable) -> None:
-    """Raise `InvalidRequestError` unless a DataArray has the dimension of the samples."""
-    if dim not in field.dims:
-        detail = f"the data has no dimension `{dim}`; its dimensions are {', '.join(map(str, field.dims))}"
-        raise InvalidRequestError(detail, "invalid_request", ["name the dimension of the samples with `dim=`"])
+def sample_dims(field: Any, dim: Hashable) -> dict[Hashable, str]:
+    """Return the dimensions of a DataArray's samples, members first, with the names by which the hub recognizes them.
+
+    `dim` names one or both of them. A member dimension with a customary name or CF attributes need not be named.
+    """
+    named = list(dim) if isinstance(dim, tuple) and dim and dim not in field.dims else [dim]
+    for each in named:
+        if each not in field.dims:
+            detail = f"the data has no dimension `{each}`; its dimensions are {', '.join(map(str, field.dims))}"
+            raise InvalidRequestError(detail, "invalid_request", ["name the dimension of the samples with `dim=`"])
+    ensembles = [each for each in field.dims if field.sizes[each] > 1 and _is_ensemble(field, each)]
+    dims = list(dict.fromkeys([*ensembles, *named]))
+    # As in xeofs, the order of `dim` does not matter. It decides only if nothing else tells time from the members.
+    dims.sort(key=lambda each: _is_time(field, each))
+    *members, time = dims
+    if len(members) > 1 or any(_is_time(field, each) for each in members):
+        detail = f"the samples may have one dimension of time and one of members, got {', '.join(map(str, dims))}"
+        raise InvalidRequestError(detail, "invalid_request", ["select from the others, or combine them with stack()"])
+    renamed = dict.fromkeys(members, "member") | {time: "time"}
+    for name in renamed.values():
+        if name in field.dims and name not in renamed:
+            detail = f"the dimension `{name}` cannot be a part of the grid"
+            raise InvalidRequestError(detail, "invalid_request", ["add it to `dim`, select from it, or use rename()"])
+    return renamed
+
+
+def with_member_dim(members: Sequence[Any], dim: Hashable) -> Hashable:
+    """Return `dim` with the member dimension that all arrays have, so that it counts even where its length is 1."""
+    arrays = [member for member in members if is_a(member, "xarray", "DataArray")]
+    for array in arrays:
+        dims = tuple(sample_dims(array, dim))
+        if len(dims) > 1 and all(set(dims) <= set(other.dims) for other in arrays):
+            return dims
+    return dim
+
+
+def _is_ensemble(field: Any, dim: Hashable) -> bool:
+    attrs = field[dim].attrs
+    return str(dim).lower() in _ENSEMBLE_NAMES or attrs.get("standard_name") == "realization" or attrs.get("axis") == "E"
+
+
+def _is_time(field: Any, dim: Hashable) -> bool:
+    return str(dim).lower() in _TIME_NAMES or field[dim].dtype.kind == "m" or _dates(field[dim].variable) is not None
 
 
 def portable(field: Any, dim: Hashable) -> Any:
-    """Return as much of a DataArray as a classic NetCDF file can hold. `dim` becomes its first dimension, `time`.
+    """Return as much of a DataArray as a classic NetCDF file can hold. Its first dimensions are `time` and any `member`.
 
     It is built from the values, because the encoding that they were read with could round them again.
     """
     import xarray
 
-    require_dim(field, dim)
+    renamed = sample_dims(field, dim)
     if field.dtype.kind not in "fiub":
         raise InvalidRequestError(f"the data must be real numbers, but has dtype {field.dtype}", "invalid_request")
-    field = field.transpose(dim, ...)
-    coordinates = {}
+    field = field.transpose(*reversed(renamed), ...)
+    time = field.dims[0]
+    has_dated_index = _dates(field[time].variable) is not None
+    coordinates: dict[Hashable, Any] = {}
     for name, coordinate in field.coords.items():
-        attributes = _attributes(coordinate.attrs)
-        dates = _dates(coordinate) if name == dim else None
-        if dates is not None:
-            encoding = {"units": "seconds since 1970-01-01", "dtype": "f8", "_FillValue": None}
-            attributes = {key: value for key, value in attributes.items() if key not in ("units", "calendar")}
-            coordinates["time"] = xarray.Variable("time", dates, attributes, encoding)
+        variable = coordinate.variable
+        is_per_sample = time in variable.dims and set(variable.dims) <= set(renamed)
+        # Other dates, such as WRF's XTIME, are the samples' times only if the index has none.
+        if is_per_sample and (name == time or not has_dated_index) and _dates(variable) is not None:
+            sent = _portable_dates(variable)
+        elif name == time:
+            sent = _portable_times(variable)
+        else:
+            sent = _portable_coordinate(name, variable, renamed)
+        if sent is None:
             continue
-        is_per_value = dim in coordinate.dims and coordinate.ndim > 1
-        has_usable_name = name in field.dims or (_is_name(name) and name != "time")
-        values = _values(coordinate.values) if has_usable_name and not is_per_value else None
-        if values is not None:
-            dims = ["time" if own == dim else own for own in coordinate.dims]
-            coordinates[name] = xarray.Variable(dims, values, attributes, {"_FillValue": None})
+        sent.dims = tuple(renamed.get(own, own) for own in sent.dims)
+        key = name if name in field.dims or _is_name(name) else _ascii(name)
+        if name == time and has_dated_index:
+            key = "time"
+        elif key in renamed.values() and (sent.dims != (key,) or (key == "time" and has_dated_index)):
+            key = unused_name(key, {*renamed.values(), *field.coords})
+        coordinates[key] = sent
     values = field.values.astype("f4" if field.dtype == "f4" else "f8", copy=False)
-    name = None if field.name is None else unused_name(_ascii(field.name), {"time", *field.dims, *coordinates})
-    return xarray.DataArray(values, coordinates, ("time", *field.dims[1:]), name, _attributes(field.attrs))
+    dims = [renamed.get(own, own) for own in field.dims]
+    name = None if field.name is None else unused_name(_ascii(field.name), {*dims, *field.dims, *coordinates})
+    return xarray.DataArray(values, coordinates, dims, name, _attributes(field.attrs))
+
+
+def _portable_dates(coordinate: Any) -> Any:
+    import xarray
+
+    encoding = {"units": "seconds since 1970-01-01", "dtype": "f8", "_FillValue": None}
+    attributes = {key: value for key, value in _attributes(coordinate.attrs).items() if key not in encoding}
+    attributes.pop("calendar", None)
+    return xarray.Variable(coordinate.dims, _dates(coordinate), attributes, encoding)
+
+
+def _portable_times(index: Any) -> Any:
+    """Return an index that has no dates, marked as the time. The hub refuses to fit a trend to one that is text."""
+    import numpy
+    import xarray
+
+    attributes = _attributes(index.attrs) | {"axis": "T"}
+    if index.dtype.kind == "m":
+        values = index.values / numpy.timedelta64(1, "s")
+        attributes["units"] = "seconds"
+    else:
+        values = _values(index.values)
+    if values is None:
+        values = numpy.array([str(label) for label in index.values], object)
+    return xarray.Variable(index.dims, values, attributes, {"_FillValue": None})
+
+
+def _portable_coordinate(name: Hashable, coordinate: Any, samples: Collection[Hashable]) -> Any:
+    """Return a coordinate as it is sent, or None if NetCDF cannot hold it or the hub has no use for it."""
+    import xarray
+
+    first_sample = {own: 0 for own in coordinate.dims if own in samples}
+    if 0 < len(first_sample) < coordinate.ndim:
+        # WRF repeats its grid for each time step. Latitudes that do change are sent in full, for the hub to judge.
+        first = coordinate.isel(first_sample)
+        description = f"{name} {coordinate.attrs.get('standard_name')} {coordinate.attrs.get('units')}"
+        if first.broadcast_equals(coordinate):
+            coordinate = first
+        elif not _LATITUDE.search(description):
+            return None
+    values = _values(coordinate.values)
+    if values is None:
+        return None
+    return xarray.Variable(coordinate.dims, values, _attributes(coordinate.attrs), {"_FillValue": None})
 
 
 def _ascii(name: Hashable) -> str:
@@ -69,12 +164,17 @@ def _is_name(name: Hashable) -> bool:
 
 def _dates(coordinate: Any) -> Any:
     """Return a coordinate's dates in UTC or in their own calendar, or None if it has other labels."""
-    index = coordinate.to_index()
+    import xarray
+
+    flat = coordinate if coordinate.ndim == 1 else xarray.Variable("flat", coordinate.values.ravel())
+    index = flat.to_index()
     if is_a(index, "pandas", "PeriodIndex"):
         index = index.to_timestamp()
     if getattr(index, "tz", None):
         index = index.tz_convert(None)
-    return index.values if is_a(index, "pandas", "DatetimeIndex") or is_a(index, "xarray", "CFTimeIndex") else None
+    if is_a(index, "pandas", "DatetimeIndex") or is_a(index, "xarray", "CFTimeIndex"):
+        return index.values.reshape(coordinate.shape)
+    return None
 
 
 def _values(array: Any) -> Any:
@@ -142,10 +242,20 @@ def _joined_coordinates(members: Sequence[Any], dim: Hashable) -> Any:
 
 def eof_labels(members: Sequence[Any], dim: Hashable) -> Callable[[Any], Any]:
     """Return a function that gives the hub's Dataset the dimensions and the coordinates of the members."""
-    grid = {name: size for name, size in members[0].sizes.items() if name != dim}
     is_single = len(members) == 1
+    own_dims = [list(sample_dims(each, dim)) if is_a(each, "xarray", "DataArray") else [] for each in members]
+    dims = own_dims[0]
+    if not is_single and any(len(own) > 1 for own in own_dims):
+        # Several ensembles need not have the same members or times, so their samples are numbered consecutively.
+        pairs = zip(members, own_dims, strict=True)
+        members = [each.stack(sample=own, create_index=False) if own else each for each, own in pairs]
+        dims = ["sample"]
+    dim = dims[-1]
+    grid = {name: size for name, size in members[0].sizes.items() if name not in dims}
+    is_labelled = dim in members[0].coords
+    leading = {name: members[0].sizes[name] for name in dims[:-1]}
     joined = _joined_coordinates(members, dim)
-    clashes = _RESULT_NAMES & {dim, *grid}
+    clashes = _RESULT_NAMES & {*dims, *grid}
     if clashes or "mode" in joined.coords:
         detail = (
             f"the data has a dimension or coordinate `{min(clashes, default='mode')}`, and the result needs that name"
@@ -164,11 +274,9 @@ def eof_labels(members: Sequence[Any], dim: Hashable) -> Callable[[Any], Any]:
             own = (joined.reset_index(dim) if dim in joined.xindexes else joined).rename_dims({dim: samples})
         labelled = result[_PER_MODE].reset_coords(drop=True)
         labelled["eof"] = (("mode", *grid), result["eof"].values.reshape(-1, *grid.values()), result["eof"].attrs)
-        labelled["pc"] = ((samples, "mode"), pc.values, pc.attrs)
+        labelled["pc"] = ((*leading, samples, "mode"), pc.values.reshape(*leading.values(), -1, pc.shape[1]), pc.attrs)
         labelled["weight"] = (tuple(grid), result["weight"].values.reshape(*grid.values()), result["weight"].attrs)
-        if not is_single and "member" in pc.coords:
-            labelled.coords["member"] = (samples, pc["member"].values, pc["member"].attrs)
-        if dim not in own.coords and "time" in pc.coords:
+        if is_labelled and dim not in own.coords and "time" in pc.coords:
             labelled.coords[dim] = (samples, pc["time"].values, pc["time"].attrs)
         # `Metadata.apply` restores the input's attributes with their own types.
         labelled.attrs = {key: value for key, value in result.attrs.items() if not key.startswith("input_")}

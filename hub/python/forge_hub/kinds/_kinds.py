@@ -158,10 +158,12 @@ def _upload(transport: Transport, kind: str, name: str, value: Any, dim: Hashabl
     if isinstance(value, (str, os.PathLike)):
         return _blobs.upload_file(transport, value)
     if name == "area" and _arrays.is_a(value, "xarray", "DataArray"):
-        sample = value if dim in value.dims else value.drop_vars([dim], errors="ignore").expand_dims(dim)
+        dims = [own for own in value.dims if own == dim or (isinstance(dim, tuple) and own in dim)]
+        sample = value if dims else value.drop_vars(["time"], errors="ignore").expand_dims("time")
         # Scalar coordinates say which slice the areas were taken from, and need not match those of the field.
         sample = sample.drop_vars([key for key, coordinate in sample.coords.items() if not coordinate.dims])
-        return _blobs.upload(transport, _fields.netcdf(_fields.portable(sample, dim).rename("field")), "area.nc")
+        field = _fields.portable(sample, tuple(dims) or "time").rename("field")
+        return _blobs.upload(transport, _fields.netcdf(field), "area.nc")
     if name in ("tracks", "exposure") and _arrays.is_a(value, "pandas", "DataFrame"):
         return _blobs.upload(transport, _arrays.csv(value), f"{name}.csv")
     if kind == "ffmpeg" or name in ("tracks", "exposure", "manifest"):
@@ -209,6 +211,7 @@ def matmul(transport: Transport, a: Any, b: Any, fields: Mapping[str, Any]) -> B
 def climate_pca(transport: Transport, data: Any, dim: Hashable, fields: Mapping[str, Any]) -> BuiltinJob[Any]:
     """See `Kinds.climate_pca`."""
     members = _alignment.members_of(data)
+    dim = _fields.with_member_dim(members, tuple(dim) if isinstance(dim, list) else dim)
     first = members[0] if members else None
     is_plain = not _arrays.is_a(first, "xarray", "DataArray") and not isinstance(first, (str, os.PathLike))
     defaults = {"outputs": ["eigenvalues", "eofs", "pcs"]} if is_plain else {}

@@ -85,8 +85,9 @@ class Kinds:
         ----------
         data : DataArray, DataFrame, ndarray, path, or an iterable of them
             The field, or its consecutive parts or ensemble members. An array's first axis is time.
-        dim : str
-            The dimension of a DataArray's samples.
+        dim : str or tuple of str
+            The dimension of a DataArray's samples, or for an ensemble two, as in ``("run", "time")``. A dimension such
+            as ``member`` or ``realization`` is recognized by itself. ``pc`` has the same dimensions.
         **fields
             `modes`, `deseasonalize`, `detrend`, `area` and the other fields that ``forge submit climate_pca --help``
             lists.
