@@ -2,7 +2,7 @@
 
 use super::bench;
 use super::checks::stages;
-use super::files::npy;
+use super::files::{field, npy};
 use forge_adapters::climate_pca::ClimatePca;
 use forge_adapters::climate_pca::convert::PIECES_MAX;
 use forge_adapters::climate_pca::map::{CELLS_MAX, Coordinates, Outline};
@@ -11,12 +11,13 @@ use forge_adapters::climate_pca::source::SAMPLES_MAX;
 use forge_adapters::climate_pca::stage::{Matrix, Payload, Piece, Size, Stage, Step};
 use forge_adapters::encoding::encode;
 use forge_adapters::npy::Dtype;
+use forge_adapters::results::report::Content;
 use forge_conformance::MemoryBlobs;
 use forge_contract::adapter::{Adapter, Reducer};
 use forge_event::Digest;
 use forge_event::digest::hex;
 use forge_event::limits::INLINE_BYTES_MAX;
-use serde_json::json;
+use serde_json::{Value, json};
 
 #[test]
 fn encodings_match_the_golden_file() {
@@ -64,4 +65,35 @@ fn largest_plan_and_payload_fit_inline() {
     let gram = Some((most, vec![blob; (TILES_MAX * (TILES_MAX + 1) / 2) as usize]));
     let payload = Payload { stage: Stage::Compute(matrix, Step::Solve { gram, outline }), shard: u32::MAX };
     assert!(encode(&payload).len() <= INLINE_BYTES_MAX);
+}
+
+/// Never regenerate this file. It has the spec, the plans and the document of a job that release 0.1 ran.
+#[test]
+fn a_job_of_release_0_1_keeps_its_metadata_and_its_maps() {
+    let lines: Vec<&str> = include_str!("../../golden/climate_pca-0.1.txt").lines().collect();
+    let [spec, plans @ .., document] = &lines[..] else { panic!("the file is incomplete") };
+    let byte = |digits: &[u8]| u8::from_str_radix(str::from_utf8(digits).expect("ASCII"), 16).expect("hexadecimal");
+    let plans: Vec<Vec<u8>> = plans.iter().map(|plan| plan.as_bytes().chunks(2).map(byte).collect()).collect();
+    let metadata = ClimatePca.metadata(spec.as_bytes(), &Vec::from_iter(plans.iter().map(Vec::as_slice)));
+    assert_eq!((&metadata["samples"], &metadata["grid"]["shape"]), (&json!(4), &json!([3])));
+    let format = forge_adapters::result_format("climate_pca").expect("a built-in kind");
+    let report = (format.report)(document.as_bytes(), &Value::Null, &metadata).expect("the document is readable");
+    assert!(matches!(report.sections[0].content, Content::Heatmaps(_)), "{report:?}");
+}
+
+#[test]
+fn plans_and_results_do_not_grow_with_the_field() {
+    let logged_bytes = |samples: u64, points: u64| -> usize {
+        let blobs = MemoryBlobs::default();
+        let member = blobs.keep(&npy(&[samples, points], &field(samples, 1, points, 1))).to_string();
+        let spec = json!({"members": [member], "modes": 1, "detrend": true, "outputs": ["netcdf", "reconstruction"]});
+        let spec = ClimatePca.check_spec(&spec, None).expect("valid spec").spec;
+        let stages = stages(&blobs, &spec, 1 << 30);
+        stages.iter().map(|(plan, results)| plan.body.len() + results.concat().len()).sum()
+    };
+    let small = logged_bytes(4, 4);
+    for large in [logged_bytes(20_000, 4), logged_bytes(4, 20_000)] {
+        // Only the numbers that give the sizes get longer.
+        assert!(large <= small + 32, "{small} bytes became {large}");
+    }
 }
