@@ -4,6 +4,7 @@
 //! the hub refuses uploads beyond the limit. Blobs that a shard reads are not counted: they stay in the agent's cache.
 
 use super::codec::{AudioCodec, Filter, VideoCodec, Word};
+use super::options::Setting;
 use super::outline::{AudioEncoding, FrameFormat, OUTLINE_BYTES_MAX, Outline, Role};
 use super::rate_control::TRIAL_CRF_PERCENTS;
 use super::source_size::SourceSize;
@@ -53,6 +54,8 @@ const FRAME_NS: u64 = 100_000;
 const START_FRAMES: u64 = 4;
 const DECODE_PIXEL_NS: u64 = 4;
 const DEINTERLACE_PIXEL_NS: u64 = 3;
+/// Time for SVT-AV1 to model the source's grain, at any preset.
+const FILM_GRAIN_PIXEL_NS: u64 = 150;
 /// Time to open a segment's file, which decodes its first frame.
 const OPEN_NS: u64 = 20_000_000;
 /// Time to decode and encode one audio sample of one channel.
@@ -70,7 +73,8 @@ fn pixel_ns(video: &Video) -> u64 {
     };
     let presets = video.codec.presets().map_or(&[][..], |(_, presets)| presets);
     let preset = video.args.preset.as_ref().and_then(|preset| presets.iter().position(|name| *name == preset.as_str()));
-    by_preset[preset.unwrap_or(0)]
+    let has_grain = matches!(video.args.options.get("film_grain"), Some(Setting::Integer(1..)));
+    by_preset[preset.unwrap_or(0)] + if has_grain { FILM_GRAIN_PIXEL_NS } else { 0 }
 }
 
 /// Estimates the time to decode, filter and encode one source frame.
@@ -196,8 +200,9 @@ fn bytes_of(format: &FrameFormat) -> u64 {
 /// measured to use, which was 135 for x264 and x265 at `medium`, 246 at `veryslow`, 118 for SVT-AV1 and 100 for VP9.
 fn encoder_frames(video: &Video) -> u64 {
     let is_slow = video.args.preset.as_ref().is_some_and(|preset| preset.as_str().contains("slow"));
+    let may_hold_more = ["refs", "bframes"].iter().any(|name| video.args.options.contains_key(*name));
     match video.codec {
-        VideoCodec::X264 | VideoCodec::X265 if is_slow => 360,
+        VideoCodec::X264 | VideoCodec::X265 if is_slow || may_hold_more => 360,
         VideoCodec::X264 | VideoCodec::X265 | VideoCodec::Vp9 => 200,
         // SVT-AV1 was measured only on short, small videos, hence the wider margin.
         VideoCodec::SvtAv1 => 300,

@@ -16,6 +16,7 @@ pub mod codec;
 mod container;
 pub mod estimates;
 pub(crate) mod fields;
+pub mod options;
 pub mod outline;
 mod plan;
 pub mod rate_control;
@@ -50,7 +51,7 @@ const PERMANENT: [(FailureCode, &str); 21] = [
     ),
     (
         FailureCode::EncodeFailed,
-        "ffmpeg rejected the video settings; check that the codec supports the resolution and the pixel format (4:2:0 needs an even width and height, which `video.height=720` or the like gives)",
+        "ffmpeg rejected the video settings; check that the codec and any `profile` and `level` support the resolution, the frame rate and the pixel format (4:2:0 needs an even width and height, which `video.height=720` or the like gives)",
     ),
     (FailureCode::InputDamaged, "the input has corrupt packets; upload an intact copy, or use `strict=false`"),
     (
@@ -106,7 +107,7 @@ impl Adapter for Ffmpeg {
     }
 
     fn version(&self) -> u16 {
-        5
+        6
     }
 
     fn reducer(&self) -> Option<&dyn Reducer> {

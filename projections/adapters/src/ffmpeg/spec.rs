@@ -4,8 +4,11 @@
 
 use super::codec::{AudioCodec, Container, Filter, VideoCodec, Word};
 use super::fields::describe;
+use super::options::{H264_LEVELS, HEVC_LEVELS, Setting};
 use crate::faults::Faults;
+use alloc::collections::BTreeMap;
 use alloc::format;
+use alloc::string::String;
 use alloc::vec::Vec;
 use core::ops::Not;
 use forge_event::{Digest, FailureCode};
@@ -71,6 +74,9 @@ pub struct Args {
     pub preset: Option<Word>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pix_fmt: Option<Word>,
+    /// The options from the codec's [table](super::options::table) that are set.
+    #[serde(flatten)]
+    pub options: BTreeMap<String, Setting>,
 }
 
 /// Whether to deinterlace, and whether each frame or each field becomes an output frame.
@@ -129,6 +135,8 @@ impl Spec {
         }
         let mut spec: Spec = read?;
         spec.video.args.check(spec.video.codec, &value["video"]["args"], faults);
+        spec.video.check_level(faults);
+        spec.video.check_segment_length(faults);
         spec.video.check_filters(faults);
         spec.video.check_size(faults);
         spec.check_audio(faults);
@@ -224,6 +232,29 @@ impl Video {
         })
     }
 
+    /// Rejects a `level` that the codec's standard does not define.
+    fn check_level(&self, faults: &mut Faults) {
+        let Some(level) = self.args.level() else { return };
+        let h264_levels = H264_LEVELS.map(|(level, _)| level);
+        let levels: &[f64] = if self.codec == VideoCodec::X264 { &h264_levels } else { &HEVC_LEVELS };
+        if !levels.contains(&level) {
+            let names: Vec<String> = levels.iter().map(|level| format!("{level}")).collect();
+            let detail = format!("unknown level {level}; expected one of {}", names.join(", "));
+            faults.add("/spec/video/args/level", FailureCode::OutOfRange, detail, "use one of these values");
+        }
+    }
+
+    /// Rejects segments that would break the keyframe interval.
+    fn check_segment_length(&self, faults: &mut Faults) {
+        if let Some((length, keyint)) = self.cell_frames.zip(self.args.keyint())
+            && !length.is_multiple_of(keyint)
+        {
+            let detail = format!("`cell_frames` must be a multiple of `keyint`, which is {keyint}, got {length}");
+            let fix = format!("use `video.cell_frames={}`, or remove it", (length / keyint).max(1) * keyint);
+            faults.add("/spec/video/cell_frames", FailureCode::Conflicting, detail, &fix);
+        }
+    }
+
     /// Rejects an odd `width` or `height` that the encoder cannot subsample. Nothing is checked if both are given,
     /// because they are then only upper bounds on the size.
     fn check_size(&self, faults: &mut Faults) {
@@ -266,6 +297,30 @@ impl Video {
 }
 
 impl Args {
+    /// Returns the keyframe interval in frames, if it is set.
+    pub fn keyint(&self) -> Option<u32> {
+        match self.options.get("keyint") {
+            Some(Setting::Integer(frames @ 1..)) => Some(*frames),
+            _ => None,
+        }
+    }
+
+    /// Returns the level, such as 4.1, if it is set.
+    pub fn level(&self) -> Option<f64> {
+        match self.options.get("level") {
+            Some(Setting::Number(level)) => Some(*level),
+            _ => None,
+        }
+    }
+
+    /// Returns the name of the profile, if it is set.
+    pub fn profile(&self) -> Option<&str> {
+        match self.options.get("profile") {
+            Some(Setting::Word(name)) => Some(name.as_str()),
+            _ => None,
+        }
+    }
+
     /// Checks for conflicting options and normalizes the rate control. `given` is the JSON as submitted.
     fn check(&mut self, codec: VideoCodec, given: &Value, faults: &mut Faults) {
         let is_given = |name: &&str| !matches!(given[*name], Value::Null | Value::Bool(false));
@@ -295,6 +350,12 @@ impl Args {
             }
         }
         self.bufsize = self.bufsize.or(self.maxrate.map(|rate| (2 * rate).min(super::rate_control::BITRATE_MAX)));
+        // Encoders do not convert the source to fit a profile: they fail, or declare a lower one.
+        if self.pix_fmt.is_none()
+            && let Some(profile) = self.profile()
+        {
+            self.pix_fmt = Word::new(if profile.ends_with("10") { "yuv420p10le" } else { "yuv420p" });
+        }
         // In x264, `qp=0` means lossless.
         if codec == VideoCodec::X264 && self.qp == Some(0) {
             self.qp = None;

@@ -358,7 +358,8 @@ fn mux_trial(
 /// Returns the number of frames in each segment. It depends only on the source and the spec, and so does the output.
 fn segments(spec: &Spec, outline: &Outline, index: &Index, frames: u64, findings: &mut Findings) -> Vec<u32> {
     let video = &spec.video;
-    let length_min = frames.div_ceil(SEGMENTS_MAX as u64);
+    let keyint = video.args.keyint().map(u64::from);
+    let length_min = frames.div_ceil(SEGMENTS_MAX as u64).next_multiple_of(keyint.unwrap_or(1));
     let length = match video.cell_frames.map(u64::from) {
         Some(length) if length < length_min => {
             findings
@@ -371,7 +372,8 @@ fn segments(spec: &Spec, outline: &Outline, index: &Index, frames: u64, findings
             let by_cost = SEGMENT_NS_MIN / frame_ns(video, &outline.source, &outline.output);
             let has_rate = video.args.bitrate.is_some() || video.args.maxrate.is_some();
             let by_rate = if has_rate { frames * BITRATE_SEGMENT_US_MIN / outline.duration_us } else { 0 };
-            length_min.max(by_cost).max(by_rate).next_multiple_of(video.codec.segment_unit().into())
+            let unit = u64::from(video.codec.segment_unit());
+            length_min.max(by_cost).max(by_rate).max(unit).next_multiple_of(keyint.unwrap_or(unit))
         }
     };
     if index.access == Access::Sequential && frames > length {

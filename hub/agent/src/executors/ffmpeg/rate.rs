@@ -17,6 +17,8 @@ pub struct Rate<'a> {
     buffer: Option<Buffer>,
     /// The pass of a two-pass encode: 1 writes the encoder's statistics, and 2 reads them.
     pub pass: Option<u8>,
+    /// Whether the run only measures a segment.
+    pub is_analysis: bool,
 }
 
 impl<'a> Rate<'a> {
@@ -24,7 +26,7 @@ impl<'a> Rate<'a> {
     pub fn of(Video { codec, args, .. }: &'a Video, outline: &Outline) -> Rate<'a> {
         let preset = args.preset.as_ref().map_or("", Word::as_str);
         let buffer = Buffer::of(args, outline);
-        let rate = Rate { codec: *codec, preset, crf: args.crf, bitrate: None, buffer, pass: None };
+        let rate = Rate { codec: *codec, preset, crf: args.crf, bitrate: None, buffer, pass: None, is_analysis: false };
         match args.bitrate {
             Some(bitrate) => rate.aiming_at(bitrate.into()),
             None => rate,
@@ -34,7 +36,7 @@ impl<'a> Rate<'a> {
     /// Returns the settings for measuring a segment at a percentage of the codec's highest rate factor.
     pub fn for_analysis(codec: VideoCodec, crf_percent: u64) -> Rate<'a> {
         let crf = codec.crf().map(|(_, max)| (max * crf_percent / 100) as u8);
-        Rate { codec, preset: codec.analysis_preset(), crf, bitrate: None, buffer: None, pass: None }
+        Rate { codec, preset: codec.analysis_preset(), crf, bitrate: None, buffer: None, pass: None, is_analysis: true }
     }
 
     /// Returns these settings for a video whose segments have different targets, up to `bitrate_max`.

@@ -3,6 +3,7 @@
 use super::ffprobe::{Frame, SideData, Stream, ratio};
 use super::rate::Rate;
 use forge_adapters::ffmpeg::codec::{Container, Filter, VideoCodec, Word};
+use forge_adapters::ffmpeg::options::{self, Route};
 use forge_adapters::ffmpeg::spec::{Spec, Video};
 use serde::{Deserialize, Serialize};
 
@@ -98,26 +99,48 @@ impl Properties {
         if let Some(qp) = args.qp {
             options.push(format!("-qp {qp}"));
         }
+        let (flags, parameters) = table_options(&spec.video, rate);
+        options.extend(flags);
         options.push(match codec {
             VideoCodec::X264 => format!(
-                "-preset {preset} {} -x264-params stitchable=1{}",
+                "-preset {preset} {} -x264-params stitchable=1{parameters}{}",
                 if_lossless("-qp 0"),
                 self.hdr_parameters("mastering-display", "cll")
             ),
             VideoCodec::X265 => format!(
-                "-preset {preset} -x265-params open-gop=0:info=0:pools=none:frame-threads=1:log-level=error{}{}{} {}",
+                "-preset {preset} -x265-params open-gop=0:info=0:pools=none:frame-threads=1:log-level=error{parameters}{}{}{}{} {}",
+                // Left to itself, x265 may meet a level in the High tier, which few hardware decoders support.
+                if args.level().is_some() { ":high-tier=0" } else { "" },
                 rate.pass.map_or(String::new(), |pass| format!(":pass={pass}:slow-firstpass=0")),
                 if_lossless(":lossless=1"),
                 self.hdr_parameters("master-display", "max-cll"),
                 // Apple's players play H.265 in MP4 or MOV only if it is tagged `hvc1`, which is not ffmpeg's default.
                 if matches!(spec.container, Container::Mp4 | Container::Mov) { "-tag:v hvc1" } else { "" }
             ),
-            VideoCodec::SvtAv1 => format!("-preset {preset} -svtav1-params lp=1"),
+            VideoCodec::SvtAv1 => format!("-preset {preset} -svtav1-params lp=1{parameters}"),
             VideoCodec::Vp9 => format!("-cpu-used {preset} -row-mt 0 {}", if_lossless("-lossless 1")),
             VideoCodec::Ffv1 => "-level 3 -g 1 -slicecrc 1".into(),
         });
         options.join(" ")
     }
+}
+
+/// Returns the options from the codec's table that are set: ffmpeg's flags, and the encoder's own as `:key=value…`.
+fn table_options(video: &Video, rate: Rate<'_>) -> (Vec<String>, String) {
+    let mut flags = Vec::new();
+    let mut parameters = String::new();
+    for (field, route) in options::table(video.codec) {
+        let Some(value) = video.args.options.get(field.name) else { continue };
+        // An analysis has its own preset, with which other options may conflict. Only keyframes matter to its sizes.
+        if rate.is_analysis && field.name != "keyint" {
+            continue;
+        }
+        match route {
+            Route::Flags(names) => flags.extend(names.iter().map(|name| format!("{name} {value}"))),
+            Route::Parameter(key) => parameters += &format!(":{key}={value}"),
+        }
+    }
+    (flags, parameters)
 }
 
 /// Returns an HDR display's chromaticities in units of 1/50,000, and then its luminance range in 1/10,000 cd/m².

@@ -92,6 +92,18 @@ fn specs(cases: &mut Cases, good: &Value) {
         ],
     );
     cases.of(KIND, &x264).fields(
+        "invalid encoder options",
+        [
+            ("/video/args/tune", json!("film -passlogfile /etc/passwd"), "", "unknown_value"),
+            ("/video/args/keyint", json!("48:stats=/etc/passwd"), "", "wrong_type"),
+            ("/video/args/keyint", json!(0), "", "out_of_range"),
+            ("/video/args/level", json!(4.3), "", "out_of_range"),
+            ("/video/args/film_grain", json!(8), "", "unknown_field"),
+            ("/video", json!({"args": {"keyint": 48}, "cell_frames": 100}), "/cell_frames", "conflicting"),
+        ],
+    );
+    cases.of(KIND, &x264).accepted("a level without a decimal point", "/video/args/level", json!(4));
+    cases.of(KIND, &x264).fields(
         "odd frame size",
         [("/video/height", json!(721), "", "out_of_range"), ("/video/width", json!(641), "", "out_of_range")],
     );
