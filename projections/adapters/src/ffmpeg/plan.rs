@@ -1,6 +1,8 @@
 //! Plans each stage from the results of the previous one, and writes the result document.
 
+use super::codec::VideoCodec;
 use super::estimates;
+use super::options::H264_LEVELS;
 use super::outline::{Outline, Role, Track};
 use super::rate_control::{self, Buffer, TrialSizes, bitrate_of, bytes_at};
 use super::result::{AudioSummary, FfmpegResult, SubtitleSummary};
@@ -227,6 +229,47 @@ fn missed_bitrate(spec: &Spec, outline: &Outline, files: &[SegmentFile]) -> Opti
     Some(format!("the video's bitrate is {actual} kbit/s, but the {name} was {target} kbit/s"))
 }
 
+/// Returns a warning if a segment's bitrate exceeds the limit of the spec's `level`, which only x265 enforces.
+fn exceeded_level(spec: &Spec, outline: &Outline, segments: &[EncodedSegment]) -> Option<String> {
+    if spec.video.codec != VideoCodec::X264 {
+        return None;
+    }
+    let args = &spec.video.args;
+    let (level, main_kbit_max) = H264_LEVELS.into_iter().find(|(level, _)| args.level() == Some(*level))?;
+    // Higher profiles allow more. Source: ITU-T H.264, table A-2.
+    let factor = match (args.profile(), outline.output.pix_fmt.as_str()) {
+        (Some("baseline" | "main"), _) => 1000,
+        (_, "yuv420p" | "yuvj420p") => 1250,
+        (_, "yuv420p10le") => 3000,
+        _ => 4000,
+    };
+    let bitrate_max = main_kbit_max * factor;
+    // The decoder's buffer absorbs a short peak. At every level, it holds at least a second of video.
+    let (bytes, duration_us) = segments
+        .iter()
+        .zip(&outline.segment_us)
+        .filter_map(|(segment, us)| Some((segment.file?.blob.bytes, *us)))
+        .find(|(bytes, us)| *bytes > bytes_at(bitrate_max as u32, us + 1_000_000))?;
+    let actual = grouped(u64::from(bitrate_of(bytes, duration_us)) / 1000);
+    let limit = bitrate_max / 1000;
+    Some(format!(
+        "the video reaches {actual} kbit/s, which exceeds the limit of level {level}, so hardware decoders may stall; \
+        use `maxrate={limit}k` or a higher `level`"
+    ))
+}
+
+/// Returns a warning if a segment ends in the middle of a keyframe interval, as it does after a lost frame.
+fn broken_keyframe_interval(spec: &Spec, files: &[SegmentFile]) -> Option<String> {
+    let keyint = spec.video.args.keyint()?;
+    let (_, all_but_last) = files.split_last()?;
+    let uneven = all_but_last.iter().find(|file| !file.frame_count.is_multiple_of(keyint))?;
+    Some(format!(
+        "a segment has {}, which is not a multiple of `keyint`; for the same keyframe times in several renditions, give \
+        them the same `video.cell_frames`",
+        counted(uneven.frame_count.into(), "frame")
+    ))
+}
+
 /// Builds the payload of a shard.
 pub fn payload(spec: &[u8], stage: Stage, shard: ShardIndex) -> Payload {
     let operation = match stage {
@@ -275,6 +318,8 @@ pub fn document(past: &JobProgress<'_>, blobs: &dyn Blobs) -> Result<Vec<u8>, Fa
     let muxed: MuxResult = results(mux).remove(0);
     let mut warnings = [outline.warnings.clone(), damage(&segments)].concat();
     warnings.extend(missed_bitrate(&spec, &outline, &files));
+    warnings.extend(exceeded_level(&spec, &outline, &segments));
+    warnings.extend(broken_keyframe_interval(&spec, &files));
     if muxed.has_decoding_errors {
         warnings.push("skipped audio or subtitle packets that could not be decoded".into());
     }

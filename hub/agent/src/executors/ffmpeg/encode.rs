@@ -337,13 +337,11 @@ impl<'a> Encoder<'a> {
     /// # Errors
     /// See [`tool::ffmpeg`].
     pub fn trial(&self, scratch: &Scratch, host: &mut dyn Host) -> Result<Result<(), ToolError>, Stop> {
-        let command = self.command(
-            &(0..self.times.len()),
-            None,
-            Rate::of(&self.spec.video, self.outline),
-            "-v error -frames:v 2",
-            host,
-        );
+        let video = &self.spec.video;
+        // x264 reports an exceeded level only as a warning.
+        let verbosity = if video.args.level().is_some() { "warning" } else { "error" };
+        let options = format!("-v {verbosity} -frames:v 2");
+        let command = self.command(&(0..self.times.len()), None, Rate::of(video, self.outline), &options, host);
         tool::ffmpeg(&command, scratch, Meter::NONE, host)
     }
 

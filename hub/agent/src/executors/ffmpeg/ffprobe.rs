@@ -39,6 +39,7 @@ pub struct Stream {
     pub codec_type: String,
     pub codec_name: String,
     pub codec_tag_string: String,
+    pub profile: String,
     time_base: String,
     pub width: u32,
     pub height: u32,

@@ -1,4 +1,5 @@
-//! Compares the output of the trial encode with the source, and warns about anything that ffmpeg dropped silently.
+//! Compares the output of the trial encode with the source, and warns about anything that ffmpeg dropped silently
+//! or that common players cannot show.
 
 use super::ffprobe::{Frame, Media, Stream};
 use super::findings::Findings;
@@ -115,10 +116,8 @@ pub fn of_video(source: (&Stream, &Frame), output: (&Stream, &Frame), spec: &Spe
             video.codec.name()
         ));
     }
-    let is_for_playback = video.codec != VideoCodec::Ffv1 && !video.args.lossless;
-    if is_for_playback && chroma(to) > 1 && !is_requested && video.args.pix_fmt.is_none() {
-        let fix = "for those, use `video.args.pix_fmt=yuv420p`";
-        findings.warn(format!("the output's pixel format is {to}, but many players and browsers need 4:2:0; {fix}"));
+    if !video.args.lossless {
+        of_playback(output, video.codec, is_requested || video.args.pix_fmt.is_some(), findings);
     }
     if has_alpha(from) && !has_alpha(to) {
         let fix = "to keep it, use `ffv1`, or `libvpx-vp9` in `webm` or `mkv`, without `pix_fmt`";
@@ -127,6 +126,38 @@ pub fn of_video(source: (&Stream, &Frame), output: (&Stream, &Frame), spec: &Spe
     if before.interlaced_frame == 1 && video.deinterlace == Deinterlace::Off && video.codec != VideoCodec::Ffv1 {
         let fix = "to deinterlace it, use `video.deinterlace=frame` or `video.deinterlace=field`";
         findings.warn(format!("the source is interlaced, but was encoded as progressive video; {fix}"));
+    }
+}
+
+/// Warns if common players would refuse the output or show it in the wrong colours. A user who has chosen the pixel
+/// format is taken to know which players support it.
+fn of_playback((stream, frame): (&Stream, &Frame), codec: VideoCodec, is_format_chosen: bool, findings: &mut Findings) {
+    let format = frame.pix_fmt.as_str();
+    let depth_max = if codec == VideoCodec::X264 { 8 } else { 10 };
+    let is_common_format = format.contains("420") && depth(format) <= depth_max;
+    let is_hdr = ["smpte2084", "arib-std-b67"].contains(&frame.color_transfer.as_str());
+    if is_hdr && (codec == VideoCodec::X264 || depth(format) < 10) {
+        findings.warn(format!(
+            "the output is HDR in {}-bit `{}`, which many players refuse or show with washed-out colours; use \
+            `video.codec=libx265 pix_fmt=yuv420p10le`, or tone-map the source to SDR first",
+            depth(format),
+            stream.codec_name
+        ));
+    } else if !is_common_format && !is_format_chosen {
+        let common = if is_hdr { "yuv420p10le" } else { "yuv420p" };
+        findings.warn(format!(
+            "the output's pixel format is {format}, but many players and browsers need 4:2:0 with at most {depth_max} \
+            bits; for those, use `pix_fmt={common}`"
+        ));
+    }
+    let cause = match stream.profile.as_str() {
+        "High 4:4:4 Predictive" => "crf=0",
+        "Rext" => "keyint=1",
+        _ => return,
+    };
+    if is_common_format {
+        let profile = &stream.profile;
+        findings.warn(format!("`{cause}` needs the {profile} profile, which many players lack; use a higher value"));
     }
 }
 

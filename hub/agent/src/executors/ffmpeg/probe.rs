@@ -32,6 +32,9 @@ const DAMAGED_START_PACKETS: usize = 600;
 /// How ffmpeg reports a codec that its build or the container lacks.
 const UNSUPPORTED: [&str; 4] =
     ["not currently supported in container", "only supported in", "Unknown encoder", "Unknown decoder"];
+/// How x264 reports that a limit of the level is exceeded, and our name for that limit.
+const LEVEL_LIMITS: [(&str, &str); 3] =
+    [("frame MB size", "frame size"), ("MB rate", "frame rate"), ("DPB size", "number of reference frames")];
 
 /// Probes the source and returns an encoded [`ProbeResult`].
 ///
@@ -100,7 +103,7 @@ pub fn run(spec: &Spec, agent_class: &str, host: &mut dyn Host) -> Result<Vec<u8
     let has_packet_pairs = matches!((&*stream.codec_name, has_fields), ("h264", true) | ("vp8" | "mpeg4", _));
     let mut video = SourceVideo { index, properties: Properties::of(stream, &frame), has_packet_pairs };
 
-    outline.output = encode_trial(spec, &outline, &video, &frame, &scratch, host)?;
+    outline.output = encode_trial(spec, &outline, &video, &frame, &mut findings, &scratch, host)?;
     let start_us = source.media.start_us();
     let (tracks, output, position) = mux_trial(spec, &outline, &wanted, start_us, &mut findings, &scratch, host)?;
     let (Some(output_stream), Some(output_frame)) = (output.streams.get(position), output.first_frame(position as u16))
@@ -246,6 +249,7 @@ fn encode_trial(
     outline: &Outline,
     video: &SourceVideo,
     frame: &Frame,
+    findings: &mut Findings,
     scratch: &Scratch,
     host: &mut dyn Host,
 ) -> Result<FrameFormat, Stop> {
@@ -253,6 +257,17 @@ fn encode_trial(
         let is_unsupported = UNSUPPORTED.iter().any(|message| error.0.contains(message));
         error.into_stop(if is_unsupported { FailureCode::UnsupportedCodec } else { FailureCode::EncodeFailed })
     })?;
+    for (message, limit) in LEVEL_LIMITS {
+        if let Some(level) = spec.video.args.level()
+            && tool::is_logged(&[message], scratch)?
+        {
+            findings.warn(format!(
+                "the {limit} exceeds the limit of level {level}, so hardware decoders may refuse the video; use a \
+                higher `level`"
+            ));
+            break;
+        }
+    }
     if !losses::has_alpha(&frame.pix_fmt) {
         return Ok(format_of(frame));
     }
@@ -376,12 +391,19 @@ fn segments(spec: &Spec, outline: &Outline, index: &Index, frames: u64, findings
             length_min.max(by_cost).max(by_rate).max(unit).next_multiple_of(keyint.unwrap_or(unit))
         }
     };
+    let segments = index.segments(length as usize, video.cell_frames.is_some());
+    let longest = segments.iter().copied().max().map_or(0, u64::from);
     if index.access == Access::Sequential && frames > length {
         findings.warn(format!(
             "the video was encoded on one agent, because ffmpeg cannot seek exactly in this `{}` file; remux it to \
             MP4 or Matroska to encode it in parallel",
             outline.demuxer
         ));
+    } else if longest > 2 * length && longest > frames / 2 {
+        findings.warn(format!(
+            "most of the video was encoded on one agent, because the source has few keyframes; `video.cell_frames={length}` \
+            splits it anyway, at the cost of more decoding"
+        ));
     }
-    index.segments(length as usize, video.cell_frames.is_some())
+    segments
 }
