@@ -24,8 +24,8 @@ use alloc::vec::Vec;
 use forge_contract::adapter::{Blobs, Fault, FinishedStage, JobProgress, Plan, PlanHints};
 use forge_event::{Digest, FailureCode, ShardIndex};
 
-/// Maximum number of segments in a shard. Each is a blob of its result.
-const GROUP_LEN_MAX: u64 = 64;
+/// Maximum number of segments in a shard. Each adds up to 80 bytes to its result, which is logged.
+const GROUP_LEN_MAX: u64 = 24;
 /// The sample that estimates the output's size has one segment in this many, but at least [`SAMPLE_LEN_MIN`].
 const SAMPLE_STEP: usize = 16;
 const SAMPLE_LEN_MIN: usize = 4;

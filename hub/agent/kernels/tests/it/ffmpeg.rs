@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 struct Job {
     blobs: MemoryBlobs,
     spec: Vec<u8>,
+    hints: PlanHints,
     stages: Vec<(Plan, Vec<Vec<u8>>)>,
 }
 
@@ -22,7 +23,8 @@ impl Job {
     fn new(mut spec: Value) -> Job {
         let blobs = MemoryBlobs::default();
         spec["input"] = json!(blobs.keep(&[0; 64]).to_string());
-        Job { blobs, spec: Ffmpeg.check_spec(&spec, None).expect("a valid spec").spec, stages: Vec::new() }
+        let spec = Ffmpeg.check_spec(&spec, None).expect("a valid spec").spec;
+        Job { blobs, spec, hints: PlanHints::default(), stages: Vec::new() }
     }
 
     fn plan(&self) -> Result<Plan, Fault> {
@@ -39,7 +41,7 @@ impl Job {
             accumulator: accumulator.as_ref(),
         });
         let stages: Vec<_> = stages.collect();
-        Ffmpeg.plan(&JobProgress { spec: &self.spec, stages: &stages }, PlanHints::default(), &self.blobs)
+        Ffmpeg.plan(&JobProgress { spec: &self.spec, stages: &stages }, self.hints, &self.blobs)
     }
 
     /// Finishes the probe, and returns the bits of the checks that its result fails.
@@ -139,6 +141,20 @@ fn the_largest_mux_plan_fits_inline_and_allows_for_its_output() {
     assert!(Ffmpeg.shard_uploads(&job.spec, &plan.body, 0).bytes > 60_000 << 20);
     let metadata = Ffmpeg.metadata(&job.spec, &[&job.stages[0].0.body, &job.stages[1].0.body]);
     assert_eq!((&metadata["fps"], &metadata["segments"]), (&json!(25.0), &json!(1000)));
+}
+
+#[test]
+fn the_largest_shard_has_a_small_result() {
+    let mut job = Job::new(json!({}));
+    job.hints.shard_cells = Some(1000);
+    job.probe(&outline(Vec::new()));
+    let Stage::Encode { group_len, .. } = Stage::of(&job.plan().expect("a plan").body) else {
+        panic!("expected an encode stage")
+    };
+    let largest =
+        EncodedSegment { headers_hash: u32::MAX, frames_lost: i32::MAX, time_ms: u64::MAX, ..segment(64 << 30) };
+    let bytes = encode(&vec![largest; group_len as usize]).len();
+    assert!(group_len > 1 && bytes <= 2048, "{group_len} segments take {bytes} bytes");
 }
 
 #[test]
