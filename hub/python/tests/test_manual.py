@@ -32,6 +32,7 @@ SLOW = {
     "guides/data.md",
     "guides/snakemake.md",
     "guides/software.md",
+    "guides/video.md",
     "reference/rest.md",
 }
 # The programs that a page needs, other than those of any machine that can build `forge`.
@@ -43,6 +44,7 @@ PROGRAMS = {
     "snakemake.md": ["snakemake"],
     "software.md": ["micromamba"],
     "sweeps.md": ["ffmpeg"],
+    "video.md": ["ffmpeg"],
 }
 
 

@@ -361,6 +361,10 @@ videos() {
     ffmpeg -loglevel error -f lavfi -i testsrc=duration=1:size=64x64 -pix_fmt yuv420p videos/holiday.mov
 }
 
+film() {
+    ffmpeg -loglevel error -f lavfi -i testsrc2=duration=2.5:size=160x90:rate=24 -f lavfi -i sine=duration=2.5 film.mov
+}
+
 makefile() {
     mkdir model
     printf 'sim:\n\techo built > sim\n' > model/Makefile

@@ -74,15 +74,20 @@ pub fn table(codec: VideoCodec) -> Vec<(Field, Route)> {
     let switch = |name, meaning| optional(name, Type::Boolean, meaning);
     let choice = |name, values, meaning| optional(name, Type::Enum(values), meaning);
 
-    let keyint = integer("keyint", 1..=KEYINT_MAX, "Keyframe interval. Segments are whole multiples of it.").unit("frames");
-    let min_keyint = integer("min_keyint", 1..=KEYINT_MAX, "Least distance from a keyframe to one at a scene cut.").unit("frames");
-    let scenecut = integer("scenecut", 0..=100, "Sensitivity to scene cuts, which get extra keyframes. 0 turns them off, as a bitrate ladder requires.");
+    // Given an interval of 1, SVT-AV1 marks only the first frame as a keyframe.
+    let intervals = if codec == VideoCodec::SvtAv1 { 2..=KEYINT_MAX } else { 1..=KEYINT_MAX };
+    let keyint = integer("keyint", intervals, "Keyframe interval. Segments are whole multiples of it.").unit("frames");
+    let min_keyint =
+        integer("min_keyint", 1..=KEYINT_MAX, "Least distance from a keyframe to one at a scene cut.").unit("frames");
+    let scenecut = integer("scenecut", 0..=100, "How readily a scene cut gets a keyframe. Use 0 for a fixed interval.");
     let tune = |values| choice("tune", values, "Adapts the preset to a type of content or a goal.");
-    let profile = |values| choice("profile", values, "Highest profile that the stream may need. Sets the default `pix_fmt`, which selects any other profile.");
+    let profile =
+        |values| choice("profile", values, "Highest profile that the stream may need. Sets the default `pix_fmt`.");
     let level = optional("level", between(1.0, 6.2), "Level that the stream declares, such as 4.1.");
     let bframes = integer("bframes", 0..=16, "Maximum number of consecutive B-frames.");
     let refs = |max| integer("refs", 1..=max, "Number of reference frames.");
-    let aq_mode = |max| integer("aq_mode", 0..=max, "Adaptive quantization mode, as the encoder numbers them. 0 turns it off.");
+    let aq_mode =
+        |max| integer("aq_mode", 0..=max, "Adaptive quantization mode, as the encoder numbers them. 0 turns it off.");
     let aq_strength = optional("aq_strength", between(0.0, 3.0), "Strength of adaptive quantization.");
     let tile_columns = integer("tile_columns", 0..=4, "Base-2 logarithm of the number of tile columns.");
     let tile_rows = integer("tile_rows", 0..=2, "Base-2 logarithm of the number of tile rows.");
@@ -92,7 +97,10 @@ pub fn table(codec: VideoCodec) -> Vec<(Field, Route)> {
             (keyint, Parameter("keyint")),
             (min_keyint, Parameter("min-keyint")),
             (scenecut, Parameter("scenecut")),
-            (tune(&["film", "animation", "grain", "stillimage", "fastdecode", "zerolatency", "psnr", "ssim"]), Flags(&["-tune"])),
+            (
+                tune(&["film", "animation", "grain", "stillimage", "fastdecode", "zerolatency", "psnr", "ssim"]),
+                Flags(&["-tune"]),
+            ),
             (profile(&["baseline", "main", "high", "high10"]), Flags(&["-profile:v"])),
             // With these flags, ffmpeg lowers the preset's number of reference frames to what the level allows.
             (level, Flags(&["-level"])),
@@ -117,21 +125,27 @@ pub fn table(codec: VideoCodec) -> Vec<(Field, Route)> {
         VideoCodec::SvtAv1 => vec![
             (keyint, Parameter("keyint")),
             (integer("tune", 0..=1, "Optimizes for visual quality (0) or PSNR (1)."), Parameter("tune")),
-            (integer("film_grain", 0..=50, "Strength of the film grain that the decoder synthesizes."), Parameter("film-grain")),
-            (switch("film_grain_denoise", "With `film_grain`, removes the source's grain before encoding."), Parameter("film-grain-denoise")),
+            (integer("film_grain", 0..=50, "Strength of synthesized film grain."), Parameter("film-grain")),
+            (
+                switch("film_grain_denoise", "With `film_grain`, denoises the source first."),
+                Parameter("film-grain-denoise"),
+            ),
             (tile_columns, Parameter("tile-columns")),
             (tile_rows, Parameter("tile-rows")),
         ],
         VideoCodec::Vp9 => vec![
             // Equal bounds keep libvpx from adding keyframes at scene cuts.
             (keyint, Flags(&["-g", "-keyint_min"])),
-            (tune(&["screen", "film"]), Flags(&["-tune-content"])),
+            (tune(&["film"]), Flags(&["-tune-content"])),
             (aq_mode(4), Flags(&["-aq-mode"])),
             (tile_columns, Flags(&["-tile-columns"])),
             (tile_rows, Flags(&["-tile-rows"])),
         ],
         VideoCodec::Ffv1 => vec![
-            (choice("slices", &["4", "6", "9", "12", "16", "24", "30"], "Number of slices per frame, each with its own checksum."), Flags(&["-slices"])),
+            (
+                choice("slices", &["4", "6", "9", "12", "16", "24", "30"], "Number of slices per frame."),
+                Flags(&["-slices"]),
+            ),
             (choice("coder", &["rice", "range_def", "range_tab"], "Entropy coder."), Flags(&["-coder"])),
             (integer("context", 0..=1, "Small (0) or large (1) context model."), Flags(&["-context"])),
         ],

@@ -244,17 +244,17 @@ fn exceeded_level(spec: &Spec, outline: &Outline, segments: &[EncodedSegment]) -
         _ => 4000,
     };
     let bitrate_max = main_kbit_max * factor;
-    // The decoder's buffer absorbs a short peak. At every level, it holds at least a second of video.
+    // The decoder's buffer absorbs a short peak. At no level does it hold more than three seconds of video.
     let (bytes, duration_us) = segments
         .iter()
         .zip(&outline.segment_us)
         .filter_map(|(segment, us)| Some((segment.file?.blob.bytes, *us)))
-        .find(|(bytes, us)| *bytes > bytes_at(bitrate_max as u32, us + 1_000_000))?;
+        .find(|(bytes, us)| *bytes > bytes_at(bitrate_max as u32, us + 3_000_000))?;
     let actual = grouped(u64::from(bitrate_of(bytes, duration_us)) / 1000);
     let limit = bitrate_max / 1000;
     Some(format!(
         "the video reaches {actual} kbit/s, which exceeds the limit of level {level}, so hardware decoders may stall; \
-        use `maxrate={limit}k` or a higher `level`"
+        use `maxrate={limit}k bufsize={limit}k` or a higher `level`"
     ))
 }
 

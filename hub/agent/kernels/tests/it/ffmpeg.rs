@@ -272,3 +272,19 @@ fn invalid_results_are_rejected() {
     assert!(is_accepted(&[segment(9)]) && is_accepted(&[EncodedSegment { frames_lost: 250, ..empty }]));
     assert!(!is_accepted(&[]) && !is_accepted(&[segment(9); 2]) && !is_accepted(&[empty]));
 }
+
+#[test]
+fn specs_and_plans_of_release_0_1_are_still_described() {
+    let spec = br#"{"input":"blake3:4d006976636a8696d909a630a4081aad4d7c50f81afdee04020bf05086ab6a55",
+        "video":{"codec":"libx264","args":{"crf":23,"preset":"medium"},"deinterlace":"off","filters":[],"cell_frames":null},
+        "audio":null,"container":"mp4","subtitle":"copy","keep_offset":false,"strict":false}"#;
+    let encode_plan = [
+        &b"\x02\x01"[..],
+        // The digests of the outline and the index.
+        &[0; 64],
+        b"\x00\x01c\x40\x80\x0f\xb8\x08\x07yuv420p\x80\x0f\xb8\x08\x07yuv420p\xf4\x03\x02\x00\x80\xc8\xaf\xa0\x25",
+        b"\x90\xa1\x0f\x01\x80\xc8\xd0\x27\x00\x00\x00\x02\x00\xfa\x01\x00\x01\xfa\x01\x00\x01",
+    ];
+    let metadata = Ffmpeg.metadata(spec, &[&[2, 0, 64, 0], &encode_plan.concat()]);
+    assert_eq!((&metadata["frames"], &metadata["resolution"]), (&json!(500), &json!([1920, 1080])));
+}

@@ -15,7 +15,7 @@ pub const JUMP_US: i64 = 10_000_000;
 const GAP_US: i64 = 100_000;
 
 /// A packet as ffprobe lists it. Timestamps are in the stream's time base.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Default, Debug)]
 pub struct Packet {
     pub pts: Option<i64>,
     pub dts: Option<i64>,

@@ -407,3 +407,55 @@ fn segments(spec: &Spec, outline: &Outline, index: &Index, frames: u64, findings
     }
     segments
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use forge_adapters::faults::Faults;
+    use serde_json::{Value, json};
+
+    /// Cuts two hours of 1080p whose source has a keyframe every `gop` frames. Returns the segments and the warnings.
+    fn cut(fps: u64, gop: u64, video: Value) -> (Vec<u32>, Vec<String>) {
+        let frames = 7200 * fps;
+        let spec = Spec::read(&json!({"input": Digest::of(b""), "video": video}), &mut Faults::default());
+        let packet =
+            |frame: u64| Packet { pts: Some(frame as i64), is_key: frame.is_multiple_of(gop), ..Packet::default() };
+        let index = Index::new(&Vec::from_iter((0..frames).map(packet)), &Stream::default(), "mov");
+        let format = FrameFormat { width: 1920, height: 1080, pix_fmt: Word::or_unknown("yuv420p") };
+        let outline = Outline {
+            agent_class: String::new(),
+            demuxer: Word::or_unknown("mov"),
+            origin_us: 0,
+            timescale: 1,
+            source: format.clone(),
+            output: format,
+            duration_us: 7_200_000_000,
+            last_frame_us: None,
+            packet_count: frames,
+            segments: Vec::new(),
+            segment_us: Vec::new(),
+            preroll_frames: 0,
+            tracks: Vec::new(),
+            warnings: Vec::new(),
+        };
+        let mut findings = Findings::new(false);
+        let segments = segments(&spec.expect("a valid spec"), &outline, &index, frames, &mut findings);
+        (segments, findings.into_warnings())
+    }
+
+    #[test]
+    fn two_hours_are_cut_at_multiples_of_the_keyframe_interval() {
+        assert_eq!(cut(24, 250, json!({"args": {"keyint": 48}})), (vec![288; 600], Vec::new()));
+        assert_eq!(cut(60, 250, json!({"args": {"keyint": 120}})), (vec![480; 900], Vec::new()));
+        let (segments, warnings) = cut(24, 250, json!({"args": {"keyint": 48}, "cell_frames": 48}));
+        assert_eq!(segments, [192; 900]);
+        assert!(warnings[0].contains("raised to 192"), "{warnings:?}");
+    }
+
+    #[test]
+    fn a_source_with_too_few_keyframes_to_split_is_reported() {
+        let (segments, warnings) = cut(24, u64::MAX, json!({}));
+        assert!(segments.len() == 9 && warnings[0].contains("`video.cell_frames=250`"), "{segments:?} {warnings:?}");
+        assert_eq!(cut(24, u64::MAX, json!({"cell_frames": 250})).1, [""; 0]);
+    }
+}

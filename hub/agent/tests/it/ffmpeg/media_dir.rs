@@ -31,6 +31,12 @@ impl MediaDir {
         assert!(status.success(), "ffmpeg {line}");
     }
 
+    /// Like [`MediaDir::ffmpeg`], but returns the log.
+    pub fn log(&self, line: &str) -> String {
+        let output = Command::new("ffmpeg").args(line.split_whitespace()).current_dir(self.0.path()).output();
+        String::from_utf8_lossy(&output.expect("ffmpeg starts").stderr).into_owned()
+    }
+
     pub fn read(&self, name: &str) -> Vec<u8> {
         std::fs::read(self.path(name)).expect("read test file")
     }

@@ -3,6 +3,8 @@
 mod bitrates;
 mod footprint;
 mod media_dir;
+mod options;
+mod playback;
 mod recordings;
 mod tracks;
 
