@@ -21,7 +21,7 @@ _ENSEMBLE_NAMES = ("member", "member_id", "number", "realization", "ens", "ensem
 _TIME_NAMES = ("time", "times", "t", "date", "valid_time", "time_counter", "year", "month", "day")
 #: Matches the name or the attributes of every coordinate that the hub takes for latitudes.
 _LATITUDE = re.compile(r"lat|degrees?_?n", re.IGNORECASE)
-_PER_MODE = ["eigenvalue", "variance_fraction", "north_error"]
+_PER_MODE = ["eigenvalue", "variance_fraction", "variance_fraction_error", "north_error"]
 _RESULT_NAMES = {*_PER_MODE, "mode", "eof", "pc", "weight"}
 
 
@@ -63,7 +63,9 @@ def with_member_dim(members: Sequence[Any], dim: Hashable) -> Hashable:
 
 def _is_ensemble(field: Any, dim: Hashable) -> bool:
     attrs = field[dim].attrs
-    return str(dim).lower() in _ENSEMBLE_NAMES or attrs.get("standard_name") == "realization" or attrs.get("axis") == "E"
+    return (
+        str(dim).lower() in _ENSEMBLE_NAMES or attrs.get("standard_name") == "realization" or attrs.get("axis") == "E"
+    )
 
 
 def _is_time(field: Any, dim: Hashable) -> bool:
@@ -71,7 +73,7 @@ def _is_time(field: Any, dim: Hashable) -> bool:
 
 
 def portable(field: Any, dim: Hashable) -> Any:
-    """Return as much of a DataArray as a classic NetCDF file can hold. Its first dimensions are `time` and any `member`.
+    """Return as much of a DataArray as a classic NetCDF file can hold, with `time` and any `member` first.
 
     It is built from the values, because the encoding that they were read with could round them again.
     """
@@ -272,7 +274,7 @@ def eof_labels(members: Sequence[Any], dim: Hashable) -> Callable[[Any], Any]:
         own = joined
         if samples != dim and dim in joined.dims:
             own = (joined.reset_index(dim) if dim in joined.xindexes else joined).rename_dims({dim: samples})
-        labelled = result[_PER_MODE].reset_coords(drop=True)
+        labelled = result[[name for name in _PER_MODE if name in result]].reset_coords(drop=True)
         labelled["eof"] = (("mode", *grid), result["eof"].values.reshape(-1, *grid.values()), result["eof"].attrs)
         labelled["pc"] = ((*leading, samples, "mode"), pc.values.reshape(*leading.values(), -1, pc.shape[1]), pc.attrs)
         labelled["weight"] = (tuple(grid), result["weight"].values.reshape(*grid.values()), result["weight"].attrs)

@@ -78,7 +78,8 @@ class Kinds:
         """Start an empirical orthogonal function (EOF) analysis.
 
         The result is an xarray Dataset on the input's coordinates, with ``eof``, ``pc``, ``eigenvalue``,
-        ``variance_fraction``, ``north_error`` and ``weight``. For NumPy or pandas, it is a dict of the first five.
+        ``variance_fraction``, their standard errors ``north_error`` and ``variance_fraction_error``, which assume
+        independent samples, and ``weight``. For NumPy or pandas, it is a dict of all but ``weight``.
         `Job.save` downloads all output files, including any reconstruction.
 
         Parameters

@@ -261,7 +261,8 @@ def _eofs(transport: Transport, document: Document) -> Any:
         return xarray.load_dataset(file, engine="scipy", decode_timedelta=False)
     import numpy
 
-    per_mode = {"eigenvalue": "eigenvalues", "variance_fraction": "variance_fraction", "north_error": "north_error"}
+    per_mode = {"eigenvalue": "eigenvalues"}
+    per_mode |= {name: name for name in ("variance_fraction", "variance_fraction_error", "north_error")}
     arrays = {name: numpy.array(document[key]) for name, key in per_mode.items() if document.get(key)}
     return arrays | {
         name: _array(transport, document[f"{name}s"]) for name in ("eof", "pc") if document.get(f"{name}s")

@@ -4,6 +4,7 @@ use super::annotations::Annotations;
 use super::anomalies::{Anomalies, bytes_of};
 use super::plan::{check_mask, results};
 use super::result::ClimatePcaResult;
+use super::sampling::{Spectrum, north_factor};
 use super::solution::Solution;
 use super::spec::{Output, Spec};
 use super::stage::{Size, Stage, Step};
@@ -83,19 +84,25 @@ fn statistics(solution: &Solution<'_>, size: Size, divisor: u64, mask: &[f64]) -
         (0..solution.modes).map(|mode| solution.eigenvalue(mode)).collect::<Result<Vec<_>, _>>()?;
     let values: Vec<f64> = values_and_residuals.iter().map(|(value, _)| value / divisor as f64).collect();
     let total = solution.total()? / divisor as f64;
-    let north_errors: Vec<f64> = values.iter().map(|value| value * libm::sqrt(2.0 / size.samples as f64)).collect();
+    let north_errors: Vec<f64> = values.iter().map(|value| value * north_factor(size.samples)).collect();
     // North's rule of thumb: adjacent eigenvalues that differ by less than their sampling error are degenerate. Modes
     // are numbered from 1, so the indices k − 1 and k are reported as k and k + 1.
     let degenerate = (1..values.len()).filter(|k| values[k - 1] - values[*k] < north_errors[k - 1]).map(|k| [k, k + 1]);
+    let fractions: Vec<Float> = values.iter().map(|value| Float(value / total)).collect();
+    let spectrum = Spectrum::new(size.samples, &fractions);
+    let fraction_errors = (0..values.len()).map(|mode| Float(spectrum.fraction_error(mode..mode + 1)));
     Ok(ClimatePcaResult {
         n: size.samples,
         p: size.points,
         p_valid: mask.iter().filter(|mean| mean.is_finite()).count() as u64,
         eigenvalues: values.iter().copied().map(Float).collect(),
-        variance_fraction: values.iter().map(|value| Float(value / total)).collect(),
+        variance_fraction: fractions,
+        variance_fraction_error: Some(fraction_errors.collect()),
+        explained_variance_error: Some(Float(spectrum.fraction_error(0..values.len()))),
         north_error: north_errors.iter().copied().map(Float).collect(),
         residual: values_and_residuals.iter().map(|(value, residual)| Float(residual / value)).collect(),
         total_variance: Float(total),
+        total_variance_error: Some(Float(total * spectrum.total_error())),
         degenerate: degenerate.collect(),
         eofs: None,
         pcs: None,

@@ -30,6 +30,7 @@ mod modes;
 pub mod netcdf;
 pub mod plan;
 pub mod result;
+mod sampling;
 pub mod solution;
 pub mod source;
 pub mod spec;

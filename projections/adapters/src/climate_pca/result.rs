@@ -1,13 +1,15 @@
 //! The result document of a `climate_pca` job.
 
 use super::map::{self, Outline};
+use super::sampling::Spectrum;
 use crate::fields::{Field, list, optional, required};
-use crate::results::format::{counted, estimate, grouped, percent};
+use crate::results::format::{counted, estimate, grouped};
 use crate::results::report::{Content, Heatmaps, Report, Summary, Table, TimeSeries};
 use crate::results::{Document, File, Float, Numbers, list_of, unsigned, warnings_field};
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use alloc::{format, vec};
+use core::ops::Range;
 use forge_contract::adapter::Metadata;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -28,9 +30,13 @@ pub struct ClimatePcaResult {
     pub p_valid: u64,
     pub eigenvalues: Vec<Float>,
     pub variance_fraction: Vec<Float>,
+    pub variance_fraction_error: Option<Vec<Float>>,
+    /// The standard error of the sum of `variance_fraction`.
+    pub explained_variance_error: Option<Float>,
     pub north_error: Vec<Float>,
     pub residual: Vec<Float>,
     pub total_variance: Float,
+    pub total_variance_error: Option<Float>,
     /// Pairs of adjacent modes, numbered from 1, whose eigenvalues differ by less than their sampling error.
     pub degenerate: Vec<[usize; 2]>,
     pub eofs: Option<File>,
@@ -52,13 +58,21 @@ impl Document for ClimatePcaResult {
             required("p_valid", unsigned(), "Number of grid points without missing values."),
             required("eigenvalues", floats(), "Variance of each mode, descending."),
             required("variance_fraction", floats(), "Fraction of `total_variance` explained by each mode."),
-            required("north_error", floats(), "Sampling error of each eigenvalue (North et al. 1982)."),
+            optional("variance_fraction_error", floats(), "Standard error of each fraction."),
+            optional("explained_variance_error", Float::describe(), "Standard error of the sum of the fractions."),
+            required(
+                "north_error",
+                floats(),
+                "Standard error of each eigenvalue (North et al. 1982). Like the other errors, it assumes independent \
+                 Gaussian samples, and is too small if they are autocorrelated.",
+            ),
             required(
                 "residual",
                 floats(),
                 "Relative residual ‖C v − λ v‖ / λ of each mode, which bounds the numerical error of its eigenvalue.",
             ),
             required("total_variance", Float::describe(), "Total variance of the weighted data."),
+            optional("total_variance_error", Float::describe(), "Standard error of `total_variance`."),
             required(
                 "degenerate",
                 list_of(list(unsigned(), 2..=2)),
@@ -78,7 +92,7 @@ impl Document for ClimatePcaResult {
             optional(
                 "netcdf",
                 File::describe(),
-                "A NetCDF file with `eof`, `pc`, `eigenvalue`, `variance_fraction`, `north_error` and `weight`, on the \
+                "A NetCDF file with `eof`, `pc`, `eigenvalue`, `variance_fraction`, their errors and `weight`, on the \
                  coordinates of the input and with its attributes.",
             ),
             optional(
@@ -91,9 +105,15 @@ impl Document for ClimatePcaResult {
     }
 
     fn numbers(&self) -> Numbers {
-        let explained = self.variance_fraction.iter().map(|fraction| fraction.0).sum();
-        let mut numbers =
-            vec![("explained_variance".into(), explained), ("total_variance".into(), self.total_variance.0)];
+        let spectrum = self.spectrum();
+        let (explained, explained_error) = self.explained(0..self.variance_fraction.len());
+        let total = self.total_variance.0;
+        let mut numbers = vec![
+            ("explained_variance".into(), explained),
+            ("explained_variance_error".into(), explained_error),
+            ("total_variance".into(), total),
+            ("total_variance_error".into(), total * spectrum.total_error()),
+        ];
         for (name, modes) in [("variance_fraction", &self.variance_fraction), ("eigenvalue", &self.eigenvalues)] {
             let leading = (1..=NUMBERED_MODES_MAX).zip(modes);
             numbers.extend(leading.map(|(mode, value)| (format!("{name}_{mode}"), value.0)));
@@ -102,16 +122,25 @@ impl Document for ClimatePcaResult {
     }
 
     fn summary(&self) -> Summary {
-        let explained = self.variance_fraction.iter().map(|fraction| fraction.0).sum();
-        let modes = counted(self.variance_fraction.len() as u64, "mode");
-        Summary::text(percent(explained), format!(" of variance in {modes}"))
+        let mode_count = self.variance_fraction.len();
+        let (explained, error) = self.explained(0..mode_count);
+        let percentage = estimate(100.0 * explained, 100.0 * error);
+        Summary {
+            number: percentage.value,
+            error: Some(percentage.error),
+            unit: format!("% of variance in {}", counted(mode_count as u64, "mode")),
+            ..Summary::estimate(explained, Some(error))
+        }
     }
 
     fn report(&self, _spec: &Value, metadata: &Metadata) -> Report {
         let caption =
             format!("EOF analysis of {} at {}", counted(self.n, "sample"), counted(self.p_valid, "grid point"));
         let mut report = Report { caption, warnings: self.warnings.clone(), ..Report::default() };
-        report.statistic("Explained variance", self.summary().number);
+        let total = self.total_variance.0;
+        report.statistic("Explained variance", self.percentage(0..self.variance_fraction.len()));
+        report.statistic("Total variance", estimate(total, total * self.spectrum().total_error()).to_string());
+        report.statistic("Standard errors", "Assume independent Gaussian samples");
         report.statistic("Samples", grouped(self.n));
         report.statistic("Valid grid points", format!("{} of {}", grouped(self.p_valid), grouped(self.p)));
         if !self.degenerate.is_empty() {
@@ -137,8 +166,9 @@ impl Document for ClimatePcaResult {
             && let Ok(grid) = Outline::deserialize(grid)
         {
             let (raster, mut notes) = map::raster(&grid);
-            let leading = (1..=Heatmaps::SLICES_MAX).zip(&self.variance_fraction);
-            let labels = leading.map(|(mode, fraction)| format!("EOF {mode} ({})", percent(fraction.0))).collect();
+            let leading = 0..self.variance_fraction.len().min(Heatmaps::SLICES_MAX);
+            let labels =
+                leading.map(|mode| format!("EOF {} ({})", mode + 1, self.percentage(mode..mode + 1))).collect();
             notes.extend(omission_notes.clone());
             report.section("EOFs", Content::Heatmaps(Heatmaps { array, raster, labels, is_masked: true, notes }));
         }
@@ -156,11 +186,28 @@ impl Document for ClimatePcaResult {
 }
 
 impl ClimatePcaResult {
-    /// Tabulates each mode's eigenvalue, with its sampling error, and its share of the variance.
+    /// Returns the source of the errors in reports, which also show documents that lack the optional errors.
+    fn spectrum(&self) -> Spectrum {
+        Spectrum::new(self.n, &self.variance_fraction)
+    }
+
+    /// Returns the fraction of the variance that some modes explain together, and its standard error.
+    fn explained(&self, modes: Range<usize>) -> (f64, f64) {
+        let fraction = self.variance_fraction[modes.clone()].iter().map(|fraction| fraction.0).sum();
+        (fraction, self.spectrum().fraction_error(modes))
+    }
+
+    /// Formats what [`Self::explained`] returns: `71.3 ± 2.1%`.
+    fn percentage(&self, modes: Range<usize>) -> String {
+        let (fraction, error) = self.explained(modes);
+        format!("{}%", estimate(100.0 * fraction, 100.0 * error))
+    }
+
+    /// Tabulates each mode's eigenvalue and its share of the variance, with their standard errors.
     fn modes(&self) -> Table {
-        let modes = self.variance_fraction.iter().zip(&self.eigenvalues).zip(&self.north_error).zip(1..);
-        let rows = modes.map(|(((fraction, value), error), mode)| {
-            vec![grouped(mode), estimate(value.0, error.0).to_string(), percent(fraction.0)]
+        let modes = (0..self.variance_fraction.len()).zip(&self.eigenvalues).zip(&self.north_error);
+        let rows = modes.map(|((mode, value), error)| {
+            vec![grouped(mode as u64 + 1), estimate(value.0, error.0).to_string(), self.percentage(mode..mode + 1)]
         });
         Table {
             columns: vec!["Mode", "Eigenvalue", "Explained variance"],

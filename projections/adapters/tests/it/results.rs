@@ -133,10 +133,11 @@ fn climate_pca_reports_a_map_per_mode_and_all_files() {
         "reconstruction": [file()], "warnings": ["odd input"]});
     let metadata = json!({"grid": {"shape": [2, 3]}});
     let report = report::<climate_pca::result::ClimatePcaResult>(document, Value::Null, metadata);
-    assert_eq!(report.summary.to_string(), "71.3% of variance in 2 modes");
+    // By hand: √(2 / 50) · √(0.287² · (0.5² + 0.213²) + 0.713² · 0.213 · 0.287) = 0.047.
+    assert_eq!(report.summary.to_string(), "71.3 ± 4.7% of variance in 2 modes");
     assert_eq!(report.files.iter().map(|file| &file.name).collect::<Vec<_>>(), ["eofs", "reconstruction.0"]);
     let Content::Heatmaps(maps) = &report.sections[0].content else { panic!("{report:?}") };
-    assert_eq!(maps.labels, ["EOF 1 (50.0%)", "EOF 2 (21.3%)"]);
+    assert_eq!(maps.labels, ["EOF 1 (50.0 ± 6.0%)", "EOF 2 (21.3 ± 4.1%)"]);
 }
 
 #[test]

@@ -19,8 +19,17 @@ use forge_event::Digest;
 const MODE: usize = 0;
 const SAMPLE: usize = 1;
 const GRID: usize = 2;
-const OWN_NAMES: [&str; 8] =
-    ["mode", "sample", "eigenvalue", "variance_fraction", "north_error", "weight", "pc", "eof"];
+const OWN_NAMES: [&str; 9] = [
+    "mode",
+    "sample",
+    "eigenvalue",
+    "variance_fraction",
+    "variance_fraction_error",
+    "north_error",
+    "weight",
+    "pc",
+    "eof",
+];
 
 /// Stores the file. `pcs` is samples × modes, and `eofs` yields each mode in output order.
 ///
@@ -238,10 +247,12 @@ impl<'a> Builder<'a> {
         let squared_units = if catalog.units.is_empty() { String::new() } else { format!("({})^2", catalog.units) };
         let space: Vec<usize> = (GRID..GRID + catalog.grid.axes.len()).collect();
         let weights = catalog.in_output_order(catalog.weights.iter().copied());
+        let fraction_errors = result.variance_fraction_error.as_ref().expect("a new result has its errors");
         let pc = doubles("pc", &[SAMPLE, MODE], "principal component", pcs).with("units", &catalog.units);
         self.variables.extend([
             per_mode("eigenvalue", "variance of the mode", &result.eigenvalues).with("units", &squared_units),
             per_mode("variance_fraction", "fraction of the total variance", &result.variance_fraction),
+            per_mode("variance_fraction_error", "sampling error of the fraction", fraction_errors),
             per_mode("north_error", "sampling error of the eigenvalue", &result.north_error)
                 .with("units", &squared_units),
             on_grid(doubles("weight", &space, "weight of the anomalies", weights)),

@@ -6,6 +6,7 @@ mod bad_input;
 mod checks;
 mod conformance;
 mod coordinates;
+mod errors;
 #[path = "../../../../../../projections/adapters/tests/it/bad_input/files.rs"]
 mod files;
 mod golden;
