@@ -89,11 +89,16 @@ impl Exceedance {
         }
         // A count of rare events is discrete and skewed. The two corrections cancel at the lower end of its interval,
         // and add up to one event at the upper end.
-        let position = self.events.partition_point(|(event, _)| *event > loss);
-        let event_rate = self.events.get(position).map_or(0.0, |(_, rate)| *rate);
+        let event_rate = self.event_rate(loss);
         let low = self.smallest(|exceeded| exceeded <= rate + margin + event_rate);
         let high = if margin < rate { self.smallest(|exceeded| exceeded <= rate - margin) } else { f64::INFINITY };
         Interval { loss, low, high }
+    }
+
+    /// Returns the rate of the largest event that does not exceed `loss`, or 0 if there is none.
+    pub fn event_rate(&self, loss: f64) -> f64 {
+        let position = self.events.partition_point(|(event, _)| *event > loss);
+        self.events.get(position).map_or(0.0, |(_, rate)| *rate)
     }
 
     /// Returns the rate of the event with the largest loss, if any.
@@ -149,7 +154,8 @@ impl Annual {
     /// Returns the aggregate annual (AEP) loss for a return period.
     ///
     /// The interval is based on order statistics. Their ranks allow for both the simulated years and the perturbed tracks.
-    pub fn loss(&self, period: f64, ensemble: &Ensemble<'_>) -> Interval {
+    /// As in [`Exceedance::interval`], the lower bound allows for one more event, which has the rate `event_rate`.
+    pub fn loss(&self, period: f64, event_rate: f64, ensemble: &Ensemble<'_>) -> Interval {
         let loss = quantile(&self.sorted, period);
         let count = self.sorted.len();
         // One more event pushes those years over `loss` that fall short of it by less than the event's loss.
@@ -162,7 +168,8 @@ impl Annual {
         };
         let (least, most) = binomial_range(count, 1.0 / period);
         let least = least.saturating_sub(widening(least));
-        let most = most + widening(most);
+        let years_of_event = if track_margin > 0.0 { (event_rate * count as f64) as usize } else { 0 };
+        let most = most + widening(most) + years_of_event;
         // With 95% confidence, between `least` and `most` years exceed the true quantile. The years are sorted with the
         // largest loss first, so the smaller count gives the upper bound.
         let high = least.checked_sub(1).map_or(f64::INFINITY, |rank| self.sorted[rank]);
@@ -311,12 +318,12 @@ mod tests {
         let unperturbed = &Ensemble { spec: &spec, losses: &[] };
         let years = Annual::new((1..=100).map(f64::from).collect());
         let tail = |period| years.tail(period, unperturbed);
-        assert_eq!(years.loss(10.0, unperturbed), Interval { loss: 90.0, low: 84.0, high: 96.0 });
+        assert_eq!(years.loss(10.0, 0.0, unperturbed), Interval { loss: 90.0, low: 84.0, high: 96.0 });
         assert_eq!(tail(10.0).0, 95.5);
         assert_eq!(tail(8.0).0, ((89..=100).sum::<i32>() as f64 + 0.5 * 88.0) / 12.5);
         assert!(tail(11.0).1.is_nan() && tail(10.0).1 > 0.0);
         let few = Annual::new(alloc::vec![3.0]);
-        assert_eq!(few.loss(100.0, unperturbed), Interval { loss: 3.0, low: 3.0, high: f64::INFINITY });
+        assert_eq!(few.loss(100.0, 0.0, unperturbed), Interval { loss: 3.0, low: 3.0, high: f64::INFINITY });
         assert_eq!(few.tail(100.0, unperturbed).0, 3.0);
     }
 }

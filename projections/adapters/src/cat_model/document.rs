@@ -148,7 +148,7 @@ fn losses(spec: &Spec, Perspective { events, years }: Perspective) -> (Losses, O
         losses.oep.push(point(oep));
         losses.frequency.push(point(curve.interval(curve.frequency(return_period), probability, ensemble)));
         let Some(annual) = &annual else { continue };
-        let mut aep = annual.loss(return_period, ensemble);
+        let mut aep = annual.loss(return_period, curve.event_rate(oep.loss), ensemble);
         let (loss, mut stderr) = annual.tail(return_period, ensemble);
         // However many years are simulated, they cannot show the events that too small an ensemble lacks.
         if oep.high.is_infinite() {
