@@ -150,8 +150,10 @@ fn losses(spec: &Spec, Perspective { events, years }: Perspective) -> (Losses, O
         let Some(annual) = &annual else { continue };
         let mut aep = annual.loss(return_period, curve.event_rate(oep.loss), ensemble);
         let (loss, mut stderr) = annual.tail(return_period, ensemble);
-        // However many years are simulated, they cannot show the events that too small an ensemble lacks.
+        // However many years are simulated, they cannot show the events that too small an ensemble lacks. The
+        // OEP's lower bound still holds, because a year's total is at least its largest event.
         if oep.high.is_infinite() {
+            aep.low = aep.low.min(oep.low);
             aep.high = f64::INFINITY;
             stderr = f64::NAN;
         }
