@@ -41,6 +41,10 @@ pub fn interval(value: f64, low: f64, high: f64) -> [String; 3] {
 
 /// Rounds a value at the second significant digit of its uncertainty, on either side of the decimal point.
 fn supported(value: f64, uncertainty: f64) -> String {
+    if !(1e-9..1e15).contains(&uncertainty) && !(1e-4..1e15).contains(&value.abs()) {
+        let places = (exponent(value, 17) - exponent(uncertainty, 2) + 1).clamp(0, 15) as usize;
+        return format!("{value:.places$e}");
+    }
     let step: f64 = (1..exponent(uncertainty, 2)).map(|_| 10.0).product();
     let steps = format!("{:.0}", value / step).parse::<f64>().unwrap_or(f64::NAN);
     decimal(if step > 1.0 { steps * step } else { value }, places(uncertainty, 2))
@@ -145,6 +149,7 @@ mod tests {
         assert_eq!(shown(-0.5, 0.0996), "−0.50 ± 0.10");
         assert_eq!(shown(12345.6, 1234.6), "12,300 ± 1,200");
         assert_eq!(shown(543_812_345.0, 2_100_000.0), "543.8 ± 2.1 million");
+        assert_eq!(shown(4.5678e-19, 1.234e-21), "4.568e-19 ± 1.2e-21");
         assert_eq!(shown(4.0, 0.0), "4 ± 0");
     }
 

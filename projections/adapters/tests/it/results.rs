@@ -77,7 +77,7 @@ fn monte_carlo_reports_its_interval_var_and_density() {
 #[test]
 fn monte_carlo_rounds_each_estimate_to_its_error() {
     let quantile = json!({"q": float(0.01), "value": float(-2.34567), "low": float(-2.4211), "high": float(-2.2744),
-        "expected_shortfall": float(-2.71828), "expected_shortfall_stderr": float(0.0462), "rule": "lower",
+        "expected_shortfall": float(-2.81828), "expected_shortfall_stderr": float(0.0462), "rule": "lower",
         "exact": true, "relative_error": float(0.0)});
     let document = json!({"samples": 10_000, "nan": 0, "inf": 0, "mean": float(0.0123), "stderr": float(0.01),
         "variance": float(1.01234), "variance_stderr": float(0.0143), "min": float(-4.0), "max": float(4.0),
@@ -85,7 +85,7 @@ fn monte_carlo_rounds_each_estimate_to_its_error() {
     let spec = json!({"model": "portfolio_var", "params": {"weights": [1], "mean": [0], "covariance": [[1]]}});
     let shown = statistics(&report::<monte_carlo::result::MonteCarloResult>(document, spec, Value::Null));
     assert!(shown.contains("Variance: 1.012 ± 0.014"), "{shown}");
-    assert!(shown.contains("99% VaR: 2.346 (95% CI 2.274 to 2.421); 99% ES: 2.718 ± 0.046"), "{shown}");
+    assert!(shown.contains("99% VaR: 2.346 (95% CI 2.274 to 2.421); 99% ES: 2.818 ± 0.046"), "{shown}");
 }
 
 #[test]
