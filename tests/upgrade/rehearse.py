@@ -141,8 +141,6 @@ def upgrade(node_count, switch, cluster, report):
         history.check()
     with report.checking("--reuse"):
         history.check_reuse()
-    with report.checking("a built-in kind on old agents"):
-        history.check_built_in_kind()
     if cluster.release(NEW).startswith(PATCHED_RELEASE_PREFIX):
         with report.checking("the new event"):
             check_new_event(cluster)
@@ -151,6 +149,9 @@ def upgrade(node_count, switch, cluster, report):
     else:
         with report.checking("agents of both releases"):
             check_mixed_agents(cluster)
+    # One agent has been upgraded by now. The old ones get no work of a kind that has changed.
+    with report.checking("a built-in kind"):
+        history.check_built_in_kind()
     with report.checking("the audit trail"):
         check_audit(cluster, "all.forge")
     with report.checking("a new node"):
