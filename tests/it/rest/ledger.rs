@@ -113,7 +113,8 @@ async fn payout_is_requested_then_confirmed() {
         body["spec"]["seed"] = json!(seeds.next().expect("twenty jobs release some earnings"));
         Job::submit(&client, body.clone()).await.result(&client).await;
         let providers = client.get("/v1/providers").await.is(200).json();
-        let has_payable = |provider: &&Value| micro(&provider["payable"]) > 0;
+        // The test requests two payouts of a micro-credit each.
+        let has_payable = |provider: &&Value| micro(&provider["payable"]) >= 2;
         if let Some(provider) = providers["data"].as_array().expect("a list").iter().find(has_payable) {
             break provider.clone();
         }
