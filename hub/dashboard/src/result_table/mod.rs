@@ -109,6 +109,7 @@ impl Cell {
                 return Cell { text: readable::value(value), number: value.as_f64() };
             }
             table::Cell::Result(number) => return Cell { text: readable::rounded(*number), number: Some(*number) },
+            table::Cell::Estimate(number, _) => Some(*number),
             table::Cell::DurationMs(ms) => Some(*ms as f64 / 1000.0),
             table::Cell::Bytes(bytes) => Some(*bytes as f64 / f64::from(1 << 20)),
             table::Cell::Credits(amount) => amount.parse().ok(),

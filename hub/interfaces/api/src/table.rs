@@ -10,10 +10,12 @@ use crate::live::LiveUsage;
 use crate::readable::{binary_bytes, credits, rounded_to, span};
 use crate::task::{Cause, ColumnSource, Task, TaskSummary};
 use forge_adapters::command::number;
+use forge_adapters::results::format::supported;
 use serde_json::Value;
 use std::collections::BTreeSet;
 
-/// Number of a group's result columns that a terminal shows by default. The others are [`Column::is_wide`].
+/// Number of a group's result columns that a terminal shows by default, besides the rest of an estimate's columns. The
+/// others are [`Column::is_wide`].
 const RESULTS_MAX: usize = 4;
 /// Significant digits of a readable [`Cell::Result`].
 const DIGITS: i32 = 6;
@@ -79,6 +81,8 @@ pub enum Cell {
     Json(Value),
     /// A number that a built-in kind has computed.
     Result(f64),
+    /// A number that a built-in kind has estimated, and the uncertainty to which it is rounded for people.
+    Estimate(f64, f64),
     State(&'static str),
     DurationMs(u64),
     Bytes(u64),
@@ -97,7 +101,7 @@ impl Cell {
         match self {
             Cell::Json(Value::String(text)) | Cell::Credits(text) | Cell::Worded(text, _) => text,
             Cell::Json(value) => value.to_string(),
-            Cell::Result(number) => number.to_string(),
+            Cell::Result(number) | Cell::Estimate(number, _) => number.to_string(),
             Cell::State(state) => state.into(),
             Cell::DurationMs(count) | Cell::Bytes(count) => count.to_string(),
         }
@@ -107,6 +111,7 @@ impl Cell {
     pub fn readable(self) -> String {
         match self {
             Cell::Result(number) if number.fract() != 0.0 || number.abs() >= 1e15 => rounded_to(number, DIGITS),
+            Cell::Estimate(number, uncertainty) => supported(number, uncertainty),
             Cell::DurationMs(ms) => span(ms),
             Cell::Bytes(bytes) => binary_bytes(bytes),
             Cell::Credits(amount) => credits(&amount),
@@ -271,10 +276,11 @@ impl Table<GroupRow> {
             table.add(column, move |row| Cell::of(row.params.get(&name).cloned()));
         }
         table.add(status("state", Some("STATE")), |row| Some(Cell::State(row.state.name())));
-        for (position, name) in group.results.iter().cloned().enumerate() {
+        let shown = BTreeSet::from_iter(group.results.iter().take(RESULTS_MAX).map(|name| estimate_of(name)));
+        for name in group.results.clone() {
             let mut column = Column::new(Role::Result, format!("result.{name}"), &name, true);
-            column.is_wide = position >= RESULTS_MAX;
-            table.add(column, move |row| row.results.get(&name).copied().map(Cell::Result));
+            column.is_wide = !shown.contains(estimate_of(&name));
+            table.add(column, move |row| result_cell(row, &name));
         }
         let spent = measurement("credits", "CREDITS", "Credits", "").wide();
         if !group.unlimited {
@@ -293,11 +299,43 @@ impl Table<GroupRow> {
     }
 }
 
+/// Returns the name of the estimate whose error or bound a result is, or else the result's own name.
+fn estimate_of(name: &str) -> &str {
+    if name == "stderr" {
+        return "mean";
+    }
+    ["_stderr", "_error", "_low", "_high"].iter().find_map(|suffix| name.strip_suffix(suffix)).unwrap_or(name)
+}
+
+/// Returns a job's result, with the standard error or the half-width of the interval that belongs to it.
+fn result_cell(row: &GroupRow, name: &str) -> Option<Cell> {
+    let value = *row.results.get(name)?;
+    let estimate = estimate_of(name);
+    let part = |suffix: &str| row.results.get(&format!("{estimate}{suffix}")).copied();
+    let error =
+        if estimate == "mean" { row.results.get("stderr").copied() } else { part("_stderr").or(part("_error")) };
+    let half_width = part("_high").zip(part("_low")).map(|(high, low)| (high - low) / 2.0);
+    Some(match error.or(half_width) {
+        Some(uncertainty) if uncertainty > 0.0 => Cell::Estimate(value, uncertainty),
+        _ => Cell::Result(value),
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::task::TaskColumn;
     use serde_json::json;
+
+    #[test]
+    fn estimates_and_their_errors_are_rounded_alike() {
+        let results = json!({"mean": 12.20213, "stderr": 0.0156219, "quantile_0.01": -0.432617,
+            "quantile_0.01_low": -0.444111, "quantile_0.01_high": -0.42, "max": 161.717});
+        let row = GroupRow { results: serde_json::from_value(results).expect("numbers"), ..GroupRow::default() };
+        let shown = ["mean", "stderr", "quantile_0.01", "quantile_0.01_low", "max"]
+            .map(|name| result_cell(&row, name).expect("a result").readable());
+        assert_eq!(shown, ["12.202", "0.016", "−0.433", "−0.444", "161.717"]);
+    }
 
     #[test]
     fn headings_are_distinct_and_cells_are_quoted() {

@@ -114,9 +114,15 @@ impl Document for ClimatePcaResult {
             ("total_variance".into(), total),
             ("total_variance_error".into(), total * spectrum.total_error()),
         ];
-        for (name, modes) in [("variance_fraction", &self.variance_fraction), ("eigenvalue", &self.eigenvalues)] {
-            let leading = (1..=NUMBERED_MODES_MAX).zip(modes);
-            numbers.extend(leading.map(|(mode, value)| (format!("{name}_{mode}"), value.0)));
+        let modes = 0..self.variance_fraction.len().min(NUMBERED_MODES_MAX);
+        for mode in modes.clone() {
+            let (fraction, error) = self.explained(mode..mode + 1);
+            let name = format!("variance_fraction_{}", mode + 1);
+            numbers.extend([(name.clone(), fraction), (name + "_error", error)]);
+        }
+        for ((mode, eigenvalue), error) in modes.zip(&self.eigenvalues).zip(&self.north_error) {
+            let name = format!("eigenvalue_{}", mode + 1);
+            numbers.extend([(name.clone(), eigenvalue.0), (name + "_error", error.0)]);
         }
         numbers
     }

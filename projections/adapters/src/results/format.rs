@@ -31,7 +31,7 @@ pub fn estimate(value: f64, error: f64) -> Estimate {
 
 /// Rounds an estimate and the ends of its interval to two significant digits of the interval's half-width.
 pub fn interval(value: f64, low: f64, high: f64) -> [String; 3] {
-    let (scale, unit) = unit_of(value);
+    let (scale, unit) = unit_of(if value == 0.0 { high } else { value });
     let half_width = (high - low) / 2.0 / scale;
     if !(half_width.is_finite() && half_width > 0.0) {
         return [value, low, high].map(large);
@@ -40,7 +40,7 @@ pub fn interval(value: f64, low: f64, high: f64) -> [String; 3] {
 }
 
 /// Rounds a value at the second significant digit of its uncertainty, on either side of the decimal point.
-fn supported(value: f64, uncertainty: f64) -> String {
+pub fn supported(value: f64, uncertainty: f64) -> String {
     if !(1e-9..1e15).contains(&uncertainty) && !(1e-4..1e15).contains(&value.abs()) {
         let places = (exponent(value, 17) - exponent(uncertainty, 2) + 1).clamp(0, 15) as usize;
         return format!("{value:.places$e}");
