@@ -22,6 +22,8 @@ use forge_contract::adapter::{Blobs, Fault, FinishedStage};
 /// If the tracks span at least this many years, a much larger `years` in the spec produces a warning.
 const SPAN_YEARS_MIN: f64 = 10.0;
 
+/// With fewer perturbed storms that cause a loss, their spread is itself too uncertain.
+const PERTURBED_LOSSES_RELIABLE_MIN: u64 = 20;
 /// The model has no coastline, so it cannot tell which members this affects.
 const NO_DECAY: &str = "perturbed storms do not weaken over land: they keep the original's intensity wherever they go, \
                         which can overstate inland losses; a catalogue such as STORM with `members=0` includes the decay";
@@ -60,7 +62,7 @@ pub fn document(
     // The events' losses are collected while the event loss table is being written.
     let results = ShardResults::of(events);
     let mut wind_max = 0.0f64;
-    let mut has_perturbed_loss = false;
+    let mut perturbed_losses = 0;
     let lines = records::<ROW_BYTES>(&results, blobs).map(|piece| {
         let piece = piece?;
         let mut text = String::new();
@@ -73,7 +75,7 @@ pub fn document(
                 perspective.events.push(loss);
             }
             wind_max = wind_max.max(row.max_wind);
-            has_perturbed_loss |= row.member > 0 && row.ground_up > 0.0;
+            perturbed_losses += u64::from(row.member > 0 && row.ground_up > 0.0);
             row.csv(spec.cell_rate(row.track as usize), &ids[(row.track - first) as usize], &mut text);
         }
         Ok(text.into_bytes())
@@ -87,9 +89,9 @@ pub fn document(
         }
     }
 
-    let mut statistics = perspectives.into_iter().map(|perspective| losses(spec, perspective));
-    let (gross, rate_of_largest) = statistics.next().expect("there are always gross losses");
-    let ground_up = statistics.next();
+    let mut statistics = perspectives.into_iter().map(|perspective| losses(spec, perspective, blobs));
+    let (gross, rate_of_largest) = statistics.next().expect("there are always gross losses")?;
+    let ground_up = statistics.next().transpose()?;
     let mut warnings = Vec::new();
     if let Some(texts) = parsed.warnings {
         warnings.extend(texts.read(blobs)?.split_terminator(END).map(String::from));
@@ -98,8 +100,14 @@ pub fn document(
     if rate_of_largest.is_none() {
         warnings.push(why_zero(spec, wind_max, ground_up.as_ref().is_some_and(|(_, largest)| largest.is_some())));
     }
-    if has_perturbed_loss {
+    if perturbed_losses > 0 {
         warnings.push(NO_DECAY.into());
+    }
+    if spec.members > 0 && rate_of_largest.is_some() && perturbed_losses < PERTURBED_LOSSES_RELIABLE_MIN {
+        warnings.push(format!(
+            "with a loss from only {}, the standard errors can be far too small; use more `members`",
+            counted(perturbed_losses, "perturbed storm")
+        ));
     }
     warnings.extend(range_warnings(spec, &gross, rate_of_largest));
     let total_value = Float(parsed.exposure.total_value);
@@ -124,7 +132,11 @@ pub fn document(
 
 /// Returns the statistics of either the gross or the ground-up losses, and the rate of the largest event if any has a
 /// loss.
-fn losses(spec: &Spec, Perspective { events, years }: Perspective) -> (Losses, Option<f64>) {
+fn losses(
+    spec: &Spec,
+    Perspective { events, years }: Perspective,
+    blobs: &dyn Blobs,
+) -> Result<(Losses, Option<f64>), Fault> {
     let ensemble = &Ensemble { spec, losses: &events };
     let curve = Exceedance::new(ensemble.events());
     let annual = spec.years_simulated.map(|_| Annual::new(years));
@@ -137,6 +149,7 @@ fn losses(spec: &Spec, Perspective { events, years }: Perspective) -> (Losses, O
         tvar: Vec::new(),
     };
     for &return_period in &spec.return_periods {
+        blobs.ensure_wanted()?;
         let point = |Interval { loss, low, high }| Loss {
             return_period,
             loss: Float(loss),
@@ -160,7 +173,7 @@ fn losses(spec: &Spec, Perspective { events, years }: Perspective) -> (Losses, O
         losses.aep.push(point(aep));
         losses.tvar.push(TailLoss { return_period, loss: Float(loss), stderr: Float(stderr) });
     }
-    (losses, curve.rate_of_largest())
+    Ok((losses, curve.rate_of_largest()))
 }
 
 /// Returns a warning if the length of the historical record had to be inferred, or if the spec's `years` disagrees with

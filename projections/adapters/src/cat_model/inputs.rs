@@ -160,7 +160,7 @@ fn read(
                 faults.add(pointer, fault.code, fault.detail, "add the column to the file, or correct its name");
             }
             Err(fault) if (pointer, fault.code) == ("/spec/exposure", FailureCode::UnknownValue) => {
-                let fix = "give that value a curve, as in `vulnerabilities.wood.v_half=60`, or correct it in the file";
+                let fix = "give that value a curve, as in `vulnerabilities.VALUE.v_half=60`, or correct it in the file";
                 faults.add(pointer, fault.code, fault.detail, fix);
             }
             Err(fault) if fault.code == FailureCode::OtherPeril => {

@@ -177,3 +177,13 @@ fn perturbed_storms_are_said_not_to_weaken_over_land() {
         assert_eq!(super::warning(&document, "over land").is_some(), is_warned, "{document}");
     }
 }
+
+#[test]
+fn errors_from_a_few_perturbed_storms_are_called_unreliable() {
+    let tracks = "track,node,dt_h,lat,lon,pcen_mb\na,0,0,25,-79,930\na,1,6,25.5,-80.5,930\n";
+    for (members, is_warned) in [(0, false), (4, true), (199, false)] {
+        let document =
+            Job::new(tracks, "lat,lon,value\n25.5,-80.5,1\n", json!({"members": members, "years": 10})).run();
+        assert_eq!(super::warning(&document, "far too small").is_some(), is_warned, "{document}");
+    }
+}
