@@ -6,16 +6,16 @@
 //! # Examples
 //!
 //! ```
-//! use forge_adapters::monte_carlo::{model::Model, payload::Payload, summary::Summary};
+//! use forge_adapters::monte_carlo::{model::Model, payload::Payload, summary::ShardResult};
 //! use forge_kernels::{host::Bare, monte_carlo};
 //!
 //! let payload = Payload {
 //!     format: 1, model: Model::Pi, seed: 42, stream: 0, antithetic: false,
-//!     first: 0, count: 10_000, edges: None, sketch: false, keep: [0; 2],
+//!     first: 0, count: 10_000, edges: None, sketch: false, tail_lengths: [0; 2], samples: 10_000,
 //! };
 //! let result = monte_carlo::run(&payload.encode(), &mut Bare).expect("a valid payload");
-//! let summary = Summary::decode(&result).expect("a valid result");
-//! assert!((summary.sum.rounded_mean(summary.count) - 3.14).abs() < 0.1);
+//! let ShardResult { moments, .. } = forge_adapters::encoding::decode(&result).expect("a valid result");
+//! assert!((moments.sum.rounded_mean(moments.count) - 3.14).abs() < 0.1);
 //! ```
 #![no_std]
 #![forbid(unsafe_code)]

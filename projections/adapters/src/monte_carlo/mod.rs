@@ -211,6 +211,10 @@ impl Reducer for MonteCarlo {
         accumulator::bytes_max(&parse_checked::<Spec>(spec), 1)
     }
 
+    fn accumulators_are_small(&self) -> bool {
+        true
+    }
+
     fn new_accumulator(&self, spec: &[u8], _plan: &[u8]) -> Box<dyn Accumulator> {
         Box::new(accumulator::SampleAccumulator::new(parse_checked::<Spec>(spec)))
     }

@@ -17,8 +17,8 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum number of shards when the planner chooses the shard size.
 pub const SHARDS_PLANNED_MAX: u64 = 1 << 20;
-/// The same for a job whose shards each store a blob, which counts against the project's quota.
-const BLOB_SHARDS_PLANNED_MAX: u64 = 1 << 15;
+/// Maximum number of shards that each store a blob, which counts against the project's quota and is read to reduce.
+const BLOB_SHARDS_MAX: u64 = 1 << 16;
 /// Upper bound on the encoding of a summary without its tails: up to 9 bytes for each bin and bucket.
 const DISTRIBUTION_BYTES_MAX: u64 = 256 << 10;
 
@@ -105,7 +105,7 @@ pub fn plan(spec: &Spec, values: u64, hints: PlanHints) -> Plan {
 
 fn choose_cells(spec: &Spec, values: u64, hints: PlanHints) -> u64 {
     let cost = sample_cost_ns(spec, values);
-    let shards_max = if spec.needs_distribution() { BLOB_SHARDS_PLANNED_MAX } else { SHARDS_PLANNED_MAX };
+    let shards_max = if spec.needs_distribution() { BLOB_SHARDS_MAX } else { SHARDS_PLANNED_MAX };
     cells_per_shard(spec.samples, cost, hints).max(spec.samples.div_ceil(shards_max))
 }
 
@@ -177,9 +177,10 @@ pub fn distribution_bytes_max(tail_lengths: [u64; 2]) -> u64 {
 
 /// Adds a fault if the client's shard size would make too many shards.
 pub fn check_shard_count(spec: &Spec, shard_cells: Option<u64>, faults: &mut Faults) {
-    let shard_cells_min = spec.samples.div_ceil(JOB_SHARDS_MAX);
+    let shards_max = if spec.needs_distribution() { BLOB_SHARDS_MAX } else { JOB_SHARDS_MAX };
+    let shard_cells_min = spec.samples.div_ceil(shards_max);
     if let Some(cells) = shard_cells.filter(|cells| *cells < shard_cells_min) {
-        let detail = format!("{cells} cells per shard would exceed the limit of {JOB_SHARDS_MAX} shards");
+        let detail = format!("{cells} cells per shard would exceed the limit of {shards_max} shards");
         faults.add("/shard_cells", FailureCode::OutOfRange, detail, &format!("use at least {shard_cells_min}"));
     }
 }

@@ -174,6 +174,8 @@ fn outputs(cases: &mut Cases) {
         ],
     );
     of.accepted("a single sample", "/samples", json!(1));
+    let with_blobs = json!({"model": "pi", "samples": 1_000_000, "quantiles": [0.9]});
+    cases.of(KIND, &with_blobs).shard_cells(10, "out_of_range");
 }
 
 fn expressions(cases: &mut Cases) {
