@@ -49,8 +49,11 @@ fn variance(draws: &[f64]) -> f64 {
     if let [draw] = draws {
         return draw * draw;
     }
-    // The draws are in a fixed order, so plain sums are reproducible.
+    // Most tracks of a catalogue miss the exposure, and exact sums are slow.
+    if draws.iter().all(|draw| *draw == 0.0) {
+        return 0.0;
+    }
     let n = draws.len() as f64;
-    let mean = draws.iter().sum::<f64>() / n;
-    draws.iter().map(|draw| (draw - mean) * (draw - mean)).sum::<f64>() / (n - 1.0)
+    let mean = total(draws.iter().copied()) / n;
+    total(draws.iter().map(|draw| (draw - mean) * (draw - mean))) / (n - 1.0)
 }
