@@ -232,6 +232,9 @@ def _estimate(_: Transport, document: Document) -> Estimate:
     quantiles = document["quantiles"] or ()
     with_errors = [each for each in quantiles if "low" in each]  # the documents of release 0.1 have none
     bins = document["hist"]
+    histogram = None
+    if bins:
+        histogram = Histogram(bins["counts"], bins["edges"], bins["under"], bins["over"], bins.get("counts_stderr", []))
     return Estimate(
         mean=document["mean"],
         stderr=document["stderr"],
@@ -239,7 +242,7 @@ def _estimate(_: Transport, document: Document) -> Estimate:
         samples=document["samples"],
         quantiles={each["q"]: each["value"] for each in quantiles},
         expected_shortfall={each["q"]: each["expected_shortfall"] for each in quantiles},
-        histogram=bins and Histogram(bins["counts"], bins["edges"], bins["under"], bins["over"], bins.get("counts_stderr", [])),
+        histogram=histogram,
         document=document,
         variance_stderr=document.get("variance_stderr"),
         quantile_intervals={each["q"]: (each["low"], each["high"]) for each in with_errors},
