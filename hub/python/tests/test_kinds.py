@@ -52,9 +52,9 @@ def test_portfolio_takes_arrays_and_has_quantiles(hub: forge_hub.Client) -> None
 
 
 def test_product_that_cannot_run_in_parallel_says_so(hub: forge_hub.Client) -> None:
-    job = hub.kinds.blas(np.ones((80_000, 256), "i1"), op="syrk", transA=True)
+    job = hub.kinds.blas(np.ones((160_000, 256), "i1"), op="syrk", transA=True)
     with pytest.warns(forge_hub.ForgeWarning, match="cannot run in parallel"):
-        assert job.result()[0, 0] == 80_000
+        assert job.result()[0, 0] == 160_000
 
 
 def test_model_takes_files_and_arrays_that_exceed_a_request(hub: forge_hub.Client, tmp_path: Path) -> None:
@@ -180,10 +180,10 @@ def test_cat_model_takes_and_returns_dataframes(hub: forge_hub.Client) -> None:
     assert "OEP (95% CI)" in repr(losses)
 
 
-@pytest.mark.parametrize("group_by", ["id", ["zone", "id"]])
+@pytest.mark.parametrize("group_by", ["id", ["state", "id"]])
 def test_losses_by_group_have_the_labels_of_the_exposure(hub: forge_hub.Client, group_by: str | list[str]) -> None:
     storm = Path(__file__).parents[2] / "cli/src/local/demo/storm.csv"
-    columns = {"id": [30, 4, 100], "zone": ["007", "NA", "007"], "kind": [1, 2, 1]}
+    columns = {"id": [30, 4, 100], "state": ["007", "NA", "007"], "kind": [1, 2, 1]}
     exposure = pd.DataFrame({"lat": 25.6, "lon": -80.3, "value": 1e6, **columns}).set_index("id")
     curves = {1: {"v": [0], "mdr": np.array([0.25])}, 2: {"v": [0], "mdr": [0.5]}}
     fields = {"vulnerability_by": "kind", "vulnerabilities": curves, "wind_threshold": 0, "return_periods": []}
