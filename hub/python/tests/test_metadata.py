@@ -1,4 +1,4 @@
-"""The tables of `docs/reference/metadata.md`: what an input carries is in the result, or is reported."""
+"""The rule of `docs/reference/metadata.md`: what an input carries is in the result, or is reported."""
 
 from __future__ import annotations
 

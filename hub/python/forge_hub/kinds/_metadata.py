@@ -2,7 +2,7 @@
 
 There is one rule: each item is applied to the computation, is part of the result, or is named in a warning. This module
 lists the items and compares them with what is uploaded and with the result, so an item that no code handles is
-reported. The table is in `docs/reference/metadata.md`.
+reported. The rule is in `docs/reference/metadata.md`.
 """
 
 from __future__ import annotations
