@@ -27,7 +27,7 @@ impl Ensemble<'_> {
     /// Returns the standard error of `Σ rate · influence(loss)`, which is 0 without perturbed tracks. An event without a
     /// loss has no influence.
     ///
-    /// That is `√Σ λ² s² / n`, where each track has the annual rate λ, and its n events have the variance s².
+    /// The error is `√Σ λ² s² / n`, where each track has the annual rate λ, and its n events have the variance s².
     pub fn standard_error(&self, influence: impl Fn(f64) -> f64) -> f64 {
         if self.spec.members == 0 {
             return 0.0;

@@ -151,7 +151,7 @@ impl Side {
 
     /// Returns the standard error of [`Side::mean`], if the first `count` samples are the tail of `total`.
     ///
-    /// It is that of the mean excess over the quantile, which allows for the quantile being uncertain too. Source:
+    /// The error comes from the mean excess over the quantile, which allows for an uncertain quantile. Source:
     /// B. J. Manistre and G. H. Hancock, "Variance of the CTE estimator", North American Actuarial Journal 9 (2005).
     fn mean_error(&self, count: f64, total: u64) -> f64 {
         let (tail, rest) = self.0.split_at(self.0.partition_point(|run| run.end as f64 <= count));
