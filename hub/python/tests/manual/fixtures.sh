@@ -361,8 +361,8 @@ videos() {
     ffmpeg -loglevel error -f lavfi -i testsrc=duration=1:size=64x64 -pix_fmt yuv420p videos/holiday.mov
 }
 
-film() {
-    ffmpeg -loglevel error -f lavfi -i testsrc2=duration=2.5:size=160x90:rate=24 -f lavfi -i sine=duration=2.5 film.mov
+clip() {
+    ffmpeg -loglevel error -f lavfi -i testsrc2=duration=2.5:size=160x90:rate=24 -f lavfi -i sine=duration=2.5 clip.mov
 }
 
 makefile() {
