@@ -2,11 +2,12 @@
 site_name: Forge Hub
 docs_dir: ../../docs
 hooks: [pages.py]
+extra_css: [style.css]
 
 theme:
   name: material
   font: false # The site loads nothing from other hosts.
-  features: [content.code.copy, navigation.footer, navigation.tabs, search.highlight]
+  features: [content.code.copy, navigation.footer, navigation.tabs, search.highlight, toc.integrate]
   palette:
     - media: "(prefers-color-scheme: light)"
       scheme: default
@@ -26,7 +27,11 @@ markdown_extensions:
       slugify: !!python/object/apply:pymdownx.slugs.slugify { kwds: { case: lower } }
 
 plugins:
-  - search
+  - search: # See also search.js, and the weights of pages in pages.py.
+      separator: '(?:[\s\-.,:;!?=/()\[\]{}"`''’]|&\w+;)+'
+      pipeline: [stopWordFilter, stemmer]
+      fields:
+        title: { boost: 3 } # With the default of 1000, one word in a heading outweighs all the others.
   - mkdocstrings:
       handlers:
         python:

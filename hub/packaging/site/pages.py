@@ -14,6 +14,18 @@ MANUAL = ROOT / "hub/docs"
 LINK = re.compile(r"\[(?P<text>[^\]]*)\]\((?!\w+:)(?P<path>[^)#]+)(?P<anchor>#[^)]*)?\)")
 #: Keeps a page out of the search, where source files would crowd out the manual.
 UNSEARCHED = "---\nsearch:\n  exclude: true\n---\n\n"
+#: The weight of a page in the search, by the first prefix that its path has. Other pages have 1.
+SEARCH_BOOSTS = {
+    "guides/": 2,
+    "tutorials/": 1.5,
+    "install.md": 1.5,
+    "reference/commands/": 0.7,
+    "reference/python.md": 0.7,
+    "reference/operations/": 0.3,
+    "architecture.md": 0.5,
+    "contributing.md": 0.5,
+    "changelog.md": 0.3,
+}
 
 #: The file in the repository that each copied page shows.
 sources: dict[str, Path] = {}
@@ -25,6 +37,7 @@ def on_files(files, config):
     generated = commands | operations | {"reference/python.md": "# Python API\n\n::: forge_hub\n"}
     for path, text in generated.items():
         files.append(File.generated(config, path, content=text))
+    files.append(File.generated(config, "style.css", abs_src_path=str(Path(__file__).with_name("style.css"))))
 
     sources.clear()
     for page in MANUAL.rglob("*.md"):
@@ -36,8 +49,9 @@ def on_files(files, config):
         files.append(File.generated(config, path, content=source_text(source), inclusion=InclusionLevel.NOT_IN_NAV))
 
     sections = navigation()
-    sections["Reference"] += ["reference/python.md", {"CLI options": sorted(commands)}, {"REST operations": [*operations]}]
-    config.nav = [{"Home": "README.md"}, *({title: pages} for title, pages in sections.items())]
+    sections["Reference"] += [{"CLI options": sorted(commands)}, {"REST operations": [*operations]}]
+    sections["Reference"].append("reference/python.md")
+    config.nav = [{title: pages} for title, pages in sections.items()]
     return files
 
 
@@ -45,7 +59,7 @@ def on_page_markdown(markdown, page, **_):
     """Redirect links that leave the manual to the copies of their files, or remove them if there is none."""
     uri = page.file.src_uri
     origin = sources.get(uri, MANUAL / uri)
-    if origin.suffix != ".md" or not origin.exists():
+    if origin.suffix not in (".md", ".ipynb") or not origin.exists():
         return markdown
 
     def redirect(link):
@@ -64,17 +78,48 @@ def on_page_markdown(markdown, page, **_):
     return LINK.sub(redirect, markdown).replace("[][] |", r"\[]\[] |")
 
 
+def on_page_content(html, page, **_):
+    """Rank guides and tutorials above the references in the search."""
+    uri = page.file.src_uri
+    boost = next((boost for prefix, boost in SEARCH_BOOSTS.items() if uri.startswith(prefix)), 1)
+    page.meta.setdefault("search", {"boost": boost})
+    return html
+
+
+def on_post_page(html, **_):
+    """Let inline code wrap after a comma, but not within an option such as `--cpus`."""
+
+    def protect(code):
+        text = re.sub(r"(?<!\S)(?=\S*-)[^\s,]{2,30}(?!\S)", r'<span class="unbroken">\g<0></span>', code[0])
+        return text.replace(",", ",<wbr>")
+
+    # In a code block, an empty span precedes the code.
+    return re.sub(r"(?<=<code>)(?<!</span><code>)[^<]+(?=</code>)", protect, html)
+
+
+def on_post_build(config):
+    """Add search.js to the theme's search worker, which has no setting for how it matches words."""
+    [worker] = Path(config.site_dir).glob("assets/javascripts/workers/search.*.min.js")
+    worker.write_bytes(Path(__file__).with_name("search.js").read_bytes() + worker.read_bytes())
+
+
 def navigation():
     """Return the pages under each heading of the manual's index. A page belongs to the first section that lists it."""
-    sections = {}
+    pages = ["README.md"]
+    sections = {"Home": pages}
+    title = "Home"
     listed = set()
-    for section in (MANUAL / "README.md").read_text().split("\n## ")[1:]:
-        title, _, text = section.partition("\n")
-        sections[title] = []
-        for link in LINK.finditer(text):
+    for line in (MANUAL / "README.md").read_text().splitlines():
+        if line.startswith("## "):
+            title = line.removeprefix("## ")
+            pages = sections[title] = []
+        elif group := re.fullmatch(r"\| (.+) \| \|", line):  # A table with a single heading is a group of pages.
+            pages = []
+            sections[title].append({group[1]: pages})
+        for link in LINK.finditer(line):
             if link["path"] not in listed and not link["path"].startswith(".."):
                 listed.add(link["path"])
-                sections[title].append(link["path"])
+                pages.append(link["path"])
     return sections
 
 
@@ -84,13 +129,31 @@ def source_page(file):
 
 def source_text(file):
     if file.suffix == ".md":
-        return UNSEARCHED + file.read_text()
+        # Markdown does not recognise a code block that has rustdoc's attributes.
+        return UNSEARCHED + re.sub(r"(?m)^```rust,.*", "```rust", file.read_text())
+    if file.suffix == ".ipynb":
+        return UNSEARCHED + "\n\n".join(map(cell_text, json.loads(file.read_text())["cells"]))
     return f"{UNSEARCHED}# {file.relative_to(ROOT)}\n\n``````{file.suffix[1:]}\n{file.read_text()}\n``````\n"
+
+
+def cell_text(cell):
+    """Return a cell of a notebook and its outputs, in Markdown."""
+    source = "".join(cell["source"])
+    if cell["cell_type"] == "markdown":
+        return source
+    blocks = [f"```python\n{source}\n```"]
+    for output in cell["outputs"]:
+        formats = output.get("data", {})
+        if "image/png" in formats:
+            blocks.append(f"![The cell's plot](data:image/png;base64,{formats['image/png'].strip()})")
+        elif lines := formats.get("text/plain", output.get("text")):
+            blocks.append(f"```text\n{''.join(lines)}\n```")
+    return "\n\n".join(blocks)
 
 
 def help_of(words):
     # The help shows the values of the variables that options default to, which must not be published.
-    environment = {"COLUMNS": "78"}
+    environment = {"COLUMNS": "100"}
     return subprocess.check_output([os.environ["FORGE"], *words, "--help"], env=environment, text=True)
 
 
