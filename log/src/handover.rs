@@ -66,6 +66,8 @@ pub enum VersionError {
         .found.release
     )]
     NotHandedOver { found: Version, own: Version },
+    #[error("this build cannot take over from release {found}, and has changed nothing: {reason}")]
+    CannotImport { found: Version, reason: String },
     #[error("cannot read the version of the data directory")]
     Io(#[from] io::Error),
 }
@@ -102,6 +104,14 @@ pub fn check_version(files: &Arc<dyn Files>, format: u8) -> Result<Option<Versio
         }
         Some(_) => Err(VersionError::TooOld { found, own }),
     }
+}
+
+/// Returns the bytes of the newest snapshot in `files`. Before an import, that is the handover point.
+///
+/// # Errors
+/// If the snapshots cannot be listed.
+pub fn newest_snapshot(files: &Arc<dyn Files>) -> io::Result<Option<impl io::Read + use<>>> {
+    Ok(snapshot::newest(files)?.map(|file| file.bytes()))
 }
 
 /// Returns the snapshot that the previous build received but could not install, if there is one.

@@ -46,7 +46,7 @@ mod witness;
 pub const RAFT_TARGET: &str = "openraft";
 
 pub use crate::backup::{BACKUP_FILES, BackupSegments, BackupWriter, Capture, Captured, restore};
-pub use crate::handover::{Handover, VersionError, check_version};
+pub use crate::handover::{Handover, VersionError, check_version, newest_snapshot};
 pub use crate::log::{
     AppendRejection, Appended, Fault, Log, MembershipError, NotReady, ReadBatch, ReadError, ReadFrame, SealedSegment,
     SnapshotBytes,

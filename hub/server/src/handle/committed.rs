@@ -241,11 +241,11 @@ pub(crate) fn load_as(snapshot: &mut dyn Read, format: u8) -> io::Result<World> 
 /// Decodes the state from a snapshot.
 ///
 /// # Errors
-/// Fails if the snapshot is malformed.
+/// If the snapshot is malformed, or has an unfinished job that this build cannot continue.
 pub fn decode(state: &mut dyn Read) -> io::Result<World> {
     let malformed = |error| io::Error::new(io::ErrorKind::InvalidData, format!("cannot decode the state: {error}"));
     let world: World = cbor::read(&mut BufReader::new(state)).map_err(malformed)?;
-    world.check_unfinished_jobs(&Registry).map_err(|error| io::Error::other(error.to_string()))?;
+    world.check_unfinished_jobs(&Registry).map_err(io::Error::other)?;
     Ok(world)
 }
 

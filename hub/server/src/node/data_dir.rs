@@ -2,9 +2,11 @@
 
 use super::NodeError;
 use super::config::{ConfigError, NodeFile};
+use crate::handle::committed;
 use crate::ingress::RestCa;
 use forge_log::files::{Files, RealFiles, private_folder, sync_folder};
-use forge_log::{OpenError, POISON_FILE};
+use forge_log::{OpenError, POISON_FILE, VersionError};
+use forge_projections::Incompatible;
 use std::fs::{self, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
@@ -117,8 +119,14 @@ pub fn check(dir: &Path) -> Result<(), DataDirError> {
 /// Checks that `format` can run or import the directory. Call it first, because opening a database modifies it.
 pub(super) fn check_version(dir: &Path, format: u8) -> Result<(), OpenError> {
     let files: Arc<dyn Files> = Arc::new(RealFiles::new(dir.join(LOG_DIR)));
-    forge_log::check_version(&files, format)?;
-    Ok(())
+    let Some(found) = forge_log::check_version(&files, format)? else { return Ok(()) };
+    let Some(mut snapshot) = forge_log::newest_snapshot(&files).map_err(OpenError::Store)? else { return Ok(()) };
+    let Err(error) = committed::load_as(&mut snapshot, format) else { return Ok(()) };
+    match error.downcast::<Incompatible>() {
+        Ok(reason) => Err(VersionError::CannotImport { found, reason: reason.to_string() }.into()),
+        // A corrupt snapshot is set aside when the log is opened.
+        Err(_) => Ok(()),
+    }
 }
 
 /// Guidance for the operator when a node cannot start or has stopped.
