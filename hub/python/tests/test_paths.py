@@ -144,3 +144,17 @@ def test_retry_of_a_command_replaces_partial_files_unless_they_were_edited(lab, 
             retry.result()
     assert Path("out").read_text().strip() == retry.id
     assert Path("edited").read_text() == "mine"
+
+
+@pytest.mark.parametrize("client", ["cli", "python"])
+def test_declared_output_replaces_its_earlier_version_but_no_other_unsent_file(lab, monkeypatch, client):
+    Path("project").mkdir()
+    monkeypatch.chdir("project")
+    lab.sh("mkdir out; printf 'out\\nnotes\\n.notes.csv' > .forgeignore; echo old | tee out/a notes .notes.csv")
+    command = ["sh", "-c", "mkdir out; echo new | tee out/a notes .notes.csv b.csv"]
+    with forge_hub.Client() as hub, pytest.warns(forge_hub.ForgeWarning, match="notes"):
+        if client == "cli":
+            Cli(lab).forge("run", "--workdir=.", "--output=out", "--output=*.csv", "--", *command)
+        else:
+            hub.options(workdir=".", outputs=["out", "*.csv"]).run(command).result()
+    assert [Path(name).read_text() for name in ("out/a", "notes", ".notes.csv")] == ["new\n", "old\n", "old\n"]

@@ -96,7 +96,7 @@ def save(
 ) -> None:
     """Save each path on which the tasks agree, and put the versions of the others into their tasks' folders.
 
-    A local file is replaced only if it is as it was `sent`. `declared` has the outputs that the user has named here.
+    A local file is replaced only if it is as it was `sent`, or if it was not sent and is `declared` as an output.
     For a colleague's job, `sent` is None: it replaces nothing, and creates hidden names only in an empty folder.
     """
     versions: dict[str, list[Change]] = defaultdict(list)
@@ -120,7 +120,7 @@ def save(
     for path, each in versions.items():
         if not differing.isdisjoint([path, *parents(path)]):
             diverted += each
-        elif _is_free(folder, path, each[0].entry, sent.get(path)):
+        elif _is_free(folder, path, each[0].entry, sent.get(path), declared):
             placed[path] = each[0].entry
         else:
             kept.append(path)
@@ -128,7 +128,7 @@ def save(
     refused = []
     for task_folder, entry in diverted:
         path = f"{task_folder}/{entry['path']}"
-        if _is_free(folder, path, entry, sent.get(path)) and not _collides(path, entry, placed, folders):
+        if _is_free(folder, path, entry, sent.get(path), declared) and not _collides(path, entry, placed, folders):
             placed[path] = entry
         else:
             refused.append(path)
@@ -224,8 +224,8 @@ def _collides(path: str, entry: Entry, placed: Mapping[str, Entry], folders: set
     return _contents(placed.get(path, entry)) != _contents(entry)
 
 
-def _is_free(folder: Path, path: str, entry: Entry, sent: Entry | None) -> bool:
-    """Return whether saving an entry loses nothing but what was sent."""
+def _is_free(folder: Path, path: str, entry: Entry, sent: Entry | None, declared: Sequence[str]) -> bool:
+    """Return whether saving an entry loses nothing but what was sent, or an earlier version of a declared output."""
     for parent in parents(path):
         if (folder / parent).is_symlink() or (folder / parent).is_file():
             return False
@@ -235,7 +235,10 @@ def _is_free(folder: Path, path: str, entry: Entry, sent: Entry | None) -> bool:
         return sent is not None and sent["type"] == "link" and _saving.has(target, sent)
     if not os.path.lexists(target) or _saving.has(target, entry):
         return True
-    if sent is None or "folder" in (sent["type"], entry["type"]):
+    if sent is None:
+        is_file = target.is_file() and not target.is_symlink()
+        return is_file and entry["type"] != "folder" and _saving.is_declared(entry["path"], declared)
+    if "folder" in (sent["type"], entry["type"]):
         return False
     return target.is_symlink() == (sent["type"] == "link") and _saving.has(target, sent)
 

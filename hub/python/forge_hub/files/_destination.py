@@ -39,8 +39,9 @@ class WorkdirDestination:
                 changes = [Change(name, {**entry, "saved_path": entry["path"]}) for name, entry in changes]
             versions = {(name, entry["path"], entry["digest"]) for name, entry in changes}
             # A retry repeats the results of earlier tasks, which must not replace what the user has made of them.
-            for _, path, _ in versions & self._saved_versions:
-                sent.pop(path, None)
+            for name, entry in changes:
+                if (name, entry["path"], entry["digest"]) in self._saved_versions:
+                    sent[entry["path"]] = entry
             try:
                 _changes.save(transport, self._folder, changes, sent, self._declared)
             except ConflictError as error:

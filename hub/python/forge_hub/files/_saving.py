@@ -111,9 +111,14 @@ def _protected_part(folder: Path, path: str, declared: Sequence[str]) -> str | N
     """Describe the part of a path that the user would have had to name, because a file there may run as the user."""
     if part := version_control_part(folder, path, declared):
         return part
-    if declared and path.startswith(".") and not any(each[0].startswith(".") for each in patterns_for(path, declared)):
+    if declared and path.startswith(".") and not is_declared(path, declared):
         return f"`{path.partition('/')[0]}` (hidden)"
     return None
+
+
+def is_declared(path: str, declared: Sequence[str]) -> bool:
+    """Return whether a declared output covers a path. For a hidden path, it has to start with a dot."""
+    return any(parts[0].startswith(".") or not path.startswith(".") for parts in patterns_for(path, declared))
 
 
 def patterns_for(path: str, declared: Sequence[str]) -> list[list[str]]:

@@ -1,7 +1,8 @@
 //! Brings back what tasks have changed in their copies of a working directory.
 //!
-//! A change goes to its own path if all tasks agree on it, and it replaces nothing but what was sent. Otherwise it goes
-//! into its task's folder. The Python client has the same rule, and `tests/paths` has the fixtures for both.
+//! A change goes to its own path if all tasks agree on it, and it replaces nothing but what was sent or declared as an
+//! output. Otherwise it goes into its task's folder. The Python client has the same rule, and `tests/paths` has the
+//! fixtures for both.
 
 use super::names::{holds, parents};
 use super::{DOWNLOADS_MAX, Save};
@@ -50,8 +51,9 @@ impl Sent {
         false
     }
 
-    /// Returns whether an output's place below `root` is free, or holds either what was sent or the output itself.
-    pub fn has_room(&self, root: &Path, output: &TaskOutput) -> bool {
+    /// Returns whether an output's place below `root` is free, or holds either what was sent or the output itself. An
+    /// output that `is_declared` also replaces a file that was not sent, such as its version from an earlier run.
+    pub fn has_room(&self, root: &Path, output: &TaskOutput, is_declared: bool) -> bool {
         let is_blocked = |folder: &str| root.join(folder).symlink_metadata().is_ok_and(|found| !found.is_dir());
         if parents(&output.saved_path).any(is_blocked) {
             return false;
@@ -61,7 +63,11 @@ impl Sent {
         if output.entry.r#type == FileType::Folder {
             return found.is_dir();
         }
-        self.0.get(&output.saved_path).is_some_and(|sent| holds(&local, sent)) || holds(&local, &output.entry)
+        let is_replaceable = match self.0.get(&output.saved_path) {
+            Some(sent) => holds(&local, sent),
+            None => is_declared && found.is_file(),
+        };
+        is_replaceable || holds(&local, &output.entry)
     }
 }
 

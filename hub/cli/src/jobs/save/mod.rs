@@ -61,7 +61,7 @@ pub struct Save {
     bucket: Option<(Bucket, tempfile::TempDir)>,
     /// The `--output` patterns whose matches may replace local files. `None` for [`Existing::Keep`].
     declared: Option<Vec<Pattern>>,
-    /// The job's input files, if it has a working directory. Only those may then be replaced.
+    /// The job's input files, if it has a working directory. Only those and declared outputs may then be replaced.
     sent: Option<Sent>,
     /// Whether undeclared, hidden names may be saved at the top: the folder was empty, or the user's own job ran in it.
     allows_hidden: bool,
@@ -170,10 +170,9 @@ impl Save {
 
     /// Returns whether an output may take the place of what is at its `saved_path`.
     fn may_replace(&self, output: &TaskOutput) -> bool {
-        match &self.sent {
-            Some(sent) => sent.has_room(self.local_path(), output),
-            None => self.declared.is_some(),
-        }
+        let Some(sent) = &self.sent else { return self.declared.is_some() };
+        let is_declared = names::is_declared(self.declared.as_deref().unwrap_or_default(), &output.entry.path);
+        sent.has_room(self.local_path(), output, is_declared)
     }
 
     /// Saves the outputs of some tasks.

@@ -47,6 +47,12 @@ pub fn check(declared: Option<&[Pattern]>, task: u32, output: &TaskOutput) -> io
     Ok(())
 }
 
+/// Returns whether a pattern matches a path. For a hidden path, the pattern has to start with a dot.
+pub fn is_declared(declared: &[Pattern], path: &str) -> bool {
+    let covers = |pattern: &Pattern| pattern.as_str().starts_with('.') || !path.starts_with('.');
+    declared.iter().any(|pattern| pattern.matches(path) && covers(pattern))
+}
+
 /// Checks that a change to a working directory may be saved below `root`. A protected name has to be `declared`.
 pub fn check_change(
     declared: &[Pattern],
