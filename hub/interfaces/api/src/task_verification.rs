@@ -61,12 +61,17 @@ pub fn describe_undecided(disputes: &Disputes) -> Vec<String> {
             continue;
         }
         let (agreeing, differing): (Vec<_>, Vec<_>) = dispute.results.iter().partition(|run| run.agrees_with_first);
+        // The differences are those of the first result that disagrees.
+        let (compared, others) = differing.split_at(differing.len().min(1));
         let mut line =
-            format!("task {} differs between {} and {}", dispute.task, machines(&agreeing), machines(&differing));
+            format!("task {} differs between {} and {}", dispute.task, machines(&agreeing), machines(compared));
         let mut differences = Vec::from_iter(dispute.outcomes.clone());
         differences.extend(dispute.differences.iter().map(product_name));
         if !differences.is_empty() {
             line += &format!(": {}", differences.join(", "));
+        }
+        if !others.is_empty() {
+            line += &format!("; it also differs on {}", machines(others));
         }
         lines.push(line);
     }

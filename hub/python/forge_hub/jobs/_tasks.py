@@ -252,12 +252,17 @@ class Recheck(TaskJob[list[dict[str, Any]]]):
 
 def _describe_dispute(dispute: Mapping[str, Any]) -> str:
     agreeing = machine_names(run for run in dispute["results"] if run["agrees_with_first"])
-    differing = machine_names(run for run in dispute["results"] if not run["agrees_with_first"])
+    differing = [run for run in dispute["results"] if not run["agrees_with_first"]]
     differences = [dispute["outcomes"]] if dispute.get("outcomes") else []
     for each in dispute["differences"]:
         differences.append(f"{each['product']} `{each['name']}`" if each["name"] else each["product"])
-    line = f"task {dispute['task']} differs between {agreeing} and {differing}"
-    return f"{line}: {', '.join(differences)}" if differences else line
+    # The differences are those of the first result that disagrees.
+    line = f"task {dispute['task']} differs between {agreeing} and {machine_names(differing[:1])}"
+    if differences:
+        line += f": {', '.join(differences)}"
+    if len(differing) > 1:
+        line += f"; it also differs on {machine_names(differing[1:])}"
+    return line
 
 
 def _read_log(transport: Transport, path: str, stream: str, offset: int = 0, only: int | None = None) -> str:
