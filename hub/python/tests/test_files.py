@@ -6,10 +6,12 @@ import glob
 import importlib
 import json
 import os
+import subprocess
 from pathlib import Path
 
 import numpy
 import pytest
+from cluster import FORGE
 
 from forge_hub import CallError, Client, ConflictError, ForgeError, ForgeWarning, InvalidRequestError, PythonJob
 from forge_hub.files import _saving
@@ -158,6 +160,8 @@ def test_output_that_is_missing_or_leads_outside_fails_its_call(hub: Client) -> 
 def test_files_that_do_not_travel_are_reported(hub: Client) -> None:
     job = hub.submit(lambda: Path("lost.csv").touch()).wait()
     assert hub.request("GET", f"/v1/jobs/{job.id}/tasks/0")["discarded"]["names"] == ["lost.csv"]
+    access = {**os.environ, "FORGE_URL": hub.url, "FORGE_KEY": hub.key}
+    assert "`lost.csv`" in subprocess.check_output([FORGE, "job", "show", job.id], env=access, text=True)
     with pytest.warns(ForgeWarning, match="several calls wrote `same`"):
         hub.options(outputs="same").map(Path("same").write_text, "xyz")
     assert [Path(path).read_text() for path in ("same", "0/same", "1/same", "2/same")] == list("zxyz")

@@ -4,7 +4,6 @@ use super::rows;
 use crate::session::Session;
 use crate::terminal::fail::Failure;
 use crate::terminal::output::{self, Format};
-use forge_adapters::command;
 use forge_api::job::Job;
 use forge_api::remedy::Suggestion;
 use forge_api::task::{Task, TaskSummary};
@@ -13,7 +12,7 @@ use forge_api::task::{Task, TaskSummary};
 pub async fn summary(session: &Session, job: &Job) -> Result<TaskSummary, Failure> {
     let tasks = job.tasks().unwrap_or_default();
     let has_failures = tasks.failed > 0 || job.provisional_failures.is_some() || !job.set_aside.is_empty();
-    if has_failures || (tasks.succeeded > 0 && job.kind == command::KIND) {
+    if has_failures || tasks.succeeded > 0 {
         return rows::summary(&session.client, &job.id).await;
     }
     Ok(TaskSummary::default())
