@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from cluster import Cluster
 
 import forge_hub
 
@@ -124,6 +125,12 @@ def test_failure_names_the_option_for_what_it_lacked(
     with pytest.raises(forge_hub.JobFailedError) as raised:
         hub.run(["sh", "-c", 'echo "$0" >&2; exit 1', error], each={"n": [1, 2]}).result()
     assert str(raised.value).count(option) == 1
+
+
+def test_cli_does_not_take_a_module_that_was_sent_for_a_package(lab: Cluster) -> None:
+    lab.sh("mkdir -p study/bin study/model; echo 'import model' > study/bin/fit.py; touch study/model/__init__.py")
+    assert "`--env PYTHONPATH=.`" in lab.sh("forge run --workdir study -- python3 bin/fit.py", code=1)
+    lab.sh("forge run --workdir study --env PYTHONPATH=. -- python3 bin/fit.py")
 
 
 def test_checkpoint_can_be_downloaded_resumed_and_ignored(hub: forge_hub.Client) -> None:

@@ -101,6 +101,10 @@ impl Evidence {
                 }
             }
         }
+        let package = PathBuf::from(module.replace('.', "/"));
+        if self.sent.iter().any(|sent| sent.starts_with(&package) || *sent == package.with_extension("py")) {
+            return Some(format!("`{module}` was sent, but is not on Python's path; add `--env PYTHONPATH=.`"));
+        }
         Some(format!("tasks lack the module `{module}`; name its package or your requirements file with `--packages`"))
     }
 
