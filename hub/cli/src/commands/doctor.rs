@@ -19,9 +19,9 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 pub const HELP: &str = "Examples:
-  forge doctor                              this machine, its agents and the current context
-  FORGE_AGENT_TOKEN=fa_… forge doctor       before a machine joins; the token is not used up
-  forge doctor --data DIR --volume ref=/lab an enrolled agent, with the flags that it runs with
+  forge doctor                                this machine, its agents and the current context
+  FORGE_AGENT_TOKEN=fa_… forge doctor         before a machine joins; the token is not used up
+  forge doctor --data DIR --volume ref=/lab   an enrolled agent, with its own flags
 
 Run it as the agent's user. It changes nothing, and is safe beside a running agent.
 Exit codes: 0 no errors, 1 an error on this machine, 8 an error only on the way to the hub.";

@@ -46,8 +46,8 @@ pub enum Verb {
   forge project set ocean --retention 30d
   forge project set ocean --allow-provider acme
 
-An allowed provider can read the project's programs and inputs, and their results are not
-verified. The owner of each agent has to agree too, with `forge agent run --allow-project PROJECT`.")]
+An allowed provider can read the project's programs and inputs, and their results are verified only
+with --verify. Each agent's owner has to agree too, with `forge agent run --allow-project PROJECT`.")]
     Set {
         /// Project ID or name
         id: String,

@@ -42,7 +42,7 @@ pub struct Lifecycle {
     /// Read the enrolment token from a file
     #[arg(long, env = "FORGE_AGENT_TOKEN_FILE", value_name = "FILE", conflicts_with = "token")]
     token_file: Option<PathBuf>,
-    /// Exit after this long without a shard, or without having reached the hub [default: 1m]
+    /// Exit after this long without a shard, or without having reached the hub; without a value, 1m
     #[arg(long, value_name = "DURATION", num_args = 0..=1, default_missing_value = "1m", value_parser = duration)]
     exit_when_idle: Option<Duration>,
     /// Drain in time to be gone this long after starting, e.g. 4h or 3h55m [default: the end of the Slurm job]

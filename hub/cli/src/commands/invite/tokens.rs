@@ -20,7 +20,7 @@ pub struct TokenOptions {
     /// Name that identifies the token in `forge invite list`
     #[arg(long)]
     name: Option<String>,
-    /// Make the agent an anchor, whose results are always trusted; only for machines that you operate
+    /// Make the agent an anchor, which decides disputes over built-in kinds; only for machines that you operate
     #[arg(long)]
     anchor: bool,
 }

@@ -29,7 +29,7 @@ const RUN_HELP: &str = "Examples:
   forge pool run kubernetes --max 50 --cpus 4 --memory 16GiB --image registry.example.org/forge-hub
   forge pool run ssh node1 node2 node3
 
-Unless you name a provider or use its key, the machines run your own project's programs.
+Without a provider, its key or --allow-project, the machines run your own project's programs.
 SIGTERM or Ctrl-C cancels pending machines. Running ones leave once they are idle.";
 
 const INSTALL_HELP: &str = "\

@@ -54,7 +54,7 @@ Without --each, logs keep 256 MiB, and the exit code is the program's, or 123 (o
 125 (forge failed) or 127 (could not start).
 
 With --verify, other machines run tasks again and compare what they produce, so the program must be deterministic. \
-Its stdout and files appear once the whole job has been verified.
+Its stdout and files appear once the whole job has been verified; `forge logs` shows unverified output.
 
 Ctrl-C leaves the job running. Afterwards, see `forge logs last`, `forge cancel last` and \
 `forge job retry last --failed`.";
