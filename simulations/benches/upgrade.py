@@ -1,6 +1,6 @@
 """An upgrade between cluster formats, on three nodes that are 150 ms apart, have 5 Mbit/s uplinks and hold many jobs.
 
-Usage: FORGE=OLD FORGE_NEXT=NEW python3 upgrade.py [JOBS]
+Usage: OLD_FORGE=OLD FORGE=NEW python3 upgrade.py [JOBS]
 
 Prints one JSON line with the longest write during the upgrade, and the median write before it. Fails if a write fails or
 is applied twice, if a job is lost, or if a running task starts again. For the requirements, see wan.py.
@@ -21,7 +21,7 @@ import wan
 
 from cluster import wait_until
 
-NEXT = os.path.abspath(os.environ["FORGE_NEXT"])
+OLD = os.path.abspath(os.environ["OLD_FORGE"])
 CONNECTIONS = 50
 REFUSALS_MAX = 100
 # The agent is too small for this job, so it stays queued.
@@ -31,7 +31,7 @@ LONG_TASK = "echo started >> shared/starts; until [ -e shared/done ]; do sleep 0
 
 class InstalledCluster(wan.WideAreaCluster):
     def binary(self, name):
-        return wan.FORGE if name == "agent" else self.folder / "forge"
+        return OLD if name == "agent" else self.folder / "forge"
 
 
 def install(binary):
@@ -83,7 +83,7 @@ def start_long_task(cluster):
     Path("shared").mkdir()
     Path("shared").chmod(0o777)
     cluster.add_agent("agent", f"--volume=shared={cluster.folder}/shared:rw")
-    cluster.spawn("client", [wan.FORGE, "run", "--volume", "shared:rw", "--", "sh", "-c", LONG_TASK])
+    cluster.spawn("client", [OLD, "run", "--volume", "shared:rw", "--", "sh", "-c", LONG_TASK])
     wait_until(Path("shared/starts").exists, "the task to start")
     return cluster.processes["client"]
 
@@ -91,7 +91,7 @@ def start_long_task(cluster):
 def main(cluster, nodes, job_count=9000):
     client = wan.Host("client")
     wan.Host("agent", rtt=75)
-    install(wan.FORGE)
+    install(OLD)
     cluster.start(len(nodes))
     forge(client, "project", "create", "counter")
     task = start_long_task(cluster)
@@ -102,7 +102,7 @@ def main(cluster, nodes, job_count=9000):
         node.up = 5
     before = [timed_write(client) for _ in range(10)]
     old_releases = releases(client)
-    install(NEXT)
+    install(wan.FORGE)
     during = []
     with ThreadPoolExecutor() as thread:
         upgrade = thread.submit(forge, client, "cluster", "upgrade", "--yes")

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the host matrix in a virtual machine, with the binary $FORGE. See README.md.
+# Runs the host matrix in a virtual machine, with the binary $FORGE, after an upgrade from $OLD_FORGE. See README.md.
 #   check.sh [STEP…]   runs only these steps, in a machine that `vm.sh start` has booted, and leaves it running
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
@@ -12,7 +12,7 @@ step_install() {
     cp -r "$here"/{expect.sh,guest.sh,probe.py} "$here/../../hub/python/forge_hub" "$scratch/hosts"
     "$("$here/../python" "$here/../../hub/python/requirements-test.txt")" -m pip install --quiet --no-compile \
         --target "$scratch/hosts" --python-version 3.13 --only-binary :all: blake3 cloudpickle packaging tqdm urllib3 &&
-        mv "$(vm deb)" "$scratch/hosts" && vm put "$scratch/hosts" /opt && as root install_package
+        mv "$(FORGE=${OLD_FORGE:-$FORGE} vm deb)" "$scratch/hosts" && vm put "$scratch/hosts" /opt && as root install_package
 }
 step_packaged() { as root packaged; }
 step_ubuntu() { as root ubuntu; }
@@ -20,7 +20,8 @@ step_login() { as root only_other_agents && as ben login_shell; }
 step_user() { as anna install_services && as anna user_service; }
 step_reboot() { as root start_long_tasks && vm reboot && as root back_at_work; }
 step_upgrade() {
-    vm put "$(FORGE=${FORGE_NEXT:-$FORGE} vm deb)" /opt/hosts && as root start_long_tasks && as root upgrade_package
+    vm put "$(vm deb)" /opt/hosts && as anna install_services && as root start_long_tasks && as root upgrade_package &&
+        as anna uninstall_services
 }
 step_pool() { as root pool_service; }
 step_uninstall() { as anna uninstall_services; }
@@ -38,7 +39,7 @@ if [ $# = 0 ]; then
     vm reset
     vm start
     step_install
-    set -- packaged ubuntu login user reboot upgrade uninstall pool
+    set -- upgrade packaged ubuntu login user reboot uninstall pool
 fi
 failed=()
 for step; do

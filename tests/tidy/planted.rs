@@ -1,4 +1,4 @@
-//! Checks that our patches still apply: the bugs in `simulations/planted`, and the second build of the upgrade rehearsal.
+//! Checks that the patches in `simulations/planted` still apply.
 
 use crate::tree::TREE;
 use crate::{Violation, assert_none};
@@ -43,12 +43,4 @@ fn every_planted_bug_applies() {
     }
     assert!(!patched.is_empty(), "no patches were found");
     assert_none(violations);
-}
-
-#[test]
-fn next_format_patch_applies() {
-    let patch = TREE.file("tests/upgrade/next-format.patch").expect("the patch exists");
-    let mut patched = BTreeMap::new();
-    assert_none(apply(&patch.path, &patch.text, &mut patched));
-    assert!(!patched.is_empty(), "the patch changes no file");
 }

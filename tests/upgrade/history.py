@@ -67,7 +67,8 @@ class History:
         check_nothing_ran_twice()
 
     def check_built_in_kind(self):
-        """Repeat the estimate, which must have the same bits."""
+        """Repeat the estimate, which must have the same mean although its kind has changed."""
         job = self._cluster.forge(ESTIMATE)
         self._cluster.forge(f"job wait {job}")
-        assert self._read_result(job, NEW) == self._result, "the result differs"
+        result = self._read_result(job, NEW)
+        assert result["mean"] == self._result["mean"], f"{self._result} has become {result}"

@@ -1,7 +1,8 @@
-"""The scenarios of the rehearsal. Start this with check.sh."""
+"""The scenarios of an upgrade. Start this with check.sh."""
 
 import functools
 import hashlib
+import itertools
 import json
 import subprocess
 import sys
@@ -10,85 +11,90 @@ from pathlib import Path
 from cluster import wait_until
 from history import History
 from installation import NEW, OLD, InstalledCluster
-from mishaps import cancelled, straggler
+from mishaps import cancelled, check_blocked, straggler
+from pool import pool
 from scenario import run
 from traffic import TASK_OPTIONS, traffic, wait_for_calls
+from unfinished import CHANGED_KINDS, half_finished_jobs, job_of_changed_kind
 
 #: The exit code of `forge audit verify` if it has found no fault, but needs another release for some events.
 PARTLY_VERIFIED = 10
-#: The major version that next-format.patch gives its release.
-PATCHED_RELEASE_PREFIX = "99."
 
 
-def restart(cluster, name="n1"):
+def reinstall(cluster, name):
     cluster.install(name, NEW)
     cluster.stop(name)
     cluster.resume(name)
-
-
-def command(cluster):
-    for node in cluster.nodes:
-        cluster.install(node, NEW)
-    cluster.forge("cluster upgrade --yes", binary=NEW, seconds=180)
 
 
 def digests(folder):
     return {path: hashlib.sha256(path.read_bytes()).digest() for path in Path(folder).rglob("*") if path.is_file()}
 
 
-def check_refusal(cluster, binary, needed):
-    """Check that `binary` leaves the directory of n1 alone, and names the release of the binary `needed`."""
+def check_refusal(binary, reason):
+    """Check that `binary` leaves the directory of n1 alone, and gives this reason."""
     before = digests("n1")
     done = subprocess.run([binary, "hub", "start", "--data", "n1"], capture_output=True, text=True, timeout=60)
-    assert done.returncode != 0 and cluster.release(needed) in done.stderr, done
+    assert done.returncode != 0 and reason in done.stderr, done
     changed = {path for path, _ in before.items() ^ digests("n1").items()}
     assert not changed, f"a refused start has changed {changed}"
 
 
+def restart(cluster):
+    with job_of_changed_kind(cluster) as job:
+        cluster.stop("n1")
+        check_refusal(NEW, f"job {job} ")
+        cluster.resume("n1")
+    reinstall(cluster, "n1")
+
+
 def crash(cluster):
     cluster.kill("n1")
-    check_refusal(cluster, NEW, needed=OLD)
+    check_refusal(NEW, cluster.release(OLD))
     cluster.resume("n1")
-    restart(cluster)
+    reinstall(cluster, "n1")
+
+
+def command(cluster):
+    for node in cluster.nodes:
+        cluster.install(node, NEW)
+    with job_of_changed_kind(cluster) as job:
+        check_blocked(f"job {job} ")
+    plan = cluster.json("cluster upgrade --dry-run")
+    assert set(plan["incompatible_kinds"]) == CHANGED_KINDS, plan
+    cluster.forge("cluster upgrade --yes", binary=NEW, seconds=180)
 
 
 def check_releases(cluster):
     cluster.wait_until_healthy()
     nodes = {member["version"] for member in cluster.members().values()}
     assert nodes == {cluster.release(NEW)}, f"the nodes run {nodes}"
-    agents = {agent["release"] for agent in cluster.get("/v1/agents")["data"]}
+    agents = {agent["release"] for agent in cluster.get("/v1/agents")["data"] if agent["region"] != "pool"}
     assert agents == {cluster.release(OLD)}, f"the agents run {agents}"
 
 
-def check_new_event(cluster):
-    """The patch's event reports its state field, which starts from the default."""
-    events = cluster.get("/v1/events?type=import.counted")["data"]
-    assert [event["data"] for event in events] == [{"count": 1}], events
-    listing = cluster.forge("audit events --type import.counted", binary=OLD)
-    assert "Import counted" in listing, f"the old client shows {listing!r}"
-
-
 def check_new_option(cluster):
-    """A job with the patch's option waits for a new agent, while a later job overtakes it on the old ones."""
-    script = 'echo "$LUCKY_NUMBER" >> shared/lucky'
-    line = f"run --detach -o id --allow-wait --lucky-number 7 --each i=1..8 {TASK_OPTIONS} -- sh -c '{script}' {{i}}"
+    """A job with an option of the new release waits for a new agent, while a later job overtakes it on the old ones."""
+    Path("project").mkdir()
+    Path("project/name").write_text("project\n")
+    script = "cat name >> shared/names"
+    line = f"run --detach -o id --allow-wait --workdir project --each i=1..8 {TASK_OPTIONS} -- sh -c '{script}' {{i}}"
     job = cluster.forge(line, binary=NEW)
     cluster.forge(f"run {TASK_OPTIONS} -- true")
     explanation = cluster.forge(f"explain {job}")
-    assert "lucky" in explanation, f"the explanation omits the option: {explanation}"
-    assert not Path("shared/lucky").exists(), "an old agent has run the job"
-    restart(cluster, "a2")
+    assert "workdir" in explanation, f"the explanation omits the option: {explanation}"
+    assert not Path("shared/names").exists(), "an old agent has run the job"
+    reinstall(cluster, "a2")
     cluster.forge(f"job wait {job}")
-    assert Path("shared/lucky").read_text() == "7\n" * 8, "a task has run without the option"
+    assert Path("shared/names").read_text() == "project\n" * 8, "a task has run without its folder"
     events = cluster.get(f"/v1/events?subject={job}&type=shard.assigned")["data"]
     assert len({event["data"]["agent"] for event in events}) == 1, f"the old agent was offered a task: {events}"
 
 
 def check_mixed_agents(cluster):
-    """An agent keeps its data directory through an upgrade, and both releases' agents run the new client's jobs."""
-    restart(cluster, "a2")
-    for agent in ("a1", "a2"):
-        cluster.forge(f"run --region {agent} {TASK_OPTIONS} -- true", binary=NEW)
+    """The agents of both releases run the jobs of both clients."""
+    for agent, client in itertools.product(("a1", "a2"), (OLD, NEW)):
+        cluster.forge(f"run --region {agent} {TASK_OPTIONS} -- true", binary=client)
 
 
 def check_audit(cluster, export):
@@ -132,7 +138,10 @@ def check_restore(cluster, history, backup, node):
 def upgrade(node_count, switch, cluster, report):
     cluster.start(node_count)
     history = History(cluster)
-    with traffic(cluster, report):
+    if switch is not command:
+        # The node is down for as long as its operator takes, and a new command would give up after a few seconds.
+        cluster.variables["FORGE_WAIT_FOR_HUB"] = "1"
+    with pool(cluster, report), half_finished_jobs(cluster, report), traffic(cluster, report):
         cluster.forge("backup create old-backup")
         switch(cluster)
     with report.checking("the releases"):
@@ -141,14 +150,10 @@ def upgrade(node_count, switch, cluster, report):
         history.check()
     with report.checking("--reuse"):
         history.check_reuse()
-    if cluster.release(NEW).startswith(PATCHED_RELEASE_PREFIX):
-        with report.checking("the new event"):
-            check_new_event(cluster)
-        with report.checking("the new option"):
-            check_new_option(cluster)
-    else:
-        with report.checking("agents of both releases"):
-            check_mixed_agents(cluster)
+    with report.checking("a new option"):
+        check_new_option(cluster)
+    with report.checking("agents of both releases"):
+        check_mixed_agents(cluster)
     # One agent has been upgraded by now. The old ones get no work of a kind that has changed.
     with report.checking("a built-in kind"):
         history.check_built_in_kind()
@@ -159,7 +164,7 @@ def upgrade(node_count, switch, cluster, report):
     cluster.forge("backup create new-backup", binary=NEW)
     cluster.kill_all()
     with report.checking("a downgrade"):
-        check_refusal(cluster, OLD, needed=NEW)
+        check_refusal(OLD, cluster.release(NEW))
     for backup, node in [("old-backup", "n5"), ("new-backup", "n6")]:
         with report.checking(f"restoring {backup}"):
             check_restore(cluster, history, backup, node)
@@ -167,6 +172,8 @@ def upgrade(node_count, switch, cluster, report):
 
 def rolling(cluster, report):
     """Restart the nodes one at a time, as for a release of the same format. Calls must finish while each is away."""
+    for node in ("n1", "n2", "n3"):
+        cluster.install(node, NEW)
     cluster.start(3)
     with traffic(cluster, report):
         for node in cluster.nodes:
@@ -175,7 +182,7 @@ def rolling(cluster, report):
             cluster.resume(node)
             cluster.wait_until_healthy()
     cluster.forge("audit export all.forge")
-    cluster.forge("audit verify all.forge")
+    cluster.forge("audit verify all.forge", binary=NEW)
 
 
 SCENARIOS = {

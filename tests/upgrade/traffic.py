@@ -29,6 +29,11 @@ def check_nothing_ran_twice():
     assert not repeated, f"{repeated} started more than once"
 
 
+def check_exit(cluster, client):
+    code = cluster.processes[client].wait(90)
+    assert code == 0, f"it exited with {code}: {cluster.log(client)[-600:]}"
+
+
 def balance(cluster, project):
     """Return a project's balance in credits."""
     projects = cluster.get("/v1/projects", cluster.nodes[0])["data"]
@@ -77,8 +82,7 @@ def traffic(cluster, report):
         report.note(f"the longest pause between {len(times)} writes was {pause:.1f} s")
     for client in ("command", "executor"):
         with report.checking(f"the {client}"):
-            code = cluster.processes[client].wait(90)
-            assert code == 0, f"it exited with {code}: {Path(f'{client}.log').read_text()[-600:]}"
+            check_exit(cluster, client)
     with report.checking("the long task's output"):
         printed = Path("command.out").read_text()
         assert printed == "began\nended\n", f"it printed {printed!r}"

@@ -1,0 +1,104 @@
+"""Jobs that have not ended when the upgrade begins: one of each unchanged kind, and one of a changed kind."""
+
+import contextlib
+import sys
+from pathlib import Path
+
+import numpy as np
+from cluster import wait_until
+from history import check_sweep
+from installation import OLD, OLD_PYTHONPATH
+from traffic import TASK_OPTIONS, check_exit, check_nothing_ran_twice
+
+#: The kinds whose jobs the new release cannot continue.
+CHANGED_KINDS = {"cat_model", "climate_pca", "ffmpeg", "monte_carlo"}
+#: Three of eight tasks finish before the upgrade, two run through it, and three are queued. The same goes for calls.py.
+HALF = """echo started >> shared/half-$0.starts
+until [ $0 -le 3 ] || [ -e shared/second-half ]; do sleep 0.2; done
+echo $0 > $0.txt
+"""
+BUILT_IN_JOBS = {
+    "blas": "submit blas op=cholesky A=@a.npy tile=[4,4]",
+    "null": "submit null shards=100 sleep_us=100000",
+}
+
+
+def assignment_count(cluster, job):
+    """Count the shards that a job has assigned since the last upgrade."""
+    query = f"/v1/events?subject={job}&type=shard.assigned"
+    page = cluster.get(query)
+    events = page["data"]
+    while page.get("next_page_token"):
+        page = cluster.get(f"{query}&page_token={page['next_page_token']}")
+        events += page["data"]
+    return sum(last - first + 1 for event in events for first, last in event["data"]["shards"])
+
+
+def pause_midway(cluster, line):
+    """Submit a job, and pause it once some of its shards have finished."""
+    job = cluster.forge(f"{line} --max-concurrency 1 --verify none --detach -o id")
+    wait_until(lambda: cluster.get(f"/v1/jobs/{job}")["progress"]["succeeded"] >= 2, f"{job} to make progress")
+    cluster.forge(f"job pause {job}")
+    wait_until(lambda: cluster.get(f"/v1/jobs/{job}")["progress"]["running"] == 0, f"{job} to come to rest")
+    return job
+
+
+def finish(cluster, job):
+    cluster.forge(f"job resume {job}")
+    cluster.forge(f"job wait {job}")
+
+
+@contextlib.contextmanager
+def job_of_changed_kind(cluster):
+    """Yield the ID of a job that is half finished within the block, and ends after it."""
+    job = pause_midway(cluster, "submit monte_carlo model=pi samples=1e6 --shard-cells 1000")
+    yield job
+    finish(cluster, job)
+
+
+@contextlib.contextmanager
+def half_finished_built_in_job(cluster, report, kind):
+    """The job must run each shard once, and have the same bits as one that the old release has finished."""
+    reference = cluster.forge(f"{BUILT_IN_JOBS[kind]} --verify none --detach -o id")
+    cluster.forge(f"job wait {reference}")
+    job = pause_midway(cluster, BUILT_IN_JOBS[kind])
+    before = assignment_count(cluster, job)
+    yield
+    with report.checking(f"the half-finished {kind} job"):
+        finish(cluster, job)
+        digests = {cluster.get(f"/v1/jobs/{each}")["result"]["digest"] for each in (reference, job)}
+        assert len(digests) == 1, f"the results differ: {digests}"
+        after = assignment_count(cluster, job)
+        total = cluster.get(f"/v1/jobs/{job}")["progress"]["total"]
+        assert 0 < after == total - before, f"{total} shards had {before} attempts before the upgrade, {after} after"
+
+
+@contextlib.contextmanager
+def half_finished_tasks(cluster, report):
+    """The old clients wait for a command's sweep and for a map."""
+    options = f"{TASK_OPTIONS} --each i=1..8 --max-concurrency 2 --output {{i}}.txt --save half".split()
+    cluster.spawn("sweep", [OLD, "run", *options, "--", "sh", "-c", HALF, "{i}"])
+    cluster.spawn("map", [sys.executable, Path(__file__).with_name("calls.py")], {"PYTHONPATH": OLD_PYTHONPATH})
+    for task in ("half-4", "half-5", "mapped-4", "mapped-5"):
+        wait_until(Path(f"shared/{task}.starts").exists, f"{task} to start")
+    yield
+    Path("shared/second-half").touch()
+    for client in ("sweep", "map"):
+        with report.checking(f"the half-finished {client}"):
+            check_exit(cluster, client)
+    with report.checking("the half-finished tasks"):
+        check_sweep("half", 8)
+        check_nothing_ran_twice()
+
+
+@contextlib.contextmanager
+def half_finished_jobs(cluster, report):
+    """Leave a job of each unchanged kind half finished during the block, and then see it through."""
+    factor = np.random.default_rng(1).normal(size=(64, 64))
+    np.save("a.npy", factor @ factor.T + np.eye(64))
+    with (
+        half_finished_built_in_job(cluster, report, "blas"),
+        half_finished_built_in_job(cluster, report, "null"),
+        half_finished_tasks(cluster, report),
+    ):
+        yield
