@@ -1,6 +1,6 @@
 //! Tests that need a real data directory.
 
-use forge_event::{CLUSTER_FORMAT, Fact, ProjectCreated, RequestOrigin};
+use forge_event::{CLUSTER_FORMAT, Fact, ProjectCreated, ProviderCreated, RequestOrigin, UpgradeStarted};
 use forge_hub::node::Node;
 use forge_hub::node::config::{Listen, NodeFile};
 use forge_hub::node::init::{self, NewCluster, Settings};
@@ -42,6 +42,30 @@ async fn every_clean_exit_leaves_a_directory_that_the_next_format_opens() {
     assert!(is_importable(&dir), "after creating a key");
     recover(dir.path(), true).await.expect("recover");
     assert!(is_importable(&dir), "after a recovery");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pool_is_told_to_retry_during_an_upgrade() {
+    let (dir, founded) = new_cluster().await;
+    let key = forge_api::key::parse(&founded.admin_key).expect("parse admin key").id;
+    let origin = Some(RequestOrigin { key: Some(key), idempotency: None, request: None });
+    let node = Node::start(dir.path(), NodeFile::load(dir.path()).expect("load node.toml")).await.expect("start node");
+    let provider = ProviderCreated { name: "lab".into() };
+    let barrier = UpgradeStarted { format: CLUSTER_FORMAT + 1, release: "9.0.0".into(), incompatible_kinds: vec![] };
+    for event in [provider.into(), barrier.into()] {
+        node.hub.command(Command::Fact(Fact { origin, event })).await.expect("commit");
+    }
+
+    let report = serde_json::json!({
+        "provider": "lab", "name": "short", "runner": "ada@login1", "engine": "slurm", "fingerprint": "1", "max": 2,
+        "offer": {"commands": {}, "idle_timeout_ms": 30_000}, "machines": [],
+    });
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let client = reqwest::Client::builder().no_proxy().build().expect("build client");
+    let poll = client.post(format!("http://{}/v1/pools/poll", node.listen.rest));
+    let response = poll.bearer_auth(&founded.admin_key).json(&report).send().await.expect("poll");
+    assert_eq!(response.status(), 503, "{:?}", response.text().await);
+    node.drain().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -12,7 +12,7 @@ use forge_api::page::{Page, PageParams};
 use forge_api::pool::{MachineStart, Pool, PoolOrders, PoolReport};
 use forge_api::{Code, Problem};
 use forge_event::{EventIndex, Fact, RequestOrigin};
-use forge_projections::World;
+use forge_projections::{CommandError, World};
 use forge_protocol::token::Token;
 
 /// Lists pools.
@@ -45,6 +45,10 @@ pub async fn poll(request: ApiRequest, body: Body) -> ApiResult {
     request.barrier().await?;
     // Work on a copy of the state, so that new events can be applied meanwhile.
     let mut world = hub.read(World::clone);
+    // An upgrade only pauses writes, so the pool has to retry instead of being rejected below.
+    if world.is_at_barrier() {
+        return Err(CommandError::NoLeader.into());
+    }
     let now = hub.clock().now().max(world.at);
     let tag = report.tag(world.genesis);
     let existing_pool = world.agents.pools().named(provider, &report.name);
