@@ -56,14 +56,14 @@ def programs(names: str) -> dict[str, bytes]:
     return {name: Path(path).read_bytes() for name, path in (found | {path[1:]: path for path in libraries}).items()}
 
 
-def image(path: str, *layers: Mapping[str, bytes | str], architecture: str = "") -> str:
+def image(path: str, *layers: Mapping[str, bytes | str], architecture: str = "", entrypoint: str = "false") -> str:
     """Write an image in the format of `docker save`, with Bash and a few tools below `layers`."""
     base = programs("bash cat cp ln ls mkdir readlink rm stat true") | {"bin/sh": "bash"}
     archives = {f"{number}.tar": tar(layer) for number, layer in enumerate([base, *layers])}
     config = {
         "architecture": architecture or {"x86_64": "amd64", "aarch64": "arm64"}[os.uname().machine],
         "os": "linux",
-        "config": {"Env": ["PATH=/opt/bin:/bin", "GREETING=hello"], "Entrypoint": ["false"]},
+        "config": {"Env": ["PATH=/opt/bin:/bin", "GREETING=hello"], "Entrypoint": entrypoint.split()},
         "rootfs": {
             "type": "layers",
             "diff_ids": [f"sha256:{hashlib.sha256(a).hexdigest()}" for a in archives.values()],

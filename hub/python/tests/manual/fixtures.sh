@@ -372,7 +372,7 @@ makefile() {
 
 image_archive() {
     PYTHONPATH=$PYTHONPATH:$tests:$tests/../../../tests/harness \
-        python3 -c 'import software; software.image("model.tar", {"bin/simulate": b"#!/bin/sh\necho $2"})'
+        python3 -c 'import software; software.image("model.tar", {"bin/simulate": b"#!/bin/sh\necho $2"}, entrypoint="")'
 }
 
 conda_files() {

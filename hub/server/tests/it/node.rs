@@ -1,6 +1,6 @@
 //! Tests that need a real data directory.
 
-use forge_event::{CLUSTER_FORMAT, Fact, ProjectCreated, ProviderCreated, RequestOrigin, UpgradeStarted};
+use forge_event::{CLUSTER_FORMAT, Fact, ProjectCreated, ProviderCreated, ProviderId, RequestOrigin, UpgradeStarted};
 use forge_hub::node::Node;
 use forge_hub::node::config::{Listen, NodeFile};
 use forge_hub::node::init::{self, NewCluster, Settings};
@@ -50,14 +50,14 @@ async fn pool_is_told_to_retry_during_an_upgrade() {
     let key = forge_api::key::parse(&founded.admin_key).expect("parse admin key").id;
     let origin = Some(RequestOrigin { key: Some(key), idempotency: None, request: None });
     let node = Node::start(dir.path(), NodeFile::load(dir.path()).expect("load node.toml")).await.expect("start node");
-    let provider = ProviderCreated { name: "lab".into() };
+    let commit = async |event| node.hub.command(Command::Fact(Fact { origin, event })).await.expect("commit");
+    let created = commit(ProviderCreated { name: "lab".into() }.into()).await;
     let barrier = UpgradeStarted { format: CLUSTER_FORMAT + 1, release: "9.0.0".into(), incompatible_kinds: vec![] };
-    for event in [provider.into(), barrier.into()] {
-        node.hub.command(Command::Fact(Fact { origin, event })).await.expect("commit");
-    }
+    commit(barrier.into()).await;
 
     let report = serde_json::json!({
-        "provider": "lab", "name": "short", "runner": "ada@login1", "engine": "slurm", "fingerprint": "1", "max": 2,
+        "provider": ProviderId::from_event(created.index).to_string(),
+        "name": "short", "runner": "ada@login1", "engine": "slurm", "fingerprint": "1", "max": 2,
         "offer": {"commands": {}, "idle_timeout_ms": 30_000}, "machines": [],
     });
     let _ = rustls::crypto::ring::default_provider().install_default();
