@@ -17,9 +17,9 @@ RUN = f"run --region pool {TASK_OPTIONS}"
 
 
 def start_pool(cluster, binary):
-    options = "--max 1 --provider owner --allow-project default --region pool --cpus 1 --memory 1GiB --exit-when-idle 2s"
+    options = "--max 1 --provider owner --allow-project default --region pool --cpus 1 --memory 1GiB"
     volume = f"--volume=shared={cluster.folder}/shared:rw"
-    command = [binary, "pool", "run", "site.toml", *options.split(), volume]
+    command = [binary, "pool", "run", "site.toml", *options.split(), "--exit-when-idle=2s", volume]
     cluster.spawn("pool", command, {"XDG_STATE_HOME": str(cluster.folder / "state")})
 
 
