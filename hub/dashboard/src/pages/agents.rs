@@ -188,7 +188,7 @@ fn verification(session: &Session, settings: &Settings) -> Markup {
                 }
             }
             p class="muted" {
-                "A random sample of results is recomputed by other agents, and an anchor settles any dispute. "
+                "A random sample of results is recomputed by other agents, and further agents settle any dispute. "
                 "Change a setting with " code { "forge cluster set --verification NAME=VALUE" } "."
             }
             (table(&columns, settings.data.iter().map(row)))

@@ -87,7 +87,7 @@ fn form(session: &Session, providers: &BTreeMap<String, Provider>) -> Markup {
                     label {
                         span { "Trust" }
                         select name="anchor" { option value="" { "Spot-checked" } option value="true" { "Anchor" } }
-                        small { "An anchor’s results are always trusted, so use it only for machines that you operate." }
+                        small { "An anchor settles disputes over the built-in kinds, so use it only for machines that you operate." }
                     }
                 }
             }
