@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Runs the README's two commands in a clone of HEAD, as an ordinary user of a minimal Debian that has only the
-# prerequisites which the README names. With CLONE_ROOT=DIR, that system and its build are kept there for the next run.
+# prerequisites which the README names, and prints the time and disk space that they take.
+# With CLONE_ROOT=DIR, that system and its build are kept there for the next run.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 umask 022
@@ -35,8 +36,10 @@ enter_system() {
         cd forge
         git fetch --quiet origin HEAD
         git checkout --quiet FETCH_HEAD
-        cargo run -- demo
-        cargo test --workspace --no-fail-fast'
+        time cargo run -- demo
+        time cargo test --workspace --no-run
+        time cargo test --workspace --no-fail-fast
+        du -sh target'
 }
 
 [ "${1:-}" != --enter ] || enter_system
