@@ -39,6 +39,25 @@ async fn every_post_rejects_unknown_fields_with_a_pointer() {
 }
 
 #[tokio::test]
+async fn every_body_that_is_described_as_optional_can_be_left_out() {
+    let cluster = LocalCluster::start().await;
+    let client = cluster.client();
+    let description = client.get("/openapi.json").await.json();
+    let mut checked = Vec::new();
+    for (path, operations) in description["paths"].as_object().expect("paths") {
+        for method in [Method::POST, Method::PUT, Method::PATCH] {
+            let body = &operations[method.as_str().to_lowercase()]["requestBody"];
+            if body["required"] == false && body["content"]["application/json"].is_object() {
+                let response = client.send(method, &path.replace("{id}", "j77"), &[], None).await;
+                assert_ne!(response.status, 400, "{path}: {}", response.json());
+                checked.push(path.as_str());
+            }
+        }
+    }
+    assert!(checked.contains(&"/v1/prices"), "{checked:?}");
+}
+
+#[tokio::test]
 async fn spec_errors_have_pointers_and_spelling_suggestions() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();

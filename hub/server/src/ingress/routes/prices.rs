@@ -25,7 +25,7 @@ pub async fn show(request: ApiRequest) -> ApiResult {
 #[utoipa::path(patch, path = "/v1/prices", operation_id = "changePrices", tag = "ledger",
     request_body = PricesRequest, responses((status = 200, body = Prices)), security(("key" = ["operate-cluster"])))]
 pub async fn change(request: ApiRequest, body: Body) -> ApiResult {
-    let body = request.json_body(body).await?;
+    let body = request.json_body_or_empty(body).await?;
     let adapters = request.hub().adapters();
     let view = request.wait_for_consistency().await?;
     let current = view.find(|world| table(world).cloned())?;
