@@ -190,7 +190,7 @@ fn running_tasks(tasks: &[RunningTask]) -> Markup {
                 th scope="row" { (task_link(&task.job, task.task)) }
                 td { (status(task.phase.name())) }
                 td class="num" { (live.cpus().unwrap_or_default()) }
-                td class="num" { (live.memory().unwrap_or_default()) }
+                td class="num wrap" { (live.memory().unwrap_or_default()) }
                 td class="num hide-sm" { @if task.live.is_some() { (live.time()) } }
             }
         }

@@ -89,7 +89,7 @@ async fn all_accounts(session: &Session) -> Result<Markup, Problem> {
 fn row(session: &Session, entry: &LedgerEntry) -> Markup {
     html! {
         tr id={ "e" (entry.index) } {
-            td class="nowrap" { (session.clock.seconds(&entry.at)) }
+            td { (session.clock.seconds(&entry.at)) }
             td class="id wrap" { (entry.r#type) }
             td {
                 @if let Some(job) = &entry.job { (id_link(session, job)) }
