@@ -31,6 +31,7 @@ RELATED = {
     "retryJob": (*JOB, *TASK_OPTIONS, "#/spec", "#/failed_only", "#/from_start"),
     "changeUser": ("#/name",),
     "inviteAgent": ("#/provider", "#/anchor"),
+    "removeAgent": ("#/refund",),
     "createKey": ("#/project", "#/provider", "#/scopes"),
     "revokeCredits": ("#/amount",),
     "changeRetention": ("#/retire_after",),
