@@ -123,7 +123,8 @@ async fn draining_agent_finishes_its_leases_and_receives_no_more() {
     let mut cluster = LocalCluster::start().await;
     let draining = cluster.start_agents(1, 2).await.remove(0);
     let client = cluster.client();
-    let job = Job::submit(&client, null_job(200, 5000)).await;
+    // Long shards keep the agent busy. An idle one leaves at once, and a lease that is on its way to it is requeued.
+    let job = Job::submit(&client, null_job(12, 1_000_000)).await;
     until_true("the job makes progress", async || job.completed(&client).await > 0).await;
     cluster.drain_agent(&draining).await;
     cluster.start_agents(1, 2).await;
