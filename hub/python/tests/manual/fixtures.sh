@@ -134,7 +134,7 @@ second_machine() {
 }
 
 agent_machine() {
-    stand_in TOKEN "$(forge invite --provider acme -o id)"
+    forge invite --provider acme -o id > token
     stand_in DIR agent
 }
 
