@@ -84,7 +84,8 @@ async fn result_is_unaffected_by_crashes() {
 #[tokio::test]
 async fn shard_resumes_from_the_checkpoint_of_a_dead_agent() {
     let mut cluster = LocalCluster::start().await;
-    cluster.start_agents(3, 1).await;
+    // Most agents have to survive, or the hub would suspect an outage of its own and wait for the dead ones.
+    cluster.start_agents(5, 1).await;
     let client = cluster.client();
     let (samples, members): (u64, u64) = if is_full() { (400_000_000, 200_000) } else { (40_000_000, 8_000) };
     let cases = [(monte_carlo_job(samples), samples), (storms(&client, members).await, members + 1)];
