@@ -179,6 +179,8 @@ uninstall_services() {
     forge uninstall agent
     forge uninstall hub
     expect 'nothing is left but data' "$(pgrep -u anna -x forge || true; find ~ -name 'forge-*' -o -name '*.token')" '^$'
+    # A later step installs them again, and expects a new hub.
+    rm -rf ~/bad ~/.local/{share,state}/forge ~/.config/forge
 }
 
 "$@"
