@@ -1,40 +1,21 @@
 //! openraft's types, instantiated for this crate. None of them are public API.
 
-use crate::runtime::ForgeRuntime;
 use bytes::Bytes;
 use forge_event::Head;
 use openraft::OptionalSend;
-use openraft::impls::{BasicNode, BoxedErrorSource, InlineBatch, leader_id_std};
+use openraft::impls::{BasicNode, leader_id_std};
 use openraft::raft::responder::Responder;
-use openraft::vote::RaftLeaderId;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// openraft's type parameters.
-#[derive(Debug, Clone, Copy, Default, Eq, PartialEq, Ord, PartialOrd)]
-pub struct Types;
-
-impl openraft::RaftTypeConfig for Types {
-    type D = Payload;
-    type R = ApplyOutcome;
-    type NodeId = u64;
-    type Node = BasicNode;
-    type Term = u64;
-    type LeaderId = leader_id_std::LeaderId<u64, u64>;
-    type Vote = openraft::impls::Vote<Self::LeaderId>;
-    type Payload = openraft::EntryPayload<Payload, u64, BasicNode>;
-    type Entry = openraft::Entry<<Self::LeaderId as RaftLeaderId>::Committed, Self::Payload>;
-    type AsyncRuntime = ForgeRuntime;
-    type Responder<T>
-        = WriteResponder<T>
-    where
-        T: OptionalSend + 'static;
-    type Batch<T>
-        = InlineBatch<T>
-    where
-        T: OptionalSend + 'static;
-    type ErrorSource = BoxedErrorSource;
-}
+openraft::declare_raft_types!(
+    /// openraft's type parameters.
+    pub Types:
+        D = Payload,
+        R = ApplyOutcome,
+        LeaderId = leader_id_std::LeaderId<u64, u64>,
+        Responder<T> = WriteResponder<T>,
+);
 
 /// An entry of the Raft log.
 pub type Entry = openraft::alias::EntryOf<Types>;

@@ -30,7 +30,7 @@ pub fn skewed(started: Instant, skew: Skew, step_ms: Arc<AtomicI64>, rng: SimRng
 
 /// Runs `work` on this thread in simulated time. The seed fully determines the run.
 pub(crate) fn simulate<T>(seed: u64, work: impl Future<Output = T>) -> T {
-    forge_log::seed_this_thread(Some(seed));
+    forge_log::seed_this_thread(seed);
     forge_hub::blocking::set_lockstep(true);
     let runtime = Builder::new_current_thread()
         .enable_time()
@@ -39,7 +39,6 @@ pub(crate) fn simulate<T>(seed: u64, work: impl Future<Output = T>) -> T {
         .build()
         .expect("a runtime without I/O can always be built");
     let result = runtime.block_on(work);
-    forge_log::seed_this_thread(None);
     forge_hub::blocking::set_lockstep(false);
     result
 }

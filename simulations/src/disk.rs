@@ -3,7 +3,7 @@
 use crate::rng::SimRng;
 use crate::storage::Powered;
 use crate::trace::Trace;
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 use std::collections::BTreeMap;
 use std::io;
 
@@ -56,15 +56,15 @@ impl Sectors {
 pub struct VirtualDisk(pub Powered);
 
 impl StorageBackend for VirtualDisk {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.0.read()?.disk.length as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let inner = &self.0.read()?.disk;
         let start = offset as usize;
         if start + out.len() > inner.length {
-            return Err(io::ErrorKind::UnexpectedEof.into());
+            return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
         }
         let there = inner.synced.len().saturating_sub(start).min(out.len());
         out[..there].copy_from_slice(&inner.synced[start..start + there]);
@@ -80,7 +80,7 @@ impl StorageBackend for VirtualDisk {
         Ok(())
     }
 
-    fn set_len(&self, length: u64) -> io::Result<()> {
+    fn set_len(&self, length: u64) -> Result<(), BackendError> {
         let inner = &mut self.0.write()?.disk;
         let length = length as usize;
         if length < inner.length {
@@ -93,7 +93,7 @@ impl StorageBackend for VirtualDisk {
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         let inner = &mut self.0.write()?.disk;
         for (sector, bytes) in std::mem::take(&mut inner.pending) {
             let at = sector * SECTOR;
@@ -107,7 +107,7 @@ impl StorageBackend for VirtualDisk {
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let inner = &mut self.0.write()?.disk;
         let mut at = offset as usize;
         let mut rest = data;

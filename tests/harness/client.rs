@@ -43,12 +43,6 @@ impl Deref for Response {
     }
 }
 
-/// Installs the process-wide rustls crypto provider.
-pub(crate) fn install_crypto_provider() {
-    // Fails only if a provider is already installed.
-    let _ = rustls::crypto::ring::default_provider().install_default();
-}
-
 /// Unless documented otherwise, these methods panic only if there is no response.
 impl Client {
     /// Creates a client that trusts only the cluster's CA.
@@ -208,7 +202,11 @@ impl Client {
         let mut roots = rustls::RootCertStore::empty();
         let root = CertificateDer::from_pem_slice(self.ca_pem.as_bytes()).expect("a certificate");
         roots.add(root).expect("valid CA certificate");
-        let tls = rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+        let tls = rustls::ClientConfig::builder_with_provider(forge_network::crypto_provider().clone())
+            .with_safe_default_protocol_versions()
+            .expect("the provider supports TLS")
+            .with_root_certificates(roots)
+            .with_no_client_auth();
         let session = rustls::ClientConnection::new(Arc::new(tls), name).map_err(std::io::Error::other)?;
         let socket = std::net::TcpStream::connect(host)?;
         socket.set_read_timeout(Some(RAW_TIMEOUT))?;

@@ -56,7 +56,7 @@ impl LocalCluster {
 
     /// Like [`LocalCluster::start_with`], but leaves it to [`LocalCluster::start_first_node`] to start the node.
     pub async fn create(settings: String, environment: Vec<(String, String)>) -> LocalCluster {
-        crate::client::install_crypto_provider();
+        forge_network::install_crypto_provider();
         let dir = tempfile::tempdir().expect("a temporary directory");
         let cluster = expect_ok(Cluster::create(program(environment), dir.path(), None).await);
         let admin_key = cluster.admin_key.clone();

@@ -1,6 +1,5 @@
 //! A real S3 server behind a proxy that counts presigned downloads and can delay a DELETE.
 
-use crate::client::install_crypto_provider;
 use crate::until::until_true;
 use forge_hub::node::free_port::free_port;
 use std::net::Ipv4Addr;
@@ -75,7 +74,7 @@ impl S3Server {
         let url = format!("http://{}", listener.local_addr().expect("a local address"));
         let state = Arc::<ProxyState>::default();
         let proxy = tokio::spawn(run_proxy(listener, s3, state.clone()));
-        install_crypto_provider();
+        forge_network::install_crypto_provider();
         let http = reqwest::Client::new();
         let mut server = S3Server { program, gateway: None, _storage: storage, ports, url, proxy, state, dir, http };
         let filer = format!("http://127.0.0.1:{filer}");

@@ -40,8 +40,7 @@ fn main() -> ExitCode {
     if let Some(code) = local::installed::answer_node() {
         return code;
     }
-    // Use the same crypto provider for all TLS in this process.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    forge_network::install_crypto_provider();
     let cli = match help::command().try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) => {

@@ -24,6 +24,7 @@ struct Hub {
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    #[expect(deprecated, reason = "ring has no post-quantum key exchange; see log/DECISIONS.md")]
     let _ = rustls::crypto::ring::default_provider().install_default();
     let mut arguments = std::env::args().skip(1);
     let url = arguments.next().unwrap_or_else(|| "http://127.0.0.1:7400".into());

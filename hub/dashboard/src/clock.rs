@@ -4,7 +4,7 @@ use forge_api::text;
 use forge_event::Timestamp;
 use jiff::civil::{DateTime, Time};
 use jiff::tz::TimeZone;
-use jiff::{ToSpan, Zoned};
+use jiff::{ToSpan, ZonedDateTime};
 use maud::{Markup, html};
 
 /// The viewer's time zone, and the time that the page treats as now.
@@ -19,9 +19,9 @@ impl Clock {
         Clock { now, zone: zone.and_then(find_zone).unwrap_or(TimeZone::UTC) }
     }
 
-    fn local(&self, time: Timestamp) -> Option<Zoned> {
+    fn local(&self, time: Timestamp) -> Option<ZonedDateTime> {
         let milliseconds = i64::try_from(time.0).ok()?;
-        Some(jiff::Timestamp::from_millisecond(milliseconds).ok()?.to_zoned(self.zone.clone()))
+        Some(jiff::Timestamp::from_millisecond(milliseconds).ok()?.to_zoned_datetime(self.zone.clone()))
     }
 
     /// Returns the start of the viewer's day, `days_ago` days before today.
@@ -69,7 +69,7 @@ impl Clock {
             Ok(local) => local,
             Err(_) => self.local(self.now)?.date().to_datetime(text.parse::<Time>().ok()?),
         };
-        let zoned = local.to_zoned(self.zone.clone()).ok()?;
+        let zoned = local.to_zoned_datetime(self.zone.clone()).ok()?;
         u64::try_from(zoned.timestamp().as_millisecond()).ok().map(Timestamp)
     }
 

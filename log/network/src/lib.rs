@@ -25,4 +25,4 @@ pub use link::{FrameReceiver, FrameSender, INBOX_LINKS_MAX, Inbox, Incoming, Lin
 pub use quic::{Directory, QuicTransport};
 pub use settings::{ConnectionSettings, ROUND_TRIP_MAX, round_trips};
 pub use socket::bind_endpoint;
-pub use tls::{TLS_NAME, application_protocol, peer_key};
+pub use tls::{TLS_NAME, application_protocol, crypto_provider, install_crypto_provider, peer_key};

@@ -9,14 +9,24 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, PeerMisbehaved, SignatureScheme};
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 /// The server name that clients send. Servers ignore it.
 pub const TLS_NAME: &str = "forge";
 /// The DER prefix of an Ed25519 SubjectPublicKeyInfo. Source: RFC 8410, section 4.
 const SPKI_PREFIX: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
 
-static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| Arc::new(ring::default_provider()));
+/// Chooses the cryptography of all TLS in this process, unless that has been done. reqwest requires it.
+pub fn install_crypto_provider() {
+    #[expect(deprecated, reason = "ring has no post-quantum key exchange; see log/DECISIONS.md")]
+    let _ = ring::default_provider().install_default();
+}
+
+/// Returns the cryptography of all TLS in this process.
+pub fn crypto_provider() -> &'static Arc<CryptoProvider> {
+    install_crypto_provider();
+    CryptoProvider::get_default().expect("a provider is installed")
+}
 
 impl Identity {
     /// Builds a server configuration for the given ALPN `protocols`. Any client with an Ed25519 key can connect, so the
@@ -28,7 +38,7 @@ impl Identity {
     }
 
     pub(crate) fn server_tls(&self, protocols: &[&[u8]]) -> rustls::ServerConfig {
-        let mut tls = rustls::ServerConfig::builder_with_provider(PROVIDER.clone())
+        let mut tls = rustls::ServerConfig::builder_with_provider(crypto_provider().clone())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .expect("the provider supports TLS 1.3")
             .with_client_cert_verifier(Arc::new(KeyVerifier { pins: None }))
@@ -49,7 +59,7 @@ impl Identity {
     }
 
     pub(crate) fn client_tls(&self, protocol: &[u8], pins: &[PublicKey]) -> rustls::ClientConfig {
-        let mut tls = rustls::ClientConfig::builder_with_provider(PROVIDER.clone())
+        let mut tls = rustls::ClientConfig::builder_with_provider(crypto_provider().clone())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .expect("the provider supports TLS 1.3")
             .dangerous()
@@ -104,7 +114,7 @@ fn check_signature(
     certificate: &CertificateDer<'_>,
     signature: &DigitallySignedStruct,
 ) -> Result<HandshakeSignatureValid, Error> {
-    verify_tls13_signature(message, certificate, signature, &PROVIDER.signature_verification_algorithms)
+    verify_tls13_signature(message, certificate, signature, &crypto_provider().signature_verification_algorithms)
 }
 
 /// TLS 1.2 is never offered, so a TLS 1.2 signature is a protocol violation.

@@ -41,8 +41,6 @@ use tokio::task::JoinSet;
 
 /// Maximum number of entries per append RPC. The log reader limits their total size.
 const APPEND_ENTRIES_MAX: u64 = 512;
-/// A peer that lags by this many entries is sent a snapshot instead.
-const SNAPSHOT_LAG_ENTRIES: u64 = 20_000;
 /// Timeout for each step of a snapshot transfer.
 const SNAPSHOT_STEP_MS: u64 = 60_000;
 /// How often free disk space is checked while nothing is being written.
@@ -258,7 +256,8 @@ fn config() -> Result<Config, OpenError> {
     let config = Config {
         cluster_name: "forge".into(),
         // `timers.rs` triggers heartbeats and elections. The three durations below therefore only set the heartbeat
-        // timeout, the vote timeout and the leader lease. openraft requires them to be ascending.
+        // timeout, the vote timeout and the leader lease. openraft requires them to be ascending. A range of one
+        // value also leaves nothing to its random number generator, which simulations cannot seed.
         enable_heartbeat: false,
         enable_elect: false,
         heartbeat_interval: lease_ms - 2,
@@ -266,12 +265,11 @@ fn config() -> Result<Config, OpenError> {
         election_timeout_max: lease_ms,
         install_snapshot_timeout: SNAPSHOT_STEP_MS,
         max_payload_entries: APPEND_ENTRIES_MAX,
-        replication_lag_threshold: SNAPSHOT_LAG_ENTRIES,
         // The hub decides when to snapshot and purge, because openraft is unaware of the archive.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         enable_pre_vote: Some(true),
-        // A restarted leader must be re-elected, because it may have entries that were never committed.
+        // A restarted leader would otherwise campaign without a pre-vote, even if it was rolled back or superseded.
         enable_leader_restore: Some(false),
         // The leader sends a rolled-back node its entries again, and `witness` keeps that node from voting meanwhile.
         allow_log_reversion: Some(true),

@@ -2,18 +2,16 @@
 
 use crate::apply::{AppliedProgress, Applier};
 use crate::election::{HEARTBEAT_INTERVAL, SharedTimer};
-use crate::runtime::ForgeRuntime;
+use crate::random::draw;
 use crate::types::Types;
 use crate::witness::Witness;
+use openraft::Raft;
 use openraft::async_runtime::WatchReceiver;
-use openraft::{AsyncRuntime, Raft};
-use rand::RngExt;
 use std::sync::Arc;
 use tokio::time::{Instant, sleep};
 
 /// Triggers heartbeats and elections until Raft stops.
 pub async fn run(raft: Raft<Types, Applier>, timer: SharedTimer, witness: Arc<Witness>, progress: AppliedProgress) {
-    let draw = || ForgeRuntime::thread_rng().random::<f64>();
     let metrics = raft.metrics();
     let mut jitter = draw();
     loop {

@@ -20,10 +20,10 @@ use futures::{Stream, StreamExt, stream};
 use openraft::alias::SnapshotOf;
 use openraft::entry::RaftEntry;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
-use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
+use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderError,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderError, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use serde::de::DeserializeOwned;
 use std::io;
@@ -156,21 +156,9 @@ impl PeerClient {
         EncodedVoteRequest {
             vote: (&request.vote).into(),
             last: request.last_log_id,
-            transfer: request.leadership_transfer,
+            transfer: request.leadership_transfer_from.is_some(),
             held: self.witness.held_by(self.to),
         }
-    }
-
-    /// Sends one append on the heartbeat link, and waits for its response.
-    async fn append_one(
-        &mut self,
-        request: &AppendEntriesRequest<Types>,
-        deadline: Duration,
-    ) -> io::Result<StreamAppendResult<Types>> {
-        let held = self.witness.held();
-        let encode = |number| encode_append(number, request, held);
-        let response: AppendResponse = self.exchange(LinkKind::Heartbeat, encode, deadline).await?;
-        response.into_result()
     }
 
     /// Sends a snapshot together with the projection, and returns the peer's vote.
@@ -194,32 +182,23 @@ impl RaftNetworkV2<Types> for PeerClient {
         &mut self,
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        let result = self.append_one(&request, option.hard_ttl()).await.map_err(unreachable)?;
-        Ok(result.into())
+    ) -> Result<AppendResult<Types>, RPCError<Types>> {
+        let held = self.witness.held();
+        let encode = |number| encode_append(number, &request, held);
+        let response = self.exchange(LinkKind::Heartbeat, encode, option.hard_ttl()).await;
+        response.and_then(AppendResponse::into_result).map_err(unreachable)
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<Types>, RPCError<Types>>>, RPCError<Types>>>
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult<Types>, RPCError<Types>>>, RPCError<Types>>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {
-        // Only a replication client watches the ends of the log, and pipelines its appends. A heartbeat client sends
-        // one request at a time, and stops after the first that fails.
-        let Some(ends) = self.ends.clone() else {
-            let deadline = option.hard_ttl();
-            let one_by_one = stream::unfold((self, Some(input)), move |(client, input)| async move {
-                let mut input = input?;
-                let request = input.next().await?;
-                let result = client.append_one(&request, deadline).await;
-                let input = if matches!(result, Ok(Ok(_))) { Some(input) } else { None };
-                Some((result.map_err(unreachable), (client, input)))
-            });
-            return Box::pin(async move { Ok(one_by_one.boxed()) });
-        };
+        // Only a replication client watches the ends of the log, and pipelines its appends.
+        let Some(ends) = self.ends.clone() else { return stream_append_sequential(self, input, option) };
         Box::pin(async move {
             let link =
                 within(APPEND_TIMEOUT, self.transport.open(self.to, LinkKind::Append)).await.map_err(unreachable)?;
@@ -302,7 +281,7 @@ fn pipeline<S>(
     mut input: S,
     mut ends: watch::Receiver<LogEnds>,
     mut held: Held,
-) -> impl Stream<Item = io::Result<StreamAppendResult<Types>>> + Send
+) -> impl Stream<Item = io::Result<AppendResult<Types>>> + Send
 where
     S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
 {
@@ -324,7 +303,8 @@ where
                 return;
             }
             if let Some(last) = request.entries.last() {
-                wait_for_updates(&mut ends, last.index() + 1).await;
+                // Raft stops replicating by ending `input`, and keeps the link until this task has noticed.
+                let _ = timeout(APPEND_TIMEOUT, wait_for_updates(&mut ends, last.index() + 1)).await;
             }
         }
     });

@@ -200,10 +200,8 @@ impl Server {
         let (sender, receiver) = link.halves();
         while let Some((number, request)) = self.next_append(from, receiver).await? {
             self.timer.lock().heartbeat(request.vote.leader_id.term, tokio::time::Instant::now());
-            let prev = request.prev_log_id;
-            let last = request.entries.last().map(|e| e.log_id).or(prev);
             let body = match self.raft.append_entries(request).await {
-                Ok(response) => AppendResponse::from(response.into_stream_result(prev, last)),
+                Ok(response) => AppendResponse::from(response),
                 Err(error) => AppendResponse::Failed(error.to_string()),
             };
             within(MESSAGE_DEADLINE, send_message(sender, &to_bytes(&Numbered { number, body }))).await?;
@@ -240,8 +238,10 @@ impl Server {
             return Err(io::Error::other("this node was rolled back and takes no part in elections"));
         }
         Ok(match request {
-            RaftRequest::PreVote(vote) => vote_response(self.raft.pre_vote(vote_request(vote)).await.map_err(other)?),
-            RaftRequest::Vote(vote) => vote_response(self.raft.vote(vote_request(vote)).await.map_err(other)?),
+            RaftRequest::PreVote(vote) => {
+                vote_response(self.raft.pre_vote(self.vote_request(vote)).await.map_err(other)?)
+            }
+            RaftRequest::Vote(vote) => vote_response(self.raft.vote(self.vote_request(vote)).await.map_err(other)?),
             RaftRequest::Snapshot { format } if format != self.network.machine.format() => {
                 RaftResponse::Failed("the leader has another cluster format".into())
             }
@@ -267,6 +267,19 @@ impl Server {
             }
             RaftRequest::ReadIndex => RaftResponse::ReadIndex(read_index(&self.raft).await?),
         })
+    }
+
+    /// Converts a vote request from its wire form.
+    ///
+    /// The frozen message does not name the leader that has asked for a transfer. That is the leader of the term before
+    /// the candidate's, and the transfer overrides only the lease of a node that follows it.
+    fn vote_request(&self, encoded: EncodedVoteRequest) -> VoteRequest<Types> {
+        let mut request = VoteRequest::<Types>::new(encoded.vote.into(), encoded.last);
+        let followed = self.raft.metrics().borrow_watched().vote;
+        if encoded.transfer && followed.leader_id.term + 1 == request.vote.leader_id.term {
+            request.leadership_transfer_from = Some(followed);
+        }
+        request
     }
 
     /// Receives and installs a snapshot, then responds with this node's vote.
@@ -328,12 +341,6 @@ pub async fn read_index(raft: &Raft<Types, Applier>) -> io::Result<Result<u64, O
         Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => Ok(Err(forward.leader_id)),
         Err(error) => Err(other(error)),
     }
-}
-
-fn vote_request(encoded: EncodedVoteRequest) -> VoteRequest<Types> {
-    let mut request = VoteRequest::new(encoded.vote.into(), encoded.last);
-    request.leadership_transfer = encoded.transfer;
-    request
 }
 
 fn vote_response(response: openraft::raft::VoteResponse<Types>) -> RaftResponse {

@@ -8,7 +8,7 @@ use crate::types::{LogId, Types, Vote};
 use crate::witness::Held;
 use bytes::{Buf, Bytes};
 use forge_network::{FRAME_BYTES_MAX, FrameReceiver, FrameSender};
-use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use serde::{Deserialize, Serialize};
 use std::io;
 
@@ -215,12 +215,13 @@ pub fn decode_append(message: &Bytes) -> io::Result<(u64, AppendEntriesRequest<T
     Ok((head.number, request, head.held))
 }
 
-impl From<StreamAppendResult<Types>> for AppendResponse {
-    fn from(result: StreamAppendResult<Types>) -> Self {
+impl From<AppendResult<Types>> for AppendResponse {
+    fn from(result: AppendResult<Types>) -> Self {
         match result {
             Ok(matched) => AppendResponse::Matched(matched),
-            Err(StreamAppendError::Conflict(id)) => AppendResponse::Conflict(id),
-            Err(StreamAppendError::HigherVote(vote)) => AppendResponse::HigherVote((&vote).into()),
+            // The message is frozen, so the leader gets no hint and finds the matching entry by binary search.
+            Err(AppendError::Conflict { log_id, hint: _ }) => AppendResponse::Conflict(log_id),
+            Err(AppendError::HigherVote(vote)) => AppendResponse::HigherVote((&vote).into()),
         }
     }
 }
@@ -230,11 +231,11 @@ impl AppendResponse {
     ///
     /// # Errors
     /// If the request failed on the peer.
-    pub fn into_result(self) -> io::Result<StreamAppendResult<Types>> {
+    pub fn into_result(self) -> io::Result<AppendResult<Types>> {
         Ok(match self {
             AppendResponse::Matched(id) => Ok(id),
-            AppendResponse::Conflict(id) => Err(StreamAppendError::Conflict(id)),
-            AppendResponse::HigherVote(vote) => Err(StreamAppendError::HigherVote(Vote::from(vote))),
+            AppendResponse::Conflict(log_id) => Err(AppendError::Conflict { log_id, hint: None }),
+            AppendResponse::HigherVote(vote) => Err(AppendError::HigherVote(Vote::from(vote))),
             AppendResponse::Failed(reason) => return Err(io::Error::other(reason)),
         })
     }

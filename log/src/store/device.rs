@@ -1,8 +1,8 @@
 //! Backing storage for the journal and redb: two files, or one virtual disk in simulations.
 
 use super::journal::BLOCK_BYTES;
-use redb::StorageBackend;
 use redb::backends::FileBackend;
+use redb::{BackendError, StorageBackend};
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -58,7 +58,7 @@ pub fn open_journal(path: &Path) -> io::Result<Arc<dyn StorageBackend>> {
     // is only a hint, so errors are ignored.
     #[cfg(target_os = "linux")]
     let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random);
-    Ok(Arc::new(FileBackend::new(file).map_err(io::Error::other)?))
+    Ok(Arc::new(FileBackend::new(file)))
 }
 
 /// redb's share of a virtual disk: everything after the journal.
@@ -80,27 +80,27 @@ impl AfterJournal {
 }
 
 impl StorageBackend for AfterJournal {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.0.len()?.saturating_sub(JOURNAL_BYTES_VIRTUAL))
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         self.0.read(JOURNAL_BYTES_VIRTUAL + offset, out)
     }
 
-    fn set_len(&self, length: u64) -> io::Result<()> {
+    fn set_len(&self, length: u64) -> Result<(), BackendError> {
         self.0.set_len(JOURNAL_BYTES_VIRTUAL + length)
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         self.0.sync_data()
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.0.write(JOURNAL_BYTES_VIRTUAL + offset, data)
     }
 
-    fn close(&self) -> io::Result<()> {
+    fn close(&self) -> Result<(), BackendError> {
         self.0.close()
     }
 }

@@ -189,6 +189,7 @@ fn padded(bytes: usize) -> usize {
 mod tests {
     use super::super::batch::Step;
     use super::*;
+    use redb::BackendError;
     use std::sync::{Mutex, PoisonError};
 
     const HALF: usize = 4 * BLOCK_BYTES;
@@ -208,25 +209,25 @@ mod tests {
     }
 
     impl StorageBackend for Ram {
-        fn len(&self) -> io::Result<u64> {
+        fn len(&self) -> Result<u64, BackendError> {
             Ok(2 * HALF as u64)
         }
 
-        fn set_len(&self, _length: u64) -> io::Result<()> {
+        fn set_len(&self, _length: u64) -> Result<(), BackendError> {
             panic!("a journal must never be resized")
         }
 
-        fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
             self.change(|bytes| out.copy_from_slice(&bytes[offset as usize..][..out.len()]));
             Ok(())
         }
 
-        fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        fn write(&self, offset: u64, bytes: &[u8]) -> Result<(), BackendError> {
             self.change(|all| all[offset as usize..][..bytes.len()].copy_from_slice(bytes));
             Ok(())
         }
 
-        fn sync_data(&self) -> io::Result<()> {
+        fn sync_data(&self) -> Result<(), BackendError> {
             Ok(())
         }
     }

@@ -8,14 +8,12 @@ use crate::encoding::frozen::Frozen;
 use crate::encoding::{EncodedVote, check_format, decode_entry, from_bytes, to_bytes};
 use crate::files::sync_folder;
 use crate::options::Disk;
-use crate::runtime::ForgeRuntime;
+use crate::random;
 use crate::types::{Entry, LogId};
 use bytes::Bytes;
 use forge_event::codec::{frame, unframe};
 use forge_network::PublicKey;
-use openraft::AsyncRuntime;
 use openraft::entry::RaftEntry;
-use rand::Rng;
 use redb::{Database, DatabaseError, Durability, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction};
 use serde::{Deserialize, Serialize};
 use std::path::Path;
@@ -135,7 +133,7 @@ impl Table {
                         last_journaled_batch = get_meta(&meta, WRITTEN)?;
                     }
                     None => {
-                        ForgeRuntime::thread_rng().fill_bytes(&mut journal_state.key);
+                        journal_state.key = random::draw();
                         write_meta(&mut meta, "owner", &owner)?;
                         write_meta(&mut meta, "journal", &journal_state)?;
                     }
@@ -299,7 +297,7 @@ impl Table {
             // checked here, or is present, which the loop checks.
             recovered.committed =
                 saved_commit.filter(|commit| verified_end.log_id.is_some_and(|purged| commit.index <= purged.index));
-            for item in log.range::<u64>(..).map_err(io::Error::other)? {
+            for item in log.range(..).map_err(io::Error::other)? {
                 let (key, value) = item.map_err(io::Error::other)?;
                 let index = key.value();
                 if verified_end.log_id.is_some_and(|id| id.index + 1 != index) {

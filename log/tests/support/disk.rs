@@ -2,6 +2,7 @@
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use redb::{BackendError, StorageBackend};
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -119,15 +120,15 @@ impl VirtualDisk {
     }
 }
 
-impl redb::StorageBackend for VirtualDisk {
-    fn len(&self) -> io::Result<u64> {
+impl StorageBackend for VirtualDisk {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.state().length as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let state = self.state();
         if state.dead {
-            return Err(io::Error::other("the power is off"));
+            return Err(io::Error::other("the power is off").into());
         }
         let mut at = offset as usize;
         let mut rest = out;
@@ -146,7 +147,7 @@ impl redb::StorageBackend for VirtualDisk {
         Ok(())
     }
 
-    fn set_len(&self, length: u64) -> io::Result<()> {
+    fn set_len(&self, length: u64) -> Result<(), BackendError> {
         let mut state = self.operate()?;
         let length = length as usize;
         if length < state.length {
@@ -158,7 +159,7 @@ impl redb::StorageBackend for VirtualDisk {
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         let mut state = self.operate()?;
         let state = &mut *state;
         for (sector, bytes) in std::mem::take(&mut state.pending) {
@@ -173,7 +174,7 @@ impl redb::StorageBackend for VirtualDisk {
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let mut state = self.operate()?;
         let mut at = offset as usize;
         let mut rest = data;

@@ -85,8 +85,7 @@ enum Bench {
 
 fn main() -> Result<ExitCode> {
     forge_agent::runner::init();
-    // Fails only if a provider is already installed.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    forge_network::install_crypto_provider();
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     // Entry points for the child processes that the benchmarks spawn.

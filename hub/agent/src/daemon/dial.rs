@@ -274,8 +274,7 @@ async fn handshake(
 
 /// Returns an HTTP client that accepts any certificate, and therefore must send nothing that is secret.
 pub(super) fn unverified_client() -> reqwest::Result<reqwest::Client> {
-    // Fails if the embedding application has already installed a provider, which is fine.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    forge_network::install_crypto_provider();
     let client = reqwest::Client::builder().tls_backend_rustls().tls_danger_accept_invalid_certs(true);
     client.http1_only().redirect(reqwest::redirect::Policy::none()).build()
 }

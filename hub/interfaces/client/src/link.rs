@@ -93,6 +93,7 @@ pub fn without_redirects(config: &Config) -> Result<reqwest::Client> {
 /// Builds an HTTP client that trusts the hub's certificate.
 fn for_hub(config: &Config, builder: fn() -> ClientBuilder) -> Result<reqwest::Client> {
     // Install rustls's crypto provider for this process. That fails only if one is installed already, which is fine.
+    #[expect(deprecated, reason = "ring has no post-quantum key exchange; see log/DECISIONS.md")]
     let _ = rustls::crypto::ring::default_provider().install_default();
     let invalid_ca = |error| Error::Config(format!("invalid CA certificate: {}", cause_of(&error)));
     let ca = Certificate::from_pem_bundle(config.ca_pem.as_deref().unwrap_or_default()).map_err(invalid_ca)?;

@@ -4,7 +4,7 @@
 
 use forge_event::{Digest, EventIndex, Timestamp};
 use forge_log::SealedSegment;
-use redb::{Database, ReadableDatabase, ReadableTableMetadata, TableDefinition};
+use redb::{Database, ReadableDatabase, ReadableTable, ReadableTableMetadata, TableDefinition};
 use std::fs;
 use std::io;
 use std::path::Path;

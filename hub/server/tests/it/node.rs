@@ -60,7 +60,7 @@ async fn pool_is_told_to_retry_during_an_upgrade() {
         "name": "short", "runner": "ada@login1", "engine": "slurm", "fingerprint": "1", "max": 2,
         "offer": {"commands": {}, "idle_timeout_ms": 30_000}, "machines": [],
     });
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    forge_network::install_crypto_provider();
     let client = reqwest::Client::builder().no_proxy().build().expect("build client");
     let poll = client.post(format!("http://{}/v1/pools/poll", node.listen.rest));
     let response = poll.bearer_auth(&founded.admin_key).json(&report).send().await.expect("poll");

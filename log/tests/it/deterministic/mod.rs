@@ -161,13 +161,11 @@ async fn scenario(folder: &Path) -> Vec<String> {
 
 fn run(seed: u64) -> Vec<String> {
     let folder = tempfile::tempdir().expect("create a temporary directory");
-    seed_this_thread(Some(seed));
+    seed_this_thread(seed);
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder.enable_all().start_paused(true).rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()));
     let runtime = builder.build().expect("build a runtime");
-    let trace = runtime.block_on(scenario(folder.path()));
-    seed_this_thread(None);
-    trace
+    runtime.block_on(scenario(folder.path()))
 }
 
 #[test]

@@ -182,7 +182,7 @@ impl Reader {
         let index = self.transaction.open_table(BY_SEQUENCE).map_err(failure)?;
         let table = self.transaction.open_table(ROWS).map_err(failure)?;
         let keys = floor(&index, &self.recent.by_sequence, job.0, sequences.start)?..(job.0, sequences.end);
-        let entries = index.range(keys.clone()).map_err(failure)?;
+        let entries = index.range_owned(keys.clone()).map_err(failure)?;
         let rows = entries.map(move |entry| {
             let (key, task) = entry.map_err(failure)?;
             listed_row(&table, (key.value().0, task.value()))
@@ -240,7 +240,7 @@ impl Reader {
         let table = self.transaction.open_table(ATTEMPTS).map_err(failure)?;
         let stored = move |numbers: Range<u64>| -> io::Result<Entries<EndedAttempt>> {
             let key = |number| (job.0, task, number as AttemptNumber);
-            let entries = table.range(key(numbers.start)..=key(numbers.end - 1)).map_err(failure)?;
+            let entries = table.range_owned(key(numbers.start)..=key(numbers.end - 1)).map_err(failure)?;
             Ok(Box::new(entries.map(|entry| decode(entry.map_err(failure)?.1.value()))))
         };
         let recent = self.recent.attempts.get(&(job, task)).into_iter().flatten();
@@ -298,7 +298,7 @@ impl Reader {
         let table = self.transaction.open_table(BY_GROUP).map_err(failure)?;
         let stored = move |ids: Range<u64>| -> io::Result<Entries<Member>> {
             let key = |id: u64| (project.0, group.owner.0, group.hash, id);
-            let entries = table.range(key(ids.start)..key(ids.end)).map_err(failure)?;
+            let entries = table.range_owned(key(ids.start)..key(ids.end)).map_err(failure)?;
             Ok(Box::new(entries.map(|entry| decode(entry.map_err(failure)?.1.value()))))
         };
         let entry_of = |RetiredJob { id, job, .. }: &RetiredJob| {
@@ -384,7 +384,7 @@ fn covering(
         recent.rows.range((job.0, first)..(job.0, tasks.end)).map(|((_, task), row)| (*task, Some(row.clone())));
     let table = table.clone();
     Ok(overlay(first..tasks.end, added, move |tasks| {
-        let entries = table.range((job.0, tasks.start)..(job.0, tasks.end)).map_err(failure)?;
+        let entries = table.range_owned((job.0, tasks.start)..(job.0, tasks.end)).map_err(failure)?;
         Ok(Box::new(entries.map(|entry| decode(entry.map_err(failure)?.1.value()))))
     }))
 }

@@ -216,7 +216,7 @@ fn server_config(
     hosts: &[String],
     now: Timestamp,
 ) -> Result<Arc<ServerConfig>, TlsError> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = forge_network::crypto_provider().clone();
     let mut roots = RootCertStore::empty();
     for ca in trusted {
         roots.add(ca.der.clone()).map_err(|_| TlsError::Malformed(CA))?;

@@ -8,7 +8,7 @@ use super::{Ids, Reader};
 use forge_event::{Credits, JobId, ProjectId};
 use forge_projections::jobs::JobState;
 use forge_projections::{RetiredJob, World};
-use redb::TableDefinition;
+use redb::{ReadableTable, TableDefinition};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
@@ -98,7 +98,7 @@ impl Reader {
             let table = self.transaction.open_table(BY_CLASS).map_err(failure)?;
             let indexed = class.clone();
             let stored = move |ids: Range<u64>| -> io::Result<Entries<JobId>> {
-                let entries = table.range(indexed.key(ids.start)..indexed.key(ids.end)).map_err(failure)?;
+                let entries = table.range_owned(indexed.key(ids.start)..indexed.key(ids.end)).map_err(failure)?;
                 Ok(Box::new(entries.map(|entry| Ok(JobId(entry.map_err(failure)?.0.value().4)))))
             };
             let entry_of = |record: &RetiredJob| if class.has(record) { Some(record.id) } else { None };

@@ -11,7 +11,7 @@ pub mod dump;
 
 use super::{FILE, Member, Position};
 use crate::handle::cbor;
-use classes::{BUCKETS, BY_CLASS, CLASSES, ClassTables};
+use classes::ClassTables;
 use forge_api::group::GroupId;
 use forge_event::codec::{frame, unframe};
 use forge_event::{AttemptNumber, ShardIndex};

@@ -154,8 +154,7 @@ impl Bucket {
     /// # Errors
     /// [`StoreError::Settings`].
     pub fn open(settings: &BucketConfig) -> Result<Bucket, StoreError> {
-        // Fails harmlessly if the process has already installed a crypto provider.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        forge_network::install_crypto_provider();
         let backoff =
             BackoffConfig { init_backoff: Duration::from_millis(100), max_backoff: Duration::from_secs(2), base: 2.0 };
         let retry = RetryConfig { backoff, max_retries: RETRIES_MAX, retry_timeout: RETRY_TIMEOUT };
