@@ -212,12 +212,12 @@ fn frames_match_the_golden_file() {
 
 /// Messages embed types of `forge_event`. If one of those has to change, give the protocol a copy of it as it is.
 #[test]
-fn messages_of_release_0_1_keep_their_encoding() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/0.1/transcript.txt");
+fn messages_of_release_0_2_keep_their_encoding() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/0.2/transcript.txt");
     let frozen = std::fs::read_to_string(path).expect("read the transcript");
     let current = golden();
     for line in frozen.lines() {
-        assert!(current.lines().any(|own| own == line), "agents of release 0.1 depend on this: {line}");
+        assert!(current.lines().any(|own| own == line), "agents of release 0.2 depend on this: {line}");
     }
 }
 
