@@ -48,10 +48,6 @@ def pool(cluster, report):
         check_nothing_ran_twice()
         wait_until_machine_leaves()
     with report.checking("the old pool"):
-        # A hub of 0.1 rejects a poll that arrives at the barrier, and its pool then exits; see the release notes.
-        if "the cluster is being upgraded" in cluster.log("pool"):
-            report.note("the old pool has exited at the barrier, and is started again")
-            cluster.respawn("pool")
         check_next_machine(cluster)
     with report.checking("the upgraded pool"):
         cluster.stop("pool")

@@ -58,7 +58,6 @@ pub(crate) struct Holdback {
     /// Agents by the expiry of their oldest tranche, except frozen ones.
     expiries: CowMap<(Elapsed, AgentId), ()>,
     /// While a review is open, the agent's tranches have nothing from that project.
-    #[serde(default)]
     reviews: CowMap<(AgentId, ProjectId), Review>,
 }
 

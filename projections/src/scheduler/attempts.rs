@@ -31,10 +31,8 @@ pub struct Observed {
     /// See [`AttemptStatus::transferred_bytes`](forge_event::AttemptStatus::transferred_bytes).
     pub(crate) transferred_bytes: u64,
     /// If the attempt stands for the build that its job's tasks on this agent wait for, the memory reserved for that.
-    #[serde(default)]
     pub build_memory_bytes: Option<u64>,
     /// How long the attempt had stood for a build by `at`.
-    #[serde(default)]
     pub(crate) built: DurationMs,
 }
 

@@ -23,7 +23,6 @@ struct Streak {
     /// The `job.agent_excluded` event and the end of the exclusion, while the agent is excluded.
     excluded: Option<(EventIndex, Elapsed)>,
     /// The failed attempt that has led to the last exclusion.
-    #[serde(default)]
     evidence: Option<LeaseId>,
 }
 
@@ -35,7 +34,6 @@ pub struct Exclusions {
     readmissions: CowMap<(Elapsed, JobId, AgentId), ()>,
     /// The latest jobs that have set each agent aside. This only informs people, because a program can recognize a
     /// machine and fail there on purpose.
-    #[serde(default)]
     jobs: CowMap<AgentId, Vec<(JobId, Timestamp)>>,
 }
 

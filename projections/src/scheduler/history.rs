@@ -39,7 +39,6 @@ pub struct History {
     /// The agent that has built the job's software for this task, or to which the task is moving.
     pub(crate) preferred_agent: Option<AgentId>,
     /// The agent whose provisional failure the task has last been a probe for.
-    #[serde(default)]
     pub(crate) suspect: Option<AgentId>,
     has_seen_crash: bool,
     pub setbacks: Setbacks,

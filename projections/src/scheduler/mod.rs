@@ -84,7 +84,6 @@ pub struct Scheduler {
     locality: Locality,
     timing: TimingProfiles,
     exclusions: Exclusions,
-    #[serde(default)]
     provisional: ProvisionalFailures,
     attempts: Attempts,
     /// See [`SearchesLimited`](forge_event::SearchesLimited).

@@ -69,7 +69,6 @@ pub struct Verification {
     /// The spot check tallies of unfinished jobs, and of succeeded ones until they retire.
     jobs: CowMap<JobId, JobChecks>,
     /// The last dispute about a project's tasks that each agent has lost.
-    #[serde(default)]
     marks: CowMap<(ProjectId, AgentId), EventIndex>,
     recent: RecentChecks,
 }

@@ -25,7 +25,6 @@ pub struct SignedResult {
     /// The `result.received` event.
     pub received: EventIndex,
     /// How long a task has run, according to its agent. 0 if the job does not pay for that time.
-    #[serde(default)]
     pub ran: DurationMs,
 }
 
@@ -81,7 +80,6 @@ pub struct SpotCheck {
     /// pays towards one recomputation at most.
     pub may_share: bool,
     /// Whether the shard is a task. The check then has no bearing on any agent's trust level or holdback.
-    #[serde(default)]
     pub is_task: bool,
 }
 

@@ -158,8 +158,9 @@ def _make_room(needed: Iterable[Hashable] = ()) -> None:
 
 
 def _map_shared(part: tuple[str, int, int]) -> mmap.mmap | None:
-    """Map the machine's only copy of a buffer copy-on-write, if the agent offers that. Those of 0.1 never do."""
-    return _current.job.map(*part) if hasattr(_current.job, "map") else None
+    """Map the machine's only copy of a buffer copy-on-write, if the agent offers that."""
+    mapping: mmap.mmap | None = _current.job.map(*part)
+    return mapping
 
 
 def _read(part: Part) -> bytearray | mmap.mmap:

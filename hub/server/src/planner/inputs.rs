@@ -7,14 +7,13 @@ use crate::handle::Hub;
 use crate::records::job_files::{self, FinishedJob};
 use crate::storage::blobs::View;
 use forge_adapters::command::TREE_ENTRIES_MAX;
-use forge_adapters::python::ARGUMENT_PARTS;
 use forge_event::limits::LISTED_INPUTS_MAX;
 use forge_event::{
     Dependency, Digest, EffectFailure, EventIndex, Fact, FailureCode, JobId, JobInputsListed, JobSubmitted, ProjectId,
 };
 use forge_projections::adapter::{Blobs, Fault, MemoryCause, Plan, TaskAdapter, TreeEntry};
 use forge_projections::jobs::JobState;
-use forge_projections::{Command, CommandError, Committed, Rejection, World, rules};
+use forge_projections::{Command, CommandError, Committed, Rejection, rules};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -113,10 +112,7 @@ pub fn plan_tasks(
 ) -> Result<Plan, EffectFailure> {
     let mut files = provided_files(hub, &submitted.after, blobs)?;
     let argument_jobs = adapter.argument_jobs(&submitted.spec);
-    let mut spare_parts = 0;
-    if !argument_jobs.is_empty() && hub.read(agents_read_parts) {
-        spare_parts = ARGUMENT_PARTS_MAX.saturating_sub(argument_jobs.len());
-    }
+    let mut spare_parts = ARGUMENT_PARTS_MAX.saturating_sub(argument_jobs.len());
     for id in argument_jobs {
         let is_valid_argument = |earlier: &FinishedJob| {
             earlier.job.state == JobState::Succeeded
@@ -132,13 +128,6 @@ pub fn plan_tasks(
         files.push(parts);
     }
     Ok(adapter.plan_with_files(&submitted.spec, files, blobs)?)
-}
-
-/// Returns whether all agents are known to read an argument from several blobs. One that cannot may be the only agent
-/// that suits the job.
-fn agents_read_parts(world: &World) -> bool {
-    let mut offers = world.agents.iter().filter_map(|(_, agent)| agent.capabilities.features.as_ref()).peekable();
-    offers.peek().is_some() && offers.all(|features| features.contains(ARGUMENT_PARTS))
 }
 
 /// Returns the output files of each dependency, under its folder.

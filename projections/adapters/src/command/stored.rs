@@ -54,7 +54,6 @@ fn check_value(
     blobs: &dyn Blobs,
 ) -> Result<bool, Fault> {
     let Some(mut records) = locate_records(value, blobs)? else { return Ok(false) };
-    records.pop_if(|(status, _)| *status == Status::Discarded as u8);
     if !has_succeeded {
         records.pop_if(|(status, _)| *status != Status::Returned as u8);
     }

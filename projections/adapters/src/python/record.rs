@@ -19,7 +19,7 @@ pub enum Status {
     Raised = 1,
     /// A JSON object with the `cause` and the `detail` of any other failure.
     Failed = 2,
-    /// Not a call, but a list of discarded files from an agent of release 0.1. It is ignored.
+    /// Not a call, but a list of discarded files, which can end a value that release 0.1 has stored. Readers skip it.
     Discarded = 3,
 }
 
@@ -64,8 +64,7 @@ pub(super) fn match_calls(result: &TaskResult) -> bool {
 
 /// Returns whether these are the records of exactly `count` calls, all of which have returned.
 fn are_returns(value: &[u8], count: usize) -> bool {
-    let Some(mut records) = decode(value) else { return false };
-    records.pop_if(|(status, _)| *status == Status::Discarded);
+    let Some(records) = decode(value) else { return false };
     records.len() == count && records.iter().all(|(status, _)| *status == Status::Returned)
 }
 

@@ -1,4 +1,4 @@
-//! What release 0.1 has stored about tasks, or exchanges with its agents. These bytes must never be regenerated.
+//! What release 0.1 has stored about tasks. These bytes must never be regenerated.
 
 use forge_adapters::command::{self, Command, EntryKind, Outcome, Slice, TaskOptions, TaskResult, TreeEntry};
 use forge_adapters::python::{self, Python};

@@ -77,7 +77,7 @@ fn stored_value_is_the_claimed_pickle_and_at_most_a_note() {
     let right = record::encode(Status::Returned, &pickle);
     let note = record::encode(Status::Discarded, b"[]");
     assert!(passes(&[&right]));
-    assert!(passes(&[&right, &note]));
+    assert!(!passes(&[&right, &note]));
     assert!(!passes(&[&note, &right]));
     assert!(!passes(&[&right[..20]]));
     assert!(!passes(&[&record::encode(Status::Returned, b"wrong")]));

@@ -1,6 +1,6 @@
 //! Tests of the projection of retired jobs.
 
-use super::tables::classes::{BUCKET_IDS, BUCKETS, BY_CLASS, CLASSES};
+use super::tables::classes::BUCKET_IDS;
 use super::*;
 use forge_event::{
     ClusterRecovered, Elapsed, EventBatch, EventIndex, JobChange, JobSubmitted, NodeId, ProjectId, ReusedRange,
@@ -429,7 +429,7 @@ fn unrepaired_damage_is_left_out_of_a_backup_but_never_of_a_snapshot() {
 }
 
 #[test]
-fn index_follows_renames_and_is_built_if_it_is_missing() {
+fn index_follows_renames() {
     let rename = |id, name: &str, index| {
         let changes = Arc::from([JobChange::Name(Some(name.into()))]);
         RetiredChange::Relabel(Relabelling { job: JobId(id), changes, index: EventIndex(index), at: Timestamp(0) })
@@ -455,33 +455,4 @@ fn index_follows_renames_and_is_built_if_it_is_missing() {
     assert_eq!([named("a"), named("b")], expected, "queued");
     jobs.write_durably().expect("write");
     assert_eq!([named("a"), named("b")], expected, "stored");
-
-    let database = jobs.database().expect("open");
-    let transaction = database.begin_write().expect("begin");
-    for table in [BY_CLASS, BUCKETS, CLASSES] {
-        transaction.delete_table(table).expect("delete");
-    }
-    transaction.commit().expect("commit");
-    assert_eq!(tables::prepare(&database).expect("index").head.events, jobs.event_count());
-    assert_eq!([named("a"), named("b")], expected, "rebuilt");
-}
-
-#[test]
-fn previous_release_can_take_over_again_until_the_first_write() {
-    let old_index = redb::TableDefinition::<u64, u64>::new("by_class");
-    let jobs = RetiredJobs::default();
-    queue(&jobs, [job(1, 7), job(2, 7)]);
-    jobs.write_durably().expect("write");
-    // The previous release deletes a job, and knows only its own index.
-    let database = jobs.database().expect("open");
-    let transaction = database.begin_write().expect("begin");
-    transaction.open_table(old_index).expect("open").insert(2, 2).expect("insert");
-    transaction.open_table(tables::JOBS).expect("open").remove(1).expect("remove");
-    transaction.commit().expect("commit");
-
-    let has_old_index = || database.begin_read().expect("begin").open_table(old_index).is_ok();
-    tables::prepare(&database).expect("index");
-    assert_eq!((ids(&jobs, None), has_old_index()), (vec![2], true));
-    jobs.write_durably().expect("write");
-    assert!(!has_old_index());
 }

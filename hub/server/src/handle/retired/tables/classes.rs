@@ -22,8 +22,6 @@ pub const BY_CLASS: TableDefinition<ClassKey<'static>, Sums> = TableDefinition::
 pub const BUCKETS: TableDefinition<ClassKey<'static>, Sums> = TableDefinition::new("term_buckets");
 /// The number and the cost of all jobs of each class. The last part of the key is always 0.
 pub const CLASSES: TableDefinition<ClassKey<'static>, Sums> = TableDefinition::new("term_totals");
-/// The index of cluster format 1, which has no terms.
-pub const FORMAT_1_TABLES: [&str; 3] = ["by_class", "buckets", "classes"];
 
 /// Returns a job's keys in [`BY_CLASS`].
 pub fn keys(RetiredJob { id, job, .. }: &RetiredJob) -> Vec<ClassKey<'_>> {

@@ -17,7 +17,7 @@ use forge_event::codec::{frame, unframe};
 use forge_event::{AttemptNumber, ShardIndex};
 use forge_projections::jobs::Addition;
 use forge_projections::{EndedAttempt, Relabelling, RetiredChange, RetiredJob, TaskBlob, TaskRow};
-use redb::{Database, ReadableDatabase, ReadableTable, Table, TableDefinition, TableHandle, WriteTransaction};
+use redb::{Database, ReadableDatabase, ReadableTable, Table, TableDefinition, WriteTransaction};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::VecDeque;
@@ -117,28 +117,14 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
     parse(bytes).map_err(corrupt)
 }
 
-/// Creates the tables that the database lacks, indexing any jobs that it has, and returns its position.
-///
-/// The index of format 1 stays until the first [`write()`], because its release takes over again if the upgrade fails.
-/// That release does not update this format's index, which is therefore rebuilt while both exist.
+/// Creates the tables of a new database, and returns the database's position.
 pub fn prepare(database: &Database) -> io::Result<Position> {
-    let existing = Vec::from_iter(database.begin_read().map_err(failure)?.list_tables().map_err(failure)?);
-    let exists = |name: &str| existing.iter().any(|table| table.name() == name);
-    if exists(CLASSES.name()) && !classes::FORMAT_1_TABLES.into_iter().any(exists) {
+    let has_tables = database.begin_read().map_err(failure)?.list_tables().map_err(failure)?.next().is_some();
+    if has_tables {
         return position(database);
     }
     let (transaction, position) = begin(database)?;
-    for table in [BY_CLASS, BUCKETS, CLASSES] {
-        transaction.delete_table(table).map_err(failure)?;
-    }
-    let mut tables = Tables::open(&transaction)?;
-    for entry in tables.jobs.iter().map_err(failure)? {
-        // A corrupt record is left for the scrubber, so that it does not cost the node all the others.
-        if let Ok(record) = decode::<RetiredJob>(entry.map_err(failure)?.1.value()) {
-            tables.classes.add(&record)?;
-        }
-    }
-    drop(tables);
+    drop(Tables::open(&transaction)?);
     commit(transaction, position)?;
     Ok(position)
 }
@@ -172,9 +158,6 @@ fn commit(transaction: WriteTransaction, position: Position) -> io::Result<()> {
 /// Applies those of `changes` that the database does not have yet, which brings it to `position`.
 pub fn write(database: &Database, position: Position, changes: &VecDeque<(u64, RetiredChange)>) -> io::Result<()> {
     let (transaction, stored) = begin(database)?;
-    for name in classes::FORMAT_1_TABLES {
-        transaction.delete_table(TableDefinition::<(), ()>::new(name)).map_err(failure)?;
-    }
     let mut tables = Tables::open(&transaction)?;
     for (_, change) in changes.iter().filter(|(events, _)| *events > stored.head.events) {
         // A row, blob, addition or attempt registers its job as its own source, so that the data is purged once
