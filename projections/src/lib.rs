@@ -39,7 +39,7 @@ pub use adapter::Adapters;
 pub use command::{Command, CommandError, Committed, Delivery, NotAccepting};
 pub use rejection::{FieldFault, Rejection};
 pub use remedy::Remedy;
-pub use rules::{Incompatible, RULES_VERSION, RecordedBatch, leader_started};
+pub use rules::{Agenda, Incompatible, RULES_VERSION, RecordedBatch, leader_started};
 pub use world::{
     AccumulatorUsage, EndedAttempt, EventMetadata, Relabelling, RetiredChange, RetiredJob, RowOutcome, ShardPart,
     StateDigest, TaskBlob, TaskRow, World, job_of,

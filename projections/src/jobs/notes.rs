@@ -1,9 +1,8 @@
 //! What the current batch has to decide about jobs.
 
 use super::Jobs;
-use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
-use core::mem::take;
 use forge_event::{EventIndex, Failure, JobCancelRequested, JobId};
 
 /// A job that has to fail.
@@ -18,7 +17,7 @@ pub(crate) struct PendingFailure {
 pub(super) struct Notes {
     pub planned: Vec<JobId>,
     pub reduced: Vec<JobId>,
-    escrows_to_review: BTreeSet<JobId>,
+    escrows_to_review: Vec<JobId>,
     pub deleted: BTreeMap<JobId, EventIndex>,
     cancel_requests: Vec<(EventIndex, JobCancelRequested)>,
     pending_failures: Vec<PendingFailure>,
@@ -29,23 +28,24 @@ impl Jobs {
         self.notes = Notes::default();
     }
 
-    /// Takes the jobs that have had a stage planned in this batch.
-    pub(crate) fn take_planned(&mut self) -> Vec<JobId> {
-        take(&mut self.notes.planned)
+    /// Returns the jobs that have had a stage planned in this batch.
+    pub(crate) fn newly_planned(&self) -> &[JobId] {
+        &self.notes.planned
     }
 
-    /// Takes the jobs whose result documents have arrived in this batch.
-    pub(crate) fn take_reduced(&mut self) -> Vec<JobId> {
-        take(&mut self.notes.reduced)
+    /// Returns the jobs whose result documents have arrived in this batch.
+    pub(crate) fn newly_reduced(&self) -> &[JobId] {
+        &self.notes.reduced
     }
 
     /// Notes that the escrow of an admitted job with tasks may have to be adjusted.
     pub(crate) fn request_escrow_review(&mut self, id: JobId) {
-        self.notes.escrows_to_review.insert(id);
+        self.notes.escrows_to_review.push(id);
     }
 
-    pub(crate) fn pop_escrow_review(&mut self) -> Option<JobId> {
-        self.notes.escrows_to_review.pop_first()
+    /// Returns this batch's requests to review an escrow, in order and with repeats.
+    pub(crate) fn escrows_to_review(&self) -> &[JobId] {
+        &self.notes.escrows_to_review
     }
 
     /// Notes that a job has to retire in this batch, without leaving a record.

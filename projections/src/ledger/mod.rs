@@ -117,7 +117,7 @@ pub struct Ledger {
     #[serde(skip)]
     unpaid: VecDeque<UnpaidResults>,
     #[serde(skip)]
-    refunds: VecDeque<Refund>,
+    refunds: Vec<Refund>,
 }
 
 impl_root!(Ledger {

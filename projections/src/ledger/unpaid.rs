@@ -1,7 +1,6 @@
 //! What the current batch has yet to pay: accepted results, and refunds.
 
 use super::Ledger;
-use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use forge_event::{AgentId, CreditAccrued, Credits, EventIndex, JobId, PaidResults, ProjectId, Purpose, Rate};
 
@@ -29,8 +28,13 @@ pub(crate) struct Refund {
 }
 
 impl Ledger {
-    pub(crate) fn refunds_mut(&mut self) -> &mut VecDeque<Refund> {
-        &mut self.refunds
+    pub(crate) fn request_refund(&mut self, refund: Refund) {
+        self.refunds.push(refund);
+    }
+
+    /// Returns this batch's requests for refunds, in order.
+    pub(crate) fn refunds(&self) -> &[Refund] {
+        &self.refunds
     }
 
     pub(crate) fn clear_notes(&mut self) {

@@ -4,7 +4,7 @@ use super::coverage::{Check, CheckedRange, CheckedUpgrade};
 use super::recheck::Rechecker;
 use super::report::{Fault, FaultCode, Report};
 use crate::adapter::Adapters;
-use crate::rules::{Incompatible, RecordedBatch, check_compatible};
+use crate::rules::{Agenda, Incompatible, RecordedBatch, check_compatible};
 use crate::world::{RetiredChange, World};
 use alloc::string::{String, ToString};
 use forge_event::archive::{ArchiveError, Cursor, Header, OpaqueBatch};
@@ -383,7 +383,7 @@ impl<'a> Verifier<'a> {
             rechecker.recheck(&fact.event).map_err(|(code, detail)| (code, Some(index), detail))?;
             self.report.world.apply_encoded(fact.origin.as_ref(), &fact.event, Some(bytes), self.adapters);
         }
-        let derived = self.report.world.decide(self.adapters);
+        let derived = self.report.world.decide(&mut Agenda::default(), self.adapters);
         // The reader accepts only canonical encodings, so equal values imply equal bytes.
         self.compare(batch, &derived)?;
         self.report.rederived += derived.len() as u64;

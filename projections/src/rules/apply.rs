@@ -13,7 +13,9 @@ use forge_event::{
 pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event, adapters: &dyn Adapters) {
     let now = world.now();
     let job = job_of(now.index, event);
-    world.batch.current_job = job.or(world.batch.current_job);
+    if let Some(job) = job {
+        world.working_on(job);
+    }
     match event {
         Event::NodeInvited(_) | Event::NodeAdmitted(_) | Event::NodeMoved(_) | Event::SegmentArchived(_) => {
             world.cluster.apply(event, now);

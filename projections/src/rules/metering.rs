@@ -13,7 +13,7 @@ use crate::cluster::Deadline;
 use crate::ledger::UnpaidResults;
 use crate::scheduler::LeaseEnd;
 use crate::world::World;
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use forge_event::{
     AgentId, CreditLimit, CreditReleased, CreditReserved, Credits, DurationMs, Failure, JobId, LeaseId, PaidResults,
@@ -162,7 +162,7 @@ pub(super) fn cover_unpaid(d: &mut Decider<'_>) {
     }
     for (job, unpaid) in totals {
         d.working_on(job);
-        let amount = Escrow::of(d.world, job).map(|escrow| escrow.arrears(unpaid));
+        let amount = Escrow::of(&d.world, job).map(|escrow| escrow.arrears(unpaid));
         reserve_credits(d, job, amount.unwrap_or_default());
     }
 }
@@ -180,7 +180,7 @@ pub(super) fn top_up_due(d: &mut Decider<'_>) {
         && !d.is_full()
     {
         d.working_on(job);
-        let amount = Escrow::of(d.world, job).expect("only unfinished jobs are topped up").advance();
+        let amount = Escrow::of(&d.world, job).expect("only unfinished jobs are topped up").advance();
         reserve_credits(d, job, amount);
         if amount.0 > 0 {
             continue;
@@ -243,7 +243,7 @@ pub(super) fn affordable_count(world: &World, id: JobId) -> u64 {
 
 /// Reserves credits for `count` shards that are about to start, if they are tasks. They must be affordable.
 pub(super) fn reserve_for(d: &mut Decider<'_>, job: JobId, count: u64) {
-    let Some(escrow) = Escrow::of(d.world, job) else { return };
+    let Some(escrow) = Escrow::of(&d.world, job) else { return };
     // If more tasks are queued, fund one extra, or the job would count as out of credits until the next batch.
     let has_more = d.world.jobs[job].queued_count() > count || d.world.jobs[job].is_verifiable();
     let amount = escrow.top_up(count + u64::from(has_more));
@@ -253,7 +253,7 @@ pub(super) fn reserve_for(d: &mut Decider<'_>, job: JobId, count: u64) {
 /// Keeps a job in the queue if its next task needs a larger deposit than the one that has just started.
 pub(super) fn reserve_for_next(d: &mut Decider<'_>, job: JobId) {
     if d.world.jobs[job].is_starved()
-        && let Some(Ok(amount)) = Escrow::of(d.world, job).map(|escrow| escrow.top_up_for_one())
+        && let Some(Ok(amount)) = Escrow::of(&d.world, job).map(|escrow| escrow.top_up_for_one())
     {
         reserve_credits(d, job, amount);
     }
@@ -262,9 +262,15 @@ pub(super) fn reserve_for_next(d: &mut Decider<'_>, job: JobId) {
 /// Adjusts the escrow of the jobs with tasks that this batch has changed, and fails those that have run out of credits.
 /// Their results must have been paid for.
 pub(super) fn settle(d: &mut Decider<'_>) {
-    while let Some(id) = d.world.jobs.pop_escrow_review() {
+    let mut pending = BTreeSet::new();
+    loop {
+        // Settling one job can call for a review of another, or of the same one again.
+        let requested = d.world.jobs.escrows_to_review();
+        pending.extend(requested[d.escrow_review_count..].iter().copied());
+        d.escrow_review_count = requested.len();
+        let Some(id) = pending.pop_first() else { return };
         d.working_on(id);
-        let Some(escrow) = Escrow::of(d.world, id) else { continue };
+        let Some(escrow) = Escrow::of(&d.world, id) else { continue };
         let job = &d.world.jobs[id];
         let project = job.project();
         let hold = job.hold.expect("only admitted jobs are noted");

@@ -32,6 +32,7 @@ mod upgrades;
 mod users;
 mod verification;
 
+pub use decide::Agenda;
 pub use deletion::undeletable;
 pub use jobs::admit::{
     REMAINING_SHARDS_MAX, UNFINISHED_JOBS_MIN, check_changes, check_inputs, check_project_limits, check_verifiable,
@@ -161,8 +162,6 @@ impl World {
             observe(self.batch.index, by, event, &metadata, self);
         }
         self.end_batch(frame, head);
-        // A recorded batch does not say whether its leader left work over, so assume that it did.
-        self.batch.has_backlog = true;
         Ok(())
     }
 
@@ -183,7 +182,7 @@ impl World {
             self.admit(fact, at, adapters)?;
             self.apply(fact.origin.as_ref(), &fact.event, adapters);
         }
-        let decisions = self.decide(adapters);
+        let decisions = self.decide(&mut Agenda::default(), adapters);
         Ok(EventBatch {
             version: Version::with_format(self.cluster.versions().format()),
             expected: self.head,
@@ -243,15 +242,9 @@ impl World {
         core::mem::take(&mut self.batch.metadata)
     }
 
-    /// Notes that the rules are about to work on a job. Applying one of the job's events does so too.
+    /// Names the job that `admit` or `apply` is about to work on. Applying one of the job's events does so too.
     pub fn working_on(&mut self, job: JobId) {
-        self.batch.current_job = Some(job);
-    }
-
-    /// Returns the job that the rules worked on last in this batch. After a panic in the rules, this is the only part
-    /// of the state that may be read.
-    pub fn current_job(&self) -> Option<JobId> {
-        self.batch.current_job
+        self.batch.current_job = Some((self.batch.index, job));
     }
 
     /// Returns the encoded size of the last applied event, in bytes.
@@ -259,14 +252,14 @@ impl World {
         self.batch.events().next_back().map_or(0, <[u8]>::len)
     }
 
-    /// Derives and applies the decisions of the current batch.
-    pub fn decide(&mut self, adapters: &dyn Adapters) -> Vec<Event> {
-        decide::decide(self, adapters)
+    /// Derives and applies the decisions of the current batch. `agenda` is replaced, and does not affect them.
+    pub fn decide(&mut self, agenda: &mut Agenda, adapters: &dyn Adapters) -> Vec<Event> {
+        decide::decide(self, agenda, adapters)
     }
 
     /// Returns when [`World::decide`] next has something to do in the absence of new facts, or `None` for never.
-    pub fn next_decision_time(&self) -> Option<Timestamp> {
-        decide::next_decision_time(self)
+    pub fn next_decision_time(&self, agenda: &Agenda) -> Option<Timestamp> {
+        decide::next_decision_time(self, agenda)
     }
 
     /// Ends the batch that this state derived, and returns its frame.

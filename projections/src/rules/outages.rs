@@ -18,7 +18,7 @@ const RECOVERY_TIME: DurationMs = DurationMs(15_000);
 
 /// Pauses or resumes the lease clock. Call it before anything expires.
 pub(super) fn pause_or_resume(d: &mut Decider<'_>) {
-    if pause_end(d.world).is_some_and(|end| end <= d.world.at) {
+    if pause_end(&d.world).is_some_and(|end| end <= d.world.at) {
         d.emit(LeasesResumed { missing: d.world.agents.losses().missing_count() });
     }
     let agents = &d.world.agents;

@@ -52,8 +52,12 @@ pub(super) fn apply(world: &mut World, event: &Event, adapters: &dyn Adapters) {
             let verdict = world.verification.trust().last_verdict(e.agent);
             world.batch.because(verdict.expect("a forfeit follows a verdict"));
         }
-        Event::CreditReturned(_) => {
-            world.batch.because(world.ledger.refunds_mut().front().expect("a refund follows a request").cause);
+        Event::CreditReturned(e) => {
+            for refund in world.ledger.refunds() {
+                if refund.agent == e.agent && refund.only.is_none_or(|(project, _)| project == e.project) {
+                    world.batch.because(refund.cause);
+                }
+            }
         }
         Event::CreditShared(e) => {
             let shared = world.ledger.unpaid().find(|unpaid| unpaid.job == e.job && unpaid.partners.contains(&e.agent));
@@ -289,7 +293,8 @@ pub(super) fn release_escrow(d: &mut Decider<'_>, job: JobId) {
 
 /// Takes the holdback of agents that lost a verdict in this batch.
 pub(super) fn forfeit_holdback(d: &mut Decider<'_>) {
-    for agent in d.world.verification.trust_mut().take_forfeits() {
+    while let Some(&agent) = d.world.verification.trust().forfeits().get(d.forfeit_count) {
+        d.forfeit_count += 1;
         for (project, amount) in d.world.ledger.holdback().held(agent) {
             d.emit(CreditForfeited { agent, provider: d.world.agents[agent].provider, project, amount });
         }
@@ -308,7 +313,7 @@ pub(super) fn release_holdback(d: &mut Decider<'_>) {
             d.emit(CreditPosted { agent, provider: d.world.agents[agent].provider, amount, reason });
         }
     };
-    for agent in d.world.verification.trust_mut().take_confirmed() {
+    for agent in d.world.verification.trust().confirmed().clone() {
         release(d, agent, PostReason::Verified);
     }
     for agent in d.world.ledger.holdback().expired(d.world.elapsed()).take(EXPIRED_AGENTS_MAX).collect::<BTreeSet<_>>()

@@ -55,17 +55,14 @@ pub(super) fn settled(world: &mut World, e: &ReviewSettled) {
     let reputation = &world.verification.trust()[e.agent];
     let is_frozen = reputation.is_holdback_frozen();
     world.ledger.holdback_mut().close_review(e.agent, e.project, reputation.independent_count, is_frozen, now);
-    world.ledger.refunds_mut().push_back(Refund {
-        agent: e.agent,
-        only: Some((e.project, e.refund)),
-        cause: now.index,
-    });
+    world.ledger.request_refund(Refund { agent: e.agent, only: Some((e.project, e.refund)), cause: now.index });
     restart_absence(world, e.agent);
 }
 
 /// Makes the refunds that operators have requested in this batch, except to deleted projects.
 pub(super) fn refund(d: &mut Decider<'_>) {
-    while let Some(Refund { agent, only, .. }) = d.world.ledger.refunds_mut().front().copied() {
+    let requests = d.world.ledger.refunds().to_vec();
+    for Refund { agent, only, .. } in requests {
         for (project, held) in d.world.ledger.holdback().held(agent) {
             let amount = match only {
                 None => held,
@@ -76,6 +73,5 @@ pub(super) fn refund(d: &mut Decider<'_>) {
                 d.emit(CreditReturned { agent, provider: d.world.agents[agent].provider, project, amount });
             }
         }
-        d.world.ledger.refunds_mut().pop_front();
     }
 }

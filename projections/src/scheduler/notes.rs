@@ -4,7 +4,6 @@ use super::Scheduler;
 use alloc::collections::VecDeque;
 use alloc::string::String;
 use alloc::vec::Vec;
-use core::mem::take;
 use forge_event::{AgentId, AttemptLogged, Diagnostic, EventIndex, JobId, LeaseId, ShardReportedFailed, ShardRequeued};
 
 /// Leases that ended without a result, whose shards have to be requeued.
@@ -82,9 +81,9 @@ impl Scheduler {
         &self.notes.lost_races
     }
 
-    /// Takes the attempts that agents which reconnected in this batch have kept working on.
-    pub(crate) fn take_returned(&mut self) -> Vec<(AgentId, LeaseId)> {
-        take(&mut self.notes.returned)
+    /// Returns the attempts that agents which reconnected in this batch have kept working on.
+    pub(crate) fn returned(&self) -> &[(AgentId, LeaseId)] {
+        &self.notes.returned
     }
 
     /// Notes that a task has to be abandoned, because this attempt has crashed its agent.
@@ -92,8 +91,9 @@ impl Scheduler {
         self.notes.crashing_tasks.push((agent, lease));
     }
 
-    pub(crate) fn take_crashing_tasks(&mut self) -> Vec<(AgentId, LeaseId)> {
-        take(&mut self.notes.crashing_tasks)
+    /// Returns the attempts that this batch has blamed for a crash.
+    pub(crate) fn crashing_tasks(&self) -> &[(AgentId, LeaseId)] {
+        &self.notes.crashing_tasks
     }
 
     /// Keeps an attempt's log for the report of its failure, which follows.

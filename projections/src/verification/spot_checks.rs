@@ -136,7 +136,7 @@ impl_root!(SpotChecks { samplers, open, open_counts, waiting, witnessed, unconfi
 #[derive(Clone, Debug, Default)]
 struct Notes {
     chosen: VecDeque<Candidate>,
-    answered: VecDeque<(JobId, ShardIndex)>,
+    answered: Vec<(JobId, ShardIndex)>,
 }
 
 impl SpotChecks {
@@ -218,9 +218,9 @@ impl SpotChecks {
         self.notes.chosen.pop_front().expect("only chosen results are checked")
     }
 
-    /// Takes the next check that has had a new answer in this batch.
-    pub(crate) fn pop_answered(&mut self) -> Option<(JobId, ShardIndex)> {
-        self.notes.answered.pop_front()
+    /// Returns the checks whose answers have changed in this batch, in order and with repeats.
+    pub(crate) fn answered(&self) -> &[(JobId, ShardIndex)] {
+        &self.notes.answered
     }
 
     /// Offers a result to its sampler with a weight of `percent`. The sampler may then choose it or an earlier one.
@@ -314,7 +314,7 @@ impl SpotChecks {
             check.answers.retain(|answer| answer.agent != agent);
             check.asked.retain(|asked| *asked != agent);
             // The remaining answers may now be enough for a verdict.
-            self.notes.answered.push_back((job, shard));
+            self.notes.answered.push((job, shard));
         }
     }
 
@@ -325,7 +325,7 @@ impl SpotChecks {
             self.reopen(answer.lease, DurationMs(0), now).is_some_and(|check| check.asked.contains(&answer.agent));
         if is_current && let Some(check) = self.open.get_mut(&(answer.lease.job, answer.lease.shard)) {
             Arc::make_mut(check).answers.push(answer);
-            self.notes.answered.push_back((answer.lease.job, answer.lease.shard));
+            self.notes.answered.push((answer.lease.job, answer.lease.shard));
         }
         is_current
     }

@@ -5,7 +5,7 @@ use crate::ledger::Entry;
 use crate::random::Random;
 use alloc::vec::Vec;
 use core::ops::Range;
-use forge_event::{Digest, Event, EventIndex, JobId, ProjectId, Timestamp, codec};
+use forge_event::{Digest, Event, EventIndex, JobId, ProjectId, codec};
 
 /// What applying an event reveals beyond its bytes. Exports include it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -24,20 +24,15 @@ pub struct EventMetadata {
 /// The batch that is being applied. What its events leave for its decisions to do is in the subsystems' own notes.
 ///
 /// Invariant: it is a function of the state at the start of the batch and of its events so far, except for
-/// `has_backlog`, `current_job` and `wait_ends_at`.
+/// `current_job`, which the sequencer also sets before it admits a fact. No rule reads that.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CurrentBatch {
     salt: [u8; 32],
     /// The position of the current event.
     pub index: EventIndex,
     pub metadata: EventMetadata,
-    /// The job that the rules worked on last, which is the suspect if they panic. No rule reads it.
-    pub current_job: Option<JobId>,
-    /// Whether decisions may have been left for the next batch. The log does not record this, so it is set after a
-    /// fold.
-    pub has_backlog: bool,
-    /// When a scheduling search of the last batch should be repeated. Like `has_backlog`, this only wakes the leader.
-    pub wait_ends_at: Option<Timestamp>,
+    /// The job that `admit` or `apply` worked on last, and at which event. It is the suspect if they panic.
+    pub current_job: Option<(EventIndex, JobId)>,
     /// What the batch changes in the projection of retired jobs. The rules never read it.
     pub retired_changes: Vec<RetiredChange>,
 
@@ -50,11 +45,6 @@ pub(crate) struct CurrentBatch {
 const DIGEST_BYTES: usize = 32;
 
 impl CurrentBatch {
-    /// Returns the value after a snapshot is loaded, which assumes that decisions may still be pending.
-    pub fn after_snapshot() -> Self {
-        CurrentBatch { has_backlog: true, ..CurrentBatch::default() }
-    }
-
     /// Starts a new batch after event `index`, reusing the buffers that every batch needs.
     pub fn begin(&mut self, salt: [u8; 32], index: EventIndex) {
         self.end();

@@ -66,7 +66,7 @@ pub struct World {
     pub aggregation: Aggregation,
     pub ledger: Ledger,
     pub verification: Verification,
-    #[serde(skip, default = "CurrentBatch::after_snapshot")]
+    #[serde(skip)]
     pub(crate) batch: CurrentBatch,
 }
 
@@ -146,7 +146,6 @@ impl World {
         self.aggregation.chains().assert_settled();
         self.ledger.assert_settled();
         self.verification.spot_checks().assert_settled();
-        self.verification.trust().assert_settled();
     }
 
     pub(crate) fn now(&self) -> Now {

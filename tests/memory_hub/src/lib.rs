@@ -10,7 +10,7 @@ use forge_event::{
     Version,
 };
 use forge_projections::replay::{Options, verify};
-use forge_projections::{Adapters, RULES_VERSION, Rejection, World};
+use forge_projections::{Adapters, Agenda, RULES_VERSION, Rejection, World};
 use std::fmt;
 
 /// The first node of the cluster, which runs all effects.
@@ -25,6 +25,7 @@ type Random = Box<dyn FnMut(u64) -> [u8; 32] + Send + Sync>;
 /// Methods that return no `Result` panic if a fact is rejected, unless they say otherwise.
 pub struct MemoryHub {
     pub world: World,
+    agenda: Agenda,
     /// The time of the next batch. It stands still until the caller sets it.
     pub now: Clocks,
     adapters: &'static dyn Adapters,
@@ -57,7 +58,15 @@ impl MemoryHub {
     /// Creates a hub that continues from an existing state, and keeps no log.
     pub fn resume(adapters: &'static dyn Adapters, world: World) -> MemoryHub {
         let random = Box::new(|batch_count: u64| Digest::of(&batch_count.to_le_bytes()).0);
-        MemoryHub { now: world.clocks(), world, adapters, random, frames: None, new_batches: Vec::new() }
+        MemoryHub {
+            now: world.clocks(),
+            world,
+            agenda: Agenda::default(),
+            adapters,
+            random,
+            frames: None,
+            new_batches: Vec::new(),
+        }
     }
 
     /// Draws salts and agents' keys from `random`. By default, they are the same in every run.
@@ -70,6 +79,17 @@ impl MemoryHub {
         MemoryHub { frames: None, ..self }
     }
 
+    /// Continues as a new leader would, which knows nothing but `world`.
+    pub fn fail_over(&mut self, world: World) {
+        self.world = world;
+        self.agenda = Agenda::default();
+    }
+
+    /// Returns when a batch is due even without facts.
+    pub fn next_decision_time(&self) -> Option<Timestamp> {
+        self.world.next_decision_time(&self.agenda)
+    }
+
     pub fn random_bytes(&mut self) -> [u8; 32] {
         (self.random)(self.world.head.batches)
     }
@@ -80,26 +100,35 @@ impl MemoryHub {
     /// The first rejection. The facts before it have been applied, so `world` must then be restored or discarded.
     pub fn commit(&mut self, facts: Vec<Fact>) -> Result<Commit, Rejection> {
         let salt = self.random_bytes();
-        let batch = self.world.derive_batch(self.now, salt, facts, self.adapters)?;
-        Ok(self.append(batch))
+        self.world.begin_batch(self.now, salt);
+        for fact in &facts {
+            self.world.admit(fact, self.now.at, self.adapters)?;
+            self.world.apply(fact.origin.as_ref(), &fact.event, self.adapters);
+        }
+        Ok(self.decide(salt, facts))
     }
 
     /// Like [`MemoryHub::commit`], but drops rejected facts, and gives each result its position in its agent's chain.
     pub fn commit_admitted(&mut self, mut facts: Vec<Fact>) -> Commit {
         let salt = self.random_bytes();
-        let Clocks { at, elapsed } = self.now;
         self.world.begin_batch(self.now, salt);
         facts.retain_mut(|fact| {
             if let Event::ResultReceived(e) = &mut fact.event {
                 e.position = self.position(e.agent) + 1;
             }
-            let is_admitted = self.world.admit(fact, at, self.adapters).is_ok();
+            let is_admitted = self.world.admit(fact, self.now.at, self.adapters).is_ok();
             if is_admitted {
                 self.world.apply(fact.origin.as_ref(), &fact.event, self.adapters);
             }
             is_admitted
         });
-        let decisions = self.world.decide(self.adapters);
+        self.decide(salt, facts)
+    }
+
+    /// Completes a batch whose facts have been applied.
+    fn decide(&mut self, salt: [u8; 32], facts: Vec<Fact>) -> Commit {
+        let Clocks { at, elapsed } = self.now;
+        let decisions = self.world.decide(&mut self.agenda, self.adapters);
         let version = Version::with_format(self.world.cluster.versions().format());
         let expected = self.world.head;
         self.append(EventBatch { version, expected, at, elapsed, salt, rules_version: RULES_VERSION, facts, decisions })

@@ -270,7 +270,7 @@ impl Incident<'_> {
                 machine.wake_at()
             });
             if outcome.is_err() {
-                let job = machine.head().current_job().filter(|job| self.committed.jobs.unfinished(*job).is_some());
+                let job = machine.current_job().filter(|job| self.committed.jobs.unfinished(*job).is_some());
                 return Err(Suspects { job, request });
             }
         }

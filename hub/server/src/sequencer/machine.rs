@@ -14,7 +14,7 @@ use forge_event::{
 };
 use forge_projections::command::EarlyPlan;
 use forge_projections::{
-    Adapters, Command, CommandError, Committed, Delivery, RULES_VERSION, Rejection, World, job_of,
+    Adapters, Agenda, Command, CommandError, Committed, Delivery, RULES_VERSION, Rejection, World, job_of,
 };
 use std::collections::{BTreeMap, VecDeque};
 
@@ -72,6 +72,7 @@ struct OpenBatch<T> {
 #[derive(Debug)]
 pub struct Machine<T> {
     head: World,
+    agenda: Agenda,
     open: Option<OpenBatch<T>>,
     /// Requests in each appended batch, oldest batch first.
     in_flight: VecDeque<Vec<Waiter<T>>>,
@@ -87,6 +88,7 @@ impl<T> Machine<T> {
     pub fn new(committed: World) -> Self {
         Machine {
             head: committed,
+            agenda: Agenda::default(),
             open: None,
             in_flight: VecDeque::new(),
             responses: Vec::new(),
@@ -98,6 +100,11 @@ impl<T> Machine<T> {
     /// Returns the speculative state.
     pub fn head(&self) -> &World {
         &self.head
+    }
+
+    /// Returns the job that the rules worked on last, which is the suspect after a panic.
+    pub fn current_job(&self) -> Option<JobId> {
+        self.agenda.current_job(&self.head)
     }
 
     /// Returns whether a batch has begun, which fixes its time.
@@ -135,7 +142,7 @@ impl<T> Machine<T> {
         if self.broken || self.is_at_barrier() || self.open.is_some() || !self.in_flight.is_empty() {
             return None;
         }
-        self.head.next_decision_time().map(|at| at.max(self.head.clocks().date_of(self.decide_after)))
+        self.head.next_decision_time(&self.agenda).map(|at| at.max(self.head.clocks().date_of(self.decide_after)))
     }
 
     /// Submits a command. Its response waits until the state that it is based on has been committed.
@@ -313,7 +320,7 @@ impl<T> Machine<T> {
         }
 
         self.apply_deliveries(adapters);
-        let decisions = self.head.decide(adapters);
+        let decisions = self.head.decide(&mut self.agenda, adapters);
         let open = self.open.take()?;
         if open.facts.is_empty() && decisions.is_empty() {
             self.decide_after = now.elapsed.after(DECIDE_PAUSE);

@@ -12,7 +12,8 @@ use forge_event::{
 
 /// Finishes the jobs whose result documents arrived in this batch.
 pub fn successes(d: &mut Decider<'_>) {
-    for id in d.world.jobs.take_reduced() {
+    let reduced = d.world.jobs.newly_reduced().to_vec();
+    for id in reduced {
         d.working_on(id);
         let Some((job, result)) = d.world.jobs.unfinished(id).and_then(|job| Some((job, job.result.as_ref()?))) else {
             continue;
@@ -84,14 +85,15 @@ pub fn fail(d: &mut Decider<'_>, job: JobId, failure: Failure) {
 
 /// Funds the stages that were planned in this batch.
 pub fn admissions(d: &mut Decider<'_>) {
-    for id in d.world.jobs.take_planned() {
+    let planned = d.world.jobs.newly_planned().to_vec();
+    for id in planned {
         d.working_on(id);
         let Some(job) = d.world.jobs.unfinished(id) else { continue };
-        if let Some(failure) = too_large_task(d.world, job, job.current_stage().1) {
+        if let Some(failure) = too_large_task(&d.world, job, job.current_stage().1) {
             fail(d, id, failure);
             continue;
         }
-        match reservation(d.world, id) {
+        match reservation(&d.world, id) {
             Ok(amount) => fund(d, id, amount),
             // The job waits until the project's other jobs have freed their accumulator memory.
             Err(Failure::AccumulatorQuota { others: Some(_), .. }) => {}
@@ -109,7 +111,7 @@ pub fn fund_waiting(d: &mut Decider<'_>) {
     {
         let job = d.world.jobs.first_unfunded(project).expect("a fundable project has an unfunded job");
         d.working_on(job);
-        let amount = reservation(d.world, job).expect("a fundable project can afford its first unfunded job");
+        let amount = reservation(&d.world, job).expect("a fundable project can afford its first unfunded job");
         fund(d, job, amount);
     }
 }

@@ -148,7 +148,7 @@ fn start_limit(world: &World, pool: &Pool, machines: &[EventIndex], now: Elapsed
 /// assigned.
 pub(super) fn decide(d: &mut Decider<'_>) {
     for (pool, poll) in d.world.agents.pools().polls().clone() {
-        let Answer { ended, start_count, deferral_change } = answer(d.world, pool, &poll, d.world.elapsed());
+        let Answer { ended, start_count, deferral_change } = answer(&d.world, pool, &poll, d.world.elapsed());
         // If machines have ended, ask for another batch at once, which will requeue the shards that they were running.
         d.defer_if(!ended.is_empty());
         for (machine, reason) in ended {

@@ -37,7 +37,7 @@ pub(super) fn assign_batches(
     if role != Role::Speculative {
         reserve_for(d, job, shards.count());
     }
-    let deadline = d.world.at.after(terms(d.world, job, agent, &shards, role).first_term(&d.world.cluster));
+    let deadline = d.world.at.after(terms(&d.world, job, agent, &shards, role).first_term(&d.world.cluster));
     let epoch = d.world.agents[agent].epoch;
     d.emit(ShardAssigned { job, agent, epoch, shards, attempt, role, deadline, batch_size });
     reserve_for_next(d, job);

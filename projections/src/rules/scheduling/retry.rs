@@ -43,7 +43,7 @@ pub fn requeue_ended_leases(d: &mut Decider<'_>) {
 pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: Option<Diagnostic>) {
     d.working_on(e.job);
     // Work out which shards resume before the requeue is applied, because that changes what is known about them.
-    let resumed = resumable(d.world, &e);
+    let resumed = resumable(&d.world, &e);
     d.emit(e.clone());
     for decision in resumed {
         d.emit(decision);
@@ -58,7 +58,7 @@ pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: 
 
     let job = &d.world.jobs[e.job];
     let is_permanent = reported.as_ref().is_some_and(|reported| would_recur(job.adapter(d.adapters), reported.code));
-    let shards = Runs::ascending(e.shards.iter().filter(|shard| is_exhausted(d.world, &e, *shard, is_permanent)));
+    let shards = Runs::ascending(e.shards.iter().filter(|shard| is_exhausted(&d.world, &e, *shard, is_permanent)));
     if shards.is_empty() {
         return;
     }

@@ -91,7 +91,7 @@ fn group<'w>(
 /// Whatever does not fit into this batch is still due, so it wakes the leader again.
 fn end_leases(d: &mut Decider<'_>, next_groups: impl Fn(&World, &mut u64) -> Option<Groups>) {
     let mut budget = ENDED_LEASES_MAX;
-    while let Some(groups) = next_groups(d.world, &mut budget) {
+    while let Some(groups) = next_groups(&d.world, &mut budget) {
         for ((agent, job, attempt, _, reason), shards) in groups {
             if d.is_full() {
                 return;

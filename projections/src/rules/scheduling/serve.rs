@@ -85,7 +85,7 @@ fn pass(d: &mut Decider<'_>, assigns_untouched: bool) -> bool {
     let mut shape_heap: BinaryHeap<_> = servable.map(|shape| Reverse((Place::default(), shape))).collect();
     // A lane records how far this pass has searched one shape, and what room is left for it.
     let mut lanes: BTreeMap<Shape, Lane> = BTreeMap::new();
-    let mut freed = FreedCpus::new(d.world, d.decisions());
+    let mut freed = FreedCpus::new(&d.world, d.decisions());
     while let Some(Reverse((_, shape))) = shape_heap.pop()
         && d.world.scheduler.workers().any_ready()
     {
@@ -149,7 +149,7 @@ fn pass(d: &mut Decider<'_>, assigns_untouched: bool) -> bool {
 
 /// Works out what one entry of the queue gets, within the limits of its job and of the batch.
 fn offer(d: &Decider<'_>, lane: &Lane, job: JobId, part: Part) -> Offer {
-    match (startable_count(d.world, job).min(d.assignable), part) {
+    match (startable_count(&d.world, job).min(d.assignable), part) {
         (0, _) => Offer::Nothing,
         (count_max, Part::Untouched) => offer_untouched(d, lane, job, count_max, |_| true),
         (count_max, Part::Retries { .. }) => offer_retries(d, lane, job, part, count_max),
@@ -158,9 +158,9 @@ fn offer(d: &Decider<'_>, lane: &Lane, job: JobId, part: Part) -> Offer {
 
 /// Returns a job that keeps its CPUs on an agent although another is `first` in line, and its leases there.
 fn offer_freed_cpus(d: &Decider<'_>, freed: &mut FreedCpus, agent: AgentId, first: JobId) -> Option<(JobId, Offer)> {
-    while let Some((job, count)) = freed.claim(d.world, agent, first) {
+    while let Some((job, count)) = freed.claim(&d.world, agent, first) {
         let lane = Lane { room: Room::UNLIMITED, ..Lane::default() };
-        let count_max = count.min(startable_count(d.world, job)).min(d.assignable);
+        let count_max = count.min(startable_count(&d.world, job)).min(d.assignable);
         if count_max > 0
             && let offer @ Offer::Leases { .. } = offer_untouched(d, &lane, job, count_max, |id| id == agent)
         {

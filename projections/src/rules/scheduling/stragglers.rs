@@ -64,7 +64,7 @@ pub fn assign_speculative(d: &mut Decider<'_>) {
         if grant.is_some_and(|grant| outages::may_have_held_up(d, grant)) {
             continue;
         }
-        for Stragglers { job, shards, excluded, last_attempt } in stragglers(d.world, holder, assigned) {
+        for Stragglers { job, shards, excluded, last_attempt } in stragglers(&d.world, holder, assigned) {
             d.working_on(job);
             let demand = d.world.jobs[job].demand(shards[0]).into_owned();
             let Some(attempt) = last_attempt.checked_add(1) else { continue };

@@ -30,7 +30,7 @@ pub fn abandon(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: 
     let attempt = d.world.scheduler.history(id, shards.0[0].first).attempt_number(attempt);
     let cause = reported.map_or(Abandonment::Lost { attempt, reason }, Abandonment::Reported);
     d.emit(ShardAbandoned { job: id, agent, shards, cause: cause.clone() });
-    if cannot_start(d.world, id) {
+    if cannot_start(&d.world, id) {
         let job = &d.world.jobs[id];
         let unfinished = job.shard_count - job.folded_count;
         fail(d, id, Failure::TasksNotStarted { tried: FIRST_TASK_COUNT, unfinished, last: cause });
@@ -96,7 +96,8 @@ pub(super) fn recovered(world: &mut World, job: JobId, agent: AgentId) {
 
 /// Abandons the tasks that were found in this batch to crash their agents, unless they are running again already.
 pub fn abandon_crashing(d: &mut Decider<'_>) {
-    for (agent, LeaseId { job, shard, .. }) in d.world.scheduler.take_crashing_tasks() {
+    let crashing = d.world.scheduler.crashing_tasks().to_vec();
+    for (agent, LeaseId { job, shard, .. }) in crashing {
         d.working_on(job);
         if d.world.scheduler.work(job).is_some_and(|work| work.wait(shard).is_some()) {
             d.emit(ShardAbandoned { job, agent, shards: Runs::one(shard), cause: Abandonment::Crashed });
@@ -118,7 +119,7 @@ pub fn readmit_due(d: &mut Decider<'_>) {
         let next_task = d.world.scheduler.work(job).and_then(|work| work.next_shard());
         let stays_excluded = !record.has_succeeded
             && record.failures_in_row > 0
-            && next_task.is_none_or(|task| provisional::could_run_elsewhere(d.world, job, task, agent));
+            && next_task.is_none_or(|task| provisional::could_run_elsewhere(&d.world, job, task, agent));
         match d.world.scheduler.exclusions().evidence(job, agent) {
             Some(failure) if stays_excluded => exclude(d, agent, failure, EXCLUSION_TIME_MAX),
             _ => d.emit(AgentReadmitted { job, agent }),

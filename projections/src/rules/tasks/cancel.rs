@@ -58,7 +58,7 @@ pub fn cancel_requested(d: &mut Decider<'_>) {
     for job in jobs {
         d.working_on(job);
         // Stopping a running task requeues it, so that it is cancelled below along with the queued ones.
-        for (agent, lease) in stoppable(d.world, job) {
+        for (agent, lease) in stoppable(&d.world, job) {
             if !d.is_full() && d.world.jobs.unfinished(job).is_some() {
                 revoke::stop(d, agent, lease, RevokeReason::Cancelled);
             }

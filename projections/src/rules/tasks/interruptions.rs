@@ -119,7 +119,7 @@ pub fn refuse_preemptions(d: &mut Decider<'_>) {
     }
     for (agent, lease @ LeaseId { job, shard, attempt }) in preempted {
         // Ask again, because an earlier revocation in this loop may have ended the task's race.
-        if let Some(reason) = preemption_refusal(d.world, agent, lease)
+        if let Some(reason) = preemption_refusal(&d.world, agent, lease)
             && !d.is_full()
         {
             d.emit(LeaseRevoked { job, agent, shards: Runs::one(shard), attempt, reason });
@@ -186,9 +186,10 @@ pub fn salvaged(world: &mut World, e: &AttemptSalvaged, adapters: &dyn Adapters)
 ///
 /// This also applies to a paused job and to a draining agent, because nothing new starts.
 pub fn restore(d: &mut Decider<'_>) {
-    for (agent, lease) in d.world.scheduler.take_returned() {
+    let returned = d.world.scheduler.returned().to_vec();
+    for (agent, lease) in returned {
         d.working_on(lease.job);
-        if is_restorable(d.world, agent, lease) && !d.is_full() {
+        if is_restorable(&d.world, agent, lease) && !d.is_full() {
             assign(d, lease.job, agent, Runs::one(lease.shard), lease.attempt, Role::Work);
         }
     }

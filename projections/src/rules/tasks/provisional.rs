@@ -223,7 +223,7 @@ fn take_next_step(d: &mut Decider<'_>, job: JobId, agent: AgentId, suspicion: &S
         attempts::exclude(d, agent, failure.lease, attempts::EXCLUSION_TIME_MAX);
         return true;
     }
-    let tasks = final_tasks(d.world, job, agent, suspicion);
+    let tasks = final_tasks(&d.world, job, agent, suspicion);
     if !tasks.is_empty() {
         d.emit(FailuresConfirmed { job, agent, tasks: Runs::unsorted(tasks) });
         return true;

@@ -372,7 +372,7 @@ pub fn end_jobs(d: &mut Decider<'_>) {
         let job = &d.world.jobs[id];
         let total = job.shard_count - job.skipped_count();
         if job.task_counts().failed > 0 {
-            let failed = verification::tasks::failed_count(d.world, id);
+            let failed = verification::tasks::failed_count(&d.world, id);
             fail(d, id, Failure::Tasks { failed, unfinished: job.shard_count - job.folded_count, total });
         } else {
             // No task failed, so those that did not succeed were cancelled.

@@ -78,15 +78,15 @@ pub fn assign_spot_checks(d: &mut Decider<'_>) {
             continue;
         }
         let unanswered_max = if check.is_required { REQUIRED_UNANSWERED_MAX } else { UNANSWERED_MAX };
-        let (copies, _) = quorum(d.world, job);
+        let (copies, _) = quorum(&d.world, job);
         let has_all_copies = check.is_task && check.results().count() >= copies + EXTRA_COPIES_MAX;
         let attempt =
             if check.unanswered() < unanswered_max && !has_all_copies { check.attempt.checked_add(1) } else { None };
 
-        let mut eligibility = Eligibility::of(d.world, &check);
+        let mut eligibility = Eligibility::of(&d.world, &check);
         match attempt.map(|attempt| (attempt, choose(d, &mut eligibility, &pending))) {
             // A copy of a task is charged to its job, and waits for what the job's other tasks wait for.
-            Some((_, Checker::Busy | Checker::Free(_))) if check.is_task && !may_start_task(d.world, job) => {
+            Some((_, Checker::Busy | Checker::Free(_))) if check.is_task && !may_start_task(&d.world, job) => {
                 jobs_with_busy_checkers.insert(job);
                 continue;
             }
@@ -103,7 +103,7 @@ pub fn assign_spot_checks(d: &mut Decider<'_>) {
                 // An assignment that reserves resources or credits is emitted at once, because the next search sees
                 // only the reservations in the state.
                 let reserves_resources = check.is_task
-                    || d.world.scheduler.workers()[agent].reservation_for(&demand_of_check(d.world, job, shard))
+                    || d.world.scheduler.workers()[agent].reservation_for(&demand_of_check(&d.world, job, shard))
                         != Resources::NONE;
                 if reserves_resources {
                     pending.flush(d);

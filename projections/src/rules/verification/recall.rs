@@ -202,7 +202,7 @@ pub fn skipped(world: &mut World, e: &ShardSkipped) {
 pub fn compare_stages(d: &mut Decider<'_>) {
     for id in d.world.verification.recalls().jobs_with_doubted_stages() {
         d.working_on(id);
-        if d.world.jobs[id].state != JobState::Verifying || spot_checks::is_awaiting_checks(d.world, id) || d.is_full()
+        if d.world.jobs[id].state != JobState::Verifying || spot_checks::is_awaiting_checks(&d.world, id) || d.is_full()
         {
             continue;
         }

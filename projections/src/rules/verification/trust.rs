@@ -53,7 +53,7 @@ pub fn requested(world: &mut World, e: &TrustLevelRequested) {
         world.verification.trust_mut().record_verdict(e.agent, index);
     }
     if e.refund {
-        world.ledger.refunds_mut().push_back(Refund { agent: e.agent, only: None, cause: index });
+        world.ledger.request_refund(Refund { agent: e.agent, only: None, cause: index });
     }
 }
 
@@ -174,7 +174,7 @@ fn is_due_for_suspension(world: &World, id: AgentId) -> bool {
 /// agents, or with some that it had enrolled in advance.
 pub fn suspend_arrivals(d: &mut Decider<'_>) {
     for agent in d.world.verification.trust().arrivals() {
-        if is_due_for_suspension(d.world, agent) {
+        if is_due_for_suspension(&d.world, agent) {
             d.emit(AgentQuarantined { agent, reason: TrustReason::Suspended });
         }
     }

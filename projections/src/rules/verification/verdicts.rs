@@ -88,10 +88,13 @@ fn verdict(world: &World, check: &SpotCheck) -> Verdict {
 /// Judges the spot checks that got a new answer in this batch.
 pub fn judge_answers(d: &mut Decider<'_>) {
     let mut confirmed = Vec::new();
-    while let Some((job, shard)) = d.world.verification.spot_checks_mut().pop_answered() {
+    let mut judged_count = 0;
+    // A verdict can change the answers of other checks, which adds to the list.
+    while let Some(&(job, shard)) = d.world.verification.spot_checks().answered().get(judged_count) {
+        judged_count += 1;
         d.working_on(job);
         let Some(check) = d.world.verification.spot_checks().get(job, shard).cloned() else { continue };
-        match verdict(d.world, &check) {
+        match verdict(&d.world, &check) {
             Verdict::Open => {}
             Verdict::Confirmed => confirmed.push(check),
             Verdict::Settled { correct, is_proven } => {
@@ -146,7 +149,7 @@ fn settle(d: &mut Decider<'_>, check: &Arc<SpotCheck>, correct: Digest, is_prove
         return;
     }
     let is_valid_witness =
-        |witness: &SignedResult| !check.is_required || is_outsider(d.world, job, witness.agent, check.result.agent);
+        |witness: &SignedResult| !check.is_required || is_outsider(&d.world, job, witness.agent, check.result.agent);
     if check.result.digest == correct && check.confirmations().any(is_valid_witness) {
         confirm(d, alloc::vec![check.clone()]);
     } else {

@@ -5,7 +5,6 @@ use crate::cluster::Now;
 use crate::verification::SpotChecks;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
-use core::mem::take;
 use forge_event::{AgentId, EventIndex, ShardId, TrustLevelRequested, TrustReason};
 
 #[derive(Clone, Debug, Default)]
@@ -27,18 +26,14 @@ impl Trust {
         self.notes = Notes::default();
     }
 
-    pub(crate) fn assert_settled(&self) {
-        assert!(self.notes.forfeits.is_empty(), "an agent must forfeit its holdback in the batch of the verdict");
+    /// Returns the agents that have had a result confirmed independently, which may release some of their holdback.
+    pub(crate) fn confirmed(&self) -> &BTreeSet<AgentId> {
+        &self.notes.confirmed
     }
 
-    /// Takes the agents that have had a result confirmed independently, which may release some of their holdback.
-    pub(crate) fn take_confirmed(&mut self) -> BTreeSet<AgentId> {
-        take(&mut self.notes.confirmed)
-    }
-
-    /// Takes the agents that forfeit their holdback, in the order of their verdicts.
-    pub(crate) fn take_forfeits(&mut self) -> Vec<AgentId> {
-        take(&mut self.notes.forfeits)
+    /// Returns the agents that forfeit their holdback, in the order of their verdicts.
+    pub(crate) fn forfeits(&self) -> &[AgentId] {
+        &self.notes.forfeits
     }
 
     /// Returns the agents that a probe has blamed in this batch, with the reasons to quarantine them.

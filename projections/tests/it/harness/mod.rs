@@ -172,14 +172,14 @@ impl Hub {
     pub fn advance(&mut self, ms: u64, mut on_batch: impl FnMut(&mut Hub)) {
         let until = self.now.after(DurationMs(ms));
         let mut idle = 0;
-        while let Some(due) = self.leader.world.next_decision_time().filter(|due| *due <= until) {
+        while let Some(due) = self.leader.next_decision_time().filter(|due| *due <= until) {
             let before = self.leader.world.head.events;
             self.now = due.max(self.now);
             self.batch(Vec::new()).expect("a batch without facts cannot be rejected");
             on_batch(self);
             idle = if self.leader.world.head.events == before { idle + 1 } else { 0 };
             assert!(idle < 1000, "an idle hub should not spin");
-            let next = self.leader.world.next_decision_time();
+            let next = self.leader.next_decision_time();
             assert!(
                 idle == 0 || next.is_none_or(|next| next > self.now),
                 "after an empty batch, the next decision time should be in the future"

@@ -1,12 +1,12 @@
 //! What explanations have to satisfy after every batch of a random history.
 
-use forge_event::ShardId;
+use forge_event::{ShardId, Timestamp};
 use forge_projections::World;
 use forge_projections::explain::{Explainer, JOB_WAITING_REASONS, Reason};
 
 /// Checks that explanations are consistent, and that no assignable shard is left waiting after a batch.
-pub fn check(world: &World) {
-    let busy = world.next_decision_time().is_some_and(|at| at <= world.at);
+pub fn check(world: &World, next_decision: Option<Timestamp>) {
+    let busy = next_decision.is_some_and(|at| at <= world.at);
     let mut reasons = Explainer(world).waiting_reasons();
     for (id, job) in world.jobs.iter() {
         let explained = Explainer(world).job(id, true).expect("the job should exist");

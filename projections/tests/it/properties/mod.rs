@@ -303,7 +303,7 @@ impl Driver {
         for action in actions {
             match action {
                 Action::Tick(ms) => self.hub.advance(u64::from(*ms), |_| {}),
-                Action::Failover => self.hub.leader.world = snapshot(&self.hub.follower),
+                Action::Failover => self.hub.leader.fail_over(snapshot(&self.hub.follower)),
                 _ => facts.extend(self.facts(action)),
             }
         }
@@ -373,7 +373,7 @@ impl Driver {
             let started = world.jobs.iter().filter(|(_, j)| j.project() == id).map(|(_, j)| j.started_count);
             assert_eq!(started.sum::<u64>(), world.jobs.load(id).started_count, "started shards of {id}");
         }
-        explanations::check(world);
+        explanations::check(world, self.hub.leader.next_decision_time());
         metering::check(world);
     }
 }

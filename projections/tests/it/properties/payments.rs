@@ -242,3 +242,22 @@ fn confirmation_by_the_same_provider_does_not_prevent_a_recall() {
     f.prove_wrong(dishonest_agent);
     assert_eq!((f.hub.leader.world.verification.of_job(job).confirmed_count, f.is_recalled(job)), (1, true));
 }
+
+#[test]
+fn follower_traces_each_refund_of_a_batch_to_its_own_request() {
+    let mut f = Fixture::unverified();
+    let provider = f.hub.provider();
+    let mut removals = Vec::new();
+    for agent in [f.anchor, f.hub.agent(provider)] {
+        f.join(agent);
+        let job = f.submit(1);
+        f.finish(job, &[agent]);
+        f.leave(agent);
+        let to = TrustLevel::Removed;
+        let removal = TrustLevelRequested { agent, to, reason: "test".into(), dishonest: true, refund: true };
+        removals.push(f.hub.api_fact(removal));
+    }
+    let first = f.hub.batch(removals).unwrap();
+    let refunds = f.hub.exported.iter().filter(|event| event.name == "credit.returned");
+    assert_eq!(Vec::from_iter(refunds.map(|refund| refund.cause.unwrap().0)), [first.0, first.0 + 1]);
+}

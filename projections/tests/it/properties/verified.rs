@@ -95,7 +95,7 @@ proptest! {
             let Some(&lease) = hub.leases(agent).first() else { continue };
             let LeaseId { shard, attempt, .. } = lease;
             match action {
-                0 => hub.leader.world = snapshot(&hub.follower),
+                0 => hub.leader.fail_over(snapshot(&hub.follower)),
                 1 => {
                     let epoch = hub.epoch(agent);
                     let code = FailureCode::NotStartedInTime;

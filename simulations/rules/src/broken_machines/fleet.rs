@@ -55,7 +55,7 @@ pub(super) fn run(case: Case, mut observe: impl FnMut(DurationMs, &Event)) -> Ru
                 last_start = now;
             }
         }
-        if !facts.is_empty() || hub.world.next_decision_time().is_some_and(|at| at <= now) {
+        if !facts.is_empty() || hub.next_decision_time().is_some_and(|at| at <= now) {
             hub.step(now, facts);
         }
         run.duration = now.since(submitted);

@@ -207,7 +207,7 @@ impl Fleet {
             return;
         }
         let facts: Vec<Fact> = ids.iter().flat_map(|id| self.messages(*id)).collect();
-        if !facts.is_empty() || self.hub.world.next_decision_time().is_some_and(|at| at <= self.now) {
+        if !facts.is_empty() || self.hub.next_decision_time().is_some_and(|at| at <= self.now) {
             self.hub.step(self.now, facts);
             self.unfinished.iter().for_each(|job| self.hub.run_effect(*job));
             ids.iter().for_each(|id| self.adopt_leases(*id));

@@ -1,115 +1,26 @@
 //! The order of the decision steps. Each decision is applied at once, so later steps see its effects.
 
+mod decider;
+
+pub use decider::Agenda;
+pub(super) use decider::Decider;
+
 use super::verification::{assign, recall, spot_checks, trust, verdicts};
 use super::{agents, jobs, metering, outages, payments, results, scheduling, tasks};
 use crate::adapter::Adapters;
-use crate::random::Random;
 use crate::tenants::next_midnight;
 use crate::world::World;
-use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
-use forge_event::limits::{BATCH_BYTES_MAX, SEGMENT_EVENTS};
-use forge_event::{AgentId, DurationMs, Event, EventIndex, JobId, StateRooted, Step, Timestamp};
+use forge_event::limits::SEGMENT_EVENTS;
+use forge_event::{DurationMs, Event, EventIndex, Step, Timestamp};
 
-/// Maximum number of shards that one batch assigns.
-const ASSIGNED_SHARDS_MAX: u64 = 8192;
-/// Once its decisions take this much space, a batch defers everything that can wait. Facts may take up half a batch,
-/// and the decisions about them cannot wait.
-const DECISION_BYTES_MAX: usize = BATCH_BYTES_MAX / 4;
-/// Some scheduling searches examine only a random sample of the waiting items. This is how soon such a search is
-/// repeated with a new sample, if no other event triggers it.
-const RESAMPLE_AFTER: DurationMs = DurationMs(250);
 /// How often an idle leader decides while a step is suspended.
 const POLL_INTERVAL: DurationMs = DurationMs(100);
 
-/// Collects the decisions of one batch.
-pub(super) struct Decider<'a> {
-    pub world: &'a mut World,
-    pub adapters: &'a dyn Adapters,
-    /// The number of shards that the batch may still assign.
-    pub assignable: u64,
-    /// Agents that are kept free for shards that are first in line but do not fit yet.
-    pub withheld: BTreeSet<AgentId>,
-    /// The earliest time at which a search of this batch wants to be repeated.
-    pub wait_ends_at: core::cell::Cell<Option<Timestamp>>,
-    decisions: Vec<Event>,
-    bytes: usize,
-}
-
-impl Decider<'_> {
-    /// Makes a decision and applies it.
-    pub fn emit(&mut self, event: impl Into<Event>) {
-        let event = event.into();
-        self.world.apply(None, &event, self.adapters);
-        self.bytes += self.world.applied_len();
-        self.decisions.push(event);
-    }
-
-    /// Returns the batch's decisions so far.
-    pub fn decisions(&self) -> &[Event] {
-        &self.decisions
-    }
-
-    /// Names the job that the following code is about, so that a panic can be blamed on it. Call it at the top of every
-    /// loop over jobs. Emitting one of a job's events names that job too.
-    pub fn working_on(&mut self, job: JobId) {
-        self.world.working_on(job);
-    }
-
-    /// Runs a step that can wait, unless it is suspended because of a bug.
-    fn step(&mut self, step: Step, run: impl FnOnce(&mut Self)) {
-        if self.world.cluster.suspended_steps(self.world.at).all(|suspended| suspended != step) {
-            run(self);
-        }
-    }
-
-    /// Returns whether work that can wait has to be left for the next batch, and if so makes sure that there is one.
-    pub fn is_full(&mut self) -> bool {
-        self.defer_if(self.bytes >= DECISION_BYTES_MAX)
-    }
-
-    /// Requests another batch immediately if `has_backlog` is set. Returns `has_backlog`.
-    pub fn defer_if(&mut self, has_backlog: bool) -> bool {
-        self.world.batch.has_backlog |= has_backlog;
-        has_backlog
-    }
-
-    /// Asks for another batch at the end of a wait.
-    pub fn wake_at(&self, at: Timestamp) {
-        self.wait_ends_at.update(|earlier| Some(earlier.map_or(at, |earlier| earlier.min(at))));
-    }
-
-    /// Returns the items that a search of limited size should examine in this batch. If some are left out, it asks for
-    /// a later batch, which draws again.
-    ///
-    /// `draw` takes a [sample](crate::collections::CowMap::sample) with the given size and random numbers.
-    pub fn sample<T>(&self, seen_max: usize, draw: impl FnOnce(usize, Random) -> (Vec<T>, bool)) -> Vec<T> {
-        let (sample, is_partial) = draw(self.world.scheduler.search_limit(seen_max), Random(self.world.batch.seed()));
-        if is_partial {
-            self.wake_at(self.world.at.after(RESAMPLE_AFTER));
-        }
-        sample
-    }
-
-    /// Returns whether the batch may assign more shards.
-    pub fn may_assign(&mut self) -> bool {
-        self.world.cluster.accepts_work() && !self.defer_if(self.assignable == 0) && !self.is_full()
-    }
-}
-
 /// Derives the decisions of the current batch in a fixed order, applying each one at once.
-pub(super) fn decide(world: &mut World, adapters: &dyn Adapters) -> Vec<Event> {
-    let assignable = ASSIGNED_SHARDS_MAX;
-    let withheld = BTreeSet::new();
-    let d = &mut Decider {
-        world,
-        adapters,
-        assignable,
-        withheld,
-        wait_ends_at: None.into(),
-        decisions: Vec::new(),
-        bytes: 0,
-    };
+pub(super) fn decide(world: &mut World, agenda: &mut Agenda, adapters: &dyn Adapters) -> Vec<Event> {
+    let mut decider = Decider::new(world, agenda, adapters);
+    let d = &mut decider;
     record_format_change(d);
     d.step(Step::StateDigests, record_roots);
 
@@ -119,9 +30,7 @@ pub(super) fn decide(world: &mut World, adapters: &dyn Adapters) -> Vec<Event> {
     assign_work(d);
     follow_up(d);
 
-    d.world.batch.wait_ends_at = d.wait_ends_at.get();
-    d.world.assert_settled();
-    core::mem::take(&mut d.decisions)
+    decider.finish()
 }
 
 /// Derives the decisions that the batch's facts call for.
@@ -214,7 +123,7 @@ fn follow_up(d: &mut Decider<'_>) {
 /// Records the state's digests once every [`SEGMENT_EVENTS`] events, so that replicas compare theirs.
 fn record_roots(d: &mut Decider<'_>) {
     if d.world.head.events / SEGMENT_EVENTS > d.world.cluster.rooted_upto().0 / SEGMENT_EVENTS {
-        emit_roots(d);
+        d.emit_roots();
     }
 }
 
@@ -224,27 +133,22 @@ fn record_format_change(d: &mut Decider<'_>) {
     let versions = d.world.cluster.versions();
     if let Some(upgraded) = versions.unrecorded_import(EventIndex(d.world.head.events)) {
         d.emit(upgraded);
-        emit_roots(d);
+        d.emit_roots();
     } else if versions.barrier().is_some() {
-        emit_roots(d);
+        d.emit_roots();
     }
-}
-
-fn emit_roots(d: &mut Decider<'_>) {
-    let rooted = StateRooted { upto: d.world.batch.index, roots: d.world.roots() };
-    d.emit(rooted);
 }
 
 /// Returns when the next timed decision is due. A rule that acts at a certain time has to be listed here, because this
 /// is what wakes an idle leader.
-pub(super) fn next_decision_time(world: &World) -> Option<Timestamp> {
+pub(super) fn next_decision_time(world: &World, agenda: &Agenda) -> Option<Timestamp> {
     let World { at, cluster, jobs, scheduler, .. } = world;
     // Poll at a fixed interval while a decision step is suspended after a panic. That step's work stays overdue, so the
     // earliest due time would lie in the past and hide all later ones.
-    if !world.batch.has_backlog && cluster.suspended_steps(*at).next().is_some() {
+    if agenda.is_caught_up && cluster.suspended_steps(*at).next().is_some() {
         return Some(at.after(POLL_INTERVAL));
     }
-    if world.batch.has_backlog || scheduler.first_finished_job().is_some() || jobs.first_fundable_project().is_some() {
+    if !agenda.is_caught_up || scheduler.first_finished_job().is_some() || jobs.first_fundable_project().is_some() {
         return Some(*at);
     }
 
@@ -268,7 +172,7 @@ pub(super) fn next_decision_time(world: &World) -> Option<Timestamp> {
         jobs.projects_awaiting_midnight().next().map(|_| next_midnight(*at)),
         agents::next_expiry(world),
         outages::pause_end(world),
-        world.batch.wait_ends_at,
+        agenda.wait_ends_at,
     ];
     let deadlines = deadlines.into_iter().flatten().filter_map(|deadline| cluster.timeline().passes_at(deadline));
     let timers = timers.into_iter().flatten().map(|timer| world.clocks().date_of(timer));
