@@ -89,7 +89,7 @@ named! {
         WaitingForCredits = "waiting_for_credits",
         /// The shard is backing off after a failed attempt.
         BackingOff = "backing_off",
-        /// The only eligible agents have already failed this shard, or provisional failures hold it up.
+        /// The agents with room are ruled out, for example by earlier failures, or provisional failures hold it up.
         AvoidingAgents = "avoiding_agents",
         /// No connected agent can take the shard, but a pool can start a machine for it.
         WaitingForMachines = "waiting_for_machines",
@@ -175,7 +175,7 @@ named! {
         Draining = "draining",
         Offline = "offline",
         Removed = "removed",
-        /// Has already failed this shard, or is ruled out by provisional failures.
+        /// Has room but is ruled out, for example because it has already failed this shard.
         Avoided = "avoided",
         /// Holds the shard's lease.
         Assigned = "assigned",

@@ -3,7 +3,7 @@
 use super::Explainer;
 use super::{Explanation, Reason, Remedy, Step, Why, describe, time_left};
 use crate::agents::Agent;
-use crate::rules::allowed_by_failures;
+use crate::rules::objections;
 use crate::scheduler::{JobWork, Worker};
 use alloc::format;
 use alloc::string::String;
@@ -182,7 +182,7 @@ impl Explainer<'_> {
         let is_building = |job: &JobId| self.scheduler.is_building(id, *job);
         let is_avoided = |job: &JobId| {
             let next = self.scheduler.work(*job).and_then(JobWork::next_shard);
-            next.is_some_and(|task| !allowed_by_failures(self.0, *job, task)(id))
+            next.is_some_and(|shard| objections(self.0, (*job, shard), &demand_of(*job))(id).is_some())
         };
         let builds_any = self.scheduler.leases().of(id).iter().any(|grant| !grant.set_aside.is_empty());
         let (code, headline) = match (pending.len(), matching.len()) {
@@ -204,7 +204,7 @@ impl Explainer<'_> {
             }
             (_, job_count) if matching.iter().all(is_avoided) => (
                 Reason::NoMatchingWork,
-                format!("{} pending tasks that wait for other agents because of failures", jobs_have(job_count)),
+                format!("{} pending shards that have to run on other agents", jobs_have(job_count)),
             ),
             (_, job_count) if !has_room => (
                 Reason::ResourcesReserved,

@@ -1,54 +1,58 @@
 //! The placement funnel: how many agents remain after each filter, from "enrolled" to "with a free CPU".
 
 use super::Explainer;
-use super::{AGENTS_MAX, AgentVerdict, Reason, Step, Verdict};
+use super::{AGENTS_MAX, AgentVerdict, Reason, Step, Verdict, Why};
 use crate::agents::Agent;
 use crate::demand::Demand;
-use crate::scheduler::{Condition, Refusal, Test};
-use alloc::collections::BTreeSet;
+use crate::rules::objections;
+use crate::scheduler::{Condition, Refusal, Stop, Test};
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use forge_contract::states::Mismatch;
-use forge_event::AgentId;
-
-pub(super) struct Funnel {
-    pub steps: Vec<Step>,
-    /// Why no agent remains; `None` if an agent could run the shard now.
-    pub stop: Option<Reason>,
-    /// The filter that eliminates the last agent.
-    pub by: Option<String>,
-    /// Whether the last agent is eliminated because its owner or the project has not given consent.
-    pub lacks_consent: bool,
-    /// The adapter version or task option for lack of which the last agent is eliminated.
-    pub missing_feature: Option<String>,
-    pub agents: Vec<AgentVerdict>,
-    /// Number of agents that meet all requirements and accept work.
-    pub matching: u64,
-    /// Number of agents that meet all requirements but are draining.
-    pub draining: u64,
-}
+use forge_event::{AgentId, ShardId};
 
 impl Explainer<'_> {
-    /// Counts the agents that remain after each successive filter for `required`, and finds the filter that leaves
-    /// none. `avoid` lists the agents that failures rule out.
-    pub(super) fn funnel(&self, required: &Demand, avoid: &BTreeSet<AgentId>, sees_agents: bool) -> Funnel {
+    /// Adds what takes a scan of all agents to the reason why a shard is pending, unless the agents have no part in it.
+    pub(super) fn add_funnel(&self, why: &mut Why, id: ShardId, sees_agents: bool) {
+        use Reason::*;
+        let job = &self.jobs[id.job];
+        if Stop::of(job).is_some()
+            || matches!(why.code, BuildingSoftware | WaitingForMachines | OutlastsAgents | BackingOff)
+        {
+            return;
+        }
+        let demand = self.scheduler.work(id.job).expect("the shard is pending").demand(job, id.shard);
+        (why.funnel, why.agents) = self.funnel(id, &demand, sees_agents);
+        why.suggestions.splice(..0, self.suggestions(&job.submitted.requirements, &demand));
+        if matches!(why.code, NoFreeCpu | BehindOtherJobs | BehindOtherProjects) && self.are_gpus_fragmented(&demand) {
+            why.headline += super::FRAGMENTED_GPUS;
+        }
+    }
+
+    /// Returns whether a matching agent has enough free GPU capacity only in total, spread over several GPUs.
+    fn are_gpus_fragmented(&self, demand: &Demand) -> bool {
+        let workers = self.scheduler.workers();
+        let is_fragmented = |agent: AgentId| workers[agent].has_fragmented_gpus(demand) && workers.meets(agent, demand);
+        demand.required.gpu.is_some() && self.agents.connected().any(is_fragmented)
+    }
+
+    /// Counts the agents that remain after each successive filter, and lists those that get furthest.
+    fn funnel(&self, shard: ShardId, required: &Demand, sees_agents: bool) -> (Vec<Step>, Vec<AgentVerdict>) {
+        let objection_to = objections(self.0, (shard.job, shard.shard), required);
         let conditions = self.scheduler.workers().conditions_of(required);
-        let final_filters = ["not draining", "with no prior failure", "with a free CPU"];
+        let final_filters = ["not draining", "not avoided", "with a free CPU"];
         // The filters are "enrolled" and "connected", then the conditions, and then `final_filters`.
         let conditions_start = 2;
         let conditions_end = 2 + conditions.len();
         let mut remaining_counts = alloc::vec![0u64; conditions_end + final_filters.len()];
         let mut listed_agents = Vec::new();
-        let mut lost_but_matching = false;
         for (id, agent) in self.agents.iter() {
             let has_room = self.scheduler.workers()[id].room_for(required) > 0;
-            let last_passed = self.last_passed_filter(id, required, &conditions, avoid.contains(&id), has_room);
+            let is_avoided = has_room && objection_to(id).is_some();
+            let last_passed = self.last_passed_filter(id, required, &conditions, is_avoided, has_room);
             for count in remaining_counts[..=last_passed].iter_mut() {
                 *count += 1;
             }
-            // A lost agent is offline, but has connected before.
-            let is_lost = last_passed == 0 && agent.epoch > 0 && !self.verification.trust().is_removed(id);
-            lost_but_matching |= is_lost && self.scheduler.workers().meets(id, required);
             if sees_agents && (last_passed >= conditions_start || agent.session.is_none()) {
                 let unmet = (last_passed + 1).checked_sub(conditions_start).and_then(|index| conditions.get(index));
                 let excluded_by = unmet.map(|condition| condition.name.as_str());
@@ -71,28 +75,7 @@ impl Explainer<'_> {
             .chain(final_filters.map(String::from));
         let steps: Vec<Step> =
             filter_names.zip(&remaining_counts).map(|(filter, count)| Step { filter, remaining: *count }).collect();
-        // The first filter that leaves no agent is the reason for waiting.
-        let first_empty = remaining_counts.iter().position(|count| *count == 0);
-        let stop = first_empty.map(|index| match index {
-            0 => Reason::NoAgents,
-            _ if index < conditions_end && lost_but_matching => Reason::AllAgentsLost,
-            1 => Reason::AllAgentsLost,
-            _ if index < conditions_end => Reason::NoMatchingAgent,
-            _ if index == conditions_end => Reason::AllAgentsDraining,
-            _ if index == conditions_end + 1 => Reason::AvoidingAgents,
-            _ => Reason::NoFreeCpu,
-        });
-        let unmet = first_empty.and_then(|index| conditions.get(index.checked_sub(conditions_start)?));
-        Funnel {
-            by: first_empty.map(|index| steps[index].filter.clone()),
-            missing_feature: unmet.and_then(Condition::feature).map(String::from),
-            lacks_consent: unmet.is_some_and(|condition| matches!(condition.test, Test::Lacks(_))),
-            matching: remaining_counts[conditions_end],
-            draining: remaining_counts[conditions_end - 1] - remaining_counts[conditions_end],
-            stop,
-            steps,
-            agents: listed_agents.into_iter().map(|(.., verdict)| verdict).collect(),
-        }
+        (steps, listed_agents.into_iter().map(|(.., verdict)| verdict).collect())
     }
 
     /// Returns the agents that cannot run a new job with this demand, each with the first filter that it fails.
@@ -102,9 +85,9 @@ impl Explainer<'_> {
         codes.extend(conditions.iter().map(|condition| condition.code));
         codes.push(Mismatch::Draining);
         self.agents.iter().filter_map(move |(id, _)| {
-            let has_failed = false;
+            let is_avoided = false;
             let has_room = true;
-            let code = codes.get(self.last_passed_filter(id, demand, &conditions, has_failed, has_room))?;
+            let code = codes.get(self.last_passed_filter(id, demand, &conditions, is_avoided, has_room))?;
             Some((id, *code))
         })
     }
@@ -124,13 +107,13 @@ impl Explainer<'_> {
         })
     }
 
-    /// Returns the index of the last filter that the agent passes, given whether it `has_failed` the shard before.
+    /// Returns the index of the last filter that the agent passes.
     fn last_passed_filter(
         &self,
         id: AgentId,
         demand: &Demand,
         conditions: &[Condition],
-        has_failed: bool,
+        is_avoided: bool,
         has_room: bool,
     ) -> usize {
         let Some(session) = self.agents[id].session else { return 0 };
@@ -139,12 +122,12 @@ impl Explainer<'_> {
         if met_count != conditions.len() {
             return 1 + met_count;
         }
-        let final_filters = [!session.draining, !has_failed, has_room];
+        let final_filters = [!session.draining, !is_avoided, has_room];
         1 + met_count + final_filters.into_iter().take_while(|passes| *passes).count()
     }
 
     /// Describes an agent by the first filter that it fails. `last_passed` and `conditions_end` are indexes of filters;
-    /// those from `conditions_end` on test for draining, a prior failure and a free CPU.
+    /// those from `conditions_end` on test for draining, an objection and a free CPU.
     fn agent_verdict(
         &self,
         id: AgentId,

@@ -1,13 +1,11 @@
 //! Explains the state of a job.
 
-use super::{Cost, Explainer, Explanation, NAMED_DEPENDENCIES_MAX, Reason, Remedy, Why, message, unit_of};
+use super::{Cost, Explainer, Explanation, Reason, Remedy, Supplies, Why, message, unit_of};
 use crate::jobs::{Independence, Job, JobState};
-use crate::ledger::Account;
-use crate::rules::{Escrow, reservation, stage_cost, stage_price};
+use crate::rules::stage_price;
 use alloc::format;
 use alloc::string::String;
-use alloc::vec::Vec;
-use forge_event::{Credits, EventIndex, Failure, JobId, Phase, ShardId};
+use forge_event::{Credits, EventIndex, Failure, JobId, Phase};
 
 impl Explainer<'_> {
     /// Explains the state of a job. Returns `None` if the job does not exist. `sees_agents` allows naming agents.
@@ -44,70 +42,20 @@ impl Explainer<'_> {
         if let Some(ended) = job.ended {
             return self.why_finished(id, job, ended);
         }
-        if let Some(outage) = self.outage_of(id, job) {
-            return Why::new(outage.reason, outage.since, outage.text);
-        }
-        if job.state == JobState::Verifying {
-            return self.why_verifying(id, job, sees_agents);
-        }
-        if let Some(why) = self.why_paused(id, job) {
-            return why;
-        }
-        if let Some(first) = job.awaited.first() {
-            let mut why = Why::new(Reason::WaitingForDependencies, EventIndex(id.0), self.awaited_jobs(job));
-            why.suggestions.push(Remedy::Explain(*first));
-            return why;
-        }
-        if let Some(headline) = self.checkpoints_on_their_way(id) {
-            return Why::new(Reason::WaitingForDependencies, EventIndex(id.0), headline);
-        }
-        if job.stages.is_empty() || (job.is_complete() && job.has_next_stage()) {
-            let since = if job.stages.is_empty() { EventIndex(id.0) } else { job.updated };
-            let since = job.running.map_or(since, |effect| effect.started);
-            let subject = match job.valid_stages().count() {
-                0 => "The job".into(),
-                done_count => format!("Stage {done_count} is complete; the next stage"),
+        let Some(mut why) = self.waiting(id, job, &mut Supplies::default()) else {
+            return self.why_under_way(id, job, sees_agents);
+        };
+        if let Some(shard) = why.next_shard {
+            self.add_funnel(&mut why, shard, sees_agents);
+            let unit = unit_of(job);
+            let running = match job.running_count() {
+                0 => return why,
+                1 => format!("1 {unit} is"),
+                count => format!("{count} {unit}s are"),
             };
-            let headline = match job.running {
-                Some(running) => {
-                    format!("{subject} is being planned on {} (attempt {})", running.node, running.try_number)
-                }
-                None => format!("{subject} is waiting to be planned"),
-            };
-            return Why::new(Reason::Planning, since, headline);
+            why.headline = format!("{running} running{}; {shard} is next. {}", self.phases(id), why.headline);
         }
-        if self.jobs.is_unfunded(id) {
-            return self.why_unpaid(id, job);
-        }
-        if job.is_complete() {
-            let since = job.running.map(|effect| effect.started);
-            return Why::new(Reason::Reducing, since, "All results are in; the result document is being built");
-        }
-        self.why_unfinished(id, job, sees_agents)
-    }
-
-    /// Says that a retry is waiting for the last checkpoints of the job that it resumes, if it is.
-    pub fn checkpoints_on_their_way(&self, id: JobId) -> Option<String> {
-        let earlier = self.awaited_checkpoints(id, self.at)?;
-        Some(format!("Waiting for the tasks of {earlier} to deliver their last checkpoints"))
-    }
-
-    /// Returns a sentence about the dependencies that a job is waiting for.
-    pub fn awaited_jobs(&self, job: &Job) -> String {
-        let descriptions = job.awaited.iter().take(NAMED_DEPENDENCIES_MAX).map(|id| {
-            // A dependency that is missing from the state is shown as finished. One that did not succeed can retire
-            // before all of the jobs that wait for it have been failed.
-            format!("{id} ({})", self.jobs.get(*id).map_or("finished", |job| job.reported_state().name()))
-        });
-        let mut parts: Vec<String> = descriptions.collect();
-        if job.awaited.len() > NAMED_DEPENDENCIES_MAX {
-            parts.push(format!("{} more", job.awaited.len() - NAMED_DEPENDENCIES_MAX));
-        }
-        let verb = if job.submitted.after.iter().any(|after| after.accepts_failure) { "finish" } else { "succeed" };
-        match parts.split_last() {
-            Some((last, others @ [_, ..])) => format!("Waiting for {} and {last} to {verb}", others.join(", ")),
-            _ => format!("Waiting for {} to {verb}", parts.concat()),
-        }
+        why
     }
 
     fn why_finished(&self, id: JobId, job: &Job, ended: EventIndex) -> Why {
@@ -131,32 +79,8 @@ impl Explainer<'_> {
         why
     }
 
-    /// Explains a paused job. Returns `None` if the job is not paused.
-    pub(super) fn why_paused(&self, id: JobId, job: &Job) -> Option<Why> {
-        if job.reported_state() != JobState::Paused {
-            return None;
-        }
-        let since = job.paused?;
-        let unit = unit_of(job);
-        let running = match job.running_count() {
-            0 => String::new(),
-            1 => format!(", and 1 running {unit} is finishing"),
-            n => format!(", and {n} running {unit}s are finishing"),
-        };
-        let mut why = Why::new(Reason::Paused, since, format!("The job is paused: no new {unit}s will start{running}"));
-        why.suggestions.push(Remedy::Resume(id));
-        Some(why)
-    }
-
     /// Explains a job that has all its results and is waiting for spot checks.
     fn why_verifying(&self, id: JobId, job: &Job, sees_agents: bool) -> Why {
-        // The copies of tasks are charged to their job, so they wait for the same things as its tasks.
-        if let Some(why) = self.why_paused(id, job) {
-            return why;
-        }
-        if job.is_starved() {
-            return self.why_unpaid(id, job);
-        }
         let spot_checks = self.verification.spot_checks();
         let count = spot_checks.of_job(id).count();
         let since = if sees_agents { spot_checks.of_job(id).map(|(_, check)| check.origin).min() } else { None };
@@ -171,98 +95,34 @@ impl Explainer<'_> {
         Why::new(Reason::Verifying, since, headline)
     }
 
-    /// Explains a job whose next stage or task has not been funded.
-    pub(super) fn why_unpaid(&self, id: JobId, job: &Job) -> Why {
-        let since = job.stages.last().map(|stage| stage.planned);
-        let first_unfunded = self.jobs.first_unfunded(job.project());
-        match reservation(self, id) {
-            Err(failure) => {
-                let verb = if job.hold.is_some() { "continue" } else { "be admitted" };
-                let headline = match job.running_count() {
-                    0 => format!("The job cannot {verb} yet: {}", message::of_job(id, &failure)),
-                    count => format!("The job cannot run more than {count} at once: {}", message::of_job(id, &failure)),
-                };
-                let mut why = Why::new(Reason::WaitingForCredits, since, headline);
-                let project = job.project();
-                let has_next_stage = job.has_next_stage();
-                let missing = self.missing_credits(id, job);
-                why.suggestions.extend(missing.map(|amount| Remedy::AddCredits {
-                    project: self.0.tenants[project].name.clone(),
-                    amount,
-                    has_next_stage,
-                }));
-                why.suggestions.extend(self.higher_limit(id, job));
-                why
-            }
-            Ok(_) if first_unfunded != Some(id) => {
-                let first_unfunded = first_unfunded.map_or("another job".into(), |job| format!("job {job}"));
-                Why::new(
-                    Reason::WaitingForCredits,
-                    since,
-                    format!("Waiting for credits behind {first_unfunded} of the same project"),
-                )
-            }
-            Ok(cost) => {
-                Why::new(Reason::NextInLine, since, format!("{cost} credits are about to be reserved for the job"))
-            }
-        }
-    }
-
-    /// Suggests the `max_credits` that a job needs in order to start one more task.
-    fn higher_limit(&self, id: JobId, job: &Job) -> Option<Remedy> {
-        let needed = Escrow::of(self, id)?.hold_for_one();
-        if needed > job.submitted.limits.max_credits()? { Some(Remedy::RaiseMaxCredits(id, needed)) } else { None }
-    }
-
-    /// Returns how many credits the project lacks for the job's next task or stage, if any.
-    fn missing_credits(&self, id: JobId, job: &Job) -> Option<Credits> {
-        let cost = match Escrow::of(self, id) {
-            Some(escrow) => Credits(escrow.shortfall(1)),
-            None => stage_cost(self, id)?,
-        };
-        if cost <= self.spendable(job.project()) {
-            return None;
-        }
-        let balance = self.ledger.balance(Account::ProjectAvailable(job.project()));
-        // The cost minus the balance, which is negative if the project is overdrawn.
-        Some(Credits(cost.0.saturating_add_signed(-balance)))
-    }
-
-    /// Explains an admitted, unfinished job, usually by the reason why its first pending shard is waiting.
-    fn why_unfinished(&self, id: JobId, job: &Job, sees_agents: bool) -> Why {
-        let has_room = false;
-        if let Some(why) = self.why_building(id, job, has_room) {
-            return why;
-        }
-        let work = self.scheduler.work(id).expect("an admitted, unfinished job has work");
-        let leased_count = job.running_count();
-        let unit = unit_of(job);
+    /// Returns a parenthesis about the job's attempts that are not computing, or nothing if there are none.
+    fn phases(&self, id: JobId) -> String {
         let in_phase =
             |phase| self.scheduler.attempts().of_job(id).filter(|(_, attempt)| attempt.phase == phase).count();
-        let phases = match [Phase::Fetching, Phase::Building, Phase::Delivering].map(in_phase) {
+        match [Phase::Fetching, Phase::Building, Phase::Delivering].map(in_phase) {
             [0, 0, 0] => String::new(),
             [fetching, 0, delivering] => format!(" ({fetching} fetching inputs, {delivering} delivering)"),
             [fetching, building, delivering] => {
                 format!(" ({building} building software, {fetching} fetching inputs, {delivering} delivering)")
             }
-        };
-        if let Some(shard) = work.next_shard() {
-            let mut why = self.why_pending(ShardId { job: id, shard }, job, work, sees_agents);
-            if leased_count > 0 {
-                let count =
-                    if leased_count == 1 { format!("1 {unit} is") } else { format!("{leased_count} {unit}s are") };
-                why.headline = format!("{count} running{phases}; {id}.{shard} is next. {}", why.headline);
-            }
-            return why;
         }
-        match self.held_count(id) {
-            0 => {}
-            _ if leased_count == 0 => return Why::new(Reason::AvoidingAgents, None, super::AWAITING_PROBE),
-            count => {
-                let headline =
-                    format!("The last tasks are running{phases}, apart from {count} that failed provisionally");
-                return Why::new(Reason::Leased, None, headline);
-            }
+    }
+
+    /// Explains an unfinished job that is not waiting.
+    fn why_under_way(&self, id: JobId, job: &Job, sees_agents: bool) -> Why {
+        if job.state == JobState::Verifying {
+            return self.why_verifying(id, job, sees_agents);
+        }
+        if job.is_complete() {
+            let since = job.running.map(|effect| effect.started);
+            return Why::new(Reason::Reducing, since, "All results are in; the result document is being built");
+        }
+        let leased_count = job.running_count();
+        let unit = unit_of(job);
+        let phases = self.phases(id);
+        if let count @ 1.. = self.held_count(id) {
+            let headline = format!("The last tasks are running{phases}, apart from {count} that failed provisionally");
+            return Why::new(Reason::Leased, None, headline);
         }
         if leased_count > 0 {
             let since = self.scheduler.leases().of_job(id).find(|(_, grant)| grant.role.is_work());
@@ -272,15 +132,6 @@ impl Explainer<'_> {
             return Why::new(Reason::Leased, since, format!("No {unit}s are queued; {count} running{phases}"));
         }
         let unfolded_count = job.shard_count - job.folded_count;
-        if job.accepts_tasks() && unfolded_count == 0 {
-            let mut why = Why::new(
-                Reason::AwaitingTasks,
-                job.updated,
-                "All tasks so far have finished, and the job is open for more",
-            );
-            why.suggestions.push(Remedy::Close(id));
-            return why;
-        }
         Why::new(
             Reason::AwaitingSignature,
             None,

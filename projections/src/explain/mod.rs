@@ -4,20 +4,21 @@
 //! order of projects and jobs. `forge-api` defines their JSON form.
 
 mod agent;
-mod builds;
+mod credits;
 mod funnel;
 mod job;
-mod machines;
 mod outage;
 pub mod reuse;
 mod shard;
 mod suggestions;
+mod supply;
 mod waiting;
 
 pub use forge_contract::message;
 pub use forge_contract::states::{Reason, Verdict};
 pub use outage::Outage;
-pub use waiting::{JOB_WAITING_REASONS, WaitingReasons};
+pub use supply::{Supplies, Supply};
+pub use waiting::JOB_WAITING_REASONS;
 
 use crate::jobs::Job;
 use crate::remedy::Remedy;
@@ -25,13 +26,11 @@ use crate::world::World;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::fmt::Display;
-use forge_event::{AgentId, Credits, EventIndex, LeaseId, ProviderId, Timestamp};
+use forge_event::{AgentId, Credits, EventIndex, LeaseId, ProviderId, ShardId, Timestamp};
 use message::describe;
 
 /// Appended to a headline where the totals suggest that a shard should fit.
 const FRAGMENTED_GPUS: &str = ". The free shares are on different GPUs, and cannot be combined";
-/// The headline for work that provisional failures hold up.
-const AWAITING_PROBE: &str = "Waiting for a task that has failed provisionally to run on another agent";
 
 /// Maximum number of agents listed in an explanation.
 const AGENTS_MAX: usize = 20;
@@ -126,7 +125,7 @@ impl core::ops::Deref for Explainer<'_> {
 
 impl Explainer<'_> {
     fn explanation(&self, subject: impl Display, state: &'static str, why: Why) -> Explanation {
-        let Why { code, since, headline, funnel, agents, suggestions } = why;
+        let Why { code, since, headline, funnel, agents, suggestions, .. } = why;
         Explanation {
             subject: subject.to_string(),
             as_of_index: self.head.events,
@@ -143,18 +142,26 @@ impl Explainer<'_> {
 }
 
 /// The parts of an [`Explanation`] that depend on the reason.
-struct Why {
-    code: Reason,
+#[derive(Clone, Debug)]
+pub struct Why {
+    pub code: Reason,
+    pub headline: String,
+    pub suggestions: Vec<Remedy>,
+    /// The job's next shard, if the reason is about that shard and not the job as a whole.
+    pub next_shard: Option<ShardId>,
     since: Option<EventIndex>,
-    headline: String,
     funnel: Vec<Step>,
     agents: Vec<AgentVerdict>,
-    suggestions: Vec<Remedy>,
 }
 
 impl Why {
     fn new(code: Reason, since: impl Into<Option<EventIndex>>, headline: impl Into<String>) -> Why {
         let (funnel, agents, suggestions) = Default::default();
-        Why { code, since: since.into(), headline: headline.into(), funnel, agents, suggestions }
+        Why { code, since: since.into(), headline: headline.into(), funnel, agents, suggestions, next_shard: None }
+    }
+
+    fn suggesting(mut self, remedies: impl IntoIterator<Item = Remedy>) -> Why {
+        self.suggestions.extend(remedies);
+        self
     }
 }

@@ -1,9 +1,6 @@
 //! Finds single requirements that would make more agents eligible if they were relaxed.
 
-use super::funnel::Funnel;
-use super::{Reason, Remedy, SUGGESTIONS_MAX};
-
-use super::Explainer;
+use super::{Explainer, Remedy, SUGGESTIONS_MAX};
 use crate::demand::Demand;
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -14,7 +11,7 @@ use forge_event::Requirements;
 impl Explainer<'_> {
     /// Suggests requirements to relax. Only what the client `required` can be relaxed, not what the job's shards add to
     /// that in their `demand`.
-    pub(super) fn suggestions(&self, required: &Requirements, demand: &Demand, funnel: &Funnel) -> Vec<Remedy> {
+    pub(super) fn suggestions(&self, required: &Requirements, demand: &Demand) -> Vec<Remedy> {
         let mut candidates: Vec<(String, Demand)> = Vec::new();
         let mut relax = |change: String, edit: &dyn Fn(&mut Requirements)| {
             let mut relaxed = demand.clone();
@@ -53,30 +50,20 @@ impl Explainer<'_> {
             }
         }
 
+        let matching_count = self.matching_count(demand);
         let mut remedies = Vec::new();
         for (change, relaxed) in candidates.into_iter().take(SUGGESTIONS_MAX) {
-            let added_agent_count = self.matching_count(&relaxed).saturating_sub(funnel.matching);
+            let added_agent_count = self.matching_count(&relaxed).saturating_sub(matching_count);
             if added_agent_count > 0 {
                 remedies.push(Remedy::Relax(change, added_agent_count));
             }
-        }
-        if let Some(feature) = &funnel.missing_feature {
-            remedies.push(Remedy::UpgradeAgent(feature.clone()));
-        } else if funnel.stop == Some(Reason::NoMatchingAgent)
-            && !funnel.lacks_consent
-            && let Some(unmet) = &funnel.by
-        {
-            remedies.push(Remedy::AddAgent(unmet.clone(), None, Default::default()));
         }
         remedies
     }
 
     /// Returns the number of agents that accept work and meet a demand.
-    fn matching_count(&self, required: &Demand) -> u64 {
-        self.agents
-            .connected()
-            .filter(|id| self.agents[*id].accepts_work() && self.scheduler.workers().meets(*id, required))
-            .count() as u64
+    fn matching_count(&self, demand: &Demand) -> u64 {
+        self.agents_for(demand).filter(|id| self.agents[*id].accepts_work()).count() as u64
     }
 
     /// Returns the two regions outside `allowed_regions` that have the most connected agents.

@@ -1,33 +1,20 @@
-//! Waiting reasons for many jobs at once, at the cost of a few lookups per job.
+//! Why work waits. Explanations, job bodies, summaries and metrics all get their answer here.
+//!
+//! Metrics ask about every job, so a scan of the agents belongs in [`Supplies`], which jobs share, or in the funnel.
 
-use super::funnel::Funnel;
-use super::{Explainer, Reason};
-use crate::demand::Demand;
+use super::supply::Supply;
+use super::{Explainer, NAMED_DEPENDENCIES_MAX, Reason, Remedy, Supplies, Why, describe, time_left, unit_of};
+use crate::demand::{Demand, Sharing};
 use crate::jobs::{Job, JobState};
-use crate::rules::reservation;
-use crate::scheduler::JobWork;
-use crate::world::World;
-use alloc::collections::{BTreeMap, BTreeSet};
-use forge_event::{AgentId, JobId};
+use crate::rules::{Objection, objections};
+use crate::scheduler::{JobWork, Passed, Room, Stop};
+use alloc::collections::BTreeSet;
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+use forge_event::{EventIndex, JobId, Phase, Resources, ShardId};
 
-/// Computes the same reasons as [`Explainer::job`], without the headlines.
-///
-/// The agents are scanned once per distinct set of requirements rather than once per job.
-#[derive(Debug)]
-pub struct WaitingReasons<'w> {
-    world: Explainer<'w>,
-    supplies: BTreeMap<Demand, Supply>,
-}
-
-/// The agents available for one set of requirements.
-#[derive(Clone, Copy, Debug)]
-struct Supply {
-    stop: Option<Reason>,
-    matching: u64,
-    free: u64,
-}
-
-/// Every reason that [`WaitingReasons::of`] can return.
+/// Every reason that [`Explainer::waiting`] can return.
 pub const JOB_WAITING_REASONS: [Reason; 22] = [
     Reason::WaitingForStorage,
     Reason::WaitingForAgents,
@@ -53,115 +40,254 @@ pub const JOB_WAITING_REASONS: [Reason; 22] = [
     Reason::NextInLine,
 ];
 
-impl<'w> Explainer<'w> {
-    /// Starts a bulk query for metrics and summaries.
-    pub fn waiting_reasons(self) -> WaitingReasons<'w> {
-        WaitingReasons { world: self, supplies: BTreeMap::new() }
-    }
-}
-
-impl WaitingReasons<'_> {
-    /// Returns why a job is waiting, or `None` if it has finished or has no pending shards.
-    pub fn of(&mut self, id: JobId, job: &Job) -> Option<Reason> {
-        let world = self.world;
-        if let Some(outage) = world.outage_of(id, job) {
-            return Some(outage.reason);
-        }
-        if job.ended.is_some() || job.state == JobState::Verifying {
+impl Explainer<'_> {
+    /// Returns what a job or its next shard is waiting for, if anything.
+    pub fn waiting(&self, id: JobId, job: &Job, supplies: &mut Supplies) -> Option<Why> {
+        if job.ended.is_some() {
             return None;
+        }
+        if let Some(outage) = self.outage_of(id, job) {
+            return Some(Why::new(outage.reason, outage.since, outage.text));
         }
         if job.reported_state() == JobState::Paused {
-            return Some(Reason::Paused);
+            return Some(why_paused(id, job));
         }
-        if job.is_awaiting_dependencies() {
-            return Some(Reason::WaitingForDependencies);
+        if job.state == JobState::Verifying {
+            // The copies of tasks are charged to their job.
+            return job.is_starved().then(|| self.why_unpaid(id, job));
+        }
+        if let Some(first) = job.awaited.first() {
+            let why = Why::new(Reason::WaitingForDependencies, EventIndex(id.0), self.awaited_jobs(job));
+            return Some(why.suggesting([Remedy::Explain(*first)]));
+        }
+        if let Some(earlier) = self.awaited_checkpoints(id, self.at) {
+            let headline = format!("Waiting for the tasks of {earlier} to deliver their last checkpoints");
+            return Some(Why::new(Reason::WaitingForDependencies, EventIndex(id.0), headline));
         }
         if job.stages.is_empty() || (job.is_complete() && job.has_next_stage()) {
-            return Some(Reason::Planning);
+            return Some(why_planning(id, job));
         }
-        if world.jobs.is_unfunded(id) {
-            let is_next = reservation(&world, id).is_ok() && world.jobs.first_unfunded(job.project()) == Some(id);
-            return Some(if is_next { Reason::NextInLine } else { Reason::WaitingForCredits });
+        if self.jobs.is_unfunded(id) {
+            return Some(self.why_unpaid(id, job));
         }
-        let work = world.scheduler.work(id)?;
-        if job.is_complete() {
-            return None;
+        if self.scheduler.is_only_building(id, job) {
+            return Some(self.why_building(id));
+        }
+        let work = self.scheduler.work(id)?;
+        if let Some(shard) = work.next_shard() {
+            let shard = ShardId { job: id, shard };
+            return Some(Why { next_shard: Some(shard), ..self.why_pending(shard, job, work, supplies) });
+        }
+        if job.running_count() == 0 && self.held_count(id) > 0 {
+            let headline = "Waiting for a task that has failed provisionally to run on another agent";
+            return Some(Why::new(Reason::AvoidingAgents, None, headline));
         }
         if job.accepts_tasks() && job.folded_count == job.shard_count {
-            return Some(Reason::AwaitingTasks);
+            let headline = "All tasks so far have finished, and the job is open for more";
+            return Some(Why::new(Reason::AwaitingTasks, job.updated, headline).suggesting([Remedy::Close(id)]));
         }
-        if work.next_shard().is_none() && job.running_count() == 0 && world.held_count(id) > 0 {
-            return Some(Reason::AvoidingAgents);
-        }
-        self.of_next_shard(id, job, work)
+        None
     }
 
-    /// Returns why a job's next pending shard is waiting, or `None` if it has none.
-    fn of_next_shard(&mut self, id: JobId, job: &Job, work: &JobWork) -> Option<Reason> {
-        let world = self.world;
-        let shard = work.next_shard()?;
-        let retry = work.wait(shard);
-        let demand = &*work.demand(job, shard);
-        if world.scheduler.is_only_building(id, job) {
-            return Some(Reason::BuildingSoftware);
+    /// Explains why a pending shard has not been assigned.
+    pub(super) fn why_pending(&self, id: ShardId, job: &Job, work: &JobWork, supplies: &mut Supplies) -> Why {
+        match Stop::of(job) {
+            Some(Stop::Paused) => why_paused(id.job, job),
+            Some(Stop::Starved) => self.why_unpaid(id.job, job),
+            Some(Stop::ConcurrencyLimit) => {
+                Why::new(Reason::ConcurrencyLimit, job.updated, "The job has reached its `max_concurrency`")
+            }
+            None if self.scheduler.is_only_building(id.job, job) => self.why_building(id.job),
+            None => {
+                let requeued = work.wait(id.shard).map(|wait| wait.origin);
+                let since = requeued.or(work.untouched().run_of(id.shard).map(|run| run.origin));
+                Why { since, ..self.why_queued(id, job, work, supplies) }
+            }
         }
-        if job.concurrency_room() == Some(0) {
-            return Some(Reason::ConcurrencyLimit);
-        }
+    }
 
-        // Jobs with the same demand share one count of the suitable agents. Its `stop` is the reason why none can take
-        // the shard, or `None` if one can.
-        let sees_agents = false;
-        let supply = *self
-            .supplies
-            .entry(demand.clone())
-            .or_insert_with(|| Supply::of(&world.funnel(demand, &BTreeSet::new(), sees_agents)));
-        if let Some(why) = world.why_building(id, job, supply.stop.is_none()) {
-            return Some(why.code);
+    /// Explains a pending shard of a job that is in the queue.
+    fn why_queued(&self, id: ShardId, job: &Job, work: &JobWork, supplies: &mut Supplies) -> Why {
+        let unit = unit_of(job);
+        let retry = work.wait(id.shard);
+        let demand = &*work.demand(job, id.shard);
+        let supply = supplies.of(*self, job.project(), demand, work.history(id.shard).stay_min);
+        // The quota holds back only first attempts, because a retry already counts towards it. Pools respect it too.
+        let is_throttled = retry.is_none() && self.scheduler.queue().is_throttled(job.project());
+        let busy = match supply {
+            Supply::Missing(why) => return why.clone(),
+            _ if is_throttled => return self.why_limited(job),
+            Supply::Pool(why) => return why.clone(),
+            Supply::OneAgent => "The only matching agent is busy",
+            Supply::SeveralAgents => "All matching agents are busy",
+        };
+        if retry.is_none() && work.is_backlogged() {
+            let headline = format!("The job's {} requeued {unit}s go first", work.requeued_count());
+            return Why::new(Reason::NoFreeCpu, None, headline);
         }
-        if let Some(why) = world.why_no_machine(job, work, shard, supply.stop) {
-            return Some(why.code);
+        let workers = self.scheduler.workers();
+        let Some(agent) = workers.first_with_room(demand, |_| true) else {
+            let mut why = self.why_behind(id, job, work, busy);
+            why.headline += &needs(demand, unit);
+            return why;
+        };
+        // Report a backoff only if some agent has room for the shard. Otherwise the end of the backoff causes no event,
+        // so the log's clock may be stale and the backoff long over.
+        if let Some(retry) = retry
+            && retry.ready_at > self.elapsed()
+        {
+            return self.why_backing_off(id, job, &time_left(self.at, self.clocks().date_of(retry.ready_at)));
         }
-        if supply.stop.is_none() && retry.is_some_and(|wait| wait.ready_at > world.elapsed()) {
-            return Some(Reason::BackingOff);
+        let objection_to = objections(self.0, (id.job, id.shard), demand);
+        if let Some(objection) = objection_to(agent)
+            && workers.first_with_room(demand, |other| objection_to(other).is_none()).is_none()
+        {
+            return self.why_avoiding(id.job, objection, unit);
         }
-        let avoid = world.avoided(id, work, shard);
-        Some(match supply.without(avoid, demand, &world) {
-            Some(stop) if stop != Reason::NoFreeCpu => stop,
-            _ if retry.is_none() && world.scheduler.queue().is_throttled(job.project()) => Reason::ProjectLimit,
-            _ if retry.is_none() && work.is_backlogged() => Reason::NoFreeCpu,
-            Some(_) => world.served_before(id, job),
-            None if super::shard::may_be_held_back(demand) => Reason::NoFreeCpu,
-            None => Reason::NextInLine,
-        })
+        // Only a shard that reserves something has to keep off the agents that are withheld for others.
+        if demand.sharing != Sharing::Prefetched || demand.resources() != Resources::one_cpu(0) {
+            let headline = format!("The agents with room are being kept free for other {unit}s");
+            return Why::new(Reason::NoFreeCpu, None, headline);
+        }
+        Why::new(Reason::NextInLine, None, "About to be assigned")
+    }
+
+    /// Puts the scheduler's objection to the best of the agents with room into words.
+    fn why_avoiding(&self, job: JobId, objection: Objection, unit: &str) -> Why {
+        let headline = match objection {
+            Objection::Building => return self.why_building(job),
+            Objection::Failures => "Failures in this job rule out the agents that have room".into(),
+            Objection::OtherBuilds => "Waiting for an agent with the software build that the job has to use".into(),
+            Objection::LeavesTooSoon => "The agents that have room will shut down too soon for this task".into(),
+            Objection::AvoidedUntil(at) => {
+                format!("Waiting up to {} for an agent that has not already failed this {unit}", time_left(self.at, at))
+            }
+            Objection::NoWitness => {
+                format!("The {unit} was running when an agent crashed, and waits for an anchor or another provider")
+            }
+            Objection::Stalling => format!("Waiting for an agent on which this {unit} has not already stalled"),
+        };
+        Why::new(Reason::AvoidingAgents, None, headline)
+    }
+
+    /// Explains a shard whose backoff ends after the time `left`.
+    fn why_backing_off(&self, id: ShardId, job: &Job, left: &str) -> Why {
+        let history = self.scheduler.history(id.job, id.shard);
+        let outcome = if job.has_tasks() { "did not succeed" } else { "produced no result" };
+        let mut headline = match history.attempt_number(history.last_attempt) {
+            0 => format!("An agent handed the task back unstarted; it can be assigned again in {left}"),
+            attempt => format!("Attempt {attempt} {outcome}; the next attempt can start in {left}"),
+        };
+        if let count @ 1.. = self.aggregation.partial_shards().cells_done(id.job, id.shard) {
+            headline += &format!(", resuming after {count} completed cells");
+        }
+        Why::new(Reason::BackingOff, None, headline)
+    }
+
+    fn why_limited(&self, job: &Job) -> Why {
+        let project = &self.tenants[job.project()];
+        let started = self.jobs.load(job.project()).started_count;
+        let headline =
+            format!("Project `{}` has reached its quota of {started} running {}s", project.name, unit_of(job));
+        let raise = |max: u64| Remedy::RaiseShardQuota(project.name.clone(), max.max(1).saturating_mul(2));
+        Why::new(Reason::ProjectLimit, None, headline).suggesting(project.quota.shards.map(raise))
+    }
+
+    /// Says what is ahead of a shard for which no agent has room. The sentence starts with `busy`.
+    fn why_behind(&self, id: ShardId, job: &Job, work: &JobWork, busy: &str) -> Why {
+        let queue = self.scheduler.queue();
+        if let Some(shape) = queue.shapes_of(id.job).next() {
+            let first = queue.first(shape, &Room::UNLIMITED, &Passed::default());
+            if first.is_some_and(|first| first.project != job.project()) {
+                let headline = format!("{busy}, and another project is ahead in the queue");
+                return Why::new(Reason::BehindOtherProjects, None, headline);
+            }
+            if queue.jobs(shape, job.project()).any(|other| other != id.job) {
+                let headline = format!("{busy}, and the job shares capacity with other work of its project");
+                // The next higher priority doubles the job's share within its project.
+                let priority = job.submitted.priority;
+                let remedy = if priority < 9 { Some(Remedy::RaisePriority(id.job, priority + 1)) } else { None };
+                return Why::new(Reason::BehindOtherJobs, None, headline).suggesting(remedy);
+            }
+        }
+        let unit = unit_of(job);
+        let headline = match work.untouched().first().map_or(0, |first| id.shard.saturating_sub(first)) {
+            _ if work.wait(id.shard).is_some() => format!("{busy}; the job's requeued {unit}s go before its new ones"),
+            0 => busy.into(),
+            1 => format!("{busy}, and 1 {unit} of the job is ahead in the queue"),
+            ahead_count => format!("{busy}, and {ahead_count} {unit}s of the job are ahead in the queue"),
+        };
+        Why::new(Reason::NoFreeCpu, None, headline)
+    }
+
+    fn why_building(&self, id: JobId) -> Why {
+        let building = self.scheduler.attempts().of_job(id).filter(|(_, attempt)| attempt.phase == Phase::Building);
+        let headline = match BTreeSet::from_iter(building.map(|(_, attempt)| attempt.agent)).len() {
+            0 | 1 => "An agent is building the job's software".into(),
+            count => format!("{count} agents are building the job's software"),
+        };
+        let since = self.scheduler.leases().of_job(id).next().map(|(_, grant)| grant.assigned);
+        Why::new(Reason::BuildingSoftware, since, headline)
+    }
+
+    /// Returns a sentence about the dependencies that a job is waiting for.
+    fn awaited_jobs(&self, job: &Job) -> String {
+        let descriptions = job.awaited.iter().take(NAMED_DEPENDENCIES_MAX).map(|id| {
+            // A dependency that is missing from the state is shown as finished. One that did not succeed can retire
+            // before all of the jobs that wait for it have been failed.
+            format!("{id} ({})", self.jobs.get(*id).map_or("finished", |job| job.reported_state().name()))
+        });
+        let mut parts: Vec<String> = descriptions.collect();
+        if job.awaited.len() > NAMED_DEPENDENCIES_MAX {
+            parts.push(format!("{} more", job.awaited.len() - NAMED_DEPENDENCIES_MAX));
+        }
+        let verb = if job.submitted.after.iter().any(|after| after.accepts_failure) { "finish" } else { "succeed" };
+        match parts.split_last() {
+            Some((last, others @ [_, ..])) => format!("Waiting for {} and {last} to {verb}", others.join(", ")),
+            _ => format!("Waiting for {} to {verb}", parts.concat()),
+        }
+    }
+
+    /// Returns the number of a job's tasks that wait for the verdict on their provisional failures.
+    pub(super) fn held_count(&self, job: JobId) -> usize {
+        self.scheduler.provisional().of_job(job).map(|(_, suspicion)| suspicion.held.len()).sum()
     }
 }
 
-impl Supply {
-    fn of(funnel: &Funnel) -> Supply {
-        let free = funnel.steps.last().map_or(0, |step| step.remaining);
-        Supply { stop: funnel.stop, matching: funnel.matching, free }
-    }
+fn why_paused(id: JobId, job: &Job) -> Why {
+    let unit = unit_of(job);
+    let running = match job.running_count() {
+        0 => String::new(),
+        1 => format!(", and 1 running {unit} is finishing"),
+        n => format!(", and {n} running {unit}s are finishing"),
+    };
+    let headline = format!("The job is paused: no new {unit}s will start{running}");
+    Why::new(Reason::Paused, job.paused, headline).suggesting([Remedy::Resume(id)])
+}
 
-    /// Why no agent remains once those in `avoid` are excluded; `None` if an agent could run the shard now.
-    fn without(self, avoid: BTreeSet<AgentId>, required: &Demand, world: &World) -> Option<Reason> {
-        if avoid.is_empty() || self.stop.is_some() {
-            return self.stop;
+fn why_planning(id: JobId, job: &Job) -> Why {
+    let since = if job.stages.is_empty() { EventIndex(id.0) } else { job.updated };
+    let since = job.running.map_or(since, |effect| effect.started);
+    let subject = match job.valid_stages().count() {
+        0 => "The job".into(),
+        done_count => format!("Stage {done_count} is complete; the next stage"),
+    };
+    let headline = match job.running {
+        Some(running) => {
+            format!("{subject} is being planned on {} (attempt {})", running.node, running.try_number)
         }
-        let workers = world.scheduler.workers();
-        let Supply { mut matching, mut free, .. } = self;
-        for id in avoid {
-            if world.agents[id].accepts_work() && workers.meets(id, required) {
-                matching -= 1;
-                if workers[id].room_for(required) > 0 {
-                    free -= 1;
-                }
-            }
+        None => format!("{subject} is waiting to be planned"),
+    };
+    Why::new(Reason::Planning, since, headline)
+}
+
+/// Returns a sentence to append if a shard needs more than a free CPU.
+fn needs(demand: &Demand, unit: &str) -> String {
+    match demand.resources() {
+        _ if demand.sharing == Sharing::Exclusive => {
+            format!(". The {unit} needs an agent to itself, because it was running when one crashed")
         }
-        match (matching, free) {
-            (0, _) => Some(Reason::AvoidingAgents),
-            (_, 0) => Some(Reason::NoFreeCpu),
-            _ => None,
-        }
+        resources if resources == Resources::one_cpu(0) => String::new(),
+        resources => format!(". Each {unit} needs {}", describe(resources)),
     }
 }

@@ -65,6 +65,27 @@ use serde::{Deserialize, Serialize};
 use speculation::Speculation;
 use timing::TimingProfiles;
 
+/// Why a job is out of the queue, whatever the agents could take. It keeps its leases.
+pub(crate) enum Stop {
+    Paused,
+    Starved,
+    ConcurrencyLimit,
+}
+
+impl Stop {
+    pub fn of(job: &Job) -> Option<Stop> {
+        if job.paused.is_some() {
+            Some(Stop::Paused)
+        } else if job.is_starved() {
+            Some(Stop::Starved)
+        } else if job.concurrency_room() == Some(0) {
+            Some(Stop::ConcurrencyLimit)
+        } else {
+            None
+        }
+    }
+}
+
 /// The queue, the leases and the agents' capacity.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Scheduler {
@@ -344,12 +365,11 @@ impl Scheduler {
         self.update(id, job, |work| work.finish(job, shards));
     }
 
-    /// Adopts a job's priority and whether it is paused or starved. A paused or starved job keeps its leases and gets
-    /// no new ones.
+    /// Adopts a job's priority and its [`Stop`].
     pub(crate) fn update_job(&mut self, id: JobId, job: &Job, cluster: &Cluster) {
         let Some(work) = self.work.get(&id) else { return };
         self.queue.set_priority(id, job.submitted.priority);
-        let is_paused = job.paused.is_some() || job.is_starved() || job.concurrency_room() == Some(0);
+        let is_paused = Stop::of(job).is_some();
         if work.is_paused == is_paused {
             return;
         }

@@ -153,6 +153,11 @@ impl Workers {
         self.ready_classes(demand, u32::MAX).filter_map(best_of).collect()
     }
 
+    /// Returns the best-ranked agent that has room for a shard and that `is_eligible`.
+    pub(crate) fn first_with_room(&self, demand: &Demand, is_eligible: impl Fn(AgentId) -> bool) -> Option<AgentId> {
+        self.best_of_each_class(demand, is_eligible).into_iter().min().map(|(.., id)| id)
+    }
+
     /// Returns the agents with room in one class whose bounds `may_match`, best first.
     fn search(&self, class: u32, may_match: impl Fn(&ResourceBounds) -> bool + Copy) -> impl Iterator<Item = Rank> {
         let ranks = (class, Rank::default())..=(class, (u8::MAX, u32::MAX, AgentId(u64::MAX)));

@@ -371,3 +371,17 @@ fn people_get_equal_shares_whatever_their_jobs_keys_and_priorities() {
     let count = fixture.hub.leader.world.jobs[bens].accepted_count;
     assert!((90..=110).contains(&count), "Ben got {count} of 200 shards");
 }
+
+#[test]
+fn job_that_is_pinned_to_a_build_says_why_it_leaves_an_agent_idle() {
+    let with_build = |build: &str| Capabilities { software: vec!["tool".into(), build.into()], ..Hub::capabilities() };
+    let mut fixture = Fixture::new(&["tool/7", "tool/8"].map(with_build));
+    let job = fixture.submit(JobSubmitted {
+        adapter_version: fake::VIDEOS.version,
+        requirements: Requirements { software: vec!["tool".into()], ..Requirements::default() },
+        ..Hub::submission(fixture.project, 10)
+    });
+    assert_eq!(fixture.holders(job), [0]);
+    let why = Explainer(&fixture.hub.leader.world).job(job, false).unwrap();
+    assert!(why.headline.contains("Waiting for an agent with the software build"), "{}", why.headline);
+}

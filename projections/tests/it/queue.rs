@@ -117,7 +117,7 @@ fn backoff_is_not_given_as_the_reason_while_no_agent_has_room() {
     let agent = cluster.agent(1, 4);
     let job = cluster.job(1, 1);
     cluster.report(agent, FailureCode::AgentDiskFull);
-    let reason = |hub: &Hub| Explainer(&hub.follower).waiting_reasons().of(job, &hub.follower.jobs[job]);
+    let reason = |hub: &Hub| Explainer(&hub.follower).job(job, false).map(|why| why.reason);
     assert_eq!(reason(&cluster.hub), Some(Reason::BackingOff));
     cluster.job(1, 1);
     assert_eq!(reason(&cluster.hub), Some(Reason::NoFreeCpu));

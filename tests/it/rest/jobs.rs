@@ -202,7 +202,10 @@ async fn explain_reports_why_a_job_is_queued() {
     let shard = client.get(&format!("/v1/shards/{}.0/explain", job.id)).await.is(200).json();
     assert_eq!(shard["subject"], format!("{}.0", job.id));
     let job = client.get(&format!("/v1/jobs/{}", job.id)).await.json();
-    assert!(job["waiting_reason"]["code"].is_string(), "{job}");
+    assert_eq!(job["waiting_reason"]["code"], explanation["reason"]);
+    assert_eq!(job["waiting_reason"]["text"], explanation["headline"]);
+    let list = client.get("/v1/jobs").await.is(200).json();
+    assert_eq!(list["data"][0]["waiting_reason"], job["waiting_reason"]);
 }
 
 #[tokio::test]

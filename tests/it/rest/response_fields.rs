@@ -9,6 +9,7 @@ async fn plan_reports_cost_eta_and_rejected_agents() {
     let client = cluster.client();
     let without_agents = client.post("/v1/plans", null_job(8, 500_000)).await.is(200).json();
     assert_eq!((&without_agents["eta"], &without_agents["rejected_agents"]), (&Value::Null, &json!([])));
+    assert_eq!(without_agents["warnings"][0], "No agents are enrolled; enrol an agent");
     let agents = cluster.start_agents(2, 2).await;
     let plan = client.post("/v1/plans", null_job(8, 500_000)).await.is(200).json();
     let p50 = &plan["shards"]["duration"]["p50_ms"];

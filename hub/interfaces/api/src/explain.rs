@@ -18,7 +18,7 @@ pub struct Explanation {
     pub as_of_index: u64,
     pub state: String,
     /// Human-readable form of the reason.
-    #[schema(example = "All 4 matching agents are busy")]
+    #[schema(example = "All matching agents are busy")]
     pub headline: String,
     #[schema(value_type = schema::Reason)]
     pub reason: Reason,

@@ -318,9 +318,6 @@ fn has_tasks(kind: &str) -> bool {
     [forge_adapters::command::KIND, forge_adapters::python::KIND].contains(&kind)
 }
 
-/// The waiting reason of a queued job that nothing else holds up.
-pub const ALL_BUSY: &str = "All matching agents are busy";
-
 /// The query parameters that select jobs.
 #[derive(Clone, PartialEq, Default, Debug, IntoParams)]
 #[into_params(parameter_in = Query)]

@@ -108,7 +108,7 @@ pub struct WaitingJobs {
     #[schema(value_type = schema::Reason)]
     pub reason: Reason,
     /// Human-readable form of the reason.
-    #[schema(example = "All 4 matching agents are busy")]
+    #[schema(example = "All matching agents are busy")]
     pub headline: String,
 }
 

@@ -5,7 +5,7 @@ use forge_api::checkpoint::Resumption;
 use forge_api::explain::Reason;
 use forge_api::file::{InputFile, OCTET_STREAM};
 use forge_api::job::{
-    ALL_BUSY, Job, JobCredits, JobError, JobResult, JobState, Progress, TaskProgress, Verification, WaitingReason,
+    Job, JobCredits, JobError, JobResult, JobState, Progress, TaskProgress, Verification, WaitingReason,
 };
 use forge_api::remedy::{self, FailedJob, Suggestion};
 use forge_api::running::{self, RunningShards};
@@ -13,7 +13,7 @@ use forge_api::set_aside::{NamedAgent, ProvisionalFailures};
 use forge_api::task_verification::{Independence, TaskVerification};
 use forge_api::{advice, submit, text};
 use forge_event::{Credits, Digest, EventIndex, Failure, JobId, JobSubmitted, Timestamp};
-use forge_projections::explain::{Explainer, message};
+use forge_projections::explain::{Explainer, Supplies, message};
 use forge_projections::jobs::{self, Job as JobRecord};
 use forge_projections::ledger::Account;
 use forge_projections::{Adapters, World};
@@ -28,6 +28,7 @@ pub fn job(
     adapters: &dyn Adapters,
     running: &RunningShards,
     now: Timestamp,
+    supplies: &mut Supplies,
 ) -> Job {
     let submitted = Job::at_submission(id, &job.submitted, job.created_at);
     let escrow = world.ledger.balance(Account::JobEscrow(id));
@@ -36,7 +37,7 @@ pub fn job(
         owner: world.tenants.owner(job.by.key).map(String::from),
         owner_id: world.tenants.user_of(job.by.key).map(|user| user.to_string()),
         state: job.reported_state(),
-        waiting_reason: waiting_reason(id, job, world),
+        waiting_reason: waiting_reason(id, job, world, supplies),
         resumed: job
             .resumed_dependency()
             .map(|earlier| Resumption::new(earlier, job.reused.checkpoints.len() as u32, job.reused.undelivered_count)),
@@ -325,56 +326,13 @@ fn result(id: JobId, job: &JobRecord, world: &World) -> Option<JobResult> {
     })
 }
 
-/// Returns why a job is waiting, if it is. This approximates the scheduler's explanation, cheaply enough for lists.
-fn waiting_reason(id: JobId, job: &JobRecord, world: &World) -> Option<WaitingReason> {
-    let since = job.updated_at.to_string();
-    let reason = |code: Reason, text: &str| WaitingReason { code, text: text.into(), since };
-    if job.reported_state() == JobState::Paused {
-        return Some(reason(Reason::Paused, "The job is paused"));
-    }
-    if job.is_awaiting_dependencies() {
-        return Some(reason(Reason::WaitingForDependencies, &Explainer(world).awaited_jobs(job)));
-    }
-    if let Some(text) = Explainer(world).checkpoints_on_their_way(id) {
-        return Some(reason(Reason::WaitingForDependencies, &text));
-    }
-    if world.jobs.is_unfunded(id) {
-        let text = if world.is_unlimited(job.project()) {
-            "The job or its project has reached a limit"
-        } else {
-            "Waiting for credits or accumulator memory"
-        };
-        return Some(reason(Reason::WaitingForCredits, text));
-    }
-    if job.accepts_tasks() && job.hold.is_some() && job.folded_count == job.shard_count {
-        return Some(reason(Reason::AwaitingTasks, "Open for more tasks"));
-    }
-    if let Some(outage) = Explainer(world).outage_of(id, job) {
-        return Some(reason(outage.reason, outage.text));
-    }
-    if job.ended.is_none() && world.scheduler.is_only_building(id, job) {
-        return Some(reason(Reason::BuildingSoftware, "Building the job's software"));
-    }
-    // A job that has started waits again whenever it has queued shards, but none on an agent.
-    let next_queued = world.scheduler.work(id).and_then(|work| Some((work, work.next_shard()?)));
-    let is_stalled = job.state == JobState::Running && job.in_flight_count == 0 && next_queued.is_some();
-    if job.state != JobState::Queued && !is_stalled {
+/// Returns why a job is waiting, unless it is making progress anyway.
+fn waiting_reason(id: JobId, job: &JobRecord, world: &World, supplies: &mut Supplies) -> Option<WaitingReason> {
+    let why = Explainer(world).waiting(id, job, supplies)?;
+    if why.code == Reason::Planning || (why.next_shard.is_some() && job.in_flight_count > 0) {
         return None;
     }
-    // The first shard's requirements stand in for those of the whole job.
-    let demand = job.demand(0);
-    let needs_longer_stay = next_queued.is_some_and(|(work, task)| work.history(task).stay_min.0 > 0);
-    Some(if needs_longer_stay {
-        reason(Reason::OutlastsAgents, "A task needs an agent with a longer time limit")
-    } else if world.pools_for(&demand).next().is_some() && world.agents_for(&demand).next().is_none() {
-        reason(Reason::WaitingForMachines, "Waiting for a pool to start a machine")
-    } else if world.agents.connected().next().is_none() {
-        reason(Reason::NoAgents, "No agents are connected")
-    } else if !world.scheduler.workers().any_meets(&demand) {
-        reason(Reason::NoMatchingAgent, "No agent meets the requirements")
-    } else {
-        reason(Reason::NoFreeCpu, ALL_BUSY)
-    })
+    Some(WaitingReason { code: why.code, text: why.headline, since: job.updated_at.to_string() })
 }
 
 /// Returns a job's inputs in the order of its spec. A file that the spec names twice is listed twice.

@@ -4,7 +4,7 @@ use forge_api::usage::{AgentUsage, NO_USER, ProjectUsage, UserUsage, WaitingJobs
 use forge_event::{AgentId, JobId, ProjectId, Resources, TrustLevel, UserId};
 use forge_projections::World;
 use forge_projections::agents::AgentState;
-use forge_projections::explain::{Explainer, Reason};
+use forge_projections::explain::{Explainer, Reason, Supplies};
 use forge_projections::jobs::Job;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -157,13 +157,14 @@ impl UsageBuilder<'_> {
     /// Adds the unfinished jobs to their owners' totals, and groups those that wait by owner, reason and demand.
     fn add_jobs(&mut self) {
         let world = self.world;
-        let mut reasons = Explainer(world).waiting_reasons();
+        let mut supplies = Supplies::default();
         let mut sets: BTreeMap<_, Vec<(JobId, &Job)>> = BTreeMap::new();
         for id in world.jobs.of_project_from(self.project, JobId(0)) {
             let Some(job) = world.jobs.unfinished(id) else { continue };
             let owner = world.tenants.user_of(job.by.key);
             // A job that is only waiting for its client to add tasks does not count as queued.
-            let reason = reasons.of(id, job).filter(|reason| *reason != Reason::AwaitingTasks);
+            let why = Explainer(world).waiting(id, job, &mut supplies);
+            let reason = why.map(|why| why.code).filter(|reason| *reason != Reason::AwaitingTasks);
             let is_running = job.running_count() > 0;
             let running_ms = world.running_cpu_ms(id) as f64;
             let user = self.user(owner);

@@ -7,7 +7,7 @@ use forge_api::running::RunningShards;
 use forge_api::{Code, Problem};
 use forge_event::{EventIndex, JobId};
 use forge_projections::World;
-use forge_projections::explain::{Explainer, message};
+use forge_projections::explain::{Supplies, message};
 use forge_projections::jobs::{Job as JobRecord, JobResult, JobState};
 
 /// A job, and a state that has it.
@@ -33,26 +33,18 @@ impl FoundJob<'_> {
 
     /// Returns the job as lists show it.
     pub fn status(self) -> Job {
+        self.status_with(&mut Supplies::default())
+    }
+
+    /// Like [`FoundJob::status`], for one of many jobs of the same state.
+    pub(super) fn status_with(self, supplies: &mut Supplies) -> Job {
         let now = if self.is_past { self.world.at } else { self.hub.clock().now() };
-        bodies::job(self.id, self.record, self.world, self.hub.adapters(), &self.running_shards(), now)
+        bodies::job(self.id, self.record, self.world, self.hub.adapters(), &self.running_shards(), now, supplies)
     }
 
-    /// Like [`FoundJob::status`], but with the more precise waiting reason from the scheduler's explanation.
-    pub fn explained(self) -> Job {
-        let mut job = self.status();
-        let sees_agents = false;
-        if let Some(reason) = &mut job.waiting_reason
-            && let Some(why) = Explainer(self.world).job(self.id, sees_agents)
-        {
-            reason.code = why.reason;
-            reason.text = why.headline;
-        }
-        job
-    }
-
-    /// Like [`FoundJob::explained`], but with the job's metadata, inputs and request.
+    /// Like [`FoundJob::status`], but with the job's metadata, inputs and request.
     pub fn detailed(self) -> Job {
-        bodies::with_details(self.explained(), self.id, self.record, self.world, self.hub.adapters())
+        bodies::with_details(self.status(), self.id, self.record, self.world, self.hub.adapters())
     }
 
     /// Returns the job's result.

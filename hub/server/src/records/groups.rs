@@ -14,6 +14,7 @@ use forge_api::{Code, Problem};
 use forge_event::{Credits, JobId, ProjectId};
 use forge_projections::World;
 use forge_projections::adapter::Blobs;
+use forge_projections::explain::Supplies;
 use forge_projections::jobs::{Job, JobState};
 use std::collections::BTreeMap;
 use std::io;
@@ -80,10 +81,11 @@ fn build_table(
         return Ok(Err(problem.with_fix("list its jobs with the filter `group` instead, or delete some")));
     }
     let mut jobs = Vec::new();
+    let mut supplies = Supplies::default();
     let mut warnings = BTreeMap::new();
     for member in members {
         let Some(job) = scan.job(member.id)? else { continue };
-        let described = job.status();
+        let described = job.status_with(&mut supplies);
         let document = match document(job.id, job.record, blobs) {
             Ok(document) => document,
             Err(problem) => return Ok(Err(problem)),

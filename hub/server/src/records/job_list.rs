@@ -13,7 +13,7 @@ use forge_api::job::{Job, JobSummary};
 use forge_api::page::Page;
 use forge_event::{Credits, DurationMs, JobId, KeyId, ProjectId, Timestamp, UserId};
 use forge_projections::World;
-use forge_projections::explain::Explainer;
+use forge_projections::explain::{Explainer, Supplies};
 use forge_projections::jobs::{Job as JobRecord, JobState};
 use std::collections::{BTreeSet, HashSet};
 use std::io;
@@ -208,6 +208,7 @@ impl Search<'_, '_> {
         let mut seen_groups = BTreeSet::new();
         // The members of the groups seen so far, which get no row of their own.
         let mut collapsed_jobs = HashSet::new();
+        let mut supplies = Supplies::default();
         let mut stopped_at = None;
         for id in filter.candidates(world, store, paging.after, paging.descending)? {
             let id = id?;
@@ -215,7 +216,7 @@ impl Search<'_, '_> {
                 continue;
             }
             if let Some(matching) = self.matching(id)? {
-                let mut job = matching.status();
+                let mut job = matching.status_with(&mut supplies);
                 if let Some(groups) = &groups
                     && let Some(group) = GroupId::of(&matching.record.submitted)
                 {
@@ -287,12 +288,12 @@ fn summarize(filter: &JobFilter, world: &World, retired: &Reader) -> io::Result<
         *summary.by_state.entry(state).or_default() += count;
         *summary.by_kind.entry(kind.into()).or_default() += count;
     };
-    let mut reasons = Explainer(world).waiting_reasons();
+    let mut supplies = Supplies::default();
     let jobs = world.jobs.of_project_from(filter.project, JobId(0)).map(|id| (id, &world.jobs[id]));
     for (id, job) in jobs.filter(|(id, job)| filter.matches(world, *id, job)) {
         add(&job.submitted.kind, job.reported_state(), 1, job.charged);
-        if let Some(reason) = reasons.of(id, job) {
-            let counts = summary.waiting.entry(reason).or_default();
+        if let Some(why) = Explainer(world).waiting(id, job, &mut supplies) {
+            let counts = summary.waiting.entry(why.code).or_default();
             counts.jobs += 1;
             counts.shards += job.queued_count();
         }

@@ -12,9 +12,9 @@ use forge_event::{Credits, Digest, DurationMs, JobSubmitted};
 use forge_projections::World;
 use forge_projections::adapter::{Plan as FirstStage, Reliance};
 use forge_projections::demand::Demand;
-use forge_projections::explain::Explainer;
+use forge_projections::explain::{Explainer, Supply};
 use forge_projections::ledger::{Account, Price};
-use forge_projections::rules::{self, Obstacle};
+use forge_projections::rules;
 use forge_projections::verification::{ordered_checks_percent, quoted_checks_percent};
 
 /// Maximum number of rejected agents listed in a plan.
@@ -66,7 +66,7 @@ pub fn of(world: &World, validated: &Validated, plan: &FirstStage, sees_agents: 
     // The fallback leaves room to add the shard count without overflow.
     let check_count = u64::try_from(u128::from(plan.shard_count) * checks_percent / 100).unwrap_or(u64::MAX / 4);
 
-    let mut warnings = if matching.is_empty() { no_agent_warnings(world, &demand) } else { Vec::new() };
+    let mut warnings = Vec::from_iter(no_agent_warning(world, fact, &demand));
     if duration_basis == EstimateBasis::Model && !matching.is_empty() {
         let warning = "no timings for this job kind yet; estimates assume a fast, idle machine";
         warnings.push(warning.into());
@@ -114,18 +114,15 @@ pub fn of(world: &World, validated: &Validated, plan: &FirstStage, sees_agents: 
     }
 }
 
-/// Explains why no connected agent can run a job.
-fn no_agent_warnings(world: &World, demand: &Demand) -> Vec<String> {
-    if world.pools_for(demand).any(|pool| pool.is_live()) {
-        return vec!["a pool has to start a machine first".to_string()];
-    }
-    let mut warnings = vec!["no connected agent matches the requirements".to_string()];
-    if let Some(obstacle) = Obstacle::find(world, demand, world.agents.connected()) {
-        let mut parts = vec![obstacle.detail];
-        parts.extend(obstacle.remedies.into_iter().map(|step| Suggestion::from(step).change));
-        warnings.push(parts.join("; "));
-    }
-    warnings
+/// Says what the job would wait for, if no agent could run it now.
+fn no_agent_warning(world: &World, fact: &JobSubmitted, demand: &Demand) -> Option<String> {
+    let stay_min = DurationMs(0);
+    let (Supply::Missing(why) | Supply::Pool(why)) = Explainer(world).supply(fact.project, demand, stay_min) else {
+        return None;
+    };
+    let mut parts = vec![why.headline];
+    parts.extend(why.suggestions.into_iter().map(|remedy| Suggestion::from(remedy).change));
+    Some(parts.join("; "))
 }
 
 /// Warns if the job's credit limit or its project's balance is below `cost`, the micro-credits that it needs to start.

@@ -25,9 +25,8 @@ pub struct Obstacle {
     /// A clause that says what is missing.
     pub detail: String,
     pub remedies: Vec<Remedy>,
-    /// If what is missing is a GPU or a version of some software: what the closest agents have instead, as a list in
-    /// words.
-    pub alternatives: Option<String>,
+    /// The unmet requirement, with what the closest agents have instead. `None` if consent is missing.
+    pub requirement: Option<String>,
 }
 
 impl Obstacle {
@@ -55,7 +54,8 @@ impl Obstacle {
                     Some(feature) => Remedy::UpgradeAgent(feature.into()),
                     None => Remedy::AddAgent(condition.name.clone(), part.kind.clone(), part.required.clone().into()),
                 };
-                Obstacle { detail: detail + &available, remedies: vec![remedy], alternatives }
+                let requirement = Some(format!("{}{available}", condition.name));
+                Obstacle { detail: detail + &available, remedies: vec![remedy], requirement }
             }
         })
     }
@@ -133,7 +133,7 @@ fn refused(world: &World, refusal: Refusal, needed: &crate::demand::ConsentNeede
             vec![Remedy::ReleaseAgent],
         ),
     };
-    Obstacle { detail, remedies, alternatives: None }
+    Obstacle { detail, remedies, requirement: None }
 }
 
 /// Returns the name of software that is written `NAME-VERSION`, such as `python-3.12`.

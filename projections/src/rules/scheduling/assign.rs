@@ -1,16 +1,15 @@
 //! Choosing an agent for a shard and leasing the shard to it, or withholding agents for a shard that does not fit.
 
+use super::objections;
 use super::retry::failed_by;
 use crate::demand::Demand;
 use crate::rules::decide::Decider;
 use crate::rules::metering::{affordable_count, reserve_for, reserve_for_next};
-use crate::rules::tasks::provisional::allowed_by_failures;
-use crate::rules::verification::outsiders;
 use crate::scheduler::Terms;
 use crate::world::World;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
-use core::cell::{Cell, LazyCell};
+use core::cell::Cell;
 use forge_event::{AgentId, AttemptNumber, JobId, Resources, Role, Runs, ShardAssigned, ShardIndex};
 
 /// Maximum number of agents that a search passes over because they leave too soon. It then takes the next one.
@@ -81,27 +80,9 @@ pub fn agents_to_withhold(
 }
 
 /// Returns a test of whether the course of a job so far allows an agent to have a shard.
-///
-/// The agent needs the software builds that the job is pinned to or, if it is not pinned yet, builds that it may be
-/// pinned to. It must not be building the job's own software, or be ruled out by failures.
-pub(super) fn suits_job(
-    d: &Decider<'_>,
-    (id, shard): (JobId, ShardIndex),
-    demand: &Demand,
-) -> impl Fn(AgentId) -> bool {
-    let world = &*d.world;
-    let job = &world.jobs[id];
-    let acceptable = LazyCell::new(move || outsiders::acceptable_builds(d, id, demand));
-    let is_allowed = allowed_by_failures(world, id, shard);
-    move |agent| {
-        if world.scheduler.is_building(agent, id) || !is_allowed(agent) {
-            false
-        } else if job.is_unpinned() {
-            acceptable.contains(&outsiders::builds_of(world, job, agent))
-        } else {
-            job.builds().iter().all(|build| world.agents[agent].capabilities.software.contains(build))
-        }
-    }
+pub(super) fn suits_job(d: &Decider<'_>, shard: (JobId, ShardIndex), demand: &Demand) -> impl Fn(AgentId) -> bool {
+    let objection = objections::of_job(&d.world, shard, demand, move |at| d.wake_at(at));
+    move |agent| objection(agent).is_none()
 }
 
 /// Returns the best eligible agent for a shard of a job, and how many such shards it has room for.

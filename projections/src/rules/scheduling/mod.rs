@@ -5,6 +5,7 @@ pub(super) mod apply;
 pub(super) mod assign;
 pub(super) mod crashes;
 pub(super) mod moves;
+pub(super) mod objections;
 pub(super) mod retry;
 pub(super) mod revoke;
 pub(super) mod serve;

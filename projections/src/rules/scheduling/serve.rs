@@ -10,16 +10,14 @@ use super::affinity::FreedCpus;
 use super::assign::{
     agents_to_withhold, assign_batches, even_share, place, place_with_preferred_agent, startable_count, suits_job,
 };
-use super::crashes;
-use super::retry::candidates;
-use crate::demand::Demand;
+use super::objections::{self, Objection};
 use crate::rules::decide::Decider;
 use crate::rules::jobs::apply::startable_shards;
 use crate::scheduler::{Part, Passed, Place, Position, Room, Shape};
 use alloc::collections::{BTreeMap, BinaryHeap};
 use alloc::vec::Vec;
 use core::cmp::Reverse;
-use forge_event::{AgentId, AttemptNumber, Elapsed, JobId, Resources, Role, Runs, ShardIndex};
+use forge_event::{AgentId, AttemptNumber, Elapsed, JobId, Resources, Role, Runs};
 
 /// Maximum number of batches in one event, which lists each of them.
 const BATCHES_MAX: u64 = 256;
@@ -238,8 +236,14 @@ fn offer_retries(d: &Decider<'_>, lane: &Lane, id: JobId, part: Part, count_max:
     let is_alike = |&(at, shard): &Position| at == ready_at && assignment_key(shard) == first_key;
     let alike = core::iter::from_fn(|| retries.next_if(is_alike)).map(|(_, shard)| shard);
 
-    let may_retry = may_retry(d, id, first, demand);
-    let may_retry = |agent| stays(agent) && may_retry(agent);
+    let objection_to = objections::of_retry(world, (id, first), demand);
+    let may_retry = |agent| {
+        let objection = objection_to(agent);
+        if let Some(Objection::AvoidedUntil(at)) = objection {
+            d.wake_at(at);
+        }
+        objection.is_none()
+    };
     let preferred = place_with_preferred_agent(d, (id, first), demand, may_retry);
     if let Some((agent, room)) = preferred.or_else(|| place(d, (id, first), demand, may_retry)) {
         let shards = Runs::ascending(alike.take(room.min(count_max) as usize));
@@ -254,29 +258,4 @@ fn offer_retries(d: &Decider<'_>, lane: &Lane, id: JobId, part: Part, count_max:
     let skips_all_alike = agents.is_empty() && !lane.resume_at.is_empty();
     let last = if skips_all_alike { alike.last().unwrap_or(first) } else { first };
     Offer::Withhold { agents, size: demand.resources(), resume_at: last.checked_add(1).map(|next| (ready_at, next)) }
-}
-
-/// Returns a test of whether a queued shard's history allows an agent to have its next attempt.
-fn may_retry(d: &Decider<'_>, id: JobId, shard: ShardIndex, demand: &Demand) -> impl Fn(AgentId) -> bool {
-    let world = &*d.world;
-    let work = world.scheduler.work(id).expect("a queued job is unfinished");
-    let setbacks = &work.history(shard).setbacks;
-    let avoids_until = work.wait(shard).expect("the shard is queued").avoids_until;
-    // A shard that is suspected of crashing agents goes only to one whose crash would count as evidence.
-    let is_witness = crashes::witnesses(world, id, shard);
-    // Avoid agents that seem to be stalling this shard, as long as any other could run it. In a busy cluster, often
-    // only the agent that has just lost the shard has room for it, and would get it back for ever.
-    let is_staller = move |agent| {
-        setbacks.stallers().any(|staller| staller == agent)
-            && world.scheduler.workers()[agent].reservation_for(demand) != Resources::NONE
-    };
-    let has_alternative = setbacks.stallers().any(is_staller)
-        && candidates(world, id, shard).any(|agent| !is_staller(agent) && is_witness(agent));
-    move |agent| {
-        if world.elapsed() < avoids_until && setbacks.failed_by.contains(&agent) {
-            d.wake_at(world.clocks().date_of(avoids_until));
-            return false;
-        }
-        is_witness(agent) && !(has_alternative && is_staller(agent))
-    }
 }

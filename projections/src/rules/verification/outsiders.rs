@@ -5,7 +5,6 @@
 
 use crate::demand::Demand;
 use crate::jobs::{Independence, Job};
-use crate::rules::decide::Decider;
 use crate::rules::scheduling::retry::failed_by;
 use crate::world::World;
 use alloc::borrow::Cow;
@@ -110,9 +109,14 @@ enum BuildRank {
 ///
 /// Builds with enough anchors or providers to settle a dispute are preferred, then those that two providers have.
 /// Failing that, an anchor's or the oldest provider's are used, so that a newcomer cannot take over the job.
-pub fn acceptable_builds<'d>(d: &'d Decider<'_>, id: JobId, demand: &Demand) -> Vec<Vec<&'d String>> {
-    let world = &*d.world;
-    let job = &d.world.jobs[id];
+/// `wake_at` is told when an absent agent stops counting.
+pub fn acceptable_builds<'w>(
+    world: &'w World,
+    id: JobId,
+    demand: &Demand,
+    wake_at: impl Fn(Timestamp),
+) -> Vec<Vec<&'w String>> {
+    let job = &world.jobs[id];
     // For each set of builds, collect the providers that have it, and whether an anchor does.
     let mut owners: BTreeMap<Vec<&String>, (BTreeSet<ProviderId>, bool)> = BTreeMap::new();
     for (agent, until) in available(world, id, demand) {
@@ -120,7 +124,7 @@ pub fn acceptable_builds<'d>(d: &'d Decider<'_>, id: JobId, demand: &Demand) -> 
         providers.insert(world.agents[agent].provider);
         *has_anchor |= world.agents[agent].anchor;
         if let Some(until) = until {
-            d.wake_at(until);
+            wake_at(until);
         }
     }
     let rank = |(providers, has_anchor): &(BTreeSet<ProviderId>, bool)| {

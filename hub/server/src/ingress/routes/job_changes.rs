@@ -112,7 +112,7 @@ async fn apply(
         }
     }
 
-    let (index, etag, body) = view.find_job(request, id, |job| Ok((job.index(), job.etag(), job.explained())))?;
+    let (index, etag, body) = view.find_job(request, id, |job| Ok((job.index(), job.etag(), job.status())))?;
     let mut response = response::with_log_index(response::json(StatusCode::OK, &body), index);
     response::set_header(response.headers_mut(), header::ETAG, &etag);
     Ok(mark_replayed(response, replayed))

@@ -7,8 +7,7 @@ use forge_event::TrustLevel;
 use forge_projections::AccumulatorUsage;
 use forge_projections::World;
 use forge_projections::agents::{AgentState, PoolState};
-use forge_projections::explain::Explainer;
-use forge_projections::explain::{JOB_WAITING_REASONS, Reason};
+use forge_projections::explain::{Explainer, JOB_WAITING_REASONS, Reason, Supplies};
 use forge_projections::jobs::JobState;
 use forge_projections::tenants::ACCUMULATOR_BYTES_MAX;
 use std::collections::BTreeMap;
@@ -105,7 +104,7 @@ impl Counts {
 
     /// Counts the jobs in the state by kind and state, and the shards and waiting reasons of the active ones.
     fn add_jobs(&mut self, world: &World) {
-        let mut reasons = Explainer(world).waiting_reasons();
+        let mut supplies = Supplies::default();
         // Borrow the kinds to avoid allocating a string per job.
         let mut jobs: BTreeMap<(&str, JobState), u64> = BTreeMap::new();
         for (id, job) in world.jobs.iter() {
@@ -117,8 +116,8 @@ impl Counts {
             for (state, count) in [("queued", queued), ("running", job.running_count()), ("done", job.accepted_count)] {
                 *self.shards.entry(state).or_default() += count;
             }
-            if let Some(reason) = reasons.of(id, job) {
-                let (jobs, shards) = self.queue.entry(reason).or_default();
+            if let Some(why) = Explainer(world).waiting(id, job, &mut supplies) {
+                let (jobs, shards) = self.queue.entry(why.code).or_default();
                 *jobs += 1;
                 *shards += queued;
             }

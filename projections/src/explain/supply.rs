@@ -1,0 +1,143 @@
+//! Whether there is an agent for a demand at all, or a pool that can start one. Dry runs ask this too.
+
+use super::{Explainer, Reason, Remedy, Why, time_left};
+use crate::agents::{Pool, PoolState};
+use crate::demand::Demand;
+use crate::rules::Obstacle;
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+use forge_event::{AgentId, DurationMs, EventIndex, JobId, ProjectId, ShardIndex};
+
+/// Maximum number of pools listed in an explanation.
+const POOLS_MAX: usize = 20;
+
+/// Who could run a shard, however busy they are.
+#[derive(Debug)]
+pub enum Supply {
+    Missing(Why),
+    /// No agent can, but a pool can start a machine.
+    Pool(Why),
+    OneAgent,
+    SeveralAgents,
+}
+
+/// The supplies found so far in one state, so that a query about many jobs scans the agents only once for each demand.
+#[derive(Debug, Default)]
+pub struct Supplies(BTreeMap<(ProjectId, Demand, DurationMs), Supply>);
+
+impl Supplies {
+    pub(super) fn of(
+        &mut self,
+        world: Explainer<'_>,
+        project: ProjectId,
+        demand: &Demand,
+        stay_min: DurationMs,
+    ) -> &Supply {
+        self.0.entry((project, demand.clone(), stay_min)).or_insert_with(|| world.supply(project, demand, stay_min))
+    }
+}
+
+impl Explainer<'_> {
+    /// Returns the pools that `are_visible`, each with the condition that keeps it from serving a waiting shard, if
+    /// any.
+    ///
+    /// `shard` defaults to the job's next one. Returns nothing if the shard is not waiting for an agent.
+    pub fn pools(
+        &self,
+        id: JobId,
+        shard: Option<ShardIndex>,
+        are_visible: impl Fn(&Pool) -> bool,
+    ) -> Vec<(EventIndex, Option<String>)> {
+        let Some(work) = self.scheduler.work(id).filter(|work| !work.is_paused) else { return Vec::new() };
+        let is_waiting = |shard: &ShardIndex| work.wait(*shard).is_some() || work.untouched().run_of(*shard).is_some();
+        let Some(shard) = shard.or(work.next_shard()).filter(is_waiting) else { return Vec::new() };
+        let demand = work.demand(&self.jobs[id], shard);
+        let mut pools = Vec::new();
+        for (id, pool) in self.agents.pools().iter() {
+            if are_visible(pool) {
+                pools.push((id, self.pool_excluded_by(pool, &demand, work.history(shard).stay_min)));
+            }
+        }
+        // Suitable pools come first, and within each group the stopped ones come last.
+        pools.sort_by_key(|(id, excluded_by)| {
+            (excluded_by.is_some(), self.agents.pools()[*id].state() == PoolState::Stopped)
+        });
+        pools.truncate(POOLS_MAX);
+        pools
+    }
+
+    /// Returns who could run a project's shard whose agent has to take work for at least `stay_min`.
+    pub fn supply(&self, project: ProjectId, demand: &Demand, stay_min: DurationMs) -> Supply {
+        let is_usable = |id: &AgentId| {
+            self.agents[*id].accepts_work() && self.scheduler.workers()[*id].stays_for(stay_min, self.elapsed())
+        };
+        match self.agents_for(demand).filter(is_usable).take(2).count() {
+            0 => {}
+            1 => return Supply::OneAgent,
+            _ => return Supply::SeveralAgents,
+        }
+        let pools = self.pools_for(demand).filter(|pool| self.pool_excluded_by(pool, demand, stay_min).is_none());
+        // Report the pool in the best state, preferring one that already has machines pending.
+        let headline = match pools.min_by_key(|pool| (pool.state(), pool.pending_count == 0)) {
+            Some(pool) if self.is_pool_of(pool, project) => describe_wait_for(pool),
+            // An unrelated provider's pool can run a built-in kind, but its name and messages are private.
+            Some(_) => "Waiting for a pool to start a machine".into(),
+            None => return Supply::Missing(self.why_no_agent(demand, stay_min)),
+        };
+        Supply::Pool(Why::new(Reason::WaitingForMachines, None, headline))
+    }
+
+    /// Explains why none of the agents that accept work could run a shard.
+    fn why_no_agent(&self, demand: &Demand, stay_min: DurationMs) -> Why {
+        let workers = self.scheduler.workers();
+        let draining_count =
+            self.agents_for(demand).filter(|id| workers[*id].stays_for(stay_min, self.elapsed())).count();
+        match draining_count {
+            0 => {}
+            1 => return Why::new(Reason::AllAgentsDraining, None, "The only matching agent is draining"),
+            _ => return Why::new(Reason::AllAgentsDraining, None, "All matching agents are draining"),
+        }
+        if stay_min.0 > 0 {
+            let headline = format!(
+                "The task outlasted its agent's time limit without a checkpoint, and waits for an agent that takes \
+                 work for at least {}",
+                time_left(self.at, self.at.after(stay_min))
+            );
+            return Why::new(Reason::OutlastsAgents, None, headline)
+                .suggesting([Remedy::LengthenAgents, Remedy::SaveCheckpoints]);
+        }
+        if self.agents.iter().next().is_none() {
+            return Why::new(Reason::NoAgents, None, "No agents are enrolled").suggesting([Remedy::InviteAgent]);
+        }
+        let could_return = |id| workers.meets(id, demand) && !self.verification.trust().is_removed(id);
+        if self.agents.connected().next().is_none() || self.agents.iter().any(|(id, _)| could_return(id)) {
+            return Why::new(Reason::AllAgentsLost, None, "No eligible agent is connected");
+        }
+        let Some(Obstacle { detail, remedies, requirement }) = Obstacle::find(self, demand, self.agents.connected())
+        else {
+            return Why::new(Reason::NoMatchingAgent, None, "No connected agent matches the requirements");
+        };
+        let headline = match requirement {
+            Some(requirement) => format!("No connected agent matches {requirement}"),
+            None => format!("No connected agent may run it: {detail}"),
+        };
+        Why::new(Reason::NoMatchingAgent, None, headline).suggesting(remedies)
+    }
+}
+
+/// Returns a sentence about the pool that a shard is waiting for.
+fn describe_wait_for(pool: &Pool) -> String {
+    let name = &pool.name;
+    let note = pool.note.as_ref().map(|note| format!(" ({note})")).unwrap_or_default();
+    match (pool.error(), pool.pending_count) {
+        _ if !pool.is_live() => {
+            format!("Waiting for pool `{name}`, which is offline; {} ran it last", pool.spec.runner)
+        }
+        (Some(error), _) => format!("Waiting for pool `{name}`, which is failing: {error}"),
+        (None, 0) => format!("Waiting for pool `{name}` to start a machine"),
+        (None, 1) => format!("Waiting for pool `{name}`, which has 1 machine pending{note}"),
+        (None, count) => format!("Waiting for pool `{name}`, which has {count} machines pending{note}"),
+    }
+}
