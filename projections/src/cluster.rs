@@ -345,7 +345,7 @@ impl Cluster {
     pub(crate) fn apply(&mut self, event: &Event, now: Now) {
         let index = now.index;
         match event {
-            Event::ClockRead(_) | Event::ClusterUpgraded(_) => {}
+            Event::ClockRead(_) => {}
             Event::UpgradeStarted(e) => self.versions.set_barrier(e, index),
             Event::LeaderResumed(_) => {
                 self.timeline.skip_outage();

@@ -81,9 +81,9 @@ class Node:
     def upload(self, content):
         return json.loads(self.send("POST", "/v1/blobs", content, {"Forge-Implicit": "1"}))["digest"]
 
-    def run(self, body, state="succeeded", path="/v1/jobs", key=None):
+    def run(self, body, state="succeeded", key=None):
         """Submits a job, and returns it once it has ended in `state`."""
-        job = self.post(path, body, key)
+        job = self.post("/v1/jobs", body, key)
         job = self.get(f"/v1/jobs/{job['id']}?wait=60s")
         assert job["state"] == state, job
         return job
@@ -146,7 +146,6 @@ def add_probes(node, age):
         "group": job["group"]["id"],
         "blob": blob,
         "call": node.run(call(node, age))["id"],
-        "recheck": node.run({"allow_side_effects": True}, path=f"/v1/jobs/{job['id']}/recheck")["id"],
         "simulation": node.run(simulation)["id"],
     }
 

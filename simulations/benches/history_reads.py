@@ -57,11 +57,10 @@ READS = """
 /v1/jobs/{AGE[job]}
 /v1/jobs/{AGE[job]}?at={AGE[index]}
 /v1/jobs/{AGE[simulation]}/convergence
-/v1/jobs/{AGE[recheck]}/disputes
+/v1/jobs/{AGE[job]}/disputes
 /v1/jobs/{AGE[job]}/explain
 /v1/jobs/{AGE[job]}/inputs
 /v1/jobs/{AGE[job]}/inputs/in
-/v1/jobs/{AGE[recheck]}/recheck
 /v1/jobs/{AGE[job]}/result
 /v1/jobs/{AGE[job]}/shards
 /v1/jobs/{AGE[simulation]}/shards

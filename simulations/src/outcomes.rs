@@ -1,7 +1,7 @@
 //! What became of every task, computed from events and from the bytes of results, without the hub's rules.
 //!
 //! No event says whether a failure is final at once. That is read from the rows, and checked against the events.
-//! Verified jobs and rechecks are left to the invariant `verified_rows_are_right`.
+//! Verified jobs are left to the invariant `verified_rows_are_right`.
 
 use forge_adapters::command::{Outcome, TaskResult};
 use forge_event::{AgentId, AttemptNumber, Event, EventBatch, EventIndex, JobId, RequeueReason, ShardIndex};
@@ -82,7 +82,7 @@ impl Outcomes {
 
     fn event(&mut self, index: EventIndex, event: &Event) -> Result<(), ShardIndex> {
         match event {
-            Event::JobSubmitted(e) if forge_adapters::has_tasks(&e.kind) && !e.asks_for_checks() => {
+            Event::JobSubmitted(e) if forge_adapters::has_tasks(&e.kind) && !e.asks_for_verification() => {
                 let spec: serde_json::Value = serde_json::from_slice(&e.spec).unwrap_or_default();
                 self.jobs.insert(
                     JobId::from_event(index),

@@ -35,7 +35,7 @@ from .jobs._group import Group
 from .jobs._job import Job
 from .jobs._options import CallOptions, JobOptions, TaskOptions
 from .jobs._run import CommandJob
-from .jobs._tasks import Recheck, Task, TaskJob, TaskTable
+from .jobs._tasks import Task, TaskJob, TaskTable
 from .kinds._methods import Kinds
 from .kinds._results import Estimate, Histogram, Losses, Video
 
@@ -64,7 +64,6 @@ __all__ = [
     "Losses",
     "NotFoundError",
     "PythonJob",
-    "Recheck",
     "Ref",
     "Runner",
     "Task",

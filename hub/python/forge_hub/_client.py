@@ -22,7 +22,7 @@ from .jobs import _run
 from .jobs._filters import JobFilters, job_query
 from .jobs._group import Group
 from .jobs._job import Job
-from .jobs._tasks import Recheck
+from .jobs._tasks import TaskJob
 from .kinds import _kinds
 from .kinds._results import DECODERS
 from .project._host import Host
@@ -221,7 +221,8 @@ class Client(Runner):
         return self._transport.json(method.upper(), path, query=query, body=body)
 
     def _attach(self, status: Mapping[str, Any]) -> Job[Any]:
-        kind: type[Job[Any]] = Recheck if "recheck_of" in status else _JOB_CLASSES.get(status["kind"], Job)
+        # An imported recheck has only a sample of its tasks, so it has no complete list of values.
+        kind: type[Job[Any]] = TaskJob if "recheck_of" in status else _JOB_CLASSES.get(status["kind"], Job)
         job = kind(self._transport, status)
         if isinstance(job, PythonJob):
             python_core_of(job).caller = self._new_caller({})

@@ -1,8 +1,7 @@
-"""`forge job reproduce` and `forge job recheck`, against what the cluster itself has produced."""
+"""`forge job reproduce`, against what the cluster itself has produced."""
 
 import json
 import os
-import time
 from pathlib import Path
 
 import pytest
@@ -65,11 +64,10 @@ def test_task_with_conda_is_reproduced(lab):
     assert reproduce(lab, job, 0) == "from the software\n"
 
 
-def test_second_step_of_a_pipeline_is_reproduced_and_rechecked(lab):
+def test_second_step_of_a_pipeline_is_reproduced(lab):
     first = run(lab, "--each n=1..3 --output '{n}.txt' -- sh -c 'echo {n} > {n}.txt'")
     second = run(lab, f"--after {first}=parts --output all -- sh -c 'cat parts/* | tee all'")
     assert reproduce(lab, second, 0) == "1\n2\n3\n"
-    assert lab.sh(f"forge job recheck {second} --allow-side-effects") == ""
     assert "`parts/1.txt` has been deleted" in lab.sh(f"forge job delete {first}; forge job reproduce {second}", 5)
 
 
@@ -79,8 +77,6 @@ def test_task_that_a_retry_has_kept_has_its_own_inputs(lab):
     lab.sh("forge job reproduce last.1 failed; failed/run.sh", 3)
     retry = lab.sh("echo 'echo new > out' > a.sh; forge job retry last --failed --input a.sh -o id").strip()
     assert reproduce(lab, retry, 0) == "old\n"
-    report = json.loads(lab.sh(f"forge job recheck {retry} --allow-side-effects -o json"))
-    assert [(task["task"], task["verdict"]) for task in report["tasks"]] == [(1, "identical")]
 
 
 def test_added_call_is_reproduced(lab):
@@ -109,14 +105,11 @@ def test_task_of_a_colleague_gets_only_what_is_offered(tmp_path):
         Path("a.sh").write_text(f"echo $PASSWORD $TOKEN $MINE; cat {tmp_path}/a.sh; touch {tmp_path}/hacked; true")
         options = "--env PASSWORD=swordfish --secret TOKEN --volume disk:rw --input repo/.git/config"
         job = run(lab, f"{options} --input a.sh --each 'x=$(touch hacked)' -- sh a.sh '{{x}}'")
-        assert "volume `disk` and the secret `TOKEN`" in lab.sh(f"forge job recheck {job}", 2)
-        assert lab.sh("forge jobs -o id").split() == [job], "nothing runs without consent"
 
         join = json.loads(lab.sh("forge invite ben -o json"))["command"]
         lab.variables |= {"FORGE_CONFIG_DIR": str(tmp_path / "ben")}
         lab.variables |= dict.fromkeys(["PASSWORD", "TOKEN", "MINE"], "Ben's own value")
         lab.sh(f"{join}; forge job reproduce {job} task; . task/env.sh")
-        assert "only to the owner" in lab.sh(f"forge job recheck {job} --allow-side-effects", 2)
     assert set(tree("task")) == {"env.sh", "run.sh", "task.json", "inputs/a.sh"}
     assert not any(b"swordfish" in contents for contents in tree("task").values())
     assert "--env PASSWORD=VALUE --secret TOKEN=@FILE --volume disk=PATH:rw" in lab.sh("task/run.sh", 2)
@@ -126,43 +119,6 @@ def test_task_of_a_colleague_gets_only_what_is_offered(tmp_path):
     assert not list(tmp_path.rglob("hacked"))
 
 
-def test_recheck_names_the_one_file_with_a_timestamp(lab):
-    program = "mkdir -p out; echo {seed} > out/result; date +%s%N > out/report; echo {n}"
-    job = run(lab, f"--each n=1..3 --output out -- sh -c '{program}'")
-    state = f"forge job show {job} -o json; forge job result {job} -o csv"
-    before = lab.sh(state)
-    printed = lab.sh(f"forge job recheck {job} --allow-side-effects || echo $?")
-    assert printed == "file `out/report` changed: 3 tasks (0, 1, 2)\n9\n"
-    assert lab.sh(state) == before
-
-
-def test_recheck_names_the_files_that_it_could_not_compare(lab):
-    job = run(lab, "-- sh -c 'date +%N > forgotten'")
-    printed = lab.sh(f"forge job recheck {job} --allow-side-effects 2>&1")
-    assert "`forgotten`" in printed.partition("only outputs were compared")[2]
-    with forge_hub.Client() as hub, pytest.warns(match="only outputs were compared.*`forgotten`"):
-        assert hub.job(job).recheck(allow_side_effects=True).result() == []
-
-
-def test_recheck_of_a_deterministic_job_reports_nothing(lab):
-    job = run(lab, "--each n=1..12 --env A=b --output out -- sh -c 'echo {n} {task} $A $FORGE_SEED | tee out'")
-    assert lab.sh(f"forge job recheck {job} --sample 4 --allow-side-effects") == ""
-    report = json.loads(lab.sh("forge job recheck last -o json"))
-    assert [task["verdict"] for task in report["tasks"]] == ["identical"] * 4
-    with forge_hub.Client() as hub:
-        recheck = hub.job(report["job"])
-        assert [task.task for task in recheck.tasks()] == [task["task"] for task in report["tasks"]]
-        progress = recheck.status()["progress"]
-        assert (progress["total"], progress["succeeded"]) == (4, 4)
-
-
-def test_recheck_does_not_draw_a_resumed_task(lab):
-    Path("a.sh").write_text("echo start; test $1 = 0 -o -e state || { touch state; exit 85; }")
-    job = run(lab, "--each n=0,1 --input a.sh --checkpoint state -- sh a.sh {n}")
-    report = lab.json(f"job recheck {job} --allow-side-effects")
-    assert [(task["task"], task["verdict"]) for task in report["tasks"]] == [(0, "identical")]
-
-
 def test_advice_leads_to_the_checkpoint_of_a_task_that_ran_out_of_time(lab):
     Path("a.sh").write_text("cat state && exit; trap 'echo resumed > state; exit 85' TERM; sleep 60 & wait")
     line = "forge run --name sim --input a.sh --checkpoint state --time-limit 1s"
@@ -170,30 +126,3 @@ def test_advice_leads_to_the_checkpoint_of_a_task_that_ran_out_of_time(lab):
     for earlier in ("sim", "last"):
         assert "start over" in lab.sh(f"{line} --reuse {earlier} --dry-run -- sh a.sh 2>&1")
     assert lab.sh(f"{advice} >&2; forge logs last --raw") == "resumed\n"
-
-
-def test_recheck_compares_the_values_of_batched_calls(hub):
-    job = hub.options(batch_size=20).map_async(lambda n: time.time() if n == 45 else [n] * 50, range(60)).wait()
-    recheck = job.recheck(60, allow_side_effects=True)
-    found = [(task["task"], task["differences"]) for task in recheck.result()]
-    assert found == [(45, [{"product": "value", "name": None, "change": "changed"}])]
-
-
-def test_recheck_never_becomes_an_ordinary_job(lab):
-    good = run(lab, "--output out -- touch out")
-    succeeded = json.loads(lab.sh(f"forge job recheck {good} --allow-side-effects -o json"))["job"]
-    assert "is a recheck" in lab.sh(f"forge submit blas op=gemm A={succeeded}:out B={succeeded}:out", 7)
-
-    with forge_hub.Client() as hub:
-        # Half of these fail in any run, so some fail only in the second.
-        lab.sh("forge run --each n=1..64 -- bash -c 'exit $((RANDOM % 2))'", 3)
-        failed = hub.job("last").recheck(64, allow_side_effects=True)
-        assert {task["verdict"] for task in failed.result()} == {"failed"}
-        for again in (failed.retry, failed.recheck):
-            with pytest.raises(forge_hub.ConflictError, match="is a recheck"):
-                again()
-    for option in ("--after", "--after-any", "--reuse"):
-        assert "is a recheck" in lab.sh(f"forge run {option} {failed.id} --each n=1 -- true", 7)
-    for command in ("job show", "job result", "explain", "job recheck", "job show -o json", "job result -o json"):
-        shown = lab.sh(f"forge {command} {failed.id} 2>&1 || true")
-        assert not any(text in shown for text in ("job retry", ".retry(", "--retries")), shown

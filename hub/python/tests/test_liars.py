@@ -148,6 +148,19 @@ def test_program_that_frames_a_machine_changes_nothing_in_another_project(fleet:
     assert fleet.hosts([task.agent for task in later.tasks()]) == {"liar1", "liar2"}
 
 
+def test_earlier_results_of_an_outvoted_agent_are_never_reused(fleet: Fleet) -> None:
+    earlier = fleet.command("echo $0", "--software liar1")
+    verified = fleet.command("answer > out", "--verify critical --software one-liar --output out")
+    assert fleet.outvoted(verified) == {"liar1"}
+    dispute = fleet.get(f"/v1/jobs/{verified.id}/disputes")["data"][0]
+    assert dispute["differences"] == [{"product": "file", "name": "out", "change": "changed"}]
+
+    reusing = fleet.command("echo $0", f"--software liar1 --reuse {earlier.id}")
+    retry = fleet.finish(earlier.retry())
+    assert [job.status()["progress"]["reused"] for job in (reusing, retry)] == [0, 0]
+    assert "outvoted" in fleet.forge(f"explain {retry.id}")
+
+
 def test_program_that_is_not_reproducible_fails_and_blames_nobody(fleet: Fleet) -> None:
     job = fleet.command("head -c 16 /dev/urandom > out", "--verify critical --output out")
     assert "is not reproducible" in str(job.status()["error"])
@@ -161,7 +174,6 @@ def test_copies_of_a_command_run_under_like_conditions(fleet: Fleet) -> None:
     assert job.status()["state"] == "succeeded"
     assert job.log(0).startswith("1 0 1\n")
     assert fleet.events(job, "dispute.ended") == []
-    fleet.forge(f"job recheck {job.id}")
 
 
 def test_equal_values_agree_whatever_their_workers_have_cached(fleet: Fleet) -> None:

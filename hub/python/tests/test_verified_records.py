@@ -1,4 +1,4 @@
-"""What clients and later jobs get to see of results that are withheld, disputed or marked."""
+"""What clients and later jobs get to see of results that are withheld or disputed."""
 
 import signal
 
@@ -74,7 +74,6 @@ def test_no_reader_sees_a_result_before_its_job_is_verified(team, member):
     assert_withheld("cancelled")
 
     assert "answer" not in team.sh(f"forge job result {job} -o csv || true")
-    assert "found no task" in team.sh(f"forge job recheck {job} --allow-side-effects", 7)
     assert team.sh(f"forge run --after-any {job}=parts -- find . -name out") == ""
     assert reused_count(team, run(team, f"--reuse {job} {options.replace('0,600', '0')} -- {program}")) == 0
     retry = member.job(job).retry()
@@ -100,25 +99,6 @@ def test_verified_job_reuses_only_what_was_verified_as_strictly(team):
     for mode, expected in [("standard", 0), ("high", 0), ("high", 1), ("standard", 1), ("none", 1)]:
         job = run(team, f"--reuse {job} --verify {mode} -- true")
         assert reused_count(team, job) == expected, mode
-
-
-def test_results_that_a_recheck_has_outvoted_are_never_reused(team):
-    # The copies agree with each other, but not with the first run.
-    line = "--each n=1..2 --output out -- sh -c 'echo $FORGE_JOB > out'"
-    job = run(team, line)
-    team.add_agent("a2")
-    team.add_agent("a3")
-    report = team.json(f"job recheck {job} --sample 1 --allow-side-effects", code=9)
-    (task,) = report["tasks"]
-    assert (task["verdict"], task["outvoted"]) == ("different", [task["first_agent"]])
-    (dispute,) = team.get(f"/v1/jobs/{report['job']}/disputes")["data"]
-    assert [result["outvoted"] for result in dispute["results"]] == [True, False, False]
-    assert dispute["differences"] == [{"product": "file", "name": "out", "change": "changed"}]
-
-    assert reused_count(team, run(team, f"--reuse {job} {line}")) == 0
-    retry = team.forge(f"job retry {job} --failed -o id")
-    assert "outvoted" in team.forge(f"explain {retry}")
-    assert reused_count(team, retry) == 0
 
 
 def test_dispute_without_a_majority_says_what_differed(team):

@@ -126,40 +126,20 @@ pub struct JobSubmitted {
     pub input_paths: Vec<String>,
     /// Whether tasks can be added until [`JobChange::Closed`].
     pub is_open: bool,
+    /// Set only in imported jobs. A submission that has it is rejected.
     pub recheck: Option<Recheck>,
 }
 
-/// Makes a job a spot check of some tasks of another. It has the same plan, so tasks keep their numbers and seeds.
+/// Marks an imported job that has the whole plan of another, but has run only a sample of its tasks.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct Recheck {
     pub job: JobId,
-    /// The only tasks that run, in ascending order, each with the agent that has run it before.
+    /// The sample in ascending order, each task with the agent that ran it in the other job.
     pub tasks: Vec<(ShardIndex, AgentId)>,
-    /// What each of `tasks` has produced in the original job. The rules cannot read rows.
-    #[serde(default)]
-    pub results: Vec<RecheckedResult>,
-}
-
-/// A finished job's result for one task, as a spot check needs it.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
-pub struct RecheckedResult {
-    pub product: Digest,
-    /// The provider of the task's agent, if that is known. The agent may have been forgotten.
-    pub provider: Option<crate::ProviderId>,
-}
-
-impl Recheck {
-    /// Maximum number of tasks that one recheck runs again.
-    pub const TASKS_MAX: usize = 200;
 }
 
 impl JobSubmitted {
-    /// Returns whether the client has asked for spot checks. Tasks get none otherwise.
-    pub fn asks_for_checks(&self) -> bool {
-        self.recheck.is_some() || self.asks_for_verification()
-    }
-
-    /// Returns whether the client has chosen a mode of verification. A recheck has one if its original job had.
+    /// Returns whether the client has chosen a mode of verification. Tasks get no spot checks otherwise.
     pub fn asks_for_verification(&self) -> bool {
         self.verify.is_some_and(|verify| verify != Verify::None)
     }

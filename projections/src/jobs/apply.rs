@@ -181,8 +181,6 @@ impl Jobs {
                 job.folded_count = reused_count;
                 job.tasks_mut().counts.succeeded = reused_count;
             }
-            job.accepted_count += job.skipped_count();
-            job.folded_count += job.skipped_count();
         });
         self.set_unfunded(id, true);
         self.notes.planned.push(id);
@@ -298,14 +296,9 @@ impl Jobs {
     pub(crate) fn finish_tasks(&mut self, row: &mut TaskRow) {
         let job = self.job_mut(row.job);
         job.finish_added_tasks(row.batch);
-        job.folded_count += row.batch.count();
-        self.count_row(row);
-    }
-
-    /// Counts the outcome of a row, and gives the row its sequence number.
-    pub(crate) fn count_row(&mut self, row: &mut TaskRow) {
         let count = row.batch.count();
-        let counts = &mut self.job_mut(row.job).tasks_mut().counts;
+        job.folded_count += count;
+        let counts = &mut job.tasks_mut().counts;
         match row.outcome {
             RowOutcome::Cancelled => counts.cancelled += count,
             _ if row.has_succeeded => counts.succeeded += count,

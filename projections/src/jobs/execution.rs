@@ -69,7 +69,7 @@ impl Execution {
                 usage: UsageSummary::default(),
                 counts: TaskCounts::default(),
                 excluded: Vec::new(),
-                verification: if job.asks_for_checks() { Some(Arc::default()) } else { None },
+                verification: if job.asks_for_verification() { Some(Arc::default()) } else { None },
             }),
         }
     }

@@ -271,7 +271,7 @@ impl Job {
         self.reused.tasks.count().min(self.shard_count)
     }
 
-    /// Returns the number of planned tasks that a recheck leaves out. They count as folded, but have no rows.
+    /// Returns the number of planned tasks that an imported recheck has left out. They count as folded, but have no rows.
     pub fn skipped_count(&self) -> u64 {
         let Some(recheck) = &self.submitted.recheck else { return 0 };
         self.shard_count.saturating_sub(recheck.tasks.len() as u64)

@@ -3,8 +3,8 @@
 use crate::adapter::TaskUsage;
 use alloc::sync::Arc;
 use forge_event::{
-    Abandonment, AgentId, AttemptNumber, Diagnostic, Digest, EventIndex, JobId, LeaseId, ProviderId, RequeueReason,
-    ReusedRange, Role, RowOrigin, Run, ShardIndex, Timestamp,
+    Abandonment, AgentId, AttemptNumber, Diagnostic, Digest, EventIndex, JobId, LeaseId, RequeueReason, ReusedRange,
+    Role, RowOrigin, Run, ShardIndex, Timestamp,
 };
 use serde::{Deserialize, Serialize};
 
@@ -25,9 +25,6 @@ pub struct TaskRow {
     pub at: Timestamp,
     /// The agent of the last attempt, which may have been forgotten since. It and `attempt` are 0 for a cancelled task.
     pub agent: AgentId,
-    /// The agent's provider, if that was recorded.
-    #[serde(default)]
-    pub provider: Option<ProviderId>,
     pub attempt: AttemptNumber,
     /// The number under which users see the last attempt.
     pub number: AttemptNumber,
@@ -54,7 +51,6 @@ impl TaskRow {
             recorded,
             at: Timestamp::default(),
             agent: AgentId::default(),
-            provider: None,
             attempt: 0,
             number: 0,
             start: None,

@@ -5,8 +5,11 @@ use crate::collections::ShardSet;
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use forge_event::{AgentId, AttemptNumber, Digest, Failure, JobId, Recheck, Run, Runs, ShardIndex};
+use forge_event::{AgentId, AttemptNumber, Digest, Failure, JobId, Run, Runs, ShardIndex};
 use serde::{Deserialize, Serialize};
+
+/// Maximum number of disputes that a job keeps.
+const DISPUTES_MAX: usize = 200;
 
 /// Who can confirm a result.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug, Default)]
@@ -16,7 +19,7 @@ pub enum Independence {
     Provider,
     /// Any other agent, because the job has only one provider.
     Machine,
-    /// A second run on the same agent, because a recheck has no other.
+    /// A second run on the same agent. Only an imported recheck has this.
     Run,
 }
 
@@ -24,8 +27,7 @@ pub enum Independence {
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub struct Dispute {
     pub task: ShardIndex,
-    /// The result that was checked, followed by its copies. Each is on disk as an ended attempt, except that a
-    /// recheck's first is the row of the original job.
+    /// The result that was checked, followed by its copies. Each is on disk as an ended attempt.
     pub results: Vec<DisputedResult>,
 }
 
@@ -42,7 +44,7 @@ pub struct DisputedResult {
     pub is_outvoted: bool,
 }
 
-/// The state of a job of tasks that is verified, or that is a recheck.
+/// The state of a job of tasks that is verified.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct TaskVerification {
     pub independence: Independence,
@@ -139,7 +141,7 @@ impl Jobs {
                     verification.outvoted.push(result.agent);
                 }
             }
-            verification.disputes.truncate(Recheck::TASKS_MAX - 1);
+            verification.disputes.truncate(DISPUTES_MAX - 1);
             verification.disputes.push(Arc::new(dispute));
         });
     }

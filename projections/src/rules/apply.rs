@@ -23,7 +23,8 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::LogPruned(_) | Event::LeaderStarted(_) | Event::LeaderResumed(_) | Event::ClockRead(_) => {
             world.cluster.apply(event, now);
         }
-        Event::UpgradeStarted(_) | Event::ClusterUpgraded(_) => world.cluster.apply(event, now),
+        Event::UpgradeStarted(_) => world.cluster.apply(event, now),
+        Event::ClusterUpgraded(_) => super::upgrades::cancel_rechecks(world),
         Event::LeasesPaused(_) => super::outages::paused(world),
         Event::LeasesResumed(_) => super::outages::resumed(world),
         Event::StorageChanged(e) => super::outages::storage_changed(world, e),

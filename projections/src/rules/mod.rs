@@ -44,8 +44,7 @@ pub(crate) use jobs::funding::{reservation, stage_cost, stage_price};
 pub(crate) use jobs::obstacle::Obstacle;
 pub(crate) use scheduling::objections::{Objection, objections};
 pub use tasks::provisional::allowed_by_failures;
-pub use tasks::rechecks::require_ordinary;
-pub use upgrades::leader_started;
+pub use upgrades::{leader_started, require_ordinary};
 pub use verification::recall::recall_results;
 
 use crate::adapter::Adapters;

@@ -4,10 +4,14 @@
 //! state. The batches on both sides of the boundary record the state's digests, which every node checks.
 
 use super::Incompatible;
+use crate::jobs::Job;
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::world::World;
 use alloc::format;
-use forge_event::{Event, EventBatch, EventIndex, LeaderStarted, NodeId, RELEASE, Term, UpgradeStarted};
+use alloc::vec::Vec;
+use forge_event::{
+    Event, EventBatch, EventIndex, JobCancelRequested, JobId, LeaderStarted, NodeId, RELEASE, Term, UpgradeStarted,
+};
 
 /// Returns the fact with which a node of this build begins its term.
 pub fn leader_started(node: NodeId, term: Term) -> LeaderStarted {
@@ -69,4 +73,26 @@ pub(super) fn admit(world: &World, e: &UpgradeStarted) -> Admitted {
 pub(super) fn check_barrier(world: &World, batch: &EventBatch) -> Result<(), Incompatible> {
     let is_recovery = batch.facts.first().is_some_and(|fact| matches!(fact.event, Event::ClusterRecovered(_)));
     if world.is_at_barrier() && !is_recovery { Err(Incompatible::AfterBarrier) } else { Ok(()) }
+}
+
+/// Requests the cancellation of the unfinished rechecks in an imported state, which no rule can continue.
+///
+/// Refusing the import instead would strand a cluster that accepted one between its trial import and its barrier.
+pub(super) fn cancel_rechecks(world: &mut World) {
+    let rechecks = world.jobs.iter().filter(|(_, job)| job.ended.is_none() && job.submitted.recheck.is_some());
+    let rechecks: Vec<JobId> = rechecks.map(|(id, _)| id).collect();
+    for job in rechecks {
+        let reason = Some("rechecks have been removed; run the original job with verification".into());
+        world.jobs.request_cancellation(&JobCancelRequested { job, reason }, world.batch.index);
+    }
+}
+
+/// Checks that another job may be made from this one, or may read its results. `action` describes that in the error.
+///
+/// # Errors
+/// [`Rejection::InvalidTransition`] if the job is an imported recheck, which has results for only some of its tasks.
+pub fn require_ordinary(id: JobId, job: &Job, action: &str) -> Admitted {
+    let Some(recheck) = &job.submitted.recheck else { return Ok(()) };
+    let reason = format!("{id} is a recheck, which ran only a sample of its tasks; use {} instead", recheck.job);
+    Err(Rejection::invalid_transition(action, reason))
 }

@@ -301,13 +301,6 @@ impl Scheduler {
             for run in job.reused.tasks.0.iter() {
                 work.finish(job, *run);
             }
-            // A recheck runs only its sample, so all other tasks count as finished.
-            if let Some(recheck) = &job.submitted.recheck {
-                let sample = Runs::ascending(recheck.tasks.iter().map(|(task, _)| *task));
-                for run in sample.complement(all).0.iter() {
-                    work.finish(job, *run);
-                }
-            }
         });
     }
 

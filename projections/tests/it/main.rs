@@ -7,6 +7,7 @@ mod dependencies;
 mod estimates;
 mod export;
 mod harness;
+mod imported;
 mod manual;
 mod moves;
 mod outages;

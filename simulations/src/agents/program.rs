@@ -34,7 +34,7 @@ pub(super) fn last_checkpoint(assign: &Assign) -> Option<TaskResult> {
     Some(TaskResult { outcome: Outcome::Checkpointed(payload.program.digest), ..TaskResult::default() })
 }
 
-/// Returns what an honest machine produces for a task of a deterministic job that is verified, or that is a recheck.
+/// Returns what an honest machine produces for a task of a deterministic job that is verified.
 pub fn right_product(job: &JobSubmitted, task: ShardIndex) -> Digest {
     Command.product(task, &variant_of(job, task, 0).encode())
 }
@@ -77,7 +77,7 @@ pub(super) fn result(assign: &Assign, agent: &SimAgent) -> Option<TaskResult> {
     let terms = assign.task.as_ref()?;
     let lease = assign.lease;
     if let Some(job) = agent.oracle.read(|world| world.jobs.get(lease.job).map(|job| job.submitted.clone()))
-        && job.asks_for_checks()
+        && job.asks_for_verification()
     {
         return Some(checked_result(&job, assign, agent));
     }

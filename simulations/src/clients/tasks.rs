@@ -2,11 +2,10 @@
 //! some.
 
 use super::{Client, Response, submission};
-use crate::agents::program::right_product;
 use forge_adapters::python::{Python, Source};
 use forge_event::{
-    AgentId, Dependency, Digest, DurationMs, Event, Fact, JobCancelRequested, JobChange, JobChanged, JobId, JobLimit,
-    JobSubmitted, Limits, Recheck, RecheckedResult, Reuse, Runs, ShardIndex, TasksAdded, TasksCancelRequested,
+    Dependency, Digest, DurationMs, Event, Fact, JobCancelRequested, JobChange, JobChanged, JobId, JobLimit,
+    JobSubmitted, Limits, Reuse, Runs, TasksAdded, TasksCancelRequested,
 };
 use forge_projections::Command;
 use forge_projections::adapter::{NoBlobs, TaskAdapter};
@@ -40,7 +39,6 @@ impl Client {
         }
         for (job, spec) in jobs {
             self.retry_failed_tasks(job).await;
-            self.recheck(job).await;
             if spec.get("items").is_some() {
                 let spec = json!({"python": "3.12", "function": items(1), "items": items(1), "argument_jobs": [job.to_string()]});
                 let after = vec![Dependency { job, ..Dependency::default() }];
@@ -90,25 +88,6 @@ impl Client {
         if let Response::Done(_) = self.send(&format!("retry {job}"), &retry.into()).await {
             self.trace.count_workload("failed tasks retried");
         }
-    }
-
-    /// Submits a recheck of a job's first and last task, and then a job that depends on it, which has to be rejected.
-    async fn recheck(&mut self, job: JobId) {
-        let Some(known) = self.read_job(job).await else { return };
-        if known.additions().is_some() || known.shard_count < 2 {
-            return;
-        }
-        // The results are attributed to an agent that the hub does not know, as if it had been forgotten. The second
-        // one is wrong.
-        let tasks = [0, known.shard_count as ShardIndex - 1].map(|task| (task, AgentId::default())).into();
-        let products = [right_product(&known.submitted, 0), Digest::of(b"wrong")];
-        let results = products.map(|product| RecheckedResult { product, provider: None }).into();
-        let plain = JobSubmitted { after: Vec::new(), is_open: false, ..JobSubmitted::clone(&known.submitted) };
-        let recheck = JobSubmitted { recheck: Some(Recheck { job, tasks, results }), ..plain.clone() };
-        let Response::Done(committed) = self.send(&format!("recheck {job}"), &recheck.into()).await else { return };
-        let job = JobId::from_event(committed.index);
-        let after = vec![Dependency { job, accepts_failure: true, ..Dependency::default() }];
-        self.send(&format!("after {job}"), &JobSubmitted { after, ..plain }.into()).await;
     }
 
     fn job_with_tasks(&mut self, number: u64, previous: Option<JobId>) -> (JobSubmitted, Value) {

@@ -33,12 +33,6 @@ impl Invariant for LeasesExclusiveAndFenced {
         let Observation::Committed { batch, .. } = observation else { return Ok(()) };
         let mut first = Ok(());
         for (index, event) in batch.batch.events() {
-            // A recheck starts out with the results of another job.
-            if let Event::JobSubmitted(e) = event
-                && let Some(recheck) = &e.recheck
-            {
-                self.accepted.extend(recheck.tasks.iter().map(|(task, _)| (JobId::from_event(index), *task)));
-            }
             let held = self.event(event).map_err(|reason| format!("event {index}: {reason}"));
             first = first.and(held);
         }

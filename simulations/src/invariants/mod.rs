@@ -46,7 +46,6 @@ mod pay_within_cpu_time;
 mod preemptions_are_bounded;
 mod projection_matches_log;
 mod quota_matches_blobs;
-pub mod rechecks_are_contained;
 mod replicas_agree;
 mod resources_within_capacity;
 mod result_matches_oracle;
@@ -156,7 +155,6 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(agents_know_their_work::AgentsKnowTheirWork::default()),
         Box::new(secrets_are_provided::SecretsAreProvided::default()),
         Box::new(only_changed_tasks_run::OnlyChangedTasksRun::default()),
-        Box::new(rechecks_are_contained::RechecksAreContained::default()),
         Box::new(verified_rows_are_right::VerifiedRowsAreRight::default()),
         Box::new(task_checks_stay_in_project::TaskChecksStayInProject::default()),
         Box::new(retries_resume::RetriesResume::default()),

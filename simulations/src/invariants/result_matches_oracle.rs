@@ -33,7 +33,7 @@ impl Invariant for ResultMatchesOracle {
             match event {
                 Event::JobSubmitted(e) => {
                     self.specs.insert(JobId::from_event(index), (e.kind.clone(), e.spec.clone()));
-                    if e.kind == python::KIND && (!e.asks_for_checks() || e.verify == Some(Verify::Critical)) {
+                    if e.kind == python::KIND && (!e.asks_for_verification() || e.verify == Some(Verify::Critical)) {
                         self.exact_calls.insert(JobId::from_event(index));
                     }
                 }

@@ -14,14 +14,13 @@ use forge_projections::World;
 /// Number of batches between two searches.
 const SEARCH_EVERY: u64 = 128;
 /// The beginnings of fields that may name a retired job, because their size does not depend on the number of jobs: the
-/// highest retired id, a dependency or a rechecked job in a submission or a failure, the last job and the range of jobs
+/// highest retired id, a dependency in a submission or a failure, the last job and the range of jobs
 /// that an agent has worked on, and the evidence for its trust level and for a review of its earnings.
-const FIXED_SIZE_FIELDS: [&str; 8] = [
+const FIXED_SIZE_FIELDS: [&str; 7] = [
     "last_job: Some(",
     "retired_max: Some(",
     "Dependency { job: ",
     "DependencyDeleted(",
-    "Recheck { job: ",
     "jobs: Some((",
     "evidence: Some((",
     "Review { amount: ",

@@ -48,10 +48,6 @@ impl VerifiedRowsAreRight {
                 })?;
             }
         }
-        // A recheck's rows are copies, which may be wrong.
-        if job.submitted.recheck.is_some() {
-            return Ok(());
-        }
 
         let rows = self.rows.range((id, 0)..=(id, ShardIndex::MAX)).map(|(_, row)| row);
         let shown = Vec::from_iter(rows.filter(|row| job.shows(row)));

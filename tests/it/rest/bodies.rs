@@ -131,3 +131,16 @@ async fn error_codes_have_doc_pages_and_responses_have_common_headers() {
         assert!(has_headers, "{path}: {:?}", response.headers);
     }
 }
+
+#[tokio::test]
+async fn removed_operations_name_their_replacements() {
+    let cluster = LocalCluster::start().await;
+    let client = cluster.client();
+    for (response, replacement) in [
+        (client.post("/v1/jobs/j1/recheck", json!({"sample": 1})).await, "--verify"),
+        (client.get("/v1/jobs/j1/recheck").await, "--verify"),
+    ] {
+        let detail = response.is(404).text("detail");
+        assert!(detail.contains(replacement), "{detail}");
+    }
+}

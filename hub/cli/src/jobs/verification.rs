@@ -3,9 +3,9 @@
 use crate::session::Session;
 use crate::terminal::fail::Failure;
 use crate::terminal::output::{self, Format};
+use forge_api::dispute::Disputes;
 use forge_api::job::{Job, JobResult};
 use forge_api::readable::{counted, grouped};
-use forge_api::recheck::Disputes;
 use forge_api::task_verification::describe_undecided;
 use forge_client::Request;
 

@@ -68,9 +68,7 @@ pub async fn check_can_succeed(client: &Client, id: &str) -> Result<(), Failure>
         Err(failure) if matches!(failure.exit, AUTH | NOT_FOUND) => return Ok(()),
         job => job?,
     };
-    // No job may depend on a recheck, so the advice below would be wrong for one. The hub rejects it with the right
-    // advice.
-    if !is_unsuccessful(job.state) || job.recheck_of.is_some() {
+    if !is_unsuccessful(job.state) {
         return Ok(());
     }
     let failed_flag = if job.tasks().is_some_and(|tasks| tasks.succeeded < tasks.total) { " --failed" } else { "" };

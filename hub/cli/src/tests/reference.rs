@@ -53,7 +53,7 @@ fn exit_codes_are_up_to_date() {
         (fail::AUTH, "The API key is missing, invalid, or lacks a required scope"),
         (fail::CONFLICT, "The request conflicts with the current state"),
         (fail::UNAVAILABLE, "The hub is unreachable or overloaded; retry later"),
-        (fail::VERIFICATION, "Verification failed: of the log, a backup, a recheck or the demo"),
+        (fail::VERIFICATION, "Verification failed: of the log, a backup or the demo"),
         (fail::PARTLY_VERIFIED, "Log verification found no fault, but another release has to verify some events"),
         (fail::STORAGE_FAILED, "A node's storage failed; see stderr for recovery steps"),
         (fail::OUT_OF_MEMORY, "The program of `forge run` ran out of memory"),

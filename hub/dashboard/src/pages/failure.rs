@@ -4,9 +4,9 @@ use super::command::retry::field;
 use crate::components::sentence;
 use crate::session::Session;
 use crate::spec_form;
+use forge_api::dispute::Disputes;
 use forge_api::explain::Explanation;
 use forge_api::job::{Job, JobError, JobState};
-use forge_api::recheck::Disputes;
 use forge_api::remedy::{RaisedLimit, Suggestion};
 use forge_api::task_verification::describe_undecided;
 use maud::{Markup, html};
@@ -41,7 +41,7 @@ pub async fn section(session: &Session, job: &Job, error: &JobError, explanation
             div {
                 h2 { "Next step" }
                 (steps(&error.suggestions))
-                @if session.may_change_job(job) && job.recheck_of.is_none() { (control(job, retry)) }
+                @if session.may_change_job(job) { (control(job, retry)) }
             }
         }
     }

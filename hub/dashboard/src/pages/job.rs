@@ -188,15 +188,13 @@ fn actions(job: &Job, command: Option<&Command<'_>>) -> Markup {
             _ => {}
         }
         @if job.state.is_final() {
-            @if job.recheck_of.is_none() {
-                (clone_button(job))
-                @if let Some(menu) = command.and_then(Command::retry_menu) {
-                    (menu)
-                } @else if job.result.as_ref().is_none_or(|result| result.recalled_index.is_some()) {
-                    // The button is not highlighted for a failed job. Its page suggests a specific remedy, which is
-                    // seldom an unchanged retry.
-                    (button("retry", if job.state == JobState::Failed { "" } else { "primary" }))
-                }
+            (clone_button(job))
+            @if let Some(menu) = command.and_then(Command::retry_menu) {
+                (menu)
+            } @else if job.result.as_ref().is_none_or(|result| result.recalled_index.is_some()) {
+                // The button is not highlighted for a failed job. Its page suggests a specific remedy, which is
+                // seldom an unchanged retry.
+                (button("retry", if job.state == JobState::Failed { "" } else { "primary" }))
             }
             (confirmation("Delete", "danger", &url("delete"), html! {
                 p { "This deletes the job, its result and its output files, and cannot be undone. Input files are kept." }

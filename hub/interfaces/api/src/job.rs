@@ -169,7 +169,7 @@ pub struct Job {
     /// to a submission.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub waiting_for: Vec<String>,
-    /// If this job is a recheck, the ID of the job whose tasks it samples and reruns. See `GET /v1/jobs/{id}/recheck`.
+    /// Only for a recheck from release 0.2 or earlier: the ID of the job of whose tasks it ran a sample.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recheck_of: Option<String>,
     /// Absent unless the job is a retry whose tasks start from their checkpoints.
@@ -183,7 +183,7 @@ pub struct Job {
     /// `/v1/jobs/{id}/tasks/summary` has their errors. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub set_aside: Vec<NamedAgent>,
-    /// Absent unless the job has tasks, and asks for `verify` or is a recheck.
+    /// Absent unless the job has tasks, and asks for `verify`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verification: Option<TaskVerification>,
     /// Whether tasks can still be added. Absent if not.
@@ -261,8 +261,8 @@ impl Job {
 
     /// Builds the response to `POST /v1/jobs`. It depends only on the submission, so a retry gets identical bytes.
     pub fn at_submission(id: JobId, submitted: &JobSubmitted, at: Timestamp) -> Job {
-        let verification = if has_tasks(&submitted.kind) && submitted.asks_for_checks() {
-            Some(TaskVerification { independence: None, outvoted: Vec::new(), withheld: submitted.recheck.is_none() })
+        let verification = if has_tasks(&submitted.kind) && submitted.asks_for_verification() {
+            Some(TaskVerification { independence: None, outvoted: Vec::new(), withheld: true })
         } else {
             None
         };

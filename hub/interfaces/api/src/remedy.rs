@@ -11,7 +11,7 @@ use forge_adapters::fields::duration;
 use forge_contract::adapter::{Adapter, DEFAULT_ADVICE};
 use forge_contract::{Adapters, Remedy};
 use forge_event::{
-    CreditLimit, Credits, DurationMs, EffectFailure, Failure, FailureCode, JobId, JobSubmitted, Recheck, RequeueReason,
+    CreditLimit, Credits, DurationMs, EffectFailure, Failure, FailureCode, JobId, JobSubmitted, RequeueReason,
     Requirements, ShardIndex,
 };
 use serde::{Deserialize, Serialize};
@@ -143,11 +143,9 @@ pub struct FailedJob<'a> {
 
 /// Returns what to do about a job that has failed. A limit that it exceeded is doubled.
 pub fn of_job(id: JobId, failure: &Failure, job: &FailedJob<'_>, adapters: &dyn Adapters) -> Vec<Suggestion> {
-    if let Some(Recheck { job: original, .. }) = &job.submitted.recheck {
-        return vec![
-            row!("see what has been compared", "forge job recheck {id}", "hub.job('{id}').result()"),
-            row!("check another sample", "forge job recheck {original}", "hub.job('{original}').recheck()"),
-        ];
+    if job.submitted.recheck.is_some() {
+        // It cannot be retried.
+        return Vec::new();
     }
     let retry_with = |change, limits| {
         if job.has_added_tasks {

@@ -1,6 +1,6 @@
 //! The verification of a client's own program, and the words in which the CLI and the dashboard report it.
 
-use crate::recheck::{DisputedRun, Disputes, ProductDifference};
+use crate::dispute::{DisputedRun, Disputes, ProductDifference};
 use crate::set_aside::NamedAgent;
 use forge_event::named;
 use serde::{Deserialize, Serialize};
@@ -14,7 +14,7 @@ named! {
         Provider = "provider",
         /// Any other agent, because the job has only one provider.
         Machine = "machine",
-        /// The same agent, because a recheck has no other.
+        /// The same agent. Only a job with `recheck_of` has this.
         Run = "run",
         ..
     }

@@ -10,9 +10,8 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar
 from urllib.parse import quote
 
 from ..display import _display
-from ..display._progress import Watch
 from ..display._screen import plain
-from ..errors import ConflictError, JobError, JobFailedError, NotFoundError, hints, warn
+from ..errors import ConflictError, JobError, JobFailedError, NotFoundError, hints
 from ..files import _blobs
 from ..transport._transport import Transport
 from ._core import JobCore, machine_names
@@ -211,19 +210,6 @@ class TaskJob(Job[T]):
                 if not self.done():
                     raise
 
-    def recheck(self, sample: int | None = None, *, allow_side_effects: bool = False) -> Recheck:
-        """Run a random sample of a finished job's successful tasks again, on other agents where there are any.
-
-        Parameters
-        ----------
-        sample : int, optional
-            The number of tasks, up to 200. The default is 20.
-        allow_side_effects : bool
-            Required if the tasks have the network, a writable volume or secrets, or could run without a sandbox.
-        """
-        body = {"sample": sample, "allow_side_effects": allow_side_effects}
-        return Recheck(self._core.transport, self._core.transport.json("POST", f"{self._core.path}/recheck", body=body))
-
     def _task(self, row: Mapping[str, Any]) -> Task:
         copied = {name: row.get(name) for name in ("task", "params", "fields", "phase", "live", "attempt", *_COLUMNS)}
         values: dict[str, Any] = copied | {
@@ -233,21 +219,6 @@ class TaskJob(Job[T]):
 
     def _retry_request(self) -> dict[str, Any]:
         return {"failed_only": True}
-
-
-class Recheck(TaskJob[list[dict[str, Any]]]):
-    """A second run of some tasks, from `TaskJob.recheck`.
-
-    Its result lists those that were not found to be identical, each with its ``task``, its ``verdict`` (``different``,
-    ``failed`` or ``not_compared``), its ``differences`` and the agents that were ``outvoted``.
-    """
-
-    def _collect(self, watch: Watch) -> list[dict[str, Any]]:
-        self._core.wait(watch)
-        report = self._core.transport.json("GET", f"{self._core.path}/recheck")
-        if discarded := self._core.transport.json("GET", f"{self._core.path}/tasks/summary").get("discarded"):
-            warn(f"job {self.id}: only outputs were compared; {discarded['detail']}")
-        return [task for task in report["tasks"] if task["verdict"] != "identical"]
 
 
 def _describe_dispute(dispute: Mapping[str, Any]) -> str:

@@ -62,7 +62,7 @@ PAGE_ITEMS_MAX = 500
 #: Errors that concern the node's own state, such as a partial upload, so that another node would not help.
 _SAME_NODE_CODES = ("rate_limited", "offset_mismatch")
 #: The paths at which a POST creates a job.
-_SUBMISSION_PATH = re.compile(r"/v1/jobs(/\w+/(retry|recheck))?")
+_SUBMISSION_PATH = re.compile(r"/v1/jobs(/\w+/retry)?")
 #: Keepalive probes detect a dead connection even while the response to a large upload may take hours.
 _TCP_OPTIONS = {"TCP_NODELAY": 1, "TCP_KEEPIDLE": 15, "TCP_KEEPALIVE": 15, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 4}
 _SOCKET_OPTIONS = [

@@ -154,8 +154,8 @@ pub fn task_progress(job: &JobRecord) -> Option<TaskProgress> {
 
 /// Counts the shards of a built-in job by the same states as tasks.
 fn shard_progress(job: &JobRecord) -> TaskProgress {
-    let total = job.shard_count - job.skipped_count();
-    let succeeded = job.accepted_count.min(job.shard_count).saturating_sub(job.skipped_count());
+    let total = job.shard_count;
+    let succeeded = job.accepted_count.min(total);
     // A shard that fails for good ends the whole job, so at most one has failed.
     let failed = u64::from(matches!(job.error, Some(Failure::Attempts { .. } | Failure::TooManyRecalls)));
     let queued = job.queued_count();

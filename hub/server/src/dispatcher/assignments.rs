@@ -381,7 +381,7 @@ impl Job {
 
     /// Returns whether a result may be compared by digests that its agent has computed.
     fn has_claims_to_check(&self, result: &[u8]) -> bool {
-        if !self.has_tasks || !self.submitted.asks_for_checks() {
+        if !self.has_tasks || !self.submitted.asks_for_verification() {
             return false;
         }
         // An empty log or value has no slice, but can still claim a digest.

@@ -419,9 +419,16 @@ pub fn truncated(path: &str) -> &str {
     &path[..path.floor_char_boundary(PATH_LOGGED_BYTES_MAX)]
 }
 
-/// Responds with 404 to a request that matches no route.
+/// Responds with 404 to a request that matches no route. If the previous release had the route, names its replacement.
 pub async fn unknown_path(uri: Uri) -> Response {
-    ApiError::from(Problem::not_found(truncated(uri.path()))).into_response()
+    let segments: Vec<&str> = uri.path().split('/').skip(1).collect();
+    let problem = match segments[..] {
+        ["v1", "jobs", _, "recheck"] => {
+            Problem::new(Code::NotFound, "rechecks have been removed; run the job with `--verify` instead")
+        }
+        _ => Problem::not_found(truncated(uri.path())),
+    };
+    ApiError::from(problem).into_response()
 }
 
 #[cfg(test)]

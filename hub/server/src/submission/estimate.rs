@@ -55,7 +55,7 @@ pub fn of(world: &World, validated: &Validated, plan: &FirstStage, sees_agents: 
         None => results_cost + results_cost * u128::from(quoted_percent) / 100,
     };
 
-    let is_unchecked = metering.is_some() && !fact.asks_for_checks();
+    let is_unchecked = metering.is_some() && !fact.asks_for_verification();
     let checks_percent =
         if is_unchecked { 0 } else { world.verification.checks_percent(fact.verify).max(quoted_percent) };
     let checks_percent = u128::from(checks_percent);

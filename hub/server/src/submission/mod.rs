@@ -1,4 +1,4 @@
-//! The one way in for work: jobs, retries, rechecks, additions to open jobs, and dry runs.
+//! The one way in for work: jobs, retries, additions to open jobs, and dry runs.
 //!
 //! Each of them starts as a [`Draft`], and passes through the same steps:
 //!
@@ -12,7 +12,6 @@ mod additions;
 mod early_plan;
 mod estimate;
 mod inputs;
-mod recheck;
 mod references;
 mod retry;
 pub mod variables;
@@ -50,8 +49,6 @@ struct Draft {
     /// The submission, with a placeholder for the digest of each of the `references`.
     submission: Submission,
     references: Option<References>,
-    /// A reason to refuse the request that may have arisen since its first try, and so does not apply to a repeat.
-    refusal: Option<Problem>,
 }
 
 /// Rejects a client that has too many jobs, which is cheaper before its request has been read.
@@ -96,7 +93,7 @@ impl Submitter<'_> {
         let references = References::find(body, adapters);
         let body = references.as_ref().map_or(body, References::body);
         let submission = submit::read(body, project, adapters).map_err(Problem::fields)?;
-        Ok(Draft { submission, references, refusal: None })
+        Ok(Draft { submission, references })
     }
 
     /// Waits until this node knows the blobs and jobs that a draft names, which may have been created through another.
@@ -143,9 +140,6 @@ impl Submitter<'_> {
 
     /// Checks a draft against the state and its input files. `open_job` is the job that it would add tasks to.
     async fn validate(&self, draft: Draft, open_job: Option<JobId>) -> Result<Validated, Problem> {
-        if let Some(refusal) = draft.refusal {
-            return Err(refusal);
-        }
         let mut fact = draft.submission.fact;
         let adapter = self.requester.hub.adapters().adapter(&fact.kind, fact.adapter_version);
         let adapter = adapter.expect("an adapter has read the draft");

@@ -16,7 +16,7 @@ impl Submitter<'_> {
     /// # Errors
     /// 403 or 409 if the job cannot be retried. Otherwise, as for [`Submitter::submit`].
     pub async fn retry(&self, id: JobId, original: &JobRecord, body: &Value) -> Result<(Committed, Job), Problem> {
-        self.check_repeatable(id, original, "retry")?;
+        self.check_repeatable(id, original)?;
         let is_recalled = self.requester.hub.read(|world| world.verification.recalled_at(original).is_some());
         if !matches!(original.state, JobState::Failed | JobState::Cancelled) && !is_recalled {
             let reason =
@@ -56,15 +56,15 @@ impl Submitter<'_> {
         self.create_job(draft).await
     }
 
-    /// Checks that the client may run a job's program again as a job of their own. `verb` names the action in errors.
-    pub(super) fn check_repeatable(&self, id: JobId, job: &JobRecord, verb: &str) -> Result<(), Problem> {
-        rules::require_ordinary(id, job, verb)?;
+    /// Checks that the client may run a job's program again as a job of their own.
+    fn check_repeatable(&self, id: JobId, job: &JobRecord) -> Result<(), Problem> {
+        rules::require_ordinary(id, job, "retry")?;
         // Only its owner may repeat a Python job. The client would unpickle the new job's results, which would let the
         // original owner's code run on its machine.
         let owner = self.requester.hub.read(|world| world.tenants.user_of(job.by.key));
         if job.submitted.kind == "python" && owner != self.requester.user {
             let detail =
-                format!("only its owner can {verb} {id}, because the results of a Python job can run code in a client");
+                format!("only its owner can retry {id}, because the results of a Python job can run code in a client");
             return Err(Problem::new(Code::Forbidden, detail));
         }
         Ok(())

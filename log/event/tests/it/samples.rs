@@ -18,14 +18,14 @@ use forge_event::{
     PaidResults, PayoutConfirmed, PayoutRequested, PayoutReturned, Phase, PoolDeferred, PoolForgotten, PoolLost,
     PoolPolled, PoolSpec, PostReason, PricesChanged, ProjectChanged, ProjectConsentSet, ProjectCreated, ProjectDeleted,
     ProjectId, ProjectRetentionSet, ProviderCreated, ProviderId, ProviderSuspended, Purpose, Quota, QuotaSet, Rate,
-    Recheck, RequestOrigin, RequeueReason, Requirements, ResultAccepted, ResultReceived, ResultRejected,
-    ResultRejection, ResultRun, ResultsDoubted, ResultsSigned, RetentionChanged, Reuse, ReusedRange, ReviewSettled,
-    RevokeReason, Role, RowOrigin, RulesFaulted, RulesVersion, Run, Runs, Scope, SearchesLimited, SegmentArchived,
-    ShardAbandoned, ShardAssigned, ShardReportedFailed, ShardRequeued, ShardResumed, ShardSkipped, ShardVerified,
-    SpotCheckAbandoned, SpotCheckChosen, StagePlanned, StagesCompared, StateRooted, Step, StorageChanged, StorageFault,
-    TaskChange, TaskCheckpoint, TasksAdded, TasksCancelRequested, TasksCancelled, TasksResumed, TasksReused, Timestamp,
-    TransferId, TrustLevel, TrustLevelRequested, TrustReason, UpgradeStarted, UserChanged, UserId, UserRemoved,
-    UserRole, VerificationChanged, VerificationSetting, Verify,
+    RequestOrigin, RequeueReason, Requirements, ResultAccepted, ResultReceived, ResultRejected, ResultRejection,
+    ResultRun, ResultsDoubted, ResultsSigned, RetentionChanged, Reuse, ReusedRange, ReviewSettled, RevokeReason, Role,
+    RowOrigin, RulesFaulted, RulesVersion, Run, Runs, Scope, SearchesLimited, SegmentArchived, ShardAbandoned,
+    ShardAssigned, ShardReportedFailed, ShardRequeued, ShardResumed, ShardSkipped, ShardVerified, SpotCheckAbandoned,
+    SpotCheckChosen, StagePlanned, StagesCompared, StateRooted, Step, StorageChanged, StorageFault, TaskChange,
+    TaskCheckpoint, TasksAdded, TasksCancelRequested, TasksCancelled, TasksResumed, TasksReused, Timestamp, TransferId,
+    TrustLevel, TrustLevelRequested, TrustReason, UpgradeStarted, UserChanged, UserId, UserRemoved, UserRole,
+    VerificationChanged, VerificationSetting, Verify,
 };
 
 fn digest(n: u8) -> Digest {
@@ -81,11 +81,7 @@ fn submitted() -> JobSubmitted {
         verify: Some(Verify::Standard),
         inputs: vec![digest(9)],
         input_paths: vec!["reads/a.fq".into()],
-        recheck: Some(Recheck {
-            job: JobId(12),
-            tasks: vec![(7, AgentId(9))],
-            results: vec![forge_event::RecheckedResult { product: Digest([7; 32]), provider: Some(ProviderId(12)) }],
-        }),
+        recheck: None,
         is_open: false,
     }
 }

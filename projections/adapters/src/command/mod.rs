@@ -48,7 +48,7 @@ pub use pattern::Pattern;
 pub use plan::{plan, validate};
 pub use program::{Invocation, Payload, Program};
 pub use spec::{Axis, Spec};
-pub use stored::{check_stored, hash_of_call};
+pub use stored::check_stored;
 pub use table::{TABLE_BYTES_MAX, Table};
 pub use task_input::{TaskInput, TaskPath};
 pub use task_list::TaskList;

@@ -4,7 +4,7 @@
 
 use super::{CallHasher, CallSum, CallSums, EntryKind, Slice, TaskResult, TaskValue, tree_digest};
 use crate::python::BATCH_SIZE_MAX;
-use crate::python::record::{self, HEADER_BYTES, Status};
+use crate::python::record::{HEADER_BYTES, Status};
 use alloc::vec;
 use alloc::vec::Vec;
 use forge_contract::adapter::{Blobs, Fault};
@@ -69,33 +69,6 @@ fn check_value(
         sum = sum + hash_of_pickle(task, pickle, blobs)?;
     }
     Ok(sum == sums.earlier + sums.last)
-}
-
-/// Hashes what `task`, the call at `position` in a batch, has returned. Returns `None` if there is no such record, or
-/// if the value is malformed.
-///
-/// # Errors
-/// Any error from `blobs`.
-pub fn hash_of_call(
-    value: &TaskValue,
-    task: ShardIndex,
-    position: u32,
-    blobs: &dyn Blobs,
-) -> Result<Option<CallSum>, Fault> {
-    match value {
-        TaskValue::Inline(bytes) => {
-            let mut records = record::decode(bytes).unwrap_or_default();
-            records.retain(|(status, _)| *status == Status::Returned);
-            let Some(&(_, pickle)) = records.get(position as usize) else { return Ok(None) };
-            Ok(Some(CallHasher::new(task).update(pickle).finish()))
-        }
-        TaskValue::Stored(slice, _) => {
-            let mut records = locate_records(*slice, blobs)?.unwrap_or_default();
-            records.retain(|(status, _)| *status == Status::Returned as u8);
-            let Some(&(_, pickle)) = records.get(position as usize) else { return Ok(None) };
-            Ok(Some(hash_of_pickle(task, pickle, blobs)?))
-        }
-    }
 }
 
 fn hash_of_pickle(task: ShardIndex, pickle: Slice, blobs: &dyn Blobs) -> Result<CallSum, Fault> {

@@ -3,7 +3,7 @@
 use forge_adapters::command::verify::CHECK_INCOMPLETE;
 use forge_adapters::command::{
     CallHasher, CallSums, Command, EarlierCalls, EntryKind, Log, Outcome, Outputs, Slice, TaskResult, TaskValue,
-    TreeEntry, check_stored, hash_of_call,
+    TreeEntry, check_stored,
 };
 use forge_adapters::python::Python;
 use forge_adapters::python::record::{self, Status};
@@ -115,23 +115,4 @@ fn failed_call_may_differ_in_its_traceback_but_not_by_a_value() {
     };
     assert_eq!(failed(Status::Raised, b"here"), failed(Status::Raised, b"there"));
     assert_ne!(failed(Status::Raised, b"here"), failed(Status::Returned, b"here"));
-}
-
-#[test]
-fn call_is_found_in_its_batch_unless_its_record_is_cut_off() {
-    let blobs = MemoryBlobs::default();
-    let records = [
-        record::encode(Status::Returned, b"a"),
-        record::encode(Status::Discarded, b"[]"),
-        record::encode(Status::Returned, b"bc"),
-    ];
-    let bytes = records.concat();
-    for length in 0..=bytes.len() {
-        let expected = if length == bytes.len() { Some(CallHasher::new(TASK).update(b"bc").finish()) } else { None };
-        let inline = TaskValue::Inline(bytes[..length].into());
-        let stored = TaskValue::Stored(packed(&blobs, &bytes[..length]), CallSums::default());
-        for value in [inline, stored] {
-            assert_eq!(hash_of_call(&value, TASK, 1, &blobs).expect("the blob exists"), expected);
-        }
-    }
 }

@@ -175,7 +175,6 @@ event_data! { |e, cx|
         max_credits: Option<String> = e.limits.max_credits().export(),
         inputs: Vec<Digest>,
         after: Vec<Value> = e.after.iter().map(dependency).collect(),
-        recheck: Option<Value> = e.recheck.as_ref().map(super::request::recheck),
         verify: Option<VerifyMode> = e.verify.map(VerifyMode::from),
         idempotency: Option<Digest> = cx.idempotency,
         body: String = hex(canonical_request(e).as_bytes()),

@@ -4,8 +4,7 @@ use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 use forge_event::{
-    Credits, Dependency, JobChange, JobLimit, JobSubmitted, LimitUnit, Limits, Recheck, Requirements, TaskCheckpoint,
-    Verify,
+    Credits, Dependency, JobChange, JobLimit, JobSubmitted, LimitUnit, Limits, Requirements, TaskCheckpoint, Verify,
 };
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::value::RawValue;
@@ -64,16 +63,6 @@ pub(super) fn dependency(Dependency { job, folder, accepts_failure, is_met, reus
 
 pub(super) fn checkpoint(TaskCheckpoint { task, digest, source, saved_at }: &TaskCheckpoint) -> Value {
     json!({"digest": format!("{digest}"), "saved_at": format!("{saved_at}"), "source": format!("{source}"), "task": task})
-}
-
-/// Renders the sample of a recheck.
-pub(super) fn recheck(Recheck { job, tasks, results }: &Recheck) -> Value {
-    let tasks = tasks.iter().map(|(task, agent)| json!({"agent": format!("{agent}"), "task": task}));
-    let results = results.iter().map(|result| {
-        let provider = result.provider.map(|provider| format!("{provider}"));
-        json!({"product": format!("{}", result.product), "provider": provider})
-    });
-    json!({"job": format!("{job}"), "results": Value::from_iter(results), "tasks": Value::from_iter(tasks)})
 }
 
 /// Flattens changes to a job: `{"label.team":"ocean","limits.deadline":"300s","priority":7}`.

@@ -84,7 +84,7 @@ pub fn submitted(world: &World, by: Option<&RequestOrigin>, e: &JobSubmitted, ad
     super::dependencies::admit(world, user, e, adapter)?;
     check_inputs(e, |digest| world.tenants.blobs().usable(e.project, digest).is_some())?;
     tasks::reuse::admit(e, adapter)?;
-    tasks::rechecks::admit(e, adapter)?;
+    ensure(e.recheck.is_none(), || Rejection::internal("only an imported job can be a recheck"))?;
     check_verifiable(world, e, adapters)?;
     let accumulator_bytes = adapter.reducer().map_or(0, |reducer| reducer.accumulator_bytes_expected(&e.spec));
     check_project_limits(world, e.project, user, accumulator_bytes, e.allow_wait)?;
@@ -433,10 +433,6 @@ pub fn planned(world: &World, e: &StagePlanned) -> Admitted {
     let last_reused = job.reused.tasks.0.last();
     ensure((!job.has_tasks() || e.last) && last_reused.is_none_or(|run| run.last <= last), || {
         Rejection::internal("a job with tasks must have one stage, which includes all reused tasks")
-    })?;
-    let mut recheck_sample = job.submitted.recheck.iter().flat_map(|recheck| &recheck.tasks);
-    ensure(recheck_sample.all(|(task, _)| *task <= last), || {
-        Rejection::internal("a recheck's plan must include its sample")
     })?;
     ensure(e.plan_body.len() <= INLINE_BYTES_MAX, || {
         Rejection::invalid("/spec", "too_large_inline", "the plan exceeds 64 KiB")

@@ -24,9 +24,8 @@ pub fn successes(d: &mut Decider<'_>) {
             fail(d, id, Failure::Unconfirmed);
             continue;
         }
-        let result_count = job.shard_count - job.skipped_count();
         // The number of results that passed only the hub's structural checks, without a confirmation.
-        let structural = result_count.saturating_sub(d.world.verification.of_job(id).confirmed_count);
+        let structural = job.shard_count.saturating_sub(d.world.verification.of_job(id).confirmed_count);
         let digest = result.digest;
         let bytes = result.bytes;
         let evidence = job.evidence;

@@ -6,7 +6,7 @@ use crate::jobs::JobState;
 use crate::rejection::{Admitted, FieldFault, Rejection, ensure};
 use crate::remedy::Remedy;
 use crate::rules::decide::Decider;
-use crate::rules::tasks::rechecks::require_ordinary;
+use crate::rules::upgrades::require_ordinary;
 use crate::world::World;
 use alloc::collections::BTreeSet;
 use alloc::format;

@@ -10,7 +10,6 @@ pub(super) mod cancel;
 pub(super) mod interruptions;
 pub(super) mod phases;
 pub(super) mod provisional;
-pub(super) mod rechecks;
 pub(super) mod resumption;
 pub(super) mod reuse;
 pub(super) mod rows;

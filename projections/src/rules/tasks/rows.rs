@@ -117,18 +117,6 @@ impl Finished {
             }
             keep_attempt(world, end.agent, lease, start, outcome, RequeueReason::Compared);
             spot_checks::answered(world, verification::tasks::result_of(world, end.agent, lease, outcome, adapters));
-
-            // A recheck has no results of its own, so it shows the first copy of each task.
-            let job = &world.jobs[lease.job];
-            let has_row = job.task_verification().is_some_and(|state| state.computed.contains(lease.shard));
-            if job.submitted.recheck.is_some() && !has_row {
-                let has_succeeded = outcome.verdict == TaskVerdict::Succeeded;
-                let result = RowOutcome::Result(outcome.result.clone());
-                let mut row = new_row(world, end.agent, lease, Some(start), 1, has_succeeded, result);
-                world.jobs.add_computed(lease.job, lease.shard, has_succeeded);
-                world.jobs.count_row(&mut row);
-                world.batch.retired_changes.push(RetiredChange::AddRows([row].into()));
-            }
         }
     }
 
@@ -324,27 +312,9 @@ pub(super) fn finish(
     has_succeeded: bool,
     outcome: RowOutcome,
 ) {
-    let mut row = new_row(world, agent, lease, start, count, has_succeeded, outcome);
-    provisional::forget_probe(world, lease.job, lease.shard);
-    world.scheduler.finish(lease.job, &world.jobs[lease.job], row.batch);
-    world.jobs.finish_tasks(&mut row);
-    world.batch.retired_changes.push(RetiredChange::AddRows([row].into()));
-    spot_checks::try_finish_stage(world, lease.job);
-}
-
-/// Returns a row that has no sequence number yet.
-fn new_row(
-    world: &World,
-    agent: AgentId,
-    lease: LeaseId,
-    start: Option<AttemptStart>,
-    count: u32,
-    has_succeeded: bool,
-    outcome: RowOutcome,
-) -> TaskRow {
     let LeaseId { job, shard: task, attempt } = lease;
     let history = world.scheduler.history(job, task);
-    TaskRow {
+    let mut row = TaskRow {
         job,
         task,
         batch: Run { first: task, last: task + count - 1 },
@@ -352,7 +322,6 @@ fn new_row(
         recorded: world.batch.index,
         at: world.at,
         agent,
-        provider: world.agents.get(agent).map(|agent| agent.provider),
         attempt,
         number: history.attempt_number(attempt),
         start,
@@ -360,7 +329,12 @@ fn new_row(
         has_succeeded,
         outcome,
         origin: None,
-    }
+    };
+    provisional::forget_probe(world, lease.job, lease.shard);
+    world.scheduler.finish(lease.job, &world.jobs[lease.job], row.batch);
+    world.jobs.finish_tasks(&mut row);
+    world.batch.retired_changes.push(RetiredChange::AddRows([row].into()));
+    spot_checks::try_finish_stage(world, lease.job);
 }
 
 /// Ends the jobs whose tasks have all finished but not all succeeded, and those with more failures than they tolerate.
@@ -370,7 +344,7 @@ pub fn end_jobs(d: &mut Decider<'_>) {
     {
         d.working_on(id);
         let job = &d.world.jobs[id];
-        let total = job.shard_count - job.skipped_count();
+        let total = job.shard_count;
         if job.task_counts().failed > 0 {
             let failed = verification::tasks::failed_count(&d.world, id);
             fail(d, id, Failure::Tasks { failed, unfinished: job.shard_count - job.folded_count, total });

@@ -232,11 +232,7 @@ fn choose(d: &Decider<'_>, eligibility: &mut Eligibility<'_>, pending: &Pending)
     if let Some((_, Some(until))) = absent {
         d.wake_at(until);
     }
-    // Like any job, a recheck waits while it has no agents at all.
-    let is_stranded_recheck =
-        world.jobs[job].submitted.recheck.is_some() && available(world, job, &eligibility.demand).next().is_none();
-    let needs_answer = world.jobs[job].is_critical() || is_stranded_recheck;
-    let must_wait = absent.is_some() || (needs_answer && !check.is_disputed());
+    let must_wait = absent.is_some() || (world.jobs[job].is_critical() && !check.is_disputed());
     if must_wait { Checker::Busy } else { Checker::None }
 }
 
@@ -245,8 +241,7 @@ fn find(eligibility: &Eligibility<'_>, pending: &Pending, withheld: &BTreeSet<Ag
     let Eligibility { world, check, demand, .. } = eligibility;
     let workers = world.scheduler.workers();
     let job = check.result.lease.job;
-    let providers: Vec<ProviderId> =
-        check.results().filter_map(|result| provider_of(world, job, result.agent)).collect();
+    let providers: Vec<ProviderId> = check.results().filter_map(|result| provider_of(world, result.agent)).collect();
     let is_new_provider = |id: &AgentId| !providers.contains(&world.agents[*id].provider);
     let is_eligible = |id: &AgentId| eligibility.allows(*id);
     let load = |id: &AgentId| workers[*id].leases + pending.counts.get(id).copied().unwrap_or(0);

@@ -19,23 +19,17 @@ const ABSENCE_MAX: DurationMs = DurationMs(300_000);
 /// Returns whether `witness` is independent enough to confirm the results of `agent` in a job.
 pub fn is_outsider(world: &World, job: JobId, witness: AgentId, agent: AgentId) -> bool {
     match world.jobs[job].independence() {
-        Independence::Run => true,
         _ if witness == agent => false,
-        Independence::Machine => true,
+        Independence::Machine | Independence::Run => true,
         Independence::Provider => {
-            world.agents[witness].anchor || provider_of(world, job, witness) != provider_of(world, job, agent)
+            world.agents[witness].anchor || provider_of(world, witness) != provider_of(world, agent)
         }
     }
 }
 
-/// Returns the provider of an agent with a result in a job. Only in a recheck can the agent have been forgotten.
-pub fn provider_of(world: &World, job: JobId, agent: AgentId) -> Option<ProviderId> {
-    if let Some(agent) = world.agents.get(agent) {
-        return Some(agent.provider);
-    }
-    let recheck = world.jobs[job].submitted.recheck.as_ref()?;
-    let position = recheck.tasks.iter().position(|(_, author)| *author == agent)?;
-    recheck.results[position].provider
+/// Returns the provider of an agent, unless the agent has been forgotten.
+pub fn provider_of(world: &World, agent: AgentId) -> Option<ProviderId> {
+    world.agents.get(agent).map(|agent| agent.provider)
 }
 
 /// Returns whether an agent's word counts in a job: it has not been removed, suspended or outvoted there.

@@ -140,9 +140,7 @@ fn is_independent(world: &World, witness: AgentId, agent: AgentId) -> bool {
 fn set_checked(world: &mut World, result: &SignedResult, is_checked: bool) {
     let LeaseId { job, shard, .. } = result.lease;
     let stage = (job, world.jobs[job].stage_number_of(shard));
-    if world.jobs[job].submitted.recheck.is_none() {
-        world.aggregation.accumulators_mut().set_checked(stage, result.agent, is_checked);
-    }
+    world.aggregation.accumulators_mut().set_checked(stage, result.agent, is_checked);
 }
 
 /// Closes spot checks that ended without a verdict.

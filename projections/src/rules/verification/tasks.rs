@@ -3,43 +3,22 @@
 //! Sampling, assignment, comparison and recall are those of every kind. Only the consequences differ. A program can
 //! recognize a machine and differ there on purpose, so no verdict on a task reaches beyond its project.
 
-use super::outsiders::has_outsider;
 use super::{recall, sampling, spot_checks};
 use crate::adapter::{Adapters, TaskOutcome, TaskVerdict};
-use crate::jobs::{Dispute, DisputedResult, Independence, Progress};
+use crate::jobs::{Dispute, DisputedResult, Independence};
 use crate::rules::reviews;
-use crate::verification::{Candidate, SignedResult};
+use crate::verification::SignedResult;
 use crate::world::World;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
-use forge_event::{AgentId, DisputeEnded, DurationMs, EventIndex, JobId, LeaseId, Recheck, Run, ShardIndex};
+use forge_event::{AgentId, DisputeEnded, JobId, LeaseId, ShardIndex};
 
-/// Starts the verification of a job that has just been admitted. For a recheck, that is all there is to do: its results
-/// are those of the original job.
+/// Starts the verification of a job that has just been admitted.
 pub fn start(world: &mut World, id: JobId) {
-    let submitted = world.jobs[id].submitted.clone();
-    let Some(Recheck { tasks, results, .. }) = &submitted.recheck else {
-        let has_one_provider = world.scheduler.workers().allowed_providers(submitted.project).count() == 1;
-        if has_one_provider && !world.jobs[id].is_critical() {
-            world.jobs.set_independence(id, Independence::Machine);
-        }
-        return;
-    };
-    // A recheck makes do with the agents that are there.
-    for independence in [Independence::Provider, Independence::Machine, Independence::Run] {
-        world.jobs.set_independence(id, independence);
-        if tasks.iter().all(|&(task, agent)| has_outsider(world, (id, task), agent)) {
-            break;
-        }
-    }
-    for (&(task, agent), earlier) in tasks.iter().zip(results) {
-        world.scheduler.finish(id, &world.jobs[id], Run { first: task, last: task });
-        world.jobs.advance(id, Progress::Settled { were_started: false }, 1);
-        world.jobs.advance(id, Progress::Folded, 1);
-        let lease = LeaseId { job: id, shard: task, attempt: 0 };
-        let result =
-            SignedResult { agent, lease, digest: earlier.product, received: EventIndex(id.0), ran: DurationMs(0) };
-        world.verification.spot_checks_mut().choose(Candidate::from(result));
+    let job = &world.jobs[id];
+    let has_one_provider = world.scheduler.workers().allowed_providers(job.project()).count() == 1;
+    if has_one_provider && !job.is_critical() {
+        world.jobs.set_independence(id, Independence::Machine);
     }
 }
 
@@ -105,10 +84,6 @@ pub fn dispute_ended(world: &mut World, e: &DisputeEnded, adapters: &dyn Adapter
 
     for &agent in &e.outvoted {
         world.verification.mark_results(world.jobs[e.job].project(), agent, index);
-        // The agent of a rechecked result may have been forgotten.
-        if world.agents.get(agent).is_none() {
-            continue;
-        }
         world.jobs.set_excluded(e.job, agent, true);
         world.scheduler.refresh_queue(e.job, &world.jobs[e.job]);
         world.scheduler.withdraw_leases(agent, &BTreeSet::from([e.job]), index);

@@ -75,7 +75,7 @@ fn verdict(world: &World, check: &SpotCheck) -> Verdict {
             // Where there are anchors, only they can prove a result wrong. Otherwise a client could require something
             // that no anchor has, and have its accomplices outvote a rival.
             let providers: BTreeSet<ProviderId> =
-                votes[&correct].iter().filter_map(|id| provider_of(world, job, *id)).collect();
+                votes[&correct].iter().filter_map(|id| provider_of(world, *id)).collect();
             Verdict::Settled {
                 correct,
                 is_proven: !world.agents.has_anchors() && providers.len() >= PROVIDERS_FOR_PROOF,
@@ -235,8 +235,7 @@ pub(super) fn abandon(d: &mut Decider<'_>, check: &Arc<SpotCheck>, reason: Aband
             .any(|id| world.agents[*id].anchor || world.agents[*id].provider != world.agents[check.asked[0]].provider);
     let is_fatal = check.is_required && (is_disputed || is_irreproducible || world.jobs[job].is_critical());
     d.emit(SpotCheckAbandoned { job, shards: Runs::one(shard), reason });
-    // A recheck goes on, so that it can report on its whole sample.
-    if is_fatal && d.world.jobs[job].submitted.recheck.is_none() {
+    if is_fatal {
         let failure = if is_disputed && check.is_task { Failure::NotReproducible(shard) } else { Failure::Unconfirmed };
         fail(d, job, failure);
     }

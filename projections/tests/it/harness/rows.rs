@@ -60,11 +60,8 @@ impl Rows {
             );
             let may_go_on = failed == 0 || !job.is_complete() || job.state == JobState::Verifying;
             assert!(job.ended.is_some() || may_go_on, "{id} should have failed");
-            // A recheck has rows only for the tasks of which it has got a copy.
-            if job.submitted.recheck.is_none() {
-                assert!(job.ended.is_some() || job.folded_count == succeeded + failed, "{id} has a task without a row");
-                assert!(job.state != JobState::Succeeded || succeeded == job.shard_count, "{id} succeeded too easily");
-            }
+            assert!(job.ended.is_some() || job.folded_count == succeeded + failed, "{id} has a task without a row");
+            assert!(job.state != JobState::Succeeded || succeeded == job.shard_count, "{id} succeeded too easily");
         }
     }
 

@@ -9,12 +9,11 @@ use forge_event::{
     EnrolmentCreated, EnrolmentRevoked, Event, EventIndex, Fact, FailureCode, JobCancelRequested, JobChange, JobId,
     JobLimit, LeaseId, LeasesRenewed, Limits, LostReason, NodeAdmitted, NodeId, NodeInvited, NodeLost, Observation,
     PayoutConfirmed, PayoutRequested, PayoutReturned, Phase, ProjectChanged, ProjectConsentSet, ProjectId, ProviderId,
-    Recheck, RecheckedResult, RequestOrigin, Requirements, RetentionChanged, Reuse, ReviewSettled, Run, Runs,
-    ShardReportedFailed, TasksAdded, TasksCancelRequested, TrustLevel, TrustLevelRequested, VerificationChanged,
-    VerificationSetting, Verify,
+    RequestOrigin, Requirements, RetentionChanged, Reuse, ReviewSettled, Run, Runs, ShardReportedFailed, TasksAdded,
+    TasksCancelRequested, TrustLevel, TrustLevelRequested, VerificationChanged, VerificationSetting, Verify,
 };
-use forge_projections::adapter::{TaskAdapter, TaskVerdict};
-use forge_projections::{RowOutcome, leader_started};
+use forge_projections::adapter::TaskVerdict;
+use forge_projections::leader_started;
 
 /// Parses a job name and shard ranges, such as `j/0-3,7`.
 fn shards(text: &str) -> (&str, Runs) {
@@ -395,7 +394,6 @@ impl Runner {
             reuse: if command.has("retry") { Some(Reuse::Succeeded) } else { None },
         };
         job.after = command.list("after").iter().map(dependency).collect();
-        job.recheck = command.text("recheck").map(|original| self.recheck(self.jobs[&original]));
         if command.has("video") {
             job.adapter_version = fake::VIDEOS.version;
         }
@@ -421,18 +419,6 @@ impl Runner {
         let digest = |name: &str| command.options.get(name).map(|text| Digest::of(text.as_bytes()));
         let by = RequestOrigin { key: Some(self.hub.key), idempotency: digest("key"), request: digest("request") };
         Fact { origin: Some(by), event: job.into() }
-    }
-
-    /// Returns a recheck of all of a job's results.
-    fn recheck(&self, job: JobId) -> Recheck {
-        let mut recheck = Recheck { job, tasks: Vec::new(), results: Vec::new() };
-        for row in self.hub.rows.of(job) {
-            let RowOutcome::Result(result) = &row.outcome else { continue };
-            recheck.tasks.push((row.task, row.agent));
-            let product = fake::TASKS.product(row.task, result);
-            recheck.results.push(RecheckedResult { product, provider: row.provider });
-        }
-        recheck
     }
 
     fn added_node(&mut self, node: NodeId) -> Fact {

@@ -7,7 +7,6 @@ mod filters;
 pub mod logs;
 mod plan;
 mod plot;
-mod recheck;
 pub mod reproduce;
 mod trace;
 
@@ -110,8 +109,6 @@ pub enum Verb {
     },
     /// Resubmit a job that failed, was cancelled or has results from an agent proven wrong
     Retry(change::Retry),
-    /// Run a sample of a finished job's tasks again, and report which outputs differ
-    Recheck(recheck::Recheck),
     /// Put one task into a local folder, with its inputs, command, seed and software
     Reproduce(reproduce::Reproduce),
     /// Delete finished jobs with their results and output files
@@ -224,7 +221,6 @@ pub async fn run(session: &Session, mut verb: Verb) -> CommandResult {
         Verb::Pause { id, reason } => transition(session, &id, "pause", reason).await,
         Verb::Resume { id } => transition(session, &id, "resume", None).await,
         Verb::Retry(options) => change::retry(session, &options).await,
-        Verb::Recheck(options) => recheck::run(session, &options).await,
         Verb::Reproduce(options) => reproduce::write(session, &options).await,
         Verb::Delete { ids, inputs } => super::deletion::jobs(session, &ids, inputs).await,
     }

@@ -107,9 +107,7 @@ pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure
     }
     let is_caused_by_tasks = job.error.as_ref().is_some_and(|error| error.code == FailureCode::TasksFailed.name());
     let never_started = tasks.cancelled > 0 && groups.iter().all(|group| group.cause == Cause::NotStarted);
-    if job.recheck_of.is_some() {
-        help.push(format!("compare with the first run: forge job recheck {id}"));
-    } else if job.state == JobState::Failed && (!is_caused_by_tasks || never_started) {
+    if job.state == JobState::Failed && (!is_caused_by_tasks || never_started) {
         // Something else has stopped the job, such as its deadline.
         help.extend(explain::remedies(job));
     } else if job.state.is_final() && tasks.failed + tasks.cancelled > 0 {
@@ -130,10 +128,7 @@ pub async fn diagnose(session: &Session, job: &Job) -> Result<Diagnosis, Failure
     }
     help.extend(job.advice.iter().map(Suggestion::for_cli));
     let checkpoints = checkpoints::describe(session, job).await?;
-    if !checkpoints.is_empty()
-        && job.recheck_of.is_none()
-        && matches!(job.state, JobState::Failed | JobState::Cancelled)
-    {
+    if !checkpoints.is_empty() && matches!(job.state, JobState::Failed | JobState::Cancelled) {
         help.push(checkpoints::help(id));
     }
     // The list of failed tasks replaces the job's error, unless the failures caused other tasks to be cancelled.

@@ -23,7 +23,7 @@ pub async fn section(session: &Session, job: &Job, summary: &TaskSummary, retry:
     let mut causes_most_common_first: Vec<_> = Cause::ALL.into_iter().map(|cause| (cause, groups_of(cause))).collect();
     causes_most_common_first.retain(|(_, groups)| !groups.is_empty());
     causes_most_common_first.sort_by_key(|(_, groups)| Reverse(task_count(groups)));
-    let may_retry = job.state.is_final() && session.may_change_job(job) && job.recheck_of.is_none();
+    let may_retry = job.state.is_final() && session.may_change_job(job);
     let mut items = Vec::new();
     for (cause, groups) in &causes_most_common_first {
         let is_program_error = matches!(cause, Cause::Exit | Cause::Signal | Cause::Exception);
@@ -59,7 +59,7 @@ pub async fn section(session: &Session, job: &Job, summary: &TaskSummary, retry:
         @if !items.is_empty() {
             section #failures {
                 h2 { "Failures" }
-                @if !job.state.is_final() && job.recheck_of.is_none() {
+                @if !job.state.is_final() {
                     p class="muted" { "The other tasks go on. These can be retried once the job has ended." }
                 }
                 ul class="alerts causes" { @for item in items { (item) } }

@@ -104,12 +104,6 @@ impl<'j> Command<'j> {
                 }
                 @if let Some(warning) = &resumed.warning { p { (sentence(warning)) } }
             }
-            @if let Some(original) = &self.job.recheck_of {
-                p class="muted" {
-                    "This runs a sample of " (link(&format!("/jobs/{original}"), original)) " again. To see whether the "
-                    "outputs differ, run " code { "forge job recheck " (self.job.id) } "."
-                }
-            }
             @if total > 1 {
                 div #progress class="progress" {
                     (stats.stats())

@@ -54,7 +54,6 @@ fn finish(jobs: &RetiredJobs, job: u64, tasks: impl IntoIterator<Item = (u32, bo
         recorded: EventIndex(event),
         at: Timestamp(event),
         agent: forge_event::AgentId(1),
-        provider: None,
         attempt: 1,
         number: 1,
         start: None,

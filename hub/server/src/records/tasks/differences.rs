@@ -1,35 +1,10 @@
 //! Explains how two runs of a task differ. Whether they agree is for the rules to say.
 
-use crate::bodies;
-use forge_adapters::command::{self, CallSums, Command, Slice, TaskResult, TaskValue};
-use forge_api::recheck::{Product, ProductChange, ProductDifference};
+use forge_adapters::command::{self, Command, TaskResult};
+use forge_api::dispute::{Product, ProductChange, ProductDifference};
 use forge_event::{Digest, ShardIndex};
-use forge_projections::TaskRow;
 use forge_projections::adapter::{Blobs, Fault, TaskAdapter};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// Returns the product of a row, as a spot check compares it. If the stored bytes contradict the digests that the row's
-/// agent has claimed, no run has the same product.
-///
-/// # Errors
-/// Any error from `blobs`.
-pub fn stored_product(row: &TaskRow, blobs: &dyn Blobs) -> Result<Digest, Fault> {
-    let claimed = bodies::task_result(row).unwrap_or_default();
-    if !command::check_stored(row.batch.first, &claimed, blobs)? {
-        return Ok(Digest::default());
-    }
-    Ok(Command.product(row.task, &lone_result(row, blobs)?.encode()))
-}
-
-/// Returns a row's result as if its task had not been part of a batch. Of a value, only the hash is left.
-pub(super) fn lone_result(row: &TaskRow, blobs: &dyn Blobs) -> Result<TaskResult, Fault> {
-    let mut result = bodies::task_result(row).unwrap_or_default();
-    if let Some(value) = &result.value {
-        let last = command::hash_of_call(value, row.task, row.task - row.batch.first, blobs)?.unwrap_or_default();
-        result.value = Some(TaskValue::Stored(Slice::default(), CallSums { last, ..CallSums::default() }));
-    }
-    Ok(result)
-}
 
 /// Says how two runs have ended, unless they have ended alike.
 pub(super) fn of_outcomes(first: &TaskResult, second: &TaskResult) -> Option<String> {

@@ -58,9 +58,8 @@ pub fn find(job: FoundJob<'_>, n: &str, following: Option<AttemptNumber>) -> Res
     let task = n.parse().ok().filter(exists).ok_or_else(|| Problem::not_found(format!("task {n:.40} of job {job}")))?;
     let batch_first = world.scheduler.work(job).map_or(task, |work| work.batch_of(task).first);
     let grants = world.scheduler.leases().of_job(job).filter(|(_, grant)| grant.shards.contains(batch_first));
-    // A copy would only repeat the log, except in a recheck, which has nothing but copies.
-    let is_recheck = record.submitted.recheck.is_some();
-    let grants = grants.filter(|(_, grant)| grant.role.is_work() || is_recheck || Some(grant.number) == following);
+    // A copy would only repeat the log.
+    let grants = grants.filter(|(_, grant)| grant.role.is_work() || Some(grant.number) == following);
     // `false` sorts before `true`, so the followed attempt is the minimum.
     let running = grants.min_by_key(|(_, grant)| Some(grant.number) != following).map(|(agent, grant)| Running {
         lease: LeaseId { job, shard: batch_first, attempt: grant.attempt },

@@ -5,7 +5,7 @@
 
 mod captions;
 mod checkpoints;
-pub mod differences;
+mod differences;
 pub mod disputes;
 pub mod invocation;
 pub mod logs;

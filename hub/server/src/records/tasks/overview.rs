@@ -62,7 +62,7 @@ pub fn summarize(rows: Rows<'_>) -> Result<TaskSummary, Problem> {
                 signal: *signal,
                 count: 0,
                 detail: failure.detail.clone(),
-                suggestions: rows.table.applicable(bodies::task_remedies(&row, *cause)),
+                suggestions: bodies::task_remedies(&row, *cause),
                 tasks: Vec::new(),
             });
             group.count += 1;

@@ -14,7 +14,6 @@ use forge_adapters::command::{Parameter, TaskList, TaskResult, TreeEntry, manife
 use forge_adapters::{Registry, python};
 use forge_api::checkpoint::Checkpoint;
 use forge_api::live::LiveUsage;
-use forge_api::remedy::Suggestion;
 use forge_api::task::{Task, TaskOutput, TaskState};
 use forge_api::tree::{FileEntry, InputTree};
 use forge_api::{Code, Problem};
@@ -117,11 +116,6 @@ impl TaskTable {
     /// Returns whether the tasks are Python calls.
     pub(super) fn has_calls(&self) -> bool {
         self.job.submitted.kind == python::KIND
-    }
-
-    /// Returns the remedies of a failed task that apply to this job. A recheck has no options that could be changed.
-    pub fn applicable(&self, remedies: Vec<Suggestion>) -> Vec<Suggestion> {
-        if self.job.submitted.recheck.is_some() { Vec::new() } else { remedies }
     }
 
     /// Parses the number of one of the job's tasks.
@@ -450,7 +444,6 @@ impl<'a> Rows<'a> {
             task.detail = Some("its result is withheld, because the job has not been verified".into());
         }
         task.live = self.live(entry);
-        task.suggestions = self.table.applicable(task.suggestions);
         let last_checkpoint = self.checkpoint(entry)?;
         task.checkpoint_undelivered = last_checkpoint.has_undelivered;
         task.checkpoint = last_checkpoint.delivered.map(|saved| Checkpoint {

@@ -2,9 +2,9 @@
 
 pub mod additions;
 pub mod changes;
+pub mod disputes;
 pub mod files;
 pub mod invocation;
-pub mod recheck;
 
 use crate::ingress::long_poll::LongPoll;
 use crate::ingress::pagination::{Direction, PageRequest};

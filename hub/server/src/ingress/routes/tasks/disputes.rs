@@ -1,0 +1,17 @@
+//! Reports on the runs of a task that disagree.
+
+use super::open;
+use crate::ingress::request::ApiRequest;
+use crate::ingress::response::ApiResult;
+use crate::records::tasks::disputes;
+use axum::extract::Path;
+use forge_api::dispute::Disputes;
+
+/// Lists the tasks of a verified job whose runs have disagreed, and says what differed.
+#[utoipa::path(get, path = "/v1/jobs/{id}/disputes", operation_id = "listDisputes", tag = "jobs",
+    params(("id" = String, Path)), responses((status = 200, body = Disputes)), security(("key" = ["read-jobs"])))]
+pub async fn list(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
+    let (view, table) = open(&request, &id).await?;
+    let found = table.query(&request, disputes::list).await?;
+    Ok(view.json(table.index, &found))
+}
