@@ -67,10 +67,6 @@ pub enum TopLevel {
     /// Show free CPUs and memory, who uses the rest, and each user's CPU-hours
     #[command(after_help = "Examples:\n  forge usage\n  forge usage -o csv    one row for each user")]
     Usage,
-    /// Show a live view of jobs and agents
-    #[command(after_help = "Keys: ↑ and ↓ (or k and j) select a job, Enter shows it, Esc goes back, and q quits.
-Without a terminal, it prints one snapshot.")]
-    Top,
     /// Open the dashboard in a browser
     Dashboard(dashboard::Options),
     /// Show a job or its result, and wait for, retry, change, pause or delete it

@@ -8,7 +8,7 @@ const GLOBAL_OPTIONS: &str = "For global options such as -o json and --context, 
 /// The top-level commands, grouped by who needs them.
 const GROUPS: [(&str, &[&str]); 6] = [
     ("Daily work", &["run", "jobs", "logs", "cancel", "watch", "explain", "submit", "sbatch", "job"]),
-    ("Capacity and data", &["usage", "top", "dashboard", "blob", "software"]),
+    ("Capacity and data", &["usage", "dashboard", "blob", "software"]),
     ("Getting started", &["join", "dev", "demo", "doctor", "context", "completions"]),
     ("For administrators of a team", &["invite", "user", "key", "project"]),
     ("For operators of machines", &["hub", "agent", "pool", "cluster", "backup", "uninstall"]),

@@ -31,7 +31,6 @@ pub mod redirects;
 pub mod run;
 mod service;
 pub mod stability;
-mod top;
 mod usage;
 pub mod user;
 
@@ -148,7 +147,6 @@ async fn run_command(session: &Session, command: TopLevel) -> CommandResult {
         TopLevel::Cancel(options) => job::cancel::run(session, options).await,
         TopLevel::Invite(options) => invite::invite(session, options).await,
         TopLevel::Usage => usage::run(session).await,
-        TopLevel::Top => top::run(session).await,
         TopLevel::Dashboard(options) => dashboard::run(session, &options).await,
         TopLevel::Job(verb) => job::run(session, verb).await,
         TopLevel::Audit(verb) => audit::run(session, verb).await,

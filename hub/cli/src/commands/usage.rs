@@ -1,4 +1,4 @@
-//! `forge usage`, whose tables `forge top` shows too.
+//! `forge usage`: what is free, who uses the rest, and which jobs wait.
 
 use crate::session::Session;
 use crate::terminal::fail::CommandResult;
@@ -25,7 +25,7 @@ const EXPORTED: &[Column<UserUsage>] = &[
 pub async fn run(session: &Session) -> CommandResult {
     let usage: Body<ProjectUsage> = session.client.get("/v1/usage").await?;
     if session.global.format.is_table() {
-        let sections = [vec![free(&usage)], agents(&usage), users(&usage, &usage.users), waiting(&usage, usize::MAX)];
+        let sections = [vec![free(&usage)], agents(&usage), users(&usage), waiting(&usage)];
         output::out(&join(sections.iter().filter(|lines| !lines.is_empty()), "\n", |lines| lines.join("\n") + "\n"));
     } else {
         output::list(session.global.format, &usage, &usage.users, EXPORTED);
@@ -34,7 +34,7 @@ pub async fn run(session: &Session) -> CommandResult {
 }
 
 /// Returns one line that says what is free.
-pub fn free(usage: &ProjectUsage) -> String {
+fn free(usage: &ProjectUsage) -> String {
     if usage.agent_count == 0 {
         return "No connected agent runs this project's commands.".into();
     }
@@ -60,8 +60,8 @@ fn agents(usage: &ProjectUsage) -> Vec<String> {
     table(heading.collect(), rows.collect(), usage.agent_count - usage.agents.len() as u64, "more agent")
 }
 
-/// Renders a table of these users' current and past usage, with a last row for work from outside the project.
-pub fn users(usage: &ProjectUsage, users: &[UserUsage]) -> Vec<String> {
+/// Renders a table of the users' current and past usage, with a last row for work from outside the project.
+fn users(usage: &ProjectUsage) -> Vec<String> {
     let measure_headings = Vec::from_iter(usage.measures().map(|measure| measure.name().to_uppercase()));
     let totals = ["CPU-HOURS (30 D)", "ALL TIME", "STORAGE"];
     let heading = ["USER"].into_iter().chain(measure_headings.iter().map(String::as_str)).chain(totals);
@@ -69,7 +69,7 @@ pub fn users(usage: &ProjectUsage, users: &[UserUsage]) -> Vec<String> {
         Vec::from_iter([name].into_iter().chain(usage.measures().map(|measure| measure.show(in_use))))
     };
     let mut rows = Vec::new();
-    for user in users {
+    for user in &usage.users {
         let mut row = start_row(format!("{}{}", user.name, if user.removed { " (removed)" } else { "" }), user.in_use);
         row.extend([cpu_hours(user.recent_cpu_ms), cpu_hours(user.cpu_ms), bytes(user.storage_bytes)]);
         rows.push(row);
@@ -77,17 +77,16 @@ pub fn users(usage: &ProjectUsage, users: &[UserUsage]) -> Vec<String> {
     if usage.other_work.cpus > 0 {
         rows.push(start_row("(other work)".into(), usage.other_work));
     }
-    table(heading.collect(), rows, (usage.users.len() - users.len()) as u64, "more user")
+    table(heading.collect(), rows, 0, "more user")
 }
 
-/// Renders up to `rows_max` sets of waiting jobs with their reasons.
-pub fn waiting(usage: &ProjectUsage, rows_max: usize) -> Vec<String> {
-    let shown = || usage.waiting.iter().take(rows_max);
-    let rows = shown().map(|jobs| {
+/// Renders the sets of waiting jobs with their reasons.
+fn waiting(usage: &ProjectUsage) -> Vec<String> {
+    let rows = usage.waiting.iter().map(|jobs| {
         let name = [Some(jobs.job.clone()), jobs.name.clone(), jobs.others()].into_iter().flatten();
         vec![join(name, " ", |part| part), jobs.owner.clone(), grouped(jobs.queued), jobs.headline.clone()]
     });
-    let omitted = usage.waiting_job_count - shown().map(|jobs| jobs.job_count).sum::<u64>();
+    let omitted = usage.waiting_job_count - usage.waiting.iter().map(|jobs| jobs.job_count).sum::<u64>();
     table(vec!["WAITING", "OWNER", "QUEUED", "REASON"], rows.collect(), omitted, "more job")
 }
 

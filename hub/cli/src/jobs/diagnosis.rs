@@ -8,7 +8,7 @@ use forge_api::job::Job;
 use forge_client::Body;
 
 /// Fetches details that explain a job's state. Failed requests are ignored, since the job's own error is still shown.
-pub async fn of(session: &Session, job: &Job) -> Diagnosis {
+async fn of(session: &Session, job: &Job) -> Diagnosis {
     // Tasks cannot be read as of an earlier time.
     if job.tasks().is_some() && session.global.at.is_none() {
         let (diagnosis, running) = tokio::join!(tasks::diagnose(session, job), tasks::running::lines(session, job));

@@ -213,11 +213,6 @@ pub fn print_with(session: &Session, job: &Body<Job>, diagnosis: Diagnosis) {
     }
 }
 
-/// Returns the detail view as names and values.
-pub fn rows(session: &Session, job: &Body<Job>, diagnosis: Diagnosis) -> Vec<(String, String)> {
-    output::rows(session.global.format, &View { diagnosis, ..View::new(session, job) }, DETAILS)
-}
-
 /// Prints the detail view without the result's summary and digest.
 pub fn print_without_result(session: &Session, job: &Body<Job>) {
     output::object(session.global.format, &View { hide_result: true, ..View::new(session, job) }, DETAILS);
@@ -386,7 +381,7 @@ fn error(job: &Job) -> String {
 }
 
 /// Returns the result's summary or, failing that, why there is none.
-pub fn outcome(job: &Job) -> String {
+fn outcome(job: &Job) -> String {
     if let Some(result) = &job.result {
         if result.recalled_index.is_some() {
             return "recalled".into();

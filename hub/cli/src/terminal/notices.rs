@@ -19,14 +19,6 @@ impl Notices {
     pub fn new(format: Format, verbose: bool) -> Notices {
         Notices { format, verbose, hints: [const { Once::new() }; 3], warning: Once::new(), as_of: OnceLock::new() }
     }
-
-    /// Suppresses hints, for commands that take over the terminal.
-    pub fn hide_hints(&self) {
-        for hint in &self.hints {
-            // Use up the hint's only turn.
-            hint.call_once(|| ());
-        }
-    }
 }
 
 impl Observer for Notices {

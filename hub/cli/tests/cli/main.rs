@@ -196,9 +196,6 @@ fn each_outcome_has_its_exit_code() {
         assert_eq!(follows.stop_with("-INT"), Some(130), "exit code of {follower:?} after Ctrl-C");
     }
     assert_eq!(home.json(&["job", "show", "last"])["id"], *endless, "Ctrl-C must not cancel the job");
-    // Without a terminal, `top` prints a single snapshot.
-    let snapshot = home.run(&["top"]).with(0).stdout;
-    assert!(snapshot.contains(&endless) && snapshot.contains("of 1 agent busy"), "{snapshot}");
     let interrupted = interrupt_at_prompt(home.command(&["cancel", &endless]));
     assert_eq!(interrupted, Some(130), "exit code after Ctrl-C at the prompt");
     home.run(&["job", "result", &endless]).with(7);

@@ -83,7 +83,7 @@ fn team_sees_its_machines_and_no_credits_or_trust_levels() {
     let ben = Home::new();
     let _daemons = start(&anna, "");
     sh(&ben, &anna.run(&["invite", "ben"]).with(0).stdout).with(0);
-    let about_machines = ["run --each n=1,2 -- true", "agent list", "agent show node7", "top", "usage"];
+    let about_machines = ["run --each n=1,2 -- true", "agent list", "agent show node7", "usage"];
     let others = [
         "jobs",
         "job show last",

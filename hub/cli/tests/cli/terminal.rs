@@ -1,4 +1,4 @@
-//! What a person reads: help, failed jobs, events and `forge top`.
+//! What a person reads: help, failed jobs and events.
 
 use super::*;
 
@@ -35,7 +35,4 @@ fn failure_is_stated_once_with_a_fix() {
 
     let events = home.run(&["audit", "events", "--subject", &id, "-n", "100"]).with(0).stdout;
     assert!(events.contains("Job submitted (command) (by dev, with API key k") && !events.contains('{'), "{events}");
-    let agent = home.run(&["agent", "list", "-o", "id"]).with(0).stdout;
-    let top = home.run(&["top"]).with(0).stdout;
-    assert!(top.contains("2 of 2 tasks failed") && top.contains(&format!("\n {} ", agent.trim())), "{top}");
 }

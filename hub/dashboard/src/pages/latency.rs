@@ -5,10 +5,18 @@ use crate::components::table;
 use crate::session::Session;
 use axum::body::to_bytes;
 use forge_api::Problem;
-use forge_api::overview::latencies;
+use forge_api::histogram::Histogram;
 use forge_api::readable::latency;
 use maud::{Markup, html};
 
+/// Histograms in `/metrics`, with their labels.
+const STEPS: [(&str, &str); 4] = [
+    ("http_server_request_duration_seconds", "API request"),
+    ("forge_raft_commit_seconds", "Raft commit"),
+    ("forge_log_fsync_seconds", "Log fsync"),
+    ("forge_shard_run_seconds", "Shard turnaround"),
+];
+const QUANTILES: [f64; 3] = [0.5, 0.99, 0.999];
 const METRICS_BYTES_MAX: usize = 1 << 20;
 const COLUMNS: [(&str, &str); 5] = [
     ("Operation", ""),
@@ -45,4 +53,15 @@ pub async fn section(session: &Session) -> Result<Markup, Problem> {
             (table(&COLUMNS, rows))
         }
     })
+}
+
+/// Returns the p50, p99 and p99.9 latencies in seconds from a node's `/metrics`, omitting histograms without samples.
+fn latencies(metrics: &str) -> Vec<(&'static str, [f64; 3])> {
+    STEPS.iter().filter_map(|(metric, name)| Some((*name, quantiles(metrics, metric)?))).collect()
+}
+
+fn quantiles(metrics: &str, metric: &str) -> Option<[f64; 3]> {
+    let measured = Histogram::read(metrics, metric);
+    let [p50, p99, p999] = QUANTILES.map(|quantile| measured.quantile(quantile));
+    Some([p50?, p99?, p999?])
 }

@@ -130,7 +130,7 @@ pub async fn show(session: Session) -> PageResult {
             (last_day_section(&session, &last_day))
         }
     };
-    Ok(layout::page(&session, Page { title: "Overview", tab: "/", command: "forge top", is_live: true, main }))
+    Ok(layout::page(&session, Page { title: "Overview", tab: "/", command: "forge usage", is_live: true, main }))
 }
 
 /// Loads the summary of the jobs that were submitted in the last 24 hours.

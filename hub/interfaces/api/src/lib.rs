@@ -48,7 +48,6 @@ pub mod job;
 pub mod key;
 pub mod ledger;
 pub mod live;
-pub mod overview;
 pub mod page;
 pub mod plan;
 pub mod pool;

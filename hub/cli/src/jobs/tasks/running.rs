@@ -20,7 +20,7 @@ pub async fn lines(session: &Session, job: &Job) -> Result<Vec<String>, Failure>
     if count == 0 {
         return Ok(Vec::new());
     }
-    // The local state is enough, and `forge top` has to work without a leader.
+    // The local state is enough, because these figures are only a snapshot.
     let path = format!("/v1/jobs/{id}/tasks?state=running&limit={TASKS_MAX}&consistency=local");
     let page: Page<Task> = session.client.json(Request::get(path)).await?;
     let mut lines = Vec::from_iter(page.data.iter().map(line));
