@@ -3,7 +3,7 @@
 A read with `AGE` is measured twice: for the `old` jobs, which precede the history, and the `recent` ones, which follow
 it. `history.py` fills in the placeholders.
 
-One exception shows only in "first_cpu_ms". The first read of a past state (`at`, `/v1/diff`, `/v1/log`, or the `to` of
+One exception shows only in "first_cpu_ms". The first read of a past state (`at`, `/v1/log`, or the `to` of
 a statement) replays up to 524,288 events, because past states are not stored.
 """
 
@@ -28,7 +28,6 @@ READS = """
 /v1/blobs/{AGE[blob]}/blocks
 /v1/cluster
 /v1/cluster/retention
-/v1/diff?from={AGE[index]}
 /v1/events
 /v1/events?order=desc
 /v1/events?after={AGE[index]}

@@ -83,8 +83,6 @@ def before_call(ctx, case, kwargs):
         known = known_parameters(case.operation.method.lower(), case.operation.path)
         case.path_parameters.update({name: value for name, value in known.items() if name in case.path_parameters})
     if case.query and case.meta and case.meta.generation.mode.is_positive:
-        if operation == "getDiff":
-            case.query["from"] = "1"  # never later than `to`
         case.query.pop("page_token", None)
         if "wait" in case.query:
             case.query["wait"] = "10ms"

@@ -67,7 +67,6 @@ async fn readers_name_the_release(client: &Client, job: &Job, last: u64) {
         format!("/v1/log?from={last}&limit=1"),
         format!("/v1/events?after={}", last - 1),
         format!("/v1/events?subject={}", job.id),
-        "/v1/diff?from=1".into(),
         "/v1/log/export?from=1&format=ndjson".into(),
         "/v1/jobs?at=2020-01-01".into(),
         "/v1/ledger/statements?from=2020-01-01".into(),
@@ -91,7 +90,7 @@ async fn readers_name_the_release(client: &Client, job: &Job, last: u64) {
         let warning = response.header("forge-warning");
         assert!(warning.is_some_and(|text| text.contains(&release)), "{path}: {warning:?}");
     }
-    for path in [format!("/v1/jobs?at={last}"), format!("/v1/diff?from={last}"), format!("/v1/events?after={last}")] {
+    for path in [format!("/v1/jobs?at={last}"), format!("/v1/events?after={last}")] {
         assert_eq!(client.get(&path).await.is(200).header("forge-warning"), None, "{path}");
     }
 }

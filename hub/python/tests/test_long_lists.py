@@ -31,12 +31,3 @@ def test_statement_is_complete_in_every_format(node: Cluster) -> None:
     assert [row.split(",")[-1] for row in rows] == ["balance", *balances]
     assert node.forge("ledger statement ocean -o table").count("credit.issued") == COUNT
     assert node.forge("ledger statement --journal -").count(statement["account"]) >= COUNT
-
-
-def test_diff_shows_as_many_changes_as_requested(node: Cluster) -> None:
-    with forge_hub.Client(node.urls["n1"], node.admin_key, node.ca) as admin:
-        job = {"kind": "null", "spec": {"shards": 1}, "allow_wait": True}
-        for _ in range(COUNT):
-            admin.request("POST", "/v1/jobs", job, project="default")
-    changes = node.json(f"audit events --diff 1 --limit {COUNT}")["data"]
-    assert len({(change["subject"], change["field"]) for change in changes}) == COUNT

@@ -56,7 +56,6 @@ permissions! {
     ListUsers "list-users" "list the project's users": Key(JobsRead), Key(ClusterAdmin);
     ReadJobs "read-jobs" "see jobs and their results": Key(JobsRead);
     ReadEvents "read-events" "read events": Key(JobsRead), Key(AuditRead), Provider;
-    CompareStates "compare-states" "compare past states": Key(JobsRead), Key(AuditRead);
     PlanJobs "plan-jobs" "plan a job": Key(JobsRead), Key(JobsWrite);
     SubmitJobs "submit-jobs" "submit a job": Key(JobsWrite);
     ChangeJobs "change-jobs" "change, cancel or delete a job": Owner(JobsWrite), Admin(JobsWrite);

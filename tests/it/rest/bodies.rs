@@ -139,6 +139,7 @@ async fn removed_operations_name_their_replacements() {
     for (response, replacement) in [
         (client.post("/v1/jobs/j1/recheck", json!({"sample": 1})).await, "--verify"),
         (client.get("/v1/jobs/j1/recheck").await, "--verify"),
+        (client.get("/v1/diff?from=1").await, "--at"),
     ] {
         let detail = response.is(404).text("detail");
         assert!(detail.contains(replacement), "{detail}");

@@ -177,33 +177,6 @@ async fn point_in_time_reads_enforce_current_permissions() {
 }
 
 #[tokio::test]
-async fn diff_pages_cover_the_same_index_range() {
-    let cluster = LocalCluster::start().await;
-    let client = cluster.client();
-    let start = client.get("/v1/jobs").await.index();
-    let mut jobs = BTreeSet::new();
-    for _ in 0..3 {
-        jobs.insert(Job::submit(&client, null_job(1, 0)).await.id);
-    }
-    let path = format!("/v1/diff?from={start}&limit=2");
-    let mut page = client.get(&path).await.is(200).json();
-    let to = page["to"].clone();
-    let mut changes = page["data"].as_array().cloned().expect("a list");
-    while let Some(token) = page["next_page_token"].as_str() {
-        // Submit a job between pages. The newest jobs are listed first, so it would shift all later pages if the page
-        // token did not pin the end of the comparison.
-        Job::submit(&client, null_job(1, 0)).await;
-        page = client.get(&format!("{path}&page_token={token}")).await.is(200).json();
-        assert_eq!(page["to"], to);
-        changes.extend(page["data"].as_array().cloned().expect("a list"));
-    }
-    let found: BTreeSet<String> = changes.iter().map(|c| format!("{} {}", c["subject"], c["field"])).collect();
-    assert_eq!(found.len(), changes.len(), "duplicate changes: {changes:?}");
-    let of_jobs = changes.iter().filter_map(|change| change["subject"].as_str()).filter(|id| id.starts_with('j'));
-    assert_eq!(of_jobs.map(str::to_owned).collect::<BTreeSet<_>>(), jobs);
-}
-
-#[tokio::test]
 async fn routes_without_history_reject_at() {
     let cluster = LocalCluster::start().await;
     let client = cluster.client();

@@ -2,35 +2,30 @@
 
 use super::export::export;
 use super::prune;
-use crate::arguments::time::point_in_time;
 use crate::jobs::watch;
 use crate::session::{Session, ids};
 use crate::terminal::fail::{CommandResult, Failure};
 use crate::terminal::output::{self, Column, Format, field};
 use clap::{Args, Subcommand};
-use forge_api::diff::{Change, Diff};
 use forge_api::event::LogEntry;
 use forge_api::page::LIMIT_MAX;
-use forge_client::{Body, Request, path};
+use forge_client::{Body, path};
 use forge_event::Digest;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
 /// How many recent events are shown without `--limit`.
 const RECENT_EVENTS: usize = 20;
-/// How many changes `--diff` shows without `--limit`.
-const CHANGES_SHOWN: usize = 50;
 
 #[derive(Args)]
 #[command(after_help = "Examples:
   forge audit events --subject j1842
   forge audit events --follow --type 'job.*,agent.lost'
   forge audit events -n 100 -o wide    with the type and the data of each event
-  forge audit events 18311             one event, with its hashes
-  forge audit events --diff 2h         what the last two hours have changed")]
+  forge audit events 18311             one event, with its hashes")]
 pub struct Events {
     /// Show only the event with this index, in full
-    #[arg(conflicts_with_all = ["after_event", "types", "subject", "limit", "follow", "diff"])]
+    #[arg(conflicts_with_all = ["after_event", "types", "subject", "limit", "follow"])]
     index: Option<u64>,
     /// Start after this event index
     #[arg(long, value_name = "INDEX")]
@@ -41,21 +36,17 @@ pub struct Events {
     /// Filter by subject, such as a job or agent ID, or a project's ID or name
     #[arg(long)]
     subject: Option<String>,
-    /// Maximum number of past events or changes to show [default: 20 recent events, or 50 changes]
+    /// Maximum number of past events to show [default: 20 recent events]
     #[arg(short = 'n', long)]
     limit: Option<usize>,
     /// Keep printing new events
     #[arg(short, long)]
     follow: bool,
-    /// Show what changed since one point, or between two: event indices, timestamps, dates or durations ago
-    #[arg(long, value_names = ["FROM", "TO"], num_args = 1..=2, value_parser = point_in_time)]
-    #[arg(action = clap::ArgAction::Set, conflicts_with_all = ["after_event", "types", "follow"])]
-    diff: Vec<String>,
 }
 
 #[derive(Subcommand)]
 pub enum Verb {
-    /// Show or follow the events of the log, or show what they have changed
+    /// Show or follow the events of the log
     Events(Events),
     /// Export the log to a file: an archive for `forge audit verify`, or JSON with `-o ndjson`
     #[command(after_help = "Examples:
@@ -126,20 +117,10 @@ const ENTRY: &[Column<LogEntry>] = &[
     field!("previous batch hash", previous_hash),
 ];
 
-const CHANGES: &[Column<Change>] = &[
-    field!("SUBJECT", subject),
-    field!("NAME", name),
-    field!("FIELD", field),
-    field!("BEFORE", before),
-    field!("AFTER", after),
-    field!("CHANGE", difference),
-];
-
 pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     match verb {
         Verb::Events(Events { index: Some(index), .. }) => show_event(session, index).await,
-        Verb::Events(options) if options.diff.is_empty() => list_events(session, options).await,
-        Verb::Events(options) => show_changes(session, options).await,
+        Verb::Events(options) => list_events(session, options).await,
         Verb::Export { file, from_event, to_event } => {
             let format = if session.global.format == Format::Ndjson { "ndjson" } else { "forge" };
             export(session, &file, (from_event, to_event), format, |chunk| chunk.to_vec()).await?;
@@ -185,28 +166,4 @@ async fn list_events(session: &Session, options: Events) -> CommandResult {
     }
     page.data.iter().for_each(&mut print);
     watch::events(session, &events_after(page.as_of_index), &mut print).await
-}
-
-/// Prints how the state differs between the points of `--diff`.
-async fn show_changes(session: &Session, options: Events) -> CommandResult {
-    let from = options.diff.first().cloned();
-    let to = options.diff.get(1).cloned();
-    let limit = options.limit.unwrap_or(CHANGES_SHOWN);
-    let subject = ids::subject(&session.client, options.subject).await?;
-    let changes = path("/v1/diff", &[("from", from), ("to", to), ("subject", subject)]);
-    let fetch = |remaining: usize, token: Option<String>| {
-        let query = [("limit", Some(remaining.min(LIMIT_MAX).to_string())), ("page_token", token)];
-        session.client.json::<Diff>(Request::get(path(&changes, &query)))
-    };
-    let mut diff = fetch(limit, None).await?;
-    while diff.next_page_token.is_some() && diff.data.len() < limit {
-        let next = fetch(limit - diff.data.len(), diff.next_page_token).await?;
-        diff.data.extend(next.data);
-        diff.next_page_token = next.next_page_token;
-    }
-    output::list(session.global.format, &diff, &diff.data, CHANGES);
-    if diff.next_page_token.is_some() {
-        output::hint(session.global.format, &format!("showing the first {limit}; use --limit to see more"));
-    }
-    Ok(0)
 }

@@ -173,7 +173,6 @@ fn commands_with_several_modes_accept_one_at_a_time() {
         ("invite -o json list", "invite"),
         ("agent enrol --replace-key", "agent enrol TOKEN"),
         ("agent show --data d", "agent show a1 --data d"),
-        ("audit events --diff 2h", "audit events --diff 2h --follow"),
         ("cluster set --leader n2", "cluster set"),
         ("key create --data d", "key create ci --data d"),
         ("uninstall hub", "uninstall pool"),

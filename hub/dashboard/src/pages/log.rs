@@ -1,6 +1,6 @@
-//! The log page: all events, newest first, with time travel and comparison.
+//! The log page: all events, newest first, with time travel.
 
-use super::{diff, events};
+use super::events;
 use crate::api::with_query;
 use crate::components::{Properties, cli_options, empty_state, id_link, link, page_header, pagination, table};
 use crate::layout::{self, Page};
@@ -44,18 +44,16 @@ pub struct Params {
     r#type: String,
     subject: String,
     page: String,
-    #[serde(flatten)]
-    comparison: diff::Params,
 }
 
-/// Shows one page of the event log, newest first, with the forms for time travel and comparison.
+/// Shows one page of the event log, newest first, with the form for time travel.
 pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageResult {
     if session.may(Permission::ReadLog) || params.subject.trim().parse::<JobId>().is_ok() {
         // Do not filter by the selected project. That would hide node and agent events, which have no project, and the
         // events of another project's job.
         session.api.project = None;
     }
-    let Params { r#type: types, subject, page, comparison } = &params;
+    let Params { r#type: types, subject, page } = &params;
     let filters = [("subject", subject.trim()), ("type", &**types)];
     let query = filters.into_iter().chain([("order", "desc"), ("limit", PAGE_SIZE), ("page_token", page)]);
     let (events, warning) =
@@ -84,8 +82,7 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
     let main = html! {
         (page_header("Log", Some(details), html! {}))
         (stats.stats())
-        div class="two-columns" { (time_travel_form(&session)) @if !session.is_provider() { (diff::form(comparison)) } }
-        (diff::changes(&session, comparison).await?)
+        (time_travel_form(&session))
         section #events {
             h2 { "Events" }
             (filter_form(subject.trim(), types))
@@ -100,7 +97,7 @@ pub async fn show(mut session: Session, Query(params): Query<Params>) -> PageRes
     };
     let follow = if session.past.is_some() { "" } else { " --follow" };
     let command = format!("forge audit events{follow}{}", cli_options(filters));
-    let is_live = page.is_empty() && comparison.is_empty();
+    let is_live = page.is_empty();
     Ok(layout::page(&session, Page { title: "Log", tab: "/log", command: &command, is_live, main }))
 }
 

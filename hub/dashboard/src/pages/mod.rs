@@ -7,7 +7,6 @@ pub mod command;
 pub mod convergence;
 pub mod csv;
 pub mod dependencies;
-pub mod diff;
 pub mod enrolment;
 pub mod events;
 pub mod explanation;

@@ -32,7 +32,6 @@ pub mod compatibility;
 pub mod convergence;
 pub mod csv;
 pub mod dependency;
-pub mod diff;
 pub mod discarded;
 pub mod dispute;
 pub mod event;

@@ -2,7 +2,6 @@
 
 mod agent;
 mod cluster;
-mod diff;
 mod explanation;
 mod job;
 mod live;
@@ -13,7 +12,6 @@ mod usage;
 
 pub use agent::{agent, agent_for_member, agent_for_operator, agent_summary, enrolment, is_slow, provider};
 pub use cluster::{outages, payout, retention, verification_settings};
-pub use diff::{Subject, log_position};
 pub use explanation::explanation;
 pub use job::{current_submission, input_files, job, last_change, remedies, task_progress, with_details};
 pub use live::live_usage;

@@ -22,7 +22,7 @@ const THREADS_MAX: usize = 32;
 /// A class of work. A project's long reductions do not hold up its own requests or result checks.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Class {
-    /// Validation, dry runs and diffs, for which a client is waiting.
+    /// Validation and dry runs, for which a client is waiting.
     Request,
     /// Planning and reduction.
     Effect,

@@ -426,6 +426,10 @@ pub async fn unknown_path(uri: Uri) -> Response {
         ["v1", "jobs", _, "recheck"] => {
             Problem::new(Code::NotFound, "rechecks have been removed; run the job with `--verify` instead")
         }
+        ["v1", "diff"] => Problem::new(
+            Code::NotFound,
+            "differences between states have been removed; list the events, or read a past state with `--at`",
+        ),
         _ => Problem::not_found(truncated(uri.path())),
     };
     ApiError::from(problem).into_response()

@@ -39,7 +39,7 @@ impl PageRequest {
         }
         let limit = limit.unwrap_or(page::LIMIT_DEFAULT);
         let mut paging =
-            PageRequest { limit, after: None, descending, moment: None, balance: None, list: list_identity };
+            PageRequest { limit, after: None, descending, task_count: None, balance: None, list: list_identity };
         request.parse_parameter("page_token", |token| paging.resume(token))?;
         Ok(paging)
     }

@@ -250,7 +250,7 @@ pub async fn state_at(
 ///
 /// # Errors
 /// A description of the expected format.
-pub fn moment(text: &str) -> Result<Moment, &'static str> {
+fn moment(text: &str) -> Result<Moment, &'static str> {
     match text.parse::<u64>() {
         Ok(0) => Err("event indexes start at 1"),
         Ok(index) => Ok(Moment::Event(EventIndex(index))),

@@ -10,7 +10,6 @@ pub mod agent_tasks;
 mod attempts;
 pub mod blobs;
 pub mod convergence;
-pub mod diff;
 pub mod entries;
 pub mod expiry;
 pub mod explain;

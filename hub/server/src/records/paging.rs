@@ -8,11 +8,9 @@ pub struct PageRequest {
     /// Key of the previous page's last item.
     pub after: Option<u64>,
     pub descending: bool,
-    /// The event index that all pages are pinned to. For lists that change over time, set this before calling
-    /// [`PageRequest::page_of`] so that later pages see the same state. The list of a Python job's values stores its
-    /// count of delivered tasks here instead.
-    pub moment: Option<u64>,
-    /// The running balance of a statement, which its tokens carry instead of a moment.
+    /// The number of tasks delivered so far, which the tokens of a Python job's values carry.
+    pub task_count: Option<u64>,
+    /// The running balance of a statement, which its tokens carry instead of a task count.
     pub balance: Option<i128>,
     /// The list's path, order and filters. A page token is only valid for this exact combination.
     pub list: String,
@@ -67,8 +65,8 @@ impl PageRequest {
 
     /// Returns the token for the page that starts after `key`.
     pub fn token(&self, key: u64) -> String {
-        let carried = match (self.moment, self.balance) {
-            (Some(moment), _) => format!("{moment:016x}"),
+        let carried = match (self.task_count, self.balance) {
+            (Some(task_count), _) => format!("{task_count:016x}"),
             (None, Some(balance)) => format!("{balance:032x}"),
             (None, None) => String::new(),
         };
@@ -76,16 +74,16 @@ impl PageRequest {
         carried + &token
     }
 
-    /// Takes the cursor, and any moment or balance, from the token of the previous page.
+    /// Takes the cursor, and any task count or balance, from the token of the previous page.
     pub fn resume(&mut self, token: &str) -> Result<(), &'static str> {
-        // The cursor has a fixed length. Anything before it is a moment or a balance, in hexadecimal.
+        // The cursor has a fixed length. Anything before it is a task count or a balance, in hexadecimal.
         let (carried, rest) =
             token.split_at_checked(token.len().saturating_sub(page::TOKEN_CHARS)).unwrap_or(("", token));
         self.after = Some(page::key(&format!("{}{carried}", self.list), rest)?);
         if carried.len() == 32 {
             self.balance = u128::from_str_radix(carried, 16).ok().map(u128::cast_signed);
         } else {
-            self.moment = u64::from_str_radix(carried, 16).ok();
+            self.task_count = u64::from_str_radix(carried, 16).ok();
         }
         Ok(())
     }

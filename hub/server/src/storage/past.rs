@@ -288,15 +288,6 @@ impl PastStates {
         Ok(())
     }
 
-    /// Caches a state that is likely to be queried again soon.
-    pub fn keep_state(&self, world: Arc<World>) {
-        let moment = Moment::Event(EventIndex(world.head.events));
-        let mut cache = self.cache();
-        if cache.find(moment).is_none() {
-            cache.add_recent(moment, world, Origin::default());
-        }
-    }
-
     /// Drops the states before event `pruned`, from which nothing can be replayed any more.
     pub fn forget_before(&self, pruned: EventIndex) {
         let mut cache = self.cache();

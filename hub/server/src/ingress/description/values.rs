@@ -102,12 +102,12 @@ fn header_values(name: &str) -> Option<Value> {
 fn query_values(path: &str, name: &str) -> Option<Value> {
     let resource = path.split('/').nth(2).unwrap_or_default();
     Some(match (name, resource) {
-        ("at", _) | ("from" | "to", "diff") => {
+        ("at", _) => {
             json!({"anyOf": [{"pattern": "^[1-9][0-9]{0,18}$"}, {"format": "date-time"}, {"format": "date"}]})
         }
         ("limit", _) => numbers(1, page::LIMIT_MAX as u64),
         ("order", _) => json!({"enum": ["asc", "desc"]}),
-        ("page_token", _) if resource == "diff" || path.ends_with("/values") => json!({"pattern": "^[0-9a-f]{48}$"}),
+        ("page_token", _) if path.ends_with("/values") => json!({"pattern": "^[0-9a-f]{48}$"}),
         ("page_token", _) if path.ends_with("/statements") => json!({"pattern": "^[0-9a-f]{64}$"}),
         ("page_token", _) => json!({"pattern": "^[0-9a-f]{32}$"}),
         ("consistency", _) => json!({"enum": ["linearizable", "lease", "local"]}),

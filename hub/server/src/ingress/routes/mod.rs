@@ -9,7 +9,6 @@ mod blob_usage;
 mod blobs;
 mod cluster;
 mod convergence;
-mod diff;
 pub(super) mod docs;
 mod enrolments;
 mod events;
@@ -159,7 +158,6 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(retention::show, retention::change))
         .routes(routes!(backup::stream))
         .routes(routes!(backup::object))
-        .routes(routes!(diff::show))
         .routes(routes!(log::digest))
         .routes(routes!(log::read))
         .routes(routes!(log::export))

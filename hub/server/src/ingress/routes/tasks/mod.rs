@@ -107,8 +107,7 @@ async fn open(request: &ApiRequest, id: &str) -> Result<(View, Arc<TaskTable>), 
 pub async fn values(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let mut paging = PageRequest::parse(&request, &[], Direction::Ascending)?;
     let wait = LongPoll::parse(&request)?;
-    // The page token carries the cursor, and uses its `moment` field for the task count.
-    let cursor = Cursor { sequence: paging.after.unwrap_or(0), task_count: paging.moment.unwrap_or(0) };
+    let cursor = Cursor { sequence: paging.after.unwrap_or(0), task_count: paging.task_count.unwrap_or(0) };
     let view = request.wait_for_consistency().await?;
     let mut values = view.find_job(&request, &id, Values::of)?;
     if let Some(wait) = wait {
@@ -140,7 +139,7 @@ pub async fn values(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
         response::set_header(headers, response::VALUE_DIGEST, &value.digest.to_string());
     }
     if let Some(Cursor { sequence, task_count }) = next {
-        paging.moment = Some(task_count);
+        paging.task_count = Some(task_count);
         response::set_header(headers, response::NEXT_PAGE_TOKEN, &paging.token(sequence));
     }
     if let Some(wait) = wait {
