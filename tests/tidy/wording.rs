@@ -134,7 +134,7 @@ const PUBLIC: [&str; 7] = [
     "projections/contract/",
 ];
 /// The files that have to name what is banned.
-const GLOSSARIES: [&str; 3] = ["hub/cli/src/commands/redirects.rs", "hub/docs/changelog.md", "tests/tidy/wording.rs"];
+const GLOSSARIES: [&str; 2] = ["hub/docs/changelog.md", "tests/tidy/wording.rs"];
 
 #[test]
 fn each_resource_has_one_name() {

@@ -51,9 +51,6 @@ fn main() -> ExitCode {
                 return ExitCode::SUCCESS;
             }
             let code = if error.use_stderr() { fail::USAGE } else { 0 };
-            let words: Vec<String> =
-                std::env::args_os().skip(1).map(|word| word.to_string_lossy().into_owned()).collect();
-            let error = commands::redirects::with_tips(error, &help::command(), &words);
             // A closed stdout is not an error.
             let _ = error.print();
             return ExitCode::from(code);

@@ -1,6 +1,5 @@
 //! Parses and explains the arguments that several commands share. Nothing here talks to a hub.
 
-pub mod corrections;
 pub mod each;
 pub mod flags;
 pub mod global;

@@ -27,7 +27,6 @@ mod pool_list;
 pub mod project;
 pub mod provider;
 mod prune;
-pub mod redirects;
 pub mod run;
 mod service;
 pub mod stability;

@@ -3,17 +3,17 @@
 use super::after::After;
 use super::input_files;
 use crate::arguments::flags::Flags;
-use crate::arguments::{corrections, spec_arguments};
+use crate::arguments::spec_arguments;
 use crate::session::Session;
 use crate::terminal::fail::Failure;
-use crate::terminal::output::{Format, shell_word, to_json};
+use crate::terminal::output::{Format, to_json};
 use anyhow::Context as _;
 use clap::Args;
 use forge_api::Problem;
 use forge_api::submit::JobRequest;
 use serde_json::{Value, json};
 use std::io::Read;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 #[derive(Args)]
@@ -35,7 +35,6 @@ A sweep submits one job for each combination of values, and prints the results a
 For the fields of a kind, run `forge submit KIND --help`.")]
 pub struct Submit {
     /// Job kind: monte_carlo, blas, ffmpeg, climate_pca, cat_model or null
-    #[arg(value_parser = parse_kind)]
     pub kind: Option<String>,
     /// Spec fields, e.g. samples=1e8 or params.spot=100; @FILE uploads a file, and in a list so do @DIRECTORY and @PATTERN; JOB:FILE is an output of an earlier job
     #[arg(value_name = "KEY=VALUE")]
@@ -123,20 +122,12 @@ impl Submit {
             return Vec::new();
         }
         let Some(kind) = self.kind.as_deref().and_then(spec_arguments::describe) else { return Vec::new() };
-        let (axes, tables): (Vec<String>, Vec<String>) = self.each.iter().cloned().partition(|axis| axis.contains('='));
-        let fixes = match corrections::corrected(&kind, &[&axes[..], &self.pairs[..]].concat(), &problem.errors) {
-            Some(mut words) => {
-                // The corrected words start with the axes. Move those to the end, each as an `--each` option.
-                let tables = tables.iter().map(|table| shell_word(table).into_owned());
-                let each: Vec<String> = words.drain(..axes.len()).chain(tables).collect();
-                words.extend(each.iter().map(|axis| format!("--each {axis}")));
-                vec![format!("for example: forge submit {} {}", kind.name, words.join(" "))]
-            }
-            // Drop the hub's fix for a missing field, because it is written as JSON rather than as an argument.
-            None if problem.errors.iter().any(|error| error.code == "missing_field") => Vec::new(),
-            None => problem.fixes_for_cli(),
-        };
-        [fixes, vec![format!("for all fields, run `forge submit {} --help`", kind.name)]].concat()
+        // Drop the hub's fix for a missing field, because it is written as JSON rather than as an argument. A
+        // misspelled field is reported as missing too, and needs its suggestion.
+        let only_lacks_fields = problem.errors.iter().all(|error| error.code == "missing_field");
+        let mut fixes = if only_lacks_fields { Vec::new() } else { problem.fixes_for_cli() };
+        fixes.push(format!("for all fields, run `forge submit {} --help`", kind.name));
+        fixes
     }
 
     /// Builds the request body, leaving `@FILE` values as they are. A spec file is passed through untouched, so that
@@ -163,27 +154,6 @@ impl Submit {
         }
         Ok(body)
     }
-}
-
-/// Parses the job's kind, and rejects a script in its place, which a user of `sbatch` might pass. Any other name is
-/// left for the hub to check.
-fn parse_kind(text: &str) -> Result<String, String> {
-    let path = Path::new(text);
-    let is_file = path.is_file() || (text.contains(['.', '/']) && !text.contains('='));
-    if !is_file || spec_arguments::describe(text).is_some() {
-        return Ok(text.to_owned());
-    }
-    let file = shell_word(text);
-    let interpreter = match path.extension().and_then(|extension| extension.to_str()) {
-        Some("json") => return Err(format!("to submit the request in a file, use `forge submit --spec {file}`")),
-        Some("py") => "python3",
-        Some("R") => "Rscript",
-        _ => "bash",
-    };
-    Err(format!(
-        "expected a built-in kind; run a script with `forge run --input {file} -- {interpreter} {file}`, or a Slurm \
-         script with `forge sbatch {file}`"
-    ))
 }
 
 fn read_json(path: &PathBuf) -> Result<Value, Failure> {

@@ -45,7 +45,7 @@ fn outputs_pass_between_commands_and_built_in_kinds() {
 #[test]
 fn sweep_is_validated_resumed_retried_saved_and_deleted_as_a_group() {
     let (home, _dev) = start();
-    home.run(&["submit", "null", "--each", "shard=1,2"]).with(2).and_error("forge submit null --each shards=1,2");
+    home.run(&["submit", "null", "--each", "shard=1,2"]).with(2).and_error("forge submit null --help");
     home.run(&["submit", "null", "--each", "shards=1,0,2"]).with(2).and_error("job 2 of 3 (shards=0)");
     assert_eq!(home.json(&["jobs"])["data"], serde_json::json!([]), "an invalid sweep must submit nothing");
 
