@@ -122,13 +122,9 @@ impl Flag {
         if *object == Some("requirements") {
             argument = argument.help_heading("Requirements");
         }
-        argument = match (&field.value, name.as_str()) {
-            (Type::Boolean, _) => argument.action(ArgAction::Set).num_args(0).default_missing_value("true"),
-            (Type::Map(_) | Type::List(..), _) => argument.action(ArgAction::Append),
-            // Slurm's spellings of these flags work too.
-            (_, "time-limit") => argument.alias("time"),
-            (_, "memory") => argument.alias("mem"),
-            (_, "gpu") => argument.alias("gpus"),
+        argument = match &field.value {
+            Type::Boolean => argument.action(ArgAction::Set).num_args(0).default_missing_value("true"),
+            Type::Map(_) | Type::List(..) => argument.action(ArgAction::Append),
             _ => argument,
         };
         if !value_name.is_empty() {
@@ -248,7 +244,7 @@ mod tests {
 
     #[test]
     fn values_are_converted_to_the_syntax_of_the_hub() {
-        let body = given::<RetryRequest>("--region eu --region us --mem 2MB --gpus 2 --time-limit 1h30m --network");
+        let body = given::<RetryRequest>("--region eu --region us --memory 2MB --gpu 2 --time-limit 1h30m --network");
         let requirements = json!({"regions": ["eu", "us"], "memory_bytes": 2_000_000, "gpu": "2"});
         assert_eq!(body.expect("valid"), json!({"requirements": requirements, "time_limit": "90m", "network": true}));
         for line in ["--memory 8", "--label a", "--deadline 5", "--retries many"] {
