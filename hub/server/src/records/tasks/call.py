@@ -7,6 +7,7 @@ import os
 import pickle
 import sys
 import tempfile
+import types
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
@@ -31,6 +32,10 @@ class Job:
             file.seek(start)
             return io.BytesIO(file.read(None if end is None else end - start))
 
+    def map(self, _name, _offset, _size):
+        """Offers no shared mapping, so the buffer is read with `open`."""
+        return None
+
     def load(self, file):
         return Unpickler(file).load()
 
@@ -40,6 +45,8 @@ class Unpickler(pickle.Unpickler):
         return job
 
 
+# The client's variables are installed in `__main__`, where they must not replace those of this script.
+sys.modules["__main__"] = types.ModuleType("__main__")
 job = Job()
 os.chdir(Path(job.work, CALL["workdir"] or "."))
 sys.path[:0] = [job.work, str(HERE)]
