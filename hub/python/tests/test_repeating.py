@@ -1,4 +1,4 @@
-"""`retry` and `debug`. Each test is a script, because both look up the user's code by name."""
+"""`retry` and `reproduce`. Each test is a script, because a retry looks up the user's code by name."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ hub = forge_hub.Client({url!r}, {key!r})
 
 @pytest.fixture
 def run(hub, tmp_path):
-    def run_script(body, typed="", key=hub.key):
+    def run_script(body, key=hub.key):
         prelude = PRELUDE.format(package=str(Path(forge_hub.__file__).parents[1]), url=hub.url, key=key)
         (tmp_path / "main.py").write_text(prelude + textwrap.dedent(body))
-        done = subprocess.run([sys.executable, "main.py"], cwd=tmp_path, input=typed, capture_output=True, text=True)
+        done = subprocess.run([sys.executable, "main.py"], cwd=tmp_path, capture_output=True, text=True)
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 
@@ -46,7 +46,7 @@ def test_retry_reruns_only_the_failed_calls_with_current_code(run):
         with raises(ZeroDivisionError, "") as caught:
             hub.map(f, [1, 0, 4], scale=12)
         job = hub.job(caught.exception)
-        assert f'"{job.id}").debug(1)' in caught.exception.__notes__[0]
+        assert f'"{job.id}").reproduce(1)' in caught.exception.__notes__[0]
         assert hub.job(pickle.loads(pickle.dumps(caught.exception.__cause__))).id == job.id
         OFFSET = 2
         assert job.retry().result() == [12, 6, 3]
@@ -82,7 +82,6 @@ def test_retry_from_a_new_process_keeps_arguments_and_files(run, tmp_path):
             assert job.retry().wait().state == "failed"
         with raises(forge_hub.ForgeError, "`Point`"):
             job.retry(print)
-        job.debug()
         class Unit(enum.Enum):
             M = 1
         class Point:
@@ -166,42 +165,34 @@ def test_retry_says_when_a_module_has_to_be_reloaded(run, tmp_path):
     """)
 
 
-def test_debugger_sees_the_call_as_it_was_and_leaves_no_trace(run, hub, tmp_path):
+@pytest.mark.parametrize("client", ["hub", "forge_hub.local(cpus=1)"])
+def test_debugger_stops_in_a_reproduced_call_with_its_variables(run, tmp_path, client):
     (tmp_path / "data.bin").write_text("sent")
-    (tmp_path / "config.py").write_text("RATE = 1; CALLS = []")
-    script = """
+    (tmp_path / "config.py").write_text("RATE = 1")
+    run(f"""
         import config
-        SCALE = 12
-        SEEN = []
-        def f(x):
-            global LAST
-            LAST = config.RATE = x
-            SEEN.append(x)
-            config.CALLS.append(x)
+        config.RATE = 2
+        HERE = 12  # The script that makes the call has a variable of this name too.
+        def f(x, large):
             text = open("data.bin").read()
-            return SCALE // x
-        job = hub.options(inputs="data.bin").map_async(f, [4, 0]).wait()
-        SCALE = 99
-        pathlib.Path("data.bin").write_text("edited")
-        before = (f, os.getcwd(), dict(os.environ), list(sys.path))
-        assert job.debug() is None
-        assert job.debug(0, step=True) == 3
-        assert (SCALE, SEEN, config.RATE, config.CALLS, "LAST" in globals()) == (99, [], 1, [], False)
-        assert before == (f, os.getcwd(), dict(os.environ), sys.path)
-        print(job.id)
-    """
-    shown = run(script, typed="p x, SCALE, text\nq\np 'stepping', x\nc\n")
-    assert "(0, 12, 'sent')" in shown and "('stepping', 4)" in shown
+            return HERE * config.RATE // x
+        with {client} as client:
+            job = client.options(inputs="data.bin").map_async(f, [4, 0], large=bytearray(1 << 20)).wait()
+            assert job.reproduce(1, "bug").samefile("bug")
+    """)
+    debugger = [sys.executable, "-m", "pdb", "-c", "continue", ".forge/call.py"]
+    typed = "p x, HERE, config.RATE, text\n"
+    command = [tmp_path / "bug/run.sh", "--sandbox", "off", "--", *debugger]
+    done = subprocess.run(command, input=typed, capture_output=True, text=True)
+    assert "(0, 12, 2, 'sent')" in done.stdout, done.stdout + done.stderr
 
-    status = hub.job(shown.split()[-1]).status()
-    request = {"project": status["project"], "label": "debugger", "scopes": ["jobs:read", "jobs:write", "blobs"]}
-    (tmp_path / "config.py").unlink()
+
+def test_retry_does_not_load_the_calls_of_a_colleague(run, hub):
+    status = hub.submit(abs, "text").wait().status()
+    request = {"project": status["project"], "label": "retrier", "scopes": ["jobs:read", "jobs:write", "blobs"]}
     script = f"""
-        for repeat in (hub.job("{status["id"]}").debug, hub.job("{status["id"]}").retry):
-            with raises(forge_hub.AuthenticationError, "trust"):
-                repeat()
-        assert hub.job("{status["id"]}", trust="{status["owner_id"]}").debug(0) == 3
-        assert "config" not in sys.modules and "f" not in globals()
+        with raises(forge_hub.AuthenticationError, "trust"):
+            hub.job("{status["id"]}").retry()
     """
     run(script, key=hub.request("POST", "/v1/keys", request)["key"])
 

@@ -383,7 +383,7 @@ def test_argv_and_variables_of_modules_are_not_readable_on_the_hub(hub: LocalCli
             vault.TOKEN = "hunter2"
             sys.argv[1:] = ["hunter3"]
             job = hub.submit(vault.read)
-            assert job.result() == job.debug(0) == ("hunter2", "hunter3")
+            assert job.result() == ("hunter2", "hunter3")
             spec = job.status()["request"]["spec"]
             for blob in (spec["function"], *spec["objects"]):
                 assert b"hunter" not in hub._transport.request("GET", f"/v1/blobs/{blob}").data

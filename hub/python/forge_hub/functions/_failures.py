@@ -89,4 +89,4 @@ def _add_source(frame: re.Match[str]) -> str:
 
 def _next_steps(job_id: str, item: int) -> str:
     job = f'hub.job("{job_id}")'
-    return f"`{job}.debug({item})` repeats the call here, and `{job}.retry(function)` reruns all that failed"
+    return f"`{job}.reproduce({item})` saves the call to debug, and `{job}.retry(function)` reruns all that failed"

@@ -273,11 +273,6 @@ class Replica:
             if is_unwanted and self._is_clients(key):
                 self._uninstall(key)
 
-    def undo(self) -> None:
-        """Give all variables their original values, after a call was repeated in the client's own process."""
-        for key, original in self._originals.items():
-            self._assign(key, original)
-
 
 current = Replica()
 #: The classes that `make_class` has made, and those of them that have no attributes yet.

@@ -162,23 +162,6 @@ class PythonJob(TaskJob[T]):
             return cast("Self", job)
         return super().retry(**options)
 
-    def debug(self, task: int | None = None, *, step: bool | None = None) -> Any:
-        """Repeat a call in this process, and return its value. If it raises, open `pdb` there and return None.
-
-        The call has the arguments, variables and input files that it was submitted with. Your variables are restored
-        afterwards. A colleague's call needs `trust`; see `Client.job`.
-
-        Parameters
-        ----------
-        task : int, optional
-            The call's position. By default, it is the first that has failed.
-        step : bool, optional
-            Whether to stop at its first line. That is the default for a call that crashed or exceeded a limit.
-        """
-        from .repeating import _debug
-
-        return _debug.debug(self._core, task, step)
-
     def status(self) -> dict[str, Any]:
         """Return the job as the REST API describes it now, with its progress, cost and request."""
         super().status()

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import json
+import os
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 from urllib.parse import quote
 
@@ -13,6 +16,7 @@ from ..display import _display
 from ..display._screen import plain
 from ..errors import ConflictError, JobError, JobFailedError, NotFoundError, hints
 from ..files import _blobs
+from ..transport import _program
 from ..transport._transport import Transport
 from ._core import JobCore, machine_names
 from ._job import Job
@@ -209,6 +213,17 @@ class TaskJob(Job[T]):
             except ConflictError:
                 if not self.done():
                     raise
+
+    def reproduce(self, task: int, folder: str | os.PathLike[str] | None = None) -> Path:
+        """Put a task into a new folder with ``forge job reproduce``, and return the folder. This runs nothing.
+
+        The folder is named after the task by default. Its ``run.sh`` needs no hub. To debug a call that you trust, run
+        ``FOLDER/run.sh --sandbox off -- python3 -m pdb -c continue .forge/call.py`` in a terminal.
+        """
+        arguments = ["job", "reproduce", "-o", "json", f"{self.id}.{task}"]
+        if folder is not None:
+            arguments.append(os.path.abspath(folder))
+        return Path(json.loads(_program.run(self._core.transport, arguments))["folder"])
 
     def _task(self, row: Mapping[str, Any]) -> Task:
         copied = {name: row.get(name) for name in ("task", "params", "fields", "phase", "live", "attempt", *_COLUMNS)}

@@ -43,7 +43,7 @@ def find() -> str:
     if sys.platform != "linux":
         fix = "it is built only for Linux; connect with `forge_hub.Client()`, and call programs from a function"
     raise errors.ForgeError(
-        "`local`, `run`, `image` and `conda` need the `forge` program, which was not found", fixes=[fix]
+        "`local`, `run`, `reproduce`, `image` and `conda` need the `forge` program, which was not found", fixes=[fix]
     )
 
 

@@ -1,1 +1,1 @@
-"""Repeats the calls of a job: on the hub with corrected code, or in this process under a debugger."""
+"""Repeats the calls of a job with corrected code."""

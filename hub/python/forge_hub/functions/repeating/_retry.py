@@ -89,7 +89,7 @@ class _Retry:
         tasks = {}
         for row in self._job.transport.items(f"{self._job.path}/tasks", _NOT_SUCCEEDED):
             if row["task"] not in code.spec.tasks:
-                code = CurrentCode(stored.spec_of(stored.invocation(row["task"])))
+                code = CurrentCode(stored.spec_of(row["task"]))
             if code.spec.item(row["task"]) is not None:
                 tasks[row["task"]] = code
         return tasks

@@ -5,16 +5,14 @@ from __future__ import annotations
 import base64
 import io
 import json
-import os
 import pickle
 import struct
-import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from ...files import _blobs
-from .. import _remote, _replica, _sealing
+from .. import _remote, _replica
 from .._core import PythonCore, python_core_of
 from .._values import PythonJob
 
@@ -25,7 +23,6 @@ Substitutes = Mapping[Callable[..., Any], Callable[..., Any]]
 
 _WORD = struct.Struct("<Q")
 _RANGE = struct.Struct("<QQ")
-_CHUNK_BYTES = 1 << 20
 
 
 class Call(NamedTuple):
@@ -42,10 +39,6 @@ class StoredJob:
         self._job = job
         self._folder = folder
 
-    def chunks(self, source: Source, offset: int, size: int) -> Iterator[bytes]:
-        for start in range(0, size, _CHUNK_BYTES):
-            yield self.read(source, offset + start, min(_CHUNK_BYTES, size - start))
-
     def read(self, source: Source, offset: int = 0, size: int | None = None) -> bytes:
         if isinstance(source, dict):
             return base64.b64decode(source["base64"])[offset:][:size]
@@ -56,12 +49,10 @@ class StoredJob:
             file.seek(offset)
             return file.read(size)
 
-    def invocation(self, task: int) -> Any:
-        return self._job.transport.json("GET", f"{self._job.path}/tasks/{task}/invocation")
-
-    def spec_of(self, invocation: Mapping[str, Any]) -> StoredSpec:
+    def spec_of(self, task: int) -> StoredSpec:
+        invocation = self._job.transport.json("GET", f"{self._job.path}/tasks/{task}/invocation")
         call = json.loads(invocation["inline_inputs"][".forge/call.json"])
-        return StoredSpec(self, call["sources"] | {"modules": call["modules"]}, invocation["task"] - call["position"])
+        return StoredSpec(self, call["sources"], invocation["task"] - call["position"])
 
     def argument_job(self, job_id: str) -> PythonJob[Any]:
         """Return a job that a call has as an argument. Whoever submitted the call has trusted it."""
@@ -89,10 +80,6 @@ class StoredSpec:
         self.tasks = range(first_task, first_task + count)
         self.settings = _SettingsUnpickler(io.BytesIO(job.read(spec["function"]))).load()
 
-    def manifest(self) -> list[dict[str, Any]]:
-        """Return the entries of the working directory."""
-        return list(json.loads(self.job.read(self._spec["modules"])))
-
     def item(self, task: int) -> Any:
         """Return what `_remote.Function` is called with."""
         items = self._spec["items"]
@@ -103,32 +90,12 @@ class StoredSpec:
     def load(self, envelope: _remote.Envelope, substitutes: Substitutes) -> Any:
         return self._load_last([envelope], substitutes)
 
-    def load_state(self, version: str, substitutes: Substitutes) -> Any:
-        """Load a snapshot or a version of some variables. The job's `env` must be in this process's environment."""
-        value = self.load(self.settings["state"][version], substitutes)
-        if version in self.settings.get("sealed", ()):
-            envelope = pickle.loads(_sealing.unseal(os.environ.get(_sealing.KEY_VARIABLE, ""), value))
-            return self.load(envelope, substitutes)
-        if isinstance(value, dict) and "positions" not in value:
-            # A snapshot of release 0.1 also lists the variables that are left to an import.
-            versions = {key: each for key, each in value["versions"].items() if not str(each).startswith("imported")}
-            return value | {"versions": versions, "positions": {}}
-        if isinstance(value, dict) and self.settings["sealed"] and _sealing.KEY_VARIABLE not in os.environ:
-            print("Running without the owner's `sys.argv` and module variables, which are private.", file=sys.stderr)
-            versions = {key: each for key, each in value["versions"].items() if each not in self.settings["sealed"]}
-            return value | {"versions": versions, "imports": None}
-        return value
-
     def load_call(self, item: Any, substitutes: Substitutes) -> Call:
         head = [self.settings["head"][0]] if self.settings["head"] else []
         if type(item) is tuple:
             return Call(self._load_last(head, substitutes), item, {})
         (envelope, _), _ = item
         return Call(*self._load_last([*head, envelope], substitutes)[1:])
-
-    def snapshot_of(self, item: Any) -> Any:
-        _, snapshot = self.settings["head"] if type(item) is tuple else item[0]
-        return snapshot
 
     def own_files(self, item: Any) -> Iterator[tuple[str, int, Iterator[bytearray]]]:
         """Yield the path, the mode and the contents of each input file that only this call has."""
