@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Runs the README's two commands in a clone of HEAD, as an ordinary user of a minimal Debian that has only the
-# prerequisites which the README names, and prints the time and disk space that they take.
+# prerequisites which the README names, and prints the time and disk space that they take. In between, it follows the
+# README's setup without the Rust toolchain, and makes a Python call.
 # With CLONE_ROOT=DIR, that system and its build are kept there for the next run.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
@@ -11,7 +12,7 @@ install_system() {
     mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p)
     # This machine's certificates and host names let Cargo through a proxy.
     unshare --mount mmdebstrap --quiet --variant=apt --dpkgopt=force-unsafe-io \
-        --include=ca-certificates,gcc,git,libc6-dev,mount,procps,python3 \
+        --include=ca-certificates,gcc,git,libc6-dev,mount,procps,python3-venv \
         --customize-hook='copy-in /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs' \
         --customize-hook='copy-in /etc/hosts /etc' \
         "$VERSION_CODENAME" "$CLONE_ROOT" "deb $mirror $VERSION_CODENAME main"
@@ -37,6 +38,13 @@ enter_system() {
         git fetch --quiet origin HEAD
         git checkout --quiet FETCH_HEAD
         time cargo run -- demo
+        (
+            PATH=${PATH#/opt/bin:}
+            python3 -m venv --clear .venv
+            . .venv/bin/activate
+            hub/python/develop.sh
+            python -c "import forge_hub; assert forge_hub.local().map(abs, [-1]) == [1]"
+        )
         time cargo test --workspace --no-run
         time cargo test --workspace --no-fail-fast
         du -sh target'

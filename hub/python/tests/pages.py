@@ -30,7 +30,6 @@ import re
 import select
 import signal
 import subprocess
-import sys
 import time
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -216,16 +215,21 @@ class Reader:
             assert time.monotonic() < deadline, f"{script}\n{problem}:\n{printed}"
             time.sleep(POLL_S)
 
+    def shell_environment(self) -> dict[str, str]:
+        """Returns the variables that the shell exports by now, such as those of a virtual environment."""
+        _, printed = self.run("sh", "env -0")
+        return dict(variable.split("=", 1) for variable in printed.split("\0") if variable)
+
     def run(self, language: str, script: str) -> tuple[int, str]:
         """Returns the exit code and the output of a script."""
         if language not in self.interpreters:
             self.interpreters[language] = subprocess.Popen(
-                ["bash", "-c", SHELL] if language == "sh" else [sys.executable, "-u", "-c", PYTHON],
+                ["bash", "-c", SHELL] if language == "sh" else ["python3", "-u", "-c", PYTHON],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 text=True,
                 cwd=self.folder,
-                env=self.environment,
+                env=self.environment if language == "sh" else self.shell_environment(),
                 start_new_session=True,
             )
         process = self.interpreters[language]

@@ -70,6 +70,19 @@ dev_hub() {
     serve forge dev --listen 127.0.0.1:0 --agents 1 --cpus 16
 }
 
+# A clone in which the demo has run. Nothing is installed, and compiling Rust fails.
+only_demo_build() {
+    mkdir -p target/debug "$STATE/broken"
+    ln -s "$FORGE" target/debug/forge
+    mkdir hub/python
+    cp -r "$tests"/../{develop.sh,forge_hub,pyproject.toml} hub/python
+    for program in cargo rustc forge; do
+        ln -s /bin/false "$STATE/broken/$program"
+    done
+    PATH=$STATE/broken:$PATH
+    unset CARGO_TARGET_DIR FORGE PYTHONPATH
+}
+
 own_address() {
     stand_in 'forge hub start' "forge hub start --listen $NETWORK.21:7400"
     stand_in fa_… '$(printed_token)'
