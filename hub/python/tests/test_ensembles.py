@@ -122,10 +122,14 @@ def test_latitudes_that_repeat_are_applied_and_those_that_move_are_refused(hub: 
 
 
 def test_coordinates_that_cannot_reach_the_computation_are_refused(hub: Client, ensemble: Any) -> None:
-    frame = ensemble[0, :, 0].to_pandas()
     for data, options, cause in [
         (ensemble.assign_coords(time=list(map(str, YEARS))), {"detrend": True}, "`time` cannot be read"),
         (ensemble.stack(sample=["member", "time"]), {"dim": "sample", "center": "member"}, "start again"),
+    ]:
+        with pytest.raises(ForgeError, match=cause):
+            hub.kinds.climate_pca(data, modes=2, **options).result()
+    frame = ensemble[0, :, 0].to_pandas()
+    for data, options, cause in [
         (ensemble.rename(member="year"), {"dim": ("year", "time")}, "one dimension of time"),
         (ensemble, {"dim": ("lon", "time")}, "one of members"),
         (ensemble, {"dim": "member"}, "`time` cannot be a part of the grid"),

@@ -300,7 +300,7 @@ failure_codes! {
         NetcdfHeaderTooLong = "netcdf_header_too_long": "The NetCDF header exceeds its size limit",
         NetcdfMalformed = "netcdf_malformed": "The NetCDF header is malformed",
         NetcdfTruncated = "netcdf_truncated": "The NetCDF file is truncated",
-        NetcdfUnreadable = "netcdf_unreadable": "The NetCDF-4 file cannot be read",
+        NetcdfUnreadable = "netcdf_unreadable": "The NetCDF file cannot be read",
         NoLatitude = "no_latitude": "The files have no latitudes",
         NoTime = "no_time": "The files have no usable time coordinate",
         NotConverged = "not_converged": "The eigensolver did not converge",

@@ -1,7 +1,6 @@
 //! Targets for the files that clients upload. Each is submitted to the kinds that read such a file on the hub.
 
 use crate::input::{EXPOSURE, FUZZED, Input, TRACKS};
-use forge_adapters::climate_pca::netcdf;
 use forge_adapters::command::Slice;
 use forge_adapters::command::{InputFile, Table};
 use forge_adapters::ffmpeg::source_size::SourceSize;
@@ -56,11 +55,10 @@ pub fn cat_model_table(input: &Input<'_>) -> bool {
     submit(FUZZED, EXPOSURE) || submit(TRACKS, FUZZED)
 }
 
-/// An `.npy` header describes no more data than its file has, and survives a round trip. Other inputs are read as NetCDF.
+/// An `.npy` header describes no more data than its file has, and survives a round trip.
 pub fn array(input: &Input<'_>) -> bool {
     let Ok(header) = npy::Header::of_slice(input.bytes) else {
-        return netcdf::Header::read(input, &FUZZED).is_ok()
-            && input.submit("climate_pca", &json!({"members": [FUZZED], "modes": 1}));
+        return false;
     };
     assert!(header.file_bytes() <= input.bytes.len() as u64, "{header:?}");
     let encoded = header.encode();

@@ -3,7 +3,7 @@
 //! The cases come from `projections/adapters/tests/it/bad_input`. Some faults only fail the job at run time:
 //! - `ffmpeg`: whatever takes ffmpeg to find, such as `input_unreadable`, `input_damaged`, `no_video`, `encode_failed`,
 //!   and `unsupported_codec` outside WebM;
-//! - `climate_pca`: faults in values or in NetCDF-4 files, `rank_deficient` and `not_converged`;
+//! - `climate_pca`: faults in values or in NetCDF files, `rank_deficient` and `not_converged`;
 //! - `blas`: `not_positive_definite`.
 
 #[path = "../../../projections/adapters/tests/it/bad_input/mod.rs"]

@@ -216,13 +216,9 @@ fn catastrophe_model_stays_within_its_reservations() {
     assert!(run("cat_model", spec, Some(1 << 18), blobs, &forge_kernels::cat_model::run) > 16 * MIB);
 }
 
-fn pca(members: Vec<String>, layout: &str) -> Value {
-    let mut spec = json!({"members": members, "layout": layout, "weights": "none", "modes": 1, "mask": "nan",
-        "outputs": ["eigenvalues", "eofs", "pcs", "netcdf", "reconstruction"]});
-    if layout == "netcdf" {
-        spec["var"] = json!("v");
-    }
-    spec
+fn pca(members: Vec<String>) -> Value {
+    json!({"members": members, "weights": "none", "modes": 1, "mask": "nan",
+        "outputs": ["eigenvalues", "eofs", "pcs", "netcdf", "reconstruction"]})
 }
 
 #[test]
@@ -231,56 +227,24 @@ fn sparse_climate_field_stays_within_its_reservations() {
     let blobs = &MemoryBlobs::default();
     let is_valid = |point| point == 0 || point == POINTS - 1;
     let field = npy(blobs, &[3, POINTS], |at| if is_valid(at % POINTS) { (at * at % 7) as f64 } else { f64::NAN });
-    let reserved = run("climate_pca", pca(vec![field], "npy"), None, blobs, &forge_kernels::climate_pca::run);
+    let reserved = run("climate_pca", pca(vec![field]), None, blobs, &forge_kernels::climate_pca::run);
     assert!(reserved > 16 * MIB);
-}
-
-/// Returns a classic NetCDF file with `v(time = 2, lon)`, `lon(lon)`, and as many empty global attributes as given.
-fn netcdf(points: u32, attributes: u32) -> Vec<u8> {
-    let words = |words: &[u32]| words.iter().flat_map(|word| word.to_be_bytes()).collect::<Vec<u8>>();
-    let name = |name: &str| [words(&[name.len() as u32]), format!("{name:\0<4}").into_bytes()].concat();
-    let begin = 256 + 12 * attributes;
-    let dimensions = [words(&[0, 10, 2]), name("time"), words(&[2]), name("lon"), words(&[points])].concat();
-    let attributes = [words(&[12, attributes]), words(&[0, 1, 0]).repeat(attributes as usize)].concat();
-    let v = words(&[2, 0, 1, 0, 0, 1, 0, begin]);
-    let lon = words(&[1, 1, 0, 0, 1, 0, begin]);
-    let mut file =
-        [b"CDF\x01".to_vec(), dimensions, attributes, words(&[11, 2]), name("v"), v, name("lon"), lon].concat();
-    file.resize((begin + 2 * points) as usize, 1);
-    file
 }
 
 #[test]
 fn headers_are_read_up_to_a_limit_at_submission() {
-    let adapter = Registry.newest("climate_pca").and_then(|adapter| adapter.reducer()).expect("a built-in kind");
-    let blobs = MemoryBlobs::default();
-    let mut file = netcdf(4, 1);
-    // Inflate the NetCDF header by turning its only attribute into 1 MiB of text. The value starts at byte 60, after
-    // its type (2 means text) and its length.
-    let at = 60;
-    let extra = 1u32 << 20;
-    file[at - 4..at].copy_from_slice(&extra.to_be_bytes());
-    file[at - 5] = 2;
-    file.splice(at..at, vec![b' '; extra as usize]);
-    let spec = pca(vec![blobs.keep(&file).to_string(); 100], "netcdf");
-    let spec = adapter.check_spec(&spec, None).expect("the spec is valid").spec;
-    let recorder = Recorder::new(&blobs);
-    adapter.check_inputs(&spec, &recorder).expect("the files are valid");
-    assert!((32 * MIB..34 * MIB).contains(&recorder.read.get()), "read {} bytes", recorder.read.get());
-}
-
-#[test]
-fn long_coordinates_and_headers_stay_within_their_reservations() {
-    let adapter = Registry.newest("climate_pca").and_then(|adapter| adapter.reducer()).expect("a built-in kind");
-    for file in [netcdf(1 << 18, 0), netcdf(4, 300_000)] {
-        let blobs = MemoryBlobs::default();
-        let spec = pca(vec![blobs.keep(&file).to_string(); 2], "netcdf");
+    let adapter = Registry.newest("climate_pca").expect("a built-in kind");
+    let blobs = &MemoryBlobs::default();
+    let line = npy(blobs, &[2, 2], |at| at as f64) + "\n";
+    let header_bytes_read = |files: usize| {
+        let manifest = line.repeat(files);
+        let spec = json!({"manifest": blobs.keep(manifest.as_bytes()).to_string()});
         let spec = adapter.check_spec(&spec, None).expect("the spec is valid").spec;
-        let recorder = Recorder::new(&blobs);
-        let (checked, peak) = measured(|| adapter.check_inputs(&spec, &recorder));
-        checked.expect("the file is valid");
-        assert!((UNRESERVED_BYTES_MAX..=recorder.reserved.get()).contains(&peak), "used {peak} bytes");
-    }
+        let recorder = Recorder::new(blobs);
+        adapter.check_inputs(&spec, &recorder).expect("the files are valid");
+        recorder.read.get() - manifest.len() as u64
+    };
+    assert_eq!(header_bytes_read(2000), header_bytes_read(1000));
 }
 
 #[test]

@@ -1,7 +1,7 @@
-//! Executor for the `climate_pca` kind: runs the kernel, and reads NetCDF-4 files for it in the sandbox.
+//! Executor for the `climate_pca` kind: runs the kernel, and reads NetCDF files for it in the sandbox.
 
 use crate::machine::disk;
-use crate::runner::netcdf4::{Answer, INPUT, SLAB, SOURCE, unreadable};
+use crate::runner::netcdf::{Answer, INPUT, SLAB, SOURCE, unreadable};
 use crate::runner::{self, Action, LOG, Limits, STDOUT, Scratch};
 use forge_adapters::climate_pca::FILE_FAULTS;
 use forge_adapters::climate_pca::source::Source;
@@ -35,12 +35,12 @@ pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
                 closed.insert((input.blob, scratch))
             }
         };
-        read_slab(scratch, Action::Netcdf4 { variable: selection.var.clone(), first }, input.bytes, host)
+        read_slab(scratch, Action::Netcdf { variable: selection.var.clone(), first }, input.bytes, host)
     };
     forge_kernels::climate_pca::run_with(payload, host, &SimdGemm::default(), &mut read)
 }
 
-/// Extracts one slab (a range of samples) of a NetCDF-4 variable. Each slab is a separate run in the sandbox, so that
+/// Extracts one slab (a range of samples) of a NetCDF variable. Each slab is a separate run in the sandbox, so that
 /// scratch space and time are bounded without knowing the variable's size.
 fn read_slab(
     scratch: &Scratch,
@@ -72,7 +72,7 @@ fn read_slab(
 /// Reads the [`Answer`] of a reader that has exited.
 fn check_answer(scratch: &Scratch) -> Result<(), Stop> {
     if disk::is_full(scratch.base()) {
-        return Err(disk::full_fault("the NetCDF-4 reader could not write its output").into());
+        return Err(disk::full_fault("the NetCDF reader could not write its output").into());
     }
     match serde_json::from_str::<Answer>(&scratch.head(STDOUT, MESSAGE_BYTES_MAX)) {
         Ok(Ok(())) => Ok(()),

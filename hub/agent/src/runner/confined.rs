@@ -2,7 +2,7 @@
 
 use super::message::{self, End, Profile, Ready, Report};
 use super::request::{Action, Isolation, ProcessSpec, on_path};
-use super::{netcdf4, platform};
+use super::{netcdf, platform};
 use forge_adapters::command::checkpoint;
 use rustix::fs::{Mode, OFlags, fchmod, fcntl_setfl};
 use rustix::io::Errno;
@@ -37,7 +37,7 @@ pub fn main() -> io::Result<()> {
         let (order, channel) = message::receive_order(&supervisor)?;
         let report = match order.action {
             Action::Probe => Report::last(End::Exited(0)),
-            Action::Netcdf4 { variable, first } => Report::last(End::Exited(netcdf4::main(variable.as_deref(), first))),
+            Action::Netcdf { variable, first } => Report::last(End::Exited(netcdf::main(variable.as_deref(), first))),
             Action::Unpack { layer_count } => Report::last(End::Exited(super::layers::main(layer_count))),
             Action::Exec(program) => run(&program, channel, &profile, &is_signalled)?,
         };

@@ -50,7 +50,7 @@ pub struct Profile {
     pub private: Vec<OsString>,
     /// The inode numbers of the files and directories in [`WORK`] that do not count as disk space.
     pub input_inodes: BTreeSet<u64>,
-    /// Set for users' programs, which need more of the system than ffmpeg and the NetCDF-4 reader do.
+    /// Set for users' programs, which need more of the system than ffmpeg and the NetCDF reader do.
     pub commands: Option<CommandProfile>,
     pub cgroup: Option<super::cgroup::Cgroup>,
 }

@@ -25,7 +25,7 @@ pub(crate) mod layers;
 mod listing;
 mod message;
 mod mode;
-pub(crate) mod netcdf4;
+pub mod netcdf;
 #[cfg_attr(target_os = "linux", path = "linux/mod.rs")]
 #[cfg_attr(not(target_os = "linux"), path = "portable.rs")]
 mod platform;
@@ -77,7 +77,7 @@ static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
 /// Makes this executable the runner of the agents that it hosts. Call it first in `main`, before any thread starts.
 ///
 /// If the process was started as a runner, this does not return. Without a call to `init` or [`use_program`], agents
-/// do not offer `ffmpeg`, and can neither run commands nor read NetCDF-4 files.
+/// do not offer `ffmpeg`, and can neither run commands nor read NetCDF files.
 pub fn init() {
     let main = match std::env::args_os().nth(1) {
         Some(role) if role == SUPERVISE => supervisor::main,

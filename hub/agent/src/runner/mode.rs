@@ -76,7 +76,7 @@ pub fn findings(mode: SandboxMode) -> Vec<Finding> {
     let probed = super::probed(&crate::machine::temp_dir());
     let reason = probed.map_or(super::NO_PROGRAM, |probed| &probed.obstacles);
     let Some(strongest) = probed.and_then(|probed| probed.strongest.as_ref()) else {
-        let summary = format!("none works, so commands, ffmpeg and NetCDF-4 files are not accepted: {reason}");
+        let summary = format!("none works, so commands, ffmpeg and NetCDF files are not accepted: {reason}");
         return vec![Finding::error(summary, "start the agent as an ordinary user, with a writable TMPDIR")];
     };
     let isolation = mode.select(strongest).isolation();

@@ -99,8 +99,8 @@ pub enum Action {
     /// Exits as soon as it is confined.
     Probe,
     Exec(ProcessSpec),
-    /// Reads a slab of a variable of a NetCDF-4 file, from sample `first` on.
-    Netcdf4 {
+    /// Reads a slab of a variable of a NetCDF file, from sample `first` on.
+    Netcdf {
         variable: Option<String>,
         first: u64,
     },
@@ -116,7 +116,7 @@ impl Action {
         match self {
             Action::Probe => "the sandbox probe",
             Action::Exec(program) => &program.name,
-            Action::Netcdf4 { .. } => "the NetCDF-4 reader",
+            Action::Netcdf { .. } => "the NetCDF reader",
             Action::Unpack { .. } => "the image unpacker",
         }
     }

@@ -1,13 +1,12 @@
 //! The user's own cell areas, matched to the grid of the field.
 //!
-//! They may be in a NetCDF-4 file, so the shard that converts the first member reads them.
+//! They may be in a NetCDF file, so the shard that converts the first member reads them.
 
 use super::annotations::Annotations;
 use super::anomalies::bits_of;
-use super::cf;
 use super::grid::{Coordinate, Grid};
 use super::members::{Members, field_fault};
-use super::source::{Format, PlainFile, Source};
+use super::source::{Format, Source};
 use super::spec::{Mask, Selection, Spec};
 use super::stage::Input;
 use crate::faults::FileFault;
@@ -15,7 +14,7 @@ use crate::npy;
 use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
-use forge_contract::adapter::{Blobs, Fault, SpecFault};
+use forge_contract::adapter::{Blobs, SpecFault};
 use forge_event::{Digest, FailureCode};
 use serde::{Deserialize, Serialize};
 
@@ -35,8 +34,8 @@ impl AreaFile {
     /// Returns the file that a spec names, if any.
     ///
     /// # Errors
-    /// If the blob cannot be read.
-    pub fn of(spec: &Spec, members: &Members, blobs: &dyn Blobs) -> Result<Option<AreaFile>, Fault> {
+    /// See [`Format::of`].
+    pub fn of(spec: &Spec, members: &Members, blobs: &dyn Blobs) -> Result<Option<AreaFile>, FileFault> {
         let blob = match spec.area {
             Some(blob) => blob,
             // Without a file of their own, the areas are a variable of the first member.
@@ -50,38 +49,18 @@ impl AreaFile {
         }))
     }
 
-    /// Reads the area of each point in canonical order from a `.npy` or classic NetCDF file. If the annotations of the
-    /// `field` are given, which happens only on an agent, their labels must match those of the areas.
+    /// Reads the area of each point in canonical order from a `.npy` file.
     ///
     /// # Errors
-    /// If the file is malformed, or see [`of_source`].
-    pub fn read(&self, grid: &Grid, field: Option<&Annotations>, blobs: &dyn Blobs) -> Result<Vec<f64>, SpecFault> {
-        let Input { blob, format, .. } = &self.input;
-        if *format == Format::Npy {
-            if self.selection.var.is_some() {
-                return Err(fault("a `.npy` file has no variables", "remove `area_var`, and use `area=@area.npy`"));
-            }
-            let (axes, values) =
-                array_on(grid, blob, ("area", FailureCode::BadArea), blobs).map_err(|f| f.at(POINTER))?;
-            return spread(grid, &axes, &values);
+    /// If the file is malformed or does not fit the grid, or its values are not areas.
+    pub fn read_array(&self, grid: &Grid, blobs: &dyn Blobs) -> Result<Vec<f64>, SpecFault> {
+        if self.selection.var.is_some() {
+            return Err(fault("a `.npy` file has no variables", "remove `area_var`, and use `area=@area.npy`"));
         }
-        let (header, mut source) = cf::open(blobs, blob, *format, &self.selection).map_err(|fault| SpecFault {
-            pointer: POINTER.into(),
-            fix: fault.fix.as_deref().map(reworded),
-            ..fault
-        })?;
-        let file = PlainFile { blobs, blob, header: &header };
-        if field.is_some() {
-            source.annotations = Annotations::read(&file, &source).map_err(|f| f.at(POINTER))?;
-        }
-        let slab = source.read(&file, 0..1).map_err(|f| f.at(POINTER))?;
-        of_source(grid, field, &source, &slab)
+        let (axes, values) =
+            array_on(grid, &self.input.blob, ("area", FailureCode::BadArea), blobs).map_err(|f| f.at(POINTER))?;
+        spread(grid, &axes, &values)
     }
-}
-
-/// Rewrites advice about an input file so that it applies to the file of cell areas.
-pub fn reworded(advice: &str) -> String {
-    advice.replace("`var=", "`area_var=")
 }
 
 fn fault(detail: impl Into<String>, fix: &str) -> SpecFault {
@@ -123,12 +102,7 @@ pub fn array_on(
 ///
 /// # Errors
 /// `bad_area` if the variable is not on the grid, or its values are not areas.
-pub fn of_source(
-    grid: &Grid,
-    field: Option<&Annotations>,
-    source: &Source,
-    slab: &[u8],
-) -> Result<Vec<f64>, SpecFault> {
+pub fn of_source(grid: &Grid, field: &Annotations, source: &Source, slab: &[u8]) -> Result<Vec<f64>, SpecFault> {
     let name = &source.contents.variable;
     let samples = source.contents.samples;
     if samples > 1 {
@@ -146,7 +120,7 @@ pub fn of_source(
     if field_grid.check_matches(&area_grid).is_err() {
         return Err(fault(format!("the coordinates of `{name}` do not match those of the field"), fix));
     }
-    if let Some(labels) = field.and_then(|field| source.annotations.differing_labels(&area_grid, field)) {
+    if let Some(labels) = source.annotations.differing_labels(&area_grid, field) {
         let detail = format!("the labels (`{labels}`) of `{name}` do not match those of the field");
         return Err(fault(detail, "give the areas the same labels, in the same order"));
     }

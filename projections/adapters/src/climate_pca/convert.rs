@@ -10,14 +10,13 @@ use super::members::{FILES_MAX, Members, field_fault, job_fault};
 use super::source::{Contents, Format, SAMPLES_MAX};
 use super::spec::Spec;
 use super::stage::{Conversion, Input, Piece, ShardResult};
-use super::{cf, memory};
+use super::{array, memory};
 use crate::encoding::{at_most, decode};
 use crate::faults::FileFault;
 use alloc::format;
 use alloc::vec::Vec;
-use core::cell::Cell;
 use core::ops::Range;
-use forge_contract::adapter::{Blobs, Fault, MemoryCause, SpecFault, UploadLimit};
+use forge_contract::adapter::{Blobs, Fault, SpecFault, UploadLimit};
 use forge_event::{Digest, FailureCode};
 use serde::{Deserialize, Serialize};
 
@@ -47,10 +46,8 @@ const RUN_SHARES: usize = 128;
 const RUN_FILES_MAX: usize = FILES_MAX / RUN_SHARES;
 /// Maximum number of files per stage, which its plan lists.
 const STAGE_FILES_MAX: usize = 1024;
-/// At submission, the hub opens no further file once it has read this many bytes of headers and coordinates.
-pub const CHECKED_BYTES_MAX: u64 = 32 << 20;
-/// A read counts as at least this many bytes.
-const READ_BYTES_MIN: u64 = 64;
+/// Maximum number of files that the hub opens at submission.
+const CHECKED_FILES_MAX: usize = 512;
 
 /// What a conversion shard found.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -122,55 +119,30 @@ fn sizes(members: &Members, blobs: &dyn Blobs) -> Result<Vec<u64>, SpecFault> {
     Ok(sizes)
 }
 
-/// Counts the bytes that are read from a store.
-struct Metered<'a> {
-    blobs: &'a dyn Blobs,
-    read_bytes: Cell<u64>,
+/// Returns the format of a member.
+fn format_of(spec: &Spec, members: &Members, index: usize, blobs: &dyn Blobs) -> Result<Format, SpecFault> {
+    let (blob, _) = &members.files[index];
+    Format::of(blobs, blob, spec.layout).map_err(|fault| members.blame(index, fault.at("")))
 }
 
-impl Blobs for Metered<'_> {
-    fn bytes(&self, digest: &Digest) -> Result<u64, Fault> {
-        self.blobs.bytes(digest)
-    }
-
-    fn read(&self, digest: &Digest, first: u64, buffer: &mut [u8]) -> Result<(), Fault> {
-        self.read_bytes.set(self.read_bytes.get() + READ_BYTES_MIN.max(buffer.len() as u64));
-        self.blobs.read(digest, first, buffer)
-    }
-
-    fn put(&self, parts: &mut dyn Iterator<Item = Result<Vec<u8>, Fault>>) -> Result<(Digest, u64), Fault> {
-        self.blobs.put(parts)
-    }
-
-    fn reserve(&self, bytes: u64, cause: MemoryCause) -> Result<(), Fault> {
-        self.blobs.reserve(bytes, cause)
-    }
-
-    fn ensure_wanted(&self) -> Result<(), Fault> {
-        self.blobs.ensure_wanted()
-    }
-}
-
-/// Checks at submission what the headers reveal. NetCDF-4 files, and those beyond [`CHECKED_BYTES_MAX`], are only
-/// checked when they are converted.
+/// Checks at submission what the headers of `.npy` files reveal. NetCDF files, and all but the first files of a long
+/// list, are only checked when they are converted.
 ///
 /// # Errors
 /// The first error found.
 pub fn check_headers(spec: &Spec, blobs: &dyn Blobs) -> Result<(), SpecFault> {
     let members = Members::of(spec, blobs)?;
-    let selection = spec.selection();
     // Called only to check the limit on the total size.
     sizes(&members, blobs)?;
+    let area_file = AreaFile::of(spec, &members, blobs).map_err(|fault| fault.at(area::POINTER))?;
     let mut first_grid: Option<Grid> = None;
     let mut files: Vec<Contents> = Vec::new();
-    let metered = Metered { blobs, read_bytes: Cell::new(0) };
     let mut held_bytes = memory::members_bytes(&members);
     for (index, (blob, _)) in members.files.iter().enumerate() {
-        let format = Format::of(blobs, blob, spec.layout).map_err(unreadable(&members, index))?;
-        if format == Format::Hdf5 || metered.read_bytes.get() > CHECKED_BYTES_MAX {
+        if index == CHECKED_FILES_MAX || format_of(spec, &members, index, blobs)? != Format::Npy {
             return Ok(());
         }
-        let (_, source) = cf::open(&metered, blob, format, &selection).map_err(|fault| members.blame(index, fault))?;
+        let (_, source) = array::open(blobs, blob).map_err(|fault| members.blame(index, fault))?;
         held_bytes += source.contents.memory_bytes();
         let grid_bytes = memory::POINT_BYTES * source.grid.points();
         memory::reserve(blobs, held_bytes + grid_bytes).map_err(unreadable(&members, index))?;
@@ -182,11 +154,11 @@ pub fn check_headers(spec: &Spec, blobs: &dyn Blobs) -> Result<(), SpecFault> {
     }
     let grid = first_grid.expect("a spec has members");
     let blame_area = |fault| FileFault::from(fault).at(area::POINTER);
-    let areas = match AreaFile::of(spec, &members, blobs).map_err(blame_area)? {
-        Some(file) if file.input.format == Format::Hdf5 => return Ok(()),
+    let areas = match area_file {
+        Some(file) if file.input.format != Format::Npy => return Ok(()),
         Some(file) => {
             memory::reserve(blobs, held_bytes + 2 * memory::POINT_BYTES * grid.points()).map_err(blame_area)?;
-            Some(file.read(&grid, None, blobs)?)
+            Some(file.read_array(&grid, blobs)?)
         }
         None => None,
     };
@@ -230,7 +202,8 @@ pub fn stage(spec: &Spec, index: usize, blobs: &dyn Blobs) -> Result<Conversion,
         let mut inputs = Vec::new();
         for file_index in run.clone() {
             let (blob, _) = members.files[file_index];
-            inputs.push(Input { blob, bytes: sizes[file_index], format: Format::of(blobs, &blob, spec.layout)? });
+            let format = format_of(spec, &members, file_index, blobs).map_err(job_fault)?;
+            inputs.push(Input { blob, bytes: sizes[file_index], format });
         }
         runs.push((run.start, inputs));
     }

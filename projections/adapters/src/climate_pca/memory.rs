@@ -7,7 +7,6 @@ use super::annotations;
 use super::convert::{PIECE_BYTES_MAX, SLAB_BYTES, hdf5_slab_bytes_max};
 use super::grid::POINTS_MAX;
 use super::members::Members;
-use super::netcdf::HEADER_MEMORY_BYTES;
 use super::solution;
 use super::source::Format;
 use super::stage::{Conversion, ORDER_MAX, Size, Stage, Step};
@@ -103,8 +102,8 @@ pub fn resources(stage: &Stage) -> Resources {
 
 /// Returns what a shard needs to convert the most demanding file of a stage.
 fn conversion_resources(conversion: &Conversion) -> Resources {
-    /// Memory for the metadata, coordinates and caches of the NetCDF-4 reader.
-    const HDF5_BYTES: u64 = 96 << 20;
+    /// Memory for the metadata, coordinates and caches of the NetCDF reader.
+    const READER_BYTES: u64 = 96 << 20;
     /// Memory for the manifest, and for the timestamps in one shard's files.
     const LISTS_BYTES: u64 = 32 << 20;
     let inputs = (0..conversion.runs.len()).flat_map(|shard| conversion.inputs(shard));
@@ -118,18 +117,22 @@ fn conversion_resources(conversion: &Conversion) -> Resources {
     let mut memory = 0;
     let mut disk_bytes = 0;
     for input in inputs {
+        let grid_bytes = POINT_BYTES * POINTS_MAX.min(input.bytes);
         match input.format {
             Format::Hdf5 => {
                 // Memory holds five buffers of the largest read: the values being read (raw and decoded), and an HDF5
                 // chunk (compressed, decompressed and unshuffled).
                 let slab_bytes = hdf5_slab_bytes_max(input.bytes);
-                memory = memory.max(HDF5_BYTES + 5 * slab_bytes);
-                disk_bytes = disk_bytes.max(HDF5_BYTES + slab_bytes);
+                memory = memory.max(READER_BYTES + 5 * slab_bytes);
+                disk_bytes = disk_bytes.max(READER_BYTES + slab_bytes);
             }
-            Format::Classic | Format::Npy => {
-                let header = HEADER_MEMORY_BYTES.min(20 * input.bytes);
-                memory = memory.max(header + SLAB_BYTES.min(input.bytes) + POINT_BYTES * POINTS_MAX.min(input.bytes));
+            Format::Classic => {
+                // A single sample can be twice as large as the usual slab.
+                let slab_bytes = input.bytes.min(2 * SLAB_BYTES);
+                memory = memory.max(READER_BYTES + slab_bytes + grid_bytes);
+                disk_bytes = disk_bytes.max(READER_BYTES + slab_bytes);
             }
+            Format::Npy => memory = memory.max(2 * SLAB_BYTES.min(input.bytes) + grid_bytes),
         }
     }
     let lists_bytes = LISTS_BYTES + annotations_bytes(annotations::BYTES_MAX);

@@ -14,6 +14,7 @@
 pub mod annotations;
 pub mod anomalies;
 pub mod area;
+pub mod array;
 pub mod attributes;
 pub mod calendar;
 pub mod catalog;
@@ -58,15 +59,13 @@ use spec::{Output, Spec};
 use stage::{ORDER_MAX, Payload, ShardResult, Stage, Step};
 
 /// Codes of errors in an input file, whose messages include the fix.
-pub const FILE_FAULTS: [FailureCode; 19] = [
+pub const FILE_FAULTS: [FailureCode; 17] = [
     FailureCode::BadArea,
     FailureCode::BadPacking,
     FailureCode::CoordinateDiffers,
     FailureCode::InfiniteValue,
     FailureCode::LatDiffers,
     FailureCode::LonDiffers,
-    FailureCode::NetcdfHeaderTooLong,
-    FailureCode::NetcdfMalformed,
     FailureCode::NetcdfTruncated,
     FailureCode::NetcdfUnreadable,
     FailureCode::NotNetcdf,
@@ -80,7 +79,7 @@ pub const FILE_FAULTS: [FailureCode; 19] = [
     FailureCode::WrongRank,
 ];
 
-/// Ways in which a NetCDF-4 file makes its reader fail on any agent, each with advice for the user.
+/// Ways in which a NetCDF file makes its reader fail on any agent, each with advice for the user.
 const SANDBOX_FAULTS: [(FailureCode, &str); 4] = [
     (
         FailureCode::Crashed,
@@ -117,7 +116,7 @@ impl Adapter for ClimatePca {
     }
 
     fn version(&self) -> u16 {
-        6
+        7
     }
 
     fn reducer(&self) -> Option<&dyn Reducer> {

@@ -36,10 +36,10 @@ const EDGE_MIN: u64 = 192;
 /// Up to this many entries of Y, reading takes negligible time, and the client may choose smaller shards.
 const SMALL_ENTRIES_MAX: u64 = 1 << 16;
 
-/// Conversion time per byte of a file, and per NetCDF-4 file for starting its sandbox.
+/// Conversion time per byte of a file, and per NetCDF file for starting its sandbox.
 const PLAIN_BYTE_NS: u64 = 4;
 const HDF5_BYTE_NS: u64 = 10;
-const HDF5_FILE_NS: u64 = 10_000_000;
+const SANDBOX_NS: u64 = 10_000_000;
 /// The least conversion time per value of a NetCDF-4 file, however well it is compressed.
 const HDF5_VALUE_NS: u64 = 20;
 /// Time to read one entry of Y.
@@ -86,7 +86,7 @@ fn matrix(spec: &Spec, past: &JobProgress<'_>, hints: PlanHints, blobs: &dyn Blo
     let converted: Vec<ShardResult> = past.stages.iter().flat_map(results).collect();
     let convert::Combined { catalog, pieces, .. } = convert::combine(spec, &converted, blobs)?;
     let size = catalog.size;
-    // The conversion was priced by file size, because the hub does not parse NetCDF-4 files. Now that the number of
+    // The conversion was priced by file size, because the hub does not parse NetCDF files. Now that the number of
     // values is known, add up the decompression time that went unpaid, for the next stage to charge.
     let runs = past.stages.iter().flat_map(|done| match Stage::decode(done.plan) {
         Stage::Convert(conversion) => conversion.runs,
@@ -226,20 +226,21 @@ pub fn costs(stage: &Stage) -> ShardCosts {
 /// Estimates the time to convert these files, from their sizes alone.
 fn conversion_ns<'a>(inputs: impl Iterator<Item = &'a Input>) -> u64 {
     let file_ns = |input: &Input| match input.format {
-        Format::Hdf5 => HDF5_FILE_NS + input.bytes * HDF5_BYTE_NS,
-        Format::Classic | Format::Npy => input.bytes * PLAIN_BYTE_NS,
+        Format::Hdf5 => SANDBOX_NS + input.bytes * HDF5_BYTE_NS,
+        Format::Classic => SANDBOX_NS + input.bytes * PLAIN_BYTE_NS,
+        Format::Npy => input.bytes * PLAIN_BYTE_NS,
     };
     inputs.map(file_ns).sum()
 }
 
 /// Returns the time for converting a file with these members that [`conversion_ns`] does not cover.
 fn unpaid_ns(input: &Input, members: &[Span], points: u64) -> u64 {
+    // The sandbox is started again for each further member.
+    let restarts_ns = (members.len() as u64 - 1) * SANDBOX_NS;
     if input.format != Format::Hdf5 {
-        return 0;
+        return restarts_ns;
     }
     let values: u64 = members.iter().map(|member| member.samples * points).sum();
-    // The sandbox is started again for each further member.
-    let restarts_ns = (members.len() as u64 - 1) * HDF5_FILE_NS;
     (values * HDF5_VALUE_NS).saturating_sub(input.bytes * HDF5_BYTE_NS) + restarts_ns
 }
 

@@ -1,22 +1,21 @@
-//! What the conversion needs to know about an input file, and access to the formats that need no sandbox.
+//! What the conversion needs to know about an input file.
 
 use super::annotations::Annotations;
 use super::attributes::Decoding;
 use super::cf::{base_name, split_path};
 use super::grid::{Grid, TEXT_BYTES_MAX};
 use super::members::FILES_MAX;
-use super::memory;
-use super::netcdf::{HEADER_MEMORY_BYTES, Header, Variable};
+use super::netcdf::{Header, Variable};
 use super::spec::Layout;
 use super::time_axis::TimeAxis;
 use crate::encoding::at_most;
 use crate::faults::{FileFault, excerpt};
+use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
-use alloc::{format, vec};
 use core::ops::Range;
-use forge_contract::adapter::{Blobs, Fault};
-use forge_event::Digest;
+use forge_contract::adapter::Blobs;
+use forge_event::{Digest, FailureCode};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of samples across all members.
@@ -28,13 +27,8 @@ pub const WARNINGS_MAX: usize = 12;
 /// The HDF5 signature. It may follow a user block, whose size is a power of two starting at 512.
 const HDF5_SIGNATURE: [u8; 8] = *b"\x89HDF\r\n\x1a\n";
 const USER_BLOCKS: [u64; 5] = [0, 512, 1024, 2048, 4096];
-/// A coordinate up to this length is read without reserving memory.
-const SMALL_COORDINATE_MAX: u64 = 1 << 14;
 /// A coordinate that has a time axis is compared in blocks of about this many values.
 const COMPARED_VALUES_MAX: u64 = 1 << 20;
-/// Runs of values that start at most this many bytes apart are read together, in blocks of [`BLOCK_BYTES`].
-const NEAR_BYTES_MAX: u64 = 4 << 10;
-const BLOCK_BYTES: u64 = 256 << 10;
 
 /// What a file says about its samples.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
@@ -154,12 +148,12 @@ pub struct Source {
     pub version_stride: Option<u64>,
     /// The index in the header of the coordinate that has the dates.
     pub time_variable: Option<usize>,
-    /// Empty until an agent fills it in with [`Source::inspect`].
+    /// Empty until [`Source::inspect`] fills it in.
     pub annotations: Annotations,
 }
 
 impl Source {
-    /// Adds what is too costly for the hub to read: the annotations, and a warning if the grid moves.
+    /// Adds what is read only once for each file: the annotations, and a warning if the grid moves.
     ///
     /// # Errors
     /// See [`Dataset::read`].
@@ -260,118 +254,22 @@ pub trait Dataset {
     fn read_text(&self, variable: &Variable, width: usize) -> Result<String, FileFault>;
 }
 
-/// A classic NetCDF or `.npy` file, whose values are stored uncompressed at known offsets.
-pub struct PlainFile<'a> {
-    pub blobs: &'a dyn Blobs,
-    pub blob: &'a Digest,
-    pub header: &'a Header,
-}
-
-impl Dataset for PlainFile<'_> {
-    fn header(&self) -> &Header {
-        self.header
-    }
-
-    fn read(&self, variable: &Variable, slab: &Slab) -> Result<Vec<u8>, FileFault> {
-        let shape = self.header.shape(variable);
-        let value_bytes = variable.kind.map_or(1, |kind| kind.bytes());
-        let bytes_from = |axis: usize| shape[axis..].iter().product::<u64>() * value_bytes;
-        // The values are contiguous runs of bytes, one for each index of the axes before the last restricted one.
-        let (mut outer, run) = match slab.last() {
-            Some((axis, range)) => {
-                let inner = bytes_from(axis + 1);
-                (Vec::from_iter(shape[..*axis].iter().map(|length| 0..*length)), range.start * inner..range.end * inner)
-            }
-            None => (Vec::new(), 0..bytes_from(0)),
-        };
-        for (axis, range) in &slab[..slab.len().saturating_sub(1)] {
-            outer[*axis] = range.clone();
-        }
-        let stride = bytes_from(outer.len());
-        let runs: u64 = outer.iter().map(|range| range.end - range.start).product();
-        let run_start = |mut index: u64| {
-            let mut start = run.start;
-            let mut stride = stride;
-            for (range, length) in outer.iter().zip(&shape).rev() {
-                start += (range.start + index % (range.end - range.start)) * stride;
-                index /= range.end - range.start;
-                stride *= length;
-            }
-            start
-        };
-        let count = runs * (run.end - run.start) / value_bytes;
-        if count > SMALL_COORDINATE_MAX {
-            memory::reserve(self.blobs, HEADER_MEMORY_BYTES + memory::POINT_BYTES * count)?;
-        }
-        // If the records of several variables are interleaved, only one record of this variable is contiguous.
-        // `position` below counts this variable's own bytes, and is translated to an offset in the file.
-        let is_interleaved = self.header.has_records(variable) && bytes_from(1) != self.header.record_bytes;
-        let contiguous_bytes = if is_interleaved { bytes_from(1) } else { u64::MAX };
-        let mut bytes = vec![0; (count * value_bytes) as usize];
-        let mut rest = &mut bytes[..];
-        // If the member dimension is the last, a run is a single value, which is too little for a read of its own.
-        let is_scattered = runs > 1 && stride <= NEAR_BYTES_MAX;
-        let mut block = Vec::new();
-        let mut block_offset = 0;
-        for index in 0..runs {
-            let mut position = run_start(index);
-            let end = position + (run.end - run.start);
-            while position < end {
-                let (part, after) =
-                    rest.split_at_mut((end - position).min(contiguous_bytes - position % contiguous_bytes) as usize);
-                let offset = variable.begin
-                    + position / contiguous_bytes * self.header.record_bytes
-                    + position % contiguous_bytes;
-                if is_scattered {
-                    if offset < block_offset || offset + part.len() as u64 > block_offset + block.len() as u64 {
-                        let block_bytes = BLOCK_BYTES.min(self.header.file_bytes.saturating_sub(offset));
-                        block.resize(part.len().max(block_bytes as usize), 0);
-                        block_offset = offset;
-                        self.blobs.read(self.blob, offset, &mut block)?;
-                    }
-                    part.copy_from_slice(&block[(offset - block_offset) as usize..][..part.len()]);
-                } else {
-                    self.blobs.read(self.blob, offset, part)?;
-                }
-                position += part.len() as u64;
-                rest = after;
-            }
-        }
-        Ok(bytes)
-    }
-
-    fn read_text(&self, variable: &Variable, width: usize) -> Result<String, FileFault> {
-        let mut text = String::new();
-        for padded in self.read(variable, &[])?.chunks(width) {
-            let bytes = padded.split(|byte| *byte == 0).next().unwrap_or_default();
-            match core::str::from_utf8(bytes) {
-                Ok(string) => text.push_str(string),
-                // Text that is not UTF-8 is read as Latin-1, which keeps every byte.
-                Err(_) => text.extend(bytes.iter().copied().map(char::from)),
-            }
-            text.push('\0');
-        }
-        // NUL only separates the strings, so the last one is removed.
-        text.pop();
-        Ok(text)
-    }
-}
-
-/// The format of an input file.
+/// The format of an input file. The hub never parses NetCDF, so that a malicious file cannot affect other jobs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Format {
     Npy,
+    /// Classic NetCDF, which is read like NetCDF-4 but never compressed.
     Classic,
-    /// NetCDF-4. The hub never parses it, so that a malicious file cannot affect other jobs.
+    /// NetCDF-4.
     Hdf5,
 }
 
 impl Format {
-    /// Returns the format to parse a file as.
+    /// Recognizes a file by its signature.
     ///
     /// # Errors
-    /// If the blob cannot be read.
-    pub fn of(blobs: &dyn Blobs, blob: &Digest, layout: Option<Layout>) -> Result<Format, Fault> {
+    /// If the blob cannot be read, or has another format.
+    pub fn of(blobs: &dyn Blobs, blob: &Digest, layout: Option<Layout>) -> Result<Format, FileFault> {
         let file_bytes = blobs.bytes(blob)?;
         if layout == Some(Layout::Npy) {
             return Ok(Format::Npy);
@@ -382,11 +280,17 @@ impl Format {
             blobs.read(blob, offset, &mut signature)?;
             match (offset, &signature) {
                 (_, &HDF5_SIGNATURE) => return Ok(Format::Hdf5),
-                (0, [b'C', b'D', b'F', ..]) => break,
+                (0, [b'C', b'D', b'F', ..]) => return Ok(Format::Classic),
+                (0, [b'G', b'R', b'I', b'B', ..]) => return Err(not_netcdf("expected NetCDF, found GRIB")),
                 (0, [0x93, b'N', b'U', b'M', b'P', b'Y', ..]) if layout.is_none() => return Ok(Format::Npy),
                 _ => {}
             }
         }
-        Ok(Format::Classic)
+        Err(not_netcdf("not a NetCDF file"))
     }
+}
+
+fn not_netcdf(detail: &str) -> FileFault {
+    let fix = "convert it to NetCDF with xarray's `to_netcdf`, `cdo -f nc4 copy` or `nccopy`";
+    FileFault::new(FailureCode::NotNetcdf, detail, fix)
 }

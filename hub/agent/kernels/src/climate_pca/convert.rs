@@ -8,11 +8,11 @@ use alloc::{format, vec};
 use forge_adapters::climate_pca::annotations::Annotations;
 use forge_adapters::climate_pca::anomalies::bits_of;
 use forge_adapters::climate_pca::area::{self, AreaFile};
-use forge_adapters::climate_pca::cf;
+use forge_adapters::climate_pca::array;
 use forge_adapters::climate_pca::convert::{Listing, PIECE_BYTES_MAX, RUN_PIECES_MAX, SLAB_BYTES};
 use forge_adapters::climate_pca::grid::Grid;
 use forge_adapters::climate_pca::members::{Members, job_fault, unnamed};
-use forge_adapters::climate_pca::source::{Contents, Format, PlainFile, Source};
+use forge_adapters::climate_pca::source::{Contents, Format, Source};
 use forge_adapters::climate_pca::spec::{Mask, Selection};
 use forge_adapters::climate_pca::stage::{Conversion, Input, Piece, ShardResult};
 use forge_adapters::encoding::encode;
@@ -25,10 +25,11 @@ const VALUE_MAX: f64 = 1e60;
 const SENTINELS: [f32; 10] = [-99.9, -99.99, -999.0, -999.9, -9999.0, -99999.0, -32767.0, -32768.0, -9.99e8, 9999.0];
 const SENTINEL_MAGNITUDE: f64 = 9.9e19;
 
-/// A function that reads a NetCDF-4 file. It returns the file's description and a slab: the raw values of one or more
+/// A function that reads a NetCDF file. It returns the file's description and a slab: the raw values of one or more
 /// consecutive samples of one member, starting at the given index. The slab must have the size that the description
 /// implies.
-pub type Hdf5Reader<'a> = &'a mut dyn FnMut(&Input, &Selection, u64, &mut dyn Host) -> Result<(Source, Vec<u8>), Stop>;
+pub type NetcdfReader<'a> =
+    &'a mut dyn FnMut(&Input, &Selection, u64, &mut dyn Host) -> Result<(Source, Vec<u8>), Stop>;
 /// Returns the slab that starts at a sample.
 type Slabs<'a> = Box<dyn FnMut(u64, &mut dyn Host) -> Result<Vec<u8>, Stop> + 'a>;
 
@@ -40,7 +41,7 @@ pub fn run(
     conversion: &Conversion,
     shard: usize,
     host: &mut dyn Host,
-    hdf5: Hdf5Reader<'_>,
+    netcdf: NetcdfReader<'_>,
 ) -> Result<ShardResult, Stop> {
     let (first_member, inputs) = &conversion.runs[shard];
     let mut output = Output {
@@ -54,7 +55,7 @@ pub fn run(
     let mut files = Vec::new();
     for (index, input) in inputs.iter().enumerate() {
         let part = (index as u64, inputs.len() as u64);
-        match output.add(input, &conversion.selection, part, host, hdf5) {
+        match output.add(input, &conversion.selection, part, host, netcdf) {
             Ok(contents) => files.push(contents),
             Err(Stop::Failed { code, detail }) => {
                 let manifest_members =
@@ -70,9 +71,11 @@ pub fn run(
     }
     output.flush(host)?;
     let grid = output.grid.ok_or(Stop::BadPayload)?;
-    let areas = conversion.area_of(shard).map(|file| areas(file, &grid, &output.annotations, host, hdf5)).transpose();
+    let areas = conversion.area_of(shard).map(|file| areas(file, &grid, &output.annotations, host, netcdf)).transpose();
     let areas = areas.map_err(|stop| match stop {
-        Stop::Failed { code, detail } => Stop::failed(code, format!("cell areas: {}", area::reworded(&detail))),
+        Stop::Failed { code, detail } => {
+            Stop::failed(code, format!("cell areas: {}", detail.replace("`var=", "`area_var=")))
+        }
         other => other,
     })?;
     let listing = Listing { grid, files, pieces: output.pieces, areas, annotations: output.annotations };
@@ -86,13 +89,13 @@ fn areas(
     grid: &Grid,
     field: &Annotations,
     host: &mut dyn Host,
-    hdf5: Hdf5Reader<'_>,
+    netcdf: NetcdfReader<'_>,
 ) -> Result<Vec<f64>, Stop> {
-    let areas = if file.input.format == Format::Hdf5 {
-        let (source, slab) = hdf5(&file.input, &file.selection, 0, host)?;
-        area::of_source(grid, Some(field), &source, &slab)
+    let areas = if file.input.format == Format::Npy {
+        file.read_array(grid, host.blobs())
     } else {
-        file.read(grid, Some(field), host.blobs())
+        let (source, slab) = netcdf(&file.input, &file.selection, 0, host)?;
+        area::of_source(grid, field, &source, &slab)
     };
     Ok(areas.map_err(job_fault)?)
 }
@@ -102,25 +105,24 @@ fn open<'a>(
     input: &'a Input,
     selection: &'a Selection,
     host: &mut dyn Host,
-    hdf5: Hdf5Reader<'a>,
+    netcdf: NetcdfReader<'a>,
 ) -> Result<(Source, Slabs<'a>), Stop> {
-    if input.format == Format::Hdf5 {
-        let (source, mut slab) = hdf5(input, selection, 0, host)?;
+    if input.format != Format::Npy {
+        let (source, mut slab) = netcdf(input, selection, 0, host)?;
         let slabs = move |first, host: &mut dyn Host| match first {
             // The first slab came with the description.
             0 => Ok(core::mem::take(&mut slab)),
-            _ => Ok(hdf5(input, selection, first, host)?.1),
+            _ => Ok(netcdf(input, selection, first, host)?.1),
         };
         return Ok((source, Box::new(slabs)));
     }
-    let (header, source) = cf::open(host.blobs(), &input.blob, input.format, selection).map_err(job_fault)?;
-    let mut described = source.clone();
-    described.inspect(&PlainFile { blobs: host.blobs(), blob: &input.blob, header: &header })?;
+    let (header, source) = array::open(host.blobs(), &input.blob).map_err(job_fault)?;
+    let samples = source.contents.samples;
+    let slab_samples = (SLAB_BYTES / source.sample_bytes()).max(1);
     let slabs = move |first: u64, host: &mut dyn Host| {
-        let end = first + (SLAB_BYTES / source.sample_bytes()).max(1);
-        Ok(source.read(&PlainFile { blobs: host.blobs(), blob: &input.blob, header: &header }, first..end)?)
+        Ok(array::read(host.blobs(), &input.blob, &header, first..samples.min(first + slab_samples))?)
     };
-    Ok((described, Box::new(slabs)))
+    Ok((source, Box::new(slabs)))
 }
 
 /// The converted data of one shard's input files, which is stored as a series of size-limited blobs (pieces).
@@ -144,9 +146,9 @@ impl Output {
         selection: &Selection,
         part: (u64, u64),
         host: &mut dyn Host,
-        hdf5: Hdf5Reader<'_>,
+        netcdf: NetcdfReader<'_>,
     ) -> Result<Contents, Stop> {
-        let (mut source, mut slabs) = open(input, selection, host, hdf5)?;
+        let (mut source, mut slabs) = open(input, selection, host, netcdf)?;
         let annotations = core::mem::take(&mut source.annotations);
         if let Some(grid) = &self.grid {
             grid.check_matches(&source.grid).map_err(job_fault)?;

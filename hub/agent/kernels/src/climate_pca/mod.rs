@@ -10,7 +10,7 @@ mod solve;
 use crate::host::{Host, Stop};
 use alloc::vec;
 use alloc::vec::Vec;
-pub use convert::Hdf5Reader;
+pub use convert::NetcdfReader;
 use forge_adapters::blas::gemm::{Gemm, ReferenceGemm};
 use forge_adapters::climate_pca::anomalies::{Anomalies, bytes_of, restored};
 use forge_adapters::climate_pca::solution::Solution;
@@ -20,7 +20,7 @@ use forge_adapters::npy::{Dtype, Header};
 use forge_contract::adapter::{Blobs, Fault};
 use forge_event::Digest;
 
-/// Runs a shard with [`ReferenceGemm`] and without a NetCDF-4 reader.
+/// Runs a shard with [`ReferenceGemm`] and without a NetCDF reader.
 ///
 /// # Errors
 /// See [`run_with`].
@@ -28,15 +28,20 @@ pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
     run_with(payload, host, &ReferenceGemm, &mut |_, _, _, _| Err(Stop::BadPayload))
 }
 
-/// Runs a shard with the given matrix multiplication and NetCDF-4 reader.
+/// Runs a shard with the given matrix multiplication and NetCDF reader.
 ///
 /// # Errors
 /// If the shard is cancelled, the payload is malformed, a blob is unavailable or an input file is invalid.
-pub fn run_with(payload: &[u8], host: &mut dyn Host, gemm: &dyn Gemm, hdf5: Hdf5Reader<'_>) -> Result<Vec<u8>, Stop> {
+pub fn run_with(
+    payload: &[u8],
+    host: &mut dyn Host,
+    gemm: &dyn Gemm,
+    netcdf: NetcdfReader<'_>,
+) -> Result<Vec<u8>, Stop> {
     let is_valid = |payload: &Payload| u64::from(payload.shard) < payload.stage.shards();
     let Payload { stage, shard } = decode(payload).filter(is_valid).ok_or(Stop::BadPayload)?;
     let (matrix, step) = match &stage {
-        Stage::Convert(conversion) => return Ok(convert::run(conversion, shard as usize, host, hdf5)?.encode()),
+        Stage::Convert(conversion) => return Ok(convert::run(conversion, shard as usize, host, netcdf)?.encode()),
         Stage::Compute(matrix, step) => (matrix, step),
     };
     let anomalies = Anomalies::open(matrix, host.blobs())?;

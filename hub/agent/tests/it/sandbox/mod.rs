@@ -1,4 +1,4 @@
-//! Tests the sandbox with shell scripts, and the commands, Python calls and NetCDF-4 reader that run in it.
+//! Tests the sandbox with shell scripts, and the commands, Python calls and NetCDF reader that run in it.
 
 #[cfg(target_os = "linux")]
 mod commands;
@@ -8,7 +8,7 @@ mod escapes;
 mod gpus;
 #[cfg(target_os = "linux")]
 mod job;
-mod netcdf4;
+mod netcdf;
 #[cfg(target_os = "linux")]
 mod python;
 #[cfg(target_os = "linux")]

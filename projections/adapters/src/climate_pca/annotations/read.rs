@@ -38,7 +38,7 @@ const LAYOUT: [&str; 5] = ["Conventions", "coordinates", "_Encoding", "_NCProper
 const INEXACT_MIN: f64 = (1u64 << 53) as f64;
 
 impl Annotations {
-    /// Reads the annotations of the field that `source` describes. A `.npy` file has none.
+    /// Reads the annotations of the field that `source` describes.
     ///
     /// # Errors
     /// If the blob cannot be read.
@@ -46,9 +46,6 @@ impl Annotations {
         let header = file.header();
         let field = &header.variables[source.variable];
         let mut annotations = Annotations::default();
-        if field.name.is_empty() {
-            return Ok(annotations);
-        }
         let mut field_attributes = vec![("name".into(), AttributeValue::Text(base_name(field).into()))];
         field_attributes.extend(field.attributes.iter().cloned());
         // The last argument says whether the values are decoded, which makes attributes about their encoding stale.

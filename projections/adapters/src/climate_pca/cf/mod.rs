@@ -9,17 +9,15 @@ use super::attributes::Decoding;
 use super::grid::{AXES_MAX, Coordinate, Grid, POINTS_MAX, ROUNDING_DEGREES, wrap};
 use super::members::{field_fault, file_fault};
 use super::netcdf::{Dimension, Header, Variable};
-use super::source::{Contents, Dataset, ENSEMBLE_MAX, Format, PlainFile, SAMPLES_MAX, SampleAxes, Source};
-use super::spec::Selection;
+use super::source::{Contents, Dataset, ENSEMBLE_MAX, SAMPLES_MAX, SampleAxes, Source};
 use crate::faults::{excerpt, nearest};
-use crate::npy;
 use alloc::collections::BTreeSet;
+use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
-use alloc::{format, vec};
 use field::{Field, LATITUDE, LONGITUDE, VERTICAL};
-use forge_contract::adapter::{Blobs, SpecFault};
-use forge_event::{Digest, FailureCode};
+use forge_contract::adapter::SpecFault;
+use forge_event::FailureCode;
 
 /// Maximum number of names listed in an error.
 const NAMES_MAX: usize = 20;
@@ -46,70 +44,6 @@ pub(super) fn is_bounds(name: &str) -> bool {
     ["_bnds", "_bounds"].iter().any(|suffix| name.ends_with(suffix))
 }
 
-/// Parses a classic NetCDF or `.npy` file.
-///
-/// # Errors
-/// If the file is malformed, or see [`describe`].
-pub fn open(
-    blobs: &dyn Blobs,
-    blob: &Digest,
-    format: Format,
-    wanted: &Selection,
-) -> Result<(Header, Source), SpecFault> {
-    if format == Format::Npy {
-        return open_npy(npy::Header::of_blob(blobs, blob).map_err(|fault| fault.at(""))?);
-    }
-    let header = Header::read(blobs, blob).map_err(|fault| fault.at(""))?;
-    let source = describe(&PlainFile { blobs, blob, header: &header }, wanted.var.as_deref())?;
-    Ok((header, source))
-}
-
-/// Describes a `.npy` array as a NetCDF file with one unnamed variable, whose first axis counts the samples.
-fn open_npy(array: npy::Header) -> Result<(Header, Source), SpecFault> {
-    let rank = array.shape.len();
-    if !(2..=1 + AXES_MAX).contains(&rank) || array.shape.contains(&0) {
-        let detail = format!("expected a time axis and 1 to {AXES_MAX} spatial axes, got shape {:?}", array.shape);
-        return Err(file_fault(FailureCode::WrongRank, detail, "reshape the array so that samples are the first axis"));
-    }
-    let axes: Vec<(String, u64)> = (0..rank).map(|axis| (format!("dim_{axis}"), array.shape[axis])).collect();
-    let grid = Grid { axes: axes[1..].to_vec(), latitude: None, longitude: None, others: Vec::new() };
-    check_size(array.shape[0], &grid)?;
-    let variable = Variable {
-        name: String::new(),
-        dimensions: if array.fortran { (0..rank).rev().collect() } else { (0..rank).collect() },
-        kind: Some(array.number),
-        begin: array.data_start,
-        attributes: Vec::new(),
-    };
-    let dimensions = axes.into_iter().map(|(name, length)| Dimension { name, length, record: false }).collect();
-    let header = Header {
-        dimensions,
-        variables: vec![variable],
-        attributes: Vec::new(),
-        record_bytes: 0,
-        file_bytes: array.file_bytes(),
-    };
-    // In Fortran order, the sample axis is stored last, so a range of samples is one contiguous run per grid point.
-    let runs = if array.fortran { grid.points() } else { 1 };
-    let contents = Contents { samples: array.shape[0], members: 1, ..Contents::default() };
-    let decoding = Decoding::plain(array.number);
-    let axes = SampleAxes { time: Some(0), member: None };
-    let is_fortran = array.fortran;
-    let source = Source {
-        grid,
-        contents,
-        decoding,
-        variable: 0,
-        axes,
-        runs,
-        is_fortran,
-        version_stride: None,
-        time_variable: None,
-        annotations: Annotations::default(),
-    };
-    Ok((header, source))
-}
-
 /// Checks the number of members in one file, or in all.
 pub(super) fn check_members(members: u64) -> Result<(), SpecFault> {
     if members <= ENSEMBLE_MAX {
@@ -119,7 +53,7 @@ pub(super) fn check_members(members: u64) -> Result<(), SpecFault> {
     Err(field_fault("/spec/members", FailureCode::TooLarge, detail, "use fewer members"))
 }
 
-fn check_size(samples: u64, grid: &Grid) -> Result<(), SpecFault> {
+pub(super) fn check_size(samples: u64, grid: &Grid) -> Result<(), SpecFault> {
     if samples <= SAMPLES_MAX && grid.points() <= POINTS_MAX {
         return Ok(());
     }

@@ -4,11 +4,18 @@
 
 use crate::climate_pca::annotations::extent;
 use crate::climate_pca::anomalies::bits_of;
-use crate::climate_pca::netcdf::{AttributeValue, KINDS, Kind, TAG_ATTRIBUTE, TAG_DIMENSION, TAG_VARIABLE};
+use crate::climate_pca::netcdf::{AttributeValue, Kind};
 use crate::number::Number;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+/// The tags that start the lists of a header.
+const TAG_DIMENSION: u32 = 10;
+const TAG_VARIABLE: u32 = 11;
+const TAG_ATTRIBUTE: u32 = 12;
+/// Types in `nc_type` order, starting at 1.
+const KINDS: [Kind; 6] =
+    [Some(Number::BigI8), None, Some(Number::BigI16), Some(Number::BigI32), Some(Number::BigF32), Some(Number::BigF64)];
 /// SciPy cannot read a file with one of these attributes, because they replace the fields of its own objects.
 const RESERVED_ATTRIBUTES: [&str; 7] = ["data", "dimensions", "fp", "mode", "use_mmap", "variables", "version_byte"];
 

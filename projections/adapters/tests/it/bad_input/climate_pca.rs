@@ -1,8 +1,6 @@
 //! Invalid and unusual `climate_pca` specs and input files.
 
-use super::files::{
-    CHAR, DOUBLE, FLOAT, GRID, SHORT, Variable, field, latitudes, masked, netcdf, north, npy, variable,
-};
+use super::files::{field, latitudes, masked, npy};
 use super::{Cases, with};
 use forge_event::Digest;
 use serde_json::{Value, json};
@@ -21,13 +19,7 @@ pub fn add(cases: &mut Cases) {
     specs(cases, &good);
     arrays(cases, &good);
     numbers(cases, &good);
-    let file = netcdf(false, GRID, 0, &[north(), variable(&[0, 1, 2], FLOAT)]);
-    let mut good = with(&with(&good, "/layout", json!("netcdf")), "/var", json!("t"));
-    good["lat"] = json!("from_file");
-    good["mask"] = json!("fill");
-    good["members"] = json!([cases.keep(&file)]);
-    files(cases, &good, &file);
-    variables(cases, &good);
+    signatures(cases, &with(&good, "/layout", json!("netcdf")));
 }
 
 fn specs(cases: &mut Cases, good: &Value) {
@@ -135,70 +127,11 @@ fn numbers(cases: &mut Cases, good: &Value) {
     cases.of(KIND, good).spec(what, each, "/modes", "out_of_range");
 }
 
-fn files(cases: &mut Cases, good: &Value, whole: &[u8]) {
-    let rows = [
-        ("CDF-5 without a header", b"CDF\x05\0\0\0\0".to_vec(), "netcdf_truncated"),
-        ("not NetCDF", b"GRIB".to_vec(), "not_netcdf"),
-        ("not NetCDF", b"CD".to_vec(), "not_netcdf"),
-        ("not NetCDF", npy(&[8, 4, 5], &field(8, 4, 5, 1)), "not_netcdf"),
-        ("truncated header", whole[..100].to_vec(), "netcdf_truncated"),
-        ("truncated data", whole[..whole.len() - 9].to_vec(), "netcdf_truncated"),
-    ];
-    for (what, bytes, code) in rows {
+fn signatures(cases: &mut Cases, good: &Value) {
+    for bytes in [b"GRIB and so on".to_vec(), b"CD".to_vec(), npy(&[8, 4, 5], &field(8, 4, 5, 1))] {
         let member = cases.keep(&bytes);
-        cases.of(KIND, good).fields(what, [("/members", json!([member]), "/0", code)]);
+        cases.of(KIND, good).fields("not NetCDF", [("/members", json!([member]), "/0", "not_netcdf")]);
     }
-    let south = Variable::new("lat", &[1], FLOAT, vec![-60.0, -20.0, 20.0, 60.0]).text("units", "degrees_north");
-    let south = cases.keep(&netcdf(false, GRID, 0, &[south, variable(&[0, 1, 2], FLOAT)]));
-    let both = json!([good["members"][0], south]);
-    cases.of(KIND, good).fields("latitudes that differ", [("/members", both, "/1", "lat_differs")]);
-    let exact = Variable::new("latitude", &[1], DOUBLE, latitudes(4));
-    let exact = cases.keep(&netcdf(false, GRID, 0, &[exact, variable(&[0, 1, 2], FLOAT)]));
-    let both = json!([good["members"][0], exact]);
-    cases.of(KIND, good).accepted("latitudes that differ only in precision", "/members", both);
-}
-
-fn variables(cases: &mut Cases, good: &Value) {
-    let other = Variable::new("tt", &[0, 1, 2], FLOAT, field(8, 4, 5, 1));
-    let infinite = variable(&[0, 1, 2], SHORT).number("scale_factor", DOUBLE, f64::INFINITY);
-    let beyond = Variable::new("lat", &[1], FLOAT, vec![0.0, 30.0, 60.0, 95.0]).text("units", "degrees_north");
-    let words = variable(&[0, 1, 2], SHORT).text("scale_factor", "0.01");
-    let rows = [
-        ("unknown variable", vec![north(), other], "/var", "unknown_variable"),
-        ("unknown variable", vec![north()], "/var", "unknown_variable"),
-        ("wrong rank", vec![north(), variable(&[0, 3], FLOAT)], "/members/0", "wrong_rank"),
-        ("wrong rank", vec![north(), variable(&[], FLOAT)], "/members/0", "wrong_rank"),
-        ("a single map", vec![north(), variable(&[1, 2], FLOAT)], "/members", "too_few_samples"),
-        ("wrong rank", vec![north(), variable(&[0, 1, 2, 1, 2], FLOAT)], "/members/0", "wrong_rank"),
-        ("character variable", vec![north(), variable(&[0, 1, 2], CHAR)], "/members/0", "not_numeric"),
-        ("no latitudes", vec![variable(&[0, 1, 2], FLOAT)], "/lat", "no_latitude"),
-        ("non-numeric scale_factor", vec![north(), words], "/members/0", "bad_packing"),
-        ("infinite scale_factor", vec![north(), infinite], "/members/0", "bad_packing"),
-        ("invalid latitudes", vec![beyond, variable(&[0, 1, 2], FLOAT)], "/lat", "lat_out_of_range"),
-    ];
-    for (what, variables, at, code) in rows {
-        let member = cases.keep(&netcdf(false, GRID, 0, &variables));
-        cases.of(KIND, good).spec(what, with(good, "/members", json!([member])), at, code);
-    }
-    let loose = variable(&[0, 1, 2], SHORT).number("valid_min", DOUBLE, -0.5);
-    let member = cases.keep(&netcdf(false, GRID, 0, &[north(), loose]));
-    cases.of(KIND, good).accepted("unrepresentable valid_min", "/members", json!([member]));
-    let strict = with(good, "/strict", json!(true));
-    let what = "unrepresentable valid_min, in a strict job";
-    cases.of(KIND, &strict).fields(what, [("/members", json!([member]), "", "strict_warning")]);
-    let two = [variable(&[0, 1, 2], FLOAT), Variable::new("ice", &[0, 1, 2], FLOAT, field(8, 4, 5, 1))];
-    let spec = json!({"members": [cases.keep(&netcdf(false, GRID, 0, &two))]});
-    cases.of(KIND, good).spec("several fields", spec, "/var", "unknown_variable");
-    let ensemble = netcdf(false, &[("time", 8), ("member", 4), ("x", 5)], 0, &two[..1]);
-    let spec = json!({"members": [cases.keep(&ensemble)]});
-    cases.of(KIND, &spec).accepted("an ensemble in one file", "/center", json!("member"));
-    let forecasts = netcdf(false, &[("time", 8), ("date", 4), ("x", 5)], 0, &two[..1]);
-    let spec = json!({"members": [cases.keep(&forecasts)]});
-    cases.of(KIND, good).spec("two time axes", spec, "/members/0", "wrong_rank");
-    let mut values = field(8, 4, 5, 1);
-    values.iter_mut().skip(3).step_by(20).for_each(|x| *x = 1e20);
-    let filled = Variable::new("t", &[0, 1, 2], FLOAT, values).number("missing_value", DOUBLE, 1e20);
-    let member = cases.keep(&netcdf(false, GRID, 0, &[north(), filled]));
-    let filled = with(good, "/members", json!([member]));
-    cases.of(KIND, &filled).accepted("missing_value alone, without _FillValue", "/mask", json!("fill"));
+    let member = cases.keep(b"CDF\x05\0\0\0\0");
+    cases.of(KIND, good).accepted("only agents parse NetCDF", "/members", json!([member]));
 }

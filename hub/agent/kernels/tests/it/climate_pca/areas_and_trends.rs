@@ -3,13 +3,9 @@
 use super::files::{DOUBLE, FLOAT, Variable, field, latitudes, masked, netcdf, npy};
 use super::oracle::{check, committed};
 use super::{bench, outcome, spec_of};
-use forge_adapters::climate_pca::source::{Format, PlainFile};
-use forge_adapters::climate_pca::{ClimatePca, cf};
-use forge_conformance::{MemoryBlobs, TestJob};
+use forge_adapters::climate_pca::ClimatePca;
+use forge_conformance::MemoryBlobs;
 use forge_contract::adapter::Adapter;
-use forge_kernels::blas::SimdGemm;
-use forge_kernels::climate_pca::run_with;
-use forge_kernels::host::Host;
 use serde_json::{Value, json};
 
 fn areas() -> Vec<f64> {
@@ -79,23 +75,7 @@ fn areas_are_matched_by_their_coordinates() {
 }
 
 #[test]
-fn areas_in_netcdf4_go_through_the_agents_reader() {
-    let blobs = MemoryBlobs::default();
-    let run = &|payload: &[u8], host: &mut dyn Host| {
-        run_with(payload, host, &SimdGemm::default(), &mut |_, selection, _, _| {
-            let blobs = &MemoryBlobs::default();
-            let blob = &blobs.keep(&rearranged(-180.0));
-            let (header, source) = cf::open(blobs, blob, Format::Classic, selection).expect("a valid file");
-            let slab = source.read(&PlainFile { blobs, blob, header: &header }, 0..1)?;
-            Ok((source, slab))
-        })
-    };
-    let of = |file: &[u8]| TestJob { run, ..bench(&blobs, with_areas(&blobs, file), &[None]) }.job(None, false);
-    assert_eq!(of(b"\x89HDF\r\n\x1a\n").expect("it succeeds"), of(&rearranged(-180.0)).expect("it succeeds"));
-}
-
-#[test]
-fn unusable_areas_and_trends_are_rejected_at_submission() {
+fn unusable_areas_and_trends_are_rejected() {
     let blobs = MemoryBlobs::default();
     let with = |more: Value| spec_of(&blobs, &[member(0, 12), member(1, 1)], more);
     for (spec, cause) in [
@@ -110,8 +90,11 @@ fn unusable_areas_and_trends_are_rejected_at_submission() {
         (with(json!({"detrend": true, "center": "member"})), "file 1: a trend requires"),
         (spec_of(&blobs, &[member(0, 2)], json!({"detrend": true})), "leave no anomalies"),
     ] {
-        let faults = ClimatePca.check_spec(&spec, None).and_then(|spec| ClimatePca.check_inputs(&spec.spec, &blobs));
-        assert!(faults.is_err() && format!("{faults:?}").contains(cause), "{cause}: {faults:?}");
+        let detail = match ClimatePca.check_spec(&spec, None) {
+            Ok(_) => outcome(&blobs, spec).expect_err(cause).1,
+            Err(faults) => faults[0].detail.clone(),
+        };
+        assert!(detail.contains(cause), "{cause}: {detail}");
     }
 }
 

@@ -40,7 +40,7 @@ fn values_agree_with_netcdf4_python() {
         let wanted = numbers(&row["stored"]);
         let attributes = row["attributes"].as_object().expect("attributes").iter();
         let attributes = attributes.map(|(name, value)| (name.clone(), text([&value[0], &value[1]]))).collect();
-        let variable = Variable { name: "t".into(), dimensions: vec![0], kind: Some(kind), begin: 0, attributes };
+        let variable = Variable { name: "t".into(), dimensions: vec![0], kind: Some(kind), attributes };
         let (decoding, warnings) = Decoding::of(&variable).expect("valid attributes");
         // If a variable's valid range is empty, we ignore it with a warning, whereas netCDF4-python masks every value.
         // The values cannot be compared in that case.
@@ -60,7 +60,7 @@ fn values_agree_with_netcdf4_python() {
 #[test]
 fn an_empty_valid_range_is_ignored_with_a_warning() {
     let attributes = vec![("valid_range".into(), AttributeValue::Numbers(Number::BigF64, vec![1e20, -1e20]))];
-    let variable = Variable { name: "t".into(), dimensions: vec![0], kind: Some(Number::BigF64), begin: 0, attributes };
+    let variable = Variable { name: "t".into(), dimensions: vec![0], kind: Some(Number::BigF64), attributes };
     let (decoding, warnings) = Decoding::of(&variable).expect("valid attributes");
     assert_eq!(decoding.valid, None);
     assert_eq!(warnings, ["ignored the valid range of `t`, whose minimum exceeds its maximum"]);

@@ -1,6 +1,6 @@
-//! Error messages for invalid inputs and corrupt files.
+//! Errors at submission.
 
-use super::files::{DOUBLE, FLOAT, GRID, SHORT, Variable, field, latitudes, netcdf, north, npy, variable};
+use super::files::{FLOAT, GRID, field, latitudes, netcdf, north, npy, variable};
 use forge_adapters::climate_pca::ClimatePca;
 use forge_conformance::MemoryBlobs;
 use forge_contract::adapter::{Adapter, SpecFault};
@@ -95,30 +95,8 @@ fn faults_come_with_advice() {
     assert_eq!(near, "did you mean `cos_lat`?");
     let fix = expect(netcdf_member(b"GRIB and so on"), "/spec/members/0", FailureCode::NotNetcdf);
     assert!(fix.contains("cdo -f nc4 copy"), "{fix}");
-    let with = |variables: &[Variable]| netcdf_member(&netcdf(false, GRID, 0, variables));
-    let other = Variable::new("tt", &[0, 1, 2], FLOAT, field(8, 4, 5, 1));
-    assert_eq!(expect(with(&[north(), other]), "/spec/var", FailureCode::UnknownVariable), "did you mean `var=tt`?");
-    assert_eq!(expect(with(&[north()]), "/spec/var", FailureCode::UnknownVariable), "available variables: lat");
     let few = member(&npy(&[3, 4, 5], &field(3, 4, 5, 1)), json!({}));
     assert_eq!(expect(few, "/spec/modes", FailureCode::OutOfRange), "set `modes=2`");
-}
-
-#[test]
-fn mismatched_longitudes_are_rejected() {
-    let blobs = MemoryBlobs::default();
-    let from = |west: f64| {
-        let longitudes = Variable::new("lon", &[2], DOUBLE, (0..5).map(|i| west + f64::from(i)).collect::<Vec<f64>>());
-        let file = netcdf(false, GRID, 0, &[north(), variable(&[0, 1, 2], FLOAT), longitudes]);
-        blobs.keep(&file).to_string()
-    };
-    let mut spec = good(&blobs);
-    for (key, value) in serde_json::from_str::<Value>(NETCDF).expect("JSON").as_object().expect("fields") {
-        spec[key] = value.clone();
-    }
-    spec["members"] = json!([from(0.0), from(0.0)]);
-    assert!(faults(&blobs, &spec).is_ok());
-    spec["members"] = json!([from(0.0), from(-180.0)]);
-    expect(first(&blobs, &spec), "/spec/members/1", FailureCode::LonDiffers);
 }
 
 #[test]
@@ -138,34 +116,4 @@ fn inputs_at_the_limits_are_accepted() {
     let mut spec = good(&blobs);
     spec["members"] = json!([blobs.keep(&npy(&[8, 4, 5], &values)).to_string()]);
     assert!(faults(&blobs, &spec).is_ok());
-}
-
-#[test]
-fn truncated_files_are_rejected() {
-    let records: &[(&str, usize)] = &[("time", 0), ("lat", 4), ("lon", 5)];
-    for (dimensions, count) in [(GRID, 0), (records, 8)] {
-        let file = netcdf(count > 0, dimensions, count, &[north(), variable(&[0, 1, 2], DOUBLE)]);
-        for cut in (4..file.len()).step_by(3) {
-            expect(netcdf_member(&file[..cut]), "/spec/members/0", FailureCode::NetcdfTruncated);
-        }
-    }
-}
-
-#[test]
-fn random_headers_never_panic() {
-    let file = netcdf(false, GRID, 0, &[north(), variable(&[0, 1, 2], SHORT).number("scale_factor", DOUBLE, 2.0)]);
-    let header = file.len() - 320;
-    let blobs = MemoryBlobs::default();
-    let mut spec = good(&blobs);
-    for (key, value) in serde_json::from_str::<Value>(NETCDF).expect("JSON").as_object().expect("fields") {
-        spec[key] = value.clone();
-    }
-    for at in 0..header {
-        for byte in [0, 1, 0x7f, 0xff] {
-            let mut noisy = file.clone();
-            noisy[at] = byte;
-            spec["members"] = json!([blobs.keep(&noisy).to_string()]);
-            let _ = faults(&blobs, &spec);
-        }
-    }
 }

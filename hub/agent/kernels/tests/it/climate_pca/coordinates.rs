@@ -2,12 +2,8 @@
 
 use super::files::{CHAR, DOUBLE, INT, Variable, field, latitudes, netcdf};
 use super::oracle::{check, committed};
-use super::{bench, outcome, spec_of};
-use forge_adapters::climate_pca::ClimatePca;
-use forge_adapters::climate_pca::netcdf::Header;
-use forge_adapters::climate_pca::source::{Dataset, PlainFile};
+use super::{bench, netcdf_output, outcome, spec_of};
 use forge_conformance::MemoryBlobs;
-use forge_contract::adapter::Adapter;
 use forge_event::FailureCode;
 use serde_json::{Value, json};
 
@@ -57,15 +53,10 @@ fn ensemble(order: [usize; 4], has_records: bool, mut variables: Vec<Variable>) 
     netcdf(false, &dimensions, records, &variables)
 }
 
-/// Returns the error of a job, whether at submission or later.
+/// Returns the error of a job.
 fn refusal(files: &[Vec<u8>], more: Value) -> (FailureCode, String) {
     let blobs = MemoryBlobs::default();
-    let spec = spec_of(&blobs, files, more);
-    let checked = ClimatePca.check_spec(&spec, None).expect("valid spec");
-    match ClimatePca.check_inputs(&checked.spec, &blobs) {
-        Ok(()) => outcome(&blobs, spec).expect_err("the job is refused"),
-        Err(faults) => (faults[0].code, faults[0].detail.clone()),
-    }
+    outcome(&blobs, spec_of(&blobs, files, more)).expect_err("the job is refused")
 }
 
 #[test]
@@ -117,11 +108,10 @@ fn samples_have_the_labels_of_their_members_or_none() {
     let labels = |files: &[Vec<u8>]| {
         let blobs = MemoryBlobs::default();
         let document = outcome(&blobs, spec_of(&blobs, files, json!({}))).expect("the job succeeds");
-        let blob = document["netcdf"]["digest"].as_str().and_then(|digest| digest.parse().ok()).expect("a digest");
-        let header = Header::read(&blobs, &blob).expect("a NetCDF file");
-        let variable = header.variables.iter().find(|variable| variable.name.starts_with("member"))?;
-        let bytes = PlainFile { blobs: &blobs, blob: &blob, header: &header }.read(variable, &[]).expect("its values");
-        Some(Vec::from_iter(bytes.as_chunks().0.iter().map(|bytes| f64::from(i32::from_be_bytes(*bytes)))))
+        let file = netcdf_output(&blobs, &document);
+        let variable =
+            file.variables().expect("variables").iter().find(|variable| variable.name.starts_with("member"))?;
+        Some(Vec::from_iter(file.read_variable::<i32>(&variable.name).expect("its values").into_iter().map(f64::from)))
     };
     let labelled = ensemble([1, 2, 3, 0], false, vec![Variable::new("member", &[0], INT, LABELS.into())]);
     assert_eq!(labels(&[labelled]), Some(LABELS.map(|label| [label; STEPS]).concat()));

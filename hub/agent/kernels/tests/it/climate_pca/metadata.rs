@@ -2,12 +2,11 @@
 
 use super::files::{DOUBLE, FLOAT, GRID, Variable, field, latitudes, masked, netcdf, north, npy, variable};
 use super::oracle::{check, committed};
-use super::{outcome, spec_of};
+use super::{netcdf_output, outcome, spec_of};
 use forge_adapters::climate_pca::ClimatePca;
-use forge_adapters::climate_pca::netcdf::Header;
-use forge_adapters::climate_pca::source::{Dataset, PlainFile};
 use forge_conformance::MemoryBlobs;
 use forge_contract::adapter::Adapter;
+use netcdf_reader::NcAttrValue;
 use serde_json::{Value, json};
 use std::ops::Range;
 
@@ -168,13 +167,15 @@ fn the_netcdf_output_has_the_arrays_and_the_coordinates() {
     let blobs = MemoryBlobs::default();
     let file = Part { axes: [0, 2, 1], ..part(3..24) }.file();
     let document = outcome(&blobs, spec_of(&blobs, &[file], json!({}))).expect("the defaults suffice");
-    let blob = document["netcdf"]["digest"].as_str().and_then(|digest| digest.parse().ok()).expect("a digest");
-    let header = Header::read(&blobs, &blob).expect("a NetCDF file");
+    let output = netcdf_output(&blobs, &document);
     let read = |name: &str| {
-        let variable = header.variables.iter().find(|variable| variable.name == name).expect(name);
-        let bytes = PlainFile { blobs: &blobs, blob: &blob, header: &header }.read(variable, &[]).expect("its values");
-        let values: Vec<f64> = bytes.as_chunks().0.iter().map(|bytes| f64::from_be_bytes(*bytes)).collect();
-        ((header.shape(variable), values), variable.text("units"))
+        let variable = output.variable(name).expect(name);
+        let values = Vec::from_iter(output.read_variable::<f64>(name).expect("its values"));
+        let units = match variable.attribute("units").map(|units| &units.value) {
+            Some(NcAttrValue::Chars(units)) => Some(units.as_str()),
+            _ => None,
+        };
+        ((variable.shape(), values), units)
     };
     assert_eq!(format!("{:?}", read("eof").0), format!("{:?}", super::array(&blobs, &document["eofs"])));
     assert_eq!((read("eof").0.0, read("pc")), (vec![10, 9, 6], (super::array(&blobs, &document["pcs"]), Some("K"))));

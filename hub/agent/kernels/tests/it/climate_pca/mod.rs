@@ -12,17 +12,29 @@ mod files;
 mod golden;
 mod metadata;
 mod oracle;
+mod reading;
 
 use forge_adapters::climate_pca::ClimatePca;
 use forge_conformance::{MemoryBlobs, TestJob};
 use forge_event::FailureCode;
 use forge_kernels::blas::SimdGemm;
 use forge_kernels::host::{Host, Stop};
+use netcdf_reader::NcFile;
 use serde_json::{Value, json};
 
-/// Runs a shard as an agent does, but without a NetCDF-4 reader.
+/// Runs a shard as an agent does, but reads NetCDF files without a sandbox.
 pub fn run(payload: &[u8], host: &mut dyn Host) -> Result<Vec<u8>, Stop> {
-    forge_kernels::climate_pca::run_with(payload, host, &SimdGemm::default(), &mut |_, _, _, _| Err(Stop::BadPayload))
+    forge_kernels::climate_pca::run_with(payload, host, &SimdGemm::default(), &mut |input, selection, first, host| {
+        let file = tempfile::NamedTempFile::new().expect("a temporary file");
+        std::fs::write(file.path(), host.blobs().whole(&input.blob, input.bytes)?).expect("the file is writable");
+        Ok(forge_agent::runner::netcdf::extract(file.path(), selection.var.as_deref(), first)?)
+    })
+}
+
+/// Opens the NetCDF file that a result document refers to.
+pub fn netcdf_output(blobs: &MemoryBlobs, document: &Value) -> NcFile {
+    let blob = document["netcdf"]["digest"].as_str().and_then(|digest| digest.parse().ok()).expect("a digest");
+    NcFile::from_bytes(&blobs.get(&blob).expect("the file is stored")).expect("a NetCDF file")
 }
 
 /// Returns a spec with these files as members, and the fields of `more`.

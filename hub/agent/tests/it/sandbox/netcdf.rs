@@ -51,6 +51,18 @@ fn the_result_does_not_depend_on_the_file_format() {
 }
 
 #[test]
+fn all_classic_formats_are_read() {
+    let files: [&[u8]; 3] =
+        [include_bytes!("data/cdf1.nc"), include_bytes!("data/cdf2.nc"), include_bytes!("data/cdf5.nc")];
+    let blobs = MemoryBlobs::default();
+    for file in files {
+        let spec = json!({"members": [blobs.keep(file).to_string()], "modes": 1});
+        let job = TestJob { adapter: &ClimatePca, spec, groupings: Vec::new(), blobs: &blobs, run: &run };
+        job.job(None, false).expect("the job succeeds");
+    }
+}
+
+#[test]
 fn members_may_have_different_formats() {
     let files = files();
     let blobs = MemoryBlobs::default();
@@ -65,9 +77,9 @@ fn members_may_have_different_formats() {
 /// Runs the conversion of a file, within its reservation.
 fn convert(blobs: &MemoryBlobs, bytes: &[u8], var: &str) -> Result<Vec<u8>, Stop> {
     let spec = ClimatePca.check_spec(&spec(blobs, &[bytes], Some(var)), None).expect("valid spec").spec;
-    ClimatePca.check_inputs(&spec, blobs).expect("the hub does not parse NetCDF-4");
+    ClimatePca.check_inputs(&spec, blobs).expect("the hub does not parse NetCDF");
     let hints = PlanHints { shard_cells: None, cpus: 1 };
-    let plan = ClimatePca.plan(&JobProgress::new(&spec), hints, blobs).expect("the hub does not parse NetCDF-4");
+    let plan = ClimatePca.plan(&JobProgress::new(&spec), hints, blobs).expect("the hub does not parse NetCDF");
     let resources = ClimatePca.shard_resources(&spec, &plan);
     assert!((1..=512 << 20).contains(&resources.memory_bytes), "a small file should fit a small agent: {resources:?}");
     run(&ClimatePca.payload(&spec, &plan.body, 0), &mut MemoryHost::new(blobs).with_resources(resources))

@@ -1,4 +1,4 @@
-//! Presents a NetCDF-4 file as a [`Dataset`], and extracts slabs of its field.
+//! Presents a classic NetCDF or NetCDF-4 file as a [`Dataset`], and extracts slabs of its field.
 //!
 //! This runs in the sandbox: a crafted file can make `netcdf-reader` overflow its stack or allocate without end.
 
@@ -14,6 +14,7 @@ use forge_adapters::number::Number;
 use forge_contract::adapter::Fault;
 use forge_event::FailureCode;
 use hdf5_reader::{Attribute, FilterRegistry, Hdf5File};
+use netcdf_reader::classic::data::compute_record_stride;
 use netcdf_reader::nc4::attributes::is_internal_attribute;
 use netcdf_reader::{
     BlockCacheStorage, Error, NcAttrValue, NcAttribute, NcFile, NcMetadataMode, NcOpenOptions, NcSliceInfo,
@@ -26,12 +27,13 @@ use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// The scratch files that the reader reads and writes.
-pub const INPUT: &str = "in";
-pub const SOURCE: &str = "source";
-pub const SLAB: &str = "slab";
+pub(crate) const INPUT: &str = "in";
+pub(crate) const SOURCE: &str = "source";
+pub(crate) const SLAB: &str = "slab";
 /// Block size and block count of the metadata cache.
 const BLOCK_BYTES: usize = 256 * 1024;
 const BLOCKS_MAX: usize = 64;
@@ -40,77 +42,100 @@ const CHUNKS_BYTES_MAX: usize = 16 << 20;
 const CHUNKS_MAX: usize = 1 << 16;
 /// Maximum size of a decompressed chunk, and of a slab.
 const CHUNK_BYTES_MAX: usize = 256 << 20;
+/// The number of values in a slab of a classic file. If they are not adjacent, the library needs memory for each.
+const CLASSIC_SLAB_VALUES: u64 = SLAB_BYTES / 8;
 /// HDF5 filter ID of Zstandard.
 const ZSTANDARD: u16 = 32015;
 
 /// What the reader prints, as JSON: the code and detail of a failure, if any.
-pub type Answer = Result<(), (FailureCode, String)>;
+pub(crate) type Answer = Result<(), (FailureCode, String)>;
 
 /// Builds the error for a file that the library cannot read.
-pub fn unreadable(why: impl Display) -> FileFault {
+pub(crate) fn unreadable(why: impl Display) -> FileFault {
     let why: String = why.to_string().chars().filter(|c| !c.is_control()).take(300).collect();
     let fix = "if `ncdump` can read the file, rewrite it with `nccopy -d 1`";
-    FileFault::new(FailureCode::NetcdfUnreadable, format!("failed to read the NetCDF-4 file: {why}"), fix)
+    FileFault::new(FailureCode::NetcdfUnreadable, format!("failed to read the NetCDF file: {why}"), fix)
+}
+
+/// Converts an error of the library.
+fn fault(error: Error) -> FileFault {
+    match error {
+        Error::UnexpectedEof { .. } => truncated(),
+        Error::Io(error) if error.kind() == io::ErrorKind::UnexpectedEof => truncated(),
+        other => unreadable(other),
+    }
+}
+
+fn truncated() -> FileFault {
+    FileFault::new(FailureCode::NetcdfTruncated, "the NetCDF file is truncated", "upload the complete file")
 }
 
 /// Runs in the scratch directory, prints an [`Answer`] and returns the exit code.
 pub(super) fn main(variable: Option<&str>, first: u64) -> i32 {
-    let answer: Answer = extract(variable, first).map_err(|fault| (fault.code, fault.detail));
+    let answer: Answer = write_slab(variable, first).map_err(|fault| (fault.code, fault.detail));
     let answer = serde_json::to_string(&answer).expect("an answer is JSON");
     i32::from(writeln!(io::stdout(), "{answer}").is_err())
 }
 
 /// Writes the [`Source`] of a variable, and the slab that starts at sample `first`.
-fn extract(variable: Option<&str>, first: u64) -> Result<(), Fault> {
-    let to_job_fault = |fault: FileFault| job_fault(fault.at(""));
-    let file = Netcdf4::open(INPUT).map_err(|error| to_job_fault(unreadable(error)))?;
-    let mut source = cf::describe(&file, variable).map_err(job_fault)?;
-    if first == 0 {
-        source.inspect(&file).map_err(to_job_fault)?;
-    }
-    let end = first + slab_samples(&file.header, &source);
-    let slab = source.read(&file, first..end).map_err(to_job_fault)?;
+fn write_slab(variable: Option<&str>, first: u64) -> Result<(), Fault> {
+    let (source, slab) = extract(Path::new(INPUT), variable, first)?;
     let written = fs::write(SOURCE, encode(&source)).and_then(|()| fs::write(SLAB, slab));
     written.map_err(|error| disk::fault(FailureCode::ScratchUnwritable, "the scratch directory", &error))
 }
 
+/// Returns the description of a variable, and the slab that starts at sample `first`. Outside the sandbox, call this
+/// only for a trusted file.
+///
+/// # Errors
+/// If the file is unreadable, or the variable is not a field.
+pub fn extract(path: &Path, variable: Option<&str>, first: u64) -> Result<(Source, Vec<u8>), Fault> {
+    let to_job_fault = |fault: FileFault| job_fault(fault.at(""));
+    let file = Netcdf::open(path).map_err(fault).map_err(to_job_fault)?;
+    let mut source = cf::describe(&file, variable).map_err(job_fault)?;
+    if first == 0 {
+        source.inspect(&file).map_err(to_job_fault)?;
+    }
+    let end = first + slab_samples(&file, &source);
+    let slab = source.read(&file, first..end).map_err(to_job_fault)?;
+    Ok((source, slab))
+}
+
 /// Returns the number of samples per slab: if possible a multiple of the chunks, so that each is decompressed once.
-fn slab_samples(header: &Header, source: &Source) -> u64 {
+fn slab_samples(file: &Netcdf, source: &Source) -> u64 {
+    if file.is_classic() {
+        return (CLASSIC_SLAB_VALUES / source.sample_values()).max(1);
+    }
     let [usual_samples, samples_max] =
-        [SLAB_BYTES, hdf5_slab_bytes_max(header.file_bytes)].map(|bytes| (bytes / source.sample_bytes()).max(1));
+        [SLAB_BYTES, hdf5_slab_bytes_max(file.bytes)].map(|bytes| (bytes / source.sample_bytes()).max(1));
     if source.contents.steps() <= usual_samples {
         return usual_samples;
     }
     let read_chunk_samples = || {
-        let field = &header.variables[source.variable];
+        let field = &file.header.variables[source.variable];
         let time_axis = field.dimensions.iter().position(|dimension| Some(*dimension) == source.axes.time)?;
-        let chunks = Hdf5File::open(INPUT).ok()?.dataset(&field.name).ok()?.chunks()?;
+        let chunks = Hdf5File::open(&file.path).ok()?.dataset(&field.name).ok()?.chunks()?;
         Some(u64::from(*chunks.get(time_axis)?))
     };
     let chunk_samples = read_chunk_samples().unwrap_or(1).clamp(1, samples_max);
     (usual_samples / chunk_samples).max(1) * chunk_samples
 }
 
-struct Netcdf4 {
+struct Netcdf {
     file: NcFile,
+    path: PathBuf,
+    bytes: u64,
     /// The variables of all groups, named by their paths.
     header: Header,
 }
 
-impl Netcdf4 {
+impl Netcdf {
     /// Opens a file, and flattens the dimensions, variables and attributes of all its groups into one header.
-    fn open(input: &str) -> Result<Netcdf4, Error> {
+    fn open(input: &Path) -> Result<Netcdf, Error> {
         let (file, is_lossy) = open(input)?;
         // Lenient parsing drops the attributes that NetCDF has no type for, so those are looked up in the HDF5 file.
         let hdf5 = if is_lossy { Some(Hdf5File::open(input)?) } else { None };
-        let file_bytes = fs::metadata(input)?.len();
-        let mut header = Header {
-            dimensions: Vec::new(),
-            variables: Vec::new(),
-            attributes: Vec::new(),
-            record_bytes: 0,
-            file_bytes,
-        };
+        let mut header = Header::default();
         let mut dimension_indices = BTreeMap::new();
         let mut groups = vec![(String::new(), file.root_group()?)];
         while let Some((prefix, group)) = groups.pop() {
@@ -141,14 +166,31 @@ impl Netcdf4 {
                 let dataset = hdf5.as_ref().and_then(|hdf5| hdf5.dataset(&name).ok());
                 let hdf5_attributes = dataset.map(|dataset| dataset.attributes()).unwrap_or_default();
                 let attributes = attributes(variable.attributes(), &hdf5_attributes, "");
-                header.variables.push(Variable { name, dimensions, kind, begin: 0, attributes });
+                header.variables.push(Variable { name, dimensions, kind, attributes });
             }
         }
-        Ok(Netcdf4 { file, header })
+        Ok(Netcdf { file, path: input.into(), bytes: fs::metadata(input)?.len(), header })
+    }
+
+    fn is_classic(&self) -> bool {
+        self.file.as_classic().is_some()
+    }
+
+    /// Returns the bytes of a character array in a classic file. The library would replace those that are not UTF-8.
+    fn characters(&self, name: &str) -> Result<Vec<u8>, Error> {
+        let variable = self.file.variable(name)?;
+        let mut bytes = vec![0; variable.shape().iter().product::<u64>() as usize];
+        let record_bytes = if variable.is_record_var { variable.record_size as usize } else { bytes.len() };
+        let stride = compute_record_stride(self.file.variables()?)?;
+        let file = File::open(&self.path)?;
+        for (index, record) in bytes.chunks_mut(record_bytes).enumerate() {
+            file.read_exact_at(record, variable.data_offset + index as u64 * stride)?;
+        }
+        Ok(bytes)
     }
 }
 
-impl Dataset for Netcdf4 {
+impl Dataset for Netcdf {
     fn header(&self) -> &Header {
         &self.header
     }
@@ -171,7 +213,7 @@ impl Dataset for Netcdf4 {
                 } else {
                     self.file.read_variable_slice::<$number>(path, &slice)
                 };
-                let values = values.map_err(unreadable)?;
+                let values = values.map_err(fault)?;
                 if values.len() as u64 != shape.iter().product::<u64>() || !values.is_standard_layout() {
                     return Err(unreadable("a variable does not have the shape of its dimensions"));
                 }
@@ -193,14 +235,45 @@ impl Dataset for Netcdf4 {
         }
     }
 
-    fn read_text(&self, variable: &Variable, _width: usize) -> Result<String, FileFault> {
-        Ok(self.file.read_variable_as_strings(&variable.name).map_err(unreadable)?.join("\0"))
+    fn read_text(&self, variable: &Variable, width: usize) -> Result<String, FileFault> {
+        let strings = if self.is_classic() {
+            self.characters(&variable.name).map_err(fault)?.chunks(width).map(decode_text).collect()
+        } else {
+            self.file.read_variable_as_strings(&variable.name).map_err(fault)?
+        };
+        Ok(strings.join("\0"))
     }
+}
+
+/// Decodes a string that is padded with NUL. Text that is not UTF-8 is read as Latin-1, which keeps every byte.
+fn decode_text(padded: &[u8]) -> String {
+    let bytes = padded.split(|byte| *byte == 0).next().unwrap_or_default();
+    match str::from_utf8(bytes) {
+        Ok(text) => text.into(),
+        Err(_) => bytes.iter().copied().map(char::from).collect(),
+    }
+}
+
+/// Maps a classic file into memory. Read in ranges, the library rejects most headers of more than 64 KiB.
+fn open_classic(input: &Path) -> Result<NcFile, Error> {
+    let file = NcFile::open(input)?;
+    for variable in file.variables()? {
+        // The library would read the wrong bytes.
+        if variable.dimensions().iter().skip(1).any(|dimension| dimension.is_unlimited) {
+            return Err(Error::InvalidData("the record dimension must be a variable's first dimension".into()));
+        }
+    }
+    Ok(file)
 }
 
 /// Opens a file, falling back to lenient parsing for HDF5 files that are not strictly NetCDF-4. Also returns whether
 /// it has fallen back.
-fn open(input: &str) -> Result<(NcFile, bool), Error> {
+fn open(input: &Path) -> Result<(NcFile, bool), Error> {
+    let mut signature = [0; 3];
+    File::open(input)?.read_exact(&mut signature)?;
+    if signature == *b"CDF" {
+        return Ok((open_classic(input)?, false));
+    }
     let open = |metadata_mode| -> Result<NcFile, Error> {
         let source = File::open(input)?;
         let ranges = RangeRequestStorage::new(source.metadata()?.len(), move |first, count| {
