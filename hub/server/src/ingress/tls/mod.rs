@@ -187,7 +187,7 @@ impl RestCa {
 
 /// Parses one or more certificates.
 fn certificates(pem: &str, what: &'static str) -> Result<Vec<Certificate>, TlsError> {
-    let parsed = CertificateDer::pem_slice_iter(pem.as_bytes()).map(|der| Certificate::parse(der.ok()?));
+    let parsed = CertificateDer::pem_slice_iter(pem.as_bytes()).map(|der| Certificate::parse(der.ok()?).ok());
     parsed.collect::<Option<Vec<_>>>().filter(|all| !all.is_empty()).ok_or(TlsError::Malformed(what))
 }
 
