@@ -11,7 +11,7 @@ step_install() {
     mkdir "$scratch/hosts"
     cp -r "$here"/{expect.sh,guest.sh,probe.py} "$here/../../hub/python/forge_hub" "$scratch/hosts"
     "$("$here/../python" "$here/../../hub/python/requirements-test.txt")" -m pip install --quiet --no-compile \
-        --target "$scratch/hosts" --python-version 3.13 --only-binary :all: blake3 cloudpickle packaging tqdm urllib3 &&
+        --target "$scratch/hosts" --python-version 3.13 --only-binary :all: blake3 cloudpickle packaging pathspec tqdm urllib3 &&
         mv "$(FORGE=${OLD_FORGE:-$FORGE} vm deb)" "$scratch/hosts" && vm put "$scratch/hosts" /opt && as root install_package
 }
 step_packaged() { as root packaged; }

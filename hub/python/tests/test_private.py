@@ -82,8 +82,8 @@ def test_folder_leaves_out_private_files_unless_they_are_named(lab, way):
 @pytest.mark.parametrize("way", WAYS)
 def test_forgeignore_agrees_with_git(lab, way):
     names = ["a.pem", "public.pem", "top", "build/a", "x/build", "deep", "all/a", "all/kept", "#b", "v1a", "v7a", "cc"]
-    create(f"{folder}/{name}" for folder in ("work", "work/sub") for name in [*names, "c*"])
-    Path(".forgeignore").write_text(IGNORED)
+    create(f"{folder}/{name}" for folder in ("work", "work/sub") for name in [*names, "c*", "{cc,x}", "x/a.pem"])
+    Path(".forgeignore").write_text(IGNORED + "{cc,x}\n!x/")
     Path("work/sub/.forgeignore").write_text("!a.pem\n/cc")
     expected = lab.sh("git init -q; git ls-files --others --exclude-per-directory=.forgeignore work")
     assert send(lab, way, "work")[0] == set(expected.split())
@@ -92,7 +92,7 @@ def test_forgeignore_agrees_with_git(lab, way):
 @pytest.mark.parametrize("way", ["cli", "python"])
 def test_wildcard_names_nothing(lab, way):
     create(["work/a/data", "work/a/id_rsa", "work/a/.env", "work/old/data"])
-    Path(".forgeignore").write_text("work\nold")
+    Path(".forgeignore").write_text("work\n./work/old")
     found, said = send(lab, way, "work/*/*", "work/*/.env")
     assert found == {"work/a/data", "work/a/.env"} and not said
 

@@ -1,7 +1,9 @@
 //! Decides what an input folder or a wildcard leaves out. The Python client has the same rule in `_private.py`.
 
-use forge_adapters::command::{Pattern, check_path};
+use forge_adapters::command::check_path;
 use forge_api::private::{holds_credentials, is_version_control};
+use ignore::Match;
+use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use rustix::fs::{Access, access};
 use std::collections::HashMap;
 use std::path::{Component, Path, PathBuf};
@@ -42,7 +44,7 @@ impl Reason {
 #[derive(Default)]
 pub struct InputFilter {
     /// The rules in the `.forgeignore` of each folder that has been looked at.
-    rules: HashMap<PathBuf, Vec<Rule>>,
+    rules: HashMap<PathBuf, Gitignore>,
 }
 
 impl InputFilter {
@@ -84,18 +86,20 @@ impl InputFilter {
         if let Some(reason) = well_known(path) {
             return Ok(Some(reason));
         }
-        let names = Vec::from_iter(path.iter().map(|name| name.to_str().unwrap_or_default()));
+        let is_folder = path.is_dir();
         // As in Git, the ignore file that is closest to the path takes precedence, and within one file the last
         // matching rule.
-        for (depth, folder) in path.ancestors().enumerate().skip(1) {
+        for folder in path.ancestors().skip(1) {
             if !self.rules.contains_key(folder) {
-                self.rules.insert(folder.into(), read_rules(&folder.join(IGNORE_FILE))?);
+                let file = folder.join(IGNORE_FILE);
+                let rules = read_rules(&file).map_err(|error| format!("cannot read {}: {error}", file.display()))?;
+                self.rules.insert(folder.into(), rules);
             }
-            let relative_names = &names[names.len() - depth..];
-            let applies =
-                |rule: &&Rule| matches(&rule.parts, relative_names) && (!rule.is_for_folders || path.is_dir());
-            if let Some(rule) = self.rules[folder].iter().rfind(applies) {
-                return Ok(if rule.is_negated { None } else { Some(Reason::Ignored) });
+            let relative = path.strip_prefix(folder).expect("the folder is an ancestor");
+            match self.rules[folder].matched(relative, is_folder) {
+                Match::Ignore(_) => return Ok(Some(Reason::Ignored)),
+                Match::Whitelist(_) => return Ok(None),
+                Match::None => {}
             }
         }
         Ok(None)
@@ -163,51 +167,19 @@ pub fn absolute(path: &Path) -> PathBuf {
     absolute
 }
 
-/// A line of a `.forgeignore`. Source: gitignore(5).
-struct Rule {
-    /// One pattern for each component of a path.
-    parts: Vec<Pattern>,
-    is_negated: bool,
-    is_for_folders: bool,
-}
-
-impl Rule {
-    /// Parses a line of an ignore file, in the syntax of `.gitignore`.
-    fn parse(line: &str) -> Rule {
-        let text = line.strip_prefix('!').unwrap_or(line).trim_end_matches('/');
-        // A pattern without a slash matches at any depth. `folder/**` matches the contents, but not the folder itself.
-        let anywhere = if text.contains('/') { "" } else { "**/" };
-        let contents = if text.ends_with("/**") { "/*" } else { "" };
-        let glob = format!("{anywhere}{}{contents}", unescape(&text.trim_start_matches('/').replace("[^", "[!")));
-        Rule {
-            parts: glob.split('/').filter(|part| *part != ".").map(Pattern::new).collect(),
-            is_negated: line.starts_with('!'),
-            is_for_folders: line.ends_with('/'),
-        }
+/// Parses an ignore file. A missing file has no rules.
+fn read_rules(file: &Path) -> Result<Gitignore, ignore::Error> {
+    if !file.exists() {
+        return Ok(Gitignore::empty());
     }
-}
-
-/// Removes backslashes, and puts the wildcards that they escape into brackets.
-fn unescape(text: &str) -> String {
-    text.replace(r"\[", "[[]").replace(r"\*", "[*]").replace(r"\?", "[?]").replace('\\', "")
-}
-
-/// Parses an ignore file, skipping a byte order mark, blank lines and comments. A missing file has no rules.
-fn read_rules(file: &Path) -> Result<Vec<Rule>, String> {
-    let text = match std::fs::read_to_string(file) {
-        Ok(text) => text,
-        Err(_) if !file.exists() => return Ok(Vec::new()),
-        Err(error) => return Err(format!("cannot read {}: {error}", file.display())),
-    };
-    let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim_end);
-    Ok(lines.filter(|line| !line.is_empty() && !line.starts_with('#')).map(Rule::parse).collect())
-}
-
-/// Returns whether the components of a path match those of a rule, in which `**` stands for any number of them.
-fn matches(parts: &[Pattern], names: &[&str]) -> bool {
-    match parts {
-        [] => names.is_empty(),
-        [part, rest @ ..] if part.as_str() == "**" => (0..=names.len()).any(|skipped| matches(rest, &names[skipped..])),
-        [part, rest @ ..] => names.first().is_some_and(|name| part.matches(name)) && matches(rest, &names[1..]),
+    let mut rules = GitignoreBuilder::new(".");
+    for line in std::fs::read_to_string(file)?.trim_start_matches('\u{feff}').lines() {
+        // In Git, `./data` matches nothing. Here, that would upload what the user meant to keep.
+        let line =
+            if line.starts_with("./") || line.starts_with("!./") { line.replacen("./", "/", 1) } else { line.into() };
+        // Unlike Git, the library expands braces unless they are escaped.
+        let literal = line.replace(r"\{", "{").replace(r"\}", "}").replace('{', r"\{").replace('}', r"\}");
+        rules.add_line(None, &literal)?;
     }
+    rules.build()
 }

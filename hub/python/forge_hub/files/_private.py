@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import fnmatch
 import os
 import re
-from collections.abc import Sequence
 from pathlib import Path, PurePath
 from typing import NamedTuple
+
+from pathspec.patterns.gitignore.spec import GitIgnoreSpecPattern
 
 from ..errors import InvalidRequestError
 
@@ -67,7 +67,7 @@ class InputFilter:
                     break
         #: The repository's unversioned ignore file, which is weaker than any `.gitignore`.
         self.exclude_file = _exclude_file(self._repository) if self._repository else None
-        #: The rules by folder and ignore file, strongest first, each with the depth of the folder that defines it.
+        #: The rules by folder and ignore file, strongest first, each with the length of its folder's path.
         self._rules: dict[tuple[Path, str], list[tuple[int, _Rule]]] = {}
 
     def admits(self, path: Path, root: Path) -> bool:
@@ -104,39 +104,37 @@ class InputFilter:
         return default
 
     def _rule_for(self, path: Path, file: str) -> _Rule | None:
-        for depth, rule in self._rules_in(path.parent, file):
-            # The name alone rules out nearly all of the 100 or more patterns in a typical `.gitignore`.
-            if rule.parts and not fnmatch.fnmatchcase(path.name, rule.parts[-1]):
-                continue
-            if matches(rule.parts, path.parts[depth:]) and (not rule.is_for_folders or path.is_dir()):
+        text = path.as_posix() + ("/" if os.path.isdir(path) else "")
+        for start, rule in self._rules_in(path.parent, file):
+            if rule.regex.search(text[start:]):
                 return rule
         return None
 
     def _rules_in(self, folder: Path, file: str) -> list[tuple[int, _Rule]]:
         if (folder, file) not in self._rules:
-            own = [(len(folder.parts), rule) for rule in reversed(_read_rules(folder / file))]
+            start = len(folder.as_posix().rstrip("/")) + 1
+            own = [(start, rule) for rule in reversed(_read_rules(folder / file))]
             if file == GIT_IGNORE_FILE and folder == self._repository and self.exclude_file:
-                own += [(len(folder.parts), rule) for rule in reversed(_read_rules(self.exclude_file))]
+                own += [(start, rule) for rule in reversed(_read_rules(self.exclude_file))]
             is_outermost = not folder.name or (file == GIT_IGNORE_FILE and folder == self._repository)
             self._rules[folder, file] = own + ([] if is_outermost else self._rules_in(folder.parent, file))
         return self._rules[folder, file]
 
 
 class _Rule(NamedTuple):
-    """A line of a `.forgeignore`, with one pattern for each component of a path. Source: gitignore(5)."""
+    """A line of an ignore file. It matches relative paths, in which that of a folder ends with a slash."""
 
-    parts: list[str]
+    regex: re.Pattern[str]
     is_negated: bool
-    is_for_folders: bool
 
 
-def _parse(line: str) -> _Rule:
-    text = line.removeprefix("!").rstrip("/")
-    anywhere = "" if "/" in text else "**/"
-    contents = "/*" if text.endswith("/**") else ""
-    unescaped = re.sub(r"\\([*?\[])", r"[\1]", text.lstrip("/").replace("[^", "[!")).replace("\\", "")
-    parts = [part for part in f"{anywhere}{unescaped}{contents}".split("/") if part != "."]
-    return _Rule(parts, line.startswith("!"), line.endswith("/"))
+def _parse(line: str) -> _Rule | None:
+    # In Git, `./data` matches nothing. Here, that would upload what the user meant to keep.
+    line = re.sub(r"^(!?)\./", r"\1/", line)
+    # The library also matches everything below a match, but an ignored folder is sent if the user names it. So the
+    # match has to reach the end of the path, for which `folder/**` has to spell out the last name.
+    regex, is_ignored = GitIgnoreSpecPattern.pattern_to_regex(re.sub(r"/\*\*(/?)\s*$", r"/**/*\1", line))
+    return _Rule(re.compile(rf"{regex}\Z", re.DOTALL), not is_ignored) if regex else None
 
 
 def _exclude_file(repository: Path) -> Path:
@@ -153,13 +151,13 @@ def _read_rules(file: Path) -> list[_Rule]:
         text = file.read_text(encoding="utf-8-sig") if os.path.exists(file) else ""
     except (OSError, UnicodeError) as error:
         raise InvalidRequestError(f"cannot read {file}: {error}", "invalid_request") from error
-    return [_parse(line) for line in map(str.rstrip, text.splitlines()) if line and not line.startswith("#")]
-
-
-def matches(parts: Sequence[str], names: Sequence[str]) -> bool:
-    """Return whether the components of a pattern match those of a path."""
-    if not parts:
-        return not names
-    if parts[0] == "**":
-        return any(matches(parts[1:], names[skipped:]) for skipped in range(len(names) + 1))
-    return bool(names) and fnmatch.fnmatchcase(names[0], parts[0]) and matches(parts[1:], names[1:])
+    rules = []
+    for line in text.splitlines():
+        try:
+            if rule := _parse(line):
+                rules.append(rule)
+        except (ValueError, re.error) as error:
+            # Git skips an invalid line in its own files.
+            if file.name == IGNORE_FILE:
+                raise InvalidRequestError(f"cannot read {file}: invalid pattern `{line}`", "invalid_request") from error
+    return rules

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import fnmatch
 import itertools
 import json
 import os
@@ -19,7 +20,7 @@ from urllib.parse import quote
 from ..errors import ConflictError, ForgeError, warn
 from ..transport._transport import Transport
 from . import _blobs
-from ._private import NAMED_MAX, is_version_control, matches
+from ._private import NAMED_MAX, is_version_control
 
 #: An entry of a task's `outputs`, with the `url` of its contents, and their `offset` in the `bundle` of all its files.
 Entry = Mapping[str, Any]
@@ -124,7 +125,7 @@ def is_declared(path: str, declared: Sequence[str]) -> bool:
 def patterns_for(path: str, declared: Sequence[str]) -> list[list[str]]:
     """Return the components of each declared output that covers a path."""
     patterns = (re.sub(r"\{\w+\}", "*", pattern).split("/") for pattern in declared)
-    return [parts for parts in patterns if matches([*parts, "**"], Path(path).parts)]
+    return [parts for parts in patterns if _matches([*parts, "**"], Path(path).parts)]
 
 
 def version_control_part(folder: Path, path: str, declared: Sequence[str]) -> str | None:
@@ -205,3 +206,12 @@ def _digests(value: Any) -> Iterator[str]:
     elif isinstance(value, (dict, list)):
         for inner in value.values() if isinstance(value, dict) else value:
             yield from _digests(inner)
+
+
+def _matches(parts: Sequence[str], names: Sequence[str]) -> bool:
+    """Return whether the components of a pattern match those of a path."""
+    if not parts:
+        return not names
+    if parts[0] == "**":
+        return any(_matches(parts[1:], names[skipped:]) for skipped in range(len(names) + 1))
+    return bool(names) and fnmatch.fnmatchcase(names[0], parts[0]) and _matches(parts[1:], names[1:])

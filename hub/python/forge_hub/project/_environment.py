@@ -42,7 +42,14 @@ EXCLUDED_MARKER = "; sys_platform == 'never'"
 
 _CODE = re.compile(r"\.(py|dylib|so(\.\d+)*)$")
 # The required dependencies of `forge_hub` itself, which is on no index. Its other imports are optional.
-_OWN_IMPORTS = ("blake3", "packaging", "tqdm", "urllib3", *(["tomli"] if sys.version_info < (3, 11) else []))
+_OWN_IMPORTS = (
+    "blake3",
+    "packaging",
+    "pathspec",
+    "tqdm",
+    "urllib3",
+    *(["tomli"] if sys.version_info < (3, 11) else []),
+)
 
 _lock = threading.RLock()
 #: Recent results, oldest first, each with what it depends on.
