@@ -187,8 +187,8 @@ pub struct BlobRecorded {
     pub is_reused: bool,
     /// Whether a client uploaded the blob only in order to submit a job. It then belongs to the jobs that use it.
     pub is_implicit: bool,
-    /// Whether the blob holds the values of a job's environment variables. Only the agents that run such a job can read
-    /// it.
+    /// Whether only the user who stored the blob, and the agents of the jobs that use it, can read it. A blob that is
+    /// also stored without this is not private, so that nobody can hide a file from colleagues who have it too.
     pub is_private: bool,
 }
 

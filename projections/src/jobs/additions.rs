@@ -43,7 +43,7 @@ pub struct AddedStage {
 pub struct AdditionSummary {
     /// The columns of the job's table, in the order in which they first appeared.
     pub parameters: Vec<Parameter>,
-    /// Whether any task has environment variables, whose values are private to one API key.
+    /// Whether any task has a private blob, such as the values of its environment variables.
     pub has_variables: bool,
     pub has_several_submitters: bool,
 }

@@ -61,6 +61,11 @@ impl Blob {
     pub fn is_visible(&self) -> bool {
         !self.is_private && (self.is_uploaded || self.is_implicit || self.finished_count > 0)
     }
+
+    /// Returns whether the blob is private, and this user's.
+    pub fn is_private_to(&self, user: Option<UserId>) -> bool {
+        self.is_private && user.is_some() && self.stored_by == user
+    }
 }
 
 /// The total size and the number of a project's blobs.
@@ -139,8 +144,8 @@ impl Blobs {
         self.get(project, digest).filter(|blob| blob.is_visible())
     }
 
-    /// Returns a blob that is visible or private. The hub's submission pipeline keeps clients from naming a private
-    /// one.
+    /// Returns a blob that is visible or private. The hub's submission pipeline keeps clients from naming a
+    /// colleague's private one.
     pub(crate) fn usable(&self, project: ProjectId, digest: &Digest) -> Option<&Blob> {
         self.get(project, digest).filter(|blob| blob.is_visible() || blob.is_private)
     }
@@ -311,7 +316,8 @@ impl Blobs {
     /// Records a blob, which its job or else the upload then holds. `is_output` declares it an output of that job.
     pub(crate) fn record(&mut self, e: &BlobRecorded, stored_by: Option<UserId>, is_output: bool, now: Now) {
         if self.get(e.project, &e.digest).is_none() {
-            let blob = Blob { bytes: e.bytes, recorded: now.index, stored_by, ..Blob::default() };
+            let blob =
+                Blob { bytes: e.bytes, recorded: now.index, stored_by, is_private: e.is_private, ..Blob::default() };
             self.known.insert((e.digest, e.project), blob);
             self.of_users.add(e.project, stored_by, e.bytes);
             self.of_project.insert((e.project, now.index), e.digest);
@@ -324,7 +330,10 @@ impl Blobs {
             blob.is_uploaded |= e.job.is_none() && !e.is_implicit;
             blob.is_implicit |= e.is_implicit;
             blob.claim_count = blob.claim_count.saturating_add(e.is_implicit.into());
-            blob.is_private |= e.is_private;
+            // Only someone who has shown the contents can make a blob public.
+            if !e.is_private && !e.is_reused {
+                blob.is_private = false;
+            }
             blob.used_at = now.at;
             // A job must not rename a client's file just because its output has the same contents.
             if e.job.is_none() || blob.name.is_none() {

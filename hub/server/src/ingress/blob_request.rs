@@ -26,6 +26,8 @@ pub struct BlobRequest {
     pub origin: Option<RequestOrigin>,
     /// What the signed URL allows.
     pub grant: Option<Grant>,
+    /// Whether an upload is to be hidden from the caller's colleagues.
+    pub is_private: bool,
 }
 
 impl FromRequestParts<RestState> for BlobRequest {
@@ -44,7 +46,11 @@ impl FromRequestParts<RestState> for BlobRequest {
             request.wait_for_consistency().await?;
             let project = request.project()?;
             let origin = by_key(request.key);
-            return Ok(BlobRequest { hub, blobs, method, headers, project, origin, grant: None });
+            let is_private = request.parse_parameter("private", str::parse::<bool>)?.unwrap_or(false);
+            return Ok(BlobRequest { hub, blobs, method, headers, project, origin, grant: None, is_private });
+        }
+        if query.contains("private=") {
+            return Err(Problem::bad_parameter("private", "a private upload needs an API key, not a signed URL").into());
         }
         // The path starts with `/v1/blobs/DIGEST`.
         let digest = digest_in(parts.uri.path().split('/').nth(3).unwrap_or_default())?;
@@ -70,7 +76,16 @@ impl FromRequestParts<RestState> for BlobRequest {
             Holder::Client { key, .. } => verify().map(|_| by_key(key))?,
             Holder::Agent { .. } => None,
         };
-        let request = BlobRequest { hub, blobs, method, headers, project: grant.project, origin, grant: Some(grant) };
+        let request = BlobRequest {
+            hub,
+            blobs,
+            method,
+            headers,
+            project: grant.project,
+            origin,
+            grant: Some(grant),
+            is_private: false,
+        };
         if request.lease_has_ended() {
             return Err(Problem::new(Code::BadSignature, LEASE_ENDED).into());
         }
@@ -116,11 +131,16 @@ impl BlobRequest {
             let bytes = records::blobs::bytes_of(&self.hub, Owner::TasksOf(self.project, job), digest)?;
             return Ok(bytes.map(|bytes| Blob { bytes, ..Blob::default() }));
         }
+        // A signed URL may have been passed on, so it does not reach its signer's private blobs.
+        let user = if self.grant.is_none() { self.user() } else { None };
         Ok(self.hub.read(|world| {
             let blobs = world.tenants.blobs();
             // A job's intermediate blobs are visible only to its agents.
             let is_own = job.is_some_and(|job| blobs.is_held_by(self.project, digest, job));
-            blobs.get(self.project, digest).filter(|blob| is_own || blob.is_visible()).cloned()
+            blobs
+                .get(self.project, digest)
+                .filter(|blob| is_own || blob.is_visible() || blob.is_private_to(user))
+                .cloned()
         }))
     }
 

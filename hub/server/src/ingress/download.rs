@@ -11,7 +11,7 @@ use axum::http::{HeaderValue, Method, StatusCode, header};
 use bytes::Bytes;
 use forge_adapters::command::{EntryKind, Slice, TreeEntry, tree_digest};
 use forge_api::file;
-use forge_event::{Digest, ProjectId};
+use forge_event::Digest;
 use futures::{StreamExt, TryStreamExt, stream};
 use std::io;
 use std::ops::Range;
@@ -36,7 +36,7 @@ impl Download {
     }
 
     /// Responds with the contents or the requested range of them, or with a redirect to the object store.
-    pub async fn send(self, request: ApiRequest, view: View, project: ProjectId) -> ApiResult {
+    pub async fn send(self, request: ApiRequest, view: View, owner: Owner) -> ApiResult {
         let etag = format!("\"{}\"", self.digest);
         let bytes = self.slices.iter().map(|slice| slice.bytes).sum();
         if response::etag_matches(&request.headers, &etag) {
@@ -48,7 +48,7 @@ impl Download {
         };
         // Redirect only if the file is a whole blob. The object store's URL for a pack would expose other tasks' files.
         if let [Slice { digest, offset: 0, bytes }] = self.slices[..]
-            && Owner::Project(project).bytes_of(request.hub(), &digest).is_ok_and(|size| size == Some(bytes))
+            && owner.bytes_of(request.hub(), &digest).is_ok_and(|size| size == Some(bytes))
             && let Some(redirect) =
                 redirect_to_store(&request.rest.blobs, &request.method, &request.headers, &digest).await
         {
@@ -62,7 +62,7 @@ impl Download {
         let mut response = response::with_type(
             status,
             file::OCTET_STREAM,
-            body(request, project, reads(&self.slices, &wanted), expected).await?,
+            body(request, owner, reads(&self.slices, &wanted), expected).await?,
         );
 
         let headers = response.headers_mut();
@@ -110,7 +110,7 @@ fn reads(slices: &[Slice], wanted: &Range<u64>) -> Vec<Slice> {
 /// `expected`.
 async fn body(
     request: ApiRequest,
-    project: ProjectId,
+    owner: Owner,
     slices: Vec<Slice>,
     expected: Option<(Digest, u64)>,
 ) -> Result<Body, ApiError> {
@@ -120,11 +120,11 @@ async fn body(
     let mut slices = slices.into_iter();
     let rest = request.rest.clone();
     let Some(first) = slices.next() else { return Ok(Body::empty()) };
-    let first = read_slice(&rest.hub, &rest.blobs, project, first).await?;
+    let first = read_slice(&rest.hub, &rest.blobs, owner, first).await?;
     let others = stream::iter(slices).then(move |slice| {
         let rest = rest.clone();
         async move {
-            read_slice(&rest.hub, &rest.blobs, project, slice).await.map_err(|problem| io::Error::other(problem.detail))
+            read_slice(&rest.hub, &rest.blobs, owner, slice).await.map_err(|problem| io::Error::other(problem.detail))
         }
     });
     let mut hasher = blake3::Hasher::new();

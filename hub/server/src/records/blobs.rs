@@ -51,10 +51,10 @@ pub fn is_checkpoint_of(hub: &Hub, lease: LeaseId, digest: &Digest) -> Result<bo
     Ok(upload.map_err(unreadable)?.is_some())
 }
 
-/// Streams a slice, which must not be empty, of one of a project's blobs.
-pub async fn read_slice(hub: &Hub, store: &BlobStore, project: ProjectId, slice: Slice) -> Result<Parts, Problem> {
+/// Streams a slice, which must not be empty, of one of an owner's blobs.
+pub async fn read_slice(hub: &Hub, store: &BlobStore, owner: Owner, slice: Slice) -> Result<Parts, Problem> {
     let Slice { digest, offset, bytes } = slice;
-    let size = bytes_of(hub, Owner::Project(project), &digest)?;
+    let size = bytes_of(hub, owner, &digest)?;
     let size = size.filter(|size| offset.saturating_add(bytes) <= *size);
     let size = size.ok_or_else(|| Problem::new(Code::NotFound, "the job's files have been deleted"))?;
     store.read(digest, Some((offset, offset + bytes - 1)), size).await.map_err(storage_problem)

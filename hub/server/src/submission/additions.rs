@@ -96,7 +96,13 @@ impl Submitter<'_> {
         let work = move |view: View<'_>, meter: &Meter| {
             let plan = plan_tasks(&hub, adapter, &fact, &meter.watch(&view)).map_err(planning_problem)?;
             let job = Owner::KeptBy(fact.project, id);
-            Ok((plan, new_to(&hub, job, &fact.inputs)?, new_to(&hub, job, &listed)?))
+            let mut inputs = new_to(&hub, job, &fact.inputs)?;
+            // A private blob is held again, which uses up its claim, unless only this job still has it.
+            inputs.retain(|digest| {
+                hub.read(|world| world.tenants.blobs().get(fact.project, digest).is_some())
+                    || view.bytes_for(Owner::PrivateTo(id), digest).is_err()
+            });
+            Ok((plan, inputs, new_to(&hub, job, &listed)?))
         };
         let (plan, inputs, listed) = self.requester.run_with_blobs(job.project, Some(id), work).await?;
         for digests in listed.chunks(LISTED_INPUTS_MAX) {

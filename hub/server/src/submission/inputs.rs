@@ -1,7 +1,8 @@
 //! Decides which blobs a client may name, and validates their contents.
 //!
 //! One rule covers the spec and its manifest: a client may name the blobs that its project's clients can see and, when
-//! it adds tasks to a job, those that the job keeps. Neither includes a private blob.
+//! it adds tasks to a job, those that the job keeps. Neither includes a private blob, which only its owner may name, and
+//! only where the adapter does not read it.
 
 use crate::budget::Meter;
 use crate::handle::Hub;
@@ -10,7 +11,7 @@ use crate::storage::blobs::{Owner, View};
 use forge_adapters::command::manifest;
 use forge_api::{Code, Problem};
 use forge_event::limits::INPUT_PATH_BYTES_MAX;
-use forge_event::{Digest, FailureCode, JobId, JobSubmitted, ProjectId};
+use forge_event::{Digest, FailureCode, JobId, JobSubmitted, ProjectId, UserId};
 use forge_projections::adapter::{Adapter, Blobs, Fault, JobProgress, Plan, PlanHints, SpecFault};
 use forge_projections::demand::Demand;
 use forge_projections::{FieldFault, rules};
@@ -45,10 +46,11 @@ pub async fn validate(
     }
     let hub = requester.hub.clone();
     let project = fact.project;
+    let user = requester.user;
     let has_bucket = requester.blobs.bucket().is_some();
     let work = move |view: View<'_>, meter: &Meter| {
         let blobs = DraftBlobs { open_job, ..DraftBlobs::new(&hub, project, &view, PREVIEW_BYTES_MAX) };
-        rules::check_inputs(&fact, |digest| blobs.may_name(digest))?;
+        rules::check_inputs(&fact, |digest| blobs.may_name(digest) || blobs.is_private_to(user, digest))?;
         check_contents(adapter, fact.clone(), &meter.watch(&blobs)).map_err(|faults| problem_of(faults, has_bucket))
     };
     requester.run_with_blobs(project, None, work).await
@@ -159,6 +161,16 @@ impl<'b> DraftBlobs<'b> {
         let is_kept_by = |job| self.view.bytes_for(Owner::KeptBy(self.project, job), digest).is_ok();
         self.hub.read(|world| world.tenants.blobs().visible(self.project, digest).is_some())
             || self.open_job.is_some_and(is_kept_by)
+    }
+
+    /// Returns whether a blob is a user's private upload, or a private blob of their open job.
+    fn is_private_to(&self, user: Option<UserId>, digest: &Digest) -> bool {
+        if let Some(blob) = self.hub.read(|world| world.tenants.blobs().get(self.project, digest).cloned()) {
+            return blob.is_private_to(user);
+        }
+        let Some(job) = self.open_job else { return false };
+        let owner = self.hub.read(|world| world.tenants.user_of(world.jobs.get(job)?.by.key));
+        owner == user && self.view.bytes_for(Owner::PrivateTo(job), digest).is_ok()
     }
 }
 

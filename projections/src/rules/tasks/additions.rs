@@ -40,7 +40,8 @@ pub fn admit(world: &World, by: Option<&RequestOrigin>, e: &TasksAdded, adapters
     let summary = summary_after(world, by, e, adapter);
     // A task's agent can read every blob of the job, so one submitter's tasks could read another's variables.
     ensure(!(summary.has_variables && summary.has_several_submitters), || {
-        let reason = "if a job sets environment variables, all of its tasks must come from one API key";
+        let reason =
+            "if a job sets environment variables or has private blobs, all its tasks must come from one API key";
         Rejection::invalid_transition(ACTION, reason)
     })?;
     ensure(summary.parameters.len() <= PARAMETERS_MAX, || {

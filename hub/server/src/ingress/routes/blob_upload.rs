@@ -35,6 +35,7 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 /// with `Forge-Join`. Each part has its own `Upload-Offset`.
 #[utoipa::path(put, path = "/v1/blobs/{digest}", operation_id = "putBlob", tag = "blobs",
     params(("digest" = String, Path), ("Upload-Offset" = Option<u64>, Header), ("Content-Disposition" = Option<String>, Header),
+        ("private" = Option<bool>, Query, description = "Let only you download the blob, or name it in the `objects` of a Python job. Colleagues still see its digest, so include random bytes. It stops being private if anyone uploads the same contents without this. Implies `Forge-Implicit`"),
         ("Forge-Part" = Option<u64>, Header, description = "The number of this part, from 0"),
         ("Forge-Join" = Option<u64>, Header, description = "The number of parts that make up the blob. Excludes `Forge-Part` and `Upload-Offset`"),
         ("Forge-Size" = Option<u64>, Header, description = "The size of the blob, sent with each part and with `Forge-Join`, so that the parts are written in place. There must then be 8, and part n starts at byte size * n / 8, rounded down"),
@@ -58,6 +59,7 @@ pub async fn put(
     // Agents always upload, even if the blob exists. Skipping the upload would reveal that they are doing a spot check.
     if request.lease().is_none()
         && let Some(existing) = request.blob(&digest)?
+        && (request.is_private || !existing.is_private)
         && !dir.is_lost(&digest)
     {
         let reused = async {
@@ -162,8 +164,8 @@ fn record_of(request: &BlobRequest, digest: Digest, bytes: u64) -> BlobRecorded 
         name,
         media_type,
         is_reused: false,
-        is_implicit,
-        is_private: false,
+        is_implicit: is_implicit || request.is_private,
+        is_private: request.is_private,
     }
 }
 

@@ -28,7 +28,10 @@ class Job:
         source = CALL["sources"].get(name, name)
         if isinstance(source, dict):
             return io.BytesIO(base64.b64decode(source["base64"])[start:end])
-        with open(HERE / "blobs" / source.removeprefix("blake3:"), "rb") as file:
+        path = HERE / "blobs" / source.removeprefix("blake3:")
+        if not path.exists():
+            raise PermissionError("only the job's owner can read its `sys.argv` and the variables of its modules")
+        with open(path, "rb") as file:
             file.seek(start)
             return io.BytesIO(file.read(None if end is None else end - start))
 

@@ -44,7 +44,7 @@ pub async fn look_up(requester: &Requester, job: &JobSnapshot, n: &str) -> Resul
     table.query_as(requester, owner, move |rows| describe(&hub, rows, task, caller)).await
 }
 
-/// Rebuilds what a task runs from its spec and plan. Only its submitter sees the values of its variables.
+/// Rebuilds what a task runs from its spec and plan. Only its submitter sees its variables and private blobs.
 fn describe(hub: &Hub, rows: Rows<'_>, task: ShardIndex, caller: Option<UserId>) -> Result<Found, Problem> {
     let TaskTable { id, job, .. } = rows.table;
     let unreadable = || Problem::new(Code::NotFound, format!("this build cannot read the plan of task {task} of {id}"));
@@ -67,8 +67,17 @@ fn describe(hub: &Hub, rows: Rows<'_>, task: ShardIndex, caller: Option<UserId>)
     } else {
         of_call(&payload, task, rows.blobs)
     };
-    let Recipe { argv, mut env, mut spec, files, packages, inline_inputs } = recipe.map_err(blob_problem)?;
-    if hub.read(|world| world.tenants.user_of(submitter)) != caller {
+    let Recipe { argv, mut env, mut spec, mut files, pickles, packages, inline_inputs } =
+        recipe.map_err(blob_problem)?;
+    check_stored(hub, job.project(), &files)?;
+    let is_submitter = hub.read(|world| world.tenants.user_of(submitter)) == caller;
+    for digest in pickles {
+        let bytes = rows.blobs.bytes(&digest).map_err(blob_problem)?;
+        if is_submitter || bytes_of(hub, Owner::Project(job.project()), &digest)?.is_some() {
+            files.push(TreeEntry::of_blob(format!(".forge/blobs/{}", digest.hex()), digest, bytes).into());
+        }
+    }
+    if !is_submitter {
         spec.env.values_mut().for_each(|value| *value = HIDDEN.into());
         env.extend(spec.env.clone());
     }
@@ -102,14 +111,13 @@ fn describe(hub: &Hub, rows: Rows<'_>, task: ShardIndex, caller: Option<UserId>)
         inline_inputs,
     };
     let entries = Vec::from_iter(files.into_iter().map(|file| file.entry));
-    check_stored(hub, job.project(), &entries)?;
     Ok(Found { invocation, entries })
 }
 
 /// Checks that the project still has these files. Inputs that came from an earlier job are deleted with that job.
-fn check_stored(hub: &Hub, project: ProjectId, entries: &[TreeEntry]) -> Result<(), Problem> {
+fn check_stored(hub: &Hub, project: ProjectId, files: &[InputFile]) -> Result<(), Problem> {
     let mut seen = BTreeSet::new();
-    for entry in entries {
+    for InputFile { entry, .. } in files {
         if let Some(slice) = entry.stored().filter(|slice| slice.bytes > 0 && seen.insert(slice.digest))
             && bytes_of(hub, Owner::Project(project), &slice.digest)?.is_none()
         {
@@ -127,6 +135,8 @@ struct Recipe {
     env: BTreeMap<String, String>,
     spec: Spec,
     files: Vec<InputFile>,
+    /// The blobs that a call reads.
+    pickles: BTreeSet<Digest>,
     packages: Vec<String>,
     inline_inputs: BTreeMap<String, String>,
 }
@@ -167,9 +177,6 @@ fn of_call(payload: &[u8], task: ShardIndex, blobs: &dyn Blobs) -> Result<Recipe
     let mut files = python.module_files(blobs)?;
     // The modules must be writable, because a call adds its own files to their folders.
     files.iter_mut().for_each(|file| file.is_writable = true);
-    for digest in pickles {
-        files.push(TreeEntry::of_blob(format!(".forge/blobs/{}", digest.hex()), digest, blobs.bytes(&digest)?).into());
-    }
     // With `position` and `modules`, a client can repeat the other calls of the same spec without asking for each.
     let call = json!({
         "sources": sources,
@@ -194,5 +201,5 @@ fn of_call(payload: &[u8], task: ShardIndex, blobs: &dyn Blobs) -> Result<Recipe
     let mut env = python.env.clone();
     env.insert("FORGE_TASK".into(), task.to_string());
     env.insert("FORGE_SEED".into(), python.item_seed(task).to_string());
-    Ok(Recipe { argv, env, spec, files, packages: python.packages.clone().unwrap_or_default(), inline_inputs })
+    Ok(Recipe { argv, env, spec, files, pickles, packages: python.packages.clone().unwrap_or_default(), inline_inputs })
 }

@@ -6,6 +6,7 @@ use crate::handle::retired::Reader;
 use crate::records::blobs::{read_slice, storage_problem};
 use crate::records::{FoundJob, on_thread, unreadable};
 use crate::requester::Requester;
+use crate::storage::blobs::Owner;
 use forge_adapters::command::{Log, Slice, TaskResult};
 use forge_api::task_log::{LogChunk, LogSource, LogStream};
 use forge_api::{Code, Problem};
@@ -172,7 +173,7 @@ async fn read_bytes(requester: &Requester, project: ProjectId, slice: Slice) -> 
     if slice.bytes == 0 {
         return Ok(Vec::new());
     }
-    let parts = read_slice(&requester.hub, &requester.blobs, project, slice).await?;
+    let parts = read_slice(&requester.hub, &requester.blobs, Owner::Project(project), slice).await?;
     Ok(parts.try_collect::<Vec<_>>().await.map_err(|error| storage_problem(error.into()))?.concat())
 }
 

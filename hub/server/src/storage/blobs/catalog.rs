@@ -22,6 +22,8 @@ pub enum Owner {
     TasksOf(ProjectId, JobId),
     /// The blobs of [`Owner::TasksOf`] that a client or the hub has provided, as opposed to an attempt.
     GivenTo(ProjectId, JobId),
+    /// The private blobs of an open job's additions whose records have left the state.
+    PrivateTo(JobId),
     /// The blobs that one agent has uploaded for a job whose tasks are compared. A pack serves several of its attempts.
     UploadedBy(JobId, AgentId),
 }
@@ -32,7 +34,7 @@ impl Owner {
         let blobs = world.tenants.blobs();
         match self {
             Owner::Cluster => blobs.bytes_of(digest),
-            Owner::UploadedBy(..) => None,
+            Owner::PrivateTo(_) | Owner::UploadedBy(..) => None,
             Owner::Job(project, job)
             | Owner::KeptBy(project, job)
             | Owner::TasksOf(project, job)
@@ -58,8 +60,11 @@ impl Owner {
             _ if blob.recorded.0 > world.head.events => false,
             Owner::Cluster => blobs.project(blob.job).is_some(),
             Owner::GivenTo(project, job) => !blob.is_from_agent && Owner::TasksOf(project, job).has(world, blob),
-            Owner::TasksOf(_, job) if blob.is_private => blob.job == job && blobs.is_held_by(job, job),
+            Owner::TasksOf(_, job) | Owner::PrivateTo(job) if blob.is_private => {
+                blob.job == job && blobs.is_held_by(job, job)
+            }
             _ if blob.is_private => false,
+            Owner::PrivateTo(_) => false,
             Owner::Project(project) => blobs.project(blob.job) == Some(project),
             Owner::Job(_, job) => blobs.is_held_by(blob.job, job),
             Owner::UploadedBy(job, agent) => blob.job == job && blob.agent == Some(agent),

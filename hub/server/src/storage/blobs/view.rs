@@ -90,9 +90,11 @@ impl<'h> View<'h> {
         Ok(())
     }
 
-    /// Returns whether the state records a blob for the project, and this node has its file.
+    /// Returns whether the state records a public blob for the project, and this node has its file.
     pub fn has_local_copy(&self, digest: &Digest) -> bool {
-        self.store.hub.read(|world| world.tenants.blobs().get(self.project, digest).is_some())
+        self.store
+            .hub
+            .read(|world| world.tenants.blobs().get(self.project, digest).is_some_and(|blob| !blob.is_private))
             && self.store.dir().is_ok_and(|dir| matches!(dir.bytes(digest), Ok(Some(_))))
     }
 

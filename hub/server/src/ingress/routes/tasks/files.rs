@@ -4,6 +4,7 @@ use super::{open, wants_checkpoint};
 use crate::ingress::download::Download;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::ApiResult;
+use crate::storage::blobs::Owner;
 use axum::extract::Path;
 use forge_api::Problem;
 use forge_api::tree::InputTree;
@@ -34,7 +35,7 @@ pub async fn input(request: ApiRequest, Path((id, path)): Path<(String, String)>
     let find = move |entries| {
         Download::of_file(entries, &path).ok_or_else(|| Problem::not_found(format!("input `{path:.256}` of job {id}")))
     };
-    table.query(&request, move |rows| find(rows.inputs()?)).await?.send(request, view, project).await
+    table.query(&request, move |rows| find(rows.inputs()?)).await?.send(request, view, Owner::Project(project)).await
 }
 
 /// Downloads an output file of a task, or a byte range of it.
@@ -64,7 +65,7 @@ pub async fn download(request: ApiRequest, Path((id, n, path)): Path<(String, St
     table
         .query(&request, move |rows| find(rows.files(&rows.entry(number)?, of_checkpoint)?))
         .await?
-        .send(request, view, project)
+        .send(request, view, Owner::Project(project))
         .await
 }
 
@@ -88,6 +89,6 @@ pub async fn download_all(request: ApiRequest, Path((id, n)): Path<(String, Stri
     table
         .query(&request, move |rows| Ok(Download::of_tree(&rows.files(&rows.entry(number)?, of_checkpoint)?)))
         .await?
-        .send(request, view, project)
+        .send(request, view, Owner::Project(project))
         .await
 }

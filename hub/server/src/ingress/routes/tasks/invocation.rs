@@ -4,6 +4,7 @@ use crate::ingress::download::Download;
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::ApiResult;
 use crate::records::tasks::invocation::look_up;
+use crate::storage::blobs::Owner;
 use axum::extract::Path;
 use forge_api::invocation::TaskInvocation;
 
@@ -33,5 +34,6 @@ pub async fn inputs(request: ApiRequest, Path((id, n)): Path<(String, String)>) 
     let view = request.wait_for_consistency().await?;
     let job = view.job(&request, &id)?;
     let found = look_up(&request, &job, &n).await?;
-    Download::of_tree(&found.entries).send(request, view, job.get().record.project()).await
+    // `look_up` has checked that the caller may read each of these blobs, some of which may be private.
+    Download::of_tree(&found.entries).send(request, view, Owner::Cluster).await
 }

@@ -125,7 +125,7 @@ pub async fn values(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
     let body = match streamed {
         None => Body::from(frames),
         Some(value) => {
-            let value = read_slice(request.hub(), &request.blobs, values.project, value).await?;
+            let value = read_slice(request.hub(), &request.blobs, Owner::Project(values.project), value).await?;
             Body::from_stream(stream::iter([Ok(Bytes::from(frames))]).chain(value))
         }
     };
