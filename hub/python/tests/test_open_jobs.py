@@ -10,6 +10,7 @@ import pytest
 
 from forge_hub import Client
 from forge_hub.errors import ConflictError
+from forge_hub.files import _blobs
 
 
 def echo(value: int) -> dict[str, Any]:
@@ -64,6 +65,15 @@ def test_added_commands_keep_their_programs_and_variables_when_those_leave_the_s
     rows = hub._transport.items(f"/v1/jobs/{job}/tasks")
     assert [row["params"]["n"] for row in rows] == [str(task) for task in range(200)]
     assert hub.request("GET", f"/v1/jobs/{job}/tasks/1/log")["data"] == "v1\n"
+
+
+def test_addition_may_name_a_private_blob_that_has_left_the_state(hub: Client) -> None:
+    job = hub.options(open=True).map_async(abs, [-1])
+    spec = job.status()["request"]["spec"]
+    blobs = [_blobs.upload(hub._transport, [os.urandom(16)], is_private=True) for _ in range(257)]
+    for task, objects in enumerate([blobs[:1], blobs[1:], blobs[:1]], start=1):
+        hub.request("POST", f"/v1/jobs/{job.id}/tasks", {"first": task, "spec": spec | {"objects": objects}})
+    assert job.close().wait().state == "succeeded"
 
 
 def test_inputs_of_additions_do_not_accumulate_in_the_state(hub: Client) -> None:

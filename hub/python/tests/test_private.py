@@ -13,7 +13,7 @@ from software import agent_software
 
 import forge_hub
 from forge_hub import ForgeWarning
-from forge_hub.files import _private
+from forge_hub.files import _blobs, _private
 from forge_hub.project import _environment
 from forge_hub.transport._transport import Transport
 
@@ -179,6 +179,18 @@ def test_pickles_of_a_colleague_need_trust(hub, tmp_path):
         for trust in (status["owner"], [status["owner_id"]]):
             colleague.job(job.id, trust=trust).result(return_exceptions=True)
             marker.unlink()
+
+
+def test_private_upload_cannot_hide_a_file_from_a_colleague_who_has_it(hub):
+    user = {"project": hub.submit(abs, 1).wait().status()["project"], "label": "uploader", "scopes": ["blobs"]}
+    with forge_hub.Client(hub.url, hub.request("POST", "/v1/keys", user)["key"]) as colleague:
+        digest = _blobs.upload(hub._transport, [b"known to both"], is_private=True)
+        with pytest.raises(forge_hub.ForgeError, match="checksum mismatch"):
+            _blobs.upload(colleague._transport, [b"a wrong guess"], digest=digest)
+        assert _blobs.claim(colleague._transport, [digest]) == [digest]
+        _blobs.upload(colleague._transport, [b"known to both"])
+        _blobs.upload(hub._transport, [b"known to both"], is_private=True)
+        assert _blobs.read_blob(colleague._transport, digest).getvalue() == b"known to both"
 
 
 def test_own_user_is_looked_up_only_to_attach_and_only_once(client, monkeypatch):

@@ -375,7 +375,7 @@ def test_module_that_is_loaded_by_name_has_its_changes(session: Session) -> None
     """)
 
 
-def test_argv_and_variables_of_modules_are_not_readable_on_the_hub(hub: LocalClient, tmp_path: Path) -> None:
+def test_argv_and_variables_of_modules_are_hidden_from_colleagues(hub: LocalClient, tmp_path: Path) -> None:
     with contextlib.closing(Session(hub, tmp_path)) as session:
         session.run("""
             write("vault.py", "import sys\\nTOKEN = None\\ndef read(): return TOKEN, sys.argv[1]")
@@ -384,7 +384,20 @@ def test_argv_and_variables_of_modules_are_not_readable_on_the_hub(hub: LocalCli
             sys.argv[1:] = ["hunter3"]
             job = hub.submit(vault.read)
             assert job.result() == ("hunter2", "hunter3")
-            spec = job.status()["request"]["spec"]
-            for blob in (spec["function"], *spec["objects"]):
-                assert b"hunter" not in hub._transport.request("GET", f"/v1/blobs/{blob}").data
+
+            import base64, forge_hub, pytest
+            status = job.status()
+            spec = status["request"]["spec"]
+            assert b"hunter" not in base64.b64decode(spec["function"]["base64"])
+            (blob,) = spec["objects"]
+            inputs = f"/v1/jobs/{job.id}/tasks/0/inputs"
+            assert b"hunter2" in hub._transport.request("GET", inputs).data
+            user = {"project": status["project"], "label": "curious", "scopes": ["jobs:read", "jobs:write", "blobs"]}
+            with forge_hub.Client(hub.url, hub.request("POST", "/v1/keys", user)["key"]) as colleague:
+                assert b"hunter" not in colleague._transport.request("GET", inputs).data
+                with pytest.raises(forge_hub.NotFoundError):
+                    colleague.request("GET", f"/v1/blobs/{blob}")
+                with pytest.raises(forge_hub.ForgeError) as refused:
+                    colleague.request("POST", "/v1/jobs", {"kind": "python", "spec": spec})
+                assert refused.value.code == "blob_missing"
         """)

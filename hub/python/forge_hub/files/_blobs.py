@@ -96,11 +96,22 @@ def digest_of_file(path: Path) -> str:
         return digest_of(_OpenFile(file))
 
 
-def upload(transport: Transport, parts: Sequence[Contents], name: str | None = None, digest: str | None = None) -> str:
+def upload(
+    transport: Transport,
+    parts: Sequence[Contents],
+    name: str | None = None,
+    digest: str | None = None,
+    is_private: bool = False,
+) -> str:
     """Upload the concatenation of `parts`, unless the project has it already, and return its digest."""
     flat = _flat(parts)
     return _put(
-        transport, digest or digest_of(*flat), sum(map(len, flat)), lambda skip: map(bytes, _chunks(flat, skip)), name
+        transport,
+        digest or digest_of(*flat),
+        sum(map(len, flat)),
+        lambda skip: map(bytes, _chunks(flat, skip)),
+        name,
+        is_private,
     )
 
 
@@ -141,8 +152,14 @@ def in_parallel(request: Callable[[T], R], items: Sequence[T]) -> list[R]:
 
 
 def _put(
-    transport: Transport, digest: str, size: int, chunks: Callable[[int], Iterator[bytes]], name: str | None
+    transport: Transport,
+    digest: str,
+    size: int,
+    chunks: Callable[[int], Iterator[bytes]],
+    name: str | None,
+    is_private: bool,
 ) -> str:
+    query = {"private": "true"} if is_private else {}
     common = {"Content-Disposition": f"attachment; filename*=UTF-8''{quote(name, safe='')}"} if name else {}
     sent: dict[int, int] = {}  # by the start of the part
     split: bool | None = None
@@ -151,7 +168,7 @@ def _put(
         headers = (
             common | headers | {"Upload-Offset": str(offset), "Content-Length": str(length), "Forge-Implicit": "1"}
         )
-        transport.send(node, "PUT", f"/v1/blobs/{digest}", body=body, headers=headers, stored_bytes=size)
+        transport.send(node, "PUT", f"/v1/blobs/{digest}", query=query, body=body, headers=headers, stored_bytes=size)
 
     def ask(node: str, headers: dict[str, str], length: int) -> int | None:
         """Ask the node how much it has. Return the offset to resume from, or None if the upload is complete."""

@@ -25,7 +25,7 @@ from ..project._host import Host
 from ..project._layout import Environment, mirrored
 from ..transport import _program
 from ..transport._transport import Transport
-from . import _captions, _logging, _lookups, _sealing, _settings, _workers
+from . import _captions, _logging, _lookups, _settings, _workers
 from ._core import SINGLE_CALL_LABEL, PythonCore, python_core_of
 from ._pickling import Packed, Pickler, Ref
 from ._shipping import CONTEXT_PATH, OWN_BLOB_BYTES_MIN, WORKER_MODULES, Item, Shipper
@@ -344,14 +344,13 @@ class Sender:
             batch_size = 1
 
         def submit(spec: dict[str, Any]) -> Any:
-            options = {"name": name} | caller.options | overrides | {"env": self.env}
+            options = {"name": name} | caller.options | overrides
             body = _options.submission("python", spec | {"batch_size": batch_size}, options)
             # An argument has to succeed, even if `after_any` names it too.
             after = [*body.get("after", ()), *({"job": job} for job in spec["argument_jobs"])]
             body["after"] = list({each["job"]: each for each in after}.values())
             return self.transport.json("POST", "/v1/jobs", body=body)
 
-        self.add_key(items, is_open=bool((caller.options | overrides).get("open")))
         status = self.post(submit, name, items)
         handle = PythonJob[Any](self.transport, status)
         job = python_core_of(handle)
@@ -365,13 +364,6 @@ class Sender:
         job.classes = self.tracker.classes
         job.caller = caller
         return handle
-
-    def add_key(self, items: Sequence[Item], is_open: bool) -> None:
-        """Put a key into the `env` of a new job on a shared hub, if it has private state or may get some later."""
-        packs = itertools.chain(self._head or (), self._initializers.values(), items)
-        is_private = any(type(each) is Packed and each.snapshot and each.snapshot.private for each in packs)
-        if not self._caller.host and (is_open or is_private):
-            self.env = {**(self.env or {}), _sealing.KEY_VARIABLE: _sealing.PROCESS_KEY}
 
     def set_destination(self, job: PythonCore) -> None:
         """Have a job's files come back to this machine."""
@@ -405,7 +397,6 @@ class Sender:
     def post(self, send: Callable[[dict[str, Any]], Any], name: str, items: Sequence[Item]) -> Any:
         """Upload what some calls need, and pass their spec to `send`."""
         head = self._head[1] if self._head else None
-        self._shipper.key = (self.env or {}).get(_sealing.KEY_VARIABLE)
         first = head or items[0]
         if isinstance(first, Packed) and first.epoch and first.epoch is not self._epoch:
             self._epoch = first.epoch

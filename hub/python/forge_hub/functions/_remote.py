@@ -28,13 +28,12 @@ from typing import TYPE_CHECKING, Any
 import cloudpickle
 
 if TYPE_CHECKING or __package__:
-    from . import _captions, _logging, _lookups, _replica, _sealing
+    from . import _captions, _logging, _lookups, _replica
 else:
     import forge_captions as _captions
     import forge_logging as _logging
     import forge_lookups as _lookups
     import forge_replica as _replica
-    import forge_sealing as _sealing
 
 __tracebackhide__ = True
 
@@ -265,7 +264,7 @@ def _broken(what: str, cause: BaseException, is_fatal: bool) -> Exception:
 def _adopt_context(work: str) -> None:
     """Take on what a process pool's worker would inherit. `_host` describes it."""
     with open(f"{work}/.forge/context.json", "rb") as file:
-        _context.update(json.load(file), work=work, key=os.environ.pop(_sealing.KEY_VARIABLE, ""))
+        _context.update(json.load(file), work=work)
     _context["folder"] = os.path.normpath(os.path.join(work, _context.get("workdir", "")))
     _context.setdefault("cwd", _context["folder"])
     if "environ" in _context:
@@ -440,8 +439,6 @@ class Function:
         def load(key: str) -> tuple[Any, int]:
             stream, buffers = envelope = self.settings["state"][key]
             size = sum(part[2] if isinstance(part, tuple) else len(part) for part in stream + buffers)
-            if key in self.settings["sealed"]:
-                envelope = pickle.loads(_sealing.unseal(_context["key"], Loader().load_from(envelope)))
             return Loader().load_from(envelope), size
 
         _replica.current.install(snapshot, load, is_initializer)

@@ -9,13 +9,14 @@ import json
 import pickle
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from importlib import resources
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 from ..files import _blobs, _inputs
-from ..files._spool import SHARED_BYTES_MIN, File, Part, Piece, Span, Spool
+from ..files._spool import SHARED_BYTES_MIN, File, Part, Piece, Span
 from ..transport._transport import Transport
-from . import _captions, _remote, _sealing
+from . import _captions, _remote
 from ._pickling import Packed
+from .state._variables import private_hash
 
 #: A call: its arguments if they are all scalars, or else its pickle. A retry has None for a call that has succeeded.
 Item = tuple[Any, ...] | Packed | None
@@ -25,7 +26,7 @@ CONTEXT_PATH = ".forge/context.json"
 #: The modules of this package that run on workers, by their paths there.
 WORKER_MODULES = {
     f".forge/forge{name}": resources.files("forge_hub.functions").joinpath(name).read_bytes()
-    for name in ("_remote.py", "_replica.py", "_logging.py", "_lookups.py", "_sealing.py", "_captions.py")
+    for name in ("_remote.py", "_replica.py", "_logging.py", "_lookups.py", "_captions.py")
 }
 INLINE_BYTES_MAX = 8 << 10
 #: A piece of this size is a blob of its own, which later jobs need not upload again. Smaller ones share one.
@@ -44,9 +45,10 @@ class Shipper:
     def __init__(self, transport: Transport, is_open: bool) -> None:
         self._transport = transport
         self._is_open = is_open
-        #: The job's key for `_sealing`, and the private pickles of the latest calls, by version.
-        self.key: str | None = None
-        self._sealed: dict[str, Packed] = {}
+        #: Keeps colleagues from checking a guess against a private blob's digest, and two users from having one blob.
+        self._salt = private_hash(f"salt {transport.context.key}").encode()
+        #: The salted copies of the private pickles of the latest calls, by version.
+        self._private: dict[str, _Salted] = {}
         #: The names of the arguments in the items that are tuples.
         self.parameter_names: Sequence[str] = ()
         #: The blob and the offset of each piece, by digest.
@@ -64,9 +66,8 @@ class Shipper:
         state = {version: value for each in snapshots.values() for version, value in each.values.items()}
         state |= {digest: each.packed for digest, each in snapshots.items()}
         private = {version for each in snapshots.values() for version in each.private}
-        if self.key:
-            self._sealed = {each: self._sealed.get(each) or _seal(self.key, state[each]) for each in sorted(private)}
-            state |= self._sealed
+        self._private = {each: self._private.get(each) or _salted(state[each], self._salt) for each in sorted(private)}
+        state |= {version: each.packed for version, each in self._private.items()}
         common += state.values()
         refs = {key: value for packed in (*common, *own) for key, value in packed.refs.items()}
         may_recur = self._is_open or len(items) == 1
@@ -86,7 +87,6 @@ class Shipper:
             **settings,
             **{name: packed and call(packed) for name, packed in named.items()},
             "state": {key: envelope(each) for key, each in state.items()},
-            "sealed": list(self._sealed),
             "shared": {key: envelope(each) for key, each in refs.items()},
         }
         # `forge_remote.Function(job, arguments)`, which cannot be pickled from here. Protocol 3 has no frames.
@@ -104,18 +104,21 @@ class Shipper:
                 pickles.write(item.caption)
                 index.append(len(pickles))
         return {
-            "function": self._source([function], "function", may_inline=not private),
+            "function": self._source([function], "function"),
             "items": self._source([index.tobytes(), pickles], "items"),
             "objects": sorted({blob for blob, _ in places.values()}),
             "argument_jobs": sorted({job for packed in (*common, *own) for job in packed.jobs}),
         }
 
     def _place(self, pieces: Iterable[Piece]) -> dict[str, tuple[str, int]]:
+        """Upload the private pickles and these pieces, and return the blob and the offset of each."""
+        private = {each.piece.digest: each.piece for each in self._private.values()}
+        distinct = {piece.digest: piece for piece in pieces} | private
         places = {}
         blobs = set[str]()
         alone = []
         packed = []
-        for piece in sorted({piece.digest: piece for piece in pieces}.values(), key=len, reverse=True):
+        for piece in sorted(distinct.values(), key=len, reverse=True):
             known = self._places.get(piece.digest)
             if known and (known[0] in blobs or len(blobs) < OBJECTS_MAX):
                 places[piece.digest] = known
@@ -126,18 +129,28 @@ class Shipper:
                 packed.append(piece)
                 continue
             blobs.add(places[piece.digest][0])
-        _blobs.in_parallel(lambda piece: _blobs.upload(self._transport, [piece], "argument", piece.digest), alone)
-        pack = _blobs.upload(self._transport, packed, "arguments") if packed else ""
-        offset = 0
-        for piece in packed:
-            places[piece.digest], offset = (pack, offset), offset + len(piece)
+
+        def upload(piece: Piece) -> None:
+            _blobs.upload(self._transport, [piece], "argument", piece.digest, is_private=piece.digest in private)
+
+        _blobs.in_parallel(upload, alone)
+        places |= self._pack([piece for piece in packed if piece.digest not in private], is_private=False)
+        places |= self._pack([piece for piece in packed if piece.digest in private], is_private=True)
         if len(self._places) > PLACES_MAX:
             self._places.clear()
         self._places |= places
         return places
 
-    def _source(self, parts: Sequence[_blobs.Contents], name: str, may_inline: bool = True) -> str | dict[str, str]:
-        if may_inline and sum(map(len, parts)) <= INLINE_BYTES_MAX:
+    def _pack(self, pieces: Sequence[Piece], is_private: bool) -> dict[str, tuple[str, int]]:
+        """Upload pieces as one blob, and return their places in it."""
+        if not pieces:
+            return {}
+        blob = _blobs.upload(self._transport, pieces, "arguments", is_private=is_private)
+        offsets = itertools.accumulate(map(len, pieces), initial=0)
+        return {piece.digest: (blob, offset) for piece, offset in zip(pieces, offsets, strict=False)}
+
+    def _source(self, parts: Sequence[_blobs.Contents], name: str) -> str | dict[str, str]:
+        if sum(map(len, parts)) <= INLINE_BYTES_MAX:
             return {"base64": base64.b64encode(b"".join(part[0 : len(part)] for part in parts)).decode()}
         if (digest := _blobs.digest_of(*parts)) not in self._places:
             self._places[digest] = (_blobs.upload(self._transport, parts, name, digest), 0)
@@ -170,14 +183,24 @@ class Shipper:
         return manifest_digest
 
 
-def _seal(key: str, packed: Packed) -> Packed:
-    """Return a pickle of the encrypted envelope of another."""
+class _Salted(NamedTuple):
+    """A pickle whose bytes are all in one piece, which starts with a salt."""
 
-    def read(parts: list[Part]) -> list[bytes]:
-        return [part.piece[part.start : part.end] if isinstance(part, Span) else part for part in parts]
+    packed: Packed
+    piece: Piece
 
-    sealed = _sealing.seal(key, pickle.dumps((read(packed.stream), read(packed.buffers)), 5))
-    return Packed([Spool().add(pickle.dumps(sealed, 5))], refs=packed.refs, jobs=packed.jobs)
+
+def _salted(packed: Packed, salt: bytes) -> _Salted:
+    file = File()
+    file.write(salt)
+    bounds = [len(file)]
+    for part in packed.stream + packed.buffers:
+        file.write(part.piece[part.start : part.end] if isinstance(part, Span) else part)
+        bounds.append(len(file))
+    piece = Piece(file, 0, len(file), _blobs.digest_of(file))
+    spans: list[Part] = [Span(piece, start, end) for start, end in itertools.pairwise(bounds)]
+    stream_count = len(packed.stream)
+    return _Salted(Packed(spans[:stream_count], spans[stream_count:], packed.refs, packed.jobs), piece)
 
 
 def _write_scalars(items: Iterator[Any], names: Sequence[str], file: File, index: array.array[int]) -> None:

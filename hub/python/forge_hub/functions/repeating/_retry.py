@@ -123,7 +123,6 @@ class _Retry:
         for message in self._warnings.values():
             warn(message)
         name = self._request["spec"]["name"] if self._corrected is None else name_of(self._corrected)
-        self._sender.add_key(items, is_open=False)
         handle = PythonJob[Any](self._job.transport, self._sender.post(self._send, name, items))
         job = python_core_of(handle)
         self._job.hand_over(job)

@@ -21,7 +21,7 @@ import cloudpickle
 from ...errors import InvalidRequestError, UnpicklableError, warn
 from ...files._inputs import Inputs
 from ...files._spool import Spool
-from .. import _replica, _sealing
+from .. import _replica
 from .._pickling import Packed, Pickler, Snapshot
 from .._replica import ABSENT, Key, OwnerKey, read_variable
 from . import _code, _imports, _variables
@@ -309,7 +309,7 @@ class _Capture:
         if needs_argv:
             hashes = {key: each for record in records for key, each in record.hashes.items()}
             packed = Pickler(Spool(), set()).pack([list(map(str, sys.argv)), hashes], "`sys.argv`")
-            imports = _sealing.private_hash(packed.digest)
+            imports = _variables.private_hash(packed.digest)
             values.append(Value(imports, packed, Uses(), set()))
             private.add(imports)
         contents = {

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import enum
 import functools
+import hmac
 import logging
+import os
 import types
 import weakref
 from collections.abc import Mapping
@@ -19,12 +21,13 @@ from cloudpickle.cloudpickle import _dynamic_class_reduce
 from ...files._inputs import Inputs
 from ...files._spool import Spool
 from ...project._roots import in_main_project, main_prefixes
-from .. import _replica, _sealing
+from .. import _replica
 from .._pickling import Packed, Pickler
 from .._replica import Key, OwnerKey
 from . import _code, _imports
 
 _SINGLETONS = (type, types.ModuleType, types.FunctionType, enum.Enum, logging.Logger)
+_HASH_KEY = os.urandom(32)
 _being_defined: set[type] = set()
 #: The pickle of each version, so that queued calls hold only one copy.
 _pickles: weakref.WeakValueDictionary[str, Packed] = weakref.WeakValueDictionary()
@@ -37,6 +40,11 @@ class Value(NamedTuple):
     packed: Packed
     uses: _code.Uses
     imported: set[str]
+
+
+def private_hash(text: str) -> str:
+    """Return a hash against which nobody else can check a guess."""
+    return hmac.digest(_HASH_KEY, text.encode(), "sha256").hex()[:32]
 
 
 def pack(
@@ -57,7 +65,7 @@ def pack(
         packed = pickler.pack(objects, what)
         memo = pickler.memo.copy()
     mutable = {id(obj): obj for _, obj in memo.values() if _is_mutable(obj)}
-    version = _sealing.private_hash(f"{list(variables)} {packed.digest}")
+    version = private_hash(f"{list(variables)} {packed.digest}")
     return Value(version, _pickles.setdefault(version, packed), pickler.uses, pickler.imported), mutable
 
 
@@ -87,7 +95,7 @@ def define(kind: Any, _epoch: _imports.Epoch) -> tuple[Value, list[str]]:
         packed = pickler.pack([kind], f"the class `{kind.__qualname__}`")
     finally:
         _being_defined.remove(kind)
-    value = Value(_sealing.private_hash(packed.digest), packed, pickler.uses, pickler.imported)
+    value = Value(private_hash(packed.digest), packed, pickler.uses, pickler.imported)
     return value, _code.variable_names(kind)
 
 
