@@ -6,13 +6,34 @@ import re
 import tempfile
 from pathlib import Path
 
+import numpy as np
 from cluster import wait_until
 from installation import NEW, OLD
+from scipy.io import netcdf_file
 from traffic import TASK_OPTIONS, balance, check_nothing_ran_twice
 
 SAVINGS = 1234
 SWEEP = f"{TASK_OPTIONS} --output '{{i}}.txt' -- sh -c 'echo started >> shared/sweep-$0.starts; echo $0 > $0.txt' {{i}}"
 ESTIMATE = "submit monte_carlo model=pi samples=100000 seed=7 --detach -o id"
+ANALYSIS = "submit climate_pca members=@field.nc modes=3 --detach -o id"
+
+
+def write_field(path):
+    """Write packed random values as classic NetCDF."""
+    with netcdf_file(path, "w") as file:
+        for name, length in {"time": None, "lat": 5, "lon": 8}.items():
+            file.createDimension(name, length)
+        latitudes = file.createVariable("lat", "d", ["lat"])
+        latitudes.units = "degrees_north"
+        latitudes[:] = np.linspace(-60, 60, 5)
+        field = file.createVariable("tas", "h", ["time", "lat", "lon"])
+        field.scale_factor = 0.01
+        field.add_offset = 273.15
+        field[:] = np.random.default_rng(1).integers(-3000, 3000, size=(24, 5, 8))
+
+
+def wait_until_cancelled(cluster, job):
+    wait_until(lambda: cluster.get(f"/v1/jobs/{job}")["state"] == "cancelled", f"{job} to be cancelled")
 
 
 def check_sweep(folder, task_count):
@@ -37,6 +58,9 @@ class History:
         cluster.forge("cluster set --retire-after 1h")
         self._estimate = cluster.forge(ESTIMATE)
         cluster.forge(f"job wait {self._estimate}")
+        write_field("field.nc")
+        self._analysis = cluster.forge(ANALYSIS)
+        cluster.forge(f"job wait {self._analysis}")
         self._users = self._read_users(OLD)
         self._result = self._read_result(self._estimate, OLD)
 
@@ -66,9 +90,8 @@ class History:
         check_sweep("reused", 4)
         check_nothing_ran_twice()
 
-    def check_built_in_kind(self):
-        """Repeat the estimate, which must have the same mean although its kind has changed."""
-        job = self._cluster.forge(ESTIMATE)
-        self._cluster.forge(f"job wait {job}")
+    def check_same_analysis(self, job):
+        """Check that a repeat of the analysis has the same bits, although its kind has changed."""
+        earlier = self._read_result(self._analysis, NEW)
         result = self._read_result(job, NEW)
-        assert result["mean"] == self._result["mean"], f"{self._result} has become {result}"
+        assert result == earlier, f"{earlier} has become {result}"

@@ -9,10 +9,11 @@ import sys
 from pathlib import Path
 
 from cluster import wait_until
-from history import History
+from history import ANALYSIS, History
 from installation import NEW, OLD, InstalledCluster
 from mishaps import cancelled, check_blocked, straggler
 from pool import pool
+from removed import rechecks
 from scenario import run
 from traffic import TASK_OPTIONS, traffic, wait_for_calls
 from unfinished import CHANGED_KINDS, half_finished_jobs, job_of_changed_kind
@@ -73,22 +74,17 @@ def check_releases(cluster):
     assert agents == {cluster.release(OLD)}, f"the agents run {agents}"
 
 
-def check_new_option(cluster):
-    """A job with an option of the new release waits for a new agent, while a later job overtakes it on the old ones."""
-    Path("project").mkdir()
-    Path("project/name").write_text("project\n")
-    script = "cat name >> shared/names"
-    line = f"run --detach -o id --allow-wait --workdir project --each i=1..8 {TASK_OPTIONS} -- sh -c '{script}' {{i}}"
-    job = cluster.forge(line, binary=NEW)
+def check_changed_kind(cluster, history):
+    """A job of a changed kind waits for a new agent, while a later job overtakes it on the old ones."""
+    job = cluster.forge(f"{ANALYSIS} --allow-wait", binary=NEW)
     cluster.forge(f"run {TASK_OPTIONS} -- true")
     explanation = cluster.forge(f"explain {job}")
-    assert "workdir" in explanation, f"the explanation omits the option: {explanation}"
-    assert not Path("shared/names").exists(), "an old agent has run the job"
+    assert "0 feature=climate_pca" in explanation, f"the explanation omits the kind: {explanation}"
     reinstall(cluster, "a2")
     cluster.forge(f"job wait {job}")
-    assert Path("shared/names").read_text() == "project\n" * 8, "a task has run without its folder"
+    history.check_same_analysis(job)
     events = cluster.get(f"/v1/events?subject={job}&type=shard.assigned")["data"]
-    assert len({event["data"]["agent"] for event in events}) == 1, f"the old agent was offered a task: {events}"
+    assert len({event["data"]["agent"] for event in events}) == 1, f"the old agent was offered a shard: {events}"
 
 
 def check_mixed_agents(cluster):
@@ -141,7 +137,12 @@ def upgrade(node_count, switch, cluster, report):
     if switch is not command:
         # The node is down for as long as its operator takes, and a new command would give up after a few seconds.
         cluster.variables["FORGE_WAIT_FOR_HUB"] = "1"
-    with pool(cluster, report), half_finished_jobs(cluster, report), traffic(cluster, report):
+    with (
+        rechecks(cluster, report),
+        pool(cluster, report),
+        half_finished_jobs(cluster, report),
+        traffic(cluster, report),
+    ):
         cluster.forge("backup create old-backup")
         switch(cluster)
     with report.checking("the releases"):
@@ -150,13 +151,10 @@ def upgrade(node_count, switch, cluster, report):
         history.check()
     with report.checking("--reuse"):
         history.check_reuse()
-    with report.checking("a new option"):
-        check_new_option(cluster)
+    with report.checking("a changed kind"):
+        check_changed_kind(cluster, history)
     with report.checking("agents of both releases"):
         check_mixed_agents(cluster)
-    # One agent has been upgraded by now. The old ones get no work of a kind that has changed.
-    with report.checking("a built-in kind"):
-        history.check_built_in_kind()
     with report.checking("the audit trail"):
         check_audit(cluster, "all.forge")
     with report.checking("a new node"):

@@ -1,4 +1,4 @@
-"""Jobs that have not ended when the upgrade begins: one of each unchanged kind, and one of a changed kind."""
+"""Jobs that have not ended when the upgrade begins: some of unchanged kinds, and one of a changed kind."""
 
 import contextlib
 import sys
@@ -6,12 +6,12 @@ from pathlib import Path
 
 import numpy as np
 from cluster import wait_until
-from history import check_sweep
+from history import ANALYSIS, check_sweep, wait_until_cancelled
 from installation import OLD, OLD_PYTHONPATH
 from traffic import TASK_OPTIONS, check_exit, check_nothing_ran_twice
 
 #: The kinds whose jobs the new release cannot continue.
-CHANGED_KINDS = {"cat_model", "climate_pca", "ffmpeg", "monte_carlo"}
+CHANGED_KINDS = {"climate_pca"}
 #: Three of eight tasks finish before the upgrade, two run through it, and three are queued. The same goes for calls.py.
 HALF = """echo started >> shared/half-$0.starts
 until [ $0 -le 3 ] || [ -e shared/second-half ]; do sleep 0.2; done
@@ -19,6 +19,7 @@ echo $0 > $0.txt
 """
 BUILT_IN_JOBS = {
     "blas": "submit blas op=cholesky A=@a.npy tile=[4,4]",
+    "monte_carlo": "submit monte_carlo model=pi samples=1e6 seed=3 --shard-cells 1000",
     "null": "submit null shards=100 sleep_us=100000",
 }
 
@@ -31,7 +32,9 @@ def assignment_count(cluster, job):
     while page.get("next_page_token"):
         page = cluster.get(f"{query}&page_token={page['next_page_token']}")
         events += page["data"]
-    return sum(last - first + 1 for event in events for first, last in event["data"]["shards"])
+    # Anchors spot-check the pool's machine even in a job without verification.
+    work = [event["data"] for event in events if event["data"]["role"] != "anchor"]
+    return sum(last - first + 1 for assigned in work for first, last in assigned["shards"])
 
 
 def pause_midway(cluster, line):
@@ -50,10 +53,11 @@ def finish(cluster, job):
 
 @contextlib.contextmanager
 def job_of_changed_kind(cluster):
-    """Yield the ID of a job that is half finished within the block, and ends after it."""
-    job = pause_midway(cluster, "submit monte_carlo model=pi samples=1e6 --shard-cells 1000")
+    """Yield the ID of a job that is queued within the block, and is cancelled after it."""
+    job = cluster.forge(f"{ANALYSIS} --region nowhere --allow-wait")
     yield job
-    finish(cluster, job)
+    cluster.forge(f"cancel {job}")
+    wait_until_cancelled(cluster, job)
 
 
 @contextlib.contextmanager
@@ -93,11 +97,12 @@ def half_finished_tasks(cluster, report):
 
 @contextlib.contextmanager
 def half_finished_jobs(cluster, report):
-    """Leave a job of each unchanged kind half finished during the block, and then see it through."""
+    """Leave jobs of unchanged kinds half finished during the block, and then see them through."""
     factor = np.random.default_rng(1).normal(size=(64, 64))
     np.save("a.npy", factor @ factor.T + np.eye(64))
     with (
         half_finished_built_in_job(cluster, report, "blas"),
+        half_finished_built_in_job(cluster, report, "monte_carlo"),
         half_finished_built_in_job(cluster, report, "null"),
         half_finished_tasks(cluster, report),
     ):
