@@ -4,6 +4,9 @@ Run it once for each release, and never replace what a published release has rec
 
     FORGE=target/debug/forge PYTHONPATH=hub/python:tests/harness python3 hub/python/tests/released.py
 
+With the name of an earlier recording as its argument, it upgrades that data directory instead. Records of finished jobs
+are never rewritten, so they have to stay readable after their own format can no longer be imported.
+
 The keys in the archive belong to a cluster that existed only during that run.
 """
 
@@ -14,7 +17,9 @@ import contextlib
 import hashlib
 import json
 import pickle
+import shutil
 import struct
+import subprocess
 import sys
 import tarfile
 from collections import Counter
@@ -143,16 +148,42 @@ def record(site: Cluster) -> None:
     with running_node(site, "n1") as hub:
         _work(site, hub)
         seen = observe(site, hub)
-        backup = site.folder / site.json("backup create backups")["backup"]
-        manifest = json.loads((backup / "manifest.json").read_text())
-        site.json(f"audit export log.forge --to-event {manifest['last_index']}")
+        expected = _back_up(site) | {"seen": seen}
     settings.write_text(ordinary)
+    expected["replayed"] = _pick(site.json("audit verify log.forge --results"), "state_digest jobs balances")
+    _save(site, expected["release"], expected)
+
+
+def record_upgrade(site: Cluster, name: str) -> None:
+    unpack(name, site.folder)
+    shutil.rmtree(site.folder / "backups")
+    (site.folder / "log.forge").unlink()
+    with running_node(site, "n1"):
+        expected = _back_up(site) | {"seen": expectations(name)["seen"]}
+    _save(site, f"{name}-to-{expected['release']}", expected)
+
+
+def expectations(name: str) -> Any:
+    return json.loads((RELEASES / name / "expected.json").read_text())
+
+
+def unpack(name: str, folder: Path) -> None:
+    subprocess.run(["tar", "xzf", RELEASES / name / "files.tar.gz"], cwd=folder, check=True)
+    (folder / "node").rename(folder / "n1")
+
+
+def _back_up(site: Cluster) -> dict[str, Any]:
+    """Write a backup and an export that end at the same event, and describe that point."""
+    backup = site.folder / site.json("backup create backups")["backup"]
+    manifest = json.loads((backup / "manifest.json").read_text())
+    site.json(f"audit export log.forge --to-event {manifest['last_index']}")
+    return _pick(manifest, "release format last_index head state")
+
+
+def _save(site: Cluster, recording: str, expected: dict[str, Any]) -> None:
     # This large file only sets disk space aside, and a node creates it again.
     (site.folder / "n1/log/reserve").unlink()
-    expected = _pick(manifest, "release format last_index head state")
-    expected["replayed"] = _pick(site.json("audit verify log.forge --results"), "state_digest jobs balances")
-    expected["seen"] = seen
-    folder = RELEASES / expected["release"]
+    folder = RELEASES / recording
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "expected.json").write_text(json.dumps(expected, indent=1) + "\n")
     with tarfile.open(folder / "files.tar.gz", "w:gz") as archive:
@@ -164,4 +195,7 @@ def record(site: Cluster) -> None:
 if __name__ == "__main__":
     with Cluster() as cluster:
         cluster.make_current()
-        record(cluster)
+        if len(sys.argv) > 1:
+            record_upgrade(cluster, sys.argv[1])
+        else:
+            record(cluster)

@@ -1,35 +1,36 @@
 """This build reads what earlier releases have stored. `released.py` has recorded it in `tests/releases`.
 
-If one of these tests fails, fix the build. Delete a release's folder only once it is two cluster formats behind.
+If one of these tests fails, fix the build.
 """
 
 from __future__ import annotations
 
 import json
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 from cluster import FORGE, Cluster
-from released import ADDRESS, RELEASES, SWEEP, observe, running_agent, running_node
+from released import ADDRESS, RELEASES, SWEEP, expectations, observe, running_agent, running_node, unpack
 
 import forge_hub
+from forge_hub.transport._version import CLUSTER_FORMAT
 
 #: The exit code of `forge audit verify` if it has found no fault, but some decisions need another release.
 PARTLY_VERIFIED = 10
-
-
-@pytest.fixture(params=sorted(path.name for path in RELEASES.iterdir()))
-def expected(request: pytest.FixtureRequest) -> Any:
-    return json.loads((RELEASES / request.param / "expected.json").read_text())
+RECORDINGS = sorted(path.name for path in RELEASES.iterdir())
+IMPORTABLE = [name for name in RECORDINGS if expectations(name)["format"] >= CLUSTER_FORMAT - 1]
 
 
 @pytest.fixture
-def site(expected: Any, tmp_path: Path) -> Iterator[Cluster]:
-    subprocess.run(["tar", "xzf", RELEASES / expected["release"] / "files.tar.gz"], cwd=tmp_path, check=True)
-    (tmp_path / "node").rename(tmp_path / "n1")
+def expected(recording: str) -> Any:
+    return expectations(recording)
+
+
+@pytest.fixture
+def site(recording: str, tmp_path: Path) -> Iterator[Cluster]:
+    unpack(recording, tmp_path)
     with Cluster(tmp_path) as cluster:
         cluster.make_current()
         yield cluster
@@ -53,6 +54,7 @@ def check_contents(site: Cluster, hub: forge_hub.Client, expected: Any) -> None:
     assert "rebuilding" not in messages
 
 
+@pytest.mark.parametrize("recording", IMPORTABLE)
 def test_data_directory_keeps_its_contents_and_its_jobs_continue(site: Cluster, expected: Any) -> None:
     with running_node(site, "n1") as hub:
         check_contents(site, hub, expected)
@@ -68,6 +70,7 @@ def test_data_directory_keeps_its_contents_and_its_jobs_continue(site: Cluster, 
             assert hub.job(name).status()["progress"]["reused"] == 2
 
 
+@pytest.mark.parametrize("recording", IMPORTABLE)
 def test_backup_is_verified_and_restored(site: Cluster, expected: Any) -> None:
     assert site.json("backup verify backups")["head"] == expected["head"]
     site.json(f"backup restore backups --data restored {ADDRESS}")
@@ -75,6 +78,15 @@ def test_backup_is_verified_and_restored(site: Cluster, expected: Any) -> None:
         check_contents(site, hub, expected)
 
 
+@pytest.mark.parametrize("recording", [name for name in RECORDINGS if name not in IMPORTABLE])
+def test_format_cannot_be_skipped(site: Cluster, expected: Any) -> None:
+    for line in ("hub start --data n1", f"backup restore backups --data restored {ADDRESS}"):
+        done = site.run([FORGE, *line.split()], timeout=60)
+        assert done.returncode != 0
+        assert expected["release"] in done.stderr
+
+
+@pytest.mark.parametrize("recording", RECORDINGS)
 def test_export_leads_to_the_same_digests_results_and_balances(site: Cluster, expected: Any) -> None:
     report = verify(site, "log.forge")
     assert report["head"] == expected["head"]
