@@ -1,7 +1,7 @@
 //! Under steady load, a short retention period and pruning stop the data directory from growing.
 
 use forge_event::Digest;
-use forge_tests::{Client, LocalCluster, is_full, npy_matrix, null_job, put_blob, until};
+use forge_tests::{Client, LocalCluster, npy_matrix, null_job, put_blob, until};
 use reqwest::Method;
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -58,10 +58,8 @@ async fn prune(client: &Client) {
 }
 
 #[tokio::test]
+#[ignore = "runs jobs until the size of the directory levels off"]
 async fn data_directory_stops_growing() {
-    if !is_full() {
-        return;
-    }
     let mut cluster = LocalCluster::start_with("[testing]\nsegment_events = 512\n".into(), Vec::new()).await;
     cluster.start_agents(1, 4).await;
     let client = cluster.client();

@@ -20,9 +20,9 @@ fn unbiased(source: &Source) -> Vec<Violation> {
 }
 
 #[test]
-fn no_test_is_ignored() {
+fn ignored_test_gives_its_reason() {
     let ignored = |s: &'static Source| {
-        words(&s.code, "#[ignore").map(|(line, _)| Violation::at(&s.path, line, "tests must not be ignored"))
+        words(&s.code, "#[ignore]").map(|(line, _)| Violation::at(&s.path, line, "say why this test is slow"))
     };
     assert_none(TREE.sources.iter().flat_map(ignored).collect());
 }

@@ -4,11 +4,8 @@ use forge_simulations::long_shards::LongShards;
 use forge_simulations::{Options, run_seed};
 
 #[test]
+#[ignore = "simulates six minutes of Raft heartbeats"]
 fn long_shards_survive_leader_kills_and_disconnects() {
-    // Six minutes of Raft heartbeats take half a minute without optimisation.
-    if !forge_test_support::is_full() {
-        return;
-    }
     let report = run_seed(1, Options { long_shards: Some(LongShards::SHORTEST), ..Options::default() });
     assert_eq!(report.failures, vec![], "an invariant failed");
     let count = |fault| report.faults.get(fault).copied().unwrap_or(0);

@@ -2,7 +2,7 @@
 
 use super::jobs::cases_of_size;
 use super::run;
-use forge_tests::{Client, LocalCluster, is_full, tool};
+use forge_tests::{Client, LocalCluster, tool};
 use serde_json::{Value, json};
 
 /// QEMU's name for the original x86-64, without SSE4, AVX or FMA.
@@ -22,11 +22,8 @@ async fn jobs(client: &Client) -> Vec<Value> {
 }
 
 #[tokio::test]
+#[ignore = "emulating unoptimized code takes minutes"]
 async fn older_cpus_compute_the_same_results() {
-    // Emulating unoptimized code takes minutes.
-    if !is_full() {
-        return;
-    }
     let Some(qemu) = tool("qemu-x86_64-static") else { return };
     let mut native = LocalCluster::start().await;
     native.start_agents(1, 1).await;

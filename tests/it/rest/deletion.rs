@@ -1,7 +1,7 @@
 //! Deleting blobs, jobs and projects, and retention periods.
 
 use forge_event::Digest;
-use forge_tests::{Client, Job, LocalCluster, PROJECT, is_full, npy_matrix, null_job, put_blob, until_true};
+use forge_tests::{Client, Job, LocalCluster, PROJECT, npy_matrix, null_job, put_blob, until_true};
 use reqwest::Method;
 use serde_json::{Value, json};
 use std::path::Path;
@@ -153,10 +153,8 @@ async fn jobs_and_uploads_expire_and_a_deleted_project_is_emptied() {
 }
 
 #[tokio::test]
+#[ignore = "waits for the sweeper's grace period"]
 async fn deleted_blob_leaves_every_disk_unless_it_is_uploaded_again() {
-    if !is_full() {
-        return;
-    }
     let mut cluster = LocalCluster::start_three().await;
     let client = cluster.client_of(&cluster.leader().await);
     let absent = cluster.follower().await;

@@ -62,12 +62,9 @@ async fn inputs_that_can_never_fit_are_rejected_at_submission() {
     assert!(problem["suggestions"][0]["change"].as_str().is_some_and(|fix| fix.contains("work memory")), "{problem}");
 }
 
-/// Runs only with `FORGE_FULL=1`, because no smaller grid needs more memory than the smallest node has.
 #[tokio::test]
+#[ignore = "only a very large grid needs more memory than the smallest node has"]
 async fn result_check_that_can_never_fit_fails_its_job() {
-    if !forge_tests::is_full() {
-        return;
-    }
     let mut cluster = small_node().await;
     cluster.start_agents(1, 1).await;
     let client = cluster.client();

@@ -7,7 +7,9 @@ pub use lossy_proxy::{Counts, LossyProxy};
 use std::io::Write;
 use std::path::PathBuf;
 
-/// Returns whether `FORGE_FULL=1` enables the slow cases.
+/// Returns whether `FORGE_FULL=1` asks for larger sizes and more cases.
+///
+/// A test that is slow at any size is `#[ignore]`d.
 pub fn is_full() -> bool {
     std::env::var_os("FORGE_FULL").is_some_and(|value| value == "1")
 }
@@ -19,6 +21,11 @@ pub fn is_full() -> bool {
 #[track_caller]
 pub fn skip(reason: &str) {
     assert!(std::env::var_os("CI").is_none_or(|value| value != "true"), "cannot skip a test with CI=true: {reason}");
+    skip_on_this_host(reason);
+}
+
+/// Like [`skip`], but allowed in CI, for a requirement on the kernel or the hardware that nothing can install.
+pub fn skip_on_this_host(reason: &str) {
     let line = format!("SKIPPED {}: {reason}\n", std::thread::current().name().unwrap_or_default());
     // The test harness would capture `eprintln!`, and show it only if the test failed.
     let _ = std::io::stderr().write_all(line.as_bytes());

@@ -153,10 +153,10 @@ fn token_leads_agents_along_the_route_of_whoever_created_it() {
 
 #[test]
 fn task_gets_a_share_of_a_declared_gpu() {
-    // The test declares a fictitious GPU. It is skipped on a machine with an NVIDIA driver, which would report other
-    // GPUs.
     if std::path::Path::new("/proc/driver/nvidia").exists() {
-        return;
+        return forge_test_support::skip_on_this_host(
+            "the NVIDIA driver would report other GPUs than the declared one",
+        );
     }
     let Fleet { home, hub: _hub, token, .. } = Fleet::start();
     home.json(&["project", "set", "demo", "--allow-provider", "fleet"]);

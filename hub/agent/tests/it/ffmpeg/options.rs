@@ -201,10 +201,8 @@ fn renditions_have_the_same_keyframes_and_are_packaged_without_encoding() {
 }
 
 #[test]
+#[ignore = "encodes two hours of video"]
 fn two_hours_are_cut_at_multiples_of_the_keyframe_interval() {
-    if !is_full() {
-        return;
-    }
     let Some(dir) = MediaDir::open() else { return };
     dir.ffmpeg("-f lavfi -i testsrc2=s=16x16:r=24:d=7200 -preset ultrafast source.mp4");
     let args = json!({"preset": "ultrafast", "keyint": 48, "scenecut": 0});

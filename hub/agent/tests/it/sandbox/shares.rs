@@ -10,7 +10,7 @@ use rustix::fs::{Access, access};
 fn has_controller(name: &str) -> bool {
     let is_writable = access(format!("/sys/fs/cgroup/{name}/tasks"), Access::WRITE_OK).is_ok();
     if !is_writable {
-        eprintln!("SKIPPED: no writable `{name}` cgroup; tests/hosts checks this limit");
+        forge_test_support::skip_on_this_host(&format!("no writable `{name}` cgroup; tests/hosts checks this limit"));
     }
     is_writable
 }

@@ -1,6 +1,6 @@
 //! Confidence intervals and standard errors cover the spread between seeds.
 //!
-//! `FORGE_FULL=1` adds larger and more lopsided jobs, and `--nocapture` shows the figures.
+//! `--nocapture` shows the figures.
 
 use super::{Job, float};
 use serde_json::{Value, json};
@@ -79,10 +79,8 @@ fn intervals_cover_both_the_tracks_and_the_years() {
 }
 
 #[test]
+#[ignore = "estimates coverage from hundreds of large jobs"]
 fn intervals_hold_whichever_error_dominates() {
-    if std::env::var_os("FORGE_FULL").is_none() {
-        return;
-    }
     let mut failures = 0;
     for (storms, years, members, include_original, years_simulated, period, deviations_max) in [
         // There are too few events for an upper bound.

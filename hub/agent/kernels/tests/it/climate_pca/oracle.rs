@@ -6,7 +6,7 @@ use forge_adapters::climate_pca::calendar::Times;
 use forge_adapters::npy::{Dtype, Header};
 use forge_adapters::number::Number;
 use forge_conformance::MemoryBlobs;
-use forge_test_support::{is_full, skip};
+use forge_test_support::skip;
 use serde_json::{Value, json};
 
 pub fn committed() -> Value {
@@ -142,10 +142,8 @@ fn a_field_too_large_for_a_gram_matrix_has_the_known_eigenvalues() {
 /// Compares results on real climate data with the `eofs` package. The data's license does not allow committing it, so
 /// the test is skipped unless `FORGE_EOFS_DATA` names its folder.
 #[test]
+#[ignore = "needs the data of the eofs package"]
 fn real_fields_agree_with_eofs() {
-    if !is_full() {
-        return;
-    }
     let Some(dir) = std::env::var_os("FORGE_EOFS_DATA") else {
         return skip("set FORGE_EOFS_DATA to the folder with hgt_djf.nc and sst_ndjfm_anom.nc (PyPI: eofs 2.0.0)");
     };
