@@ -165,12 +165,12 @@ def test_eofs_along_a_dimension_without_dates(hub: forge_hub.Client, sst: Any) -
 
 
 def test_cat_model_takes_and_returns_dataframes(hub: forge_hub.Client) -> None:
-    demo = Path(__file__).parents[2] / "cli/src/local/demo"
+    data = Path(__file__).parents[3] / "tests/it/determinism"
     fields = {"members": 3, "years": 10, "years_simulated": 1000, "return_periods": [20, 25]}
-    frames = pd.read_csv(demo / "storm.csv", index_col="track"), pd.read_csv(demo / "towns.csv")
+    frames = pd.read_csv(data / "storm.csv", index_col="track"), pd.read_csv(data / "towns.csv")
     with pytest.warns(forge_hub.ForgeWarning) as warned:
         losses = hub.kinds.cat_model(*frames, **fields).result()
-        assert losses.aal == hub.kinds.cat_model(demo / "storm.csv", demo / "towns.csv", **fields).result().aal > 0
+        assert losses.aal == hub.kinds.cat_model(data / "storm.csv", data / "towns.csv", **fields).result().aal > 0
     assert any("over land" in str(each.message) for each in warned)
     assert losses.aal == pytest.approx((losses.elt["rate"] * losses.elt["loss"]).sum())
     assert list(losses.curves.index) == [20, 25]
@@ -182,7 +182,7 @@ def test_cat_model_takes_and_returns_dataframes(hub: forge_hub.Client) -> None:
 
 @pytest.mark.parametrize("group_by", ["id", ["state", "id"]])
 def test_losses_by_group_have_the_labels_of_the_exposure(hub: forge_hub.Client, group_by: str | list[str]) -> None:
-    storm = Path(__file__).parents[2] / "cli/src/local/demo/storm.csv"
+    storm = Path(__file__).parents[3] / "tests/it/determinism/storm.csv"
     columns = {"id": [30, 4, 100], "state": ["007", "NA", "007"], "kind": [1, 2, 1]}
     exposure = pd.DataFrame({"lat": 25.6, "lon": -80.3, "value": 1e6, **columns}).set_index("id")
     curves = {1: {"v": [0], "mdr": np.array([0.25])}, 2: {"v": [0], "mdr": [0.5]}}

@@ -17,7 +17,7 @@ xr = pytest.importorskip("xarray")
 NAMES, ROTATED = ["bond", "gold", "tech"], ["gold", "tech", "bond"]
 S = pd.DataFrame([[0.01, 0.002, 0], [0.002, 0.04, 0.01], [0, 0.01, 0.09]], NAMES, NAMES)
 W = pd.Series([0.1, 0.3, 0.6], NAMES)
-DEMO = Path(__file__).parents[2] / "cli/src/local/demo"
+SAMPLES = Path(__file__).parents[3] / "tests/it/determinism"
 
 
 def test_portfolio_is_aligned_with_its_covariance(hub: Client) -> None:
@@ -127,14 +127,14 @@ def test_areas_are_aligned_and_the_trend_is_that_of_scipy(hub: Client, field: An
 @pytest.mark.filterwarnings("ignore::forge_hub.ForgeWarning")
 @pytest.mark.parametrize("ids", [["NA", "007", "a,b"], [2, 0, 1]])
 def test_rates_are_matched_to_storm_ids_wherever_they_are(hub: Client, ids: list[Any]) -> None:
-    storm, rates = pd.read_csv(DEMO / "storm.csv").drop(columns="track"), pd.Series([0.1, 0.2, 0.3], ids)
+    storm, rates = pd.read_csv(SAMPLES / "storm.csv").drop(columns="track"), pd.Series([0.1, 0.2, 0.3], ids)
     keyed = pd.concat(dict.fromkeys(ids, storm))
     plain = keyed.droplevel(1).rename_axis("track").reset_index()
     for tracks in (keyed, keyed.droplevel(1), plain, plain.set_index("track", drop=False)):
-        elt = hub.kinds.cat_model(tracks, DEMO / "towns.csv", rates=rates.sort_index()).result().elt
+        elt = hub.kinds.cat_model(tracks, SAMPLES / "towns.csv", rates=rates.sort_index()).result().elt
         assert elt.set_index("storm_id")["rate"].to_dict() == rates.to_dict()
     with pytest.raises(InvalidRequestError, match="labels of `rates`"):
-        hub.kinds.cat_model(DEMO / "storm.csv", DEMO / "towns.csv", rates=rates)
+        hub.kinds.cat_model(SAMPLES / "storm.csv", SAMPLES / "towns.csv", rates=rates)
 
 
 def test_frame_with_a_gap_in_its_dates_is_not_detrended_by_position(hub: Client) -> None:

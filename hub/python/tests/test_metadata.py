@@ -20,7 +20,7 @@ xr = pytest.importorskip("xarray")
 
 pytestmark = pytest.mark.filterwarnings("error::forge_hub.ForgeWarning")
 
-DEMO = Path(__file__).parents[2] / "cli/src/local/demo"
+SAMPLES = Path(__file__).parents[3] / "tests/it/determinism"
 DAYS = pd.date_range("2000-01-01", periods=3)
 NAMES = ["Zürich", "Bern", "Chur"]
 PAIRS = pd.MultiIndex.from_arrays([NAMES, [1, 2, 3]], names=["town", "floor"])
@@ -72,11 +72,11 @@ AXIS_ITEMS: dict[str, tuple[Callable[[], Any], str, str]] = {
 
 
 def cat_model(hub: LocalClient, value: Any) -> Any:
-    storm = pd.read_csv(DEMO / "storm.csv")
+    storm = pd.read_csv(SAMPLES / "storm.csv")
     if isinstance(value, pd.DataFrame):
-        return hub.kinds.cat_model(with_attrs(storm, **value.attrs), DEMO / "towns.csv", years=10)
+        return hub.kinds.cat_model(with_attrs(storm, **value.attrs), SAMPLES / "towns.csv", years=10)
     tracks = pd.concat([storm.assign(track=name) for name in "abc"])
-    return hub.kinds.cat_model(tracks, DEMO / "towns.csv", rates=value[1])
+    return hub.kinds.cat_model(tracks, SAMPLES / "towns.csv", rates=value[1])
 
 
 KINDS: dict[str, Callable[[LocalClient, Any], Any]] = {
@@ -199,8 +199,8 @@ def test_datasets_and_values_that_are_not_numbers_are_rejected(hub: LocalClient,
 
 
 def test_tables_apply_time_zones_and_categoricals_and_report_extra_columns(hub: LocalClient) -> None:
-    storm = pd.read_csv(DEMO / "storm.csv").drop(columns=["node", "dt_h"])
-    towns = pd.read_csv(DEMO / "towns.csv")
+    storm = pd.read_csv(SAMPLES / "storm.csv").drop(columns=["node", "dt_h"])
+    towns = pd.read_csv(SAMPLES / "towns.csv")
     # New York's clocks change during this storm.
     times = pd.date_range("2020-10-31", periods=len(storm), freq="6h")
     local = storm.assign(time=times.tz_localize("UTC").tz_convert("America/New_York")).astype({"track": "category"})

@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 use std::process::{Command, Stdio};
 
 /// The demo's input: a storm track and the coastal towns that it crosses.
-const STORM: &[u8] = include_bytes!("../../../hub/cli/src/local/demo/storm.csv");
-const TOWNS: &[u8] = include_bytes!("../../../hub/cli/src/local/demo/towns.csv");
+const STORM: &[u8] = include_bytes!("storm.csv");
+const TOWNS: &[u8] = include_bytes!("towns.csv");
 
 /// One field, saved as NetCDF-4 (packed, deflated) and as classic NetCDF.
 const FIELDS: [&[u8]; 2] =

@@ -2,11 +2,10 @@
 //!
 //! Starts three hub nodes and four agents, one of them dishonest, and kills the leader while the job is running. The
 //! hub must detect and remove the dishonest agent. The demo then reruns the job on a fresh single-node cluster,
-//! compares the two results bit for bit, and replays the log offline. `--kind all` adds a small job of every kind.
+//! compares the two results bit for bit, and replays the log offline.
 //! With a command, it runs the user's own [`program`] instead.
 
 mod checks;
-mod kinds;
 mod program;
 mod run;
 
@@ -31,13 +30,9 @@ pub enum Fault {
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
   forge demo
-  forge demo --kind all
   forge demo --break credit
   forge demo --each rate=1..8 --input sim.py -- python3 sim.py {rate}")]
 pub struct DemoOptions {
-    /// Job kinds to run
-    #[arg(long, default_value = "monte_carlo", value_parser = ["monte_carlo", "all"])]
-    pub kind: String,
     /// Directory for logs and exports (default: a temporary directory)
     #[arg(long, value_name = "DIR")]
     pub data: Option<PathBuf>,
@@ -57,6 +52,6 @@ pub struct DemoOptions {
     #[arg(long, value_name = "PATH", requires = "command")]
     pub output: Vec<String>,
     /// Your own deterministic program, to verify on a fleet with a dishonest agent
-    #[arg(last = true, conflicts_with_all = ["kind", "samples", "fault"])]
+    #[arg(last = true, conflicts_with_all = ["samples", "fault"])]
     pub command: Vec<String>,
 }

@@ -71,7 +71,7 @@ async fn run_job(cluster: &LocalCluster, options: &DemoOptions, verify: &str, st
     let client = cluster.client()?;
     let jobs: Page<Job> = client.get("/v1/jobs").await?;
     let job = jobs.data.first().context("the program was not submitted")?;
-    succeeded(&client, &job.id, "job").await
+    succeeded(&client, &job.id).await
 }
 
 fn digest_of(job: &Job) -> Result<&str> {

@@ -1,7 +1,6 @@
 //! The steps of the demo.
 
 use super::checks::{CALL, Failed, black_scholes, expect, parse, tamper_with_credit};
-use super::kinds::{self, FinishedJob};
 use super::{DemoOptions, Fault, program};
 use crate::local::offline;
 use crate::terminal::output;
@@ -106,34 +105,28 @@ async fn run_steps(options: &DemoOptions, directory: &Path, started: Instant) ->
     cluster.kill_node(&leader).await?;
     print_progress(&format!("{id} is at {}%; killed leader {leader} with SIGKILL", midway.progress.percent));
     let client = cluster.client()?;
-    let finished_job = succeeded(&client, &id, "job").await?;
+    let finished_job = succeeded(&client, &id).await?;
     let reason_for_removal = removal_reason(&client, &dishonest).await?;
     let (mut result, mut digest) = result(&client, &id).await?;
     print_progress(&format!(
         "{id} succeeded after {:.1} s; rerunning it on a fresh single-node cluster",
         started.elapsed().as_secs_f64()
     ));
-    let is_reference_run = false;
-    let jobs_of_other_kinds = run_other_kinds(options, &client, directory, is_reference_run).await?;
     let export = directory.join("demo.forge");
     std::fs::write(&export, client.export_log().await?).with_context(|| format!("writing {}", export.display()))?;
     drop(cluster);
 
-    let (reference, other_references) = run_again(options, directory).await?;
-    kinds::compare(&jobs_of_other_kinds, &other_references)?;
+    let reference = run_again(options, directory).await?;
     if let Some(fault) = options.fault {
         inject(fault, &mut result, &mut digest, &export)?;
     }
-    let line = check(&finished_job, &result, &digest, &reference, &export, (started, jobs_of_other_kinds.len() + 1))?;
+    let line = check(&finished_job, &result, &digest, &reference, &export, started)?;
     match &reason_for_removal {
         Some(reason) => {
             print_progress(&format!("the hub removed {dishonest}: {reason}"));
             print_progress("other agents recomputed its shards, so the result is still bit-exact");
         }
         None => print_progress(&format!("the job was too small for {dishonest} to receive any shards")),
-    }
-    for other in &jobs_of_other_kinds {
-        output::out(&format!("{}\n", other.line));
     }
     Ok(format!("{line} caught={}", u8::from(reason_for_removal.is_some())))
 }
@@ -151,16 +144,6 @@ async fn removal_reason(client: &Client, id: &str) -> Result<Option<String>> {
     Ok(proven_wrong.map(|change| change.text))
 }
 
-/// Runs the extra jobs of `--kind all`. `is_reference_run` selects their alternative shard size.
-async fn run_other_kinds(
-    options: &DemoOptions,
-    client: &Client,
-    directory: &Path,
-    is_reference_run: bool,
-) -> Result<Vec<FinishedJob>> {
-    if options.kind == "all" { kinds::run(client, directory, is_reference_run).await } else { Ok(Vec::new()) }
-}
-
 /// Starts a cluster that has credits, and honest agents with one CPU each.
 async fn start(directory: &Path, nodes: usize, agents: usize) -> Result<LocalCluster> {
     let mut cluster = LocalCluster::start(Executable::current()?, directory, nodes, None).await?;
@@ -169,22 +152,20 @@ async fn start(directory: &Path, nodes: usize, agents: usize) -> Result<LocalClu
     Ok(cluster)
 }
 
-/// Reruns the jobs on a fresh single-node cluster with different shard sizes, and returns their results.
-async fn run_again(options: &DemoOptions, directory: &Path) -> Result<(Vec<u8>, Vec<FinishedJob>)> {
+/// Reruns the job on a fresh single-node cluster with a different shard size, and returns its result.
+async fn run_again(options: &DemoOptions, directory: &Path) -> Result<Vec<u8>> {
     let node_count = 1;
     let agent_count = 2;
     let cluster = start(&directory.join("reference"), node_count, agent_count).await?;
     let client = cluster.client()?;
     let id = client.submit(job(options.samples, Some(REFERENCE_CELLS))).await?;
     wait_for_success(&client, &id, JOB_TIMEOUT).await?;
-    let is_reference_run = true;
-    let others = run_other_kinds(options, &client, directory, is_reference_run).await?;
     let (document, _digest) = result(&client, &id).await?;
-    Ok((document, others))
+    Ok(document)
 }
 
 /// Downloads a result document, and returns it with the digest that the hub reports for it.
-pub async fn result(client: &Client, id: &str) -> Result<(Vec<u8>, String)> {
+async fn result(client: &Client, id: &str) -> Result<(Vec<u8>, String)> {
     let path = format!("/v1/jobs/{id}/result");
     let response = client.send(Request::get(&path)).await?;
     let digest = response.header("forge-result-digest").unwrap_or_default().to_owned();
@@ -224,7 +205,7 @@ fn check(
     digest: &str,
     reference: &[u8],
     export: &Path,
-    (started, kind_count): (Instant, usize),
+    started: Instant,
 ) -> Result<String, Failed> {
     let [computed_digest, reference_digest] =
         [result, reference].map(|bytes| forge_event::Digest::of(bytes).to_string());
@@ -263,19 +244,19 @@ fn check(
     let replayed = offline::FinalState::of(&report).jobs.remove(&job.id).unwrap_or_default();
     expect(replayed == computed_digest, "replay", &replayed, &computed_digest)?;
     Ok(format!(
-        "OK demo kinds={kind_count} price={price:.6} stderr={stderr:.6} black_scholes={exact:.6} \
+        "OK demo kind=monte_carlo price={price:.6} stderr={stderr:.6} black_scholes={exact:.6} \
          digest={computed_digest} nodes=3 \
          kills=1 events={events} rederived={rederived} differ=0 ledger_sum={ledger_sum} seconds={}",
         started.elapsed().as_secs()
     ))
 }
 
-/// Waits for a job to finish, and fails the check `name` unless it succeeded.
-pub async fn succeeded(client: &Client, id: &str, name: &'static str) -> Result<Job> {
+/// Waits for a job to finish, and fails the check `job` unless it succeeded.
+pub async fn succeeded(client: &Client, id: &str) -> Result<Job> {
     let job = wait_for(client, id, |_| false).await?;
     let detail = job.error.as_ref().map_or("", |error| &error.detail);
     let seen = format!("{id} {}: {detail}", job.state);
-    expect(job.state == JobState::Succeeded, name, seen, "succeeded")?;
+    expect(job.state == JobState::Succeeded, "job", seen, "succeeded")?;
     Ok(job)
 }
 
