@@ -1,13 +1,12 @@
 //! Renders job results as text. `-o json` bypasses this and prints the document's exact bytes.
 
 use crate::terminal::fail::Failure;
-use crate::terminal::output::{text, warn};
+use crate::terminal::output::warn;
 use forge_adapters::results::report::{Content, Report, Table};
 use forge_api::file::{InputFile, output_name};
 use forge_api::job::{Job, JobState};
 use forge_api::readable::bytes;
 use forge_client::{Client, Request};
-use serde_json::Value;
 
 /// Width of the longest bar in a table, in characters.
 const BAR_CHARS: f64 = 30.0;
@@ -111,31 +110,6 @@ fn aligned(table: &Table) -> String {
         lines.push(line.trim_end().to_owned());
     }
     lines.join("\n")
-}
-
-/// Lists every field of a document at full precision, for `-o wide`.
-pub fn all_fields(document: &Value) -> Lines {
-    let fields = document.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null());
-    let shown = |value: &Value| match (value.get("value"), value.get("bits").and_then(Value::as_str)) {
-        (Some(number), Some(bits)) => format!("{number}    bits {bits}"),
-        _ => plain(value),
-    };
-    fields.map(|(name, value)| (name.clone(), shown(value))).collect()
-}
-
-/// Formats a nested value without the bits of floats. Each object in a list gets its own line.
-fn plain(value: &Value) -> String {
-    // An object with a `bits` field is the encoding of one float. Any other object is a record of named fields.
-    let is_record = |value: &Value| value.is_object() && value.get("bits").is_none();
-    match value {
-        Value::Array(items) => {
-            items.iter().map(plain).collect::<Vec<_>>().join(if items.iter().any(is_record) { "\n" } else { ", " })
-        }
-        Value::Object(fields) if is_record(value) => {
-            fields.iter().map(|(name, value)| format!("{name} {}", plain(value))).collect::<Vec<_>>().join("  ")
-        }
-        _ => text(value.get("value").unwrap_or(value)),
-    }
 }
 
 #[cfg(test)]

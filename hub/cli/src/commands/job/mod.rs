@@ -364,7 +364,7 @@ async fn result(session: &Session, id: &str, save: Option<PathBuf>, failed_only:
         results::warn_if_recalled(&job);
     }
     // These formats print the raw result document, which lacks the warnings that follow from the job.
-    if matches!(session.global.format, Format::Json | Format::Ndjson | Format::Wide) {
+    if session.global.format.is_json() {
         for warning in forge_api::report::job_warnings(&job) {
             output::warn(&warning);
         }
@@ -390,10 +390,7 @@ async fn result(session: &Session, id: &str, save: Option<PathBuf>, failed_only:
 async fn print_result(session: &Session, id: &str) -> Result<(), Failure> {
     let response = session.client.send(Request::get(format!("/v1/jobs/{id}/result"))).await?;
     let (report, inputs) = results::report(&session.client, id, &response.bytes).await?;
-    let mut lines = match session.global.format {
-        Format::Wide => results::all_fields(&response.json()?),
-        _ => results::describe(&report, &inputs),
-    };
+    let mut lines = results::describe(&report, &inputs);
     lines.push(("digest".into(), response.header("forge-result-digest").unwrap_or_default().into()));
     output::lines(&lines);
     if !report.files.is_empty() {
