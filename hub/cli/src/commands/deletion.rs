@@ -2,8 +2,7 @@
 
 use crate::jobs::group;
 use crate::session::{Session, ids};
-use crate::submission::input_files;
-use crate::terminal::fail::{CONFLICT, CommandResult, Failure, NOT_FOUND};
+use crate::terminal::fail::{CommandResult, Failure, NOT_FOUND};
 use crate::terminal::output::{self, Column, column, field, join};
 use crate::terminal::prompt::confirm;
 use forge_api::job::Job;
@@ -37,19 +36,16 @@ fn print_deleted(session: &Session, id: &str) {
     }
 }
 
-/// Deletes jobs and groups by their IDs and, `with_inputs`, those of their inputs that nothing else holds.
-pub async fn jobs(session: &Session, targets: &[String], with_inputs: bool) -> CommandResult {
+/// Deletes jobs and groups by their IDs.
+pub async fn jobs(session: &Session, targets: &[String]) -> CommandResult {
     let client = &session.client;
-    let format = session.global.format;
-    let get = async |id: &str| client.json::<Body<Job>>(Request::get(format!("/v1/jobs/{id}"))).await;
     // `jobs` has one entry for each job or group to delete. A group's entry is the summary row that stands for it in
     // job lists.
     let mut jobs: Vec<Body<Job>> = Vec::new();
-    let mut job_inputs = Vec::new();
     let mut seen = BTreeSet::new();
     for id in targets.iter().filter(|id| seen.insert(*id)) {
         if !ids::is_group(id) {
-            let job = match get(id).await.map_err(Failure::from) {
+            let job = match client.get::<Body<Job>>(&format!("/v1/jobs/{id}")).await.map_err(Failure::from) {
                 // After a recovery, a job that is gone can still hold files, which deleting it again frees.
                 Err(failure) if failure.exit == NOT_FOUND => {
                     delete(session, "jobs", id).await.map_err(|_| failure)?;
@@ -57,7 +53,6 @@ pub async fn jobs(session: &Session, targets: &[String], with_inputs: bool) -> C
                 }
                 found => found?,
             };
-            job_inputs.extend(job.inputs.clone());
             let goes_with_group = job.group.as_ref().is_some_and(|group| targets.contains(&group.id));
             if !goes_with_group {
                 jobs.push(job);
@@ -65,11 +60,6 @@ pub async fn jobs(session: &Session, targets: &[String], with_inputs: bool) -> C
             continue;
         }
         jobs.extend(group::row(client, id).await?.data);
-        if with_inputs {
-            for member in client.list::<Job>(&format!("/v1/jobs?group={id}"), usize::MAX).await?.data {
-                job_inputs.extend(get(&member.id).await?.into_inner().inputs);
-            }
-        }
     }
 
     if jobs.is_empty() && !targets.iter().any(|id| ids::is_group(id)) {
@@ -80,7 +70,7 @@ pub async fn jobs(session: &Session, targets: &[String], with_inputs: bool) -> C
         let other = &other.id;
         return Err(Failure::usage(format!("{one} and {other} belong to different projects; delete them separately")));
     }
-    // An operator can name any project's job, and its inputs are blobs of that project.
+    // An operator can name any project's job, but a group's ID is unique only within its project.
     if let Some(job) = jobs.first() {
         client.select_project(&job.project);
     }
@@ -93,15 +83,7 @@ pub async fn jobs(session: &Session, targets: &[String], with_inputs: bool) -> C
     if jobs.len() > NAMED_JOBS_MAX {
         job_names += &format!(" and {} more", jobs.len() - NAMED_JOBS_MAX);
     }
-    let stored_inputs = job_inputs.iter().filter(|input| input.bytes.is_some());
-    let mut inputs: BTreeSet<String> = stored_inputs.clone().map(|input| input.digest.clone()).collect();
-    let mut contents = "results, outputs and the files that were submitted with them".to_string();
-    if with_inputs {
-        for input in stored_inputs {
-            inputs.extend(input_files::listed_in(session, input).await?);
-        }
-        contents = format!("results, outputs and {}", counted(inputs.len() as u64, "input file"));
-    }
+    let contents = "results, outputs and the files that were submitted with them";
     confirm(session.global.yes, &format!("Delete {job_names}, including {contents}"))?;
 
     for job in &jobs {
@@ -111,17 +93,6 @@ pub async fn jobs(session: &Session, targets: &[String], with_inputs: bool) -> C
                 print_deleted(session, &group.id);
             }
             None => delete(session, "jobs", &job.id).await?,
-        }
-    }
-    if !with_inputs {
-        return Ok(0);
-    }
-    for digest in &inputs {
-        match delete(session, "blobs", digest).await {
-            Err(failure) if failure.exit == CONFLICT => output::hint(format, &format!("kept {digest}: a job holds it")),
-            // The blob was deleted along with one of the jobs, or a manifest lists a file that is already gone.
-            Err(failure) if failure.exit == NOT_FOUND => {}
-            done => done?,
         }
     }
     Ok(0)

@@ -3,12 +3,8 @@
 use crate::arguments::{each, spec_arguments};
 use crate::session::{Session, ids};
 use crate::terminal::fail::Failure;
-use forge_adapters::climate_pca::members::MANIFEST_BYTES_MAX;
-use forge_adapters::command;
 use forge_adapters::fields::{Kind, Type};
-use forge_api::file::InputFile;
-use forge_client::Keep;
-use forge_client::{Request, hash_file};
+use forge_client::{Keep, hash_file};
 use forge_event::Digest;
 use futures::{StreamExt, TryStreamExt};
 use serde_json::Value;
@@ -18,8 +14,6 @@ use std::path::{Path, PathBuf};
 
 /// The field that takes the place of a list of files that is too long for a spec.
 const MANIFEST: &str = "manifest";
-/// The fields that have the manifest of a command and of a Python job.
-const TASK_MANIFESTS: [&str; 2] = ["inputs", "modules"];
 /// Number of concurrent uploads, which hides the latency of many small files.
 const UPLOADS_MAX: usize = 4;
 
@@ -92,27 +86,6 @@ fn write_manifest(path: &Path, files: &[PathBuf], digests: &BTreeMap<PathBuf, Di
         writeln!(manifest, "{} {name}", digests[file])?;
     }
     std::fs::write(path, manifest)
-}
-
-/// Returns the digests that a job's input lists, if it is a manifest that still exists.
-pub async fn listed_in(session: &Session, input: &InputFile) -> Result<Vec<String>, Failure> {
-    let bytes_max = match input.field.as_str() {
-        MANIFEST => MANIFEST_BYTES_MAX,
-        field if TASK_MANIFESTS.contains(&field) => command::TREE_BYTES_MAX,
-        _ => return Ok(Vec::new()),
-    };
-    if input.bytes.is_none_or(|bytes| bytes > bytes_max) {
-        return Ok(Vec::new());
-    }
-    let manifest = session.client.send(Request::get(format!("/v1/blobs/{}", input.digest))).await?.bytes;
-    if TASK_MANIFESTS.contains(&input.field.as_str()) {
-        let files = command::manifest::decode(&manifest).map_err(anyhow::Error::from)?;
-        return Ok(files.iter().filter_map(|file| Some(file.entry.stored()?.digest.to_string())).collect());
-    }
-    let text = String::from_utf8_lossy(&manifest);
-    let first_words = text.trim_start_matches('\u{feff}').lines().filter_map(|line| line.split_whitespace().next());
-    // Skip lines without a digest: they made the job fail, and name no file.
-    Ok(first_words.filter_map(|word| word.parse::<Digest>().ok()).map(|digest| digest.to_string()).collect())
 }
 
 fn file_of(value: &Value) -> Option<&Path> {

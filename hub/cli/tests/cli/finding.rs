@@ -42,6 +42,6 @@ fn group_is_one_row_and_is_addressed_by_its_name() {
     home.run(&["job", "result", "flow.1", "--save", &home.path("out")]).with(0);
     let saved = std::fs::read_to_string(home.path(&format!("out/{}/a.txt", done.trim())));
     assert_eq!(saved.expect("the output"), "hello\n");
-    home.run(&["job", "delete", "flow.1", done.trim(), "--inputs"]).with(0);
+    home.run(&["job", "delete", "flow.1", done.trim()]).with(0);
     assert_eq!(line_count(&["jobs", "-o", "id"]), 0);
 }

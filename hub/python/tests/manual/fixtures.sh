@@ -271,11 +271,6 @@ finished_job() {
     stand_in j1842 "$(forge job show last -o id)"
 }
 
-two_finished_jobs() {
-    finished_job
-    stand_in j1843 "$(forge submit monte_carlo model=pi samples=1e3 -o id)"
-}
-
 running_job() {
     forge run --detach -- sleep 600
 }

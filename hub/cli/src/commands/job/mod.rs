@@ -114,15 +114,11 @@ pub enum Verb {
     /// Delete finished jobs with their results and output files
     #[command(after_help = "Examples:
   forge job delete j1842
-  forge job delete last --inputs
   forge jobs --state failed --until 30d --all -o id | xargs -r forge job delete")]
     Delete {
         /// Job or group IDs, names, or `last`
         #[arg(required = true)]
         ids: Vec<String>,
-        /// Also delete the files that their specs or manifests name, unless another job holds them
-        #[arg(long)]
-        inputs: bool,
     },
 }
 
@@ -187,7 +183,7 @@ pub async fn run(session: &Session, mut verb: Verb) -> CommandResult {
         Verb::Show(IdArgument { id }) | Verb::Result { id, .. } | Verb::Pause { id, .. } | Verb::Resume { id } => {
             std::slice::from_mut(id)
         }
-        Verb::Delete { ids, .. } => ids,
+        Verb::Delete { ids } => ids,
         _ => &mut [],
     };
     for name in jobs_or_groups {
@@ -222,7 +218,7 @@ pub async fn run(session: &Session, mut verb: Verb) -> CommandResult {
         Verb::Resume { id } => transition(session, &id, "resume", None).await,
         Verb::Retry(options) => change::retry(session, &options).await,
         Verb::Reproduce(options) => reproduce::write(session, &options).await,
-        Verb::Delete { ids, inputs } => super::deletion::jobs(session, &ids, inputs).await,
+        Verb::Delete { ids } => super::deletion::jobs(session, &ids).await,
     }
 }
 
