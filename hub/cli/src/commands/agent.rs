@@ -149,7 +149,7 @@ pub fn run(global: &Global, verb: Verb) -> CommandResult {
         Verb::Manage(agents::Verb::Show { id: None, data }) => {
             let data = agent::enrolled_directory(data)?;
             let status = block(forge_agent::Fleet::default().status(&data))?.map_err(anyhow::Error::from)?;
-            output::object(global.format, &parse_json::<Body<AgentStatus>>(status.as_bytes())?, agents::STATUS);
+            agents::print_status(global.format, &parse_json::<Body<AgentStatus>>(status.as_bytes())?);
             Ok(0)
         }
         Verb::Run(options) => run_agent(options),

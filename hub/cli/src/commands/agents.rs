@@ -2,16 +2,16 @@
 
 use crate::session::{Session, ids};
 use crate::terminal::fail::CommandResult;
-use crate::terminal::output::{self, Column, NONE, column, field, join, wide, wide_if, with_symbol};
+use crate::terminal::output::{self, Column, Format, NONE, column, field, join, wide, wide_if, with_symbol};
 use crate::terminal::prompt::confirm;
 use clap::{Args, Subcommand};
 use forge_api::Code;
-use forge_api::agent::{Agent, AgentStatus, Provider, TrustLevel};
+use forge_api::agent::{Agent, AgentStatus, Provider};
 use forge_api::agent_tasks::{AgentTasks, FailedAttempt, RunningTask};
 use forge_api::readable::{counted, credits, slowdown};
 use forge_api::requests::{JustificationRequest, ReasonRequest, RemovalRequest, SettlementRequest};
 use forge_api::resources::Reserved;
-use forge_client::{Request, path};
+use forge_client::{Body, Request, path};
 use std::path::PathBuf;
 
 const LIST_MAX: usize = 500;
@@ -179,21 +179,10 @@ const FAILURE_COLUMNS: &[Column<FailedAttempt>] = &[
     field!("ERROR", attempt.detail),
 ];
 
-/// The view of this machine's own agent, which needs no API key.
-pub const STATUS: &[Column<AgentStatus>] = &[
-    field!("agent", agent.id),
-    field!("host", agent.host),
-    field!("release", agent.release),
-    with_symbol(field!("state", agent.state)),
-    column("drained", |status| drain(&status.agent)),
+/// What this machine's own agent shows in addition to [`DETAILS`].
+const STATUS: &[Column<AgentStatus>] = &[
     column("status", |status| join(&status.explanation, "", |explanation| explanation.headline.clone())),
     column("suggestions", |status| join(&status.explanation, "", crate::jobs::explain::suggestions)),
-    wide_if(column("trust level", |status| trust_level_with_limit(&status.agent)), |status| {
-        status.agent.hides_trust_level()
-    }),
-    wide_if(column("trust changed", |status| trust_change(&status.agent)), |status| status.agent.hides_trust_level()),
-    column("results", |status| results(&status.agent)),
-    column("slowdown", |status| relative_latency(&status.agent)),
     column("earned", |status| {
         join(earnings(status), "", |provider| {
             format!("{} credits (all agents of {})", credits(&provider.earned), provider.name)
@@ -205,20 +194,20 @@ pub const STATUS: &[Column<AgentStatus>] = &[
     }),
     column("paid", |status| amount(status, |provider| &provider.paid, "")),
     column("forfeited", |status| amount(status, |provider| &provider.forfeited, " (for a wrong result, or refunded)")),
-    wide(field!("class", agent.class)),
-    wide(field!("region", agent.region)),
-    wide(column("kinds", |status| status.agent.accepted_kinds())),
-    wide(column("commands", |status| status.agent.accepted_commands())),
-    wide(column("cpus", |status| line(status.agent.reserved_cpus()))),
-    wide(column("memory", |status| line(status.agent.reserved_memory()))),
-    wide(column("gpu", |status| gpus(&status.agent))),
-    wide(column("disk", |status| line(status.agent.reserved_disk()))),
-    wide(column("load", |status| status.agent.load().unwrap_or_default())),
-    wide(field!("leases", agent.leases)),
-    wide(field!("node", agent.node)),
-    wide(field!("software", agent.software)),
-    wide(column("speed", |status| speeds(&status.agent))),
 ];
+
+/// Prints this machine's own agent. Formats for scripts have its earnings and explanation only in JSON.
+pub fn print_status(format: Format, status: &Body<AgentStatus>) {
+    match format {
+        Format::Json | Format::Ndjson => output::json(status),
+        Format::Id | Format::Csv => output::object(format, &status.agent, DETAILS),
+        Format::Table | Format::Wide => {
+            let mut rows = output::rows(format, &status.agent, DETAILS);
+            rows.extend(output::rows::<AgentStatus>(format, status, STATUS));
+            output::lines(&rows);
+        }
+    }
+}
 
 /// Formats an agent's state, and adds that it is drained if being offline would hide that.
 fn state(agent: &Agent) -> String {
@@ -235,16 +224,6 @@ fn drain(agent: &Agent) -> String {
 
 fn trust_level(agent: &Agent) -> String {
     format!("{}{}", agent.trust_level, if agent.anchor { ", anchor" } else { "" })
-}
-
-fn trust_level_with_limit(agent: &Agent) -> String {
-    // The limit is not shown for a trusted agent, because it is far above what the agent's CPUs can use.
-    match agent.lease_limit {
-        Some(limit) if agent.trust_level != TrustLevel::Trusted => {
-            format!("{} (limited to {} at a time)", trust_level(agent), counted(limit.into(), "shard"))
-        }
-        _ => trust_level(agent),
-    }
 }
 
 /// Formats a reservation for a table.

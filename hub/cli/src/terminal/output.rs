@@ -321,7 +321,7 @@ pub fn object<T>(format: Format, object: &(impl Serialize + Borrow<T>), columns:
 }
 
 /// Returns the name and the value of each column that is not empty.
-fn rows<T>(format: Format, object: &T, columns: &[Column<T>]) -> Vec<(String, String)> {
+pub fn rows<T>(format: Format, object: &T, columns: &[Column<T>]) -> Vec<(String, String)> {
     let row = |column: &Column<T>| (column.heading.to_lowercase(), column.cell(format, object));
     visible(format, columns, &[object]).into_iter().map(row).filter(|(_, value)| !value.is_empty()).collect()
 }
