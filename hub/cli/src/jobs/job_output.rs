@@ -32,8 +32,6 @@ pub struct Diagnosis {
     pub failures: Vec<String>,
     /// Whether `failures` make the job's own error redundant.
     pub replaces_error: bool,
-    /// What an active job is doing or waiting for, in more detail than its waiting reason.
-    pub scheduling: Option<String>,
     /// The first few running tasks, and what they are using.
     pub running: Vec<String>,
     /// What to do next.
@@ -93,11 +91,7 @@ const DETAILS: &[Column<View>] = &[
         join(resumed, "", |resumed| format!("{} of {}", counted(resumed.tasks.into(), "task"), resumed.job))
     }),
     with_symbol(field!("state", job.state)),
-    column("waiting", |view| match view.diagnosis.scheduling {
-        Some(_) => String::new(),
-        None => join(&view.job.waiting_reason, "", |reason| reason.text.clone()),
-    }),
-    column("scheduling", |view| view.diagnosis.scheduling.clone().unwrap_or_default()),
+    column("waiting", |view| join(&view.job.waiting_reason, "", |reason| reason.text.clone())),
     column("result", |view| join(view.result(), "", summary)),
     column("error", |view| if view.diagnosis.replaces_error { String::new() } else { error(&view.job) }),
     column("failures", |view| view.diagnosis.failures.join("\n")),
