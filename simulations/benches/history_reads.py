@@ -75,8 +75,7 @@ READS = """
 /v1/keys
 /v1/keys/{key}
 /v1/ledger/accounts
-/v1/ledger/accounts/project:{project}:available/entries
-/v1/ledger/accounts/job:{recent[job]}:escrow/entries
+/v1/ledger/statements?limit=50&account=job:{recent[job]}:escrow
 /v1/ledger/statements?limit=50
 /v1/ledger/statements?limit=50&to={recent[time]}
 /v1/ledger/statements?from={recent[time]}
@@ -111,7 +110,7 @@ EXCEPTIONS = {
     "/v1/state/digest": "covers the whole state, which includes the files and idempotency keys of retired jobs",
     "/v1/events?subject={old[job]}": WHOLE_SEGMENTS,
     "/v1/events?type=key.created": WHOLE_SEGMENTS,
-    "/v1/ledger/accounts/job:{old[job]}:escrow/entries": WHOLE_SEGMENTS,
+    "/v1/ledger/statements?limit=50&account=job:{old[job]}:escrow": WHOLE_SEGMENTS,
     "/v1/ledger/statements?limit=50&to={old[time]}": "only the larger history has moved these events to the archive",
     "/v1/jobs?search=AGE": NO_INDEX,
     "/v1/jobs?name_prefix=missing": NO_INDEX,

@@ -22,11 +22,6 @@ async fn statement_reconciles_with_the_balance() {
         assert_eq!(micro(&statement["opening"]) + sum, micro(&statement["closing"]), "{statement}");
         assert_eq!(micro(&statement["opening"]), 0, "every account starts empty");
         assert_eq!(entries.last().expect("an entry")["balance"], statement["closing"]);
-        let listed = client.get(&format!("/v1/ledger/accounts/{account}/entries?limit=1")).await.is(200).json();
-        assert_eq!(listed["data"][0]["index"], entries.last().expect("an entry")["index"]);
-        let token = listed["next_page_token"].as_str().unwrap_or_else(|| panic!("expected another page: {listed}"));
-        let next = client.get(&format!("/v1/ledger/accounts/{account}/entries?page_token={token}")).await.is(200);
-        assert_eq!(next.json()["data"].as_array().map(Vec::len), Some(entries.len() - 1));
     }
     let balances = client.get("/v1/ledger/accounts").await.is(200).json();
     let now = client.get("/v1/ledger/statements").await.is(200).json();
@@ -88,10 +83,8 @@ async fn accounts_of_other_projects_are_not_found() {
     let other = cluster.project("other").await;
     let outsider = cluster.client().with_key(&cluster.key(&other, &["ledger:read"]).await);
     for account in [format!("project:{PROJECT}:available"), "hub:fee".into(), "provider:v1:held".into(), "x".into()] {
-        for path in ["accounts/ID/entries", "statements?account=ID"] {
-            let seen = outsider.get(&format!("/v1/ledger/{}", path.replace("ID", &account))).await.is(404);
-            assert_eq!(seen.problem(), "not_found");
-        }
+        let seen = outsider.get(&format!("/v1/ledger/statements?account={account}")).await.is(404);
+        assert_eq!(seen.problem(), "not_found");
     }
     assert_eq!(
         outsider.get("/v1/ledger/statements").await.is(200).text("account"),

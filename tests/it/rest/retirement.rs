@@ -71,7 +71,7 @@ async fn retired_jobs_read_the_same_on_every_node_and_after_a_restart() {
     let others = [
         format!("/v1/shards/{id}.1"),
         format!("/v1/events?subject={id}"),
-        format!("/v1/ledger/accounts/job:{id}:escrow/entries"),
+        format!("/v1/ledger/statements?account=job:{id}:escrow"),
         "/v1/events?type=job.*,credit.*".into(),
         "/v1/ledger/statements".into(),
     ];

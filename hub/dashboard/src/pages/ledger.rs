@@ -6,7 +6,7 @@ use crate::layout::{self, Page};
 use crate::security::PageResult;
 use crate::session::Session;
 use axum::extract::Query;
-use forge_api::ledger::{AccountBalance, LedgerEntry, TrialBalance};
+use forge_api::ledger::{AccountBalance, LedgerEntry, Statement, TrialBalance};
 use forge_api::readable::{credits, grouped};
 use forge_api::{Problem, page};
 use forge_event::Permission;
@@ -25,10 +25,10 @@ pub struct Params {
 /// Shows the selected project's balances, and one page of the transactions on its available credits.
 pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult {
     let project = session.require_project()?;
-    let path = format!("/v1/ledger/accounts/project:{}:available/entries", project.id);
-    let query = [("limit", PAGE_SIZE), ("page_token", &params.page)];
-    let entries: page::Page<LedgerEntry> = session.api.get(with_query(&path, query)).await?;
-    let next_url = entries.next_page_token.as_deref().map(|token| with_query("/ledger", [("page", token)]));
+    let account = format!("project:{}:available", project.id);
+    let query = [("account", &*account), ("limit", PAGE_SIZE), ("page_token", &params.page)];
+    let statement: Statement = session.api.get(with_query("/v1/ledger/statements", query)).await?;
+    let next_url = statement.next_page_token.as_deref().map(|token| with_query("/ledger", [("page", token)]));
     let trial: TrialBalance = session.api.get("/v1/ledger/trial-balance").await?;
 
     // The credits reserved for a job are in an account whose name starts with `job:` and the job's ID.
@@ -49,8 +49,8 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
             section #transactions {
                 h2 { "Transactions" }
                 p class="muted" { "A job reserves credits when it starts, and releases what it did not spend." }
-                (table(&COLUMNS, entries.data.iter().map(|entry| row(&session, entry))))
-                (pagination(entries.data.len(), None, "transaction", next_url))
+                (table(&COLUMNS, statement.entries.iter().rev().map(|entry| row(&session, entry))))
+                (pagination(statement.entries.len(), None, "transaction", next_url))
             }
             div {
                 @if !reserved.is_empty() { (reserved.section("reserved", "Reserved by job")) }

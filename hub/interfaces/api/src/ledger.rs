@@ -27,9 +27,8 @@ pub struct LedgerEntry {
     /// Negative if credits left the account.
     #[schema(example = "-12.500000")]
     pub amount: String,
-    /// Balance after the entry. Present only in statements.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub balance: Option<String>,
+    /// Balance after the entry.
+    pub balance: String,
     pub job: Option<String>,
     /// The reference that the operator supplied when issuing, revoking or paying out credits.
     pub reference: Option<String>,
@@ -64,7 +63,7 @@ impl Statement {
                 entry.job.as_ref(),
                 entry.reference.as_ref(),
                 Some(&entry.amount),
-                entry.balance.as_ref(),
+                Some(&entry.balance),
             ];
             lines += &csv::line(cells.map(|cell| cell.map_or("", String::as_str)));
         }

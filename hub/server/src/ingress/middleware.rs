@@ -430,6 +430,9 @@ pub async fn unknown_path(uri: Uri) -> Response {
             Code::NotFound,
             "differences between states have been removed; list the events, or read a past state with `--at`",
         ),
+        ["v1", "ledger", "accounts", _, "entries"] => {
+            Problem::new(Code::NotFound, "this list has been removed; use `/v1/ledger/statements?account=ID`")
+        }
         _ => Problem::not_found(truncated(uri.path())),
     };
     ApiError::from(problem).into_response()

@@ -103,7 +103,7 @@ impl Entries {
                 at: event.place.at.to_string(),
                 r#type: event.name.into(),
                 amount: text::signed_credits(amount),
-                balance: Some(text::signed_credits(cursor.balance)),
+                balance: text::signed_credits(cursor.balance),
                 job: event.subject.filter(|subject| subject.parse::<JobId>().is_ok()),
                 reference: event.data.reference().map(String::from),
             });

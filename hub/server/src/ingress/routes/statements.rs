@@ -1,4 +1,4 @@
-//! Ledger entries and statements of one account.
+//! Statements of one account.
 
 use super::ledger::belongs;
 use crate::handle::horizon;
@@ -8,10 +8,9 @@ use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::view::View;
 use crate::records::entries::{Cursor, Entries};
 use crate::records::history::history_problem;
-use axum::extract::Path;
 use axum::http::{StatusCode, header};
-use forge_api::ledger::{LedgerEntry, Statement};
-use forge_api::page::{LIMIT_MAX, Page};
+use forge_api::ledger::Statement;
+use forge_api::page::LIMIT_MAX;
 use forge_api::{Code, Problem, text};
 use forge_event::{EventIndex, Permission, Timestamp};
 use forge_log::ReadError;
@@ -20,26 +19,6 @@ use forge_projections::ledger::Account;
 
 /// Maximum number of entries in a statement that was requested in one piece.
 const STATEMENT_ENTRIES_MAX: usize = 10_000;
-
-/// Lists an account's entries, newest first.
-#[utoipa::path(get, path = "/v1/ledger/accounts/{id}/entries", operation_id = "listAccountEntries", tag = "ledger",
-    params(("id" = String, Path, description = "Account name as returned by `GET /v1/ledger/accounts`, such as `project:p3:available`"),
-        ("limit" = Option<u32>, Query), ("page_token" = Option<String>, Query)),
-    responses((status = 200, body = Page<LedgerEntry>)), security(("key" = ["read-statements"])))]
-pub async fn entries(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
-    let paging = PageRequest::parse(&request, &[], Direction::Descending)?;
-    let view = request.view().await?.fixed();
-    let account = visible_account(&request, &view, &id)?;
-    let head = view.index();
-    let mut cursor = Cursor { upto: Some(paging.after.map_or(head, EventIndex)), balance: 0 };
-    let source = entries_of(&request, &view, account);
-    let mut data = source.read(&mut cursor, None, paging.limit).await?;
-    for entry in &mut data {
-        entry.balance = None;
-    }
-    let page = Page { data, next_page_token: cursor.upto.map(|upto| paging.token(upto.0)), as_of_index: head.0 };
-    Ok(view.mark(response::with_log_index(response::json(StatusCode::OK, &page), head)))
-}
 
 /// Returns an account statement for a period: opening balance, entries and closing balance.
 ///
