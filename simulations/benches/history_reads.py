@@ -79,7 +79,6 @@ READS = """
 /v1/ledger/statements?limit=50
 /v1/ledger/statements?limit=50&to={recent[time]}
 /v1/ledger/statements?from={recent[time]}
-/v1/ledger/trial-balance
 /v1/log?from={AGE[index]}
 /v1/log?order=desc
 /v1/log/pruning

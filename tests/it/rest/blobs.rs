@@ -433,9 +433,7 @@ async fn gemm_job_reads_and_writes_blobs() {
     assert_eq!(document["C"]["digest"], Digest::of(&expected).to_string());
     let got = client.get(&format!("/v1/blobs/{}", document["C"]["digest"].as_str().expect("a digest"))).await.is(200);
     assert_eq!(got.bytes, expected);
-    // The ledger is balanced.
-    let trial_balance = client.get("/v1/ledger/trial-balance").await.is(200).json();
-    assert_eq!(trial_balance["sum"], "0.000000");
+    super::ledger::assert_balanced(&cluster).await;
 }
 
 #[tokio::test]

@@ -18,8 +18,7 @@ async fn submitted_job_produces_a_result() {
         (Some(500), Some(100))
     );
     assert_eq!(shown["credits"]["escrow"], "0.000000");
-    let trial_balance = client.get("/v1/ledger/trial-balance").await.is(200).json();
-    assert_eq!(trial_balance["sum"], "0.000000");
+    super::ledger::assert_balanced(&cluster).await;
 }
 
 #[tokio::test]

@@ -8,6 +8,13 @@ fn micro(amount: &Value) -> i64 {
     amount.as_str().expect("an amount is a string").replace('.', "").parse().expect("an amount is a number")
 }
 
+/// Asserts that the balances of all accounts sum to zero.
+pub async fn assert_balanced(cluster: &LocalCluster) {
+    let page = cluster.client().get("/v1/ledger/accounts?all=true").await.is(200).json();
+    let accounts = page["data"].as_array().expect("a list");
+    assert_eq!(accounts.iter().map(|account| micro(&account["balance"])).sum::<i64>(), 0, "{page}");
+}
+
 #[tokio::test]
 async fn statement_reconciles_with_the_balance() {
     let mut cluster = LocalCluster::start().await;
@@ -152,5 +159,5 @@ async fn payout_is_requested_then_confirmed() {
         let statement = client.get(&format!("/v1/ledger/statements?account={account}")).await.is(200).json();
         assert_eq!(statement["opening"], "0.000000", "{account} has changes missing from its statement: {statement}");
     }
-    assert_eq!(client.get("/v1/ledger/trial-balance").await.is(200).text("sum"), "0.000000");
+    assert_balanced(&cluster).await;
 }

@@ -8,7 +8,7 @@ use crate::terminal::fail::{CommandResult, Failure};
 use crate::terminal::output::{self, Column, Format, column, field};
 use clap::Subcommand;
 use forge_api::cluster::Pruning;
-use forge_api::ledger::{AccountBalance, LedgerEntry, Statement, TrialBalance};
+use forge_api::ledger::{AccountBalance, LedgerEntry, Statement};
 use forge_api::page::LIMIT_MAX;
 use forge_api::prices::{KindPrice, Prices, PricesRequest};
 use forge_client::{Body, Client, Request, path};
@@ -22,9 +22,6 @@ pub enum Verb {
         /// Include the accounts of all projects and providers
         #[arg(long)]
         all: bool,
-        /// Show the trial balance: the sum of all accounts, which should always be zero
-        #[arg(long, conflicts_with = "all")]
-        trial: bool,
     },
     /// Show an account's transactions with a running balance, or export all transactions for hledger
     #[command(after_help = "Examples:
@@ -112,7 +109,7 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
     let client = &session.client;
     let format = session.global.format;
     match verb {
-        Verb::Balance { all, trial: false } => {
+        Verb::Balance { all } => {
             let path = path("/v1/ledger/accounts", &[("all", all.then(|| "true".into()))]);
             let columns: &[Column<AccountBalance>] = &[field!("ACCOUNT", account), field!("BALANCE", balance)];
             session.print_list(&path, usize::MAX, columns).await?;
@@ -157,10 +154,6 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
             if format.is_table() {
                 output::out(&format!("\nA GPU costs as much as {} CPUs.\n", prices.gpu_weight));
             }
-        }
-        Verb::Balance { trial: true, .. } => {
-            let request = Request::get("/v1/ledger/trial-balance");
-            session.print::<TrialBalance>(request, &[field!("sum", sum), field!("accounts", accounts)]).await?;
         }
     }
     Ok(0)

@@ -6,8 +6,8 @@ use crate::layout::{self, Page};
 use crate::security::PageResult;
 use crate::session::Session;
 use axum::extract::Query;
-use forge_api::ledger::{AccountBalance, LedgerEntry, Statement, TrialBalance};
-use forge_api::readable::{credits, grouped};
+use forge_api::ledger::{AccountBalance, LedgerEntry, Statement};
+use forge_api::readable::credits;
 use forge_api::{Problem, page};
 use forge_event::Permission;
 use maud::{Markup, html};
@@ -29,7 +29,6 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
     let query = [("account", &*account), ("limit", PAGE_SIZE), ("page_token", &params.page)];
     let statement: Statement = session.api.get(with_query("/v1/ledger/statements", query)).await?;
     let next_url = statement.next_page_token.as_deref().map(|token| with_query("/ledger", [("page", token)]));
-    let trial: TrialBalance = session.api.get("/v1/ledger/trial-balance").await?;
 
     // The credits reserved for a job are in an account whose name starts with `job:` and the job's ID.
     let mut reserved = Properties::new();
@@ -54,11 +53,6 @@ pub async fn show(session: Session, Query(params): Query<Params>) -> PageResult 
             }
             div {
                 @if !reserved.is_empty() { (reserved.section("reserved", "Reserved by job")) }
-                section #trial-balance {
-                    h2 { "Trial balance" }
-                    (Properties::new().add("Accounts", grouped(trial.accounts)).add("Sum", credits(&trial.sum)))
-                    p class="muted small" { "The balances of all accounts in the cluster must sum to zero." }
-                }
                 @if session.may(Permission::ObserveCluster) { (all_accounts(&session).await?) }
             }
         }

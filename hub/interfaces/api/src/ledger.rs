@@ -71,16 +71,6 @@ impl Statement {
     }
 }
 
-/// The sum of all accounts, which is always zero.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
-pub struct TrialBalance {
-    #[schema(example = "0.000000")]
-    pub sum: String,
-    pub accounts: u64,
-    /// Index of the last event that this data reflects.
-    pub as_of_index: u64,
-}
-
 /// Credits issued to a project, or revoked from it.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Transfer {

@@ -433,6 +433,10 @@ pub async fn unknown_path(uri: Uri) -> Response {
         ["v1", "ledger", "accounts", _, "entries"] => {
             Problem::new(Code::NotFound, "this list has been removed; use `/v1/ledger/statements?account=ID`")
         }
+        ["v1", "ledger", "trial-balance"] => Problem::new(
+            Code::NotFound,
+            "this operation has been removed; `forge audit verify` prints the trial balance",
+        ),
         _ => Problem::not_found(truncated(uri.path())),
     };
     ApiError::from(problem).into_response()

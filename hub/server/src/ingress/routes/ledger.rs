@@ -1,9 +1,9 @@
-//! Account balances and the trial balance.
+//! Account balances.
 
 use crate::ingress::pagination::{Direction, PageRequest};
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::ApiResult;
-use forge_api::ledger::{AccountBalance, TrialBalance};
+use forge_api::ledger::AccountBalance;
 use forge_api::page::{Page, PageParams};
 use forge_api::text;
 use forge_event::{Permission, ProjectId};
@@ -64,17 +64,4 @@ pub fn belongs(account: Account, project: ProjectId, world: &World) -> bool {
         Account::JobEscrow(job) => world.jobs.get(job).is_some_and(|j| j.project() == project),
         _ => false,
     }
-}
-
-/// Returns the sum of all accounts, which is always zero.
-#[utoipa::path(get, path = "/v1/ledger/trial-balance", operation_id = "getTrialBalance", tag = "ledger",
-    responses((status = 200, body = TrialBalance)), security(("key" = ["read-ledger"])))]
-pub async fn trial_balance(request: ApiRequest) -> ApiResult {
-    request
-        .respond(|world| {
-            let ledger = &world.ledger;
-            let sum = text::signed_credits(ledger.sum());
-            Ok(TrialBalance { sum, accounts: ledger.balances().count() as u64, as_of_index: world.head.events })
-        })
-        .await
 }

@@ -147,7 +147,6 @@ pub(super) fn routes() -> OpenApiRouter<RestState> {
         .routes(routes!(blob_download::block_hashes))
         .routes(routes!(ledger::accounts))
         .routes(routes!(prices::show, prices::change))
-        .routes(routes!(ledger::trial_balance))
         .routes(routes!(statements::statement))
         .routes(routes!(cluster::show))
         .routes(routes!(cluster::invite))
