@@ -144,4 +144,8 @@ async fn removed_operations_name_their_replacements() {
         let detail = response.is(404).text("detail");
         assert!(detail.contains(replacement), "{detail}");
     }
+    for (path, format) in [("/v1/events", "application/x-ndjson"), ("/v1/ledger/statements", "text/csv")] {
+        let detail = client.send(Method::GET, path, &[("accept", format)], None).await.is(400).text("detail");
+        assert!(detail.contains("has been removed"), "{detail}");
+    }
 }

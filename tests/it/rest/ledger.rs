@@ -38,10 +38,11 @@ async fn statement_reconciles_with_the_balance() {
     let after = client.get("/v1/ledger/statements?from=2100-01-01").await.is(200).json();
     assert_eq!((&after["opening"], &after["closing"]), (&now["closing"], &now["closing"]));
 
-    let csv = client.get("/v1/ledger/statements?format=csv").await.is(200);
-    assert!(csv.header("content-type").is_some_and(|kind| kind.starts_with("text/csv")));
-    let lines = csv.bytes.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()).count();
-    assert_eq!(lines, now["entries"].as_array().map_or(0, Vec::len) + 1);
+    client.get("/v1/ledger/statements?format=csv").await.is(400);
+    for removed in ["trial-balance", "accounts/hub:fee/entries"] {
+        let detail = client.get(&format!("/v1/ledger/{removed}")).await.is(404).text("detail");
+        assert!(detail.contains("has been removed"), "{detail}");
+    }
 }
 
 #[tokio::test]
@@ -67,9 +68,7 @@ async fn pages_of_a_statement_add_up_to_the_whole_while_the_balance_changes() {
     // The balance of `equity:issued` is negative.
     for path in [available, period, "/v1/ledger/statements?account=equity:issued".into()] {
         let whole = client.get(&path).await.is(200).json();
-        let csv = client.get(&format!("{path}&limit=7&format=csv")).await.is(200);
         let mut page = client.get(&format!("{path}&limit=7")).await.is(200).json();
-        assert_eq!(csv.header("forge-next-page-token"), page["next_page_token"].as_str());
         assert_eq!(page["closing"], whole["closing"]);
         let mut entries = page["entries"].as_array().expect("a list").clone();
         assert_eq!(entries.len(), 7, "{page}");

@@ -152,6 +152,12 @@ impl ApiRequest {
         self.parameters.iter().find(|(n, _)| n == name).map(|(_, v)| v.as_str()).filter(|v| !v.is_empty())
     }
 
+    /// Returns whether the `Accept` header names a media type.
+    pub fn accepts(&self, media_type: &str) -> bool {
+        let accepted = self.headers.get(header::ACCEPT).and_then(|value| value.to_str().ok());
+        accepted.is_some_and(|types| types.contains(media_type))
+    }
+
     /// Returns a query parameter as a comma-separated list.
     pub fn parameter_list(&self, name: &str) -> Option<Vec<&str>> {
         self.parameter(name).map(|text| text.split(',').map(str::trim).filter(|word| !word.is_empty()).collect())

@@ -131,7 +131,6 @@ fn query_values(path: &str, name: &str) -> Option<Value> {
         ("cause", "jobs") => list_of(Cause::ALL.map(Cause::name)),
         ("state", "jobs") => list_of(JobState::ALL.map(JobState::name)),
         ("type", _) => list_of(Event::TYPES.iter().map(|(name, _)| *name).chain(["job.*", "shard.*", "agent.*", "*"])),
-        ("format", "ledger") => json!({"enum": ["json", "csv"]}),
         ("format", _) => json!({"enum": ["forge", "ndjson"]}),
         ("attempt" | "of_attempt", _) => numbers(0, u16::MAX.into()),
         ("stream", _) => json!({"enum": ["stdout", "stderr"]}),

@@ -7,8 +7,7 @@ use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::view::View;
 use crate::records::history::{PAGE_EVENTS_MAX, Scan, history_problem};
-use axum::body::Body;
-use axum::http::{HeaderValue, StatusCode, header};
+use axum::http::{HeaderValue, StatusCode};
 use axum::response::sse::{KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use forge_api::event::LogEntry;
@@ -29,8 +28,7 @@ const HEARTBEAT: Duration = Duration::from_secs(15);
         ("after" = Option<u64>, Query, description = "Only events after this log index"),
         ("until" = Option<String>, Query, description = "Close the stream when the job in `subject` finishes"),
         PageParams),
-    responses((status = 200, content((page::Page<LogEntry> = "application/json"), (String = "application/x-ndjson"),
-        (String = "text/event-stream")))),
+    responses((status = 200, content((page::Page<LogEntry> = "application/json"), (String = "text/event-stream")))),
     security(("key" = ["read-events"])))]
 pub async fn all(request: ApiRequest) -> ApiResult {
     let view = request.view().await?;
@@ -56,15 +54,17 @@ pub async fn all(request: ApiRequest) -> ApiResult {
     respond(request, view, filter, start).await
 }
 
-/// Responds with the matching events after `start`: as a stream, as NDJSON or as a page, depending on `Accept`.
+/// Responds with the matching events after `start`: as a stream or as a page, depending on `Accept`.
 async fn respond(request: ApiRequest, view: View, filter: EventFilter, start: EventIndex) -> ApiResult {
     let until_terminal = match request.parameter("until") {
         None => false,
         Some("terminal") => true,
         Some(_) => return Err(Problem::bad_parameter("until", "expected `terminal`").into()),
     };
-    let accept = request.headers.get(header::ACCEPT).and_then(|v| v.to_str().ok()).unwrap_or_default();
-    if accept.contains("text/event-stream") {
+    if request.accepts("application/x-ndjson") {
+        return Err(Problem::bad_parameter("Accept", "NDJSON has been removed; request JSON, or an export").into());
+    }
+    if request.accepts("text/event-stream") {
         if view.is_past() {
             return Err(Problem::bad_parameter("at", "not supported for streams; use `after`, or request JSON").into());
         }
@@ -82,9 +82,8 @@ async fn respond(request: ApiRequest, view: View, filter: EventFilter, start: Ev
         Some(_) => Some(request.budget.admit_scan(request.tenant, request.user).await),
         None => None,
     };
-    // A short page would mislead a reader of NDJSON, which has no token. A job's events take only that job's segments.
-    let is_ndjson = accept.contains("application/x-ndjson");
-    let events_max = if is_ndjson || filter.job.is_some() { u64::MAX } else { PAGE_EVENTS_MAX };
+    // A job's events take only that job's segments.
+    let events_max = if filter.job.is_some() { u64::MAX } else { PAGE_EVENTS_MAX };
     let mut scan = Scan { after, upto: as_of_index, descending: paging.descending, limit: paging.limit, events_max };
     match paging.after {
         Some(last) if paging.descending => scan.upto = as_of_index.min(EventIndex(last.saturating_sub(1))),
@@ -110,23 +109,15 @@ async fn respond(request: ApiRequest, view: View, filter: EventFilter, start: Ev
         }
     }
     let has_oldest_events = is_first_page || (paging.descending && next_page_cursor.is_none());
-    let add_headers = |mut response: Response| {
-        if skipped_upto.is_some() && has_oldest_events {
-            response = response::with_upgrade_warning(response, request.hub(), start);
-        }
-        response.headers_mut().extend(pruned_upto.map(|last| (response::PRUNED_INDEX, HeaderValue::from(last.0))));
-        view.mark(response::with_log_index(response, as_of_index))
-    };
-
-    let data = data.iter().map(LogEntry::for_client);
-    if is_ndjson {
-        let lines: String = data.map(|entry| response::json_line(&entry)).collect();
-        let response = response::with_type(StatusCode::OK, "application/x-ndjson", Body::from(lines));
-        return Ok(add_headers(response));
-    }
+    let data = data.iter().map(LogEntry::for_client).collect();
     let next_page_token = next_page_cursor.map(|last| paging.token(last.0));
-    let page = page::Page { data: data.collect(), next_page_token, as_of_index: as_of_index.0 };
-    Ok(add_headers(response::json(StatusCode::OK, &page)))
+    let page = page::Page { data, next_page_token, as_of_index: as_of_index.0 };
+    let mut response = response::json(StatusCode::OK, &page);
+    if skipped_upto.is_some() && has_oldest_events {
+        response = response::with_upgrade_warning(response, request.hub(), start);
+    }
+    response.headers_mut().extend(pruned_upto.map(|last| (response::PRUNED_INDEX, HeaderValue::from(last.0))));
+    Ok(view.mark(response::with_log_index(response, as_of_index)))
 }
 
 /// Responds with a stream of server-sent events, from where the client left off or else after `start`.

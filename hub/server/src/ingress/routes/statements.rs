@@ -8,7 +8,7 @@ use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::view::View;
 use crate::records::entries::{Cursor, Entries};
 use crate::records::history::history_problem;
-use axum::http::{StatusCode, header};
+use axum::http::StatusCode;
 use forge_api::ledger::Statement;
 use forge_api::page::LIMIT_MAX;
 use forge_api::{Code, Problem, text};
@@ -22,21 +22,22 @@ const STATEMENT_ENTRIES_MAX: usize = 10_000;
 
 /// Returns an account statement for a period: opening balance, entries and closing balance.
 ///
-/// With `limit`, each page is the statement for a part of the period, starting with the latest part. The token of a CSV
-/// page is in `Forge-Next-Page-Token`. Without `limit`, a statement of more than 10,000 entries is rejected.
+/// With `limit`, each page is the statement for a part of the period, starting with the latest part.
+/// Without `limit`, a statement of more than 10,000 entries is rejected.
 #[utoipa::path(get, path = "/v1/ledger/statements", operation_id = "getStatement", tag = "ledger",
     params(("account" = Option<String>, Query, description = "Default: the project's available credits, or a provider key's payable credits"),
         ("from" = Option<String>, Query, description = "Start of the period, as a date or timestamp. Default: the account's first entry since the log was last pruned or upgraded"),
         ("to" = Option<String>, Query, description = "End of the period (exclusive). Default: now"),
-        ("format" = Option<String>, Query, description = "`json` or `csv`"),
         ("limit" = Option<u32>, Query), ("page_token" = Option<String>, Query)),
-    responses((status = 200, content((Statement = "application/json"), (String = "text/csv")))),
+    responses((status = 200, body = Statement)),
     security(("key" = ["read-statements"])))]
 pub async fn statement(request: ApiRequest) -> ApiResult {
+    if request.accepts("text/csv") {
+        return Err(Problem::bad_parameter("Accept", "CSV has been removed; request JSON").into());
+    }
     let mut paging = PageRequest::parse(&request, &["account", "from", "to"], Direction::Descending)?;
     let from = request.parse_parameter("from", text::day_or_time)?;
     let to = request.parse_parameter("to", text::day_or_time)?.unwrap_or(Timestamp(u64::MAX));
-    let format = request.parameter_list_of("format", &["json", "csv"])?;
     let view = request.view().await?.fixed();
     let account = match (request.parameter("account"), request.access.provider) {
         (Some(id), _) => visible_account(&request, &view, id)?,
@@ -76,16 +77,8 @@ pub async fn statement(request: ApiRequest) -> ApiResult {
         as_of_index: head.0,
     };
 
-    let accepts = request.headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    let is_csv = format.map_or(accepts.starts_with("text/csv"), |format| format == ["csv"]);
-    let mut response = if is_csv {
-        response::with_type(StatusCode::OK, "text/csv; charset=utf-8", statement.csv())
-    } else {
-        response::json(StatusCode::OK, &statement)
-    };
-    if let Some(token) = &statement.next_page_token {
-        response::set_header(response.headers_mut(), response::NEXT_PAGE_TOKEN, token);
-    } else if from.is_none() {
+    let mut response = response::json(StatusCode::OK, &statement);
+    if statement.next_page_token.is_none() && from.is_none() {
         response = response::with_upgrade_warning(response, request.hub(), EventIndex(0));
     }
     Ok(view.mark(response::with_log_index(response, head)))
