@@ -7,14 +7,16 @@ use super::view::View;
 use crate::records::blobs::read_slice;
 use crate::storage::blobs::Owner;
 use axum::body::Body;
-use axum::http::{HeaderValue, Method, StatusCode, header};
+use axum::http::{HeaderValue, Method, header};
 use bytes::Bytes;
 use forge_adapters::command::{EntryKind, Slice, TreeEntry, tree_digest};
 use forge_api::file;
 use forge_event::Digest;
 use futures::{StreamExt, TryStreamExt, stream};
+use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
+use utoipa::openapi::{Content, RefOr, Response, ResponseBuilder, ResponsesBuilder};
 
 /// One file, which has a path, or all files of a tree.
 pub struct Download {
@@ -58,27 +60,30 @@ impl Download {
         let wanted = range.map_or(0..bytes, |(first, last)| first..last + 1);
         let is_whole_file = self.path.is_some() && wanted == (0..bytes);
         let expected = if is_whole_file { Some((self.digest, bytes)) } else { None };
-        let status = if range.is_some() { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
-        let mut response = response::with_type(
-            status,
-            file::OCTET_STREAM,
-            body(request, owner, reads(&self.slices, &wanted), expected).await?,
-        );
-
+        let body = body(request, owner, reads(&self.slices, &wanted), expected).await?;
+        let mut response = response::file(body, range, bytes);
         let headers = response.headers_mut();
-        headers.insert(header::CONTENT_LENGTH, (wanted.end - wanted.start).into());
-        headers.insert(header::ACCEPT_RANGES, HeaderValue::from_static("bytes"));
-        headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
         headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox; default-src 'none'"));
         response::set_header(headers, header::CONTENT_DISPOSITION, &file::content_disposition(self.path.as_deref()));
         response::set_header(headers, header::ETAG, &etag);
         if self.path.is_some() {
             response::set_header(headers, REPR_DIGEST, &digest_field(&self.digest));
         }
-        if let Some((first, last)) = range {
-            response::set_header(headers, header::CONTENT_RANGE, &format!("bytes {first}-{last}/{bytes}"));
-        }
         Ok(view.mark(response::with_log_index(response, view.index())))
+    }
+}
+
+impl utoipa::IntoResponses for Download {
+    fn responses() -> BTreeMap<String, RefOr<Response>> {
+        let described = |text: &str| ResponseBuilder::new().description(text);
+        ResponsesBuilder::new()
+            .response("200", described("The contents").content(file::OCTET_STREAM, Content::default()))
+            .response("206", described("The requested range").content(file::OCTET_STREAM, Content::default()))
+            .response("304", described("Not modified"))
+            .response("307", described("Redirect to the object store; only with `Forge-Direct: 1`"))
+            .response("416", described("The range is outside the contents"))
+            .build()
+            .into()
     }
 }
 

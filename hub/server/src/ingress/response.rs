@@ -170,6 +170,21 @@ pub fn requested_range(request: &HeaderMap) -> Option<&str> {
     range.filter(|text| text.starts_with("bytes="))
 }
 
+/// Builds the response whose `body` is a file of size `bytes`, or an inclusive `range` of it.
+pub fn file(body: Body, range: Option<(u64, u64)>, bytes: u64) -> Response {
+    let status = if range.is_some() { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
+    let mut response = with_type(status, "application/octet-stream", body);
+    let length = range.map_or(bytes, |(first, last)| last - first + 1);
+    let headers = response.headers_mut();
+    headers.insert(header::CONTENT_LENGTH, length.into());
+    headers.insert(header::ACCEPT_RANGES, HeaderValue::from_static("bytes"));
+    headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    if let Some((first, last)) = range {
+        set_header(headers, header::CONTENT_RANGE, &format!("bytes {first}-{last}/{bytes}"));
+    }
+    response
+}
+
 /// Builds a 416 response.
 pub fn range_not_satisfiable(length: u64) -> Response {
     let mut response = with_type(StatusCode::RANGE_NOT_SATISFIABLE, "application/octet-stream", Body::empty());

@@ -9,7 +9,7 @@ use crate::storage::blobs::Owner;
 use crate::storage::blobs::{BlobDir, BlobError};
 use axum::body::Body;
 use axum::extract::Path;
-use axum::http::{StatusCode, header};
+use axum::http::StatusCode;
 use forge_api::{Code, Problem};
 use forge_event::Digest;
 use futures::{Stream, StreamExt};
@@ -78,13 +78,7 @@ pub async fn object(request: ApiRequest, Path(digest): Path<String>) -> ApiResul
         }
         None => body(&request, request.rest.blobs.read(digest, range, bytes).await.map_err(blob_error)?),
     };
-    let status = if range.is_some() { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
-    let mut response = response::with_type(status, OCTET_STREAM, body);
-    response.headers_mut().insert(header::CONTENT_LENGTH, length.into());
-    if let Some((first, last)) = range {
-        response::set_header(response.headers_mut(), header::CONTENT_RANGE, &format!("bytes {first}-{last}/{bytes}"));
-    }
-    Ok(response)
+    Ok(response::file(body, range, bytes))
 }
 
 /// Looks up an object of a backup, which is a blob or a segment of the log. Returns its size and, for a segment, its

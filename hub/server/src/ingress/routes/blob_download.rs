@@ -74,13 +74,8 @@ pub async fn get(State(rest): State<RestState>, request: BlobRequest, Path(diges
 
     let is_head = request.method == Method::HEAD;
     let body = body_of(request, digest, range, bytes).await?;
-    let status = if range.is_some() { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
-    let mut response = response::with_type(status, "application/octet-stream", body);
-    let length = range.map_or(bytes, |(first, last)| last - first + 1);
+    let mut response = response::file(body, range, bytes);
     let headers = response.headers_mut();
-    headers.insert(header::CONTENT_LENGTH, length.into());
-    headers.insert(header::ACCEPT_RANGES, HeaderValue::from_static("bytes"));
-    headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     response::set_header(headers, header::CONTENT_DISPOSITION, &file::content_disposition(name.as_deref()));
     if let Some(media_type) = media_type {
         response::set_header(headers, header::CONTENT_TYPE, &media_type);
@@ -90,9 +85,6 @@ pub async fn get(State(rest): State<RestState>, request: BlobRequest, Path(diges
         response::set_header(headers, CONTENT_DIGEST, &whole_digest);
     }
     response::set_header(headers, REPR_DIGEST, &whole_digest);
-    if let Some((first, last)) = range {
-        response::set_header(headers, header::CONTENT_RANGE, &format!("bytes {first}-{last}/{bytes}"));
-    }
     Ok(with_cache_headers(response, &etag))
 }
 

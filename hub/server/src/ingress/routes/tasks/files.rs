@@ -23,12 +23,7 @@ pub async fn inputs(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 /// Downloads an input file, or a byte range of it.
 #[utoipa::path(get, path = "/v1/jobs/{id}/inputs/{*path}", operation_id = "getInputFile", tag = "jobs",
     params(("id" = String, Path), ("path" = String, Path, description = "The file's `path`. Its slashes need not be escaped"), ("Range" = Option<String>, Header)),
-    responses((status = 200, description = "The contents", content_type = "application/octet-stream"),
-        (status = 206, description = "The requested range", content_type = "application/octet-stream"),
-        (status = 304, description = "Not modified"),
-        (status = 307, description = "Redirect to the object store; only with `Forge-Direct: 1`"),
-        (status = 416, description = "The range is outside the contents")),
-    security(("key" = ["use-blobs"])))]
+    responses(Download), security(("key" = ["use-blobs"])))]
 pub async fn input(request: ApiRequest, Path((id, path)): Path<(String, String)>) -> ApiResult {
     let (view, table) = open(&request, &id).await?;
     let project = table.job.project();
@@ -47,12 +42,7 @@ pub async fn input(request: ApiRequest, Path((id, path)): Path<(String, String)>
         ("checkpoint" = Option<bool>, Query, description = "Read from the task's last checkpoint instead of its outputs"),
         ("path" = String, Path, description = "The `path` of one of the task's outputs. Its slashes need not be escaped"),
         ("Range" = Option<String>, Header)),
-    responses((status = 200, description = "The file's contents", content_type = "application/octet-stream"),
-        (status = 206, description = "The requested range", content_type = "application/octet-stream"),
-        (status = 304, description = "Not modified"),
-        (status = 307, description = "Redirect to the object store; only with `Forge-Direct: 1`"),
-        (status = 416, description = "The range is outside the file")),
-    security(("key" = ["read-jobs"])))]
+    responses(Download), security(("key" = ["read-jobs"])))]
 pub async fn download(request: ApiRequest, Path((id, n, path)): Path<(String, String, String)>) -> ApiResult {
     let (view, table) = open(&request, &id).await?;
     let number = table.number(&n)?;
@@ -75,12 +65,7 @@ pub async fn download(request: ApiRequest, Path((id, n, path)): Path<(String, St
 #[utoipa::path(get, path = "/v1/jobs/{id}/tasks/{n}/files", operation_id = "getTaskFiles", tag = "jobs",
     params(("id" = String, Path), ("n" = u32, Path, description = "Task number, starting at 0"),
         ("checkpoint" = Option<bool>, Query, description = "Read from the task's last checkpoint instead of its outputs"), ("Range" = Option<String>, Header)),
-    responses((status = 200, description = "The contents", content_type = "application/octet-stream"),
-        (status = 206, description = "The requested range", content_type = "application/octet-stream"),
-        (status = 304, description = "Not modified"),
-        (status = 307, description = "Redirect to the object store; only with `Forge-Direct: 1`"),
-        (status = 416, description = "The range is outside the contents")),
-    security(("key" = ["read-jobs"])))]
+    responses(Download), security(("key" = ["read-jobs"])))]
 pub async fn download_all(request: ApiRequest, Path((id, n)): Path<(String, String)>) -> ApiResult {
     let (view, table) = open(&request, &id).await?;
     let number = table.number(&n)?;

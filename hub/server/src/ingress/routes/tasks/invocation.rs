@@ -24,12 +24,7 @@ pub async fn show(request: ApiRequest, Path((id, n)): Path<(String, String)>) ->
 /// Their contents follow one another in the order of the invocation's `inputs`, which have their sizes and digests.
 #[utoipa::path(get, path = "/v1/jobs/{id}/tasks/{n}/inputs", operation_id = "getTaskInputs", tag = "jobs",
     params(("id" = String, Path), ("n" = u32, Path, description = "Task number, starting at 0"), ("Range" = Option<String>, Header)),
-    responses((status = 200, description = "The contents", content_type = "application/octet-stream"),
-        (status = 206, description = "The requested range", content_type = "application/octet-stream"),
-        (status = 304, description = "Not modified"),
-        (status = 307, description = "Redirect to the object store; only with `Forge-Direct: 1`"),
-        (status = 416, description = "The range is outside the contents")),
-    security(("key" = ["use-blobs"])))]
+    responses(Download), security(("key" = ["use-blobs"])))]
 pub async fn inputs(request: ApiRequest, Path((id, n)): Path<(String, String)>) -> ApiResult {
     let view = request.wait_for_consistency().await?;
     let job = view.job(&request, &id)?;
