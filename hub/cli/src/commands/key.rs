@@ -14,7 +14,7 @@ use std::path::PathBuf;
 
 #[derive(Subcommand)]
 pub enum Verb {
-    /// List API keys (secrets are not shown)
+    /// List API keys and open invitations (secrets are not shown)
     List,
     /// Create an API key and print its secret once
     #[command(after_help = "Examples:
@@ -58,7 +58,7 @@ DIR/admin.key. Existing keys stay valid until you revoke them.")]
     },
 }
 
-pub const COLUMNS: &[Column<Key>] = &[
+const COLUMNS: &[Column<Key>] = &[
     field!("ID", id),
     field!("LABEL", label),
     field!("USER", user_name),

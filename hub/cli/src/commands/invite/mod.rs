@@ -71,31 +71,25 @@ const MACHINES: [&str; 3] = ["agent", "provider", "node"];
 
 #[derive(Subcommand)]
 enum Verb {
-    /// List the enrolment tokens of agents, or the open invitations of people (secrets are not shown)
+    /// List the enrolment tokens of agents (secrets are not shown)
     List {
-        /// List the open invitations of people
-        #[arg(long, conflicts_with = "state")]
-        people: bool,
         /// Filter by state: active, spent, expired or revoked
         #[arg(long)]
         state: Option<String>,
-        /// Maximum number of invitations to show
+        /// Maximum number of tokens to show
         #[arg(long, default_value_t = 500)]
         limit: usize,
     },
-    /// Permanently revoke an invitation or an enrolment token, and if it has leaked, remove its agents too
+    /// Permanently revoke an enrolment token, and if it has leaked, remove its agents too
     Revoke(revoke::Options),
 }
 
-/// Lists or revokes invitations if a subcommand says so, and otherwise creates one.
+/// Lists or revokes enrolment tokens if a subcommand says so, and otherwise creates an invitation.
 pub async fn invite(session: &Session, mut options: Invite) -> CommandResult {
     let has_invitee = options.person.is_some() || options.agent || options.provider.is_some() || options.node;
     match (options.verb.take(), options.provider.take()) {
         (Some(_), _) if has_invitee => Err(Failure::usage("`list` and `revoke` must directly follow `forge invite`")),
-        (Some(Verb::List { people: true, limit, .. }), _) => {
-            session.print_list("/v1/keys?state=invited", limit, super::key::COLUMNS).await
-        }
-        (Some(Verb::List { people: false, state, limit }), _) => tokens::list(session, state, limit).await,
+        (Some(Verb::List { state, limit }), _) => tokens::list(session, state, limit).await,
         (Some(Verb::Revoke(revocation)), _) => revoke::run(session, revocation).await,
         (None, Some(provider)) => tokens::create(session, provider.as_deref(), options.ttl, options.token).await,
         (None, None) if options.node => {

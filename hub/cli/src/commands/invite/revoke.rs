@@ -1,13 +1,11 @@
 //! `forge invite revoke`
 
 use super::tokens::TOKENS;
-use crate::commands::key;
-use crate::session::{Session, ids};
+use crate::session::Session;
 use crate::terminal::fail::{CommandResult, Failure};
 use crate::terminal::output;
 use crate::terminal::prompt::{confirm, some_of};
 use forge_api::agent::Agent;
-use forge_api::project::{Key, KeyState};
 use forge_api::requests::JustificationRequest;
 use forge_client::{Body, Client, Request};
 use futures::{StreamExt, TryStreamExt};
@@ -16,8 +14,8 @@ const CONCURRENT_REMOVALS_MAX: usize = 32;
 
 #[derive(clap::Args)]
 pub struct Options {
-    /// ID from `forge invite list`: a token such as 12, or a person's invitation such as k34
-    id: String,
+    /// ID from `forge invite list`; for a person's invitation, use `forge key revoke`
+    id: u64,
     /// Also remove the agents that have enrolled with it; their tasks start again elsewhere
     #[arg(long)]
     with_agents: bool,
@@ -26,32 +24,8 @@ pub struct Options {
     dry_run: bool,
 }
 
-/// Revokes an enrolment token if the ID is a number, and otherwise a person's invitation.
-pub async fn run(session: &Session, options: Options) -> CommandResult {
-    let Options { id, with_agents, dry_run } = options;
-    match id.parse() {
-        Ok(token) => revoke_token(session, token, with_agents, dry_run).await,
-        Err(_) if with_agents => Err(Failure::usage("`--with-agents` needs the ID of an enrolment token")),
-        Err(_) => revoke_invitation(session, &id, dry_run).await,
-    }
-}
-
-/// Revokes a person's invitation, which is an API key that has not been accepted yet.
-async fn revoke_invitation(session: &Session, id: &str, dry_run: bool) -> CommandResult {
-    let id = ids::KEY.find(&session.client, id).await?;
-    let invitation: Body<Key> = session.client.json(Request::get(format!("/v1/keys/{id}"))).await?;
-    if invitation.state != KeyState::Invited {
-        let fix = format!("if it has been accepted, run `forge key revoke {id}`");
-        return Err(Failure::usage(format!("{id} is not an open invitation")).with_fix(fix));
-    }
-    if dry_run {
-        output::object(session.global.format, &invitation, key::COLUMNS);
-        return Ok(0);
-    }
-    key::run(session, key::Verb::Revoke { id }).await
-}
-
-async fn revoke_token(session: &Session, id: u64, with_agents: bool, dry_run: bool) -> CommandResult {
+/// Revokes an enrolment token.
+pub async fn run(session: &Session, Options { id, with_agents, dry_run }: Options) -> CommandResult {
     let client = &session.client;
     let agents = agents_of(client, id).await?;
     if with_agents {
