@@ -1,73 +1,87 @@
-"""What a small job waits for: how many commits in a row, counted on a node whose syncs are slow."""
+"""What a small job waits for: how many commits in a row, counted on a node that needs a permit for each."""
 
 from __future__ import annotations
 
+import json
 import subprocess
-import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import pytest
-from cluster import Cluster, wait_until
+from cluster import WAIT_SECONDS_MAX, Cluster, wait_until
 
 import forge_hub
 
-#: A node also commits of its own accord, for example an agent's load. Such a commit can only add to a count.
-TRIES_MAX = 10
-QUIET_SECONDS = 0.6
+#: What a node commits on a timer, whatever its clients do.
+PERIODIC = {"agents.observed", "attempts.observed", "clock.read", "leases.renewed", "results.signed", "state.rooted"}
 
 
-class SlowDisk(Cluster):
+class GatedDisk(Cluster):
     def launcher(self, name: str | None) -> list[str]:
         if name != "n1":
             return []
-        return ["env", f"LD_PRELOAD={self.folder}/slow_sync.so", f"SYNC_LOG={self.folder}/syncs"]
+        files = {"LD_PRELOAD": "gated_sync.so", "SYNC_LOG": "syncs", "SYNC_PERMIT": "permit"}
+        return ["env", *(f"{variable}={self.folder / file}" for variable, file in files.items())]
 
-    def syncs_during(self, action: Callable[[], object]) -> list[str]:
-        """Return the files that the node syncs before `action` returns, other than those that it never waits for."""
-        log = self.folder / "syncs"
-        log.touch()
-        wait_until(lambda: time.time() - log.stat().st_mtime > QUIET_SECONDS, "the node to be idle")
-        log.write_text("")
+    def events_after(self, index: int) -> list[Any]:
+        return list(self.get(f"/v1/events?after={index}&limit=200")["data"])
+
+    def permit_commit(self, last_index: int) -> list[Any]:
+        """Let the journal sync once, and return the events after `last_index`."""
+        (self.folder / "permit").touch()
+        return list(wait_until(lambda: self.events_after(last_index), "a commit"))
+
+    def count_commits(self, action: Callable[[], object], awaited: str) -> int:
+        """Count the commits up to the `awaited` event. `action` must wait for those, and for no other sync."""
+        # The first time, there are files to upload.
         action()
-        return [path for path in log.read_text().splitlines() if not path.endswith(".redb")]
-
-    def fewest_syncs(self, action: Callable[[], object], expected: int) -> list[str]:
-        tries = []
-        for _ in range(TRIES_MAX):
-            tries.append(self.syncs_during(action))
-            if len(tries[-1]) <= expected:
-                break
-        return min(tries, key=len)
+        self.forge("job wait last")
+        syncs = self.folder / "syncs"
+        syncs.touch()
+        events = self.events_after(0)[-1:]
+        with ThreadPoolExecutor() as threads:
+            done = threads.submit(action)
+            try:
+                while all(event["type"] != awaited for event in events[1:]):
+                    assert not done.done(), f"{done} has not waited for {awaited}"
+                    events += self.permit_commit(events[-1]["index"])
+                done.result(WAIT_SECONDS_MAX)
+                synced = syncs.read_text()
+            finally:
+                syncs.unlink()
+        indices = {event["index"] for event in events[1:] if event["type"] not in PERIODIC}
+        exported = map(json.loads, self.forge("audit export -o ndjson -").splitlines())
+        count = len({event["batch"] for event in exported if event.get("index") in indices})
+        # With fewer syncs, the job would have run or its value been reported before it was durable.
+        assert synced.count("raft.journal") >= count
+        assert "/blobs" not in synced
+        return count
 
 
 @pytest.fixture
-def slow() -> Iterator[SlowDisk]:
-    with SlowDisk() as cluster:
-        source = Path(__file__).with_name("slow_sync.c")
-        subprocess.run(["cc", "-shared", "-fPIC", "-o", cluster.folder / "slow_sync.so", source], check=True)
+def gated() -> Iterator[GatedDisk]:
+    with GatedDisk() as cluster:
+        source = Path(__file__).with_name("gated_sync.c")
+        subprocess.run(["cc", "-shared", "-fPIC", "-o", cluster.folder / "gated_sync.so", source], check=True)
         cluster.start()
         cluster.add_agent()
         cluster.make_current()
         yield cluster
 
 
-def test_call_waits_for_two_commits(slow: SlowDisk) -> None:
+def test_call_waits_for_two_commits(gated: GatedDisk) -> None:
     with forge_hub.Client() as hub:
 
         def call() -> None:
             assert hub.options(packages=False).submit(abs, -1).result() == 1
 
-        call()
-        syncs = slow.fewest_syncs(call, 2)
-    # With fewer, the job would have run or its value been reported before it was durable.
-    assert len(syncs) == 2, syncs
+        assert gated.count_commits(call, "result.accepted") == 2
 
 
-def test_command_waits_for_three_commits(slow: SlowDisk) -> None:
-    slow.forge("run -- true")
-    syncs = slow.fewest_syncs(lambda: slow.forge("run -- true"), 3)
-    assert len(syncs) == 3, syncs
+def test_command_waits_for_three_commits(gated: GatedDisk) -> None:
+    assert gated.count_commits(lambda: gated.forge("run -- true"), "job.succeeded") == 3
 
 
 def test_deleted_modules_are_sent_again_and_leave_nothing_behind() -> None:
