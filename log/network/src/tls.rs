@@ -19,7 +19,10 @@ const SPKI_PREFIX: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0
 /// Chooses the cryptography of all TLS in this process, unless that has been done. reqwest requires it.
 pub fn install_crypto_provider() {
     #[expect(deprecated, reason = "ring has no post-quantum key exchange; see log/DECISIONS.md")]
-    let _ = ring::default_provider().install_default();
+    let defaults = ring::default_provider();
+    // The default prefers P-384, which ring computes far more slowly. A whole fleet may connect at once.
+    let kx_groups = vec![ring::kx_group::X25519, ring::kx_group::SECP256R1, ring::kx_group::SECP384R1];
+    let _ = CryptoProvider { kx_groups, ..defaults }.install_default();
 }
 
 /// Returns the cryptography of all TLS in this process.

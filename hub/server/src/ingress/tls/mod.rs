@@ -98,7 +98,7 @@ impl RestCa {
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.distinguished_name.push(DnType::CommonName, CA_NAME);
         set_validity(&mut params);
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         Ok(RestCa { certificate: params.self_signed(&key)?.pem(), key: key.serialize_pem() })
     }
 
@@ -126,7 +126,7 @@ impl RestCa {
 
         let mut authority = CertificateParams::default();
         authority.key_identifier_method = KeyIdMethod::PreSpecified(ca.key_identifier.clone().unwrap_or_default());
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let mut params = CertificateParams::new(hosts.to_vec())?;
         params.distinguished_name.push(DnType::CommonName, "Forge Hub REST");
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
