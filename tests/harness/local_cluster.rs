@@ -32,12 +32,14 @@ fn expect_ok<T>(result: Result<T>) -> T {
 }
 
 /// Locates `forge-test-process` in `target/<profile>`, one level above the test binaries.
-fn program(environment: Vec<(String, String)>) -> Executable {
+fn program(mut environment: Vec<(String, String)>) -> Executable {
     let test = std::env::current_exe().expect("path of the test binary");
     let dir = test.parent().and_then(Path::parent).expect("test binaries are in target/<profile>/deps");
     let path = dir.join(format!("forge-test-process{}", std::env::consts::EXE_SUFFIX));
     // For agents that run inside the test's own process.
     forge_agent::runner::use_program(&path);
+    // An agent runs every ffmpeg and Python on its `PATH`, which costs more than the rest of its start.
+    environment.push(("PATH".into(), "/nonexistent".into()));
     Executable { path, environment }
 }
 
@@ -69,6 +71,16 @@ impl LocalCluster {
     pub async fn start_first_node(&mut self) {
         self.start_node("n1").await;
         expect_ok(self.cluster.issue_credits(CREDITS).await);
+    }
+
+    /// Lets the agents of the built-in kinds find this machine's ffmpeg.
+    pub fn with_software(mut self) -> LocalCluster {
+        self.inherit_search_path();
+        self
+    }
+
+    fn inherit_search_path(&mut self) {
+        self.cluster.program.environment.retain(|(name, _)| name != "PATH");
     }
 
     /// Runs the nodes and agents that start from now on under `qemu`, on an emulated `cpu`.
@@ -250,6 +262,7 @@ impl LocalCluster {
 
     /// Enrols and starts agents that run the commands of [`PROJECT`], and returns their IDs.
     pub async fn start_command_agents(&mut self, count: usize, cpus: u32) -> Vec<String> {
+        self.inherit_search_path();
         expect_ok(self.cluster.start_command_agents(count, cpus).await)
     }
 

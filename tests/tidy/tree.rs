@@ -69,7 +69,13 @@ fn read() -> Tree {
 pub fn source(path: &str, text: &str) -> Source {
     let code = source::code(text, true);
     let test_file = path.contains("/tests/") || path.starts_with("tests/") || path.ends_with("/tests.rs");
-    let shipped = if test_file { String::new() } else { source::code(text, false) };
+    let shipped = if test_file {
+        String::new()
+    } else if !code.contains("cfg(test)") {
+        code.clone()
+    } else {
+        source::code(text, false)
+    };
     Source { path: path.to_owned(), text: text.to_owned(), code, shipped }
 }
 

@@ -1,15 +1,11 @@
 //! Runs a few seeds with all faults and all invariants.
 
 use forge_simulations::{Corpus, FAULTS, Options, Report, WORKLOADS, cpu_count, run_on_threads, run_seed};
-use std::sync::LazyLock;
 
 /// Highest seed to try while waiting for rare faults to trigger.
 const SEED_MAX: u64 = 24;
 /// Triggers once in hundreds of seeds, so it is left to `simulate --seeds 300`. Other tests resume shards explicitly.
 const RAREST: &str = "shard resumed";
-
-/// The reports of the first seeds, which two tests share.
-static FIRST_RUNS: LazyLock<Vec<Report>> = LazyLock::new(|| run(&[1, 2, 3, 4]));
 
 fn run(seeds: &[u64]) -> Vec<Report> {
     run_on_threads(seeds, cpu_count(), |seed| run_seed(seed, Options::default()))
@@ -19,7 +15,9 @@ fn run(seeds: &[u64]) -> Vec<Report> {
 fn every_invariant_holds_under_every_fault() {
     let faults: Vec<&str> = FAULTS.into_iter().chain(WORKLOADS).filter(|fault| *fault != RAREST).collect();
     let mut corpus = Corpus::default();
-    FIRST_RUNS.iter().for_each(|report| corpus.add(report));
+    let first_runs = run(&[1, 2, 3, 4]);
+    assert_ne!(first_runs[0].trace, first_runs[1].trace, "different seeds produced the same trace");
+    first_runs.iter().for_each(|report| corpus.add(report));
     // Any change in message order changes which seeds hit rare faults, so keep going until all have triggered.
     for more in (5..=SEED_MAX).step_by(2) {
         if corpus.never_triggered(&faults).is_empty() {
@@ -35,11 +33,13 @@ fn every_invariant_holds_under_every_fault() {
 }
 
 #[test]
-fn same_seed_produces_same_trace() {
-    let again = run_seed(1, Options::default());
-    let first = &FIRST_RUNS[0];
-    assert_eq!((&first.trace, first.steps), (&again.trace, again.steps), "seed {}", first.seed);
-    assert_ne!(first.trace, FIRST_RUNS[1].trace, "different seeds produced the same trace");
+fn run_with_faults_keeps_every_invariant_and_repeats_exactly() {
+    let reports = run(&[1, 1]);
+    let first = &reports[0];
+    let again = &reports[1];
+    assert_eq!(first.failures, vec![], "an invariant failed");
+    assert!(first.leader_changes >= 1 && first.jobs >= 50, "too little happened: {first:?}");
+    assert_eq!((&first.trace, first.steps), (&again.trace, again.steps));
 }
 
 #[test]

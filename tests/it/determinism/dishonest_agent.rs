@@ -33,7 +33,7 @@ impl Executor for WrongSeedExecutor {
 
 #[tokio::test]
 async fn results_of_every_kind_are_unaffected_by_a_dishonest_agent() {
-    let mut cluster = LocalCluster::start_three().await;
+    let mut cluster = LocalCluster::start_three().await.with_software();
     let leader = cluster.leader().await;
     cluster.pause_reductions(&leader);
     let token = cluster.agent_token(&cluster.provider().await).await;

@@ -5,7 +5,7 @@ use forge_tests::{Client, call_option_job, is_full, npy_matrix, put_blob};
 use serde_json::{Value, json};
 use std::process::{Command, Stdio};
 
-/// The demo's input: a storm track and the coastal towns that it crosses.
+/// A storm track and the coastal towns that it crosses.
 const STORM: &[u8] = include_bytes!("storm.csv");
 const TOWNS: &[u8] = include_bytes!("towns.csv");
 

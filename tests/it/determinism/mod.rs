@@ -9,15 +9,12 @@ use bytes::Bytes;
 use forge_adapters::Registry;
 use forge_projections::replay::{Options, verify};
 use forge_tests::{Job, LocalCluster, call_option_job, is_full, until, until_true};
-use jobs::{Case, cases, sharded, storms};
+use jobs::{Case, cases, cases_of_size, sharded, storms};
 use serde_json::{Value, json};
-
-/// A sample count that is small enough for single-sample shards.
-const SMALL: u64 = 600;
 
 /// Returns a job that runs long enough for the test to kill nodes and agents.
 fn large() -> Value {
-    monte_carlo_job(if is_full() { 40_000_000 } else { 2_000_000 })
+    monte_carlo_job(if is_full() { 40_000_000 } else { 800_000 })
 }
 
 fn monte_carlo_job(samples: u64) -> Value {
@@ -35,12 +32,14 @@ async fn run(cluster: &LocalCluster, body: Value) -> Bytes {
 async fn result_is_independent_of_shard_size_and_node_count() {
     let mut one = LocalCluster::start().await;
     one.start_agents(2, 2).await;
-    let reference = run(&one, call_option_job(SMALL, Value::Null)).await;
+    // Few enough for shards of a single sample.
+    let samples = if is_full() { 600 } else { 150 };
+    let reference = run(&one, call_option_job(samples, Value::Null)).await;
     let document: Value = serde_json::from_slice(&reference).expect("a result is JSON");
-    assert_eq!((document["kind"].as_str(), document["samples"].as_u64()), (Some("monte_carlo"), Some(SMALL)));
+    assert_eq!((document["kind"].as_str(), document["samples"].as_u64()), (Some("monte_carlo"), Some(samples)));
     for cells in [json!(1), json!(7), json!(64)] {
         assert_eq!(
-            run(&one, call_option_job(SMALL, cells.clone())).await,
+            run(&one, call_option_job(samples, cells.clone())).await,
             reference,
             "{cells} cells per shard on one node"
         );
@@ -49,10 +48,20 @@ async fn result_is_independent_of_shard_size_and_node_count() {
     three.start_agents(3, 1).await;
     for cells in [Value::Null, json!(7), json!(64)] {
         assert_eq!(
-            run(&three, call_option_job(SMALL, cells.clone())).await,
+            run(&three, call_option_job(samples, cells.clone())).await,
             reference,
             "{cells} cells per shard on three nodes"
         );
+    }
+}
+
+#[tokio::test]
+async fn results_of_every_kind_are_independent_of_sharding() {
+    let mut cluster = LocalCluster::start().await.with_software();
+    cluster.start_agents(1, 2).await;
+    for Case { name, jobs } in cases_of_size(&cluster.client(), 64).await {
+        let reference = run(&cluster, jobs[0].clone()).await;
+        assert_eq!(run(&cluster, jobs[3].clone()).await, reference, "{name}");
     }
 }
 
@@ -131,7 +140,7 @@ const PAUSED_MAX: usize = 6;
 /// results are recorded, and an agent is killed while computing a shard.
 #[tokio::test]
 async fn results_of_every_kind_are_unaffected_by_crashes() {
-    let mut one = LocalCluster::start().await;
+    let mut one = LocalCluster::start().await.with_software();
     one.start_agents(2, 1).await;
     let client = one.client();
     let mut references = Vec::new();
@@ -140,7 +149,7 @@ async fn results_of_every_kind_are_unaffected_by_crashes() {
     }
     drop(one);
 
-    let mut three = LocalCluster::start_three().await;
+    let mut three = LocalCluster::start_three().await.with_software();
     let mut agents = three.start_agents(4, 1).await;
     let leader = three.leader().await;
     three.pause_reductions(&leader);

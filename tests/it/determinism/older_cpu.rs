@@ -25,7 +25,7 @@ async fn jobs(client: &Client) -> Vec<Value> {
 #[ignore = "emulating unoptimized code takes minutes"]
 async fn older_cpus_compute_the_same_results() {
     let Some(qemu) = tool("qemu-x86_64-static") else { return };
-    let mut native = LocalCluster::start().await;
+    let mut native = LocalCluster::start().await.with_software();
     native.start_agents(1, 1).await;
     let mut references = Vec::new();
     for job in jobs(&native.client()).await {
@@ -33,7 +33,7 @@ async fn older_cpus_compute_the_same_results() {
     }
     drop(native);
 
-    let mut emulated = LocalCluster::create(String::new(), Vec::new()).await;
+    let mut emulated = LocalCluster::create(String::new(), Vec::new()).await.with_software();
     emulated.emulate(&qemu, BASELINE);
     emulated.start_first_node().await;
     let jobs = jobs(&emulated.client()).await;

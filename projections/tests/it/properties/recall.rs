@@ -166,7 +166,11 @@ fn run_with_recalls(batches: &[(Vec<Action>, Option<Recall>)]) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 256, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: if forge_test_support::is_full() { 256 } else { 48 },
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
 
     #[test]
     fn recalling_a_dishonest_agent_yields_the_honest_result(seed in any::<u64>(), steps in 0..160u32, recall_steps in [0..200usize, 0..200]) {
