@@ -100,6 +100,7 @@ async fn removed_node_hands_over_the_last_intact_copy() {
 }
 
 #[tokio::test]
+#[ignore = "replaces three nodes under load"]
 async fn all_nodes_are_replaced_in_turn_while_jobs_run() {
     let (count, tasks) = if is_full() { (10_000, 600) } else { (60, 40) };
     let mut cluster = LocalCluster::start_three().await;

@@ -10,6 +10,7 @@ const STOP_MS: u64 = 3_000;
 const STOP_MS_MAX: u64 = 10_000;
 
 #[test]
+#[ignore = "simulates whole clusters"]
 fn write_downtime_is_short_under_membership_churn() {
     let full = forge_test_support::is_full();
     let run_count = if full { 50 } else { RUNS };

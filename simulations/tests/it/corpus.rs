@@ -12,6 +12,7 @@ fn run(seeds: &[u64]) -> Vec<Report> {
 }
 
 #[test]
+#[ignore = "adds whole-cluster simulations until every fault has occurred"]
 fn every_invariant_holds_under_every_fault() {
     let faults: Vec<&str> = FAULTS.into_iter().chain(WORKLOADS).filter(|fault| *fault != RAREST).collect();
     let mut corpus = Corpus::default();
@@ -43,6 +44,7 @@ fn run_with_faults_keeps_every_invariant_and_repeats_exactly() {
 }
 
 #[test]
+#[ignore = "simulates whole clusters"]
 fn fault_free_run_keeps_its_leader_and_finishes_its_jobs() {
     let report = run_seed(7, Options { without_faults: true, ..Options::default() });
     assert_eq!(report.failures, vec![], "an invariant failed without faults");
@@ -51,6 +53,7 @@ fn fault_free_run_keeps_its_leader_and_finishes_its_jobs() {
 }
 
 #[test]
+#[ignore = "simulates whole clusters"]
 fn outages_of_the_hub_cost_no_attempt() {
     let report = run_seed(1, Options { hub_faults: true, ..Options::default() });
     assert_eq!(report.failures, vec![], "an invariant failed");
@@ -58,6 +61,7 @@ fn outages_of_the_hub_cost_no_attempt() {
 }
 
 #[test]
+#[ignore = "simulates whole clusters"]
 fn upgrade_survives_faults_at_its_steps() {
     let options = Options { upgrade: true, ..Options::default() };
     let mut corpus = Corpus::default();

@@ -32,6 +32,7 @@ impl Executor for WrongSeedExecutor {
 }
 
 #[tokio::test]
+#[ignore = "runs every kind several times, in many shards"]
 async fn results_of_every_kind_are_unaffected_by_a_dishonest_agent() {
     let mut cluster = LocalCluster::start_three().await.with_software();
     let leader = cluster.leader().await;

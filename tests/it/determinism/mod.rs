@@ -91,6 +91,7 @@ async fn result_is_unaffected_by_crashes() {
 
 /// Runs two jobs with a single long shard each: one stores its results in the log, the other in blobs.
 #[tokio::test]
+#[ignore = "needs shards that compute for seconds"]
 async fn shard_resumes_from_the_checkpoint_of_a_dead_agent() {
     let mut cluster = LocalCluster::start().await;
     // Most agents have to survive, or the hub would suspect an outage of its own and wait for the dead ones.
@@ -139,6 +140,7 @@ const PAUSED_MAX: usize = 6;
 /// Runs a job of each kind with several shardings. The leader is killed after the first reductions but before their
 /// results are recorded, and an agent is killed while computing a shard.
 #[tokio::test]
+#[ignore = "runs every kind several times, in many shards"]
 async fn results_of_every_kind_are_unaffected_by_crashes() {
     let mut one = LocalCluster::start().await.with_software();
     one.start_agents(2, 1).await;

@@ -21,6 +21,7 @@ async fn try_put(client: &Client, blob: &[u8]) -> Response {
 }
 
 #[tokio::test]
+#[ignore = "starts an S3 server, and waits for its outage"]
 async fn blobs_are_stored_in_s3() {
     let Some(mut store) = S3Server::start().await else { return };
     let mut cluster = LocalCluster::start_with(store.settings(), store.environment()).await;

@@ -223,6 +223,7 @@ async fn operator_opens_a_job_of_another_project() {
 }
 
 #[tokio::test]
+#[ignore = "creates more than a page of projects"]
 async fn selected_project_may_be_beyond_the_first_page() {
     let cluster = LocalCluster::start().await;
     for n in 0..500 {

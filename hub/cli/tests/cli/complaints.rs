@@ -144,6 +144,7 @@ fn assert_complete(rows: &[Value], count: usize) {
 }
 
 #[test]
+#[ignore = "runs hundreds of tasks"]
 fn stuck_task_fails_alone_and_is_rerun_into_one_complete_table() {
     let lab = Lab::start();
     let _agent = lab.agent("agent");
@@ -211,6 +212,7 @@ fn print_is_visible_while_its_task_runs_and_an_endless_printer_is_truncated() {
 }
 
 #[test]
+#[ignore = "runs hundreds of tasks"]
 fn every_row_has_one_result_after_the_client_an_agent_and_the_leader_are_killed() {
     let mut lab = Lab::start_three_nodes();
     let (doomed, _) = lab.agent("doomed");

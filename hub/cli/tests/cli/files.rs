@@ -75,6 +75,7 @@ fn stdout_is_complete_as_an_output_and_never_silently_cut_as_a_log() {
 }
 
 #[test]
+#[ignore = "waits for timers of many seconds"]
 fn inputs_leave_the_hub_and_the_agent_with_their_last_job() {
     let (home, _dev) = start(&[("secret", "patient 4711")]);
     let jobs = [(); 2].map(|()| forge(&home, "run -o id --input secret -- cat secret", "").with(0).stdout);

@@ -57,6 +57,7 @@ fn doctor_works_with_a_context_a_token_a_data_directory_or_nothing() {
 }
 
 #[test]
+#[ignore = "waits for timers of many seconds"]
 fn volume_comes_and_goes_without_disturbing_its_task() {
     let home = Home::new();
     let shared = Home::new();

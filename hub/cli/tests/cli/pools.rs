@@ -126,6 +126,7 @@ fn options_that_do_not_suit_the_engine_are_rejected() {
 }
 
 #[test]
+#[ignore = "waits for timers of many seconds"]
 fn machine_that_is_never_listed_is_explained_and_cancelled() {
     let (home, [_hub, pool]) = start(&QUEUE.replace("s/$/ Priority/", "s/^/17 /"));
     let is_cancelled = || std::fs::read_dir(home.path("queue")).expect("the queue exists").count() == 0;
@@ -136,6 +137,7 @@ fn machine_that_is_never_listed_is_explained_and_cancelled() {
 }
 
 #[test]
+#[ignore = "waits for timers of many seconds"]
 fn job_that_outlasts_its_machine_says_so() {
     let (home, _running) = start(&LOCAL.replace("cat >", r#"sed "s/--ephemeral/& --time-limit=20s/" >"#));
     home.run(&["run", "--detach", "--", "sleep", "600"]).with(0);

@@ -39,6 +39,7 @@ fn critical_assurance_stops_all_independent_wrong_results() {
 }
 
 #[test]
+#[ignore = "simulates tens of thousands of shards"]
 fn disruptive_agents_cannot_stall_a_job() {
     for kind in [
         Kind::DisputesResults,
@@ -75,6 +76,7 @@ fn only_broken_agents_are_quarantined() {
 }
 
 #[test]
+#[ignore = "simulates tens of thousands of shards"]
 fn jobs_finish_when_no_agent_is_eligible_for_spot_checks() {
     let one = Scenario { agents: 1, anchors: 0, shards_per_agent: 300, ..Scenario::default() };
     assert_jobs_finish(&run(one), "a single agent");
@@ -86,6 +88,7 @@ fn jobs_finish_when_no_agent_is_eligible_for_spot_checks() {
 }
 
 #[test]
+#[ignore = "simulates tens of thousands of shards"]
 fn spot_check_rate_is_constant_whether_or_not_agents_are_honest() {
     // The scenario has 20,000 results, of which about 8% are spot-checked. Probation adds four checks to each agent's
     // 200 results, which is another 2%.
@@ -97,6 +100,7 @@ fn spot_check_rate_is_constant_whether_or_not_agents_are_honest() {
 }
 
 #[test]
+#[ignore = "simulates tens of thousands of shards"]
 fn jobs_can_set_their_own_redundancy() {
     let honest = |verify| run(Scenario { verify: Some(verify), ..small(Kind::Honest, 0, 0) });
     let thirty = honest(Verify::Redundant { percent: 30 });

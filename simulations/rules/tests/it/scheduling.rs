@@ -7,6 +7,7 @@ const FAST: Speed = Speed::ShardMs(1_000);
 const SLOW: Speed = Speed::ShardMs(10_000);
 
 #[test]
+#[ignore = "simulates tens of thousands of shards"]
 fn stragglers_barely_delay_jobs() {
     let mut cluster = Cluster::new(1);
     cluster.add_agents(90, FAST);

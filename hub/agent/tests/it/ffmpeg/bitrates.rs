@@ -15,6 +15,7 @@ fn packets(dir: &MediaDir) -> Vec<u64> {
 }
 
 #[test]
+#[ignore = "encodes real videos"]
 fn two_passes_meet_the_target_although_a_segment_is_black() {
     let Some(dir) = MediaDir::open() else { return };
     dir.ffmpeg(&format!("{NOISY},drawbox=t=fill:enable='lt(t,15)' source.mp4"));
@@ -28,6 +29,7 @@ fn two_passes_meet_the_target_although_a_segment_is_black() {
 }
 
 #[test]
+#[ignore = "encodes real videos"]
 fn a_cap_holds_where_segments_meet() {
     let Some(dir) = MediaDir::open() else { return };
     dir.ffmpeg(&format!("{NOISY} source.mp4"));

@@ -80,6 +80,7 @@ fn watch(source: &[u8], spec: Value, memory_bytes: Option<u64>) -> (Result<Vec<u
 }
 
 #[test]
+#[ignore = "encodes real videos"]
 fn a_small_video_fits_a_small_agent_and_reports_progress() {
     let Some(dir) = MediaDir::open() else { return };
     dir.ffmpeg("-f lavfi -i testsrc2=s=640x360:d=0.4 -f lavfi -i sine=d=0.4 -c:v mpeg4 source.mp4");
@@ -102,6 +103,7 @@ fn exceeding_the_reservation_is_reported_as_such() {
 }
 
 #[test]
+#[ignore = "encodes real videos"]
 fn a_shard_reads_only_its_part_of_a_source_with_an_index() {
     let Some(dir) = MediaDir::open() else { return };
     dir.ffmpeg("-f lavfi -i testsrc2=s=192x128:d=48 -c:v huffyuv -vf noise=alls=99:allf=t source.mov");

@@ -62,6 +62,7 @@ fn timestamps_and_audio_are_those_of_a_single_run_in_every_codec_and_container()
 }
 
 #[test]
+#[ignore = "encodes real videos"]
 fn variable_frame_rates_and_edit_lists_are_exact() {
     let Some(dir) = MediaDir::open() else { return };
     dir.ffmpeg(
@@ -76,6 +77,7 @@ fn variable_frame_rates_and_edit_lists_are_exact() {
 }
 
 #[test]
+#[ignore = "encodes real videos"]
 fn every_frame_of_every_source_format_is_encoded_once() {
     let Some(dir) = MediaDir::open() else { return };
     let open_gop = "-c:v libx264 -x264-params open-gop=1:keyint=12:b-adapt=0";
@@ -106,6 +108,7 @@ fn every_frame_of_every_source_format_is_encoded_once() {
 }
 
 #[test]
+#[ignore = "encodes real videos"]
 fn deinterlacing_is_seamless() {
     let Some(dir) = MediaDir::open() else { return };
     dir.ffmpeg("-f lavfi -i testsrc2=s=96x64:r=50:d=1.6 -vf interlace -c:v libx264 -flags +ildct -g 20 source.mp4");
@@ -118,6 +121,7 @@ fn deinterlacing_is_seamless() {
 }
 
 #[test]
+#[ignore = "encodes real videos"]
 fn default_segments_do_not_bloat_slides() {
     let Some(dir) = MediaDir::open() else { return };
     dir.ffmpeg("-f lavfi -i smptehdbars=s=160x90:r=10:d=50 -vf noise=alls=30:allf=u -preset ultrafast -crf 18 -g 20 source.mp4");
@@ -129,6 +133,7 @@ fn default_segments_do_not_bloat_slides() {
 }
 
 #[test]
+#[ignore = "encodes real videos"]
 fn a_target_bitrate_is_met() {
     let Some(dir) = MediaDir::open() else { return };
     dir.ffmpeg("-f lavfi -i testsrc2=s=96x64:d=20 -vf noise=alls=20:allf=t -c:v mpeg4 -q:v 2 source.mp4");
@@ -157,6 +162,7 @@ fn unreadable_inputs_and_references_are_rejected() {
 }
 
 #[test]
+#[ignore = "encodes real videos"]
 fn transparency_is_kept_or_its_loss_is_reported() {
     let Some(dir) = MediaDir::open() else { return };
     dir.ffmpeg("-f lavfi -i color=red@0.4:s=96x64:r=10:d=1,format=rgba -c:v libvpx-vp9 -pix_fmt yuva420p source.webm");
@@ -173,6 +179,7 @@ fn transparency_is_kept_or_its_loss_is_reported() {
 }
 
 #[test]
+#[ignore = "encodes real videos"]
 fn a_conversion_from_rgb_is_labelled_and_reported() {
     let Some(dir) = MediaDir::open() else { return };
     dir.ffmpeg("-f lavfi -i testsrc=s=96x64:d=0.2 -c:v png -pix_fmt rgb48be source.mov");

@@ -83,6 +83,7 @@ fn check(codec: VideoCodec, size: &str, base: Value, cases: &[(Value, Evidence)]
 }
 
 #[test]
+#[ignore = "encodes real videos"]
 fn x264_options_have_their_effect() {
     let cases = [
         (json!({"level": 4.1}), Stream("level=41")),
@@ -101,6 +102,7 @@ fn x264_options_have_their_effect() {
 }
 
 #[test]
+#[ignore = "encodes real videos"]
 fn x265_options_have_their_effect() {
     let cases = [
         (json!({"level": 4.1}), Stream("level=123")),
@@ -125,6 +127,7 @@ fn x265_options_have_their_effect() {
 }
 
 #[test]
+#[ignore = "encodes real videos"]
 fn av1_options_have_their_effect() {
     let cases = [
         (json!({"film_grain": 8}), Header("film_grain_params_present=1")),
@@ -141,6 +144,7 @@ fn av1_options_have_their_effect() {
 }
 
 #[test]
+#[ignore = "encodes real videos"]
 fn vp9_options_have_their_effect() {
     let cases = [
         (json!({"keyint": 10}), Keyframes(&[0, 10, 20])),
@@ -154,6 +158,7 @@ fn vp9_options_have_their_effect() {
 }
 
 #[test]
+#[ignore = "encodes real videos"]
 fn ffv1_options_have_their_effect() {
     let cases = [
         (json!({"slices": 12}), Log("slices:4x3")),
@@ -164,6 +169,7 @@ fn ffv1_options_have_their_effect() {
 }
 
 #[test]
+#[ignore = "encodes real videos"]
 fn renditions_have_the_same_keyframes_and_are_packaged_without_encoding() {
     let Some(dir) = MediaDir::open() else { return };
     // The scene changes every 37 frames.

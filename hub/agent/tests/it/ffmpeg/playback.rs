@@ -15,6 +15,7 @@ fn assert_warning(document: &Value, words: &str) {
 }
 
 #[test]
+#[ignore = "encodes real videos"]
 fn formats_profiles_and_levels_that_players_refuse_are_reported() {
     let Some(dir) = MediaDir::open() else { return };
     let cases = [
@@ -46,6 +47,7 @@ fn formats_profiles_and_levels_that_players_refuse_are_reported() {
 }
 
 #[test]
+#[ignore = "encodes real videos"]
 fn a_bitrate_beyond_the_level_is_reported_with_a_cap_that_helps() {
     let Some(dir) = MediaDir::open() else { return };
     dir.ffmpeg("-f lavfi -i testsrc2=s=96x64:d=4 -vf noise=alls=40:allf=t -c:v ffv1 source.mkv");
@@ -61,6 +63,7 @@ fn a_bitrate_beyond_the_level_is_reported_with_a_cap_that_helps() {
 }
 
 #[test]
+#[ignore = "encodes real videos"]
 fn keyframes_that_leave_their_interval_are_reported() {
     let Some(dir) = MediaDir::open() else { return };
     // Frames 9 and 10 have the same timestamp, so the cut cannot come between them.

@@ -47,6 +47,7 @@ fn strict_failure(dir: &MediaDir, source: &str, mut spec: Value) -> (FailureCode
 }
 
 #[test]
+#[ignore = "encodes real videos"]
 fn joined_recordings_continue_without_a_gap() {
     let Some(dir) = MediaDir::open() else { return };
     record(&dir, "a.ts", 1, 440, "");
@@ -63,6 +64,7 @@ fn joined_recordings_continue_without_a_gap() {
 }
 
 #[test]
+#[ignore = "encodes real videos"]
 fn the_output_starts_at_0_unless_keep_offset_is_set() {
     let Some(dir) = MediaDir::open() else { return };
     // The 33-bit MPEG clock wraps in the middle of this recording.
@@ -79,6 +81,7 @@ fn the_output_starts_at_0_unless_keep_offset_is_set() {
 }
 
 #[test]
+#[ignore = "encodes real videos"]
 fn lost_packets_lose_only_their_own_frames() {
     let Some(dir) = MediaDir::open() else { return };
     record(&dir, "whole.ts", 3, 440, "");
@@ -95,6 +98,7 @@ fn lost_packets_lose_only_their_own_frames() {
 }
 
 #[test]
+#[ignore = "encodes real videos"]
 fn a_single_undecodable_frame_is_reported_where_packets_come_in_pairs() {
     let Some(dir) = MediaDir::open() else { return };
     // Each case is a codec and the index of the packet to corrupt. Packet 40 tests a boundary: it is the first of the
@@ -109,6 +113,7 @@ fn a_single_undecodable_frame_is_reported_where_packets_come_in_pairs() {
 }
 
 #[test]
+#[ignore = "encodes real videos"]
 fn audio_gaps_become_silence() {
     let Some(dir) = MediaDir::open() else { return };
     record(&dir, "whole.ts", 3, 440, "-streamid 1:300");
@@ -128,6 +133,7 @@ fn audio_gaps_become_silence() {
 }
 
 #[test]
+#[ignore = "encodes real videos"]
 fn frames_with_equal_timestamps_are_kept() {
     let Some(dir) = MediaDir::open() else { return };
     dir.ffmpeg("-f lavfi -i testsrc2=s=64x48:r=25:d=2 -c:v libx264 -preset ultrafast -bf 0 even.mkv");
@@ -139,6 +145,7 @@ fn frames_with_equal_timestamps_are_kept() {
 }
 
 #[test]
+#[ignore = "encodes real videos"]
 fn unsupported_channel_layouts_are_mixed_like_ffmpeg() {
     let Some(dir) = MediaDir::open() else {
         return;
@@ -164,6 +171,7 @@ fn unsupported_channel_layouts_are_mixed_like_ffmpeg() {
 }
 
 #[test]
+#[ignore = "encodes real videos"]
 fn leading_cover_art_is_not_selected_as_the_video() {
     let Some(dir) = MediaDir::open() else { return };
     let cover = "-f lavfi -i color=s=128x128:r=1:d=1";

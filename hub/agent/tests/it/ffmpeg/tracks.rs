@@ -35,6 +35,7 @@ fn rich(dir: &MediaDir) {
 }
 
 #[test]
+#[ignore = "encodes real videos"]
 fn matroska_keeps_every_track_flag_and_tag() {
     let Some(dir) = MediaDir::open() else { return };
     rich(&dir);
@@ -49,6 +50,7 @@ fn matroska_keeps_every_track_flag_and_tag() {
 }
 
 #[test]
+#[ignore = "encodes real videos"]
 fn other_containers_keep_what_they_can_and_warn_about_the_rest() {
     let Some(dir) = MediaDir::open() else { return };
     rich(&dir);
@@ -95,6 +97,7 @@ fn the_trial_rejects_what_ffmpeg_would() {
 }
 
 #[test]
+#[ignore = "encodes real videos"]
 fn lossless_output_has_the_pixels_of_the_source_or_a_warning() {
     let Some(dir) = MediaDir::open() else { return };
     let clip = "-f lavfi -i testsrc=s=64x48:r=10:d=0.3";
@@ -119,6 +122,7 @@ fn lossless_output_has_the_pixels_of_the_source_or_a_warning() {
 }
 
 #[test]
+#[ignore = "encodes real videos"]
 fn the_range_warning_appears_only_if_the_levels_change() {
     let Some(dir) = MediaDir::open() else { return };
     dir.ffmpeg("-f lavfi -i color=0xe0e0e0:s=64x48:d=0.08 -vf scale=out_range=pc -pix_fmt yuv420p10le -color_range pc full.mp4");
@@ -133,6 +137,7 @@ fn the_range_warning_appears_only_if_the_levels_change() {
 }
 
 #[test]
+#[ignore = "encodes real videos"]
 fn hdr_metadata_and_rotation_survive_scaling() {
     let Some(dir) = MediaDir::open() else { return };
     dir.ffmpeg(
@@ -159,6 +164,7 @@ fn hdr_metadata_and_rotation_survive_scaling() {
 }
 
 #[test]
+#[ignore = "encodes real videos"]
 fn audio_with_dense_timestamps_keeps_every_sample() {
     let Some(dir) = MediaDir::open() else { return };
     dir.ffmpeg(

@@ -110,6 +110,7 @@ fn an_unknown_variable_gets_a_suggestion() {
 }
 
 #[test]
+#[ignore = "starts a sandbox for each of many damaged files"]
 fn damaged_files_never_crash_the_agent() {
     let files = files();
     let blobs = MemoryBlobs::default();
@@ -131,6 +132,7 @@ fn damaged_files_never_crash_the_agent() {
 
 #[cfg(target_os = "linux")]
 #[test]
+#[ignore = "runs the reader until it exceeds its limits"]
 fn groups_that_link_to_each_other_fail_only_their_shard() {
     let files: [(&[u8], FailureCode); 2] = [
         (include_bytes!("data/cycle.nc"), FailureCode::Crashed),

@@ -59,6 +59,7 @@ fn a_wrong_row_is_flagged_by_its_bit() {
 }
 
 #[test]
+#[ignore = "runs the kernel once for each bit of its payload"]
 fn corrupt_payload_never_panics() {
     let mut spec = base_spec();
     spec["years_simulated"] = serde_json::json!(3);

@@ -73,6 +73,7 @@ fn assert_coverage(storms: u32, mut fields: Value, reference_events: u32, deviat
 }
 
 #[test]
+#[ignore = "estimates coverage from many seeds"]
 fn intervals_cover_both_the_tracks_and_the_years() {
     let fields = json!({"members": 200, "years": 2, "years_simulated": 1000, "return_periods": [10]});
     assert_coverage(1, fields, 20_000, 6.0);

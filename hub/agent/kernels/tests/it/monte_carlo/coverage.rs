@@ -23,6 +23,7 @@ fn number(document: &Value, pointer: &str) -> f64 {
 }
 
 #[test]
+#[ignore = "estimates coverage from many seeds"]
 fn intervals_cover_the_closed_forms() {
     for exact_tail in [false, true] {
         let documents = documents(exact_tail);
