@@ -89,10 +89,20 @@ def test_forgeignore_agrees_with_git(lab, way):
     assert send(lab, way, "work")[0] == set(expected.split())
 
 
+@pytest.mark.parametrize("pattern", ["a/./s", "s//", "s/.", "s[1", "M[üu]ller*", "[[:digit:]]"])
+def test_pattern_that_would_miss_its_files_is_refused(lab, pattern):
+    create(["work/a"])
+    Path(".forgeignore").write_text(f"# https://example.org\n{pattern}\n")
+    message = f"invalid pattern `{pattern}`"
+    assert message in lab.sh("forge run --input work -- true", code=2)
+    with pytest.raises(forge_hub.InvalidRequestError, match=re.escape(message)):
+        send(lab, "python", "work")
+
+
 @pytest.mark.parametrize("way", ["cli", "python"])
 def test_wildcard_names_nothing(lab, way):
     create(["work/a/data", "work/a/id_rsa", "work/a/.env", "work/old/data"])
-    Path(".forgeignore").write_text("work\n./work/old")
+    Path(".forgeignore").write_text("work\n./work/old\t")
     found, said = send(lab, way, "work/*/*", "work/*/.env")
     assert found == {"work/a/data", "work/a/.env"} and not said
 

@@ -168,12 +168,14 @@ pub fn absolute(path: &Path) -> PathBuf {
 }
 
 /// Parses an ignore file. A missing file has no rules.
-fn read_rules(file: &Path) -> Result<Gitignore, ignore::Error> {
+fn read_rules(file: &Path) -> anyhow::Result<Gitignore> {
     if !file.exists() {
         return Ok(Gitignore::empty());
     }
     let mut rules = GitignoreBuilder::new(".");
     for line in std::fs::read_to_string(file)?.trim_start_matches('\u{feff}').lines() {
+        let line = if line.ends_with(r"\ ") { line } else { line.trim_end() };
+        anyhow::ensure!(line.starts_with('#') || is_supported(line), "invalid pattern `{line}`");
         // In Git, `./data` matches nothing. Here, that would upload what the user meant to keep.
         let line =
             if line.starts_with("./") || line.starts_with("!./") { line.replacen("./", "/", 1) } else { line.into() };
@@ -181,5 +183,13 @@ fn read_rules(file: &Path) -> Result<Gitignore, ignore::Error> {
         let literal = line.replace(r"\{", "{").replace(r"\}", "}").replace('{', r"\{").replace('}', r"\}");
         rules.add_line(None, &literal)?;
     }
-    rules.build()
+    Ok(rules.build()?)
+}
+
+/// Returns whether a pattern has no redundant `/` or `.`, and only closed sets of ASCII characters. The library would
+/// accept others, but would not match what the user meant to keep.
+fn is_supported(pattern: &str) -> bool {
+    let is_redundant = pattern.contains("//") || pattern.split('/').skip(1).any(|name| name == ".");
+    let is_ascii_set = |rest: &str| rest.split_once(']').is_some_and(|(set, _)| set.is_ascii());
+    !is_redundant && pattern.replace(r"\[", "").split('[').skip(1).all(is_ascii_set)
 }

@@ -12,6 +12,8 @@ from pathspec.patterns.gitignore.spec import GitIgnoreSpecPattern
 
 from ..errors import InvalidRequestError
 
+#: A redundant `/` or `.`, or a set that is not closed or not ASCII. It would not match what the user meant to keep.
+_UNSUPPORTED = re.compile(r"//|/\.(/|$)|(?<!\\)\[(?![^\[\x80-\U0010ffff]*\])")
 VERSION_CONTROL = (".bzr", ".git", ".hg", ".jj", ".svn")
 #: How the paths of credentials end. A final slash marks a folder.
 CREDENTIALS = (
@@ -154,6 +156,8 @@ def _read_rules(file: Path) -> list[_Rule]:
     rules = []
     for line in text.splitlines():
         try:
+            if file.name == IGNORE_FILE and not line.startswith("#") and _UNSUPPORTED.search(line.rstrip()):
+                raise ValueError(line)
             if rule := _parse(line):
                 rules.append(rule)
         except (ValueError, re.error) as error:
