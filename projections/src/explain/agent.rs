@@ -1,6 +1,7 @@
 //! Explains why an agent is or is not receiving work.
 
 use super::Explainer;
+use super::supply::OBJECTION_SEARCHES_MAX;
 use super::{Explanation, Reason, Remedy, Step, Why, describe, time_left};
 use crate::agents::Agent;
 use crate::rules::objections;
@@ -202,7 +203,7 @@ impl Explainer<'_> {
                     format!("{} pending shards, but none that this agent can run{unmet_clause}", jobs_have(job_count)),
                 )
             }
-            (_, job_count) if matching.iter().all(is_avoided) => (
+            (_, job_count) if matching.iter().take(OBJECTION_SEARCHES_MAX).all(is_avoided) => (
                 Reason::NoMatchingWork,
                 format!("{} pending shards that have to run on other agents", jobs_have(job_count)),
             ),

@@ -12,6 +12,9 @@ use forge_event::{AgentId, DurationMs, EventIndex, JobId, ProjectId, ShardIndex}
 
 /// Maximum number of pools listed in an explanation.
 const POOLS_MAX: usize = 20;
+/// Maximum number of jobs whose objections one query looks for, because each may scan the agents. This covers the
+/// largest page of a list.
+pub(super) const OBJECTION_SEARCHES_MAX: usize = 500;
 
 /// Who could run a shard, however busy they are.
 #[derive(Debug)]
@@ -25,9 +28,18 @@ pub enum Supply {
 
 /// The supplies found so far in one state, so that a query about many jobs scans the agents only once for each demand.
 #[derive(Debug, Default)]
-pub struct Supplies(BTreeMap<(ProjectId, Demand, DurationMs), Supply>);
+pub struct Supplies {
+    found: BTreeMap<(ProjectId, Demand, DurationMs), Supply>,
+    objection_search_count: usize,
+}
 
 impl Supplies {
+    /// Counts a search for objections, and returns whether the query can still afford it.
+    pub(super) fn admit_objection_search(&mut self) -> bool {
+        self.objection_search_count += 1;
+        self.objection_search_count <= OBJECTION_SEARCHES_MAX
+    }
+
     pub(super) fn of(
         &mut self,
         world: Explainer<'_>,
@@ -35,7 +47,7 @@ impl Supplies {
         demand: &Demand,
         stay_min: DurationMs,
     ) -> &Supply {
-        self.0.entry((project, demand.clone(), stay_min)).or_insert_with(|| world.supply(project, demand, stay_min))
+        self.found.entry((project, demand.clone(), stay_min)).or_insert_with(|| world.supply(project, demand, stay_min))
     }
 }
 

@@ -138,6 +138,9 @@ impl Explainer<'_> {
         {
             return self.why_backing_off(id, job, &time_left(self.at, self.clocks().date_of(retry.ready_at)));
         }
+        if !supplies.admit_objection_search() {
+            return Why::new(Reason::NoFreeCpu, None, "The agents with room are not available to the job");
+        }
         let objection_to = objections(self.0, (id.job, id.shard), demand);
         if let Some(objection) = objection_to(agent)
             && workers.first_with_room(demand, |other| objection_to(other).is_none()).is_none()
