@@ -44,7 +44,7 @@ use serde_json::Value;
 pub const KIND: &str = "python";
 /// The software that an agent declares if it can build an environment with a job's `packages`.
 pub const UV: &str = "uv";
-/// The feature of an agent that can read [`Payload::argument_parts`].
+/// Every agent can read [`Payload::argument_parts`], but a stage that was planned in format 2 may demand this feature.
 pub const ARGUMENT_PARTS: &str = "python.argument_parts";
 /// Maximum size of a task's value, which is the records of all its calls. The project's blob quota applies as well.
 pub const VALUE_BYTES_MAX: u64 = 16 << 30;
@@ -83,7 +83,7 @@ impl PlanBody {
         let pickles = objects.into_iter().chain(function.blob()).map(with_size);
         let values = argument_parts.iter().flatten().map(|part| (part.digest, part.bytes));
         let inputs = Inputs::new(pickles.chain(values), vec![Column::new(1, [mean_kib])]);
-        // Every agent can read `arguments`, so the plan uses them if it can.
+        // `arguments` are shorter, so the plan uses them if it can.
         let mut arguments = Vec::new();
         if argument_parts.iter().all(|parts| parts.len() == 1) {
             arguments.extend(argument_parts.drain(..).map(|parts| parts[0].digest));
@@ -291,10 +291,6 @@ impl TaskAdapter for Python {
 
     fn options_used(&self, spec: &[u8]) -> Vec<String> {
         crate::features::used_by(&fields::describe(), spec)
-    }
-
-    fn feature_of_plan(&self, plan: &[u8]) -> Option<&'static str> {
-        if PlanBody::of(plan).argument_parts.is_empty() { None } else { Some(ARGUMENT_PARTS) }
     }
 
     fn unrepeatable_option(&self, spec: &[u8]) -> Option<&'static str> {

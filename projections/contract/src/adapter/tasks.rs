@@ -26,11 +26,6 @@ pub trait TaskAdapter: Adapter {
         None
     }
 
-    /// Returns a feature that an agent needs in order to read a plan's payloads, whatever the spec's options.
-    fn feature_of_plan(&self, _plan: &[u8]) -> Option<&'static str> {
-        None
-    }
-
     /// Returns whether a job can read the output files of its dependencies.
     fn accepts_files(&self) -> bool {
         false

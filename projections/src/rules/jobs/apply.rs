@@ -73,7 +73,6 @@ pub fn planned(world: &mut World, e: &StagePlanned, adapters: &dyn Adapters) {
     let verify = job.submitted.verify;
     let has_only_anchors = world.agents.iter().all(|(_, agent)| agent.anchor);
     let needs = if let Some(tasks) = adapter.tasks() {
-        demand.features.extend(tasks.feature_of_plan(&e.plan_body));
         tasks.needs(&e.plan_body)
     } else {
         // A shard of a built-in kind typically reads only one of the job's input blobs, so their mean size serves as

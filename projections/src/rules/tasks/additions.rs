@@ -11,7 +11,6 @@ use crate::rules::jobs::admit::unfinished_job;
 use crate::rules::jobs::obstacle::{check_schedulable, too_large_task};
 use crate::world::{RetiredChange, World};
 use alloc::format;
-use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use forge_event::limits::{INLINE_BYTES_MAX, OPEN_JOB_TASKS_MAX};
@@ -129,9 +128,7 @@ fn build_stage(
             Arc::make_mut(&mut demand).required.software.insert(position, name);
         }
     }
-    let mut options = adapter.options_used(&spec);
-    options.extend(adapter.feature_of_plan(&e.plan_body).map(String::from));
-    for option in options {
+    for option in adapter.options_used(&spec) {
         if !demand.features.contains(&option) {
             Arc::make_mut(&mut demand).features.extend([option]);
         }
