@@ -206,7 +206,7 @@ fn only_unused_environments_are_evicted() {
 #[test]
 fn builds_and_their_environments_are_confined() {
     if let Err(reason) = sandbox(Isolation::Full).check(&std::env::temp_dir()) {
-        return eprintln!("skipped: {reason}");
+        return forge_test_support::skip(&reason);
     }
     let agent = Agent::at(Isolation::Full);
     assert!(agent.get("link").is_err(), "a link would give workers all that it leads to");
@@ -226,7 +226,7 @@ fn builds_and_their_environments_are_confined() {
 #[test]
 fn environment_survives_a_restart_unless_it_is_incomplete_or_damaged() {
     if let Err(reason) = sandbox(Isolation::Full).check(&std::env::temp_dir()) {
-        return eprintln!("skipped: {reason}");
+        return forge_test_support::skip(&reason);
     }
     let mut agent = Agent::at(Isolation::Full);
     let built = agent.prefix("large");
