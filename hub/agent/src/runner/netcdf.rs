@@ -53,7 +53,8 @@ pub(crate) type Answer = Result<(), (FailureCode, String)>;
 /// Builds the error for a file that the library cannot read.
 pub(crate) fn unreadable(why: impl Display) -> FileFault {
     let why: String = why.to_string().chars().filter(|c| !c.is_control()).take(300).collect();
-    let fix = "if `ncdump` can read the file, rewrite it with `nccopy -d 1`";
+    // The C library reads a truncated classic file without an error, so a copy of one would hold false values.
+    let fix = "check that the file is complete; if it is NetCDF-4 and `ncdump` reads it, rewrite it with `nccopy -d 1`";
     FileFault::new(FailureCode::NetcdfUnreadable, format!("failed to read the NetCDF file: {why}"), fix)
 }
 

@@ -73,6 +73,7 @@ fn truncated_files_fail_the_job() {
         for cut in (8..whole.len()).step_by(7) {
             let (code, detail) = job(&[whole[..cut].to_vec()], json!({})).expect_err("the file is truncated");
             assert!(matches!(code, FailureCode::NetcdfTruncated | FailureCode::NetcdfUnreadable), "{cut}: {detail}");
+            assert!(detail.contains("complete"), "{cut}: {detail}");
         }
     }
 }
