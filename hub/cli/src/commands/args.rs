@@ -70,7 +70,7 @@ pub enum TopLevel {
     /// Open the dashboard in a browser
     Dashboard(dashboard::Options),
     /// Show a job or its result, and wait for, retry, change, pause or delete it
-    #[command(subcommand)]
+    #[command(subcommand, after_help = "To list jobs, run `forge jobs`.")]
     Job(job::Verb),
     /// Inspect, export and verify the event log
     #[command(subcommand)]
