@@ -156,7 +156,8 @@ def _make_room(needed: Iterable[Hashable] = ()) -> None:
         gc.collect()  # A function refers to itself through its globals.
 
 
-def _shared_mapping(part: tuple[str, int, int]) -> mmap.mmap | None:
+def _map_shared(part: tuple[str, int, int]) -> mmap.mmap | None:
+    """Map the machine's only copy of a buffer copy-on-write, if the agent offers that."""
     mapping: mmap.mmap | None = _current.job.map(*part)
     return mapping
 
@@ -164,7 +165,7 @@ def _shared_mapping(part: tuple[str, int, int]) -> mmap.mmap | None:
 def _read(part: Part) -> bytearray | mmap.mmap:
     if not isinstance(part, tuple):
         return part if isinstance(part, bytearray) else bytearray(part)
-    if mapping := _shared_mapping(part):
+    if mapping := _map_shared(part):
         return mapping
     name, offset, size = part
     _current.job.open(name, offset, offset + size).readinto(buffer := bytearray(size))
@@ -183,7 +184,7 @@ def _map(part: Part) -> bytearray | mmap.mmap:
     room = min(_current.job.disk_bytes // CACHE_DIVISOR, _current.job.memory_bytes)
     if not isinstance(part, tuple) or not MAPPED_BYTES_MIN <= part[2] <= room:
         return _read(part)
-    if part not in _mapped and (mapping := _shared_mapping(part)):
+    if part not in _mapped and (mapping := _map_shared(part)):
         return mapping
     _used[-1].add(part)
     try:
