@@ -1,6 +1,6 @@
 //! The user's own cell areas, matched to the grid of the field.
 //!
-//! They may be in a NetCDF file, so the shard that converts the first member reads them.
+//! The areas may be in a NetCDF file, so the shard that converts the first member reads them.
 
 use super::annotations::Annotations;
 use super::anomalies::bits_of;
