@@ -65,9 +65,10 @@ def test_task_with_conda_is_reproduced(lab):
 
 
 def test_second_step_of_a_pipeline_is_reproduced(lab):
-    first = run(lab, "--each n=1..3 --output '{n}.txt' -- sh -c 'echo {n} > {n}.txt'")
+    # Files are stored by their contents, so these must differ from those that other jobs of the project keep.
+    first = run(lab, "--each n=1..3 --output '{n}.txt' -- sh -c 'echo first step {n} > {n}.txt'")
     second = run(lab, f"--after {first}=parts --output all -- sh -c 'cat parts/* | tee all'")
-    assert reproduce(lab, second, 0) == "1\n2\n3\n"
+    assert reproduce(lab, second, 0) == "first step 1\nfirst step 2\nfirst step 3\n"
     assert "`parts/1.txt` has been deleted" in lab.sh(f"forge job delete {first}; forge job reproduce {second}", 5)
 
 
