@@ -23,6 +23,8 @@ pub enum Injected {
     UnknownButCommitted,
     /// The batch is lost, and the outcome is reported as unknown.
     UnknownAndLost,
+    /// The append never ends, as when the leader has lost its quorum.
+    Hang,
 }
 
 /// A single-node log that is the leader in term 1 and applies batches immediately.
@@ -123,6 +125,7 @@ impl Log for MemoryLog {
             None => self.commit(&mut state, term, frame),
             Some(Injected::Reject(rejection)) => Appended::Rejected(rejection),
             Some(Injected::UnknownAndLost) => Appended::Unknown,
+            Some(Injected::Hang) => return std::future::pending().boxed(),
             Some(Injected::UnknownButCommitted) => {
                 self.commit(&mut state, term, frame);
                 Appended::Unknown

@@ -209,9 +209,13 @@ async fn lead(sequencer: &mut Sequencer, term: Term, stall: &mut Stall) {
         }
     }
     send_responses(sequencer, machine.take_responses());
-    while let Some(outcome) = appends.next().await {
+    // Without a quorum, an append never ends, so a node that is stopping does not wait for it.
+    while let Some(Some(outcome)) = sequencer.stop.run_until_cancelled(appends.next()).await {
         handle_outcome(sequencer, &mut machine, outcome, stall);
         send_responses(sequencer, machine.take_responses());
+    }
+    for _ in 0..appends.len() {
+        machine.not_committed(CommandError::Unknown);
     }
     send_responses(sequencer, machine.abandon(&CommandError::NoLeader));
     debug!(node = %sequencer.node, term, "stopped sequencing");

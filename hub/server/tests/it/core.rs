@@ -61,19 +61,23 @@ async fn found_log(segment_events: u64) -> (Arc<MemoryLog>, Arc<CommittedWorld>)
 }
 
 fn start_core_on(log: Arc<MemoryLog>, committed: Arc<CommittedWorld>, clock: Clock, resources: NodeResources) -> Core {
+    core::start(CoreParts { clock, resources, ..core_parts(log, committed) })
+}
+
+fn core_parts(log: Arc<MemoryLog>, committed: Arc<CommittedWorld>) -> CoreParts {
     let (_, inbox) = tokio::sync::mpsc::channel(1);
-    core::start(CoreParts {
+    CoreParts {
         node: NodeId(1),
         identity: Arc::new(Identity::generate()),
         log,
         committed,
-        clock,
+        clock: Clock::system(),
         metrics: Arc::new(Metrics::default()),
         transport: Arc::new(NoPeers),
         inbox,
-        resources,
+        resources: NodeResources::default(),
         stop: CancellationToken::new(),
-    })
+    }
 }
 
 fn by(idempotency: Option<&str>, request: &str) -> Option<RequestOrigin> {
@@ -171,6 +175,22 @@ async fn compute(hub: &Hub, agent: AgentId, epoch: Epoch, count: usize) {
         fact(hub, None, signed).await.expect("sign results");
         assert_eq!(hub.command(command).await, Err(CommandError::Unknown), "a delayed copy was recorded");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_without_a_quorum_stops_at_once_and_reports_an_unknown_outcome() {
+    let (log, committed) = found_log(u64::MAX).await;
+    let parts = core_parts(log.clone(), committed);
+    let stop = parts.stop.clone();
+    let Core { hub, tasks, .. } = core::start(parts);
+    give_credits(&hub).await;
+    log.inject(memory::Injected::Hang);
+    let second = Duration::from_secs(1);
+    let mut submitted = std::pin::pin!(fact(&hub, by(None, "j"), job(1)));
+    tokio::time::timeout(second, &mut submitted).await.expect_err("the batch is in flight");
+    stop.cancel();
+    tokio::time::timeout(second, tasks.join_all()).await.expect("all tasks have ended");
+    assert_eq!(submitted.await, Err(CommandError::Unknown));
 }
 
 #[tokio::test(start_paused = true)]
