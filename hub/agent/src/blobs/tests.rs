@@ -47,6 +47,10 @@ impl Hub {
     fn respond(&self, mut stream: &TcpStream) -> io::Result<()> {
         let mut reader = BufReader::new(stream);
         let head: Vec<String> = (&mut reader).lines().map_while(Result::ok).take_while(|l| !l.is_empty()).collect();
+        // A client that gives up on the parts of an upload closes the connections that it has not used yet.
+        if head.is_empty() {
+            return Ok(());
+        }
         let header = |prefix: &str| head.iter().find_map(|line| line.strip_prefix(prefix));
         let number = |text: &str| text.parse::<usize>().expect("a number");
         if head[0].starts_with("PUT") {
