@@ -2,6 +2,7 @@
 
 use forge_event::{EventIndex, NodeId, Term};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use tokio::time::Instant;
 
 /// A node that is more than this many entries behind is lagging.
@@ -81,6 +82,11 @@ pub struct Status {
 }
 
 impl Status {
+    /// Returns the voters. During a change, these are both the old and the new ones.
+    pub fn voters(&self) -> BTreeSet<NodeId> {
+        self.members.iter().filter(|member| member.voter).map(|member| member.node).collect()
+    }
+
     /// Returns how well a member replicates the log. Only the leader knows.
     pub fn health(&self, member: &PeerStatus) -> Health {
         let Some(silent_ms) = member.silent_ms(&self.role) else { return Health::Unknown };

@@ -140,7 +140,12 @@ impl Run {
     fn can_kill(&self, node: u64) -> bool {
         let mut left = self.running.clone();
         left.remove(&node);
-        newest(&self.cluster).is_some_and(|status| has_majority(&status, &left))
+        let Some(mut status) = newest(&self.cluster) else { return false };
+        // A learner that has just crashed may still be promoted.
+        for member in &mut status.members {
+            member.voter |= member.matched.is_some() && !left.contains(&member.node.0);
+        }
+        !status.changing && has_majority(&status, &left)
     }
 
     fn record_step(&mut self, what: String) {
@@ -208,14 +213,13 @@ impl Run {
             }
         }
         let wanted: Vec<NodeId> = self.members.iter().copied().map(NodeId).collect();
-        let odd = wanted.len() - usize::from(wanted.len().is_multiple_of(2));
         let settled = timeout(SETTLE_WAIT, async {
             loop {
                 let status = newest(&self.cluster);
                 let settled = status.is_some_and(|status| {
                     let voters = status.members.iter().filter(|m| m.voter).count();
                     let members: Vec<NodeId> = status.members.iter().map(|m| m.node).collect();
-                    !status.changing && voters == odd && members == wanted
+                    !status.changing && voters == wanted.len() && members == wanted
                 });
                 if settled {
                     return;

@@ -4,7 +4,7 @@ use forge_hub::cluster::join::JoinError;
 use forge_hub::node::init::{self, InitError, Settings};
 use forge_hub::node::restore;
 use forge_hub::storage::backup::BackupFolder;
-use forge_tests::{Client, Job, LocalCluster, is_full, null_job, until, until_true};
+use forge_tests::{Client, Job, LocalCluster, is_full, null_job, put_blob, until, until_true};
 use futures::StreamExt;
 use serde_json::{Value, json};
 
@@ -95,7 +95,7 @@ async fn write_until(cluster: &LocalCluster, via: &str, what: &str, mut seen: im
 }
 
 #[tokio::test]
-async fn second_node_does_not_vote_until_a_third_joins() {
+async fn second_node_votes_once_it_has_caught_up_and_can_recover_every_write() {
     let mut cluster = LocalCluster::start().await;
     let token = cluster.client().post("/v1/cluster/members", json!({})).await.is(201).text("token");
     let second = cluster.create_node(&token).await;
@@ -107,17 +107,19 @@ async fn second_node_does_not_vote_until_a_third_joins() {
     assert_eq!(member(&cluster, "n1", &second).await["role"], "learner");
     cluster.start_node(&second).await;
     cluster.wait_for_voter(&second).await;
-    assert_eq!(member(&cluster, "n1", &second).await["voter"], false, "a two-voter cluster would tolerate no failure");
+    let client = cluster.client_of("n1");
+    let status = client.get("/v1/cluster").await.is(200).json();
+    assert_eq!(status["quorum"]["size"], 2, "{status}");
+    assert!(status["warnings"].to_string().contains("need each other"), "{status}");
+
+    let digest = forge_event::Digest::of(b"kept").to_string();
+    put_blob(&client, &digest, b"kept".to_vec()).await;
+    cluster.destroy_node("n1").await;
     cluster.kill_node(&second).await;
-    write_until(&cluster, "n1", "the second node is marked lost", async || {
-        member(&cluster, "n1", &second).await["state"] == "lost"
-    })
-    .await;
+    assert_eq!(cluster.recover(&second, false).await, Ok(vec!["n1".to_owned()]));
     cluster.start_node(&second).await;
-    let third = cluster.add_node().await;
-    for node in ["n1", &second, &third] {
-        until_true(&format!("{node} is a voter"), async || member(&cluster, "n1", node).await["voter"] == true).await;
-    }
+    cluster.leader().await;
+    assert_eq!(cluster.client_of(&second).get(&format!("/v1/blobs/{digest}")).await.is(200).bytes, "kept");
 }
 
 #[tokio::test]

@@ -56,6 +56,7 @@ async fn pruned_history_is_gone_from_every_node_and_the_rest_is_intact() {
     // A restart empties the cache of past states.
     cluster.kill_node(&follower).await;
     cluster.start_node(&follower).await;
+    until_true("the two nodes have a quorum", async || client.get("/v1/cluster").await.status == 200).await;
     let joiner = cluster.add_node().await;
 
     for node in ["n1", &follower, &joiner] {

@@ -183,11 +183,27 @@ def rolling(cluster, report):
     cluster.forge("audit verify all.forge", binary=NEW)
 
 
+def even(node_count, cluster, report):
+    """The old release keeps the last of an even number of nodes from voting. The new one promotes it."""
+    cluster.start(node_count - 1)
+    last = f"n{node_count}"
+    cluster.add_node(last)
+    wait_until(lambda: cluster.members().get(last, {}).get("role") == "follower", f"{last} to catch up")
+    for node in cluster.nodes:
+        cluster.install(node, NEW)
+    check = cluster.run([NEW, "cluster", "upgrade", "--dry-run"])
+    assert ("need each other" in check.stderr) == (node_count == 2), check
+    cluster.forge("cluster upgrade --yes", binary=NEW)
+    cluster.wait_until_healthy()
+
+
 SCENARIOS = {
     "restart:1": functools.partial(upgrade, 1, restart),
     "crash:1": functools.partial(upgrade, 1, crash),
     "command:1": functools.partial(upgrade, 1, command),
     "command:3": functools.partial(upgrade, 3, command),
+    "even:2": functools.partial(even, 2),
+    "even:4": functools.partial(even, 4),
     "rolling:3": rolling,
     "straggler:3": straggler,
     "cancelled:3": cancelled,

@@ -3,7 +3,7 @@
 use super::invite::node;
 use super::{cluster_settings, cluster_upgrade};
 use crate::session::Session;
-use crate::terminal::fail::{CommandResult, Failure};
+use crate::terminal::fail::{CONFLICT, CommandResult, Failure};
 use crate::terminal::output::{self, Column, NONE, column, field, text, wide, with_symbol};
 use crate::terminal::progress::Progress;
 use crate::terminal::prompt::confirm;
@@ -28,12 +28,12 @@ const REPLACEMENT_TTL: &str = "1h";
 pub const HELP: &str = "\
 Common tasks:
   Add a node       forge invite --node                  prints what to run on the new machine
-                   It votes once it has the log and all files. The number of voters is
-                   kept odd, so a second node remains a standby until a third joins.
+                   It votes once it has the log and all files. Two nodes need each other,
+                   and three tolerate a failure.
   Remove a node    forge cluster remove NODE            it hands over its files and shuts down
   Replace a node   forge cluster remove --replace NODE  also prints a join token
   Move leadership  forge cluster set --leader NODE      a leader also does this when it shuts down
-  Recover quorum   forge hub recover --help             after most nodes are permanently lost
+  Recover quorum   forge hub recover --help             after losing half of the nodes or more
   Back up          forge backup create DIR              while the cluster runs";
 
 #[derive(Subcommand)]
@@ -71,10 +71,7 @@ pub enum Verb {
 
 const MEMBERS: &[Column<Member>] = &[
     field!("NODE", id),
-    column("ROLE", |member| match member.role {
-        MemberRole::Follower if !member.voter => "follower (standby)".into(),
-        role => text(&role),
-    }),
+    field!("ROLE", role),
     with_symbol(field!("STATE", state)),
     field!("LAG", lag),
     column("FILES", |member| member.files.as_ref().map_or(NONE.into(), MemberFiles::progress)),
@@ -104,6 +101,9 @@ pub async fn run(session: &Session, verb: Verb) -> CommandResult {
         Verb::Set(changes) => cluster_settings::set(session, changes).await,
         Verb::Upgrade { dry_run } => cluster_upgrade::run(session, dry_run).await,
         Verb::Remove { node, force_i_understand, replace } => {
+            if replace && !force_i_understand {
+                check_replacement(session, &node).await?;
+            }
             confirm(session.global.yes, &format!("Remove {node} from the cluster"))?;
             let removed = remove(session, &node, force_i_understand).await?;
             if replace {
@@ -165,6 +165,19 @@ async fn status(session: &Session, local: bool) -> CommandResult {
         }
     }
     Ok(0)
+}
+
+/// Refuses to replace one of two nodes by removing it first, which the hub would take for a wish to shrink the cluster.
+async fn check_replacement(session: &Session, node: &str) -> Result<(), Failure> {
+    let cluster: Body<Cluster> = session.client.json(Request::get("/v1/cluster?consistency=local")).await?;
+    let staying = cluster.members.iter().filter(|member| member.id != node && member.role != MemberRole::Leaving);
+    if cluster.quorum.size == 1 || staying.count() > 1 {
+        return Ok(());
+    }
+    let detail = format!("without {node}, writes would reach only one disk until its replacement has joined");
+    Err(Failure::new(CONFLICT, Code::QuorumAtRisk.name(), detail)
+        .with_fix(format!("add the new node first with `forge invite --node`, then run `forge cluster remove {node}`"))
+        .with_fix(format!("if {node} is permanently lost, see `forge hub recover --help`")))
 }
 
 /// Removes a node, and returns once it is safe to delete its data.

@@ -4,7 +4,7 @@ use crate::session::Session;
 use crate::terminal::fail::{CONFLICT, CommandResult, Failure, UNAVAILABLE};
 use crate::terminal::output::{self, Column, field};
 use crate::terminal::prompt::{confirm, is_interactive};
-use forge_api::cluster::{Cluster, NodeReleases, Upgrade, UpgradeState};
+use forge_api::cluster::{Cluster, NodeReleases, TWO_NODES_WARNING, Upgrade, UpgradeState};
 use forge_api::requests::UpgradeRequest;
 use forge_client::{Body, Request};
 use std::time::{Duration, Instant};
@@ -30,6 +30,10 @@ pub async fn run(session: &Session, is_dry_run: bool) -> CommandResult {
     // If the user will be asked to confirm, the first request must not start the upgrade.
     let only_checks = is_dry_run || is_interactive(session.global.yes);
     let mut upgrade = request(session, only_checks).await?;
+    // The client says this, because the release that runs the check may let one of two nodes write alone.
+    if upgrade.nodes.len() == 2 {
+        output::warn(TWO_NODES_WARNING);
+    }
     if upgrade.state == UpgradeState::Ready && !is_dry_run {
         confirm(session.global.yes, &format!("All checks passed. Upgrade the cluster to {}", upgrade.release))?;
         let only_checks = false;

@@ -50,7 +50,7 @@ Signals:
   SIGHUP            reload the certificates";
 
 const RECOVER_HELP: &str = "\
-A cluster stops accepting writes when a majority of its nodes is down, and resumes on its own once
+A cluster stops accepting writes when at least half of its nodes are down, and resumes once
 they return. Use this command only if they are permanently lost:
   1. Stop the surviving node. If there are several, pick the one with the highest LAST LOG in
      `forge cluster status --local -o wide`.

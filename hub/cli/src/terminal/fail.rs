@@ -235,7 +235,7 @@ fn unavailable(failed: &FailedAttempts) -> Failure {
         Some(TlsUnsupported) => &["check the port, or use http:// in the URL"],
         None if failed.is_leaderless() => &[
             "run `forge cluster status` to see which nodes are down, and restart them",
-            "if a majority of nodes is permanently lost, see `forge hub recover --help`",
+            "if at least half of the nodes are permanently lost, see `forge hub recover --help`",
         ],
         None if failed.problem.is_some() => &[],
         None => &[

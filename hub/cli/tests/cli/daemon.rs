@@ -45,9 +45,13 @@ impl Home {
         if output.code == 0 { serde_json::from_str(&output.stdout).ok() } else { None }
     }
 
-    fn join(&self, url: &str, node: &str) -> Running {
+    fn admit(&self, url: &str, node: &str) {
         let invite = self.admin(url, &["invite", "--node"]).expect("create a join token");
         self.init(node, &[&ANY_PORT[..], &["--join", invite["token"].as_str().expect("a token")]].concat());
+    }
+
+    fn join(&self, url: &str, node: &str) -> Running {
+        self.admit(url, node);
         self.node(node, &[]).0
     }
 
@@ -144,25 +148,24 @@ fn cluster_stops_quietly_moves_and_refuses_a_clone() {
 }
 
 #[test]
-fn standby_refuses_to_follow_a_leader_that_was_rolled_back() {
+fn node_refuses_to_follow_a_leader_that_was_rolled_back_to_when_it_voted_alone() {
     let home = Home::new();
     home.init("n1", &ANY_PORT);
     let (first, url) = home.node("n1", &[]);
-    let second = home.join(&url, "n2");
-    let status = || home.admin(&url, &["cluster"]).unwrap_or_default();
-    until("the second node replicates", || status()["members"][1]["role"] == "follower");
+    home.admit(&url, "n2");
     first.stop_with("-KILL");
     home.copy("n1", "earlier");
     let (first, _) = home.node("n1", &[]);
+    let (mut second, second_url) = home.node("n2", &[]);
+    let status = || home.admin(&url, &["cluster"]).unwrap_or_default();
+    until("two voters", || status()["quorum"]["healthy"] == 2);
     for name in ["a", "b", "c"] {
         home.admin(&url, &["project", "create", name]).expect("create a project");
     }
-    let standby = format!("https://{}", status()["members"][1]["addr"].as_str().expect("an address"));
-    home.admin(&standby, &["project", "list"]).expect("the standby has applied the writes");
+    home.admin(&second_url, &["project", "list"]).expect("the second node has applied the writes");
     first.stop_with("-KILL");
     let _first = home.node("earlier", &[]);
-    let mut second = second;
-    until("the standby exits", || second.child.try_wait().expect("poll the process").is_some());
+    until("the second node exits", || second.child.try_wait().expect("poll the process").is_some());
     assert!(home.log("n2").contains("that the leader n1 does not have"), "{}", home.log("n2"));
 }
 

@@ -400,17 +400,25 @@ fn cluster_can_be_created_resized_and_recovered() {
     assert_eq!(home.json(&["cluster", "set", "--leader", "n2"])["leader"], "n2");
     // The context contains only n1, which is now a follower.
     assert_eq!(home.json(&["cluster", "set", "--leader", "n1"])["leader"], "n1");
-    let replacement = token(&["cluster", "remove", "--replace", "n2", "--yes"]);
+    let replace = ["cluster", "remove", "--replace", "n2", "--yes"];
+    home.run(&replace).with(7).and_error("only one disk");
+    home.run(&["cluster", "upgrade", "--dry-run"]).with(0).and_error("need each other");
+    let replacement = token(&["invite", "--node"]);
     init(&directories[2], &["--join", &replacement]).with(0);
     let (third, _) = run(&directories[2]);
-    home.wait_for(&["cluster", "status"], "n3 to follow", |body| member(body, "n3")["role"] == "follower");
+    home.wait_for(&["cluster"], "three voters", |body| body["quorum"]["healthy"] == 3);
+
+    // The leader hands over on shutdown. The client discovered the other URLs from earlier responses.
+    assert_eq!(first.stop_with("-TERM"), Some(0), "exit code of the leader");
+    home.wait_for(&["cluster"], "another leader", |body| body["leader"] == "n2" || body["leader"] == "n3");
+    let (first, _) = run(&directories[0]);
+    home.wait_for(&["cluster"], "n1 to return", |body| body["quorum"]["healthy"] == 3);
+    token(&replace);
     home.wait_for(&["cluster", "status"], "the removal of n2", |body| member(body, "n2").is_null());
     assert_eq!(second.stop_with("-TERM"), Some(0), "exit code of the removed node");
     home.run(&["cluster", "remove", "n9", "--yes"]).with(5);
 
-    // The leader hands over to n3 on shutdown. The client discovered n3's URL from earlier responses.
-    assert_eq!(first.stop_with("-TERM"), Some(0), "exit code of the leader");
-    home.wait_for(&["cluster"], "n3 to lead", |body| body["leader"] == "n3");
+    assert_eq!(first.stop_with("-TERM"), Some(0), "exit code of one of two nodes");
     drop(third);
     std::fs::remove_dir_all(&directories[2]).expect("the data of n3 can be deleted");
     home.run(&["job", "wait", "j1", "--timeout", "1s"]).with(8).and_error(&url).and_error("refused");

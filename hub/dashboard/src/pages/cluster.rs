@@ -122,7 +122,7 @@ fn row(session: &Session, member: &Member, has_actions: bool) -> Markup {
         tr #(member.id) {
             th scope="row" { (member.id) @if member.id == session.version.node { small { "this node" } } }
             td { (status(member.state.name())) }
-            td { (label(member.role.name())) @if is_follower && !member.voter { small { "non-voter" } } }
+            td { (label(member.role.name())) }
             td class="id muted hide-sm" { (member.addr) }
             td class="num" title="Raft log entries behind the leader" { (member.lag.map_or(MISSING.into(), grouped)) }
             td class="num" { (member.files.as_ref().map_or(MISSING.into(), MemberFiles::progress)) }

@@ -6,6 +6,10 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
+/// What the status and the check before an upgrade say about a cluster of two.
+pub const TWO_NODES_WARNING: &str =
+    "The two nodes need each other: writes stop while either is down. Add a third node to tolerate a failure";
+
 named! {
     /// A node's role in Raft.
     #[derive(ToSchema)]
@@ -55,7 +59,7 @@ pub struct Member {
     /// `HOST:PORT` of the REST API.
     pub addr: String,
     pub role: MemberRole,
-    /// The number of voters is kept odd. A non-voting follower is promoted when a voter is lost.
+    /// Whether the node votes, which it does once it has caught up with the log and the files.
     pub voter: bool,
     pub state: MemberState,
     /// Index of the last entry in the node's Raft log.

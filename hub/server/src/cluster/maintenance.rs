@@ -73,7 +73,7 @@ async fn maintain(peers: &Peers, metrics: &Metrics, snapshot_entries: u64) {
             log_silent_nodes(peers, &status, &mut silent_nodes);
             log_stalled_nodes(&status, &mut stalled_nodes);
             report_lost_nodes(hub, &status).await;
-            update_members(peers, &status).await;
+            update_members(peers, &hub.log().status()).await;
         } else {
             silent_nodes.clear();
         }
@@ -100,9 +100,11 @@ async fn update_members(peers: &Peers, status: &Status) {
     let log: &Arc<dyn Log> = hub.log();
     let member_addresses: BTreeMap<NodeId, String> =
         hub.read(|world| world.cluster.members().map(|(id, n)| (id, n.addresses.peers.clone())).collect());
-    let members: BTreeSet<NodeId> = member_addresses.keys().copied().collect();
-    if !members.contains(&status.node)
-        && let Some(next) = voters::successor(status, |node| members.contains(&node))
+    // A new leader's state can lag behind Raft's members, so a node that it does not list has not been removed.
+    let removed: BTreeSet<NodeId> =
+        hub.read(|world| world.cluster.nodes().filter(|(_, node)| node.removed).map(|(id, _)| id).collect());
+    if removed.contains(&status.node)
+        && let Some(next) = voters::successor(status, |node| !removed.contains(&node))
     {
         // A removed leader transfers leadership first, which avoids an election timeout.
         if let Err(error) = log.transfer(next).await {
@@ -122,9 +124,10 @@ async fn update_members(peers: &Peers, status: &Status) {
         }
     }
 
-    let current_voters = status.members.iter().filter(|m| m.voter).map(|m| m.node).collect();
-    let next = voters::choose(status, &peers.eligible(status));
-    if !next.is_empty() && (status.changing || next != current_voters) {
+    let current_voters = status.voters();
+    let has_files = |node| peers.blob_health(node).is_some_and(|health| health.is_synced());
+    let next = voters::choose(status, |node| removed.contains(&node), has_files);
+    if status.changing || next != current_voters {
         match log.set_voters(next.clone()).await {
             Ok(()) => info!(before = %names(&current_voters), now = %names(&next), "voters changed"),
             Err(error) => debug!(wanted = %names(&next), %error, "failed to change voters; will retry"),
@@ -132,7 +135,7 @@ async fn update_members(peers: &Peers, status: &Status) {
         return;
     }
 
-    let gone = status.members.iter().find(|m| !m.voter && !members.contains(&m.node) && may_leave(peers, status, m));
+    let gone = status.members.iter().find(|m| !m.voter && removed.contains(&m.node) && may_leave(peers, status, m));
     if let Some(gone) = gone {
         match log.remove(gone.node).await {
             Ok(()) => info!(node = %gone.node, "removed node left the Raft group"),

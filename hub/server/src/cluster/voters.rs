@@ -1,8 +1,7 @@
 //! Chooses the voters, given the leader's view of the cluster. Pure.
 //!
-//! The number of voters is always odd: an even number tolerates no more failures than the odd number below it and adds
-//! one more node that can fail. A spare node is held in *reserve*. It replicates the log, and is promoted when a voter
-//! is lost or another node joins.
+//! A member votes from when it has caught up until it is removed. A removed node keeps its vote while the cluster would
+//! otherwise fall back to one disk, unless the operator has removed every node but one.
 
 use forge_event::NodeId;
 use forge_log::{Health, PeerStatus, Status};
@@ -12,58 +11,32 @@ use std::collections::BTreeSet;
 const HEARD_MS_MAX: u64 = forge_network::round_trips(2).as_millis() as u64;
 /// A learner can be promoted only if it is at most this many entries behind.
 const LAG_MAX: u64 = 64;
-/// A voter that is silent or stalled for this long can be replaced by a reserve node.
+/// A leader that is shutting down does not wait for a voter that has been silent or stalled for this long.
 const LOST_MS: u64 = 5_000;
+/// The fewest voters with which every write reaches a second disk.
+pub const REDUNDANT_MIN: usize = 2;
 
-/// A node's priority for a voting seat, highest first.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Priority {
-    Leader,
-    Voter,
-    /// A learner that is responsive and caught up.
-    Ready,
-    LostVoter,
-}
-
-/// Returns a member's priority for a voting seat, or `None` for a learner that cannot be promoted yet.
-fn priority(member: &PeerStatus, status: &Status) -> Option<Priority> {
-    let silent_ms = member.silent_ms(&status.role).unwrap_or(0);
-    let is_ready = member.heard_ms.is_some_and(|ms| ms <= HEARD_MS_MAX)
+/// Returns whether a learner is responsive and has caught up with the log.
+fn has_caught_up(member: &PeerStatus) -> bool {
+    member.heard_ms.is_some_and(|ms| ms <= HEARD_MS_MAX)
         && member.stalled_ms <= HEARD_MS_MAX
         && member.matched.is_some()
-        && member.lag.is_some_and(|lag| lag <= LAG_MAX);
-    if !member.voter {
-        is_ready.then_some(Priority::Ready)
-    } else if member.node == status.node {
-        Some(Priority::Leader)
-    } else if silent_ms.max(member.stalled_ms) > LOST_MS {
-        Some(Priority::LostVoter)
-    } else {
-        Some(Priority::Voter)
-    }
+        && member.lag.is_some_and(|lag| lag <= LAG_MAX)
 }
 
-/// Returns the subset of `members` that should vote, or an empty set if none can.
-///
-/// Invariant: a non-empty result has an odd size, and every newly promoted voter is responsive and caught up.
-pub fn choose(status: &Status, members: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-    let eligible = status.members.iter().filter(|m| members.contains(&m.node));
-    let mut candidates: Vec<(Priority, NodeId)> =
-        eligible.filter_map(|m| Some((priority(m, status)?, m.node))).collect();
-    candidates.sort_unstable();
-    if candidates.len().is_multiple_of(2) {
-        // The best candidates sort first, so this makes the number odd by leaving out the worst.
-        candidates.pop();
-    }
-    candidates.into_iter().map(|(_, node)| node).collect()
-}
-
-/// Returns the members that are eligible to vote but held in reserve.
-pub fn reserve(status: &Status, members: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-    let chosen = choose(status, members);
-    let ready =
-        status.members.iter().filter(|m| members.contains(&m.node) && priority(m, status) == Some(Priority::Ready));
-    ready.map(|m| m.node).filter(|node| !chosen.contains(node)).collect()
+/// Returns the nodes that should vote.
+pub fn choose(
+    status: &Status,
+    is_removed: impl Fn(NodeId) -> bool,
+    has_files: impl Fn(NodeId) -> bool,
+) -> BTreeSet<NodeId> {
+    let current = status.voters();
+    let staying: Vec<&PeerStatus> = status.members.iter().filter(|member| !is_removed(member.node)).collect();
+    let able = staying.iter().filter(|member| member.voter || (has_caught_up(member) && has_files(member.node)));
+    let next: BTreeSet<NodeId> = able.map(|member| member.node).collect();
+    let must_stay_redundant = current.len() >= REDUNDANT_MIN && staying.len() >= REDUNDANT_MIN;
+    let count_min = if must_stay_redundant { REDUNDANT_MIN } else { 1 };
+    if next.len() >= count_min { next } else { current }
 }
 
 /// Returns the eligible voter with the most up-to-date log, other than this node. Healthy ones come first.
@@ -72,16 +45,10 @@ pub fn successor(status: &Status, can_lead: impl Fn(NodeId) -> bool) -> Option<N
     others.max_by_key(|m| (status.health(m) == Health::Healthy, m.matched)).map(|m| m.node)
 }
 
-/// Returns the node that should lead after this one shuts down: a voter or a caught-up learner, healthy if possible.
+/// Returns the voter that should lead after this node shuts down, unless all others are lost.
 pub fn handover_target(status: &Status, can_lead: impl Fn(NodeId) -> bool) -> Option<NodeId> {
-    let candidates = status.members.iter().filter(|member| {
-        let responds = member.silent_ms(&status.role).unwrap_or(0).max(member.stalled_ms) <= LOST_MS;
-        let is_caught_up = member.matched.is_some() && member.lag <= Some(LAG_MAX);
-        member.node != status.node && can_lead(member.node) && responds && (member.voter || is_caught_up)
-    });
-    let best =
-        candidates.max_by_key(|member| (status.health(member) == Health::Healthy, member.voter, member.matched))?;
-    Some(best.node)
+    let responds = |member: &PeerStatus| member.silent_ms(&status.role).unwrap_or(0).max(member.stalled_ms) <= LOST_MS;
+    successor(status, |node| can_lead(node) && status.members.iter().any(|m| m.node == node && responds(m)))
 }
 
 #[cfg(test)]
@@ -130,28 +97,15 @@ mod tests {
     }
 
     fn chosen(words: &str, removed: &[u64]) -> Vec<u64> {
-        let status = status(words);
-        let members = status.members.iter().map(|m| m.node).filter(|n| !removed.contains(&n.0)).collect();
-        choose(&status, &members).into_iter().map(|n| n.0).collect()
+        choose(&status(words), |node| removed.contains(&node.0), |_| true).into_iter().map(|node| node.0).collect()
     }
 
     #[test]
-    fn voters_are_live_and_odd_in_number() {
-        assert_eq!(chosen("1 2x", &[]), [1], "node 2 never started");
-        assert_eq!(chosen("1 2r", &[]), [1], "two voters tolerate no failure");
-        assert_eq!(chosen("1 2r 3x", &[]), [1]);
-        assert_eq!(chosen("1 2r 3l", &[]), [1], "node 3 is lagging");
-        assert_eq!(chosen("1 2r 3r", &[]), [1, 2, 3], "both learners are promoted together");
-        assert_eq!(chosen("1 2 3 4r", &[]), [1, 2, 3]);
-        assert_eq!(chosen("1 2 3 4r 5r", &[]), [1, 2, 3, 4, 5]);
-    }
-
-    #[test]
-    fn lost_voter_keeps_its_seat_until_a_replacement_is_ready() {
-        assert_eq!(chosen("1 2 3-", &[]), [1, 2, 3]);
-        assert_eq!(chosen("1 2 3- 4x", &[]), [1, 2, 3]);
-        assert_eq!(chosen("1 2 3- 4r", &[]), [1, 2, 4]);
-        assert_eq!(chosen("1 2 4 3r", &[]), [1, 2, 4], "a returning node is held in reserve");
+    fn member_votes_once_it_has_caught_up() {
+        assert_eq!(chosen("1 2x 3l", &[]), [1]);
+        assert_eq!(chosen("1 2r 3l", &[]), [1, 2]);
+        assert_eq!(chosen("1 2 3- 4r", &[]), [1, 2, 3, 4], "a lost voter stays until it is removed");
+        assert_eq!(choose(&status("1 2r"), |_| false, |_| false).len(), 1, "node 2 lacks files");
     }
 
     #[test]
@@ -164,11 +118,10 @@ mod tests {
     }
 
     #[test]
-    fn leader_hands_over_to_a_voter_or_else_to_a_learner_that_has_caught_up() {
+    fn leader_hands_over_only_to_a_voter_that_responds() {
         let target = |words| handover_target(&status(words), |_| true).map(|node| node.0);
         assert_eq!(target("1 2 3- 4r"), Some(2));
-        assert_eq!(target("1 2r 3l"), Some(2));
-        assert_eq!(target("1 2- 3s 4x 5l"), None);
+        assert_eq!(target("1 2- 3s 4r"), None);
     }
 
     #[test]
@@ -176,28 +129,16 @@ mod tests {
         assert_eq!(status("1 2 3").failure_tolerance(), Some(1));
         assert_eq!(status("1 2 3s").failure_tolerance(), Some(0));
         assert_eq!(status("1 2 3 4 5- 6r").failure_tolerance(), Some(1));
-        assert_eq!(chosen("1 2 3s 4r", &[]), [1, 2, 4]);
     }
 
     #[test]
-    fn removed_nodes_do_not_vote() {
-        assert_eq!(chosen("1 2 3", &[3]), [1]);
-        assert_eq!(chosen("3 1 2", &[2]), [3], "the leader keeps its vote");
-        assert_eq!(chosen("1 2 3 4r", &[3]), [1, 2, 4]);
-        assert_eq!(chosen("1 2r", &[1]), [2], "the leader itself is removed");
-        assert!(chosen("1 2x", &[1]).is_empty(), "no remaining node is eligible");
-    }
-
-    #[test]
-    fn spare_node_is_held_in_reserve() {
-        let reserve = |words: &str| {
-            let status = status(words);
-            let members = status.members.iter().map(|m| m.node).collect();
-            reserve(&status, &members).into_iter().map(|n| n.0).collect::<Vec<_>>()
-        };
-        assert_eq!(reserve("1 2r"), [2]);
-        assert_eq!(reserve("1 2r 3x"), [2]);
-        assert!(reserve("1 2r 3r").is_empty(), "both learners are about to be promoted");
-        assert_eq!(reserve("1 2 3 4r"), [4]);
+    fn two_voters_remain_until_only_one_member_does() {
+        assert_eq!(chosen("1 2 3", &[3]), [1, 2]);
+        assert_eq!(chosen("1 2 3l", &[2]), [1, 2], "the replacement is not ready");
+        assert_eq!(chosen("1 2 3r 4x", &[1, 2]), [1, 2]);
+        assert_eq!(chosen("1 2 3r", &[2]), [1, 3]);
+        assert_eq!(chosen("1 2", &[2]), [1]);
+        assert_eq!(chosen("1 2r", &[1]), [2], "the only node moves");
+        assert_eq!(chosen("1 2x", &[1]), [1]);
     }
 }

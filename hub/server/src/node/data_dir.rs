@@ -148,22 +148,29 @@ impl RecoveryAdvice {
         let replace = format!(
             "run `forge cluster remove --replace {node}` on another node, then `forge hub init --join TOKEN --data NEW_DIR` here"
         );
+        let recover_other =
+            "if the cluster has only two nodes, recover the other one instead; see `forge hub recover --help`";
         let recover =
             format!("once the disk is healthy, run `forge hub recover --data {dir}` to verify the data and resume");
         let on_majority = "every acknowledged event is stored on a majority of the nodes";
         let on_this_disk = "every acknowledged event was written to this disk first";
         let (safe, fix) = match alone {
             Some(true) => (on_this_disk.to_string(), vec![recover]),
-            Some(false) => (on_majority.to_string(), vec![replace]),
+            Some(false) => (on_majority.to_string(), vec![replace, recover_other.into()]),
             None if is_stopped => (
                 format!("{on_majority} and was written to this disk first"),
-                vec![replace, format!("if this was the only node: {recover}")],
+                vec![replace, recover_other.into(), format!("if this was the only node: {recover}")],
             ),
             None => {
                 let backup = format!(
                     "if this was the only node: put the missing data back into {dir}, or use `forge backup restore`"
                 );
-                let fix = vec!["if the disk is full, free some space and start the node again".into(), replace, backup];
+                let fix = vec![
+                    "if the disk is full, free some space and start the node again".into(),
+                    replace,
+                    recover_other.into(),
+                    backup,
+                ];
                 (format!("nothing in {dir} was modified, and {on_majority}"), fix)
             }
         };

@@ -71,12 +71,6 @@ pub enum RecoverError {
         .0.iter().map(|(node, address)| format!("{node} ({address})")).collect::<Vec<_>>().join(", ")
     )]
     OthersLive(Vec<(NodeId, String)>),
-    #[error(
-        "this node was the only voter, but nodes with a possibly outdated copy of the log are still reachable: {}. \
-         Shut them down and rerun with --force-i-understand. They can rejoin with an empty data directory",
-        .0.iter().map(|(node, address)| format!("{node} ({address})")).collect::<Vec<_>>().join(", ")
-    )]
-    CopiesLive(Vec<(NodeId, String)>),
     #[error("failed to open a UDP port to check whether the other nodes are reachable")]
     Probe(#[source] io::Error),
     #[error("cannot access {path}")]
@@ -159,11 +153,7 @@ async fn make_only_member(
     }
     let live = if force { Vec::new() } else { reachable(identity, file.listen.peers, &others).await? };
     if !live.is_empty() {
-        return Err(if is_alone && had_storage_failure {
-            RecoverError::CopiesLive(live)
-        } else {
-            RecoverError::OthersLive(live)
-        });
+        return Err(RecoverError::OthersLive(live));
     }
     let mark = dir.join(MARK_FILE);
     set_mark(&mark).map_err(|source| RecoverError::File { path: mark, source })?;

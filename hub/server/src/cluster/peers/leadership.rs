@@ -17,8 +17,7 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
 const HANDOVER_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Peers {
-    /// Passes leadership on before a shutdown. Returns once the cluster no longer needs this node, or no other node can
-    /// take over.
+    /// Passes leadership on before a shutdown. Returns once another node has taken over, or none can.
     pub async fn hand_over(&self) {
         let log = self.hub.log();
         let this_node = self.hub.node();
@@ -28,7 +27,8 @@ impl Peers {
             let mut unreachable = Vec::new();
             loop {
                 let status = log.status();
-                let mut members = self.eligible(&status);
+                let mut members: Vec<NodeId> =
+                    self.hub.read(|world| world.cluster.members().map(|(id, _)| id).collect());
                 members.retain(|node| !unreachable.contains(node));
                 let is_running = |node| members.contains(&node) && !self.statuses.is_stopped(node);
                 let Some(next) = voters::handover_target(&status, is_running) else { return };
@@ -38,11 +38,7 @@ impl Peers {
                         Err(error) => debug!(to = %next, ?error, "leadership transfer failed; will retry"),
                     }
                 } else if status.role.leader.is_some_and(|leader| leader != this_node) {
-                    // With two voters, a quorum needs both, so wait until the new leader has demoted this node.
-                    let voters: Vec<NodeId> = status.members.iter().filter(|m| m.voter).map(|m| m.node).collect();
-                    if voters.len() > 2 || !voters.contains(&this_node) {
-                        return;
-                    }
+                    return;
                 }
                 // A node that has stepped down gets no heartbeats, so it would not notice that its successor has
                 // stopped. Ask the successor directly, and rule it out if it does not respond.
@@ -66,7 +62,7 @@ impl Peers {
         loop {
             let result = self.try_transfer(to).await;
             // Retry unless the transfer was accepted, was rejected by Raft or has an unknown outcome. Other errors can
-            // be temporary: the target may be being promoted or demoted, or may have only just started.
+            // be temporary: the target may be being promoted, or may have only just started.
             let retry = !matches!(result, Ok(()) | Err(TransferError::Rejected { .. } | TransferError::Unknown));
             if !retry || Instant::now() + LEADER_RETRY_DELAY >= deadline {
                 return result;
@@ -89,18 +85,13 @@ impl Peers {
         }
     }
 
-    /// Transfers leadership if this node holds it. A reserve node is promoted first, and the next leader restores an
-    /// odd number of voters.
+    /// Transfers leadership if this node holds it.
     pub(super) async fn transfer_as_leader(&self, to: NodeId) -> Result<(), TransferError> {
         let log = self.hub.log();
         let members = self.member_statuses_as_leader().unwrap_or_default();
         // A transfer to a lost or stalled node would pause writes until it timed out.
         if members.iter().any(|m| m.node == to && matches!(m.health, Health::Lost | Health::Stalled)) {
             return Err(TransferError::NotReplicating);
-        }
-        if members.iter().any(|m| m.node == to && m.in_reserve) {
-            let voters = log.status().members.into_iter().filter(|m| m.voter).map(|m| m.node);
-            log.set_voters(voters.chain([to]).collect()).await?;
         }
         log.transfer(to).await.map_err(TransferError::from)
     }
@@ -125,10 +116,8 @@ impl Peers {
     pub(super) fn member_statuses_as_leader(&self) -> Option<Vec<MemberStatus>> {
         let status = self.hub.log().status();
         status.role.leads()?;
-        let reserve = voters::reserve(&status, &self.eligible(&status));
         let statuses = status.members.iter().map(|m| MemberStatus {
             node: m.node,
-            in_reserve: reserve.contains(&m.node),
             heard_ms: m.heard_ms,
             health: if self.statuses.is_stopped(m.node) { Health::Lost } else { status.health(m) },
             matched: m.matched,

@@ -24,12 +24,10 @@ use crate::handle::retired::Condition;
 use crate::handle::{COMMAND_TIMEOUT, CommandResult, Hub};
 use bytes::Bytes;
 use forge_event::NodeId;
-use forge_log::Status;
 use forge_log::files::{Files, RealFiles};
 use forge_network::{FrameSender, Transport};
 use forge_projections::Command;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -86,14 +84,6 @@ impl Peers {
         } else {
             self.statuses.of(node).map(|seen| seen.info.blobs)
         }
-    }
-
-    /// Returns the members that may vote: the current voters, and the nodes that have copied all files.
-    pub(super) fn eligible(&self, status: &Status) -> BTreeSet<NodeId> {
-        let mut members: BTreeSet<NodeId> = self.hub.read(|world| world.cluster.members().map(|(id, _)| id).collect());
-        let votes = |node| status.members.iter().any(|member| member.node == node && member.voter);
-        members.retain(|node| votes(*node) || self.blob_health(*node).is_some_and(|health| health.is_synced()));
-        members
     }
 
     /// Returns this node's version, condition and wall-clock time.

@@ -66,8 +66,6 @@ pub enum PeerResponse {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct MemberStatus {
     pub node: NodeId,
-    /// Whether the node is eligible to vote but held in reserve to keep the number of voters odd.
-    pub in_reserve: bool,
     /// Time since its last heartbeat response, or `None` if it has never responded to this leader.
     pub heard_ms: Option<u64>,
     pub health: Health,

@@ -3,7 +3,7 @@
 use crate::bodies;
 use crate::cluster::health::member_state;
 use crate::cluster::peers::{MemberStatus, NodeInfo, TransferError, request_node_info};
-use crate::cluster::upgrade;
+use crate::cluster::{upgrade, voters};
 use crate::ingress::request::ApiRequest;
 use crate::ingress::response::{self, ApiError, ApiResult};
 use crate::ingress::state::RestState;
@@ -13,7 +13,7 @@ use axum::extract::Path;
 use axum::http::StatusCode;
 use forge_api::agent::NodeInvite;
 use forge_api::cluster::{Cluster, Damage, Leadership, Member, MemberRole, MemberState, NodeRemoval};
-use forge_api::cluster::{MemberFiles, Upgrade, UpgradeState};
+use forge_api::cluster::{MemberFiles, TWO_NODES_WARNING, Upgrade, UpgradeState};
 use forge_api::readable::counted;
 use forge_api::requests::{self, InviteRequest, TransferRequest, UpgradeRequest};
 use forge_api::{Code, Problem};
@@ -79,10 +79,13 @@ fn cluster(request: &ApiRequest, world: &World, seen: &[MemberStatus]) -> Cluste
     }
 }
 
-/// Returns the operator's warnings: outages, a filling disk, an unfinished upgrade, a jump of the date and broken pools.
+/// Returns the operator's warnings, such as outages, a filling disk or an unfinished upgrade.
 fn warnings(rest: &RestState, world: &World) -> Vec<String> {
     let mut warnings = bodies::outages(world);
     warnings.extend(rest.peers.disk_warning());
+    if rest.hub.log().status().voters().len() == 2 {
+        warnings.push(TWO_NODES_WARNING.into());
+    }
     if let Some(barrier) = world.cluster.versions().barrier() {
         warnings.push(format!("Writes are paused until most nodes run release {}", barrier.release));
     }
@@ -126,12 +129,14 @@ impl View<'_> {
         let is_this_node = self.status.node == id;
         let voter = self.status.members.iter().any(|m| m.node == id && m.voter);
         let seen_by_leader = self.seen.iter().find(|m| m.node == id);
-        let role = match seen_by_leader {
-            _ if self.leader == Some(id) => MemberRole::Leader,
-            _ if node.removed => MemberRole::Leaving,
-            _ if voter => MemberRole::Follower,
-            Some(seen_by_leader) if seen_by_leader.in_reserve => MemberRole::Follower,
-            _ => MemberRole::Learner,
+        let role = if self.leader == Some(id) {
+            MemberRole::Leader
+        } else if node.removed {
+            MemberRole::Leaving
+        } else if voter {
+            MemberRole::Follower
+        } else {
+            MemberRole::Learner
         };
         let peer = if is_this_node { None } else { self.rest.peers.statuses().of(id) };
         let info = self.rest.peers.info_of(id);
@@ -189,7 +194,8 @@ pub async fn invite(request: ApiRequest, body: Body) -> ApiResult {
 
 /// Removes a node from the cluster permanently.
 ///
-/// The node is listed as `leaving`, and must keep running, until the others have copied its files.
+/// The node is listed as `leaving`, and must keep running, until the others have copied its files. Removing one of two
+/// nodes shrinks the cluster to a single disk, so add a replacement first.
 #[utoipa::path(delete, path = "/v1/cluster/members/{id}", operation_id = "removeNode", tag = "cluster",
     params(("id" = String, Path), ("force_i_understand" = Option<bool>, Query, description = "Remove the node even if the cluster would lose its quorum or files")),
     responses((status = 200, description = "The node is removed; the Raft membership change follows asynchronously", body = NodeRemoval)), security(("key" = ["operate-cluster"])))]
@@ -220,6 +226,7 @@ pub async fn remove(request: ApiRequest, Path(id): Path<String>) -> ApiResult {
 }
 
 /// Checks that `node` can be removed: a majority of the remaining voters must be healthy, and so have every file.
+/// A voter must also leave two of them behind, unless only one node remains.
 ///
 /// # Errors
 /// 409, and whether enough nodes will be healthy once they have copied their files.
@@ -227,21 +234,12 @@ async fn check_quorum(request: &ApiRequest, node: NodeId) -> Result<(), (Problem
     let hub = request.hub();
     let peers = &request.rest.peers;
     let status = request.hub().log().status();
-    let mut others: Vec<NodeId> =
+    let others: Vec<NodeId> =
         hub.read(|world| world.cluster.members().map(|(id, _)| id).filter(|id| *id != node).collect());
-    let is_voter = |id: &NodeId| status.members.iter().any(|member| member.node == *id && member.voter);
-    let quorum_size = others.iter().filter(|id| is_voter(id)).count() / 2 + 1;
-    // Wait for a standby that is still copying files, or the cluster would have fewer voters until it is done.
-    let is_copying = |id: &NodeId| {
-        peers
-            .blob_health(*id)
-            .is_some_and(|health| health.missing_count > health.blocked_count && health.error.is_none())
-    };
-    let awaits_standby = is_voter(&node) && others.iter().any(|id| !is_voter(id) && is_copying(id));
-    // Only voters count, unless `node` is the only one. A non-voter then has to be fit to replace it.
-    if others.iter().any(is_voter) {
-        others.retain(is_voter);
-    }
+    let voters = status.voters();
+    let majority = others.iter().filter(|id| voters.contains(*id)).count() / 2 + 1;
+    let count_min = if voters.contains(&node) { others.len().min(voters::REDUNDANT_MIN) } else { 1 };
+    let quorum_size = majority.max(count_min);
 
     let leader_view = peers.current_member_statuses().await.unwrap_or_default();
     // The leader takes a moment to notice that a node is down, so ask each node as well.
@@ -253,13 +251,18 @@ async fn check_quorum(request: &ApiRequest, node: NodeId) -> Result<(), (Problem
         };
         let health =
             leader_view.iter().find(|member| member.node == *other).map_or(Health::Unknown, |member| member.health);
-        Some((member_state(health, Some(&info), &status), info.blobs.blocked_count))
+        let state = match member_state(health, Some(&info), &status) {
+            // A learner counts only once it votes, which is worth waiting for.
+            MemberState::Healthy | MemberState::Lagging if !voters.contains(other) => MemberState::Syncing,
+            state => state,
+        };
+        Some((state, info.blobs.blocked_count))
     });
     let states: Vec<(MemberState, u64)> = join_all(probes).await.into_iter().flatten().collect();
     let count_unblocked = |wanted| states.iter().filter(|(state, blocked)| *state == wanted && *blocked == 0).count();
     let healthy = count_unblocked(MemberState::Healthy);
     let syncing = count_unblocked(MemberState::Syncing);
-    if healthy >= quorum_size && !awaits_standby {
+    if healthy >= quorum_size {
         return Ok(());
     }
 
@@ -270,12 +273,10 @@ async fn check_quorum(request: &ApiRequest, node: NodeId) -> Result<(), (Problem
     } else if blocked > 0 {
         let detail = format!("{} may exist only on an unreachable node", counted(blocked, "file"));
         (detail, "start that node again, or force the removal to give up its files")
-    } else if !others.iter().any(is_voter) {
-        (format!("{node} is the only voter, and no other node is running and caught up"), "add another node first")
     } else {
-        let voters = others.len();
-        let detail =
-            format!("without {node}, only {healthy} of {voters} voters would be healthy; {quorum_size} are required");
+        let detail = format!(
+            "without {node}, the cluster would have {healthy} of the {quorum_size} healthy voters that it needs"
+        );
         (detail, "restore or add another node first")
     };
     Err((Problem::new(Code::QuorumAtRisk, detail).with_fix(fix), healthy + syncing >= quorum_size))

@@ -253,7 +253,7 @@ async fn keep_pushing(
 pub(super) async fn replicate(store: &BlobStore, digest: Digest, bytes: u64) -> Result<(), BlobError> {
     let hub = &store.hub;
     let node = hub.node();
-    let voters: Vec<NodeId> = hub.log().status().members.into_iter().filter(|m| m.voter).map(|m| m.node).collect();
+    let voters = hub.log().status().voters();
     let offer = Offer { digest, bytes, is_repeat: false, relay: relay::find_or_start(store, digest, bytes) };
     let quorum_size = voters.len() / 2 + 1;
     let own_copies = if voters.contains(&node) { 1 } else { 0 };
@@ -263,11 +263,6 @@ pub(super) async fn replicate(store: &BlobStore, digest: Digest, bytes: u64) -> 
         tokio::spawn(keep_pushing(store.clone(), voter, offer, sender.clone()));
     }
     drop(sender);
-    let members: Vec<NodeId> = hub.read(|world| world.cluster.members().map(|(id, _)| id).collect());
-    // Standbys get the blob too, so that they stay ready for promotion, but the quorum does not wait for them.
-    for standby in members.into_iter().filter(|member| *member != node && !voters.contains(member)) {
-        tokio::spawn(push(store.clone(), standby, offer));
-    }
 
     let mut confirmed: BTreeMap<NodeId, Instant> = BTreeMap::new();
     // Only recent confirmations count, because a peer eventually deletes a blob that has not been recorded.

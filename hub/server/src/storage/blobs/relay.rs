@@ -176,7 +176,7 @@ pub(super) fn find_or_start(store: &BlobStore, digest: Digest, bytes: u64) -> Op
 fn start(store: &BlobStore, outbound: &mut Vec<Outbound>, digest: Digest, upload: Option<Partial>) -> Option<RelayId> {
     let hub = &store.hub;
     let dir = store.dir().ok()?;
-    let mut nodes = Vec::from_iter(hub.log().status().members.into_iter().map(|member| member.node));
+    let mut nodes = Vec::from_iter(hub.log().status().voters());
     nodes.retain(|node| *node != hub.node());
     if nodes.is_empty() || store.bucket.is_some() || outbound.len() >= OUTBOUND_MAX {
         return None;
@@ -195,7 +195,7 @@ struct Hop {
     id: RelayId,
     /// The digest that the uploader announced, or a random value.
     announced: Digest,
-    /// The nodes that the relay has not reached yet.
+    /// The voters that the relay has not reached yet.
     nodes: Vec<NodeId>,
     /// The partial file, unless the blob was complete from the start.
     prefix: Option<Prefix>,
@@ -233,20 +233,15 @@ impl Hop {
         timeout(FRAME_TIMEOUT, link.recv()).await?.map(drop)
     }
 
-    /// Returns the first node to accept the relay, which is thus alive and near. Voters come before standbys.
+    /// Returns the first node to accept the relay, which is thus alive and near.
     async fn connect(&self) -> Option<(NodeId, Link)> {
-        let members = self.store.hub.log().status().members;
-        for is_voter in [true, false] {
-            let mut offers = FuturesUnordered::new();
-            for member in &members {
-                if member.voter == is_voter && self.nodes.contains(&member.node) {
-                    offers.push(timeout(STALL_TIMEOUT_MIN, self.offer(member.node)));
-                }
-            }
-            while let Some(answer) = offers.next().await {
-                if let Ok(Ok(accepted)) = answer {
-                    return Some(accepted);
-                }
+        let mut offers = FuturesUnordered::new();
+        for node in &self.nodes {
+            offers.push(timeout(STALL_TIMEOUT_MIN, self.offer(*node)));
+        }
+        while let Some(answer) = offers.next().await {
+            if let Ok(Ok(accepted)) = answer {
+                return Some(accepted);
             }
         }
         None
