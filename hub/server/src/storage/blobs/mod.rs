@@ -240,12 +240,22 @@ impl BlobStore {
         Ok(())
     }
 
-    /// Records a blob that the project already has, without replicating it.
+    /// Records a blob that the project already has, and that this node can read.
     ///
     /// # Errors
     /// [`BlobError::Record`], with [`Rejection::NotFound`](forge_projections::Rejection::NotFound) if it has been deleted.
+    /// [`BlobError::NoMajority`] if too few voters confirm a copy.
     pub async fn reuse(&self, by: Option<RequestOrigin>, blob: BlobRecorded) -> Result<Committed, BlobError> {
-        self.commit(by, BlobRecorded { is_reused: true, ..blob }).await
+        let BlobRecorded { digest, bytes, .. } = blob;
+        let commit = self.commit(by, BlobRecorded { is_reused: true, ..blob });
+        if self.bucket.is_some() {
+            return commit.await;
+        }
+        // The voters may have changed since the first upload, so that this node has the only copy.
+        let (committed, replicated) = futures::future::join(commit, peers::replicate_again(self, digest, bytes)).await;
+        let committed = committed?;
+        replicated?;
+        Ok(committed)
     }
 
     async fn commit(&self, by: Option<RequestOrigin>, blob: BlobRecorded) -> Result<Committed, BlobError> {

@@ -53,7 +53,7 @@ pub(super) enum BlobRequest {
 pub(super) struct Offer {
     digest: Digest,
     bytes: u64,
-    /// Whether the node has confirmed the blob a moment ago, and need not verify it again.
+    /// Whether the blob has been offered before, so that a node need not verify its copy again.
     is_repeat: bool,
     /// The relay that should deliver the blob.
     relay: Option<RelayId>,
@@ -251,10 +251,18 @@ async fn keep_pushing(
 /// Pushes a local blob to the other voters and returns once a quorum has it. The remaining transfers continue in the
 /// background.
 pub(super) async fn replicate(store: &BlobStore, digest: Digest, bytes: u64) -> Result<(), BlobError> {
-    let hub = &store.hub;
-    let node = hub.node();
-    let voters = hub.log().status().voters();
-    let offer = Offer { digest, bytes, is_repeat: false, relay: relay::find_or_start(store, digest, bytes) };
+    let relay = relay::find_or_start(store, digest, bytes);
+    reach_quorum(store, Offer { digest, bytes, is_repeat: false, relay }).await
+}
+
+/// Like [`replicate`], for a blob that the voters should have already. That takes one round trip if they do.
+pub(super) async fn replicate_again(store: &BlobStore, digest: Digest, bytes: u64) -> Result<(), BlobError> {
+    reach_quorum(store, Offer { digest, bytes, is_repeat: true, relay: None }).await
+}
+
+async fn reach_quorum(store: &BlobStore, offer: Offer) -> Result<(), BlobError> {
+    let node = store.hub.node();
+    let voters = store.hub.log().status().voters();
     let quorum_size = voters.len() / 2 + 1;
     let own_copies = if voters.contains(&node) { 1 } else { 0 };
     let mut voters_left = voters.len();

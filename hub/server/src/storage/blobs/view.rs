@@ -350,8 +350,9 @@ impl Blobs for View<'_> {
             job: Some(job),
             name: Some(name),
             media_type,
+            is_reused: true,
             ..BlobRecorded::default()
         };
-        self.wait_for(self.store.reuse(None, blob)).map(drop).map_err(|error| unwritable(&error))
+        self.wait_for(self.store.commit(None, blob)).map(drop).map_err(|error| unwritable(&error))
     }
 }
