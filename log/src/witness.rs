@@ -4,6 +4,9 @@
 //! lacks committed entries. It cannot tell by itself. Every node therefore remembers how much of the committed log each
 //! member has held, and says so in appends and vote requests. A node that holds less is *repairing*: it accepts
 //! entries, but neither votes nor campaigns until it has caught up with a leader.
+//!
+//! A cluster of two needs no witness. The other node has every committed entry, and Raft lets only the longer log win.
+//! Abstaining would leave both without a leader.
 
 use crate::encoding::{from_bytes, to_bytes};
 use crate::files::Files;
@@ -20,6 +23,11 @@ const FILE_BYTES_MAX: usize = 64 << 10;
 
 /// For each member, the exclusive end of the committed entries that it is known to have stored. A lower bound.
 pub type Held = BTreeMap<u64, u64>;
+
+/// Returns how many entries `node` must have to take part in elections.
+fn required_end(held: &Held, node: NodeId) -> u64 {
+    if held.len() <= 2 { 0 } else { held.get(&node.0).copied().unwrap_or(0) }
+}
 
 /// What a node saves to detect rollbacks: how many entries each member has held, and whether this node is being
 /// repaired.
@@ -87,9 +95,10 @@ impl Witness {
         self.lock().held.clone()
     }
 
-    /// Returns the exclusive end of the committed entries that `node` is known to have stored, or 0 if unknown.
+    /// Returns the exclusive end of the committed entries that `node` is known to have stored, or 0 if that is
+    /// unknown or needs no witness.
     pub fn held_by(&self, node: NodeId) -> u64 {
-        self.lock().held.get(&node.0).copied().unwrap_or(0)
+        required_end(&self.lock().held, node)
     }
 
     /// Whether this node's log was found to be rolled back, and has not been repaired yet.
@@ -113,9 +122,7 @@ impl Witness {
 
     /// Handles the list, sent with an append from `leader`, of how many entries each member has held.
     pub fn hear(&self, leader: NodeId, held: Held) {
-        if let Some(own) = held.get(&self.node.0) {
-            self.check_own_log(leader, *own);
-        }
+        self.check_own_log(leader, required_end(&held, self.node));
         self.learn(held);
     }
 

@@ -83,3 +83,25 @@ async fn rolled_back_node_does_not_help_to_lose_an_acknowledged_write() {
     assert_eq!([second.machine.counted().head, third.machine.counted().head], [acknowledged; 2]);
     assert!(!third.log.status().repairing);
 }
+
+#[tokio::test(start_paused = true)]
+async fn rolled_back_leader_of_two_catches_up_from_the_other() {
+    let switch = Switch::default();
+    let storage = [1, 2].map(|id| Storage::new(VirtualDisk::new(id)));
+    let first = storage[0].start(1, &switch).await;
+    let second = storage[1].start(2, &switch).await;
+    one(&first).await;
+    first.log.add_learner(NodeId(2), "n2".into()).await.expect("add a learner");
+    first.log.set_voters([1, 2].map(NodeId).into()).await.expect("promote the learner");
+    write(&first).await;
+    let copy = Storage::new(storage[0].0.image());
+    write(&first).await;
+    let acknowledged = first.machine.counted().head;
+    first.log.shutdown().await;
+    second.log.shutdown().await;
+
+    for node in &[storage[1].start(2, &switch).await, copy.start(1, &switch).await] {
+        node.log.read_barrier(3 * SETTLE).await.expect("a leader is elected");
+        assert_eq!(node.machine.counted().head, acknowledged);
+    }
+}
