@@ -1,7 +1,7 @@
 //! Every node regularly announces itself to the others: which process it is, its addresses and the end of its log.
 //!
 //! The leader records changed addresses. Announcing also tells a process that it must not run, because it is a clone
-//! of a running node or has events that the cluster has lost.
+//! of a running node, has events that the cluster has lost, or cannot apply those that it has committed.
 
 use super::{PeerRequest, PeerResponse, Peers, request, request_node_info};
 use crate::handle::Hub;
@@ -41,8 +41,10 @@ pub struct Announcement {
 /// The response to an [`Announcement`].
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub enum Verdict {
-    /// The leader has checked the node's log and recorded its addresses.
-    Accepted,
+    /// The leader has checked the node's log and recorded its addresses. Its own log ends at event `last`.
+    Accepted {
+        last: EventIndex,
+    },
     /// The peer has no objection, but is not the leader or could not finish.
     Undecided,
     Refused(Refusal),
@@ -58,6 +60,11 @@ pub enum Refusal {
          this data directory belongs to another copy of the cluster"
     )]
     Diverged { node: NodeId, leader: NodeId, last: EventIndex },
+    #[error(
+        "{node} cannot apply the committed events after {last}, because its log differs from the leader's: a node was \
+         rolled back, or this data directory belongs to another copy of the cluster"
+    )]
+    CannotApply { node: NodeId, last: EventIndex },
 }
 
 impl Refusal {
@@ -65,7 +72,7 @@ impl Refusal {
     pub fn code(&self) -> &'static str {
         match self {
             Refusal::Cloned { .. } => "node-cloned",
-            Refusal::Diverged { .. } => "node-diverged",
+            Refusal::Diverged { .. } | Refusal::CannotApply { .. } => "node-diverged",
         }
     }
 
@@ -76,7 +83,7 @@ impl Refusal {
                 "to add a node, delete this copy and use a token from `forge invite --node`".into(),
                 format!("to move {node}, stop the other process first"),
             ],
-            Refusal::Diverged { node, .. } => vec![
+            Refusal::Diverged { node, .. } | Refusal::CannotApply { node, .. } => vec![
                 "to keep this node's events, stop the other nodes and see `forge hub recover --help`".into(),
                 format!("to keep the cluster's events, run `forge cluster remove --replace {node}`"),
             ],
@@ -103,7 +110,17 @@ impl Peers {
             while let Some(response) = responses.next().await {
                 match response {
                     Ok((PeerResponse::Announce(Verdict::Refused(refusal)), _)) => return refusal,
-                    Ok((PeerResponse::Announce(Verdict::Accepted), _)) => is_accepted = true,
+                    Ok((PeerResponse::Announce(Verdict::Accepted { last }), _)) => {
+                        // Past a barrier, this node has seen every entry that the leader had applied. If it still has
+                        // fewer events, it has ignored a batch that was not stale.
+                        if head.events < last.0
+                            && let Ok(applied) = self.hub.barrier().await
+                            && applied < last
+                        {
+                            return Refusal::CannotApply { node: this_node, last: applied };
+                        }
+                        is_accepted = true;
+                    }
                     // Followers and unreachable nodes decide nothing.
                     _ => {}
                 }
@@ -146,21 +163,18 @@ impl Peers {
         if !hub.is_leader() {
             return Verdict::Undecided;
         }
-        // Check the node's log against the leader's only once per process and term, because the check reads the log.
-        // Once the two logs match, Raft keeps them matching for as long as both processes run.
-        if !self.statuses.is_verified(node, run, hub.term()) {
-            let term = hub.term();
-            match has_batch(hub, head).await {
-                Some(true) => self.statuses.mark_verified(node, run, term),
-                Some(false) => {
-                    let last = EventIndex(head.events);
-                    warn!(%node, last = last.0, "refused a node that has events which are not in this log");
-                    return Verdict::Refused(Refusal::Diverged { node, leader: hub.node(), last });
-                }
-                None => return Verdict::Undecided,
+        // Check every announcement, because Raft compares only terms and indices, which a rolled-back leader reuses.
+        match has_batch(hub, head).await {
+            Some(true) => {}
+            Some(false) => {
+                let last = EventIndex(head.events);
+                warn!(%node, last = last.0, "refused a node that has events which are not in this log");
+                return Verdict::Refused(Refusal::Diverged { node, leader: hub.node(), last });
             }
+            None => return Verdict::Undecided,
         }
-        if record_addresses(hub, node, &addresses).await { Verdict::Accepted } else { Verdict::Undecided }
+        let last = hub.read(|world| EventIndex(world.head.events));
+        if record_addresses(hub, node, &addresses).await { Verdict::Accepted { last } } else { Verdict::Undecided }
     }
 }
 

@@ -5,7 +5,7 @@ use super::request::{
 };
 use super::{Peers, RunId};
 use crate::handle::{Hub, SAMPLE_PAGE_MAX, SampleSource};
-use forge_event::{JobId, NodeId, Term};
+use forge_event::{JobId, NodeId};
 use forge_projections::World;
 use forge_protocol::limits::PROGRESS_INTERVAL_MS;
 use futures::future::join_all;
@@ -36,8 +36,6 @@ struct State {
     members: Option<(Instant, Vec<MemberStatus>)>,
     /// Processes that have announced their shutdown, including this one.
     stopped: BTreeMap<NodeId, RunId>,
-    /// Processes whose log this node has checked as the leader, and in which term.
-    verified: BTreeMap<NodeId, (RunId, Term)>,
     /// When the clients of open jobs last sent this node a keepalive.
     keepalives: BTreeMap<JobId, Instant>,
 }
@@ -94,14 +92,6 @@ impl PeerStatuses {
     /// Forgets a node's announced shutdown, unless `run` is the very process that announced it.
     pub(super) fn mark_running(&self, node: NodeId, run: RunId) {
         self.state().stopped.retain(|stopped_node, stopped_run| *stopped_node != node || *stopped_run == run);
-    }
-
-    pub(super) fn is_verified(&self, node: NodeId, run: RunId, term: Term) -> bool {
-        self.state().verified.get(&node) == Some(&(run, term))
-    }
-
-    pub(super) fn mark_verified(&self, node: NodeId, run: RunId, term: Term) {
-        self.state().verified.insert(node, (run, term));
     }
 }
 
