@@ -44,9 +44,14 @@ impl BlobFolder {
         files.filter_map(|file| digest::unhex(file.file_name().to_str()?).map(Digest)).collect()
     }
 
+    /// Returns the path of a blob's file, whether or not it exists.
+    pub fn file(&self, digest: &Digest) -> PathBuf {
+        self.path().join(&digest.hex()[..2]).join(digest.hex())
+    }
+
     /// Flips one bit in the file of a blob. `random` chooses which.
     pub fn rot(&self, digest: &Digest, random: u64) {
-        let path = self.path().join(&digest.hex()[..2]).join(digest.hex());
+        let path = self.file(digest);
         let mut bytes = fs::read(&path).expect("the node has the blob");
         if let Some(at) = (random as usize).checked_rem(bytes.len()) {
             bytes[at] ^= 1 << (random % 8);

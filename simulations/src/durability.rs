@@ -33,6 +33,8 @@ const FIRST_FILES: u64 = 120;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a large upload pauses halfway, which is enough for its relay to reach every node.
 const UPLOAD_PAUSE: Duration = Duration::from_secs(2);
+/// How long a passing set of members lasts, which is enough for several uploads.
+const MEMBERSHIP_PAUSE: Duration = Duration::from_secs(10);
 const RUN_TIMEOUT: Duration = Duration::from_secs(900);
 const SCRUB_PERIOD_SECONDS: NonZeroU32 = NonZeroU32::new(30).expect("nonzero");
 /// Rot that nobody reads is repaired within a period, a pass and the time for copying.
@@ -76,7 +78,9 @@ async fn upload(cluster: Cluster, mut rng: SimRng, acknowledged: Arc<Mutex<Vec<B
         let running = Vec::from_iter((1..=NODES_MAX).filter_map(|node| cluster.hub(node).zip(cluster.blobs(node))));
         let ((hub, died), store) = rng.pick(&running).clone();
         let contents = Bytes::from(contents);
-        if died.run_until_cancelled(blobs::put(hub, store, Access::Key, contents.clone())).await == Some(Ok(())) {
+        if died.run_until_cancelled(blobs::put(hub.clone(), store, Access::Key, contents.clone())).await == Some(Ok(()))
+        {
+            cluster.observe_upload(&hub, &Digest::of(&contents));
             lock(&acknowledged).push(contents);
         }
         sleep(rng.ms(1, if count < FIRST_FILES { 2 } else { 600 })).await;
@@ -88,10 +92,16 @@ impl Run<'_> {
         while (lock(&self.acknowledged).len() as u64) < FIRST_FILES {
             sleep(POLL_INTERVAL).await;
         }
-        // A single node moves to another machine, and then the cluster grows.
+        // A single node moves to another machine, in half of the runs by shrinking a cluster of two voters.
         self.add().await;
+        if self.rng.chance(500) {
+            self.run_with_two_voters().await;
+        }
         self.retire(1).await;
-        for _ in 0..*self.rng.pick(&[2, 2, 3, 4]) {
+        self.add().await;
+        self.run_with_two_voters().await;
+        self.replace_with_late_node().await;
+        for _ in 0..*self.rng.pick(&[1, 1, 2, 3]) {
             self.add().await;
         }
         for _ in 0..STEPS {
@@ -102,6 +112,23 @@ impl Run<'_> {
         self.read_all(node).await;
         self.rot_unread(node).await;
         self.break_relays(node).await;
+    }
+
+    async fn run_with_two_voters(&self) {
+        while self.status().is_none_or(|status| status.voters().len() < 2) {
+            sleep(POLL_INTERVAL).await;
+        }
+        sleep(MEMBERSHIP_PAUSE).await;
+    }
+
+    /// Removes a node whose replacement has been admitted, but starts only later.
+    async fn replace_with_late_node(&mut self) {
+        let old = *self.rng.pick(&self.members);
+        self.admit().await;
+        self.remove(old).await;
+        sleep(MEMBERSHIP_PAUSE).await;
+        self.cluster.start(self.admitted).await;
+        self.retire(old).await;
     }
 
     /// Uploads large files to `origin`, and crashes each node in turn halfway through one.
@@ -209,8 +236,13 @@ impl Run<'_> {
             }
         }
         sleep(self.rng.ms(0, 3_000)).await;
+        let removes_first = self.rng.chance(500);
         for node in victims {
             match fault {
+                "node replaced" | "node destroyed" if removes_first => {
+                    self.retire(node).await;
+                    self.add().await;
+                }
                 "node replaced" | "node destroyed" => {
                     self.add().await;
                     self.retire(node).await;
@@ -246,22 +278,31 @@ impl Run<'_> {
         self.oracle.read(|world| world.cluster.members().any(|(id, _)| id.0 == node))
     }
 
-    async fn add(&mut self) {
+    async fn admit(&mut self) {
         self.admitted += 1;
         while setup::admit(&self.cluster, self.admitted).await.is_err() && !self.is_member(self.admitted) {
             sleep(POLL_INTERVAL).await;
         }
         self.members.push(self.admitted);
+    }
+
+    async fn add(&mut self) {
+        self.admit().await;
         self.cluster.start(self.admitted).await;
     }
 
-    /// Removes a node without the checks of the REST API, and wipes it once it has left the Raft group.
-    async fn retire(&mut self, node: u64) {
+    /// Removes a node without the checks of the REST API.
+    async fn remove(&self, node: u64) {
         while self.is_member(node) {
             let _ =
                 setup::admin(&self.cluster, &format!("remove {node}"), NodeRemoved { node: NodeId(node) }.into()).await;
             sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Removes a node, and wipes it once it has left the Raft group.
+    async fn retire(&mut self, node: u64) {
+        self.remove(node).await;
         while self.status().is_none_or(|status| status.members.iter().any(|member| member.node.0 == node)) {
             sleep(POLL_INTERVAL).await;
         }

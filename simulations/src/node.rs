@@ -71,6 +71,10 @@ pub(crate) struct KnownAgent {
 struct NodeSlot {
     storage: Storage,
     blob_folder: BlobFolder,
+    /// The blobs whose files a fault has deleted or corrupted.
+    destroyed_blobs: BTreeSet<Digest>,
+    /// The index of the last Raft entry at the node's latest crash.
+    last_log_at_crash: Option<u64>,
     /// The node's retired jobs, which survive crashes like `storage`.
     retired: RetiredJobs,
     identity: Arc<Identity>,
@@ -124,6 +128,8 @@ impl Cluster {
                 NodeSlot {
                     storage,
                     blob_folder: BlobFolder::default(),
+                    destroyed_blobs: BTreeSet::new(),
+                    last_log_at_crash: None,
                     retired: RetiredJobs::default(),
                     identity,
                     skew,
@@ -196,13 +202,35 @@ impl Cluster {
         let mut nodes = lock(&self.0.nodes);
         let slot = nodes.get_mut(&node).expect("the node exists");
         slot.blob_folder.rot(digest, slot.rng.below(u32::MAX.into()));
+        slot.destroyed_blobs.insert(*digest);
         self.0.trace.count_fault("bit flipped in a blob");
     }
 
     /// Crashes a node, and gives it an empty disk for its blobs.
     pub fn lose_blobs(&self, node: u64) {
         self.crash(node);
-        lock(&self.0.nodes).get_mut(&node).expect("the node exists").blob_folder = BlobFolder::default();
+        let mut nodes = lock(&self.0.nodes);
+        let slot = nodes.get_mut(&node).expect("the node exists");
+        slot.destroyed_blobs.extend(slot.blob_folder.digests());
+        slot.blob_folder = BlobFolder::default();
+    }
+
+    /// Tells the oracle how many disks have received an upload that `hub` has just acknowledged. A copy counts even if
+    /// a fault has destroyed it since.
+    pub fn observe_upload(&self, hub: &Hub, digest: &Digest) {
+        let entry = *hub.log().applied().borrow();
+        let mut event_copies = 0;
+        let mut file_copies = 0;
+        for slot in lock(&self.0.nodes).values() {
+            let last_log = slot.running.as_ref().and_then(|running| running.log.status().last_log);
+            if last_log.or(slot.last_log_at_crash) >= Some(entry) {
+                event_copies += 1;
+            }
+            if slot.blob_folder.file(digest).exists() || slot.destroyed_blobs.contains(digest) {
+                file_copies += 1;
+            }
+        }
+        self.0.oracle.observe(&Observation::Uploaded { status: &hub.log().status(), event_copies, file_copies });
     }
 
     pub fn log(&self, node: u64) -> Option<Arc<RaftLog>> {
@@ -416,6 +444,9 @@ impl Cluster {
             let slot = nodes.get_mut(&node).expect("the node exists");
             slot.blob_folder.relocate();
             slot.crash_count += 1;
+            if let Some(running) = &slot.running {
+                slot.last_log_at_crash = running.log.status().last_log;
+            }
             (slot.running.take(), slot.storage.clone())
         };
         let Some(running) = running else { return };

@@ -1,6 +1,7 @@
 //! The invariants, one per file. Failures are reported under the file's name.
 
 mod acknowledged_not_lost;
+mod acknowledged_on_two_disks;
 mod additions_leave_the_state;
 mod agents_know_their_work;
 mod archive_covers_purge;
@@ -64,7 +65,7 @@ mod votes_are_kept;
 
 use forge_event::{AgentId, Digest, EventIndex, Head, JobId, LeaseId};
 use forge_hub::handle::retired::RetiredJobs;
-use forge_log::CommittedBatch;
+use forge_log::{CommittedBatch, Status};
 use forge_projections::World;
 use std::collections::BTreeSet;
 
@@ -86,6 +87,8 @@ pub enum Observation<'a> {
     Imported { node: u64, world: &'a World },
     /// A client's request was acknowledged as event `index`.
     Acknowledged { idempotency: Digest, index: EventIndex },
+    /// A node with this `status` acknowledged an upload, whose event and file had reached this many disks.
+    Uploaded { status: &'a Status, event_copies: usize, file_copies: usize },
     /// A client read a job after its submission was acknowledged, from a node that had applied event `applied`.
     ReadBack { node: u64, job: JobId, applied: EventIndex, found: bool },
     /// A client downloaded a job's output.
@@ -149,6 +152,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
     vec![
         Box::new(chain_intact::ChainIntact),
         Box::new(acknowledged_not_lost::AcknowledgedNotLost::default()),
+        Box::new(acknowledged_on_two_disks::AcknowledgedOnTwoDisks::default()),
         Box::new(replicas_agree::ReplicasAgree),
         Box::new(batch_is_reproducible::BatchIsReproducible),
         Box::new(decisive_results_are_confirmed::DecisiveResultsAreConfirmed::default()),
