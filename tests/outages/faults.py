@@ -38,11 +38,26 @@ def frozen(cluster, name):
 def cut_off(cluster, node):
     """Drop a node's packets on arrival, so that no sender gets an error."""
     rules = [f"INPUT {side} {cluster.address(node)} -j DROP" for side in ("--source", "--destination")]
+    with _firewall(rules):
+        yield
+
+
+@contextmanager
+def _firewall(rules):
     for rule in rules:
         system(f"iptables -w --append {rule}")
     yield
     for rule in rules:
         system(f"iptables -w --delete {rule}")
+
+
+@contextmanager
+def large_packets_dropped(cluster):
+    """Drop large TCP packets between the nodes, as a tunnel with too small an MTU does."""
+    drop = "-m length --length 1401:65535 -j DROP"
+    rules = [f"INPUT -p tcp {side} {cluster.port + 2} {drop}" for side in ("--sport", "--dport")]
+    with _firewall(rules):
+        yield
 
 
 @contextmanager

@@ -91,3 +91,22 @@ def strike_each_node(cluster, report):
         report.note("acknowledged")
         cluster.wait_until_healthy()
         upload.check_repaired()
+    drop_large_packets(cluster, report)
+
+
+def drop_large_packets(cluster, report):
+    """The relay and the push to n2 stall, and so does the fetch with which n3 repairs itself."""
+    # A restart makes a node forget earlier stalls.
+    for node in cluster.nodes:
+        cluster.stop(node)
+        cluster.resume(node)
+        cluster.wait_until_healthy()
+    Path("upload.in").write_bytes(os.urandom(5_000_000))
+    with faults.large_packets_dropped(cluster):
+        report.note("large packets dropped")
+        cluster.stop("n3")
+        digest = cluster.forge(f"blob put upload.in -o id --url {cluster.urls['n1']}").removeprefix("blake3:")
+        warnings = cluster.get("/v1/cluster")["warnings"]
+        assert "n1 and n2 stalled over TCP" in " ".join(warnings), warnings
+        cluster.resume("n3")
+        wait_until(Path("n3/blobs", digest[:2], digest).exists, "n3 to fetch the file")

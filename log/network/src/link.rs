@@ -32,7 +32,7 @@ pub enum LinkKind {
     /// Handled by the hub: join requests from new nodes.
     Join = 9,
     /// Like `Blob`, for a transfer that is worth a TCP connection of its own. The peer may not see such a link close
-    /// until both of its halves are dropped.
+    /// until both of its halves are dropped. If it stalls, it breaks at both ends, and the next one uses QUIC.
     LargeBlob = 10,
 }
 
@@ -153,5 +153,10 @@ pub trait Transport: Send + Sync + 'static {
     /// Returns the version of a node, as long as it is connected to this one.
     fn version_of(&self, _node: NodeId) -> Option<Version> {
         None
+    }
+
+    /// Returns the nodes with which large blobs use QUIC, because a transfer over TCP has recently stalled.
+    fn stalled_peers(&self) -> Vec<NodeId> {
+        Vec::new()
     }
 }

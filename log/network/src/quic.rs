@@ -8,7 +8,7 @@ use crate::identity::{Identity, PublicKey};
 use crate::link::{INBOX_LINKS_MAX, Inbox, Link, LinkKind, Transport};
 use crate::settings::{ConnectionSettings, round_trips};
 use crate::socket::bind_endpoint;
-use crate::tcp::{TcpAcceptor, TcpDialer};
+use crate::tcp::{Stalls, TcpAcceptor, TcpDialer};
 use crate::tls::TLS_NAME;
 use forge_event::{NodeId, Version};
 use futures::FutureExt;
@@ -88,6 +88,7 @@ pub(crate) struct Greeted {
 #[derive(Clone)]
 struct Dialer {
     versions: Arc<Versions>,
+    stalls: Arc<Stalls>,
     endpoint: Endpoint,
     identity: Arc<Identity>,
     directory: Arc<dyn Directory>,
@@ -125,10 +126,11 @@ impl QuicTransport {
         config.max_udp_payload_size(PACKET_BYTES_MAX).map_err(io::Error::other)?;
         let endpoint = bind_endpoint(listen, config, Some(server))?;
         let (inbox, incoming) = mpsc::channel(INBOX_LINKS_MAX);
-        let tcp = TcpAcceptor::new(&identity, directory.clone(), versions.clone(), inbox.downgrade());
+        let stalls = Arc::new(Stalls::default());
+        let tcp = TcpAcceptor::new(&identity, directory.clone(), versions.clone(), stalls.clone(), inbox.downgrade());
         let runtime = tokio::runtime::Handle::current();
         runtime.spawn(accept(endpoint.clone(), directory.clone(), versions.clone(), inbox));
-        let dialer = Dialer { versions, endpoint, identity, directory, runtime };
+        let dialer = Dialer { versions, stalls, endpoint, identity, directory, runtime };
         Ok((Arc::new(QuicTransport { dialer, tcp, peers: Mutex::new(HashMap::new()) }), incoming))
     }
 
@@ -253,7 +255,8 @@ impl Dialer {
         };
         let connection = Arc::new(timeout(CONNECT_DEADLINE, connect).await??);
         let peer = timeout(CONNECT_DEADLINE, self.versions.greet(&connection, self.directory.node_of(&pin))).await??;
-        let tcp = Arc::new(TcpDialer::new(self.identity.clone(), connection.clone(), self.endpoint.local_addr()?));
+        let source = self.endpoint.local_addr()?;
+        let tcp = Arc::new(TcpDialer::new(self.identity.clone(), connection.clone(), source, self.stalls.clone()));
         Ok(Greeted { connection, own: self.versions.own, peer, tcp })
     }
 }
@@ -261,6 +264,10 @@ impl Dialer {
 impl Transport for QuicTransport {
     fn version_of(&self, node: NodeId) -> Option<Version> {
         self.dialer.versions.of(node)
+    }
+
+    fn stalled_peers(&self) -> Vec<NodeId> {
+        self.dialer.stalls.peers().iter().filter_map(|key| self.dialer.directory.node_of(key)).collect()
     }
 
     fn open(&self, to: NodeId, kind: LinkKind) -> BoxFuture<'static, io::Result<Link>> {

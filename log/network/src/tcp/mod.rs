@@ -5,8 +5,11 @@
 //!
 //! After the TLS handshake, the client sends the parent's id, and the server responds with one byte. Frames follow.
 
+mod stalls;
 #[cfg(test)]
 mod tests;
+
+pub(crate) use stalls::Stalls;
 
 use crate::framing::{connection_lost, length_prefix, take_frame};
 use crate::greeting::Versions;
@@ -58,20 +61,26 @@ pub(crate) struct TcpDialer {
     /// The parent's local IP address, so that firewalls see the same source for both protocols.
     source: SocketAddr,
     slots: Arc<Semaphore>,
+    stalls: Arc<Stalls>,
     /// Whether the latest attempt to connect has failed.
     has_failed: AtomicBool,
 }
 
 impl TcpDialer {
-    pub fn new(identity: Arc<Identity>, parent: Arc<Connection>, mut source: SocketAddr) -> TcpDialer {
+    pub fn new(
+        identity: Arc<Identity>,
+        parent: Arc<Connection>,
+        mut source: SocketAddr,
+        stalls: Arc<Stalls>,
+    ) -> TcpDialer {
         source.set_port(0);
         let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-        TcpDialer { identity, parent, source, slots, has_failed: AtomicBool::new(false) }
+        TcpDialer { identity, parent, source, slots, stalls, has_failed: AtomicBool::new(false) }
     }
 
     /// Opens a link, or returns `None` if it should use QUIC instead.
     pub async fn open(self: Arc<Self>) -> Option<Link> {
-        if self.parent.min_rtt() > NEARBY_ROUND_TRIP_MAX {
+        if self.parent.min_rtt() > NEARBY_ROUND_TRIP_MAX || self.stalls.contains(&self.parent) {
             return None;
         }
         let slot = self.slots.clone().try_acquire_owned().ok()?;
@@ -90,7 +99,7 @@ impl TcpDialer {
         let connected = timeout(OPEN_DEADLINE, self.connect()).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
         let had_failed = self.has_failed.swap(connected.is_err(), Ordering::Relaxed);
         match connected {
-            Ok(stream) => Some(into_link(stream, self.parent.clone(), Some(slot))),
+            Ok(stream) => Some(into_link(stream, self.parent.clone(), self.stalls.clone(), Some(slot))),
             Err(error) => {
                 if !had_failed {
                     let peer = self.parent.remote_address();
@@ -125,6 +134,7 @@ pub(crate) struct TcpAcceptor {
     tls: TlsAcceptor,
     directory: Arc<dyn Directory>,
     versions: Arc<Versions>,
+    stalls: Arc<Stalls>,
     /// The sender is weak, so that the inbox closes with the QUIC endpoint.
     inbox: mpsc::WeakSender<Incoming>,
 }
@@ -134,10 +144,11 @@ impl TcpAcceptor {
         identity: &Identity,
         directory: Arc<dyn Directory>,
         versions: Arc<Versions>,
+        stalls: Arc<Stalls>,
         inbox: mpsc::WeakSender<Incoming>,
     ) -> TcpAcceptor {
         let tls = TlsAcceptor::from(Arc::new(identity.server_tls(&[PROTOCOL])));
-        TcpAcceptor { tls, directory, versions, inbox }
+        TcpAcceptor { tls, directory, versions, stalls, inbox }
     }
 
     /// Accepts connections until the future is dropped.
@@ -168,10 +179,14 @@ impl TcpAcceptor {
         stream.read_exact(&mut id).await?;
         let parent = self.versions.connections().into_iter().find(|connection| parent_id(connection) == id);
         let parent = parent.ok_or(io::ErrorKind::NotConnected)?;
+        // Only the sender of the data notices a stall, so the peer may not know of it.
+        if self.stalls.contains(&parent) {
+            return Err(io::ErrorKind::ConnectionRefused.into());
+        }
         stream.write_u8(ACCEPTED).await?;
         stream.flush().await?;
 
-        let link = into_link(stream.into(), parent, None);
+        let link = into_link(stream.into(), parent, self.stalls.clone(), None);
         let incoming = Incoming { from: Peer::Member(node), kind: LinkKind::LargeBlob, link };
         let inbox = self.inbox.upgrade().ok_or(io::ErrorKind::NotConnected)?;
         inbox.send(incoming).await.map_err(|_| io::ErrorKind::NotConnected.into())
@@ -187,36 +202,46 @@ fn parent_id(parent: &Connection) -> ParentId {
 
 fn prepare(socket: TcpStream) -> io::Result<BufReader<TcpStream>> {
     socket.set_nodelay(true)?;
+    stalls::break_on_stall(&socket)?;
     Ok(BufReader::with_capacity(READ_BUFFER_BYTES, socket))
 }
 
-fn into_link(stream: Stream, parent: Arc<Connection>, slot: Option<OwnedSemaphorePermit>) -> Link {
+fn into_link(stream: Stream, parent: Arc<Connection>, stalls: Arc<Stalls>, slot: Option<OwnedSemaphorePermit>) -> Link {
     let (reader, writer) = tokio::io::split(stream);
-    let sender = TcpSender { writer, parent: parent.clone(), _slot: slot };
-    let receiver = TcpReceiver { reader, parent, buffer: BytesMut::new() };
+    let sender = TcpSender { writer, parent: parent.clone(), stalls: stalls.clone(), _slot: slot };
+    let receiver = TcpReceiver { reader, parent, stalls, buffer: BytesMut::new() };
     Link::new(Box::new(sender), Box::new(receiver))
 }
 
-/// Runs `work`, unless `parent` closes first.
-async fn while_open<T>(parent: &Connection, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    tokio::select! {
+/// Runs `work`, unless `parent` closes first. Records a stall.
+async fn while_open<T>(
+    parent: &Connection,
+    stalls: &Stalls,
+    work: impl Future<Output = io::Result<T>>,
+) -> io::Result<T> {
+    let result = tokio::select! {
         biased;
         reason = parent.closed() => Err(connection_lost(reason)),
         result = work => result,
+    };
+    if result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::TimedOut) {
+        stalls.insert(parent);
     }
+    result
 }
 
 struct TcpSender {
     writer: WriteHalf<Stream>,
     parent: Arc<Connection>,
+    stalls: Arc<Stalls>,
     /// An outgoing link's share of [`CONNECTIONS_MAX`].
     _slot: Option<OwnedSemaphorePermit>,
 }
 
 impl FrameSender for TcpSender {
     fn send(&mut self, frame: Bytes) -> BoxFuture<'_, io::Result<()>> {
-        let TcpSender { writer, parent, .. } = self;
-        Box::pin(while_open(parent, async move {
+        let TcpSender { writer, parent, stalls, .. } = self;
+        Box::pin(while_open(parent, stalls, async move {
             let mut parts = Buf::chain(length_prefix(&frame)?, frame);
             writer.write_all_buf(&mut parts).await?;
             writer.flush().await
@@ -227,12 +252,13 @@ impl FrameSender for TcpSender {
 struct TcpReceiver {
     reader: ReadHalf<Stream>,
     parent: Arc<Connection>,
+    stalls: Arc<Stalls>,
     buffer: BytesMut,
 }
 
 impl FrameReceiver for TcpReceiver {
     fn recv(&mut self) -> BoxFuture<'_, io::Result<Option<Bytes>>> {
-        Box::pin(while_open(&self.parent, read_frame(&mut self.reader, &mut self.buffer)))
+        Box::pin(while_open(&self.parent, &self.stalls, read_frame(&mut self.reader, &mut self.buffer)))
     }
 }
 

@@ -136,3 +136,19 @@ async fn links_use_quic_until_tcp_responds() {
     drop(within(pair.dialer.slots.acquire_many(CONNECTIONS_MAX as u32)).await);
     assert!(pair.dialer.clone().open().await.is_some(), "TCP was not used again");
 }
+
+#[tokio::test]
+#[ignore = "waits for the kernel's timeout"]
+async fn stall_in_either_direction_moves_links_to_quic() {
+    let stall = async |sender: NodeId, receiver: NodeId| {
+        let (mut pair, listener) = Pair::new().await;
+        tokio::spawn(pair.server.accept_tcp(listener));
+        let (mut ours, mut theirs) = pair.open(LinkKind::LargeBlob).await;
+        let (link, transport) = if sender == CLIENT { (&mut ours, &pair.client) } else { (&mut theirs, &pair.server) };
+        // Nothing reads the other end.
+        while within(link.send(vec![0; FRAME_BYTES_MAX].into())).await.is_ok() {}
+        assert_eq!(transport.stalled_peers(), [receiver]);
+        assert!(pair.dialer.clone().open().await.is_none(), "TCP was used after {sender} had stalled");
+    };
+    tokio::join!(stall(CLIENT, SERVER), stall(SERVER, CLIENT));
+}

@@ -104,6 +104,7 @@ impl Peers {
             wall: self.hub.clock().uncorrected(),
             kept_alive: self.statuses.kept_alive(),
             round_trips: self.statuses.round_trips(),
+            stalled_peers: self.transport.stalled_peers(),
         }
     }
 }

@@ -98,6 +98,8 @@ pub struct NodeInfo {
     pub kept_alive: Vec<forge_event::JobId>,
     /// The node's round-trip time to each of the other nodes.
     pub round_trips: std::collections::BTreeMap<NodeId, Duration>,
+    /// The nodes with which a transfer over TCP has recently stalled.
+    pub stalled_peers: Vec<NodeId>,
 }
 
 /// A peer's [`NodeInfo`], with timing measured by this node.

@@ -86,6 +86,14 @@ fn warnings(rest: &RestState, world: &World) -> Vec<String> {
     if rest.hub.log().status().voters().len() == 2 {
         warnings.push(TWO_NODES_WARNING.into());
     }
+    for (node, _) in world.cluster.members() {
+        for peer in rest.peers.info_of(node).into_iter().flat_map(|info| info.stalled_peers) {
+            warnings.push(format!(
+                "A transfer between {node} and {peer} stalled over TCP, so they use UDP for now; check the MTU between \
+                 them, and the disk of {peer}"
+            ));
+        }
+    }
     if let Some(barrier) = world.cluster.versions().barrier() {
         warnings.push(format!("Writes are paused until most nodes run release {}", barrier.release));
     }

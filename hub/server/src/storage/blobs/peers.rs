@@ -75,10 +75,6 @@ pub(super) enum BlobResponse {
     Arriving,
 }
 
-fn link_kind(blob_bytes: u64) -> LinkKind {
-    if blob_bytes >= LARGE_BLOB_BYTES_MIN { LinkKind::LargeBlob } else { LinkKind::Blob }
-}
-
 fn invalid_data(what: &'static str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
@@ -202,9 +198,17 @@ async fn receive(
 }
 
 /// Offers a blob to a node, sends whatever that lacks, and waits for its confirmation.
-async fn push(store: BlobStore, to: NodeId, offer: Offer) -> io::Result<()> {
-    let Offer { digest, bytes, is_repeat, .. } = offer;
-    let kind = if is_repeat { LinkKind::Blob } else { link_kind(bytes) };
+async fn push(store: &BlobStore, to: NodeId, offer: Offer) -> io::Result<()> {
+    if offer.is_repeat || offer.bytes < LARGE_BLOB_BYTES_MIN {
+        return push_over(LinkKind::Blob, store, to, offer).await;
+    }
+    let Err(error) = push_over(LinkKind::LargeBlob, store, to, offer).await else { return Ok(()) };
+    tracing::debug!(digest = %offer.digest, %to, %error, "failed to push a large blob; resuming over QUIC");
+    push_over(LinkKind::Blob, store, to, Offer { relay: None, ..offer }).await
+}
+
+async fn push_over(kind: LinkKind, store: &BlobStore, to: NodeId, offer: Offer) -> io::Result<()> {
+    let Offer { digest, bytes, .. } = offer;
     let dir = store.dir().map_err(io::Error::other)?.clone();
     let mut link = timeout(FRAME_TIMEOUT, store.transport.open(to, kind)).await??;
     send_message(&mut link, &BlobRequest::Put(offer)).await?;
@@ -236,7 +240,7 @@ async fn keep_pushing(
 ) {
     let digest = offer.digest;
     loop {
-        let pushed = push(store.clone(), voter, offer).await;
+        let pushed = push(&store, voter, offer).await;
         let pushed = pushed.inspect_err(|error| tracing::debug!(%digest, %error, "failed to replicate blob to peer"));
         let confirmed = pushed.ok().map(|()| Instant::now());
         let should_repeat = outcomes.send((voter, confirmed)).await.is_ok() && confirmed.is_some();
@@ -297,7 +301,7 @@ pub(super) async fn fetch(store: &BlobStore, digest: Digest) -> Result<u64, Blob
     let mut tries_by_node = BTreeMap::from_iter(others.map(|node| (node, 0)));
     let mut unreachable = 0;
     let recorded_bytes = Owner::Cluster.bytes_of(hub, &digest).ok().flatten();
-    let kind = link_kind(recorded_bytes.unwrap_or(0));
+    let kind = if recorded_bytes >= Some(LARGE_BLOB_BYTES_MIN) { LinkKind::LargeBlob } else { LinkKind::Blob };
     if let Some(ended) = store.relays.arrival(digest) {
         ended.cancelled().await;
     }
