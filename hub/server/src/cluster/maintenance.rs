@@ -98,8 +98,6 @@ fn events_between(counted: u64, last: u64, incarnation: EventIndex) -> u64 {
 async fn update_members(peers: &Peers, status: &Status) {
     let hub = &peers.hub;
     let log: &Arc<dyn Log> = hub.log();
-    let member_addresses: BTreeMap<NodeId, String> =
-        hub.read(|world| world.cluster.members().map(|(id, n)| (id, n.addresses.peers.clone())).collect());
     // A new leader's state can lag behind Raft's members, so a node that it does not list has not been removed.
     let removed: BTreeSet<NodeId> =
         hub.read(|world| world.cluster.nodes().filter(|(_, node)| node.removed).map(|(id, _)| id).collect());
@@ -113,7 +111,10 @@ async fn update_members(peers: &Peers, status: &Status) {
         return;
     }
 
-    // Start replicating to a member that Raft does not know, or knows under another address.
+    // Start replicating to a member that Raft does not know, or knows under another address. The members are read after
+    // the removals, so that they include every replacement that was admitted first.
+    let member_addresses: BTreeMap<NodeId, String> =
+        hub.read(|world| world.cluster.members().map(|(id, n)| (id, n.addresses.peers.clone())).collect());
     for (node, address) in &member_addresses {
         if !status.members.iter().any(|m| m.node == *node && m.address == *address) {
             match log.add_learner(*node, address.clone()).await {
