@@ -85,6 +85,8 @@ endings! {
     AgentExcluded = "agent_excluded":          Nobody,  Unlimited,   Client,   AtOnce;
     /// The program ran to its end in a verified job, and its result is kept for comparison.
     Compared = "compared":                     Nobody,  Unlimited,   Client,   Never;
+    /// The attempt's files were refused while the project's blob quota was used up. The job waits for room.
+    OverQuota = "over_quota":                  Nobody,  Unlimited,   Client,   AtOnce;
 }
 
 /// The consequences of one way in which an attempt can end.
@@ -201,10 +203,13 @@ impl RequeueReason {
         ending.payer == Payer::Provider && ending.blame != Blame::Hub
     }
 
-    /// Returns whether the attempt produced an accepted result, after which its task nevertheless runs again.
+    /// Returns whether a task's attempt produced an accepted result, after which the task nevertheless runs again.
     pub fn follows_result(self) -> bool {
         use RequeueReason::*;
-        matches!(self, TaskFailed | OutOfMemory | Unbatched | Preempted | Checkpointed | Probed | AgentExcluded)
+        matches!(
+            self,
+            TaskFailed | OutOfMemory | Unbatched | Preempted | Checkpointed | Probed | AgentExcluded | OverQuota
+        )
     }
 
     /// Returns whether the attempt's partial results remain valid, because it was interrupted rather than wrong.

@@ -27,6 +27,10 @@ pub enum Remedy {
         has_next_stage: bool,
     },
     RaiseShardQuota(String, u64),
+    RaiseBlobBytes(String, u64),
+    RaiseBlobCount(String, u64),
+    /// Free some of the project's blob quota.
+    DeleteJobs,
     /// Make this change to the job's requirements, so that this many more agents meet them.
     Relax(String, u64),
     /// Connect an agent that passes the named scheduling filter. The other fields are the job kind or the requirements

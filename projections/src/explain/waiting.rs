@@ -12,6 +12,7 @@ use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
+use forge_contract::units::size;
 use forge_event::{EventIndex, JobId, Phase, Resources, ShardId};
 
 /// Every reason that [`Explainer::waiting`] can return.
@@ -51,6 +52,9 @@ impl Explainer<'_> {
         }
         if job.reported_state() == JobState::Paused {
             return Some(why_paused(id, job));
+        }
+        if job.blob_quota.is_awaited && job.awaited.is_empty() && job.in_flight_count == 0 {
+            return Some(self.why_over_blob_quota(job));
         }
         if job.state == JobState::Verifying {
             // The copies of tasks are charged to their job.
@@ -94,6 +98,7 @@ impl Explainer<'_> {
         match Stop::of(job) {
             Some(Stop::Paused) => why_paused(id.job, job),
             Some(Stop::Starved) => self.why_unpaid(id.job, job),
+            Some(Stop::BlobQuota) => self.why_over_blob_quota(job),
             Some(Stop::ConcurrencyLimit) => {
                 Why::new(Reason::ConcurrencyLimit, job.updated, "The job has reached its `max_concurrency`")
             }
@@ -194,6 +199,21 @@ impl Explainer<'_> {
             format!("Project `{}` has reached its quota of {started} running {}s", project.name, unit_of(job));
         let raise = |max: u64| Remedy::RaiseShardQuota(project.name.clone(), max.max(1).saturating_mul(2));
         Why::new(Reason::ProjectLimit, None, headline).suggesting(project.quota.shards.map(raise))
+    }
+
+    fn why_over_blob_quota(&self, job: &Job) -> Why {
+        let project = &self.tenants[job.project()];
+        let name = project.name.clone();
+        let used = self.tenants.blobs().usage(job.project());
+        let (usage, raise) = if used.count >= project.blob_count_max() {
+            let usage = format!("{} of {} blobs", used.count, project.blob_count_max());
+            (usage, Remedy::RaiseBlobCount(name, 2 * used.count.max(1)))
+        } else {
+            let usage = format!("{} of {}", size(used.bytes), size(project.blob_bytes_max()));
+            (usage, Remedy::RaiseBlobBytes(name, (2 * used.bytes + 1).next_multiple_of(1_000_000)))
+        };
+        let headline = format!("Waiting for room in the blob quota of project `{}` ({usage} in use)", project.name);
+        Why::new(Reason::ProjectLimit, job.blob_quota.changed, headline).suggesting([Remedy::DeleteJobs, raise])
     }
 
     /// Says what is ahead of a shard for which no agent has room. The sentence starts with `busy`.

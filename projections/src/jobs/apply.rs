@@ -2,7 +2,8 @@
 
 use super::dependencies::Unmet;
 use super::{
-    Execution, Hold, Job, JobResult, JobState, Jobs, ProjectLoad, RowOutcome, RunningEffect, Stage, TaskRow, TaskTimes,
+    Execution, Hold, Job, JobResult, JobState, Jobs, ProjectLoad, QuotaWait, RowOutcome, RunningEffect, Stage, TaskRow,
+    TaskTimes,
 };
 use crate::adapter::Adapter;
 use crate::cluster::Now;
@@ -253,6 +254,10 @@ impl Jobs {
 
     pub(crate) fn pin(&mut self, id: JobId, builds: Arc<[alloc::string::String]>) {
         self.job_mut(id).execution = Execution::BuiltIn { is_reproducible: false, builds };
+    }
+
+    pub(crate) fn set_blob_quota(&mut self, id: JobId, wait: QuotaWait) {
+        self.job_mut(id).blob_quota = wait;
     }
 
     pub(crate) fn set_starved(&mut self, id: JobId, is_starved: bool) {

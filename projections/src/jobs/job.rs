@@ -55,6 +55,21 @@ pub struct JobResult {
     pub unchecked_agents: Arc<[AgentId]>,
 }
 
+/// Whether a job is waiting for room in its project's blob quota.
+#[derive(Clone, Copy, Serialize, Deserialize, Debug, Default)]
+pub struct QuotaWait {
+    pub is_awaited: bool,
+    /// The event with which the latest wait began or ended.
+    pub changed: EventIndex,
+}
+
+impl QuotaWait {
+    /// Returns whether the job has waited at any time after event `index`.
+    pub(crate) fn was_awaited_since(self, index: EventIndex) -> bool {
+        self.is_awaited || self.changed > index
+    }
+}
+
 /// A job, finished or not.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
 pub struct Job {
@@ -80,6 +95,8 @@ pub struct Job {
     pub state: JobState,
     /// The event that paused the job, while it is unfinished and paused.
     pub paused: Option<EventIndex>,
+    #[serde(default)]
+    pub blob_quota: QuotaWait,
     /// An unfinished job's unmet dependencies, in the order of `submitted.after`. It is not planned while there are
     /// any.
     pub awaited: Arc<[JobId]>,
@@ -170,6 +187,11 @@ impl Job {
     /// See [`Tasks::accepts_more`].
     pub fn accepts_tasks(&self) -> bool {
         self.tasks().is_some_and(|tasks| tasks.accepts_more)
+    }
+
+    /// Returns whether the job starts no shards until someone resumes it, or makes room for its files.
+    pub fn is_held_back(&self) -> bool {
+        self.paused.is_some() || self.blob_quota.is_awaited
     }
 
     /// See [`Tasks::is_starved`].

@@ -21,7 +21,7 @@ pub(crate) use bound_stage::BoundStage;
 pub use dependencies::Dependencies;
 pub use excluded::ExcludedAgent;
 pub use execution::{Execution, TaskCounts, Tasks};
-pub use job::{Hold, Job, JobResult, JobState, RunningEffect};
+pub use job::{Hold, Job, JobResult, JobState, QuotaWait, RunningEffect};
 pub(crate) use progress::Progress;
 pub use reused::Reused;
 pub use rows::{AttemptCheckpoint, AttemptStart, EndedAttempt, RowOutcome, TaskRow};

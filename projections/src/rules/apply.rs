@@ -217,6 +217,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
     if let Some(project) = world.project_of(now.index, event) {
         world.batch.metadata.project = Some(project);
         world.batch.metadata.seq = world.tenants.count_event(project);
+        super::blob_quota::refresh(world, project, job, adapters);
     }
     if let Some(by) = by {
         world.tenants.remember(by, now);

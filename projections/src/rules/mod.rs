@@ -12,6 +12,7 @@
 mod admit;
 mod agents;
 mod apply;
+mod blob_quota;
 mod blobs;
 mod consent;
 mod decide;
@@ -63,7 +64,7 @@ use forge_event::{
 ///
 /// A replay derives each decision again and compares it byte for byte. So raise this with any change to `admit` or
 /// `decide`. Folding ignores it: a change to `apply` or to the state needs a new cluster format.
-pub const RULES_VERSION: RulesVersion = RulesVersion(34);
+pub const RULES_VERSION: RulesVersion = RulesVersion(35);
 
 /// Why this build cannot continue a log.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]

@@ -69,6 +69,7 @@ use timing::TimingProfiles;
 pub(crate) enum Stop {
     Paused,
     Starved,
+    BlobQuota,
     ConcurrencyLimit,
 }
 
@@ -78,6 +79,8 @@ impl Stop {
             Some(Stop::Paused)
         } else if job.is_starved() {
             Some(Stop::Starved)
+        } else if job.blob_quota.is_awaited {
+            Some(Stop::BlobQuota)
         } else if job.concurrency_room() == Some(0) {
             Some(Stop::ConcurrencyLimit)
         } else {
@@ -242,7 +245,7 @@ impl Scheduler {
     /// Starts tracking an admitted job.
     pub(crate) fn add_job(&mut self, id: JobId, job: &Job, owner: UserId) {
         let work = self.work.get_or_default(id);
-        work.is_paused = job.paused.is_some();
+        work.is_paused = Stop::of(job).is_some();
         work.last_attempt = 1;
         self.queue.add_job(id, job.project(), owner, job.submitted.priority);
     }

@@ -94,8 +94,8 @@ impl Tenants {
         let bytes_max = project.blob_bytes_max();
         let count_max = project.blob_count_max();
         let used = self.blobs.usage(e.project);
-        let fits = e.bytes <= bytes_max.saturating_sub(used.bytes) && used.count < count_max;
-        ensure(fits, || Rejection::QuotaExceeded {
+        let room = self.blob_room(e.project, e.job);
+        ensure(e.bytes <= room.bytes && room.blobs > 0, || Rejection::QuotaExceeded {
             detail: alloc::format!(
                 "a blob of {} bytes would exceed the quota of project `{}`: {} of {bytes_max} bytes and {} of {count_max} \
                  blobs are in use",

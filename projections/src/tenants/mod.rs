@@ -20,7 +20,7 @@ use crate::collections::CowMap;
 use crate::digest::impl_root;
 use core::ops::Index;
 use forge_event::{
-    Credits, Digest, DurationMs, Elapsed, Event, EventIndex, KeyId, ProjectId, RequestOrigin, Timestamp, UserId,
+    Credits, Digest, DurationMs, Elapsed, Event, EventIndex, JobId, KeyId, ProjectId, RequestOrigin, Timestamp, UserId,
 };
 use serde::{Deserialize, Serialize};
 
@@ -144,14 +144,23 @@ impl Tenants {
         &mut self.blobs
     }
 
-    /// Returns how much more a project may store.
-    pub fn blob_quota_left(&self, id: ProjectId) -> UploadLimit {
+    /// Returns how much more a project may store: for a client, or for a `job`.
+    ///
+    /// Jobs may fill the quota twice over, so that running work is not thrown away. No blob may exceed the quota by
+    /// itself, so a project that is within its quota has room for any other blob of a job.
+    pub fn blob_room(&self, id: ProjectId, job: Option<JobId>) -> UploadLimit {
         let Some(project) = self.project(id) else { return UploadLimit::default() };
         let used = self.blobs.usage(id);
+        let factor = if job.is_some() { 2 } else { 1 };
+        let room = |quota: u64, used: u64| quota.saturating_mul(factor).saturating_sub(used).min(quota);
         UploadLimit {
-            bytes: project.blob_bytes_max().saturating_sub(used.bytes),
-            blobs: project.blob_count_max().saturating_sub(used.count),
+            bytes: room(project.blob_bytes_max(), used.bytes),
+            blobs: room(project.blob_count_max(), used.count),
         }
+    }
+
+    pub(crate) fn set_blob_quota_full(&mut self, id: ProjectId, is_full: bool) {
+        self.project_mut(id).is_blob_quota_full = is_full;
     }
 
     /// Returns the [tenant](Key::tenant) within which an API key's idempotency keys are unique; `p0` for cluster-wide

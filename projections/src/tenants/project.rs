@@ -29,6 +29,9 @@ pub struct Project {
     pub quota: Quota,
     /// The event that set the quota.
     pub quota_set: EventIndex,
+    /// Whether the project's blobs filled its quota after its latest event.
+    #[serde(default)]
+    pub(crate) is_blob_quota_full: bool,
     /// The project's fair share of the agents, relative to the weights of other projects.
     pub weight: u16,
     /// Whether the project may overdraw its balance.

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod additions;
+mod blob_quota;
 mod dependencies;
 mod estimates;
 mod export;

@@ -61,7 +61,7 @@ fn runnable(world: &World) -> Vec<(JobId, ShardIndex, Demand)> {
     let mut runnable = Vec::new();
     for (id, work) in world.scheduler.all_work() {
         let job = &world.jobs[id];
-        if job.paused.is_some() || job.is_starved() || job.concurrency_room() == Some(0) {
+        if job.is_held_back() || job.is_starved() || job.concurrency_room() == Some(0) {
             continue;
         }
         let retries =

@@ -95,20 +95,51 @@ async fn outer_product(client: &Client) -> (serde_json::Value, usize) {
 /// The size of the only tile of the job from `outer_product`.
 const TILE_BYTES: usize = 8 * 100 * 100;
 
+/// Waits until `count` of a job's shards have succeeded, and it says that it waits for the quota.
+async fn until_held_back(client: &Client, job: &Job, count: u64) {
+    until_true("the job waits for the quota", async || {
+        let status = client.get(&format!("/v1/jobs/{}", job.id)).await.is(200).json();
+        assert!(status["error"].is_null(), "{status}");
+        status["progress"]["succeeded"] == count && status["waiting_reason"]["code"] == "project_limit"
+    })
+    .await;
+}
+
 #[tokio::test]
-async fn adapters_write_nothing_beyond_the_quota() {
+async fn reduction_waits_for_room_and_writes_nothing_beyond_twice_the_quota() {
     let mut cluster = LocalCluster::start().await;
     cluster.start_agents(1, 1).await;
     let client = cluster.client();
     let (job, input_bytes) = outer_product(&client).await;
-    set_quota(&client, input_bytes + TILE_BYTES + TILE_BYTES / 2).await;
-    let job = Job::submit(&client, job).await.finished(&client).await;
-    assert_eq!(
-        (&job["error"]["code"], &job["progress"]["succeeded"]),
-        (&json!("blob_quota_exceeded"), &json!(1)),
-        "{job}"
-    );
-    assert!(bytes_on_disk(&cluster) <= (input_bytes + TILE_BYTES) as u64, "{} bytes", bytes_on_disk(&cluster));
+    let other = vec![7; TILE_BYTES / 2];
+    put_blob(&client, &Digest::of(&other).to_string(), other.clone()).await;
+    let quota = input_bytes + TILE_BYTES;
+    set_quota(&client, quota).await;
+    let job = Job::submit(&client, job).await;
+    until_held_back(&client, &job, 1).await;
+    let later = client.get(&format!("/v1/jobs/{}?wait=1s", job.id)).await.is(200).json();
+    assert_eq!(later["waiting_reason"]["code"], "project_limit", "{later}");
+    assert!(bytes_on_disk(&cluster) <= 2 * quota as u64, "{} bytes", bytes_on_disk(&cluster));
+    client.send(Method::DELETE, &path_of(&other), &[], None).await.is(204);
+    job.result(&client).await;
+}
+
+#[tokio::test]
+async fn tasks_wait_for_the_quota_and_none_fails() {
+    let mut cluster = LocalCluster::start().await;
+    cluster.start_command_agents(1, 4).await;
+    let client = cluster.client();
+    // Four tasks start together, and twice the quota has room for only two of their outputs.
+    set_quota(&client, 400_000).await;
+    let argv = ["sh", "-c", "head -c 300000 /dev/urandom"];
+    let spec = json!({"argv": argv, "each": [{"name": "n", "from": 1, "to": 8}]});
+    let body = json!({"kind": "command", "spec": spec, "requirements": {"memory_bytes": 64 << 20}});
+    let job = Job::submit(&client, body).await;
+    until_held_back(&client, &job, 2).await;
+    assert!(bytes_on_disk(&cluster) <= 800_000, "{} bytes", bytes_on_disk(&cluster));
+    set_quota(&client, 4_000_000).await;
+    let finished = job.finished(&client).await;
+    assert_eq!(finished["state"], "succeeded", "{finished}");
 }
 
 #[tokio::test]
@@ -118,22 +149,20 @@ async fn adapters_need_no_quota_for_a_blob_that_the_project_has() {
     let client = cluster.client();
     let (job, input_bytes) = outer_product(&client).await;
     let output = npy_matrix(100, 100, |_, _| 1.0);
-    set_quota(&client, input_bytes + TILE_BYTES + output.len()).await;
+    // Twice this has room for the tile, but not for a second output.
+    set_quota(&client, input_bytes + output.len() + 1).await;
     put_blob(&client, &Digest::of(&output).to_string(), output).await;
     Job::submit(&client, job).await.result(&client).await;
 }
 
 #[tokio::test]
-async fn shard_whose_output_exceeds_the_quota_fails_its_job() {
+async fn shard_whose_output_exceeds_the_whole_quota_fails_its_job() {
     let mut cluster = LocalCluster::start().await;
     cluster.start_agents(1, 1).await;
     let client = cluster.client();
-    let input = npy_matrix(200, 200, |row, column| (row + 2 * column) as f64);
-    set_quota(&client, input.len() + 1000).await;
-    let matrix = Digest::of(&input).to_string();
-    put_blob(&client, &matrix, input).await;
-    let spec = json!({"op": "syrk", "dtype": "f64", "A": matrix});
-    let job = Job::submit(&client, json!({"kind": "blas", "spec": spec})).await.finished(&client).await;
+    let (job, _) = outer_product(&client).await;
+    set_quota(&client, TILE_BYTES - 1).await;
+    let job = Job::submit(&client, job).await.finished(&client).await;
     assert_eq!(job["error"]["code"], "blob_quota_exceeded", "{job}");
     assert!(job["error"]["detail"].as_str().is_some_and(|detail| detail.contains("cannot upload")), "{job}");
 }

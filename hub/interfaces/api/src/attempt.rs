@@ -32,6 +32,7 @@ named! {
         Unfunded = "unfunded",
         Cancelled = "cancelled",
         Compared = "compared",
+        OverQuota = "over_quota",
         ..
     }
 }

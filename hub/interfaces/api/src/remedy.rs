@@ -401,6 +401,15 @@ impl From<Remedy> for Suggestion {
                 let later = if has_next_stage { "; later stages will need more" } else { "" };
                 row!("add {amount} credits to the project{later}", "forge project credits {project} {amount}")
             }
+            RaiseBlobBytes(project, to) => {
+                let project = shell_word(&project);
+                row!("raise the project's quota", "forge project set {project} --blob-bytes {to}")
+            }
+            RaiseBlobCount(project, to) => {
+                let project = shell_word(&project);
+                row!("raise the project's quota", "forge project set {project} --blob-count {to}")
+            }
+            DeleteJobs => row!("find finished jobs to delete", "forge blob list --by-job"),
             RaiseShardQuota(project, to) => {
                 let project = shell_word(&project);
                 row!(

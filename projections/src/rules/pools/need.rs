@@ -119,7 +119,7 @@ fn could_end_pause(world: &World, pool: &Pool, now: Elapsed) -> bool {
     world.agents.losses().paused_for(now) >= PAUSE_MAX
         && world.agents.connected_count() == 0
         && stuck_grants.take(SHAPES_SEEN_MAX).any(|grant| {
-            let job = world.jobs.unfinished(grant.job).filter(|job| job.paused.is_none());
+            let job = world.jobs.unfinished(grant.job).filter(|job| !job.is_held_back());
             job.is_some_and(|job| !world.samples_for(pool, &job.demand(grant.shards.0[0].first)).is_empty())
         })
 }
@@ -127,7 +127,7 @@ fn could_end_pause(world: &World, pool: &Pool, now: Elapsed) -> bool {
 /// Returns whether a job waits for a spot check that a pool's machine could carry out, and no connected agent can.
 fn could_confirm(world: &World, pool: &Pool) -> bool {
     let checks = world.verification.spot_checks();
-    let jobs = checks.jobs().filter(|id| world.jobs.unfinished(*id).is_some_and(|job| job.paused.is_none()));
+    let jobs = checks.jobs().filter(|id| world.jobs.unfinished(*id).is_some_and(|job| !job.is_held_back()));
     for job in jobs.take(ITEMS_SEEN_MAX / JOB_CHECKS_SEEN_MAX) {
         let check_for_pool = checks.of_job(job).take(JOB_CHECKS_SEEN_MAX).find(|(shard, check)| {
             check.is_required

@@ -130,7 +130,7 @@ impl Finished {
         part: TaskOutcome,
         adapters: &dyn Adapters,
     ) {
-        let mut reason = Self::reason_to_rerun(world, lease, &part);
+        let mut reason = Self::reason_to_rerun(world, lease, start, &part);
         // A program that has saved a checkpoint at its time limit evidently works on this machine.
         let has_failed = matches!(part.verdict, TaskVerdict::Failed | TaskVerdict::OutOfMemory)
             && reason != Some(RequeueReason::OutOfMemory)
@@ -160,8 +160,16 @@ impl Finished {
     }
 
     /// Returns why a task has to run again, or `None` if this outcome is final.
-    fn reason_to_rerun(world: &World, lease: LeaseId, outcome: &TaskOutcome) -> Option<RequeueReason> {
+    fn reason_to_rerun(
+        world: &World,
+        lease: LeaseId,
+        start: AttemptStart,
+        outcome: &TaskOutcome,
+    ) -> Option<RequeueReason> {
         let reason = match outcome.verdict {
+            TaskVerdict::Refused if world.jobs[lease.job].blob_quota.was_awaited_since(start.index) => {
+                RequeueReason::OverQuota
+            }
             TaskVerdict::Refused if outcome.count > 1 => RequeueReason::Unbatched,
             TaskVerdict::Succeeded | TaskVerdict::Refused => return None,
             TaskVerdict::Preempted => RequeueReason::Preempted,

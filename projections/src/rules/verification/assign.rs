@@ -130,7 +130,7 @@ pub fn assign_spot_checks(d: &mut Decider<'_>) {
 }
 
 fn may_start_task(world: &World, job: JobId) -> bool {
-    world.jobs[job].paused.is_none() && startable_count(world, job) > 0
+    !world.jobs[job].is_held_back() && startable_count(world, job) > 0
 }
 
 /// Decides which agents may carry out a spot check.

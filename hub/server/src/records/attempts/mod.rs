@@ -103,6 +103,7 @@ fn outcome_of(reason: RequeueReason) -> Option<AttemptOutcome> {
         RequeueReason::Preempted => AttemptOutcome::Preempted,
         RequeueReason::Checkpointed => AttemptOutcome::Checkpointed,
         RequeueReason::Disallowed => AttemptOutcome::Disallowed,
+        RequeueReason::OverQuota => AttemptOutcome::OverQuota,
         RequeueReason::Unfunded => AttemptOutcome::Unfunded,
         RequeueReason::Cancelled => AttemptOutcome::Cancelled,
         RequeueReason::Compared => AttemptOutcome::Compared,

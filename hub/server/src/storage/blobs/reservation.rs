@@ -1,20 +1,20 @@
 //! Reserves quota for a blob before its bytes are written, and holds it until the blob is recorded.
 //!
 //! Invariant: the blobs that a node is writing for a project, and the project's interrupted uploads on that node, fit
-//! into what the recorded blobs leave of its quota. Nodes do not know each other's reservations, so the leader checks
+//! into the room that its recorded blobs leave. Nodes do not know each other's reservations, so the leader checks
 //! the limits again when it records the blob.
 
 use super::claims::{Account, Claims, Denied, Partial};
 use super::{BlobDir, BlobError, BlobStore, LEASE_ENDED, Part, Parts, transfer};
-use forge_event::{LeaseId, ProjectId};
+use forge_event::{JobId, LeaseId, ProjectId};
 use forge_projections::adapter::UploadLimit;
 use std::sync::{MutexGuard, PoisonError};
 
 /// Who writes a blob.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Writer {
-    /// The hub itself, while it plans or reduces a job.
-    Hub,
+    /// The hub itself: for a job that it plans or reduces, or else for a submission.
+    Hub(Option<JobId>),
     /// An upload, which may be resumed if it is interrupted. An agent's upload also counts against its attempt's limit.
     Upload(Partial),
 }
@@ -66,7 +66,7 @@ impl BlobStore {
     pub fn reserve(&self, project: ProjectId, writer: Writer) -> Reservation {
         // If the project already has this blob, uploading it again needs no quota up to its recorded size.
         let recorded_bytes = match writer {
-            Writer::Hub => None,
+            Writer::Hub(_) => None,
             // Parts always need quota. Otherwise each part of an existing blob could be as large as that blob for free.
             Writer::Upload(Partial { part: Some(_), .. }) => None,
             Writer::Upload(Partial { digest, .. }) => {
@@ -193,7 +193,11 @@ impl Reservation {
             attempt_free_bytes = Some(free_bytes);
         }
 
-        let room = hub.read(|world| world.tenants.blob_quota_left(project));
+        let job = match self.writer {
+            Writer::Hub(job) => job,
+            Writer::Upload(upload) => upload.uploader.map(|(_, lease)| lease.job),
+        };
+        let room = hub.read(|world| world.tenants.blob_room(project, job));
         let wanted = match self.recorded_bytes {
             Some(recorded) => UploadLimit { bytes: bytes.saturating_sub(recorded), blobs: 0 },
             None => full_claim,

@@ -1,11 +1,11 @@
 //! Blob access for adapters. All methods block, so call them from the blocking thread pool.
 //!
-//! A transient storage error [interrupts](Meter::interrupt) the work, so that it never fails the job.
+//! A transient storage error or a full quota [interrupts](Meter::interrupt) the work, so that it never fails the job.
 
 use super::Owner;
 use super::dir::BlobFile;
 use super::download::COPIES_MAX;
-use super::{BlobError, BlobStore, Replicated, Reservation, Writer};
+use super::{BlobError, BlobStore, LimitError, Replicated, Reservation, Writer};
 use crate::blocking::block_on;
 use crate::budget::Meter;
 use bytes::Bytes;
@@ -103,7 +103,7 @@ impl<'h> View<'h> {
     /// # Errors
     /// As for [`Blobs::put`].
     pub fn store_unrecorded(&self, contents: Vec<u8>) -> Result<(Replicated, Reservation), Fault> {
-        let mut reservation = self.store.reserve(self.project, Writer::Hub);
+        let mut reservation = self.store.reserve(self.project, Writer::Hub(self.job));
         let (digest, bytes) = self.write(self.project, &mut reservation, &mut std::iter::once(Ok(contents)))?;
         // Nobody may be waiting by the time that a slow store answers, and the work's permit is needed for others.
         let replication = self.meter.stop().run_until_cancelled(self.store.replicate(digest, bytes));
@@ -142,10 +142,26 @@ impl<'h> View<'h> {
 
     /// Interrupts the work if the error is transient, and returns the error.
     fn interrupt_if_transient(&self, error: BlobError) -> BlobError {
-        if error.is_transient() {
+        let is_over_quota = matches!(error, BlobError::Record(CommandError::Rejected(Rejection::QuotaExceeded { .. })));
+        if error.is_transient() || (is_over_quota && self.job.is_some()) {
             self.meter.interrupt(error.to_string());
         }
         error
+    }
+
+    /// Returns the fault for a blob that has no room. Interrupts the work if only other blobs are in the way.
+    fn over_limit(&self, error: &LimitError) -> Fault {
+        let can_wait = match *error {
+            LimitError::Quota { project, bytes, .. } => {
+                self.job.is_some() && bytes <= self.store.hub.read(|world| world.tenants[project].blob_bytes_max())
+            }
+            LimitError::Contended => true,
+            LimitError::Attempt { .. } | LimitError::LeaseEnded => false,
+        };
+        if can_wait {
+            self.meter.interrupt(error.to_string());
+        }
+        Fault::new(FailureCode::BlobQuotaExceeded, error.to_string())
     }
 
     /// Reads near the start of a large blob straight from the object store, which avoids downloading all of it. Returns
@@ -180,11 +196,11 @@ impl<'h> View<'h> {
         };
         let mut blob = dir.create().map_err(failed)?;
         // A successful write returns from inside the loop, which breaks only when a part exceeds the quota.
-        let (part, fault) = loop {
+        let (part, error) = loop {
             let Some(part) = parts.next().transpose()? else { return blob.finish().map_err(failed) };
             match reservation.grow_to(blob.bytes() + part.len() as u64) {
                 Ok(()) => blob.append(&part).map_err(failed)?,
-                Err(error) => break (part, Fault::new(FailureCode::BlobQuotaExceeded, error.to_string())),
+                Err(error) => break (part, error),
             }
         };
 
@@ -197,11 +213,11 @@ impl<'h> View<'h> {
             let Some(part) = parts.next() else {
                 let digest = hasher.finish().digest;
                 let is_known = self.store.hub.read(|world| world.tenants.blobs().get(project, &digest).is_some());
-                return if is_known { Ok((digest, self.fetch(&digest)?)) } else { Err(fault) };
+                return if is_known { Ok((digest, self.fetch(&digest)?)) } else { Err(self.over_limit(&error)) };
             };
             hasher.update(&part?);
         }
-        Err(fault)
+        Err(self.over_limit(&error))
     }
 
     /// Stores the concatenation of `parts` as if `key` had uploaded it implicitly under `name`, and returns its digest.
@@ -216,7 +232,7 @@ impl<'h> View<'h> {
         parts: &mut dyn Iterator<Item = Result<Vec<u8>, Fault>>,
     ) -> Result<Digest, Fault> {
         let project = self.project;
-        let mut reservation = self.store.reserve(project, Writer::Hub);
+        let mut reservation = self.store.reserve(project, Writer::Hub(self.job));
         let (digest, bytes) = self.write(project, &mut reservation, parts)?;
         let is_private = name.is_none();
         let name = name.and_then(forge_api::file::sanitize);
@@ -300,7 +316,7 @@ impl Blobs for View<'_> {
             return Ok((Digest(*hasher.finalize().as_bytes()), bytes));
         };
 
-        let mut reservation = self.store.reserve(project, Writer::Hub);
+        let mut reservation = self.store.reserve(project, Writer::Hub(self.job));
         let (digest, bytes) = self.write(project, &mut reservation, parts)?;
         if !self.is_kept_by(job, &digest)? {
             let blob = BlobRecorded { project, digest, bytes, job: Some(job), ..BlobRecorded::default() };

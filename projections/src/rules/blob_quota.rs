@@ -1,0 +1,40 @@
+//! A project that has used up its blob quota starts no work that writes files, until it has room again.
+//!
+//! Work that has started may [exceed the quota](crate::tenants::Tenants::blob_room), so it is rarely refused. If it is,
+//! it runs again. The rules read the shortage from the state, so no agent can hold a job back by claiming one.
+
+use crate::adapter::Adapters;
+use crate::jobs::{Job, QuotaWait};
+use crate::world::World;
+use alloc::vec::Vec;
+use forge_event::{JobId, ProjectId};
+
+/// Stops or resumes a project's jobs. Call it after each of the project's events, with the job that the event names.
+pub(super) fn refresh(world: &mut World, project: ProjectId, job: Option<JobId>, adapters: &dyn Adapters) {
+    let was_full = world.tenants[project].is_blob_quota_full;
+    let room = world.tenants.blob_room(project, None);
+    let is_full = room.bytes == 0 || room.blobs == 0;
+    if is_full != was_full {
+        world.tenants.set_blob_quota_full(project, is_full);
+        for id in Vec::from_iter(world.jobs.of_project_before(project, JobId(u64::MAX))) {
+            refresh_job(world, id, adapters);
+        }
+    } else if is_full && let Some(id) = job {
+        refresh_job(world, id, adapters);
+    }
+}
+
+fn refresh_job(world: &mut World, id: JobId, adapters: &dyn Adapters) {
+    let Some(job) = world.jobs.unfinished(id) else { return };
+    // The hub itself writes files while it plans or reduces a job.
+    let writes_files = job.has_tasks() || job.running.is_some() || has_uploading_stage(job, adapters);
+    let must_wait = writes_files && world.tenants[job.project()].is_blob_quota_full;
+    if must_wait != job.blob_quota.is_awaited {
+        world.jobs.set_blob_quota(id, QuotaWait { is_awaited: must_wait, changed: world.batch.index });
+        world.scheduler.update_job(id, &world.jobs[id], &world.cluster);
+    }
+}
+
+fn has_uploading_stage(job: &Job, adapters: &dyn Adapters) -> bool {
+    job.stages.last().is_some_and(|stage| job.uses_blobs(stage, job.adapter(adapters)))
+}
