@@ -286,7 +286,7 @@ pub(super) fn settle(d: &mut Decider<'_>) {
         let may_wait = job.submitted.allow_wait || job.in_flight_count > 0;
         match escrow.top_up_for_one() {
             Ok(amount) => reserve_credits(d, id, amount),
-            Err(_) if may_wait => {}
+            Err(failure) if may_wait || funding::is_shortage(&d.world, id, &failure) => {}
             Err(Failure::Credits { limit, .. })
                 if !matches!(limit, CreditLimit::Job { .. }) && are_other_jobs_running => {}
             Err(failure) => fail(d, id, failure),

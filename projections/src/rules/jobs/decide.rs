@@ -1,6 +1,6 @@
 //! Decisions that admit jobs and finish them.
 
-use super::funding::reservation;
+use super::funding::{is_shortage, reservation};
 use super::obstacle::too_large_task;
 use crate::rules::decide::Decider;
 use crate::rules::payments::release_escrow;
@@ -94,8 +94,7 @@ pub fn admissions(d: &mut Decider<'_>) {
         }
         match reservation(&d.world, id) {
             Ok(amount) => fund(d, id, amount),
-            // The job waits until the project's other jobs have freed their accumulator memory.
-            Err(Failure::AccumulatorQuota { others: Some(_), .. }) => {}
+            Err(failure) if is_shortage(&d.world, id, &failure) => {}
             // The job waits as its client has allowed, and `fund_waiting` funds it later.
             Err(failure) if job.submitted.allow_wait && !matches!(failure, Failure::NoPrice(_)) => {}
             Err(failure) => fail(d, id, failure),

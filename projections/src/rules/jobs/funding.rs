@@ -3,6 +3,7 @@
 use super::escrow::Escrow;
 use crate::adapter::Adapters;
 use crate::jobs::Job;
+use crate::ledger::Account;
 use crate::world::World;
 use forge_event::{CreditLimit, CreditReserved, Credits, Expense, Failure, JobId, ProjectId};
 
@@ -70,6 +71,21 @@ pub(crate) fn reservation(world: &World, id: JobId) -> Result<Credits, Failure> 
     match project.quota.credits {
         Some(max) if reserved.0 + cost.0 > max.0 => reject(CreditLimit::Quota { max, reserved }),
         _ => Ok(cost),
+    }
+}
+
+/// Returns whether a job would fit into the quota that stops it, were it not for its project's other jobs. It then
+/// waits, even if its client has not asked for that.
+pub(crate) fn is_shortage(world: &World, id: JobId, failure: &Failure) -> bool {
+    match *failure {
+        Failure::AccumulatorQuota { others, .. } => others.is_some(),
+        Failure::Credits { cost, limit: CreditLimit::Quota { max, .. }, .. } => {
+            world.ledger.balance(Account::JobEscrow(id)).unsigned_abs() + cost.0 <= max.0
+        }
+        Failure::Credits { project, cost, limit: CreditLimit::Today(_), .. } => {
+            world.tenants[project].quota.credits_per_day.is_some_and(|max| world.jobs[id].charged + cost.0 <= max.0)
+        }
+        _ => false,
     }
 }
 

@@ -327,6 +327,26 @@ fn daily_credit_quota_is_enforced() {
 }
 
 #[test]
+fn job_waits_for_the_credits_of_a_quota_unless_it_could_never_fit() {
+    let three = Some(Credits(3_000_000));
+    for quota in [Quota { credits: three, ..Quota::default() }, Quota { credits_per_day: three, ..Quota::default() }] {
+        let (mut hub, project, _) = Hub::with_project_and_agent();
+        set_quota(&mut hub, project, quota);
+        // Each shard costs one credit.
+        let [first, second, too_large] = [2, 2, 4].map(|shards| {
+            let fact = hub.api_fact(JobSubmitted { allow_wait: false, ..Hub::submission(project, shards) });
+            let job = JobId::from_event(hub.batch(vec![fact]).unwrap());
+            hub.run_effect(job).unwrap();
+            job
+        });
+        assert_eq!(hub.leader.world.jobs[too_large].error.as_ref().unwrap().code(), FailureCode::QuotaExceeded);
+        assert_eq!(Explainer(&hub.leader.world).job(second, false).unwrap().reason, Reason::WaitingForCredits);
+        hub.batch(vec![hub.api_fact(JobCancelRequested { job: first, reason: None })]).unwrap();
+        assert!(hub.leader.world.jobs[second].hold.is_some(), "{quota:?}");
+    }
+}
+
+#[test]
 fn submission_rate_limit_is_enforced() {
     let (mut hub, project, _) = Hub::with_project_and_agent();
     set_rate_limits(&mut hub, project, None, Some(2));
