@@ -3,26 +3,30 @@
 //! The operator here is impatient and takes the cluster at its word: each fault comes as soon as the leader says that it is
 //! tolerated, and a removed node's disk is wiped as soon as it has left.
 
-use crate::blobs::{self, Access};
 use crate::invariants::Observation;
 use crate::network::{LinkConditions, Network};
 use crate::node::Cluster;
 use crate::oracle::Oracle;
 use crate::plan::Plan;
+use crate::rest::{self, Access};
 use crate::rng::SimRng;
 use crate::trace::{Kind, Trace};
 use crate::{lock, setup};
+use axum::body::Body;
 use bytes::Bytes;
 use forge_event::{Digest, NodeId, NodeRemoved};
 use forge_hub::storage::blobs::{LARGE_BLOB_BYTES_MIN, RELAY_OWNER};
 use forge_hub::storage::scrub::ScrubConfig;
 use forge_log::{Log, Status};
+use forge_projections::genesis::ADMIN_KEY;
 use forge_protocol::blocks::BLOCK_BYTES;
-use futures::TryStreamExt;
+use futures::{StreamExt, TryStreamExt, stream};
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::num::NonZeroU32;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 const NODES_MAX: u64 = 24;
@@ -75,16 +79,26 @@ async fn upload(cluster: Cluster, mut rng: SimRng, acknowledged: Arc<Mutex<Vec<B
         let bytes_max = if rng.chance(30) { 3 * BLOCK_BYTES } else { 200 };
         let mut contents = vec![0; rng.between(16, bytes_max) as usize];
         rng.fill(&mut contents);
-        let running = Vec::from_iter((1..=NODES_MAX).filter_map(|node| cluster.hub(node).zip(cluster.blobs(node))));
-        let ((hub, died), store) = rng.pick(&running).clone();
+        let running = Vec::from_iter((1..=NODES_MAX).filter_map(|node| Some((node, cluster.hub(node)?))));
+        let (node, (hub, _)) = rng.pick(&running).clone();
         let contents = Bytes::from(contents);
-        if died.run_until_cancelled(blobs::put(hub.clone(), store, Access::Key, contents.clone())).await == Some(Ok(()))
-        {
+        let request = Access::Key(ADMIN_KEY).upload(contents.clone()).map(Body::from);
+        if let Some(Ok(_)) = rest::call(&cluster, node, request).await {
             cluster.observe_upload(&hub, &Digest::of(&contents));
             lock(&acknowledged).push(contents);
         }
         sleep(rng.ms(1, if count < FIRST_FILES { 2 } else { 600 })).await;
     }
+}
+
+/// Returns a body whose second half arrives when the sender of `resumed` is dropped.
+fn in_halves(mut contents: Bytes, resumed: oneshot::Receiver<()>) -> Body {
+    let first = contents.split_to(contents.len() / 2);
+    let second = stream::once(async move {
+        let _ = resumed.await;
+        contents
+    });
+    Body::from_stream(stream::iter([first]).chain(second).map(Ok::<_, Infallible>))
 }
 
 impl Run<'_> {
@@ -140,16 +154,17 @@ impl Run<'_> {
             self.rng.fill(&mut contents);
             let contents = Bytes::from(contents);
             let voters = self.voters(origin);
-            let (hub, died) = self.cluster.hub(origin).expect("the node is running");
-            let store = self.cluster.blobs(origin).expect("the node is running");
+            let (resume, resumed) = oneshot::channel();
+            let request = Access::Key(ADMIN_KEY).upload(contents.clone()).map(|body| in_halves(body, resumed));
             let crash = async {
                 sleep(UPLOAD_PAUSE).await;
                 longest_chain = longest_chain.max(self.relay_file_count());
                 self.trace.count_fault("crash during a relay");
                 self.cluster.crash(victim);
+                drop(resume);
             };
-            let upload = blobs::put_with_pause(hub, store, Access::Key, contents.clone(), crash);
-            if died.run_until_cancelled(upload).await == Some(Ok(())) {
+            let (response, ()) = futures::future::join(rest::call(&self.cluster, origin, request), crash).await;
+            if let Some(Ok(_)) = response {
                 if self.voters(origin) == voters {
                     let recorded = BTreeSet::from([Digest::of(&contents)]);
                     let files = Vec::from_iter(voters.iter().map(|voter| self.cluster.blob_files(*voter)));

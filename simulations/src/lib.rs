@@ -10,7 +10,6 @@ compile_error!(
 
 pub mod agents;
 mod blob_folder;
-mod blobs;
 mod broken_kind;
 pub mod churn;
 pub mod clients;
@@ -32,6 +31,7 @@ mod outcomes;
 mod payments;
 pub mod plan;
 mod report;
+mod rest;
 mod rollback;
 mod setup;
 pub mod steps;
@@ -65,7 +65,7 @@ pub struct Options {
 }
 
 /// The workloads besides plain jobs. A large enough set of seeds must include each of them.
-pub const WORKLOADS: [&str; 34] = [
+pub const WORKLOADS: [&str; 38] = [
     "wide-area network",
     "task moved",
     "calls batched",
@@ -85,6 +85,10 @@ pub const WORKLOADS: [&str; 34] = [
     "blob uploaded",
     "blob downloaded",
     "upload over quota",
+    "work held back by the quota",
+    "private blob requested",
+    "failed tasks retried",
+    "job reused",
     "later stage planned",
     "multi-stage job succeeded",
     "output downloaded",
@@ -128,7 +132,7 @@ pub const FAULTS: [&str; 36] = [
     "purged log seen",
     "stale batch ignored",
     "node rolled back",
-    "blob transfer retried",
+    "REST request retried",
     "agent left",
     "agent crashed",
     "offer changed",

@@ -2,6 +2,7 @@
 
 mod agents;
 mod binary;
+mod router;
 
 use crate::blob_folder::BlobFolder;
 use crate::broken_kind::BrokenKind;
@@ -102,6 +103,7 @@ struct Running {
     hub: Hub,
     blobs: BlobStore,
     peers: Peers,
+    router: axum::Router,
     log: Arc<RaftLog>,
     committed: Arc<CommittedWorld>,
     alive: Arc<AtomicBool>,
@@ -365,6 +367,7 @@ impl Cluster {
             resources,
             stop: stop.clone(),
         });
+        let router = router::of(&core, metrics.clone(), stop.clone());
         let core::Core { hub, peers, blobs, budget, dispatcher, mut tasks, blob_links, .. } = core;
         tasks.spawn(serve_blob_links(blobs.clone(), blob_links));
         tasks.spawn(blobs.clone().maintain(metrics.clone()));
@@ -374,7 +377,7 @@ impl Cluster {
         tasks.spawn(self.clone().accept_agents(hub.clone(), dispatcher, waiting, stop.clone()));
         tokio::spawn(self.clone().watch(node, start_number, log.clone()));
         tokio::spawn(self.clone().switch_when_ready(node, peers.clone(), stop.clone()));
-        let running = Running { start_number, hub, blobs, peers, log, committed, alive, stop, tasks };
+        let running = Running { start_number, hub, blobs, peers, router, log, committed, alive, stop, tasks };
         let mut nodes = lock(&shared.nodes);
         nodes.get_mut(&node).expect("the node exists").running = Some(running);
         true

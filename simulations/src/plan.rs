@@ -238,7 +238,7 @@ impl Plan {
             faults_ms: period_ms * period_count,
             stall_forever: rng.chance(120),
             segment_events: rng.between(150, 500),
-            blob_count_max: if rng.chance(300) { Some(rng.between(8, 16)) } else { None },
+            blob_count_max: if rng.chance(300) { Some(rng.between(4, 16)) } else { None },
             retire_after_ms: if rng.chance(900) { Some(*rng.pick(&[0, 0, 100, 700, 2_000])) } else { None },
             retention_ms: if rng.chance(350) { Some(rng.between(1_000, 5_000)) } else { None },
             awaits_sweep: is_long,

@@ -10,7 +10,7 @@ use crate::rng::SimRng;
 use crate::trace::Trace;
 use forge_adapters::Registry;
 use forge_event::{
-    Addresses, AgentId, CreditIssued, Credits, Digest, DurationMs, EnrolmentCreated, Event, EventIndex, Fact,
+    Addresses, AgentId, CreditIssued, Credits, Digest, DurationMs, EnrolmentCreated, Event, EventIndex, Fact, KeyId,
     NodeInvited, ProjectChanged, ProjectConsentSet, ProjectRetentionSet, ProviderCreated, ProviderId, Quota, QuotaSet,
     RequestOrigin, RetentionChanged, SearchesLimited, Timestamp,
 };
@@ -95,7 +95,7 @@ pub async fn bootstrap(cluster: &Cluster, seed: u64) -> Result<(), String> {
     let genesis_config = Genesis {
         addresses: addresses(1),
         public_key: cluster.identity(1).public_key(),
-        admin_key: Digest::of(b"admin"),
+        admin_key: forge_api::key::digest(&secret_of(ADMIN_KEY)),
     };
     let clock = clock::skewed(Instant::now(), Skew::default(), Arc::default(), SimRng::of(seed, "genesis"));
     genesis::found(&log, &committed, &genesis_config, &clock, &Registry).await.map_err(|e| e.to_string())
@@ -190,6 +190,11 @@ pub async fn admin(cluster: &Cluster, what: &str, event: Event) -> Result<EventI
 async fn command(cluster: &Cluster, request: Command) -> Result<EventIndex, String> {
     let hub: Hub = cluster.any_hub().ok_or("no node is running")?;
     hub.command(request.clone()).await.map(|c| c.index).map_err(|error| format!("{request:?}: {error:?}"))
+}
+
+/// Returns the secret of an API key.
+pub fn secret_of(key: KeyId) -> [u8; 32] {
+    Digest::of(&key.0.to_le_bytes()).0
 }
 
 /// Returns the origin of an admin request, with an idempotency key derived from `what`.

@@ -1,6 +1,7 @@
 //! Computes a shard that reads and writes blobs, with the production kernel.
 
-use crate::blobs::{Access, TransferError, Transfers};
+use crate::rest::{Access, Caller};
+use forge_api::{Code, Problem};
 use forge_event::{Digest, FailureCode};
 use forge_kernels::host::{Host, Stop};
 use forge_projections::adapter::{Blobs, Fault};
@@ -17,19 +18,18 @@ struct ShardFiles {
 
 /// Downloads the inputs, runs the kernel and uploads the outputs. Returns the result, or the code of the failure.
 pub(super) async fn run(
-    mut transfers: Transfers,
+    mut caller: Caller,
     access: BlobAccess,
     kind: String,
     payload: Vec<u8>,
 ) -> Result<Vec<u8>, FailureCode> {
-    let code = |error| match error {
-        TransferError::OverQuota => FailureCode::BlobQuotaExceeded,
-        TransferError::NotFound => FailureCode::BlobMissing,
-        TransferError::Denied | TransferError::Transient => FailureCode::BlobUnreachable,
+    let code = |problem: Problem| match problem.code {
+        Code::QuotaExceeded => FailureCode::BlobQuotaExceeded,
+        _ => FailureCode::BlobUnreachable,
     };
     let mut files = ShardFiles::default();
     for grant in access.read {
-        let bytes = transfers.download(&Access::Signed(grant.query), grant.digest).await.map_err(code)?;
+        let bytes = caller.download(&Access::Signed(grant.query), grant.digest).await.map_err(code)?;
         files.inputs.insert(grant.digest, bytes);
     }
     let kernel = if kind == "blas" { forge_kernels::blas::run } else { forge_kernels::monte_carlo::run };
@@ -39,7 +39,7 @@ pub(super) async fn run(
     })?;
     let write = Access::Signed(access.write_query);
     for output in files.outputs.into_inner() {
-        transfers.upload(&write, output).await.map_err(code)?;
+        caller.upload(&write, output).await.map_err(code)?;
     }
     Ok(result)
 }

@@ -159,6 +159,7 @@ fn capabilities(cpus: u32) -> Capabilities {
         gpu: if cpus > 2 { Some("sim-80gb:2".into()) } else { None },
         memory_bytes: AGENT_MEMORY_BYTES,
         region: "sim".into(),
+        software: vec!["python-3.12".into()],
         commands: CommandConsent {
             projects: vec![PROJECT.to_string()],
             secrets: if cpus == crate::plan::AGENT_CPUS_MAX { for_project("TOKEN") } else { Vec::new() },

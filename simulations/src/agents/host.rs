@@ -1,10 +1,10 @@
 //! Runs an agent's shards in simulated time, in the order that the production queue allows.
 
 use super::{SimAgent, blob_shard, program};
-use crate::blobs::Transfers;
 use crate::clock::sleep_until;
 use crate::invariants::Observation;
 use crate::network::Endpoint;
+use crate::rest::Caller;
 use crate::trace::Kind;
 use crate::work;
 use forge_adapters::command::{Outcome, TaskResult};
@@ -174,8 +174,8 @@ impl SimHost {
             let cluster = cluster.clone();
             let network = network.clone();
             let trace = trace.clone();
-            let transfers = Transfers { from: Endpoint::Agent(*number), cluster, network, trace, rng: rng.fork() };
-            shard.transferring = Some(Box::pin(blob_shard::run(transfers, access, kind.clone(), payload.clone())));
+            let caller = Caller { from: Endpoint::Agent(*number), cluster, network, trace, rng: rng.fork() };
+            shard.transferring = Some(Box::pin(blob_shard::run(caller, access, kind.clone(), payload.clone())));
         }
         None
     }

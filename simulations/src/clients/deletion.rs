@@ -1,11 +1,11 @@
 //! How clients fetch their outputs, and delete jobs and uploads whether or not they are still in use.
 
 use super::{AckedRequest, Client, Response, pick};
-use crate::blobs::Access;
 use crate::invariants::Observation;
 use crate::matrices::{self, Matrix};
+use crate::rest::Access;
 use forge_event::{BlobDeleted, Digest, JobDeleted, JobId};
-use forge_projections::genesis::PROJECT;
+use forge_projections::genesis::{ADMIN_KEY, PROJECT};
 
 impl Client {
     /// Deletes one of the client's jobs, with the details that a node has read from its state or its projection.
@@ -36,7 +36,7 @@ impl Client {
     /// Downloads the factor of a matrix, if some job has computed it and has not been deleted.
     pub(super) async fn fetch_output(&mut self, matrix: Matrix) {
         let digest = Digest::of(&matrix.factor_file());
-        if let Ok(bytes) = self.transfers().download(&Access::Key, digest).await {
+        if let Ok(bytes) = self.caller().download(&Access::Key(ADMIN_KEY), digest).await {
             self.trace.count_workload("output downloaded");
             self.oracle.observe(&Observation::Downloaded { digest, bytes: &bytes });
         }

@@ -1,13 +1,17 @@
 //! Simulated clients that upload blobs and submit, cancel, read and delete jobs. They retry with idempotency keys until
 //! they get a response.
+//!
+//! Work and files enter through REST. Other changes are sent as facts, so that the rules also meet requests that a
+//! handler would refuse.
 
 mod deletion;
 mod queue;
+mod quota;
+mod submissions;
 mod tasks;
 mod team;
 mod verified;
 
-use crate::blobs::{Access, Transfers};
 use crate::hub_faults::SUBMISSIONS_MS;
 use crate::invariants::Observation;
 use crate::matrices::{self, Matrix};
@@ -15,13 +19,14 @@ use crate::network::{Endpoint, Network};
 use crate::node::Cluster;
 use crate::oracle::Oracle;
 use crate::plan::{AGENT_CPUS_MAX, AGENT_MEMORY_BYTES, NODES, Plan};
+use crate::rest::{Access, Caller};
 use crate::rng::SimRng;
 use crate::setup::origin;
 use crate::trace::{Kind, Trace};
 use forge_adapters::Registry;
 use forge_event::{
     CreditIssued, Credits, Event, EventIndex, Fact, JobCancelRequested, JobChange, JobChanged, JobGroup, JobId,
-    JobLimit, JobSubmitted, KeyId, Limits, PricesChanged, RequestOrigin, ReviewSettled, UserId, Verify,
+    JobLimit, JobSubmitted, KeyId, Limits, PricesChanged, RequestOrigin, Requirements, ReviewSettled, UserId, Verify,
 };
 use forge_projections::adapter::Adapters;
 use forge_projections::genesis::{ADMIN_KEY, PROJECT};
@@ -51,7 +56,8 @@ pub(crate) struct Client {
 
 /// The definitive response to a request.
 enum Response {
-    Done(Committed),
+    /// The request became this event.
+    Done(EventIndex),
     Rejected,
 }
 
@@ -132,15 +138,15 @@ impl Client {
 
     async fn submit(&mut self, name: String, number: u64, matrix: Option<Matrix>) -> Option<AckedRequest> {
         let event = self.job(number, matrix);
-        let Response::Done(committed) = self.send(&name, &event).await else { return None };
-        Some(AckedRequest { name, event, index: committed.index })
+        let Response::Done(index) = self.send(&name, &event).await else { return None };
+        Some(AckedRequest { name, event, index })
     }
 
-    fn transfers(&mut self) -> Transfers {
+    fn caller(&mut self) -> Caller {
         let cluster = self.cluster.clone();
         let network = self.network.clone();
         let trace = self.trace.clone();
-        Transfers { from: Endpoint::Client(self.number), cluster, network, trace, rng: self.rng.fork() }
+        Caller { from: Endpoint::Client(self.number), cluster, network, trace, rng: self.rng.fork() }
     }
 
     /// Uploads a matrix if this job is to have one and the quota allows it.
@@ -149,7 +155,7 @@ impl Client {
             return None;
         }
         let matrix = Matrix(self.rng.below(matrices::COUNT));
-        self.transfers().upload(&Access::Key, matrix.file()).await.ok().map(|()| matrix)
+        self.caller().upload(&Access::Key(ADMIN_KEY), matrix.file()).await.ok().map(|()| matrix)
     }
 
     fn job(&mut self, number: u64, matrix: Option<Matrix>) -> Event {
@@ -186,11 +192,8 @@ impl Client {
         };
         let mut job = submission(kind, &spec, shard_cells);
         job.name = Some(format!("job {number} of client {}", self.number));
-        // Every other job is in a group, and now and then it is somebody else's.
-        let user = self.oracle.read(|world| world.tenants.user_of(origin("").key)).unwrap_or_default();
-        let owner = UserId(user.0 + u64::from(number % 16 == 10));
         if number.is_multiple_of(2) {
-            job.group = Some(JobGroup { owner, name: format!("group {}", self.number) });
+            job.group = Some(JobGroup { owner: UserId::default(), name: format!("group-{}", self.number) });
         }
         job.priority = rng.below(10) as u8;
         job.verify = match number % 8 {
@@ -212,9 +215,10 @@ impl Client {
 
     /// Like [`Client::send`], with another API key.
     async fn send_as(&mut self, key: KeyId, name: &str, event: &Event) -> Response {
-        let mut origin = RequestOrigin { key: Some(key), ..origin(name) };
-        // A request that adds tasks is deduplicated by its first task number, not by an idempotency key.
-        origin.idempotency.take_if(|_| matches!(event, Event::TasksAdded(_)));
+        if let Event::JobSubmitted(job) = event {
+            return self.create_job(key, name, "/v1/jobs", forge_api::submit::request_of(job).into()).await;
+        }
+        let origin = RequestOrigin { key: Some(key), ..origin(name) };
         let mut tries = 0;
         loop {
             tries += 1;
@@ -223,8 +227,7 @@ impl Client {
             }
             let node = self.rng.between(1, NODES);
             let fact = Fact { origin: Some(origin), event: event.clone() };
-            let command = self.with_early_plan(fact);
-            match self.send_once(node, command).await {
+            match self.send_once(node, Command::Fact(fact)).await {
                 Some(Ok(committed)) => {
                     if committed.replayed {
                         self.trace.count_fault("response replayed");
@@ -233,7 +236,7 @@ impl Client {
                     if let Some(idempotency) = origin.idempotency {
                         self.oracle.observe(&Observation::Acknowledged { idempotency, index: committed.index });
                     }
-                    return Response::Done(committed);
+                    return Response::Done(committed.index);
                 }
                 Some(Err(CommandError::Rejected(reason))) => {
                     self.trace.note(Kind::Response, self.number, 0, format!("{reason:?}").as_bytes());
@@ -345,6 +348,8 @@ impl Client {
 pub(crate) fn submission(kind: &str, spec: &Value, shard_cells: Option<u64>) -> JobSubmitted {
     let adapter = Registry.newest(kind).expect("the kind is built in");
     let checked = adapter.check_spec(spec, shard_cells).unwrap_or_else(|f| panic!("client spec is invalid: {f:?}"));
+    // With its default memory, a task would fill an agent.
+    let memory_bytes = if adapter.tasks().is_some() { AGENT_MEMORY_BYTES / 16 } else { 0 };
     JobSubmitted {
         project: PROJECT,
         kind: kind.into(),
@@ -354,6 +359,7 @@ pub(crate) fn submission(kind: &str, spec: &Value, shard_cells: Option<u64>) -> 
         limits: Limits(vec![(JobLimit::AgentRetries, 49)]),
         allow_wait: true,
         inputs: checked.inputs,
+        requirements: Requirements { memory_bytes, ..Requirements::default() },
         ..JobSubmitted::default()
     }
 }

@@ -37,7 +37,7 @@ impl Client {
         job.requirements.cpus = cpus;
         job.requirements.gpu = gpu.map(String::from);
         match self.send(name, &job.into()).await {
-            Response::Done(committed) => Some(JobId::from_event(committed.index)),
+            Response::Done(index) => Some(JobId::from_event(index)),
             _ => None,
         }
     }

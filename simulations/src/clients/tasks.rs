@@ -2,18 +2,18 @@
 //! some.
 
 use super::{Client, Response, submission};
-use forge_adapters::python::{Python, Source};
+use forge_adapters::python::Source;
 use forge_event::{
-    Dependency, Digest, DurationMs, Event, Fact, JobCancelRequested, JobChange, JobChanged, JobId, JobLimit,
-    JobSubmitted, Limits, Reuse, Runs, TasksAdded, TasksCancelRequested,
+    Dependency, DurationMs, Event, JobCancelRequested, JobChange, JobChanged, JobId, JobLimit, JobSubmitted, Limits,
+    Reuse, Runs, TasksCancelRequested,
 };
-use forge_projections::Command;
-use forge_projections::adapter::{NoBlobs, TaskAdapter};
-use forge_projections::command::EarlyPlan;
-use forge_projections::genesis::PROJECT;
-use forge_projections::jobs::spec_patch;
+use forge_projections::genesis::{ADMIN_KEY, PROJECT};
 use serde_json::{Value, json};
+use std::time::Duration;
+use tokio::time::Instant;
 
+/// How long the client waits for its jobs to end, in order to retry them.
+const PATIENCE: Duration = Duration::from_secs(60);
 const JOB_COUNT: u64 = 5;
 
 impl Client {
@@ -22,30 +22,33 @@ impl Client {
         let mut jobs: Vec<(JobId, Value)> = Vec::new();
         for number in 0..JOB_COUNT {
             let (submitted, spec) = self.job_with_tasks(number, jobs.last().map(|(job, _)| *job));
-            if let Response::Done(committed) = self.send(&format!("tasks {number}"), &submitted.into()).await {
-                jobs.push((JobId::from_event(committed.index), spec));
+            if let Response::Done(index) = self.send(&format!("tasks {number}"), &submitted.into()).await {
+                jobs.push((JobId::from_event(index), spec));
             }
             self.change_prices(&format!("tasks {number}")).await;
             for step in 0..3 {
                 tokio::time::sleep(self.rng.ms(0, self.pause_ms)).await;
                 let Some((job, spec)) = jobs.get(self.rng.below(number + 1) as usize) else { continue };
                 if spec.get("items").is_some() && self.rng.chance(600) {
-                    self.add_tasks(&format!("add {number}.{step}"), *job, spec).await;
+                    self.add_tasks(&format!("add {number}.{step}"), *job).await;
                     continue;
                 }
                 let change = self.change(*job, spec);
                 self.send(&format!("tasks {number}.{step}"), &change).await;
+                // The cancelled tasks may still be saving their checkpoints.
+                if let Event::JobCancelRequested(_) = change {
+                    self.retry_failed_tasks(*job).await;
+                }
             }
         }
-        for (job, spec) in jobs {
-            self.retry_failed_tasks(job).await;
+        for (job, spec) in jobs.clone() {
             if spec.get("items").is_some() {
                 let spec = json!({"python": "3.12", "function": items(1), "items": items(1), "argument_jobs": [job.to_string()]});
                 let after = vec![Dependency { job, ..Dependency::default() }];
                 let gather = JobSubmitted { after, allow_wait: true, ..submission("python", &spec, None) };
                 self.send(&format!("gather {job}"), &gather.into()).await;
-            } else {
-                self.send(&format!("reuse {job}"), &reuse(job, spec).into()).await;
+            } else if let Response::Done(_) = self.send(&format!("reuse {job}"), &reuse(job, spec).into()).await {
+                self.trace.count_workload("job reused");
             }
             self.send(
                 &format!("close {job}"),
@@ -53,39 +56,20 @@ impl Client {
             )
             .await;
         }
-    }
-
-    /// Returns the command for a fact. Most Python jobs without dependencies come with their plan, as from a node's
-    /// submission pipeline. Some of those plans list a missing input, so that the planner has to take over.
-    pub(super) fn with_early_plan(&mut self, fact: Fact) -> Command {
-        let Event::JobSubmitted(job) = &fact.event else { return Command::Fact(fact) };
-        if job.kind != "python" || !job.after.is_empty() || self.rng.chance(250) {
-            return Command::Fact(fact);
+        let deadline = Instant::now() + PATIENCE;
+        for (job, _) in jobs {
+            while !self.oracle.read(|world| world.jobs.has_ended(job)) && Instant::now() < deadline {
+                tokio::time::sleep(self.rng.ms(50, 200)).await;
+            }
+            self.retry_failed_tasks(job).await;
         }
-        let plan = Python.plan_with_files(&job.spec, Vec::new(), &NoBlobs).expect("the items are inline");
-        let inputs = if self.rng.chance(250) { vec![Digest::of(b"deleted")] } else { Vec::new() };
-        let plan = EarlyPlan { inputs, blobs: Vec::new(), task_count: plan.shard_count as u32, body: plan.body };
-        Command::SubmitPlanned(fact, plan.into())
     }
 
-    /// Submits a retry that waits for a job to end, unless that job has additions or no plan.
+    /// Asks for a retry, which is rejected unless the job has failed or been cancelled.
     async fn retry_failed_tasks(&mut self, job: JobId) {
-        let Some(known) = self.read_job(job).await else { return };
-        if known.additions().is_some() || known.shard_count == 0 {
-            return;
-        }
-        let is_met = known.ended.is_some();
-        let resumes = known.submitted.kind == "command";
-        let after = vec![Dependency {
-            job,
-            folder: None,
-            accepts_failure: true,
-            is_met,
-            reuse: Some(Reuse::Succeeded),
-            resumes,
-        }];
-        let retry = JobSubmitted { after, is_open: false, ..JobSubmitted::clone(&known.submitted) };
-        if let Response::Done(_) = self.send(&format!("retry {job}"), &retry.into()).await {
+        let path = format!("/v1/jobs/{job}/retry");
+        let body = json!({"failed_only": true});
+        if let Response::Done(_) = self.create_job(ADMIN_KEY, &format!("retry {job}"), &path, body).await {
             self.trace.count_workload("failed tasks retried");
         }
     }
@@ -139,22 +123,12 @@ impl Client {
 
     /// Adds calls to an open job. Then repeats that request, and sends it as a new request for the same task
     /// numbers.
-    async fn add_tasks(&mut self, name: &str, job: JobId, spec: &Value) {
+    async fn add_tasks(&mut self, name: &str, job: JobId) {
         let Some(known) = self.read_job(job).await else { return };
-        let mut spec = spec.clone();
-        spec["items"] = json!(items(self.rng.between(1, 40)));
-        let JobSubmitted { spec, inputs, .. } = submission("python", &spec, None);
-        let plan = Python.plan_with_files(&spec, Vec::new(), &NoBlobs).expect("the items are inline");
-        let event = Event::from(TasksAdded {
-            job,
-            first: known.shard_count as u32,
-            count: plan.shard_count as u32,
-            spec_patch: spec_patch(&known.submitted.spec, &spec),
-            inputs,
-            plan_body: plan.body,
-        });
-        for name in [name, name, &format!("{name} rival")] {
-            if let Response::Done(_) = self.send(name, &event).await {
+        let spec = json!({"python": "3.12", "function": items(1), "items": items(self.rng.between(1, 40))});
+        for nonce in ["own", "own", "rival"] {
+            let body = json!({"first": known.shard_count, "nonce": nonce, "spec": spec});
+            if self.post(ADMIN_KEY, name, &format!("/v1/jobs/{job}/tasks"), &body).await.is_some() {
                 self.trace.count_workload("addition acknowledged");
             }
         }
@@ -191,7 +165,8 @@ fn reuse(job: JobId, mut spec: Value) -> JobSubmitted {
         1 => spec["argv"] = json!(["sim", "--fine"]),
         _ => spec["each"][0]["from"] = 0.into(),
     }
-    let after = vec![Dependency { job, accepts_failure: true, reuse: Some(Reuse::Unchanged), ..Dependency::default() }];
+    let reuse = if spec.get("volumes").is_some() { Reuse::AssumedUnchanged } else { Reuse::Unchanged };
+    let after = vec![Dependency { job, accepts_failure: true, reuse: Some(reuse), ..Dependency::default() }];
     JobSubmitted { after, allow_wait: true, ..submission("command", &spec, None) }
 }
 

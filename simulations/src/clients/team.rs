@@ -1,6 +1,10 @@
 //! Two colleagues who join, meddle with each other's jobs, and are removed.
 
 use super::{Client, Response, submission};
+use crate::invariants::Observation;
+use crate::rest::Access;
+use crate::setup::secret_of;
+use axum::http::Method;
 use forge_event::{
     Digest, Event, InvitationAccepted, JobCancelRequested, JobId, KeyCreated, KeyId, Scope, Timestamp, UserChanged,
     UserId, UserRemoved, UserRole,
@@ -22,13 +26,27 @@ impl Client {
             let promotion = UserChanged { user: UserId(carla.0), name: None, role: Some(UserRole::Admin) };
             self.send("carla's promotion", &promotion.into()).await;
         }
-        let cancellation = JobCancelRequested { job: JobId::from_event(waiting.index), reason: None };
+        self.pry(ben, carla).await;
+        let cancellation = JobCancelRequested { job: JobId::from_event(waiting), reason: None };
         self.send_as(carla, "carla's cancellation", &cancellation.into()).await;
         tokio::time::sleep(self.rng.ms(0, self.pause_ms)).await;
         let removal = Event::from(UserRemoved { user: UserId(ben.0) });
         self.send_as(carla, "ben's removal by carla", &removal).await;
         self.send("ben's removal", &removal).await;
         self.send_as(ben, "ben's late job", &job).await;
+    }
+
+    /// Makes a private upload, which a colleague then tries to download.
+    async fn pry(&mut self, owner: KeyId, colleague: KeyId) {
+        let contents = "the owner's variables";
+        let digest = Digest::of(contents.as_bytes());
+        let upload = Access::Key(owner).request(Method::PUT, &format!("/v1/blobs/{digest}?private=true"));
+        if self.caller().send(upload.body(contents.into()).expect("the request is valid")).await.is_ok() {
+            self.trace.count_workload("private blob requested");
+            if self.caller().download(&Access::Key(colleague), digest).await.is_ok() {
+                self.oracle.observe(&Observation::PrivateBlobRead(colleague));
+            }
+        }
     }
 
     /// Invites a member, and accepts the invitation twice. Returns their key.
@@ -45,10 +63,11 @@ impl Client {
         let Response::Done(created) = self.send(&format!("{name}'s invitation"), &invitation.into()).await else {
             return None;
         };
-        let key = KeyId::from_event(created.index);
-        for holder in [name.to_owned(), format!("{name}'s impostor")] {
-            self.send_as(key, &holder, &InvitationAccepted { key, digest: Digest::of(holder.as_bytes()) }.into()).await;
-        }
+        let key = KeyId::from_event(created);
+        let digest = forge_api::key::digest(&secret_of(key));
+        self.send_as(key, name, &InvitationAccepted { key, digest }.into()).await;
+        let impostor = format!("{name}'s impostor");
+        self.send_as(key, &impostor, &InvitationAccepted { key, digest: Digest::of(impostor.as_bytes()) }.into()).await;
         Some(key)
     }
 }

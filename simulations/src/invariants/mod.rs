@@ -46,6 +46,7 @@ mod pauses_are_corroborated;
 mod pay_within_cpu_time;
 mod preemptions_are_bounded;
 mod projection_matches_log;
+mod quota_holds_work_back;
 mod quota_matches_blobs;
 mod replicas_agree;
 mod resources_within_capacity;
@@ -93,6 +94,8 @@ pub enum Observation<'a> {
     ReadBack { node: u64, job: JobId, applied: EventIndex, found: bool },
     /// A client downloaded a job's output.
     Downloaded { digest: Digest, bytes: &'a [u8] },
+    /// The holder of this key downloaded a colleague's private upload.
+    PrivateBlobRead(forge_event::KeyId),
     /// A client read a range of an acknowledged file from a node, and got these bytes or a final error.
     FileRead { node: u64, digest: Digest, expected: &'a [u8], read: Result<&'a [u8], String> },
     /// A node's state and its projection of retired jobs. If it `is_final`, no node is ahead of this one.
@@ -185,6 +188,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(gpus_not_overcommitted::GpusNotOvercommitted::default()),
         Box::new(resources_within_capacity::ResourcesWithinCapacity::default()),
         Box::new(long_shards_run_once::LongShardsRunOnce::default()),
+        Box::new(quota_holds_work_back::QuotaHoldsWorkBack::default()),
         Box::new(quota_matches_blobs::QuotaMatchesBlobs::default()),
         Box::new(unfinished_jobs_keep_their_blobs::UnfinishedJobsKeepTheirBlobs::default()),
         Box::new(files_match_blobs::FilesMatchBlobs::default()),

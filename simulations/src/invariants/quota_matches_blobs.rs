@@ -1,15 +1,14 @@
-//! The project has exactly the blobs that something holds, it is charged for their sum, and that is within its quota.
+//! The project has exactly the blobs that something holds, and it is charged for their sum.
 
 use super::{Invariant, Observation, ensure};
 use crate::holds::Holds;
-use forge_event::{Digest, Event};
+use forge_event::Digest;
 use forge_projections::genesis::PROJECT;
 use std::collections::BTreeMap;
 
 #[derive(Default)]
 pub struct QuotaMatchesBlobs {
     holds: Holds,
-    count_max: Option<u64>,
 }
 
 impl Invariant for QuotaMatchesBlobs {
@@ -21,9 +20,6 @@ impl Invariant for QuotaMatchesBlobs {
         let Observation::Committed { batch, world, .. } = observation else { return Ok(()) };
         for (index, event) in batch.batch.events() {
             self.holds.apply(index, event);
-            if let Event::QuotaSet(e) = event {
-                self.count_max = e.quota.blob_count;
-            }
         }
         let held = self.holds.sizes();
         let blobs = world.tenants.blobs();
@@ -38,7 +34,6 @@ impl Invariant for QuotaMatchesBlobs {
             format!("the project is charged for {usage:?}, but has {} blobs of {} bytes", expected.0, expected.1)
         })?;
         let of_users: u64 = blobs.bytes_by_user(PROJECT).map(|(_, bytes)| bytes).sum();
-        ensure(of_users == usage.bytes, || format!("the users have {of_users} bytes, but the project has {usage:?}"))?;
-        ensure(self.count_max.is_none_or(|max| usage.count <= max), || format!("{usage:?} exceeds the quota"))
+        ensure(of_users == usage.bytes, || format!("the users have {of_users} bytes, but the project has {usage:?}"))
     }
 }

@@ -1,4 +1,5 @@
 //! A member changes nobody else's job and no user, an invitation works once, and a removed user does nothing further.
+//! Nobody reads a colleague's private upload.
 
 use super::{Invariant, Observation, ensure};
 use forge_event::{Event, EventIndex, JobId, KeyId, Role, UserId, UserRole};
@@ -52,6 +53,9 @@ impl Invariant for UsersKeepToTheirOwn {
     }
 
     fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
+        if let Observation::PrivateBlobRead(key) = observation {
+            return Err(format!("{key} has read a colleague's private upload"));
+        }
         let Observation::Committed { batch, .. } = observation else { return Ok(()) };
         // A batch's facts precede its decisions, so a fact's position among the events is also its index in `facts`.
         for (position, (index, event)) in batch.batch.events().enumerate() {

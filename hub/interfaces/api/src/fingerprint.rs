@@ -1,6 +1,6 @@
 //! Request fingerprints, which distinguish a retry from a different request with the same `Idempotency-Key`.
 
-use forge_event::Digest;
+use forge_event::{Digest, UserId};
 use serde_json::Value;
 
 /// Maximum length of an `Idempotency-Key`.
@@ -22,13 +22,16 @@ pub fn request(method: &str, path: &str, project: &str, body: &Value) -> Digest 
     Digest(*hasher.finalize().as_bytes())
 }
 
-/// Returns the digest under which the log stores an `Idempotency-Key`.
+/// Returns the digest under which the log stores a user's `Idempotency-Key`. Two users may pick the same key.
 ///
 /// # Errors
 /// If the key is empty, longer than [`IDEMPOTENCY_KEY_BYTES_MAX`] or not visible ASCII.
-pub fn idempotency(key: &[u8]) -> Result<Digest, &'static str> {
+pub fn idempotency(key: &[u8], user: UserId) -> Result<Digest, &'static str> {
     let is_valid = (1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&key.len()) && key.iter().all(u8::is_ascii_graphic);
-    if is_valid { Ok(Digest::of(key)) } else { Err("must be 1 to 255 visible ASCII characters") }
+    if !is_valid {
+        return Err("must be 1 to 255 visible ASCII characters");
+    }
+    Ok(Digest::of(&[&Digest::of(key).0[..], &user.0.to_le_bytes()].concat()))
 }
 
 #[cfg(test)]
@@ -48,9 +51,9 @@ mod tests {
 
     #[test]
     fn key_must_be_visible_ascii() {
-        assert!(idempotency(b"01JD-x").is_ok());
+        assert!(idempotency(b"01JD-x", UserId(1)).is_ok());
         for key in [&b""[..], b"a b", b"\xff", &[b'a'; 256]] {
-            assert!(idempotency(key).is_err());
+            assert!(idempotency(key, UserId(1)).is_err());
         }
     }
 }

@@ -45,9 +45,11 @@ use axum::Router;
 use axum::http::{Extensions, HeaderMap, StatusCode, Version};
 use connections::Connections;
 use futures::future::BoxFuture;
+use query::Operations;
 use state::RestState;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
+use std::sync::LazyLock;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tower_http::compression::CompressionLayer;
@@ -90,11 +92,8 @@ pub fn serve(
     limits: RestLimits,
     shutdown: CancellationToken,
 ) -> BoxFuture<'static, Result<(), ServeError>> {
-    let (routes, description) = routes::routes().split_for_parts();
-    let description = routes::docs::description(&description);
     let is_plain = !services.serves_tls;
-    let state = RestState::new(services, limits, shutdown.clone(), &description);
-    Box::pin(serve_router(router(routes, state), listener, tls, is_plain, limits, shutdown))
+    Box::pin(serve_router(router(services, limits, shutdown.clone()), listener, tls, is_plain, limits, shutdown))
 }
 
 /// Serves `router` on `listener`, within the connection limits, until `shutdown` is cancelled.
@@ -132,8 +131,16 @@ async fn serve_router(
     served.map_err(io_error)
 }
 
-/// Combines the API, the agents' tunnel and the dashboard behind the middleware and compression.
-fn router(routes: Router<RestState>, state: RestState) -> Router {
+/// Combines the API, the agents' tunnel and the dashboard behind the middleware and compression. The simulator calls
+/// the result without a socket.
+pub fn router(services: Services, limits: RestLimits, shutdown: CancellationToken) -> Router {
+    // Describing the API is slow, and a simulation starts many nodes.
+    static API: LazyLock<(Router<RestState>, Operations)> = LazyLock::new(|| {
+        let (routes, description) = routes::routes().split_for_parts();
+        (routes, Operations::of(&routes::docs::description(&description)))
+    });
+    let (routes, operations) = &*API;
+    let state = RestState::new(services, limits, shutdown, operations);
     let may_compress = |_: StatusCode, _: Version, headers: &HeaderMap, extensions: &Extensions| {
         // Compress only for authenticated callers. Blobs, which have a `repr-digest`, are sent as they are, so that
         // their length, ranges and digest apply.
@@ -144,7 +151,7 @@ fn router(routes: Router<RestState>, state: RestState) -> Router {
         .and(NotForContentType::SSE)
         .and(NotForContentType::const_new("application/octet-stream"));
 
-    let api = routes.merge(routes::docs::serve_description());
+    let api = routes.clone().merge(routes::docs::serve_description());
     let api = api.route(forge_protocol::TUNNEL_PATH, axum::routing::get(tunnel::open)).with_state(state.clone());
     api.clone()
         .merge(forge_dashboard::routes(dashboard_node(api, &state)))

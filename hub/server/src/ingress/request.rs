@@ -405,11 +405,9 @@ impl ApiRequest {
 
     /// Returns the digest of the request's Idempotency-Key and its user, or `None` if it has no such key.
     fn idempotency(&self) -> Result<Option<Digest>, Problem> {
-        let digest = self.headers.get("idempotency-key").map(|key| fingerprint::idempotency(key.as_bytes()));
-        let digest = digest.transpose().map_err(|error| Problem::bad_parameter("Idempotency-Key", error))?;
-        // Scope the Idempotency-Key to the user, so that two users who pick the same one do not collide.
-        let user = self.user.unwrap_or_default().0.to_le_bytes();
-        Ok(digest.map(|digest| Digest::of(&[&digest.0[..], &user].concat())))
+        let user = self.user.unwrap_or_default();
+        let digest = self.headers.get("idempotency-key").map(|key| fingerprint::idempotency(key.as_bytes(), user));
+        digest.transpose().map_err(|error| Problem::bad_parameter("Idempotency-Key", error))
     }
 
     /// Commits an event on behalf of this request and waits for this node to apply it.

@@ -19,7 +19,6 @@ use crate::telemetry::metrics::Metrics;
 use axum::http::Method;
 use forge_dashboard::LoginLinks;
 use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
-use serde_json::Value;
 use std::num::NonZeroU32;
 use std::ops::Deref;
 use std::path::PathBuf;
@@ -97,7 +96,7 @@ pub struct Shared {
     pub uploads: UploadQueues,
     pub task_access: AccessCache,
     pub rate_limits: RateLimits,
-    pub operations: Operations,
+    pub operations: &'static Operations,
     /// Rate-limits audit lines for unauthenticated requests.
     pub unauthenticated_audit: DefaultDirectRateLimiter,
 }
@@ -119,8 +118,13 @@ impl Deref for RestState {
 }
 
 impl RestState {
-    /// Creates the state of a REST server. `description` is its OpenAPI document.
-    pub fn new(services: Services, limits: RestLimits, shutdown: CancellationToken, description: &Value) -> RestState {
+    /// Creates the state of a REST server.
+    pub fn new(
+        services: Services,
+        limits: RestLimits,
+        shutdown: CancellationToken,
+        operations: &'static Operations,
+    ) -> RestState {
         RestState(Arc::new(Shared {
             services,
             shutdown,
@@ -132,7 +136,7 @@ impl RestState {
             uploads: UploadQueues::default(),
             task_access: AccessCache::default(),
             rate_limits: RateLimits::new(limits),
-            operations: Operations::of(description),
+            operations,
             unauthenticated_audit: RateLimiter::direct(Quota::per_second(UNAUTHENTICATED_AUDIT_MAX)),
         }))
     }

@@ -1,0 +1,54 @@
+//! While the blob quota is used up, no client's upload is accepted and no work starts that writes files. Jobs never store
+//! more than twice the quota, and none fails for it.
+
+use super::{Invariant, Observation, ensure};
+use crate::holds::Holds;
+use forge_event::{Event, FailureCode, JobId};
+use std::collections::BTreeSet;
+
+#[derive(Default)]
+pub struct QuotaHoldsWorkBack {
+    holds: Holds,
+    count_max: Option<u64>,
+    with_files: BTreeSet<JobId>,
+}
+
+impl QuotaHoldsWorkBack {
+    fn is_full(&self, factor: u64) -> bool {
+        self.count_max.is_some_and(|max| self.holds.sizes().len() as u64 >= factor * max)
+    }
+
+    fn allows(&self, event: &Event) -> bool {
+        match event {
+            Event::BlobRecorded(e) => {
+                let factor = if e.job.is_some() { 2 } else { 1 };
+                !self.is_full(factor) || self.holds.sizes().contains_key(&e.digest)
+            }
+            Event::ShardAssigned(e) if e.role.is_work() && self.with_files.contains(&e.job) => !self.is_full(1),
+            Event::JobFailed(e) => e.failure.code() != FailureCode::BlobQuotaExceeded,
+            _ => true,
+        }
+    }
+}
+
+impl Invariant for QuotaHoldsWorkBack {
+    fn name(&self) -> &'static str {
+        "quota_holds_work_back"
+    }
+
+    fn observe(&mut self, observation: &Observation<'_>) -> Result<(), String> {
+        let Observation::Committed { batch, .. } = observation else { return Ok(()) };
+        for (index, event) in batch.batch.events() {
+            ensure(self.allows(event), || format!("with a quota of {:?}, event {index} is {event:?}", self.count_max))?;
+            self.holds.apply(index, event);
+            match event {
+                Event::QuotaSet(e) => self.count_max = e.quota.blob_count,
+                Event::JobSubmitted(e) if forge_adapters::has_tasks(&e.kind) || !e.inputs.is_empty() => {
+                    self.with_files.insert(JobId::from_event(index));
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+}
