@@ -69,6 +69,9 @@ pub struct Lost {
     pub index: EventIndex,
     /// When the session ended, on the lease clock, which stops during the hub's outages.
     pub since: Deadline,
+    /// Whether the agent had neither left nor announced its end.
+    #[serde(default)]
+    pub is_unannounced: bool,
 }
 
 /// An enrolled agent.
@@ -354,7 +357,8 @@ impl Agents {
             Event::AgentJoined(e) => {
                 self.end_session(e.agent);
                 self.end_loss(e.agent);
-                self.losses.note_connection(now);
+                let lost = self[e.agent].lost;
+                self.losses.note_connection(lost, now);
                 let agent = self.agent_mut(e.agent);
                 agent.epoch = e.epoch;
                 let draining = agent.drain.is_some();

@@ -16,7 +16,7 @@ pub struct ClockRead {
     pub node: NodeId,
 }
 
-/// The hub has lost most of its agents at once, which is probably its own fault. No lease expires until
+/// The hub has lost all of its agents at once, which is probably its own fault. No lease expires until
 /// `LeasesResumed`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct LeasesPaused {

@@ -134,6 +134,9 @@ pub fn of_task(abandonment: &Abandonment) -> String {
     match abandonment {
         Abandonment::Reported(reported) if reported.text.trim().is_empty() => "the agent could not run it".into(),
         Abandonment::Reported(reported) => quote("", reported),
+        Abandonment::Lost { attempt, reason: RequeueReason::Revoked } => {
+            format!("one agent after another vanished while running it, the last during attempt {attempt}")
+        }
         Abandonment::Lost { attempt, reason } => format!("no result after attempt {attempt} ({reason})"),
         Abandonment::Crashed => format!("it {CRASHED}"),
     }

@@ -119,7 +119,7 @@ named! {
         BehindOtherJobs = "behind_other_jobs",
         /// The hub's disk is full or failing, or its object store is unavailable.
         WaitingForStorage = "waiting_for_storage",
-        /// The hub has lost touch with most of its agents, which keep their work while it waits for them.
+        /// The hub has lost touch with all of its agents, which keep their work while it waits for them.
         WaitingForAgents = "waiting_for_agents",
         /// The job is paused.
         Paused = "paused",

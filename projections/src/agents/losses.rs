@@ -1,6 +1,6 @@
-//! Distinguishes the loss of most agents at once, which is probably the hub's fault, from individual failures.
+//! Distinguishes the loss of all agents at once, which is probably the hub's fault, from individual failures.
 //!
-//! Source: the node lifecycle controller of Kubernetes, which stops evicting pods while most nodes are unreachable.
+//! Source: the node lifecycle controller of Kubernetes, which stops evicting pods while all nodes are unreachable.
 
 use super::Lost;
 use crate::cluster::{Deadline, Now};
@@ -13,13 +13,11 @@ use serde::{Deserialize, Serialize};
 const WINDOW_MS: u64 = 10_000;
 /// How long the pause of all leases lasts after an agent has connected, which shows that the hub can be reached.
 const RETURN_TIME: DurationMs = DurationMs(15_000);
-/// How long the pause of all leases lasts at most while some agents stay connected, and could take over.
-const PARTIAL_PAUSE_MAX: DurationMs = DurationMs(300_000);
+/// The most that is added to [`RETURN_TIME`]. Otherwise a provider could keep leases paused by reconnecting many agents
+/// slowly.
+const EXTENSION_MAX: DurationMs = DurationMs(600_000);
 /// How long the pause of all leases lasts at most while no agent is connected.
 const PAUSE_MAX: DurationMs = DurationMs(7 * 86_400_000);
-/// While some agents stay connected, leases run for this long between two pauses. Otherwise a provider with many agents
-/// could keep them paused.
-const COOLDOWN_MS: u64 = 30_000;
 
 /// A pause of the lease clock.
 #[derive(Clone, Copy, Serialize, Deserialize, Debug)]
@@ -27,6 +25,9 @@ struct Pause {
     started: Now,
     /// When an agent first connected during the pause.
     first_return: Option<Now>,
+    /// For how long since `first_return` the hub may have kept agents waiting: it was admitting others, or had no leader.
+    #[serde(default)]
+    extension: DurationMs,
 }
 
 /// The agents that were lost a moment ago on the lease clock, and have not returned.
@@ -36,10 +37,9 @@ pub struct Losses {
     recent: CowMap<(EventIndex, AgentId), (Deadline, bool)>,
     missing_count: u64,
     pause: Option<Pause>,
-    cooldown_until: Deadline,
 }
 
-impl_root!(Losses { recent; missing_count, pause, cooldown_until });
+impl_root!(Losses { recent; missing_count, pause });
 
 impl Losses {
     /// Returns how many of the recently lost agents had work.
@@ -62,27 +62,20 @@ impl Losses {
         self.recent.last().map(|((index, _), _)| *index)
     }
 
-    /// Returns the recently lost agents.
-    pub(crate) fn agents(&self) -> impl Iterator<Item = AgentId> {
-        self.recent.keys().map(|(_, agent)| *agent)
-    }
-
-    /// Returns whether leases may have to be paused, because most agents have just been lost and some of them had work.
+    /// Returns whether leases have to be paused, because the last agents have just been lost and some of them had work.
     pub(crate) fn calls_for_pause(&self, connected_count: u64, now: Deadline) -> bool {
+        let is_unreachable = connected_count == 0;
         let is_last_loss_recent = self.recent.last().is_some_and(|(_, (since, _))| now.0 < since.0 + WINDOW_MS);
-        let is_allowed = connected_count == 0 || now >= self.cooldown_until;
-        let are_most_lost = self.recent.len() > connected_count;
-        self.pause.is_none() && is_last_loss_recent && is_allowed && self.missing_count > 0 && are_most_lost
+        self.pause.is_none() && is_unreachable && is_last_loss_recent && self.missing_count > 0
     }
 
-    /// Returns when the pause of all leases ends, if the loss of most agents at once has started one.
-    pub(crate) fn pause_end(&self, connected_count: u64) -> Option<Elapsed> {
-        let Pause { started, first_return } = self.pause?;
+    /// Returns when the pause of all leases ends, if there is one.
+    pub(crate) fn pause_end(&self) -> Option<Elapsed> {
+        let Pause { started, first_return, extension } = self.pause?;
         Some(match first_return {
             // No agent is missing any more, so the pause is already over.
             _ if self.missing_count == 0 => started.elapsed,
-            Some(first_return) => first_return.elapsed.after(RETURN_TIME),
-            None if connected_count > 0 => started.elapsed.after(PARTIAL_PAUSE_MAX),
+            Some(first_return) => first_return.elapsed.after(extension.min(EXTENSION_MAX)).after(RETURN_TIME),
             None => started.elapsed.after(PAUSE_MAX),
         })
     }
@@ -102,14 +95,35 @@ impl Losses {
         }
     }
 
-    pub(super) fn note_connection(&mut self, now: Now) {
+    /// Notes that an agent has connected, whose last session ended with `lost`.
+    ///
+    /// A hub admits a fleet only gradually, so each agent that returns from the outage restarts the time for the others.
+    pub(super) fn note_connection(&mut self, lost: Option<Lost>, now: Now) {
+        let Some(pause) = &mut self.pause else { return };
+        let first_return = *pause.first_return.get_or_insert(now);
+        if lost.is_some_and(|lost| lost.index < first_return.index) {
+            pause.extension = now.elapsed.since(first_return.elapsed);
+        }
+    }
+
+    /// Gives the agents that have yet to return the time in which the cluster had no leader to admit them.
+    pub(crate) fn skip_outage(&mut self, outage: DurationMs) {
+        if let Some(pause) = &mut self.pause
+            && pause.first_return.is_some()
+        {
+            pause.extension.0 += outage.0;
+        }
+    }
+
+    /// Notes that agents have been connected throughout an imported pause.
+    pub(crate) fn note_reachable(&mut self) {
         if let Some(pause) = &mut self.pause {
-            pause.first_return.get_or_insert(now);
+            pause.first_return.get_or_insert(pause.started);
         }
     }
 
     pub(crate) fn pause(&mut self, now: Now) {
-        self.pause = Some(Pause { started: now, first_return: None });
+        self.pause = Some(Pause { started: now, first_return: None, extension: DurationMs(0) });
     }
 
     /// Ends the pause of the lease clock, and stops waiting for the agents that were lost before the hub was reachable
@@ -118,7 +132,6 @@ impl Losses {
         let pause = self.pause.take().expect("only paused leases are resumed");
         let reachable_since = pause.first_return.unwrap_or(now).index;
         self.remove_while(|lost_by, _| lost_by < reachable_since);
-        self.cooldown_until = Deadline(now.lease.0 + COOLDOWN_MS);
     }
 
     /// Removes losses, oldest first, while `is_old` holds for their event and time.

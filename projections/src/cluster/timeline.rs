@@ -94,6 +94,11 @@ impl Timeline {
         self.now = now;
     }
 
+    /// Returns the time between the last finished batch and the current one.
+    pub(crate) fn since_last_batch(&self) -> DurationMs {
+        self.now.elapsed.since(self.recorded)
+    }
+
     pub(crate) fn end_batch(&mut self) {
         self.recorded = self.now.elapsed;
     }

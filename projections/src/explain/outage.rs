@@ -19,9 +19,9 @@ impl Explainer<'_> {
         Some(Outage { reason: Reason::WaitingForStorage, since: outage.started, text: outage.fault.describe() })
     }
 
-    /// Returns an outage while leases are paused because the hub has lost contact with most agents.
+    /// Returns an outage while leases are paused because the hub has lost contact with all agents.
     pub fn network_outage(&self) -> Option<Outage> {
-        let text = "The hub has lost touch with most agents; they keep their work while it waits for them to return";
+        let text = "The hub has lost touch with its agents; they keep their work while it waits for them to return";
         Some(Outage { reason: Reason::WaitingForAgents, since: self.agents.losses().paused_by()?, text })
     }
 

@@ -6,11 +6,12 @@
 
 use super::decide::Decider;
 use crate::agents::{Kept, Lost};
+use crate::scheduler::Grace;
 use crate::world::World;
 use alloc::vec::Vec;
 use forge_event::{
-    AgentEnrolled, AgentForgotten, AgentId, CreditPosted, DurationMs, Elapsed, EnrolmentForgotten, EventIndex, JobId,
-    NodeId, PostReason, Timestamp,
+    AgentEnrolled, AgentForgotten, AgentId, AgentLost, CreditPosted, DurationMs, Elapsed, EnrolmentForgotten,
+    EventIndex, JobId, LostReason, NodeId, PostReason, Timestamp,
 };
 
 /// How long an ephemeral agent may stay offline.
@@ -42,15 +43,27 @@ pub(super) fn availability_changed(world: &mut World, id: AgentId) {
     restart_absence(world, id);
 }
 
-/// Ends an agent's session. If it `may_return`, it keeps its leases for a grace period.
-pub(super) fn disconnect(world: &mut World, id: AgentId, may_return: bool) {
-    let lost = Lost { index: world.batch.index, since: world.now().lease };
+/// Ends a session whose connection has closed or broken.
+pub(super) fn lost(world: &mut World, e: &AgentLost) {
+    let grace = if e.reason == LostReason::Left {
+        Grace::None
+    } else if world.agents[e.agent].session.is_some_and(|session| session.is_shutting_down) {
+        Grace::Short
+    } else {
+        Grace::Full
+    };
+    disconnect(world, e.agent, grace);
+}
+
+/// Ends an agent's session.
+pub(super) fn disconnect(world: &mut World, id: AgentId, grace: Grace) {
+    let lost = Lost { index: world.batch.index, since: world.now().lease, is_unannounced: grace == Grace::Full };
     world.agents.disconnect(id, lost);
-    if may_return {
+    if grace != Grace::None {
         let has_work = has_work(world, id);
         world.agents.losses_mut().add(id, lost, has_work);
     }
-    world.scheduler.disconnect(id, may_return, &world.cluster, world.at);
+    world.scheduler.disconnect(id, grace, &world.cluster, world.at);
     restart_absence(world, id);
 }
 
@@ -61,8 +74,7 @@ fn has_work(world: &World, id: AgentId) -> bool {
 
 pub(super) fn disconnect_all(world: &mut World, node: NodeId) {
     for id in world.agents.connected_to(node).collect::<Vec<_>>() {
-        let may_return = true;
-        disconnect(world, id, may_return);
+        disconnect(world, id, Grace::Full);
     }
 }
 

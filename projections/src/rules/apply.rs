@@ -5,8 +5,8 @@ use super::{agents, jobs, metering, payments, pools, results, scheduling, tasks}
 use crate::adapter::Adapters;
 use crate::world::{World, job_of};
 use forge_event::{
-    AgentStopping, AgentUndrained, Event, LostReason, MachineEnded, MachineRequested, NodeLost, NodeRemoved,
-    PoolDeferred, PoolForgotten, PoolLost, RequestOrigin, RequeueReason,
+    AgentStopping, AgentUndrained, Event, MachineEnded, MachineRequested, NodeLost, NodeRemoved, PoolDeferred,
+    PoolForgotten, PoolLost, RequestOrigin, RequeueReason,
 };
 
 /// Applies one event to the subsystems that it concerns, and then refreshes what depends on its job.
@@ -20,10 +20,11 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::NodeInvited(_) | Event::NodeAdmitted(_) | Event::NodeMoved(_) | Event::SegmentArchived(_) => {
             world.cluster.apply(event, now);
         }
-        Event::LogPruned(_) | Event::LeaderStarted(_) | Event::LeaderResumed(_) | Event::ClockRead(_) => {
+        Event::LeaderStarted(_) | Event::LeaderResumed(_) => {
+            world.agents.losses_mut().skip_outage(world.cluster.timeline().since_last_batch());
             world.cluster.apply(event, now);
         }
-        Event::UpgradeStarted(_) => world.cluster.apply(event, now),
+        Event::LogPruned(_) | Event::ClockRead(_) | Event::UpgradeStarted(_) => world.cluster.apply(event, now),
         Event::ClusterUpgraded(_) => super::upgrades::cancel_rechecks(world),
         Event::LeasesPaused(_) => super::outages::paused(world),
         Event::LeasesResumed(_) => super::outages::resumed(world),
@@ -91,6 +92,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             pools::agent_joined(world, e);
             trust::joined(world, e.agent);
             scheduling::crashes::reported(world, e);
+            scheduling::crashes::survived(world, e);
             world.scheduler.withdraw_unconsented(e.agent, &world.jobs, now.index);
             world.cluster.mark_reachable(e.node);
         }
@@ -105,7 +107,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         }
         Event::AgentRejected(_) => world.agents.apply(event, now),
         Event::AgentForgotten(e) => agents::forgotten(world, e.agent),
-        Event::AgentLost(e) => agents::disconnect(world, e.agent, e.reason != LostReason::Left),
+        Event::AgentLost(e) => agents::lost(world, e),
         Event::AgentsObserved(e) => e.agents.iter().for_each(|seen| world.scheduler.workers_mut().observe(seen)),
 
         Event::PoolPolled(e) => world.agents.pools_mut().record_poll(e, now),

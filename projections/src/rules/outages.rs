@@ -3,14 +3,12 @@
 //! | Trouble | Recorded by | Consequence |
 //! |---|---|---|
 //! | no leader, or a stalled one | `leader.started`, `leader.resumed` | the lease clock skips the outage |
-//! | most agents lost at once | `leases.paused` | the lease clock stops until they have had time to return |
+//! | no agent can reach the hub | `leases.paused` | the lease clock stops until they have had time to return |
 //! | storage full or away | `storage.changed` | agents that keep reporting keep their leases, beyond any allowance |
 
 use super::decide::Decider;
-use crate::agents::Agents;
 use crate::scheduler::Grant;
 use crate::world::World;
-use alloc::collections::BTreeMap;
 use forge_event::{DurationMs, LeasesPaused, LeasesResumed, StorageChanged, Timestamp};
 
 /// How long agents take after an outage to reconnect, to resume their transfers and to report on their attempts.
@@ -22,31 +20,14 @@ pub(super) fn pause_or_resume(d: &mut Decider<'_>) {
         d.emit(LeasesResumed { missing: d.world.agents.losses().missing_count() });
     }
     let agents = &d.world.agents;
-    if d.world.scheduler.has_jobs()
-        && agents.losses().calls_for_pause(agents.connected_count(), d.world.now().lease)
-        && is_loss_corroborated(agents)
-    {
+    if d.world.scheduler.has_jobs() && agents.losses().calls_for_pause(agents.connected_count(), d.world.now().lease) {
         d.emit(LeasesPaused { missing: agents.losses().missing_count() });
     }
 }
 
-/// Returns whether at least half of the agents are lost even without the provider that has lost the most, who may have
-/// disconnected its own on purpose. This always holds if no other provider is connected.
-fn is_loss_corroborated(agents: &Agents) -> bool {
-    let mut lost_counts = BTreeMap::new();
-    for agent in agents.losses().agents().filter_map(|id| agents.get(id)) {
-        *lost_counts.entry(agent.provider).or_insert(0_usize) += 1;
-    }
-    let Some((&suspect, _)) = lost_counts.iter().max_by_key(|(_, count)| **count) else { return false };
-    lost_counts.remove(&suspect);
-    let others_lost: usize = lost_counts.values().sum();
-    let others_connected = agents.connected().filter(|id| agents[*id].provider != suspect).count();
-    others_lost >= others_connected
-}
-
 /// Returns when paused leases resume.
 pub(super) fn pause_end(world: &World) -> Option<Timestamp> {
-    let end = world.agents.losses().pause_end(world.agents.connected_count())?;
+    let end = world.agents.losses().pause_end()?;
     Some(if world.scheduler.has_jobs() { world.clocks().date_of(end) } else { world.at })
 }
 

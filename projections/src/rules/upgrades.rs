@@ -46,6 +46,10 @@ impl World {
 /// auditor runs this separately, so it must depend on nothing but the state.
 fn migrate(world: &mut World) {
     world.cluster.versions_mut().advance(EventIndex(world.head.events), world.at);
+    // Format 2 also pauses leases while some agents are connected. Such a pause must not wait for another to connect.
+    if world.agents.connected_count() > 0 {
+        world.agents.losses_mut().note_reachable();
+    }
 }
 
 /// Checks that an upgrade may start: none is under way, every unfinished job can continue, and the format is the next

@@ -16,6 +16,10 @@ const BACKOFF_MS_MAX: u64 = 30_000;
 /// A checkpoint that saves this much work restarts the count of preemptions. The time limit bounds how often that
 /// happens.
 const PROGRESS_MIN: DurationMs = DurationMs(60_000);
+/// A task runs alone once this many agents in a row have vanished with it, so that its neighbours do not share its fate.
+const VANISHED_SUSPECT_MIN: u16 = 7;
+/// A task is abandoned once this many agents in a row have vanished with it.
+const VANISHED_MAX: u16 = 10;
 
 /// The summary of a shard's ended attempts. The attempts themselves are kept on disk.
 #[derive(Clone, Serialize, Deserialize, Debug)]
@@ -55,6 +59,9 @@ pub struct Setbacks {
     pub(crate) lost: Vec<(AgentId, AttemptNumber)>,
     /// The number of attempts that ran out of time. Each one doubles the allowance of the next.
     pub overruns: u32,
+    /// The number of agents in a row that have vanished with a task unannounced, and have not returned with it.
+    #[serde(default)]
+    pub(crate) vanished_count: u16,
 }
 
 /// The blob from which a task's next attempt resumes.
@@ -79,7 +86,7 @@ pub(super) static EMPTY: History = History {
     preferred_agent: None,
     suspect: None,
     has_seen_crash: false,
-    setbacks: Setbacks { failed_by: Vec::new(), crashed: Vec::new(), lost: Vec::new(), overruns: 0 },
+    setbacks: Setbacks { failed_by: Vec::new(), crashed: Vec::new(), lost: Vec::new(), overruns: 0, vanished_count: 0 },
 };
 
 impl History {
@@ -166,7 +173,12 @@ impl History {
 impl Setbacks {
     /// Returns whether the shard may have crashed an agent, and therefore runs alone.
     pub fn is_suspect(&self) -> bool {
-        !self.crashed.is_empty()
+        !self.crashed.is_empty() || self.vanished_count >= VANISHED_SUSPECT_MIN
+    }
+
+    /// Returns whether too many agents have vanished with a task for that to be chance.
+    pub(crate) fn have_too_many_vanished(&self) -> bool {
+        self.vanished_count >= VANISHED_MAX
     }
 
     /// Returns the agents that may be stalling the shard: those that failed it if it has ever run out of time, and

@@ -45,6 +45,7 @@ pub(crate) use queue::{Part, Passed, Place, Room, Shape};
 pub(crate) use shards::Position;
 pub use shards::{JobWork, Race, Rerun, ShardState, Wait};
 pub use terms::GRACE_MIN;
+pub(crate) use terms::Grace;
 pub(crate) use terms::Terms;
 pub use timing::{TimingProfile, TimingProfileKey};
 pub use untouched::Untouched;

@@ -43,6 +43,17 @@ const SPOT_CHECK_MS_MIN: u64 = 5_000;
 /// expected.
 const SPOT_CHECK_GROWTH: u64 = 4;
 
+/// How long an agent keeps its leases after its session has ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Grace {
+    /// The agent will not return.
+    None,
+    /// [`GRACE_MIN`], because the agent has announced its end, which has probably come.
+    Short,
+    /// A time that grows with the size of each shard.
+    Full,
+}
+
 /// How long a new attempt is expected to take, and how long it may take.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Terms {
@@ -89,11 +100,6 @@ impl Grant {
     /// Returns how long the agent may stay away from now on without losing this work.
     pub(crate) fn grace(&self, cluster: &Cluster, at: Timestamp) -> DurationMs {
         DurationMs((self.size(cluster, at).0 / GRACE_DIVISOR).clamp(GRACE_MIN.0, limits::GRACE_MS_MAX))
-    }
-
-    /// Cuts the term short to the grace period.
-    pub(super) fn start_grace(&mut self, cluster: &Cluster, at: Timestamp) {
-        self.deadline = self.deadline.min(cluster.deadline(at.after(self.grace(cluster, at))));
     }
 }
 
@@ -268,16 +274,17 @@ impl Scheduler {
         });
     }
 
-    /// Ends a session. If the agent `may_return`, it keeps its leases for their grace periods.
-    pub(crate) fn disconnect(&mut self, agent: AgentId, may_return: bool, cluster: &Cluster, at: Timestamp) {
+    /// Ends a session, and cuts the terms of the agent's leases short to their grace periods.
+    pub(crate) fn disconnect(&mut self, agent: AgentId, grace: Grace, cluster: &Cluster, at: Timestamp) {
         self.workers.disconnect(agent, cluster.timeline().now().elapsed);
         self.leases.retime(agent, |grant| {
-            if may_return {
-                grant.start_grace(cluster, at);
-            } else {
+            let grace_end = match grace {
                 // A deadline of zero has already passed, so the leases end at once.
-                grant.deadline = Deadline::default();
-            }
+                Grace::None => Deadline::default(),
+                Grace::Short => cluster.deadline(at.after(GRACE_MIN)),
+                Grace::Full => cluster.deadline(at.after(grant.grace(cluster, at))),
+            };
+            grant.deadline = grant.deadline.min(grace_end);
         });
     }
 }

@@ -4,10 +4,11 @@
 use crate::harness::Hub;
 use crate::harness::cluster::Cluster;
 use forge_event::{
-    AgentId, AgentLost, AttemptStatus, AttemptsObserved, BlobRecorded, BlobsClaimed, ClockRead, Digest, DurationMs,
-    Fact, JobCancelRequested, JobChange, JobDeleted, JobId, JobLimit, JobSubmitted, LeaderResumed, LostReason, NodeId,
-    Phase, ProjectRetentionSet, StorageChanged, StorageFault,
+    AgentId, AgentJoined, AgentLost, AgentStopping, AttemptStatus, AttemptsObserved, BlobRecorded, BlobsClaimed,
+    ClockRead, Digest, DurationMs, Fact, JobCancelRequested, JobChange, JobDeleted, JobId, JobLimit, JobSubmitted,
+    LeaderResumed, LostReason, NodeId, Phase, ProjectRetentionSet, StorageChanged, StorageFault,
 };
+use forge_memory_hub::facts::joined;
 use forge_projections::Rejection;
 use forge_projections::adapter::TaskVerdict;
 use forge_projections::explain::{Explainer, Reason};
@@ -94,7 +95,7 @@ fn agents_keep_their_work_through_a_day_without_a_network() {
 fn work_moves_from_agents_that_stay_silent() {
     // Each case gives how many of the three agents are lost, the seconds for which their work must stay with them, and
     // the seconds by which it must have moved. If all three are lost, a new agent connects an hour later.
-    for (lost_count, kept_s, moved_s) in [(1, 9, 10), (2, 300, 320), (3, 15, 35)] {
+    for (lost_count, kept_s, moved_s) in [(1, 9, 10), (2, 9, 10), (3, 15, 35)] {
         let (mut cluster, agents, job) = Cluster::busy::<3>();
         agents[..lost_count].iter().for_each(|agent| cluster.lose(*agent));
         if lost_count == 3 {
@@ -109,19 +110,51 @@ fn work_moves_from_agents_that_stay_silent() {
 }
 
 #[test]
-fn one_provider_cannot_pause_the_leases_of_others() {
-    // One provider loses all of its five agents, and another loses some of its three.
-    for (others_lost, is_paused) in [(0, false), (1, false), (2, true), (3, true)] {
-        let (mut cluster, own, job) = Cluster::busy::<5>();
-        cluster.provider = cluster.hub.provider();
-        let others = [(); 3].map(|()| cluster.agent(1, 4));
-        for agent in others[..others_lost].iter().chain(&own) {
-            cluster.lose(*agent);
+fn agents_have_time_to_return_while_the_hub_admits_others_or_has_no_leader() {
+    let (mut cluster, agents, job) = Cluster::busy::<7>();
+    agents.into_iter().for_each(|agent| cluster.lose(agent));
+    for agent in &agents[1..] {
+        cluster.rejoin(*agent);
+        cluster.hub.now.0 += 45_000;
+        cluster.commit(LeaderResumed { node: NODE });
+        cluster.run(14);
+    }
+    assert_eq!(cluster.failed_attempts(job), 0);
+    // An agent that has returned once cannot prolong the pause.
+    for _ in 0..5 {
+        cluster.lose(agents[1]);
+        cluster.rejoin(agents[1]);
+        cluster.run(5);
+    }
+    assert_eq!(cluster.failed_attempts(job), 1);
+}
+
+#[test]
+fn task_fails_if_its_machines_keep_vanishing_but_not_if_they_return_or_give_notice() {
+    for (is_announced, returns, fails) in [(false, false, true), (false, true, false), (true, false, false)] {
+        let mut cluster = Cluster::aged();
+        // This agent is too small for the task, and keeps the leases from pausing.
+        cluster.agent(1, 1);
+        let mut agent = cluster.agent(1, 4);
+        let job = cluster.job(1, 2);
+        for _ in 0..10 {
+            let held = cluster.hub.leases(agent);
+            assert_eq!(held.len(), 1);
+            if is_announced {
+                cluster.commit(AgentStopping { agent, epoch: 1 });
+            }
+            cluster.lose(agent);
+            cluster.run(10);
+            let successor = cluster.agent(1, 4);
+            if returns {
+                let capabilities = cluster.hub.leader.world.agents[agent].capabilities.clone();
+                cluster.commit(AgentJoined { node: NODE, held, ..joined(agent, 2, 1, capabilities) });
+                cluster.leave(agent);
+            }
+            agent = successor;
         }
-        cluster.run(20);
-        let paused_by = cluster.hub.leader.world.agents.losses().paused_by();
-        assert_eq!(paused_by.is_some(), is_paused, "with {others_lost} others lost");
-        assert_eq!(cluster.failed_attempts(job) == 0, is_paused, "with {others_lost} others lost");
+        let has_failed = cluster.hub.leader.world.jobs[job].ended.is_some();
+        assert_eq!(has_failed, fails, "announced: {is_announced}, returns: {returns}");
     }
 }
 

@@ -42,7 +42,7 @@ mod one_outcome_per_task;
 pub mod only_changed_tasks_run;
 mod only_unlimited_projects_overdraw;
 mod only_unstarted_tasks_move;
-mod pauses_are_corroborated;
+mod pauses_follow_outages;
 mod pay_within_cpu_time;
 mod preemptions_are_bounded;
 mod projection_matches_log;
@@ -209,7 +209,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(preemptions_are_bounded::PreemptionsAreBounded::default()),
         Box::new(bugs_are_contained::BugsAreContained::default()),
         Box::new(hub_trouble_costs_nothing::HubTroubleCostsNothing::default()),
-        Box::new(pauses_are_corroborated::PausesAreCorroborated),
+        Box::new(pauses_follow_outages::PausesFollowOutages::default()),
         Box::new(only_unlimited_projects_overdraw::OnlyUnlimitedProjectsOverdraw::default()),
         Box::new(cpu_time_is_kept::CpuTimeIsKept::default()),
         Box::new(barrier_ends_the_format::BarrierEndsTheFormat::default()),

@@ -191,7 +191,7 @@ fn details_from_fields(event: Event) -> Option<String> {
         Event::LeaderResumed(LeaderResumed { node }) => format!("Leader {node} resumed after a stall"),
         Event::ClockRead(ClockRead { node }) => format!("Leader {node} recorded the time"),
         Event::LeasesPaused(LeasesPaused { missing }) => {
-            format!("Most agents lost at once, {missing} of them with work; leases paused")
+            format!("All agents lost at once, {missing} of them with work; leases paused")
         }
         Event::LeasesResumed(LeasesResumed { missing: 0 }) => "Agents returned; leases resumed".into(),
         Event::LeasesResumed(LeasesResumed { missing }) => {

@@ -5,13 +5,15 @@ use super::router::Sessions;
 use crate::handle::Hub;
 use forge_event::{AgentId, AgentLost, Epoch, LostReason, NodeId};
 use forge_projections::{Command, World};
+use forge_protocol::limits::IDLE_TIMEOUT_MS;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
 const INTERVAL: Duration = Duration::from_secs(2);
-/// How long an agent has to notice the lost connection and reconnect.
-const RECONNECT_GRACE: Duration = Duration::from_secs(10);
+/// How long a session may have no connection. While it lasts, the hub seems reachable and leases cannot pause, so it has
+/// to end about as soon as one whose connection has fallen silent.
+const RECONNECT_GRACE: Duration = Duration::from_millis(IDLE_TIMEOUT_MS);
 /// Maximum number of sessions closed per pass.
 const REPORTED_MAX: usize = 256;
 

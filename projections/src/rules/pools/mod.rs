@@ -9,6 +9,7 @@ mod need;
 use super::decide::Decider;
 use super::provider_keys::TOKENS_MAX;
 use crate::agents::{Machine, Pool};
+use crate::scheduler::Grace;
 use crate::world::World;
 use alloc::vec::Vec;
 use forge_contract::states::EnrolmentState;
@@ -217,7 +218,6 @@ fn machine_ended(world: &mut World, e: &MachineEnded) {
         && world.agents.get(id).is_some()
     {
         world.agents.end_loss(id);
-        let may_return = false;
-        world.scheduler.disconnect(id, may_return, &world.cluster, world.at);
+        world.scheduler.disconnect(id, Grace::None, &world.cluster, world.at);
     }
 }

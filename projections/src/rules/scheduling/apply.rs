@@ -1,7 +1,7 @@
 //! How events about leases affect the subsystems.
 
 use super::assign::terms;
-use super::moves;
+use super::{crashes, moves};
 use crate::jobs::Progress;
 use crate::rules::jobs::apply::advance;
 use crate::rules::jobs::retirement;
@@ -275,4 +275,5 @@ pub fn requeued(world: &mut World, e: &ShardRequeued) {
         world.scheduler.exclusions_mut().count_failure(e.job, agent);
     }
     world.scheduler.requeue(job, e, agent, world.batch.metadata.cause, now);
+    crashes::count_if_vanished(world, e, agent);
 }

@@ -3,12 +3,15 @@
 //! An agent that restarts after a crash reports the shards that it was running. Each is then retried alone, so that a
 //! second crash can be blamed on it. That fails its job or, if it is a task, only the task, which gets one more chance
 //! first.
+//!
+//! A machine that a task has killed may report that late or never, so the agents that vanish with a task count too.
 
 use super::apply::{amend_history, end_without_result};
 use super::retry::uncorroborated;
 use crate::scheduler::LeaseEnd;
 use crate::world::World;
-use forge_event::{AgentId, AgentJoined, Failure, JobId, LeaseId, RequeueReason, Runs, ShardIndex};
+use alloc::vec::Vec;
+use forge_event::{AgentId, AgentJoined, Failure, JobId, LeaseId, RequeueReason, Runs, ShardIndex, ShardRequeued};
 
 /// Handles the crash that an agent reports when it joins. Leases that it was never granted are ignored.
 pub fn reported(world: &mut World, e: &AgentJoined) {
@@ -39,6 +42,35 @@ pub fn reported(world: &mut World, e: &AgentJoined) {
             });
         }
     }
+}
+
+/// Counts an agent against the tasks that `e` has requeued, if it has vanished with them.
+pub fn count_if_vanished(world: &mut World, e: &ShardRequeued, agent: AgentId) {
+    if e.reason == RequeueReason::Revoked
+        && world.jobs[e.job].has_tasks()
+        && world.agents[agent].lost.is_some_and(|lost| lost.is_unannounced)
+    {
+        for task in e.shards.iter() {
+            amend_history(world, e.job, task, |history| history.setbacks.vanished_count += 1);
+        }
+    }
+}
+
+/// Restarts that count for the lost tasks that an agent still has when it joins, because only its network had failed.
+pub fn survived(world: &mut World, e: &AgentJoined) {
+    for &LeaseId { job, shard, attempt } in &e.held {
+        if world.scheduler.history(job, shard).setbacks.lost.contains(&(e.agent, attempt)) {
+            world.working_on(job);
+            amend_history(world, job, shard, |history| history.setbacks.vanished_count = 0);
+        }
+    }
+}
+
+/// Returns whether a task is taken to kill its machines. As with crashes, one provider among several is no proof.
+pub fn kills_its_machines(world: &World, job: JobId, task: ShardIndex) -> bool {
+    let setbacks = &world.scheduler.history(job, task).setbacks;
+    let agents = Vec::from_iter(setbacks.lost.iter().map(|(agent, _)| *agent));
+    setbacks.have_too_many_vanished() && uncorroborated(world, job, task, &agents).is_none()
 }
 
 /// For a shard that is suspected of crashing agents, returns a test of whether an agent may retry it. An agent may if

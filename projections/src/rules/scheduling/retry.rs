@@ -2,6 +2,7 @@
 //!
 //! [`RequeueReason::ending`] says which limit an attempt counts against.
 
+use super::crashes;
 use crate::adapter::Adapter;
 use crate::demand::Demand;
 use crate::rules::decide::Decider;
@@ -76,6 +77,7 @@ fn is_exhausted(world: &World, e: &ShardRequeued, shard: ShardIndex, is_permanen
     let history = world.scheduler.history(e.job, shard);
     match e.reason.ending().limit {
         _ if e.attempt >= LAST_ATTEMPT => true,
+        _ if e.reason == RequeueReason::Revoked => crashes::kills_its_machines(world, e.job, shard),
         limit @ AttemptLimit::FullDisks => history.has_reached(limit) && is_widely_tried(world, e.job, shard),
         limit @ AttemptLimit::Attempts => {
             let count = history.count(limit);

@@ -7,7 +7,7 @@ use crate::ledger::Refund;
 use crate::rejection::{Admitted, Rejection, check_name, ensure};
 use crate::rules::agents::{disconnect, restart_absence};
 use crate::rules::decide::Decider;
-use crate::scheduler::EndedLease;
+use crate::scheduler::{EndedLease, Grace};
 use crate::verification::Reputation;
 use crate::world::World;
 use alloc::vec::Vec;
@@ -111,8 +111,7 @@ pub fn quarantined(world: &mut World, e: &AgentQuarantined, adapters: &dyn Adapt
 pub fn removed(world: &mut World, e: &AgentRemoved, adapters: &dyn Adapters) {
     set_level(world, e.agent, TrustLevel::Removed, e.reason);
     world.agents.retire_anchor(e.agent);
-    let may_return = false;
-    disconnect(world, e.agent, may_return);
+    disconnect(world, e.agent, Grace::None);
     recall::recall_everything(world, e.agent, adapters);
 }
 
