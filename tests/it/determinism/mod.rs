@@ -94,8 +94,7 @@ async fn result_is_unaffected_by_crashes() {
 #[ignore = "needs shards that compute for seconds"]
 async fn shard_resumes_from_the_checkpoint_of_a_dead_agent() {
     let mut cluster = LocalCluster::start().await;
-    // Most agents have to survive, or the hub would suspect an outage of its own and wait for the dead ones.
-    cluster.start_agents(5, 1).await;
+    cluster.start_agents(3, 1).await;
     let client = cluster.client();
     let (samples, members): (u64, u64) = if is_full() { (400_000_000, 200_000) } else { (40_000_000, 8_000) };
     let cases = [(monte_carlo_job(samples), samples), (storms(&client, members).await, members + 1)];
@@ -104,6 +103,9 @@ async fn shard_resumes_from_the_checkpoint_of_a_dead_agent() {
         let mut body = sharded(body.clone(), json!(cells));
         // With verification enabled, only checkpoints from anchors are used.
         body["verify"] = json!({"mode": "none"});
+        // This rules out speculative attempts. On a busy machine one starts before the first checkpoint, and would finish
+        // the shard without resuming it.
+        body["limits"] = json!({"max_concurrency": 1});
         jobs.push(Job::submit(&client, body).await);
     }
     let events = async |job: &Job, kind: &str| {
@@ -120,6 +122,7 @@ async fn shard_resumes_from_the_checkpoint_of_a_dead_agent() {
         let result = job.result(&client).await;
         let checkpoints = events(job, "checkpoint.received").await;
         let resumed = events(job, "shard.resumed").await;
+        assert!(!resumed.is_empty(), "the shard never resumed: {:?}", events(job, "shard.assigned").await);
         let first_attempt =
             checkpoints.iter().filter(|event| event["data"]["attempt"] == resumed[0]["data"]["attempt"]);
         let from = resumed.first().and_then(|event| event["data"]["from"].as_u64());
