@@ -165,7 +165,7 @@ impl Pool {
         } else if machine > self.declared {
             // A sound machine that was requested after the setback clears it, unless the trouble was a lack of work.
             self.setback.take_if(|setback| machine > setback.since && setback.trouble != Trouble::NoWork);
-            self.samples.add(sample, self.spec.host_count);
+            self.samples.add(sample);
         }
     }
 }

@@ -91,12 +91,25 @@ impl Explainer<'_> {
             _ => return Supply::SeveralAgents,
         }
         let pools = self.pools_for(demand).filter(|pool| self.pool_excluded_by(pool, demand, stay_min).is_none());
-        // Report the pool in the best state, preferring one that already has machines pending.
-        let headline = match pools.min_by_key(|pool| (pool.state(), pool.pending_count == 0)) {
-            Some(pool) if self.is_pool_of(pool, project) => describe_wait_for(pool),
+        let is_unlikely = |pool: &Pool| !self.is_likely_to_serve(pool, demand, stay_min);
+        // Report the pool with the best prospects, preferring one that already has machines pending.
+        let Some(pool) = pools.min_by_key(|pool| (is_unlikely(pool), pool.state(), pool.pending_count == 0)) else {
+            return Supply::Missing(self.why_no_agent(demand, stay_min));
+        };
+        // The pool keeps trying, but the user has to know that the task has outlasted its machines.
+        if is_unlikely(pool) && stay_min.0 > 0 {
+            return Supply::Missing(self.why_no_agent(demand, stay_min));
+        }
+        let headline = if !self.is_pool_of(pool, project) {
             // An unrelated provider's pool can run a built-in kind, but its name and messages are private.
-            Some(_) => "Waiting for a pool to start a machine".into(),
-            None => return Supply::Missing(self.why_no_agent(demand, stay_min)),
+            "Waiting for a pool to start a machine".into()
+        } else if is_unlikely(pool)
+            && let Some(newest) = pool.samples.iter().next()
+            && let Some(condition) = self.failed_condition(pool, newest, demand)
+        {
+            format!("{}; its last machine did not meet the condition `{condition}`", describe_wait_for(pool))
+        } else {
+            describe_wait_for(pool)
         };
         Supply::Pool(Why::new(Reason::WaitingForMachines, None, headline))
     }

@@ -11,7 +11,7 @@ use alloc::{format, vec};
 use forge_event::{Capabilities, CommandConsent, DurationMs, Elapsed, EventIndex, Gpus, PoolPolled, ProjectId, limits};
 
 impl World {
-    /// Returns the machines that a pool can be expected to start for a demand, most likely first.
+    /// Returns the machines that a pool may start for a demand, most likely first.
     pub(crate) fn samples_for<'p>(&self, pool: &'p Pool, demand: &Demand) -> Vec<Cow<'p, Sample>> {
         let is_barred =
             pool.state() == PoolState::Stopped || self.verification.trust().suspension(pool.provider).is_some();
@@ -19,7 +19,8 @@ impl World {
             return Vec::new();
         }
         let workers = self.scheduler.workers();
-        let mut samples = expected_samples(pool, demand, self.elapsed());
+        let mut samples = Vec::from_iter(pool.samples.iter().map(Cow::Borrowed));
+        samples.push(Cow::Owned(best_allowed(pool, demand, self.elapsed())));
         samples.retain(|sample| workers.would_meet(pool.provider, &sample.capabilities, sample.cpus, demand));
         samples
     }
@@ -45,11 +46,19 @@ impl World {
         if would_waste_gpus(pool, demand) {
             return Some("not reserved for GPU work".into());
         }
-        let newest_sample = expected_samples(pool, demand, self.elapsed()).swap_remove(0);
-        let failed_condition =
-            self.scheduler.workers().would_fail(pool.provider, &newest_sample.capabilities, newest_sample.cpus, demand);
+        let failed_condition = self.failed_condition(pool, &best_allowed(pool, demand, self.elapsed()), demand);
         // If the machine meets every condition, the only reason left is that its provider is suspended.
         Some(failed_condition.unwrap_or_else(|| "provider not suspended".into()))
+    }
+
+    /// Returns whether a pool's next machine is likely to run a shard, and to stay for long enough.
+    pub(crate) fn is_likely_to_serve(&self, pool: &Pool, demand: &Demand, stay_min: DurationMs) -> bool {
+        self.samples_for(pool, demand).iter().any(|sample| pool.samples.is_likely(sample) && sample.stays_for(stay_min))
+    }
+
+    /// Names the first condition of a demand that one of a pool's machines fails.
+    pub(crate) fn failed_condition(&self, pool: &Pool, sample: &Sample, demand: &Demand) -> Option<String> {
+        self.scheduler.workers().would_fail(pool.provider, &sample.capabilities, sample.cpus, demand)
     }
 
     /// Returns whether a pool's owner and a project have both agreed that its machines run the project's tasks.
@@ -100,13 +109,8 @@ fn would_waste_gpus(pool: &Pool, demand: &Demand) -> bool {
     pool.spec.gpu.is_some() && demand.required.gpu.is_none()
 }
 
-/// Returns the machines that a pool has had and, unless those tell what it has now, the best one that its settings
-/// allow for a demand.
-fn expected_samples<'p>(pool: &'p Pool, Demand { required, .. }: &Demand, now: Elapsed) -> Vec<Cow<'p, Sample>> {
-    let mut samples = Vec::from_iter(pool.samples.iter().map(Cow::Borrowed));
-    if pool.samples.are_complete(pool.spec.host_count, now) {
-        return samples;
-    }
+/// Returns the best machine for a demand that a pool's settings allow.
+fn best_allowed(pool: &Pool, Demand { required, .. }: &Demand, now: Elapsed) -> Sample {
     let spec = &pool.spec;
     let wanted = Gpus::of(required.gpu.as_deref().unwrap_or(Gpus::ANY));
     let gpu = spec.gpu.as_deref().map(Gpus::of).map(|declared| Gpus {
@@ -127,6 +131,5 @@ fn expected_samples<'p>(pool: &'p Pool, Demand { required, .. }: &Demand, now: E
         ..Capabilities::default()
     };
     let cpus = spec.cpus.unwrap_or(limits::CPUS_MAX);
-    samples.push(Cow::Owned(Sample { cpus, capabilities, is_assumed: true, taken_at: now }));
-    samples
+    Sample { cpus, capabilities, is_assumed: true, taken_at: now }
 }

@@ -91,7 +91,7 @@ request! {
         fingerprint: String = required(line("9f2c41d7")),
         /// The limit on pending and running machines together. 0 stops the pool.
         max: u32 = required(Type::Integer(0..=PoolPolled::MACHINES_MAX.into())),
-        /// The number of hosts, if the pool has a fixed list. The hub then learns what each of them offers.
+        /// The number of hosts, if the pool has a fixed list. If one does not suit the work, the next is tried at once.
         host_count: Option<u32> = optional(Type::Integer(1..=PoolPolled::MACHINES_MAX.into())),
         /// What the machines offer.
         offer: PoolOffer = required(Type::Object(PoolOffer::fields())),

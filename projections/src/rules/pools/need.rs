@@ -83,6 +83,8 @@ struct Count<'w> {
     project_slots: BTreeMap<ProjectId, u64>,
     alone: Slots,
     shared: Slots,
+    /// Whether some work fits the pool's settings, but none of its machines so far. One machine at a time tries again.
+    needs_trial: bool,
 }
 
 /// Estimates how many more machines of pool `id` the waiting work could use.
@@ -103,9 +105,11 @@ pub(super) fn of(world: &World, id: EventIndex, now: Elapsed) -> Need {
         project_slots: BTreeMap::new(),
         alone: Slots::default(),
         shared: Slots::default(),
+        needs_trial: false,
     };
     estimate.add_queue(pool);
-    let machines_min = if could_end_pause(world, pool, now) || could_confirm(world, pool) { 1 } else { 0 };
+    let needs_one = estimate.needs_trial || could_end_pause(world, pool, now) || could_confirm(world, pool);
+    let machines_min = if needs_one { 1 } else { 0 };
     Need {
         alone: estimate.alone.machine_count().max(machines_min),
         shared: estimate.shared.machine_count().max(machines_min),
@@ -165,9 +169,10 @@ impl Count<'_> {
             }
             for competitor in &mut self.competitors {
                 competitor.samples = world.samples_for(competitor.pool, shape);
+                competitor.samples.retain(|sample| competitor.pool.samples.is_likely(sample));
             }
             for (job, part) in parts {
-                self.add_part(job, part, &samples, &room);
+                self.add_part(pool, job, part, &samples, &room);
                 if self.items_left == 0 {
                     return;
                 }
@@ -180,14 +185,21 @@ impl Count<'_> {
     }
 
     /// Counts the shards of one entry of the queue that fit into `room`.
-    fn add_part(&mut self, id: JobId, part: Part, samples: &[Cow<'_, Sample>], room: &Room) {
+    fn add_part(&mut self, pool: &Pool, id: JobId, part: Part, samples: &[Cow<'_, Sample>], room: &Room) {
         let world = self.world;
         let job = &world.jobs[id];
         let work = world.scheduler.work(id).expect("a queued job is unfinished");
         for (first, count) in alike_shards(job, work, part, room).take(self.items_left) {
             self.items_left -= 1;
             let demand = work.demand(job, first);
-            let Some(per_machine) = slots_per_machine(samples, job, part, &demand) else { continue };
+            let Some(sample) = first_suitable(samples, job, part, &demand) else { continue };
+            if !pool.samples.is_likely(sample) {
+                if !self.needs_trial {
+                    self.needs_trial = self.take_slots(id, part, 1) > 0;
+                }
+                continue;
+            }
+            let per_machine = slots_per_machine(sample, &demand);
             let mut parallelism = self.take_slots(id, part, count);
             if parallelism == 0 {
                 break;
@@ -195,7 +207,8 @@ impl Count<'_> {
             self.alone.add(per_machine, parallelism);
             // Deduct what the other pools' pending machines can run. The rest is this pool's shared need.
             for competitor in &mut self.competitors {
-                if let Some(per_machine) = slots_per_machine(&competitor.samples, job, part, &demand) {
+                if let Some(sample) = first_suitable(&competitor.samples, job, part, &demand) {
+                    let per_machine = slots_per_machine(sample, &demand);
                     let covered = parallelism.min(competitor.spare * per_machine);
                     competitor.spare -= covered / per_machine;
                     parallelism -= covered;
@@ -249,11 +262,15 @@ fn suits(sample: &Sample, job: &Job, part: Part) -> bool {
     stays && (sample.is_assumed || job.builds().iter().all(|build| sample.capabilities.software.contains(build)))
 }
 
-/// Returns how many shards the first suitable machine runs at a time, or `None` if there is no such machine.
-fn slots_per_machine(samples: &[Cow<'_, Sample>], job: &Job, part: Part, demand: &Demand) -> Option<u64> {
+/// Returns the first machine that can run a shard.
+fn first_suitable<'s>(samples: &'s [Cow<'_, Sample>], job: &Job, part: Part, demand: &Demand) -> Option<&'s Sample> {
     let size = demand.resources();
-    let sample = samples.iter().find(|sample| sample.capacity().covers(size) && suits(sample, job, part))?;
-    Some(if demand.sharing == Sharing::Exclusive { 1 } else { sample.capacity().count_of(size).into() })
+    samples.iter().map(|sample| &**sample).find(|sample| sample.capacity().covers(size) && suits(sample, job, part))
+}
+
+/// Returns how many shards a suitable machine runs at a time.
+fn slots_per_machine(sample: &Sample, demand: &Demand) -> u64 {
+    if demand.sharing == Sharing::Exclusive { 1 } else { sample.capacity().count_of(demand.resources()).into() }
 }
 
 /// Returns how many more of a job's shards are worth running in parallel, in millionths, if each parallel slot has to
