@@ -13,6 +13,7 @@ from datetime import datetime
 from functools import partial
 from pathlib import Path
 
+import agents
 import faults
 import replication
 import store
@@ -178,7 +179,7 @@ FAULTS = {
     "clock-forward": partial(Cell.step_clocks, seconds=CLOCK_STEP_SECONDS),
     "clock-back": partial(Cell.step_clocks, seconds=-CLOCK_STEP_SECONDS),
 }
-CELLS = [f"{fault}:{node_count}" for fault in FAULTS for node_count in (1, 3)] + ["replication:3"]
+CELLS = [f"{fault}:{node_count}" for fault in FAULTS for node_count in (1, 3)] + ["replication:3", "agents:1"]
 
 
 def run_cells(cells, job_count):
@@ -199,7 +200,7 @@ def run_cells(cells, job_count):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    kinds = [*FAULTS, "replication"]
+    kinds = [*FAULTS, "replication", "agents"]
     parser.add_argument("names", nargs="*", metavar="FAULT[:NODES]", help=f"{', '.join(kinds)} (default: all)")
     parser.add_argument("--jobs", type=int, default=3, help="how many cells run at once (default: 3)")
     arguments = parser.parse_args()
@@ -209,6 +210,8 @@ def main():
     cells = [cell for cell in CELLS if cell in names or cell.partition(":")[0] in names]
     if cells == ["replication:3"]:
         run(cells[0], replication.strike_each_node, IsolatedCluster)
+    elif cells == ["agents:1"]:
+        run(cells[0], agents.lose_most, IsolatedCluster)
     elif len(cells) == 1:
         fault, node_count = cells[0].split(":")
         run(cells[0], lambda cluster, report: Cell(cluster, report).run(fault, int(node_count)), IsolatedCluster)

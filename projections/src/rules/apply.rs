@@ -93,6 +93,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             trust::joined(world, e.agent);
             scheduling::crashes::reported(world, e);
             scheduling::crashes::survived(world, e);
+            tasks::resumption::agent_joined(world, e);
             world.scheduler.withdraw_unconsented(e.agent, &world.jobs, now.index);
             world.cluster.mark_reachable(e.node);
         }

@@ -240,6 +240,16 @@ impl Attempts {
         self.interrupted.insert(key(attempt.record.lease), attempt);
     }
 
+    /// Moves the announcement of an attempt's checkpoint, if there is one, to its agent's session `epoch`.
+    pub(crate) fn keep_saving(&mut self, agent: AgentId, lease: LeaseId, epoch: Epoch) {
+        if let Some(attempt) = self.interrupted.get_mut(&key(lease))
+            && attempt.record.agent == agent
+            && attempt.saving.is_some()
+        {
+            attempt.saving = Some(epoch);
+        }
+    }
+
     pub(crate) fn take_interrupted(&mut self, lease: LeaseId) -> Option<Interrupted> {
         self.interrupted.remove(&key(lease))
     }

@@ -91,6 +91,7 @@ async fn run_sessions(agent: SimAgent, offer: watch::Receiver<Capabilities>) {
                 () = sleep_until(leaves_at) => left = true,
             }
             state.machine.handle_disconnected();
+            state.host.observe_session_end(&Vec::from_iter(state.machine.salvages()));
         }
         let SimAgent { behaviour, rng, trace, .. } = &mut state.host.agent;
         let mut pause = rng.ms(30, 400);

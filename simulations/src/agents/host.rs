@@ -2,7 +2,7 @@
 
 use super::{SimAgent, blob_shard, program};
 use crate::clock::sleep_until;
-use crate::invariants::Observation;
+use crate::invariants::{Observation, salvages_are_kept};
 use crate::network::Endpoint;
 use crate::rest::Caller;
 use crate::trace::Kind;
@@ -87,6 +87,10 @@ impl SimHost {
         running
     }
 
+    pub fn observe_session_end(&self, salvages: &[LeaseId]) {
+        self.observe(&Observation::SessionEnded { agent: self.agent.id, start_number: self.start_number, salvages });
+    }
+
     fn observe(&self, observation: &Observation<'_>) {
         if !self.agent.is_dishonest {
             self.agent.oracle.observe(observation);
@@ -137,6 +141,10 @@ impl SimHost {
             return Some(event);
         }
         if let Some(lease) = self.salvaged.pop() {
+            let agent = self.agent.id;
+            if self.agent.oracle.read(|world| salvages_are_kept::is_expected(world, agent, lease)) {
+                self.observe(&Observation::Salvaged { agent, start_number: self.start_number, lease });
+            }
             return Some(ShardEvent::Salvaged(
                 lease,
                 TaskResult::default().without_products(Outcome::Interrupted).encode(),

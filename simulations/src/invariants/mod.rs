@@ -55,6 +55,7 @@ mod retired_jobs_leave_no_trace;
 pub mod retries_resume;
 mod rolled_back_node_is_repaired;
 mod runnable_work_starts;
+pub mod salvages_are_kept;
 pub mod secrets_are_provided;
 mod stopped_tasks_are_charged;
 mod task_checks_stay_in_project;
@@ -115,6 +116,10 @@ pub enum Observation<'a> {
     TimeRaised { lease: LeaseId, time_left: forge_event::DurationMs },
     /// A shard finished, was cancelled, or was lost in a crash.
     Stopped { agent: AgentId, lease: LeaseId },
+    /// A stopped task has produced a valid result with its logs, which the hub expects.
+    Salvaged { agent: AgentId, start_number: u64, lease: LeaseId },
+    /// An agent's session has ended, and it keeps the salvaged results of these leases for the next one.
+    SessionEnded { agent: AgentId, start_number: u64, salvages: &'a [LeaseId] },
     /// No agent will have a fault in this run.
     OnlyHubFaults,
     /// The job with the long shards was submitted.
@@ -165,6 +170,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(verified_rows_are_right::VerifiedRowsAreRight::default()),
         Box::new(task_checks_stay_in_project::TaskChecksStayInProject::default()),
         Box::new(retries_resume::RetriesResume::default()),
+        Box::new(salvages_are_kept::SalvagesAreKept::default()),
         Box::new(additions_leave_the_state::AdditionsLeaveTheState::default()),
         Box::new(arguments_are_complete::ArgumentsAreComplete::default()),
         Box::new(leases_exclusive_and_fenced::LeasesExclusiveAndFenced::default()),

@@ -4,7 +4,7 @@
 use super::{Invariant, Observation, ensure};
 use crate::outcomes::{End, Outcomes};
 use forge_adapters::command::TaskResult;
-use forge_event::{Event, JobId, RequeueReason, ShardIndex};
+use forge_event::{Event, JobId, LeaseId, RequeueReason, RevokeReason, ShardIndex};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
@@ -12,6 +12,8 @@ pub struct RetriesResume {
     outcomes: Outcomes,
     /// The tasks of each job that have delivered a checkpoint or taken one over.
     saved: BTreeMap<JobId, BTreeSet<ShardIndex>>,
+    /// The leases that were ended in a way that lets them deliver a checkpoint afterwards.
+    suspended: BTreeSet<LeaseId>,
     /// The job that each retry resumes.
     resumed: BTreeMap<JobId, JobId>,
     /// For each retry, the tasks that had a checkpoint when its first effect started.
@@ -35,8 +37,16 @@ impl Invariant for RetriesResume {
                 Event::ShardRequeued(e) if e.reason == RequeueReason::Checkpointed => {
                     self.saved.entry(e.job).or_default().extend(e.shards.iter());
                 }
+                Event::LeaseRevoked(e) if matches!(e.reason, RevokeReason::Cancelled | RevokeReason::Unfunded) => {
+                    self.suspended.extend(e.shards.iter().map(|shard| LeaseId {
+                        job: e.job,
+                        shard,
+                        attempt: e.attempt,
+                    }));
+                }
                 Event::AttemptSalvaged(e)
-                    if TaskResult::decode(&e.result).is_some_and(|result| result.checkpoint().is_some()) =>
+                    if self.suspended.contains(&e.lease())
+                        && TaskResult::decode(&e.result).is_some_and(|result| result.checkpoint().is_some()) =>
                 {
                     self.saved.entry(e.job).or_default().insert(e.shard);
                 }

@@ -251,7 +251,7 @@ impl ShardBlobs {
         Ok(())
     }
 
-    /// Makes transfers give up once they have tried every node a few times.
+    /// Makes deliveries give up when they fail for any other reason than an outage of the hub.
     pub(crate) fn stop_retrying(&self) {
         self.has_lost_lease.store(true, Ordering::Relaxed);
     }
@@ -309,9 +309,6 @@ impl ShardBlobs {
             let was_cut_off = fault.code == FailureCode::BlobUnreachable && connected_at.is_none_or(|at| at > started);
             if fault.code != transfer::POSTPONED && !was_cut_off {
                 return Err(fault);
-            }
-            if self.has_lost_lease.load(Ordering::Relaxed) {
-                return Err(Fault::new(FailureCode::Cancelled, fault.detail));
             }
             if !is_logged {
                 is_logged = true;

@@ -124,6 +124,12 @@ impl AgentHandle {
         self.ended().await
     }
 
+    /// Delivers the outcomes of the shards that have ended, abandons the others, and disconnects.
+    pub(super) async fn leave(&self) -> Stopped {
+        self.orders.send_replace(Order::Leave);
+        self.ended().await
+    }
+
     /// Stops the agent immediately. The hub reassigns its shards.
     pub fn stop(&self) {
         self.orders.send_replace(Order::Stop);
@@ -284,15 +290,15 @@ async fn serve_sessions(
     let key = agent.key.clone();
     loop {
         let wanted = *order.borrow_and_update();
-        if wanted == Order::Drain {
+        if matches!(wanted, Order::Drain | Order::Leave) {
             agent.host.draining();
         }
 
         // A draining agent's deadline for reaching the hub does not start until all its shards have finished.
-        if agent.machine.unfinished().next().is_some() {
+        if wanted != Order::Leave && agent.machine.unfinished().next().is_some() {
             unreached_since = Instant::now();
         }
-        if let Some(reason) = stop_on_order(wanted, &agent.machine, unreached_since) {
+        if let Some(reason) = stop_on_order(wanted, agent, unreached_since) {
             return reason;
         }
 
@@ -370,13 +376,15 @@ async fn serve_sessions(
 }
 
 /// Returns why a disconnected agent stops under the order `wanted`, or `None` if it should dial again.
-fn stop_on_order(wanted: Order, machine: &AgentSession, unreached_since: Instant) -> Option<Stopped> {
-    let deadline = if machine.leases().next().is_some() { DELIVERY_DEADLINE } else { DRAIN_DIAL_DEADLINE };
+fn stop_on_order(wanted: Order, agent: &AgentState<LocalHost>, unreached_since: Instant) -> Option<Stopped> {
+    let has_results = agent.machine.leases().chain(agent.machine.salvages()).next().is_some();
+    let deadline = if has_results || agent.host.is_salvaging() { DELIVERY_DEADLINE } else { DRAIN_DIAL_DEADLINE };
     match wanted {
         Order::Stop => Some(Stopped::Stopped),
-        Order::Drain if machine.is_idle() => Some(Stopped::Drained),
-        Order::Drain if unreached_since.elapsed() > deadline => Some(Stopped::Undelivered),
-        Order::Drain | Order::Run => None,
+        Order::Run => None,
+        _ if agent.may_exit(wanted) => Some(Stopped::Drained),
+        _ if unreached_since.elapsed() > deadline => Some(Stopped::Undelivered),
+        Order::Drain | Order::Leave => None,
     }
 }
 

@@ -255,7 +255,7 @@ async fn drain(
                 tracing::info!("stopping tasks; SIGTERM or Ctrl-C now cuts their grace period short");
                 agent.shutdown.evict(Instant::now().into_std());
             }
-            () = tasks_delivered(agent), if is_evicting => break abandon(agent).await,
+            stopped = leave_after_tasks(agent), if is_evicting => break stopped,
             () = until(stop_at) => break abandon(agent).await,
             () = tokio::time::sleep_until(summary.at) => summary.log(agent),
         }
@@ -280,12 +280,14 @@ impl Summary {
     }
 }
 
-/// Waits until an agent's tasks have ended, and their results have had a moment to reach the hub.
-async fn tasks_delivered(agent: &AgentHandle) {
+/// Waits until an agent's tasks have ended, and has it leave once the hub has their results.
+async fn leave_after_tasks(agent: &AgentHandle) -> Stopped {
     while agent.shard_counts().has_tasks {
         tokio::time::sleep(IDLE_CHECK_INTERVAL).await;
     }
+    // Let the session pick up the last results.
     tokio::time::sleep(STOP_DEADLINE).await;
+    agent.leave().await
 }
 
 /// Stops an agent at once, even in the middle of a handshake.

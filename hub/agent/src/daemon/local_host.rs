@@ -57,6 +57,10 @@ impl Host for LocalHost {
         self.work.suspend(lease);
     }
 
+    fn is_salvaging(&self) -> bool {
+        self.work.is_salvaging()
+    }
+
     fn hand_back(&mut self, lease: LeaseId) {
         self.work.hand_back(lease, "another agent can start the task sooner");
     }

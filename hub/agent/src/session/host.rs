@@ -46,6 +46,11 @@ pub trait Host: Send {
         self.cancel(lease);
     }
 
+    /// Returns whether a stopped task may yet produce [`ShardEvent::Salvaged`].
+    fn is_salvaging(&self) -> bool {
+        false
+    }
+
     /// Waits for the next event from any shard. Cancel safe.
     fn next(&mut self) -> impl Future<Output = ShardEvent> + Send;
 

@@ -3,6 +3,7 @@
 mod end;
 mod host;
 mod reports;
+pub(crate) mod salvage;
 mod streams;
 
 pub use end::End;
@@ -15,11 +16,12 @@ use forge_network::{Connection, Identity, StreamSender};
 use forge_protocol::limits::PROGRESS_INTERVAL_MS;
 use forge_protocol::message::Checkpoint;
 use forge_protocol::{
-    AgentSession, AgentToHub, AssignAction, AttemptOutcome, CancelReason, CloseCode, Greeting, HubToAgent, Now, frame,
+    AgentSession, AgentToHub, AssignAction, AttemptOutcome, CancelReason, CloseCode, EndReason, Greeting, HubToAgent,
+    LeaseState, Now, Welcome, frame,
 };
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::time::Duration;
 use streams::{MessageReader, StreamResult};
@@ -43,6 +45,8 @@ pub enum Order {
     Run,
     /// Finish and deliver all shards, then disconnect.
     Drain,
+    /// Deliver what has ended, then disconnect and abandon the other shards.
+    Leave,
     Stop,
 }
 
@@ -78,12 +82,50 @@ impl<H: Host> AgentState<H> {
             tokio::select! {
                 biased;
                 output = &mut future => return output,
-                // Outcomes are kept for the next session. Other events, such as checkpoints, are dropped.
-                event = self.host.next() => if let ShardEvent::Ended(lease, outcome) = event {
-                    self.machine.handle_finished(lease, outcome);
+                event = self.host.next() => match event {
+                    ShardEvent::Ended(lease, outcome) => {
+                        self.machine.handle_finished(lease, outcome);
+                    }
+                    ShardEvent::Saving(lease) => self.machine.handle_saving(lease),
+                    ShardEvent::Salvaged(lease, result) => self.machine.handle_salvaged(lease, result),
+                    // The shard is still running, so a later checkpoint or its result will replace this one.
+                    ShardEvent::Checkpoint { .. } => {}
                 },
             }
         }
+    }
+
+    /// Returns whether the agent has delivered all that it has to before it exits under this order.
+    pub(crate) fn may_exit(&self, order: Order) -> bool {
+        match order {
+            Order::Run => false,
+            Order::Drain => self.machine.is_idle() && !self.host.is_salvaging(),
+            Order::Leave => self.machine.has_delivered_all() && !self.host.is_salvaging(),
+            Order::Stop => true,
+        }
+    }
+
+    /// Starts a session in the state machine, and stops the shards whose leases have ended since the last one.
+    fn handle_welcome(&mut self, welcome: &Welcome) -> Result<(), End> {
+        let mut suspended = BTreeSet::new();
+        for (lease, state) in &welcome.leases {
+            if matches!(state, LeaseState::Ended(_) | LeaseState::Recorded { outcome: ResultOutcome::Rejected(_), .. })
+            {
+                salvage::keep(&mut self.machine, *lease);
+            }
+            if matches!(state, LeaseState::Ended(EndReason::JobEnded)) {
+                suspended.insert(*lease);
+            }
+        }
+        let now = self.now();
+        for lease in self.machine.handle_welcome(welcome, now).map_err(End::Chain)? {
+            if suspended.contains(&lease) {
+                self.host.suspend(lease);
+            } else {
+                self.host.cancel(lease);
+            }
+        }
+        Ok(())
     }
 
     /// Returns all leases with their progress. A finished shard needs its lease until the hub has checked the result.
@@ -153,10 +195,7 @@ async fn open<'a, C: Connection, H: Host>(
     }
     let (send, control, first) = response?;
     let HubToAgent::Welcome(welcome) = first else { return Err(End::Protocol("expected Welcome".into())) };
-    let now = agent.now();
-    for lease in agent.machine.handle_welcome(&welcome, now).map_err(End::Chain)? {
-        agent.host.cancel(lease);
-    }
+    agent.handle_welcome(&welcome)?;
     agent.host.resize(capacity);
     agent.host.save_session(&welcome);
     agent.host.connected(&welcome.hubs);
@@ -216,18 +255,19 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
         if !*readiness.borrow() {
             readiness.mark_changed();
         }
+        let mut wanted = Order::Run;
         loop {
-            if let Err(end) = self.send_due().await {
+            if let Err(end) = self.send_due(wanted).await {
                 return end;
             }
             let handled = tokio::select! {
                 biased;
                 // Fails once the agent's handle is dropped, which disables this branch.
                 Ok(()) = order.changed() => {
-                    let wanted = *order.borrow_and_update();
+                    wanted = *order.borrow_and_update();
                     match wanted {
                         Order::Stop => Err(End::Stopped),
-                        Order::Drain => self.drain().await,
+                        Order::Drain | Order::Leave => self.drain().await,
                         Order::Run => Ok(()),
                     }
                 }
@@ -265,8 +305,14 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
     async fn handle_shard(&mut self, event: ShardEvent) -> Result<(), End> {
         match event {
             ShardEvent::Checkpoint { lease, cells, result } => self.send_checkpoint(lease, cells, result).await,
-            ShardEvent::Saving(lease) => self.send_control(&AgentToHub::Saving { lease }).await,
-            ShardEvent::Salvaged(lease, bytes) => self.send_control(&AgentToHub::Salvaged { lease, bytes }).await,
+            ShardEvent::Saving(lease) => {
+                self.agent.machine.handle_saving(lease);
+                self.send_control(&AgentToHub::Saving { lease }).await
+            }
+            ShardEvent::Salvaged(lease, result) => {
+                self.agent.machine.handle_salvaged(lease, result);
+                Ok(())
+            }
             ShardEvent::Ended(lease, outcome) => {
                 if self.agent.machine.handle_finished(lease, outcome)
                     && let Some(send) = self.streams.remove(&lease)
@@ -284,7 +330,7 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
     }
 
     /// Sends any control messages that are due, and arms the timer for the next ones.
-    async fn send_due(&mut self) -> Result<(), End> {
+    async fn send_due(&mut self, order: Order) -> Result<(), End> {
         let now = self.agent.now();
         if let Some(due) = self.agent.machine.poll_signature(now) {
             let message = signing::message(self.agent.machine.agent(), due.upto, &due.head);
@@ -292,7 +338,10 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
                 forge_protocol::Signature { upto: due.upto, head: due.head, signature: self.agent.key.sign(&message) };
             self.send_control(&AgentToHub::SignResults(signature)).await?;
         }
-        if self.leaving == Leaving::Draining && self.agent.machine.is_idle() {
+        while let Some((lease, bytes)) = self.agent.machine.poll_salvage() {
+            self.send_control(&AgentToHub::Salvaged { lease, bytes }).await?;
+        }
+        if self.leaving == Leaving::Draining && self.agent.may_exit(order) {
             self.send_control(&AgentToHub::Leaving).await?;
             self.leaving = Leaving::Left(Instant::now() + LEAVE_DEADLINE);
         }
@@ -361,6 +410,7 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
                 }
             }
             HubToAgent::HandBack(leases) => leases.into_iter().for_each(|lease| self.agent.host.hand_back(lease)),
+            HubToAgent::SalvageAck { lease } => self.agent.machine.handle_salvage_ack(lease),
             // The node is shutting down. The agent keeps its leases and moves to another node.
             HubToAgent::Drain => return Err(End::Closed { code: CloseCode::GoingAway, was_up: true }),
             // Reconnect. The hub's `Welcome` then shows whether its hash chain of this agent's results differs from the
@@ -444,6 +494,7 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
             HubToAgent::Ack { position, outcome } => {
                 if let ResultOutcome::Rejected(code) = outcome {
                     tracing::debug!(%lease, code = code.name(), "result rejected");
+                    salvage::keep(&mut self.agent.machine, lease);
                 }
                 let now = self.agent.now();
                 self.agent.machine.handle_ack(lease, position, now).map_err(End::Chain)
@@ -454,10 +505,14 @@ impl<C: Connection, H: Host> Session<'_, C, H> {
             }
             HubToAgent::Cancel { reason } => {
                 self.streams.remove(&lease);
+                salvage::keep(&mut self.agent.machine, lease);
                 if self.agent.machine.handle_cancel(lease) {
                     match reason {
                         // Unlike `cancel`, `suspend` lets the task save a checkpoint first.
-                        CancelReason::Revoked(Unfunded | Cancelled) => self.agent.host.suspend(lease),
+                        // `Ended` can stand for any reason, including those two.
+                        CancelReason::Revoked(Unfunded | Cancelled) | CancelReason::Ended => {
+                            self.agent.host.suspend(lease)
+                        }
                         _ => self.agent.host.cancel(lease),
                     }
                 }

@@ -8,8 +8,12 @@ use forge_protocol::AgentToHub;
 const REPORT_PERMILLE: u16 = 100;
 
 impl<C: Connection, H: Host> Session<'_, C, H> {
-    /// Sends the periodic messages that are due: the cached blobs, a changed bandwidth, and the load and progress.
+    /// Sends the periodic messages that are due: checkpoints to wait for, the cached blobs, a changed bandwidth, and
+    /// the load and progress.
     pub(super) async fn send_reports(&mut self) -> Result<(), End> {
+        for lease in Vec::from_iter(self.agent.machine.saving()) {
+            self.send_control(&AgentToHub::Saving { lease }).await?;
+        }
         if let Some(cached) = self.agent.host.inventory() {
             self.send_control(&AgentToHub::Cached(cached)).await?;
         }

@@ -15,7 +15,7 @@ use crate::blobs::{Blobs, ShardBlobs};
 use crate::data_dir::running_file::RunningFile;
 use crate::executors::Registry;
 use crate::runner::SandboxPolicy;
-use crate::session::ShardEvent;
+use crate::session::{self, ShardEvent};
 use activity::{FailureLog, ShardCounts};
 use forge_adapters::command::{Outcome, TaskResult};
 use forge_event::{AttemptStatus, DurationMs, EventIndex, FailureCode, LeaseId, Phase, RELEASE, Resources};
@@ -184,6 +184,14 @@ impl Work {
     pub(crate) fn cancel(&mut self, lease: LeaseId) {
         self.withdraw(lease);
         self.successors.remove(&lease);
+        for event in &mut self.events {
+            if let ShardEvent::Ended(ended, outcome) = event
+                && *ended == lease
+                && let Some(result) = session::salvage::of(outcome)
+            {
+                *event = ShardEvent::Salvaged(lease, result);
+            }
+        }
         self.events.retain(|event| !matches!(event, ShardEvent::Ended(ended, _) if *ended == lease));
         // `revoke` asks a running program to stop gracefully. Any other shard is cancelled at once.
         if let Some(host) = self.running.get(&lease)
@@ -200,6 +208,12 @@ impl Work {
             self.events.push_back(ShardEvent::Saving(lease));
         }
         self.cancel(lease);
+    }
+
+    /// Returns whether a task that has lost its lease has yet to report its logs and any checkpoint.
+    pub(crate) fn is_salvaging(&self) -> bool {
+        self.running.values().any(ShardHost::is_revoked)
+            || self.events.iter().any(|event| matches!(event, ShardEvent::Salvaged(..)))
     }
 
     /// Removes a shard from the queue if it has not started, and stops its prefetch.

@@ -6,7 +6,7 @@
 use crate::Now;
 use crate::limits::{PRESENTED_MAX, SIGN_IDLE_MS, SIGN_JOB_MS, SIGN_RESULTS, SIGN_WAIT_MS};
 use crate::message::{Hello, LeaseState, Welcome};
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 use forge_event::{AgentId, Capabilities, Digest, Epoch, EventIndex, FailureCode, JobId, LeaseId, signing};
@@ -93,6 +93,12 @@ pub struct AgentSession {
     /// Results acknowledged out of order, waiting for earlier positions.
     early: BTreeMap<u64, (LeaseId, Digest)>,
     held: BTreeMap<LeaseId, Held>,
+    /// The stopped tasks that may deliver a checkpoint, until their salvaged results are acknowledged.
+    saving: BTreeSet<LeaseId>,
+    /// The unacknowledged results that say where the logs and checkpoints of stopped tasks are.
+    salvaged: BTreeMap<LeaseId, Vec<u8>>,
+    /// The keys of `salvaged` that this session has yet to send.
+    unsent_salvages: BTreeSet<LeaseId>,
     /// The shards that a previous process was running when it crashed, until the hub has been told.
     crashed: Vec<LeaseId>,
     /// Whether this process has had a session. If not, the hub may know of results from a previous process.
@@ -121,6 +127,9 @@ impl AgentSession {
             chain,
             early: BTreeMap::new(),
             held: BTreeMap::new(),
+            saving: BTreeSet::new(),
+            salvaged: BTreeMap::new(),
+            unsent_salvages: BTreeSet::new(),
             crashed: Vec::new(),
             had_session: false,
             up: false,
@@ -161,9 +170,17 @@ impl AgentSession {
         (self.position, self.chain)
     }
 
-    /// Whether the agent holds no leases and has signed all its results.
+    /// Whether the agent holds no leases and has nothing to deliver.
     pub fn is_idle(&self) -> bool {
-        self.held.is_empty() && self.early.is_empty() && self.position == self.signed_upto
+        self.held.is_empty() && self.has_delivered_all()
+    }
+
+    /// Whether all outcomes so far have been acknowledged, and all results signed.
+    pub fn has_delivered_all(&self) -> bool {
+        self.held.values().all(|held| *held == Held::Running)
+            && self.salvaged.is_empty()
+            && self.early.is_empty()
+            && self.position == self.signed_upto
     }
 
     /// Builds the first message of a session, listing everything that the agent holds.
@@ -187,6 +204,8 @@ impl AgentSession {
                 Held::Running | Held::Finished(AttemptOutcome::Failed { .. }) => hello.held.push(*lease),
             }
         }
+        hello.held.extend(self.saving().take(PRESENTED_MAX.saturating_sub(self.held.len())));
+        hello.held.sort_unstable();
         hello
     }
 
@@ -236,10 +255,13 @@ impl AgentSession {
         }
 
         self.incarnation = welcome.incarnation;
-        // Job IDs from before a recovery cannot be compared with those after it, so forget which job was the newest.
+        // Job IDs from before a recovery cannot be compared with those after it, so forget all that refers to them.
         if is_recovered {
             self.newest_job = JobId(0);
+            self.saving.clear();
+            self.salvaged.clear();
         }
+        self.unsent_salvages = self.salvages().collect();
         // An agent without an epoch has opted out of the check for copies, and stays so.
         if self.epoch.is_some() {
             self.epoch = Some(welcome.epoch);
@@ -320,6 +342,40 @@ impl AgentSession {
     /// Handles a cancellation. Returns `true` if the attempt was held and must be stopped.
     pub fn handle_cancel(&mut self, lease: LeaseId) -> bool {
         self.held.remove(&lease).is_some()
+    }
+
+    /// Notes that a stopped task may save a checkpoint.
+    pub fn handle_saving(&mut self, lease: LeaseId) {
+        self.saving.insert(lease);
+    }
+
+    /// Returns the stopped tasks whose checkpoints the hub should wait for.
+    pub fn saving(&self) -> impl Iterator<Item = LeaseId> {
+        self.saving.iter().copied()
+    }
+
+    /// Keeps the salvaged result of a stopped task until it is acknowledged.
+    pub fn handle_salvaged(&mut self, lease: LeaseId, result: Vec<u8>) {
+        self.salvaged.insert(lease, result);
+        self.unsent_salvages.insert(lease);
+    }
+
+    /// Returns the leases whose salvaged results have not been acknowledged.
+    pub fn salvages(&self) -> impl Iterator<Item = LeaseId> {
+        self.salvaged.keys().copied()
+    }
+
+    /// Returns the next salvaged result to send. Each is sent once per session.
+    pub fn poll_salvage(&mut self) -> Option<(LeaseId, Vec<u8>)> {
+        let lease = self.unsent_salvages.pop_first()?;
+        Some((lease, self.salvaged[&lease].clone()))
+    }
+
+    /// Handles a salvaged result's acknowledgement.
+    pub fn handle_salvage_ack(&mut self, lease: LeaseId) {
+        self.saving.remove(&lease);
+        self.salvaged.remove(&lease);
+        self.unsent_salvages.remove(&lease);
     }
 
     /// When to call [`AgentSession::poll_signature`] next, unless another event arrives first.

@@ -37,6 +37,11 @@ pub enum Submission {
         /// The agent's error output, or the problem that the hub detected.
         log: String,
     },
+    /// The result of a stopped task, which has yet to be checked.
+    Salvaged {
+        lease: LeaseId,
+        result: Vec<u8>,
+    },
     /// A signature that has already been verified.
     SignResults(Signature),
     Draining,
@@ -70,6 +75,8 @@ pub enum Action {
     Ack { lease: LeaseId, position: u64, outcome: ResultOutcome },
     /// Send `FailureRecorded` and finish the stream.
     FailureRecorded { lease: LeaseId },
+    /// Send `SalvageAck` on the control stream.
+    SalvageAck { lease: LeaseId },
     /// Send `SignatureRejected` on the control stream.
     SignatureRejected { position: u64 },
     /// Close the connection. This is always the last action.
@@ -98,6 +105,8 @@ pub struct HubSession {
     /// Total size of the results waiting for the leader.
     held_bytes: usize,
     others: VecDeque<Submission>,
+    /// The ended leases whose salvaged results are waiting for the leader.
+    salvages: BTreeSet<LeaseId>,
     signature: Option<Signature>,
     /// The agent has asked to drain. Repeated requests are ignored.
     draining: bool,
@@ -122,6 +131,7 @@ impl HubSession {
             deliveries: VecDeque::new(),
             held_bytes: 0,
             others: VecDeque::new(),
+            salvages: BTreeSet::new(),
             signature: None,
             draining: false,
             leaving: false,
@@ -193,6 +203,13 @@ impl HubSession {
         }
     }
 
+    /// Handles the result of a stopped task that the hub still expects. Repetitions are ignored until it is answered.
+    pub fn handle_salvaged(&mut self, lease: LeaseId, result: Vec<u8>) {
+        if self.salvages.insert(lease) {
+            self.others.push_back(Submission::Salvaged { lease, result });
+        }
+    }
+
     /// Handles a verified signature, which supersedes any queued one for an earlier position.
     pub fn handle_signature(&mut self, signature: Signature) {
         if self.signature.as_ref().is_none_or(|waiting| waiting.upto < signature.upto) {
@@ -219,6 +236,7 @@ impl HubSession {
         self.actions.clear();
         self.deliveries.clear();
         self.others.clear();
+        self.salvages.clear();
         self.signature = None;
         self.leaving = false;
         // Reopen the session: a closed one submits nothing, but the leader still has to learn that the agent is lost.
@@ -347,6 +365,7 @@ impl HubSession {
                 self.acknowledge(&batch, &recorded);
             }
             LeaderReply::Committed => match submission {
+                Submission::Salvaged { lease, .. } => self.acknowledge_salvage(lease),
                 Submission::ReportFailed { lease, .. } => self.acknowledge_failure(lease),
                 Submission::AgentLost(_) => self.close(CloseCode::Done),
                 Submission::SignResults(_) | Submission::Draining => {}
@@ -356,6 +375,7 @@ impl HubSession {
                 // The leader rejected the failure report because the lease has already ended. Acknowledge the report
                 // anyway, so that the agent forgets the attempt.
                 Submission::ReportFailed { lease, .. } => self.acknowledge_failure(lease),
+                Submission::Salvaged { lease, .. } => self.acknowledge_salvage(lease),
                 Submission::SignResults(signature) => {
                     self.actions.push_back(Action::SignatureRejected { position: signature.upto })
                 }
@@ -382,6 +402,12 @@ impl HubSession {
     fn acknowledge_failure(&mut self, lease: LeaseId) {
         if self.attempts.remove(&lease).is_some() {
             self.actions.push_back(Action::FailureRecorded { lease });
+        }
+    }
+
+    fn acknowledge_salvage(&mut self, lease: LeaseId) {
+        if self.salvages.remove(&lease) {
+            self.actions.push_back(Action::SalvageAck { lease });
         }
     }
 

@@ -52,7 +52,8 @@ pub enum AgentToHub {
     Log(LogPart),
     /// Control stream: asks which of these blobs have been deleted.
     Cached(CachedBlobs),
-    /// Control stream: where the logs of a cancelled task are, as a result without outputs. Not acknowledged.
+    /// Control stream: where the logs and any checkpoint of a stopped task are, as a result without outputs. It is
+    /// repeated in each session until [`HubToAgent::SalvageAck`].
     Salvaged { lease: LeaseId, bytes: Vec<u8> },
     /// Control stream: the rate of the agent's recent large downloads has changed.
     Bandwidth { bytes_per_s: u32 },
@@ -99,6 +100,8 @@ pub enum HubToAgent {
     RetireWorkers(WorkerGroup),
     /// Control stream: asks the agent to hand back those of these tasks that have not started. It may be repeated.
     HandBack(Vec<LeaseId>),
+    /// Control stream: [`AgentToHub::Salvaged`] has been committed or never will be, so the agent can discard it.
+    SalvageAck { lease: LeaseId },
 }
 
 /// The Python workers of one client process or executor.
@@ -178,6 +181,7 @@ pub enum LeaseState {
 pub enum EndReason {
     /// It expired or was revoked.
     LeaseEnded,
+    /// Its job has ended, or its task was cancelled or ran out of credits. A checkpoint is still wanted.
     JobEnded,
     /// The agent never held this lease.
     NeverHeld,

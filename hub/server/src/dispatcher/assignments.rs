@@ -172,6 +172,17 @@ impl JobCache {
     }
 }
 
+/// Returns whether the result of a stopped task passes its checks, given the blobs that this node knows of. It has no
+/// outputs, so no blob has to be read.
+pub fn is_valid_salvage(hub: &Hub, lease: LeaseId, result: &[u8]) -> bool {
+    let Some(job) = Job::read(hub, lease).filter(|job| job.has_tasks) else { return false };
+    let plan = &job.stage.plan_body;
+    let shard = job.stage.local(lease.shard);
+    let sizes = Sizes(hub, Owner::Job(job.submitted.project, lease.job));
+    job.adapter.check_result(&job.spec, plan, shard, result) == 0
+        && matches!(job.adapter.check_blobs(&job.spec, plan, shard, result, &sizes), Ok(0))
+}
+
 /// A stand-in for blob storage that knows only the recorded size of each blob, and cannot read any contents.
 struct Sizes<'h>(&'h Hub, Owner);
 

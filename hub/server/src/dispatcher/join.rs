@@ -33,6 +33,8 @@ pub(super) struct Joined<C: Connection> {
     /// Position of the last result in the agent's chain.
     pub position: u64,
     pub cpus: u32,
+    /// The highest cluster format that the agent speaks.
+    pub format: u8,
 }
 
 /// Starts a session on a connection authenticated as `key`.
@@ -87,7 +89,17 @@ pub(super) async fn join<C: Connection>(
     // Ignore a failure to send `Welcome`. The session is already in the log, so it has to run in order to record its
     // end.
     let _ = tokio::time::timeout(HELLO_TIMEOUT, send.write_all(&bytes)).await;
-    Ok(Joined { agent, epoch, index, control, send, registered, position, cpus: hello.cpus })
+    Ok(Joined {
+        agent,
+        epoch,
+        index,
+        control,
+        send,
+        registered,
+        position,
+        cpus: hello.cpus,
+        format: greeting.format_max,
+    })
 }
 
 /// Commits `agent.rejected`, unless the log already has it for this release of the agent.
@@ -117,7 +129,7 @@ async fn commit_join(hub: &Hub, hello: &Hello) -> Result<EventIndex, CloseCode> 
         crashed = hello.crashed.clone();
         held = hello.held.clone();
         held.extend(hello.unacknowledged.iter().map(|(lease, _)| *lease));
-        hub.read(|world| held.retain(|lease| world.jobs.unfinished(lease.job).is_some_and(|job| job.has_tasks())));
+        hub.read(|world| held.retain(|lease| world.jobs.get(lease.job).is_some_and(|job| job.has_tasks())));
         held.truncate(LISTED_ATTEMPTS_MAX);
     }
     let committed = hub.command(Command::Join { agent, node: hub.node(), cpus, capabilities, crashed, held }).await;

@@ -26,16 +26,16 @@ pub fn lease_states(world: &World, agent: AgentId, hello: &Hello) -> Vec<(LeaseI
                 LeaseState::Recorded { position: *position, outcome: *outcome }
             }
             _ if is_live => LeaseState::Live,
-            _ => LeaseState::Ended(end_reason(world, lease)),
+            _ => LeaseState::Ended(end_reason(world, agent, lease)),
         };
         (lease, state)
     });
     states.collect()
 }
 
-fn end_reason(world: &World, lease: LeaseId) -> EndReason {
+fn end_reason(world: &World, agent: AgentId, lease: LeaseId) -> EndReason {
     match world.jobs.get(lease.job) {
-        _ if world.jobs.has_ended(lease.job) => EndReason::JobEnded,
+        _ if world.jobs.has_ended(lease.job) || world.may_announce_checkpoint(agent, lease) => EndReason::JobEnded,
         None => EndReason::NeverHeld,
         Some(_) => EndReason::LeaseEnded,
     }

@@ -62,6 +62,8 @@ struct Session<'a, C: Connection> {
     agent: AgentId,
     epoch: Epoch,
     joined: EventIndex,
+    /// The highest cluster format that the agent speaks.
+    format: u8,
     machine: HubSession,
     jobs: JobCache,
     /// The session's entry in the registry, or `None` once the connection is lost.
@@ -110,7 +112,7 @@ enum Input<C: Connection> {
 
 impl<'a, C: Connection> Session<'a, C> {
     fn new(dispatcher: &'a Arc<Dispatcher>, connection: C, key: [u8; 32], joined: Joined<C>) -> Session<'a, C> {
-        let Joined { agent, epoch, index, control, send, registered, position, cpus } = joined;
+        let Joined { agent, epoch, index, control, send, registered, position, cpus, format } = joined;
         Session {
             hub: &dispatcher.hub,
             dispatcher,
@@ -119,6 +121,7 @@ impl<'a, C: Connection> Session<'a, C> {
             agent,
             epoch,
             joined: index,
+            format,
             machine: HubSession::new(),
             jobs: JobCache::default(),
             registered: Some(registered),
@@ -173,6 +176,9 @@ impl<'a, C: Connection> Session<'a, C> {
                 Input::Control(Ok(AgentToHub::Cached(cached))) => Box::pin(self.handle_cached(cached)).await,
                 Input::Control(Ok(AgentToHub::Report { load_permille, shards, attempts, samples })) => {
                     Box::pin(self.handle_report(load_permille, shards, attempts, samples)).await;
+                }
+                Input::Control(Ok(AgentToHub::Salvaged { lease, bytes })) => {
+                    Box::pin(self.handle_salvaged(lease, bytes)).await;
                 }
                 Input::Control(message) => self.handle_control(message),
                 Input::Session(event) => self.handle_session_event(event).await,
@@ -257,6 +263,7 @@ impl<'a, C: Connection> Session<'a, C> {
             }
             Action::FailureRecorded { lease } => self.end_stream(lease, &HubToAgent::FailureRecorded),
             Action::Cancel { lease, reason } => self.end_stream(lease, &HubToAgent::Cancel { reason }),
+            Action::SalvageAck { lease } => Box::pin(self.acknowledge_salvage(lease)).await,
             Action::SignatureRejected { position } => {
                 tracing::warn!(agent = %self.agent, position, "signature does not match the agent's result chain");
                 Box::pin(self.send_control(&HubToAgent::SignatureRejected { position })).await;
@@ -293,7 +300,6 @@ impl<'a, C: Connection> Session<'a, C> {
                 }
             }
             Ok(AgentToHub::Saving { lease }) => self.handle_saving(lease),
-            Ok(AgentToHub::Salvaged { lease, bytes }) => self.handle_salvaged(lease, bytes),
             Ok(AgentToHub::Checkpoint(checkpoint)) => self.handle_checkpoint(checkpoint),
             Ok(AgentToHub::Draining) => self.machine.handle_draining(),
             Ok(AgentToHub::Leaving) => self.machine.handle_leaving(),

@@ -1,7 +1,8 @@
 //! Translates a session's submissions into commands, and their outcomes into replies.
 
+use super::assignments::is_valid_salvage;
 use crate::handle::Hub;
-use forge_event::{AgentId, AgentLost, AgentStopping, Epoch, Event, ResultsSigned};
+use forge_event::{AgentId, AgentLost, AgentStopping, AttemptSalvaged, Epoch, Event, LeaseId, ResultsSigned};
 use forge_projections::{Command, CommandError, Rejection};
 use forge_protocol::{LeaderReply, Submission};
 
@@ -29,6 +30,7 @@ pub async fn submit(
         Submission::ReportFailed { lease, code, log } => {
             commit(&hub, Command::ReportFailed { agent, epoch, lease, code, log }).await
         }
+        Submission::Salvaged { lease, result } => Box::pin(salvage(&hub, agent, lease, result)).await,
         Submission::SignResults(forge_protocol::Signature { upto, head, signature }) => {
             let signed = ResultsSigned { agent, upto, head, signature };
             let reply = commit(&hub, fact(signed.into())).await;
@@ -40,6 +42,20 @@ pub async fn submit(
         Submission::Draining => commit(&hub, fact(AgentStopping { agent, epoch }.into())).await,
         Submission::AgentLost(reason) => commit(&hub, fact(AgentLost { agent, epoch, reason }.into())).await,
     }
+}
+
+/// Checks and records the result of a stopped task.
+async fn salvage(hub: &Hub, agent: AgentId, lease: LeaseId, result: Vec<u8>) -> LeaderReply {
+    // Catch up first, because the task's blobs may have been uploaded through another node.
+    if hub.barrier().await.is_err() {
+        return LeaderReply::Retry;
+    }
+    if !is_valid_salvage(hub, lease, &result) {
+        tracing::debug!(%agent, %lease, "the result of a stopped task is invalid, or its job is gone");
+        return LeaderReply::Rejected;
+    }
+    let LeaseId { job, shard, attempt } = lease;
+    commit(hub, Command::Fact(AttemptSalvaged { job, agent, shard, attempt, result }.into())).await
 }
 
 async fn commit(hub: &Hub, command: Command) -> LeaderReply {

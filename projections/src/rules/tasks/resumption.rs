@@ -4,6 +4,7 @@
 //! that tasks are saving because the earlier job has just been stopped.
 
 use super::interruptions;
+use crate::agents::{Agent, Lost};
 use crate::jobs::{AttemptCheckpoint, EndedAttempt};
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::rules::blobs::SALVAGE_TIME;
@@ -11,20 +12,24 @@ use crate::scheduler::Interrupted;
 use crate::world::{RetiredChange, World};
 use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
-use forge_event::{AttemptSaving, DurationMs, EffectId, JobId, TasksResumed, Timestamp};
+use forge_event::{AgentId, AgentJoined, AttemptSaving, DurationMs, EffectId, JobId, LeaseId, TasksResumed, Timestamp};
 
-/// How long an agent has to say that a task which the hub has stopped is saving a checkpoint.
+/// How long an agent has to say that a task which the hub has stopped is saving a checkpoint, or to reconnect.
 const ANNOUNCEMENT_TIME: DurationMs = DurationMs(10_000);
 
 impl World {
-    /// Returns the job that a retry resumes, if a connected agent may yet deliver a checkpoint of that job.
+    /// Returns the job that a retry resumes, if an agent may yet deliver a checkpoint of that job.
     pub fn awaited_checkpoints(&self, retry: JobId, now: Timestamp) -> Option<JobId> {
         let job = self.jobs.unfinished(retry).filter(|job| job.stages.is_empty() && job.awaited.is_empty())?;
         let earlier = job.resumed_dependency()?;
+        let is_reconnecting = |lost: Lost| {
+            lost.is_unannounced && now.0.abs_diff(self.cluster.time_of(lost.since).0) < ANNOUNCEMENT_TIME.0
+        };
+        let is_present = |agent: &&Agent| agent.session.is_some() || agent.lost.is_some_and(is_reconnecting);
         let is_awaited = |attempt: &Interrupted| {
-            let agent = self.agents.get(attempt.record.agent).filter(|agent| agent.session.is_some());
+            let agent = self.agents.get(attempt.record.agent).filter(is_present);
             // `saving` is the epoch of the session in which the agent announced a checkpoint. The announcement earns a
-            // longer wait, but holds only for that session.
+            // longer wait, but an agent that has restarted does not carry it over to its next session.
             let timeout = if attempt.saving.is_some() { SALVAGE_TIME } else { ANNOUNCEMENT_TIME };
             attempt.record.may_deliver_checkpoint()
                 && agent.is_some_and(|agent| attempt.saving.is_none_or(|epoch| epoch == agent.epoch))
@@ -37,13 +42,19 @@ impl World {
             None
         }
     }
+
+    /// Returns whether an interrupted attempt may deliver a checkpoint, and has not announced one yet.
+    pub fn may_announce_checkpoint(&self, agent: AgentId, lease: LeaseId) -> bool {
+        let attempt = self.scheduler.attempts().interrupted(agent, lease);
+        attempt.is_some_and(|attempt| attempt.saving.is_none() && attempt.record.may_deliver_checkpoint())
+            && self.agents.get(agent).is_some()
+            && self.upload_grant(agent, lease).is_some()
+    }
 }
 
-/// Checks that an interrupted attempt may deliver a checkpoint, and has not announced one yet.
+/// Checks the announcement of a checkpoint.
 pub fn admit_saving(world: &World, e: &AttemptSaving) -> Admitted {
-    let attempt = world.scheduler.attempts().interrupted(e.agent, e.lease());
-    let is_news = attempt.is_some_and(|attempt| attempt.saving.is_none() && attempt.record.may_deliver_checkpoint());
-    ensure(is_news && world.agents.get(e.agent).is_some() && world.upload_grant(e.agent, e.lease()).is_some(), || {
+    ensure(world.may_announce_checkpoint(e.agent, e.lease()), || {
         Rejection::internal("only an attempt that the hub has stopped can announce a checkpoint, and only once")
     })
 }
@@ -56,6 +67,13 @@ pub fn saving(world: &mut World, e: &AttemptSaving) {
     let record = interruptions::keep(world, ended);
     let saving = Some(world.agents[e.agent].epoch);
     world.scheduler.attempts_mut().interrupt(Interrupted { record, saving, ..attempt });
+}
+
+/// Carries an agent's announcements over to its new session, if it still has their attempts.
+pub fn agent_joined(world: &mut World, e: &AgentJoined) {
+    for lease in &e.held {
+        world.scheduler.attempts_mut().keep_saving(e.agent, *lease, e.epoch);
+    }
 }
 
 /// Checks a list of checkpoints that a retry takes over before it is planned.

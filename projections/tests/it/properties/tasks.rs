@@ -4,8 +4,9 @@ use super::metering;
 use crate::harness::cluster::Cluster;
 use crate::harness::{Hub, fake};
 use forge_event::{
-    AgentId, AttemptSalvaged, AttemptSaving, BlobRecorded, Capabilities, Dependency, Digest, DurationMs, Fact,
-    FailureCode, JobCancelRequested, JobId, JobSubmitted, NodeId, Requirements, Reuse, Runs, ShardReportedFailed,
+    AgentId, AgentJoined, AgentLost, AttemptSalvaged, AttemptSaving, BlobRecorded, Capabilities, Dependency, Digest,
+    DurationMs, Fact, FailureCode, JobCancelRequested, JobId, JobSubmitted, LeaseId, LostReason, NodeId, Requirements,
+    Reuse, Runs, ShardReportedFailed,
 };
 use forge_projections::adapter::TaskVerdict;
 
@@ -157,6 +158,12 @@ fn retry_waits_for_a_checkpoint_that_has_been_announced() {
     };
     assert_eq!(waits(&cluster.hub), [true, false, false]);
     cluster.commit(AttemptSaving { job, agent, shard: 0, attempt: 1 });
+    assert_eq!(waits(&cluster.hub), [true, true, false]);
+    cluster.commit(AgentLost { agent, epoch: 1, reason: LostReason::Disconnected });
+    assert_eq!(waits(&cluster.hub), [true, false, false]);
+    let held = vec![LeaseId { job, shard: 0, attempt: 1 }];
+    let joined = forge_memory_hub::facts::joined(agent, 2, 1, Hub::capabilities());
+    cluster.commit(AgentJoined { held, ..joined });
     assert_eq!(waits(&cluster.hub), [true, true, false]);
     let result = fake::task_result(TaskVerdict::Checkpointed(Digest([0; 32])), 10);
     cluster.commit(AttemptSalvaged { job, agent, shard: 0, attempt: 1, result });

@@ -192,3 +192,20 @@ fn failure_is_reported_until_it_is_recorded() {
     agent.handle_failure_recorded(lease(1));
     assert!(agent.is_idle());
 }
+
+#[test]
+fn salvaged_result_is_repeated_in_each_session_until_it_is_acknowledged() {
+    let mut agent = up();
+    agent.handle_saving(lease(1));
+    agent.handle_salvaged(lease(1), vec![7]);
+    for _ in 0..2 {
+        assert_eq!([agent.poll_salvage(), agent.poll_salvage()], [Some((lease(1), vec![7])), None]);
+        agent.handle_disconnected();
+        assert_eq!(agent.hello(1, Capabilities::default()).held, [lease(1)]);
+        agent.handle_welcome(&welcome(0, signing::START, vec![]), Now(1)).expect("the chains agree");
+    }
+    assert!(!agent.is_idle());
+    agent.handle_salvage_ack(lease(1));
+    assert_eq!(agent.poll_salvage(), None);
+    assert!(agent.is_idle());
+}

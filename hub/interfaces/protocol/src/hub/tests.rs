@@ -184,3 +184,16 @@ fn session_remains_usable_after_releasing_memory() {
     session.handle_reply(id, accepted(&batch, 2), Now(3));
     assert!(matches!(actions(&mut session)[..], [Action::Ack { position: 2, .. }]));
 }
+
+#[test]
+fn salvaged_result_is_acknowledged_only_once_a_leader_has_it() {
+    let mut session = with_live(&[]);
+    session.handle_salvaged(lease(1), vec![7]);
+    let (id, first) = session.poll_submission(Now(0)).expect("a submission");
+    session.handle_reply(id, LeaderReply::Retry, Now(0));
+    assert_eq!(actions(&mut session), []);
+    let (id, second) = session.poll_submission(Now(RETRY_MS_MAX)).expect("a retry");
+    assert_eq!(second, first);
+    session.handle_reply(id, LeaderReply::Committed, Now(RETRY_MS_MAX));
+    assert_eq!(actions(&mut session), [Action::SalvageAck { lease: lease(1) }]);
+}

@@ -171,6 +171,7 @@ fn hub_to_agent() -> Vec<(&'static str, HubToAgent)> {
         ),
         ("evict", HubToAgent::Evict(vec![Digest([7; 32])])),
         ("hand_back", HubToAgent::HandBack(vec![lease()])),
+        ("salvage_ack", HubToAgent::SalvageAck { lease: lease() }),
     ]
 }
 

@@ -84,7 +84,10 @@ impl Leader {
                 self.signatures += 1;
                 LeaderReply::Committed
             }
-            Submission::ReportFailed { .. } | Submission::Draining | Submission::AgentLost(_) => LeaderReply::Committed,
+            Submission::ReportFailed { .. }
+            | Submission::Salvaged { .. }
+            | Submission::Draining
+            | Submission::AgentLost(_) => LeaderReply::Committed,
         }
     }
 

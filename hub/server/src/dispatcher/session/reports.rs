@@ -5,9 +5,7 @@ use crate::dispatcher::streams::StreamResult;
 use crate::handle::SampleSource;
 use forge_api::running::AttemptProgress;
 use forge_event::limits::{LISTED_ATTEMPTS_MAX, SALVAGED_BYTES_MAX};
-use forge_event::{
-    AttemptSalvaged, AttemptSaving, AttemptStatus, AttemptsObserved, DurationMs, Elapsed, Fact, LeaseId,
-};
+use forge_event::{AttemptSaving, AttemptStatus, AttemptsObserved, DurationMs, Elapsed, Fact, LeaseId};
 use forge_network::Connection;
 use forge_projections::Command;
 use forge_protocol::limits::PROGRESS_INTERVAL_MS;
@@ -18,6 +16,8 @@ use tokio::time::Instant;
 
 /// Progress reports that follow each other more closely than this are ignored.
 const INTERVAL_MIN: Duration = Duration::from_millis(PROGRESS_INTERVAL_MS / 2);
+/// Agents of earlier cluster formats cannot decode `SalvageAck`.
+const SALVAGE_ACK_FORMAT_MIN: u8 = 3;
 
 /// What a session remembers of the last progress report.
 #[derive(Clone, Copy)]
@@ -113,36 +113,27 @@ impl<C: Connection> Session<'_, C> {
 
     /// Records that a task which the hub has stopped may still deliver a checkpoint.
     pub(super) fn handle_saving(&mut self, lease @ LeaseId { job, shard, attempt }: LeaseId) {
-        if !self.machine.holds(lease) && self.hub.read(|world| world.upload_grant(self.agent, lease)).is_some() {
+        if self.hub.read(|world| world.may_announce_checkpoint(self.agent, lease)) {
             self.record(AttemptSaving { job, agent: self.agent, shard, attempt }.into());
         }
     }
 
-    /// Records where the logs of an interrupted attempt are, if the agent's message passes the same checks as a result.
-    pub(super) fn handle_salvaged(&mut self, lease @ LeaseId { job, shard, attempt }: LeaseId, bytes: Vec<u8>) {
-        let agent = self.agent;
-        let dispatcher = self.dispatcher.clone();
+    /// Submits the result of a stopped task, or tells the agent at once to discard it.
+    pub(super) async fn handle_salvaged(&mut self, lease: LeaseId, bytes: Vec<u8>) {
         // The lease must have ended, but so recently that the agent may still upload for it.
-        if bytes.len() > SALVAGED_BYTES_MAX
-            || self.machine.holds(lease)
-            || self.hub.read(|world| world.upload_grant(agent, lease)).is_none()
-        {
-            return;
+        let is_expected =
+            !self.machine.holds(lease) && self.hub.read(|world| world.upload_grant(self.agent, lease)).is_some();
+        if is_expected && bytes.len() <= SALVAGED_BYTES_MAX {
+            self.machine.handle_salvaged(lease, bytes);
+        } else {
+            self.acknowledge_salvage(lease).await;
         }
-        let checks = self.jobs.check(self.hub, lease, &bytes).filter(|checks| checks.bits == 0);
-        let Some((checks, blob_checks)) = checks.zip(self.jobs.blob_checks(self.hub, lease)) else { return };
-        self.push(async move {
-            if let Ok((result, checks)) = blob_checks.run(dispatcher.clone(), bytes, checks).await
-                && checks.bits == 0
-                && let Err(error) = dispatcher
-                    .hub
-                    .command(Command::Fact(AttemptSalvaged { job, agent, shard, attempt, result }.into()))
-                    .await
-            {
-                tracing::debug!(?error, %lease, "logs not recorded");
-            }
-            StreamResult::NothingToDo
-        });
+    }
+
+    pub(super) async fn acknowledge_salvage(&mut self, lease: LeaseId) {
+        if self.format >= SALVAGE_ACK_FORMAT_MIN {
+            self.send_control(&HubToAgent::SalvageAck { lease }).await;
+        }
     }
 
     /// Records the progress of the agent's work attempts. `shards` is sorted by lease.
