@@ -190,6 +190,10 @@ impl ShardBlobs {
         ShardBlobs { user: Arc::new(user), ..self }
     }
 
+    pub(crate) fn project(&self) -> ProjectId {
+        self.user.project
+    }
+
     /// Makes transfers stop once `cancelled` is set.
     pub(crate) fn cancelled_by(self, cancelled: Arc<AtomicBool>) -> ShardBlobs {
         ShardBlobs { cancelled, ..self }

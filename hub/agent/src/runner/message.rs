@@ -65,8 +65,8 @@ pub struct CommandProfile {
     pub has_workdir: bool,
     /// Further devices that tasks may read and write.
     pub devices: Vec<String>,
-    /// The read-only files and directories in [`WORK`].
-    pub inputs: Vec<String>,
+    /// The read-only files and directories in [`WORK`], each with the shared copy to mount on it.
+    pub inputs: Vec<(String, OsString)>,
     /// The files and directories to mount for tasks, outermost first.
     pub mounts: Vec<Mount>,
     /// The folder of an unpacked image, which provides whatever else is in the root directory.

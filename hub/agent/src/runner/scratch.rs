@@ -28,7 +28,7 @@ pub fn sweep(data: &Path) {
     remove_tree(&data.join(disk::SCRATCH_FOLDER));
 }
 
-fn remove_tree(folder: &Path) {
+pub(super) fn remove_tree(folder: &Path) {
     if let Err(error) = tree::remove(rustix::fs::CWD, folder) {
         tracing::warn!(directory = %folder.display(), %error, "failed to remove scratch files");
     }

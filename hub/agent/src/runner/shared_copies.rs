@@ -1,77 +1,194 @@
-//! Large inputs that exist once on an agent, and are mounted into every workspace that has them.
+//! The agent's only copy of each read-only input, which workspaces mount or link.
 //!
-//! A hard link would be cheaper, but programs can tell it from an ordinary file: gzip, bzip2 and xz all refuse one.
+//! The unit is a top-level file or folder, so that jobs with different scripts can share a data set.
 
 use super::input_space::{Claim, InputSpace};
-use super::scratch::unwritable;
-use super::staging;
-use forge_adapters::command::{InputFile, TreeEntry};
+use super::scratch::{remove_tree, unwritable};
+use super::{parents, staging};
+use crate::blobs::ShardBlobs;
+use forge_adapters::command::{EntryKind, InputFile};
+use forge_adapters::encoding::encode;
+use forge_event::Digest;
 use forge_kernels::host::{Host, Stop};
-use std::fs::Permissions;
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, TryLockError, Weak};
+use std::time::Duration;
 use tempfile::TempDir;
 
-/// The copies that workspaces are using.
+/// How often a task looks whether another has finished a copy.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The copies that an agent's workspaces are using.
 #[derive(Debug, Default)]
-pub struct SharedCopies {
-    slots: Mutex<Vec<(TreeEntry, Weak<Slot>)>>,
+pub(super) struct CopyIndex {
+    /// The private folder that has all copies.
+    folder: Weak<TempDir>,
+    by_key: BTreeMap<Digest, Weak<SharedCopy>>,
 }
 
-/// Holds one shared copy of an input. It is locked while the copy is being made.
-type Slot = Mutex<Weak<SharedCopy>>;
-
-/// The file of an input, which is removed on drop.
+/// One top-level file or folder. It is removed when the last workspace drops it.
 #[derive(Debug)]
-pub(super) struct SharedCopy {
-    /// The absolute path of the file.
-    pub path: PathBuf,
-    pub inode: u64,
-    _folder: TempDir,
+struct SharedCopy {
+    /// The absolute path of the file or folder.
+    root: PathBuf,
+    is_complete: AtomicBool,
+    /// Held by the task that is writing the copy.
+    writer: Mutex<()>,
     _claim: Claim,
-    _slot: Arc<Slot>,
+    _folder: Arc<TempDir>,
 }
+
+/// The copies that one workspace holds, by their names in its working directory.
+#[derive(Debug, Default)]
+pub(super) struct SharedCopies(BTreeMap<String, Arc<SharedCopy>>);
 
 impl SharedCopies {
-    /// Returns the copy of an input, and creates it below `folder` unless another workspace has it already.
+    /// Returns the copies of `inputs`, and creates those below `folder` that no other workspace has.
     ///
     /// # Errors
-    /// Fails if the input cannot be downloaded or written.
-    pub(super) fn get(
-        &self,
-        input: &InputFile,
+    /// Fails if an input does not fit into `space`, or cannot be downloaded or written.
+    pub fn of(
+        inputs: &[InputFile],
         folder: &Path,
+        has_write_bit: bool,
         space: &InputSpace,
         host: &mut dyn Host,
+    ) -> Result<SharedCopies, Stop> {
+        let mut groups = BTreeMap::<&str, Vec<&InputFile>>::new();
+        for input in inputs {
+            groups.entry(top_name(input.path())).or_default().push(input);
+        }
+        // A task can lock a shared file, so projects share none. The key also says where the contents are stored,
+        // because a client can claim a digest without having the file.
+        let project = ShardBlobs::of(host).map(ShardBlobs::project);
+        let mut copies = BTreeMap::new();
+        let mut missing = Vec::new();
+        let mut index = space.copies.lock().unwrap_or_else(PoisonError::into_inner);
+        index.by_key.retain(|_, copy| copy.strong_count() > 0);
+        for (name, files) in groups {
+            let key = Digest::of(&encode(&(project, &files)));
+            let copy = index.find_or_add(key, &files, folder, space)?;
+            if !copy.is_complete() {
+                missing.push((copy.clone(), files));
+            }
+            copies.insert(name.to_owned(), copy);
+        }
+        drop(index);
+
+        staging::fetch(missing.iter().flat_map(|(_, files)| files).map(|file| &file.entry), host)?;
+        for (copy, files) in missing {
+            copy.complete(&files, has_write_bit, host)?;
+        }
+        Ok(SharedCopies(copies))
+    }
+
+    /// Returns where the copy of the input at `path` is, if it is shared.
+    pub fn locate(&self, path: &str) -> Option<PathBuf> {
+        Some(self.0.get(top_name(path))?.locate(path))
+    }
+}
+
+impl CopyIndex {
+    /// Returns the copy with this key. A new one has its disk space, but no files yet.
+    fn find_or_add(
+        &mut self,
+        key: Digest,
+        files: &[&InputFile],
+        parent: &Path,
+        space: &InputSpace,
     ) -> Result<Arc<SharedCopy>, Stop> {
-        // The lock is held while copying, so that other workspaces wait for this copy instead of making their own.
-        let slot = self.slot(&input.entry);
-        let mut existing = slot.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(copy) = existing.upgrade() {
+        let folder = self.folder(parent)?;
+        if let Some(copy) = self.by_key.get(&key).and_then(Weak::upgrade) {
             return Ok(copy);
         }
-        let claim = space.claim(input)?;
-        let mut builder = tempfile::Builder::new();
-        builder.prefix("input-").permissions(Permissions::from_mode(0o700));
-        let folder = builder.tempdir_in(folder).map_err(unwritable)?;
-        let path = folder.path().canonicalize().map_err(unwritable)?.join("input");
-        let has_write_bit = true;
-        let inode = staging::copy(&input.entry, &path, has_write_bit, host)?.metadata().map_err(unwritable)?.ino();
-        let copy = Arc::new(SharedCopy { path, inode, _folder: folder, _claim: claim, _slot: slot.clone() });
-        *existing = Arc::downgrade(&copy);
+        let copy = Arc::new(SharedCopy {
+            // The name is random, because the removal of an earlier copy with this key may not have finished.
+            root: folder.path().join(rand::random::<u128>().to_string()),
+            is_complete: AtomicBool::new(false),
+            writer: Mutex::default(),
+            _claim: space.claim(files.iter().copied())?,
+            _folder: folder,
+        });
+        self.by_key.insert(key, Arc::downgrade(&copy));
         Ok(copy)
     }
 
-    /// Returns the holder of an input's shared copy, and adds an empty one if no workspace uses that input.
-    fn slot(&self, entry: &TreeEntry) -> Arc<Slot> {
-        let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
-        slots.retain(|(_, slot)| slot.strong_count() > 0);
-        if let Some(slot) = slots.iter().filter(|(input, _)| input == entry).find_map(|(_, slot)| slot.upgrade()) {
-            return slot;
+    /// Returns the folder of the copies, and starts afresh if none is in use or the agent's owner has deleted them.
+    fn folder(&mut self, parent: &Path) -> Result<Arc<TempDir>, Stop> {
+        if let Some(folder) = self.folder.upgrade()
+            && folder.path().exists()
+        {
+            return Ok(folder);
         }
-        let slot = Arc::<Slot>::default();
-        slots.push((entry.clone(), Arc::downgrade(&slot)));
-        slot
+        let mut builder = tempfile::Builder::new();
+        builder.prefix("inputs-").permissions(Permissions::from_mode(0o700));
+        let folder = Arc::new(builder.tempdir_in(parent).map_err(unwritable)?);
+        *self = CopyIndex { folder: Arc::downgrade(&folder), by_key: BTreeMap::new() };
+        Ok(folder)
     }
+}
+
+impl SharedCopy {
+    fn is_complete(&self) -> bool {
+        self.is_complete.load(Ordering::Acquire)
+    }
+
+    fn locate(&self, path: &str) -> PathBuf {
+        match path.split_once('/') {
+            Some((_, inner)) => self.root.join(inner),
+            None => self.root.clone(),
+        }
+    }
+
+    /// Writes the copy, or waits for the task that is doing so. If that one fails, this one takes over.
+    fn complete(&self, files: &[&InputFile], has_write_bit: bool, host: &mut dyn Host) -> Result<(), Stop> {
+        let _writer = loop {
+            match self.writer.try_lock() {
+                Err(TryLockError::WouldBlock) => host.progress(0, 1)?,
+                locked => break locked,
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        };
+        if !self.is_complete() {
+            remove_tree(&self.root);
+            self.write(files, has_write_bit, host)?;
+            self.is_complete.store(true, Ordering::Release);
+        }
+        Ok(())
+    }
+
+    fn write(&self, files: &[&InputFile], has_write_bit: bool, host: &mut dyn Host) -> Result<(), Stop> {
+        // All folders come first, so that no path can lead through one of the job's links.
+        let empty_folders = files.iter().filter(|file| file.entry.kind == EntryKind::Folder).map(|file| file.path());
+        for folder in BTreeSet::from_iter(files.iter().flat_map(|file| parents(file.path())).chain(empty_folders)) {
+            let folder = self.locate(folder);
+            fs::create_dir(&folder).map_err(unwritable)?;
+            fs::set_permissions(&folder, Permissions::from_mode(0o755)).map_err(unwritable)?;
+        }
+        for file in files {
+            // This only checks for cancellation.
+            host.progress(0, 1)?;
+            let path = self.locate(file.path());
+            match &file.entry.kind {
+                EntryKind::Folder => {}
+                EntryKind::Link { target } => symlink(target, path).map_err(unwritable)?,
+                EntryKind::File { .. } => drop(staging::copy(&file.entry, &path, has_write_bit, host)?),
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Drop for SharedCopy {
+    fn drop(&mut self) {
+        remove_tree(&self.root);
+    }
+}
+
+fn top_name(path: &str) -> &str {
+    path.split_once('/').map_or(path, |(name, _)| name)
 }

@@ -8,13 +8,9 @@ use forge_event::FailureCode;
 use forge_kernels::host::{Host, Stop};
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
-
-/// Minimum size of an input that workspaces share. Each workspace has its own copy of a smaller one.
-pub(super) const SHARED_BYTES_MIN: u64 = 16 << 20;
 
 fn mtime(entry: &TreeEntry) -> Option<SystemTime> {
     let ns = entry.mtime_ns?;
@@ -31,36 +27,18 @@ pub fn fetch<'e>(entries: impl IntoIterator<Item = &'e TreeEntry>, host: &dyn Ho
     Ok(())
 }
 
-/// Creates a hard link to a large file in the cache. Returns `false` if the file has to be copied.
-pub fn link(entry: &TreeEntry, path: &Path, host: &dyn Host) -> Result<bool, Stop> {
-    let EntryKind::File { digest, is_executable: false, stored } = &entry.kind else { return Ok(false) };
-    let Some(blobs) = ShardBlobs::of(host) else { return Ok(false) };
-
-    // Only a file that is a whole blob can be linked, unlike one that is packed with others.
-    if stored.digest != *digest || stored.bytes < SHARED_BYTES_MIN {
-        return Ok(false);
+/// Creates a hard link to the shared copy of a file.
+///
+/// # Errors
+/// If the file system has no hard links, or the file has as many as it can.
+pub(super) fn link(entry: &TreeEntry, copy: &Path, path: &Path) -> io::Result<()> {
+    // A task with the agent's user cannot change the file, but it can `touch` it.
+    if let Some(time) = mtime(entry)
+        && fs::metadata(copy)?.modified()? != time
+    {
+        File::open(copy)?.set_modified(time)?;
     }
-    let whole = 0..host.blobs().bytes(digest)?;
-    // Link one file at a time. The code below uses the link count to tell whether another task is using the file, so
-    // two tasks that linked at once would see each other's link and needlessly fall back to a copy.
-    static LINKING: Mutex<()> = Mutex::new(());
-    blobs.fetch([*stored])?;
-    let _guard = LINKING.lock().unwrap_or_else(PoisonError::into_inner);
-    if whole.end != stored.bytes || !blobs.link(digest, &[whole], path)? {
-        return Ok(false);
-    }
-    // Hard links share one modification time. Change it only if the cache and this task have the only two links. If
-    // another task has the file with a different time, remove the link, so that the caller makes a copy.
-    let adopt_mtime = || -> io::Result<bool> {
-        let file = File::open(path)?;
-        let found = fs::metadata(path)?;
-        match mtime(entry).filter(|wanted| found.modified().ok() != Some(*wanted)) {
-            None => Ok(true),
-            Some(wanted) if found.nlink() <= 2 => file.set_modified(wanted).map(|()| true),
-            Some(_) => fs::remove_file(path).map(|()| false),
-        }
-    };
-    adopt_mtime().map_err(unwritable)
+    fs::hard_link(copy, path)
 }
 
 /// Copies a file out of its blob, and verifies it against its own digest.

@@ -4,6 +4,7 @@
 
 mod copy;
 mod links;
+mod read_only;
 
 use super::container::SharedFolders;
 use super::input_space::{Claim, InputSpace};
@@ -13,7 +14,7 @@ use super::process::{Observer, Runner};
 use super::readable;
 use super::request::{Action, Isolation, Limits};
 use super::scratch::{Scratch, unwritable};
-use super::shared_copies::SharedCopy;
+use super::shared_copies::SharedCopies;
 use super::staging;
 use super::tree::Identity;
 use super::tree::{self, Snapshot};
@@ -23,15 +24,14 @@ use forge_adapters::command::EntryKind;
 use forge_adapters::command::InputFile;
 use forge_event::Digest;
 use forge_kernels::host::{Host, Stop};
-use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, fchmod, mkdirat, openat, renameat, symlinkat, unlinkat};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, mkdirat, openat, renameat, symlinkat, unlinkat};
 use rustix::io::Errno;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, fchown};
+use std::os::unix::fs::{PermissionsExt, chown, fchown};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 /// Where an input is assembled, in the base of the scratch directory.
 const INCOMING: &str = "incoming";
@@ -64,8 +64,6 @@ pub struct SharedInputs<'a> {
     pub files: &'a [InputFile],
     /// The input folders to which a task can add files, including the parents of each.
     pub writable_folders: &'a BTreeSet<String>,
-    /// Whether other tasks need the same files. Only then do workspaces share the large ones.
-    pub has_other_tasks: bool,
     /// The [`Workdir::prefix`], if the files are a copy that tasks may change.
     pub workdir: Option<&'a str>,
 }
@@ -86,11 +84,11 @@ pub struct Workspace {
     writable_inputs: BTreeMap<String, Identity>,
     own_input_bytes: u64,
     workdir: Option<Workdir>,
-    /// The path and the copy of each large input, by the inode of the empty file that it is mounted on.
-    mounted_inputs: BTreeMap<u64, (String, Arc<SharedCopy>)>,
+    shared_copies: SharedCopies,
+    /// The copy of each mounted input, by the inode of the empty file or folder that it is mounted on.
+    mounted_inputs: BTreeMap<u64, PathBuf>,
     /// The blobs that tasks can map, with their sizes.
     linked_blobs: Vec<(Digest, u64)>,
-    has_other_tasks: bool,
     work: OwnedFd,
     base: OwnedFd,
     /// The absolute path of the scratch directory.
@@ -153,9 +151,9 @@ impl Workspace {
             writable_inputs: BTreeMap::new(),
             own_input_bytes: 0,
             workdir: inputs.workdir.map(Workdir::new),
+            shared_copies: SharedCopies::default(),
             mounted_inputs: BTreeMap::new(),
             linked_blobs: Vec::new(),
-            has_other_tasks: inputs.has_other_tasks,
             work,
             base,
             path,
@@ -165,14 +163,14 @@ impl Workspace {
             shared_claims: Vec::new(),
             own_claims: Vec::new(),
         };
-        mounts.extend(workspace.stage_shared(inputs, links, host)?);
+        workspace.stage_shared(inputs, links, host)?;
         if access.maps_blobs {
             mounts.push(workspace.create_link_folder().map_err(unwritable)?);
         }
         let input_bytes: u64 = inputs.files.iter().map(staged_bytes).sum();
         let has_workdir = inputs.workdir.is_some();
         let inputs = if has_workdir { Vec::new() } else { workspace.seal(inputs).map_err(unwritable)? };
-        if has_workdir || !(isolation.has_namespaces() || denies_chmod(isolation) || is_public) {
+        if has_workdir || !protects_inputs(isolation) {
             // Nothing stops a task from changing the shared inputs. Count them as disk usage
             // like its other files, and raise the disk limit by their size.
             workspace.profile.input_inodes.clear();
@@ -203,13 +201,13 @@ impl Workspace {
         Ok(workspace)
     }
 
-    /// Creates the inputs and the symbolic `links` that all tasks share. Returns the mounts that large inputs need.
+    /// Creates the inputs and the symbolic `links` that all tasks share.
     fn stage_shared(
         &mut self,
         inputs: SharedInputs<'_>,
         links: Vec<(String, String)>,
         host: &mut dyn Host,
-    ) -> Result<Vec<Mount>, Stop> {
+    ) -> Result<(), Stop> {
         let prefix = inputs.workdir.unwrap_or_default();
         if let Some(folder) = prefix.strip_suffix('/') {
             self.add_folder(folder)?;
@@ -225,18 +223,9 @@ impl Workspace {
         if inputs.workdir.is_some() {
             self.fill_workdir(inputs.files, host)?;
             self.shared_claims.append(&mut self.own_claims);
-            return Ok(Vec::new());
+            return Ok(());
         }
-        for file in inputs.files {
-            self.stage(file, Some(inputs.writable_folders), host)?;
-        }
-        let mut mounts = Vec::new();
-        for (path, copy) in self.mounted_inputs.values() {
-            let source = copy.path.to_string_lossy().into_owned();
-            mounts.push(Mount { source, target: format!("{MOUNTED_BASE}/{WORK}/{path}"), is_writable: false });
-            self.profile.input_inodes.insert(copy.inode);
-        }
-        Ok(mounts)
+        self.stage_read_only(inputs, host)
     }
 
     /// Creates an input in the working directory. For an input that all tasks share, `writable_folders` lists the
@@ -268,8 +257,7 @@ impl Workspace {
         Ok(identity)
     }
 
-    /// Creates an input file at `path`: usually a copy, but for a large shared input a mount point or a link into the
-    /// cache.
+    /// Creates an input file at `path`: a stand-in for the shared copy if there is one, or else a copy of its own.
     fn create_file(
         &mut self,
         input: &InputFile,
@@ -277,38 +265,25 @@ impl Workspace {
         path: &Path,
         host: &mut dyn Host,
     ) -> Result<(), Stop> {
-        // A hard link into the blob cache is safe only if the task cannot write through it. That holds if the file
-        // belongs to another user, is mounted read-only, or has a read-only mode that the task may not `chmod`.
-        let isolation = self.profile.isolation;
-        let is_protected = (is_root() && isolation != Isolation::Host) || (is_shared && isolation.has_namespaces());
-        let may_link = is_protected || denies_chmod(isolation);
-        if is_shared && self.has_other_tasks && input.entry.bytes() >= staging::SHARED_BYTES_MIN {
-            if isolation.has_namespaces() {
-                return self.create_mount_point(input, path, host);
+        if is_shared && let Some(copy) = self.shared_copies.locate(input.path()) {
+            if self.profile.isolation.has_namespaces() {
+                // The runner mounts the copy on this empty file.
+                return File::create_new(path).map(drop).map_err(unwritable);
             }
-            // Some programs, such as gzip, refuse a file with several hard links. Link to the cache only if space for a
-            // copy is running short.
-            if may_link && !self.space.has_room_to_spare(input) && staging::link(&input.entry, path, host)? {
+            if !input.is_writable && staging::link(&input.entry, &copy, path).is_ok() {
                 return Ok(());
             }
         }
         let claims = if is_shared { &mut self.shared_claims } else { &mut self.own_claims };
-        claims.push(self.space.claim(input)?);
+        claims.push(self.space.claim([input])?);
         let is_writable = input.is_writable || self.workdir.is_some();
-        let has_write_bit = is_protected || is_writable || isolation == Isolation::Container;
+        let isolation = self.profile.isolation;
+        let has_other_owner = is_root() && isolation != Isolation::Host;
+        let has_write_bit = has_other_owner || is_writable || isolation == Isolation::Container;
         let file = staging::copy(&input.entry, path, has_write_bit, host)?;
         if is_writable && is_root() {
             fchown(&file, Some(NOBODY), Some(NOBODY)).map_err(unwritable)?;
         }
-        Ok(())
-    }
-
-    /// Creates the empty file on which the runner mounts the agent's only copy of a large input.
-    fn create_mount_point(&mut self, input: &InputFile, path: &Path, host: &mut dyn Host) -> Result<(), Stop> {
-        let folder = self.path.parent().expect("a scratch directory is inside a folder");
-        let copy = self.space.shared_copies.get(input, folder, &self.space, host)?;
-        let inode = File::create_new(path).and_then(|file| file.metadata()).map_err(unwritable)?.ino();
-        self.mounted_inputs.insert(inode, (input.path().into(), copy));
         Ok(())
     }
 
@@ -357,36 +332,6 @@ impl Workspace {
             fchown(&file, Some(NOBODY), None)?;
         }
         file.write_all(text.as_bytes())
-    }
-
-    /// Makes the staged folders read-only, and returns the outermost read-only files and folders.
-    fn seal(&mut self, inputs: SharedInputs<'_>) -> io::Result<Vec<String>> {
-        let is_sealed = |path: &&str| !inputs.writable_folders.contains(*path);
-        let paths = || inputs.files.iter().map(InputFile::path);
-        let empty_folders =
-            inputs.files.iter().filter(|file| file.entry.kind == EntryKind::Folder).map(InputFile::path);
-        // A task's copies and archives of a folder inherit its mode, so a read-only mode gets in its way. Use one only
-        // where nothing else, such as another owner or a read-only mount, protects the inputs for the next task.
-        let isolation = self.profile.isolation;
-        let mode =
-            if is_root() || isolation.has_namespaces() || isolation == Isolation::Container { 0o755 } else { 0o555 };
-        let sealed_folders = BTreeSet::from_iter(paths().flat_map(parents).chain(empty_folders).filter(is_sealed));
-        for folder in sealed_folders {
-            fchmod(tree::open_folders(self.work.as_fd(), folder)?, Mode::from_raw_mode(mode))?;
-        }
-
-        let outermost = BTreeSet::from_iter(paths().filter_map(|path| parents(path).chain([path]).find(is_sealed)));
-        let mut mounts = Vec::new();
-        for path in outermost {
-            let (kind, identity) = tree::inspect(&self.work, path)?;
-            self.sealed_inputs.insert(path.into(), identity);
-            // A symbolic link gets no read-only mount, because mounting would follow it and expose its target.
-            if kind != FileType::Symlink {
-                self.profile.input_inodes.insert(identity.inode);
-                mounts.push(path.into());
-            }
-        }
-        Ok(mounts)
     }
 
     /// Returns the runner, and starts another if the last task has ended it.
@@ -456,27 +401,6 @@ impl Workspace {
         self.work.as_fd()
     }
 
-    /// Opens the regular file that a task sees at a path in its working directory. No link is followed.
-    ///
-    /// # Errors
-    /// Fails if there is no such file.
-    pub fn open_file(&self, path: &str) -> io::Result<File> {
-        let file = tree::open_file(self.work(), path)?;
-
-        // Outside the sandbox, a mounted input is only an empty mount point, so open the copy that is mounted on it.
-        if !self.mounted_inputs.is_empty()
-            && let Some((_, copy)) = self.mounted_inputs.get(&file.metadata()?.ino())
-        {
-            return File::open(&copy.path);
-        }
-        Ok(file)
-    }
-
-    /// Whether the entry at `path` is a read-only input that the task has not replaced.
-    pub fn is_input(&self, path: &str, identity: Identity) -> bool {
-        self.sealed_inputs.get(path).or(self.own_inputs.get(path)) == Some(&identity)
-    }
-
     /// Like [`Workspace::is_input`], but also for a writable file that the task has left as it was.
     pub fn is_unchanged_input(&self, path: &str, identity: Identity) -> bool {
         self.is_input(path, identity) || self.writable_inputs.get(path) == Some(&identity)
@@ -507,6 +431,12 @@ impl Workspace {
 fn staged_bytes(input: &InputFile) -> u64 {
     let entries = input.path().split('/').count() as u64;
     input.entry.bytes() + 2 * entries * ENTRY_BYTES
+}
+
+/// Returns whether tasks cannot change their shared inputs: those are mounted read-only, belong to another user, or have
+/// a read-only mode that a task may not `chmod`.
+fn protects_inputs(isolation: Isolation) -> bool {
+    isolation.has_namespaces() || (is_root() && isolation != Isolation::Host) || denies_chmod(isolation)
 }
 
 fn denies_chmod(isolation: Isolation) -> bool {

@@ -9,10 +9,11 @@ fn read(home: &Home, path: &str) -> String {
 }
 
 #[test]
-fn large_shared_input_is_an_ordinary_file() {
-    let contents = "x".repeat(17 << 20);
+fn mounted_input_is_an_ordinary_file() {
+    let contents = "x".repeat(1 << 20);
     let (home, _dev) = start(&[("large", &contents)]);
-    let script = "gzip -1 -k large && if [ $FORGE_TASK = 0 ]; then ln -s large copy0; fi";
+    // Without namespaces, the runner is not process 1, and the input is a hard link.
+    let script = "gzip -1 -k $([ $PPID = 1 ] || echo -f) large && if [ $FORGE_TASK = 0 ]; then ln -s large copy0; fi";
     forge(&home, "run --each n=1,2 --input large --optional-output copy{task} --save out", script).with(0);
     assert!(read(&home, "out/copy0") == contents, "a link to the input stands for its contents");
 }

@@ -16,6 +16,7 @@ mod machine;
 mod pools;
 mod pruning;
 mod run;
+mod sharing;
 mod sweeps;
 mod team;
 mod terminal;

@@ -144,11 +144,6 @@ impl Program {
         self.tasks.spec()
     }
 
-    /// Returns the number of tasks.
-    pub fn task_count(&self) -> u64 {
-        self.tasks.count()
-    }
-
     /// Returns the files that are staged once for all tasks, sorted by path. Their paths are safe, and collide with no
     /// other input.
     pub fn shared_inputs(&self) -> &[InputFile] {

@@ -135,7 +135,6 @@ impl Commands {
         let inputs = SharedInputs {
             files: program.shared_inputs(),
             writable_folders: &key.writable_folders,
-            has_other_tasks: program.task_count() > 1,
             workdir: if program.spec().workdir { Some("") } else { None },
         };
         self.sandboxes.workspace(self.sandboxes.isolation(provided), key.limits, access, inputs, host)

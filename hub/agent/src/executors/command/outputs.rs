@@ -254,7 +254,7 @@ impl<'a> Search<'a> {
 
     /// Records the matches in a folder, and adds the subfolders that may have more to `pending`.
     fn visit(&mut self, parent: &str, pending: &mut Vec<String>) -> io::Result<()> {
-        let folder = tree::open_folders(self.workspace.work(), parent)?;
+        let folder = self.workspace.open_folder(parent)?;
         let patterns = self.patterns;
         let literals = || patterns.iter().filter(|pattern| !pattern.is_glob()).map(Pattern::as_str);
         for name in tree::names(&folder)? {
@@ -330,7 +330,7 @@ impl<'a> Search<'a> {
     /// Returns the relative target of a link that stays in the task's folder, and the path that it points to.
     fn read_link(&self, path: &str) -> Option<(String, String)> {
         let (parent, name) = path.rsplit_once('/').unwrap_or(("", path));
-        let folder = tree::open_folders(self.workspace.work(), &self.source(parent)).ok()?;
+        let folder = self.workspace.open_folder(&self.source(parent)).ok()?;
         let mut target = readlinkat(folder, name, Vec::new()).ok()?.into_string().ok()?;
         let [work, ..] = self.workspace.directories();
         // An absolute target within the working directory is made relative to the link.

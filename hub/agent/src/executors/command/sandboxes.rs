@@ -208,7 +208,6 @@ impl Sandboxes {
         inputs: SharedInputs<'_>,
         host: &mut dyn Host,
     ) -> Result<Workspace, Stop> {
-        crate::runner::staging::fetch(inputs.files.iter().map(|file| &file.entry), host)?;
         Workspace::new(&self.sandbox.at(isolation), &self.scratch, &self.input_space, limits, access, inputs, host)
     }
 

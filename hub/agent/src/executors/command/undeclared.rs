@@ -92,7 +92,7 @@ fn find(workspace: &Workspace, invocation: &Invocation) -> Vec<String> {
     let mut pending = VecDeque::from([String::new()]);
     let mut entries_left = ENTRIES_MAX;
     while let Some(prefix) = pending.pop_front() {
-        let Ok(folder) = tree::open_folders(workspace.work(), &prefix) else {
+        let Ok(folder) = workspace.open_folder(&prefix) else {
             paths.push(prefix);
             continue;
         };

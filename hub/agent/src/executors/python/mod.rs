@@ -95,7 +95,7 @@ impl Calls {
         let writable = writable_folders(&files, spec.output_patterns(lease.shard).iter().map(Pattern::as_str));
         let prefix = spec.workdir_prefix();
         let workdir = if spec.workdir.is_some() { Some(prefix.as_str()) } else { None };
-        let inputs = SharedInputs { files: &files, writable_folders: &writable, has_other_tasks: true, workdir };
+        let inputs = SharedInputs { files: &files, writable_folders: &writable, workdir };
         // The worker process gets no time limit, because it serves many calls, and `Batch` enforces a limit on each of
         // them.
         let mut limits = sandboxes.limits(*reserved, Duration::MAX, &spec.options);

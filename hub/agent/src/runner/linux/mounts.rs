@@ -100,9 +100,9 @@ fn add_command_files(commands: &CommandProfile, memory_bytes: Option<u64>) -> io
     let base = inside(MOUNTED_BASE);
     bind(HOME, &base.join(HOME)).context("mount the home directory")?;
     bind(TMP, &inside(TMP)).context("mount /tmp")?;
-    for input in &commands.inputs {
+    for (input, copy) in &commands.inputs {
         let path = base.join(WORK).join(input);
-        let protect = || bind(Path::new(WORK).join(input), &path).and_then(|()| make_read_only(&path));
+        let protect = || bind(copy, &path).and_then(|()| make_read_only(&path));
         protect().context(&format!("mount the input `{input}`"))?;
     }
 

@@ -4,7 +4,7 @@ use super::job::{Job, script, with, with_namespaces};
 use super::runner::{SANDBOXES, failure, marker, sleepers};
 use forge_adapters::command::Outcome;
 use forge_agent::host::Stop;
-use forge_agent::runner::ProcessSpec;
+use forge_agent::runner::{ProcessSpec, Sandbox};
 use forge_event::FailureCode;
 use forge_test_support::skip;
 use serde_json::json;
@@ -230,14 +230,43 @@ fn inputs_are_ordinary_files_and_writable_ones_are_private() {
     let text = "stat -c '%Y %h' in db/a.rw; echo -n +{n} >> db/a.rw; cat db/a.rw; rm db/b.rw";
     for sandbox in &*SANDBOXES {
         let job = Job::new(sandbox, script(text), &[("in", "x"), ("db/a.rw", "a"), ("db/b.rw", "b"), ("db/c", "c")]);
+        let link_count = if shares_inputs(sandbox) && !sandbox.isolation().has_namespaces() { 2 } else { 1 };
         for task in 0..2 {
             let ended = job.run(task);
             assert_eq!(
                 (ended.stdout, &*ended.stderr),
-                (format!("1000000000 1\n1000000000 1\na+{task}"), ""),
+                (format!("1000000000 {link_count}\n1000000000 1\na+{task}"), ""),
                 "{:?}",
                 sandbox.isolation()
             );
         }
+    }
+}
+
+fn shares_inputs(sandbox: &Sandbox) -> bool {
+    sandbox.isolation().has_seccomp() || rustix::process::geteuid().is_root()
+}
+
+#[test]
+fn concurrent_tasks_have_the_same_files_and_write_beside_them() {
+    let text =
+        "ln -s deep/a data/out; echo $(stat -c %i run.sh data/b data/deep/a) $(./run.sh); [ {n} = 1 ] || sleep 1000";
+    let large = "a".repeat(500 << 10);
+    let inputs = [("run.sh", "echo ran"), ("data/b", "b"), ("data/deep/a", &*large)];
+    let spec = with(script(text), "outputs", json!(["data/o*"]));
+    for sandbox in SANDBOXES.iter().filter(|sandbox| shares_inputs(sandbox)) {
+        // The agent has room for one copy.
+        let job = Job::configured(sandbox, spec.clone(), &inputs, |config| config.disk_bytes = 1 << 20);
+        let first = job.try_run(0, &|printed| {
+            if !printed.ends_with('\n') {
+                return false;
+            }
+            let second = job.run(1);
+            assert!(printed.ends_with(" ran\n"), "{:?}: {printed}", sandbox.isolation());
+            assert_eq!(second.stdout, printed, "{:?}", sandbox.isolation());
+            assert!(second.outputs == [format!("data/out={large}")], "a link to an input should have its contents");
+            true
+        });
+        assert_eq!(first.err(), Some(Stop::Cancelled));
     }
 }

@@ -1,0 +1,123 @@
+//! The read-only inputs of a workspace. They are mounts of the agent's [`SharedCopies`] or, without namespaces, hard
+//! links to them. Only where a task could change them does each workspace have its own.
+
+use super::{SharedInputs, Workspace, is_root, parents, protects_inputs};
+use crate::runner::request::Isolation;
+use crate::runner::scratch::unwritable;
+use crate::runner::shared_copies::SharedCopies;
+use crate::runner::staging;
+use crate::runner::tree::{self, Identity};
+use forge_adapters::command::{EntryKind, InputFile};
+use forge_kernels::host::{Host, Stop};
+use rustix::fs::{CWD, FileType, Mode, fchmod, fstat};
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
+
+impl Workspace {
+    /// Downloads the inputs that all tasks share, and creates them or their mount points.
+    pub(super) fn stage_read_only(&mut self, inputs: SharedInputs<'_>, host: &mut dyn Host) -> Result<(), Stop> {
+        let isolation = self.profile.isolation;
+        if protects_inputs(isolation) {
+            let folder = self.path.parent().expect("a scratch directory is inside a folder");
+            let has_write_bit = is_root() || isolation.has_namespaces();
+            self.shared_copies = SharedCopies::of(inputs.files, folder, has_write_bit, &self.space, host)?;
+        } else {
+            staging::fetch(inputs.files.iter().map(|file| &file.entry), host)?;
+        }
+        let is_writable = |folder: &str| inputs.writable_folders.contains(folder);
+        let mut mounted_folders = BTreeSet::new();
+        for file in inputs.files {
+            if isolation.has_namespaces()
+                && let Some(folder) = parents(file.path()).find(|folder| !is_writable(folder))
+            {
+                mounted_folders.insert(folder);
+            } else {
+                self.stage(file, Some(inputs.writable_folders), host)?;
+            }
+        }
+        for folder in mounted_folders {
+            self.create_folders(parents(folder).chain([folder]), is_writable).map_err(unwritable)?;
+        }
+        Ok(())
+    }
+
+    /// Makes the staged folders read-only. Returns the files and folders that the runner has to mount, with their copies.
+    pub(super) fn seal(&mut self, inputs: SharedInputs<'_>) -> io::Result<Vec<(String, OsString)>> {
+        let isolation = self.profile.isolation;
+        let is_sealed = |path: &&str| !inputs.writable_folders.contains(*path);
+        let paths = || inputs.files.iter().map(InputFile::path);
+        if !isolation.has_namespaces() {
+            let empty_folders =
+                inputs.files.iter().filter(|file| file.entry.kind == EntryKind::Folder).map(InputFile::path);
+            // A task's copies and archives of a folder inherit its mode, so a read-only mode gets in its way. Use one
+            // only where nothing else, such as another owner, protects the inputs for the next task.
+            let mode = if is_root() || isolation == Isolation::Container { 0o755 } else { 0o555 };
+            for folder in BTreeSet::from_iter(paths().flat_map(parents).chain(empty_folders).filter(is_sealed)) {
+                fchmod(tree::open_folders(self.work.as_fd(), folder)?, Mode::from_raw_mode(mode))?;
+            }
+        }
+
+        let outermost = BTreeSet::from_iter(paths().filter_map(|path| parents(path).chain([path]).find(is_sealed)));
+        let mut mounts = Vec::new();
+        for path in outermost {
+            let (kind, identity) = tree::inspect(&self.work, path)?;
+            self.sealed_inputs.insert(path.into(), identity);
+            // A symbolic link gets no read-only mount, because mounting would follow it and expose its target.
+            if kind == FileType::Symlink {
+                continue;
+            }
+            self.profile.input_inodes.insert(identity.inode);
+            if isolation.has_namespaces() {
+                let copy = self.shared_copies.locate(path).expect("with namespaces, every read-only input is shared");
+                self.mounted_inputs.insert(identity.inode, copy.clone());
+                mounts.push((path.to_owned(), copy.into_os_string()));
+            }
+        }
+        Ok(mounts)
+    }
+
+    /// Opens the folder that a task sees at a path in its working directory. No link is followed.
+    ///
+    /// # Errors
+    /// Fails if there is no such folder.
+    pub fn open_folder(&self, path: &str) -> io::Result<OwnedFd> {
+        let mut folder = self.work.try_clone()?;
+        for name in path.split_terminator('/') {
+            folder = tree::open_folder(&folder, name)?;
+            // Outside the sandbox, a mounted input is only an empty mount point.
+            if let Some(copy) = self.mounted_inputs.get(&fstat(&folder)?.st_ino) {
+                folder = tree::open_folder(CWD, copy)?;
+            }
+        }
+        Ok(folder)
+    }
+
+    /// Like [`Workspace::open_folder`], for a regular file.
+    ///
+    /// # Errors
+    /// Fails if there is no such file.
+    pub fn open_file(&self, path: &str) -> io::Result<File> {
+        let (folders, name) = path.rsplit_once('/').unwrap_or(("", path));
+        let file = tree::open_file(self.open_folder(folders)?.as_fd(), name)?;
+        let inode = file.metadata()?.ino();
+        match self.mounted_inputs.get(&inode) {
+            Some(copy) => File::open(copy),
+            None => Ok(file),
+        }
+    }
+
+    /// Whether the entry at `path` is a read-only input that the task has not replaced.
+    pub fn is_input(&self, path: &str, identity: Identity) -> bool {
+        let Some(staged) = self.sealed_inputs.get(path).or(self.own_inputs.get(path)) else { return false };
+        if *staged == identity {
+            return true;
+        }
+        // A hard link is still the input after another task has changed its modification time.
+        let copy = self.shared_copies.locate(path).and_then(|copy| copy.symlink_metadata().ok());
+        copy.is_some_and(|copy| copy.ino() == identity.inode)
+    }
+}

@@ -1,0 +1,51 @@
+//! What the tasks on one machine share.
+
+use super::run::forge;
+use super::*;
+use std::fs;
+
+/// Starts a hub, and an agent with eight CPUs from a shell that first runs `setup`.
+fn start(home: &Home, setup: &str, options: &str) -> [Running; 2] {
+    fs::create_dir_all(home.path("project/data")).expect("a folder");
+    fs::create_dir(home.path("machine")).expect("a folder");
+    let mut hub = home.start_dev(0);
+    hub.line();
+    home.json(&["provider", "create", "lab"]);
+    home.json(&["project", "set", "demo", "--allow-provider", "lab"]);
+    let token = home.json(&["invite", "--provider", "lab"])["token"].take();
+    let data = home.path("machine/agent");
+    home.json(&["agent", "enrol", token.as_str().expect("a token"), "--data", &data]);
+
+    let script = format!(
+        "{setup}; exec \"$0\" agent run --data {data} --cpus 8 --allow-project demo --sandbox auto --kind command {options}"
+    );
+    let mut shell = Command::new("sh");
+    shell.args(["-c", &script, env!("CARGO_BIN_EXE_forge")]).env("FORGE_CONFIG_DIR", home.path("contexts"));
+    shell.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
+    let mut child = shell.spawn().expect("the process starts");
+    let stdout = BufReader::new(child.stdout.take().expect("stdout is piped"));
+    [Running { child, stdout }, hub]
+}
+
+/// Fills the folder `data` with distinct files of 50 kB, and returns their total size.
+fn write_data(home: &Home, file_count: u64) -> u64 {
+    for number in 0..file_count {
+        fs::write(home.path(&format!("project/data/{number}")), format!("{number:10}").repeat(5_000)).expect("a file");
+    }
+    file_count * 50_000
+}
+
+#[test]
+fn eight_tasks_need_their_inputs_only_once_besides_the_cache() {
+    let home = Home::new();
+    let _processes = start(&home, "true", "");
+    let data_bytes = write_data(&home, if forge_test_support::is_full() { 2_000 } else { 200 });
+    let line = "run --detach --allow-wait --memory 64MiB --each n=1..8 --input data";
+    forge(&home, line, "echo began; sleep 900").with(0);
+    until("eight tasks to run", || forge(&home, "logs last", "").stdout.matches("began").count() == 8);
+
+    let du = Command::new("du").args(["-sk", &home.path("machine")]).output().expect("du runs");
+    let printed = String::from_utf8_lossy(&du.stdout);
+    let used_kib: u64 = printed.split_whitespace().next().and_then(|size| size.parse().ok()).expect("a size");
+    assert!(used_kib * 1024 <= data_bytes * 22 / 10, "{used_kib} KiB for {data_bytes} bytes of inputs");
+}
