@@ -18,7 +18,7 @@ pub enum Sharing {
     Prefetched,
     /// The shard is assigned only when its resources are free, and they are reserved from then on.
     Reserved,
-    /// The shard runs alone, because it is suspected of crashing agents.
+    /// The shard runs alone, because it is suspected of crashing agents or keeps meeting shortages.
     Exclusive,
 }
 

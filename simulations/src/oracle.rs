@@ -220,6 +220,7 @@ impl Inner {
                     RequeueReason::Preempted => trace.count_workload("task preempted"),
                     RequeueReason::PreemptedTooOften => trace.count_workload("preemption refused"),
                     RequeueReason::Checkpointed => trace.count_workload("task checkpointed"),
+                    RequeueReason::HeldBack => trace.count_workload("shard held back"),
                     RequeueReason::Moved => trace.count_workload("task moved"),
                     RequeueReason::Unfunded => trace.count_workload("task out of credits"),
                     _ => {}

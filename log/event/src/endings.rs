@@ -47,7 +47,7 @@ endings! {
     /// The agent reported a preemption after the task had reached their limit.
     PreemptedTooOften = "preempted_too_often": Agent,   Attempts,    Provider, Elsewhere;
     /// The agent's disk was full.
-    DiskFull = "disk_full":                    Agent,   FullDisks,   Provider, Elsewhere;
+    DiskFull = "disk_full":                    Agent,   Shortages,   Provider, Elsewhere;
     /// The agent did not sign a shard's result in time.
     Voided = "voided":                         Agent,   Unlimited,   Provider, AtOnceElsewhere;
     /// The result came from an agent that was proven wrong, or was aggregated with that agent's results.
@@ -87,6 +87,11 @@ endings! {
     Compared = "compared":                     Nobody,  Unlimited,   Client,   Never;
     /// The attempt's files were refused while the project's blob quota was used up. The job waits for room.
     OverQuota = "over_quota":                  Nobody,  Unlimited,   Client,   AtOnce;
+
+    /// The agent ran out of memory, processes or file descriptors.
+    Shortage = "shortage":                     Agent,   Shortages,   Provider, Elsewhere;
+    /// The agent lacked something that its other shards were using, and gets fewer for a while.
+    HeldBack = "held_back":                    Hub,     Unlimited,   Nobody,   AtOnce;
 }
 
 /// The consequences of one way in which an attempt can end.
@@ -132,7 +137,7 @@ named! {
         TimeLimit = "time_limit",
         /// The job's `agent_retries`.
         Attempts = "agent_retries",
-        FullDisks = "full disks",
+        Shortages = "shortages",
         Preemptions = "preemptions",
         HandBacks = "handbacks",
         Moves = "moves",
@@ -144,8 +149,8 @@ impl AttemptLimit {
     /// Returns the count that the limit allows, or `None` if that is not the same for all jobs.
     pub const fn fixed_count(self) -> Option<u16> {
         match self {
-            // With their backoff, this many attempts take about five minutes, in which other shards may free the space.
-            AttemptLimit::FullDisks => Some(16),
+            // With their backoff, this many attempts take about five minutes, in which the machine may recover.
+            AttemptLimit::Shortages => Some(16),
             AttemptLimit::Preemptions => Some(20),
             AttemptLimit::HandBacks => Some(32),
             // Few moves are allowed, because download estimates can be wrong, as when the hub's own link is the

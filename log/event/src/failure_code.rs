@@ -47,6 +47,17 @@ macro_rules! failure_codes {
 }
 
 impl FailureCode {
+    /// Returns what an agent has run out of, if this code reports a shortage of something that its shards share.
+    pub fn shortage(self) -> Option<&'static str> {
+        match self {
+            FailureCode::AgentDiskFull => Some("disk space"),
+            FailureCode::AgentOutOfFiles => Some("file descriptors"),
+            FailureCode::AgentOutOfMemory => Some("memory"),
+            FailureCode::AgentOutOfProcesses => Some("processes or namespaces"),
+            _ => None,
+        }
+    }
+
     /// Returns whether a blob could not be found, read or stored.
     pub fn is_about_a_blob(self) -> bool {
         use FailureCode::*;
@@ -136,6 +147,9 @@ failure_codes! {
         AgentDisk = "agent_disk": "The agent's disk failed",
         AgentDiskFull = "agent_disk_full": "The agent's disk is full",
         AgentError = "agent_error": "The agent reported a code that this hub does not know",
+        AgentOutOfFiles = "agent_out_of_files": "The agent ran out of file descriptors",
+        AgentOutOfMemory = "agent_out_of_memory": "The agent's machine ran out of memory",
+        AgentOutOfProcesses = "agent_out_of_processes": "The agent ran out of processes, threads or namespaces",
         AgentTooSmall = "agent_too_small": "The agent lacks the resources that the shard reserves",
         BadPayload = "bad_payload": "The agent cannot decode the assignment",
         Crashed = "crashed": "A tool or file reader crashed",

@@ -105,6 +105,8 @@ named! {
         OutlastsAgents = "outlasts_agents",
         /// Agents are unpacking the job's image or installing its packages.
         BuildingSoftware = "building_software",
+        /// An agent has free CPUs, but is short of something that its shards share, such as disk space.
+        AgentShortage = "agent_shortage",
         /// All agents that meet the requirements are busy.
         NoFreeCpu = "no_free_cpu",
         /// The project has reached its quota of running shards.

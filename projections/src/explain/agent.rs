@@ -144,6 +144,9 @@ impl Explainer<'_> {
             return Why { suggestions, ..Why::new(Reason::Draining, since, format!("{state}. {cause}")) };
         }
         if worker.free_leases() == 0 {
+            if let Some(shortage) = worker.shortage {
+                return super::waiting::why_short("The agent", shortage, "shard");
+            }
             if let Some(why) = self.why_limited_agent(id) {
                 return why;
             }

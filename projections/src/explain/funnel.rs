@@ -17,7 +17,7 @@ impl Explainer<'_> {
         use Reason::*;
         let job = &self.jobs[id.job];
         if Stop::of(job).is_some()
-            || matches!(why.code, BuildingSoftware | WaitingForMachines | OutlastsAgents | BackingOff)
+            || matches!(why.code, BuildingSoftware | AgentShortage | WaitingForMachines | OutlastsAgents | BackingOff)
         {
             return;
         }

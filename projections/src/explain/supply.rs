@@ -117,12 +117,15 @@ impl Explainer<'_> {
     /// Explains why none of the agents that accept work could run a shard.
     fn why_no_agent(&self, demand: &Demand, stay_min: DurationMs) -> Why {
         let workers = self.scheduler.workers();
-        let draining_count =
-            self.agents_for(demand).filter(|id| workers[*id].stays_for(stay_min, self.elapsed())).count();
-        match draining_count {
-            0 => {}
-            1 => return Why::new(Reason::AllAgentsDraining, None, "The only matching agent is draining"),
-            _ => return Why::new(Reason::AllAgentsDraining, None, "All matching agents are draining"),
+        let draining =
+            Vec::from_iter(self.agents_for(demand).filter(|id| workers[*id].stays_for(stay_min, self.elapsed())));
+        if !draining.is_empty() {
+            let subject = if draining.len() == 1 { "The only matching agent is" } else { "All matching agents are" };
+            let mut headline = format!("{subject} draining");
+            if draining.iter().any(|id| self.agents[*id].drain.is_none()) {
+                headline += ", because of a shutdown or a full or unusable disk";
+            }
+            return Why::new(Reason::AllAgentsDraining, None, headline);
         }
         if stay_min.0 > 0 {
             let headline = format!(

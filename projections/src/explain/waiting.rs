@@ -7,7 +7,7 @@ use super::{Explainer, NAMED_DEPENDENCIES_MAX, Reason, Remedy, Supplies, Why, de
 use crate::demand::{Demand, Sharing};
 use crate::jobs::{Job, JobState};
 use crate::rules::{Objection, objections};
-use crate::scheduler::{JobWork, Passed, Room, Stop};
+use crate::scheduler::{JobWork, Passed, Room, Shortage, Stop};
 use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::String;
@@ -16,7 +16,7 @@ use forge_contract::units::size;
 use forge_event::{EventIndex, JobId, Phase, Resources, ShardId};
 
 /// Every reason that [`Explainer::waiting`] can return.
-pub const JOB_WAITING_REASONS: [Reason; 22] = [
+pub const JOB_WAITING_REASONS: [Reason; 23] = [
     Reason::WaitingForStorage,
     Reason::WaitingForAgents,
     Reason::Planning,
@@ -31,6 +31,7 @@ pub const JOB_WAITING_REASONS: [Reason; 22] = [
     Reason::AllAgentsDraining,
     Reason::OutlastsAgents,
     Reason::BuildingSoftware,
+    Reason::AgentShortage,
     Reason::NoFreeCpu,
     Reason::ProjectLimit,
     Reason::ConcurrencyLimit,
@@ -126,6 +127,9 @@ impl Explainer<'_> {
             Supply::OneAgent => "The only matching agent is busy",
             Supply::SeveralAgents => "All matching agents are busy",
         };
+        if let Some(shortage) = self.scheduler.shortage_in_the_way(demand) {
+            return why_short("An agent", shortage, unit);
+        }
         if retry.is_none() && work.is_backlogged() {
             let headline = format!("The job's {} requeued {unit}s go first", work.requeued_count());
             return Why::new(Reason::NoFreeCpu, None, headline);
@@ -133,7 +137,7 @@ impl Explainer<'_> {
         let workers = self.scheduler.workers();
         let Some(agent) = workers.first_with_room(demand, |_| true) else {
             let mut why = self.why_behind(id, job, work, busy);
-            why.headline += &needs(demand, unit);
+            why.headline += &needs(demand, work.history(id.shard).setbacks.is_suspect(), unit);
             return why;
         };
         // Report a backoff only if some agent has room for the shard. Otherwise the end of the backoff causes no event,
@@ -288,6 +292,17 @@ fn why_paused(id: JobId, job: &Job) -> Why {
     Why::new(Reason::Paused, job.paused, headline).suggesting([Remedy::Resume(id)])
 }
 
+/// Describes the limit on an agent that has reported a shortage. The sentence starts with `agent`.
+pub(super) fn why_short(agent: &str, shortage: Shortage, unit: &str) -> Why {
+    let what = shortage.code.shortage().expect("only a shortage limits an agent");
+    let count = match shortage.leases_max {
+        1 => format!("1 {unit}"),
+        count => format!("{count} {unit}s"),
+    };
+    let headline = format!("{agent} is short of {what}, and for now runs only {count} at a time");
+    Why::new(Reason::AgentShortage, shortage.reported, headline)
+}
+
 fn why_planning(id: JobId, job: &Job) -> Why {
     let since = if job.stages.is_empty() { EventIndex(id.0) } else { job.updated };
     let since = job.running.map_or(since, |effect| effect.started);
@@ -305,10 +320,11 @@ fn why_planning(id: JobId, job: &Job) -> Why {
 }
 
 /// Returns a sentence to append if a shard needs more than a free CPU.
-fn needs(demand: &Demand, unit: &str) -> String {
+fn needs(demand: &Demand, is_suspect: bool, unit: &str) -> String {
     match demand.resources() {
         _ if demand.sharing == Sharing::Exclusive => {
-            format!(". The {unit} needs an agent to itself, because it was running when one crashed")
+            let cause = if is_suspect { "was running when one crashed" } else { "keeps meeting shortages" };
+            format!(". The {unit} needs an agent to itself, because it {cause}")
         }
         resources if resources == Resources::one_cpu(0) => String::new(),
         resources => format!(". Each {unit} needs {}", describe(resources)),

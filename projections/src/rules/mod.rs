@@ -207,6 +207,7 @@ impl World {
         self.batch.begin(salt, EventIndex(self.head.events));
         self.clear_notes();
         self.scheduler.end_backoffs(&self.jobs, now.elapsed);
+        self.scheduler.end_shortages(now.elapsed);
         if is_new_day {
             for project in self.jobs.projects_awaiting_midnight().collect::<Vec<_>>() {
                 jobs::funding::refresh(self, project);

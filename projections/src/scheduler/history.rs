@@ -20,6 +20,9 @@ const PROGRESS_MIN: DurationMs = DurationMs(60_000);
 const VANISHED_SUSPECT_MIN: u16 = 7;
 /// A task is abandoned once this many agents in a row have vanished with it.
 const VANISHED_MAX: u16 = 10;
+/// After this many attempts have ended in a shortage, a shard gets an agent to itself. It therefore never reaches its
+/// limit because of other shards.
+const SHARED_SHORTAGES_MAX: u16 = 8;
 
 /// The summary of a shard's ended attempts. The attempts themselves are kept on disk.
 #[derive(Clone, Serialize, Deserialize, Debug)]
@@ -46,6 +49,9 @@ pub struct History {
     pub(crate) suspect: Option<AgentId>,
     has_seen_crash: bool,
     pub setbacks: Setbacks,
+    /// Whether the shard has reached [`SHARED_SHORTAGES_MAX`].
+    #[serde(default)]
+    is_often_short: bool,
 }
 
 /// Where and how a shard has gone wrong since its last result. Each list starts with its most recent entry.
@@ -87,6 +93,7 @@ pub(super) static EMPTY: History = History {
     suspect: None,
     has_seen_crash: false,
     setbacks: Setbacks { failed_by: Vec::new(), crashed: Vec::new(), lost: Vec::new(), overruns: 0, vanished_count: 0 },
+    is_often_short: false,
 };
 
 impl History {
@@ -105,6 +112,11 @@ impl History {
         lease_attempt.saturating_sub(self.unstarted_count)
     }
 
+    /// Returns whether the shard's next attempt needs an agent to itself.
+    pub(crate) fn runs_alone(&self) -> bool {
+        self.setbacks.is_suspect() || self.is_often_short
+    }
+
     /// Turns the demand of the shard's first attempt into that of its next.
     pub(super) fn adjust<'d>(&self, mut demand: Cow<'d, Demand>) -> Cow<'d, Demand> {
         if let Some(raised) = self.raised {
@@ -112,7 +124,7 @@ impl History {
             required.memory_bytes = raised.memory_bytes;
             required.disk_bytes = raised.disk_bytes;
         }
-        if self.setbacks.is_suspect() {
+        if self.runs_alone() {
             demand.to_mut().sharing = Sharing::Exclusive;
         }
         demand
@@ -122,6 +134,7 @@ impl History {
     pub(super) fn add(&mut self, agent: AgentId, attempt: AttemptNumber, reason: RequeueReason) -> DurationMs {
         let ending = reason.ending();
         self.counts[ending.limit as usize] = self.count(ending.limit).saturating_add(1);
+        self.is_often_short = self.count(AttemptLimit::Shortages) >= SHARED_SHORTAGES_MAX;
         // A lease that never started is left out of the attempt numbers that users see. The exceptions are a lease in a
         // race and one that was restored: a number has been recorded already, and would be used twice.
         if !reason.is_attempt() && attempt > self.last_attempt {

@@ -21,6 +21,7 @@ mod placement;
 mod provisional;
 mod queue;
 mod shards;
+mod shortages;
 mod speculation;
 mod terms;
 mod timing;
@@ -44,6 +45,7 @@ pub use provisional::{ProvisionalFailures, Suspicion, TrackRecord};
 pub(crate) use queue::{Part, Passed, Place, Room, Shape};
 pub(crate) use shards::Position;
 pub use shards::{JobWork, Race, Rerun, ShardState, Wait};
+pub use shortages::Shortage;
 pub use terms::GRACE_MIN;
 pub(crate) use terms::Grace;
 pub(crate) use terms::Terms;
@@ -105,6 +107,9 @@ pub struct Scheduler {
     /// Finished jobs that still have leases to revoke.
     finished: CowMap<JobId, ()>,
     workers: Workers,
+    /// The agents that have a [`Shortage`], by its end.
+    #[serde(default)]
+    shortages: CowMap<((Elapsed, JobId), AgentId), ()>,
     speculation: Speculation,
     locality: Locality,
     timing: TimingProfiles,
@@ -117,7 +122,7 @@ pub struct Scheduler {
     notes: Notes,
 }
 
-impl_root!(Scheduler { work, queue, backoffs, rerunning, cancellations, leases, finished, workers, speculation, locality, timing, exclusions, provisional, attempts; search_limit } except notes);
+impl_root!(Scheduler { work, queue, backoffs, rerunning, cancellations, leases, finished, workers, shortages, speculation, locality, timing, exclusions, provisional, attempts; search_limit } except notes);
 
 impl Scheduler {
     /// Returns the work of an unfinished, admitted job.
@@ -237,6 +242,7 @@ impl Scheduler {
 
     /// Drops everything about an agent that is offline and holds no leases.
     pub(crate) fn forget_agent(&mut self, agent: AgentId) {
+        self.set_shortage(agent, None);
         self.workers.forget(agent);
         self.leases.forget_agent(agent);
         self.locality.forget_agent(agent);
@@ -407,6 +413,7 @@ impl Scheduler {
         self.cancellations.take_of(id);
         self.speculation.unwatch_job(id);
         self.locality.forget_job(id);
+        self.end_shortages_of(id);
         self.exclusions.forget_job(id);
         self.provisional.forget_job(id);
         self.notes.ended_leases.retain(|ended| ended.requeue.job != id);

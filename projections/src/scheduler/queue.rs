@@ -32,6 +32,7 @@ pub(crate) type Shape = u32;
 pub(crate) enum Part {
     Retries {
         stage: u16,
+        /// See [`History::runs_alone`](super::History::runs_alone).
         are_suspect: bool,
         /// See [`History::stay_min`](super::History::stay_min).
         stay_min: DurationMs,

@@ -414,11 +414,8 @@ impl Record {
                 // All retries of a job with tasks are queued under stage 0. Tasks that were added later have their own
                 // stages, but are scheduled with the requirements of the first.
                 let stage = if job.has_tasks() { 0 } else { job.stage_number_of(shard) };
-                let part = Part::Retries {
-                    stage,
-                    are_suspect: self.history.setbacks.is_suspect(),
-                    stay_min: self.history.stay_min,
-                };
+                let part =
+                    Part::Retries { stage, are_suspect: self.history.runs_alone(), stay_min: self.history.stay_min };
                 Some(Awaited::Agent(part, wait.ready_at))
             }
             _ => None,

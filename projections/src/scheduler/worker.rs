@@ -2,6 +2,7 @@
 
 use super::cpu_time::CpuTime;
 use super::leases::Released;
+use super::shortages::Shortage;
 use crate::demand::{Demand, Sharing};
 use forge_event::{
     AgentId, AgentLink, Clocks, DurationMs, Elapsed, EventIndex, GpuLoad, GpuSet, JobId, ProviderId, Resources, limits,
@@ -96,12 +97,23 @@ pub struct Worker {
     pub(super) turnaround_16ms: u32,
     /// The agent's key in `Workers::ready`, while it has room.
     pub(super) ready: Option<(u32, Rank)>,
+    #[serde(default)]
+    pub shortage: Option<Shortage>,
 }
 
 impl Worker {
     /// Returns the number of short, small shards that the agent can be given now.
     pub fn free_leases(&self) -> u32 {
-        self.prefetch_room(self.free().cpus).min(self.lease_room(self.takes_tasks()))
+        self.prefetch_room(self.free().cpus).min(self.lease_room(self.takes_tasks())).min(self.shortage_room())
+    }
+
+    /// Returns the number of leases to which a shortage limits the agent, or `u32::MAX`.
+    pub fn leases_max(&self) -> u32 {
+        self.shortage.map_or(u32::MAX, |shortage| shortage.leases_max)
+    }
+
+    fn shortage_room(&self) -> u32 {
+        self.leases_max().saturating_sub(self.leases)
     }
 
     /// Returns whether the agent has ever had a lease.
@@ -174,7 +186,7 @@ impl Worker {
         // GPUs are chosen for each grant, so shards that need them cannot share one.
         let room = if demand.required.gpu.is_some() { room.min(1) } else { room };
         let is_for_tasks = demand.consent.is_some();
-        room.min(self.lease_room(is_for_tasks))
+        room.min(self.lease_room(is_for_tasks)).min(self.shortage_room())
     }
 
     /// Returns whether a shard could start without waiting for one that has a reservation.

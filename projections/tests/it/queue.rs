@@ -116,7 +116,7 @@ fn backoff_is_not_given_as_the_reason_while_no_agent_has_room() {
     let mut cluster = Cluster::new();
     let agent = cluster.agent(1, 4);
     let job = cluster.job(1, 1);
-    cluster.report(agent, FailureCode::AgentDiskFull);
+    cluster.report(agent, FailureCode::AgentDisk);
     let reason = |hub: &Hub| Explainer(&hub.follower).job(job, false).map(|why| why.reason);
     assert_eq!(reason(&cluster.hub), Some(Reason::BackingOff));
     cluster.job(1, 1);
@@ -160,4 +160,47 @@ fn hand_backs_are_no_attempts_until_they_reach_their_limit() {
         cluster.report(agent, FailureCode::NotStartedInTime);
     }
     assert_eq!(numbers, [&[1; 32][..], &[1, 2, 3, 4, 5]].concat());
+}
+
+#[test]
+fn every_shortage_holds_tasks_back_until_it_lapses() {
+    use FailureCode::*;
+    for code in [AgentDiskFull, AgentOutOfFiles, AgentOutOfMemory, AgentOutOfProcesses] {
+        let mut cluster = Cluster::new();
+        let agent = cluster.agent(4, 16);
+        let job = cluster.job(8, 1);
+        cluster.report(agent, code);
+        assert_eq!(cluster.jobs_on(agent).len(), 3, "{code}");
+        let why = Explainer(&cluster.hub.follower).job(job, false).unwrap();
+        assert_eq!(why.reason, Reason::AgentShortage);
+        assert!(why.headline.contains(code.shortage().unwrap()), "{}", why.headline);
+
+        cluster.finish(agent, TaskVerdict::Succeeded);
+        assert_eq!(cluster.jobs_on(agent).len(), 3, "{code}");
+        cluster.hub.advance(5_000, |_| ());
+        assert_eq!(cluster.jobs_on(agent).len(), 4, "{code}");
+        let grants = cluster.hub.leader.world.scheduler.leases().of(agent);
+        assert!(grants.iter().all(|grant| grant.number == 1), "an attempt was used: {grants:?}");
+    }
+}
+
+#[test]
+fn agent_that_always_claims_a_shortage_is_set_aside() {
+    let mut cluster = Cluster::new();
+    let sound = cluster.agent(1, 4);
+    let dishonest = cluster.agent(8, 32);
+    let job = cluster.job(12, 1);
+    for _ in 0..30 {
+        if !cluster.jobs_on(dishonest).is_empty() {
+            cluster.report(dishonest, FailureCode::AgentOutOfFiles);
+        }
+    }
+    assert_eq!(cluster.hub.leader.world.jobs[job].stages[0].demand.excluded, [dishonest]);
+    while cluster.await_lease(sound, job) {
+        cluster.finish(sound, TaskVerdict::Succeeded);
+        if cluster.hub.leader.world.jobs[job].task_counts().succeeded == 12 {
+            return;
+        }
+    }
+    panic!("{job} has failed");
 }

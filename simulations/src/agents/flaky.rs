@@ -1,4 +1,4 @@
-//! An agent that disconnects often, reconnects to other nodes and sometimes crashes.
+//! An agent that disconnects often, reconnects to other nodes, and sometimes crashes or runs out of file descriptors.
 
 use super::Behaviour;
 use crate::rng::SimRng;
@@ -13,6 +13,10 @@ impl Behaviour for Flaky {
 
     fn disconnects_after(&mut self, released: bool, rng: &mut SimRng) -> Option<Duration> {
         if released { None } else { Some(rng.ms(150, 2_500)) }
+    }
+
+    fn is_short(&mut self, released: bool, rng: &mut SimRng) -> bool {
+        !released && rng.chance(50)
     }
 
     fn crashes(&mut self, rng: &mut SimRng) -> bool {

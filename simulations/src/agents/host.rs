@@ -215,6 +215,10 @@ impl Host for SimHost {
         if assign.task.is_none() && job.is_multiple_of(2) && too_little.contains(&assign.resources.memory_bytes) {
             return Some(AttemptOutcome::Failed { code: FailureCode::OutOfMemory, detail: String::new() });
         }
+        let is_released = *self.agent.released.borrow();
+        if !self.running.is_empty() && self.agent.behaviour.is_short(is_released, &mut self.agent.rng) {
+            return Some(AttemptOutcome::Failed { code: FailureCode::AgentOutOfFiles, detail: String::new() });
+        }
         let agent = self.agent.number;
         let start_number = self.start_number;
         let lease = assign.lease;

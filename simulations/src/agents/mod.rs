@@ -50,6 +50,11 @@ pub trait Behaviour: Send {
         rng.ms(20, 300)
     }
 
+    /// Whether the agent lacks something for one more shard beside those that are running.
+    fn is_short(&mut self, _released: bool, _rng: &mut SimRng) -> bool {
+        false
+    }
+
     /// Whether a disconnect is a crash that loses the agent's in-memory state.
     fn crashes(&mut self, _rng: &mut SimRng) -> bool {
         false

@@ -38,7 +38,9 @@ impl Invariant for AttemptsAreRecorded {
                         self.open.insert(LeaseId { job: e.job, shard, attempt: e.attempt }, e.agent);
                     }
                 }
-                Event::ShardReportedFailed(e) if e.code == FailureCode::NotStartedInTime => {
+                Event::ShardReportedFailed(e)
+                    if e.code == FailureCode::NotStartedInTime || e.code.shortage().is_some() =>
+                {
                     for shard in e.shards.iter() {
                         self.open.remove(&LeaseId { job: e.job, shard, attempt: e.attempt });
                     }

@@ -57,6 +57,7 @@ mod rolled_back_node_is_repaired;
 mod runnable_work_starts;
 pub mod salvages_are_kept;
 pub mod secrets_are_provided;
+mod shortages_hold_work_back;
 mod stopped_tasks_are_charged;
 mod task_checks_stay_in_project;
 mod time_limits_only_rise;
@@ -211,6 +212,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(only_unstarted_tasks_move::OnlyUnstartedTasksMove::default()),
         Box::new(attempts_are_recorded::AttemptsAreRecorded::default()),
         Box::new(builds_hold_no_cpu::BuildsHoldNoCpu::default()),
+        Box::new(shortages_hold_work_back::ShortagesHoldWorkBack),
         Box::new(runnable_work_starts::RunnableWorkStarts::default()),
         Box::new(preemptions_are_bounded::PreemptionsAreBounded::default()),
         Box::new(bugs_are_contained::BugsAreContained::default()),

@@ -73,10 +73,10 @@ fn runnable(world: &World) -> Vec<(JobId, ShardIndex, Demand)> {
     runnable
 }
 
-/// Returns whether an agent is connected, and has fewer leases than its CPUs and its trust level allow.
+/// Returns whether an agent is connected, and has fewer leases than its CPUs, its trust level and any shortage allow.
 fn takes_work(world: &World, agent: AgentId) -> bool {
     let worker = &world.scheduler.workers()[agent];
-    let lease_limit = world.verification.trust()[agent].lease_limit();
+    let lease_limit = world.verification.trust()[agent].lease_limit().min(worker.leases_max());
     let active: u64 = world.scheduler.leases().of(agent).iter().map(|grant| grant.active_count()).sum();
     world.agents[agent].accepts_work() && active < u64::from(worker.capacity.cpus) && worker.leases < lease_limit
 }

@@ -33,6 +33,7 @@ named! {
         Cancelled = "cancelled",
         Compared = "compared",
         OverQuota = "over_quota",
+        Shortage = "shortage",
         ..
     }
 }

@@ -40,7 +40,12 @@ fn details(data: EventData) -> Option<String> {
         ShardReportedFailed { shards, agent, code, .. } if code == FailureCode::NotStartedInTime.name() => {
             format!("{} handed back by {agent} before starting", shard_list(&shards))
         }
-        ShardReportedFailed { shards, agent, code, .. } => format!("{} failed on {agent}: {code}", shard_list(&shards)),
+        ShardReportedFailed { shards, agent, code, .. } => {
+            match FailureCode::from_name(&code).and_then(FailureCode::shortage) {
+                Some(what) => format!("{} handed back by {agent}, which is short of {what}", shard_list(&shards)),
+                None => format!("{} failed on {agent}: {code}", shard_list(&shards)),
+            }
+        }
         ShardVerified { shards, .. } => format!("{} passed a spot check", shard_list(&shards)),
         ShardResumed { shard, agent, .. } => format!("Shard {shard} resumed from a checkpoint on {agent}"),
         CheckpointReceived { shard, agent, .. } => format!("Checkpoint for shard {shard} received from {agent}"),

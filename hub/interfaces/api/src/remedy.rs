@@ -11,8 +11,8 @@ use forge_adapters::fields::duration;
 use forge_contract::adapter::{Adapter, DEFAULT_ADVICE};
 use forge_contract::{Adapters, Remedy};
 use forge_event::{
-    CreditLimit, Credits, DurationMs, EffectFailure, Failure, FailureCode, JobId, JobSubmitted, RequeueReason,
-    Requirements, ShardIndex,
+    CreditLimit, Credits, DurationMs, EffectFailure, Failure, FailureCode, JobId, JobSubmitted, Requirements,
+    ShardIndex,
 };
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -216,9 +216,6 @@ pub fn of_job(id: JobId, failure: &Failure, job: &FailedJob<'_>, adapters: &dyn 
             let more = reserved.map(|bytes| RaisedLimit::MemoryBytes(bytes.saturating_mul(2)));
             vec![retry_with("if the shard ran out of memory, reserve more", Vec::from_iter(more))]
         }
-        Failure::Attempts { reason: RequeueReason::DiskFull, .. } => {
-            vec![retry("free disk space on the agents, or add one that has more, then retry")]
-        }
         Failure::Attempts { last: Some(last), .. } if !of_code(last.code).is_empty() => of_code(last.code),
         Failure::Attempts { .. } | Failure::TooManyRecalls => vec![
             row!("see why the attempts failed", "forge logs {id}"),
@@ -332,6 +329,11 @@ pub fn of_code(code: FailureCode) -> Vec<Suggestion> {
         || row!("if it is installed, the agent's owner can grant access to it", "forge agent run --sandbox-read PATH");
     vec![match code {
         FailureCode::InputsTooLarge => row!("reserve more disk space", "--disk SIZE", "hub.options(disk=...)"),
+        FailureCode::AgentDiskFull => row!("free disk space on the agents, or add one that has more, then retry"),
+        FailureCode::AgentOutOfMemory => row!("have the agents offer no more memory than is free, then retry"),
+        FailureCode::AgentOutOfFiles | FailureCode::AgentOutOfProcesses => {
+            row!("raise that limit on the agents' machines, then retry")
+        }
         FailureCode::BadCheckpoint => {
             row!("retry without the checkpoints", "forge job retry JOB --failed --from-start", "from_start=True")
         }

@@ -30,6 +30,7 @@ _STUCK = (
     "all_agents_lost",
     "all_agents_draining",
     "outlasts_agents",
+    "agent_shortage",
     "paused",
 )
 

@@ -92,7 +92,8 @@ impl JobCache {
             resources = demand.resources();
             // A verified task must have as many threads as its copies, so only the hub reserves the other CPUs.
             let is_verified_task = job.has_tasks && job.submitted.asks_for_verification();
-            if demand.sharing == forge_projections::demand::Sharing::Exclusive && !is_verified_task {
+            let is_suspect = hub.read(|world| world.scheduler.history(lease.job, lease.shard).setbacks.is_suspect());
+            if is_suspect && !is_verified_task {
                 // The agent caps this at its own CPU count, so the shard gets all of its CPUs.
                 resources.cpus = u32::MAX;
             }

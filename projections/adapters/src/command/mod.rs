@@ -167,6 +167,7 @@ impl Adapter for Command {
                 | FailureCode::GlobsTooLong
                 | FailureCode::UnsafePath
                 | FailureCode::InputMismatch
+                | FailureCode::InputsTooLarge
                 | FailureCode::EnvironmentFailed
         )
     }

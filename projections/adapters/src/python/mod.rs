@@ -206,7 +206,7 @@ impl Adapter for Python {
     }
 
     fn is_permanent(&self, code: FailureCode) -> bool {
-        code == FailureCode::EnvironmentFailed
+        matches!(code, FailureCode::EnvironmentFailed | FailureCode::InputsTooLarge)
     }
 
     fn metadata(&self, _spec: &[u8], plans: &[&[u8]]) -> Metadata {

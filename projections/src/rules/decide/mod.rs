@@ -161,6 +161,7 @@ pub(super) fn next_decision_time(world: &World, agenda: &Agenda) -> Option<Times
     ];
     let timers = [
         scheduler.next_backoff_end(),
+        scheduler.next_shortage_end(),
         scheduler.exclusions().next_readmission().map(|(until, ..)| until),
         world.verification.spot_checks().next_ready(world.elapsed()),
         world.ledger.holdback().next_expiry(),

@@ -68,7 +68,13 @@ pub fn end_without_result(world: &mut World, end: LeaseEnd<'_>, reason: RequeueR
     if !is_work {
         for lease in end.leases() {
             world.verification.spot_checks_mut().reopen(lease, DurationMs(0), now);
-            if matches!(reason, RequeueReason::HandedBack | RequeueReason::Unfunded | RequeueReason::Disallowed) {
+            if matches!(
+                reason,
+                RequeueReason::HandedBack
+                    | RequeueReason::HeldBack
+                    | RequeueReason::Unfunded
+                    | RequeueReason::Disallowed
+            ) {
                 world.verification.spot_checks_mut().excuse(lease);
             }
         }
@@ -144,10 +150,11 @@ fn lost_race(world: &mut World, end: LeaseEnd<'_>) {
 /// Ends the leases of shards that their agent has failed or handed back.
 pub fn reported_failed(world: &mut World, e: &ShardReportedFailed) {
     let text = world.scheduler.take_attempt_log(e).unwrap_or_default();
+    let now = world.now();
     let move_target = moves::confirmed_target(world, e);
     let reason = match e.code {
         _ if move_target.is_some() => RequeueReason::Moved,
-        FailureCode::AgentDiskFull => RequeueReason::DiskFull,
+        code if code.shortage().is_some() => world.scheduler.note_shortage(e, now),
         FailureCode::NotStartedInTime if may_hand_back(world, e) => RequeueReason::HandedBack,
         FailureCode::BlobQuotaExceeded if has_met_full_quota(world, e) => RequeueReason::OverQuota,
         // This guard also raises the reservation, if the shard ran out of memory or disk space and can get more.

@@ -86,7 +86,7 @@ fn better_agent(
         || scheduler.attempts().move_target(lease).is_some()
         || history.has_reached(AttemptLimit::Moves)
         || work.race(shard).is_some()
-        || history.setbacks.is_suspect()
+        || history.runs_alone()
         // A disconnected agent cannot answer.
         || d.world.agents[holder].session.is_none()
         || outages::may_have_held_up(d, grant)

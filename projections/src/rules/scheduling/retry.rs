@@ -57,6 +57,10 @@ pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: 
         );
     }
 
+    let lacked_disk = reported.as_ref().is_some_and(|reported| reported.code == FailureCode::InputsTooLarge);
+    if lacked_disk && e.attempt < LAST_ATTEMPT && has_larger_disk(&d.world, &e, agent) {
+        return;
+    }
     let job = &d.world.jobs[e.job];
     let is_permanent = reported.as_ref().is_some_and(|reported| would_recur(job.adapter(d.adapters), reported.code));
     let shards = Runs::ascending(e.shards.iter().filter(|shard| is_exhausted(&d.world, &e, *shard, is_permanent)));
@@ -71,6 +75,17 @@ pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: 
     }
 }
 
+/// Returns whether the shards that `e` has requeued could go to an agent with more disk space than `agent`, on which
+/// they have not failed yet.
+fn has_larger_disk(world: &World, e: &ShardRequeued, agent: AgentId) -> bool {
+    let shard = e.shards.0[0].first;
+    let disk_bytes = |id: AgentId| world.scheduler.workers()[id].capacity.disk_bytes;
+    // Similar machines differ a little in their free space, and are not all worth trying.
+    let larger_bytes = disk_bytes(agent).saturating_add(disk_bytes(agent) / 8);
+    let failed = failed_by(world, e.job, shard);
+    candidates(world, e.job, shard).any(|id| disk_bytes(id) > larger_bytes && !failed.contains(&id))
+}
+
 /// Returns whether a shard that `e` has requeued gets no further attempt.
 fn is_exhausted(world: &World, e: &ShardRequeued, shard: ShardIndex, is_permanent: bool) -> bool {
     let job = &world.jobs[e.job];
@@ -78,7 +93,7 @@ fn is_exhausted(world: &World, e: &ShardRequeued, shard: ShardIndex, is_permanen
     match e.reason.ending().limit {
         _ if e.attempt >= LAST_ATTEMPT => true,
         _ if e.reason == RequeueReason::Revoked => crashes::kills_its_machines(world, e.job, shard),
-        limit @ AttemptLimit::FullDisks => history.has_reached(limit) && is_widely_tried(world, e.job, shard),
+        limit @ AttemptLimit::Shortages => history.has_reached(limit) && is_widely_tried(world, e.job, shard),
         limit @ AttemptLimit::Attempts => {
             let count = history.count(limit);
             let own_limit = job.submitted.limits.get::<u16>(JobLimit::AgentRetries);

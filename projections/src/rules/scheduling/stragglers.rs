@@ -34,8 +34,7 @@ fn stragglers(world: &World, holder: AgentId, assigned: EventIndex) -> Vec<Strag
         // A checkpoint shows that a long shard is making progress. Unless its agent is slow, it just needs time.
         let is_progressing = !is_slow && world.aggregation.partial_shards().checkpoint(job, shard).is_some();
         let history = work.history(shard);
-        let needs_special_lease =
-            history.raised.is_some() || history.setbacks.is_suspect() || work.batch_of(shard).count() > 1;
+        let needs_special_lease = history.raised.is_some() || history.runs_alone() || work.batch_of(shard).count() > 1;
         if is_progressing || needs_special_lease || !work.may_speculate(shard, grant.attempt) {
             continue;
         }

@@ -248,6 +248,7 @@ fn find(eligibility: &Eligibility<'_>, pending: &Pending, withheld: &BTreeSet<Ag
     let has_room = |id: &AgentId| {
         let worker = &workers[*id];
         load(id) < worker.window + (worker.window / 8).max(CHECKS_AHEAD_MIN)
+            && load(id) < worker.leases_max()
             && worker.has_free_resources_for(demand)
             && !world.scheduler.is_building(*id, job)
             && may_use(world, withheld, *id, demand)

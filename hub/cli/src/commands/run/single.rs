@@ -291,6 +291,7 @@ async fn relay_while_running(session: &Session, id: &str, relays: &mut [Relay]) 
                     Reason::WaitingForStorage
                         | Reason::WaitingForAgents
                         | Reason::WaitingForMachines
+                        | Reason::AgentShortage
                         | Reason::OutlastsAgents,
                     _
                 ))

@@ -85,7 +85,7 @@ fn ms_between(start: Option<Timestamp>, end: Option<Timestamp>) -> Option<u64> {
 /// The match has no wildcard, so that a new reason reaches the API only when someone gives it an outcome.
 fn outcome_of(reason: RequeueReason) -> Option<AttemptOutcome> {
     Some(match reason {
-        RequeueReason::HandedBack | RequeueReason::Moved => return None,
+        RequeueReason::HandedBack | RequeueReason::HeldBack | RequeueReason::Moved => return None,
         RequeueReason::TaskFailed | RequeueReason::Probed | RequeueReason::AgentExcluded => AttemptOutcome::TaskFailed,
         RequeueReason::OutOfMemory => AttemptOutcome::OutOfMemory,
         RequeueReason::Failed => AttemptOutcome::Failed,
@@ -93,6 +93,7 @@ fn outcome_of(reason: RequeueReason) -> Option<AttemptOutcome> {
         RequeueReason::Expired => AttemptOutcome::Expired,
         RequeueReason::PreemptedTooOften => AttemptOutcome::PreemptedTooOften,
         RequeueReason::DiskFull => AttemptOutcome::DiskFull,
+        RequeueReason::Shortage => AttemptOutcome::Shortage,
         RequeueReason::Voided => AttemptOutcome::Voided,
         RequeueReason::Recalled => AttemptOutcome::Recalled,
         RequeueReason::Underestimated => AttemptOutcome::Underestimated,
