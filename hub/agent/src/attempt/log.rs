@@ -96,7 +96,7 @@ impl Log {
     /// Adds what the program has written.
     ///
     /// # Errors
-    /// `agent_disk_full` or `scratch_unwritable`.
+    /// `scratch_unwritable`.
     pub fn append(&self, mut bytes: &[u8]) -> Result<(), Fault> {
         let mut state = self.state();
         state.hasher.update(bytes);

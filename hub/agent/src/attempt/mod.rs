@@ -219,6 +219,11 @@ impl Attempt {
         if *self.may_start.get_or_init(|| true) { Ok(()) } else { Err(Stop::Cancelled) }
     }
 
+    /// Returns whether this is a task whose program has not started, and still may.
+    pub(crate) fn is_preparing(&self) -> bool {
+        self.terms.is_some() && self.may_start.get().is_none()
+    }
+
     /// Makes sure that the program never starts. Returns `false` if it is too late for that.
     pub(crate) fn forbid_start(&self) -> bool {
         !*self.may_start.get_or_init(|| false)

@@ -78,9 +78,8 @@ fn check_answer(scratch: &Scratch) -> Result<(), Stop> {
         Ok(Ok(())) => Ok(()),
         Ok(Err((code, detail))) => {
             // The reader has parsed a client's file, so only the codes that it should report are passed on.
-            let mut allowed_codes = FILE_FAULTS.into_iter().chain([FailureCode::AgentDiskFull]);
             Err(Stop::failed(
-                allowed_codes.find(|allowed| *allowed == code).unwrap_or(FailureCode::ScratchUnwritable),
+                FILE_FAULTS.into_iter().find(|allowed| *allowed == code).unwrap_or(FailureCode::ScratchUnwritable),
                 detail,
             ))
         }

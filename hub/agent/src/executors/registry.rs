@@ -65,7 +65,7 @@ pub trait Executor: Send + Sync + 'static {
     /// that into the placement's room, and clear the shard's GPUs. May block.
     fn make_room(&self, _placement: Placement) {}
 
-    /// Ends the idle workers of one group, or of all, and blocks until they have exited.
+    /// Ends the idle workers of one group, or all that the executor keeps between shards, and blocks until that is done.
     fn retire_workers(&self, _group: Option<&WorkerGroup>) {}
 
     /// Runs one shard. May block, but must call [`Host::progress`] every few milliseconds.

@@ -14,13 +14,9 @@ const COPY_BYTES: u64 = 1 << 20;
 /// A disk with less free space than this counts as full, because a failed write can leave a little unused.
 const FULL_BYTES: u64 = 64 << 10;
 
-/// Converts an I/O error into a shard failure: `agent_disk_full` if the disk is full, and `code` otherwise.
+/// Converts an I/O error into a shard failure. Its detail tells whether the cause is a [shortage](super::shortage).
 pub(crate) fn fault(code: FailureCode, what: &str, error: &io::Error) -> Fault {
-    if is_disk_full(error) {
-        full_fault(&format!("{what}: {error}"))
-    } else {
-        Fault::new(code, format!("{what}: {error}"))
-    }
+    Fault::new(code, format!("{what}: {error}"))
 }
 
 /// The shard failure for a full disk. The hub retries the shard later or on another agent.
@@ -28,14 +24,14 @@ pub(crate) fn full_fault(detail: &str) -> Fault {
     Fault::new(FailureCode::AgentDiskFull, format!("the agent's disk is full: {detail}"))
 }
 
-/// Whether the disk is full or the user's quota is exceeded.
-pub(crate) fn is_disk_full(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
-}
-
-/// Returns the free space on the disk that contains `folder`, if known.
+/// Returns the free space on the disk that contains `folder`, if known. A disk without free inodes has none.
 pub(crate) fn free_bytes(folder: &Path) -> Option<u64> {
     let disk = rustix::fs::statvfs(folder).ok().filter(|disk| disk.f_blocks > 0)?;
+    // Some file systems never report a free inode, hence the trial.
+    let is_refused = || tempfile::tempfile_in(folder).is_err_and(|error| error.kind() == io::ErrorKind::StorageFull);
+    if disk.f_files > 0 && disk.f_favail == 0 && is_refused() {
+        return Some(0);
+    }
     // Only root may use the reserved blocks.
     let blocks = if rustix::process::geteuid().is_root() { disk.f_bfree } else { disk.f_bavail };
     Some(blocks.saturating_mul(disk.f_frsize))
@@ -83,20 +79,6 @@ pub(crate) fn private_folder(folder: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn full_disk_has_its_own_code() {
-        let code = |error: io::Error| fault(FailureCode::AgentDisk, "writing", &error).code;
-        assert_eq!(
-            code(io::Error::from_raw_os_error(rustix::io::Errno::NOSPC.raw_os_error())),
-            FailureCode::AgentDiskFull
-        );
-        assert_eq!(
-            code(io::Error::from_raw_os_error(rustix::io::Errno::DQUOT.raw_os_error())),
-            FailureCode::AgentDiskFull
-        );
-        assert_eq!(code(io::ErrorKind::PermissionDenied.into()), FailureCode::AgentDisk);
-    }
 
     #[test]
     fn data_directory_is_private() {

@@ -5,6 +5,7 @@ pub(crate) mod disk;
 mod finding;
 pub(crate) mod mounts;
 mod processors;
+pub(crate) mod shortage;
 pub(crate) mod stamp;
 pub(crate) mod tool;
 

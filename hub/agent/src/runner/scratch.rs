@@ -47,7 +47,7 @@ impl Scratch {
     /// Creates a scratch directory in `folder`.
     ///
     /// # Errors
-    /// Fails with `agent_disk_full` or `scratch_unwritable`, as does every method that writes.
+    /// Fails with `scratch_unwritable`, as does every method that writes.
     pub fn new(folder: &Path) -> Result<Scratch, Stop> {
         fs::create_dir_all(folder).map_err(unwritable)?;
         let mut builder = tempfile::Builder::new();

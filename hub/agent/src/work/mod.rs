@@ -7,6 +7,7 @@ mod packs;
 pub(crate) mod pool;
 mod prefetch;
 mod report;
+mod shortages;
 #[cfg(test)]
 mod tests;
 
@@ -389,6 +390,9 @@ impl Work {
     /// Forgets a shard that has ended, and queues what there is to report for its lease.
     fn end(&mut self, lease: LeaseId, result: Result<Vec<u8>, Stop>) {
         let host = self.running.remove(&lease).unwrap_or_default();
+        if let Some(code) = shortages::code_of(&result) {
+            self.hold_back_waiting(code);
+        }
         self.queue.end_build(lease);
         self.release(lease);
         if host.is_cancelled() || host.is_revoked() {
@@ -418,6 +422,15 @@ impl Work {
             }
         };
         self.events.push_back(ShardEvent::Ended(lease, outcome));
+    }
+
+    /// Gives all waiting shards back to the hub, so that none starts during a shortage.
+    fn hold_back_waiting(&mut self, code: FailureCode) {
+        for lease in Vec::from_iter(self.queue.waiting().map(|assign| assign.lease)) {
+            self.withdraw(lease);
+            let held_back = outcome(Err(Stop::failed(code, "an earlier shard met a shortage on this agent")));
+            self.events.push_back(ShardEvent::Ended(lease, held_back));
+        }
     }
 
     /// Gives a task back to the hub, unless its program has started. It then never starts under this lease.

@@ -3,12 +3,13 @@
 use super::host::ShardHost;
 use super::packs::{self, Finished, Member};
 use super::report::Report;
+use super::shortages::{self, Tasks};
+use crate::attempt::Attempt;
 use crate::executors::{Executor, Registry};
 use forge_event::{FailureCode, JobId, LeaseId};
 use forge_kernels::host::Stop;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc;
@@ -19,8 +20,6 @@ const THREADS_MAX: usize = forge_event::limits::CPUS_MAX as usize;
 const PREFETCH_THREADS_MAX: usize = 32;
 /// How often a delayed failure report checks for cancellation.
 const DELAY_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// A failure report is delayed by at most 2 to this power, in seconds.
-const DELAY_LOG2_MAX: u32 = 3;
 /// The failures which mean that the machine has lost something that the agent still offers to the hub.
 const OFFER_OUTDATED: [FailureCode; 5] = [
     FailureCode::GpuUnavailable,
@@ -51,8 +50,7 @@ pub(crate) struct ReadyShard {
 pub(crate) struct Pool {
     threads: Arc<Threads>,
     prefetch_threads: Arc<Threads>,
-    /// Consecutive shards that failed because the disk was full.
-    disk_full_count: Arc<AtomicU32>,
+    tasks: Arc<Tasks>,
 }
 
 /// A runtime used only for its blocking pool. Dropping a runtime normally waits for those threads; this wrapper does
@@ -75,8 +73,22 @@ impl Threads {
         Arc::new(Threads(Some(runtime.expect("building a runtime without I/O cannot fail"))))
     }
 
-    fn spawn(&self, work: impl FnOnce() + Send + 'static) {
-        self.0.as_ref().expect("the runtime is only taken on drop").spawn_blocking(work);
+    /// Queues `work`. If this fails, it never runs.
+    fn spawn(&self, work: impl FnOnce() + Send + 'static) -> Result<(), Stop> {
+        let runtime = self.0.as_ref().expect("the runtime is only taken on drop");
+        // Tokio panics if it has no thread and cannot start one, but leaves the work in its queue.
+        let may_run = Arc::new(OnceLock::new());
+        let permit = may_run.clone();
+        let queued = move || {
+            if *permit.get_or_init(|| true) {
+                work();
+            }
+        };
+        let has_thread = catch_unwind(AssertUnwindSafe(|| drop(runtime.spawn_blocking(queued)))).is_ok();
+        if *may_run.get_or_init(|| has_thread) {
+            return Ok(());
+        }
+        Err(Stop::failed(FailureCode::AgentOutOfProcesses, "the agent cannot start a thread"))
     }
 }
 
@@ -85,7 +97,7 @@ impl Default for Pool {
         Pool {
             threads: Threads::new("forge-compute", THREADS_MAX),
             prefetch_threads: Threads::new("forge-prefetch", PREFETCH_THREADS_MAX),
-            disk_full_count: Arc::default(),
+            tasks: Arc::default(),
         }
     }
 }
@@ -93,28 +105,39 @@ impl Default for Pool {
 impl Pool {
     /// Runs a shard on a compute thread, and reports to its agent how it has ended.
     pub(crate) fn submit(&self, shard: ReadyShard) {
-        let disk_full_count = self.disk_full_count.clone();
-        self.threads.spawn(move || {
+        let tasks = self.tasks.clone();
+        let lease = shard.lease;
+        let reports = shard.reports.clone();
+        let spawned = self.threads.spawn(move || {
             let started = tokio::time::Instant::now();
             if let Some(attempt) = shard.host.attempt() {
                 shard.registry.make_room_for(&shard.executor, attempt.placement());
             }
-            let result = run(&shard).map_err(|stop| hand_back_if_offer_is_outdated(&shard, stop));
-            delay_if_disk_full(&shard, &result, &disk_full_count);
-            let report = result.and_then(|result| finish(&shard, result, started));
+            let result = run_watched(&shard, &tasks).map_err(|stop| hand_back_if_offer_is_outdated(&shard, stop));
+            let report = result.and_then(|result| finish(&shard, result, started).map_err(shortages::recode));
             // Sending fails only if the agent has stopped, in which case nobody needs the report.
             let _ = shard.reports.blocking_send(report.unwrap_or_else(|stop| Report::Ended(shard.lease, Err(stop))));
         });
+        if let Err(stop) = spawned {
+            let _ = reports.try_send(Report::Ended(lease, Err(stop)));
+        }
     }
 
     /// Uploads a pack of one job's tasks.
     pub(crate) fn upload(&self, job: JobId, members: Vec<Member>, reports: mpsc::Sender<Report>) {
-        self.threads.spawn(move || drop(reports.blocking_send(Report::Uploaded(job, packs::upload(members)))));
+        let leases = Vec::from_iter(members.iter().map(|member| member.lease));
+        let sender = reports.clone();
+        let upload = move || drop(sender.blocking_send(Report::Uploaded(job, packs::upload(members))));
+        if let Err(stop) = self.threads.spawn(upload) {
+            let results = leases.into_iter().map(|lease| (lease, Err(stop.clone()))).collect();
+            let _ = reports.try_send(Report::Uploaded(job, results));
+        }
     }
 
     /// Runs a download for a waiting shard. Downloads start in the order of these calls.
     pub(crate) fn prefetch(&self, work: impl FnOnce() + Send + 'static) {
-        self.prefetch_threads.spawn(work);
+        // A shard downloads whatever is missing when it runs.
+        let _ = self.prefetch_threads.spawn(work);
     }
 }
 
@@ -137,16 +160,18 @@ fn finish(shard: &ReadyShard, result: Vec<u8>, started: tokio::time::Instant) ->
     }
 }
 
-/// Delays the failure report after repeated disk-full failures. Otherwise this agent would always have a free CPU, and
-/// the hub would keep sending it shards.
-fn delay_if_disk_full(shard: &ReadyShard, result: &Result<Vec<u8>, Stop>, disk_full_count: &AtomicU32) {
-    if !matches!(result, Err(Stop::Failed { code: FailureCode::AgentDiskFull, .. })) {
-        return disk_full_count.store(0, Ordering::Relaxed);
+/// Runs a shard. After a shortage, it frees what idle workspaces and workers hold, which the hub knows nothing of.
+fn run_watched(shard: &ReadyShard, tasks: &Tasks) -> Result<Vec<u8>, Stop> {
+    let result = tasks.watch(&shard.host, || run(shard));
+    if shortages::code_of(&result).is_none() {
+        return result;
     }
-    // The first failure is reported at once, the second after a second, and then the delay doubles.
-    let earlier_failures = disk_full_count.fetch_add(1, Ordering::Relaxed);
-    let Some(doublings) = earlier_failures.checked_sub(1) else { return };
-    delay(shard, Duration::from_secs(1 << doublings.min(DELAY_LOG2_MAX)));
+    shard.registry.retire_workers(None);
+    if shard.host.attempt().is_some_and(Attempt::is_preparing) {
+        tasks.watch(&shard.host, || run(shard))
+    } else {
+        result
+    }
 }
 
 /// Hands a task back instead of failing it, if the machine has lost a capability and the hub has not been told yet.

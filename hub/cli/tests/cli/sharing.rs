@@ -49,3 +49,24 @@ fn eight_tasks_need_their_inputs_only_once_besides_the_cache() {
     let used_kib: u64 = printed.split_whitespace().next().and_then(|size| size.parse().ok()).expect("a size");
     assert!(used_kib * 1024 <= data_bytes * 22 / 10, "{used_kib} KiB for {data_bytes} bytes of inputs");
 }
+
+#[test]
+fn tasks_wait_for_file_descriptors_and_disk_space_unless_they_can_never_fit() {
+    let home = Home::new();
+    let _processes = start(&home, "ulimit -n 100", "--disk 2MB");
+    let run = |options: &str, script| {
+        forge(&home, &format!("run --allow-wait --memory 64MiB --agent-retries 0 {options}"), script)
+    };
+    let task_count = if forge_test_support::is_full() { 300 } else { 30 };
+    run(&format!("--each n=1..{task_count} --output out"), "echo > out").with(0);
+
+    // The agent has room for one copy of these files.
+    write_data(&home, 20);
+    run("--each n=1..4 --writable-input data", "true").with(0);
+    run("--detach --each n=1..2 --writable-input data", "sleep 900").with(0);
+    home.wait_for(&["job", "show", "last"], "the reason", |job| job["waiting_reason"]["code"] == "agent_shortage");
+    forge(&home, "cancel last", "").with(0);
+
+    write_data(&home, 40);
+    run("--each n=1..2 --input data", "true").with(3).and_error("of disk space");
+}

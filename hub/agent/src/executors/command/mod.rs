@@ -25,6 +25,7 @@ use forge_adapters::command::{
 use forge_contract::adapter::{Adapter, Blobs, Fault};
 use forge_event::{FailureCode, JobId};
 use forge_kernels::host::{Host, Stop};
+use forge_protocol::message::WorkerGroup;
 use rustix::io::Errno;
 use sandboxes::Provided;
 use std::collections::BTreeSet;
@@ -212,6 +213,12 @@ impl Executor for Commands {
         let own = program.invocation(payload.task, shard, blobs)?.inputs;
         self.sandboxes.input_space.check(shared.iter().chain(&own))?;
         Ok(blobs.fetch_files(shared.iter().chain(&own).filter_map(|file| file.entry.stored().copied()))?)
+    }
+
+    fn retire_workers(&self, group: Option<&WorkerGroup>) {
+        if group.is_none() {
+            self.idle.retain(|_, _| false);
+        }
     }
 
     /// Runs one task: prepares its workspace, runs its program, collects its outputs, and returns its encoded result.

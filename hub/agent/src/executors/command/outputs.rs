@@ -28,8 +28,16 @@ const WRITTEN_MAX: usize = 8;
 /// Maximum number of links in a row that are followed.
 const HOPS_MAX: usize = 8;
 /// The errors of the system that a task can cause, if only by replacing a file while it is being opened.
-const TASK_ERRORS: [Errno; 7] =
-    [Errno::ACCESS, Errno::PERM, Errno::NOENT, Errno::NOTDIR, Errno::LOOP, Errno::NXIO, Errno::AGAIN];
+const TASK_ERRORS: [Errno; 8] = [
+    Errno::ACCESS,
+    Errno::PERM,
+    Errno::NOENT,
+    Errno::NOTDIR,
+    Errno::LOOP,
+    Errno::NAMETOOLONG,
+    Errno::NXIO,
+    Errno::AGAIN,
+];
 
 /// An entry of the tree and, for a file, the path in the workspace that has its contents.
 pub struct Found {
@@ -300,7 +308,7 @@ impl<'a> Search<'a> {
         match kind {
             FileType::Directory => without_contents(EntryKind::Folder),
             FileType::Symlink => {
-                let (target, mut resolved) = self.read_link(path).ok_or(io::ErrorKind::PermissionDenied)?;
+                let (target, mut resolved) = self.read_link(path)?.ok_or(io::ErrorKind::PermissionDenied)?;
                 let is_link = |parent| self.matches.get(parent) == Some(&FileType::Symlink);
                 // A change goes back into the user's folder, which has the link's target.
                 if self.is_undeclared_change(path)
@@ -313,14 +321,14 @@ impl<'a> Search<'a> {
                 // The link's target is not among the outputs, so the link would dangle once downloaded. Follow it, and
                 // store the target's contents under the link's path instead.
                 for _ in 0..HOPS_MAX {
-                    let Some((_, next)) = self.read_link(&resolved) else { break };
+                    let Some((_, next)) = self.read_link(&resolved)? else { break };
                     resolved = next;
                 }
                 match Found::file(self.workspace, path, self.source(&resolved)) {
                     Err(error) if error.kind() == io::ErrorKind::NotFound => {
                         without_contents(EntryKind::Link { target })
                     }
-                    found => found.map_err(|_| io::ErrorKind::PermissionDenied.into()),
+                    found => unless_caused_by_task(found)?.ok_or_else(|| io::ErrorKind::PermissionDenied.into()),
                 }
             }
             _ => Found::file(self.workspace, path, self.source(path)),
@@ -328,17 +336,20 @@ impl<'a> Search<'a> {
     }
 
     /// Returns the relative target of a link that stays in the task's folder, and the path that it points to.
-    fn read_link(&self, path: &str) -> Option<(String, String)> {
+    fn read_link(&self, path: &str) -> io::Result<Option<(String, String)>> {
         let (parent, name) = path.rsplit_once('/').unwrap_or(("", path));
-        let folder = self.workspace.open_folder(&self.source(parent)).ok()?;
-        let mut target = readlinkat(folder, name, Vec::new()).ok()?.into_string().ok()?;
+        let Some(folder) = unless_caused_by_task(self.workspace.open_folder(&self.source(parent)))? else {
+            return Ok(None);
+        };
+        let target = readlinkat(folder, name, Vec::new()).ok().and_then(|target| target.into_string().ok());
+        let Some(mut target) = target else { return Ok(None) };
         let [work, ..] = self.workspace.directories();
         // An absolute target within the working directory is made relative to the link.
         if let Some(inside) = target.strip_prefix(&format!("{work}/{}", self.source(""))) {
             let sibling = inside.strip_prefix(&format!("{parent}/")).map(String::from);
             target = sibling.unwrap_or_else(|| "../".repeat(parents(path).count()) + inside);
         }
-        resolve_link(path, &target).filter(|resolved| !resolved.is_empty()).map(|resolved| (target, resolved))
+        Ok(resolve_link(path, &target).filter(|resolved| !resolved.is_empty()).map(|resolved| (target, resolved)))
     }
 
     /// Records the first path that cannot be kept as an output. Only a declared one fails its task.
@@ -354,15 +365,20 @@ impl<'a> Search<'a> {
     /// Returns the result of accessing `path`. If the task caused the error, by making `path` unreadable or by still
     /// changing it, rejects the path and returns `None`. Any other error is the agent's fault.
     fn check<T>(&mut self, result: io::Result<T>, path: &str) -> Result<Option<T>, Fault> {
-        match result {
-            Ok(value) => Ok(Some(value)),
-            Err(error) if Errno::from_io_error(&error).is_none_or(|errno| TASK_ERRORS.contains(&errno)) => {
-                self.reject(path);
-                Ok(None)
-            }
-            Err(error) => {
-                Err(Fault::new(FailureCode::ScratchUnreadable, format!("cannot read the output `{path}`: {error}")))
-            }
+        let value = unless_caused_by_task(result).map_err(|error| {
+            Fault::new(FailureCode::ScratchUnreadable, format!("cannot read the output `{path}`: {error}"))
+        })?;
+        if value.is_none() {
+            self.reject(path);
         }
+        Ok(value)
+    }
+}
+
+/// Returns `None` for an error that a task can cause, and passes on any other, such as a lack of file descriptors.
+pub fn unless_caused_by_task<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if Errno::from_io_error(&error).is_none_or(|errno| TASK_ERRORS.contains(&errno)) => Ok(None),
+        result => result.map(Some),
     }
 }

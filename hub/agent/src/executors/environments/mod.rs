@@ -15,7 +15,7 @@ pub(super) use installed::Installed;
 
 use super::TaskConfig;
 use crate::attempt::Attempt;
-use crate::machine::Finding;
+use crate::machine::{Finding, shortage};
 use crate::runner::{Isolation, Sandbox};
 use forge_adapters::command::TaskOptions;
 use forge_adapters::command::software::{ARCHITECTURE, Format};
@@ -110,7 +110,9 @@ impl Cache {
     fn insert(&mut self, key: Key, memory_bytes: u64, built: &Result<Arc<Installed>, Stop>) {
         match built {
             Ok(installed) => self.environments.push((key, installed.clone())),
-            Err(failure @ Stop::Failed { code: FailureCode::EnvironmentFailed, .. }) => {
+            Err(failure @ Stop::Failed { code: FailureCode::EnvironmentFailed, detail })
+                if shortage::of_error(detail).is_none() && shortage::of_output(detail).is_none() =>
+            {
                 self.failures.push(FailedBuild {
                     key,
                     failed_at: Instant::now(),
@@ -119,7 +121,7 @@ impl Cache {
                 });
             }
 
-            // Any other error, such as a cancellation, is not remembered, so the next task tries again.
+            // Any other error, such as a cancellation or a shortage, is not remembered, so the next task tries again.
             Err(_) => {}
         }
     }

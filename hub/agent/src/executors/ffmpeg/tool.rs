@@ -256,6 +256,7 @@ fn run(
         // The tool may be a shell script around the real binary. A shell exits with 128 plus the signal's number if its
         // child is killed.
         _ if code == 128 + Signal::KILL.as_raw() => Err(runner::killed(tool, Signal::KILL.as_raw())),
+        _ if log.contains("pthread_create") => Err(Stop::failed(FailureCode::AgentOutOfProcesses, log)),
         // ffmpeg catches SIGINT and SIGTERM, and then exits without an error message.
         255 if log.is_empty() => Err(Stop::failed(FailureCode::Killed, format!("{tool} was terminated by a signal"))),
         _ if log.is_empty() => Ok(Err(ToolError(format!("{tool} failed with exit code {code}")))),

@@ -53,7 +53,10 @@ pub fn copy(
         let path = files.len().to_string();
         let bytes = entry.bytes();
         let mut copy = File::create_new(folder.path().join(&path)).map_err(unwritable)?;
-        let original = source.and_then(|source| workspace.open_file(&source).ok());
+        let original = match source {
+            Some(source) => outputs::unless_caused_by_task(workspace.open_file(&source)).map_err(unwritable)?,
+            None => None,
+        };
         for part in disk::split(0..bytes) {
             host.progress(0, 1)?;
             let wanted = part.end - part.start;

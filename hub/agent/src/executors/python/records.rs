@@ -38,7 +38,7 @@ impl<'a> Records<'a> {
     /// Appends bytes, and moves the buffer to disk if it has grown too large.
     ///
     /// # Errors
-    /// `agent_disk_full` or `scratch_unwritable`.
+    /// `scratch_unwritable`.
     pub fn append(&mut self, bytes: &[u8]) -> Result<(), Fault> {
         self.memory.extend_from_slice(bytes);
         // Aligned blocks are the fastest to hash and to write.

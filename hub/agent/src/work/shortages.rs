@@ -1,0 +1,165 @@
+//! Tells a shard's own failure from a shortage on its machine, for every kind and every phase.
+
+use super::host::ShardHost;
+use crate::attempt::{Attempt, Stream};
+use crate::machine::shortage;
+use forge_adapters::command::{Outcome, TaskResult};
+use forge_event::{AttemptNumber, FailureCode};
+use forge_kernels::host::Stop;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// How much of the end of stderr is searched.
+const TAIL_BYTES: u64 = 2048;
+/// Up to which attempt a program is believed if it complains of a shortage. It may have hit a limit of its own.
+const BELIEVED_ATTEMPTS_MAX: AttemptNumber = 16;
+/// The outcomes of a program that got SIGKILL, and of a shell whose child did.
+const KILLED: [Outcome; 2] = [Outcome::Signalled(9), Outcome::Exited(128 + 9)];
+
+/// Counts the tasks of this process.
+#[derive(Debug, Default)]
+pub(super) struct Tasks(Mutex<Counts>);
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Counts {
+    running: u64,
+    started: u64,
+}
+
+impl Tasks {
+    fn counts(&self) -> MutexGuard<'_, Counts> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Runs a shard. If it fails because of a shortage, the error has that shortage's code.
+    pub fn watch(&self, host: &ShardHost, run: impl FnOnce() -> Result<Vec<u8>, Stop>) -> Result<Vec<u8>, Stop> {
+        let oom_kill_count = shortage::oom_kill_count();
+        let has_oom_kill = || oom_kill_count.is_some() && shortage::oom_kill_count() > oom_kill_count;
+        let task = match host.attempt() {
+            Some(attempt) if host.is_task() => attempt,
+            _ => return judge(run(), None, false, has_oom_kill),
+        };
+        let at_start = self.enter()?;
+        let result = run();
+        let at_end = self.leave();
+        let was_alone = at_start.running == 1 && at_end.started == at_start.started;
+        judge(result, Some(task), !was_alone && task.lease().attempt <= BELIEVED_ATTEMPTS_MAX, has_oom_kill)
+    }
+
+    /// Counts a task, unless it might take the file descriptors that the others need in order to deliver their results.
+    fn enter(&self) -> Result<Counts, Stop> {
+        let mut counts = self.counts();
+        if counts.running >= shortage::tasks_max() {
+            let detail = format!("the agent's limit on open files allows only {} tasks at a time", counts.running);
+            return Err(Stop::failed(FailureCode::AgentOutOfFiles, detail));
+        }
+        counts.running += 1;
+        counts.started += 1;
+        Ok(*counts)
+    }
+
+    fn leave(&self) -> Counts {
+        let mut counts = self.counts();
+        counts.running -= 1;
+        *counts
+    }
+}
+
+/// Returns the code of the shortage that has ended a shard, if one has.
+pub(super) fn code_of<T>(result: &Result<T, Stop>) -> Option<FailureCode> {
+    match result {
+        Err(Stop::Failed { code, .. }) if code.shortage().is_some() => Some(*code),
+        _ => None,
+    }
+}
+
+/// Gives one of the agent's own failures the code of the shortage behind it, if there is one.
+pub(super) fn recode(stop: Stop) -> Stop {
+    match stop {
+        Stop::Failed { code, detail } => Stop::Failed { code: shortage::of_error(&detail).unwrap_or(code), detail },
+        other => other,
+    }
+}
+
+/// Replaces a failure with the shortage that has caused it. `believes_output` says whether a program's word is enough.
+fn judge(
+    result: Result<Vec<u8>, Stop>,
+    task: Option<&Attempt>,
+    believes_output: bool,
+    has_oom_kill: impl Fn() -> bool,
+) -> Result<Vec<u8>, Stop> {
+    let result = result.map_err(recode);
+    let (was_killed, output) = match (&result, task) {
+        (Err(Stop::Failed { code, detail }), _) if code.shortage().is_none() => {
+            (matches!(code, FailureCode::Killed | FailureCode::SandboxUnavailable), detail.clone())
+        }
+        // A task that has lost its lease only has to deliver its logs.
+        (Ok(bytes), Some(task)) if !task.is_revoked() => match TaskResult::decode(bytes).map(|result| result.outcome) {
+            Some(Outcome::Raised(exception)) => (false, exception),
+            Some(outcome @ (Outcome::Exited(1..) | Outcome::Signalled(_))) => {
+                (KILLED.contains(&outcome), stderr_tail(task))
+            }
+            _ => return result,
+        },
+        _ => return result,
+    };
+    if was_killed && has_oom_kill() {
+        let detail = "the program was killed while within its limits, when its machine ran out of memory";
+        return Err(Stop::failed(FailureCode::AgentOutOfMemory, detail));
+    }
+    if believes_output && let Some((message, code)) = shortage::of_output(&output) {
+        return Err(Stop::failed(code, format!("the program failed beside other tasks: {message}")));
+    }
+    result
+}
+
+fn stderr_tail(task: &Attempt) -> String {
+    let Some(logs) = task.logs() else { return String::new() };
+    let stderr = logs.of(Stream::Stderr);
+    let tail = stderr.read(stderr.written().saturating_sub(TAIL_BYTES)).map(|part| part.bytes);
+    String::from_utf8_lossy(&tail.unwrap_or_default()).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use FailureCode::{AgentDiskFull, AgentOutOfFiles, AgentOutOfMemory, AgentOutOfProcesses};
+    use forge_event::{JobId, LeaseId};
+    use rustix::io::Errno;
+
+    #[test]
+    fn system_errors_of_shared_resources_are_shortages() {
+        for (step, errno, expected) in [
+            ("blob cache", Errno::NOSPC, Some(AgentDiskFull)),
+            ("the task's log", Errno::DQUOT, Some(AgentDiskFull)),
+            ("cannot read an output", Errno::MFILE, Some(AgentOutOfFiles)),
+            ("cannot create a socket", Errno::NFILE, Some(AgentOutOfFiles)),
+            ("cannot create a cgroup", Errno::NOMEM, Some(AgentOutOfMemory)),
+            ("cannot start the confined process", Errno::AGAIN, Some(AgentOutOfProcesses)),
+            ("cannot create a PID namespace", Errno::NOSPC, Some(AgentOutOfProcesses)),
+            ("the scratch directory", Errno::PERM, None),
+        ] {
+            let failure = Stop::failed(FailureCode::AgentDisk, format!("{step}: {errno}"));
+            assert_eq!(code_of(&judge(Err(failure), None, false, || false)), expected, "{step}");
+        }
+    }
+
+    #[test]
+    fn program_is_excused_only_with_evidence_of_a_shortage() {
+        for (outcome, stderr, expected) in [
+            (Outcome::Signalled(9), "", Some(AgentOutOfMemory)),
+            (Outcome::Exited(137), "", Some(AgentOutOfMemory)),
+            (Outcome::Exited(2), "sh: 1: Cannot fork", Some(AgentOutOfProcesses)),
+            (Outcome::Raised("OSError: [Errno 28] No space left on device".into()), "", Some(AgentDiskFull)),
+            (Outcome::Exited(1), "Too many open files", None),
+            (Outcome::Exited(0), "No space left on device", None),
+            (Outcome::OutOfDisk, "No space left on device", None),
+            (Outcome::OutOfMemory, "", None),
+        ] {
+            let task = Attempt::new(LeaseId { job: JobId(1), shard: 0, attempt: 1 }, None);
+            task.capture(1 << 20).of(Stream::Stderr).append(stderr.as_bytes()).expect("write the log");
+            let result = TaskResult { outcome: outcome.clone(), ..TaskResult::default() }.encode();
+            let judged = |has_evidence| code_of(&judge(Ok(result.clone()), Some(&task), has_evidence, || has_evidence));
+            assert_eq!([judged(true), judged(false)], [expected, None], "{outcome:?}");
+        }
+    }
+}
