@@ -86,35 +86,41 @@ pub fn disk_bytes(folder: &Path) -> u64 {
 }
 
 /// Returns the lowest of the physical memory and the limits of this process's cgroup and of all its ancestors.
-///
-/// Source: the Linux kernel's `admin-guide/cgroup-v2.rst` and `admin-guide/cgroup-v1/memory.rst`.
 fn memory_limit(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let physical = read(Path::new("/proc/meminfo")).and_then(|text| {
         let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
         line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
     });
+    cgroup_limit(read, "memory", "memory.limit_in_bytes").into_iter().chain(physical).min()
+}
+
+/// Returns the lowest limit that a controller sets in this process's cgroup and its ancestors.
+///
+/// Source: the Linux kernel's `admin-guide/cgroup-v2.rst` and `admin-guide/cgroup-v1/memory.rst`.
+fn cgroup_limit(read: impl Fn(&Path) -> Option<String>, controller: &str, v1_file: &str) -> Option<u64> {
+    let root = Path::new("/sys/fs/cgroup");
     let groups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
     let mut files = Vec::new();
     for line in groups.lines() {
         let [_, controllers, group] = Vec::from_iter(line.splitn(3, ':'))[..] else { continue };
 
-        // The line for cgroup v2 names no controllers. In v1, only the memory controller's line matters.
+        // The line for cgroup v2 names no controllers. In v1, only this controller's line matters.
         let (mount, file) = if controllers.is_empty() {
-            ("/sys/fs/cgroup", "memory.max")
-        } else if controllers.split(',').any(|name| name == "memory") {
-            ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
+            (root.to_owned(), format!("{controller}.max"))
+        } else if controllers.split(',').any(|name| name == controller) {
+            (root.join(controller), v1_file.to_owned())
         } else {
             continue;
         };
         // List the limit files of this cgroup and of all its ancestors, up to the mount's root. That also covers a
         // container, where the process's own cgroup may be mounted as the root.
         for group in Path::new(group.trim_start_matches('/')).ancestors() {
-            files.push(Path::new(mount).join(group).join(file));
+            files.push(mount.join(group).join(&file));
         }
     }
     // A cgroup without a limit does not affect the minimum. In cgroup v2 its file says `max`, which fails to parse and
     // is skipped, and in v1 it has a huge number.
-    files.iter().filter_map(|file| read(file)?.trim().parse().ok()).chain(physical).min()
+    files.iter().filter_map(|file| read(file)?.trim().parse().ok()).min()
 }
 
 #[cfg(test)]

@@ -3,10 +3,15 @@
 use forge_event::FailureCode;
 use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
+use std::fs;
+use std::io::Write;
+use std::path::Path;
 
 /// The file descriptors that the agent needs for itself, and for each running task.
 const OWN_FILES: u64 = 64;
 const FILES_PER_TASK: u64 = 12;
+/// A disk with less free space than this may have been full a moment ago.
+const LOW_DISK_BYTES: u64 = 1 << 30;
 
 const ERRORS: [(Errno, FailureCode); 6] = [
     (Errno::NOSPC, FailureCode::AgentDiskFull),
@@ -17,12 +22,10 @@ const ERRORS: [(Errno, FailureCode); 6] = [
     (Errno::AGAIN, FailureCode::AgentOutOfProcesses),
 ];
 
-/// How the C library, dash, BusyBox and Python report those errors. `EMFILE` and `ENOMEM` are left out, because a
-/// program has its own limits on open files and memory.
-const MESSAGES: [(&str, FailureCode); 7] = [
+/// How the C library, dash, BusyBox and Python report the shortages that this machine can confirm afterwards.
+const MESSAGES: [(&str, FailureCode); 6] = [
     ("No space left on device", FailureCode::AgentDiskFull),
     ("Disk quota exceeded", FailureCode::AgentDiskFull),
-    ("Too many open files in system", FailureCode::AgentOutOfFiles),
     ("Resource temporarily unavailable", FailureCode::AgentOutOfProcesses),
     ("Cannot fork", FailureCode::AgentOutOfProcesses),
     ("can't fork", FailureCode::AgentOutOfProcesses),
@@ -45,9 +48,29 @@ pub fn of_output(text: &str) -> Option<(&'static str, FailureCode)> {
     MESSAGES.into_iter().find(|(message, _)| text.contains(*message))
 }
 
+/// Returns whether the disk of `folder` is nearly full, or refuses a write, as it does beyond a user's quota.
+pub fn is_low_on_disk(folder: &Path) -> bool {
+    let write = || {
+        let mut file = tempfile::tempfile_in(folder)?;
+        file.write_all(&[1; 64 << 10])?;
+        file.sync_data()
+    };
+    super::disk::free_bytes(folder).is_some_and(|free| free < LOW_DISK_BYTES) || write().is_err()
+}
+
+/// Returns whether the machine runs at least half as many threads as the agent and its tasks may have together.
+pub fn is_low_on_processes() -> bool {
+    let of_cgroup = super::cgroup_limit(|path| fs::read_to_string(path).ok(), "pids", "pids.max");
+    let Some(limit) = of_cgroup.into_iter().chain(getrlimit(Resource::Nproc).current).min() else { return false };
+    // The fourth field is `RUNNABLE/ALL`. Source: proc_loadavg(5).
+    let load = fs::read_to_string("/proc/loadavg").unwrap_or_default();
+    let thread_count = load.split([' ', '/']).nth(4).and_then(|count| count.parse::<u64>().ok());
+    thread_count.is_some_and(|count| count >= limit / 2)
+}
+
 /// Returns how many processes the kernel has killed for lack of memory since it booted, if that is known.
 pub fn oom_kill_count() -> Option<u64> {
-    let counters = std::fs::read_to_string("/proc/vmstat").ok()?;
+    let counters = fs::read_to_string("/proc/vmstat").ok()?;
     counters.lines().find_map(|line| line.strip_prefix("oom_kill "))?.parse().ok()
 }
 

@@ -7,6 +7,7 @@ use forge_adapters::command::{Outcome, TaskResult};
 use forge_event::{AttemptNumber, FailureCode};
 use forge_kernels::host::Stop;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 /// How much of the end of stderr is searched.
 const TAIL_BYTES: u64 = 2048;
@@ -23,6 +24,8 @@ pub(super) struct Tasks(Mutex<Counts>);
 struct Counts {
     running: u64,
     started: u64,
+    oom_kills: Option<u64>,
+    oom_kills_read_at: Option<Instant>,
 }
 
 impl Tasks {
@@ -32,17 +35,35 @@ impl Tasks {
 
     /// Runs a shard. If it fails because of a shortage, the error has that shortage's code.
     pub fn watch(&self, host: &ShardHost, run: impl FnOnce() -> Result<Vec<u8>, Stop>) -> Result<Vec<u8>, Stop> {
-        let oom_kill_count = shortage::oom_kill_count();
-        let has_oom_kill = || oom_kill_count.is_some() && shortage::oom_kill_count() > oom_kill_count;
+        let oom_kill_count = self.recent_oom_kill_count();
+        let is_oom_kill = |code| code == FailureCode::AgentOutOfMemory && shortage::oom_kill_count() > oom_kill_count;
         let task = match host.attempt() {
             Some(attempt) if host.is_task() => attempt,
-            _ => return judge(run(), None, false, has_oom_kill),
+            _ => return judge(run(), None, is_oom_kill),
         };
         let at_start = self.enter()?;
         let result = run();
         let at_end = self.leave();
         let was_alone = at_start.running == 1 && at_end.started == at_start.started;
-        judge(result, Some(task), !was_alone && task.lease().attempt <= BELIEVED_ATTEMPTS_MAX, has_oom_kill)
+        let may_blame_others = !was_alone && task.lease().attempt <= BELIEVED_ATTEMPTS_MAX;
+        // A program can print anything, and would then run for free and slow down its neighbours.
+        judge(result, Some(task), |code| match code {
+            FailureCode::AgentDiskFull => {
+                may_blame_others && task.blobs().is_some_and(|blobs| shortage::is_low_on_disk(blobs.scratch_folder()))
+            }
+            FailureCode::AgentOutOfProcesses => may_blame_others && shortage::is_low_on_processes(),
+            _ => is_oom_kill(code),
+        })
+    }
+
+    /// Returns the kernel's count as of the last second, because reading it takes longer than a short shard.
+    fn recent_oom_kill_count(&self) -> Option<u64> {
+        let mut counts = self.counts();
+        if counts.oom_kills_read_at.is_none_or(|at| at.elapsed() >= Duration::from_secs(1)) {
+            counts.oom_kills = shortage::oom_kill_count().or(counts.oom_kills);
+            counts.oom_kills_read_at = Some(Instant::now());
+        }
+        counts.oom_kills
     }
 
     /// Counts a task, unless it might take the file descriptors that the others need in order to deliver their results.
@@ -80,12 +101,11 @@ pub(super) fn recode(stop: Stop) -> Stop {
     }
 }
 
-/// Replaces a failure with the shortage that has caused it. `believes_output` says whether a program's word is enough.
+/// Replaces a failure with the shortage that has caused it. `confirms` says whether the machine bears a suspicion out.
 fn judge(
     result: Result<Vec<u8>, Stop>,
     task: Option<&Attempt>,
-    believes_output: bool,
-    has_oom_kill: impl Fn() -> bool,
+    confirms: impl Fn(FailureCode) -> bool,
 ) -> Result<Vec<u8>, Stop> {
     let result = result.map_err(recode);
     let (was_killed, output) = match (&result, task) {
@@ -102,11 +122,13 @@ fn judge(
         },
         _ => return result,
     };
-    if was_killed && has_oom_kill() {
+    if was_killed && confirms(FailureCode::AgentOutOfMemory) {
         let detail = "the program was killed while within its limits, when its machine ran out of memory";
         return Err(Stop::failed(FailureCode::AgentOutOfMemory, detail));
     }
-    if believes_output && let Some((message, code)) = shortage::of_output(&output) {
+    if let Some((message, code)) = shortage::of_output(&output)
+        && confirms(code)
+    {
         return Err(Stop::failed(code, format!("the program failed beside other tasks: {message}")));
     }
     result
@@ -139,7 +161,7 @@ mod tests {
             ("the scratch directory", Errno::PERM, None),
         ] {
             let failure = Stop::failed(FailureCode::AgentDisk, format!("{step}: {errno}"));
-            assert_eq!(code_of(&judge(Err(failure), None, false, || false)), expected, "{step}");
+            assert_eq!(code_of(&judge(Err(failure), None, |_| false)), expected, "{step}");
         }
     }
 
@@ -158,7 +180,7 @@ mod tests {
             let task = Attempt::new(LeaseId { job: JobId(1), shard: 0, attempt: 1 }, None);
             task.capture(1 << 20).of(Stream::Stderr).append(stderr.as_bytes()).expect("write the log");
             let result = TaskResult { outcome: outcome.clone(), ..TaskResult::default() }.encode();
-            let judged = |has_evidence| code_of(&judge(Ok(result.clone()), Some(&task), has_evidence, || has_evidence));
+            let judged = |has_evidence| code_of(&judge(Ok(result.clone()), Some(&task), |_| has_evidence));
             assert_eq!([judged(true), judged(false)], [expected, None], "{outcome:?}");
         }
     }

@@ -60,6 +60,11 @@ fn tasks_wait_for_file_descriptors_and_disk_space_unless_they_can_never_fit() {
     let task_count = if forge_test_support::is_full() { 300 } else { 30 };
     run(&format!("--each n=1..{task_count} --output out"), "echo > out").with(0);
 
+    // A program's word is not enough.
+    run("--each n=1..2", "sleep 0.5; echo Cannot fork >&2; exit 2").with(3);
+    let events = forge(&home, "audit events -n 100 -o ndjson", "").with(0).stdout;
+    assert!(events.contains("job.failed") && !events.contains("agent_out_of_processes"), "{events}");
+
     // The agent has room for one copy of these files.
     write_data(&home, 20);
     run("--each n=1..4 --writable-input data", "true").with(0);
