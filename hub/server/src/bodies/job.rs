@@ -326,10 +326,11 @@ fn result(id: JobId, job: &JobRecord, world: &World) -> Option<JobResult> {
     })
 }
 
-/// Returns why a job is waiting, unless it is making progress anyway.
+/// Returns why a job is waiting, unless it is making progress and no shortage slows it down.
 fn waiting_reason(id: JobId, job: &JobRecord, world: &World, supplies: &mut Supplies) -> Option<WaitingReason> {
     let why = Explainer(world).waiting(id, job, supplies)?;
-    if why.code == Reason::Planning || (why.next_shard.is_some() && job.in_flight_count > 0) {
+    let is_progressing = why.next_shard.is_some() && job.in_flight_count > 0 && why.code != Reason::AgentShortage;
+    if why.code == Reason::Planning || is_progressing {
         return None;
     }
     Some(WaitingReason { code: why.code, text: why.headline, since: job.updated_at.to_string() })
