@@ -13,7 +13,7 @@ pub(crate) struct Lifecycles {
 
 pub(crate) struct Lifecycle {
     pub submitted: JobSubmitted,
-    /// The values that the job's only label was given, with their events.
+    /// The values that a client has given the job's label, with their events.
     pub labels: BTreeMap<EventIndex, (String, String)>,
     pub end: Option<End>,
     pub retired: Option<EventIndex>,

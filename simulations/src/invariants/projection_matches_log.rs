@@ -6,7 +6,7 @@
 
 use super::{Invariant, Observation, ensure};
 use crate::lifecycles::{End, Lifecycle, Lifecycles};
-use forge_event::{EventIndex, JobId, JobSubmitted};
+use forge_event::{EventIndex, JobId};
 use forge_hub::handle::retired::{RetiredJobs, merge};
 use forge_projections::jobs::JobState;
 use forge_projections::{RetiredJob, World};
@@ -63,7 +63,8 @@ impl ProjectionMatchesLog {
             result,
         });
         let label = job.labels.range(..=applied.max(stored.updated)).next_back().map(|(_, label)| label.clone());
-        let submitted = JobSubmitted { labels: Vec::from_iter(label), ..job.submitted.clone() };
+        let mut submitted = job.submitted.clone();
+        submitted.labels.extend(label);
         let found = (Some(retired), end, stored.charged, *stored.submitted == submitted);
         let expected = (job.retired, job.end, self.0.charged(id), true);
         ensure(found == expected, || format!("{id} is stored as {found:?}; expected {expected:?}"))

@@ -3,7 +3,7 @@
 
 use super::{Invariant, Observation, ensure};
 use crate::holds::Holds;
-use forge_event::{Event, FailureCode, JobId};
+use forge_event::{Event, FailureCode, JobId, LeaseId, ShardAssigned};
 use std::collections::BTreeSet;
 
 #[derive(Default)]
@@ -11,6 +11,8 @@ pub struct QuotaHoldsWorkBack {
     holds: Holds,
     count_max: Option<u64>,
     with_files: BTreeSet<JobId>,
+    /// A returning agent may get one of these back, which starts nothing.
+    assigned: BTreeSet<LeaseId>,
 }
 
 impl QuotaHoldsWorkBack {
@@ -24,11 +26,17 @@ impl QuotaHoldsWorkBack {
                 let factor = if e.job.is_some() { 2 } else { 1 };
                 !self.is_full(factor) || self.holds.sizes().contains_key(&e.digest)
             }
-            Event::ShardAssigned(e) if e.role.is_work() && self.with_files.contains(&e.job) => !self.is_full(1),
+            Event::ShardAssigned(e) if e.role.is_work() && self.with_files.contains(&e.job) => {
+                !self.is_full(1) || leases(e).all(|lease| self.assigned.contains(&lease))
+            }
             Event::JobFailed(e) => e.failure.code() != FailureCode::BlobQuotaExceeded,
             _ => true,
         }
     }
+}
+
+fn leases(e: &ShardAssigned) -> impl Iterator<Item = LeaseId> {
+    e.shards.iter().map(|shard| LeaseId { job: e.job, shard, attempt: e.attempt })
 }
 
 impl Invariant for QuotaHoldsWorkBack {
@@ -43,6 +51,7 @@ impl Invariant for QuotaHoldsWorkBack {
             self.holds.apply(index, event);
             match event {
                 Event::QuotaSet(e) => self.count_max = e.quota.blob_count,
+                Event::ShardAssigned(e) => self.assigned.extend(leases(e)),
                 Event::JobSubmitted(e) if forge_adapters::has_tasks(&e.kind) || !e.inputs.is_empty() => {
                     self.with_files.insert(JobId::from_event(index));
                 }
