@@ -18,6 +18,8 @@ const BACKOFF_MS: u64 = 5_000;
 const BACKOFF_MS_MAX: u64 = 600_000;
 /// A limit also lasts this many times as long as the lost attempt, so that long shards finish before it is lifted.
 const LOST_TIME_FACTOR: u64 = 4;
+/// A limit also slows down other projects, so one lost attempt never causes a longer one than this.
+const DURATION_MS_MAX: u64 = 3_600_000;
 /// A shard is held back only on this many leases. With the backoff, that is about two days on one agent.
 const HELD_BACK_ATTEMPTS_MAX: AttemptNumber = 256;
 /// Maximum number of limited agents that an explanation looks at.
@@ -118,5 +120,5 @@ fn duration(grant: &Grant, age: DurationMs) -> DurationMs {
     // The cap keeps the shift from overflowing.
     let doublings = grant.attempt.saturating_sub(1).min(16);
     let backoff_ms = (BACKOFF_MS << doublings).min(BACKOFF_MS_MAX);
-    DurationMs(backoff_ms.max(age.0.saturating_mul(LOST_TIME_FACTOR)))
+    DurationMs(backoff_ms.max(age.0.saturating_mul(LOST_TIME_FACTOR)).min(DURATION_MS_MAX))
 }

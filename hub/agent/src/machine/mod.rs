@@ -91,13 +91,16 @@ fn memory_limit(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
         let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
         line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
     });
-    cgroup_limit(read, "memory", "memory.limit_in_bytes").into_iter().chain(physical).min()
+    let files = cgroup_limit_files(&read, "memory", "memory.limit_in_bytes");
+    // A cgroup without a limit does not affect the minimum. In cgroup v2 its file says `max`, which fails to parse and
+    // is skipped, and in v1 it has a huge number.
+    files.iter().filter_map(|file| read(file)?.trim().parse().ok()).chain(physical).min()
 }
 
-/// Returns the lowest limit that a controller sets in this process's cgroup and its ancestors.
+/// Returns the files with a controller's limit for this process's cgroup and its ancestors.
 ///
 /// Source: the Linux kernel's `admin-guide/cgroup-v2.rst` and `admin-guide/cgroup-v1/memory.rst`.
-fn cgroup_limit(read: impl Fn(&Path) -> Option<String>, controller: &str, v1_file: &str) -> Option<u64> {
+fn cgroup_limit_files(read: impl Fn(&Path) -> Option<String>, controller: &str, v1_file: &str) -> Vec<PathBuf> {
     let root = Path::new("/sys/fs/cgroup");
     let groups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
     let mut files = Vec::new();
@@ -118,9 +121,7 @@ fn cgroup_limit(read: impl Fn(&Path) -> Option<String>, controller: &str, v1_fil
             files.push(mount.join(group).join(&file));
         }
     }
-    // A cgroup without a limit does not affect the minimum. In cgroup v2 its file says `max`, which fails to parse and
-    // is skipped, and in v1 it has a huge number.
-    files.iter().filter_map(|file| read(file)?.trim().parse().ok()).min()
+    files
 }
 
 #[cfg(test)]

@@ -34,8 +34,10 @@ const MESSAGES: [(&str, FailureCode); 6] = [
 
 /// Returns the shortage behind one of the agent's own failures, from the number of the system error in its `detail`.
 pub fn of_error(detail: &str) -> Option<FailureCode> {
-    let is_quoted = |errno: Errno| detail.contains(&format!("(os error {})", errno.raw_os_error()));
-    let (errno, code) = ERRORS.into_iter().find(|(errno, _)| is_quoted(*errno))?;
+    // Only the last number counts, because a client chooses the names of files that come before it.
+    let (_, rest) = detail.rsplit_once("(os error ")?;
+    let number: i32 = rest.split_once(')')?.0.parse().ok()?;
+    let (errno, code) = ERRORS.into_iter().find(|(errno, _)| errno.raw_os_error() == number)?;
     // The limits on namespaces have the error of a full disk. Source: unshare(2).
     if errno == Errno::NOSPC && detail.contains(" namespace: ") {
         return Some(FailureCode::AgentOutOfProcesses);
@@ -58,14 +60,20 @@ pub fn is_low_on_disk(folder: &Path) -> bool {
     super::disk::free_bytes(folder).is_some_and(|free| free < LOW_DISK_BYTES) || write().is_err()
 }
 
-/// Returns whether the machine runs at least half as many threads as the agent and its tasks may have together.
+/// Returns whether a quarter of a limit on threads that the agent shares with its tasks is in use.
 pub fn is_low_on_processes() -> bool {
-    let of_cgroup = super::cgroup_limit(|path| fs::read_to_string(path).ok(), "pids", "pids.max");
-    let Some(limit) = of_cgroup.into_iter().chain(getrlimit(Resource::Nproc).current).min() else { return false };
+    let read = |path: &Path| fs::read_to_string(path).ok();
+    let number = |path: &Path| read(path)?.trim().parse::<u64>().ok();
+    for file in super::cgroup_limit_files(read, "pids", "pids.max") {
+        if number(&file).is_some_and(|limit| number(&file.with_file_name("pids.current")) >= Some(limit / 4)) {
+            return true;
+        }
+    }
+    let Some(limit) = getrlimit(Resource::Nproc).current else { return false };
     // The fourth field is `RUNNABLE/ALL`. Source: proc_loadavg(5).
     let load = fs::read_to_string("/proc/loadavg").unwrap_or_default();
     let thread_count = load.split([' ', '/']).nth(4).and_then(|count| count.parse::<u64>().ok());
-    thread_count.is_some_and(|count| count >= limit / 2)
+    thread_count.is_some_and(|count| count >= limit / 4)
 }
 
 /// Returns how many processes the kernel has killed for lack of memory since it booted, if that is known.

@@ -16,6 +16,15 @@ const BELIEVED_ATTEMPTS_MAX: AttemptNumber = 16;
 /// The outcomes of a program that got SIGKILL, and of a shell whose child did.
 const KILLED: [Outcome; 2] = [Outcome::Signalled(9), Outcome::Exited(128 + 9)];
 
+/// The failures whose details quote the agent's own system calls. Others can quote what a client has written.
+const OWN_FAILURES: [FailureCode; 5] = [
+    FailureCode::AgentDisk,
+    FailureCode::BlobUnreachable,
+    FailureCode::SandboxUnavailable,
+    FailureCode::ScratchUnreadable,
+    FailureCode::ScratchUnwritable,
+];
+
 /// Counts the tasks of this process.
 #[derive(Debug, Default)]
 pub(super) struct Tasks(Mutex<Counts>);
@@ -24,6 +33,8 @@ pub(super) struct Tasks(Mutex<Counts>);
 struct Counts {
     running: u64,
     started: u64,
+    /// When a task last exceeded its own memory limit, which the kernel counts like any other lack of memory.
+    limit_exceeded_at: Option<Instant>,
     oom_kills: Option<u64>,
     oom_kills_read_at: Option<Instant>,
 }
@@ -35,15 +46,20 @@ impl Tasks {
 
     /// Runs a shard. If it fails because of a shortage, the error has that shortage's code.
     pub fn watch(&self, host: &ShardHost, run: impl FnOnce() -> Result<Vec<u8>, Stop>) -> Result<Vec<u8>, Stop> {
-        let oom_kill_count = self.recent_oom_kill_count();
-        let is_oom_kill = |code| code == FailureCode::AgentOutOfMemory && shortage::oom_kill_count() > oom_kill_count;
+        let before = self.with_recent_oom_kills();
+        let is_oom_kill = |code| {
+            code == FailureCode::AgentOutOfMemory
+                && shortage::oom_kill_count() > before.oom_kills
+                && self.counts().limit_exceeded_at < before.oom_kills_read_at
+        };
         let task = match host.attempt() {
             Some(attempt) if host.is_task() => attempt,
             _ => return judge(run(), None, is_oom_kill),
         };
         let at_start = self.enter()?;
         let result = run();
-        let at_end = self.leave();
+        let outcome = result.as_deref().ok().and_then(TaskResult::decode).map(|result| result.outcome);
+        let at_end = self.leave(outcome);
         let was_alone = at_start.running == 1 && at_end.started == at_start.started;
         let may_blame_others = !was_alone && task.lease().attempt <= BELIEVED_ATTEMPTS_MAX;
         // A program can print anything, and would then run for free and slow down its neighbours.
@@ -56,14 +72,14 @@ impl Tasks {
         })
     }
 
-    /// Returns the kernel's count as of the last second, because reading it takes longer than a short shard.
-    fn recent_oom_kill_count(&self) -> Option<u64> {
+    /// Returns the counts, with the kernel's as of the last second, because reading it takes longer than a short shard.
+    fn with_recent_oom_kills(&self) -> Counts {
         let mut counts = self.counts();
         if counts.oom_kills_read_at.is_none_or(|at| at.elapsed() >= Duration::from_secs(1)) {
             counts.oom_kills = shortage::oom_kill_count().or(counts.oom_kills);
             counts.oom_kills_read_at = Some(Instant::now());
         }
-        counts.oom_kills
+        *counts
     }
 
     /// Counts a task, unless it might take the file descriptors that the others need in order to deliver their results.
@@ -78,8 +94,11 @@ impl Tasks {
         Ok(*counts)
     }
 
-    fn leave(&self) -> Counts {
+    fn leave(&self, outcome: Option<Outcome>) -> Counts {
         let mut counts = self.counts();
+        if outcome == Some(Outcome::OutOfMemory) {
+            counts.limit_exceeded_at = Some(Instant::now());
+        }
         counts.running -= 1;
         *counts
     }
@@ -96,7 +115,9 @@ pub(super) fn code_of<T>(result: &Result<T, Stop>) -> Option<FailureCode> {
 /// Gives one of the agent's own failures the code of the shortage behind it, if there is one.
 pub(super) fn recode(stop: Stop) -> Stop {
     match stop {
-        Stop::Failed { code, detail } => Stop::Failed { code: shortage::of_error(&detail).unwrap_or(code), detail },
+        Stop::Failed { code, detail } if OWN_FAILURES.contains(&code) => {
+            Stop::Failed { code: shortage::of_error(&detail).unwrap_or(code), detail }
+        }
         other => other,
     }
 }
@@ -158,11 +179,13 @@ mod tests {
             ("cannot create a cgroup", Errno::NOMEM, Some(AgentOutOfMemory)),
             ("cannot start the confined process", Errno::AGAIN, Some(AgentOutOfProcesses)),
             ("cannot create a PID namespace", Errno::NOSPC, Some(AgentOutOfProcesses)),
-            ("the scratch directory", Errno::PERM, None),
+            ("the input `x (os error 24)`", Errno::PERM, None),
         ] {
             let failure = Stop::failed(FailureCode::AgentDisk, format!("{step}: {errno}"));
             assert_eq!(code_of(&judge(Err(failure), None, |_| false)), expected, "{step}");
         }
+        let quoted = Stop::failed(FailureCode::ProgramNotFound, "cannot run `x (os error 24)`");
+        assert_eq!(code_of(&judge(Err(quoted), None, |_| true)), None);
     }
 
     #[test]
