@@ -1,7 +1,7 @@
-//! A project that has used up its blob quota starts no work that writes files, until it has room again.
+//! A project that has used up its blob quota starts no task, and no new job that uses files, until it has room again.
 //!
-//! Work that has started may [exceed the quota](crate::tenants::Tenants::blob_room), so it is rarely refused. If it is,
-//! it runs again. The rules read the shortage from the state, so no agent can hold a job back by claiming one.
+//! Work that has started may [exceed the quota](crate::tenants::Tenants::blob_room), so it is rarely refused. If a task
+//! is, it runs again. The rules read the shortage from the state, so no agent can hold a job back by claiming one.
 
 use crate::adapter::Adapters;
 use crate::jobs::{Job, QuotaWait};
@@ -26,15 +26,16 @@ pub(super) fn refresh(world: &mut World, project: ProjectId, job: Option<JobId>,
 
 fn refresh_job(world: &mut World, id: JobId, adapters: &dyn Adapters) {
     let Some(job) = world.jobs.unfinished(id) else { return };
-    // The hub itself writes files while it plans or reduces a job.
-    let writes_files = job.has_tasks() || job.running.is_some() || has_uploading_stage(job, adapters);
-    let must_wait = writes_files && world.tenants[job.project()].is_blob_quota_full;
+    // A built-in job frees its intermediate files only by ending, so it waits from its submission or not at all.
+    let is_unstarted = job.blob_quota.is_awaited || id == JobId::from_event(world.batch.index);
+    let may_wait = job.has_tasks() || (is_unstarted && may_use_files(job, adapters));
+    let must_wait = may_wait && world.tenants[job.project()].is_blob_quota_full;
     if must_wait != job.blob_quota.is_awaited {
         world.jobs.set_blob_quota(id, QuotaWait { is_awaited: must_wait, changed: world.batch.index });
         world.scheduler.update_job(id, &world.jobs[id], &world.cluster);
     }
 }
 
-fn has_uploading_stage(job: &Job, adapters: &dyn Adapters) -> bool {
-    job.stages.last().is_some_and(|stage| job.uses_blobs(stage, job.adapter(adapters)))
+fn may_use_files(job: &Job, adapters: &dyn Adapters) -> bool {
+    job.stages.last().is_none_or(|stage| job.uses_blobs(stage, job.adapter(adapters)))
 }

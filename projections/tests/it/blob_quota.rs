@@ -2,7 +2,7 @@
 
 use crate::harness::Hub;
 use crate::harness::cluster::Cluster;
-use forge_event::{BlobDeleted, BlobRecorded, Digest, FailureCode, JobId, Quota, QuotaSet};
+use forge_event::{BlobDeleted, BlobRecorded, Digest, JobId, Quota, QuotaSet};
 use forge_projections::adapter::TaskVerdict;
 use forge_projections::explain::{Explainer, Reason};
 
@@ -71,18 +71,21 @@ fn refused_task_runs_again_only_if_the_quota_was_full_during_its_attempt() {
 }
 
 #[test]
-fn refused_shard_of_a_built_in_kind_uses_up_no_attempt() {
+fn built_in_job_waits_only_if_it_was_submitted_during_the_shortage() {
     for mut cluster in clusters() {
-        let agent = cluster.agent(1, 4);
-        let job = JobId::from_event(cluster.commit(cluster.hub.api_fact(Hub::submission(cluster.project, 1))));
-        cluster.hub.run_effect(job).unwrap();
-        for _ in 0..10 {
-            cluster.fill_quota();
-            cluster.report(agent, FailureCode::BlobQuotaExceeded);
-            assert_eq!(cluster.jobs_on(agent), []);
-            cluster.free_quota();
-        }
-        assert_eq!(cluster.jobs_on(agent), [job]);
-        assert_eq!(cluster.hub.leader.world.jobs[job].failed_attempt_count, 0);
+        let submit = |cluster: &mut Cluster| {
+            let job = JobId::from_event(cluster.commit(cluster.hub.api_fact(Hub::submission(cluster.project, 1))));
+            cluster.hub.run_effect(job).unwrap();
+            job
+        };
+        let busy = cluster.agent(1, 4);
+        let earlier = submit(&mut cluster);
+        cluster.fill_quota();
+        let later = submit(&mut cluster);
+        cluster.leave(busy);
+        let agent = cluster.agent(2, 4);
+        assert_eq!(cluster.jobs_on(agent), [earlier]);
+        cluster.free_quota();
+        assert_eq!(cluster.jobs_on(agent), [earlier, later]);
     }
 }

@@ -1,5 +1,5 @@
-//! While the blob quota is used up, no client's upload is accepted and no work starts that writes files. Jobs never store
-//! more than twice the quota, and none fails for it.
+//! While the blob quota is used up, no client's upload is accepted and no task starts. Jobs never store
+//! more than twice the quota, and no job of tasks fails for it.
 
 use super::{Invariant, Observation, ensure};
 use crate::holds::Holds;
@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 pub struct QuotaHoldsWorkBack {
     holds: Holds,
     count_max: Option<u64>,
-    with_files: BTreeSet<JobId>,
+    with_tasks: BTreeSet<JobId>,
     /// A returning agent may get one of these back, which starts nothing.
     assigned: BTreeSet<LeaseId>,
 }
@@ -26,10 +26,12 @@ impl QuotaHoldsWorkBack {
                 let factor = if e.job.is_some() { 2 } else { 1 };
                 !self.is_full(factor) || self.holds.sizes().contains_key(&e.digest)
             }
-            Event::ShardAssigned(e) if e.role.is_work() && self.with_files.contains(&e.job) => {
+            Event::ShardAssigned(e) if e.role.is_work() && self.with_tasks.contains(&e.job) => {
                 !self.is_full(1) || leases(e).all(|lease| self.assigned.contains(&lease))
             }
-            Event::JobFailed(e) => e.failure.code() != FailureCode::BlobQuotaExceeded,
+            Event::JobFailed(e) if self.with_tasks.contains(&e.job) => {
+                e.failure.code() != FailureCode::BlobQuotaExceeded
+            }
             _ => true,
         }
     }
@@ -52,8 +54,8 @@ impl Invariant for QuotaHoldsWorkBack {
             match event {
                 Event::QuotaSet(e) => self.count_max = e.quota.blob_count,
                 Event::ShardAssigned(e) => self.assigned.extend(leases(e)),
-                Event::JobSubmitted(e) if forge_adapters::has_tasks(&e.kind) || !e.inputs.is_empty() => {
-                    self.with_files.insert(JobId::from_event(index));
+                Event::JobSubmitted(e) if forge_adapters::has_tasks(&e.kind) => {
+                    self.with_tasks.insert(JobId::from_event(index));
                 }
                 _ => {}
             }

@@ -106,7 +106,7 @@ async fn until_held_back(client: &Client, job: &Job, count: u64) {
 }
 
 #[tokio::test]
-async fn reduction_waits_for_room_and_writes_nothing_beyond_twice_the_quota() {
+async fn adapters_write_nothing_beyond_twice_the_quota() {
     let mut cluster = LocalCluster::start().await;
     cluster.start_agents(1, 1).await;
     let client = cluster.client();
@@ -115,13 +115,13 @@ async fn reduction_waits_for_room_and_writes_nothing_beyond_twice_the_quota() {
     put_blob(&client, &Digest::of(&other).to_string(), other.clone()).await;
     let quota = input_bytes + TILE_BYTES;
     set_quota(&client, quota).await;
-    let job = Job::submit(&client, job).await;
-    until_held_back(&client, &job, 1).await;
-    let later = client.get(&format!("/v1/jobs/{}?wait=1s", job.id)).await.is(200).json();
-    assert_eq!(later["waiting_reason"]["code"], "project_limit", "{later}");
+    let failed = Job::submit(&client, job.clone()).await.finished(&client).await;
+    assert_eq!(failed["error"]["code"], "blob_quota_exceeded", "{failed}");
+    assert_eq!(failed["progress"]["succeeded"], 1, "{failed}");
     assert!(bytes_on_disk(&cluster) <= 2 * quota as u64, "{} bytes", bytes_on_disk(&cluster));
+    // The job's own tile fills the quota, which must not stop it.
     client.send(Method::DELETE, &path_of(&other), &[], None).await.is(204);
-    job.result(&client).await;
+    Job::submit(&client, job).await.result(&client).await;
 }
 
 #[tokio::test]

@@ -156,7 +156,6 @@ pub fn reported_failed(world: &mut World, e: &ShardReportedFailed) {
         _ if move_target.is_some() => RequeueReason::Moved,
         code if code.shortage().is_some() => world.scheduler.note_shortage(e, now),
         FailureCode::NotStartedInTime if may_hand_back(world, e) => RequeueReason::HandedBack,
-        FailureCode::BlobQuotaExceeded if has_met_full_quota(world, e) => RequeueReason::OverQuota,
         // This guard also raises the reservation, if the shard ran out of memory or disk space and can get more.
         _ if raise_reservation(world, e) => RequeueReason::Underestimated,
         _ => RequeueReason::Failed,
@@ -180,15 +179,6 @@ pub fn reported_failed(world: &mut World, e: &ShardReportedFailed) {
             record_build(world, e.agent, lease);
         }
     }
-}
-
-/// Returns whether shards of a built-in kind have run while their project's blob quota was used up. A task reports
-/// refused files in its result instead.
-fn has_met_full_quota(world: &World, e: &ShardReportedFailed) -> bool {
-    let job = &world.jobs[e.job];
-    let lease = LeaseId { job: e.job, shard: e.shards.0[0].first, attempt: e.attempt };
-    let grant = world.scheduler.leases().find(e.agent, lease);
-    !job.has_tasks() && grant.is_some_and(|grant| job.blob_quota.was_awaited_since(grant.assigned))
 }
 
 /// Records `agent` as the first choice for a task's next attempt, unless the task already has an accepted result.
@@ -258,7 +248,7 @@ fn raise_reservation(world: &mut World, e: &ShardReportedFailed) -> bool {
 pub fn requeued(world: &mut World, e: &ShardRequeued) {
     let agent = if e.reason == RequeueReason::Voided {
         results::apply::void(world, e)
-    } else if e.reason.follows_result() && world.jobs[e.job].has_tasks() {
+    } else if e.reason.follows_result() {
         tasks::rows::withdraw(world, e)
     } else {
         let ended = world.scheduler.take_ended_lease(e);

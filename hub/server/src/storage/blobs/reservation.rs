@@ -23,8 +23,8 @@ pub enum Writer {
 #[derive(Debug, thiserror::Error)]
 pub enum LimitError {
     #[error(
-        "a blob of at least {bytes} bytes would exceed the blob quota of project {project}: {} bytes and {} blobs \
-         remain",
+        "a blob of at least {bytes} bytes would exceed the blob quota of project {project}, which allows it {} bytes \
+         and has room for {} more blobs",
         room.bytes, room.blobs
     )]
     Quota { project: ProjectId, bytes: u64, room: UploadLimit },

@@ -1,6 +1,6 @@
 //! Blob access for adapters. All methods block, so call them from the blocking thread pool.
 //!
-//! A transient storage error or a full quota [interrupts](Meter::interrupt) the work, so that it never fails the job.
+//! A transient storage error [interrupts](Meter::interrupt) the work, so that it never fails the job.
 
 use super::Owner;
 use super::dir::BlobFile;
@@ -143,17 +143,24 @@ impl<'h> View<'h> {
     /// Interrupts the work if the error is transient, and returns the error.
     fn interrupt_if_transient(&self, error: BlobError) -> BlobError {
         let is_over_quota = matches!(error, BlobError::Record(CommandError::Rejected(Rejection::QuotaExceeded { .. })));
-        if error.is_transient() || (is_over_quota && self.job.is_some()) {
+        if error.is_transient() || (is_over_quota && self.may_wait_for_quota()) {
             self.meter.interrupt(error.to_string());
         }
         error
+    }
+
+    /// Returns whether the work is for a job that waits for its project's quota. A running built-in job does not.
+    fn may_wait_for_quota(&self) -> bool {
+        let Some(id) = self.job else { return false };
+        self.store.hub.read(|world| world.jobs.get(id).is_some_and(|job| job.has_tasks() || job.blob_quota.is_awaited))
     }
 
     /// Returns the fault for a blob that has no room. Interrupts the work if only other blobs are in the way.
     fn over_limit(&self, error: &LimitError) -> Fault {
         let can_wait = match *error {
             LimitError::Quota { project, bytes, .. } => {
-                self.job.is_some() && bytes <= self.store.hub.read(|world| world.tenants[project].blob_bytes_max())
+                self.may_wait_for_quota()
+                    && bytes <= self.store.hub.read(|world| world.tenants[project].blob_bytes_max())
             }
             LimitError::Contended => true,
             LimitError::Attempt { .. } | LimitError::LeaseEnded => false,
