@@ -283,10 +283,10 @@ pub(super) fn settle(d: &mut Decider<'_>) {
         // The job need not fail yet if credits may be freed when a running task ends, in this job or another of the
         // project.
         let are_other_jobs_running = d.world.jobs.load(project).running_count > job.running_count();
-        let may_wait = job.submitted.allow_wait || job.in_flight_count > 0;
+        let is_running = job.in_flight_count > 0;
         match escrow.top_up_for_one() {
             Ok(amount) => reserve_credits(d, id, amount),
-            Err(failure) if may_wait || funding::is_shortage(&d.world, id, &failure) => {}
+            Err(failure) if is_running || funding::may_wait(&d.world, id, &failure) => {}
             Err(Failure::Credits { limit, .. })
                 if !matches!(limit, CreditLimit::Job { .. }) && are_other_jobs_running => {}
             Err(failure) => fail(d, id, failure),

@@ -1,6 +1,6 @@
 //! Decisions that admit jobs and finish them.
 
-use super::funding::{is_shortage, reservation};
+use super::funding::{may_wait, reservation};
 use super::obstacle::too_large_task;
 use crate::rules::decide::Decider;
 use crate::rules::payments::release_escrow;
@@ -94,23 +94,24 @@ pub fn admissions(d: &mut Decider<'_>) {
         }
         match reservation(&d.world, id) {
             Ok(amount) => fund(d, id, amount),
-            Err(failure) if is_shortage(&d.world, id, &failure) => {}
-            // The job waits as its client has allowed, and `fund_waiting` funds it later.
-            Err(failure) if job.submitted.allow_wait && !matches!(failure, Failure::NoPrice(_)) => {}
+            // `fund_waiting` comes back to the job.
+            Err(failure) if may_wait(&d.world, id, &failure) => {}
             Err(failure) => fail(d, id, failure),
         }
     }
 }
 
-/// Funds the waiting stages that their projects can now afford.
+/// Funds the waiting stages that their projects can now afford, and fails those that may wait no longer.
 pub fn fund_waiting(d: &mut Decider<'_>) {
     while let Some(project) = d.world.jobs.first_fundable_project()
         && !d.is_full()
     {
         let job = d.world.jobs.first_unfunded(project).expect("a fundable project has an unfunded job");
         d.working_on(job);
-        let amount = reservation(&d.world, job).expect("a fundable project can afford its first unfunded job");
-        fund(d, job, amount);
+        match reservation(&d.world, job) {
+            Ok(amount) => fund(d, job, amount),
+            Err(failure) => fail(d, job, failure),
+        }
     }
 }
 

@@ -74,10 +74,12 @@ pub(crate) fn reservation(world: &World, id: JobId) -> Result<Credits, Failure> 
     }
 }
 
-/// Returns whether a job would fit into the quota that stops it, were it not for its project's other jobs. It then
-/// waits, even if its client has not asked for that.
-pub(crate) fn is_shortage(world: &World, id: JobId, failure: &Failure) -> bool {
+/// Returns whether a job that cannot be funded waits instead of failing: because its client has allowed that, or
+/// because it would fit into the quota that stops it, were it not for its project's other jobs.
+pub(crate) fn may_wait(world: &World, id: JobId, failure: &Failure) -> bool {
     match *failure {
+        Failure::NoPrice(_) => false,
+        _ if world.jobs[id].submitted.allow_wait => true,
         Failure::AccumulatorQuota { others, .. } => others.is_some(),
         Failure::Credits { cost, limit: CreditLimit::Quota { max, .. }, .. } => {
             world.ledger.balance(Account::JobEscrow(id)).unsigned_abs() + cost.0 <= max.0
@@ -117,13 +119,17 @@ pub fn refresh(world: &mut World, project: ProjectId) {
         world.jobs.set_fundable(project, can_fund, awaits_midnight);
         return;
     };
-    let can_fund = reservation(world, job).is_ok();
+    // A stage that has nothing left to wait for is due too, and fails. Metering decides that for a starved job.
+    let is_due = match reservation(world, job) {
+        Ok(_) => true,
+        Err(failure) => !world.jobs[job].is_starved() && !may_wait(world, job, &failure),
+    };
     // Re-evaluate a job that has run out of credits, since it may have been waiting for other jobs to return theirs.
     if world.jobs[job].is_starved() {
         world.jobs.request_escrow_review(job);
     }
-    let awaits_midnight = !can_fund && world.tenants[project].quota.credits_per_day.is_some();
-    world.jobs.set_fundable(project, can_fund, awaits_midnight);
+    let awaits_midnight = !is_due && world.tenants[project].quota.credits_per_day.is_some();
+    world.jobs.set_fundable(project, is_due, awaits_midnight);
 }
 
 /// Re-evaluates whether a job that is waiting for credits is stopped by its own limit, and so must not hold up others.

@@ -333,7 +333,7 @@ fn job_waits_for_the_credits_of_a_quota_unless_it_could_never_fit() {
         let (mut hub, project, _) = Hub::with_project_and_agent();
         set_quota(&mut hub, project, quota);
         // Each shard costs one credit.
-        let [first, second, too_large] = [2, 2, 4].map(|shards| {
+        let [first, second, third, too_large] = [2, 2, 2, 4].map(|shards| {
             let fact = hub.api_fact(JobSubmitted { allow_wait: false, ..Hub::submission(project, shards) });
             let job = JobId::from_event(hub.batch(vec![fact]).unwrap());
             hub.run_effect(job).unwrap();
@@ -343,6 +343,10 @@ fn job_waits_for_the_credits_of_a_quota_unless_it_could_never_fit() {
         assert_eq!(Explainer(&hub.leader.world).job(second, false).unwrap().reason, Reason::WaitingForCredits);
         hub.batch(vec![hub.api_fact(JobCancelRequested { job: first, reason: None })]).unwrap();
         assert!(hub.leader.world.jobs[second].hold.is_some(), "{quota:?}");
+
+        assert_eq!(hub.leader.world.jobs[third].ended, None);
+        set_quota(&mut hub, project, Quota { credits: Some(Credits(1)), ..Quota::default() });
+        assert_eq!(hub.leader.world.jobs[third].error.as_ref().unwrap().code(), FailureCode::QuotaExceeded);
     }
 }
 
