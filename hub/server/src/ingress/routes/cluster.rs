@@ -84,7 +84,9 @@ fn warnings(rest: &RestState, world: &World) -> Vec<String> {
     let mut warnings = bodies::outages(world);
     warnings.extend(rest.peers.disk_warning());
     if rest.hub.log().status().voters().len() == 2 {
-        warnings.push(TWO_NODES_WARNING.into());
+        let without_leader = "The two nodes need each other: start the other one or, if it is lost for good, recover \
+                              the cluster from this one, as the manual describes under \"Loss of quorum\"";
+        warnings.push(if rest.hub.working_leader().is_some() { TWO_NODES_WARNING } else { without_leader }.into());
     }
     for (node, _) in world.cluster.members() {
         for peer in rest.peers.info_of(node).into_iter().flat_map(|info| info.stalled_peers) {
