@@ -27,8 +27,9 @@ const FIXED_SIZE_FIELDS: [&str; 7] = [
 ];
 /// Maximum distance between the beginning of one of the `FIXED_SIZE_FIELDS` and a job ID in it.
 const FIELD_BYTES_MAX: usize = 80;
-/// The text before the ID of the job that saved a checkpoint. A retry may name that job until the retry itself retires.
-const CHECKPOINT_SOURCE: &str = ", source: ";
+/// The texts before the IDs of the job that a retry repeats, and of one that saved a checkpoint. A retry may name those
+/// jobs until it retires itself.
+const RETRY_SOURCES: [&str; 2] = ["(\"retry-of\", \"", ", source: "];
 
 #[derive(Default)]
 pub struct RetiredJobsLeaveNoTrace(Lifecycles);
@@ -84,7 +85,7 @@ impl RetiredJobsLeaveNoTrace {
                 let before = |bytes: usize| &text[text.floor_char_boundary(at.saturating_sub(bytes))..at];
                 let is_exempt = may_have_retired && job.deleted.is_none()
                     || dependencies.contains(&id)
-                    || text[..at].ends_with(CHECKPOINT_SOURCE)
+                    || RETRY_SOURCES.iter().any(|source| text[..at].ends_with(source))
                     || FIXED_SIZE_FIELDS.iter().any(|field| before(FIELD_BYTES_MAX).contains(field));
                 ensure(job.retired.is_none() || is_exempt, || {
                     let before = before(300);
