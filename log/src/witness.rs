@@ -2,10 +2,10 @@
 //!
 //! Such a node has forgotten entries that it acknowledged, and perhaps a vote, so it could help to elect a leader that
 //! lacks committed entries. It cannot tell by itself. Every node therefore remembers how much of the committed log each
-//! member has held, and says so in appends and vote requests. A node that holds less is *repairing*: it accepts
+//! voter has held, and says so in appends and vote requests. A node that holds less is *repairing*: it accepts
 //! entries, but neither votes nor campaigns until it has caught up with a leader.
 //!
-//! A cluster of two needs no witness. The other node has every committed entry, and Raft lets only the longer log win.
+//! Two voters need no witness. The other one has every committed entry, and Raft lets only the longer log win.
 //! Abstaining would leave both without a leader.
 
 use crate::encoding::{from_bytes, to_bytes};
@@ -21,7 +21,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 pub const WITNESS_FILE: &str = "witness";
 const FILE_BYTES_MAX: usize = 64 << 10;
 
-/// For each member, the exclusive end of the committed entries that it is known to have stored. A lower bound.
+/// For each voter, the exclusive end of the committed entries that it is known to have stored. A lower bound.
 pub type Held = BTreeMap<u64, u64>;
 
 /// Returns how many entries `node` must have to take part in elections.
@@ -29,7 +29,7 @@ fn required_end(held: &Held, node: NodeId) -> u64 {
     if held.len() <= 2 { 0 } else { held.get(&node.0).copied().unwrap_or(0) }
 }
 
-/// What a node saves to detect rollbacks: how many entries each member has held, and whether this node is being
+/// What a node saves to detect rollbacks: how many entries each voter has held, and whether this node is being
 /// repaired.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Record {
@@ -65,7 +65,7 @@ impl Record {
     }
 }
 
-/// What this node knows about the members' logs, including its own.
+/// What this node knows about the voters' logs, including its own.
 pub struct Witness {
     node: NodeId,
     store: LogStore,
@@ -73,7 +73,7 @@ pub struct Witness {
 }
 
 impl Witness {
-    /// Loads the node's saved record of how many entries each member has held.
+    /// Loads the node's saved record of how many entries each voter has held.
     ///
     /// # Errors
     /// If the file exists but cannot be read.
@@ -90,7 +90,7 @@ impl Witness {
         self.lock().clone()
     }
 
-    /// Returns, for each member, the exclusive end of the committed entries that it is known to have stored.
+    /// Returns, for each voter, the exclusive end of the committed entries that it is known to have stored.
     pub fn held(&self) -> Held {
         self.lock().held.clone()
     }
@@ -106,7 +106,7 @@ impl Witness {
         self.lock().is_repairing
     }
 
-    /// Adopts the leader's record of how many entries each member has stored, but keeps any higher count that this node
+    /// Adopts the leader's record of how many entries each voter has stored, but keeps any higher count that this node
     /// already has. An empty record changes nothing.
     pub fn learn(&self, mut held: Held) {
         if held.is_empty() {
@@ -120,7 +120,7 @@ impl Witness {
         record.held = held;
     }
 
-    /// Handles the list, sent with an append from `leader`, of how many entries each member has held.
+    /// Handles the list, sent with an append from `leader`, of how many entries each voter has held.
     pub fn hear(&self, leader: NodeId, held: Held) {
         self.check_own_log(leader, required_end(&held, self.node));
         self.learn(held);

@@ -54,7 +54,7 @@ pub async fn follow(core: Weak<Core>) {
     }
 }
 
-/// On the leader, records how many committed entries each member holds, and since when it has been stalled.
+/// On the leader, records how many committed entries each voter holds, and since when each member has been stalled.
 fn sample(core: &Core) {
     let metrics = core.raft.metrics();
     let metrics = metrics.borrow_watched();
@@ -62,7 +62,11 @@ fn sample(core: &Core) {
     // Only a leader has replication metrics.
     let Some(replication) = &metrics.replication else { return stall_tracker.clear() };
     let committed_count = metrics.local_committed.next_index();
-    core.witness.learn(replication.iter().map(|(node, id)| (*node, id.next_index().min(committed_count))).collect());
+    // During a change of voters, the first set has the old ones. Every commit and election still needs their majority.
+    if let Some(voters) = metrics.membership_config.membership().get_joint_config().first() {
+        let of_voters = replication.iter().filter(|(node, _)| voters.contains(*node));
+        core.witness.learn(of_voters.map(|(node, id)| (*node, id.next_index().min(committed_count))).collect());
+    }
     let written_count = metrics.last_log_index.map_or(0, |index| index + 1);
     // The tracker holds each member's entry count and the start of its stall. A member is stalled while it is behind
     // and responsive, yet its count stays the same. Otherwise its start time is reset to now.

@@ -85,7 +85,7 @@ async fn rolled_back_node_does_not_help_to_lose_an_acknowledged_write() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn rolled_back_leader_of_two_catches_up_from_the_other() {
+async fn rolled_back_leader_of_two_voters_catches_up_from_the_other() {
     let switch = Switch::default();
     let storage = [1, 2].map(|id| Storage::new(VirtualDisk::new(id)));
     let first = storage[0].start(1, &switch).await;
@@ -93,6 +93,7 @@ async fn rolled_back_leader_of_two_catches_up_from_the_other() {
     one(&first).await;
     first.log.add_learner(NodeId(2), "n2".into()).await.expect("add a learner");
     first.log.set_voters([1, 2].map(NodeId).into()).await.expect("promote the learner");
+    first.log.add_learner(NodeId(3), "n3".into()).await.expect("add a member that does not vote");
     write(&first).await;
     let copy = Storage::new(storage[0].0.image());
     write(&first).await;
