@@ -41,6 +41,12 @@ pub async fn prepare(submitter: &Submitter<'_>, validated: &Validated) -> Option
     }
 
     let hub = submitter.requester.hub.clone();
+    // A second voter may be promoted before the commit, which would then acknowledge a plan that only one disk has.
+    let status = hub.log().status();
+    if status.voters().len() == 1 && status.members.len() > 1 {
+        return None;
+    }
+
     let project = fact.project;
     let spec = fact.spec.clone();
     let inputs = Vec::from_iter(listed.iter().copied().filter(|digest| !fact.inputs.contains(digest)));
@@ -82,7 +88,7 @@ impl Planned {
     pub async fn commit(self, requester: &Requester) -> Result<Committed, Problem> {
         let committed = requester.command(self.command).await?;
         for (blob, _) in &self.stored {
-            // The job exists by now, so a missing copy is left to the nodes' repair.
+            // The job exists by now, and a repeated request would succeed, so a missing copy is left to repair.
             if let Err(error) = requester.blobs.confirm(blob).await {
                 tracing::warn!(%error, "failed to confirm the copies of a plan");
             }
