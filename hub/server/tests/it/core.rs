@@ -1,5 +1,6 @@
 //! Tests a node's core on an in-memory log, using commands only.
 
+mod announcements;
 #[allow(dead_code, reason = "the in-memory log is shared with other test crates")]
 #[path = "../../../../log/tests/support/memory.rs"]
 mod memory;
