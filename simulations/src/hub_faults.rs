@@ -41,7 +41,7 @@ pub(crate) fn plan(seed: u64) -> Plan {
         agent_kinds: vec![AgentKind::Honest; usual.agent_kinds.len()],
         schedule,
         faults_ms: at_ms + 5_000,
-        blob_count_max: None,
+        has_blob_quota: false,
         // Disable retirement: it follows the wall clock, so some jobs would stay for days after the clock steps back.
         retire_after_ms: None,
         awaits_sweep: false,

@@ -180,8 +180,8 @@ pub struct Plan {
     /// Whether stalling agents never recover, so that their leases must expire.
     pub stall_forever: bool,
     pub segment_events: u64,
-    /// The project's quota of blobs, if it is small enough to be reached.
-    pub blob_count_max: Option<u64>,
+    /// Whether the project's blob quota is used up from time to time.
+    pub has_blob_quota: bool,
     /// How long after its end a job retires. With `None`, none does within a run of the usual length.
     pub retire_after_ms: Option<u64>,
     /// The project's retention period.
@@ -238,7 +238,7 @@ impl Plan {
             faults_ms: period_ms * period_count,
             stall_forever: rng.chance(120),
             segment_events: rng.between(150, 500),
-            blob_count_max: if rng.chance(300) { Some(rng.between(4, 16)) } else { None },
+            has_blob_quota: rng.chance(500),
             retire_after_ms: if rng.chance(900) { Some(*rng.pick(&[0, 0, 100, 700, 2_000])) } else { None },
             retention_ms: if rng.chance(350) { Some(rng.between(1_000, 5_000)) } else { None },
             awaits_sweep: is_long,

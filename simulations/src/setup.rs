@@ -11,8 +11,8 @@ use crate::trace::Trace;
 use forge_adapters::Registry;
 use forge_event::{
     Addresses, AgentId, CreditIssued, Credits, Digest, DurationMs, EnrolmentCreated, Event, EventIndex, Fact, KeyId,
-    NodeInvited, ProjectChanged, ProjectConsentSet, ProjectRetentionSet, ProviderCreated, ProviderId, Quota, QuotaSet,
-    RequestOrigin, RetentionChanged, SearchesLimited, Timestamp,
+    NodeInvited, ProjectChanged, ProjectConsentSet, ProjectRetentionSet, ProviderCreated, ProviderId, RequestOrigin,
+    RetentionChanged, SearchesLimited, Timestamp,
 };
 use forge_hub::Hub;
 use forge_hub::cluster::genesis;
@@ -68,8 +68,6 @@ async fn try_form(cluster: &Cluster, plan: &Plan) -> Result<(), String> {
         CreditIssued { project: PROJECT, amount: Credits(CREDITS), reference: "start".into() }.into()
     };
     admin(cluster, "money", funding).await?;
-    let quota = Quota { blob_count: plan.blob_count_max, ..Quota::default() };
-    admin(cluster, "quota", QuotaSet { project: PROJECT, quota, replaces: None }.into()).await?;
     if let Some(limit) = plan.search_limit {
         admin(cluster, "searches", SearchesLimited { limit }.into()).await?;
     }

@@ -57,7 +57,7 @@ pub(crate) fn plan(seed: u64) -> Plan {
     if !seed.is_multiple_of(2) {
         plan.schedule.retain(|(_, fault)| matches!(fault, Fault::Snapshot { .. } | Fault::StaleBatch | Fault::Prune));
         plan.agent_kinds.fill(AgentKind::Honest);
-        plan.blob_count_max = None;
+        plan.has_blob_quota = false;
         plan.has_only_hub_faults = true;
     }
     plan

@@ -157,8 +157,8 @@ fn spawn_clients(plan: &Plan, surroundings: (&Cluster, &Network, &Oracle, &Trace
         clients.spawn(Client::new(plan.clients + 3, plan, surroundings).run_team());
         clients.spawn(Client::new(plan.clients + 4, plan, surroundings).run_verified());
     }
-    if let Some(blob_count) = plan.blob_count_max {
-        clients.spawn(Client::new(plan.clients + 5, plan, surroundings).run_quota(blob_count));
+    if plan.has_blob_quota {
+        clients.spawn(Client::new(plan.clients + 5, plan, surroundings).run_quota());
     }
     clients
 }
