@@ -108,7 +108,7 @@ pub const WORKLOADS: [&str; 39] = [
 ];
 
 /// All fault types. A large enough set of seeds must trigger each of them.
-pub const FAULTS: [&str; 36] = [
+pub const FAULTS: [&str; 37] = [
     "message lost",
     "message delayed",
     "message reordered",
@@ -136,6 +136,7 @@ pub const FAULTS: [&str; 36] = [
     "REST request retried",
     "agent left",
     "agent crashed",
+    "salvage interrupted",
     "offer changed",
     "crashed shards reported",
     "checkpoint taken",

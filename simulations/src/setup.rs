@@ -165,6 +165,7 @@ pub async fn agents(
             cpus,
             long_shards: plan.long_shards,
             is_dishonest,
+            disconnects_at_salvage: !plan.has_only_hub_faults,
             changes_offer: number % 2 == 0 && !plan.has_only_hub_faults,
             cluster: cluster.clone(),
             network: network.clone(),

@@ -36,6 +36,8 @@ pub(crate) struct SimAgent {
     pub is_dishonest: bool,
     /// Whether the agent loses its volumes and a GPU from time to time.
     pub changes_offer: bool,
+    /// Whether the agent loses its connection while its next salvaged result is on the way.
+    pub disconnects_at_salvage: bool,
     pub cluster: Cluster,
     pub network: Network,
     pub oracle: Oracle,
@@ -70,6 +72,7 @@ async fn run_sessions(agent: SimAgent, offer: watch::Receiver<Capabilities>) {
     let number = agent.number;
     let is_faulty = agent.behaviour.repeats_messages();
     let host = SimHost::new(agent, capabilities(cpus).resources(cpus));
+    let on_salvage = host.on_salvage.clone();
     let mut state = AgentState::new(AgentSession::new(id, 0, signing::START), host, identity, cpus, offer);
     let (_orders, mut order) = watch::channel(Order::Run);
     loop {
@@ -83,12 +86,17 @@ async fn run_sessions(agent: SimAgent, offer: watch::Receiver<Capabilities>) {
                 trace.count_fault("leases resumed");
             }
             let leaves_at = behaviour.disconnects_after(*released.borrow(), rng).map(|after| Instant::now() + after);
+            let disconnects_at_salvage = state.host.agent.disconnects_at_salvage;
             tokio::select! { biased;
                 end = session::run(&connection, &mut state, &mut order) => if let End::Chain(fault) = end {
                     let detail = fault.to_string();
                     return state.host.agent.oracle.observe(&Observation::ChainFault { agent: number, detail });
                 },
                 () = sleep_until(leaves_at) => left = true,
+                () = on_salvage.notified(), if disconnects_at_salvage => {
+                    state.host.agent.disconnects_at_salvage = false;
+                    state.host.agent.trace.count_fault("salvage interrupted");
+                }
             }
             state.machine.handle_disconnected();
             state.host.observe_session_end(&Vec::from_iter(state.machine.salvages()));

@@ -14,8 +14,10 @@ use forge_protocol::{Assign, AttemptOutcome, HubAddress, RunQueue, TaskSample};
 use futures::future::BoxFuture;
 use std::collections::BTreeMap;
 use std::future::poll_fn;
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 /// Nominal duration of a stalled shard, used to schedule its checkpoint.
@@ -49,12 +51,14 @@ pub(super) struct SimHost {
     running: BTreeMap<LeaseId, Shard>,
     /// The tasks that are waiting for their software to be built, each with the time at which the build ends.
     building: BTreeMap<LeaseId, Instant>,
-    /// The cancelled tasks whose logs have yet to be delivered.
-    salvaged: Vec<LeaseId>,
+    /// The results of stopped tasks, until the session is told.
+    salvaged: BTreeMap<LeaseId, TaskResult>,
+    /// Notified when the session gets a salvaged result that the hub expects.
+    pub on_salvage: Arc<Notify>,
     /// The tasks that have been given up unstarted, until the session is told.
     handed_back: Vec<LeaseId>,
-    /// The unsent checkpoint events of suspended commands, last first.
-    suspended: Vec<ShardEvent>,
+    /// The suspended commands that have yet to announce their checkpoints.
+    saving: Vec<LeaseId>,
 }
 
 fn after_ms(ms: u64) -> Instant {
@@ -70,9 +74,10 @@ impl SimHost {
             queue: RunQueue::new(capacity),
             running: BTreeMap::new(),
             building: BTreeMap::new(),
-            salvaged: Vec::new(),
+            salvaged: BTreeMap::new(),
+            on_salvage: Arc::default(),
             handed_back: Vec::new(),
-            suspended: Vec::new(),
+            saving: Vec::new(),
         }
     }
 
@@ -137,18 +142,16 @@ impl SimHost {
     }
 
     fn take_due(&mut self) -> Option<ShardEvent> {
-        if let Some(event) = self.suspended.pop() {
-            return Some(event);
+        if let Some(lease) = self.saving.pop() {
+            return Some(ShardEvent::Saving(lease));
         }
-        if let Some(lease) = self.salvaged.pop() {
+        if let Some((lease, result)) = self.salvaged.pop_first() {
             let agent = self.agent.id;
             if self.agent.oracle.read(|world| salvages_are_kept::is_expected(world, agent, lease)) {
                 self.observe(&Observation::Salvaged { agent, start_number: self.start_number, lease });
+                self.on_salvage.notify_waiters();
             }
-            return Some(ShardEvent::Salvaged(
-                lease,
-                TaskResult::default().without_products(Outcome::Interrupted).encode(),
-            ));
+            return Some(ShardEvent::Salvaged(lease, result.encode()));
         }
         let now = Instant::now();
         self.handed_back.extend(self.building.extract_if(.., |_, end| *end <= now).map(|(lease, _)| lease));
@@ -255,7 +258,7 @@ impl Host for SimHost {
 
     fn cancel(&mut self, lease: LeaseId) {
         if self.running.get(&lease).is_some_and(|shard| shard.assign.task.is_some()) {
-            self.salvaged.push(lease);
+            self.salvaged.insert(lease, TaskResult::default().without_products(Outcome::Interrupted));
         }
         self.queue.withdraw(lease);
         self.building.remove(&lease);
@@ -265,11 +268,11 @@ impl Host for SimHost {
     }
 
     fn suspend(&mut self, lease: LeaseId) {
-        let saved = self.running.get(&lease).and_then(|shard| super::program::last_checkpoint(&shard.assign));
+        let saved = self.running.get(&lease).and_then(|shard| program::last_checkpoint(&shard.assign, &self.agent));
         self.cancel(lease);
         if let Some(result) = saved {
-            self.salvaged.retain(|other| *other != lease);
-            self.suspended.extend([ShardEvent::Salvaged(lease, result.encode()), ShardEvent::Saving(lease)]);
+            self.salvaged.insert(lease, result);
+            self.saving.push(lease);
         }
     }
 

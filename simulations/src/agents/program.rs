@@ -25,9 +25,10 @@ pub fn value_of(task: u32) -> Vec<u8> {
     record::encode(Status::Returned, &[task as u8])
 }
 
-/// Returns what a command delivers when the hub stops it, or `None` for any other shard.
-pub(super) fn last_checkpoint(assign: &Assign) -> Option<TaskResult> {
-    if assign.kind != command::KIND {
+/// Returns what a command delivers when the hub stops it, or `None` for a shard that saves no checkpoints.
+pub(super) fn last_checkpoint(assign: &Assign, agent: &SimAgent) -> Option<TaskResult> {
+    let job = agent.oracle.read(|world| world.jobs.get(assign.lease.job).map(|job| job.submitted.clone()))?;
+    if assign.kind != command::KIND || job.asks_for_verification() {
         return None;
     }
     let payload = command::Payload::decode(&assign.payload)?;
