@@ -5,6 +5,7 @@ use super::{Home, Running, until};
 use serde_json::Value;
 use std::fs::{self, File};
 use std::io::Write;
+use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
 use std::process::{Command, Stdio};
 
@@ -186,6 +187,24 @@ fn upload_that_exceeds_the_file_size_limit_fails_alone() {
     home.admin(&url, &["blob", "put", &file]).expect("the node still stores files");
     let cluster = home.admin(&url, &["cluster", "status"]).expect("read the status");
     assert_ne!(cluster["members"][0]["state"], "degraded", "{cluster}");
+}
+
+#[test]
+fn node_recovers_from_running_out_of_file_descriptors() {
+    const FILES_MAX: usize = 128;
+    let home = Home::new();
+    home.init("n1", &ANY_PORT);
+    let (node, url) = home.node("n1", &[]);
+    // A node that had started with this limit would accept too few connections to reach it.
+    let limit = [format!("--pid={}", node.child.id()), format!("--nofile={FILES_MAX}")];
+    assert!(Command::new("prlimit").args(limit).status().expect("prlimit runs").success());
+    let (_, address) = url.split_once("://").expect("a URL");
+    let flood = Vec::from_iter((0..2 * FILES_MAX).map(|_| TcpStream::connect(address).expect("the backlog has room")));
+    until("the node has no descriptor left", || {
+        fs::read_dir(format!("/proc/{}/fd", node.child.id())).expect("list the descriptors").count() >= FILES_MAX
+    });
+    drop(flood);
+    until("the node stores a file", || home.admin(&url, &["blob", "put", &home.path("n1/ca.pem")]).is_some());
 }
 
 #[test]

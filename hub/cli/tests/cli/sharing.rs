@@ -4,8 +4,8 @@ use super::run::forge;
 use super::*;
 use std::fs;
 
-/// Starts a hub, and an agent with eight CPUs from a shell that first runs `setup`.
-fn start(home: &Home, setup: &str, options: &str) -> [Running; 2] {
+/// Starts a hub, and an agent with eight CPUs under `launcher`, a shell command that finds its data in `$DATA`.
+fn start(home: &Home, launcher: &str, options: &str) -> [Running; 2] {
     fs::create_dir_all(home.path("project/data")).expect("a folder");
     fs::create_dir(home.path("machine")).expect("a folder");
     let mut hub = home.start_dev(0);
@@ -17,11 +17,11 @@ fn start(home: &Home, setup: &str, options: &str) -> [Running; 2] {
     home.json(&["agent", "enrol", token.as_str().expect("a token"), "--data", &data]);
 
     let script = format!(
-        "{setup}; exec \"$0\" agent run --data {data} --cpus 8 --allow-project demo --sandbox auto --kind command {options}"
+        "exec {launcher} \"$0\" agent run --data $DATA --cpus 8 --allow-project demo --sandbox auto --kind command {options}"
     );
     let mut shell = Command::new("sh");
     shell.args(["-c", &script, env!("CARGO_BIN_EXE_forge")]).env("FORGE_CONFIG_DIR", home.path("contexts"));
-    shell.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
+    shell.env("DATA", data).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut child = shell.spawn().expect("the process starts");
     let stdout = BufReader::new(child.stdout.take().expect("stdout is piped"));
     [Running { child, stdout }, hub]
@@ -38,7 +38,7 @@ fn write_data(home: &Home, file_count: u64) -> u64 {
 #[test]
 fn eight_tasks_need_their_inputs_only_once_besides_the_cache() {
     let home = Home::new();
-    let _processes = start(&home, "true", "");
+    let _processes = start(&home, "", "");
     let data_bytes = write_data(&home, if forge_test_support::is_full() { 2_000 } else { 200 });
     let line = "run --detach --allow-wait --memory 64MiB --each n=1..8 --input data";
     forge(&home, line, "echo began; sleep 900").with(0);
@@ -53,7 +53,7 @@ fn eight_tasks_need_their_inputs_only_once_besides_the_cache() {
 #[test]
 fn tasks_wait_for_file_descriptors_and_disk_space_unless_they_can_never_fit() {
     let home = Home::new();
-    let _processes = start(&home, "ulimit -n 100", "--disk 2MB");
+    let _processes = start(&home, "prlimit --nofile=100", "--disk 2MB");
     let run = |options: &str, script| {
         forge(&home, &format!("run --allow-wait --memory 64MiB --agent-retries 0 {options}"), script)
     };
@@ -74,4 +74,30 @@ fn tasks_wait_for_file_descriptors_and_disk_space_unless_they_can_never_fit() {
 
     write_data(&home, 40);
     run("--each n=1..2 --input data", "true").with(3).and_error("of disk space");
+}
+
+#[test]
+fn task_waits_for_inodes() {
+    let home = Home::new();
+    let trial = Command::new("unshare").args(["--mount", "mount", "-t", "tmpfs", "none", &home.path("")]).output();
+    if !trial.is_ok_and(|output| output.status.success()) {
+        return forge_test_support::skip_on_this_host("this user cannot mount a tmpfs");
+    }
+    // The working directory stays on the folder that the mount hides.
+    let mount = "cd $DATA && mount -t tmpfs -o nr_inodes=500 none $DATA && cp -a . $DATA";
+    let [mut agent, _hub] = start(&home, &format!("unshare --mount sh -c '{mount} && exec \"$@\"' sh"), "-o json");
+    agent.line();
+    let ballast = format!("/proc/{}/root{}", agent.child.id(), home.path("machine/agent/ballast"));
+    fs::create_dir(&ballast).expect("a folder");
+    let fill = || (0..500).try_for_each(|number| fs::write(format!("{ballast}/{number}"), ""));
+    fill().expect_err("the inodes run out");
+
+    forge(&home, "run --detach --allow-wait --memory 64MiB --agent-retries 0", "true").with(0);
+    home.wait_for(&["job", "show", "last"], "the reason", |job| {
+        // The agent may have deleted a temporary file.
+        fill().expect_err("the inodes run out");
+        job["waiting_reason"]["code"] == "all_agents_draining"
+    });
+    fs::remove_dir_all(&ballast).expect("the files can be removed");
+    forge(&home, "job wait last --timeout 3m", "").with(0);
 }
