@@ -3,6 +3,7 @@
 use crate::session::{Session, ids};
 use crate::terminal::fail::{CommandResult, Failure};
 use crate::terminal::output::{self, Column, NONE, column, field, text, wide, wide_if};
+use bytesize::ByteSize;
 use clap::{Args, Subcommand};
 use forge_api::arguments;
 use forge_api::ledger::Transfer;
@@ -108,14 +109,14 @@ pub struct QuotaChanges {
     /// Maximum concurrently running shards, or `none`
     #[arg(long, value_name = "N")]
     shards: Option<String>,
-    /// Maximum total blob size in bytes, e.g. 1e9, or `none` for the default
-    #[arg(long, value_name = "BYTES")]
+    /// Maximum total blob size, e.g. 50GB, or `none` for the default
+    #[arg(long, value_name = "SIZE")]
     blob_bytes: Option<String>,
     /// Maximum number of blobs, or `none` for the default
     #[arg(long, value_name = "N")]
     blob_count: Option<String>,
-    /// Maximum accumulator memory for active jobs in bytes, or `none` for the default
-    #[arg(long, value_name = "BYTES")]
+    /// Maximum accumulator memory for active jobs, e.g. 256MiB, or `none` for the default
+    #[arg(long, value_name = "SIZE")]
     accumulator_bytes: Option<String>,
     /// Maximum concurrent uploads per node, or `none` for the default
     #[arg(long, value_name = "N")]
@@ -135,9 +136,9 @@ impl QuotaChanges {
         Ok(QuotaRequest {
             credits: updated(&self.credits, &quota.credits, amount)?,
             shards: updated(&self.shards, &quota.shards, count)?,
-            blob_bytes: updated(&self.blob_bytes, &quota.blob_bytes, count)?,
+            blob_bytes: updated(&self.blob_bytes, &quota.blob_bytes, size)?,
             blob_count: updated(&self.blob_count, &quota.blob_count, count)?,
-            accumulator_bytes: updated(&self.accumulator_bytes, &quota.accumulator_bytes, count)?,
+            accumulator_bytes: updated(&self.accumulator_bytes, &quota.accumulator_bytes, size)?,
             uploads: updated(&self.uploads, &quota.uploads, count)?,
             credits_per_day: updated(&self.credits_per_day, &quota.credits_per_day, amount)?,
             submissions_per_minute: updated(&self.submissions_per_minute, &quota.submissions_per_minute, count)?,
@@ -161,6 +162,11 @@ fn updated<T: Clone>(
 fn count<T: TryFrom<u64>>(text: &str) -> Result<T, Failure> {
     let count = arguments::value(text).as_u64().and_then(|count| count.try_into().ok());
     count.ok_or_else(|| Failure::usage(format!("invalid limit `{text}`; expected a non-negative integer or `none`")))
+}
+
+fn size(text: &str) -> Result<u64, Failure> {
+    let size = arguments::value(text).as_u64().or_else(|| text.parse::<ByteSize>().ok().map(|size| size.0));
+    size.ok_or_else(|| Failure::usage(format!("invalid limit `{text}`; expected a size such as 50GB, or `none`")))
 }
 
 const PROJECT: &[Column<Project>] = &[

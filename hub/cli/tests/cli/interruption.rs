@@ -128,7 +128,7 @@ fn time_limit_sends_sigterm_and_then_sigkill() {
 #[test]
 fn old_checkpoints_do_not_use_up_the_quota() {
     let (home, _dev) = start(&[]);
-    forge(&home, "project set demo --blob-bytes 1e6", "").with(0);
+    forge(&home, "project set demo --blob-bytes 1MB", "").with(0);
     let script =
         "echo . >> count; head -c 400000 /dev/urandom > state; [ $FORGE_ATTEMPT = 6 ] || exit 85; wc -l < count";
     assert_eq!(forge(&home, "run --checkpoint state --checkpoint count", script).with(0).stdout, "6\n");
