@@ -7,6 +7,7 @@ use crate::terminal::output::{self, Column, Format, column, field, join, text, w
 use crate::terminal::progress::Progress;
 use forge_api::event::LogEntry;
 use forge_api::event_text::describe;
+use forge_api::explain::Reason;
 use forge_api::job::{Job, JobState};
 use forge_client::{Body, Request, RetryPolicy};
 use serde_json::{Map, Value};
@@ -168,6 +169,9 @@ fn show_progress(progress: &mut Progress, job: &Job) {
         return;
     }
     let status = match (&job.waiting_reason, job.state) {
+        (Some(reason), state) if reason.code == Reason::ProjectLimit => {
+            format!("  {state}: {}; see `forge explain {}`", reason.text, job.id)
+        }
         (Some(reason), state) => format!("  {state}: {}", reason.text),
         (None, JobState::Running) => String::new(),
         (None, state) => format!("  {state}"),

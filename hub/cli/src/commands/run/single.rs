@@ -11,7 +11,7 @@ use crate::terminal::fail::{CommandResult, Failure, INTERRUPTED, NOT_STARTED, OU
 use crate::terminal::output::{self, Format};
 use anyhow::Context as _;
 use forge_api::Code;
-use forge_api::explain::Reason;
+use forge_api::explain::{Explanation, Reason};
 use forge_api::job::{Job, JobState};
 use forge_api::readable::bytes;
 use forge_api::readable::counted;
@@ -303,12 +303,24 @@ async fn relay_while_running(session: &Session, id: &str, relays: &mut [Relay]) 
             && explain_at.is_some_and(|at| Instant::now() >= at)
         {
             output::note(session.global.format, &format!("{id} is waiting: {}", reason.text));
+            if reason.code == Reason::ProjectLimit {
+                print_suggestions(session, id).await;
+            }
             explain_at = None;
         }
         if job.state.is_final() {
             return Ok(job);
         }
         relay(session, &job, relays).await?;
+    }
+}
+
+/// Prints what would end a job's wait. The job goes on if the hub cannot say.
+async fn print_suggestions(session: &Session, id: &str) {
+    let request = Request::get(format!("/v1/jobs/{id}/explain"));
+    let Ok(explanation) = session.client.json::<Explanation>(request).await else { return };
+    for suggestion in &explanation.suggestions {
+        output::note(session.global.format, &format!("help: {}", suggestion.for_cli()));
     }
 }
 
