@@ -55,7 +55,7 @@ endings! {
 
     /// A shard of a built-in kind exceeded its estimated memory or disk space, and gets twice as much.
     Underestimated = "underestimated":         Hub,     Unlimited,   Provider, AtOnce;
-    /// The outputs of a batch of calls were refused together, so each call runs alone.
+    /// A batch of calls failed as a whole, so each call runs alone.
     Unbatched = "unbatched":                   Hub,     Unlimited,   Client,   AtOnce;
     /// Another attempt finished first, or was still running when this one was preempted.
     Raced = "raced":                           Hub,     Unlimited,   Client,   Never;
@@ -79,12 +79,10 @@ endings! {
     /// The task was cancelled, or its job ended.
     Cancelled = "cancelled":                   Nobody,  Unlimited,   Client,   Never;
 
-    /// The program failed provisionally, and runs on another agent to test this one, even if it has no retry left.
-    Probed = "probed":                         Program, Retries,     Client,   AtOnceElsewhere;
-    /// The program failed provisionally, on an agent that the job has since set aside.
-    AgentExcluded = "agent_excluded":          Nobody,  Unlimited,   Client,   AtOnce;
-    /// The program ran to its end in a verified job, and its result is kept for comparison.
-    Compared = "compared":                     Nobody,  Unlimited,   Client,   Never;
+    /// The program failed with no retry left, and runs on another agent to test this one.
+    Probed = "probed":                         Program, Unlimited,   Client,   AtOnceElsewhere;
+    /// The program succeeded in a verified job, and runs on another agent for comparison.
+    Compared = "compared":                     Nobody,  Unlimited,   Client,   AtOnceElsewhere;
     /// The attempt's files were refused while the project's blob quota was used up. The job waits for room.
     OverQuota = "over_quota":                  Nobody,  Unlimited,   Client,   AtOnce;
 
@@ -211,10 +209,7 @@ impl RequeueReason {
     /// Returns whether a task's attempt produced an accepted result, after which the task nevertheless runs again.
     pub fn follows_result(self) -> bool {
         use RequeueReason::*;
-        matches!(
-            self,
-            TaskFailed | OutOfMemory | Unbatched | Preempted | Checkpointed | Probed | AgentExcluded | OverQuota
-        )
+        matches!(self, TaskFailed | OutOfMemory | Unbatched | Preempted | Checkpointed | Probed | Compared | OverQuota)
     }
 
     /// Returns whether the attempt's partial results remain valid, because it was interrupted rather than wrong.

@@ -330,8 +330,8 @@ events! { |e, index|
     ClusterUpgraded Decision "cluster.upgraded" { json(fields) }
     AgentRejected Fact "agent.rejected" boxed { subject(e.agent) provider(OfAgent(e.agent)) json(fields) }
     MoveRequested Decision "move.requested" { job(e.job) hidden(false) json(fields) }
-    FailuresConfirmed Decision "failures.confirmed" { job(e.job) hidden(false) runs([&e.tasks]) json(fields) }
-    DisputeEnded Decision "dispute.ended" { job(e.job) hidden(false) json(fields) }
+    TaskSettled Decision "task.settled" { job(e.job) hidden(false) json(fields) }
+    AgentCleared Fact(SetPolicy) "agent.cleared" { subject(e.agent) project(Id(e.project)) json(fields) }
     ReviewSettled Fact(OperateCluster) "review.settled" { subject(e.agent) }
     CreditReturned Decision "credit.returned" { subject(e.agent) project(Id(e.project)) }
 }

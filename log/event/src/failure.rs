@@ -49,7 +49,7 @@ pub enum Failure {
     Unconfirmed,
     /// The job triggered a bug in the rules, which this `rules.faulted` event records.
     Internal(crate::EventIndex),
-    /// The copies of this task disagree, and no result has a majority.
+    /// The first tasks to be checked, of which this is the last, all had copies that disagree.
     NotReproducible(ShardIndex),
 }
 
@@ -108,7 +108,7 @@ pub enum EffectFailure {
     WrongOutput(crate::Runs),
 }
 
-/// Why a task gets no further attempt, although it has no result.
+/// Why a task gets no further attempt, although it has no result that counts.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub enum Abandonment {
     /// The task's last agent reported that it could not run it.
@@ -117,6 +117,10 @@ pub enum Abandonment {
     Lost { attempt: AttemptNumber, reason: RequeueReason },
     /// The task crashed an agent, and did so again when it ran alone.
     Crashed,
+    /// The task's copies disagree, and too few agree on any result.
+    Disputed,
+    /// The task's result had to be confirmed, but no other agent could run it.
+    Unconfirmed,
 }
 
 impl Failure {
@@ -164,6 +168,10 @@ impl EffectFailure {
 impl Abandonment {
     /// Returns the code that clients branch on.
     pub fn code(&self) -> FailureCode {
-        if let Abandonment::Reported(reported) = self { reported.code } else { FailureCode::Lost }
+        match self {
+            Abandonment::Reported(reported) => reported.code,
+            Abandonment::Lost { .. } | Abandonment::Crashed => FailureCode::Lost,
+            Abandonment::Disputed | Abandonment::Unconfirmed => FailureCode::Unconfirmed,
+        }
     }
 }

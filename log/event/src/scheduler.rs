@@ -179,7 +179,7 @@ pub struct AgentExcluded {
     pub attempt: AttemptNumber,
 }
 
-/// An agent's exclusion from a job is over: its time is up, it has succeeded after all, or all other agents fail as well.
+/// An agent's exclusion from a job is over: its time is up, or the job cannot go on without it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct AgentReadmitted {
     pub job: JobId,

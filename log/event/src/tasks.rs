@@ -154,12 +154,17 @@ pub struct TasksCancelled {
     pub tasks: Runs,
 }
 
-/// An agent's provisional failures of these tasks count after all, because the agent is not to blame for them.
+/// The verdict on a task whose result needed a second opinion. It bears on nothing outside the job's project.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
-pub struct FailuresConfirmed {
+pub struct TaskSettled {
     pub job: JobId,
-    pub agent: AgentId,
-    pub tasks: Runs,
+    pub task: ShardIndex,
+    /// The agents that had the result which stands. If there are none, the task fails as disputed or unconfirmed.
+    pub agreeing: Vec<AgentId>,
+    /// Whether those agents are as many, and as independent, as the job requires.
+    pub is_confirmed: bool,
+    /// The agents that had succeeded with another result.
+    pub outvoted: Vec<AgentId>,
 }
 
 /// Lists results that a job takes over from the dependency that it [reuses](crate::Dependency::reuse). A long list is

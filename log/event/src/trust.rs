@@ -1,6 +1,6 @@
 //! Verification events: spot checks, trust levels and recalls.
 
-use crate::id::{AgentId, AttemptNumber, EventIndex, JobId, ShardIndex};
+use crate::id::{AgentId, AttemptNumber, EventIndex, JobId, ProjectId, ShardIndex};
 use crate::named;
 use crate::runs::Runs;
 use alloc::string::String;
@@ -54,13 +54,11 @@ pub struct ShardVerified {
     pub evidence: Vec<EventIndex>,
 }
 
-/// The copies of a task have disagreed. This bears on nothing outside the job's project.
+/// An administrator lets an outvoted agent have a project's unchecked work again. Its recalled results stay recalled.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
-pub struct DisputeEnded {
-    pub job: JobId,
-    pub task: ShardIndex,
-    /// The agents whose results differ from the majority's. Empty if there is no majority.
-    pub outvoted: Vec<AgentId>,
+pub struct AgentCleared {
+    pub project: ProjectId,
+    pub agent: AgentId,
 }
 
 /// An agent's result was proven wrong.

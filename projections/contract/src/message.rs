@@ -57,7 +57,9 @@ pub fn of_job(id: JobId, failure: &Failure) -> String {
         Failure::ShardCrashed(shard) => format!("shard {id}.{shard} {CRASHED}"),
         Failure::Unconfirmed => "a result had to be confirmed, but no other provider's agent could reproduce it".into(),
         Failure::NotReproducible(task) => {
-            format!("task {task} is not reproducible: its runs disagree, and no result has a majority")
+            format!(
+                "the program is not reproducible: the copies of every task checked so far differ, such as task {task}"
+            )
         }
         Failure::Internal(fault) => format!("internal error: the job triggered a bug in the hub (event {fault})"),
         Failure::TooManyRecalls => "its shards were rerun too often because agents returned wrong results".into(),
@@ -139,6 +141,8 @@ pub fn of_task(abandonment: &Abandonment) -> String {
         }
         Abandonment::Lost { attempt, reason } => format!("no result after attempt {attempt} ({reason})"),
         Abandonment::Crashed => format!("it {CRASHED}"),
+        Abandonment::Disputed => "it is not reproducible: its copies differ".into(),
+        Abandonment::Unconfirmed => "its result had to be confirmed, but no other machine could run it".into(),
     }
 }
 

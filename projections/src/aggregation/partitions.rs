@@ -135,12 +135,6 @@ impl Accumulators {
         self.agents.contains(&(stage, agent))
     }
 
-    /// Returns how many whole shards an agent has in a stage, apart from those that have been recalled.
-    pub(crate) fn result_count(&self, stage: StageId, agent: AgentId) -> u64 {
-        let Some(&partition) = self.agents.get(&(stage, agent)) else { return 0 };
-        self.contributions.get(&((stage, partition), agent)).map_or(0, |contribution| contribution.shard_count)
-    }
-
     /// Returns the agents that have contributed to a stage.
     pub(crate) fn contributors(&self, stage: StageId) -> impl Iterator<Item = AgentId> {
         self.agents.of(stage).map(|(agent, _)| *agent)

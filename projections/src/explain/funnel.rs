@@ -103,7 +103,7 @@ impl Explainer<'_> {
             Test::Lacks(Refusal::Secret) => "secrets".into(),
             Test::Lacks(Refusal::Volume) => "volumes".into(),
             Test::Lacks(Refusal::Network) => "network".into(),
-            Test::Lacks(Refusal::Quarantine) => "trust".into(),
+            Test::Lacks(Refusal::Quarantine | Refusal::Outvoted) => "trust".into(),
         })
     }
 

@@ -1,7 +1,7 @@
 //! Explains the state of a job.
 
 use super::{Cost, Explainer, Explanation, Reason, Remedy, Supplies, Why, message, unit_of};
-use crate::jobs::{Independence, Job, JobState};
+use crate::jobs::{Job, JobState};
 use crate::rules::stage_price;
 use alloc::format;
 use alloc::string::String;
@@ -86,7 +86,7 @@ impl Explainer<'_> {
         let since = if sees_agents { spot_checks.of_job(id).map(|(_, check)| check.origin).min() } else { None };
         let awaits_agent = spot_checks.of_job(id).all(|(_, check)| check.is_required && check.ready_at.is_some());
         let headline = match count {
-            1.. if awaits_agent && job.independence() == Independence::Provider => {
+            1.. if awaits_agent => {
                 "All results are in; waiting for an anchor or another provider's agent to confirm them".into()
             }
             1 => "All results are in; waiting for 1 spot check".into(),

@@ -5,7 +5,7 @@
 use super::supply::Supply;
 use super::{Explainer, NAMED_DEPENDENCIES_MAX, Reason, Remedy, Supplies, Why, describe, time_left, unit_of};
 use crate::demand::{Demand, Sharing};
-use crate::jobs::{Job, JobState};
+use crate::jobs::{Independence, Job, JobState};
 use crate::rules::{Objection, objections};
 use crate::scheduler::{JobWork, Passed, Room, Shortage, Stop};
 use alloc::collections::BTreeSet;
@@ -58,8 +58,7 @@ impl Explainer<'_> {
             return Some(self.why_over_blob_quota(job));
         }
         if job.state == JobState::Verifying {
-            // The copies of tasks are charged to their job.
-            return job.is_starved().then(|| self.why_unpaid(id, job));
+            return None;
         }
         if let Some(first) = job.awaited.first() {
             let why = Why::new(Reason::WaitingForDependencies, EventIndex(id.0), self.awaited_jobs(job));
@@ -169,6 +168,12 @@ impl Explainer<'_> {
         let headline = match objection {
             Objection::Building => return self.why_building(job),
             Objection::Failures => "Failures in this job rule out the agents that have room".into(),
+            Objection::NotIndependent if self.jobs[job].independence() == Independence::Provider => {
+                "Waiting for another provider's machine to check the task's result".into()
+            }
+            Objection::NotIndependent => "Waiting for another machine to check the task's result".into(),
+            Objection::OtherCpuClass => "Waiting for a machine of a CPU class in which the task can be checked".into(),
+            Objection::Unsettled => "The agents that have room are waiting for others to check their results".into(),
             Objection::OtherBuilds => "Waiting for an agent with the software build that the job has to use".into(),
             Objection::LeavesTooSoon => "The agents that have room will shut down too soon for this task".into(),
             Objection::AvoidedUntil(at) => {
@@ -277,7 +282,8 @@ impl Explainer<'_> {
 
     /// Returns the number of a job's tasks that wait for the verdict on their provisional failures.
     pub(super) fn held_count(&self, job: JobId) -> usize {
-        self.scheduler.provisional().of_job(job).map(|(_, suspicion)| suspicion.held.len()).sum()
+        let Some(work) = self.scheduler.work(job) else { return 0 };
+        self.scheduler.provisional_failures(job).filter(|failure| work.is_accepted(failure.lease.shard)).count()
     }
 }
 

@@ -101,10 +101,19 @@ impl Jobs {
         };
         self.loads.get_or_default(e.project).replace(ProjectLoad::default(), ProjectLoad::of(&job));
         self.jobs.insert(id, job);
+        self.identify_program(id, adapter);
         self.set_deadline_indexed(id, true);
         self.by_project.insert((e.project, id), ());
         self.dependencies.add(id, &e.after);
         self.index_first_effect(id);
+    }
+
+    /// Records which program a job runs, if it has tasks.
+    pub(crate) fn identify_program(&mut self, id: JobId, adapter: &dyn Adapter) {
+        if let Some(adapter) = adapter.tasks() {
+            let job = self.job_mut(id);
+            job.tasks_mut().program = Some(adapter.program(&job.submitted.spec));
+        }
     }
 
     /// Makes the first effect of an unplanned job due, unless all it has to do is wait for its dependencies.

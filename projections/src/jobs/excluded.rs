@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// Maximum number of excluded agents that a job names.
 const NAMED_MAX: usize = 32;
 
-/// An agent that a job has set aside, and that has not succeeded in it since.
+/// An agent that a job has set aside at some time.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub struct ExcludedAgent {
     pub agent: AgentId,
@@ -20,26 +20,19 @@ pub struct ExcludedAgent {
 }
 
 impl Job {
-    /// Returns the first agents that the job has set aside. None is named until a task has succeeded, because the job
-    /// itself may be at fault.
+    /// Returns the first agents that the job has set aside.
     pub fn excluded_agents(&self) -> &[ExcludedAgent] {
-        match self.tasks() {
-            Some(tasks) if self.has_own_success() => &tasks.excluded,
-            _ => &[],
-        }
+        self.tasks().map_or(&[], |tasks| &tasks.excluded)
     }
 }
 
 impl Jobs {
     pub(crate) fn name_excluded(&mut self, id: JobId, excluded: ExcludedAgent) {
-        self.forget_excluded(id, excluded.agent);
         self.update(id, |job| {
-            job.tasks_mut().excluded.push(excluded);
-            job.tasks_mut().excluded.truncate(NAMED_MAX);
+            let named = &mut job.tasks_mut().excluded;
+            if named.len() < NAMED_MAX && named.iter().all(|other| other.agent != excluded.agent) {
+                named.push(excluded);
+            }
         });
-    }
-
-    pub(crate) fn forget_excluded(&mut self, id: JobId, agent: AgentId) {
-        self.update(id, |job| job.tasks_mut().excluded.retain(|excluded| excluded.agent != agent));
     }
 }

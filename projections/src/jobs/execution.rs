@@ -1,7 +1,7 @@
 //! What sets a job of tasks apart from a job of a built-in kind.
 
 use super::{AdditionSummary, ExcludedAgent, TaskTimes, TaskVerification, UsageSummary};
-use crate::adapter::{ExecutionPolicy, TaskPolicy};
+use crate::adapter::{ExecutionPolicy, ProgramId, TaskPolicy};
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -27,6 +27,8 @@ pub enum Execution {
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub struct Tasks {
     pub policy: TaskPolicy,
+    #[serde(default)]
+    pub(super) program: Option<ProgramId>,
     /// Replaces the lower time limits that the tasks were submitted with.
     pub raised_time_limit: Option<DurationMs>,
     /// Whether the job was submitted as open, and has not been closed.
@@ -61,6 +63,7 @@ impl Execution {
             None => Execution::BuiltIn { is_reproducible: policy.is_bit_exact(), builds: Arc::default() },
             Some(policy) => Execution::Tasks(Tasks {
                 policy,
+                program: None,
                 raised_time_limit: None,
                 accepts_more: job.is_open,
                 additions: None,

@@ -2,7 +2,7 @@
 
 use super::Reused;
 use super::{BoundStage, Execution, Stage, TaskCounts, TaskTimes, Tasks};
-use crate::adapter::{Adapter, Adapters, Reliance};
+use crate::adapter::{Adapter, Adapters, ProgramId, Reliance};
 use crate::demand::Demand;
 use crate::rejection::Rejection;
 use alloc::borrow::Cow;
@@ -50,8 +50,8 @@ pub struct JobResult {
     pub summary: Option<Arc<[u8]>>,
     /// The `job.reduced` event.
     pub reduced: EventIndex,
-    /// The contributing agents with results that no anchor or other provider confirmed, in ascending order. See
-    /// [`Verification::recalled_at`](crate::verification::Verification::recalled_at).
+    /// The contributing agents with results that no anchor or other provider confirmed, in ascending order. For tasks,
+    /// all that have computed or confirmed a row. See [`Verification::recalled_at`](crate::verification::Verification::recalled_at).
     pub unchecked_agents: Arc<[AgentId]>,
 }
 
@@ -204,9 +204,9 @@ impl Job {
         self.tasks().map(|tasks| tasks.counts).unwrap_or_default()
     }
 
-    /// Returns whether any task has succeeded in this job, as opposed to one whose results it reuses.
-    pub fn has_own_success(&self) -> bool {
-        self.task_counts().succeeded > self.reused_task_count()
+    /// Returns the program that a job of tasks runs, unless the job had finished before it was imported.
+    pub fn program(&self) -> Option<ProgramId> {
+        self.tasks()?.program
     }
 
     pub(crate) fn task_times(&self) -> TaskTimes {
@@ -258,8 +258,7 @@ impl Job {
     /// Returns the state that clients see. A paused job is reported as such while it still has shards to start, and
     /// one that is waiting for its dependencies as queued.
     pub fn reported_state(&self) -> JobState {
-        let can_pause = matches!(self.state, JobState::Planning | JobState::Queued | JobState::Running)
-            || (self.state == JobState::Verifying && self.has_tasks());
+        let can_pause = matches!(self.state, JobState::Planning | JobState::Queued | JobState::Running);
         match self.paused {
             Some(_) if can_pause => JobState::Paused,
             _ if self.is_awaiting_dependencies() => JobState::Queued,
@@ -403,9 +402,7 @@ impl Job {
 
     /// Returns how many more leases the job's `max_concurrency` allows, or `None` if it has no such limit.
     pub fn concurrency_room(&self) -> Option<u64> {
-        // Copies of tasks count towards the limit.
-        let lease_count = if self.task_verification().is_some() { self.in_flight_count } else { self.running_count() };
-        Some(self.submitted.limits.get::<u64>(JobLimit::MaxConcurrency)?.saturating_sub(lease_count))
+        Some(self.submitted.limits.get::<u64>(JobLimit::MaxConcurrency)?.saturating_sub(self.running_count()))
     }
 
     /// Returns how many tasks to batch into each of the job's next leases.

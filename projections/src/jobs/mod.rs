@@ -29,7 +29,8 @@ pub use stage::Stage;
 pub(crate) use task_times::ROUND_TRIPS;
 pub use task_times::TaskTimes;
 pub use task_usage::UsageSummary;
-pub use verified::{Dispute, DisputedResult, Independence, TaskVerification};
+pub(crate) use verified::Check;
+pub use verified::{CheckCounts, Dispute, DisputedResult, Independence, TaskVerification};
 
 use crate::cluster::{Cluster, Timeline};
 use crate::collections::CowMap;

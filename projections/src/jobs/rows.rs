@@ -1,7 +1,8 @@
 //! The records of finished tasks and ended attempts, which are kept on disk rather than in the state.
 
-use crate::adapter::TaskUsage;
+use crate::adapter::{ProgramId, TaskUsage};
 use alloc::sync::Arc;
+use alloc::vec::Vec;
 use forge_event::{
     Abandonment, AgentId, AttemptNumber, Diagnostic, Digest, EventIndex, JobId, LeaseId, RequeueReason, ReusedRange,
     Role, RowOrigin, Run, ShardIndex, Timestamp,
@@ -37,6 +38,12 @@ pub struct TaskRow {
     pub outcome: RowOutcome,
     /// Set if the task has the result of an earlier job's task.
     pub origin: Option<RowOrigin>,
+    /// The program that has produced the result, unless the row was imported.
+    #[serde(default)]
+    pub program: Option<ProgramId>,
+    /// The other agents that had the same result, if verification has confirmed it.
+    #[serde(default)]
+    pub confirmed_by: Vec<AgentId>,
 }
 
 impl TaskRow {
@@ -58,6 +65,8 @@ impl TaskRow {
             has_succeeded: true,
             outcome: RowOutcome::Result([].into()),
             origin: Some(range.origin),
+            program: None,
+            confirmed_by: Vec::new(),
         }
     }
 

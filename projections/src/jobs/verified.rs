@@ -1,11 +1,12 @@
 //! What a job of tasks keeps about the verification of their results.
 
 use super::{Job, Jobs, RowOutcome, TaskRow};
+use crate::adapter::{Adapters, Product};
 use crate::collections::ShardSet;
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use forge_event::{AgentId, AttemptNumber, Digest, Failure, JobId, Run, Runs, ShardIndex};
+use forge_event::{AgentId, AttemptNumber, Digest, Failure, JobId, Run, Runs, ShardIndex, Verify};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of disputes that a job keeps.
@@ -27,7 +28,7 @@ pub enum Independence {
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub struct Dispute {
     pub task: ShardIndex,
-    /// The result that was checked, followed by its copies. Each is on disk as an ended attempt.
+    /// The results, starting with the most frequent. Each is on disk as an ended attempt.
     pub results: Vec<DisputedResult>,
 }
 
@@ -37,17 +38,48 @@ pub struct DisputedResult {
     pub agent: AgentId,
     /// The agent's host name, or empty if the agent had been forgotten.
     pub host: String,
+    #[serde(default)]
+    pub cpu_class: String,
     pub attempt: AttemptNumber,
     /// See [`TaskAdapter::product`](crate::adapter::TaskAdapter::product).
     pub product: Digest,
     /// Whether a majority had another result.
     pub is_outvoted: bool,
+    /// Whether that majority had only other classes of CPU. The agent then leaves the job, and nothing else follows.
+    #[serde(default)]
+    pub is_blameless: bool,
+}
+
+/// What became of the check of a result that stands.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Check {
+    NotDue,
+    Passed,
+    /// Too few independent machines could run the task.
+    Skipped,
+    /// The copies agree, but have produced nothing that is compared.
+    Empty,
+}
+
+/// The number of a job's tasks by the outcome of their checks, not counting reused ones.
+#[derive(Clone, Copy, Serialize, Deserialize, Debug, Default)]
+pub struct CheckCounts {
+    pub confirmed: u64,
+    pub disputed: u64,
+    /// Checks that were due, but that too few independent machines could carry out.
+    pub skipped: u64,
+    /// Tasks whose copies have produced nothing that is compared.
+    pub empty: u64,
 }
 
 /// The state of a job of tasks that is verified.
 #[derive(Clone, Serialize, Deserialize, Debug, Default)]
+#[serde(default)]
 pub struct TaskVerification {
     pub independence: Independence,
+    pub counts: CheckCounts,
+    /// Whether any task's copies were compared across classes of CPU.
+    pub has_mixed_classes: bool,
     /// The agents that have lost a dispute. They take no further part in the job.
     pub outvoted: Vec<AgentId>,
     /// The first disputes, and the last one.
@@ -58,6 +90,10 @@ pub struct TaskVerification {
     pub(crate) computed: ShardSet,
     /// The computed tasks that have failed. A finished job keeps only those that have stopped it early.
     pub(crate) failed: ShardSet,
+    /// The computed tasks behind `counts`.
+    confirmed: ShardSet,
+    skipped: ShardSet,
+    empty: ShardSet,
 }
 
 impl Job {
@@ -66,9 +102,20 @@ impl Job {
         self.tasks()?.verification.as_deref()
     }
 
-    /// Returns who can confirm the job's results.
+    /// Returns who can confirm the outcome of one of the job's tasks.
     pub fn independence(&self) -> Independence {
-        self.task_verification().map(|verification| verification.independence).unwrap_or_default()
+        self.task_verification().map_or(Independence::Machine, |verification| verification.independence)
+    }
+
+    /// Returns how many independent machines have to agree for that.
+    pub(crate) fn agreeing_min(&self) -> usize {
+        if let Some(Verify::Quorum { agree, .. }) = self.submitted.verify { agree.into() } else { 2 }
+    }
+
+    /// Returns what is compared of a task's result, if the job is verified.
+    pub(crate) fn product(&self, task: ShardIndex, result: &Arc<[u8]>, adapters: &dyn Adapters) -> Option<Product> {
+        self.task_verification()?;
+        Some(self.adapter(adapters).tasks()?.product(&self.tasks()?.policy, task, result))
     }
 
     /// Returns whether an agent has lost a dispute about one of the job's tasks.
@@ -98,7 +145,11 @@ impl Job {
     }
 
     fn shows_failures(&self) -> bool {
-        matches!(self.error, Some(Failure::Tasks { .. } | Failure::TasksNotStarted { .. }))
+        match self.error {
+            Some(Failure::Tasks { .. } | Failure::TasksNotStarted { .. }) => true,
+            Some(Failure::NotReproducible(_)) => self.task_counts().failed > 0,
+            _ => false,
+        }
     }
 
     fn verification_mut(&mut self) -> &mut TaskVerification {
@@ -107,17 +158,22 @@ impl Job {
 }
 
 impl Jobs {
-    pub(crate) fn set_independence(&mut self, id: JobId, independence: Independence) {
-        self.update(id, |job| job.verification_mut().independence = independence);
+    pub(crate) fn update_verification(&mut self, id: JobId, change: impl FnOnce(&mut TaskVerification)) {
+        self.update(id, |job| change(job.verification_mut()));
     }
 
     /// Notes that a task's row has a result from this job.
-    pub(crate) fn add_computed(&mut self, id: JobId, task: ShardIndex, has_succeeded: bool) {
-        let task = Run { first: task, last: task };
-        self.update(id, |job| {
-            job.verification_mut().computed.insert(task);
+    pub(crate) fn add_computed(&mut self, id: JobId, task: Run, has_succeeded: bool, check: Check) {
+        self.update_verification(id, |state| {
+            state.computed.insert(task);
             if !has_succeeded {
-                job.verification_mut().failed.insert(task);
+                state.failed.insert(task);
+            }
+            match check {
+                Check::NotDue => {}
+                Check::Passed => state.counts.confirmed += state.confirmed.insert(task),
+                Check::Skipped => state.counts.skipped += state.skipped.insert(task),
+                Check::Empty => state.counts.empty += state.empty.insert(task),
             }
         });
     }
@@ -126,16 +182,19 @@ impl Jobs {
     pub(crate) fn recall_rows(&mut self, id: JobId, tasks: &Runs) {
         self.with_failed_tasks.remove(&id);
         self.update(id, |job| {
-            let count = job.verification_mut().computed.remove_all(tasks);
-            let failed_count = job.verification_mut().failed.remove_all(tasks);
+            let state = job.verification_mut();
+            state.counts.confirmed -= state.confirmed.remove_all(tasks);
+            state.counts.skipped -= state.skipped.remove_all(tasks);
+            state.counts.empty -= state.empty.remove_all(tasks);
+            let count = state.computed.remove_all(tasks);
+            let failed_count = state.failed.remove_all(tasks);
             job.tasks_mut().counts.failed -= failed_count;
             job.tasks_mut().counts.succeeded -= count - failed_count;
         });
     }
 
     pub(crate) fn add_dispute(&mut self, id: JobId, dispute: Dispute) {
-        self.update(id, |job| {
-            let verification = job.verification_mut();
+        self.update_verification(id, |verification| {
             for result in dispute.results.iter().filter(|result| result.is_outvoted) {
                 if !verification.outvoted.contains(&result.agent) {
                     verification.outvoted.push(result.agent);
@@ -152,6 +211,9 @@ impl Jobs {
             let verification = job.verification_mut();
             verification.is_complete = is_complete;
             verification.computed = ShardSet::default();
+            verification.confirmed = ShardSet::default();
+            verification.skipped = ShardSet::default();
+            verification.empty = ShardSet::default();
             if is_complete || !job.shows_failures() {
                 job.verification_mut().failed = ShardSet::default();
             }

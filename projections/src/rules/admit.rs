@@ -44,6 +44,7 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
         }
         Event::ProjectRetentionSet(e) => world.tenants.admit(fact).and_then(|()| deletion::check_period(e.period)),
         Event::ProjectConsentSet(e) => super::consent::admit(world, by, e),
+        Event::AgentCleared(e) => super::consent::admit_clearing(world, by, e),
         Event::BlobsClaimed(e) => super::blobs::admit_claim(world, by, e),
         Event::BlobDeleted(e) => deletion::admit_blob(world, by, e, at),
         Event::JobDeleted(e) => deletion::admit_job(world, by, e, at),

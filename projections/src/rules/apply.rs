@@ -25,7 +25,7 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
             world.cluster.apply(event, now);
         }
         Event::LogPruned(_) | Event::ClockRead(_) | Event::UpgradeStarted(_) => world.cluster.apply(event, now),
-        Event::ClusterUpgraded(_) => super::upgrades::cancel_rechecks(world),
+        Event::ClusterUpgraded(_) => super::upgrades::upgraded(world, adapters),
         Event::LeasesPaused(_) => super::outages::paused(world),
         Event::LeasesResumed(_) => super::outages::resumed(world),
         Event::StorageChanged(e) => super::outages::storage_changed(world, e),
@@ -150,9 +150,10 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::ShardRequeued(e) if e.reason == RequeueReason::Recalled => recall::requeued(world, e),
         Event::ShardRequeued(e) => scheduling::apply::requeued(world, e),
         Event::ShardAbandoned(e) => tasks::attempts::abandoned(world, e),
-        Event::FailuresConfirmed(e) => tasks::provisional::confirmed(world, e, adapters),
-        Event::AgentExcluded(e) => tasks::attempts::excluded(world, e),
-        Event::AgentReadmitted(e) => tasks::attempts::readmitted(world, e),
+        Event::TaskSettled(e) => tasks::machines::verdicts::settled(world, e, adapters),
+        Event::AgentExcluded(e) => tasks::machines::consequences::excluded(world, e),
+        Event::AgentReadmitted(e) => tasks::machines::consequences::readmitted(world, e),
+        Event::AgentCleared(e) => world.scheduler.workers_mut().clear_outvoted(e.project, e.agent),
 
         Event::TasksAdded(e) => tasks::additions::added(world, by, e, adapters),
         Event::TasksReused(e) => tasks::reuse::apply_part(world, e),
@@ -183,7 +184,6 @@ pub(super) fn apply(world: &mut World, by: Option<&RequestOrigin>, event: &Event
         Event::AgentRemoved(e) => trust::removed(world, e, adapters),
         Event::ProviderSuspended(e) => trust::provider_suspended(world, e),
         Event::ResultsDoubted(e) => super::verification::doubts::doubted(world, e),
-        Event::DisputeEnded(e) => super::verification::tasks::dispute_ended(world, e, adapters),
         Event::ShardSkipped(e) => recall::skipped(world, e),
         Event::StagesCompared(e) => recall::stages_compared(world, e),
 

@@ -3,7 +3,7 @@
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::world::World;
 use alloc::collections::BTreeSet;
-use forge_event::{JobId, ProjectConsentSet, RequestOrigin};
+use forge_event::{AgentCleared, JobId, ProjectConsentSet, RequestOrigin};
 
 /// Maximum number of providers that one project can allow.
 const ALLOWED_PROVIDERS_MAX: usize = 1024;
@@ -15,6 +15,14 @@ pub(super) fn admit(world: &World, by: Option<&RequestOrigin>, e: &ProjectConsen
     let others = world.scheduler.workers().allowed_providers(e.project).filter(|provider| *provider != e.provider);
     ensure(others.count() < ALLOWED_PROVIDERS_MAX, || Rejection::QuotaExceeded {
         detail: alloc::format!("project {} already allows {ALLOWED_PROVIDERS_MAX} providers", e.project),
+    })
+}
+
+/// Checks that an agent which an administrator clears has been outvoted in the project.
+pub(super) fn admit_clearing(world: &World, by: Option<&RequestOrigin>, e: &AgentCleared) -> Admitted {
+    world.tenants.require_access(by, e.project)?;
+    ensure(world.scheduler.workers().outvoted_in(e.project, e.agent).is_some(), || {
+        Rejection::invalid_transition("clear the agent", "it is not outvoted in this project")
     })
 }
 

@@ -220,9 +220,7 @@ pub(super) fn refresh(world: &mut World, id: JobId) {
     let Some(escrow) = Escrow::of(world, id) else { return };
     let Some(work) = world.scheduler.work(id) else { return };
     let job = &world.jobs[id];
-    let has_waiting_check = || world.verification.spot_checks().of_job(id).any(|(_, check)| check.ready_at.is_some());
-    let is_starved =
-        escrow.shortfall(1) > 0 && job.paused.is_none() && (work.next_shard().is_some() || has_waiting_check());
+    let is_starved = escrow.shortfall(1) > 0 && job.paused.is_none() && work.next_shard().is_some();
     // `job.is_starved()` is still the previous value, so this also covers a job that has just recovered.
     if is_starved || job.is_starved() {
         world.jobs.set_starved(id, is_starved);
@@ -245,7 +243,7 @@ pub(super) fn affordable_count(world: &World, id: JobId) -> u64 {
 pub(super) fn reserve_for(d: &mut Decider<'_>, job: JobId, count: u64) {
     let Some(escrow) = Escrow::of(&d.world, job) else { return };
     // If more tasks are queued, fund one extra, or the job would count as out of credits until the next batch.
-    let has_more = d.world.jobs[job].queued_count() > count || d.world.jobs[job].is_verifiable();
+    let has_more = d.world.jobs[job].queued_count() > count;
     let amount = escrow.top_up(count + u64::from(has_more));
     reserve_credits(d, job, amount);
 }

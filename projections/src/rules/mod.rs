@@ -43,8 +43,7 @@ pub(crate) use jobs::escrow::Escrow;
 pub use jobs::escrow::UNOBSERVED_TIME_MAX;
 pub(crate) use jobs::funding::{reservation, stage_cost, stage_price};
 pub(crate) use jobs::obstacle::Obstacle;
-pub(crate) use scheduling::objections::{Objection, objections};
-pub use tasks::provisional::allowed_by_failures;
+pub use scheduling::objections::{Objection, objections};
 pub use upgrades::{leader_started, require_ordinary};
 pub use verification::recall::recall_results;
 
@@ -64,7 +63,7 @@ use forge_event::{
 ///
 /// A replay derives each decision again and compares it byte for byte. So raise this with any change to `admit` or
 /// `decide`. Folding ignores it: a change to `apply` or to the state needs a new cluster format.
-pub const RULES_VERSION: RulesVersion = RulesVersion(35);
+pub const RULES_VERSION: RulesVersion = RulesVersion(36);
 
 /// Why this build cannot continue a log.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]

@@ -6,32 +6,33 @@ use super::agents::restart_absence;
 use super::decide::Decider;
 use crate::ledger::{Refund, Review};
 use crate::rejection::{Admitted, Rejection, ensure};
-use crate::verification::SpotCheck;
 use crate::world::World;
 use alloc::format;
-use forge_event::{CreditReturned, Digest, DurationMs, ReviewSettled, ShardId};
+use forge_event::{AgentId, CreditReturned, DurationMs, LeaseId, ReviewSettled, ShardId};
 
 /// An honest machine may be this many times slower than another.
 const SLOWDOWN_MAX: u64 = 4;
 /// It may also have to start a worker that the other has kept warm.
 const COLD_START_MAX: DurationMs = DurationMs(5_000);
 
-/// Opens a review for each agent that has reported far more time for a task than the fastest `correct` copy.
+/// Opens a review for each agent that has charged far more time for a task, however its attempt ended, than the fastest
+/// of the `agreeing` ones. The last of those has taken `ran`.
 ///
-/// The task stands for those that were not sampled, so the review covers all of the agent's pay from that project.
-pub(super) fn compare_times(world: &mut World, check: &SpotCheck, correct: Digest) {
-    let task = ShardId { job: check.result.lease.job, shard: check.result.lease.shard };
+/// The task stands for those that were not repeated, so the review covers all of the agent's pay from that project.
+pub(super) fn compare_times(world: &mut World, lease: LeaseId, agreeing: &[AgentId], ran: DurationMs) {
+    let task = ShardId { job: lease.job, shard: lease.shard };
     let project = world.jobs[task.job].project();
-    if world.is_unlimited(project) {
+    let claims = world.scheduler.history(task.job, task.shard).claims.including_excused();
+    if claims.is_empty() || world.is_unlimited(project) {
         return;
     }
-    let timed_copies = check.results().filter(|result| result.digest == correct && result.ran.0 > 0);
-    let Some(copy_ran) = timed_copies.map(|result| result.ran).min() else { return };
+    let copies = claims.iter().filter(|claim| claim.is_vote() && agreeing.contains(&claim.agent()));
+    let Some(copy_ran) = copies.map(|claim| claim.ran).chain([ran]).filter(|ran| ran.0 > 0).min() else { return };
     let plausible_ms_max = copy_ran.0.saturating_mul(SLOWDOWN_MAX).saturating_add(COLD_START_MAX.0);
-    for result in check.results().filter(|result| result.ran.0 > plausible_ms_max) {
-        let amount = world.ledger.holdback().held(result.agent).remove(&project).unwrap_or_default();
-        let review = Review { amount, task, ran: result.ran, copy_ran };
-        world.ledger.holdback_mut().open_review(result.agent, project, review);
+    for claim in claims.iter().filter(|claim| claim.ran.0 > plausible_ms_max) {
+        let amount = world.ledger.holdback().held(claim.agent()).remove(&project).unwrap_or_default();
+        let review = Review { amount, task, ran: claim.ran, copy_ran };
+        world.ledger.holdback_mut().open_review(claim.agent(), project, review);
     }
 }
 

@@ -4,13 +4,16 @@
 //! state. The batches on both sides of the boundary record the state's digests, which every node checks.
 
 use super::Incompatible;
+use crate::adapter::Adapters;
 use crate::jobs::Job;
 use crate::rejection::{Admitted, Rejection, ensure};
+use crate::scheduler::{Rerun, ShardState};
 use crate::world::World;
 use alloc::format;
 use alloc::vec::Vec;
 use forge_event::{
-    Event, EventBatch, EventIndex, JobCancelRequested, JobId, LeaderStarted, NodeId, RELEASE, Term, UpgradeStarted,
+    Event, EventBatch, EventIndex, JobCancelRequested, JobId, LeaderStarted, NodeId, RELEASE, RequeueReason, Run,
+    ShardIndex, Term, UpgradeStarted,
 };
 
 /// Returns the fact with which a node of this build begins its term.
@@ -79,10 +82,47 @@ pub(super) fn check_barrier(world: &World, batch: &EventBatch) -> Result<(), Inc
     if world.is_at_barrier() && !is_recovery { Err(Incompatible::AfterBarrier) } else { Ok(()) }
 }
 
+/// Makes the changes to an imported state that need its adapters, or that further decisions have to follow.
+pub(super) fn upgraded(world: &mut World, adapters: &dyn Adapters) {
+    cancel_rechecks(world);
+    let imported =
+        world.jobs.iter().filter(|(_, job)| job.ended.is_none() && job.has_tasks() && job.program().is_none());
+    for id in Vec::from_iter(imported.map(|(id, _)| id)) {
+        world.working_on(id);
+        world.jobs.identify_program(id, world.jobs[id].adapter(adapters));
+        if world.scheduler.work(id).is_some() {
+            rerun_unsettled_tasks(world, id);
+        }
+    }
+}
+
+/// Starts afresh whatever format 2 had not settled about a job's tasks, because it has recorded no claims: held
+/// failures and unverified rows run again, and the machines that were set aside get another chance.
+fn rerun_unsettled_tasks(world: &mut World, id: JobId) {
+    let excluded = world.jobs[id].stages[0].demand.excluded.clone();
+    for agent in excluded {
+        world.jobs.set_excluded(id, agent, false);
+    }
+    let job = &world.jobs[id];
+    let accepted = world.batch.index;
+    world.scheduler.update(id, job, |work| {
+        for task in work.recorded(Run { first: 0, last: ShardIndex::MAX }) {
+            if let ShardState::Held(agent) = *work.state(task) {
+                let attempt = work.history(task).last_attempt + 1;
+                work.rerun(job, task, Rerun { agent, attempt, reason: RequeueReason::Probed, accepted });
+            }
+        }
+    });
+    if let Some(computed) = job.task_verification().map(|verification| verification.computed.clone()) {
+        world.verification.spot_checks_mut().drop_imported(id);
+        super::verification::recall::rerun(world, id, computed);
+    }
+}
+
 /// Requests the cancellation of the unfinished rechecks in an imported state, which no rule can continue.
 ///
 /// Refusing the import instead would strand a cluster that accepted one between its trial import and its barrier.
-pub(super) fn cancel_rechecks(world: &mut World) {
+fn cancel_rechecks(world: &mut World) {
     let rechecks = world.jobs.iter().filter(|(_, job)| job.ended.is_none() && job.submitted.recheck.is_some());
     let rechecks: Vec<JobId> = rechecks.map(|(id, _)| id).collect();
     for job in rechecks {

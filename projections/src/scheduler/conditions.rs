@@ -57,6 +57,9 @@ impl Workers {
                 add("providing the volumes", Mismatch::Volume, Refusal::Volume);
             }
             add("not quarantined", Mismatch::Quarantined, Refusal::Quarantine);
+            if self.outvoted_of(needed.project).next().is_some() {
+                add("not outvoted", Mismatch::Quarantined, Refusal::Outvoted);
+            }
         }
         if let Some(name) = kind.as_ref()
             && self.classes().any(|class| !class.kinds.is_empty())

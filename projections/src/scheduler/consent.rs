@@ -8,7 +8,8 @@ use crate::cluster::Deadline;
 use crate::demand::Demand;
 use crate::jobs::Jobs;
 use alloc::collections::BTreeSet;
-use forge_event::{AgentId, EventIndex, JobId, ProjectConsentSet, ProjectId, ProviderId};
+use forge_event::{AgentId, EventIndex, Features, JobId, ProjectConsentSet, ProjectId, ProviderId};
+use serde::{Deserialize, Serialize};
 
 /// Why an agent may not run a project's tasks, in the order in which the reasons are checked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -25,6 +26,20 @@ pub enum Refusal {
     Volume,
     /// The agent is quarantined or removed, and nobody could check its results.
     Quarantine,
+    /// The agent has been outvoted in the project, and the job is not verified.
+    Outvoted,
+}
+
+/// An outvoted agent gets a project's unchecked work again after this many confirmed results.
+const AGREEMENTS_MIN: u8 = 5;
+
+/// Why an agent gets no unchecked work of a project.
+#[derive(Clone, Copy, Serialize, Deserialize, Debug)]
+pub struct Outvoted {
+    /// The job in which it was first outvoted.
+    pub job: JobId,
+    /// How often it still has to agree with other machines.
+    pub agreements_left: u8,
 }
 
 impl Workers {
@@ -40,6 +55,7 @@ impl Workers {
         let Some(class) = self.class_of(id) else { return Some(Refusal::Owner) };
         match self.class_refusal(class, demand) {
             None if self[id].is_suspect => Some(Refusal::Quarantine),
+            None if self.needs_checks(id, demand) => Some(Refusal::Outvoted),
             refusal => refusal,
         }
     }
@@ -64,18 +80,66 @@ impl Workers {
 
     pub(crate) fn forget_project(&mut self, project: ProjectId) {
         self.allowed_providers.take_of(project);
+        self.outvoted.take_of(project);
+    }
+
+    /// Returns why an agent gets no unchecked work of a project, if that is so.
+    pub fn outvoted_in(&self, project: ProjectId, agent: AgentId) -> Option<Outvoted> {
+        self.outvoted.get(&(project, agent)).copied()
+    }
+
+    /// Returns the projects that give an agent no unchecked work.
+    pub fn outvotes(&self, agent: AgentId) -> impl Iterator<Item = (ProjectId, Outvoted)> {
+        let entries = self.outvoted.iter().filter(move |((_, other), _)| *other == agent);
+        entries.map(|((project, _), outvoted)| (*project, *outvoted))
+    }
+
+    pub(crate) fn outvoted_of(&self, project: ProjectId) -> impl Iterator<Item = AgentId> {
+        self.outvoted.of(project).map(|(agent, _)| *agent)
+    }
+
+    fn needs_checks(&self, id: AgentId, demand: &Demand) -> bool {
+        demand.consent.as_ref().is_some_and(|needed| self.outvoted.contains(&(needed.project, id)))
+            && !demand.features.contains(Features::VERIFY)
+    }
+
+    /// Returns whether an agent's own record keeps it from shards that its class could run.
+    pub(super) fn is_barred(&self, id: AgentId, demand: &Demand) -> bool {
+        demand.excludes(id) || self.needs_checks(id, demand)
+    }
+
+    pub(crate) fn set_outvoted(&mut self, project: ProjectId, agent: AgentId, job: JobId) {
+        let job = self.outvoted_in(project, agent).map_or(job, |earlier| earlier.job);
+        self.outvoted.insert((project, agent), Outvoted { job, agreements_left: AGREEMENTS_MIN });
+    }
+
+    /// Counts a confirmed result towards clearing an outvoted agent.
+    pub(crate) fn count_agreement(&mut self, project: ProjectId, agent: AgentId) {
+        let Some(outvoted) = self.outvoted.get_mut(&(project, agent)) else { return };
+        outvoted.agreements_left -= 1;
+        if outvoted.agreements_left == 0 {
+            self.clear_outvoted(project, agent);
+        }
+    }
+
+    pub(crate) fn clear_outvoted(&mut self, project: ProjectId, agent: AgentId) {
+        self.outvoted.remove(&(project, agent));
+    }
+
+    pub(crate) fn clear_outvoted_by(&mut self, job: JobId) {
+        self.outvoted.retain(|_, outvoted| outvoted.job != job);
     }
 }
 
 impl Scheduler {
     /// Makes an agent's leases due for revocation if either side no longer consents to them, because of event `cause`.
     pub(crate) fn withdraw_unconsented(&mut self, agent: AgentId, jobs: &Jobs, cause: EventIndex) {
-        // Two refusals block only new leases, and leave running ones alone: quarantine, and a missing volume, whose
+        // Some refusals block only new leases, and leave running ones alone: a verdict, and a missing volume, whose
         // file server may only be slow.
         let is_refused = |id: &JobId| {
             self.workers
                 .refusal(agent, &jobs[*id].demand(0))
-                .is_some_and(|refusal| !matches!(refusal, Refusal::Quarantine | Refusal::Volume))
+                .is_some_and(|refusal| !matches!(refusal, Refusal::Quarantine | Refusal::Outvoted | Refusal::Volume))
         };
         let refused: BTreeSet<JobId> = self.leases.of(agent).iter().map(|grant| grant.job).filter(is_refused).collect();
         if !refused.is_empty() {

@@ -1,5 +1,6 @@
 //! What a shard's earlier attempts mean for its next one.
 
+use super::Claims;
 use crate::adapter::TaskUsage;
 use crate::demand::{Demand, Sharing};
 use crate::tenants::Upload;
@@ -45,8 +46,8 @@ pub struct History {
     pub stay_min: DurationMs,
     /// The agent that has built the job's software for this task, or to which the task is moving.
     pub(crate) preferred_agent: Option<AgentId>,
-    /// The agent whose provisional failure the task has last been a probe for.
-    pub(crate) suspect: Option<AgentId>,
+    #[serde(default)]
+    pub claims: Claims,
     has_seen_crash: bool,
     pub setbacks: Setbacks,
     /// Whether the shard has reached [`SHARED_SHORTAGES_MAX`].
@@ -90,7 +91,7 @@ pub(super) static EMPTY: History = History {
     saved_usage: TaskUsage::NONE,
     stay_min: DurationMs(0),
     preferred_agent: None,
-    suspect: None,
+    claims: Claims::NONE,
     has_seen_crash: false,
     setbacks: Setbacks { failed_by: Vec::new(), crashed: Vec::new(), lost: Vec::new(), overruns: 0, vanished_count: 0 },
     is_often_short: false,
@@ -165,6 +166,9 @@ impl History {
     pub(crate) fn add_crash(&mut self, agent: AgentId, is_sandboxed: bool) {
         if self.has_seen_crash || !is_sandboxed {
             remember(&mut self.setbacks.crashed, agent);
+        }
+        if is_sandboxed {
+            remember(&mut self.setbacks.failed_by, agent);
         }
         self.has_seen_crash = true;
     }

@@ -2,46 +2,45 @@
 //!
 //! [`shards`] has the state of each shard, and [`history`] what follows from its earlier attempts. [`queue`] orders the
 //! waiting work, [`workers`] ranks agents, and [`placement`] picks the agent for a shard. [`leasing`] grants and ends
-//! leases, [`terms`] says how long they last, and [`speculation`] watches for stragglers. [`classes`], [`consent`] and
-//! [`exclusions`] decide which agents can and may run a shard. [`attempts`] has what agents report about running tasks.
+//! leases, [`terms`] says how long they last, and [`speculation`] watches for stragglers. [`classes`] and [`consent`]
+//! decide which agents can and may run a shard. [`attempts`] has what agents report about running tasks, [`claims`] how
+//! they say that tasks have ended, and [`track_records`] how well that has held.
 
 mod attempts;
 mod builds;
+mod claims;
 mod classes;
 mod conditions;
 mod consent;
 mod cpu_time;
-mod exclusions;
 mod history;
 mod leases;
 mod leasing;
 mod lifetimes;
 mod notes;
 mod placement;
-mod provisional;
 mod queue;
 mod shards;
 mod shortages;
 mod speculation;
 mod terms;
 mod timing;
+mod track_records;
 mod untouched;
 mod worker;
 mod workers;
 
 pub use attempts::{Attempts, Observed};
 pub(crate) use attempts::{Interrupted, Meter};
+pub use claims::{Claim, Claimed, Claims};
 pub use classes::AgentClass;
 pub(crate) use conditions::{Condition, Test};
-pub use consent::Refusal;
-pub use exclusions::Exclusions;
+pub use consent::{Outvoted, Refusal};
 pub(crate) use history::{AVOID_COUNT_MAX, SavedState};
 pub use history::{History, Setbacks};
 pub use leases::{Grant, Leases};
 pub(crate) use leasing::{Acceptance, LeaseEnd, LeaseFailure};
 pub(crate) use notes::EndedLease;
-pub(crate) use provisional::Verdict;
-pub use provisional::{ProvisionalFailures, Suspicion, TrackRecord};
 pub(crate) use queue::{Part, Passed, Place, Room, Shape};
 pub(crate) use shards::Position;
 pub use shards::{JobWork, Race, Rerun, ShardState, Wait};
@@ -50,6 +49,7 @@ pub use terms::GRACE_MIN;
 pub(crate) use terms::Grace;
 pub(crate) use terms::Terms;
 pub use timing::{TimingProfile, TimingProfileKey};
+pub use track_records::{TrackRecord, TrackRecords};
 pub use untouched::Untouched;
 pub(crate) use worker::LEASES_PER_CPU;
 pub use worker::Worker;
@@ -58,7 +58,8 @@ pub use workers::Workers;
 use crate::cluster::{Cluster, Now};
 use crate::collections::CowMap;
 use crate::digest::impl_root;
-use crate::jobs::{Job, Jobs};
+use crate::jobs::{EndedAttempt, Job, Jobs};
+use alloc::sync::Arc;
 use alloc::vec::Vec;
 use forge_event::{AgentId, Elapsed, EventIndex, JobId, ProjectId, Run, Runs, ShardIndex, ShardRequeued, UserId};
 use notes::Notes;
@@ -113,8 +114,8 @@ pub struct Scheduler {
     speculation: Speculation,
     locality: Locality,
     timing: TimingProfiles,
-    exclusions: Exclusions,
-    provisional: ProvisionalFailures,
+    #[serde(alias = "provisional")]
+    track_records: TrackRecords,
     attempts: Attempts,
     /// See [`SearchesLimited`](forge_event::SearchesLimited).
     search_limit: Option<u16>,
@@ -122,7 +123,7 @@ pub struct Scheduler {
     notes: Notes,
 }
 
-impl_root!(Scheduler { work, queue, backoffs, rerunning, cancellations, leases, finished, workers, shortages, speculation, locality, timing, exclusions, provisional, attempts; search_limit } except notes);
+impl_root!(Scheduler { work, queue, backoffs, rerunning, cancellations, leases, finished, workers, shortages, speculation, locality, timing, track_records, attempts; search_limit } except notes);
 
 impl Scheduler {
     /// Returns the work of an unfinished, admitted job.
@@ -168,22 +169,22 @@ impl Scheduler {
         &self.queue
     }
 
-    /// Returns the failures of tasks for which their agents may be to blame.
-    pub fn provisional(&self) -> &ProvisionalFailures {
-        &self.provisional
+    /// Returns how each machine has fared in each unfinished job of tasks.
+    pub fn track_records(&self) -> &TrackRecords {
+        &self.track_records
     }
 
-    pub(crate) fn provisional_mut(&mut self) -> &mut ProvisionalFailures {
-        &mut self.provisional
+    pub(crate) fn track_records_mut(&mut self) -> &mut TrackRecords {
+        &mut self.track_records
     }
 
-    /// Returns the agents that jobs have set aside.
-    pub fn exclusions(&self) -> &Exclusions {
-        &self.exclusions
-    }
-
-    pub(crate) fn exclusions_mut(&mut self) -> &mut Exclusions {
-        &mut self.exclusions
+    /// Returns the failures in a job that do not count until there is a verdict on them.
+    pub fn provisional_failures(&self, job: JobId) -> impl Iterator<Item = &Arc<EndedAttempt>> {
+        let claims = self.track_records.watched_in(job).flat_map(move |agent| {
+            let tasks = self.track_records.unsettled(job, agent).iter();
+            tasks.filter_map(move |task| self.history(job, *task).claims.of(agent))
+        });
+        claims.filter(|claim| claim.is_vote() && claim.is_failure()).map(|claim| &claim.ended)
     }
 
     pub(crate) fn cancellations(&self) -> &CowMap<(JobId, ShardIndex), EventIndex> {
@@ -246,7 +247,7 @@ impl Scheduler {
         self.workers.forget(agent);
         self.leases.forget_agent(agent);
         self.locality.forget_agent(agent);
-        self.exclusions.forget_agent(agent);
+        self.track_records.forget_agent(agent);
     }
 
     /// Starts tracking an admitted job.
@@ -365,6 +366,9 @@ impl Scheduler {
         for key in Vec::from_iter(requests.take_while(|key| *key <= (id, shards.last))) {
             self.cancellations.remove(&key);
         }
+        if let Some(agent) = self.history(id, shards.first).claims.tested_agent() {
+            self.track_records.update(id, agent, |record| record.unsettled.retain(|task| *task != shards.first));
+        }
         self.update(id, job, |work| work.finish(job, shards));
     }
 
@@ -414,8 +418,7 @@ impl Scheduler {
         self.speculation.unwatch_job(id);
         self.locality.forget_job(id);
         self.end_shortages_of(id);
-        self.exclusions.forget_job(id);
-        self.provisional.forget_job(id);
+        self.track_records.forget_job(id);
         self.notes.ended_leases.retain(|ended| ended.requeue.job != id);
         self.notes.lost_races.retain(|lost| lost.lease.job != id);
         // This cancels the job's next top-up.

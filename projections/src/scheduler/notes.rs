@@ -1,10 +1,14 @@
 //! What the current batch has to decide about attempts that have ended, or that agents have reported.
 
 use super::Scheduler;
+use crate::jobs::EndedAttempt;
 use alloc::collections::VecDeque;
 use alloc::string::String;
+use alloc::sync::Arc;
 use alloc::vec::Vec;
-use forge_event::{AgentId, AttemptLogged, Diagnostic, EventIndex, JobId, LeaseId, ShardReportedFailed, ShardRequeued};
+use forge_event::{
+    AgentId, AttemptLogged, Diagnostic, EventIndex, JobId, LeaseId, ShardIndex, ShardReportedFailed, ShardRequeued,
+};
 
 /// Leases that ended without a result, whose shards have to be requeued.
 #[derive(Clone, Debug)]
@@ -36,6 +40,8 @@ pub(super) struct Notes {
     /// The agent whose results were accepted last, and how many of them this batch has accepted.
     accepted: (AgentId, u64),
     crashing_tasks: Vec<(AgentId, LeaseId)>,
+    decided_tasks: Vec<(JobId, ShardIndex)>,
+    contradicted: Vec<Arc<EndedAttempt>>,
     attempt_log: Option<(LeaseId, String)>,
 }
 
@@ -94,6 +100,24 @@ impl Scheduler {
     /// Returns the attempts that this batch has blamed for a crash.
     pub(crate) fn crashing_tasks(&self) -> &[(AgentId, LeaseId)] {
         &self.notes.crashing_tasks
+    }
+
+    /// Notes that a task has enough votes for its verdict.
+    pub(crate) fn note_decided(&mut self, job: JobId, task: ShardIndex) {
+        self.notes.decided_tasks.push((job, task));
+    }
+
+    pub(crate) fn decided_tasks(&self) -> &[(JobId, ShardIndex)] {
+        &self.notes.decided_tasks
+    }
+
+    /// Notes an attempt whose task has fared better on another machine.
+    pub(crate) fn note_contradicted(&mut self, attempt: Arc<EndedAttempt>) {
+        self.notes.contradicted.push(attempt);
+    }
+
+    pub(crate) fn contradicted(&self) -> &[Arc<EndedAttempt>] {
+        &self.notes.contradicted
     }
 
     /// Keeps an attempt's log for the report of its failure, which follows.

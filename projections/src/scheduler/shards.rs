@@ -21,9 +21,9 @@
 //!     Rerunning --> Backoff:   requeue
 //!     Rerunning --> Queued:    requeue
 //!     Backoff   --> Queued:    end_backoff
-//!     Backoff   --> Done:      finish (cancelled or abandoned)
+//!     Backoff   --> Done:      finish (cancelled, abandoned or settled)
 //!     Queued    --> Leased:    retry
-//!     Queued    --> Done:      finish (cancelled or abandoned)
+//!     Queued    --> Done:      finish (cancelled, abandoned or settled)
 //!     Done      --> Queued:    requeue (an unsigned built-in result)
 //!     Done      --> Untouched: recall (a distrusted result)
 //! ```
@@ -75,7 +75,7 @@ pub enum ShardState {
     Queued(Wait),
     /// The shard has an accepted result or needs none. A task has its row.
     Done,
-    /// The task's program has failed on this agent, and the failure is provisional.
+    /// The task has a result from this agent, and waits for a verdict without running again.
     Held(AgentId),
 }
 
@@ -261,7 +261,7 @@ impl JobWork {
     fn close_record(&mut self, job: &Job, shard: ShardIndex, attempt: AttemptNumber) {
         let history = self.history(shard);
         let may_have_raced = job.allows_speculation && history.last_attempt > attempt;
-        if job.is_verifiable() && (history.raised.is_some() || may_have_raced) {
+        if !job.has_tasks() && (history.raised.is_some() || may_have_raced) {
             self.edit(job, shard, |record| {
                 record.state = ShardState::Done;
                 record.history.setbacks = Setbacks::default();
@@ -376,7 +376,7 @@ impl JobWork {
     }
 
     /// Returns the shards of a run whose records are stored.
-    pub(super) fn recorded(&self, shards: Run) -> Vec<ShardIndex> {
+    pub(crate) fn recorded(&self, shards: Run) -> Vec<ShardIndex> {
         let from_first = self.records.range_from(&shards.first).map(|(shard, _)| *shard);
         from_first.take_while(|shard| *shard <= shards.last).collect()
     }

@@ -1,7 +1,7 @@
 //! All agents as the scheduler sees them, indexed by class and by their rank among those with room.
 
 use super::worker::{Rank, Worker};
-use super::{AgentClass, Room};
+use super::{AgentClass, Outvoted, Room};
 use crate::cluster::Now;
 use crate::collections::{Bound, CowMap, Interner};
 use crate::demand::{Demand, Sharing};
@@ -67,9 +67,11 @@ pub struct Workers {
     in_grace: CowMap<AgentId, ()>,
     /// The providers that each project allows to run its tasks.
     pub(super) allowed_providers: CowMap<(ProjectId, ProviderId), ()>,
+    #[serde(default)]
+    pub(super) outvoted: CowMap<(ProjectId, AgentId), Outvoted>,
 }
 
-impl_root!(Workers { workers, provider_classes, ready, in_grace, allowed_providers; classes, ready_counts });
+impl_root!(Workers { workers, provider_classes, ready, in_grace, allowed_providers, outvoted; classes, ready_counts });
 
 impl Index<AgentId> for Workers {
     type Output = Worker;
@@ -147,7 +149,7 @@ impl Workers {
 
     /// Returns the best-ranked agent of each matching class that has room for the shard and that `is_eligible`.
     pub(super) fn best_of_each_class(&self, demand: &Demand, is_eligible: impl Fn(AgentId) -> bool) -> Vec<Rank> {
-        let fits = |(.., id): &Rank| self[*id].room_for(demand) > 0 && !demand.excludes(*id) && is_eligible(*id);
+        let fits = |(.., id): &Rank| self[*id].room_for(demand) > 0 && !self.is_barred(*id, demand) && is_eligible(*id);
         let size = demand.resources();
         let best_of = |class| self.search(class, |bounds| bounds.free_max.covers(size)).find(fits);
         self.ready_classes(demand, u32::MAX).filter_map(best_of).collect()
@@ -181,7 +183,7 @@ impl Workers {
         let adds_room = |bounds: &ResourceBounds| !room.borrow().fits(offered_size(bounds));
         for (.., id) in self.ready_classes(shape, ANY_FREE_GPU).flat_map(|class| self.search(class, adds_room)) {
             let worker = &self[id];
-            if worker.lease_room(shape.consent.is_some()) == 0 || shape.excludes(id) {
+            if worker.lease_room(shape.consent.is_some()) == 0 || self.is_barred(id, shape) {
                 continue;
             }
             let bounds = ResourceBounds::of(&(worker.free(), worker.capacity));
@@ -216,7 +218,7 @@ impl Workers {
         let size = demand.resources();
         let is_large_enough = |bounds: &ResourceBounds| bounds.capacity_max.covers(size) && !bounds.suits_any(blocked);
         let is_suitable = |id: &AgentId| {
-            self[*id].lease_room(demand.consent.is_some()) > 0 && !demand.excludes(*id) && is_eligible(*id)
+            self[*id].lease_room(demand.consent.is_some()) > 0 && !self.is_barred(*id, demand) && is_eligible(*id)
         };
         let best_of = |class| self.search(class, is_large_enough).map(|(.., id)| id).filter(is_suitable).take(seen_max);
         let mut agents: Vec<AgentId> = self.ready_classes(demand, ANY_FREE_GPU).flat_map(best_of).collect();
@@ -321,6 +323,7 @@ impl Workers {
 
     pub(super) fn forget(&mut self, id: AgentId) {
         self.leave_class(id);
+        self.outvoted.retain(|(_, agent), _| *agent != id);
         let worker = self.workers.remove(&id).expect("every enrolled agent has a worker");
         assert!(!worker.is_connected && worker.leases == 0, "only idle, offline agents may be forgotten");
     }

@@ -14,7 +14,7 @@ pub(crate) use spot_checks::Candidate;
 pub use spot_checks::{SignedResult, SpotCheck, SpotChecks};
 pub use trust::{Reputation, Trust, TrustLevelChange};
 
-use crate::adapter::Reliance;
+use crate::adapter::{ProgramId, Reliance};
 use crate::agents::Agent;
 use crate::collections::CowMap;
 use crate::digest::impl_root;
@@ -30,6 +30,8 @@ const HIGH_PERCENT: u32 = 20;
 const WATCHED_PERCENT: u32 = 50;
 /// An agent is checked at `WATCHED_PERCENT` until this many of its results in a row have been confirmed.
 const WATCHED_FOR: u32 = 40;
+/// A project remembers this many verdicts with their programs. Further ones recall all of their agent's results there.
+const PROGRAM_MARKS_MAX: usize = 16_384;
 
 /// Returns the spot checks that a client orders and pays for, as a percentage of the job's results. The project's
 /// verification budget pays for the standard ones.
@@ -68,12 +70,15 @@ pub struct Verification {
     recalls: Recalls,
     /// The spot check tallies of unfinished jobs, and of succeeded ones until they retire.
     jobs: CowMap<JobId, JobChecks>,
-    /// The last dispute about a project's tasks that each agent has lost.
+    /// The last dispute about each of a project's programs that an agent has lost.
+    #[serde(default)]
+    program_marks: CowMap<(ProjectId, (AgentId, ProgramId)), EventIndex>,
+    /// Verdicts that recall an agent's results of all of a project's programs.
     marks: CowMap<(ProjectId, AgentId), EventIndex>,
     recent: RecentChecks,
 }
 
-impl_root!(Verification { settings, trust, spot_checks, recalls, jobs, marks; recent });
+impl_root!(Verification { settings, trust, spot_checks, recalls, jobs, program_marks, marks; recent });
 
 impl Verification {
     /// Returns the operator's value for a setting, or its default.
@@ -110,27 +115,43 @@ impl Verification {
         let agents = result.unchecked_agents.iter();
         if job.has_tasks() {
             // A verdict from another job does not take results out of this one, even while it is running.
-            let verdict = agents.filter_map(|agent| self.verdict_for_tasks(job.project(), *agent)).max()?;
+            let verdict =
+                agents.filter_map(|agent| self.verdict_for_tasks(job.project(), *agent, job.program())).max()?;
             return if verdict > job.hold?.admitted { Some(verdict) } else { None };
         }
         agents.filter_map(|agent| self.trust.last_verdict(*agent)).max().filter(|verdict| *verdict > result.reduced)
     }
 
-    /// Returns whether a task's result must not be reused, because its agent has been found wrong since the task began:
-    /// in this project, in a built-in kind, or by an operator.
+    /// Returns whether a task's success is recalled, because an agent that has computed or confirmed it has been found
+    /// wrong since the task began.
     pub fn is_marked(&self, project: ProjectId, row: &TaskRow) -> bool {
-        self.verdict_for_tasks(project, row.agent) > row.start.map(|start| start.index)
+        let mut agents = row.confirmed_by.iter().chain([&row.agent]);
+        let started = row.start.map(|start| start.index);
+        row.has_succeeded && agents.any(|agent| self.verdict_for_tasks(project, *agent, row.program) > started)
     }
 
-    fn verdict_for_tasks(&self, project: ProjectId, agent: AgentId) -> Option<EventIndex> {
-        self.marks.get(&(project, agent)).copied().max(self.trust.last_verdict(agent))
+    /// Returns the last event that has found an agent wrong: about this program of this project, in a built-in kind,
+    /// or by an operator.
+    pub fn verdict_for_tasks(
+        &self,
+        project: ProjectId,
+        agent: AgentId,
+        program: Option<ProgramId>,
+    ) -> Option<EventIndex> {
+        let of_program = program.and_then(|program| self.program_marks.get(&(project, (agent, program))));
+        of_program.max(self.marks.get(&(project, agent))).copied().max(self.trust.last_verdict(agent))
     }
 
-    pub(crate) fn mark_results(&mut self, project: ProjectId, agent: AgentId, verdict: EventIndex) {
-        self.marks.insert((project, agent), verdict);
+    pub(crate) fn mark_results(&mut self, project: ProjectId, agent: AgentId, program: ProgramId, verdict: EventIndex) {
+        if self.program_marks.of(project).count() < PROGRAM_MARKS_MAX {
+            self.program_marks.insert((project, (agent, program)), verdict);
+        } else {
+            self.marks.insert((project, agent), verdict);
+        }
     }
 
     pub(crate) fn forget_project(&mut self, project: ProjectId) {
+        self.program_marks.take_of(project);
         self.marks.take_of(project);
     }
 
@@ -164,8 +185,6 @@ impl Verification {
             !agent.anchor && self.trust.strikes(agent.provider) > 0 && reputation.confirmed_in_row < WATCHED_FOR;
         match reputation.trust_level {
             TrustLevel::Quarantined | TrustLevel::Removed => 100,
-            // Trust is earned with built-in kinds, and says nothing about how a machine runs a client's program.
-            _ if job.has_tasks() => wanted_percent,
             // An anchor's results are not sampled, because they are the reference that others are compared with.
             TrustLevel::Trusted if agent.anchor && is_adaptive && ordered_percent < 100 => 0,
             TrustLevel::Probation if ordered_percent == HIGH_PERCENT => 100,
@@ -225,6 +244,9 @@ impl Verification {
         // to a job that had no checks of its own and whose results may legitimately differ between agents.
         if job.has_tasks() {
             // Only a program's own checks say anything about it.
+            let counts = job.task_verification().map(|verification| verification.counts).unwrap_or_default();
+            checks.confirmed_count = counts.confirmed;
+            checks.missed_count = counts.skipped + counts.empty;
             checks.recent = RecentChecks { count: checks.confirmed_count, wrong_count: 0 };
         } else if job.is_reproducible() || checks.confirmed_count + checks.missed_count > 0 {
             checks.recent = self.recent;

@@ -16,7 +16,7 @@ const WITNESSED_MAX: u64 = 1024;
 /// After this many attempts at a check, one that is handed back counts as unanswered.
 const EXCUSED_ATTEMPTS_MAX: AttemptNumber = 32;
 
-/// A result that its agent cannot withdraw: a shard's once it is signed, and a task's once it is accepted.
+/// A shard's result that its agent has signed, and so cannot withdraw.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct SignedResult {
     pub agent: AgentId,
@@ -24,8 +24,6 @@ pub struct SignedResult {
     pub digest: Digest,
     /// The `result.received` event.
     pub received: EventIndex,
-    /// How long a task has run, according to its agent. 0 if the job does not pay for that time.
-    pub ran: DurationMs,
 }
 
 /// A result that is to be checked.
@@ -79,8 +77,6 @@ pub struct SpotCheck {
     /// Whether the checked agent can still be made to help pay for this check if the verification budget runs short. It
     /// pays towards one recomputation at most.
     pub may_share: bool,
-    /// Whether the shard is a task. The check then has no bearing on any agent's trust level or holdback.
-    pub is_task: bool,
 }
 
 impl SpotCheck {
@@ -174,9 +170,10 @@ impl SpotChecks {
 
     /// Returns the most recent result in any open dispute that involves an agent.
     pub(crate) fn last_dispute(&self, agent: AgentId) -> Option<SignedResult> {
-        let disputes = self.open.iter().filter(|(_, check)| {
-            !check.is_task && check.is_disputed() && check.results().any(|result| result.agent == agent)
-        });
+        let disputes = self
+            .open
+            .iter()
+            .filter(|(_, check)| check.is_disputed() && check.results().any(|result| result.agent == agent));
         disputes.flat_map(|(_, check)| check.results()).max_by_key(|result| result.received).copied()
     }
 
@@ -264,9 +261,7 @@ impl SpotChecks {
     /// Adds a check. Its `ready_at` must be set.
     pub(crate) fn add(&mut self, check: SpotCheck) {
         let LeaseId { job, shard, .. } = check.result.lease;
-        if !check.is_task {
-            *self.open_counts.get_or_default(check.result.agent) += 1;
-        }
+        *self.open_counts.get_or_default(check.result.agent) += 1;
         self.waiting.insert((check.ready_at.expect("a new check is waiting"), job, shard), ());
         self.open.insert((job, shard), Arc::new(check));
     }
@@ -306,18 +301,6 @@ impl SpotChecks {
         }
     }
 
-    /// Takes an agent's answers out of a job's open checks.
-    pub(crate) fn drop_answers(&mut self, job: JobId, agent: AgentId) {
-        let answered = self.of_job(job).filter(|(_, check)| check.answers.iter().any(|answer| answer.agent == agent));
-        for shard in Vec::from_iter(answered.map(|(shard, _)| shard)) {
-            let check = Arc::make_mut(self.open.get_mut(&(job, shard)).expect("the check is open"));
-            check.answers.retain(|answer| answer.agent != agent);
-            check.asked.retain(|asked| *asked != agent);
-            // The remaining answers may now be enough for a verdict.
-            self.notes.answered.push((job, shard));
-        }
-    }
-
     /// Adds a signed answer to its check, and returns whether the check was still waiting for it.
     pub(crate) fn answer(&mut self, answer: SignedResult, now: Now) -> bool {
         // The attempt may stem from an earlier check of the same result, which was closed without waiting for it.
@@ -348,9 +331,7 @@ impl SpotChecks {
         if let Some(ready_at) = check.ready_at {
             self.waiting.remove(&(ready_at, job, shard));
         }
-        if !check.is_task {
-            *self.open_counts.get_or_default(check.result.agent) -= 1;
-        }
+        *self.open_counts.get_or_default(check.result.agent) -= 1;
         if let Some(unconfirmed) = self.unconfirmed.get_mut(&(job, shard)) {
             unconfirmed.last_attempt = check.attempt;
         }
@@ -381,18 +362,9 @@ impl SpotChecks {
         }
     }
 
-    /// Removes and returns the results that rest on `witness` alone, in one job or in all.
-    pub(crate) fn take_witnessed_by(
-        &mut self,
-        witness: AgentId,
-        only_job: Option<JobId>,
-    ) -> Vec<(JobId, Vec<Candidate>)> {
-        let jobs: Vec<JobId> = self
-            .witnessed
-            .keys()
-            .filter(|(job, by)| *by == witness && only_job.is_none_or(|only| only == *job))
-            .map(|(job, _)| *job)
-            .collect();
+    /// Removes and returns the results that rest on `witness` alone.
+    pub(crate) fn take_witnessed_by(&mut self, witness: AgentId) -> Vec<(JobId, Vec<Candidate>)> {
+        let jobs: Vec<JobId> = self.witnessed.keys().filter(|(_, by)| *by == witness).map(|(job, _)| *job).collect();
         let mut by_job = Vec::new();
         for job in jobs {
             let results = self.witnessed.remove(&(job, witness)).unwrap_or_default();
@@ -421,6 +393,12 @@ impl SpotChecks {
             results.retain(|_, candidate| !is_forgotten(candidate.result.lease.shard));
             self.witnessed.insert((job, witness), results);
         }
+    }
+
+    /// Drops the checks of an imported job of tasks, which `open_counts` does not include.
+    pub(crate) fn drop_imported(&mut self, job: JobId) {
+        self.open.take_of(job);
+        self.waiting.retain(|(_, other, _), ()| *other != job);
     }
 
     pub(super) fn forget_agent(&mut self, agent: AgentId) {

@@ -82,4 +82,7 @@ pub struct TaskPolicy {
     pub batch_size_max: u32,
     /// Whether a task leaves a process behind that makes the next one on its agent faster.
     pub has_warm_workers: bool,
+    /// Whether stdout is only a log, which verification does not compare.
+    #[serde(default)]
+    pub is_stdout_a_log: bool,
 }

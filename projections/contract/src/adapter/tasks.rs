@@ -1,7 +1,7 @@
 //! The part of an adapter for shards that are *tasks*: runs of the client's own program, each with an outcome of its
 //! own.
 
-use super::{Adapter, Blobs, Fault, JobProgress, Plan, PlanHints, SpecFault, TaskNeeds, TreeEntry};
+use super::{Adapter, Blobs, Fault, JobProgress, Plan, PlanHints, SpecFault, TaskNeeds, TaskPolicy, TreeEntry};
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -68,9 +68,11 @@ pub trait TaskAdapter: Adapter {
     /// started, in order. There is at least one.
     fn outcomes(&self, result: &Arc<[u8]>) -> Vec<TaskOutcome>;
 
-    /// Returns the digest of what a single task has produced, by which its copies are compared. It leaves out what
-    /// differs between honest runs of a deterministic program, such as times and where the bytes are stored.
-    fn product(&self, task: ShardIndex, result: &[u8]) -> Digest;
+    /// Identifies the program that a spec runs, whatever its parameters and limits.
+    fn program(&self, spec: &[u8]) -> ProgramId;
+
+    /// Returns what a single task of a verified job has produced.
+    fn product(&self, policy: &TaskPolicy, task: ShardIndex, result: &Arc<[u8]>) -> Product;
 
     /// Returns the result document of a job whose tasks have all succeeded. It depends on what they have produced,
     /// and not on where, when or in which batches they ran.
@@ -79,6 +81,22 @@ pub trait TaskAdapter: Adapter {
 
 /// The [`TaskOutcome::result`] of each of a job's rows, with the first of the tasks that share it, in ascending order.
 pub type TaskResults<'a> = &'a mut dyn Iterator<Item = (ShardIndex, Arc<[u8]>)>;
+
+/// A hash of a program. When a machine is outvoted, only its results of the same program are recalled.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct ProgramId(pub u64);
+
+/// The part of a task's result by which its copies are compared.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Product {
+    /// Leaves out what differs between honest runs of a deterministic program, such as times and where the bytes are
+    /// stored. Of a failure, it covers only the cause.
+    pub digest: Digest,
+    /// Whether the task has succeeded without producing anything that is compared.
+    pub is_empty: bool,
+    /// The result as the task's row has it: with its logs and measurements, and nothing else that `digest` omits.
+    pub result: Arc<[u8]>,
+}
 
 /// A parameter of a job's tasks.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

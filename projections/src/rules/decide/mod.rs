@@ -58,11 +58,12 @@ fn clean_up(d: &mut Decider<'_>) {
     d.step(Step::JobDeadlines, jobs::decide::missed_deadlines);
     d.step(Step::SignatureDeadlines, results::decide::void_unsigned);
     d.step(Step::LeaseExpiry, scheduling::revoke::overdue_leases);
-    d.step(Step::TaskRetries, tasks::provisional::settle);
     d.step(Step::TaskRetries, tasks::rows::requeue_reruns);
+    d.step(Step::Readmission, tasks::machines::consequences::readmit_due);
+    d.step(Step::TaskRetries, tasks::machines::verdicts::settle);
+    d.step(Step::TaskRetries, tasks::machines::consequences::set_aside_outliers);
     d.step(Step::TaskCancellation, tasks::cancel::cancel_requested);
     d.step(Step::TaskFailures, tasks::rows::end_jobs);
-    d.step(Step::Readmission, tasks::attempts::readmit_due);
     d.step(Step::LeaseCleanup, scheduling::revoke::leases_of_finished_jobs);
     d.step(Step::Recalls, recall::requeue_recalled);
 }
@@ -105,12 +106,11 @@ fn follow_up(d: &mut Decider<'_>) {
     // Earlier steps may have chosen more results for checking. Those checks are assigned in the next batch.
     d.defer_if(!d.world.verification.spot_checks().chosen().is_empty());
     spot_checks::open_chosen(d);
-    // A late check may need credits, and one that was abandoned may have been the last of a job with failed tasks.
+    // Assignments may have used up a job's escrow.
     let index_before_settling = d.world.batch.index;
     metering::settle(d);
     // A job that has just been funded gets its leases in the next batch.
     d.defer_if(d.world.batch.index != index_before_settling);
-    d.step(Step::TaskFailures, tasks::rows::end_jobs);
     // This follows the other steps, because any step may close a job's last spot check.
     d.step(Step::Recalls, recall::compare_stages);
     // Fail dependent jobs this late because any earlier step may have failed their dependency. They have neither leases
@@ -162,7 +162,6 @@ pub(super) fn next_decision_time(world: &World, agenda: &Agenda) -> Option<Times
     let timers = [
         scheduler.next_backoff_end(),
         scheduler.next_shortage_end(),
-        scheduler.exclusions().next_readmission().map(|(until, ..)| until),
         world.verification.spot_checks().next_ready(world.elapsed()),
         world.ledger.holdback().next_expiry(),
         world.agents.pools().next_expiry().map(|(at, _)| at),

@@ -215,6 +215,21 @@ pub fn check_verifiable(world: &World, e: &JobSubmitted, adapters: &dyn Adapters
             let detail = format!("a job with {obstacle} cannot be verified; leave out one or the other");
             return Err(Rejection::out_of_range("/verify", detail));
         }
+        if e.allow_wait {
+            return Ok(());
+        }
+        let demand = world.demand_of(e, adapter);
+        // A job that no agent can run at all is rejected for that reason.
+        let has_one_machine =
+            world.agents_for(&demand).take(2).count() == 1 && world.pools_for(&demand).next().is_none();
+        ensure(!has_one_machine, || {
+            Rejection::Invalid(alloc::vec![FieldFault {
+                pointer: "/verify".into(),
+                code: "out_of_range".into(),
+                detail: "verification needs a second machine that can run the job, but only one is connected".into(),
+                fix: Some("connect another agent, set `allow_wait`, or leave out `verify`".into()),
+            }])
+        })?;
     }
     let is_reproducible = policy.reproducibility != Reproducibility::SameBuild;
     ensure(is_reproducible || !matches!(e.verify, Some(Verify::Redundant { .. } | Verify::Quorum { .. })), || {

@@ -3,14 +3,15 @@
 use super::funding;
 use crate::adapter::{Adapters, Inputs, Plan, Reliance, TaskNeeds};
 use crate::jobs::{JobState, Progress, Stage};
+use crate::rules::tasks::machines::witnesses;
 use crate::rules::tasks::time_limit;
-use crate::rules::verification::{self, spot_checks};
+use crate::rules::verification::spot_checks;
 use crate::verification::{ordered_checks_percent, quoted_checks_percent};
 use crate::world::{Relabelling, RetiredChange, World};
 use alloc::collections::BTreeSet;
 use forge_event::{
     AgentId, EffectFailed, EventIndex, Failure, JobAdmitted, JobCancelled, JobChange, JobChanged, JobFailed, JobId,
-    JobReduced, JobSubmitted, JobSucceeded, ProjectId, ProviderId, RequestOrigin, Runs, StagePlanned,
+    JobReduced, JobSubmitted, JobSucceeded, ProjectId, ProviderId, RequestOrigin, StagePlanned,
 };
 
 /// Adds a submitted job to the state.
@@ -121,7 +122,7 @@ pub fn admitted(world: &mut World, e: &JobAdmitted) {
     world.scheduler.queue_first_stage(e.job, job, stage.shards, world.batch.index);
     world.batch.because(stage.planned);
     if job.task_verification().is_some() {
-        verification::tasks::start(world, e.job);
+        witnesses::choose_independence(world, e.job);
     }
     // All of the job's tasks may have been reused, in which case the job is already complete.
     spot_checks::try_finish_stage(world, e.job);
@@ -152,12 +153,12 @@ pub fn add_evidence(world: &mut World, id: JobId) {
 
 /// Records a job's result document, and the agents whose unchecked results went into it.
 pub fn reduced(world: &mut World, e: &JobReduced) {
-    let unchecked_agents: BTreeSet<AgentId> = if world.jobs[e.job].is_verifiable() {
+    let unchecked_agents: BTreeSet<AgentId> = if world.jobs[e.job].has_tasks() {
+        world.scheduler.track_records().contributors(e.job).collect()
+    } else {
         let stages = world.jobs[e.job].valid_stages();
         let accumulators = world.aggregation.accumulators();
         stages.flat_map(|(stage, _)| accumulators.unchecked_agents((e.job, stage))).collect()
-    } else {
-        world.scheduler.provisional().succeeded_on(e.job).collect()
     };
     world.jobs.set_result(e, unchecked_agents.into_iter().collect(), world.batch.index);
 }
@@ -166,7 +167,8 @@ pub fn reduced(world: &mut World, e: &JobReduced) {
 pub fn succeeded(world: &mut World, e: &JobSucceeded) {
     let job = &world.jobs[e.job];
     let accumulators = world.aggregation.accumulators();
-    let mut providers: BTreeSet<ProviderId> = BTreeSet::new();
+    let machines = world.scheduler.track_records().contributors(e.job);
+    let mut providers: BTreeSet<ProviderId> = machines.map(|agent| world.agents[agent].provider).collect();
     let mut is_unconfirmed = false;
     for (number, stage) in job.valid_stages() {
         for agent in accumulators.contributors((e.job, number)) {
@@ -220,14 +222,8 @@ pub fn cancelled(world: &mut World, e: &JobCancelled) {
 fn finish(world: &mut World, id: JobId, state: JobState, error: Option<Failure>) {
     let project = world.jobs[id].project();
     world.tenants.users_mut().remove_orphan(id);
-    let is_verified = matches!(error, None | Some(Failure::Tasks { .. } | Failure::Cancelled(_)))
-        && world.jobs[id].is_complete()
-        && !spot_checks::is_awaiting_checks(world, id);
-    if world.jobs[id].withholds_results() {
-        // A failure that is still being checked may be a lie.
-        let in_doubt = Runs::unsorted(world.verification.spot_checks().under_way(id).collect());
-        world.jobs.recall_rows(id, &in_doubt);
-    }
+    let is_verified =
+        matches!(error, None | Some(Failure::Tasks { .. } | Failure::Cancelled(_))) && world.jobs[id].is_complete();
     if error.is_some() {
         world.verification.remove_job(id);
     }

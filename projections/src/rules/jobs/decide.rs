@@ -25,7 +25,11 @@ pub fn successes(d: &mut Decider<'_>) {
             continue;
         }
         // The number of results that passed only the hub's structural checks, without a confirmation.
-        let structural = job.shard_count.saturating_sub(d.world.verification.of_job(id).confirmed_count);
+        let confirmed_count = match job.task_verification() {
+            Some(verification) => verification.counts.confirmed,
+            None => d.world.verification.of_job(id).confirmed_count,
+        };
+        let structural = job.shard_count.saturating_sub(confirmed_count);
         let digest = result.digest;
         let bytes = result.bytes;
         let evidence = job.evidence;

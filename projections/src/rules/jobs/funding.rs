@@ -178,7 +178,7 @@ pub fn funded(world: &mut World, e: &CreditReserved, adapters: &dyn Adapters) {
     let (number, stage) = job.current_stage();
     let free_bytes =
         world.tenants[project].accumulator_bytes_max().saturating_sub(world.jobs.load(project).accumulator_bytes);
-    if job.is_verifiable() {
+    if !job.has_tasks() {
         world.aggregation.accumulators_mut().add_stage(
             project,
             (e.job, number),

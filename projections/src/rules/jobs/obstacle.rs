@@ -132,6 +132,12 @@ fn refused(world: &World, refusal: Refusal, needed: &crate::demand::ConsentNeede
             format!("every agent that may run the commands of project `{name}` is quarantined or removed"),
             vec![Remedy::ReleaseAgent],
         ),
+        Refusal::Outvoted => (
+            format!(
+                "every agent that may run the commands of project `{name}` was outvoted, and gets only verified work"
+            ),
+            Vec::new(),
+        ),
     };
     Obstacle { detail, remedies, requirement: None }
 }

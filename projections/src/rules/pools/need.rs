@@ -9,6 +9,7 @@ use crate::demand::{Demand, Sharing};
 use crate::jobs::Job;
 use crate::rules::jobs::apply::startable_shards;
 use crate::rules::scheduling::assign::startable_count;
+use crate::rules::tasks::machines::witnesses;
 use crate::rules::verification::assign::Eligibility;
 use crate::rules::verification::outsiders::demand_of_check;
 use crate::scheduler::{JobWork, Part, Position, Room};
@@ -191,6 +192,9 @@ impl Count<'_> {
         let work = world.scheduler.work(id).expect("a queued job is unfinished");
         for (first, count) in alike_shards(job, work, part, room).take(self.items_left) {
             self.items_left -= 1;
+            if !witnesses::welcomes(world, id, first, pool.provider) {
+                continue;
+            }
             let demand = work.demand(job, first);
             let Some(sample) = first_suitable(samples, job, part, &demand) else { continue };
             if !pool.samples.is_likely(sample) {

@@ -13,8 +13,8 @@ use crate::verification::SignedResult;
 use crate::world::World;
 use alloc::vec::Vec;
 use forge_event::{
-    AgentId, Class, DurationMs, JobId, LeaseId, RequeueReason, ResultAccepted, ResultReceived, ResultRejected,
-    ResultRejection, ResultsSigned, ShardIndex, ShardRequeued, ShardResumed, TrustLevel, Verify,
+    AgentId, Class, JobId, LeaseId, RequeueReason, ResultAccepted, ResultReceived, ResultRejected, ResultRejection,
+    ResultsSigned, ShardIndex, ShardRequeued, ShardResumed, TrustLevel, Verify,
 };
 
 /// Appends results to their agent's chain, to be accepted or rejected later in this batch.
@@ -61,9 +61,6 @@ pub fn accepted(world: &mut World, e: &ResultAccepted, adapters: &dyn Adapters) 
 
     if is_spot_check {
         world.jobs.advance(e.job, Progress::Released, count);
-        if let Some(copies) = finished_tasks {
-            return copies.record_copies(world, end, adapters);
-        }
         // The result of a spot check counts only once it is signed. Reopen the check with a delay, so that another
         // agent gets it only if the signature does not arrive in time.
         for shard in e.shards.iter() {
@@ -73,12 +70,10 @@ pub fn accepted(world: &mut World, e: &ResultAccepted, adapters: &dyn Adapters) 
         advance(world, e.job, Progress::Accepted { turnaround_ms }, count);
         add_evidence(world, e.job);
         world.aggregation.partial_shards_mut().drop_checkpoints(e.job, &e.shards);
-        if finished_tasks.is_none() {
-            world.verification.trust_mut().record_success(e.agent);
+        match finished_tasks {
+            Some(finished_tasks) => finished_tasks.record(world, end, adapters),
+            None => world.verification.trust_mut().record_success(e.agent),
         }
-    }
-    if let Some(finished_tasks) = finished_tasks {
-        finished_tasks.record(world, end, adapters);
     }
 }
 
@@ -142,7 +137,7 @@ pub fn signed(world: &mut World, e: &ResultsSigned, adapters: &dyn Adapters) {
     let mut work: Vec<(SignedResult, &[u8])> = Vec::new();
     let mut spot_check_answers = Vec::new();
     for &UnsignedResult { lease, digest, received, outcome, ref inline, .. } in &results {
-        let result = SignedResult { agent, lease, digest, received, ran: DurationMs(0) };
+        let result = SignedResult { agent, lease, digest, received };
         match outcome {
             Outcome::Accepted => work.push((result, inline.as_deref().unwrap_or_default())),
             Outcome::AcceptedSpotCheck => spot_check_answers.push(result),

@@ -11,8 +11,8 @@ use crate::scheduler::{History, LeaseEnd, LeaseFailure, ShardState};
 use crate::world::World;
 use alloc::vec::Vec;
 use forge_event::{
-    AgentId, AttemptLimit, Blame, Diagnostic, DurationMs, EventIndex, FailureCode, JobId, LeaseExpired, LeaseId,
-    LeaseRevoked, Payer, Phase, RequeueReason, Resources, RevokeReason, ShardAssigned, ShardIndex, ShardReportedFailed,
+    AgentId, AttemptLimit, Diagnostic, DurationMs, EventIndex, FailureCode, JobId, LeaseExpired, LeaseId, LeaseRevoked,
+    Payer, Phase, RequeueReason, Resources, RevokeReason, ShardAssigned, ShardIndex, ShardReportedFailed,
     ShardRequeued,
 };
 
@@ -268,9 +268,6 @@ pub fn requeued(world: &mut World, e: &ShardRequeued) {
     }
     let now = world.now();
     let job = &world.jobs[e.job];
-    if job.has_tasks() && e.reason.ending().blame == Blame::Agent {
-        world.scheduler.exclusions_mut().count_failure(e.job, agent);
-    }
     world.scheduler.requeue(job, e, agent, world.batch.metadata.cause, now);
     crashes::count_if_vanished(world, e, agent);
 }

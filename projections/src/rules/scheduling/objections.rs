@@ -3,7 +3,7 @@
 use super::crashes;
 use super::retry::candidates;
 use crate::demand::Demand;
-use crate::rules::tasks::provisional::allowed_by_failures;
+use crate::rules::tasks::machines::witnesses;
 use crate::rules::verification::outsiders;
 use crate::world::World;
 use core::cell::LazyCell;
@@ -14,8 +14,14 @@ use forge_event::{AgentId, JobId, Resources, ShardIndex, Timestamp};
 pub enum Objection {
     /// The agent is building the job's software.
     Building,
-    /// See [`allowed_by_failures`].
+    /// Another agent's outcome would say more about a task that has gone wrong.
     Failures,
+    /// The task needs a second opinion, and this agent's would not count.
+    NotIndependent,
+    /// A verified task's result could not be compared within the agent's class of CPU.
+    OtherCpuClass,
+    /// Too many of the agent's claims in the job await a second opinion.
+    Unsettled,
     /// The agent lacks the software builds that the job is pinned to, or may be pinned to.
     OtherBuilds,
     /// The task has outlasted an agent, and would outlast this one too.
@@ -55,12 +61,12 @@ pub(super) fn of_job(
             job.builds().iter().all(|build| world.agents[agent].capabilities.software.contains(build))
         }
     };
-    let is_allowed = allowed_by_failures(world, id, shard);
+    let of_task = LazyCell::new(move || witnesses::objections(world, (id, shard), demand));
     move |agent| {
         if world.scheduler.is_building(agent, id) {
             Some(Objection::Building)
-        } else if !is_allowed(agent) {
-            Some(Objection::Failures)
+        } else if job.has_tasks() {
+            (*of_task)(agent)
         } else if !has_builds(agent) {
             Some(Objection::OtherBuilds)
         } else {
@@ -86,7 +92,8 @@ pub(super) fn of_retry(
     let is_staller = move |agent| {
         setbacks.stallers().any(|staller| staller == agent) && workers[agent].reservation_for(demand) != Resources::NONE
     };
-    let has_alternative = setbacks.stallers().any(is_staller)
+    let has_alternative = !world.jobs[id].has_tasks()
+        && setbacks.stallers().any(is_staller)
         && candidates(world, id, shard).any(|agent| !is_staller(agent) && is_witness(agent));
     move |agent| {
         let avoids_until = wait?.avoids_until;

@@ -15,8 +15,8 @@ use alloc::borrow::Cow;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use forge_event::{
-    AgentId, AttemptLimit, AttemptNumber, Blame, Diagnostic, Failure, FailureCode, JobId, JobLimit, LeaseId,
-    ProviderId, RequeueReason, Runs, ShardIndex, ShardRequeued, ShardResumed, ShardSkipped,
+    AgentId, AttemptLimit, AttemptNumber, Diagnostic, Failure, FailureCode, JobId, JobLimit, ProviderId, RequeueReason,
+    Runs, ShardIndex, ShardRequeued, ShardResumed, ShardSkipped,
 };
 
 /// The default of `limits.agent_retries`.
@@ -48,13 +48,6 @@ pub fn requeue(d: &mut Decider<'_>, e: ShardRequeued, agent: AgentId, reported: 
     d.emit(e.clone());
     for decision in resumed {
         d.emit(decision);
-    }
-    if e.reason.ending().blame == Blame::Agent {
-        tasks::attempts::exclude_if_failing(
-            d,
-            agent,
-            LeaseId { job: e.job, shard: e.shards.0[0].first, attempt: e.attempt },
-        );
     }
 
     let lacked_disk = reported.as_ref().is_some_and(|reported| reported.code == FailureCode::InputsTooLarge);
@@ -92,6 +85,8 @@ fn is_exhausted(world: &World, e: &ShardRequeued, shard: ShardIndex, is_permanen
     let history = world.scheduler.history(e.job, shard);
     match e.reason.ending().limit {
         _ if e.attempt >= LAST_ATTEMPT => true,
+        // The task has a result already, which is judged once nobody else can be asked.
+        _ if history.claims.has_votes() => false,
         _ if e.reason == RequeueReason::Revoked => crashes::kills_its_machines(world, e.job, shard),
         limit @ AttemptLimit::Shortages => history.has_reached(limit) && is_widely_tried(world, e.job, shard),
         limit @ AttemptLimit::Attempts => {
@@ -211,7 +206,8 @@ fn is_corroborated(world: &World, job: JobId, shard: ShardIndex) -> bool {
 fn is_widely_tried(world: &World, job: JobId, shard: ShardIndex) -> bool {
     let failed = failed_by(world, job, shard);
     let demand = world.jobs[job].demand(shard);
+    let has_failed = |id| failed.contains(&id) || world.scheduler.history(job, shard).claims.of(id).is_some();
     is_corroborated(world, job, shard)
         && (failed.iter().filter(|id| !demand.excludes(**id)).count() >= AVOID_COUNT_MAX
-            || candidates(world, job, shard).all(|id| failed.contains(&id)))
+            || candidates(world, job, shard).all(has_failed))
 }

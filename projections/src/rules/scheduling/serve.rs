@@ -21,6 +21,9 @@ use forge_event::{AgentId, AttemptNumber, Elapsed, JobId, Resources, Role, Runs}
 
 /// Maximum number of batches in one event, which lists each of them.
 const BATCHES_MAX: u64 = 256;
+/// A pass leaves a job's other retries once this many that await a second opinion have found no agent. Each of them
+/// costs a search, and they wait for the same few agents.
+const UNPLACED_COPIES_MAX: u32 = 64;
 
 /// What one pass over the queue has learned about one shape (a demand without its size). Agents only get fuller during
 /// a pass, so this stays valid.
@@ -34,6 +37,8 @@ struct Lane {
     passed: Passed,
     /// The queue entries in which a shard did not fit, each with the position at which the search resumes.
     resume_at: BTreeMap<(JobId, Part), Position>,
+    /// How often that has happened to each job.
+    miss_counts: BTreeMap<JobId, u32>,
 }
 
 impl Lane {
@@ -132,6 +137,7 @@ fn pass(d: &mut Decider<'_>, assigns_untouched: bool) -> bool {
                     lane.blocked.push(size);
                 }
                 d.withheld.extend(agents);
+                *lane.miss_counts.entry(job).or_default() += 1;
                 match resume_at {
                     Some(position) => drop(lane.resume_at.insert((job, part), position)),
                     None => lane.passed.add(next),
@@ -229,7 +235,9 @@ fn offer_retries(d: &Decider<'_>, lane: &Lane, id: JobId, part: Part, count_max:
         let history = work.history(shard);
         let avoids_until = work.wait(shard).map(|wait| wait.avoids_until);
         let numbers = (history.last_attempt, history.attempt_number(history.last_attempt));
-        let agents = (avoids_until, history.preferred_agent, history.suspect);
+        let claims =
+            Vec::from_iter(history.claims.iter().map(|claim| (claim.agent(), claim.claimed, claim.attempt_count)));
+        let agents = (avoids_until, history.preferred_agent, claims);
         (numbers, &history.setbacks, agents, job.time_limit(shard), work.demand(job, shard).resources())
     };
     let first_key = assignment_key(first);
@@ -248,6 +256,9 @@ fn offer_retries(d: &Decider<'_>, lane: &Lane, id: JobId, part: Part, count_max:
     if let Some((agent, room)) = preferred.or_else(|| place(d, (id, first), demand, may_retry)) {
         let shards = Runs::ascending(alike.take(room.min(count_max) as usize));
         return Offer::Leases { agent, shards, batch_size: 1, attempt: work.history(first).last_attempt + 1 };
+    }
+    if work.history(first).claims.has_votes() && lane.miss_counts.get(&id) >= Some(&UNPLACED_COPIES_MAX) {
+        return Offer::Nothing;
     }
     let suits_job = suits_job(d, (id, first), demand);
     let is_eligible = |agent| may_retry(agent) && suits_job(agent);

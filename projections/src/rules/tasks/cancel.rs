@@ -65,16 +65,19 @@ pub fn cancel_requested(d: &mut Decider<'_>) {
         }
         let Some(work) = d.world.scheduler.work(job) else { continue };
         let is_queued = |task: &ShardIndex| {
-            matches!(work.state(*task), ShardState::Untouched | ShardState::Queued(_) | ShardState::Backoff(_))
+            matches!(
+                work.state(*task),
+                ShardState::Untouched | ShardState::Queued(_) | ShardState::Backoff(_) | ShardState::Held(_)
+            )
         };
         let requested = d.world.scheduler.cancellations().of(job).map(|(task, _)| *task);
         let tasks = Runs::ascending(requested.filter(is_queued).take(limits::CANCELLED_TASKS_MAX as usize));
         d.defer_if(tasks.count() == limits::CANCELLED_TASKS_MAX);
         if !tasks.is_empty() && !d.is_full() {
             d.emit(TasksCancelled { job, tasks });
-            // With no task left to start, a probe may now be due.
-            let has_provisional_failures = d.world.scheduler.provisional().of_job(job).next().is_some();
-            d.defer_if(has_provisional_failures);
+            // Failures may have been held for the verdict on one of these tasks.
+            let has_claims = d.world.scheduler.track_records().watched_in(job).next().is_some();
+            d.defer_if(has_claims);
         }
     }
 }
@@ -100,11 +103,14 @@ fn stoppable(world: &World, job: JobId) -> Vec<(AgentId, LeaseId)> {
 pub fn cancelled(world: &mut World, TasksCancelled { job, tasks }: &TasksCancelled) {
     for task in tasks.iter() {
         world.batch.because(request_for(world, *job, task));
-        let were_started = world.scheduler.work(*job).is_some_and(|work| work.wait(task).is_some());
-        advance(world, *job, Progress::Settled { were_started }, 1);
+        let work = world.scheduler.work(*job).expect("only tasks of unfinished jobs are cancelled");
+        if !work.is_accepted(task) {
+            let were_started = work.wait(task).is_some();
+            advance(world, *job, Progress::Settled { were_started }, 1);
+        }
         // A cancelled task's row has 0 for its agent and its attempt.
         let lease = LeaseId { job: *job, shard: task, attempt: 0 };
-        let has_succeeded = false;
-        rows::finish(world, AgentId::default(), lease, None, 1, has_succeeded, RowOutcome::Cancelled);
+        let row = rows::failed_row(world, AgentId::default(), lease, RowOutcome::Cancelled);
+        rows::finish(world, row);
     }
 }

@@ -1,18 +1,19 @@
 //! Attempts that end before their tasks do: their records, their logs, and giving them back to an agent that returns.
 
+use super::machines::claims;
 use crate::adapter::{Adapters, TaskOutcome, TaskVerdict};
 use crate::jobs::AttemptCheckpoint;
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::rules::decide::Decider;
 use crate::rules::scheduling::apply::amend_history;
 use crate::rules::scheduling::assign::{assign, startable_count};
-use crate::scheduler::{Grant, Interrupted, LeaseEnd, SavedState};
+use crate::scheduler::{Claimed, Grant, Interrupted, LeaseEnd, SavedState};
 use crate::world::{EndedAttempt, RetiredChange, World};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use forge_event::{
-    AgentId, AttemptLimit, AttemptSalvaged, Diagnostic, EventIndex, JobId, LeaseId, LeaseRevoked, RequeueReason,
-    Resources, RevokeReason, Role, Runs, limits,
+    AgentId, AttemptLimit, AttemptSalvaged, Blame, Diagnostic, DurationMs, EventIndex, JobId, LeaseId, LeaseRevoked,
+    RequeueReason, Resources, RevokeReason, Role, Runs, limits,
 };
 
 /// Adds an attempt to the projection on disk.
@@ -56,6 +57,10 @@ pub fn record(
                 checkpoint: None,
             },
         );
+        let is_claim = reason.ending().blame == Blame::Agent || reason == Crashed;
+        if is_claim && world.scheduler.work(end.job).is_some_and(|work| work.is_under_way(lease.shard)) {
+            claims::add_setback(world, record.clone(), Claimed::NoResult, DurationMs(0));
+        }
         if reason == Revoked {
             note_if_outlasting(world, agent, lease);
         }

@@ -1,26 +1,25 @@
 //! The end of a task: its row, or another run of its program, and the failure of its job.
 
 use super::interruptions;
-use super::provisional::{self, Finding};
+use super::machines::{claims, consequences, witnesses};
 use crate::adapter::{Adapters, TaskOutcome, TaskUsage, TaskVerdict};
 use crate::aggregation::UnsignedResult;
-use crate::jobs::{AttemptCheckpoint, AttemptStart, Progress};
+use crate::jobs::{AttemptCheckpoint, AttemptStart, Check, Progress};
 use crate::rules::decide::Decider;
 use crate::rules::jobs::apply::advance;
 use crate::rules::jobs::decide::fail;
 use crate::rules::payments::release_escrow;
+use crate::rules::reviews;
 use crate::rules::scheduling::apply::amend_history;
-use crate::rules::scheduling::retry::{LAST_ATTEMPT, candidates_for};
-use crate::rules::verification::{self, spot_checks};
-use crate::scheduler::{LeaseEnd, Rerun, SavedState, ShardState};
+use crate::rules::scheduling::retry::{LAST_ATTEMPT, candidates, candidates_for};
+use crate::scheduler::{Claimed, Claims, LeaseEnd, Rerun, SavedState, ShardState};
 use crate::tenants::Upload;
 use crate::world::{EndedAttempt, RetiredChange, RowOutcome, TaskRow, World};
 use alloc::collections::BTreeMap;
-use alloc::sync::Arc;
 use alloc::vec::Vec;
 use forge_event::{
-    AgentId, AttemptLimit, DurationMs, Failure, JobCancelled, JobId, LeaseId, RequeueReason, Resources, ResultAccepted,
-    Run, Runs, ShardIndex, ShardRequeued,
+    Abandonment, AgentId, AttemptLimit, DurationMs, Failure, JobCancelled, JobId, LeaseId, RequeueReason, Resources,
+    ResultAccepted, Run, Runs, ShardIndex, ShardRequeued,
 };
 
 /// Maximum number of tasks that one event requeues.
@@ -79,11 +78,6 @@ impl Finished {
 
     /// Gives each task its row or has it run again. Call it once the leases have ended.
     pub fn record(mut self, world: &mut World, end: LeaseEnd<'_>, adapters: &dyn Adapters) {
-        // A result ends the agent's streak of failures in this job, unless it only reports a preemption. A broken agent
-        // can report that without having run anything.
-        if self.outcomes.iter().flatten().any(|outcome| outcome.verdict != TaskVerdict::Preempted) {
-            world.scheduler.exclusions_mut().count_result(end.job, end.agent);
-        }
         let outcomes = core::mem::take(&mut self.outcomes);
         let starts = core::mem::take(&mut self.starts);
         for ((mut lease, parts), start) in end.leases().zip(outcomes).zip(starts) {
@@ -98,68 +92,38 @@ impl Finished {
             // A part is a run of tasks with one outcome. `lease.shard` advances to the first task of each.
             for part in parts {
                 let count = part.count;
-                self.record_part(world, end.agent, lease, start, part, adapters);
+                self.record_part(world, end.agent, lease, start, &part, adapters);
                 lease.shard += count;
             }
         }
     }
 
-    /// Records the results of spot checks. Call it once the leases have ended.
-    pub fn record_copies(self, world: &mut World, end: LeaseEnd<'_>, adapters: &dyn Adapters) {
-        let now = world.now();
-        for ((lease, parts), start) in end.leases().zip(self.outcomes).zip(self.starts) {
-            let outcome = &parts[0];
-            // These outcomes are not the program's doing, so they have no vote.
-            if matches!(outcome.verdict, TaskVerdict::Preempted | TaskVerdict::Checkpointed(_) | TaskVerdict::Refused) {
-                keep_attempt(world, end.agent, lease, start, outcome, RequeueReason::Preempted);
-                world.verification.spot_checks_mut().reopen(lease, DurationMs(0), now);
-                continue;
-            }
-            keep_attempt(world, end.agent, lease, start, outcome, RequeueReason::Compared);
-            spot_checks::answered(world, verification::tasks::result_of(world, end.agent, lease, outcome, adapters));
-        }
-    }
-
-    /// Gives tasks with one outcome their row, has them run again, or holds their failure.
+    /// Gives tasks with one outcome their row, has them run again, or holds them for a verdict.
     fn record_part(
         &mut self,
         world: &mut World,
         agent: AgentId,
         lease: LeaseId,
         start: AttemptStart,
-        part: TaskOutcome,
+        part: &TaskOutcome,
         adapters: &dyn Adapters,
     ) {
-        let mut reason = Self::reason_to_rerun(world, lease, start, &part);
-        // A program that has saved a checkpoint at its time limit evidently works on this machine.
-        let has_failed = matches!(part.verdict, TaskVerdict::Failed | TaskVerdict::OutOfMemory)
-            && reason != Some(RequeueReason::OutOfMemory)
-            && part.checkpoint.is_none()
-            && part.count == 1;
-        if part.verdict == TaskVerdict::Succeeded {
-            provisional::succeeded(world, agent, lease, start.index);
-        } else if has_failed && !world.jobs[lease.job].is_verifiable() {
-            match provisional::failed(world, agent, lease, start.index) {
-                Finding::Counts => {}
-                Finding::Inconclusive => reason = Some(RequeueReason::Probed),
-                Finding::Provisional => {
-                    let failure = keep_attempt(world, agent, lease, start, &part, RequeueReason::TaskFailed);
-                    return provisional::hold(world, failure);
-                }
-            }
+        if let Some(reason) = Self::reason_to_rerun(world, lease, start, part) {
+            return self.run_again(world, agent, lease, start, part, reason);
         }
-        if let Some(reason) = reason {
-            return self.run_again(world, agent, lease, start, &part, reason);
-        }
-        if self.checkpoints.contains_key(&lease.shard) {
+        let has_succeeded = part.verdict == TaskVerdict::Succeeded;
+        let reason = if has_succeeded { RequeueReason::Compared } else { RequeueReason::TaskFailed };
+        let replaced = world.scheduler.history(lease.job, lease.shard).checkpoint;
+        let ended = ended_attempt(world, agent, lease, start, part, reason);
+        claims::add_result(world, ended, part, adapters);
+        let has_row = world.scheduler.work(lease.job).is_some_and(|work| work.done().contains(lease.shard));
+        if has_row && self.checkpoints.contains_key(&lease.shard) {
             // The task's final attempt has saved a checkpoint, so the previous one is no longer needed.
-            let replaced = world.scheduler.history(lease.job, lease.shard).checkpoint;
             drop_checkpoint(world, lease.job, replaced);
         }
-        finish_with_result(world, agent, lease, start, part, adapters);
     }
 
-    /// Returns why a task has to run again, or `None` if this outcome is final.
+    /// Returns why a task has to run again, or `None` if this outcome could be final.
     fn reason_to_rerun(
         world: &World,
         lease: LeaseId,
@@ -170,7 +134,9 @@ impl Finished {
             TaskVerdict::Refused if world.jobs[lease.job].blob_quota.was_awaited_since(start.index) => {
                 RequeueReason::OverQuota
             }
-            TaskVerdict::Refused if outcome.count > 1 => RequeueReason::Unbatched,
+            TaskVerdict::Refused | TaskVerdict::Failed | TaskVerdict::OutOfMemory if outcome.count > 1 => {
+                RequeueReason::Unbatched
+            }
             TaskVerdict::Succeeded | TaskVerdict::Refused => return None,
             TaskVerdict::Preempted => RequeueReason::Preempted,
             TaskVerdict::Checkpointed(_) => RequeueReason::Checkpointed,
@@ -180,7 +146,8 @@ impl Finished {
         let work = world.scheduler.work(lease.job)?;
         let is_allowed = match reason.ending().limit {
             limit @ AttemptLimit::Retries => {
-                work.history(lease.shard).count(limit) < world.jobs[lease.job].tasks()?.policy.retries
+                let history = work.history(lease.shard);
+                history.count(limit) < world.jobs[lease.job].tasks()?.policy.retries && !history.claims.has_votes()
             }
             // A task with no time left is not resumed. An honest agent would have reported a timeout instead of a
             // checkpoint.
@@ -206,7 +173,28 @@ impl Finished {
             let is_observed = world.samples_for(pool, &demand).iter().any(|sample| !sample.is_assumed);
             pool.is_live() && (pool.spec.memory_bytes.is_some() || is_observed)
         });
-        if has_pool || candidates_for(world, demand).next().is_some() { Some(raised) } else { None }
+        let job = &world.jobs[lease.job];
+        let mut agents = candidates_for(world, demand);
+        let has_agents = match job.task_verification() {
+            Some(_) => witnesses::are_enough(world, job, agents),
+            None => agents.next().is_some(),
+        };
+        if has_pool || has_agents { Some(raised) } else { None }
+    }
+
+    /// Gives a task more memory, unless one machine's word would then keep it from all the others.
+    fn raise_memory(world: &mut World, agent: AgentId, lease: LeaseId) {
+        let LeaseId { job, shard: task, .. } = lease;
+        let Some(raised) = Self::with_more_memory(world, lease) else { return };
+        let is_large = |id: AgentId| world.scheduler.workers()[id].capacity.covers(raised);
+        let others = Vec::from_iter(candidates(world, job, task).filter(|other| *other != agent));
+        let is_only_large = is_large(agent) && !others.is_empty() && !others.into_iter().any(is_large);
+        let claims = world.scheduler.history(job, task).claims.including_excused();
+        if is_only_large && matches!(claims, [only] if only.attempt_count == 1) {
+            return;
+        }
+        amend_history(world, job, task, |history| history.raised = Some(raised));
+        claims::change(world, job, task, Claims::excuse_lack_of_memory);
     }
 
     /// Records the ended attempt of each task that `outcome` covers, starting with that of `first_lease`, and marks the
@@ -223,34 +211,41 @@ impl Finished {
         let now = world.now();
         let LeaseId { job: id, attempt, .. } = first_lease;
         let rerun = Rerun { agent, attempt, reason, accepted: now.index };
+        let is_shutting_down = world.agents[agent].session.is_none_or(|session| session.is_shutting_down);
+        let claimed = match reason {
+            RequeueReason::TaskFailed | RequeueReason::OutOfMemory => Claimed::Retried,
+            RequeueReason::Preempted if !is_shutting_down => Claimed::NoResult,
+            _ => Claimed::Excused,
+        };
+        // A batch reports one time for all of its tasks.
+        let ran = if outcome.count == 1 { outcome.duration } else { DurationMs(0) };
         for shard in first_lease.shard..first_lease.shard + outcome.count {
             let lease = LeaseId { shard, ..first_lease };
+            let ended = ended_attempt(world, agent, lease, start, outcome, reason);
+            let ended = interruptions::keep(world, ended);
+            claims::add_setback(world, ended, claimed, ran);
             if let Some(digest) = outcome.checkpoint {
                 let saved = SavedState { digest, upload: self.checkpoints.remove(&shard) };
                 save_checkpoint(world, id, shard, saved, outcome.usage());
             } else if reason == RequeueReason::OutOfMemory {
-                let raised = Self::with_more_memory(world, lease);
-                amend_history(world, id, shard, |history| history.raised = raised);
+                Self::raise_memory(world, agent, lease);
             }
             let job = &world.jobs[id];
             world.scheduler.update(id, job, |work| work.rerun(job, shard, rerun));
-            // Being a probe is why the task runs again. The attempt itself has simply failed.
-            let ending = if reason == RequeueReason::Probed { RequeueReason::TaskFailed } else { reason };
-            keep_attempt(world, agent, lease, start, outcome, ending);
         }
     }
 }
 
-/// Records an attempt whose result does not finish its task.
-fn keep_attempt(
-    world: &mut World,
+/// Returns the record of an attempt that has a result.
+fn ended_attempt(
+    world: &World,
     agent: AgentId,
     lease: LeaseId,
     start: AttemptStart,
     outcome: &TaskOutcome,
     reason: RequeueReason,
-) -> Arc<EndedAttempt> {
-    let ended = EndedAttempt {
+) -> EndedAttempt {
+    EndedAttempt {
         lease,
         number: world.scheduler.attempt_number(lease, start.role),
         agent,
@@ -261,39 +256,67 @@ fn keep_attempt(
         reported: None,
         result: Some(outcome.result.clone()),
         checkpoint: outcome.checkpoint.map(AttemptCheckpoint::Delivered),
-    };
-    interruptions::keep(world, ended)
+    }
 }
 
-/// Records the row of a task whose provisional failure has become final.
-pub(super) fn finish_failed(world: &mut World, failure: &EndedAttempt, adapters: &dyn Adapters) {
-    let result = failure.result.as_ref().expect("a provisional failure has a result");
-    let outcome = interruptions::outcome_of(world, failure.lease.job, result, adapters).expect("the job has tasks");
-    let start = failure.start.expect("a provisional failure has a start");
-    finish_with_result(world, failure.agent, failure.lease, start, outcome, adapters);
-}
-
-/// Records the row and the usage of tasks whose program has run.
-fn finish_with_result(
+/// Records the row and the usage of tasks whose program has run. `agreeing` has all machines with this result.
+pub(super) fn finish_with_result(
     world: &mut World,
-    agent: AgentId,
-    lease: LeaseId,
-    start: AttemptStart,
-    outcome: TaskOutcome,
+    ended: &EndedAttempt,
+    outcome: &TaskOutcome,
+    agreeing: &[AgentId],
+    check: Check,
     adapters: &dyn Adapters,
 ) {
+    let LeaseId { job: id, shard: task, .. } = ended.lease;
     let has_succeeded = outcome.verdict == TaskVerdict::Succeeded;
-    let usage = world.scheduler.history(lease.job, lease.shard).saved_usage.followed_by(outcome.usage());
+    let usage = world.scheduler.history(id, task).saved_usage.followed_by(outcome.usage());
     // A task that resumed from an earlier job's checkpoint ran only in part here, so it would distort the statistics.
-    if world.jobs[lease.job].reused.checkpoint(lease.shard).is_none() {
-        world.jobs.usage_mut(lease.job).add(usage, outcome.count, has_succeeded);
+    if world.jobs[id].reused.checkpoint(task).is_none() {
+        world.jobs.usage_mut(id).add(usage, outcome.count, has_succeeded);
     }
-    if world.jobs[lease.job].is_verifiable() {
-        // The row may be replaced, and a dispute has to be explained from the results that were compared.
-        keep_attempt(world, agent, lease, start, &outcome, RequeueReason::Compared);
-        verification::tasks::add_result(world, agent, lease, &outcome, adapters);
+    consequences::count_contradictions(world, ended.lease, agreeing, has_succeeded);
+    if has_succeeded || check == Check::Passed {
+        reviews::compare_times(world, ended.lease, agreeing, usage.duration);
     }
-    finish(world, agent, lease, Some(start), outcome.count, has_succeeded, RowOutcome::Result(outcome.result));
+    let mut row = TaskRow {
+        batch: Run { first: task, last: task + outcome.count - 1 },
+        number: ended.number,
+        start: ended.start,
+        has_succeeded,
+        ..failed_row(world, ended.agent, ended.lease, RowOutcome::Result(outcome.result.clone()))
+    };
+    let product = world.jobs[id].product(task, &outcome.result, adapters);
+    for agent in agreeing {
+        world.scheduler.track_records_mut().update(id, *agent, |record| {
+            record.has_rows |= has_succeeded;
+            if product.is_some() {
+                record.rows.insert(row.batch);
+            }
+        });
+    }
+    if let Some(product) = product {
+        let check = if check == Check::Passed && product.is_empty { Check::Empty } else { check };
+        world.jobs.add_computed(id, row.batch, has_succeeded, check);
+        row.outcome = RowOutcome::Result(product.result);
+        match check {
+            // The row is hidden and may be replaced, but the attempt's logs have to be readable.
+            Check::NotDue => drop(interruptions::keep(world, ended.clone())),
+            Check::Passed => confirm(world, &mut row, agreeing),
+            Check::Skipped | Check::Empty => {}
+        }
+    }
+    finish(world, row);
+}
+
+/// Names the machines that have confirmed a row, and credits them with their agreement.
+fn confirm(world: &mut World, row: &mut TaskRow, agreeing: &[AgentId]) {
+    row.confirmed_by = agreeing.iter().copied().filter(|agent| *agent != row.agent).collect();
+    if row.has_succeeded {
+        for agent in agreeing {
+            world.scheduler.workers_mut().count_agreement(world.jobs[row.job].project(), *agent);
+        }
+    }
 }
 
 /// Lets a task resume from what an attempt with this `usage` has saved.
@@ -310,39 +333,43 @@ fn drop_checkpoint(world: &mut World, job: JobId, checkpoint: Option<SavedState>
     }
 }
 
-/// Records the row of `count` consecutive tasks. `lease` is the last attempt at the first of them.
-pub(super) fn finish(
-    world: &mut World,
-    agent: AgentId,
-    lease: LeaseId,
-    start: Option<AttemptStart>,
-    count: u32,
-    has_succeeded: bool,
-    outcome: RowOutcome,
-) {
+/// Returns the row of a task that has not succeeded. `lease` is its last attempt.
+pub(super) fn failed_row(world: &World, agent: AgentId, lease: LeaseId, outcome: RowOutcome) -> TaskRow {
     let LeaseId { job, shard: task, attempt } = lease;
     let history = world.scheduler.history(job, task);
-    let mut row = TaskRow {
+    TaskRow {
         job,
         task,
-        batch: Run { first: task, last: task + count - 1 },
+        batch: Run { first: task, last: task },
         sequence: 0,
         recorded: world.batch.index,
         at: world.at,
         agent,
         attempt,
         number: history.attempt_number(attempt),
-        start,
+        start: None,
         resumed: history.saved_usage,
-        has_succeeded,
+        has_succeeded: false,
         outcome,
         origin: None,
-    };
-    provisional::forget_probe(world, lease.job, lease.shard);
-    world.scheduler.finish(lease.job, &world.jobs[lease.job], row.batch);
+        program: world.jobs[job].program(),
+        confirmed_by: Vec::new(),
+    }
+}
+
+/// Fails a task that has no result that counts.
+pub(super) fn abandon(world: &mut World, agent: AgentId, lease: LeaseId, cause: Abandonment) {
+    let row = failed_row(world, agent, lease, RowOutcome::Abandoned(cause));
+    finish(world, row);
+}
+
+/// Records a row, which ends its tasks.
+pub(super) fn finish(world: &mut World, mut row: TaskRow) {
+    let id = row.job;
+    world.scheduler.finish(id, &world.jobs[id], row.batch);
     world.jobs.finish_tasks(&mut row);
     world.batch.retired_changes.push(RetiredChange::AddRows([row].into()));
-    spot_checks::try_finish_stage(world, lease.job);
+    world.jobs.conclude(id, world.batch.index);
 }
 
 /// Ends the jobs whose tasks have all finished but not all succeeded, and those with more failures than they tolerate.
@@ -353,8 +380,7 @@ pub fn end_jobs(d: &mut Decider<'_>) {
         d.working_on(id);
         let job = &d.world.jobs[id];
         let total = job.shard_count;
-        if job.task_counts().failed > 0 {
-            let failed = verification::tasks::failed_count(&d.world, id);
+        if let failed @ 1.. = job.task_counts().failed {
             fail(d, id, Failure::Tasks { failed, unfinished: job.shard_count - job.folded_count, total });
         } else {
             // No task failed, so those that did not succeed were cancelled.
@@ -382,7 +408,7 @@ pub fn withdraw(world: &mut World, e: &ShardRequeued) -> AgentId {
     let state = world.scheduler.work(e.job).map(|work| work.state(e.shards.0[0].first));
     let (agent, accepted) = match state {
         Some(&ShardState::Rerunning(Rerun { agent, accepted, .. })) => (agent, accepted),
-        Some(&ShardState::Held(agent)) => (agent, provisional::release(world, e, agent)),
+        Some(&ShardState::Held(agent)) => (agent, world.jobs[e.job].updated),
         _ => panic!("only a task whose result calls for it runs again"),
     };
     world.batch.because(accepted);

@@ -4,11 +4,11 @@
 //! most of its checks.
 
 use super::outsiders::{available, demand_of_check, is_outsider, provider_of};
-use super::verdicts::{abandon, judge_answers, quorum};
+use super::verdicts::{abandon, judge_answers};
 use crate::demand::Demand;
 use crate::random::Random;
 use crate::rules::decide::Decider;
-use crate::rules::scheduling::assign::{agents_to_withhold, assign, may_use, startable_count};
+use crate::rules::scheduling::assign::{agents_to_withhold, assign, may_use};
 use crate::verification::SpotCheck;
 use crate::world::World;
 use alloc::borrow::Cow;
@@ -24,9 +24,6 @@ const CHECKS_SEEN_MAX: usize = 256;
 const UNANSWERED_MAX: usize = 3;
 /// A required check is abandoned after this many unanswered assignments. It can go to one agent several times.
 const REQUIRED_UNANSWERED_MAX: usize = 6;
-/// A dispute about a task ends after this many copies beyond those that its client has asked for. If the program is not
-/// deterministic, it would otherwise run on every agent.
-const EXTRA_COPIES_MAX: usize = 3;
 
 /// The size of the random sample of agents that is tried before all agents with room are searched.
 const AGENTS_SEEN_MAX: usize = 64;
@@ -78,18 +75,10 @@ pub fn assign_spot_checks(d: &mut Decider<'_>) {
             continue;
         }
         let unanswered_max = if check.is_required { REQUIRED_UNANSWERED_MAX } else { UNANSWERED_MAX };
-        let (copies, _) = quorum(&d.world, job);
-        let has_all_copies = check.is_task && check.results().count() >= copies + EXTRA_COPIES_MAX;
-        let attempt =
-            if check.unanswered() < unanswered_max && !has_all_copies { check.attempt.checked_add(1) } else { None };
+        let attempt = if check.unanswered() < unanswered_max { check.attempt.checked_add(1) } else { None };
 
         let mut eligibility = Eligibility::of(&d.world, &check);
         match attempt.map(|attempt| (attempt, choose(d, &mut eligibility, &pending))) {
-            // A copy of a task is charged to its job, and waits for what the job's other tasks wait for.
-            Some((_, Checker::Busy | Checker::Free(_))) if check.is_task && !may_start_task(&d.world, job) => {
-                jobs_with_busy_checkers.insert(job);
-                continue;
-            }
             Some((_, Checker::Busy)) => {
                 jobs_with_busy_checkers.insert(job);
                 let awaits_anchor = eligibility.awaits_anchor();
@@ -100,11 +89,11 @@ pub fn assign_spot_checks(d: &mut Decider<'_>) {
             }
             Some((attempt, Checker::Free(agent))) => {
                 d.assignable -= 1;
-                // An assignment that reserves resources or credits is emitted at once, because the next search sees
+                // An assignment that reserves resources is emitted at once, because the next search sees
                 // only the reservations in the state.
-                let reserves_resources = check.is_task
-                    || d.world.scheduler.workers()[agent].reservation_for(&demand_of_check(&d.world, job, shard))
-                        != Resources::NONE;
+                let reserves_resources = d.world.scheduler.workers()[agent]
+                    .reservation_for(&demand_of_check(&d.world, job, shard))
+                    != Resources::NONE;
                 if reserves_resources {
                     pending.flush(d);
                 }
@@ -119,18 +108,13 @@ pub fn assign_spot_checks(d: &mut Decider<'_>) {
                 pending.flush(d);
                 let reason = if attempt.is_some() { AbandonReason::NoAgent } else { AbandonReason::Unanswered };
                 abandon(d, &check, reason);
-                // A verdict may have taken answers out of other checks, or excluded an agent that they await.
+                // A verdict may have excluded an agent that other checks await.
                 judge_answers(d);
-                d.defer_if(check.is_task && check.is_disputed());
             }
         }
         d.defer_if(ready.len() >= d.world.scheduler.search_limit(CHECKS_SEEN_MAX));
     }
     pending.flush(d);
-}
-
-fn may_start_task(world: &World, job: JobId) -> bool {
-    !world.jobs[job].is_held_back() && startable_count(world, job) > 0
 }
 
 /// Decides which agents may carry out a spot check.
@@ -164,7 +148,7 @@ impl<'w> Eligibility<'w> {
         let Eligibility { world, check, demand, wants_fresh } = self;
         if check.is_required {
             let is_fresh = !world.verification.trust()[id].is_suspect()
-                && check.asked.iter().all(|asked| is_outsider(world, check.result.lease.job, id, *asked));
+                && check.asked.iter().all(|asked| is_outsider(world, id, *asked));
             return (is_fresh || !wants_fresh)
                 && self.can_vote(id)
                 && world.scheduler.workers().meets(id, demand)
@@ -194,8 +178,8 @@ impl<'w> Eligibility<'w> {
             return false;
         }
         // Once an anchor has a result in a dispute, any agent that has not voted may supply the second opinion. Its
-        // provider does not matter, because it cannot overrule the anchor. With a task, a majority can.
-        if !check.is_task && check.is_disputed() && check.results().any(|result| world.agents.is_anchor(result.agent)) {
+        // provider does not matter, because it cannot overrule the anchor.
+        if check.is_disputed() && check.results().any(|result| world.agents.is_anchor(result.agent)) {
             return voters.all(|voter| voter != id);
         }
         let is_quorum = matches!(world.jobs[job].submitted.verify, Some(Verify::Quorum { .. }));
@@ -204,7 +188,7 @@ impl<'w> Eligibility<'w> {
         } else {
             // In a dispute, an anchor does not use up its provider's vote.
             let is_neutral = |voter| voter != id && check.is_disputed() && world.agents.is_anchor(voter);
-            voters.all(|voter| is_neutral(voter) || is_outsider(world, job, id, voter))
+            voters.all(|voter| is_neutral(voter) || is_outsider(world, id, voter))
         }
     }
 }
@@ -227,7 +211,7 @@ fn choose(d: &Decider<'_>, eligibility: &mut Eligibility<'_>, pending: &Pending)
         }
     }
     // No agent can take the check now. Wait for an absent one that could, unless an anchor's result suffices.
-    let has_anchor = !check.is_task && check.results().any(|result| world.agents.is_anchor(result.agent));
+    let has_anchor = check.results().any(|result| world.agents.is_anchor(result.agent));
     let absent = available(world, job, &eligibility.demand).find(|(id, _)| !has_anchor && eligibility.can_vote(*id));
     if let Some((_, Some(until))) = absent {
         d.wake_at(until);

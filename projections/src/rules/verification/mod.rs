@@ -3,7 +3,8 @@
 //! In the order in which they act: [`sampling`] chooses results, [`spot_checks`] opens and closes checks, [`assign`]
 //! finds agents for them, [`verdicts`] compares the answers, [`trust`] promotes and demotes agents, and [`recall`]
 //! takes a discredited agent's results out of unfinished jobs. [`outsiders`] says who can confirm a result, and
-//! [`doubts`] traces a failure to the results that may have caused it. [`tasks`] connects clients' programs to all this.
+//! [`doubts`] traces a failure to the results that may have caused it.
+//! Clients' own programs are checked by [`machines`](super::tasks::machines) instead.
 
 pub(super) mod assign;
 pub(super) mod doubts;
@@ -11,6 +12,5 @@ pub(super) mod outsiders;
 pub(super) mod recall;
 pub(super) mod sampling;
 pub(super) mod spot_checks;
-pub(super) mod tasks;
 pub(super) mod trust;
 pub(super) mod verdicts;

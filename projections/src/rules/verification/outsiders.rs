@@ -4,7 +4,7 @@
 //! have, or on the moment that it picks for its delivery.
 
 use crate::demand::Demand;
-use crate::jobs::{Independence, Job};
+use crate::jobs::Job;
 use crate::rules::scheduling::retry::failed_by;
 use crate::world::World;
 use alloc::borrow::Cow;
@@ -16,15 +16,9 @@ use forge_event::{AgentId, DurationMs, JobId, ProviderId, Resources, ShardIndex,
 /// How long a job waits for an agent that has been drained, or that has disconnected since the job was submitted.
 const ABSENCE_MAX: DurationMs = DurationMs(300_000);
 
-/// Returns whether `witness` is independent enough to confirm the results of `agent` in a job.
-pub fn is_outsider(world: &World, job: JobId, witness: AgentId, agent: AgentId) -> bool {
-    match world.jobs[job].independence() {
-        _ if witness == agent => false,
-        Independence::Machine | Independence::Run => true,
-        Independence::Provider => {
-            world.agents[witness].anchor || provider_of(world, witness) != provider_of(world, agent)
-        }
-    }
+/// Returns whether `witness` is independent enough to confirm the results of `agent`.
+pub fn is_outsider(world: &World, witness: AgentId, agent: AgentId) -> bool {
+    witness != agent && (world.agents[witness].anchor || provider_of(world, witness) != provider_of(world, agent))
 }
 
 /// Returns the provider of an agent, unless the agent has been forgotten.
@@ -32,10 +26,9 @@ pub fn provider_of(world: &World, agent: AgentId) -> Option<ProviderId> {
     world.agents.get(agent).map(|agent| agent.provider)
 }
 
-/// Returns whether an agent's word counts in a job: it has not been removed, suspended or outvoted there.
-pub fn is_credible(world: &World, job: JobId, agent: AgentId) -> bool {
-    let reputation = world.verification.trust().get(agent);
-    reputation.is_none_or(|reputation| reputation.lease_limit() > 0) && !world.jobs[job].has_outvoted(agent)
+/// Returns whether an agent's word counts: it has not been removed or suspended.
+pub fn is_credible(world: &World, agent: AgentId) -> bool {
+    world.verification.trust().get(agent).is_none_or(|reputation| reputation.lease_limit() > 0)
 }
 
 /// Returns what an agent needs to reproduce the result of a shard of an unfinished job.
@@ -55,34 +48,35 @@ pub fn available<'w>(
     job: JobId,
     demand: &'w Demand,
 ) -> impl Iterator<Item = (AgentId, Option<Timestamp>)> {
-    world.agents.iter().filter_map(move |(id, agent)| {
-        // A drained agent counts as absent from the time of its drain, even while it is connected.
-        let absent_since = match (agent.session, &agent.drain) {
-            (Some(_), drain) => drain.as_ref().map(|drain| world.cluster.time_of(drain.since)),
-            (None, _) => {
-                // A job does not wait for an agent that was lost before its submission.
-                let lost = agent.lost.filter(|lost| lost.index.0 > job.0)?;
-                Some(world.cluster.time_of(lost.since))
-            }
-        };
-        let until = absent_since.map(|since| since.after(ABSENCE_MAX));
-        let is_able = world.verification.trust()[id].lease_limit() > 0 && world.scheduler.workers().meets(id, demand);
-        if is_able && until.is_none_or(|until| world.at < until) { Some((id, until)) } else { None }
-    })
+    let present = world.agents.iter().filter_map(move |(id, _)| availability(world, job, id));
+    present.filter(move |(id, _)| is_credible(world, *id) && world.scheduler.workers().meets(*id, demand))
+}
+
+/// Returns an agent's entry in [`available`], if it is present or the job still waits for it.
+pub fn availability(world: &World, job: JobId, id: AgentId) -> Option<(AgentId, Option<Timestamp>)> {
+    let agent = &world.agents[id];
+    // A drained agent counts as absent from the time of its drain, even while it is connected.
+    let absent_since = match (agent.session, &agent.drain) {
+        (Some(_), drain) => drain.as_ref().map(|drain| world.cluster.time_of(drain.since)),
+        (None, _) => {
+            // A job does not wait for an agent that was lost before its submission.
+            let lost = agent.lost.filter(|lost| lost.index.0 > job.0)?;
+            Some(world.cluster.time_of(lost.since))
+        }
+    };
+    let until = absent_since.map(|since| since.after(ABSENCE_MAX));
+    until.is_none_or(|until| world.at < until).then_some((id, until))
 }
 
 /// Returns whether an outsider could confirm an agent's result for a shard.
 pub fn has_outsider(world: &World, (job, shard): (JobId, ShardIndex), agent: AgentId) -> bool {
-    available(world, job, &demand_of_check(world, job, shard)).any(|(id, _)| is_outsider(world, job, id, agent))
+    available(world, job, &demand_of_check(world, job, shard)).any(|(id, _)| is_outsider(world, id, agent))
 }
 
 /// Returns whether an agent's result for a shard has to be confirmed by an outsider before its job moves on.
 pub fn needs_confirmation(world: &World, (id, shard): (JobId, ShardIndex), agent: AgentId) -> bool {
     let job = &world.jobs[id];
-    // A single failed task fails its job, so it is as decisive as any result.
-    let has_failed = job.task_verification().is_some_and(|verification| verification.failed.contains(shard));
     job.is_critical()
-        || has_failed
         || job.is_decisive(shard) && !world.agents[agent].anchor && has_outsider(world, (id, shard), agent)
 }
 
@@ -162,7 +156,7 @@ pub fn confirmable_capacity(
         }
     }
     let is_corroborated = world.agents[reporter].anchor
-        || failed_by(world, id, shard).iter().any(|other| is_outsider(world, id, *other, reporter));
+        || failed_by(world, id, shard).iter().any(|other| is_outsider(world, *other, reporter));
     if !is_corroborated && by_provider.len() > 1 {
         by_provider.remove(&world.agents[reporter].provider);
     }

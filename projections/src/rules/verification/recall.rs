@@ -22,7 +22,7 @@ const REQUEUED_RUNS_MAX: usize = 1024;
 
 /// Recalls what an agent has contributed to all unfinished jobs: its results, and its confirmations of other results.
 pub fn recall_everything(world: &mut World, agent: AgentId, adapters: &dyn Adapters) {
-    spot_checks::recheck_witnessed(world, agent, None);
+    spot_checks::recheck_witnessed(world, agent);
     for job in world.scheduler.all_work().map(|(job, _)| job).collect::<Vec<_>>() {
         recall_results(world, agent, job, adapters);
     }
@@ -37,6 +37,9 @@ pub fn recall_results(world: &mut World, agent: AgentId, id: JobId, adapters: &d
     let Some(job) = world.jobs.unfinished(id) else { return };
     if job.result.is_some() || job.hold.is_none() || !job.is_verifiable() {
         return;
+    }
+    if job.has_tasks() {
+        return recall_rows(world, agent, id);
     }
     let stages: Vec<u16> = job.valid_stages().map(|(number, _)| number).collect();
     for grant in world.scheduler.leases().of(agent).iter().filter(|grant| grant.job == id) {
@@ -67,11 +70,24 @@ pub fn recall_results(world: &mut World, agent: AgentId, id: JobId, adapters: &d
     }
 }
 
+/// Has the tasks of a verified job run again whose rows an agent has computed or confirmed.
+pub fn recall_rows(world: &mut World, agent: AgentId, id: JobId) {
+    if world.scheduler.track_records().get(id, agent).is_none() {
+        return;
+    }
+    let rows = world.scheduler.track_records_mut().update(id, agent, |record| {
+        record.has_rows = false;
+        core::mem::take(&mut record.rows)
+    });
+    // Some of them may have been recalled already, because of another agent.
+    let computed = &world.jobs[id].task_verification().expect("the job is verified").computed;
+    let tasks = rows.runs().flat_map(|run| run.first..=run.last).filter(|task| computed.contains(*task));
+    let tasks = tasks.map(one).collect();
+    rerun(world, id, tasks);
+}
+
 /// Reconstructs which shards of a stage have folded results, for a stage whose single accumulator does not record them.
 fn folded_shards(world: &World, id: JobId, stage: Run) -> ShardSet {
-    if let Some(verification) = world.jobs[id].task_verification() {
-        return verification.computed.clone();
-    }
     // Start with the accepted shards, leave out those that are unsigned or already recalled, and add the resumed ones,
     // whose first cells have been folded.
     let mut folded = world.scheduler.work(id).expect("the job is unfinished and admitted").done().within(stage);
@@ -104,7 +120,7 @@ fn digest_of_results(stage: BoundStage<'_>, results: &StageAccumulators) -> Dige
 }
 
 /// Arranges for shards whose results were dropped to be run again.
-fn rerun(world: &mut World, id: JobId, mut dropped: ShardSet) {
+pub(crate) fn rerun(world: &mut World, id: JobId, mut dropped: ShardSet) {
     if dropped.is_empty() {
         return;
     }

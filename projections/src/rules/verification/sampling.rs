@@ -2,7 +2,7 @@
 
 use super::outsiders::needs_confirmation;
 use crate::adapter::{Adapters, Estimate, Reliance};
-use crate::random::{Random, split_mix};
+use crate::random::Random;
 use crate::verification::{Candidate, SignedResult};
 use crate::world::World;
 use alloc::vec::Vec;
@@ -17,13 +17,7 @@ pub fn sample(world: &mut World, signed: &[(SignedResult, &[u8])], adapters: &dy
     let by_job = signed.chunk_by(|(a, _), (b, _)| a.lease.job == b.lease.job);
     let by_job = Vec::from_iter(by_job.map(|results| (results[0].0.lease.job, results)));
 
-    // One event can bring the results of several tasks, one call at a time, and each needs its own draw.
     let mut random = world.batch.random();
-    if let [(result, _)] = signed
-        && world.jobs[result.lease.job].has_tasks()
-    {
-        random = Random(split_mix(random.0, result.lease.shard.into()));
-    }
     for &(id, results) in &by_job {
         world.working_on(id);
         let job = &world.jobs[id];
@@ -64,13 +58,8 @@ fn sample_stage(world: &mut World, results: &[(SignedResult, &[u8])], random: &m
     let verification = &mut world.verification;
     let percent = verification.sampling_percent(&world.jobs[job], agent, &world.agents[agent]);
     // An agent on probation always has one check under way, so that it earns trust quickly and cheaply.
-    // With a client's program, every agent starts anew.
-    let mut needs_check = if world.jobs[job].has_tasks() {
-        world.aggregation.accumulators().result_count((job, 0), agent) == 0
-    } else {
-        verification.trust()[agent].trust_level == TrustLevel::Probation
-            && verification.spot_checks().count_of(agent) == 0
-    };
+    let mut needs_check = verification.trust()[agent].trust_level == TrustLevel::Probation
+        && verification.spot_checks().count_of(agent) == 0;
     if percent == 0 && !needs_check && !verification.trust().has_probes(job) {
         return;
     }

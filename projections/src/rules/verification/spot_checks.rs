@@ -1,9 +1,8 @@
 //! Opening and closing spot checks, and holding a stage back until its checks are done.
 
 use super::outsiders::{is_credible, is_outsider};
-use super::{tasks, trust};
+use super::trust;
 use crate::rules::decide::Decider;
-use crate::rules::reviews;
 use crate::verification::{Candidate, SignedResult, SpotCheck};
 use crate::world::World;
 use alloc::vec::Vec;
@@ -45,7 +44,6 @@ pub fn chosen(world: &mut World, e: &SpotCheckChosen) {
     let now = world.elapsed();
     // A check that can wait is put off until the next multiple of the interval, so that several become ready together.
     let ready_at = if can_wait { Elapsed((now.0 / INTERVAL_MS + 1) * INTERVAL_MS) } else { now };
-    let is_task = world.jobs[e.job].has_tasks();
     let mut random = world.batch.random();
     let anchor_percent = world.verification.setting(VerificationSetting::AnchorPercent);
     for shard in e.shards.iter() {
@@ -57,9 +55,7 @@ pub fn chosen(world: &mut World, e: &SpotCheckChosen) {
             result,
             answers: Vec::new(),
             attempt: world.scheduler.history(e.job, shard).last_attempt.max(last_attempt),
-            // Nothing else deters a provider whose agents confirm each other's tasks.
-            is_required: is_required || is_task,
-            is_task,
+            is_required,
             asked: Vec::new(),
             ready_at: Some(ready_at),
             origin: world.batch.index,
@@ -81,8 +77,7 @@ pub fn answered(world: &mut World, answer: SignedResult) {
     let check = world.verification.spot_checks().get(job, shard);
     let opens_dispute = check.is_some_and(|check| !check.is_disputed() && check.result.digest != answer.digest);
     let was_awaited = world.verification.spot_checks_mut().answer(answer, now);
-    // Two results of a task may differ without either being wrong, so only the end of their dispute counts.
-    if was_awaited && opens_dispute && !world.jobs[job].has_tasks() {
+    if was_awaited && opens_dispute {
         world.jobs.count_wrong_results(job, 1);
     }
 }
@@ -98,17 +93,13 @@ pub fn verified(world: &mut World, e: &ShardVerified) {
         let agent = check.result.agent;
         // A witness is an agent whose answer matched.
         let mut witnesses = check.confirmations().map(|witness| witness.agent);
-        if witnesses.any(|witness| is_credible(world, e.job, witness) && is_outsider(world, e.job, witness, agent)) {
+        if witnesses.any(|witness| is_credible(world, witness) && is_outsider(world, witness, agent)) {
             let is_checked = true;
             set_checked(world, &check.result, is_checked);
             world.verification.spot_checks_mut().take_unconfirmed(e.job, shard);
         }
         world.verification.spot_checks_mut().record_witness(&check);
-        if check.is_task {
-            reviews::compare_times(world, &check, check.result.digest);
-        } else {
-            add_to_reputation(world, &check);
-        }
+        add_to_reputation(world, &check);
     }
     let confirmed_count = e.shards.count() as i64;
     let missed_count = 0;
@@ -159,7 +150,7 @@ pub fn abandoned(world: &mut World, e: &SpotCheckAbandoned) {
         let missed_count = 1;
         world.verification.tally(e.job, confirmed_count, missed_count);
         // If no other agent can check this agent's results, limiting its leases protects no one.
-        if e.reason == AbandonReason::NoAgent && !check.is_task {
+        if e.reason == AbandonReason::NoAgent {
             world.verification.trust_mut().double_lease_limit(check.result.agent);
             trust::sync_lease_limit(world, check.result.agent);
         }
@@ -178,7 +169,7 @@ pub fn is_awaiting_checks(world: &World, id: JobId) -> bool {
 /// Finishes a job's stage if all of its results are folded and none is waiting to be checked or compared.
 pub fn try_finish_stage(world: &mut World, id: JobId) {
     let Some(job) = world.jobs.unfinished(id) else { return };
-    if !job.is_verifiable() || tasks::has_too_many_failures(world, id) {
+    if job.has_tasks() {
         return world.jobs.conclude(id, world.batch.index);
     }
     if !job.is_complete() {
@@ -193,14 +184,14 @@ pub fn try_finish_stage(world: &mut World, id: JobId) {
 }
 
 /// Withdraws the confirmations that rest on a discredited witness alone, and has those results checked again.
-pub fn recheck_witnessed(world: &mut World, witness: AgentId, only_job: Option<JobId>) {
-    for (job, results) in world.verification.spot_checks_mut().take_witnessed_by(witness, only_job) {
+pub fn recheck_witnessed(world: &mut World, witness: AgentId) {
+    for (job, results) in world.verification.spot_checks_mut().take_witnessed_by(witness) {
         world.working_on(job);
         if world.jobs[job].result.is_some() {
             continue;
         }
         for Candidate { result, .. } in &results {
-            if is_outsider(world, job, witness, result.agent) {
+            if is_outsider(world, witness, result.agent) {
                 let is_checked = false;
                 set_checked(world, result, is_checked);
             }

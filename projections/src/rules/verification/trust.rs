@@ -89,7 +89,7 @@ pub fn proven_wrong(world: &mut World, e: &AgentProvenWrong) {
         let is_wrong = true;
         world.verification.record_outcome(&result, is_wrong);
     }
-    spot_checks::recheck_witnessed(world, e.agent, None);
+    spot_checks::recheck_witnessed(world, e.agent);
 }
 
 /// Quarantines an agent, and recalls its results if the reason casts doubt on them.

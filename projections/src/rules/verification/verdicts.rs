@@ -14,8 +14,8 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use forge_event::{
-    AbandonReason, AgentId, AgentProvenWrong, AgentQuarantined, AgentRemoved, Digest, DisputeEnded, EventIndex,
-    Failure, JobId, LeaseId, ProviderId, Runs, ShardVerified, SpotCheckAbandoned, TrustReason, Verify,
+    AbandonReason, AgentId, AgentProvenWrong, AgentQuarantined, AgentRemoved, Digest, EventIndex, Failure, JobId,
+    LeaseId, ProviderId, Runs, ShardVerified, SpotCheckAbandoned, TrustReason, Verify,
 };
 
 /// The number of providers that have to agree to prove a result wrong in a cluster without anchors.
@@ -33,7 +33,7 @@ enum Verdict {
 }
 
 /// Returns how many agents compute a shard that is checked, and how many of them have to agree.
-pub(super) fn quorum(world: &World, job: JobId) -> (usize, usize) {
+fn quorum(world: &World, job: JobId) -> (usize, usize) {
     match world.jobs[job].submitted.verify {
         Some(Verify::Quorum { copies, agree }) => (copies.into(), agree.into()),
         _ => (2, 2),
@@ -46,7 +46,7 @@ fn verdict(world: &World, check: &SpotCheck) -> Verdict {
     let (copies, agreeing_min) = quorum(world, job);
     if !check.is_disputed() {
         // An agent that has been removed or suspended since it was asked confirms nothing.
-        let witnesses = check.results().filter(|result| is_credible(world, job, result.agent));
+        let witnesses = check.results().filter(|result| is_credible(world, result.agent));
         return if witnesses.count() < copies { Verdict::Open } else { Verdict::Confirmed };
     }
 
@@ -88,10 +88,8 @@ fn verdict(world: &World, check: &SpotCheck) -> Verdict {
 /// Judges the spot checks that got a new answer in this batch.
 pub fn judge_answers(d: &mut Decider<'_>) {
     let mut confirmed = Vec::new();
-    let mut judged_count = 0;
-    // A verdict can change the answers of other checks, which adds to the list.
-    while let Some(&(job, shard)) = d.world.verification.spot_checks().answered().get(judged_count) {
-        judged_count += 1;
+    let answered = d.world.verification.spot_checks().answered().to_vec();
+    for (job, shard) in answered {
         d.working_on(job);
         let Some(check) = d.world.verification.spot_checks().get(job, shard).cloned() else { continue };
         match verdict(&d.world, &check) {
@@ -127,9 +125,7 @@ fn confirm(d: &mut Decider<'_>, mut checks: Vec<Arc<SpotCheck>>) {
             shards,
             evidence: evidence(alike.iter().flat_map(|check| check.confirmations())),
         });
-        for agent in
-            alike.iter().filter(|check| !check.is_task).map(|check| check.result.agent).collect::<BTreeSet<_>>()
-        {
+        for agent in alike.iter().map(|check| check.result.agent).collect::<BTreeSet<_>>() {
             trust::promote(d, agent);
         }
     }
@@ -138,18 +134,13 @@ fn confirm(d: &mut Decider<'_>, mut checks: Vec<Arc<SpotCheck>>) {
 /// Ends a dispute in favour of the `correct` result, and closes the check.
 fn settle(d: &mut Decider<'_>, check: &Arc<SpotCheck>, correct: Digest, is_proven: bool) {
     let LeaseId { job, shard, .. } = check.result.lease;
-    if check.is_task {
-        let outvoted = check.results().filter(|result| result.digest != correct).map(|result| result.agent).collect();
-        d.emit(DisputeEnded { job, task: shard, outvoted });
-    } else {
-        demote_losers(d, check, correct, is_proven);
-    }
+    demote_losers(d, check, correct, is_proven);
     // The check is closed last, because that may finish the stage, which has to wait for the rechecks caused above.
     if d.world.verification.spot_checks().get(job, shard).is_none() {
         return;
     }
     let is_valid_witness =
-        |witness: &SignedResult| !check.is_required || is_outsider(&d.world, job, witness.agent, check.result.agent);
+        |witness: &SignedResult| !check.is_required || is_outsider(&d.world, witness.agent, check.result.agent);
     if check.result.digest == correct && check.confirmations().any(is_valid_witness) {
         confirm(d, alloc::vec![check.clone()]);
     } else {
@@ -198,15 +189,11 @@ fn demote_losers(d: &mut Decider<'_>, check: &SpotCheck, correct: Digest, is_pro
 /// Abandons a check that no further agent can carry out.
 ///
 /// A dispute is settled in favour of an anchor or, in a required check, of a majority of providers. Failing that, every
-/// agent in it is quarantined, unless it is about a task.
+/// agent in it is quarantined.
 pub(super) fn abandon(d: &mut Decider<'_>, check: &Arc<SpotCheck>, reason: AbandonReason) {
     let is_disputed = check.is_disputed();
     let is_proven = false;
-    // Even an anchor's result proves nothing about a client's program, which may not be deterministic.
-    if is_disputed
-        && !check.is_task
-        && let Some(anchor) = check.results().find(|result| d.world.agents.is_anchor(result.agent))
-    {
+    if is_disputed && let Some(anchor) = check.results().find(|result| d.world.agents.is_anchor(result.agent)) {
         return settle(d, check, anchor.digest, is_proven);
     }
     let world = &*d.world;
@@ -222,10 +209,6 @@ pub(super) fn abandon(d: &mut Decider<'_>, check: &Arc<SpotCheck>, reason: Aband
     {
         return settle(d, check, majority.digest, is_proven);
     }
-    if is_disputed && check.is_task {
-        d.emit(DisputeEnded { job, task: shard, outvoted: Vec::new() });
-    }
-    let world = &*d.world;
     // Unanswered checks suggest that the shard cannot be recomputed only if an anchor or several providers were asked.
     // Otherwise a single provider could fail a job just by staying silent.
     let is_irreproducible = reason == AbandonReason::Unanswered
@@ -236,11 +219,10 @@ pub(super) fn abandon(d: &mut Decider<'_>, check: &Arc<SpotCheck>, reason: Aband
     let is_fatal = check.is_required && (is_disputed || is_irreproducible || world.jobs[job].is_critical());
     d.emit(SpotCheckAbandoned { job, shards: Runs::one(shard), reason });
     if is_fatal {
-        let failure = if is_disputed && check.is_task { Failure::NotReproducible(shard) } else { Failure::Unconfirmed };
-        fail(d, job, failure);
+        fail(d, job, Failure::Unconfirmed);
     }
     for &SignedResult { agent, .. } in check.results() {
-        if is_disputed && !check.is_task && !d.world.verification.trust().is_removed(agent) {
+        if is_disputed && !d.world.verification.trust().is_removed(agent) {
             d.emit(AgentQuarantined { agent, reason: TrustReason::Contradicted });
         }
     }
