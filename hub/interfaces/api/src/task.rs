@@ -189,7 +189,8 @@ pub struct Task {
     /// How much the program wrote, including what was omitted from the log.
     pub stdout_bytes: Option<u64>,
     pub stderr_bytes: Option<u64>,
-    /// The digest of a command's whole stdout, including what was omitted from the log. Null if it printed nothing.
+    /// The digest of a command's whole stdout, including what was omitted from the log. Null if it printed nothing,
+    /// or if the job is verified and has not compared it.
     pub stdout_digest: Option<String>,
     /// The size of the values and exceptions of a Python task. Get them from `/v1/jobs/{id}/values`.
     pub value_bytes: Option<u64>,

@@ -43,7 +43,7 @@ def raised(
     job: PythonCore, item: int, type_name: str, message: str, traceback: str, pickled: bytes | None
 ) -> BaseException:
     traceback = _FRAME_WITHOUT_SOURCE.sub(_add_source, traceback)
-    error = call_error(job, item, "exception", f"raised {type_name}: {message}\n\n{traceback.rstrip()}")
+    error = call_error(job, item, "exception", f"raised {type_name}: {message}\n\n{traceback}".rstrip())
     error.type_name = type_name
     error.message = message
     error.traceback = traceback
@@ -52,7 +52,7 @@ def raised(
     if not job.is_in_place:
         error.fixes[:0] = _lacks.of_task(f"{type_name}: {message}", job.status)
     if "verification" in job.status:
-        # Copies only agree that the call has raised something, so this pickle is one machine's word.
+        # A job that release 0.2 has verified has such pickles, each of which is only one machine's word.
         return error
     with contextlib.suppress(Exception):
         # Re-raise a remote `SystemExit` or `KeyboardInterrupt` only where the job stands in for a process pool.
@@ -66,6 +66,14 @@ def raised(
             BaseException.__setattr__(original, "__notes__", notes)
             return original
     return error
+
+
+def of_row(job: PythonCore, row: Mapping[str, Any]) -> BaseException:
+    """Return the error of a call that has no record. In a verified job, no failed call has one."""
+    if row["cause"] == "exception":
+        type_name, _, message = row["detail"].removeprefix("raised ").partition(": ")
+        return raised(job, row["task"], type_name, message, traceback="", pickled=None)
+    return call_error(job, row["task"], row["cause"], f"failed: {row['detail']}", row)
 
 
 def call_error(job: PythonCore, item: int, cause: str, what: str, row: Mapping[str, Any] | None = None) -> CallError:

@@ -376,13 +376,7 @@ class Reader:
             for row in job.transport.items(f"{job.path}/tasks", _LATEST_FAILURES):
                 if (item := row["task"]) in without_value:
                     without_value.remove(item)
-                    outcomes.append(
-                        Outcome(
-                            item,
-                            _failures.call_error(self._job, item, row["cause"], f"failed: {row['detail']}", row),
-                            True,
-                        )
-                    )
+                    outcomes.append(Outcome(item, _failures.of_row(job, row), True))
                 if not without_value:
                     break
         if printed and job.output:

@@ -2,12 +2,12 @@
 //!
 //! Agents hash the bytes as they pass, so the hub reads only rows, however large the outputs are.
 
-use super::{Outcome, TaskResult, TaskValue};
+use super::{TaskResult, TaskValue};
 use crate::encoding;
 use crate::python::record::{self, Status};
 use alloc::format;
 use core::ops::Add;
-use forge_contract::adapter::TaskResults;
+use forge_contract::adapter::{Product, ProgramId, TaskPolicy, TaskResults};
 use forge_event::{Digest, ShardIndex};
 use serde::{Deserialize, Serialize};
 
@@ -75,19 +75,38 @@ fn sum_of(value: &TaskValue, first: ShardIndex) -> CallSum {
     hashes.fold(CallSum::default(), Add::add)
 }
 
-/// Returns the digest of one task's outcome, files, stdout, fields and value.
-///
-/// Of a program that has not exited or returned, only the cause counts: what it had written by then is a matter of
-/// chance.
-pub(crate) fn product(task: ShardIndex, result: &[u8]) -> Digest {
-    let Some(result) = TaskResult::decode(result) else { return Digest::of(result) };
-    // A client takes a returned record for a value even if its call has failed.
-    let value = result.value.as_ref().map(|value| sum_of(value, task)).unwrap_or_default();
-    let Outcome::Exited(code) = result.outcome else {
-        return Digest::of(&encoding::encode(&(value, result.outcome.cause())));
-    };
-    let stdout = result.command_stdout().map(|log| (log.digest, log.omitted_at, log.omitted_bytes, result.kept_stdout));
-    Digest::of(&encoding::encode(&(value, code, result.outputs.digest(), stdout, &result.fields)))
+impl TaskValue {
+    /// Returns the digest of what a single call has returned, wherever that is stored.
+    pub fn digest(&self, task: ShardIndex) -> Digest {
+        // The two sums are not added, because the hashes of many records can be chosen so that they have any sum.
+        let sums = match self {
+            TaskValue::Stored(_, sums) => *sums,
+            TaskValue::Inline(_) => CallSums { last: sum_of(self, task), ..CallSums::default() },
+        };
+        Digest::of(&encoding::encode(&sums))
+    }
+}
+
+/// Returns the part of a result that is [compared](TaskResult::compared), with its digest.
+pub(crate) fn product(policy: &TaskPolicy, task: ShardIndex, result: &[u8]) -> Product {
+    let result = TaskResult::decode_or_failure(result).compared(policy.is_stdout_a_log);
+    let digest = digest_of_product(task, &result);
+    let is_empty = digest == digest_of_product(task, &TaskResult::default());
+    Product { digest, is_empty, result: result.encode().into() }
+}
+
+fn digest_of_product(task: ShardIndex, result: &TaskResult) -> Digest {
+    let value = result.value.as_ref().map(|value| value.digest(task));
+    let stdout = result.produced_stdout();
+    let stdout = stdout.map(|log| (log.digest, log.omitted_at, log.omitted_bytes, result.kept_stdout));
+    let files = (result.outputs.digest(), &result.deleted);
+    Digest::of(&encoding::encode(&(result.ending(), value, files, stdout, &result.fields)))
+}
+
+/// Hashes what identifies a program of some kind.
+pub(crate) fn program_id(kind: &str, identity: &impl Serialize) -> ProgramId {
+    let Digest(hash) = Digest::of(&encoding::encode(&(kind, identity)));
+    ProgramId(u64::from_le_bytes(*hash.first_chunk().expect("a digest has 32 bytes")))
 }
 
 /// Returns the digest of the tasks' output files, of the stdout of commands and of the values of Python calls.

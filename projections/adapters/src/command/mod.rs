@@ -47,7 +47,7 @@ pub use path::{PATH_BYTES_MAX, check_path, collision, resolve_link};
 pub use pattern::Pattern;
 pub use plan::{plan, validate};
 pub use program::{Invocation, Payload, Program};
-pub use spec::{Axis, Spec};
+pub use spec::{Axis, BATCH_LAUNCHER, Spec};
 pub use stored::check_stored;
 pub use table::{TABLE_BYTES_MAX, Table};
 pub use task_input::{TaskInput, TaskPath};
@@ -70,8 +70,8 @@ use alloc::sync::Arc;
 use alloc::vec;
 use alloc::vec::Vec;
 use forge_contract::adapter::{
-    Adapter, Blobs, CheckedSpec, ExecutionPolicy, Fault, JobProgress, Metadata, Plan, PlanHints, SpecFault,
-    TaskAdapter, TaskNeeds, TaskOutcome, TaskResults, UploadLimit,
+    Adapter, Blobs, CheckedSpec, ExecutionPolicy, Fault, JobProgress, Metadata, Plan, PlanHints, Product, ProgramId,
+    SpecFault, TaskAdapter, TaskNeeds, TaskOutcome, TaskPolicy, TaskResults, UploadLimit,
 };
 use forge_event::{Digest, FailureCode, ShardIndex};
 use result::CommandResult;
@@ -149,6 +149,9 @@ impl Adapter for Command {
         let spec: Spec = parse_checked(spec);
         let mut policy = spec.options.policy(1);
         policy.allows_speculation = spec.speculate && spec.checkpoint.is_empty();
+        if let Some(tasks) = &mut policy.tasks {
+            tasks.is_stdout_a_log = spec.is_stdout_a_log();
+        }
         if let Some(version) = &spec.python {
             policy.software.push(alloc::format!("python-{version}"));
         }
@@ -274,8 +277,13 @@ impl TaskAdapter for Command {
         task_result::outcomes(result)
     }
 
-    fn product(&self, task: ShardIndex, result: &[u8]) -> Digest {
-        contents::product(task, result)
+    fn program(&self, spec: &[u8]) -> ProgramId {
+        // The manifest is left out, because it changes with the parameters' files and with every modification time.
+        contents::program_id(KIND, &parse_checked::<Spec>(spec).argv)
+    }
+
+    fn product(&self, policy: &TaskPolicy, task: ShardIndex, result: &Arc<[u8]>) -> Product {
+        contents::product(policy, task, result)
     }
 
     fn document(&self, tasks: u64, results: TaskResults<'_>) -> Vec<u8> {

@@ -113,6 +113,7 @@ impl TaskOptions {
                 max_memory_bytes,
                 batch_size_max,
                 has_warm_workers: false,
+                is_stdout_a_log: false,
             }),
         }
     }

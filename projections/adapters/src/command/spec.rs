@@ -11,6 +11,9 @@ use forge_event::{Digest, FailureCode};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+/// The environment variable that has the launcher of a batch script.
+pub const BATCH_LAUNCHER: &str = "SBATCH_LAUNCH";
+
 /// What to run, and for which parameters. `hub/docs/reference/jobs.md` describes the fields.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Spec {
@@ -104,6 +107,12 @@ impl Spec {
     /// Returns whether a task that succeeds can have output files.
     pub fn has_outputs(&self) -> bool {
         self.workdir || self.all_outputs().next().is_some()
+    }
+
+    /// Returns whether stdout is only a log, because the program's results are in other files.
+    pub(super) fn is_stdout_a_log(&self) -> bool {
+        let declares_outputs = self.all_outputs().next().is_some();
+        self.stdout.is_none() && (declares_outputs || self.env.contains_key(BATCH_LAUNCHER))
     }
 
     /// Returns how many of [`Spec::all_outputs`] are required. Those come first.

@@ -4,6 +4,7 @@ use super::path::PATH_BYTES_MAX;
 use super::undeclared::Discarded;
 use super::{CallSums, Outputs, Slice};
 use crate::{encoding, extensible};
+use alloc::format;
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -206,6 +207,9 @@ pub struct TaskResult {
     /// The files that the task has deleted from its copy of the working directory.
     #[serde(deserialize_with = "extensible::appended")]
     pub deleted: Discarded,
+    /// Set by the hub if verification has not compared stdout, which then is no part of what the task has produced.
+    #[serde(deserialize_with = "extensible::appended")]
+    pub is_stdout_a_log: bool,
 }
 
 /// The calls of a batch before its last. They have succeeded, because a batch ends with the first call that fails or is
@@ -221,8 +225,7 @@ pub struct EarlierCalls {
 /// Splits a batch's result into one outcome for its [`EarlierCalls`] and one for its last call, unless they can share a
 /// row of the task table.
 pub(super) fn outcomes(bytes: &Arc<[u8]>) -> Vec<TaskOutcome> {
-    let whole =
-        TaskResult::decode(bytes).unwrap_or_else(|| TaskResult { outcome: Outcome::NoReturn, ..TaskResult::default() });
+    let whole = TaskResult::decode_or_failure(bytes);
     let earlier = whole.earlier.unwrap_or_default();
     let outcome = |count, of: &TaskResult, result| TaskOutcome {
         count,
@@ -264,6 +267,35 @@ impl TaskResult {
         extensible::decode(bytes)
     }
 
+    pub(super) fn decode_or_failure(bytes: &[u8]) -> TaskResult {
+        TaskResult::decode(bytes).unwrap_or_else(|| TaskResult { outcome: Outcome::NoReturn, ..TaskResult::default() })
+    }
+
+    /// Returns what verification compares, with the measurements and the logs.
+    ///
+    /// Of a failure, that is only its [`TaskResult::ending`]: what the program had written by then is a matter of chance.
+    pub fn compared(self, is_stdout_a_log: bool) -> TaskResult {
+        if self.outcome.is_success() {
+            return TaskResult { is_stdout_a_log, ..self };
+        }
+        let outcome = self.outcome.clone();
+        TaskResult { is_stdout_a_log: true, final_checkpoint: None, ..self.without_products(outcome) }
+    }
+
+    /// Says how the program has ended, such as `signal 11`, without details that can differ between its copies.
+    pub fn ending(&self) -> String {
+        match &self.outcome {
+            Outcome::Exited(0) if self.value.is_some() => "returned".into(),
+            Outcome::Exited(code) => format!("exit {code}"),
+            Outcome::Signalled(signal) => format!("signal {signal}"),
+            Outcome::Raised(summary) => {
+                let type_name = summary.split(':').next().unwrap_or_default();
+                format!("raised {}", type_name.escape_debug())
+            }
+            other => other.cause().replace('_', " "),
+        }
+    }
+
     /// Returns just the measurements and the logs, with another outcome.
     pub fn without_products(self, outcome: Outcome) -> TaskResult {
         TaskResult {
@@ -303,9 +335,14 @@ impl TaskResult {
         if self.value.is_some() { None } else { self.stdout }
     }
 
-    /// Returns the digest of what a command has printed, if anything.
+    /// Returns what a command has printed, unless that is only a log.
+    pub(super) fn produced_stdout(&self) -> Option<Log> {
+        if self.is_stdout_a_log { None } else { self.command_stdout() }
+    }
+
+    /// Returns the digest of what a command has printed, unless that is nothing or only a log.
     pub fn stdout_digest(&self) -> Option<Digest> {
-        Some(self.command_stdout()?.digest)
+        Some(self.produced_stdout()?.digest)
     }
 
     /// Returns the peak memory, or `None` if the task was too short for it to be measured.
@@ -365,7 +402,7 @@ pub(super) fn parse_fields(text: &str) -> Option<Map<String, Value>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use alloc::{format, vec};
+    use alloc::vec;
     use forge_contract::adapter::{EntryKind, TreeEntry};
     use forge_event::Digest;
     use forge_event::limits::INLINE_BYTES_MAX;
@@ -397,6 +434,7 @@ mod tests {
             final_checkpoint: Some(kept.digest),
             kept_stdout: Some(kept.digest),
             deleted: Discarded { names: vec![long()], unnamed_count: u32::MAX },
+            is_stdout_a_log: true,
         };
         assert!(result.encode().len() <= INLINE_BYTES_MAX, "{}", result.encode().len());
     }

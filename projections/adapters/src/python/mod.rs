@@ -33,7 +33,7 @@ use alloc::vec::Vec;
 use alloc::{format, vec};
 use forge_contract::adapter::{
     Adapter, Blobs, CheckedSpec, Column, ExecutionPolicy, Fault, Inputs, JobProgress, Metadata, Plan, PlanHints,
-    SpecFault, TaskAdapter, TaskNeeds, TaskOutcome, TaskResults, UploadLimit,
+    Product, ProgramId, SpecFault, TaskAdapter, TaskNeeds, TaskOutcome, TaskPolicy, TaskResults, UploadLimit,
 };
 use forge_event::{Digest, FailureCode, JobId, ShardIndex};
 use result::PythonResult;
@@ -193,6 +193,7 @@ impl Adapter for Python {
         let mut policy = spec.options.policy(spec.batch_size);
         if let Some(tasks) = &mut policy.tasks {
             tasks.has_warm_workers = true;
+            tasks.is_stdout_a_log = true;
         }
         // An image or a conda environment brings its own Python, so the agent need not have one.
         if spec.options.software().is_some() {
@@ -327,8 +328,17 @@ impl TaskAdapter for Python {
         Command.outcomes(result)
     }
 
-    fn product(&self, task: ShardIndex, result: &[u8]) -> Digest {
-        Command.product(task, result)
+    fn program(&self, spec: &[u8]) -> ProgramId {
+        let spec: Spec = parse_checked(spec);
+        // A function's pickle also has its shared arguments and the caller's variables, so a name identifies it better.
+        match spec.name.as_deref() {
+            None | Some("<lambda>") => command::contents::program_id(KIND, &spec.function),
+            Some(name) => command::contents::program_id(KIND, &name),
+        }
+    }
+
+    fn product(&self, policy: &TaskPolicy, task: ShardIndex, result: &Arc<[u8]>) -> Product {
+        Command.product(policy, task, result)
     }
 
     fn document(&self, tasks: u64, results: TaskResults<'_>) -> Vec<u8> {

@@ -7,6 +7,7 @@ mod faults;
 mod fields;
 mod npy;
 mod prices;
+mod products;
 mod python;
 mod released;
 mod results;

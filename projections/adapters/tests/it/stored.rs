@@ -2,8 +2,8 @@
 
 use forge_adapters::command::verify::CHECK_INCOMPLETE;
 use forge_adapters::command::{
-    CallHasher, CallSums, Command, EarlierCalls, EntryKind, Log, Outcome, Outputs, Slice, TaskResult, TaskValue,
-    TreeEntry, check_stored,
+    CallHasher, CallSums, Command, EarlierCalls, EntryKind, Log, Outputs, Slice, TaskResult, TaskValue, TreeEntry,
+    check_stored,
 };
 use forge_adapters::python::Python;
 use forge_adapters::python::record::{self, Status};
@@ -19,7 +19,9 @@ fn packed(blobs: &MemoryBlobs, contents: &[u8]) -> Slice {
 }
 
 fn product(result: &TaskResult) -> Digest {
-    Command.product(TASK, &result.encode())
+    let spec = Command.check_spec(&json!({"argv": ["true"]}), None).expect("a valid spec").spec;
+    let policy = Command.policy(&spec).tasks.expect("a command has tasks");
+    Command.product(&policy, TASK, &result.encode().into()).digest
 }
 
 fn valued(value: TaskValue) -> TaskResult {
@@ -91,6 +93,8 @@ fn batch_and_its_parts_pass_but_not_as_a_single_call() {
     let hash = |task| CallHasher::new(task).update(b"N.").finish();
     let sums = CallSums { earlier: hash(TASK) + hash(TASK + 1), last: hash(TASK + 2) };
     let single = valued(TaskValue::Stored(packed(&blobs, &record::encode(Status::Returned, b"N.").repeat(3)), sums));
+    let same_sum = CallSums { last: sums.earlier + sums.last, ..CallSums::default() };
+    assert_ne!(product(&single), product(&valued(TaskValue::Stored(Slice::default(), same_sum))));
     let earlier = Some(EarlierCalls { count: 2, duration_ms: 0, value_bytes: 22 });
     let batch = TaskResult { earlier, duration_ms: 1000, ..single.clone() };
     let parts = Python.outcomes(&batch.encode().into());
@@ -105,14 +109,4 @@ fn batch_and_its_parts_pass_but_not_as_a_single_call() {
     let spec = Python.check_spec(&spec, None).expect("a valid spec").spec;
     let plan = Python.plan_with_files(&spec, Vec::new(), &blobs).expect("a plan");
     assert_eq!(Python.check_result(&spec, &plan.body, 0, &single.encode()), CHECK_INCOMPLETE);
-}
-
-#[test]
-fn failed_call_may_differ_in_its_traceback_but_not_by_a_value() {
-    let failed = |status, contents: &[u8]| {
-        let result = valued(TaskValue::Inline(record::encode(status, contents)));
-        product(&TaskResult { outcome: Outcome::Raised("KeyError".into()), ..result })
-    };
-    assert_eq!(failed(Status::Raised, b"here"), failed(Status::Raised, b"there"));
-    assert_ne!(failed(Status::Raised, b"here"), failed(Status::Returned, b"here"));
 }

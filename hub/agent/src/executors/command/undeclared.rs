@@ -39,7 +39,7 @@ pub fn keep_or_discard(
     let has_room = *outcome != Outcome::TooManyOutputs && outputs.len() + KEPT_FILES_MAX <= TREE_ENTRIES_MAX;
     // Colleagues can read kept files, and any file, such as a crash report, may hold the environment in some encoding.
     let has_private_values = !secrets.is_empty() || !spec.env.is_empty();
-    // In a verified job, kept files would be compared, although a crash report differs between runs.
+    // A verified job delivers no files of a failed task.
     if !outcome.is_success() && !has_private_values && !is_verified && has_room && !spec.workdir {
         keep_small(workspace, &mut paths, outputs);
     }

@@ -1,18 +1,14 @@
 //! Explains how two runs of a task differ. Whether they agree is for the rules to say.
 
-use forge_adapters::command::{self, Command, TaskResult};
+use forge_adapters::command::{self, TaskResult};
 use forge_api::dispute::{Product, ProductChange, ProductDifference};
 use forge_event::{Digest, ShardIndex};
-use forge_projections::adapter::{Blobs, Fault, TaskAdapter};
+use forge_projections::adapter::{Blobs, Fault};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Says how two runs have ended, unless they have ended alike.
 pub(super) fn of_outcomes(first: &TaskResult, second: &TaskResult) -> Option<String> {
-    let [first, second] = [first, second].map(|result| match result.exit_code() {
-        Some(code) => format!("exit {code}"),
-        None if result.outcome.is_success() => "returned".into(),
-        None => result.outcome.cause().replace('_', " "),
-    });
+    let [first, second] = [first, second].map(TaskResult::ending);
     if first == second { None } else { Some(format!("{first}, but {second}")) }
 }
 
@@ -53,6 +49,9 @@ fn digests(
     let mut digests = BTreeMap::new();
     match product {
         Product::File => {
+            for path in &result.deleted.names {
+                digests.insert(Some(path.clone()), Digest::default());
+            }
             for file in result.outputs.clone().load(blobs)? {
                 digests.insert(Some(file.path.clone()), command::tree_digest(&[file]));
             }
@@ -68,8 +67,9 @@ fn digests(
             }
         }
         Product::Value => {
-            let only_value = TaskResult { value: result.value.clone(), ..TaskResult::default() };
-            digests.insert(None, Command.product(task, &only_value.encode()));
+            if let Some(value) = &result.value {
+                digests.insert(None, value.digest(task));
+            }
         }
     }
     Ok(digests)

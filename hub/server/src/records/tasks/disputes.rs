@@ -67,5 +67,6 @@ fn disputed_run(rows: Rows<'_>, task: ShardIndex, disputed: &DisputedResult) -> 
     let ended = rows.reader.last_attempt(rows.table.id, task, |ended| ended.lease.attempt == disputed.attempt);
     let Some(ended) = ended.map_err(unreadable)? else { return Ok(None) };
     let result = ended.result.as_deref().and_then(TaskResult::decode);
-    Ok(result.map(|result| TaskRun { number: ended.number, result }))
+    let is_stdout_a_log = rows.table.job.tasks().is_some_and(|tasks| tasks.policy.is_stdout_a_log);
+    Ok(result.map(|result| TaskRun { number: ended.number, result: result.compared(is_stdout_a_log) }))
 }
