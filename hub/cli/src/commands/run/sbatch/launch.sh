@@ -33,8 +33,16 @@ exit 2
 END
 chmod +x "$forge_bin/srun"
 
-# launch STDOUT STDERR OPEN_MODE COMMAND...
+# launch COMMAND...
 launch() {
+    "$@"
+    forge_status=$?
+    rm -rf "$forge_bin" "$SLURM_TMPDIR"
+    exit "$forge_status"
+}
+
+# with_log_files STDOUT STDERR OPEN_MODE COMMAND...
+with_log_files() {
     forge_stdout=$1
     forge_stderr=$2
     mkdir -p "${1%/*}" "${2%/*}"
@@ -48,6 +56,5 @@ launch() {
     if [ "$forge_status" != 0 ]; then
         tail -n 20 "$forge_stderr" >&2
     fi
-    rm -rf "$forge_bin" "$SLURM_TMPDIR"
-    exit "$forge_status"
+    return "$forge_status"
 }

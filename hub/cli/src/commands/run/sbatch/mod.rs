@@ -56,8 +56,13 @@ impl Sbatch {
         line.extend(translate::command(&header, &task_path, &directives.command[1..])?);
         let parser = RunOptions::augment_args(Command::new("run"));
         let matches = directives::parse(parser, &line)?;
-        let options = RunOptions::from_arg_matches(&matches).map_err(directives::rejected)?;
+        let mut options = RunOptions::from_arg_matches(&matches).map_err(directives::rejected)?;
 
+        // Every file is compared, and a script's log usually has times in it.
+        if options.is_verified() {
+            translate::omit_log_files(&mut options.env);
+            output::note(format, "a verified script writes no log files; `forge logs` shows what it prints");
+        }
         if !directives.without_effect.is_empty() {
             let list = directives.without_effect.join(", ");
             output::note(format, &format!("these directives have no effect here: {list}"));

@@ -3,7 +3,7 @@
 use super::directives::{Array, Directives};
 use crate::terminal::fail::Failure;
 use crate::terminal::output::join;
-use forge_adapters::command::escape_braces;
+use forge_adapters::command::{BATCH_LAUNCHER, escape_braces};
 use std::path::Component;
 
 const LAUNCH: &str = include_str!("launch.sh");
@@ -28,10 +28,20 @@ pub fn options(directives: &Directives) -> Result<Vec<String>, Failure> {
     let output = directives.output.as_deref().unwrap_or(default_output);
     let error = directives.error.as_deref().unwrap_or(output);
     let open_mode = directives.open_mode.as_deref().unwrap_or("truncate");
-    // The launcher travels in a variable, which keeps the job's command short enough to read.
-    let launch = format!("{LAUNCH}launch {} {} {open_mode} \"$@\"", log_path(output)?, log_path(error)?);
-    options.push(variable("SBATCH_LAUNCH", launch));
+    let wrapper = format!("with_log_files {} {} {open_mode}", log_path(output)?, log_path(error)?);
+    options.push(format!("--env={}", launcher(&wrapper)));
     Ok(options)
+}
+
+/// Returns the variable that starts a script through `wrapper`. A variable keeps the job's command short enough to read.
+fn launcher(wrapper: &str) -> String {
+    escape_braces(&format!("{BATCH_LAUNCHER}={LAUNCH}launch {wrapper} \"$@\""))
+}
+
+/// Changes a job's variables so that its script prints to the task's own logs instead of to files.
+pub fn omit_log_files(variables: &mut Vec<String>) {
+    variables.retain(|variable| variable.split('=').next() != Some(BATCH_LAUNCHER));
+    variables.push(launcher(""));
 }
 
 /// Returns the command that runs a script with the interpreter in its first line. It need not be executable.
