@@ -30,7 +30,7 @@ INAPPLICABLE: dict[str, dict[str, Any]] = {
     "map": {"open": True, "idle_timeout": 1},
     "map_async": {},
     "submit": {"open": True},
-    "executor": {"progress": True, "return_exceptions": True, "verify": "high"},
+    "executor": {"progress": True, "return_exceptions": True, "verify": "standard"},
     "run": {"batch_size": 2, "logs": False, "return_exceptions": True},
     "monte_carlo": {"seed": 1},
     "blas": {"retries": 1},

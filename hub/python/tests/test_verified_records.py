@@ -96,7 +96,7 @@ def test_values_appear_only_when_their_job_is_verified(team, member):
 def test_verified_job_reuses_only_what_was_verified_as_strictly(team):
     team.add_agent("a2")
     job = run(team, "-- true")
-    for mode, expected in [("standard", 0), ("high", 0), ("high", 1), ("standard", 1), ("none", 1)]:
+    for mode, expected in [("standard", 0), ("redundant:20", 0), ("redundant:20", 1), ("standard", 1), ("none", 1)]:
         job = run(team, f"--reuse {job} --verify {mode} -- true")
         assert reused_count(team, job) == expected, mode
 

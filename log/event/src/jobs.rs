@@ -38,19 +38,47 @@ impl Requirements {
 
 /// The verification mode that the client requested.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[serde(from = "StoredVerify")]
 pub enum Verify {
     /// The job does not wait for spot checks.
     None,
     /// Spot checks at the cluster's rate, and more often for agents that are not yet trusted.
     Standard,
-    /// Like `Standard`, at a higher rate that the client pays for.
-    High,
     /// A second provider recomputes every result.
     Critical,
     /// A fixed percentage of the results is recomputed.
     Redundant { percent: u8 },
-    /// `copies` providers compute each shard, and `agree` of their results must match.
-    Quorum { copies: u8, agree: u8 },
+    /// This many providers have to agree on every result.
+    Quorum { agree: u8 },
+}
+
+impl Verify {
+    /// What release 0.2 calls `high`.
+    pub const HIGH: Verify = Verify::Redundant { percent: 20 };
+}
+
+/// The variants of [`Verify`] in the same order, and one that only the jobs of release 0.2 have.
+#[derive(Deserialize)]
+enum StoredVerify {
+    None,
+    Standard,
+    Critical,
+    Redundant { percent: u8 },
+    Quorum { agree: u8 },
+    High,
+}
+
+impl From<StoredVerify> for Verify {
+    fn from(stored: StoredVerify) -> Verify {
+        match stored {
+            StoredVerify::None => Verify::None,
+            StoredVerify::Standard => Verify::Standard,
+            StoredVerify::Critical => Verify::Critical,
+            StoredVerify::Redundant { percent } => Verify::Redundant { percent },
+            StoredVerify::Quorum { agree } => Verify::Quorum { agree },
+            StoredVerify::High => Verify::HIGH,
+        }
+    }
 }
 
 /// An earlier job of the same project that has to finish before a job is planned.

@@ -5,7 +5,7 @@ use forge_event::limits::NAME_BYTES_MAX;
 /// The shortest and the longest retention period.
 pub const RETENTION_MS: core::ops::RangeInclusive<u64> = 1000..=36_500 * 86_400_000;
 
-/// Maximum number of agents that compute each shard in `quorum` mode.
+/// Maximum number of providers that have to agree in `quorum` mode.
 pub const QUORUM_COPIES_MAX: u8 = 9;
 
 /// Default quota for a project's concurrent uploads to one node.

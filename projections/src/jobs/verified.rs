@@ -109,7 +109,7 @@ impl Job {
 
     /// Returns how many independent machines have to agree for that.
     pub(crate) fn agreeing_min(&self) -> usize {
-        if let Some(Verify::Quorum { agree, .. }) = self.submitted.verify { agree.into() } else { 2 }
+        if let Some(Verify::Quorum { agree }) = self.submitted.verify { agree.into() } else { 2 }
     }
 
     /// Returns what is compared of a task's result, if the job is verified.

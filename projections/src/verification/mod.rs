@@ -24,8 +24,6 @@ use forge_event::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The spot check rate of a job with high assurance. It is part of the job's price, so it is not a setting.
-const HIGH_PERCENT: u32 = 20;
 /// After one of a provider's agents is proven wrong, its other agents are checked at this rate.
 const WATCHED_PERCENT: u32 = 50;
 /// An agent is checked at `WATCHED_PERCENT` until this many of its results in a row have been confirmed.
@@ -38,10 +36,9 @@ const PROGRAM_MARKS_MAX: usize = 16_384;
 pub fn ordered_checks_percent(verify: Option<Verify>) -> u32 {
     match verify {
         None | Some(Verify::None | Verify::Standard) => 0,
-        Some(Verify::High) => HIGH_PERCENT,
         Some(Verify::Critical) => 100,
         Some(Verify::Redundant { percent }) => percent.into(),
-        Some(Verify::Quorum { copies, .. }) => 100 * u32::from(copies - 1),
+        Some(Verify::Quorum { agree }) => 100 * u32::from(agree - 1),
     }
 }
 
@@ -54,7 +51,7 @@ pub fn quoted_checks_percent(verify: Option<Verify>, reliance: Reliance) -> u32 
 /// Returns how many different providers have to compute each shard, or `None` if any agents will do.
 pub(crate) fn providers_needed(verify: Option<Verify>) -> Option<u8> {
     match verify? {
-        Verify::Quorum { copies, .. } => Some(copies),
+        Verify::Quorum { agree } => Some(agree),
         Verify::Critical => Some(2),
         _ => None,
     }
@@ -158,17 +155,9 @@ impl Verification {
     /// Returns the percentage of a trusted agent's results that are checked in a job with this verification mode,
     /// whoever pays for it. It is above 100 if several agents check each result.
     pub fn checks_percent(&self, verify: Option<Verify>) -> u32 {
-        let setting = VerificationSetting::StandardPercent;
-        let standard = self.setting(setting);
-        let ordered = ordered_checks_percent(verify);
         match verify {
-            None | Some(Verify::Standard) => standard,
-            // If the operator has raised the standard rate, add the increase to the ordered rate too, so that a client
-            // who pays for extra checks still gets more than the standard.
-            Some(Verify::High | Verify::Critical) => {
-                (ordered + standard.saturating_sub(setting.default_value())).min(100)
-            }
-            Some(_) => ordered,
+            None | Some(Verify::Standard) => self.setting(VerificationSetting::StandardPercent),
+            Some(_) => ordered_checks_percent(verify),
         }
     }
 
@@ -176,9 +165,8 @@ impl Verification {
     pub(crate) fn sampling_percent(&self, job: &Job, id: AgentId, agent: &Agent) -> u32 {
         let verify = job.submitted.verify;
         let reputation = &self.trust[id];
-        let ordered_percent = ordered_checks_percent(verify);
         let wanted_percent = self.checks_percent(verify).min(100);
-        let is_adaptive = matches!(verify, None | Some(Verify::Standard | Verify::High | Verify::Critical));
+        let is_standard = matches!(verify, None | Some(Verify::Standard));
         // Check an agent more often for a while if one of its provider's agents was proven wrong. They tend to be wrong
         // together, and one that rarely lies can pass the few checks of quarantine.
         let is_watched =
@@ -186,8 +174,7 @@ impl Verification {
         match reputation.trust_level {
             TrustLevel::Quarantined | TrustLevel::Removed => 100,
             // An anchor's results are not sampled, because they are the reference that others are compared with.
-            TrustLevel::Trusted if agent.anchor && is_adaptive && ordered_percent < 100 => 0,
-            TrustLevel::Probation if ordered_percent == HIGH_PERCENT => 100,
+            TrustLevel::Trusted if agent.anchor && is_standard => 0,
             _ if is_watched && wanted_percent > 0 => wanted_percent.max(WATCHED_PERCENT),
             _ => wanted_percent,
         }

@@ -68,7 +68,6 @@ impl JobChecks {
         }
         let assurance = match verify {
             _ if self.missed_count > 0 => "standard",
-            Some(Verify::High) => "high",
             Some(Verify::Critical | Verify::Quorum { .. }) => "critical",
             None | Some(Verify::None | Verify::Standard | Verify::Redundant { .. }) => "standard",
         };

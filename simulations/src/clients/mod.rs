@@ -197,7 +197,7 @@ impl Client {
         }
         job.priority = rng.below(10) as u8;
         job.verify = match number % 8 {
-            3 => Some(Verify::High),
+            3 => Some(Verify::Redundant { percent: 20 }),
             7 => Some(Verify::Redundant { percent: 50 }),
             _ => None,
         };

@@ -34,7 +34,8 @@ impl Client {
         }
         let mut job = submission(kind, &spec, None);
         job.name = (*rng.pick(&[None, None, Some(FAILING), Some(NON_DETERMINISTIC)])).map(String::from);
-        job.verify = Some(*rng.pick(&[Verify::Standard, Verify::High, Verify::Critical, Verify::Critical]));
+        job.verify =
+            Some(*rng.pick(&[Verify::Standard, Verify::Redundant { percent: 20 }, Verify::Critical, Verify::Critical]));
         if job.verify == Some(Verify::Critical) {
             job.limits.set(JobLimit::Deadline, Some(CRITICAL_DEADLINE_MS));
         }

@@ -35,10 +35,9 @@ impl Quote {
         // reference, so that this check is independent of the hub's code.
         let percent = match *verify {
             None | Some(Verify::None | Verify::Standard) => 100,
-            Some(Verify::High) => 120,
             Some(Verify::Critical) => 200,
             Some(Verify::Redundant { percent }) => 100 + u128::from(percent),
-            Some(Verify::Quorum { copies, .. }) => 100 * u128::from(copies),
+            Some(Verify::Quorum { agree }) => 100 * u128::from(agree),
         };
         let percent = if plan.shard_count == 1 && *verify != Some(Verify::None) { percent.max(200) } else { percent };
         self.stages.insert(e.stage, self.price.of_stage(&adapter.shard_costs(spec, &plan)) * percent / 100);

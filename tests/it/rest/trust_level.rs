@@ -82,7 +82,7 @@ async fn only_operators_see_spot_checks() {
     let agent = start_agent(&enrol_untrusted(&mut cluster).await).await;
     let operator = cluster.client();
     let client = operator.with_key(&cluster.key(PROJECT, &["jobs:read"]).await);
-    let job = json!({"kind": "null", "spec": {"shards": 4}, "verify": {"mode": "high"}});
+    let job = json!({"kind": "null", "spec": {"shards": 4}, "verify": {"mode": "redundant", "percent": 100}});
     let job = Job::submit(&operator, job).await;
     let events = format!("/v1/events?subject={}&type=spot_check.*", job.id);
     let selected =

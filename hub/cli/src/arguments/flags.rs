@@ -16,7 +16,7 @@ use std::marker::PhantomData;
 /// The fields that commands set themselves, because they need the hub or do not apply to every command.
 const WITHOUT_FLAG: [&str; 9] =
     ["kind", "image", "conda", "spec", "after", "inputs", "failed_only", "shard_cells", "expect_plan"];
-const VERIFY_MODES: &str = "none, standard, high, critical, redundant:PERCENT or quorum:COPIES[:AGREE]";
+const VERIFY_MODES: &str = "none, standard, redundant:PERCENT, critical or quorum:PROVIDERS";
 /// Minimum size of a reservation. A smaller value almost certainly means that the unit was forgotten.
 const RESERVATION_BYTES_MIN: u64 = 1_000_000;
 
@@ -175,10 +175,11 @@ fn verify_mode(text: &str) -> Option<VerifyRequest> {
     Some(match text.split(':').collect::<Vec<_>>()[..] {
         ["none"] => VerifyRequest::None,
         ["standard"] => VerifyRequest::Standard,
-        ["high"] => VerifyRequest::High,
         ["critical"] => VerifyRequest::Critical,
         ["redundant", percent] => VerifyRequest::Redundant { percent: number(percent)? },
         ["quorum", copies] => VerifyRequest::Quorum { copies: number(copies)?, agree: None },
+        // Scripts for release 0.2 may use these two.
+        ["high"] => VerifyRequest::High,
         ["quorum", copies, agree] => VerifyRequest::Quorum { copies: number(copies)?, agree: Some(number(agree)?) },
         _ => return None,
     })

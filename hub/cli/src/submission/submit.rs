@@ -198,13 +198,13 @@ mod tests {
         assert_eq!(body("forge submit null shards=1e3"), json!({"kind": "null", "spec": {"shards": 1000}}));
         let whole = body(
             "forge submit monte_carlo model=pi samples=1e6 seed=7 --name x --label team=ocean --priority 9 --deadline 300s \
-             --max-credits 25 --region eu --shard-cells 64 --verify high --allow-wait",
+             --max-credits 25 --region eu --shard-cells 64 --verify critical --allow-wait",
         );
         assert_eq!(
             whole,
             json!({"kind": "monte_carlo", "spec": {"model": "pi", "samples": 1_000_000, "seed": 7}, "name": "x", "priority": 9,
                 "shard_cells": 64, "allow_wait": true, "labels": {"team": "ocean"}, "limits": {"max_credits": "25", "deadline": "300s"},
-                "requirements": {"regions": ["eu"]}, "verify": {"mode": "high"}})
+                "requirements": {"regions": ["eu"]}, "verify": {"mode": "critical"}})
         );
     }
 

@@ -29,9 +29,9 @@ use serde_json::json;
 const VERIFY_OPTIONS: [(&str, &str); 6] = [
     ("null", "Default"),
     (r#"{"mode":"standard"}"#, "Standard spot checks"),
-    (r#"{"mode":"high"}"#, "High: recompute 20%"),
+    (r#"{"mode":"redundant","percent":20}"#, "Redundant: recompute 20%"),
     (r#"{"mode":"critical"}"#, "Critical: recompute all"),
-    (r#"{"mode":"quorum","copies":3,"agree":2}"#, "Quorum: 2 of 3 must agree"),
+    (r#"{"mode":"quorum","copies":3,"agree":3}"#, "Quorum: 3 providers must agree"),
     (r#"{"mode":"none"}"#, "None"),
 ];
 

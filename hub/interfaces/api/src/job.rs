@@ -108,7 +108,7 @@ pub struct JobResult {
     #[schema(example = 0.0013127)]
     pub standard_error: Option<f64>,
     pub bytes: u64,
-    /// Assurance level of the verification: `standard`, `high`, `critical` or `none`.
+    /// Assurance level of the verification: `standard`, `critical` or `none`.
     pub assurance: String,
     /// Upper bound on the fraction of wrong shard results at 95% confidence, based on recent spot checks of all jobs.
     /// For tasks, only the checks of this job count.

@@ -69,7 +69,7 @@ request! {
         None = "none"
         /// Spot-check results according to each agent's trust level.
         Standard = "standard"
-        /// Spot-check at least 20% of the results.
+        /// Deprecated: the same as `redundant` with 20%.
         High = "high"
         /// Have a second provider recompute every result.
         Critical = "critical"
@@ -78,11 +78,11 @@ request! {
             /// Percentage of results to recompute.
             percent: u8 = required(Type::Integer(1..=100)),
         }
-        /// Compute every shard several times.
+        /// Have several providers agree on every result.
         Quorum = "quorum" {
-            /// Number of agents that compute each shard.
+            /// Number of providers that have to agree.
             copies: u8 = required(Type::Integer(2..=QUORUM_COPIES_MAX.into())),
-            /// Number of results that must match. Defaults to `copies`.
+            /// Deprecated: takes the place of `copies`, which it must not exceed.
             agree: Option<u8> = optional(Type::Integer(2..=QUORUM_COPIES_MAX.into())),
         }
     }
@@ -172,10 +172,10 @@ impl From<VerifyRequest> for Verify {
         match request {
             VerifyRequest::None => Verify::None,
             VerifyRequest::Standard => Verify::Standard,
-            VerifyRequest::High => Verify::High,
+            VerifyRequest::High => Verify::HIGH,
             VerifyRequest::Critical => Verify::Critical,
             VerifyRequest::Redundant { percent } => Verify::Redundant { percent },
-            VerifyRequest::Quorum { copies, agree } => Verify::Quorum { copies, agree: agree.unwrap_or(copies) },
+            VerifyRequest::Quorum { copies, agree } => Verify::Quorum { agree: agree.unwrap_or(copies) },
         }
     }
 }

@@ -63,7 +63,7 @@ class JobOptions(TypedDict, total=False):
     after_any : Job, str, or a sequence of them
         Start once these jobs have finished, even if they fail.
     verify : str or mapping
-        ``"none"``, ``"standard"``, ``"high"``, ``"critical"``, or the REST API's object. Your own code is verified
+        ``"none"``, ``"standard"``, ``"critical"``, or the REST API's object. Your own code is verified
         only on request. It must be deterministic, and its results appear once the whole job has been verified.
     progress : bool
         Whether waiting shows a progress bar. By default, terminals and notebooks get one, except with ``await``.

@@ -38,7 +38,7 @@ pub fn read<T: DeserializeOwned>(input: &mut dyn Read) -> Result<T, String> {
 #[cfg(test)]
 mod tests {
     use super::{read, write};
-    use forge_event::{Credits, Digest, JobId, Run};
+    use forge_event::{Credits, Digest, JobId, Run, Verify};
     use serde::de::DeserializeOwned;
     use serde::{Deserialize, Serialize};
 
@@ -53,6 +53,17 @@ mod tests {
         let custom = (Run { first: 3, last: 9 }, Digest([200; 32]), JobId(7), Credits(5));
         let value = (custom, u128::MAX, i128::MIN, "aé€".repeat(5000));
         assert_eq!(convert(&value), Ok(value));
+    }
+
+    #[test]
+    fn verification_modes_of_release_0_2_are_read() {
+        #[derive(Serialize)]
+        enum Released {
+            High,
+            Quorum { copies: u8, agree: u8 },
+        }
+        assert_eq!(convert(&Released::High), Ok(Verify::Redundant { percent: 20 }));
+        assert_eq!(convert(&Released::Quorum { copies: 3, agree: 2 }), Ok(Verify::Quorum { agree: 2 }));
     }
 
     #[test]

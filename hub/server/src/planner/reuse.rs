@@ -67,7 +67,7 @@ fn cannot_reuse(from: JobId, reason: &str) -> Fault {
 /// Returns how many providers have to agree on each result.
 fn agreeing_providers(verify: Option<Verify>) -> u8 {
     match verify {
-        Some(Verify::Quorum { agree, .. }) => agree,
+        Some(Verify::Quorum { agree }) => agree,
         Some(Verify::Critical) => 2,
         _ => 1,
     }

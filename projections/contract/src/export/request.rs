@@ -85,7 +85,6 @@ pub(super) fn changes(changes: &[JobChange]) -> BTreeMap<String, Value> {
 pub enum VerifyMode {
     None,
     Standard,
-    High,
     Critical,
     Redundant { percent: u8 },
     Quorum { copies: u8, agree: u8 },
@@ -96,10 +95,9 @@ impl From<Verify> for VerifyMode {
         match verify {
             Verify::None => VerifyMode::None,
             Verify::Standard => VerifyMode::Standard,
-            Verify::High => VerifyMode::High,
             Verify::Critical => VerifyMode::Critical,
             Verify::Redundant { percent } => VerifyMode::Redundant { percent },
-            Verify::Quorum { copies, agree } => VerifyMode::Quorum { copies, agree },
+            Verify::Quorum { agree } => VerifyMode::Quorum { copies: agree, agree },
         }
     }
 }

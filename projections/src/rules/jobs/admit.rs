@@ -151,14 +151,9 @@ fn check_verify(verify: Option<Verify>) -> Admitted {
         Some(Verify::Redundant { percent }) => ensure((1..=100).contains(&percent), || {
             Rejection::out_of_range("/verify/percent", "must be between 1 and 100")
         }),
-        Some(Verify::Quorum { copies, agree }) => {
-            ensure(copies <= QUORUM_COPIES_MAX && (2..=copies).contains(&agree), || {
-                Rejection::out_of_range(
-                    "/verify/copies",
-                    "a quorum needs 2 to 9 copies, of which at least 2 must agree",
-                )
-            })
-        }
+        Some(Verify::Quorum { agree }) => ensure((2..=QUORUM_COPIES_MAX).contains(&agree), || {
+            Rejection::out_of_range("/verify/copies", "a quorum needs 2 to 9 providers")
+        }),
         _ => Ok(()),
     }
 }
@@ -232,10 +227,10 @@ pub fn check_verifiable(world: &World, e: &JobSubmitted, adapters: &dyn Adapters
         })?;
     }
     let is_reproducible = policy.reproducibility != Reproducibility::SameBuild;
-    ensure(is_reproducible || !matches!(e.verify, Some(Verify::Redundant { .. } | Verify::Quorum { .. })), || {
+    ensure(is_reproducible || !matches!(e.verify, Some(Verify::Quorum { .. })), || {
         Rejection::out_of_range(
             "/verify/mode",
-            "results of this kind can differ between honest agents; use `standard`, `high` or `critical`",
+            "results of this kind can differ between honest agents; use `standard`, `redundant` or `critical`",
         )
     })?;
     let Some(needed) = providers_needed(e.verify) else { return Ok(()) };

@@ -14,8 +14,8 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use forge_event::{
-    AbandonReason, AgentId, AgentProvenWrong, AgentQuarantined, AgentRemoved, Digest, EventIndex, Failure, JobId,
-    LeaseId, ProviderId, Runs, ShardVerified, SpotCheckAbandoned, TrustReason, Verify,
+    AbandonReason, AgentId, AgentProvenWrong, AgentQuarantined, AgentRemoved, Digest, EventIndex, Failure, LeaseId,
+    ProviderId, Runs, ShardVerified, SpotCheckAbandoned, TrustReason,
 };
 
 /// The number of providers that have to agree to prove a result wrong in a cluster without anchors.
@@ -32,22 +32,13 @@ enum Verdict {
     },
 }
 
-/// Returns how many agents compute a shard that is checked, and how many of them have to agree.
-fn quorum(world: &World, job: JobId) -> (usize, usize) {
-    match world.jobs[job].submitted.verify {
-        Some(Verify::Quorum { copies, agree }) => (copies.into(), agree.into()),
-        _ => (2, 2),
-    }
-}
-
 /// Decides whether the answers so far confirm a result, settle a dispute, or leave the check open.
 fn verdict(world: &World, check: &SpotCheck) -> Verdict {
-    let job = check.result.lease.job;
-    let (copies, agreeing_min) = quorum(world, job);
+    let agreeing_min = world.jobs[check.result.lease.job].agreeing_min();
     if !check.is_disputed() {
         // An agent that has been removed or suspended since it was asked confirms nothing.
         let witnesses = check.results().filter(|result| is_credible(world, result.agent));
-        return if witnesses.count() < copies { Verdict::Open } else { Verdict::Confirmed };
+        return if witnesses.count() < agreeing_min { Verdict::Open } else { Verdict::Confirmed };
     }
 
     let mut votes: BTreeMap<Digest, Vec<AgentId>> = BTreeMap::new();
@@ -198,8 +189,7 @@ pub(super) fn abandon(d: &mut Decider<'_>, check: &Arc<SpotCheck>, reason: Aband
     }
     let world = &*d.world;
     let LeaseId { job, shard, .. } = check.result.lease;
-    let (_, agree) = quorum(world, job);
-    let majority_count = agree.max(check.results().count() / 2 + 1);
+    let majority_count = world.jobs[job].agreeing_min().max(check.results().count() / 2 + 1);
     let has_majority = |result: &&SignedResult| {
         check.results().filter(|other| other.digest == result.digest).count() >= majority_count
     };

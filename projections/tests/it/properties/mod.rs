@@ -79,10 +79,10 @@ impl Driver {
                 let modes = [
                     None,
                     Some(Verify::None),
-                    Some(Verify::High),
+                    Some(Verify::Standard),
                     Some(Verify::Critical),
                     Some(Verify::Redundant { percent: 40 }),
-                    Some(Verify::Quorum { copies: 2, agree: 2 }),
+                    Some(Verify::Quorum { agree: 2 }),
                 ];
                 job.verify = modes[usize::from(priority) % modes.len()];
                 job.priority = priority;

@@ -105,7 +105,7 @@ fn jobs_can_set_their_own_redundancy() {
     let honest = |verify| run(Scenario { verify: Some(verify), ..small(Kind::Honest, 0, 0) });
     let thirty = honest(Verify::Redundant { percent: 30 });
     assert!((0.28..0.4).contains(&thirty.extra_share()), "30% plus probation: {thirty:?}");
-    let three_times = honest(Verify::Quorum { copies: 3, agree: 2 });
+    let three_times = honest(Verify::Quorum { agree: 3 });
     assert!((1.95..2.1).contains(&three_times.extra_share()), "every shard is computed three times: {three_times:?}");
     assert_jobs_finish(&three_times, "quorum");
 }

@@ -74,8 +74,7 @@ fn job(samples: u64, shard_cells: Option<u64>) -> Value {
         "volatility": CALL.volatility, "maturity": CALL.maturity, "option": "call",
     });
     let spec = json!({"model": "european", "params": params, "samples": samples, "seed": 42});
-    // At this level, every result of a new agent is spot-checked.
-    let verify = json!({"mode": "high"});
+    let verify = json!({"mode": "redundant", "percent": 20});
     json!({"kind": "monte_carlo", "name": "european call", "spec": spec, "shard_cells": shard_cells, "verify": verify})
 }
 
