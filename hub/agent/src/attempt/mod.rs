@@ -194,9 +194,14 @@ impl Attempt {
         self.terms().is_some_and(|terms| terms.features.contains(Features::VERIFY))
     }
 
-    /// Returns the variable that makes Python order sets of strings alike in all copies of a verified task.
-    pub(crate) fn hash_seed(&self) -> Option<(String, String)> {
-        if self.is_verified() { Some(("PYTHONHASHSEED".into(), "0".into())) } else { None }
+    /// Returns the variables that give all copies of a verified task the same order of Python's sets, and the same dates
+    /// in their files. The job's own variables override them.
+    pub(crate) fn reproducibility_variables(&self) -> Vec<(String, String)> {
+        if !self.is_verified() {
+            return Vec::new();
+        }
+        // The date is 2 January 1980, because zip rejects a local time before that year.
+        vec![("PYTHONHASHSEED".into(), "0".into()), ("SOURCE_DATE_EPOCH".into(), "315619200".into())]
     }
 
     /// Returns the environment variables that tell a task its job and the number of this attempt, which is always 1 if

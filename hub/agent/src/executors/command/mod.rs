@@ -252,7 +252,7 @@ impl Executor for Commands {
 
         let mut variables =
             environment::trust_repositories(program.shared_inputs().iter().chain(&invocation.inputs), &workspace)?;
-        variables.extend(attempt_of(host)?.hash_seed());
+        variables.extend(attempt_of(host)?.reproducibility_variables());
         variables.extend_from_slice(&invocation.env);
         let mut process = sandboxes.program(
             &invocation.argv,

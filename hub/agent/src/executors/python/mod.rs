@@ -106,7 +106,7 @@ impl Calls {
         }
         let workspace = sandboxes.workspace(isolation, limits, access, inputs, capture.host)?;
 
-        let mut variables = Vec::from_iter(attempt_of(capture.host)?.hash_seed());
+        let mut variables = attempt_of(capture.host)?.reproducibility_variables();
         variables.extend(spec.env.clone());
         variables.extend(secrets);
         let program = sandboxes.program(
