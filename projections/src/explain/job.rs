@@ -80,7 +80,7 @@ impl Explainer<'_> {
     }
 
     /// Explains a job that has all its results and is waiting for spot checks.
-    fn why_verifying(&self, id: JobId, job: &Job, sees_agents: bool) -> Why {
+    fn why_verifying(&self, id: JobId, sees_agents: bool) -> Why {
         let spot_checks = self.verification.spot_checks();
         let count = spot_checks.of_job(id).count();
         let since = if sees_agents { spot_checks.of_job(id).map(|(_, check)| check.origin).min() } else { None };
@@ -111,7 +111,7 @@ impl Explainer<'_> {
     /// Explains an unfinished job that is not waiting.
     fn why_under_way(&self, id: JobId, job: &Job, sees_agents: bool) -> Why {
         if job.state == JobState::Verifying {
-            return self.why_verifying(id, job, sees_agents);
+            return self.why_verifying(id, sees_agents);
         }
         if job.is_complete() {
             let since = job.running.map(|effect| effect.started);

@@ -83,7 +83,7 @@ pub trait TaskAdapter: Adapter {
 pub type TaskResults<'a> = &'a mut dyn Iterator<Item = (ShardIndex, Arc<[u8]>)>;
 
 /// A hash of a program. When a machine is outvoted, only its results of the same program are recalled.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub struct ProgramId(pub u64);
 
 /// The part of a task's result by which its copies are compared.
