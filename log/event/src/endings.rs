@@ -50,7 +50,7 @@ endings! {
     DiskFull = "disk_full":                    Agent,   Shortages,   Provider, Elsewhere;
     /// The agent did not sign a shard's result in time.
     Voided = "voided":                         Agent,   Unlimited,   Provider, AtOnceElsewhere;
-    /// The result came from an agent that was proven wrong, or was aggregated with that agent's results.
+    /// The result came from an agent that was outvoted or proven wrong, or was aggregated with that agent's results.
     Recalled = "recalled":                     Agent,   Unlimited,   Provider, AtOnce;
 
     /// A shard of a built-in kind exceeded its estimated memory or disk space, and gets twice as much.
@@ -81,7 +81,7 @@ endings! {
 
     /// The program failed with no retry left, and runs on another agent to test this one.
     Probed = "probed":                         Program, Unlimited,   Client,   AtOnceElsewhere;
-    /// The program succeeded in a verified job, and runs on another agent for comparison.
+    /// The program succeeded in a verified job, and its result is kept for comparison.
     Compared = "compared":                     Nobody,  Unlimited,   Client,   AtOnceElsewhere;
     /// The attempt's files were refused while the project's blob quota was used up. The job waits for room.
     OverQuota = "over_quota":                  Nobody,  Unlimited,   Client,   AtOnce;

@@ -334,4 +334,5 @@ events! { |e, index|
     AgentCleared Fact(SetPolicy) "agent.cleared" { subject(e.agent) project(Id(e.project)) json(fields) }
     ReviewSettled Fact(OperateCluster) "review.settled" { subject(e.agent) }
     CreditReturned Decision "credit.returned" { subject(e.agent) project(Id(e.project)) }
+    LineageRecorded Fact "lineage.recorded" boxed { job(e.job) hidden(false) json(fields) }
 }

@@ -69,7 +69,7 @@ permissions! {
     ManageKeys "manage-keys" "manage keys and invitations": Owner(JobsWrite), Admin(JobsWrite), Key(ClusterAdmin);
 
     ManageUsers "manage-users" "add, change or remove users": Admin(JobsWrite), Key(ClusterAdmin);
-    SetPolicy "set-policy" "set the project's retention or providers": Admin(JobsWrite), Key(ClusterAdmin);
+    SetPolicy "set-policy" "set the project's retention or providers, or clear an outvoted agent": Admin(JobsWrite), Key(ClusterAdmin);
 
     InspectAgents "inspect-agents" "see providers, tokens and the details of agents": Key(AgentsAdmin), Key(ClusterAdmin), Provider;
     ManageAgents "manage-agents" "manage tokens, run pools, drain agents or request payouts": Key(AgentsAdmin), Provider;

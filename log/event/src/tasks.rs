@@ -245,7 +245,7 @@ named! {
         Unknown = "unknown",
         /// The reused tasks already form too many ranges, or come from too many jobs.
         Scattered = "scattered",
-        /// The earlier task's agent has since been found wrong.
+        /// The earlier task's result, or an input of its job, has been recalled.
         Marked = "marked",
         /// The earlier job was verified less strictly, or not at all.
         Unverified = "unverified",

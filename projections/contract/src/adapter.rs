@@ -13,10 +13,11 @@ mod tree;
 
 pub use costs::ShardCosts;
 pub use fault::Fault;
+pub use forge_event::ProgramId;
 pub use needs::{Column, Inputs, TaskNeeds};
 pub use policy::{Consent, ExecutionPolicy, Metering, Reproducibility, TaskPolicy};
 pub use reducer::{Accumulator, Estimate, Reducer, Reliance};
-pub use tasks::{Parameter, Product, ProgramId, TaskAdapter, TaskOutcome, TaskResults, TaskUsage, TaskVerdict};
+pub use tasks::{Parameter, Product, TaskAdapter, TaskOutcome, TaskResults, TaskUsage, TaskVerdict};
 pub use tree::{EntryKind, Slice, TreeEntry};
 
 use alloc::string::String;

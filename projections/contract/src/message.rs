@@ -204,7 +204,7 @@ pub fn of_change(changed: &ChangedTasks) -> String {
             "the earlier job's variables are private to another API key, or it retried a job that has been deleted"
         }
         TaskChange::Scattered => "the reused tasks already form too many ranges, or come from too many jobs",
-        TaskChange::Marked => "the earlier task's agent has since been outvoted or found dishonest",
+        TaskChange::Marked => "a machine behind the earlier result has since been outvoted or found dishonest",
         TaskChange::Unverified => "the earlier job was not verified as strictly",
     })
 }

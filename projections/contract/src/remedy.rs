@@ -13,6 +13,8 @@ pub enum Remedy {
     WaitFor(JobId),
     Resume(JobId),
     Rerun(JobId),
+    /// Run this recalled job again, and then the jobs that have read its results.
+    RerunInput(JobId),
     /// Run this dependency again, and depend on the new job, with this folder.
     ReplaceDependency(JobId, Option<String>),
     FindJob,
@@ -40,6 +42,8 @@ pub enum Remedy {
     UpgradeAgent(String),
     InviteAgent,
     ReleaseAgent,
+    /// Let an outvoted agent have the unchecked work of the named project again.
+    ClearAgent(String, Option<AgentId>),
     Undrain(AgentId),
     /// Start an agent that accepts commands from the named project. All remedies for consent identify projects and
     /// providers by name.

@@ -16,7 +16,17 @@ impl Explainer<'_> {
     /// allows naming jobs of other projects.
     pub fn agent(&self, id: AgentId, sees_agents: bool) -> Option<Explanation> {
         let agent = self.agents.get(id)?;
-        Some(self.explanation(id, self.agent_state(id).name(), self.why_agent(id, agent, sees_agents)))
+        let mut why = self.why_agent(id, agent, sees_agents);
+        for (project, outvoted) in self.scheduler.workers().outvotes(id) {
+            if !sees_agents {
+                why.headline += ". It was outvoted in a project, and gets only verified work there";
+                break;
+            }
+            let name = &self.tenants[project].name;
+            why.headline += &format!(". It was outvoted in {}, and gets only verified work of `{name}`", outvoted.job);
+            why.suggestions.push(Remedy::ClearAgent(name.clone(), Some(id)));
+        }
+        Some(self.explanation(id, self.agent_state(id).name(), why))
     }
 
     /// Describes the agent's last change of trust level, or returns `None` if it has never changed.

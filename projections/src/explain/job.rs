@@ -58,12 +58,28 @@ impl Explainer<'_> {
         why
     }
 
+    /// Returns why a job is recalled and what to do about it, or `None` if it is not recalled.
+    pub fn recall(&self, id: JobId, job: &Job) -> Option<(String, Remedy)> {
+        self.verification.recalled_at(job)?;
+        if let Some(source) = self.verification.recalled_source(job.project(), job.input_contributions()) {
+            return Some((format!("its inputs come from the recalled job {source}"), Remedy::RerunInput(source)));
+        }
+        let reason = if job.has_tasks() {
+            "it contains results from a machine that was later outvoted or removed as dishonest"
+        } else {
+            "it contains unchecked results from an agent that was later proven wrong"
+        };
+        Some((reason.into(), Remedy::Rerun(id)))
+    }
+
     fn why_finished(&self, id: JobId, job: &Job, ended: EventIndex) -> Why {
         let mut why = Why::new(Reason::JobFinished, ended, outcome(id, job));
-        if self.verification.recalled_at(job).is_some() {
-            why.headline +=
-                ", but is recalled: it contains unchecked results from an agent that was later proven wrong";
-            why.suggestions.push(Remedy::Rerun(id));
+        if let Some((reason, remedy)) = self.recall(id, job) {
+            why.headline += &format!(", but is recalled: {reason}");
+            why.suggestions.push(remedy);
+        }
+        if job.lineage().is_some_and(forge_event::LineageRecorded::is_full) {
+            why.headline += ". It builds on the results of so many machines that a recall may not reach it";
         }
         if self.verification.of_job(id).is_unconfirmed {
             why.headline += ". Its result is unconfirmed: no anchor or second provider was available";
@@ -73,6 +89,9 @@ impl Explainer<'_> {
         }
         match job.wrong_result_count {
             0 => {}
+            _ if job.task_verification().is_some_and(|verification| !verification.outvoted.is_empty()) => {
+                why.headline += ". The results of outvoted machines were discarded";
+            }
             1 => why.headline += ". 1 wrong result was caught and discarded",
             count => why.headline += &format!(". {count} wrong results were caught and discarded"),
         }

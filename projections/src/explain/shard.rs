@@ -56,7 +56,8 @@ impl Explainer<'_> {
         let mut why = self.why_pending(id, job, work, &mut Supplies::default());
         self.add_funnel(&mut why, id, sees_agents);
         if self.verification.recalls().of_job(id.job).is_some_and(|recall| recall.contains(id.shard)) {
-            why.headline += ". Its previous result was recalled because an agent was proven wrong";
+            let verdict = if job.has_tasks() { "outvoted or removed" } else { "proven wrong" };
+            why.headline += &format!(". Its previous result was recalled because an agent was {verdict}");
         }
         ("queued", why)
     }

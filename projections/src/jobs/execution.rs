@@ -5,7 +5,7 @@ use crate::adapter::{ExecutionPolicy, ProgramId, TaskPolicy};
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use forge_event::{DurationMs, JobSubmitted};
+use forge_event::{AgentId, DurationMs, JobSubmitted, LineageRecorded};
 use serde::{Deserialize, Serialize};
 
 /// How a job's shards run, with the state that only this way of running needs.
@@ -44,6 +44,11 @@ pub struct Tasks {
     pub(super) excluded: Vec<ExcludedAgent>,
     #[serde(default)]
     pub(super) verification: Option<Arc<TaskVerification>>,
+    #[serde(default)]
+    pub(super) lineage: Option<Arc<LineageRecorded>>,
+    /// Once the job has ended, the agents that have computed or confirmed the successes that it shows.
+    #[serde(default)]
+    pub(super) contributors: Vec<AgentId>,
 }
 
 /// The number of a job's finished tasks, by what their rows say.
@@ -73,6 +78,8 @@ impl Execution {
                 counts: TaskCounts::default(),
                 excluded: Vec::new(),
                 verification: if job.asks_for_verification() { Some(Arc::default()) } else { None },
+                lineage: None,
+                contributors: Vec::new(),
             }),
         }
     }

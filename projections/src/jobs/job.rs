@@ -50,8 +50,8 @@ pub struct JobResult {
     pub summary: Option<Arc<[u8]>>,
     /// The `job.reduced` event.
     pub reduced: EventIndex,
-    /// The contributing agents with results that no anchor or other provider confirmed, in ascending order. For tasks,
-    /// all that have computed or confirmed a row. See [`Verification::recalled_at`](crate::verification::Verification::recalled_at).
+    /// The contributing agents with results that no anchor or other provider confirmed, in ascending order. See
+    /// [`Job::contributions`].
     pub unchecked_agents: Arc<[AgentId]>,
 }
 

@@ -7,6 +7,7 @@ mod dependencies;
 mod excluded;
 mod execution;
 mod job;
+mod lineage;
 mod notes;
 mod progress;
 mod reused;

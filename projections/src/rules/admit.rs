@@ -107,6 +107,7 @@ pub(super) fn admit(world: &World, fact: &Fact, at: Timestamp, adapters: &dyn Ad
 
         Event::TasksAdded(e) => tasks::additions::admit(world, by, e, adapters),
         Event::TasksReused(e) => tasks::reuse::admit_part(world, e),
+        Event::LineageRecorded(e) => tasks::reuse::admit_lineage(world, e),
         Event::TasksCancelRequested(e) => tasks::cancel::admit(world, by, e),
         Event::AttemptsObserved(e) => tasks::phases::admit(world, e),
         Event::AttemptSaving(e) => tasks::resumption::admit_saving(world, e),

@@ -20,7 +20,7 @@ use crate::collections::CowMap;
 use crate::digest::impl_root;
 use crate::jobs::{Job, TaskRow};
 use forge_event::{
-    AgentId, EventIndex, JobId, ProjectId, TrustLevel, VerificationChanged, VerificationSetting, Verify,
+    AgentId, Contribution, EventIndex, JobId, ProjectId, TrustLevel, VerificationChanged, VerificationSetting, Verify,
 };
 use serde::{Deserialize, Serialize};
 
@@ -103,20 +103,27 @@ impl Verification {
         self.jobs.get(&id).copied().unwrap_or_default()
     }
 
-    /// Returns the latest verdict against an agent whose unchecked results are in a job's result, if there has been one
-    /// since that result was built. Earlier verdicts took the agent's results out of the job.
+    /// Returns the latest verdict that has recalled a job's results or its inputs.
     ///
     /// This needs only the job's record and the verdicts, so a verdict never has to find finished jobs.
     pub fn recalled_at(&self, job: &Job) -> Option<EventIndex> {
-        let result = job.result.as_ref()?;
-        let agents = result.unchecked_agents.iter();
-        if job.has_tasks() {
-            // A verdict from another job does not take results out of this one, even while it is running.
-            let verdict =
-                agents.filter_map(|agent| self.verdict_for_tasks(job.project(), *agent, job.program())).max()?;
-            return if verdict > job.hold?.admitted { Some(verdict) } else { None };
-        }
-        agents.filter_map(|agent| self.trust.last_verdict(*agent)).max().filter(|verdict| *verdict > result.reduced)
+        // No verdict depends on the job's ID.
+        let contributions = job.contributions(JobId::default()).chain(job.input_contributions().iter().copied());
+        contributions.filter_map(|contribution| self.recall_of(job.project(), &contribution)).max()
+    }
+
+    /// Returns the oldest recalled job among the sources of some contributions.
+    pub fn recalled_source(&self, project: ProjectId, contributions: &[Contribution]) -> Option<JobId> {
+        let recalled = contributions.iter().filter(|contribution| self.recall_of(project, contribution).is_some());
+        recalled.map(|contribution| contribution.source).min()
+    }
+
+    /// Returns the latest verdict that has recalled a contribution.
+    pub fn recall_of(&self, project: ProjectId, contribution: &Contribution) -> Option<EventIndex> {
+        let Contribution { agent, has_tasks, program, since, .. } = *contribution;
+        let verdict =
+            if has_tasks { self.verdict_for_tasks(project, agent, program) } else { self.trust.last_verdict(agent) };
+        verdict.filter(|verdict| *verdict > since)
     }
 
     /// Returns whether a task's success is recalled, because an agent that has computed or confirmed it has been found
@@ -232,7 +239,7 @@ impl Verification {
         if job.has_tasks() {
             // Only a program's own checks say anything about it.
             let counts = job.task_verification().map(|verification| verification.counts).unwrap_or_default();
-            checks.confirmed_count = counts.confirmed;
+            checks.confirmed_count = job.confirmed_task_count();
             checks.missed_count = counts.skipped + counts.empty;
             checks.recent = RecentChecks { count: checks.confirmed_count, wrong_count: 0 };
         } else if job.is_reproducible() || checks.confirmed_count + checks.missed_count > 0 {

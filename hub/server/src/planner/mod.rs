@@ -3,6 +3,7 @@
 mod comparison;
 mod effect;
 mod inputs;
+mod lineage;
 mod machine;
 mod outputs;
 mod plan;

@@ -2,6 +2,7 @@
 
 use super::effect::{Context, with_adapter};
 use super::inputs::plan_tasks;
+use super::lineage::Lineage;
 use forge_event::limits::{INLINE_BYTES_MAX, JOB_SHARDS_MAX};
 use forge_event::{EffectFailure, Fact, JobId, Run, StagePlanned};
 use forge_projections::adapter::{Plan, PlanHints};
@@ -25,7 +26,11 @@ pub fn run(context: Context<'_>, job: JobId, stage: u16, try_number: u8) -> Resu
         Some((tasks, submitted)) => plan_tasks(context.hub, tasks, &submitted, blobs),
     })?;
     let shards = shards(&plan, first_shard)?;
-    super::reuse::record(context, job, &plan)?;
+    let mut lineage = Lineage::of_inputs(context, job)?;
+    super::reuse::record(context, job, &plan, &mut lineage)?;
+    if let Some(fact) = lineage.into_fact(context) {
+        super::reuse::commit_part(context, fact.into())?;
+    }
     super::resumption::record(context, job)?;
     let Plan { last, body, .. } = plan;
     Ok(StagePlanned { job, stage, try_number, shards, last, plan_body: body }.into())

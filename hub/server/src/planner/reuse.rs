@@ -2,11 +2,12 @@
 //!
 //! A retry reuses the results of all tasks that succeeded. Any other job reuses the results of the tasks that a
 //! [`Comparison`] finds unchanged. After a failover, the next try records only the tasks that follow the last recorded
-//! one. Neither takes a result that is marked, or that was verified less strictly than the new job asks.
+//! one. Neither takes a result that is recalled, or that was verified less strictly than the new job asks.
 
 use super::comparison::Comparison;
 use super::effect::Context;
 use super::inputs::commit;
+use super::lineage::Lineage;
 use crate::blocking::block_on;
 use crate::records::job_files::FinishedJob;
 use crate::records::tasks::{StoredTasks, unreadable_job};
@@ -30,7 +31,7 @@ const SOURCES_MAX: usize = 1024;
 ///
 /// # Errors
 /// A failure that becomes the job's `error`.
-pub fn record(context: Context<'_>, id: JobId, plan: &Plan) -> Result<(), EffectFailure> {
+pub(super) fn record(context: Context<'_>, id: JobId, plan: &Plan, lineage: &mut Lineage) -> Result<(), EffectFailure> {
     let found =
         context.hub.read(|world| world.jobs.get(id).and_then(|job| Some((job.reused_dependency()?, job.clone()))));
     let Some(((from, reuse), job)) = found else { return Ok(()) };
@@ -40,13 +41,21 @@ pub fn record(context: Context<'_>, id: JobId, plan: &Plan) -> Result<(), Effect
     {
         return Err(cannot_reuse(from, "both jobs must have the same kind and version").into());
     }
+    let verification = context.hub.read(|world| world.verification.clone());
+    // A retry does not compare inputs, so the rows that it keeps still rest on those of the earlier job.
+    let is_retry = reuse == Reuse::Succeeded;
+    let replaces_recalled_input = is_retry
+        && verification.recalled_source(job.project(), earlier.input_contributions()).is_some()
+        && !lineage.has_recalled_input(&verification);
     let mut selection = Selection {
         context,
         id,
         job: &job,
         from,
         earlier: &earlier,
-        verification: context.hub.read(|world| world.verification.clone()),
+        verification,
+        replaces_recalled_input,
+        lineage,
         tasks: Runs::default(),
         sources: BTreeSet::new(),
         ranges: Vec::new(),
@@ -56,6 +65,9 @@ pub fn record(context: Context<'_>, id: JobId, plan: &Plan) -> Result<(), Effect
         Reuse::Succeeded => selection.take_succeeded(plan, stored),
         Reuse::Unchanged | Reuse::AssumedUnchanged => selection.take_unchanged(plan, stored),
     })?;
+    if is_retry && !selection.sources.is_empty() {
+        selection.lineage.add_inputs_of(&earlier);
+    }
     let changes = std::mem::take(&mut selection.changes);
     Ok(selection.commit(changes)?)
 }
@@ -82,6 +94,8 @@ struct Selection<'a> {
     from: JobId,
     earlier: &'a Job,
     verification: Verification,
+    replaces_recalled_input: bool,
+    lineage: &'a mut Lineage,
     tasks: Runs,
     /// The jobs that ran `tasks`.
     sources: BTreeSet<JobId>,
@@ -97,7 +111,7 @@ impl Selection<'_> {
         if self.job.reused.tasks.contains(task) {
             return None;
         }
-        if self.verification.is_marked(self.job.project(), row) {
+        if self.replaces_recalled_input || self.verification.is_marked(self.job.project(), row) {
             return Some((TaskChange::Marked, None));
         }
         let given = self.earlier.submitted.verify;
@@ -180,6 +194,7 @@ impl Selection<'_> {
         }
         self.tasks.push(task);
         self.sources.insert(source);
+        self.lineage.add_row(row);
         // An earlier try of this effect has already recorded the tasks up to here.
         if self.job.reused.tasks.0.last().is_some_and(|recorded| task <= recorded.last) {
             return Ok(true);
@@ -207,7 +222,7 @@ impl Selection<'_> {
     }
 }
 
-/// Commits one of the facts that record a job's reused results or checkpoints. Blocks.
+/// Commits one of the facts that record a job's reused results, lineage or checkpoints. Blocks.
 pub(super) fn commit_part(context: Context<'_>, fact: Fact) -> Result<(), Fault> {
     let Context { hub, meter, runtime, blobs, .. } = context;
     match block_on(runtime, meter.stop().run_until_cancelled(commit(hub, fact))) {

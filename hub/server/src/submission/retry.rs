@@ -17,7 +17,8 @@ impl Submitter<'_> {
     /// 403 or 409 if the job cannot be retried. Otherwise, as for [`Submitter::submit`].
     pub async fn retry(&self, id: JobId, original: &JobRecord, body: &Value) -> Result<(Committed, Job), Problem> {
         self.check_repeatable(id, original)?;
-        let is_recalled = self.requester.hub.read(|world| world.verification.recalled_at(original).is_some());
+        let is_recalled = original.state.is_final()
+            && self.requester.hub.read(|world| world.verification.recalled_at(original).is_some());
         if !matches!(original.state, JobState::Failed | JobState::Cancelled) && !is_recalled {
             let reason =
                 format!("{id} is {}; only failed, cancelled or recalled jobs can be retried", original.state.name());

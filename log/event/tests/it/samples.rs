@@ -431,6 +431,19 @@ pub fn events() -> Vec<Event> {
             .into(),
         ReviewSettled { agent, project: ProjectId(4), refund: Credits(250_000) }.into(),
         CreditReturned { agent, provider: ProviderId(12), project: ProjectId(4), amount: Credits(250_000) }.into(),
+        forge_event::LineageRecorded {
+            job,
+            reused: Vec::new(),
+            confirmed_count: 0,
+            inputs: vec![forge_event::Contribution {
+                agent,
+                source: JobId(1800),
+                has_tasks: true,
+                program: Some(forge_event::ProgramId(7)),
+                since: EventIndex(1803),
+            }],
+        }
+        .into(),
         CreditForfeited { agent, provider: ProviderId(12), project: ProjectId(4), amount: Credits(250_000) }.into(),
         CreditShared { job, agent, provider: ProviderId(12), amount: Credits(125_000) }.into(),
         PayoutRequested { provider: ProviderId(12), amount: Credits(10_000_000) }.into(),

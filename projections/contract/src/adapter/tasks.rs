@@ -5,7 +5,7 @@ use super::{Adapter, Blobs, Fault, JobProgress, Plan, PlanHints, SpecFault, Task
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use forge_event::{Digest, DurationMs, JobId, ShardIndex};
+use forge_event::{Digest, DurationMs, JobId, ProgramId, ShardIndex};
 use serde::{Deserialize, Serialize};
 
 /// A kind whose results are kept as a table, with a row for each task.
@@ -81,10 +81,6 @@ pub trait TaskAdapter: Adapter {
 
 /// The [`TaskOutcome::result`] of each of a job's rows, with the first of the tasks that share it, in ascending order.
 pub type TaskResults<'a> = &'a mut dyn Iterator<Item = (ShardIndex, Arc<[u8]>)>;
-
-/// A hash of a program. When a machine is outvoted, only its results of the same program are recalled.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
-pub struct ProgramId(pub u64);
 
 /// The part of a task's result by which its copies are compared.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -153,13 +153,10 @@ pub fn add_evidence(world: &mut World, id: JobId) {
 
 /// Records a job's result document, and the agents whose unchecked results went into it.
 pub fn reduced(world: &mut World, e: &JobReduced) {
-    let unchecked_agents: BTreeSet<AgentId> = if world.jobs[e.job].has_tasks() {
-        world.scheduler.track_records().contributors(e.job).collect()
-    } else {
-        let stages = world.jobs[e.job].valid_stages();
-        let accumulators = world.aggregation.accumulators();
-        stages.flat_map(|(stage, _)| accumulators.unchecked_agents((e.job, stage))).collect()
-    };
+    let stages = world.jobs[e.job].valid_stages();
+    let accumulators = world.aggregation.accumulators();
+    let unchecked_agents: BTreeSet<AgentId> =
+        stages.flat_map(|(stage, _)| accumulators.unchecked_agents((e.job, stage))).collect();
     world.jobs.set_result(e, unchecked_agents.into_iter().collect(), world.batch.index);
 }
 
@@ -230,6 +227,9 @@ fn finish(world: &mut World, id: JobId, state: JobState, error: Option<Failure>)
     world.jobs.finish(id, state, error, world.now());
     if world.jobs[id].task_verification().is_some() {
         world.jobs.end_verification(id, is_verified);
+    }
+    if world.jobs[id].has_tasks() && !world.jobs[id].withholds_results() {
+        world.jobs.set_contributors(id, world.scheduler.track_records().contributors(id).collect());
     }
     for (stage, _) in world.jobs[id].valid_stages() {
         world.aggregation.accumulators_mut().remove_stage(project, (id, stage));

@@ -26,7 +26,7 @@ pub fn successes(d: &mut Decider<'_>) {
         }
         // The number of results that passed only the hub's structural checks, without a confirmation.
         let confirmed_count = match job.task_verification() {
-            Some(verification) => verification.counts.confirmed,
+            Some(_) => job.confirmed_task_count(),
             None => d.world.verification.of_job(id).confirmed_count,
         };
         let structural = job.shard_count.saturating_sub(confirmed_count);

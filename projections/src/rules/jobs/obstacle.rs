@@ -136,7 +136,7 @@ fn refused(world: &World, refusal: Refusal, needed: &crate::demand::ConsentNeede
             format!(
                 "every agent that may run the commands of project `{name}` was outvoted, and gets only verified work"
             ),
-            Vec::new(),
+            vec![Remedy::ClearAgent(name.clone(), None)],
         ),
     };
     Obstacle { detail, remedies, requirement: None }

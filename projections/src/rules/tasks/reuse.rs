@@ -6,7 +6,7 @@
 use crate::adapter::Adapter;
 use crate::rejection::{Admitted, Rejection, ensure};
 use crate::world::{RetiredChange, World};
-use forge_event::{EffectId, JobSubmitted, Reuse, TasksReused};
+use forge_event::{EffectId, JobSubmitted, LineageRecorded, Reuse, TasksReused};
 
 /// Checks that a submitted job's kind supports the reuse of results that it asks for.
 pub fn admit(e: &JobSubmitted, adapter: &dyn Adapter) -> Admitted {
@@ -33,6 +33,15 @@ pub fn admit_part(world: &World, e: &TasksReused) -> Admitted {
     let is_bounded = e.ranges.len() <= TasksReused::RANGES_MAX && recorded.len() <= TasksReused::RUNS_MAX;
     ensure(job.reused_dependency().is_some() && is_ascending && is_bounded, || {
         Rejection::internal("reused tasks must ascend, in a bounded number of runs")
+    })
+}
+
+/// Checks the lineage of a job that is about to be planned. It replaces that of any earlier try.
+pub fn admit_lineage(world: &World, e: &LineageRecorded) -> Admitted {
+    let is_due = world.jobs.unfinished(e.job).is_some_and(|job| job.has_tasks() && job.stages.is_empty());
+    ensure(is_due, || Rejection::EffectNotCurrent(EffectId::Plan { job: e.job, stage: 0 }))?;
+    ensure(e.reused.len().max(e.inputs.len()) <= LineageRecorded::CONTRIBUTIONS_MAX, || {
+        Rejection::internal("a lineage has too many contributions")
     })
 }
 
