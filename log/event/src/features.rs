@@ -16,6 +16,8 @@ impl Features {
     pub const BYTES_MAX: usize = 4096;
     /// The feature of a verified task, which an agent runs under the same conditions as all of its copies.
     pub const VERIFY: &str = "verify";
+    /// What an agent advertises if it accepts no tasks but verified ones. No job needs it.
+    pub const VERIFY_ONLY: &str = "verify-only";
 
     /// Returns the name of an adapter version.
     pub fn adapter(kind: &str, version: u16) -> String {

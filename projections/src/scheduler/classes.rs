@@ -19,6 +19,9 @@ pub struct AgentClass {
     /// The agents' provider and what it allows, if they run any project's commands.
     pub commands: Option<(ProviderId, CommandConsent)>,
     pub features: Option<Features>,
+    /// Whether `features` has [`Features::VERIFY_ONLY`], which is too slow to look up in every search.
+    #[serde(default)]
+    pub only_verifies: bool,
 }
 
 impl AgentClass {
@@ -27,7 +30,8 @@ impl AgentClass {
             capabilities.clone();
         let memory_log2 = memory_bytes.checked_ilog2().unwrap_or(0) as u8;
         let commands = if commands.projects.is_empty() { None } else { Some((provider, commands)) };
-        AgentClass { cpu_class, gpu, region, software, kinds, memory_log2, commands, features }
+        let only_verifies = features.as_ref().is_some_and(|features| features.contains(Features::VERIFY_ONLY));
+        AgentClass { cpu_class, gpu, region, software, kinds, memory_log2, commands, features, only_verifies }
     }
 
     /// Returns the class that has only this much of the GPUs. Even with 0, it differs from that of agents without GPUs.

@@ -63,6 +63,9 @@ impl Workers {
     /// Returns the first consent that agents of a class lack for a demand, if any.
     pub(super) fn class_refusal(&self, class: &AgentClass, demand: &Demand) -> Option<Refusal> {
         let needed = demand.consent.as_ref()?;
+        if class.only_verifies && !demand.features.contains(Features::VERIFY) {
+            return Some(Refusal::Owner);
+        }
         match class.commands.as_ref().filter(|(_, given)| given.allows(needed.project, &needed.project_name)) {
             None => Some(Refusal::Owner),
             Some((provider, _)) if !self.allowed_providers.contains(&(needed.project, *provider)) => {

@@ -3,7 +3,7 @@
 use super::config::AgentConfig;
 use crate::machine::cpu_class;
 use crate::runner::Isolation;
-use forge_event::{Capabilities, CommandConsent, RELEASE};
+use forge_event::{Capabilities, CommandConsent, Features, RELEASE};
 use std::collections::BTreeSet;
 
 /// The kinds whose kernels use fused multiply-add. A CPU without it would compute the same bits, hundreds of times
@@ -31,6 +31,10 @@ pub fn offer(config: &AgentConfig, software: impl IntoIterator<Item = String>) -
         unconfined: config.sandbox.allows_unconfined(),
         ..config.commands.clone()
     };
+    let mut features = config.registry.features();
+    if config.only_verifies {
+        features.extend([Features::VERIFY_ONLY]);
+    }
     Capabilities {
         host: config.host.clone(),
         time_left: config.time_left.map(|left| forge_event::DurationMs(left.as_millis() as u64)),
@@ -44,7 +48,7 @@ pub fn offer(config: &AgentConfig, software: impl IntoIterator<Item = String>) -
         kinds: sorted(config.kinds.clone()),
         commands: offered_commands(&allowed, isolation),
         release: RELEASE.into(),
-        features: Some(config.registry.features()),
+        features: Some(features),
     }
 }
 

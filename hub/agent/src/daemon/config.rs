@@ -34,6 +34,8 @@ pub struct AgentConfig {
     pub kinds: Vec<String>,
     /// Whose commands to run. The agent sets `unconfined` itself.
     pub commands: CommandConsent,
+    /// Whether to accept no tasks but verified ones.
+    pub only_verifies: bool,
     /// Words to put before every command, such as `apptainer exec image.sif`.
     pub launcher: Vec<String>,
     pub sandbox: SandboxMode,
@@ -79,6 +81,7 @@ impl AgentConfig {
             hub: None,
             kinds: Vec::new(),
             commands: CommandConsent::default(),
+            only_verifies: false,
             launcher: Vec::new(),
             sandbox: SandboxMode::Required,
             policy: SandboxPolicy::default(),

@@ -38,6 +38,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(120);
 const PORT_STEP: u16 = 10;
 /// The least memory that an agent that runs no tasks offers, so that it can still compute and spot-check shards.
 const AGENT_MEMORY_BYTES_MIN: u64 = 512 << 20;
+/// The least memory of the agent that runs only verified tasks: what a task gets by default.
+const VERIFIER_MEMORY_BYTES_MIN: u64 = 1 << 30;
 const STATE_FILE: &str = "dev.json";
 
 #[derive(clap::Args)]
@@ -51,7 +53,7 @@ pub struct DevOptions {
     /// Number of agents; the first is an anchor, whose results settle disputes
     #[arg(long, default_value_t = 4)]
     pub agents: usize,
-    /// How many of the agents run commands and Python functions; use 3 to try `forge run --verify MODE`
+    /// How many of the agents run commands and Python functions; with 1, a second, small agent takes only verified tasks
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     pub task_agents: u32,
     /// CPUs that each agent offers [default: an equal share for each task agent, and 1 for the others]
@@ -257,7 +259,12 @@ async fn start_agents(
         if number == 1 {
             config.gpus = forge_agent::executors::gpus::Inventory::detected().into();
         }
-        if runs_tasks {
+        // Verification needs a second agent. Other tasks stay off it, or their failures would be repeated there.
+        if number == 2 && !runs_tasks {
+            config.only_verifies = true;
+            config.memory_bytes = config.memory_bytes.max(VERIFIER_MEMORY_BYTES_MIN);
+        }
+        if runs_tasks || config.only_verifies {
             client.allow_provider(project, &Stored::load(&config.data)?.provider.to_string()).await?;
             let projects = vec![project.into()];
             config.secrets = Secrets::read(&options.secret, &projects, &mut policy).map_err(anyhow::Error::msg)?;

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn dev_hub_runs_a_task_on_the_whole_machine_while_its_project_consents() {
+fn dev_hub_gives_a_task_the_whole_machine_and_has_a_second_agent_only_for_verification() {
     let home = Home::new();
     let data = home.path("dev");
     let mut dev = home.start(&["dev", "--sandbox=auto", "--listen", "127.0.0.1:0", "--data", &data, "-o", "json"]);
@@ -11,10 +11,13 @@ fn dev_hub_runs_a_task_on_the_whole_machine_while_its_project_consents() {
     let cpus = std::thread::available_parallelism().expect("the number of CPUs").to_string();
     let run = ["run", "--cpus", &cpus, "--", "true"];
     home.run(&run).with(0);
+    home.run(&["run", "--verify", "critical", "--each", "n=1..2", "--", "echo", "{n}"]).with(0);
+    home.wait_for(&["job", "show", "last"], "two checks", |job| job["result"]["verification"]["spot_checked"] == 2);
 
     let allowed = home.json(&["project", "show", "demo"])["allowed_providers"].clone();
     let provider = allowed[0].as_str().expect("a provider is allowed");
-    assert_eq!(home.json(&["project", "set", "demo", "--disallow-provider", "dev 1"])["allowed_providers"], json!([]));
-    home.run(&run).and_error("forge project set demo --allow-provider 'dev 1'");
+    let changed = home.json(&["project", "set", "demo", "--disallow-provider", "dev 1"]);
+    assert_eq!(changed["allowed_providers"], json!([allowed[1]]));
+    home.run(&["run", "--", "true"]).and_error("forge project set demo --allow-provider 'dev 1'");
     assert_eq!(home.json(&["project", "set", &project, "--allow-provider", provider])["allowed_providers"], allowed);
 }
